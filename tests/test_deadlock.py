@@ -108,6 +108,19 @@ def test_a_job_that_only_waits_for_a_lock_is_given_up_after_the_grace_period(wat
     assert looks.index(True) > GRACE - 1
 
 
+@pytest.mark.parametrize("function", ["futex_wait_queue_me", "futex_wait_queue", "futex_do_wait", "__futex_wait"])
+def test_a_wait_for_a_lock_is_known_by_each_name_that_kernels_have_for_it(watch, monkeypatch, function):
+    job = wait_for_lock()
+    read_text = Path.read_text
+    monkeypatch.setattr(Path, "read_text", lambda path: function if path.name == "wchan" else read_text(path))
+
+    looks = [watch.look([JOB]) for _ in range(40)]
+
+    job.let_go()
+    job.thread.join(PATIENCE_SECONDS)
+    assert any(looks)
+
+
 @pytest.mark.parametrize("begin", [read_pipe, poll_pipe, run_process, run_async_code])
 def test_a_job_that_waits_for_anything_else_may_take_as_long_as_it_needs(watch, begin):
     """So may a job beside it that waits for a lock, because the first may have taken it, and release it later."""

@@ -97,8 +97,9 @@ def _waits_for_locks(*, with_event_loop: bool) -> dict[str, str] | None:
                 continue
             directory = _THREADS / str(thread.native_id)
             # Threads of libraries often sleep between two looks at something. A thread that sleeps works for no job.
-            idle = "futex" if is_slot else ("futex", "hrtimer_nanosleep")
-            if not (directory / "wchan").read_text().startswith(idle):
+            # Kernels differ in the function that they name: futex_wait_queue, futex_do_wait, __futex_wait.
+            function = (directory / "wchan").read_text()
+            if "futex" not in function and (is_slot or "nanosleep" not in function):
                 return None
             if any(path.read_text() for path in directory.glob("children")):  # not every kernel has this file
                 return None
