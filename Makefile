@@ -20,7 +20,7 @@ help:
 	@echo "make demo      place orders, run a worker, deliver mails, check them all"
 	@echo "make run       the example shop with one worker, on http://127.0.0.1:8000/"
 	@echo "make test      the tests that need nothing but Python"
-	@echo "make test-all  every test; some need PgBouncer, Chromium, PyPI or time"
+	@echo "make test-all  every test; some need PgBouncer, RabbitMQ, Chromium, PyPI or time"
 	@echo "make chaos     a minute in which everything goes wrong; MINUTES=20 for more"
 	@echo "make bench     the queue beside three others, in about ten minutes; see docs/benchmarks.md"
 	@echo "make lint      ruff and mypy"

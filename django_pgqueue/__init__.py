@@ -2,7 +2,9 @@
 
 from .backend import PgQueueBackend
 from .effects import aonce, once
-from .exceptions import Fail, JobBusy, JobKeyHeld, NoStack, PgQueueError, Retry, Snooze
+from .exceptions import Fail, JobBusy, JobKeyHeld, NoStack, PgQueueError, Retry, Snooze, Unavailable
+from .messaging.consuming import consume_once
+from .messaging.publishing import apublish, publish
 from .schedules import schedule
 from .tasks import Context, JobResult, Task, task
 
@@ -18,8 +20,12 @@ __all__ = [
     "Retry",
     "Snooze",
     "Task",
+    "Unavailable",
     "aonce",
+    "apublish",
+    "consume_once",
     "once",
+    "publish",
     "schedule",
     "task",
 ]

@@ -9,8 +9,10 @@ System checks: what can be seen to be wrong before anything runs.
     E006  two backends share a queue on one database
     E007  the app is not in INSTALLED_APPS
     E008  the app is in TENANT_APPS of django-tenants
+    E009  the queue of messages is not in QUEUES
     W001  the jobs' database uses a stricter isolation level than Read Committed
     W002  another app's ``runworker`` command hides ours
+    W003  the broker is not one for which confirmations and order are promised
 
 Django's own check of TASKS asks each backend, which calls `check_backend`. E008 and W002 are registered here.
 """
@@ -25,9 +27,10 @@ from django.core.management import get_commands
 from django.db import connections, router
 from django.utils.connection import ConnectionDoesNotExist
 
-from .conf import MAX_QUEUE_NAME_LENGTH, is_queue_name, problems, tenant_apps
+from .conf import MAX_QUEUE_NAME_LENGTH, Options, is_queue_name, problems, tenant_apps
 
 PREFIX = "django_pgqueue"
+KNOWN_TRANSPORTS = ("amqp", "amqps", "pyamqp", "memory")  # the last is for tests
 
 
 class Backend(Protocol):
@@ -68,7 +71,25 @@ def _check_alone(where: str, backend: Backend) -> list[CheckMessage]:
                     id=f"{PREFIX}.E002",
                 )
             )
-    return found or _check_database(where, backend.database)
+    return found or [*_check_database(where, backend.database), *_check_messages(where, backend)]
+
+
+def _check_messages(where: str, backend: Backend) -> Iterable[CheckMessage]:
+    options = Options.parse(backend.alias, backend.options)
+    if options.broker_url is None:
+        return
+    if backend.queues and options.message_queue not in backend.queues:
+        yield Error(
+            f"{where} has a broker, and its messages would wait in the queue {options.message_queue!r}.",
+            hint=f"Add {options.message_queue!r} to {where}['QUEUES'].",
+            id=f"{PREFIX}.E009",
+        )
+    if (transport := options.broker_url.partition(":")[0]) not in KNOWN_TRANSPORTS:
+        yield Warning(
+            f"{where}: with the transport {transport!r}, a message that counts as sent may be lost or out of order.",
+            hint="Use RabbitMQ (amqp:// or amqps://), or silence this check if you have tested your broker.",
+            id=f"{PREFIX}.W003",
+        )
 
 
 def _check_database(where: str, alias: str) -> list[CheckMessage]:

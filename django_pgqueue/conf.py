@@ -7,11 +7,15 @@ An option is for what web processes and workers must agree on. What may differ b
 To add an option: a field of `Options`, with its meaning in the docstring, and a case in `_problem`.
 """
 
+import sys
 from collections.abc import Mapping
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime
 from difflib import get_close_matches
+from functools import lru_cache
+from importlib.util import find_spec
 from typing import Any, Literal, get_args
+from urllib.parse import urlsplit
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -26,6 +30,7 @@ MAX_QUEUE_NAME_LENGTH = 128
 MAX_TASK_PATH_LENGTH = 512
 MAX_JOB_KEY_LENGTH = 255  # also of the other keys
 MAX_LANE_LENGTH = MAX_TASK_PATH_LENGTH + 8  # a task's path or a key, and what kind of key it is
+MAX_BROKER_NAME_BYTES = 255  # of an exchange, a topic or a header in AMQP
 MAX_ATTEMPTS_LIMIT = 2**31 - 2
 # One day inside of Python's calendar, so that these moments exist in every time zone.
 EARLIEST, LATEST = datetime(1, 1, 2, tzinfo=UTC), datetime(9999, 12, 30, tzinfo=UTC)
@@ -39,6 +44,8 @@ class Options:
     *database* is the alias that holds the jobs, ``None`` to ask the database router. *backoff* is ``None`` for the
     default rule. *retention_seconds* is how long done jobs are kept, ``None`` for ever; failed and cancelled ones
     stay. *notify* says when an enqueue notifies workers: only if one sleeps, always, or never.
+
+    The jobs of messages wait in the queue *message_queue*, and send them to *broker_exchange* at *broker_url*.
     """
 
     database: str | None = None
@@ -48,6 +55,9 @@ class Options:
     poll_seconds: float = 1.0
     retention_seconds: float | None = 7 * 24 * 3600.0
     notify: Notify = "asleep"
+    broker_url: str | None = field(default=None, repr=False)  # it has a password
+    broker_exchange: str = "amq.topic"
+    message_queue: str = "messages"
 
     @classmethod
     def parse(cls, alias: str, options: Mapping[str, Any]) -> "Options":
@@ -64,7 +74,7 @@ def problems(options: Mapping[str, Any]) -> list[str]:
     """Return a sentence for each mistake in *options*."""
     if not isinstance(options, Mapping):
         return [f"The options must be a dictionary, not {options!r}."]
-    known = [field.name.upper() for field in fields(Options)]
+    known = [option.name.upper() for option in fields(Options)]
     found = []
     for name, value in options.items():
         if name not in known:
@@ -92,7 +102,35 @@ def _problem(name: str, value: Any) -> str | None:
             return f"'RETENTION_SECONDS' must be a number from 0 to 3000000000, or None to keep jobs, not {value!r}."
         case "NOTIFY" if value not in get_args(Notify):
             return f"'NOTIFY' must be 'asleep', 'always' or 'never', not {value!r}."
+        case "BROKER_URL" if value is not None:
+            return _broker_problem(value if isinstance(value, str) else "")
+        case "BROKER_EXCHANGE" if not is_broker_name(value):
+            return f"'BROKER_EXCHANGE' must be text of up to {MAX_BROKER_NAME_BYTES} bytes, not {value!r:.80}."
+        case "MESSAGE_QUEUE" if not is_queue_name(value):
+            return f"'MESSAGE_QUEUE' must be the name of a queue, not {value!r:.80}."
     return None
+
+
+@lru_cache  # each message asks
+def _broker_problem(url: str) -> str | None:
+    """Return what is wrong with *url*, without repeating it: it has a password."""
+    if not all(map(_is_url, url.split(";"))):
+        return (
+            "'BROKER_URL' must be a URL such as 'amqp://user:password@host:5672/vhost'. "
+            "Write special characters of the password as urllib.parse.quote(password, safe='') does."
+        )
+    if "kombu" not in sys.modules and find_spec("kombu") is None:  # once imported, it has no spec to be found
+        return "'BROKER_URL' needs kombu. Install this package with its extra [messages]."
+    return None
+
+
+def _is_url(text: str) -> bool:
+    try:
+        parts = urlsplit(text)
+        # A slash in the password would move the host, and the rest of the password, into the path.
+        return bool(parts.scheme) and "://" in text and parts.port != 0 and text.count("@") == parts.netloc.count("@")
+    except ValueError:
+        return False
 
 
 def _backoff_problem(value: Any) -> str | None:
@@ -126,6 +164,11 @@ def is_queue_name(value: object) -> bool:
 def is_job_key(value: object) -> bool:
     """Whether *value* can be a job's key: text of 1 to MAX_JOB_KEY_LENGTH characters that can be stored."""
     return isinstance(value, str) and 1 <= len(value) <= MAX_JOB_KEY_LENGTH and storable_text(value) == value
+
+
+def is_broker_name(value: object) -> bool:
+    """Whether *value* can name an exchange, a topic or a header: text of up to MAX_BROKER_NAME_BYTES."""
+    return isinstance(value, str) and storable_text(value) == value and len(value.encode()) <= MAX_BROKER_NAME_BYTES
 
 
 def _is_number(value: object) -> bool:

@@ -7,6 +7,7 @@ The exceptions that this package raises or records.
     ├── WorkerCrashed        recorded: the process that ran the attempt died
     ├── ClaimExpired         recorded: the lease ran out and nobody renewed it
     ├── UnstorableResult     recorded: the task returned what the database cannot keep
+    ├── MessageRefused       recorded: the broker has not taken a message
     ├── TransactionEnded     recorded: an atomic task has ended its own transaction
     └── TransactionLeftOpen  recorded: the task returned and left open a transaction in which it had written
 
@@ -17,7 +18,9 @@ The exceptions that this package raises or records.
     └── Interrupted          the worker stops
 
     Retry, Snooze, Fail      raised by tasks to say how an attempt ends; not errors of ours
+    Unavailable              the same, and the whole queue waits
     Hold                     raised by `once` for the same purpose
+    Unroutable               a `Fail`: no queue of the broker takes a message
 
 The recorded ones are never raised at a caller. All are importable so that
 ``TaskResult.errors[n].exception_class`` works. Wrong options raise Django's ``ImproperlyConfigured``,
@@ -53,6 +56,10 @@ class ClaimExpired(PgQueueError):
 
 class UnstorableResult(PgQueueError):
     """The task returned a value that cannot be stored as JSON."""
+
+
+class MessageRefused(PgQueueError):
+    """The broker has not taken this message: its exchange is missing, a right is, or a queue is full."""
 
 
 class TransactionEnded(PgQueueError):
@@ -134,6 +141,22 @@ class Fail(Exception):
         super().__init__(reason or "the task gave up")
 
 
+class Unroutable(Fail):
+    """No queue of the broker takes this message."""
+
+
+class Unavailable(Exception):
+    """
+    Raise in a task if something is away that all jobs of its queue need. It uses up no attempt, however long it takes.
+
+    The whole queue waits, on all workers. Now and then one job runs as a probe; when one does not raise this,
+    the others follow. *reason* is shown by the health check and in the admin.
+    """
+
+    def __init__(self, reason: str = "") -> None:
+        super().__init__(reason or "something that the task needs is away")
+
+
 class Hold(Exception):
     """
     Ends the attempt and sets the job aside until a person has answered a question. It uses up no attempt.
@@ -147,4 +170,4 @@ class Hold(Exception):
 
 
 # What a task raises to say how its attempt ends, whatever else has happened to it.
-DECISIONS = (Retry, Snooze, Fail, Hold)
+DECISIONS = (Retry, Snooze, Fail, Hold, Unavailable)

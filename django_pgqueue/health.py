@@ -9,7 +9,7 @@ answer takes at most ANSWER_SECONDS, also if the database is away or its tables 
     workers    every queue has a live worker that serves it
     loops      the control loops of all live workers are turning
     jobs       no job has been available for too long, has a task that no worker knows, waits for a worker whose slots
-               all hang, or has a row that the database refuses to write
+               all hang or for the end of an outage, or has a row that the database refuses to write
 """
 
 import os
@@ -41,7 +41,7 @@ from .worker.outages import describe
 KINDS = {
     "workers": {"no_worker", "unserved_queue"},
     "loops": {"stuck_loop"},
-    "jobs": {"refused_job", "busy_worker", "blocked_worker", "standing_lane", "late_queue", "unknown_task"},
+    "jobs": {"outage", "refused_job", "busy_worker", "blocked_worker", "standing_lane", "late_queue", "unknown_task"},
 }
 STATEMENT_SECONDS = 3.0
 ANSWER_SECONDS = 15.0  # for all checks together, because a network that swallows packets never answers
@@ -130,7 +130,8 @@ def _checks(question: Question, facts: _Facts) -> Iterator[Check]:
         return
     yield Check("database", True, "The database answers.")
     for pause in facts.pauses:
-        yield Check("paused", True, f"The queue {pause}.")
+        if not pause.is_outage:
+            yield Check("paused", True, f"The queue {pause}.")
     jobs = facts.jobs if isinstance(facts.jobs, JobFacts) else NO_JOBS
     found = list(problems_of(question, facts.workers, jobs))
     yield _check("workers", found, _live(facts.workers))

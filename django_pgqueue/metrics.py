@@ -26,6 +26,7 @@ GAUGES = {
     "pgqueue_running_jobs": ("Jobs that run; counted up to 10000.", lambda queue: queue.running),
     "pgqueue_slots": ("How many jobs of the queue the live workers can run at a time.", lambda queue: queue.slots),
     "pgqueue_paused": ("1 if people have paused the queue, else 0.", lambda queue: int(queue.is_paused)),
+    "pgqueue_outage": ("1 while the queue waits for something that is away.", lambda queue: int(queue.has_outage)),
     "pgqueue_dead_letters": ("Dead letters that nobody has dealt with; the newest 10000.", lambda q: q.dead_letters),
 }
 

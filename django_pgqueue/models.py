@@ -356,6 +356,8 @@ class Pause(models.Model):
     until = models.DateTimeField(_("until"), null=True, blank=True)
     # The names of the workers that have heard of it; those of earlier releases never do.
     heeded_by = models.JSONField(_("heeded by"), default=list)
+    # NULL unless the pause is an outage; see `statements.outages`.
+    probe_at = models.DateTimeField(_("next probe at"), null=True, blank=True)
 
     objects = QueueQuerySet.as_manager()
 
@@ -371,3 +373,23 @@ class Pause(models.Model):
 
     def __str__(self) -> str:
         return self.queue_name
+
+
+class ConsumedMessage(models.Model):
+    """A consumer has dealt with a message: see `consume_once`. The row is in the database of what the consumer did."""
+
+    id = models.BigAutoField(_("id"), primary_key=True)
+    consumer = models.CharField(_("consumer"), max_length=MAX_JOB_KEY_LENGTH, blank=True)
+    message_id = models.CharField(_("message id"), max_length=MAX_JOB_KEY_LENGTH)
+    consumed_at = models.DateTimeField(_("consumed at"), db_default=ClockTimestamp())
+
+    class Meta:
+        db_table = "django_pgqueue_consumedmessage"
+        verbose_name = _("consumed message")
+        verbose_name_plural = _("consumed messages")
+        default_permissions = ("view",)
+        constraints = [models.UniqueConstraint(fields=["consumer", "message_id"], name="pgqueue_consumed_once")]
+        indexes = [models.Index(fields=["consumed_at"], name="pgqueue_consumed_at")]
+
+    def __str__(self) -> str:
+        return self.message_id

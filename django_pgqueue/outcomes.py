@@ -8,6 +8,7 @@ How the claim of a job ends: the outcomes, when an attempt has which, and what t
     Held        the task raised `Hold`                                      waits until a person unholds it
     Failed      the same in its last attempt, or no retry can help          is a dead letter
     Released    the task was not called, or the worker interrupted it       runs again; the attempt does not count
+                or it raised `Unavailable`
 
 To add an outcome, add its class here, choose it in `after_error`, give it a line in `log`, and write its statement in
 ``statements/settle.py``.
@@ -20,7 +21,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from . import raised
 from .backoff import Backoff, default_delay, delay_after, seconds
-from .exceptions import Fail, Hold, Interruption, Snooze, TaskTimeout
+from .exceptions import Fail, Hold, Interruption, Snooze, TaskTimeout, Unavailable
 from .raised import MAX_MESSAGE_CHARS, MAX_TRACEBACK_CHARS, class_path_of, is_from_keyboard
 
 if TYPE_CHECKING:
@@ -29,6 +30,7 @@ if TYPE_CHECKING:
 logger = logging.getLogger("django_pgqueue")
 
 MAX_SNOOZES = 1_000  # of one job since it was enqueued or requeued
+UNAVAILABLE_SECONDS = 1.0  # a job that has met an outage waits at least so long
 MAX_UNKNOWN_TASKS = 100  # this process warns of so many tasks, once each
 
 
@@ -128,8 +130,8 @@ class Failed:
 @dataclass(frozen=True, slots=True)
 class Released:
     """
-    *started* says whether the task had begun. If it had, the interruption is recorded, and after too many of them the
-    attempt counts.
+    *started* says whether the task was interrupted after it had begun. That is recorded, and after too many
+    interruptions the attempt counts.
 
     *reason*, if it is not empty, becomes the job's last error.
     """
@@ -187,6 +189,8 @@ def after_error(
     record = ErrorRecord.of(error)
     if isinstance(error, Hold):
         return Held(job.claim, record.message, error.effect)
+    if isinstance(error, Unavailable):
+        return Released(job.claim, UNAVAILABLE_SECONDS, reason=record.message)
     ending = "error" if interrupted_for is None else "timeout"
     if not isinstance(error, Fail | Snooze) and job.attempts < job.max_attempts:
         delay = _retry_seconds(job, error, rule, task_result)
@@ -253,6 +257,8 @@ def log(job: "ClaimedJob", written: Outcome, ran_seconds: float, error: BaseExce
             logger.info("Job %s (%s) is snoozed for %.1f s.", job.id, job.task_path, delay, extra=extra)
         case Held(reason=reason):
             logger.warning("Job %s (%s) is held: %s", job.id, job.task_path, reason, extra=extra)
+        case Released(reason=reason) if isinstance(error, Unavailable):  # the supervisor warns once of the outage
+            logger.debug("Job %s (%s) waits for the end of an outage: %s", job.id, job.task_path, reason, extra=extra)
         case Released(started=False, delay_seconds=delay) if error is not None:
             logger.log(
                 _level_for_unknown(job.task_path),

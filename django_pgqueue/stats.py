@@ -56,6 +56,7 @@ class QueueStats(NamedTuple):
     last_dead_letter_at: datetime | None
     slots: int
     is_paused: bool
+    has_outage: bool
     done: int
     retried: int
     failed: int
@@ -172,8 +173,8 @@ def _queues(connection: Connection, ended: dict[str, Counts], queue_names: Itera
     now = {queue.queue_name: queue for queue in statements.queues_now(connection)}
     served = statements.served(connection, [*queue_names, *now, *ended])
     return [
-        QueueStats._make((name, *_present(now.get(name)), slots, is_paused, *_values(ended.get(name) or Counts())))
-        for name, (slots, is_paused) in served.items()
+        QueueStats._make((name, *_present(now.get(name)), *service, *_values(ended.get(name) or Counts())))
+        for name, service in served.items()
     ]
 
 

@@ -21,6 +21,7 @@ if TYPE_CHECKING:
 
 try:
     from opentelemetry import propagate, trace
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 except ImportError:
     _is_installed = False
 else:
@@ -34,7 +35,7 @@ MAX_CONTEXT_CHARS = 2_000  # a project may put anything into its baggage
 
 @cache
 def is_on() -> bool:
-    """Whether the project had an SDK when this was first asked. Only then the functions below may be called."""
+    """Whether the project had an SDK when this was first asked. Only then may spans be made."""
     # Otherwise a span would do nothing, and take as long as the rest of a short job.
     return _is_installed and not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
 
@@ -45,6 +46,15 @@ def enqueueing(task_path: str, queue_name: str) -> Iterator[str | None]:
     attributes = _attributes(task_path, queue_name, "send")
     with _current_span(f"enqueue {task_path}", None, kind=trace.SpanKind.PRODUCER, attributes=attributes):
         yield _context_to_carry()
+
+
+def headers() -> dict[str, str]:
+    """Return the W3C headers of the current span, if there is one. Baggage is left out: it stays within the project."""
+    carrier: dict[str, str] = {}
+    if is_on():
+        with _logging_errors():
+            TraceContextTextMapPropagator().inject(carrier)
+    return carrier
 
 
 def _context_to_carry() -> str | None:

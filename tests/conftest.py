@@ -162,3 +162,26 @@ def make_slots():
     for slots, claim_table in made:
         slots.stop()
         claim_table.close()
+
+
+@pytest.fixture(scope="module")
+def rabbit():
+    """A RabbitMQ for the tests of a module."""
+    from .rabbit import private_rabbit
+
+    with private_rabbit() as server:
+        yield server
+
+
+@pytest.fixture
+def use_broker(settings):
+    """Let the default backend have the broker at a URL, and other options."""
+    from django_pgqueue.messaging import broker
+
+    from .helpers import backend
+
+    def use(url, **options):
+        settings.TASKS = {"default": backend("default", "email", "slow", "messages", BROKER_URL=url, **options)}
+
+    yield use
+    broker.close_all()

@@ -10,7 +10,7 @@ from typing import Any
 
 import psycopg
 
-from django_pgqueue.attempt import Attempted
+from django_pgqueue.attempt import Attempted, run
 from django_pgqueue.exceptions import ClaimLost, Interruption
 from django_pgqueue.outcomes import Claim, Outcome, Succeeded
 from django_pgqueue.worker.child.claimer import Claimer
@@ -99,6 +99,12 @@ class LoopDriver:
         """Let the next *count* jobs end, as slots would."""
         for _ in range(count):
             self._end(self._take(), outcome)
+
+    def run_next(self) -> None:
+        """Run the task of the next job in this thread."""
+        job = self._take()
+        job.attempted = run(job.row, None)
+        self.loop._slots.finished.append(job)
 
     def finish_all(self) -> None:
         """Let every job that no slot has begun end."""

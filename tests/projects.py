@@ -50,6 +50,15 @@ class Project:
         assert ended.returncode == 0, f"{' '.join(command)} ended with {ended.returncode}:\n{ended.stdout}"
         return ended.stdout
 
+    @contextmanager
+    def running(self, *command: str) -> Iterator[None]:
+        """Let *command* run beside the block, and stop it afterwards."""
+        with subprocess.Popen(command, cwd=self.directory, env=self._environment, stdin=subprocess.DEVNULL) as process:
+            try:
+                yield
+            finally:
+                process.terminate()
+
 
 @contextmanager
 def new_database(suffix: str) -> Iterator[tuple[str, dict[str, str]]]:

@@ -112,6 +112,9 @@ if "LOG_HANDLER" in os.environ:
 TASKS["default"]["OPTIONS"] = {
     name: float(os.environ[name]) for name in ("LEASE_SECONDS", "POLL_SECONDS", "BACKOFF") if name in os.environ
 }
+if "BROKER_URL" in os.environ:
+    TASKS["default"]["QUEUES"].append("messages")
+    TASKS["default"]["OPTIONS"]["BROKER_URL"] = os.environ["BROKER_URL"]
 
 if "TRACE" in os.environ:
     from opentelemetry import trace

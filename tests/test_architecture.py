@@ -20,6 +20,7 @@ LAYERS = [
     (
         "backend",
         "effects",
+        "messaging",
         "admin",
         "templatetags",
         "checks",

@@ -5,8 +5,10 @@ import re
 from django.core.management import load_command_class
 
 from django_pgqueue import backoff, conf, effects, keys, outcomes, payload, raised
-from django_pgqueue.statements import database, settle
+from django_pgqueue.messaging import broker, publishing
+from django_pgqueue.statements import consumed, database, settle
 from django_pgqueue.statements import effects as recorded_effects
+from django_pgqueue.statements.outages import LONGEST_PROBE_PAUSE_SECONDS
 from django_pgqueue.worker import cancelling, connection, outages, refusals
 from django_pgqueue.worker.child import jobs_in_hand, loop
 from django_pgqueue.worker.slots import interrupter, job_in_hand
@@ -65,6 +67,15 @@ OF_AN_EFFECT = {
     "trying to record how it has ended, while the database is away": [effects.RECORD_SECONDS],
     "being kept": [recorded_effects.KEPT_SECONDS],
 }
+OF_A_MESSAGE = {
+    "its topic, or the name of a header": [conf.MAX_BROKER_NAME_BYTES],
+    "its key": [publishing.MAX_KEY_LENGTH],
+    "its headers": [publishing.MAX_HEADERS, publishing.MAX_HEADERS_BYTES],
+    "connecting to one node of the broker": [broker.CONNECT_SECONDS],
+    "waiting for the broker's confirmation": [broker.CONFIRM_SECONDS],
+    "between two probes in an outage": [LONGEST_PROBE_PAUSE_SECONDS],
+    "keeping the record that it was consumed": [consumed.KEPT_SECONDS / 86_400],
+}
 OF_CONNECTIONS = {
     "a statement, on the server": [server_limit("statement_timeout")],
     "waiting for a lock, on the server": [server_limit("lock_timeout")],
@@ -95,7 +106,7 @@ OF_A_CHILD = {
 def test_the_limits_are_those_of_the_code():
     said = {what: numbers(value) for what, value, *_ in rows(section(ROOT / "docs/reference.md", "Limits"))}
 
-    of_jobs = OF_A_JOB | OF_A_CLAIM | OF_AN_EFFECT
+    of_jobs = OF_A_JOB | OF_A_CLAIM | OF_AN_EFFECT | OF_A_MESSAGE
     assert said == of_jobs | OF_CONNECTIONS | OF_A_TASK_THAT_HAS_TO_END | OF_A_CHILD
 
 

@@ -9,6 +9,7 @@ from dataclasses import fields
 from pathlib import Path
 
 import pytest
+from django.apps import apps
 from django.core.management import BaseCommand, get_commands, load_command_class
 from django.db import connection
 
@@ -17,17 +18,7 @@ from django_pgqueue import aonce, once
 from django_pgqueue.conf import Options
 from django_pgqueue.managers import JobQuerySet
 from django_pgqueue.models import (
-    Declaration,
-    Effect,
-    Figures,
     Job,
-    JobAttempt,
-    LaneCall,
-    LaneFloor,
-    Pause,
-    Schedule,
-    ScheduleProgress,
-    Worker,
 )
 from django_pgqueue.schedules import schedule
 from django_pgqueue.states import AttemptOutcome, Status
@@ -167,7 +158,7 @@ def test_it_has_every_attribute_of_a_context():
 
 
 def test_it_has_every_exception():
-    bases = {"Exception", "BaseException", "InvalidTask", "PgQueueError", "Interruption"}
+    bases = {"Exception", "BaseException", "InvalidTask", "PgQueueError", "Interruption", "Fail"}
     text = "\n".join(path.read_text() for path in PACKAGE.rglob("*.py"))
     classes = re.findall(r"^class (\w+)\((.*)\):", text, re.MULTILINE)
     exceptions = {
@@ -234,19 +225,7 @@ def test_it_has_every_check():
 
 
 def test_it_has_every_permission():
-    models = (
-        Job,
-        JobAttempt,
-        Worker,
-        Schedule,
-        ScheduleProgress,
-        Declaration,
-        Pause,
-        LaneCall,
-        LaneFloor,
-        Effect,
-        Figures,
-    )
+    models = apps.get_app_config("django_pgqueue").get_models()
 
     assert set(first_column("Permissions")) == {
         f"django_pgqueue.{name}"

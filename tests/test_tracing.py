@@ -6,7 +6,8 @@ from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from django_pgqueue import tracing
+from django_pgqueue import publish, tracing
+from django_pgqueue.messaging import broker
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.app import tasks, worker_tasks
@@ -147,3 +148,19 @@ def test_a_task_in_a_worker_finds_the_trace_of_its_request(project, start_worker
 
     found = {row(int(job.id), "return_value") for job in jobs}
     assert found == {(trace.format_trace_id(request.get_span_context().trace_id),)}
+
+
+def test_a_message_carries_the_trace_in_which_it_was_published(project, use_broker, monkeypatch):
+    sent = []
+    use_broker("memory://")
+    monkeypatch.setattr(broker, "send", lambda url, message: sent.append(message))
+    with project.tracer.start_as_current_span("request") as request:
+        publish("orders.paid", {})
+    publish("orders.paid", {})
+
+    run_jobs()
+
+    inside, outside = (trace.get_current_span(propagate.extract(each.headers)).get_span_context() for each in sent)
+    assert (inside.trace_id, inside.span_id) == (request.context.trace_id, request.context.span_id)
+    assert outside.is_valid
+    assert outside.trace_id != inside.trace_id

@@ -49,7 +49,7 @@ def as_text(stats: Stats, hours: int) -> str:
 def _queue_cells(queue: QueueStats) -> list[str]:
     oldest = "" if queue.oldest_seconds is None else duration_text(queue.oldest_seconds)
     return [
-        f"{queue.queue_name} (paused)" if queue.is_paused else queue.queue_name,
+        queue.queue_name + (" (paused)" if queue.is_paused else " (outage)" if queue.has_outage else ""),
         count_text(queue.due),
         oldest,
         count_text(queue.running),

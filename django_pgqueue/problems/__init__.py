@@ -64,7 +64,7 @@ def _find(connection: Connection, alias: str) -> list[Problem]:
             paused = pauses(connection, backend.alias)
             alive += len(live)
             found += problems_of(question, live, JobFacts.read(connection, question, paused))
-            found += map(jobs.paused_queue, paused)
+            found += [jobs.paused_queue(pause) for pause in paused if not pause.is_outage]
     for worker in reported:
         if SILENT_AFTER_SECONDS < worker.seen_for < RECENT_SECONDS:
             found.append(workers.gone_worker(worker, health.count_running_of(connection, worker)))
@@ -87,6 +87,7 @@ def problems_of(question: Question, live: list[health.ReportedWorker], facts: Jo
     else:
         yield from workers.unserved_queues(question, live, facts.due, facts.counts)
     yield from workers.stuck_loops(question, live)
+    yield from map(jobs.outage, facts.outages)
     yield from jobs.refused(facts.refused)
     yield from locks.blocked_workers(live, facts.running, facts.waits)
     yield from jobs.busy_workers(question, live, facts)

@@ -35,10 +35,12 @@ class JobFacts(NamedTuple):
     running: list[LongRunning]
     waits: list[Wait]
     standing: list[StandingLane]
+    outages: list[Pause]
 
     @classmethod
     def read(cls, connection: Connection, question: Question, pauses: list[Pause]) -> "JobFacts":
         paused = {pause.queue_name for pause in pauses}
+        away = {pause.queue_name: pause for pause in pauses if pause.is_outage}
         bands = [
             band
             for band in sweep(connection, sorted(question.asked_for) or None)
@@ -59,8 +61,9 @@ class JobFacts(NamedTuple):
             standing=[
                 lane
                 for lane in _standing_lanes(connection, max(HUNG_AFTER_SECONDS, question.max_wait))
-                if question.is_about(lane.queue_name)
+                if question.is_about(lane.queue_name) and lane.holder_queue not in away
             ],
+            outages=list(away.values()),
         )
 
 
@@ -69,4 +72,4 @@ def _standing_lanes(connection: Connection, longer_than: float) -> list[Standing
     return standing_lanes(connection, longer_than) if knows_lanes else []
 
 
-NO_JOBS = JobFacts([], {}, None, [], [], [], [])
+NO_JOBS = JobFacts([], {}, None, [], [], [], [], [])

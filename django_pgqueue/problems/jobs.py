@@ -1,8 +1,10 @@
-"""What can keep jobs waiting although workers serve them: the database, other jobs, people, or a schedule."""
+"""What can keep jobs waiting although workers serve them: the database, other jobs, an outage, people, a schedule."""
 
 from collections.abc import Iterator, Sequence
+from datetime import datetime
 
 from django.utils.formats import date_format
+from django.utils.timezone import is_aware, localtime
 from django.utils.translation import gettext, ngettext
 
 from ..statements.effects import Unanswered
@@ -84,17 +86,31 @@ def late_queues(question: Question, due: Sequence[Band], counts: dict[str, int])
             yield Problem("late_queue", Severity.ERROR, text, remedy, jobs_page(status="running"))
 
 
+def outage(pause: Pause) -> Problem:
+    text = gettext("The queue %(queue)s has been waiting since %(since)s: %(reason)s.") % {
+        "queue": quoted(pause.queue_name),
+        "since": _moment_text(pause.paused_at),
+        "reason": " ".join(pause.note.split()).rstrip("."),
+    }
+    remedy = gettext("Mend that, and the queue goes on by itself. Until then its jobs use up no attempts.")
+    return Problem("outage", Severity.ERROR, text, remedy, jobs_page(status="pending", queue=pause.queue_name))
+
+
 def paused_queue(pause: Pause) -> Problem:
     text = gettext("The queue %(queue)s has been paused by %(name)s since %(since)s%(note)s.") % {
         "queue": quoted(pause.queue_name),
         "name": pause.paused_by,
-        "since": date_format(pause.paused_at, "SHORT_DATETIME_FORMAT"),
+        "since": _moment_text(pause.paused_at),
         "note": f" ({' '.join(pause.note.split())})" if pause.note else "",
     }
     remedy = gettext("Let its jobs start again: %(command)s") % {
         "command": f"manage.py pgqueue resume {pause.queue_name}"
     }
     return Problem("paused_queue", Severity.INFO, text, remedy, Link("django_pgqueue_pause_changelist", {}))
+
+
+def _moment_text(moment: datetime) -> str:
+    return date_format(localtime(moment) if is_aware(moment) else moment, "SHORT_DATETIME_FORMAT")
 
 
 def unanswered_effects(effects: Sequence[Unanswered]) -> Iterator[Problem]:

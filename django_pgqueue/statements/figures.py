@@ -14,6 +14,7 @@ from typing import NamedTuple
 
 from ..figures import Figures
 from .database import Connection, fetch
+from .paused_queues import BY_OUTAGE
 
 COUNT_LIMIT = 10_000  # counts of rows stop there, also in the view
 
@@ -76,7 +77,9 @@ SELECT queue_name, due, oldest_seconds, running, dead_letters, date_part('epoch'
 # A worker serves all queues if it names none. One of the first release does not say which it serves.
 SERVED_SQL = """
 WITH paused AS (
-    SELECT DISTINCT queue_name FROM django_pgqueue_pause WHERE until IS NULL OR until > clock_timestamp()
+    SELECT queue_name, paused_by = %(by_outage)s AS is_outage
+      FROM django_pgqueue_pause
+     WHERE until IS NULL OR until > clock_timestamp()
 )
 SELECT queue.name,
        (
@@ -87,7 +90,8 @@ SELECT queue.name,
                 OR (serves -> 'named' = '[]' OR serves -> 'named' ? queue.name)
                    AND NOT serves -> 'excluded' ? queue.name)
        ),
-       queue.name IN (SELECT queue_name FROM paused)
+       queue.name IN (SELECT queue_name FROM paused WHERE NOT is_outage),
+       queue.name IN (SELECT queue_name FROM paused WHERE is_outage)
   FROM (
         SELECT unnest(%(names)s::text[])
         UNION
@@ -163,14 +167,14 @@ def queues_now(connection: Connection) -> list[QueueNow]:
     return [QueueNow(*row) for row in fetch(connection, QUEUES_NOW_SQL, {})]
 
 
-def served(connection: Connection, queue_names: Sequence[str]) -> dict[str, tuple[int, bool]]:
+def served(connection: Connection, queue_names: Sequence[str]) -> dict[str, tuple[int, bool, bool]]:
     """
-    Return how many slots of live workers serve a queue, and whether people have paused it.
+    Return how many slots of live workers serve a queue, whether people have paused it, and whether it has an outage.
 
     The queues are those in *queue_names* and all that are paused, by name.
     """
-    rows = fetch(connection, SERVED_SQL, {"names": list(queue_names)})
-    return {name: (slots, is_paused) for name, slots, is_paused in rows}
+    rows = fetch(connection, SERVED_SQL, {"names": list(queue_names), "by_outage": BY_OUTAGE})
+    return {name: (slots, is_paused, has_outage) for name, slots, is_paused, has_outage in rows}
 
 
 def failed_since(connection: Connection, since: float, step: int) -> list[tuple[str, str, int, int]]:

@@ -10,6 +10,7 @@ from typing import Any, NamedTuple
 from .database import Connection, change, fetch
 
 LONGEST_SECONDS = 100 * 365 * 86_400  # PostgreSQL's calendar goes on where Python's ends, and workers read the end
+BY_OUTAGE = "(outage)"  # in the place of a person, for the pauses of `outages`
 
 PAUSE_SQL = """
 INSERT INTO django_pgqueue_pause (backend, queue_name, paused_by, note, paused_at, until, heeded_by)
@@ -60,11 +61,16 @@ class Pause(NamedTuple):
     paused_at: datetime
     until: datetime | None
 
+    @property
+    def is_outage(self) -> bool:
+        return self.paused_by == BY_OUTAGE
+
     def __str__(self) -> str:
         end = "" if self.until is None else f" until {self.until:%Y-%m-%d %H:%M %Z}"
         note = f": {' '.join(self.note.split())}" if self.note else ""
         since = f"{self.paused_at:%Y-%m-%d %H:%M %Z}"
-        return f"{self.queue_name!r} has been paused by {self.paused_by} since {since}{end}{note}"
+        by = "an outage" if self.is_outage else self.paused_by
+        return f"{self.queue_name!r} has been paused by {by} since {since}{end}{note}"
 
 
 def pause(

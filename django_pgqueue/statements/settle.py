@@ -132,8 +132,8 @@ WITH ended AS (
 SELECT id FROM ended
 """
 
-# The task was not called. The attempt is refunded and leaves no record. The version rises, so that nobody who still has
-# the claim can end it.
+# The task was not called, or has met an outage. The attempt is refunded and leaves no record. The version rises, so
+# that nobody who still has the claim can end it.
 RELEASE_SQL = f"""
 WITH released AS (
     UPDATE django_pgqueue_job

@@ -31,6 +31,7 @@ The modules, in an order in which they can be read. `supervisor/`, the process t
     rounds                     one transaction of that loop
     claimer                    when to claim jobs, and when to look for them first
     lanes                      when to let jobs go that wait for others
+    probes                     which job tries whether the outage of a queue is over
     floors, looks              where a claim begins; how to find the jobs that it does not meet
     pauses, reach              how often to look, and how far back
     pacing, retirement         how many jobs to claim, and when to claim no more

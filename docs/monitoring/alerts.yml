@@ -19,6 +19,15 @@ groups:
           summary: "Nobody serves the queue {{ $labels.queue }}: {{ $value }} jobs wait"
           description: "Start a worker that does: manage.py runworker --queue {{ $labels.queue }}"
 
+      - alert: Outage
+        expr: pgqueue_outage == 1
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The queue {{ $labels.queue }} waits for something that is away, such as its broker"
+          description: "manage.py pgqueue_health says what it is. The queue goes on by itself when that is back."
+
       - alert: JobsWaitTooLong
         expr: pgqueue_oldest_due_job_age_seconds > 300 and on (instance, job, queue) pgqueue_paused == 0
         for: 2m

@@ -15,10 +15,12 @@ import psycopg
 
 from ...statements import claim as claiming
 from ...statements.lanes import Admitted
+from ...statements.paused_queues import Pause
 from ..config import WorkerConfig
 from ..refusals import Refusals
 from .looks import Looks
 from .owner_names import OwnerNames
+from .probes import Probes
 
 # A child that rests goes on after this time without being asked. The supervisor may always ask another child.
 LOOK_UNASKED_SECONDS = 10.0
@@ -55,7 +57,8 @@ class Claimer:
     none                  RESTING if a look has not helped, CHECKING if it was too early for a look
     an error              CALLED, or CAREFUL if the database refuses to write a job
 
-    Whatever it has got, BUSY follows if a look at old positions has found a job (`Looks.look_behind`).
+    Whatever it has got, BUSY follows if a look at old positions has found a job (`Looks.look_behind`). The claim of a
+    probe (`Probes`) leaves the mode as it is.
 
     `call` leads from RESTING to CALLED and from CHECKING to BUSY, `ask_for_look` from RESTING to CHECKING. CAREFUL
     ends with CALLED, after a claim of which no job was refused.
@@ -68,6 +71,7 @@ class Claimer:
         self.rests_since = 0.0  # the moment before the last look that saw no job; zero after a claim got all it wanted
         self.lease_ends = 0.0  # of the jobs that were claimed last, unless they are renewed
         self.refusals = Refusals("claimed")
+        self.probes = Probes(config)
         self._mode = Mode.CALLED
         self._config = config
         self._looks = Looks(config.queues, config.processes, lambda: self.refusals.left_out)
@@ -89,8 +93,12 @@ class Claimer:
         if self._mode in (Mode.RESTING, Mode.CHECKING):
             self._go_on(Mode.CHECKING)
 
-    def pass_over(self, paused: frozenset[str]) -> bool:
-        """Claim no jobs of the queues *paused*. Return whether one of them was not paused before."""
+    def pass_over(self, pauses: Sequence[Pause]) -> bool:
+        """Claim only probes from the queues that have *pauses*. Return whether one of them was not paused before."""
+        self.probes.learn(pauses)
+        if self.probes.to_probe:
+            self.ask_for_look()
+        paused = frozenset(pause.queue_name for pause in pauses)
         is_new = bool(paused - self._paused)
         if paused != self._paused:
             self._paused = paused
@@ -149,6 +157,8 @@ class Claimer:
         self.lease_ends = began + self._config.lease
         if self._mode is Mode.CAREFUL:
             return self._claim_carefully(connection, names, min(wanted, CAREFUL_JOBS))
+        if probe := self.probes.claim(connection, names, self.refusals.left_out):
+            return probe
         has_looked = self.is_checking or (self._mode is Mode.BUSY and self._pauses.must_look())
         jobs = self._look_and_claim(connection, names, wanted) if has_looked else self._claim(connection, names, wanted)
         if not jobs and not has_looked and self._pauses.may_look():

@@ -236,7 +236,7 @@ class ControlLoop:
             self._pacing.stalled()
         if now < self._retry_at:
             return self._seconds_to_sleep()
-        if self._has_to_look_up_pauses:
+        if self._has_to_look_up_pauses or now >= self._claimer.probes.look_at:
             if not self._heed_pauses():
                 return self._seconds_to_sleep()
             now = time.monotonic()  # it may have had to connect
@@ -254,17 +254,19 @@ class ControlLoop:
     def _heed_pauses(self) -> bool:
         """Look up which queues are paused, and start no more of their jobs. Return whether the database answered."""
         self._has_to_look_up_pauses = False  # first: it may be said again meanwhile
+        self._claimer.probes.report(self._session)
         try:
-            paused = self._rounds.paused_queues(self._config.backend)
+            pauses = self._rounds.pauses(self._config.backend)
         except psycopg.Error as error:
             self._has_to_look_up_pauses = True
             self._retry_at = time.monotonic() + self._rounds.recover_from(error)
             return False
-        if self._claimer.pass_over(paused):
+        if self._claimer.pass_over(pauses):
             self._release_unstarted()  # those of other queues are claimed again
         return True
 
     def _learn_from(self, finished: Sequence[JobInHand]) -> None:
+        self._claimer.probes.collect(finished)
         self._retirement.note_run(len(finished))
         self._pacing.finished(len(finished), sum(job.attempted.seconds for job in finished if job.attempted))
 
@@ -338,6 +340,7 @@ class ControlLoop:
         moments = [
             now + LONGEST_SLEEP_SECONDS,
             max(self._settler.next_at, self._retry_at),
+            max(self._claimer.probes.look_at, self._retry_at),
             self._reports.next_at,
             self._jobs.stale_at,
         ]

@@ -18,7 +18,7 @@ from ...statements import leases
 from ...statements.careful import savepoint, write_carefully
 from ...statements.database import is_about_rows, is_lock_conflict, is_refusal, is_right_missing, is_schema_missing
 from ...statements.lanes import Admitted, ring
-from ...statements.paused_queues import pauses
+from ...statements.paused_queues import Pause, pauses
 from ...statements.settle import settle
 from ..connection import Session
 from ..outages import Outage
@@ -130,14 +130,14 @@ class Rounds:
                 self._claimer.look_at_lanes()
                 logger.info("Released %d jobs whose claim was never confirmed.", len(jobs) - len(refused))
 
-    def paused_queues(self, backend: str) -> frozenset[str]:
-        """Return the queues of *backend* that are paused; none if this database does not know pauses yet."""
+    def pauses(self, backend: str) -> list[Pause]:
+        """Return the pauses of the queues of *backend*; none if this database does not know pauses yet."""
         try:
             with self._session.single() as connection:
-                return frozenset(pause.queue_name for pause in pauses(connection, backend))
+                return pauses(connection, backend)
         except psycopg.Error as error:
             if is_schema_missing(error) or is_right_missing(error):
-                return frozenset()
+                return []
             raise
 
     def recover_from(self, error: psycopg.Error) -> float:

@@ -1,4 +1,4 @@
-"""The part of upkeep that hears which queues people have paused, and has the children look that up."""
+"""The part of upkeep that hears which queues are paused, and has the children look that up."""
 
 import logging
 from collections.abc import Callable
@@ -60,6 +60,6 @@ class PausedQueues:
     def _log_changes(self, pauses: list[paused_queues.Pause]) -> None:
         for pause in pauses:
             if pause not in self._pauses:
-                logger.info("The queue %s.", pause)
+                logger.log(logging.WARNING if pause.is_outage else logging.INFO, "The queue %s.", pause)
         for queue_name in {pause.queue_name for pause in self._pauses} - {pause.queue_name for pause in pauses}:
             logger.info("The queue %r is no longer paused.", queue_name)

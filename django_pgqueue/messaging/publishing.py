@@ -1,0 +1,100 @@
+"""
+Enqueue the job of a message.
+
+What AMQP cannot carry is refused here, before any SQL. A broker would close the connection over it, and that looks like
+an outage.
+"""
+
+from collections.abc import Mapping
+from typing import Any
+from uuid import uuid4
+
+from asgiref.sync import sync_to_async
+
+from .. import tracing
+from ..conf import MAX_BROKER_NAME_BYTES, MAX_JOB_KEY_LENGTH, is_broker_name, is_job_key
+from ..keys import ON_FAILURE
+from ..tasks import rerouted
+from .sending import options_of, send_message
+
+# With this in front, no other job waits behind a message because its order_key is the same text.
+KEY_PREFIX = "message:"
+MAX_KEY_LENGTH = MAX_JOB_KEY_LENGTH - len(KEY_PREFIX)
+MAX_HEADERS = 100
+MAX_HEADERS_BYTES = 65_536  # they must fit into one frame, of 128 KiB in RabbitMQ
+
+
+def publish(
+    topic: str,
+    body: Any,
+    *,
+    key: str | None = None,
+    headers: Mapping[str, str] | None = None,
+    on_failure: str = "continue",
+    backend: str = "default",
+) -> str:
+    """
+    Have a message sent to the broker if the transaction commits that is open now. Return its id, a UUID as text.
+
+    The message arrives at least once, and every repeat has the same id. *topic* is its routing key, and *body* anything
+    that can be the argument of a task. Messages with one *key* are sent one at a time, in order. *on_failure* says what
+    follows when one of them has become a dead letter: ``"continue"`` with the next, or ``"wait"`` for a person.
+
+    Raises ``TypeError`` or ``ValueError`` for what cannot be sent, and ``ImproperlyConfigured`` if the *backend* has no
+    broker; each before any SQL.
+    """
+    options = options_of(backend)
+    if not topic or not is_broker_name(topic):
+        raise ValueError(f"A topic must be text of 1 to {MAX_BROKER_NAME_BYTES} bytes, not {topic!r:.80}.")
+    _check_order(key, on_failure)
+    if headers is not None:
+        _check_headers(headers)
+    order_key = None if key is None else KEY_PREFIX + key
+    task = rerouted(
+        send_message, backend=backend, queue_name=options.message_queue, order_key=order_key, on_failure=on_failure
+    )
+    message_id = str(uuid4())
+    task.enqueue(
+        topic=topic, body=body, message_id=message_id, key=key, headers={**tracing.headers(), **(headers or {})}
+    )
+    return message_id
+
+
+async def apublish(
+    topic: str,
+    body: Any,
+    *,
+    key: str | None = None,
+    headers: Mapping[str, str] | None = None,
+    on_failure: str = "continue",
+    backend: str = "default",
+) -> str:
+    """See publish()."""
+    return await sync_to_async(publish)(topic, body, key=key, headers=headers, on_failure=on_failure, backend=backend)
+
+
+def _check_order(key: str | None, on_failure: str) -> None:
+    if key is not None and not (is_job_key(key) and len(key) <= MAX_KEY_LENGTH):
+        raise ValueError(f"The key of a message must be text of 1 to {MAX_KEY_LENGTH} characters, not {key!r:.80}.")
+    if on_failure not in ON_FAILURE:
+        raise ValueError(f"on_failure must be {' or '.join(map(repr, ON_FAILURE))}, not {on_failure!r:.80}.")
+    if on_failure == "wait" and key is None:
+        raise ValueError("on_failure='wait' is for messages in order, so it needs a key.")
+
+
+def _check_headers(headers: Mapping[str, str]) -> None:
+    if not isinstance(headers, Mapping):
+        raise TypeError(f"headers must be a dictionary of texts, not {headers!r:.80}.")
+    if len(headers) > MAX_HEADERS:
+        raise ValueError(f"A message may have {MAX_HEADERS} headers, not {len(headers):,}. Put the data into its body.")
+    for name, value in headers.items():
+        if not name or not is_broker_name(name):
+            raise ValueError(f"A header's name must be text of 1 to {MAX_BROKER_NAME_BYTES} bytes, not {name!r:.80}.")
+        if not isinstance(value, str):
+            raise TypeError(f"The header {name!r} must be text, not {value!r:.80}.")
+    size = sum(len((name + value).encode(errors="replace")) for name, value in headers.items())
+    if size > MAX_HEADERS_BYTES:
+        raise ValueError(
+            f"The headers take {size:,} bytes, more than the {MAX_HEADERS_BYTES:,} that a message may have. "
+            "Put the data into its body."
+        )

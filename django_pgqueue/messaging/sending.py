@@ -1,0 +1,67 @@
+"""
+The task that hands a message to the broker.
+
+Rows name it by its path and its arguments by their names, so these stay as they are. The broker's address is in no row:
+a worker takes it from its own settings.
+"""
+
+import json
+from collections.abc import Callable
+from datetime import UTC
+from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
+
+from .. import tracing
+from ..compat import task_backends
+from ..conf import Options
+from ..exceptions import Unavailable
+from ..tasks import Context, Task
+
+
+class _UnboundTask(Task):
+    """A task that is defined before there are settings. It gets its backend and its queue when it is enqueued."""
+
+    def __post_init__(self) -> None:
+        """Leave the checks to the backend that enqueues it."""
+
+    @classmethod
+    def of(cls, function: Callable[..., Any]) -> Task:
+        return cls(func=function, priority=0, queue_name="", backend="", run_after=None, takes_context=True)
+
+
+@_UnboundTask.of
+def send_message(
+    context: Context, *, topic: str, body: Any, message_id: str, key: str | None, headers: dict[str, str]
+) -> None:
+    """Return when the broker has the message. Raises what `broker.send` raises."""
+    job = context.task_result
+    try:
+        options = options_of(job.backend)
+    except ImproperlyConfigured as error:  # a mistake in a deploy must not make a dead letter of every message
+        raise Unavailable(str(error)) from None
+    from . import broker  # only a project that sends messages has kombu
+
+    assert options.broker_url is not None and job.enqueued_at is not None
+    published_at = job.enqueued_at.astimezone(UTC)
+    ours = {**tracing.headers(), "published_at": published_at.isoformat(), **({} if key is None else {"key": key})}
+    message = broker.Message(
+        id=message_id,
+        exchange=options.broker_exchange,
+        topic=topic,
+        body=json.dumps(body, ensure_ascii=False).encode(),
+        headers={**ours, **headers},
+        timestamp=int(published_at.timestamp()),
+    )
+    broker.send(options.broker_url, message)
+
+
+def options_of(backend: str) -> Options:
+    """Return the options of the backend with this alias. Raises ``ImproperlyConfigured`` if they name no broker."""
+    options = Options.parse(backend, task_backends[backend].options)
+    if options.broker_url is None:
+        raise ImproperlyConfigured(
+            f"Messages need a broker. Set TASKS[{backend!r}]['OPTIONS']['BROKER_URL'], such as "
+            "'amqp://user:password@host/', or 'memory://' in tests."
+        )
+    return options

@@ -1,0 +1,100 @@
+"""
+What a child does about the outages of queues (`statements.outages`): it reports them, and takes turns at probing.
+
+While it knows of one, it looks up the pauses about once a second by itself. Its supervisor would not tell it of an
+outage that begins and ends between two of its own looks.
+"""
+
+import logging
+import time
+from collections.abc import Collection, Sequence
+
+import psycopg
+
+from ...exceptions import Unavailable
+from ...outcomes import UNAVAILABLE_SECONDS, Claim, Released
+from ...statements import outages
+from ...statements.claim import ClaimedJob, claim, due
+from ...statements.database import Connection
+from ...statements.paused_queues import Pause
+from ...statements.sweep import sweep
+from ..config import WorkerConfig
+from ..connection import Session
+from ..outages import describe
+from ..slots.job_in_hand import JobInHand
+from .owner_names import OwnerNames
+
+logger = logging.getLogger("django_pgqueue")
+
+LOOK_SECONDS = 1.0  # or POLL_SECONDS, if that is less
+
+INFINITY = float("inf")
+
+
+class Probes:
+    """
+    For one control loop. At the moment *look_at* it calls `report`, looks up the pauses and passes them to `learn`.
+
+    *to_probe* are the queues for which its next claim asks whether it is time for a probe.
+    """
+
+    def __init__(self, config: WorkerConfig) -> None:
+        self.look_at = INFINITY  # monotonic
+        self.to_probe: set[str] = set()
+        self._config = config
+        self._probes: dict[str, Claim] = {}  # the last one that this child has claimed, by queue
+        self._news: dict[str, str | None] = {}  # by queue: the reason of its outage, or None if that is over
+
+    def collect(self, finished: Sequence[JobInHand]) -> None:
+        """Learn from *finished* jobs which outages have begun, go on, or are over."""
+        for job in finished:
+            assert job.attempted is not None
+            outcome = job.attempted.outcome
+            if type(outcome) is Released:  # for any other reason, this says nothing about an outage
+                if isinstance(job.attempted.error, Unavailable):
+                    self._note(job.row.queue_name, outcome.reason)
+            elif self._probes and self._probes.get(job.row.queue_name) == job.claim:
+                del self._probes[job.row.queue_name]
+                self._note(job.row.queue_name, None)
+
+    def report(self, session: Session) -> None:
+        """Write what `collect` has learnt. It is tried once, so that it never holds up the jobs of other queues."""
+        while self._news:
+            queue_name, reason = self._news.popitem()
+            try:
+                with session.single() as connection:
+                    if reason is None:
+                        outages.end(connection, self._config.backend, queue_name)
+                    else:
+                        outages.report(connection, self._config.backend, queue_name, reason)
+            except psycopg.Error as error:
+                logger.warning("The outage of the queue %r cannot be written. %s", queue_name, describe(error))
+
+    def learn(self, pauses: Sequence[Pause]) -> None:
+        """Take note of the *pauses* that hold now. A queue that a person has paused, too, is not probed."""
+        away = {
+            pause.queue_name for pause in pauses if pause.is_outage and self._config.queues.serves(pause.queue_name)
+        }
+        self.to_probe = away - {pause.queue_name for pause in pauses if not pause.is_outage}
+        self.look_at = time.monotonic() + min(self._config.poll, LOOK_SECONDS) if away else INFINITY
+
+    def claim(self, connection: Connection, names: OwnerNames, left_out: Collection[int]) -> list[ClaimedJob]:
+        """Claim a probe, if it is time for one and no other child was first. Jobs that are *left_out* stay."""
+        while self.to_probe:
+            queue_name = self.to_probe.pop()
+            bands = sweep(connection, [queue_name])
+            due_bands = due(bands)
+            if not due_bands and any(band.due_in <= UNAVAILABLE_SECONDS for band in bands):
+                continue  # the last probe will be due again in a moment
+            if not outages.take_probe(connection, self._config.backend, queue_name):
+                continue
+            names.claiming()
+            if jobs := claim(connection, due_bands, names.current, 1, self._config.lease, left_out):
+                self._probes[queue_name] = jobs[0].claim
+                return jobs
+            self._note(queue_name, None)  # no job waits, so nobody could ever find out
+        return []
+
+    def _note(self, queue_name: str, reason: str | None) -> None:
+        self._news[queue_name] = reason
+        self.look_at = 0.0
