@@ -17,12 +17,12 @@ sys.path[:0] = [str(ROOT), str(ROOT / "example_project")]  # for private_postgre
 
 from psycopg.conninfo import conninfo_to_dict  # noqa: E402
 
-from . import backlog, drain, enqueue, horizon, idle, lanes, latency, mixed, notify, orm  # noqa: E402
+from . import admin, backlog, drain, enqueue, horizon, idle, lanes, latency, messages, mixed, notify, orm  # noqa: E402
 from .bench import Case, Options, measure  # noqa: E402
 from .machine import describe  # noqa: E402
 from .report import report  # noqa: E402
 from .server import Databases, find_pgbench, find_programs, private_server  # noqa: E402
-from .systems import PEERS, Ours, System  # noqa: E402
+from .systems import PEERS, Ours, Revision, System  # noqa: E402
 
 
 class Benchmark(NamedTuple):
@@ -44,6 +44,8 @@ BENCHMARKS = {
     "notify": Benchmark(notify.cases, add_ratios=notify.add_ratios),
     "mixed": Benchmark(mixed.cases),
     "lanes": Benchmark(lanes.cases, add_ratios=lanes.add_ratios),
+    "messages": Benchmark(messages.cases, add_ratios=messages.add_ratios),
+    "admin": Benchmark(admin.cases),
 }
 
 
@@ -56,7 +58,11 @@ def main(words: Sequence[str] | None = None) -> int:
     began = time.monotonic()
     with _databases(arguments, benchmark.settings(arguments.postgres)) as databases:
         options = Options(
-            systems=[kind(databases) for kind in (Ours, *(PEERS[name] for name in arguments.peers))],
+            systems=[
+                Ours(databases),
+                *(Revision(databases, revision) for revision in arguments.revision),
+                *(PEERS[name](databases) for name in arguments.peers),
+            ],
             databases=databases,
             pgbench=find_pgbench(arguments.postgres),
             runs=arguments.runs,
@@ -132,6 +138,13 @@ def _arguments(words: Sequence[str] | None) -> argparse.Namespace:
 def _add_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--peers", type=_peers, default=[], metavar="NAME,...", help=f"measure these, too: {', '.join(PEERS)}"
+    )
+    parser.add_argument(
+        "--revision",
+        action="append",
+        default=[],
+        metavar="COMMIT",
+        help="measure this project as it was then, too; may be repeated",
     )
     parser.add_argument("--json", type=Path, metavar="FILE", help="write the results there")
     parser.add_argument("--runs", type=int, default=3, metavar="N", help="of each case (default: 3)")

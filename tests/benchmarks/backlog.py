@@ -34,18 +34,21 @@ SELECT 'default', 'default', 'tests.benchmarks.project.tasks.noop', jsonb_build_
 
 
 def cases(options: Options) -> list[Case]:
-    ours = next(system for system in options.systems if isinstance(system, Ours))
-
     @cache
-    def filled(name: str) -> str:
+    def filled(system: System, name: str) -> str:
         """A database for all runs: it takes a minute to fill."""
-        return _fill(ours, name, QUICK if options.quick else 1)
+        return _fill(system, name, QUICK if options.quick else 1)
 
-    return [Case(ours.name, name, partial(_claims, ours, filled, name)) for name in SIZES if options.wants(name)]
+    return [
+        Case(ours.name, name, partial(_claims, ours, filled, name))
+        for name in SIZES
+        for ours in options.ours
+        if options.wants(name)
+    ]
 
 
 def add_ratios(results: list[dict[str, Any]]) -> None:
-    found = {result["variant"]: result for result in results if "error" not in result}
+    found = {result["variant"]: result for result in results if "error" not in result and result["system"] == Ours.name}
     if {"empty", "full"} <= found.keys():
         names = [f"claim_{limit}_ms" for limit in LIMITS]
         found["full"]["over_empty"] = round(max(found["full"][name] / found["empty"][name] for name in names), 3)
@@ -64,8 +67,8 @@ def _fill(system: System, name: str, part: int) -> str:
     return database
 
 
-def _claims(system: System, filled: Callable[[str], str], name: str) -> Figures:
-    stage = Stage(system, system.idle, filled(name))
+def _claims(system: System, filled: Callable[[System, str], str], name: str) -> Figures:
+    stage = Stage(system, system.idle, filled(system, name))
     before = system.waiting(stage.database)
     stage.settle_down()
     figures = stage.drive("claims", CLAIMS, *LIMITS)

@@ -20,7 +20,7 @@ import psycopg
 from .processes import Driver, Workers, running
 from .record import Records
 from .server import Databases, Pgbench
-from .systems import System, Variant
+from .systems import Ours, System, Variant
 
 SCRIPTS = Path(__file__).parent / "pgbench"
 
@@ -43,6 +43,11 @@ class Options:
     variants: Sequence[str] = ()
     quick: bool = False
     minutes: float = 0.0
+
+    @property
+    def ours(self) -> list[System]:
+        """This project as it is, and then its other revisions."""
+        return [system for system in self.systems if isinstance(system, Ours)]
 
     def wants(self, variant: str) -> bool:
         return not self.variants or variant in self.variants

@@ -42,6 +42,18 @@ def node_with(name: str, packages: Sequence[str]) -> tuple[str, Path]:
     return os.fspath(modules / ".bin/node"), modules
 
 
+def package_at(revision: str) -> tuple[str, Path]:
+    """Return the short id of a *revision* of this repository, and a folder with the package as it was then."""
+    commit = _run("git", "-C", ROOT, "rev-parse", "--short", f"{revision}^{{commit}}").strip()
+
+    def install(folder: Path) -> None:
+        folder.mkdir()
+        _run("git", "-C", ROOT, "archive", "--output", folder / "package.zip", commit, "django_pgqueue")
+        shutil.unpack_archive(folder / "package.zip", folder)
+
+    return commit, _folder(commit, [commit], install)
+
+
 def _folder(name: str, packages: Sequence[str], install: Callable[[Path], None]) -> Path:
     folder = home() / name
     wanted = "\n".join(packages)
@@ -55,7 +67,8 @@ def _folder(name: str, packages: Sequence[str], install: Callable[[Path], None])
     return folder
 
 
-def _run(*command: str | Path) -> None:
+def _run(*command: str | Path) -> str:
     done = subprocess.run([*map(os.fspath, command)], capture_output=True, text=True)
     if done.returncode:
         raise RuntimeError(f"{' '.join(map(str, command))} failed:\n{done.stdout}{done.stderr}")
+    return done.stdout

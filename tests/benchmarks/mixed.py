@@ -9,7 +9,7 @@ alone (`own-queue`).
 from functools import partial
 
 from .bench import Case, Figures, Options, Stage, percentile
-from .systems import Ours, System, Variant
+from .systems import System, Variant
 
 # Milliseconds of ten jobs that follow each other: with 25 a second, one of 2,000 ms begins every 0.4 s.
 PATTERN = (0, 5, 0, 50, 5, 0, 5, 0, 5, 2_000)
@@ -19,11 +19,11 @@ SECONDS, QUICK_SECONDS = 30, 8
 
 
 def cases(options: Options) -> list[Case]:
-    ours = next(system for system in options.systems if isinstance(system, Ours))
     seconds = QUICK_SECONDS if options.quick else SECONDS
     return [
         Case(ours.name, name, partial(_mixed, ours, name == "own-queue", seconds))
         for name in ("mixed", "own-queue")
+        for ours in options.ours
         if options.wants(name)
     ]
 

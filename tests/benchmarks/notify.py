@@ -37,11 +37,11 @@ RETURNING id, created_at
 def cases(options: Options) -> list[Case]:
     if options.pgbench is None:
         return []
-    ours = next(system for system in options.systems if isinstance(system, Ours))
     seconds = QUICK_SECONDS if options.quick else SECONDS
     return [
         Case(ours.name, name, partial(_commits, options, ours, name, seconds))
         for name in _names()
+        for ours in options.ours
         if options.wants(name)
     ]
 
@@ -52,7 +52,7 @@ def _names() -> list[str]:
 
 
 def add_ratios(results: list[dict[str, Any]]) -> None:
-    found = {result["variant"]: result for result in results if "commits_per_s" in result}
+    found = {result["variant"]: result for result in results if "error" not in result and result["system"] == Ours.name}
     if plain := found.pop("plain", None):
         for result in found.values():
             result["over_plain"] = round(result["commits_per_s"] / plain["commits_per_s"], 3)

@@ -25,7 +25,7 @@ def cases(options: Options) -> list[Case]:
         for slots in SLOTS:
             for system in options.systems:
                 jobs = options.jobs or system.orm_jobs // (QUICK if options.quick else 1)
-                if isinstance(system, Ours):
+                if system.name == Ours.name:
                     found.append(Case(LOOP, f"{kind}-{slots}", partial(_loop, system, shape, slots, jobs)))
                 variant = system.with_slots(slots)
                 for name, age in AGES.items():

@@ -13,6 +13,11 @@ Result = dict[str, Any]
 
 # Heads of columns, in their order; what is not here is not in the tables.
 FIGURES = {
+    "page_ms": "ms",
+    "statements": "statements",
+    "longest_ms": "the longest, ms",
+    "messages_per_s": "messages/s",
+    "over_kombu": "of four threads",
     "jobs_per_s": "jobs/s",
     "cpu_us_per_job": "worker's CPU, µs/job",
     "python_us_per_job": "child's CPU less the call, µs/job",
@@ -99,6 +104,7 @@ GOALS = (
     Goal("lanes", ("in-order", "over_commits"), None, "≥", 0.1),
     Goal("lanes", ("pinned", "last_over_first"), None, "≥", 0.9),
     Goal("lanes", ("beside-parked", "over_none"), None, "≥", 0.95),
+    Goal("messages", ("plain", "over_kombu"), None, "≥", 0.5),
     Goal("mixed", ("mixed", "p95_ms"), (OURS, "own-queue", "p95_ms"), "≤", 1.5),
 )
 

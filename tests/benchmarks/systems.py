@@ -15,7 +15,7 @@ from importlib.metadata import version
 from pathlib import Path
 from typing import Any
 
-from .environments import ROOT, node_with, python_with
+from .environments import ROOT, node_with, package_at, python_with
 from .processes import Driver
 from .server import Databases
 
@@ -153,6 +153,24 @@ class Ours(_OnDjango):
         chosen = variant.options.get("flags", ()) if self.flags is None else self.flags
         flags = [*chosen, "--processes", str(variant.processes)]
         return [[sys.executable, "-m", "django", "runworker", *flags]]
+
+
+class Revision(Ours):
+    """This project as it was at a *revision* of git, with today's benchmarks."""
+
+    def __init__(self, databases: Databases, revision: str) -> None:
+        super().__init__(databases)
+        self.name, self._folder = package_at(revision)
+
+    def environment(self, database: str, variant: Variant | None = None, **more: str) -> dict[str, str]:
+        # Without PYTHONSAFEPATH the working directory would come first, and with it today's package.
+        paths = {"PYTHONPATH": f"{self._folder}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"}
+        return super().environment(database, variant, BENCH_SYSTEM=Ours.name, **paths, **more)
+
+    def install(self, database: str) -> None:
+        super().install(database)
+        if self.databases.value(database, "SELECT to_regclass('pgqueue_job_lane')") is None:
+            self.waiting_sql = Ours.waiting_sql.replace("lane IS NOT NULL", "false")
 
 
 class DjangoTasksDb(_OnDjango):

@@ -41,6 +41,12 @@ def main(words: list[str]) -> None:
             from .claims import time_claims
 
             answer(**time_claims(int(count), map(int, limits)))
+        case ["page", url]:
+            from .pages import time_page
+
+            answer(**time_page(url))
+        case ["publish", topic, count, keys]:
+            _publish(topic, int(count), int(keys))
         case _:
             connection.ensure_connection()
             enqueue(words, TASK.enqueue, _bulk)
@@ -60,6 +66,15 @@ def _bulk(numbers: range) -> None:
         with transaction.atomic():
             for number in numbers:
                 TASK.enqueue(number)
+
+
+def _publish(topic: str, count: int, keys: int) -> None:
+    from django_pgqueue import publish
+
+    with transaction.atomic():
+        for number in range(count):
+            publish(topic, {"order": number}, key=f"order:{number % keys}" if keys else None)
+    answer()
 
 
 def _call(count: int) -> None:

@@ -57,6 +57,25 @@ elif SYSTEM == "django-q2":
         "max_attempts": 1,
     }
 
+if OPTIONS.get("admin"):
+    ALLOWED_HOSTS = ["testserver"]
+    INSTALLED_APPS += [f"django.contrib.{name}" for name in ("admin", "auth", "messages", "sessions")]
+    MIDDLEWARE = [
+        "django.contrib.sessions.middleware.SessionMiddleware",
+        "django.contrib.auth.middleware.AuthenticationMiddleware",
+        "django.contrib.messages.middleware.MessageMiddleware",
+    ]
+    ROOT_URLCONF = "tests.benchmarks.project.urls"
+    STATIC_URL = "static/"
+    _processors = ["django.template.context_processors.request", "django.contrib.auth.context_processors.auth"]
+    TEMPLATES = [
+        {
+            "BACKEND": "django.template.backends.django.DjangoTemplates",
+            "APP_DIRS": True,
+            "OPTIONS": {"context_processors": _processors},
+        }
+    ]
+
 # Django logs the start and the end of each task at INFO. Only the variant that is about that leaves it on.
 if OPTIONS.get("logging") != "default":
     LOGGING = {

@@ -1,0 +1,49 @@
+"""
+admin: how long its pages take on ten million jobs.
+
+Nine million are done, 900,000 wait, 50,000 are dead letters, 50,000 stand in a thousand lanes, and a few run, are held
+or were cancelled. Eight workers have left a day of figures for twenty tasks. `page_ms` is the median of eleven requests,
+rendering included, `statements` how many each sends, and `longest_ms` the longest of them all.
+"""
+
+from collections.abc import Callable
+from functools import cache, partial
+
+from .bench import SCRIPTS, Case, Figures, Options, Stage
+from .systems import System, Variant
+
+JOBS = 10_000_000
+QUICK = 20  # a twentieth
+WITH_ADMIN = Variant(options={"admin": True})
+STATUSES = ("pending", "blocked", "held", "running", "done", "failed", "cancelled")
+PAGES = {
+    "overview": "",
+    "all": "job/",
+    **{status: f"job/?status={status}" for status in STATUSES},
+    "pending-of-a-queue": "job/?status=pending&queue=email",
+    "rare-task": "job/?task=shop.tasks.rare",
+    "rare-task-pending": "job/?task=shop.tasks.rare&status=pending",
+    "rare-task-everywhere": "job/?task=shop.tasks.rare&everywhere=1",
+    "dead-letters": "job/dead-letters/",
+    "job": "job/200/change/",
+    "workers": "worker/",
+}
+
+
+def cases(options: Options) -> list[Case]:
+    ours = options.systems[0]
+    filled = cache(partial(_fill, ours, options.jobs or JOBS // (QUICK if options.quick else 1)))
+    return [Case(ours.name, name, partial(_open, ours, filled, PAGES[name])) for name in PAGES if options.wants(name)]
+
+
+def _fill(system: System, jobs: int) -> str:
+    stage = Stage(system, WITH_ADMIN)
+    stage.drive("install")
+    system.databases.value(stage.database, (SCRIPTS / "admin.sql").read_text().replace(":jobs", str(jobs)))
+    system.databases.value(stage.database, "VACUUM")
+    stage.settle_down()
+    return stage.database
+
+
+def _open(system: System, filled: Callable[[], str], page: str) -> Figures:
+    return Stage(system, WITH_ADMIN, filled()).drive("page", f"/django_pgqueue/{page}")
