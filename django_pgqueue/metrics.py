@@ -3,6 +3,8 @@ The stats as metrics for Prometheus, in the words of ``prometheus-client``.
 
 Counters and histograms begin anew at midnight, UTC. To Prometheus that looks like the restart of a process, with which
 its functions reckon. The alternative would be a sum over all time, which somebody would have to keep.
+
+Labels have a bound, because a project may have a queue for each of its customers.
 """
 
 from collections import defaultdict
@@ -10,11 +12,13 @@ from collections.abc import Iterable, Iterator
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
-from .figures import BOUNDS, Figures, Histogram
+from .figures import BOUNDS, MAX_TASKS, OTHERS, Figures, Histogram
 from .managers import jobs_database
 from .models import Job
 from .problems import reading
 from .stats import QueueStats
+
+MAX_QUEUES = 200
 
 # What a queue has: the metric, its help, and how it is read.
 GAUGES = {
@@ -41,8 +45,21 @@ class StatsCollector:
     def collect(self) -> Iterator[Metric]:
         with reading(jobs_database(Job)):
             queues, counted = Job.objects.stats().queues, Job.objects.counted_today()
-        yield from _gauges(queues)
-        yield from _counted(counted)
+        yield from _gauges(sorted(queues, key=_urgency)[:MAX_QUEUES])
+        yield from _counted(_bounded(counted))
+
+
+def _urgency(queue: QueueStats) -> tuple[bool, bool, float]:
+    """Sort the queues first that alerts are about."""
+    return not queue.has_outage, not queue.failed, -(queue.oldest_seconds or 0)
+
+
+def _bounded(figures: Figures) -> Figures:
+    """Let the first tasks of the day keep their labels. The busiest would change, and then counters would fall."""
+    bounded = Figures()
+    for place, (labels, counts) in enumerate(figures):
+        bounded.of(*labels if place < MAX_TASKS else (OTHERS, OTHERS)).add(counts)
+    return bounded
 
 
 def _gauges(queues: Iterable[QueueStats]) -> Iterator[Metric]:

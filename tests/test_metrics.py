@@ -14,7 +14,7 @@ from django.test import Client
 from django.urls import path
 from prometheus_client.parser import text_string_to_metric_families
 
-from django_pgqueue import views
+from django_pgqueue import metrics, views
 from django_pgqueue.models import Job
 from tests.app.tasks import refuse_order
 from tests.documents import ROOT
@@ -60,6 +60,21 @@ def test_it_tells_what_is_in_the_queues_and_what_has_ended():
     assert found["pgqueue_last_dead_letter_timestamp_seconds", "email"] > 1_700_000_000
     assert found["pgqueue_attempts_total", "default", "done", "shop.tasks.send_receipt"] == 7
     assert found["pgqueue_wait_duration_seconds_bucket", "+Inf", "default"] == 0
+
+
+def test_labels_have_a_bound_and_no_attempt_is_lost_by_it(monkeypatch):
+    monkeypatch.setattr(metrics, "MAX_TASKS", 2)
+    monkeypatch.setattr(metrics, "MAX_QUEUES", 2)
+    for number in range(1, 6):
+        append(queue_name=f"customer-{number}", done=number)
+    enqueue_jobs(1, queue_name="customer-5")
+    fail(queue_name="customer-4")
+
+    found = samples()
+
+    done = {key[1]: count for key, count in found.items() if key[0] == "pgqueue_attempts_total" and "done" in key}
+    assert done == {"customer-1": 1, "customer-2": 2, "(others)": 12}
+    assert {key[1] for key in found if key[0] == "pgqueue_due_jobs"} == {"customer-4", "customer-5"}
 
 
 @pytest.mark.parametrize(

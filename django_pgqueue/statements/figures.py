@@ -67,6 +67,7 @@ SINCE_SQL = """
 SELECT date_part('epoch', at), tasks::text
   FROM django_pgqueue_figures
  WHERE at >= to_timestamp(%(since)s::float8)
+ ORDER BY at
 """
 
 QUEUES_NOW_SQL = """
@@ -143,7 +144,7 @@ def clock(connection: Connection) -> float:
 
 
 def appended_since(connection: Connection, since: float) -> list[tuple[float, str]]:
-    """Return when each row was appended, and its figures as JSON."""
+    """Return when each row was appended, and its figures as JSON; the oldest first."""
     return fetch(connection, SINCE_SQL, {"since": since})
 
 
