@@ -10,8 +10,8 @@ from django.db.migrations.loader import MigrationLoader
 from django_pgqueue.problems import doctor
 from django_pgqueue.statements.doctor import Settings, Table
 
-from .helpers import enqueue, here, pid_of, second_connection, sql
-from .test_health import be_a_worker
+from .helpers import claim_one, enqueue, here, pid_of, second_connection, sql
+from .test_health import be_a_worker, wait_for
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -39,6 +39,21 @@ def test_a_healthy_queue_has_nothing(answer):
     enqueue()
 
     assert answer() == (0, "Nothing is wrong.\n")
+
+
+def test_free_slots_are_named_while_jobs_wait_in_a_queue_that_their_worker_does_not_serve():
+    be_a_worker("mailer", named=["email"])
+    be_a_worker("others", excluded=["email"])
+    enqueue(queue_name="email")
+    claim_one("mailer:1")
+    waiting = enqueue(queue_name="slow")
+    assert "unused_slots" not in findings()
+
+    wait_for(waiting, 600)
+
+    assert findings()["unused_slots"].text == (
+        "Worker mailer has 3 of 4 slots free, and does not serve the queue 'slow', where a job has waited for 10 min."
+    )
 
 
 def test_jobs_that_this_release_cannot_run_are_named_before_a_deploy(answer):

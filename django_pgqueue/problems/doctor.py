@@ -13,7 +13,7 @@ from django.db.migrations.executor import MigrationExecutor
 from .. import registry
 from ..models import Job, JobAttempt
 from ..payload import check_call
-from ..statements import doctor
+from ..statements import doctor, health
 from ..statements.database import Connection
 from ..statements.doctor import Call, Holder, Settings, Table
 from ..statements.sessions import Session
@@ -21,10 +21,12 @@ from ..worker.connection import is_pooled
 from . import find_problems, reading
 from .locks import holder_text
 from .problem import Problem, Severity, quoted, span
+from .question import SILENT_AFTER_SECONDS, serves
 
 MANY_DEAD_ROWS = 10_000  # fewer are no reason to look for who keeps them
 OLD_SNAPSHOT_SECONDS = 300.0
 CLOCK_SKEW_SECONDS = 2.0
+LONG_WAIT_SECONDS = 60.0  # while no job waits so long, free slots are a reserve
 BIG_BYTES = 100 * 1024**2  # what is smaller may be as bloated as it likes
 BLOATED_ROW_BYTES = 10_000  # longer values are stored elsewhere
 BLOATED_ENTRY_BYTES = 500
@@ -48,6 +50,7 @@ def examine(alias: str) -> list[Problem]:
         found += _vacuum(connection, settings, tables)
         found += _indexes(connection)
         found += _pooler(alias)
+        found += _unused_slots(connection, alias)
     found += examine_tasks(alias)
     order = list(Severity)
     return sorted(found, key=lambda problem: order.index(problem.severity))
@@ -241,3 +244,26 @@ def _pooler(alias: str) -> Iterator[Problem]:
             "Web processes may use any. If workers use one, it must be in session mode: otherwise they hear no "
             "notifications, and jobs start up to POLL_SECONDS later.",
         )
+
+
+def _unused_slots(connection: Connection, alias: str) -> Iterator[Problem]:
+    """Yield the workers that have free slots while jobs wait in a queue which they do not serve."""
+    waits = {
+        queue.queue_name: seconds
+        for queue in Job.objects.db_manager(alias).stats().queues
+        if (seconds := queue.oldest_seconds or 0) > LONG_WAIT_SECONDS and not (queue.is_paused or queue.has_outage)
+    }
+    for worker in health.reported_workers(connection):
+        others = [name for name in waits if not serves(worker, name)]
+        if not others or worker.seen_for > SILENT_AFTER_SECONDS:
+            continue
+        if (free := worker.concurrency - health.count_running_of(connection, worker)) > 0:
+            name = max(others, key=waits.__getitem__)
+            yield Problem(
+                "unused_slots",
+                Severity.INFO,
+                f"Worker {worker.name} has {free} of {worker.concurrency} slots free, and does not serve the queue "
+                f"{quoted(name)}, where a job has waited for {span(waits[name])}.",
+                "Unless they are meant as a reserve, change its --queue or --exclude-queue, or move slots to a worker "
+                "of that queue.",
+            )
