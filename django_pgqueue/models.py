@@ -140,6 +140,12 @@ class Job(models.Model):
             models.Index(
                 F("finished_at").desc(), F("id").desc(), name="pgqueue_job_failed", condition=Q(status=Status.FAILED)
             ),
+            # People look for these few jobs among millions. Jobs that nobody holds or cancels are never in it.
+            models.Index(
+                fields=["status", "id"],
+                name="pgqueue_job_aside",
+                condition=Q(status__in=(Status.HELD, Status.CANCELLED)),
+            ),
             # The order of a lane. Both columns ascend, so that a look can begin at any place.
             models.Index(
                 "lane",

@@ -2,13 +2,14 @@
 
 import re
 from datetime import timedelta
+from html import unescape
 
 import pytest
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from django_pgqueue.admin import dead_letters, filters, lists
+from django_pgqueue.admin import dead_letters, filters, lists, search
 from django_pgqueue.models import Job
 
 from .admin_pages import (
@@ -119,16 +120,16 @@ def test_tabs_have_no_numbers_where_these_would_be_about_other_jobs_than_the_lis
 def test_a_number_that_may_be_too_low_has_a_plus(admin, monkeypatch):
     monkeypatch.setattr(lists, "COUNTED_ROWS", 3)
     monkeypatch.setattr(lists, "NEWEST_ROWS", 6)
-    make_jobs(5, "held")
+    make_jobs(5, "done")
     make_jobs(4, "pending")
     make_job("failed")
 
-    tabs = tabs_of(admin.get(LIST))
+    tabs = tabs_of(admin.get(LIST + "?status=blocked"))
 
     assert tabs["pending"] == "3+"
     assert tabs["failed"] == "1"
-    assert tabs["held"] == "1+"  # one of the newest six jobs
-    assert tabs["done"] == ""  # nobody knows
+    assert tabs["done"] == "1+"  # one of the newest six jobs
+    assert tabs["blocked"] == ""  # nobody knows
 
 
 def test_all_numbers_come_from_one_statement_of_which_each_part_is_bounded(admin):
@@ -138,7 +139,7 @@ def test_all_numbers_come_from_one_statement_of_which_each_part_is_bounded(admin
         admin.get(LIST)
 
     [counts] = [sql for sql in map(sql_of, statements) if "count(*)" in sql]
-    assert counts.count("FROM django_pgqueue_job") == counts.count("LIMIT") == 4
+    assert counts.count("FROM django_pgqueue_job") == counts.count("LIMIT") == 6
 
 
 # Filters
@@ -260,6 +261,40 @@ def test_a_job_is_found_by_its_key(admin, term):
     wanted = make_job(job_key=term.removeprefix("key:"))
 
     assert shown_ids(admin.get(LIST, {"q": term})) == [wanted.pk]
+
+
+@pytest.mark.parametrize("query", ["task=shop.tasks.rare", "q=shop.tasks.rare", "task=shop.tasks.rare&status=pending"])
+def test_what_no_index_finds_is_looked_for_among_the_newest_jobs_and_on_request_among_all(admin, monkeypatch, query):
+    monkeypatch.setattr(search, "SLICE_ROWS", 3)
+    ids = make_jobs(10)[::-1]
+    rare = [ids[place] for place in (0, 2, 3, 5, 6, 9)]  # at both ends of each slice
+    Job.objects.filter(pk__in=rare).update(task_path="shop.tasks.rare")
+
+    newest = admin.get(f"{LIST}?{query}")
+    [link] = re.findall(r'<a href="([^"]*)">Search all jobs', text_of(newest))
+    everywhere = admin.get(LIST + unescape(link))
+
+    assert (shown_ids(newest), shown_ids(everywhere)) == (rare[:2], rare)
+    assert "Only the newest 3 jobs were searched." in text_of(newest)
+    assert "were searched" not in text_of(everywhere)
+
+
+@pytest.mark.parametrize("query", ["status=held", "status=held&queue=default", "q={id}"])
+def test_what_an_index_finds_is_found_however_old_it_is(admin, monkeypatch, query):
+    monkeypatch.setattr(search, "SLICE_ROWS", 3)
+    old = make_job("held")
+    make_jobs(10, "done")
+
+    response = admin.get(f"{LIST}?{query.format(id=old.pk)}")
+
+    assert shown_ids(response) == [old.pk]
+    assert "were searched" not in text_of(response)
+
+
+def test_pending_jobs_are_listed_in_the_order_in_which_they_will_run(admin):
+    first, second, urgent = make_job(), make_job(), make_job(priority=9)
+
+    assert shown_ids(admin.get(LIST + "?status=pending")) == [urgent.pk, first.pk, second.pk]
 
 
 def test_the_list_asks_few_statements_whatever_it_is_filtered_by(admin):

@@ -543,3 +543,9 @@ def test_the_jobs_of_effects_are_found_by_the_primary_key(table):
     check(table, effects.FIND_EFFECT_SQL, parameters, job=[PRIMARY_KEY], buffers=20)
     parameters = {"after": 0, "limit": 1_000, "older_than": effects.KEPT_SECONDS}
     check(table, effects.PRUNE_EFFECTS_SQL, parameters, job=[PRIMARY_KEY], buffers=40)
+
+
+@pytest.mark.parametrize("status", ["held", "cancelled"])
+def test_the_few_jobs_that_people_have_set_aside_are_listed_off_their_index(table, status):
+    newest = f"SELECT id FROM django_pgqueue_job WHERE status = '{status}' ORDER BY id DESC LIMIT 10000"
+    check(table, newest, {}, job=["pgqueue_job_aside"], buffers=10)

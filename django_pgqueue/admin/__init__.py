@@ -21,7 +21,7 @@ from datetime import timedelta
 from typing import Any
 
 from django.contrib import admin
-from django.contrib.admin.views.main import PAGE_VAR, ChangeList
+from django.contrib.admin.views.main import PAGE_VAR, SEARCH_VAR, ChangeList
 from django.core.exceptions import PermissionDenied
 from django.db import connections, models
 from django.db.models import Q
@@ -43,7 +43,7 @@ from ..states import MOMENTS, Status
 from ..worker.child.owner_names import worker_of
 from . import dead_letters, effects, frames, page, paused_queues, schedules, waiting  # noqa: F401 (registers pages)
 from .filters import ErrorFilter, FingerprintFilter, QueueFilter, StatusFilter, TaskFilter, TimeFilter
-from .lists import CappedPaginator, JobChangeList, urgent_ids
+from .lists import EVERYWHERE_VAR, CappedPaginator, JobChangeList, is_indexed, urgent_ids
 from .readonly import ReadOnlyAdmin
 from .verbs import VerbsAdmin
 from .words import DISCARD, REQUEUE
@@ -124,15 +124,22 @@ class JobAdmin(VerbsAdmin):
 
     def get_paginator(self, request: HttpRequest, queryset: models.QuerySet, *args: Any, **kwargs: Any) -> Any:
         paginator: Any = super().get_paginator(request, queryset, *args, **kwargs)
-        if queryset.model is self.model and not set(request.GET) - {PAGE_VAR}:  # also asked for the history of a job
+        if queryset.model is not self.model:  # the history of a job
+            return paginator
+        if not set(request.GET) - {PAGE_VAR, EVERYWHERE_VAR}:
             paginator.first_ids = urgent_ids(queryset)
+        term = request.GET.get(SEARCH_VAR, "").strip()
+        paginator.indexed = (
+            _is_id(term) or term.startswith(waiting.LANE_PREFIX) or is_indexed(self.get_queryset(request), request.GET)
+        )
+        paginator.everywhere = EVERYWHERE_VAR in request.GET
         return paginator
 
     def get_search_results(
         self, request: HttpRequest, queryset: models.QuerySet, search_term: str
     ) -> tuple[models.QuerySet, bool]:
         term = search_term.strip()
-        if term.isascii() and term.isdigit() and len(term) <= 19:
+        if _is_id(term):
             queryset = queryset.filter(pk=int(term))  # with "=id" Django would compare texts, without an index
         elif term.startswith(KEY_PREFIX):
             queryset = queryset.filter(job_key=term.removeprefix(KEY_PREFIX))
@@ -310,3 +317,7 @@ class WorkerAdmin(ReadOnlyAdmin):
     @admin.display(description=_("last turn at"), ordering="turned_at")
     def turned(self, worker: Worker) -> str | None:
         return None if worker.turned_at is None else page.time_text(worker.turned_at)
+
+
+def _is_id(term: str) -> bool:
+    return term.isascii() and term.isdigit() and len(term) <= 19

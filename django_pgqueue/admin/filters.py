@@ -93,6 +93,14 @@ class StatusFilter(ExactFilter):
     def lookups(self, request: HttpRequest, model_admin: Any) -> Any:
         return Status.choices
 
+    def matching(self, queryset: models.QuerySet, value: str) -> models.QuerySet:
+        return queryset.filter(with_status(value))
+
+
+def with_status(status: str) -> models.Q:
+    """Return the condition for jobs with *status*, as its index has it. Every blocked job has a lane."""
+    return models.Q(status=status, lane__isnull=False) if status == Status.BLOCKED else models.Q(status=status)
+
 
 class QueueFilter(ExactFilter):
     """Offers the queues in TASKS, and those with pending jobs."""

@@ -2,20 +2,20 @@
 The list of jobs, made for tables of any size: its counts are limited, and it is sorted as an index is.
 
 The list of all jobs begins with those that matter now: what has been running for longest, and what failed in the last
-24 hours. The newest jobs follow.
+24 hours. The newest jobs follow. Pending and blocked jobs are listed in the order in which they will run.
 
-A count stops at COUNTED_ROWS. The tabs above the list have the number of jobs in each status. Pending, running and
-failed jobs are counted by their indexes. For the other statuses only the newest NEWEST_ROWS jobs are looked at. A
-number that may be too low has a plus sign, and a zero that may be wrong is not shown.
+A count stops at COUNTED_ROWS. The tabs above the list have the number of jobs in each status. Done and blocked jobs are
+counted among the newest NEWEST_ROWS jobs, the others by their indexes. A number that may be too low has a plus sign,
+and a zero that may be wrong is not shown.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
 from functools import cached_property
 from typing import Any, NamedTuple, cast
 
 from django.contrib.admin import SimpleListFilter
-from django.contrib.admin.views.main import ChangeList
+from django.contrib.admin.views.main import ALL_VAR, PAGE_VAR, ChangeList
 from django.core.paginator import EmptyPage, Page, Paginator
 from django.db import connections, models
 from django.db.models.expressions import Combinable
@@ -28,13 +28,24 @@ from ..functions import ClockTimestamp
 from ..statements.database import Connection, fetch
 from ..states import Status
 from ..stats import AtLeast, count_text
+from . import search
+from .filters import with_status
 
 COUNTED_ROWS = 10_000
 NEWEST_ROWS = 20_000
 URGENT_ROWS = 15  # of each kind: so the newest jobs are on the first page, too
 BIG_COLUMNS = ("args", "kwargs", "return_value")  # up to 1 MB each
+EVERYWHERE_VAR = "everywhere"  # in the URL: search all jobs, not only the newest
 
-# The last five columns are about the newest jobs. Their subquery has no condition on the status, so that the planner
+# The orders of the indexes. By the primary key, a query would read all jobs that were done since. Few jobs run.
+ORDERS: dict[Any, list[str | Combinable]] = {
+    Status.PENDING: ["queue_name", "-priority", "available_at", "pk"],
+    Status.BLOCKED: ["lane", models.F("priority") * -1, "pk"],
+    Status.RUNNING: ["claimed_at", "pk"],
+    Status.FAILED: ["-finished_at", "-pk"],
+}
+
+# The last three columns are about the newest jobs. Their subquery has no condition on the status, so that the planner
 # always reads them by the primary key.
 COUNT_SQL = """
 SELECT (SELECT count(*) FROM (
@@ -46,11 +57,15 @@ SELECT (SELECT count(*) FROM (
        (SELECT count(*) FROM (
            SELECT FROM django_pgqueue_job WHERE status = 'failed' LIMIT %(counted)s
        ) AS failed) AS failed,
+       (SELECT count(*) FROM (
+           SELECT FROM django_pgqueue_job WHERE status = 'held' LIMIT %(counted)s
+       ) AS held) AS held,
+       (SELECT count(*) FROM (
+           SELECT FROM django_pgqueue_job WHERE status = 'cancelled' LIMIT %(counted)s
+       ) AS cancelled) AS cancelled,
        count(*) AS newest,
        count(*) FILTER (WHERE status = 'blocked') AS blocked,
-       count(*) FILTER (WHERE status = 'held') AS held,
-       count(*) FILTER (WHERE status = 'done') AS done,
-       count(*) FILTER (WHERE status = 'cancelled') AS cancelled
+       count(*) FILTER (WHERE status = 'done') AS done
   FROM (
     SELECT status
       FROM django_pgqueue_job
@@ -58,7 +73,7 @@ SELECT (SELECT count(*) FROM (
      LIMIT %(newest)s
   ) AS newest
 """
-INDEXED = (Status.PENDING, Status.RUNNING, Status.FAILED)
+INDEXED = (Status.PENDING, Status.RUNNING, Status.FAILED, Status.HELD, Status.CANCELLED)
 
 
 class Tab(NamedTuple):
@@ -79,13 +94,13 @@ def capped_count(rows: models.QuerySet, limit: int = COUNTED_ROWS) -> int:
 def status_counts(connection: Connection) -> dict[str, int]:
     """Return how many jobs of each status there are. A number that may be too low is an `AtLeast`."""
     parameters = {"counted": COUNTED_ROWS, "newest": NEWEST_ROWS}
-    pending, running, failed, newest, *others = fetch(connection, COUNT_SQL, parameters)[0]
+    pending, running, failed, held, cancelled, newest, *others = fetch(connection, COUNT_SQL, parameters)[0]
     of_newest = AtLeast if newest >= NEWEST_ROWS else int
     unindexed = [status for status in Status if status not in INDEXED]
     return {
         **{
             status: AtLeast(count) if count >= COUNTED_ROWS else count
-            for status, count in zip(INDEXED, (pending, running, failed), strict=True)
+            for status, count in zip(INDEXED, (pending, running, failed, held, cancelled), strict=True)
         },
         **{status: of_newest(count) for status, count in zip(unindexed, others, strict=True)},
     }
@@ -100,16 +115,31 @@ def urgent_ids(jobs: models.QuerySet) -> list[int]:
     return [pk for urgent in (running, failed) for pk in urgent.values_list("pk", flat=True)[:URGENT_ROWS]]
 
 
+def is_indexed(jobs: models.QuerySet, filters: Mapping[str, Any]) -> bool:
+    """Whether an index finds those of *jobs* that match the *filters* of a URL, without reading many others."""
+    status = filters.get("status")
+    others = {name for name, value in filters.items() if value} - {"status", PAGE_VAR, ALL_VAR, EVERYWHERE_VAR}
+    if others & {"error", "fingerprint"}:  # these find a list of ids
+        return True
+    if status not in (*INDEXED, Status.BLOCKED):
+        return status is None and not others
+    if not others or (status == Status.PENDING and others == {"queue"}):
+        return True
+    return not jobs.filter(with_status(status)).order_by(*ORDERS.get(status, ())).values("pk")[search.SLICE_ROWS :][:1]
+
+
 class CappedPaginator(Paginator):
     """
     Counts no further than *limit*, and keeps the ids that it has counted.
 
-    Finding rare jobs may take a walk through the whole table, so the count and the page share one. The jobs with
-    *first_ids* come before all others.
+    Finding rare jobs takes a `search`, so the count and the page share one. Unless the rows are *indexed*, that reads
+    the newest jobs, or *everywhere*. The jobs with *first_ids* come before all others.
     """
 
     limit = COUNTED_ROWS
     first_ids: Sequence[int] = ()
+    indexed = True
+    everywhere = False
 
     @cached_property
     def count(self) -> int:
@@ -127,8 +157,14 @@ class CappedPaginator(Paginator):
         return sorted(self._rows.filter(pk__in=ids), key=lambda row: places[row.pk])
 
     @cached_property
+    def found(self) -> search.Found:
+        if self.indexed:
+            return search.Found(list(self._rows.values_list("pk", flat=True)[: self.limit]))
+        return search.search(self._rows, self.limit, everywhere=self.everywhere)
+
+    @cached_property
     def _ids(self) -> list[int]:
-        ids = list(self._rows.values_list("pk", flat=True)[: self.limit])
+        ids = self.found.ids
         first = set(self.first_ids)
         return [*self.first_ids, *(pk for pk in ids if pk not in first)][: self.limit] if first else ids
 
@@ -139,7 +175,7 @@ class CappedPaginator(Paginator):
     @property
     def is_capped(self) -> bool:
         """Whether there may be more rows than were counted."""
-        return self.count >= self.limit
+        return self.count >= self.limit or self.found.is_partial
 
     def validate_number(self, number: Any) -> int:
         try:
@@ -159,12 +195,16 @@ class JobChangeList(ChangeList):
         return rows.annotate(read_at=ClockTimestamp())
 
     def get_ordering(self, request: HttpRequest, queryset: models.QuerySet) -> list[str | Combinable]:
-        # Dead letters have their own index. By the primary key, the query would read all jobs that were done since.
-        orders: dict[Any, list[str | Combinable]] = {
-            Status.FAILED: ["-finished_at", "-pk"],
-            Status.RUNNING: ["claimed_at", "pk"],
-        }
-        return orders.get(self.params.get("status"), ["-pk"])
+        return ORDERS.get(self.params.get("status"), ["-pk"])
+
+    def get_filters_params(self, params: Any = None) -> dict[str, Any]:
+        return {name: value for name, value in super().get_filters_params(params).items() if name != EVERYWHERE_VAR}
+
+    def search_on(self) -> dict[str, str] | None:
+        """Return how many jobs were *searched*, and the *url* that searches all; ``None`` if no job was left out."""
+        if not cast(CappedPaginator, self.paginator).found.is_partial:
+            return None
+        return {"searched": count_text(search.SLICE_ROWS), "url": self.get_query_string({EVERYWHERE_VAR: "1"})}
 
     def get_results(self, request: HttpRequest) -> None:
         super().get_results(request)
@@ -184,7 +224,7 @@ class JobChangeList(ChangeList):
         yield Tab(gettext("All"), "", self.get_query_string(remove=["status", "p"]), current is None)
         for status in Status:
             if status == Status.BLOCKED and current != status and not counts.get(status):
-                continue  # nothing blocks jobs in this release
+                continue  # most projects have no jobs with keys
             url = self.get_query_string({"status": status.value}, remove=["p"])
             yield Tab(str(status.label), _number(counts.get(status)), url, current == status)
 

@@ -70,7 +70,7 @@ SELECT effect.key, count(*)
         SELECT id, key, held_jobs FROM django_pgqueue_effect WHERE status <> 'happened' ORDER BY id LIMIT 1000
        ) AS effect
  CROSS JOIN LATERAL jsonb_array_elements_text(effect.held_jobs) AS held(id)
-  JOIN django_pgqueue_job AS job ON job.id = held.id::bigint AND job.status = 'held'
+  JOIN django_pgqueue_job AS job ON job.id = held.id::bigint AND job.status COLLATE "C" = 'held'
  GROUP BY effect.id, effect.key
  ORDER BY effect.id
 """

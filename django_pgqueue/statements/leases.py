@@ -47,7 +47,7 @@ CANCELLED_SQL = """
 SELECT id
   FROM django_pgqueue_job
  WHERE id = ANY(%(ids)s::bigint[])
-   AND status = 'cancelled'
+   AND status COLLATE "C" = 'cancelled'
 """
 
 # PostgreSQL checks the conditions again when it has locked a row, so a renewal that commits first wins.

@@ -62,7 +62,7 @@ WITH locked AS MATERIALIZED (
     SELECT id
       FROM django_pgqueue_job
      WHERE id = ANY(%(ids)s::bigint[])
-       AND status = 'held'
+       AND status COLLATE "C" = 'held'
      ORDER BY id
        FOR NO KEY UPDATE SKIP LOCKED
 ), unheld AS (

@@ -2,8 +2,8 @@
 admin: how long its pages take on ten million jobs.
 
 Nine million are done, 900,000 wait, 50,000 are dead letters, 50,000 stand in a thousand lanes, and a few run, are held
-or were cancelled. Eight workers have left a day of figures for twenty tasks. `page_ms` is the median of eleven requests,
-rendering included, `statements` how many each sends, and `longest_ms` the longest of them all.
+or were cancelled. Eight workers have left a day of figures for twenty tasks. `page_ms` is the median of eleven
+requests, rendering included, `statements` how many each sends, and `longest_ms` the longest of them all.
 """
 
 from collections.abc import Callable
