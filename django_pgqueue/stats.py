@@ -35,6 +35,8 @@ class AtLeast(int):
 
 def count_text(count: int) -> str:
     """Return *count* as people read it, in the active language. One that may be too low ends with a plus."""
+    if count < 1_000:  # no language groups so few digits, and a chart has hundreds of such numbers
+        return str(count)
     # Commands have no language, and then Django groups no digits.
     number = number_format(int(count), force_grouping=True) if get_language() else f"{int(count):,}"
     return f"{number}+" if isinstance(count, AtLeast) else number

@@ -57,6 +57,13 @@ def _no_thread_is_left():
     assert left == [], f"threads left behind: {left}"
 
 
+@pytest.fixture(autouse=True)
+def _no_day_of_another_test():
+    from django_pgqueue.admin.periods import quarters_before
+
+    quarters_before.cache_clear()
+
+
 def pytest_report_header() -> str:
     import django
 
@@ -144,11 +151,15 @@ def switching_often():
 
 
 @pytest.fixture
-def make_slots():
+def make_slots(caplog):
     """Start so many slots in this process; every job that they were given must have ended with the test."""
     from django_pgqueue.worker.claim_table import ClaimTable
     from django_pgqueue.worker.slots.slots import Slots
 
+    # As with Django's default LOGGING, nobody hears that a task starts. Otherwise pytest's own handler would.
+    for name in ("django.tasks", "django_tasks"):
+        caplog.set_level("WARNING", logger=name)
+    caplog.handler.setLevel(0)
     made = []
 
     def make(count):

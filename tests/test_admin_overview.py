@@ -4,6 +4,7 @@ import re
 import subprocess
 import sys
 from datetime import timedelta
+from itertools import pairwise
 
 import pytest
 from django.contrib.admin import AdminSite
@@ -12,10 +13,12 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 from django.utils import timezone
 
+from django_pgqueue.admin.periods import quarters_of_day
 from django_pgqueue.admin.schedules import ScheduleAdmin
 from django_pgqueue.models import Job, Pause, Schedule, Worker
 
 from .admin_pages import make_attempt, make_job, make_jobs, rows_of, text_of
+from .test_stats import append
 
 OVERVIEW = "/admin/django_pgqueue/"
 
@@ -183,3 +186,25 @@ def test_a_project_may_have_taken_pages_out_of_its_admin(admin_user, rf):
 
 def test_the_page_has_no_address_of_its_own():
     assert reverse("admin:app_list", args=["django_pgqueue"]) == OVERVIEW
+
+
+def test_the_day_is_read_once_and_still_has_what_has_just_ended(django_assert_num_queries):
+    for minutes_ago in (10, 44, 46, 59, 61, 600):
+        append(minutes_ago, done=1)
+    minutes = Job.objects.stats().times
+    quarters_of_day("default", minutes)
+    minutes[-1] = minutes[-1]._replace(done=100)
+
+    with django_assert_num_queries(0):
+        day = quarters_of_day("default", minutes)
+
+    assert sum(quarter.done for quarter in day) == 106
+    assert {later.at - earlier.at for earlier, later in pairwise(day)} == {timedelta(minutes=15)}
+
+
+def test_it_opens_in_a_project_without_time_zones(admin, settings):
+    make_attempt(make_job("failed", attempts=1), ended_at=timezone.now())
+    Pause.objects.create(backend="default", queue_name="email", paused_by="Ada")
+    settings.USE_TZ = False
+
+    assert "has failed 1 time" in text_of(admin.get(OVERVIEW))

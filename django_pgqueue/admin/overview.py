@@ -11,7 +11,7 @@ While somebody locks the tables, as a migration may do, each part waits for half
 who it is, and shows the parts that can be read.
 """
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from typing import Any, NamedTuple, cast
 from urllib.parse import urlencode
 
@@ -22,8 +22,6 @@ from django.db import OperationalError, models
 from django.http import HttpRequest
 from django.urls import NoReverseMatch, reverse
 from django.utils.functional import cached_property
-from django.utils.safestring import SafeString
-from django.utils.timezone import localtime
 from django.utils.translation import gettext
 
 from .. import registry
@@ -37,7 +35,8 @@ from ..statements.database import is_lock_conflict
 from ..states import Status
 from ..stats import QueueStats, Stats, TimeStats, count_text
 from ..worker.child.owner_names import worker_of
-from . import charts, paused_queues
+from . import paused_queues
+from .periods import Period, period, quarters_of_day
 from .readonly import ReadOnlyAdmin
 
 REFRESH_SECONDS = 5
@@ -71,23 +70,8 @@ class ShownQueue(NamedTuple):
 
 class Figures(NamedTuple):
     hour: Stats
-    day: Stats
+    day: list[TimeStats]
     pauses: list[Pause]
-
-
-class Strip(NamedTuple):
-    """One row of bars with what is said above it."""
-
-    label: str
-    summary: str
-    svg: SafeString
-
-
-class Period(NamedTuple):
-    title: str
-    strips: list[Strip]
-    ticks: list[str]
-    rows: list[tuple[str, ...]]
 
 
 class RunningJob(NamedTuple):
@@ -177,11 +161,7 @@ class Overview:
     @cached_property
     def figures(self) -> Figures | None:
         """What the queues and periods are made of, ``None`` if somebody locks the tables."""
-        if self._is_locked:
-            return None
-        return self._read(
-            lambda: Figures(self._stats(hours=1), self._stats(hours=24), list(paused_queues.holding(self._database)))
-        )
+        return None if self._is_locked else self._read(self._figures)
 
     def _read(self, read: Callable[[], Any]) -> Any:
         """Return what *read* does, ``None`` if somebody locks the tables."""
@@ -193,8 +173,9 @@ class Overview:
                 raise
             return None
 
-    def _stats(self, hours: int) -> Stats:
-        return Job.objects.db_manager(self._database).stats(hours)
+    def _figures(self) -> Figures:
+        hour = Job.objects.db_manager(self._database).stats(hours=1)
+        return Figures(hour, quarters_of_day(self._database, hour.times), list(paused_queues.holding(self._database)))
 
     @property
     def pauses_url(self) -> str | None:
@@ -225,8 +206,8 @@ class Overview:
         if self.figures is None:
             return []
         return [
-            _period(gettext("Last hour"), self.figures.hour.times),
-            _period(gettext("Last 24 hours"), self.figures.day.times),
+            period(gettext("Last hour"), self.figures.hour.times),
+            period(gettext("Last 24 hours"), self.figures.day),
         ]
 
     # Workers
@@ -291,34 +272,3 @@ class Overview:
     def _url(self, name: str, query: dict[str, str] | None = None, args: list[Any] | None = None) -> str:
         url = reverse(f"admin:{name}", args=args, current_app=self._site.name)
         return f"{url}?{urlencode(query)}" if query else url
-
-
-def _period(title: str, times: list[TimeStats]) -> Period:
-    hours = [localtime(time.at).strftime("%H:%M") for time in times]
-    waits = [time.waited.mean or 0.0 for time in times]
-    return Period(
-        title=title,
-        strips=[
-            _strip("done", gettext("Done"), hours, [time.done for time in times]),
-            _strip("failed", gettext("Failed"), hours, [time.failed for time in times]),
-            Strip(
-                gettext("Waited on average"),
-                gettext("up to %(time)s") % {"time": span(max(waits))} if any(waits) else "",
-                charts.strip("waited", _bars(hours, waits, span)),
-            ),
-        ],
-        ticks=[hours[0], hours[len(hours) // 2], hours[-1]],
-        rows=[
-            (hour, count_text(time.done), count_text(time.failed), span(wait) if time.waited.count else "")
-            for hour, time, wait in zip(hours, times, waits, strict=True)
-            if time.done or time.failed or time.waited.count
-        ],
-    )
-
-
-def _strip(kind: str, label: str, hours: list[str], counts: list[int]) -> Strip:
-    return Strip(label, count_text(sum(counts)), charts.strip(kind, _bars(hours, counts, count_text)))
-
-
-def _bars(hours: list[str], values: Sequence[Any], text: Callable[[Any], str]) -> list[charts.Bar]:
-    return [charts.Bar(value, f"{hour}: {text(value)}") for hour, value in zip(hours, values, strict=True)]

@@ -4,7 +4,6 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 
 from django.utils.formats import date_format
-from django.utils.timezone import is_aware, localtime
 from django.utils.translation import gettext, ngettext
 
 from ..statements.effects import Unanswered
@@ -12,7 +11,7 @@ from ..statements.health import RefusedJob, ReportedWorker, Schedule
 from ..statements.paused_queues import Pause
 from ..statements.sweep import Band
 from .facts import HUNG_AFTER_SECONDS, JobFacts
-from .problem import Link, Problem, Severity, count_text, jobs_page, names, quoted, span, waiting_jobs
+from .problem import Link, Problem, Severity, count_text, jobs_page, local, names, quoted, span, waiting_jobs
 from .question import Question, serves
 
 BUSY_FOR_LONG_SECONDS = 300.0
@@ -110,7 +109,7 @@ def paused_queue(pause: Pause) -> Problem:
 
 
 def _moment_text(moment: datetime) -> str:
-    return date_format(localtime(moment) if is_aware(moment) else moment, "SHORT_DATETIME_FORMAT")
+    return date_format(local(moment), "SHORT_DATETIME_FORMAT")
 
 
 def unanswered_effects(effects: Sequence[Unanswered]) -> Iterator[Problem]:

@@ -1,10 +1,12 @@
 """What a problem is, and the words that several of them need."""
 
 from collections.abc import Sequence
+from datetime import datetime
 from enum import StrEnum
 from typing import NamedTuple
 
 from django.utils.formats import number_format
+from django.utils.timezone import is_aware, localtime
 from django.utils.translation import gettext, ngettext
 
 from ..statements.health import COUNT_LIMIT
@@ -59,6 +61,11 @@ def names(several: Sequence[str]) -> str:
     if len(several) <= SHOWN_NAMES:
         return shown
     return gettext("%(names)s and %(count)s more") % {"names": shown, "count": len(several) - SHOWN_NAMES}
+
+
+def local(moment: datetime) -> datetime:
+    """Return *moment* in the time zone that is active. Without USE_TZ it has none, and is local already."""
+    return localtime(moment) if is_aware(moment) else moment
 
 
 def span(seconds: float) -> str:

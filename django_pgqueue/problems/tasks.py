@@ -9,7 +9,7 @@ from django.utils.translation import gettext, ngettext
 
 from .. import registry
 from ..statements.health import FailingTask, JobOfUnknownTask
-from .problem import Link, Problem, Severity, count_text, jobs_page, quoted
+from .problem import Link, Problem, Severity, count_text, jobs_page, local, quoted
 
 
 def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
@@ -43,11 +43,11 @@ def _page(task: FailingTask) -> Link:
 
 
 def _moment(moment: datetime) -> str:
-    local = timezone.localtime(moment)
-    time = time_format(local.time(), "H:i")
-    if local.date() == timezone.localdate():
+    moment = local(moment)
+    time = time_format(moment.time(), "H:i")
+    if moment.date() == local(timezone.now()).date():
         return time
-    return f"{date_format(local, 'SHORT_DATE_FORMAT')} {time}"
+    return f"{date_format(moment, 'SHORT_DATE_FORMAT')} {time}"
 
 
 def unknown_task(job: JobOfUnknownTask) -> Problem:

@@ -49,7 +49,8 @@ SELECT count(*)
 """
 
 # Lanes in which somebody waits, and nothing has started for long. Lanes are read off their index one by one. One with
-# starts that still count for its rate does not stand still.
+# starts that still count for its rate does not stand still. The holder is found as in `lanes.ADMIT_SQL`, and first, so
+# that the line of a lane that moves is not read.
 STANDING_SQL = """
 WITH RECURSIVE lane AS (
     (
@@ -74,31 +75,36 @@ WITH RECURSIVE lane AS (
 SELECT name, waiting.id, waiting.queue_name, COALESCE(dead.job_id, holder.id),
        CASE WHEN dead.job_id IS NULL THEN holder.status ELSE 'failed' END, holder.queue_name, holder.seconds
   FROM lane
+  LEFT JOIN LATERAL (
+        SELECT id, state AS status, queue_name,
+               date_part('epoch', clock_timestamp()) - date_part('epoch', since) AS seconds
+          FROM unnest(ARRAY['pending', 'running']) AS state
+         CROSS JOIN LATERAL (
+                SELECT id, queue_name, GREATEST(claimed_at, created_at) AS since
+                  FROM django_pgqueue_job AS job
+                 WHERE job.lane = name AND status = state AND status IN ('pending', 'blocked', 'running')
+                OFFSET 0
+             ) AS admitted
+         ORDER BY since DESC
+         LIMIT 1
+     ) AS holder ON true
  CROSS JOIN LATERAL (
         SELECT id, queue_name
           FROM django_pgqueue_job AS job
-         WHERE job.lane = name
+         WHERE (holder.seconds > %(longer_than)s::float8 OR holder.seconds IS NULL)
+           AND job.lane = name
            AND status = 'blocked'
            AND available_at < clock_timestamp() - make_interval(secs => %(longer_than)s::float8)
          ORDER BY priority * -1, id
          LIMIT 1
      ) AS waiting
   LEFT JOIN LATERAL (
-        SELECT id, status, queue_name,
-               date_part('epoch', clock_timestamp()) - date_part('epoch', GREATEST(claimed_at, created_at)) AS seconds
-          FROM django_pgqueue_job AS job
-         WHERE job.lane = name AND status IN ('pending', 'running')
-         ORDER BY GREATEST(claimed_at, created_at) DESC
-         LIMIT 1
-     ) AS holder ON true
-  LEFT JOIN LATERAL (
         SELECT job_id
           FROM django_pgqueue_lanecall AS call
          WHERE call.lane = name AND claim_version IS NOT NULL AND due_at = 'infinity'
          LIMIT 1
      ) AS dead ON true
- WHERE (holder.seconds > %(longer_than)s::float8 OR holder.seconds IS NULL)
-   AND NOT EXISTS (
+ WHERE NOT EXISTS (
            SELECT FROM django_pgqueue_lanecall AS call
             WHERE call.lane = name AND is_start AND due_at > clock_timestamp()
        )

@@ -1,0 +1,85 @@
+"""
+The last hour and the last day on the overview: strips of bars, and a table behind them.
+
+The page refreshes itself every few seconds, and a day has thousands of figures that change no more. So a process reads
+them once in each quarter of an hour, and takes the newest quarters from the minutes of the last hour.
+"""
+
+from collections.abc import Sequence
+from functools import lru_cache
+from itertools import groupby
+from typing import NamedTuple
+
+from django.utils.safestring import SafeString
+from django.utils.translation import gettext
+
+from ..figures import Counts
+from ..models import Job
+from ..problems.problem import local, span
+from ..stats import QUARTER, TimeStats, count_text
+from . import charts
+
+
+class Strip(NamedTuple):
+    """One row of bars with what is said above it."""
+
+    label: str
+    summary: str
+    svg: SafeString
+
+
+class Period(NamedTuple):
+    """*rows* are those of the table, as HTML."""
+
+    title: str
+    strips: list[Strip]
+    ticks: list[str]
+    rows: SafeString
+
+
+def quarters_of_day(database: str, minutes: Sequence[TimeStats]) -> list[TimeStats]:
+    """Return the quarters of the last day. *minutes* are those of the last hour, in which four of them begin."""
+    newest = [_sum(list(group)) for _, group in groupby(minutes, _quarter_of)][-4:]
+    return [*quarters_before(database, _quarter_of(newest[0])), *newest]
+
+
+@lru_cache(maxsize=8)
+def quarters_before(database: str, quarter: int) -> list[TimeStats]:
+    return [time for time in Job.objects.db_manager(database).stats(hours=24).times if _quarter_of(time) < quarter]
+
+
+def _quarter_of(time: TimeStats) -> int:
+    return int(time.at.timestamp() // QUARTER)
+
+
+def _sum(times: Sequence[TimeStats]) -> TimeStats:
+    total = Counts()
+    for time in times:
+        total.add(Counts(time.done, time.retried, time.failed, time.waited, time.ran))
+    return TimeStats(times[0].at, total.done, total.retried, total.failed, total.waited, total.ran)
+
+
+def period(title: str, times: Sequence[TimeStats]) -> Period:
+    hours = [f"{local(time.at):%H:%M}" for time in times]
+    done = [charts.Bar(time.done, count_text(time.done)) for time in times]
+    failed = [charts.Bar(time.failed, count_text(time.failed)) for time in times]
+    waited = [
+        charts.Bar(0, "") if (mean := time.waited.mean) is None else charts.Bar(mean, span(mean)) for time in times
+    ]
+    longest = max(waited)
+    return Period(
+        title=title,
+        strips=[
+            Strip(gettext("Done"), count_text(sum(time.done for time in times)), charts.strip("done", hours, done)),
+            Strip(
+                gettext("Failed"), count_text(sum(time.failed for time in times)), charts.strip("failed", hours, failed)
+            ),
+            Strip(
+                gettext("Waited on average"),
+                gettext("up to %(time)s") % {"time": longest.text} if longest.value else "",
+                charts.strip("waited", hours, waited),
+            ),
+        ],
+        ticks=[hours[0], hours[len(hours) // 2], hours[-1]],
+        rows=charts.rows(hours, done, failed, waited),
+    )
