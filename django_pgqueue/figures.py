@@ -6,7 +6,7 @@ children, and appends them to a table once a minute; whoever reads adds up the r
 """
 
 import json
-from bisect import bisect_left
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any
@@ -53,11 +53,17 @@ class Histogram:
                 return bound
         return None
 
-    def note(self, seconds: float) -> None:
-        """Count one duration."""
-        bound = BOUNDS[bisect_left(BOUNDS, seconds)]
-        self.counts[bound] = self.counts.get(bound, 0) + 1
-        self.seconds += seconds if seconds < LONGEST_SECONDS else LONGEST_SECONDS
+    def note(self, *durations: float) -> None:
+        """Count *durations*, in seconds. Many at once take less time for each."""
+        ordered = sorted(durations)
+        start = 0
+        while start < len(ordered):
+            bound = BOUNDS[bisect_left(BOUNDS, ordered[start])]
+            end = bisect_right(ordered, bound, start + 1)
+            self.counts[bound] = self.counts.get(bound, 0) + end - start
+            start = end
+        usual = bisect_left(ordered, LONGEST_SECONDS)
+        self.seconds += sum(ordered[:usual]) + (len(ordered) - usual) * LONGEST_SECONDS
 
     def add(self, other: "Histogram") -> None:
         for bound, count in other.counts.items():

@@ -3,6 +3,7 @@ announced."""
 
 import logging
 import time
+from collections import defaultdict
 from collections.abc import Sequence
 
 from ... import attempt
@@ -77,32 +78,34 @@ class Endings:
         self._expect_more()
         are_successes_heard = attempt.are_successes_heard()
         endings: list[Ending] = []
+        alike: dict[tuple[str, str, type[Outcome]], list[Attempted]] = defaultdict(list)
         for outcome in outcomes:
             job = self._jobs.remove(outcome.claim)
-            if job is not None and job.attempted is not None:
-                self._count(job.attempted, outcome)
+            if job is None or job.attempted is None:
+                continue
+            alike[job.row.queue_name, job.row.task_path, type(outcome)].append(job.attempted)
             if isinstance(outcome, Succeeded) and not are_successes_heard:
                 continue
-            if job is not None and job.attempted is not None:
-                endings.append((job.attempted, outcome))
+            endings.append((job.attempted, outcome))
             if isinstance(outcome, (Retried, Snoozed)):
                 self._claimer.expect_job(time.monotonic() + outcome.delay_seconds)
+        for key, attempts in alike.items():
+            self._count(*key, attempts)
         if endings:
             self._announcer.announce(endings)
 
-    def _count(self, attempted: Attempted, outcome: Outcome) -> None:
-        if not isinstance(outcome, (Succeeded, Retried, Failed)):  # the attempt does not count
+    def _count(self, queue_name: str, task_path: str, kind: type[Outcome], attempts: list[Attempted]) -> None:
+        if kind not in (Succeeded, Retried, Failed):  # the attempts do not count
             return
-        job = attempted.job
-        counts = self._figures.figures.of(job.queue_name, job.task_path)
-        if isinstance(outcome, Succeeded):
-            counts.done += 1
-        elif isinstance(outcome, Retried):
-            counts.retried += 1
+        counts = self._figures.figures.of(queue_name, task_path)
+        if kind is Succeeded:
+            counts.done += len(attempts)
+        elif kind is Retried:
+            counts.retried += len(attempts)
         else:
-            counts.failed += 1
-        counts.waited.note(job.claimed_at - job.available_at)
-        counts.ran.note(attempted.seconds)
+            counts.failed += len(attempts)
+        counts.waited.note(*[attempted.job.claimed_at - attempted.job.available_at for attempted in attempts])
+        counts.ran.note(*[attempted.seconds for attempted in attempts])
 
     def _end_lost(self, claim: Claim) -> None:
         self._expect_more()
