@@ -92,7 +92,8 @@ def conclude(function: Callable[[], Any], end: Callable[[Any, BaseException | No
         del error  # its traceback refers to this frame, and this frame to it
 
 
-class Current(NamedTuple):
+@dataclass(slots=True)
+class Current:
     """
     What code can find out about the attempt in which it runs. Outside of a job, *claim* and *database* are ``None``.
 
@@ -132,14 +133,21 @@ class Begun:
 
     def perform(self, surroundings: Surroundings) -> Succeeded:
         """Call the task and return the outcome. Raises what `failed` takes: the task's error, or one for its result."""
-        args: Sequence[Any] = self.args
-        if self.task.takes_context:
-            args = [Context(task_result=self.result, is_cancelled=surroundings.is_lost), *args]
         before = current.set(Current(self.job.claim, surroundings.database))
         try:
-            returned = surroundings.call(self.task, args, self.kwargs)
+            returned = surroundings.call(self.task, self.arguments(surroundings), self.kwargs)
         finally:
             current.reset(before)
+        return self.succeeded(returned)
+
+    def arguments(self, surroundings: Surroundings) -> Sequence[Any]:
+        """Return *args*, after the context if the task takes one."""
+        if self.task.takes_context:
+            return [Context(task_result=self.result, is_cancelled=surroundings.is_lost), *self.args]
+        return self.args
+
+    def succeeded(self, returned: Any) -> Succeeded:
+        """Return the outcome of a task that has *returned* this. Raises what `failed` takes if it cannot be stored."""
         try:
             return Succeeded(self.job.claim, payload.encode_result(returned))
         except Exception as error:

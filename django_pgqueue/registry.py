@@ -54,6 +54,11 @@ def find(task_path: str) -> Task:
     return candidate
 
 
+def found(task_path: str) -> Task | None:
+    """Return the task at *task_path* if `find` has found it before. Imports nothing."""
+    return _found.get(task_path)
+
+
 def _is_from_outside(error: BaseException) -> bool:
     """Whether *error* was meant for the caller, for example a task that enqueues another, and is not of the import."""
     is_in_main_thread = threading.current_thread() is threading.main_thread()  # where Python raises KeyboardInterrupt
@@ -110,8 +115,8 @@ def _advice(task_path: str) -> str:
     module_name = task_path.rpartition(".")[0]
     if _is_of_an_app(module_name) or module_name == "__main__":
         return ""
-    before, found, _ = f"{module_name}.".partition(".tasks.")
-    package = before if found else module_name.rpartition(".")[0] or module_name
+    before, is_in_tasks, _ = f"{module_name}.".partition(".tasks.")
+    package = before if is_in_tasks else module_name.rpartition(".")[0] or module_name
     return f" Add {package!r} to INSTALLED_APPS."
 
 

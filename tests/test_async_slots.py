@@ -8,12 +8,16 @@ from contextlib import suppress
 import pytest
 from asgiref.sync import async_to_sync, sync_to_async
 from django.db import OperationalError, connection, connections
+from django.utils.functional import lazy
 
+from django_pgqueue.attempt import current
 from django_pgqueue.compat import task_started
-from django_pgqueue.exceptions import TaskTimeout
-from django_pgqueue.outcomes import Failed, Retried, Succeeded
+from django_pgqueue.exceptions import ClaimLost, TaskTimeout
+from django_pgqueue.outcomes import Failed, Released, Retried, Succeeded
 from django_pgqueue.worker import cancelling, task_sessions
+from django_pgqueue.worker.slots import slots as slots_module
 from django_pgqueue.worker.slots.job_in_hand import JobInHand
+from django_pgqueue.worker.task_connections import leave_clean
 
 from .app import tasks
 from .app.models import Mark
@@ -32,6 +36,13 @@ from .helpers import (
 pytestmark = pytest.mark.django_db(transaction=True)
 
 local = contextvars.ContextVar("local", default="nobody's")
+
+
+@pytest.fixture(autouse=True, params=[True, False], ids=["in a series", "one by one"])
+def in_series(request, monkeypatch):
+    if not request.param:
+        monkeypatch.setattr(slots_module, "suits_series", lambda job: False)
+    return request.param
 
 
 def job_in_hand(slots, action, task=tasks.act_async):
@@ -404,3 +415,35 @@ def test_an_async_job_that_is_cancelled_before_it_begins_ends(make_slots):
     outcomes = outcomes_of([first, *give(slots, work)])
 
     assert [type(outcome) for outcome in outcomes] == [Succeeded, Retried]
+
+
+def test_jobs_that_follow_each_other_in_the_loop_each_have_their_own_ending(make_slots, monkeypatch, in_series):
+    """The slot's thread is needed for those that fail, use the database, or are not async."""
+    slots = make_slots(1)
+    cleaned = []
+    monkeypatch.setattr(slots_module, "leave_clean", lambda **how: cleaned.append(leave_clean(**how)))
+
+    async def tell_id():
+        return current.get().claim.job_id
+
+    async def fail():
+        raise LookupError
+
+    async def query():
+        return await Mark.objects.acount()
+
+    async def query_lazily():
+        return lazy(lambda: f"{Mark.objects.count()} marks", str)()
+
+    others = [job_in_hand(slots, action) for action in (fail, query, query_lazily, tell_id, tell_id)]
+    others[3].row = others[3].row._replace(args="7")
+    others[4].lost_for = ClaimLost
+    others.append(job_in_hand(slots, lambda: "sync", tasks.act))
+    plain = [job_in_hand(slots, tell_id) for _ in range(12)]
+
+    slots.give([job for three in zip(plain[::2], plain[1::2], others, strict=True) for job in three])
+
+    assert outcomes_of(plain) == [Succeeded(job.claim, str(job.claim.job_id)) for job in plain]
+    endings = [getattr(outcome, "result", type(outcome)) for outcome in outcomes_of(others)]
+    assert endings == [Retried, "0", '"0 marks"', Failed, Released, '"sync"']
+    assert len(cleaned) == len(others if in_series else others + plain)

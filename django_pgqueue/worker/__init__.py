@@ -48,7 +48,7 @@ The modules, in an order in which they can be read. `supervisor/`, the process t
     slots                      the threads that run jobs
     job_in_hand                a claimed job on its way through the child
     atomic                     call a task and write its ending in one transaction
-    event_loop                 where async tasks run
+    event_loop, series         where async tasks run; how they follow each other there
     interrupter, interruption  which tasks have to end, and how to end one from outside
     stacks                     what a task is doing now
     deadlock                   whether all jobs wait for a lock that an interrupted task has left behind

@@ -27,6 +27,9 @@ logger = logging.getLogger("django_pgqueue")
 
 STOP_SECONDS = 1.0
 
+Function = Callable[[], Coroutine[Any, Any, Any]]
+End = tuple[Any, BaseException | None]  # what a function has returned, and what it has raised
+
 
 class EventLoop:
     """The loop and its thread start with the first task."""
@@ -37,25 +40,19 @@ class EventLoop:
         self._thread: threading.Thread | None = None
         self._stopping = False
 
-    def run(self, function: Callable[[], Coroutine[Any, Any, Any]]) -> Any:
+    def run(self, function: Function, again: Callable[[Any], bool] = lambda returned: False) -> End:
         """
-        Call the async *function* in the loop. Return what it returns, or raise what it raises.
+        Call the async *function* in the loop, while the calling thread runs its synchronous parts.
 
-        Meanwhile the calling thread runs the function's synchronous parts.
+        If it has returned and has had no such parts, *again* is given the value, in the loop, and says whether to call
+        it once more. Each call has a context of its own. Return what the last has returned, and what it has raised.
         """
-        parts = _SynchronousParts()
-        loop = self.loop()
-        loop.call_soon_threadsafe(parts.start, function)
-        value, error = parts.work()
+        parts = _SynchronousParts(self.loop(), function, again)
+        end = parts.work()
         # asgiref notes in the thread in which loop its synchronous parts began. A sync task that runs here later, and
         # calls `async_to_sync`, would use this loop instead of one of its own.
         SyncToAsync.threadlocal.__dict__.clear()
-        if error is None:
-            return value
-        try:
-            raise error
-        finally:
-            del error  # its traceback refers to this frame, and this frame to it
+        return end
 
     def stop(self) -> None:
         """End the loop, or leave it to the end of the process if something blocks it for STOP_SECONDS."""
@@ -92,26 +89,36 @@ class EventLoop:
 class _SynchronousParts:
     """The synchronous parts of one async function. asgiref takes this for an executor, and calls `submit`."""
 
-    def __init__(self) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, function: Function, again: Callable[[Any], bool]) -> None:
+        self._loop = loop
+        self._function = function
+        self._again = again
         self._waiting: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
-        # What the function has returned, and raised. This is it if another task cancels the function before it begins.
-        self._end: tuple[Any, BaseException | None] = None, asyncio.CancelledError()
+        self._has_parts = False
+        self._end: End | None = None  # it stays so if another task cancels the function before it begins
 
-    def start(self, function: Callable[[], Coroutine[Any, Any, Any]]) -> None:
-        """Call *function* in the loop that calls this, and let `work` return when it has ended."""
-        asyncio.get_running_loop().create_task(self._call(function)).add_done_callback(self._stop_work)
+    def _start(self) -> None:
+        self._end = None
+        self._loop.create_task(self._call()).add_done_callback(self._go_on)
 
-    def _stop_work(self, task: asyncio.Task[None]) -> None:
+    def _go_on(self, task: asyncio.Task[None]) -> None:
+        """Call the function again, or let `work` return."""
+        try:
+            if self._end is not None and self._end[1] is None and not self._has_parts and self._again(self._end[0]):
+                self._start()
+                return
+        except BaseException as error:
+            self._end = None, error
         self._waiting.put(None)
 
-    async def _call(self, function: Callable[[], Coroutine[Any, Any, Any]]) -> None:
+    async def _call(self) -> None:
         context = ThreadSensitiveContext()
         try:
             async with context:
                 # asgiref looks here for the thread of a context, and would start a new one if it found none.
                 SyncToAsync.context_to_thread_executor[context] = self  # type: ignore[assignment]
                 try:
-                    self._end = await function(), None
+                    self._end = await self._function(), None
                 finally:
                     del SyncToAsync.context_to_thread_executor[context]  # or asgiref would shut it down
         except BaseException as error:
@@ -120,16 +127,18 @@ class _SynchronousParts:
     def submit(self, part: Callable[..., Any], *args: Any) -> Future[Any]:
         """Have `work` call *part*."""
         future: Future[Any] = Future()
+        self._has_parts = True
         self._waiting.put((future, partial(part, *args)))
         return future
 
-    def work(self) -> tuple[Any, BaseException | None]:
-        """Run the parts until the function has ended. Return what it returned, and what it raised."""
+    def work(self) -> End:
+        """Have the function called, and run its parts until it has ended."""
+        self._loop.call_soon_threadsafe(self._start)
         while (waiting := self._waiting.get()) is not None:
             _run_part(*waiting)
             del waiting  # frees it, while this waits for the next
-        end, self._end = self._end, (None, None)
-        return end
+        end, self._end = self._end, None
+        return end or (None, asyncio.CancelledError())
 
 
 def _run_part(future: Future[Any], part: Callable[[], Any]) -> None:

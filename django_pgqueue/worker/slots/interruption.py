@@ -185,10 +185,10 @@ class AsyncCode:
     """
     The user code of one attempt in the event loop *loop*. `run` may be called once, in that loop.
 
-    Create it in the thread that will run the synchronous parts.
+    *wrappers* are those of the thread that will run the synchronous parts, if any of them may be connected already.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, wrappers: Iterable[Any] = ()) -> None:
         self.reason: type[Interruption] | None = None  # what it was interrupted for, if it was
         self._loop = loop
         self._task: asyncio.Task[Any] | None = None  # used in the loop's thread only
@@ -196,7 +196,7 @@ class AsyncCode:
         self._sent = 0
         # The connections of its synchronous parts. Receivers of ``task_started`` may have opened some already.
         self._opened: list[_Opened] = [
-            (wrapper, wrapper.connection) for wrapper in thread_wrappers() if wrapper.connection is not None
+            (wrapper, wrapper.connection) for wrapper in wrappers if wrapper.connection is not None
         ]
 
     async def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:

@@ -3,8 +3,8 @@ The slots of a child: each runs one job at a time.
 
 A slot is a thread. It takes the next waiting job, marks it as started, makes one attempt, cleans up the thread's
 database connections, and puts the job where the control loop finds it. An async task runs in the event loop that all
-slots share, and the slot's thread waits for it. After an interruption another thread takes the place of the slot's,
-because nobody knows in what state the task has left it.
+slots share, and the slot's thread waits for it, or for a `Series` of them. After an interruption another thread takes
+the place of the slot's, because nobody knows in what state the task has left it.
 
 Nothing here may form a reference cycle around a job. With cycles, the garbage collector took a quarter of the CPU time
 of short jobs.
@@ -14,32 +14,31 @@ import logging
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass, field
-from functools import cache, partial
-from inspect import iscoroutinefunction
+from functools import partial
+from math import inf
 from queue import Empty, SimpleQueue
 from typing import Any
 
 from ... import attempt
-from ...attempt import Attempted, current
+from ...attempt import Attempted, Begun, Current, current
 from ...backoff import Backoff
 from ...compat import Task
 from ...exceptions import Interruption
 from ...outcomes import ErrorRecord, Failed, Released, Succeeded
 from .. import task_sessions
 from ..claim_table import ClaimTable
-from ..task_connections import begin_fresh, leave_clean, refuse_open_transactions
+from ..task_connections import begin_fresh, leave_clean, refuse_open_transactions, thread_wrappers
 from .atomic import atomically
 from .event_loop import EventLoop
 from .interruption import AsyncCode, SyncCode
 from .job_in_hand import JobInHand
+from .series import Called, Series, is_async, suits_series
 
 logger = logging.getLogger("django_pgqueue")
-
-_is_async = cache(iscoroutinefunction)  # to find this out takes a tenth of the time that an empty job takes
 
 
 @dataclass(slots=True)
@@ -48,7 +47,7 @@ class Slots:
     *count* slots for the jobs of one child.
 
     Jobs that have ended are added to `finished`, in no particular order. After each, *on_finish* is called in the
-    slot's thread. *on_deadline* is called when a task that has a timeout begins.
+    slot's thread or the event loop. *on_deadline* is called when a task that has a timeout begins.
     """
 
     count: int
@@ -120,21 +119,52 @@ class Slots:
             self.on_finish()
 
     def _run_jobs(self, number: int) -> None:
+        series = Series(self.event_loop, self._call_in_series, partial(self._advance, number))
         is_replaced = False
         while not is_replaced and (job := self._waiting.get()) is not None:
-            self.claim_table.start(job.place)
-            self._running[number] = job
-            job.attempted = self._attempt(job)
-            del self._running[number]
-            # No deadline applies any more, however long the ending waits for the database.
-            job.deadline = float("inf")
-            self.claim_table.finish(job.place)
-            if _was_interrupted(job):
-                self.is_suspect = True
-                is_replaced = self._replace(number)
-            self.finished.append(job)
-            self.on_finish()
-            del job  # frees it, while this waits for the next
+            self._begin(number, job)
+            begin_fresh()
+            job, called = series.run(job) if suits_series(job) else (job, None)
+            if job is not None:
+                job.attempted = self._attempt(job, called)
+                self._end(number, job)
+                if _was_interrupted(job):
+                    self.is_suspect = True
+                    is_replaced = self._replace(number)
+                self._hand_back(job)
+            del job, called  # frees them, while this waits for the next
+
+    def _begin(self, number: int, job: JobInHand) -> None:
+        self.claim_table.start(job.place)
+        self._running[number] = job
+
+    def _end(self, number: int, job: JobInHand) -> None:
+        del self._running[number]
+        job.deadline = inf  # however long the ending waits for the database
+        self.claim_table.finish(job.place)
+
+    def _hand_back(self, job: JobInHand) -> None:
+        self.finished.append(job)
+        self.on_finish()
+
+    def _advance(self, number: int, job: JobInHand) -> JobInHand | None:
+        """Let go of *job*, and return the next one for the slot *number* if any waits. In the event loop."""
+        self._end(number, job)
+        self._hand_back(job)
+        try:
+            following = self._waiting.get_nowait()
+        except Empty:
+            return None
+        if following is None:
+            self._waiting.put(None)  # it is meant for a thread
+        else:
+            self._begin(number, following)
+        return following
+
+    def _call_in_series(self, job: JobInHand, begun: Begun) -> Coroutine[Any, Any, Any]:
+        in_slot = _InSlot(self, job)
+        current.set(Current(job.claim, self.database))
+        return in_slot.call_async(AsyncCode(self.event_loop.loop()), begun.task, begun.arguments(in_slot), begun.kwargs)
 
     def _replace(self, number: int) -> bool:
         """Start another thread for the slot *number*. Return ``False`` if that is impossible: then this one goes on."""
@@ -146,11 +176,13 @@ class Slots:
             return False
         return True
 
-    def _attempt(self, job: JobInHand) -> Attempted:
-        if job.is_lost:
-            return Attempted(job.row, Released(job.claim), None, None, 0.0)
+    def _attempt(self, job: JobInHand, called: Called | None) -> Attempted:
+        """Make the attempt of *job*, or what is left of it if a series has *called* the task."""
         try:
-            begin_fresh()
+            if called is not None:
+                return copy_context().run(_InSlot(self, job).end, called)
+            if job.is_lost:
+                return Attempted(job.row, Released(job.claim), None, None, 0.0)
             # A language, a time zone or anything else that the task activates ends with this copy of the context.
             return copy_context().run(attempt.run, job.row, self.backoff, job.earlier, _InSlot(self, job))
         except BaseException as error:  # the thread goes on, whatever this was
@@ -171,21 +203,39 @@ class _InSlot(attempt.Surroundings):
         self._atomic_database: str | None = None
 
     def call(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        if _is_async(task.func):
-            code = AsyncCode(self._slots.event_loop.loop())
-            returned = self._slots.event_loop.run(partial(self._call_async, code, task, args, kwargs))
+        if is_async(task.func):
+            code = AsyncCode(self._slots.event_loop.loop(), thread_wrappers())
+            returned, error = self._slots.event_loop.run(partial(self.call_async, code, task, args, kwargs))
+            if error is not None:
+                try:
+                    raise error
+                finally:
+                    del error  # its traceback refers to this frame, and this frame to it
         else:
             sync_code = SyncCode()
-            current.set(current.get()._replace(conclude=sync_code.conclude))
+            current.get().conclude = sync_code.conclude
             self._enter(sync_code, task)
             # Not task.call(), because an interruption could arrive there after the function has returned.
             returned = sync_code.run(partial(task.func, **kwargs) if kwargs else task.func, args)
         refuse_open_transactions(self._atomic_database)
         return returned
 
-    async def _call_async(self, code: AsyncCode, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    def call_async(
+        self, code: AsyncCode, task: Task, args: Sequence[Any], kwargs: dict[str, Any]
+    ) -> Coroutine[Any, Any, Any]:
+        """Return the coroutine that runs *task* as *code*. In the event loop."""
         self._enter(code, task)
-        return await code.run(task.func(*args, **kwargs))
+        return code.run(task.func(*args, **kwargs))
+
+    def end(self, called: Called) -> Attempted:
+        """Return how an attempt ends whose task a series has *called*."""
+        if called.error is not None:
+            return called.begun.failed(called.error, self.reason(), self._slots.backoff)
+        try:
+            refuse_open_transactions()
+            return called.begun.ended(called.begun.succeeded(called.returned))
+        except Exception as error:
+            return called.begun.failed(error, None, self._slots.backoff)
 
     @property
     def database(self) -> str:  # type: ignore[override]
