@@ -1,3 +1,4 @@
+import gc
 import os
 import sys
 
@@ -17,6 +18,11 @@ def pytest_collection_modifyitems(config, items) -> None:
         direct = [item for item in items if item.get_closest_marker("direct")]
         items[:] = [item for item in items if item not in direct]
         config.hook.pytest_deselected(items=direct)
+
+
+def pytest_collection_finish() -> None:
+    """Modules and tests stay until the end, so the garbage collector need not look through them again and again."""
+    gc.freeze()
 
 
 @pytest.hookimpl(wrapper=True)

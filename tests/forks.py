@@ -1,22 +1,36 @@
-"""Processes that have Django and the package from their beginning. To import them takes most of a worker's start."""
+"""
+Processes that have Django and the package from their beginning. To import them takes most of a worker's start.
 
+A worker's first child is such a process, too, unless FRESH_CHILDREN is set. All later ones start as in production.
+"""
+
+import fcntl
+import gc
+import json
 import os
 import runpy
+import socket
+import subprocess
 import sys
 from collections.abc import Mapping, Sequence
 from multiprocessing import set_forkserver_preload
 from multiprocessing.context import ForkServerProcess
 from pathlib import Path
 from subprocess import TimeoutExpired
+from types import SimpleNamespace
 
 # What can be imported without settings, which differ from worker to worker.
 set_forkserver_preload(
     [
         "django.core.management",
         "django.db.backends.postgresql.base",
+        "django.db.migrations",
+        "django.test.utils",
         "django.views.debug",
+        "django_pgqueue.worker.child.main",
         "django_pgqueue.worker.supervisor.supervisor",
         "environ",
+        __name__,
     ]
 )
 
@@ -38,12 +52,15 @@ class ForkedProcess(ForkServerProcess):
         self.start()
 
     def run(self) -> None:
+        gc.freeze()  # a collection would copy all the memory that is shared
         os.setsid()
         with self._output.open("w") as output:
             os.dup2(output.fileno(), 1)
             os.dup2(output.fileno(), 2)
         os.environ.clear()
         os.environ.update(self._environment)
+        if "FRESH_CHILDREN" not in os.environ:
+            _fork_first_child()
         sys.argv[1:] = self._arguments
         runpy.run_module(self._module, run_name="__main__", alter_sys=True)
 
@@ -55,3 +72,49 @@ class ForkedProcess(ForkServerProcess):
         if self.exitcode is None:
             raise TimeoutExpired(self._module, timeout or 0.0)
         return self.exitcode
+
+
+def _fork_first_child() -> None:
+    """Fork before there are threads and settings, and give that process to the supervisor when it starts a child."""
+    from django_pgqueue.worker.supervisor import process
+
+    ours, theirs = socket.socketpair()
+    if (pid := os.fork()) == 0:
+        ours.close()
+        _become_child(theirs)
+    theirs.close()
+
+    class Adopted(subprocess.Popen):
+        def __init__(self, command, *, stdin, pass_fds, env):
+            process.subprocess = subprocess
+            super().__init__(command)
+            reader, writer = os.pipe()
+            self.stdin = os.fdopen(writer, "wb")
+            with ours:
+                socket.send_fds(ours, [b"!"], [reader, *pass_fds])
+                ours.sendall(json.dumps([command[-1], [0, *pass_fds], env]).encode())
+            os.close(reader)
+
+        def _execute_child(self, *arguments):
+            self.pid, self._child_created = pid, True
+
+    process.subprocess = SimpleNamespace(**{**vars(subprocess), "Popen": Adopted})
+
+
+def _become_child(channel: socket.socket) -> None:
+    """Wait for a module, descriptors and an environment, and go on as a new interpreter would with them."""
+    with channel, channel.makefile() as rest:
+        is_wanted, descriptors, _, _ = socket.recv_fds(channel, 1, 16)
+        if not is_wanted:
+            os._exit(0)
+        module, numbers, environment = json.load(rest)
+    sys.stdin.close()  # multiprocessing has opened it under a number that is needed below
+    sys.stdin = os.fdopen(0, closefd=False)
+    aside = [fcntl.fcntl(descriptor, fcntl.F_DUPFD, 200) for descriptor in descriptors]
+    os.closerange(3, 200)
+    for descriptor, number in zip(aside, numbers, strict=True):
+        os.dup2(descriptor, number)
+        os.close(descriptor)
+    os.environ.update(environment)
+    del sys.argv[1:]
+    runpy.run_module(module, run_name="__main__", alter_sys=True)

@@ -153,7 +153,9 @@ class FirstProcess(FreshWorker):
 
 def kind_for(environment: dict[str, str]) -> type[RunningWorker]:
     """What an interpreter reads only when it starts needs one of the worker's own."""
-    return FreshWorker if any(name.startswith(("LC_", "PYTHON")) for name in environment) else RunningWorker
+    return (
+        FreshWorker if any(name.startswith(("LC_", "PYTHON", "STAND_STILL")) for name in environment) else RunningWorker
+    )
 
 
 def children_of(pid: int) -> list[int]:
