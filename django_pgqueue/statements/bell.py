@@ -32,6 +32,8 @@ SOON_SECONDS = 4_500  # the longest POLL_SECONDS with the jitter that workers ad
 
 TABLE = "'django_pgqueue_job'::regclass::oid::int"
 KEY = "hashtext(queue_name) & 63"
+SOMEONE_SLEEPS = f"""NOT (pg_try_advisory_xact_lock_shared({TABLE}, {KEY})
+               AND pg_try_advisory_xact_lock_shared({TABLE}, {ANY_KEY}))"""
 
 
 def _ring(notify: str) -> str:
@@ -44,9 +46,7 @@ def _ring(notify: str) -> str:
     return f"""
 CASE WHEN {notify} <> 'never'
       AND available_at < clock_timestamp() + interval '{SOON_SECONDS} s'
-      AND ({notify} = 'always'
-           OR NOT (pg_try_advisory_xact_lock_shared({TABLE}, {KEY})
-                   AND pg_try_advisory_xact_lock_shared({TABLE}, {ANY_KEY})))
+      AND ({notify} = 'always' OR {SOMEONE_SLEEPS})
      THEN pg_notify('{CHANNEL}', queue_name) END
 """
 

@@ -16,8 +16,8 @@ from typing import Any, NamedTuple
 
 from ..conf import Notify
 from ..keys import NO_KEYS, Keys, Lane
-from .bell import RING, ring_for
-from .database import Connection, fetch, is_in_transaction
+from .bell import RING, SOMEONE_SLEEPS, ring_for
+from .database import CHANNEL, Connection, fetch, is_in_transaction
 
 # Limits of one statement: how many jobs it inserts, and how long their arguments are together, because PostgreSQL
 # limits the size of a JSON document.
@@ -72,6 +72,20 @@ VALUES (
     GREATEST(%(run_after)s::timestamptz, clock_timestamp()), clock_timestamp(), 0, %(max_attempts)s, 0
 )
 RETURNING id, date_part('epoch', created_at), {RING}
+"""
+
+# The same for most jobs: they are due at once, and NOTIFY is "asleep". PostgreSQL reads and plans each enqueue anew,
+# which takes it longer than the insert.
+INSERT_NOW_SQL = f"""
+INSERT INTO django_pgqueue_job (
+    backend, queue_name, task_path, args, kwargs, status, priority,
+    available_at, created_at, attempts, max_attempts, claim_version
+)
+VALUES (
+    %(backend)s, %(queue_name)s, %(task_path)s, %(args)s::jsonb, %(kwargs)s::jsonb, 'pending', %(priority)s,
+    clock_timestamp(), clock_timestamp(), 0, %(max_attempts)s, 0
+)
+RETURNING id, date_part('epoch', created_at), CASE WHEN {SOMEONE_SLEEPS} THEN pg_notify('{CHANNEL}', queue_name) END
 """
 
 # The ids rise in the order of the SELECT, so they can be sorted to match the calls. The arguments are two JSON
@@ -268,7 +282,8 @@ def insert_job(connection: Connection, job: NewJob, notify: Notify = "asleep") -
     """
     parameters = _parameters(job, notify, job.args, job.kwargs)
     if job.job_key is None and job.lane is None:
-        [(job_id, created_at, _)] = fetch(connection, _traced(job, INSERT_SQL), parameters)
+        insert_sql = INSERT_NOW_SQL if job.run_after is None and notify == "asleep" else INSERT_SQL
+        [(job_id, created_at, _)] = fetch(connection, _traced(job, insert_sql), parameters)
         return Inserted(job_id, created_at)
     parameters |= {**Keys(job.job_key, job.lane).columns, "delay": job.delay, "max_delay": job.max_delay}
     insert_sql = INSERT_WITH_KEY_SQL if job.lane is None else INSERT_IN_LANE_SQL
