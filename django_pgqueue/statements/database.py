@@ -71,7 +71,8 @@ class Connection(Protocol):
 
 def fetch(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> list[tuple]:
     """Run *sql* and return its rows."""
-    cursor = connection.cursor()  # need not be closed: it holds nothing on the server
+    # It need not be closed: it holds nothing on the server. A worker's connection has some ready.
+    cursor = connection.cursor_for(sql) if hasattr(connection, "cursor_for") else connection.cursor()
     cursor.execute(sql, parameters)
     return cursor.fetchall()
 

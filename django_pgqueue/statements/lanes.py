@@ -174,6 +174,7 @@ SET_FLOOR_SQL = """
 INSERT INTO django_pgqueue_lanefloor (lane, rank, job_id)
 SELECT name, first.rank, first.id
   FROM unnest((SELECT %(lanes)s::text[])) AS name
+  LEFT JOIN django_pgqueue_lanefloor AS floor ON floor.lane = name
  CROSS JOIN LATERAL (
         SELECT job.rank, job.id
           FROM (SELECT unnest(ARRAY['pending', 'blocked', 'running']) AS status) AS live
@@ -183,6 +184,7 @@ SELECT name, first.rank, first.id
                  WHERE lane = name
                    AND job.status = live.status
                    AND job.status IN ('pending', 'blocked', 'running')  -- the condition of the index
+                   AND (priority * -1, id) >= (COALESCE(floor.rank, -32768), COALESCE(floor.job_id, 0))
                  ORDER BY priority * -1, id
                  LIMIT 1
              ) AS job

@@ -81,6 +81,15 @@ class WatchedConnection(psycopg.Connection):
         self._overdue: float | None = None
         self._was_broken_off = False
         self._asking = threading.Lock()
+        self._cursors: dict[str, psycopg.Cursor] = {}
+
+    def cursor_for(self, statement: str) -> psycopg.Cursor:
+        """Return a cursor. Each of PREPARED keeps its own, in which psycopg remembers how to convert its values."""
+        if statement not in PREPARED:
+            return self.cursor()
+        if statement not in self._cursors:
+            self._cursors[statement] = self.cursor()
+        return self._cursors[statement]
 
     @property
     def is_waiting(self) -> bool:

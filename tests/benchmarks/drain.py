@@ -25,6 +25,8 @@ def cases(options: Options) -> list[Case]:
         for name, variant in system.variants.items()
         if options.wants(name)
     ]
+    names = [case.variant for case in found]
+    found.sort(key=lambda case: names.index(case.variant))  # those that are compared follow each other
     if options.pgbench:
         for clients in (1, 2):
             jobs = max((options.jobs or 200_000) // BATCH // clients, 1) * BATCH * clients

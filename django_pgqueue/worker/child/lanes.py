@@ -24,12 +24,14 @@ LONGEST_REFUSED_PAUSE_SECONDS = 5.0
 CAREFUL_SECONDS = 60.0  # after the database has refused to write a row
 
 # Calls are read off an index, which keeps the entries of old calls while vacuum is held back. If it takes long to walk
-# over them, the next looks begin this many seconds before now, for so many times as long as that took.
+# over them, the next looks begin this many seconds before now, for so many times as long as that took. Looks that
+# follow the end of a job do so even if it was quick: they come hundreds of times a second, for a call that is new.
 SINCE_SECONDS = 1.0
 CHEAP_SECONDS = 0.004
 PAUSE_FACTOR = 50
 
 INFINITY = float("inf")
+AFTER_A_JOB = 0.0  # as the moment of the next look: at once
 NOTHING = lanes.Admission((), False)
 
 
@@ -42,6 +44,7 @@ class Lanes:
         self._left: list[tuple[str, Claim]] = []
         self._admitted: Counter[str] = Counter()
         self._look_at_all_at = 0.0  # monotonic
+        self._is_dear = False  # the last look at all calls
         self._refused_pause = 0.0
         self._careful_until = 0.0  # monotonic
         self._telling: WatchedConnection | None = None
@@ -50,6 +53,11 @@ class Lanes:
     @property
     def since(self) -> float:
         """The moment from which on to look for calls, by the database's clock."""
+        return self._recently if self._is_dear else -INFINITY
+
+    @property
+    def _recently(self) -> float:
+        """A moment ago, unless it is time to look at all calls."""
         return -INFINITY if time.monotonic() >= self._look_at_all_at else self._clock.now() - SINCE_SECONDS
 
     def is_due(self) -> bool:
@@ -57,7 +65,7 @@ class Lanes:
 
     def call(self) -> None:
         """Look in the next round: a job with a lane has ended."""
-        self.next_at = 0.0
+        self.next_at = AFTER_A_JOB
 
     def leave(self, lane: str, claim: Claim) -> None:
         """The task of *claim* has ended. If its job was cancelled or deleted, it has kept its place until now."""
@@ -83,10 +91,11 @@ class Lanes:
         began = time.monotonic()
         if left := self._left:
             lanes.leave(connection, left)
-        looks_at_all = began >= self._look_at_all_at
-        admission = lanes.admit(connection, self.since, carefully=began < self._careful_until)
+        since = self._recently if self.next_at == AFTER_A_JOB else self.since
+        admission = lanes.admit(connection, since, carefully=began < self._careful_until)
         now = time.monotonic()
-        if looks_at_all and now - began > CHEAP_SECONDS:
+        if since == -INFINITY:
+            self._is_dear = now - began > CHEAP_SECONDS
             self._look_at_all_at = now + PAUSE_FACTOR * (now - began)
         self._raise_floors(connection, admission.jobs)
         self.next_at = now + AGAIN_SECONDS if admission.is_called_again else INFINITY
