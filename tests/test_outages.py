@@ -61,6 +61,18 @@ def test_the_first_job_that_meets_it_stops_its_queue_and_no_other(make_driver, m
     assert row(mails[0], "last_error") == (Pause.objects.get().note,) == ("The provider is away.",)
 
 
+@pytest.mark.parametrize("paused_by", [paused_queues.BY_OUTAGE, "anna"])
+def test_a_job_whose_key_admits_it_meanwhile_waits_too(make_driver, paused_by):
+    paused_queues.pause(connection, "default", "email", paused_by)
+    job = tasks.add.using(queue_name="email", order_key="order:7").enqueue(1, 2)
+    driver = make_driver()
+
+    driver.turn_until(lambda: row(job.id, "status") != ("blocked",))
+    look(driver)
+
+    assert not driver.in_hand
+
+
 def test_of_all_children_one_claims_one_probe(make_driver, mails):
     begin_outage()
     drivers = [make_driver() for _ in range(3)]
@@ -116,6 +128,20 @@ def test_a_probe_that_gets_through_ends_it_for_all_children(make_driver, mails, 
     assert not Pause.objects.exists()
 
 
+def test_a_probe_ends_it_that_takes_so_long_that_the_next_has_begun(make_driver, mails):
+    begin_outage()
+    driver = make_driver()
+    for _ in range(2):
+        let_a_probe_be_due()
+        look(driver)
+    assert driver.ids_in_hand == set(mails[:2])
+
+    driver.finish(1)
+    driver.turn_until(lambda: mails[0] not in driver.ids_in_hand)
+
+    assert not Pause.objects.exists()
+
+
 def test_a_job_that_began_before_it_does_not_end_it(make_driver):
     enqueue_jobs(1, queue_name="email")
     driver = make_driver()
@@ -144,6 +170,16 @@ def test_it_ends_when_no_job_is_left_that_could_probe(make_driver):
     let_a_probe_be_due()
 
     make_driver().turn_until(lambda: not Pause.objects.exists())
+
+
+def test_a_burst_that_finds_no_job_ends_it_too(make_driver):
+    begin_outage()
+    let_a_probe_be_due()
+    driver = make_driver(burst=True)
+
+    driver.turn_until(lambda: driver.is_finished)
+
+    assert not Pause.objects.exists()
 
 
 @pytest.mark.parametrize(("lasted", "minutes"), [("1 s", 10), ("150 min", 15), ("9 days", 20)])

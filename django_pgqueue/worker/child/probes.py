@@ -42,7 +42,7 @@ class Probes:
         self.look_at = INFINITY  # monotonic
         self.to_probe: set[str] = set()
         self._config = config
-        self._probes: dict[str, Claim] = {}  # the last one that this child has claimed, by queue
+        self._probes: dict[Claim, str] = {}  # with their queues; a slow one still runs when the next begins
         self._news: dict[str, str | None] = {}  # by queue: the reason of its outage, or None if that is over
 
     def collect(self, finished: Sequence[JobInHand]) -> None:
@@ -50,11 +50,11 @@ class Probes:
         for job in finished:
             assert job.attempted is not None
             outcome = job.attempted.outcome
+            is_probe = bool(self._probes and self._probes.pop(job.claim, None))
             if type(outcome) is Released:  # for any other reason, this says nothing about an outage
                 if isinstance(job.attempted.error, Unavailable):
                     self._note(job.row.queue_name, outcome.reason)
-            elif self._probes and self._probes.get(job.row.queue_name) == job.claim:
-                del self._probes[job.row.queue_name]
+            elif is_probe:
                 self._note(job.row.queue_name, None)
 
     def report(self, session: Session) -> None:
@@ -75,6 +75,7 @@ class Probes:
         away = {
             pause.queue_name for pause in pauses if pause.is_outage and self._config.queues.serves(pause.queue_name)
         }
+        self._probes = {probe: queue_name for probe, queue_name in self._probes.items() if queue_name in away}
         self.to_probe = away - {pause.queue_name for pause in pauses if not pause.is_outage}
         self.look_at = time.monotonic() + min(self._config.poll, LOOK_SECONDS) if away else INFINITY
 
@@ -90,9 +91,11 @@ class Probes:
                 continue
             names.claiming()
             if jobs := claim(connection, due_bands, names.current, 1, self._config.lease, left_out):
-                self._probes[queue_name] = jobs[0].claim
+                self._probes[jobs[0].claim] = queue_name
                 return jobs
-            self._note(queue_name, None)  # no job waits, so nobody could ever find out
+            # No job waits, so nobody could ever find out. A burst would be over before its next `report`.
+            outages.end(connection, self._config.backend, queue_name)
+            self.look_at = 0.0
         return []
 
     def _note(self, queue_name: str, reason: str | None) -> None:
