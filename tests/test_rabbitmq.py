@@ -3,6 +3,7 @@
 import json
 import signal
 from collections import defaultdict
+from contextlib import contextmanager
 
 import pytest
 from django.db import transaction
@@ -240,6 +241,56 @@ def test_ten_thousand_messages_arrive_in_order_whatever_happens_to_broker_and_wo
     print(f"{len(messages) - 10_000} repeats, {probes} probes in the hour")
 
 
+# ---- the example in docs/messages.md
+
+MANAGE = ("python", "-m", "django")
+CONSUMER_SETTINGS = """
+import os
+
+DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["DATABASE_NAME"]}}
+INSTALLED_APPS = ["django_pgqueue", "shipping"]
+"""
+PARCEL = """
+from django.db import models
+
+class Parcel(models.Model):
+    order_id = models.IntegerField()
+"""
+CONSUME = "import os; from shipping.consumer import consume; consume(os.environ['BROKER_URL'])"
+SHIPPED = "print(*Parcel.objects.order_by('pk').values_list('order_id', flat=True))"
+
+
+@contextmanager
+def project_of(page, files, folder, rabbit, **options):
+    """A project with its tables, made of the files on a *page* of the docs and other *files*."""
+    shown = {block.file_name: block.text for block in blocks(ROOT / "docs" / page, "python") if block.file_name}
+    for name, text in (shown | files).items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(text)
+    with new_database("messages") as (name, server):
+        ours = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": "mysite.settings", "BROKER_URL": rabbit.url}
+        project = Project(folder, {**server, **ours, "PYTHONPATH": str(folder)}, **options)
+        project.run(*MANAGE, "migrate", "--run-syncdb", "-v0")
+        yield project
+
+
+def test_a_project_that_only_consumes_ships_each_order_once(rabbit, use_broker, tmp_path):
+    use_broker(rabbit.url)
+    files = {"mysite/settings.py": CONSUMER_SETTINGS, "shipping/__init__.py": "", "shipping/models.py": PARCEL}
+    with project_of("messages.md", files, tmp_path, rabbit) as project:
+        with project.running(*MANAGE, "shell", "-c", CONSUME):
+            wait_until(lambda: "shipping" in rabbit.control("list_consumers"), "the consumer")
+
+            for order in (7, 8):
+                Job.objects.update(status="pending", finished_at=None)
+                publish("orders.paid", {"order": order})
+                run_jobs()
+
+            wait_until(lambda: "8" in project.run(*MANAGE, "shell", "-v0", "-c", SHIPPED), "the last parcel")
+        rabbit.control("delete_queue", "shipping")
+        assert project.run(*MANAGE, "shell", "-v0", "-c", SHIPPED) == "7 8\n"
+
+
 # ---- the example in docs/past-one-database.md
 
 SETTINGS = """
@@ -270,28 +321,43 @@ print(build_report.enqueue(7, year=2030).id)
 REPEAT = "from django_pgqueue.models import Job; Job.objects.update(status='pending', finished_at=None)"
 
 
-@pytest.mark.package
-def test_celery_runs_the_jobs_of_a_queue_once_each_under_their_ids(rabbit, tmp_path):
-    files = {block.file_name: block.text for block in blocks(ROOT / "docs/past-one-database.md", "python")}
-    files |= {"mysite/settings.py": SETTINGS, "shop/__init__.py": "", "shop/reports.py": REPORTS, "reports": ""}
-    for name, text in files.items():
-        (tmp_path / name).parent.mkdir(exist_ok=True)
-        (tmp_path / name).write_text(text)
-    with new_database("celery") as (name, server):
-        ours = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": "mysite.settings", "BROKER_URL": rabbit.url}
-        project = Project(tmp_path, {**server, **ours, "PYTHONPATH": str(tmp_path)}, programs_with("celery==5.*"))
-        manage = ("python", "-m", "django")
-        project.run(*manage, "migrate", "-v0")
-        first = project.run(*manage, "shell", "-v0", "-c", ENQUEUE).strip()
-        with rabbit.frozen():
-            project.run(*manage, "runworker", "--burst")
-        assert "'reports' has been paused by an outage" in project.run(*manage, "pgqueue", "pause")
-        project.run(*manage, "runworker", "--burst")
-        project.run(*manage, "shell", "-v0", "-c", REPEAT)
-        second = project.run(*manage, "shell", "-v0", "-c", ENQUEUE).strip()
-        project.run(*manage, "runworker", "--burst")
+@pytest.fixture
+def project(rabbit, tmp_path):
+    files = {"mysite/settings.py": SETTINGS, "shop/__init__.py": "", "shop/reports.py": REPORTS, "reports": ""}
+    with project_of("past-one-database.md", files, tmp_path, rabbit, programs=programs_with("celery==5.*")) as project:
+        yield project
 
-        with project.running("celery", "-A", "mysite.celery", "worker", "-Q", "reports", "--concurrency", "1"):
-            wait_until(lambda: f"{second} 7" in (tmp_path / "reports").read_text(), "Celery to run the last job")
+
+@pytest.mark.package
+def test_celery_runs_the_jobs_of_a_queue_once_each_under_their_ids(rabbit, project, tmp_path):
+    first = project.run(*MANAGE, "shell", "-v0", "-c", ENQUEUE).strip()
+    with rabbit.frozen():
+        project.run(*MANAGE, "runworker", "--burst")
+    assert "'reports' has been paused by an outage" in project.run(*MANAGE, "pgqueue", "pause")
+    project.run(*MANAGE, "runworker", "--burst")
+    project.run(*MANAGE, "shell", "-v0", "-c", REPEAT)
+    second = project.run(*MANAGE, "shell", "-v0", "-c", ENQUEUE).strip()
+    project.run(*MANAGE, "runworker", "--burst")
+
+    with project.running("celery", "-A", "mysite.celery", "worker", "-Q", "reports", "--concurrency", "1"):
+        wait_until(lambda: f"{second} 7" in (tmp_path / "reports").read_text(), "Celery to run the last job")
 
     assert (tmp_path / "reports").read_text().splitlines() == [f"{first} 7 2030", f"{second} 7 2030"]
+
+
+@pytest.mark.package
+def test_forwarding_gives_up_a_connection_that_falls_silent_and_goes_on_later(rabbit, project):
+    def enqueue():
+        return project.run(*MANAGE, "shell", "-v0", "-c", ENQUEUE).strip()
+
+    def wait_for_call(job_id):
+        wait_until(lambda: job_id in [call.headers["id"] for call in rabbit.take_all(queue)], "the call")
+
+    with rabbit.queue("reports") as queue, project.running(*MANAGE, "runworker"):
+        wait_for_call(enqueue())
+
+        with rabbit.frozen():
+            enqueue()
+            wait_until(lambda: "paused by an outage" in project.run(*MANAGE, "pgqueue", "pause"), "the outage")
+
+        wait_for_call(enqueue())

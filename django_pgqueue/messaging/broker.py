@@ -154,7 +154,7 @@ class _Publisher:
         self.drop()
 
     def drop(self) -> None:
-        """End the connection without waiting for the broker."""
+        """End the connection without a goodbye. Only TLS waits for the broker, up to CONNECT_SECONDS."""
         with suppress(Exception):  # there is none, or it has ended
             self._connection.collect()
 
