@@ -119,7 +119,7 @@ class Claimer:
     def admitted(self, jobs: Sequence[Admitted]) -> None:
         """Let the next claim find *jobs*, which a lane has just admitted."""
         for job in jobs:
-            if self._config.queues.serves(job.queue_name):
+            if self._config.queues.serves(job.queue_name) and job.queue_name not in self._paused:
                 self._floors.lower(job.band)
 
     def postpone(self, until: float) -> None:
