@@ -46,6 +46,7 @@ class Options:
     stay. *notify* says when an enqueue notifies workers: only if one sleeps, always, or never.
 
     The jobs of messages wait in the queue *message_queue*, and send them to *broker_exchange* at *broker_url*.
+    *broker_password* replaces that of the URL. Django's error reports hide it because of its name.
     """
 
     database: str | None = None
@@ -55,7 +56,8 @@ class Options:
     poll_seconds: float = 1.0
     retention_seconds: float | None = 7 * 24 * 3600.0
     notify: Notify = "asleep"
-    broker_url: str | None = field(default=None, repr=False)  # it has a password
+    broker_url: str | None = field(default=None, repr=False)  # it may have a password
+    broker_password: str | None = field(default=None, repr=False)
     broker_exchange: str = "amq.topic"
     message_queue: str = "messages"
 
@@ -104,6 +106,8 @@ def _problem(name: str, value: Any) -> str | None:
             return f"'NOTIFY' must be 'asleep', 'always' or 'never', not {value!r}."
         case "BROKER_URL" if value is not None:
             return _broker_problem(value if isinstance(value, str) else "")
+        case "BROKER_PASSWORD" if not isinstance(value, str | None):
+            return f"'BROKER_PASSWORD' must be text, not {type(value).__name__}."
         case "BROKER_EXCHANGE" if not is_broker_name(value):
             return f"'BROKER_EXCHANGE' must be text of up to {MAX_BROKER_NAME_BYTES} bytes, not {value!r:.80}."
         case "MESSAGE_QUEUE" if not is_queue_name(value):

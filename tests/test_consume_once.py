@@ -1,9 +1,10 @@
 """A consumer acts once on a message, however often it arrives."""
 
+from contextlib import suppress
 from uuid import uuid4
 
 import pytest
-from django.db import connection, transaction
+from django.db import IntegrityError, connection, transaction
 
 from django_pgqueue import consume_once
 from django_pgqueue.messaging import consuming
@@ -54,6 +55,13 @@ def test_after_an_error_the_message_is_new_again():
 
     assert ship("a") == "shipped"
     assert Mark.objects.count() == 1
+
+
+def test_a_database_error_that_was_caught_does_not_pass_for_success():
+    with pytest.raises(transaction.TransactionManagementError), consume_once("a"), suppress(IntegrityError):
+        Mark.objects.create(note=None)
+
+    assert not ConsumedMessage.objects.exists()
 
 
 def test_each_consumer_gets_the_message():

@@ -13,6 +13,7 @@ import pytest
 from asgiref.sync import async_to_sync
 from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
+from django.views.debug import SafeExceptionReporterFilter
 
 from django_pgqueue import apublish, conf, publish
 from django_pgqueue.compat import task_backends
@@ -174,6 +175,19 @@ def test_a_broker_that_is_away_is_named_without_its_password(use_broker):
     assert job["last_error"].startswith("The broker at amqp://shop:**@127.0.0.1")
     assert "ConnectionRefusedError" in job["last_error"]
     assert "secret" not in f"{job} {task_backends['default'].settings}"
+
+
+def test_a_password_of_its_own_reaches_each_node_and_no_error_report(use_broker, monkeypatch):
+    urls = []
+    monkeypatch.setattr(broker, "send", lambda url, message: urls.append(url))
+    use_broker("amqp://shop@one/;amqp://shop:old@two:5673/shop", BROKER_PASSWORD="s3cret/@;:%")
+    publish("orders.paid", {})
+
+    run_jobs()
+
+    nodes = [kombu.Connection(node) for node in urls[0].split(";")]
+    assert [(node.hostname, node.password) for node in nodes] == [("one", "s3cret/@;:%"), ("two", "s3cret/@;:%")]
+    assert "s3cret" not in f"{urls} {SafeExceptionReporterFilter().get_safe_settings()}"
 
 
 def test_the_tests_of_a_project_can_read_messages_from_memory(use_broker):

@@ -14,6 +14,7 @@ from typing import Any, ParamSpec, TypeVar
 from uuid import UUID
 
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
+from psycopg.pq import TransactionStatus
 
 from ..conf import MAX_JOB_KEY_LENGTH, is_job_key
 from ..statements import consumed
@@ -95,5 +96,11 @@ def _consuming(message_id: object, consumer: str, using: str) -> Iterator[bool]:
         yield is_new
         if not is_new:
             transaction.set_rollback(True, using)
+        elif connections[using].connection.info.transaction_status == TransactionStatus.INERROR:
+            # Django would roll back in silence, and the consumer acknowledge the message.
+            raise transaction.TransactionManagementError(
+                f"A database error was caught while message {message_id} was consumed, so nothing can be committed. "
+                "Put the statement that may fail into a transaction.atomic() of its own."
+            )
         elif random() < PRUNE_CHANCE:
             transaction.on_commit(lambda: consumed.prune(connections[using]), using, robust=True)

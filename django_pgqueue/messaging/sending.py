@@ -9,6 +9,7 @@ import json
 from collections.abc import Callable
 from datetime import UTC
 from typing import Any
+from urllib.parse import quote, urlsplit
 
 from django.core.exceptions import ImproperlyConfigured
 
@@ -28,6 +29,23 @@ class _UnboundTask(Task):
     @classmethod
     def of(cls, function: Callable[..., Any]) -> Task:
         return cls(func=function, priority=0, queue_name="", backend="", run_after=None, takes_context=True)
+
+
+class _SecretUrl(str):
+    """A URL with its password. Reports of a dead letter, such as Sentry's, show the variables of each frame."""
+
+    def __repr__(self) -> str:
+        return "<BROKER_URL>"
+
+    @classmethod
+    def of(cls, url: str, password: str | None) -> str:
+        """Return *url*, with the *password* for each node that names a user."""
+        nodes = url.split(";")
+        for place, node in enumerate(map(urlsplit, nodes)):
+            if password is not None and node.username:
+                login = f"{node.username}:{quote(password, safe='')}"
+                nodes[place] = node._replace(netloc=f"{login}@{node.netloc.rpartition('@')[2]}").geturl()
+        return cls(";".join(nodes))
 
 
 @_UnboundTask.of
@@ -53,7 +71,7 @@ def send_message(
         headers={**ours, **headers},
         timestamp=int(published_at.timestamp()),
     )
-    broker.send(options.broker_url, message)
+    broker.send(_SecretUrl.of(options.broker_url, options.broker_password), message)
 
 
 def options_of(backend: str) -> Options:
