@@ -245,12 +245,6 @@ class Job(models.Model):
         return type(self).objects.db_manager(using).change_one(verb, self.pk)
 
 
-# PostgreSQL knows moments beyond Python's calendar, such as infinity.
-for _field in Job._meta.concrete_fields:
-    if isinstance(_field, models.DateTimeField):
-        _field.select_format = nearest_in_calendar  # type: ignore[method-assign]
-
-
 class JobAttempt(models.Model):
     """An attempt that did not succeed. A row is never changed. An attempt that succeeds leaves none."""
 
@@ -399,3 +393,9 @@ class ConsumedMessage(models.Model):
 
     def __str__(self) -> str:
         return self.message_id
+
+
+# PostgreSQL knows moments beyond Python's calendar, such as infinity.
+for _field in (*Job._meta.concrete_fields, *Pause._meta.concrete_fields):
+    if isinstance(_field, models.DateTimeField):
+        _field.select_format = nearest_in_calendar  # type: ignore[method-assign]

@@ -55,3 +55,12 @@ def test_a_time_zone_needs_no_day_beyond_the_calendar(moment, settings, admin):
     here("UPDATE django_pgqueue_job SET available_at = %s", [moment])
 
     assert admin.get(reverse("admin:django_pgqueue_job_changelist"), {"status": "pending"}).status_code == 200
+
+
+@pytest.mark.parametrize("moment", ["infinity", "294276-12-31"])
+def test_a_pause_until_such_a_moment_spoils_no_page(moment, admin):
+    call_command("pgqueue", "pause", "email")
+    here("UPDATE django_pgqueue_pause SET until = %s", [moment])
+
+    for page in ("", "job/", "pause/"):
+        assert admin.get(f"/admin/django_pgqueue/{page}").status_code == 200
