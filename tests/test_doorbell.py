@@ -48,6 +48,7 @@ from .helpers import (
     worker_config,
 )
 from .proxy import Proxy
+from .test_interruption import libpq as libpq
 from .workers import barrier, wait_for_mark, wait_for_status, who_sleeps
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -348,6 +349,17 @@ class TestLeaving:
         assert other.turn() == ["look"]
         leader.rests().turn()
         assert not leader.bell.locks.leads_since
+
+    def test_one_that_waits_for_an_enqueue_in_flight_hands_over_too(self, worker, monkeypatch, libpq):
+        monkeypatch.setattr(sleep_locks, "WAIT_SECONDS", 0.2)
+        leader = worker().rests()
+        with in_flight():
+            wait_until(lambda: leader.turn() is not None and leader.bell.locks.waits_since, "it to wait")
+
+            leader.bell.locks.let_go()
+
+        assert not leader.bell.locks.waits_since
+        assert advisory_locks() == 0
 
 
 class TestSeveralWorkers:

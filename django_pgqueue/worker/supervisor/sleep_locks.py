@@ -27,6 +27,7 @@ from ...statements import bell
 from ...statements.database import execute, is_lock_conflict
 from ..config import Queues
 from ..connection import Session, WatchedConnection
+from ..waiting import readable
 
 MAX_NAMED_QUEUES = 8  # a worker of more queues takes the lock for all
 WAIT_SECONDS = 1.0  # for a lock, at a time; the snapshot of a longer wait would keep vacuum from its work
@@ -113,8 +114,7 @@ class SleepLocks:
         assert self._listening is not None
         if self._waiting is not None:
             if self.waits_since:  # to enqueues a worker that waits for a lock looks like one that has it
-                self._waiting.cancel_safe(timeout=ANSWER_SECONDS)
-                self._end_wait()
+                self._give_up_wait()
             bell.let_go(self._waiting, hand_over=False)
         bell.let_go(self._listening, hand_over=True)
         self.leads_since = self.try_at = 0.0
@@ -149,6 +149,16 @@ class SleepLocks:
         self._waiting.pgconn.flush()
         self._awaited_key = key
         self.waits_since = time.monotonic()
+
+    def _give_up_wait(self) -> None:
+        assert self._waiting is not None
+        # Before libpq 17, cancelling has no time limit and stops all threads, also the one that renews. There the
+        # server ends the wait, after WAIT_SECONDS.
+        if psycopg.capabilities.has_cancel_safe():
+            self._waiting.cancel_safe(timeout=ANSWER_SECONDS)
+        while self.waits_since:
+            readable(self.descriptors, max(self.wait_ends_by - time.monotonic(), 0.0))
+            self.hear()
 
     def _end_wait(self) -> bool:
         """Read the answer. Return whether the lock is ours."""
