@@ -9,10 +9,16 @@ import threading
 import pytest
 
 from django_pgqueue.worker import call_thread, steady
+from django_pgqueue.worker.child.declarer import Declarer
+from django_pgqueue.worker.child.orders import Orders
 from django_pgqueue.worker.logs import LogWriter
+from django_pgqueue.worker.slots.interrupter import Interrupter
 from django_pgqueue.worker.steady import SteadyThread
+from django_pgqueue.worker.supervisor.listener import Listener
+from django_pgqueue.worker.supervisor.upkeep import Upkeep
+from django_pgqueue.worker.watchdog import Watchdog
 
-from .app.worker_tasks import fail, leave_mark
+from .app.worker_tasks import fail, fail_with_a_broken_backoff, leave_mark
 from .helpers import PATIENCE_SECONDS, here, row, wait_until
 from .workers import JobInHand, wait_for_mark, wait_for_status
 
@@ -153,6 +159,11 @@ def test_a_thread_of_the_worker_that_fails_begins_again(monkeypatch, caplog):
     assert [record.getMessage() for record in caplog.records] == ["The thread test has failed, and begins again."] * 3
 
 
+@pytest.mark.parametrize("kind", [Declarer, Interrupter, Listener, Orders, Upkeep, Watchdog])
+def test_so_does_each_that_a_worker_cannot_do_without(kind):
+    assert kind.run is SteadyThread.run
+
+
 class TestWorkers:
     """The same in real workers."""
 
@@ -177,6 +188,17 @@ class TestWorkers:
         leave_mark.enqueue("another child")
         wait_for_mark("another child")
         assert worker.stop() == 0
+
+    def test_a_handler_that_raises_for_a_line_of_a_slot_costs_neither_the_slot_nor_the_retry(self, start_worker):
+        broken = fail_with_a_broken_backoff.enqueue("for now")
+        following = leave_mark.enqueue("next")
+
+        worker = start_worker("--concurrency", "1", LOG_HANDLER="Refusing")
+
+        wait_for_status(following.id, "done")
+        wait_for_status(broken.id, "pending")
+        assert row(int(broken.id), "attempts", "last_error") == (1, "ValueError: for now")
+        worker.wait_for_log("The backoff of .* failed")
 
     def test_a_handler_that_blocks_delays_only_the_log(self, start_worker, tmp_path):
         path = tmp_path / "lock"

@@ -8,6 +8,7 @@ import pytest
 
 from django_pgqueue.exceptions import TaskCancelled, TaskTimeout
 from django_pgqueue.models import Job, JobAttempt
+from django_pgqueue.worker.supervisor.supervisor import FEWEST_SUSPECTS
 
 from .app import long_tasks as tasks
 from .app.models import Mark
@@ -193,6 +194,25 @@ class TestLocks:
         assert attempts_of(stuck) == [("released", False)]
         assert row(int(stuck.id), "attempts") == (1,)
         assert Mark.objects.filter(note="later", made_by=str(first)).count() == 0
+
+    @pytest.mark.slow
+    def test_many_timeouts_at_once_make_no_storm_of_processes(self, start_worker):
+        """A long job keeps each child alive. The last one gets no successor, and so it goes on claiming."""
+        most = FEWEST_SUSPECTS + 1
+        worker = start_worker("--concurrency", "9")
+        with barrier(64):
+            for wave in range(1, most + 1):
+                wait_until(lambda wave=wave: worker.log.count(" is ready") >= wave, "the next child")
+                mark_and_wait_for.enqueue("long", 64)
+                wait_for_mark("long", wave)
+
+                for job_id in tasks.time_out_once.enqueue_many([["late"]] * 8):
+                    wait_for_status(job_id, "failed")
+            wait_for_status(leave_mark.enqueue("next").id, "done")
+
+            assert len(worker.children()) == worker.log.count(" is ready") == most
+        wait_for_mark("long ended", most)
+        assert set(JobAttempt.objects.values_list("outcome", flat=True)) == {"timeout"}
 
 
 class TestSilence:

@@ -20,6 +20,7 @@ from .app.worker_tasks import (
     async_leave_mark,
     async_mark_and_wait_for,
     break_control_loop,
+    break_slots_once,
     end_process_at_once,
     fail,
     fork_and_terminate,
@@ -189,6 +190,19 @@ class TestTasksThatMisbehave:
             wait_until(lambda: JobAttempt.objects.filter(job_id=int(stuck.id), outcome="crashed").exists())
             assert "TypeError" in worker.log
             assert worker.stop() == 0
+
+    @pytest.mark.slow
+    def test_a_slot_that_fails_by_itself_has_its_child_replaced_and_its_job_given_back(self, start_worker):
+        worker = start_worker("--concurrency", "1", "--grace", "0", LEASE_SECONDS="600").wait_ready()
+        first = worker.child_pid
+
+        job = break_slots_once.enqueue("ran")
+
+        wait_for_status(job.id, "done")
+        worker.wait_for_log("A slot has failed")
+        worker.wait_for_log(f"Child {first} has ended")
+        assert [mark.made_by == str(first) for mark in Mark.objects.order_by("id")] == [True, False]
+        assert list(JobAttempt.objects.values_list("outcome", "counted")) == [("released", False)]
 
     def test_a_connection_that_cannot_even_be_closed_costs_no_slot(self):
         def leave_the_worst():

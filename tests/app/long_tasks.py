@@ -33,6 +33,11 @@ def query_for_ever(note):
         cursor.execute("SELECT pg_sleep(6000)")
 
 
+@task(timeout=1, max_attempts=1)
+def time_out_once(note):
+    query_for_ever.func(note)
+
+
 @task(timeout=1, max_attempts=2, backoff=0)
 async def sleep_for_ever(note):
     await Mark.objects.acreate(note=note)

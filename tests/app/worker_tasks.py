@@ -117,6 +117,11 @@ def fail(message):
     raise ValueError(message)
 
 
+@task(backoff=lambda error, task_result: 1 / 0)
+def fail_with_a_broken_backoff(message):
+    raise ValueError(message)
+
+
 @task(atomic=True)
 def atomic_enqueue_next(number):
     if number:
@@ -272,6 +277,16 @@ def break_control_loop():
     from django_pgqueue.worker.child.loop import ControlLoop
 
     ControlLoop.turn = None
+
+
+@task(max_attempts=1)
+def break_slots_once(note):
+    """Whatever a defect in ours may do: in the first process that runs this, cleaning up after a job raises."""
+    from django_pgqueue.worker.slots import slots
+
+    leave_mark.func(note)
+    if Mark.objects.filter(note=note).count() == 1:
+        slots.leave_clean = None
 
 
 shared = queue.Queue()  # by all tasks of a process, as a pool of clients, a cache, or a log handler
