@@ -212,3 +212,10 @@ def test_no_module_has_grown_too_long():
     lengths = {name: len(path.read_text().splitlines()) for name, path in MODULES.items()}
 
     assert {name: length for name, length in lengths.items() if length > MAX_LINES} == {}
+
+
+def test_nothing_waits_by_select():
+    """It raises for descriptors from 1,024 on, which a worker with many children or sockets has."""
+    assert [
+        name for name, path in MODULES.items() if re.search(r"\bselect\.select\(|wait_select", path.read_text())
+    ] == []

@@ -13,6 +13,7 @@ from django_pgqueue.backoff import (
     is_backoff,
     seconds,
 )
+from django_pgqueue.exceptions import Retry
 
 from .helpers import name_of
 
@@ -104,6 +105,14 @@ def test_without_a_rule_the_default_applies():
 def test_a_rule_that_is_a_duration_is_the_same_for_every_attempt():
     assert [delay_after(7, attempt, ValueError(), None) for attempt in (1, 9)] == [7.0, 7.0]
     assert delay_after(timedelta(minutes=1), 1, ValueError(), None) == 60.0
+
+
+def test_a_decimal_is_a_number_wherever_a_delay_is_given():
+    delay = Decimal("2.5")
+
+    assert delay_after(delay, 1, ValueError(), None) == 2.5
+    assert delay_after(lambda error, task_result: delay, 1, ValueError(), None) == 2.5
+    assert delay_after(None, 1, Retry(delay=delay), None) == 2.5
 
 
 def test_a_callable_rule_gets_the_error_and_the_task_result():

@@ -34,3 +34,10 @@ def test_tasks_that_cannot_be_imported_are_said_and_leave_the_search_incomplete(
         assert not import_task_modules()
 
     assert "The tasks of parcels_without_a_package cannot be imported" in caplog.text
+
+
+def test_so_are_those_whose_import_raises_what_is_no_exception(install, caplog):
+    with install("parcels_in_rust", "class Panic(BaseException): pass\nraise Panic('no GPU')"):
+        assert not import_task_modules()
+
+    assert "Panic: no GPU" in caplog.text

@@ -1,7 +1,8 @@
 """Databases as projects have them: roles with few rights or short limits, poolers, and other encodings than UTF-8."""
 
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from urllib.parse import urlsplit
+from uuid import uuid4
 
 import psycopg
 import pytest
@@ -9,18 +10,21 @@ from django.core.management import call_command
 from django.db import connections
 from django.db.backends.signals import connection_created
 
-from django_pgqueue.models import Job, JobAttempt, Worker
-from django_pgqueue.outcomes import Claim, ErrorRecord, Failed, Released, Retried, Succeeded
-from django_pgqueue.statements import bell
+from django_pgqueue.models import Effect, Job, JobAttempt, Worker
+from django_pgqueue.outcomes import Claim, ErrorRecord, Failed, Held, Released, Retried, Succeeded
+from django_pgqueue.statements import bell, effects
 from django_pgqueue.statements.settle import settle
 from django_pgqueue.worker.connection import Session
 from django_pgqueue.worker.outages import describe
+from django_pgqueue.worker.refusals import Refusals
+from django_pgqueue.worker.supervisor.deaths import DeadChild, DeadChildren
+from django_pgqueue.worker.supervisor.upkeep_session import UpkeepSession
 from django_pgqueue.worker.watchdog import Watchdog
 
 from .app import tasks
 from .app.models import Mark
 from .app.worker_tasks import fail, fail_once, leave_mark
-from .helpers import backend, database_alias, here, new_job, pid_of, second_connection, sql, wait_until
+from .helpers import backend, database_alias, here, new_job, pid_of, second_connection, sql, wait_until, worker_config
 from .pooler import pgbouncer
 from .test_database_away import worker_role as worker_role
 
@@ -159,20 +163,29 @@ class TestLatin1:
             pass
 
         jobs = Job.objects.db_manager("latin")
-        jobs.enqueue_many(new_job(), [("[]", "{}")] * 4)
-        claims = [Claim(job.id, job.claim_version) for job in jobs.claim("worker", 4)]
+        jobs.enqueue_many(new_job(), [("[]", "{}")] * 5)
+        claims = [Claim(job.id, job.claim_version) for job in jobs.claim("worker", 5)]
         error = ErrorRecord.plain(Costly, self.TEXT)
         ends = [Retried(claims[0], 0.0, error), Failed(claims[1], error), Released(claims[2], reason=self.TEXT)]
-        ends.append(Succeeded(claims[3], '"é"'))
+        ends += [Succeeded(claims[3], '"é"'), Held(claims[4], reason=self.TEXT)]
 
         with session_of("latin") as session:
             settlement = settle(session.connection if who == "worker" else latin, ends)
 
-        assert len(settlement.settled) == 4
+        assert len(settlement.settled) == 5
         attempts = JobAttempt.objects.using("latin")
         assert set(attempts.values_list("message", flat=True)) == {self.STORED}
         errors = [text for text in jobs.values_list("last_error", flat=True) if text]
-        assert len(errors) == 3 and all(self.STORED in text for text in errors)
+        assert len(errors) == 4 and all(self.STORED in text for text in errors)
+
+    def test_so_it_is_in_the_error_of_an_effect(self, latin):
+        for end in (effects.unknown, effects.happened_without_result):
+            beginning = effects.Beginning(end.__name__, uuid4().hex, None)
+            effects.begin(latin, beginning, None)
+
+            end(latin, beginning, self.TEXT)
+
+        assert [effect.error for effect in Effect.objects.using("latin")] == [self.STORED] * 2
 
 
 @pytest.mark.pgbouncer
@@ -188,6 +201,23 @@ class TestThroughPgBouncer:
             assert worker.stop() == 0
 
         assert not Worker.objects.exists(), "it has not come to say goodbye"
+
+    def test_a_session_that_the_pooler_keeps_under_a_dead_childs_name_is_not_waited_for(self):
+        """Which session keeps a name is chance with real workers. Here the pooler gives it to nobody else."""
+        child = DeadChild("host:1:a", "pgqueue child dead", [], "exit code 0", 0.0, blames_tasks=False)
+        with pgbouncer("transaction") as url, database_alias("pooled") as pooled:
+            address = urlsplit(url)
+            pooled.settings_dict.update(HOST=address.hostname, PORT=address.port)
+            config = worker_config(database="pooled")
+            with closing(UpkeepSession(config)) as upkeep:
+                # PgBouncer hands out the session that was given back last, which is then upkeep's.
+                with upkeep.round(), closing(Session("pooled", child.application_name)) as session:
+                    sql(session.connection, "SELECT 1")
+                dead_children = DeadChildren(config, upkeep, Refusals("taken back"), lambda jobs: None)
+
+                wait_until(lambda: dead_children.take_back(child), "upkeep to be done with the child")
+
+            assert here("SELECT 1 FROM pg_stat_activity WHERE application_name = %s", [child.application_name])
 
     def test_a_pool_that_is_used_up_is_named(self):
         with pgbouncer("transaction", pool_size=1) as url, database_alias("pooled") as pooled:

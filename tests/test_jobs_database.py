@@ -3,6 +3,7 @@
 import json
 
 import pytest
+from django.apps import apps
 from django.core.management import CommandError, call_command
 from django.db import connections
 
@@ -72,6 +73,12 @@ def test_reads_find_the_jobs_their_attempts_and_the_workers():
     assert (
         JobAttempt.objects.count() == Worker.objects.count() == Job.objects.filter(failed_attempts__attempt=1).count()
     )
+
+
+def test_every_table_is_read_where_the_jobs_are():
+    models = apps.get_app_config("django_pgqueue").get_models()
+
+    assert [model.__name__ for model in models if model.objects.all().db != "other"] == []
 
 
 def test_the_command_shows_the_attempts(capsys):

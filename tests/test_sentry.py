@@ -30,17 +30,19 @@ sentry_sdk.init(
     integrations=[LoggingIntegration(event_level=logging.ERROR)],
     transport=Kept,
 )
-LOGGING = {
-    "version": 1,
-    "disable_existing_loggers": False,
-    "loggers": {"django.tasks": {"level": "CRITICAL"}},
-}
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["DATABASE_NAME"]}}
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 INSTALLED_APPS = ["django_pgqueue", "shop"]
 SECRET_KEY = "sentry"
 TASKS = {"default": {"BACKEND": "django_pgqueue.PgQueueBackend"}}
 USE_TZ = True
+"""
+QUIET_FRAMEWORK = """
+LOGGING = {
+    "version": 1,
+    "disable_existing_loggers": False,
+    "loggers": {"django.tasks": {"level": "CRITICAL"}},
+}
 """
 TASKS = """
 from django_pgqueue import task
@@ -50,21 +52,32 @@ def pay(number):
     raise LookupError(number)
 """
 ENQUEUE = "import django; django.setup(); from shop.tasks import pay; pay.enqueue(1); pay.enqueue(2)"
+EVENT = str(["error", "django_pgqueue", ["LookupError"]])
+
+each_sdk = pytest.mark.parametrize("sdk", ["sentry-sdk==2.*", "sentry-sdk==3.*"])
 
 
-@pytest.mark.parametrize("sdk", ["sentry-sdk==2.*", "sentry-sdk==3.*"])
+@each_sdk
 def test_with_the_settings_of_our_docs_a_dead_letter_is_one_event(sdk, tmp_path):
+    assert events_of_two_dead_letters(sdk, SETTINGS + QUIET_FRAMEWORK, tmp_path) == [EVENT, EVENT]
+
+
+@each_sdk
+def test_with_djangos_logging_only_our_event_carries_the_exception(sdk, tmp_path):
+    events = events_of_two_dead_letters(sdk, SETTINGS, tmp_path)
+
+    assert [event for event in events if "LookupError" in event] == [EVENT, EVENT]
+
+
+def events_of_two_dead_letters(sdk, settings, tmp_path):
     (tmp_path / "shop").mkdir()
     (tmp_path / "shop" / "__init__.py").touch()
     (tmp_path / "shop" / "tasks.py").write_text(TASKS)
-    (tmp_path / "settings.py").write_text(SETTINGS)
+    (tmp_path / "settings.py").write_text(settings)
     with new_database("sentry") as (name, server):
         here = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": str(tmp_path)}
         project = Project(tmp_path, {**server, **here}, programs_with("django==6.*", sdk))
         project.run("python", "-m", "django", "migrate", "-v0")
         project.run("python", "-c", ENQUEUE)
-
         project.run("python", "-m", "django", "runworker", "--burst")
-
-    event = str(["error", "django_pgqueue", ["LookupError"]])
-    assert (tmp_path / "events").read_text().splitlines() == [event, event]
+    return (tmp_path / "events").read_text().splitlines()

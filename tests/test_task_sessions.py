@@ -19,6 +19,7 @@ from django_pgqueue.worker.task_connections import leave_clean
 
 from .helpers import InThread, actor, pid_of, sql, wait_until
 from .pooler import pgbouncer
+from .test_interruption import libpq as libpq
 
 pytestmark = [
     pytest.mark.django_db(transaction=True, databases=["default", "other"]),
@@ -300,7 +301,7 @@ def test_a_session_in_which_a_statement_is_about_to_be_cancelled_is_not_given_to
     assert first != second
 
 
-def test_a_statement_that_an_interrupted_task_has_just_sent_is_cancelled():
+def test_a_statement_that_an_interrupted_task_has_just_sent_is_cancelled(libpq):
     """Otherwise the server would go on with it, and keep its locks."""
 
     def run():

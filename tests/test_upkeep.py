@@ -2,6 +2,7 @@
 
 import logging
 import time
+from types import SimpleNamespace
 
 import psycopg
 import pytest
@@ -113,6 +114,19 @@ def test_leases_are_renewed_as_soon_as_the_database_is_back(monkeypatch):
     upkeep.session.close()
 
 
+def test_a_child_without_jobs_may_claim_no_longer_for_a_renewal_that_has_not_asked_the_database(session):
+    told = []
+    idle = SimpleNamespace(held=list, note=lambda claims_until: told.append(claims_until))
+    renewals = Renewals(worker_config(), session, children=lambda: [idle])
+    renewals.renew()
+    before = told[-1]
+    session.failed(psycopg.OperationalError("connection refused"))
+
+    renewals.renew()
+
+    assert told[-1] == before
+
+
 def test_while_ticks_are_due_the_other_duties_are_done(monkeypatch):
     """Otherwise the worker would seem dead while it makes up for a day of missed="all"."""
     monkeypatch.setattr(Scheduler, "turn", lambda self: 0.0)
@@ -175,6 +189,13 @@ def test_recovery_looks_at_all_leases_after_an_outage(dead_workers, session):
     assert row(job_id, "status") == ("running",), "other workers had no time to come back"
 
     wait_until(lambda: dead_workers.take_back() and row(job_id, "status") == ("pending",))
+
+
+def test_after_an_outage_recovery_waits_for_as_long_as_others_may_need_to_come_back(dead_workers, session):
+    session.return_seconds = 7_200.0
+    session.failed(psycopg.OperationalError("connection refused"))
+
+    assert dead_workers.take_back() > 3_600
 
 
 def test_recovery_that_stops_at_its_number_of_rows_goes_on_from_there(dead_workers, monkeypatch):
