@@ -308,6 +308,9 @@ def test_a_statement_that_an_interrupted_task_has_just_sent_is_cancelled(libpq):
         process_id = backend()
         connection.connection.pgconn.send_query(b"SELECT pg_sleep(6000)")
         connection.connection.pgconn.flush()
+        with actor() as onlooker:  # PostgreSQL ignores a cancel that overtakes its statement
+            asleep = "SELECT 1 FROM pg_stat_activity WHERE pid = %s AND wait_event = 'PgSleep'"
+            wait_until(lambda: sql(onlooker, asleep, [process_id]), "the statement to begin")
         leave_clean(may_use=False)
         return process_id
 

@@ -192,11 +192,12 @@ class TestTasksThatMisbehave:
             assert worker.stop() == 0
 
     @pytest.mark.slow
-    def test_a_slot_that_fails_by_itself_has_its_child_replaced_and_its_job_given_back(self, start_worker):
+    @pytest.mark.parametrize("step", ["leave_clean", "finish"])
+    def test_a_slot_that_fails_by_itself_has_its_child_replaced_and_its_job_given_back(self, start_worker, step):
         worker = start_worker("--concurrency", "1", "--grace", "0", LEASE_SECONDS="600").wait_ready()
         first = worker.child_pid
 
-        job = break_slots_once.enqueue("ran")
+        job = break_slots_once.enqueue("ran", step)
 
         wait_for_status(job.id, "done")
         worker.wait_for_log("A slot has failed")

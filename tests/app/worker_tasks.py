@@ -280,13 +280,13 @@ def break_control_loop():
 
 
 @task(max_attempts=1)
-def break_slots_once(note):
-    """Whatever a defect in ours may do: in the first process that runs this, cleaning up after a job raises."""
+def break_slots_once(note, step):
+    """Whatever a defect in ours may do: in the first process that runs this, a *step* after a job raises."""
     from django_pgqueue.worker.slots import slots
 
     leave_mark.func(note)
     if Mark.objects.filter(note=note).count() == 1:
-        slots.leave_clean = None
+        setattr(slots if hasattr(slots, step) else slots.ClaimTable, step, None)
 
 
 shared = queue.Queue()  # by all tasks of a process, as a pool of clients, a cache, or a log handler

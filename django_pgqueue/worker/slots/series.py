@@ -13,7 +13,7 @@ from inspect import iscoroutinefunction
 from typing import Any, NamedTuple
 
 from ... import attempt, registry, tracing
-from ...attempt import Begun
+from ...attempt import Attempted, Begun
 from ...compat import is_heard, task_started
 from .event_loop import EventLoop
 from .job_in_hand import JobInHand
@@ -39,7 +39,7 @@ class Called(NamedTuple):
 
 class Series:
     """
-    *call* returns the coroutine that calls the task of a job. *advance* is given a job whose attempt has ended, and
+    *call* returns the coroutine that calls the task of a job. *advance* is given a job and how it has ended, and
     returns the next one if any waits.
     """
 
@@ -47,7 +47,7 @@ class Series:
         self,
         event_loop: EventLoop,
         call: Callable[[JobInHand, Begun], Any],
-        advance: Callable[[JobInHand], JobInHand | None],
+        advance: Callable[[JobInHand, Attempted], JobInHand | None],
     ) -> None:
         self._event_loop = event_loop
         self._call = call
@@ -85,5 +85,4 @@ class Series:
             succeeded = self._begun.succeeded(returned)
         except Exception:  # the slot's thread tries again to store it: a lazy value may need the database
             return False
-        self._job.attempted = self._begun.ended(succeeded)
-        return self._begin(self._advance(self._job))
+        return self._begin(self._advance(self._job, self._begun.ended(succeeded)))

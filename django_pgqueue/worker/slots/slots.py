@@ -126,12 +126,13 @@ class Slots:
             begin_fresh()
             job, called = series.run(job) if suits_series(job) else (job, None)
             if job is not None:
-                job.attempted = self._attempt(job, called)
+                attempted = self._attempt(job, called)
                 self._end(number, job)
                 if _was_interrupted(job):
                     self.is_suspect = True
                     is_replaced = self._replace(number)
-                self._hand_back(job)
+                self._hand_back(job, attempted)
+                del attempted
             del job, called  # frees them, while this waits for the next
 
     def _begin(self, number: int, job: JobInHand) -> None:
@@ -143,14 +144,15 @@ class Slots:
         job.deadline = inf  # however long the ending waits for the database
         self.claim_table.finish(job.place)
 
-    def _hand_back(self, job: JobInHand) -> None:
+    def _hand_back(self, job: JobInHand, attempted: Attempted) -> None:
+        job.attempted = attempted  # only now: if the slot fails before, the job has to count as unfinished
         self.finished.append(job)
         self.on_finish()
 
-    def _advance(self, number: int, job: JobInHand) -> JobInHand | None:
+    def _advance(self, number: int, job: JobInHand, attempted: Attempted) -> JobInHand | None:
         """Let go of *job*, and return the next one for the slot *number* if any waits. In the event loop."""
         self._end(number, job)
-        self._hand_back(job)
+        self._hand_back(job, attempted)
         try:
             following = self._waiting.get_nowait()
         except Empty:
