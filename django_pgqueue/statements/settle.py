@@ -39,6 +39,7 @@ from .careful import write_carefully
 from .database import ERRORS, Connection, fetch, is_lock_conflict, is_refusal, text_for
 
 SLICE = 200
+SUCCESSES_SLICE = 2_000  # their statement does without ``array_position``
 SLICE_CHARS = 8_000_000  # of the results in one statement: 200 large ones took longer than a statement may
 MAX_REFUNDS = 20  # how many interruptions of one job cost no attempt
 MAX_LAST_ERROR_CHARS = 500
@@ -329,7 +330,7 @@ def _statements_for(outcomes: Outcomes) -> list[tuple[Write, list]]:
     for outcome in outcomes:
         by_kind[type(outcome)].append(outcome)
     calls: list[tuple[Write, list]] = []
-    calls += [(_succeed, part) for part in _slices(by_kind[Succeeded], lambda outcome: len(outcome.result or ""))]
+    calls += [(_succeed, part) for part in _slices_of_successes(by_kind[Succeeded])]
     calls += [(_retry, part) for part in _slices(by_kind[Retried])]
     calls += [(_snooze, part) for part in _slices(by_kind[Snoozed])]
     calls += [(_hold, part) for part in _slices(by_kind[Held])]
@@ -339,18 +340,20 @@ def _statements_for(outcomes: Outcomes) -> list[tuple[Write, list]]:
     return calls
 
 
-def _slices(outcomes: list, size: Callable[[Any], int] = lambda outcome: 0) -> Iterable[list]:
-    """Cut *outcomes* into parts of up to SLICE, and of up to SLICE_CHARS by their *size* unless one alone is larger."""
-    part: list = []
-    chars = 0
-    for outcome in outcomes:
-        chars += size(outcome)
-        if len(part) == SLICE or (part and chars > SLICE_CHARS):
-            yield part
-            part, chars = [], size(outcome)
-        part.append(outcome)
-    if part:
-        yield part
+def _slices(outcomes: list) -> Iterable[list]:
+    return (outcomes[start : start + SLICE] for start in range(0, len(outcomes), SLICE))
+
+
+def _slices_of_successes(outcomes: list[Succeeded]) -> Iterable[list[Succeeded]]:
+    """Cut *outcomes* into parts of up to SUCCESSES_SLICE, and of up to SLICE_CHARS unless one alone is larger."""
+    start = chars = 0
+    for place, (_, result) in enumerate(outcomes):
+        if place - start == SUCCESSES_SLICE or (result and place > start and chars + len(result) > SLICE_CHARS):
+            yield outcomes[start:place]
+            start, chars = place, 0
+        chars += len(result or "")
+    if outcomes:
+        yield outcomes[start:]
 
 
 def _release_group(outcome: Released) -> tuple[bool, float, str]:
