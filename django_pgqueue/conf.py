@@ -12,7 +12,6 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime
 from difflib import get_close_matches
-from functools import lru_cache
 from importlib.util import find_spec
 from typing import Any, Literal, get_args
 from urllib.parse import urlsplit
@@ -115,7 +114,6 @@ def _problem(name: str, value: Any) -> str | None:
     return None
 
 
-@lru_cache  # each message asks
 def _broker_problem(url: str) -> str | None:
     """Return what is wrong with *url*, without repeating it: it has a password."""
     if not all(map(_is_url, url.split(";"))):

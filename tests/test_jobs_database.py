@@ -78,7 +78,8 @@ def test_reads_find_the_jobs_their_attempts_and_the_workers():
 def test_every_table_is_read_where_the_jobs_are():
     models = apps.get_app_config("django_pgqueue").get_models()
 
-    assert [model.__name__ for model in models if model.objects.all().db != "other"] == []
+    elsewhere = [model.__name__ for model in models if model.objects.all().db != "other"]
+    assert elsewhere == ["ConsumedMessage"]  # which is where the consumer writes
 
 
 def test_the_command_shows_the_attempts(capsys):

@@ -26,8 +26,6 @@ CONFIRM_SECONDS = 10.0
 
 _AMQP_OPTIONS = {
     "confirm_publish": True,
-    "read_timeout": CONFIRM_SECONDS,
-    "write_timeout": CONFIRM_SECONDS,
     "client_properties": {"connection_name": "django_pgqueue"},
 }
 if hasattr(socket, "TCP_USER_TIMEOUT"):  # py-amqp would give up a connection whose packet is a second late
@@ -112,6 +110,8 @@ class _Publisher:
             if self._is_amqp:
                 self._prepare_amqp()
             self._connection.ensure_connection(max_retries=0, reraise_as_library_errors=False)
+            if self._is_amqp:  # this limits every wait, and py-amqp need not set it for each message
+                self._connection.connection.sock.settimeout(CONFIRM_SECONDS)
             # Without a handler py-amqp raises for a returned message, and leaves its confirmation unread.
             on_return = self._note_return if self._is_amqp else None
             self._producer = kombu.Producer(self._connection.channel(), on_return=on_return)
@@ -154,7 +154,7 @@ class _Publisher:
         self.drop()
 
     def drop(self) -> None:
-        """End the connection without a goodbye. Only TLS waits for the broker, up to CONNECT_SECONDS."""
+        """End the connection without a goodbye. Only TLS waits for the broker, up to CONFIRM_SECONDS."""
         with suppress(Exception):  # there is none, or it has ended
             self._connection.collect()
 

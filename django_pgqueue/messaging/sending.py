@@ -8,10 +8,13 @@ a worker takes it from its own settings.
 import json
 from collections.abc import Callable
 from datetime import UTC
+from functools import cache
 from typing import Any
 from urllib.parse import quote, urlsplit
 
 from django.core.exceptions import ImproperlyConfigured
+from django.core.signals import setting_changed
+from django.dispatch import receiver
 
 from .. import tracing
 from ..compat import task_backends
@@ -74,6 +77,7 @@ def send_message(
     broker.send(_SecretUrl.of(options.broker_url, options.broker_password), message)
 
 
+@cache  # Django would make a new backend for each job
 def options_of(backend: str) -> Options:
     """Return the options of the backend with this alias. Raises ``ImproperlyConfigured`` if they name no broker."""
     options = Options.parse(backend, task_backends[backend].options)
@@ -83,3 +87,9 @@ def options_of(backend: str) -> Options:
             "'amqp://user:password@host/', or 'memory://' in tests."
         )
     return options
+
+
+@receiver(setting_changed)
+def _forget(*, setting: str, **kwargs: object) -> None:
+    if setting == "TASKS":
+        options_of.cache_clear()
