@@ -23,6 +23,7 @@ from typing import Any
 from django.contrib import admin
 from django.contrib.admin.views.main import PAGE_VAR, SEARCH_VAR, ChangeList
 from django.core.exceptions import PermissionDenied
+from django.core.paginator import Paginator
 from django.db import connections, models
 from django.db.models import Q
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed
@@ -123,9 +124,9 @@ class JobAdmin(VerbsAdmin):
         return [moment if name == "created" else name for name in self.list_display]
 
     def get_paginator(self, request: HttpRequest, queryset: models.QuerySet, *args: Any, **kwargs: Any) -> Any:
+        if queryset.model is not self.model:  # the history of a job, which may be in a database of any kind
+            return Paginator(queryset, *args, **kwargs)
         paginator: Any = super().get_paginator(request, queryset, *args, **kwargs)
-        if queryset.model is not self.model:  # the history of a job
-            return paginator
         if not set(request.GET) - {PAGE_VAR, EVERYWHERE_VAR}:
             paginator.first_ids = urgent_ids(queryset)
         term = request.GET.get(SEARCH_VAR, "").strip()
@@ -157,7 +158,7 @@ class JobAdmin(VerbsAdmin):
 
     @admin.display(description=_("status"))
     def status_label(self, job: Job) -> SafeString:
-        return format_html('<span class="pgqueue-state {}">{}</span>', job.status, job.get_status_display())
+        return format_html('<span class="pgqueue-state {}">{}</span>', job.status, Status(job.status).label)
 
     @admin.display(description=_("attempts"))
     def attempts_used(self, job: Job) -> str:

@@ -32,7 +32,7 @@ from . import search
 from .filters import with_status
 
 COUNTED_ROWS = 10_000
-NEWEST_ROWS = 20_000
+NEWEST_ROWS = 10_000
 URGENT_ROWS = 15  # of each kind: so the newest jobs are on the first page, too
 BIG_COLUMNS = ("args", "kwargs", "return_value")  # up to 1 MB each
 EVERYWHERE_VAR = "everywhere"  # in the URL: search all jobs, not only the newest
@@ -159,7 +159,7 @@ class CappedPaginator(Paginator):
     @cached_property
     def found(self) -> search.Found:
         if self.indexed:
-            return search.Found(list(self._rows.values_list("pk", flat=True)[: self.limit]))
+            return search.Found(search.first_ids(self._rows, self.limit))
         return search.search(self._rows, self.limit, everywhere=self.everywhere)
 
     @cached_property
