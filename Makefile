@@ -7,7 +7,7 @@ PIP = $(VENV)/bin/python -m pip --disable-pip-version-check -qq
 MANAGE = $(VENV)/bin/python example_project/manage.py
 MINUTES = 1
 # Each has a PostgreSQL of its own. One that DATABASE_URL names serves one process.
-TEST_PROCESSES = $(if $(DATABASE_URL),0,4)
+TEST_PROCESSES = $(if $(DATABASE_URL),0,5)
 # Without it each of the hundreds of workers that tests start would compile everything again.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -33,7 +33,7 @@ run: $(VENV)/.demo
 	@$(MANAGE) runshop
 
 test: $(VENV)/.test
-	@$(VENV)/bin/python -m pytest -n $(TEST_PROCESSES) --dist worksteal
+	@$(VENV)/bin/python -m pytest -n $(TEST_PROCESSES) --dist loadfile --no-loadscope-reorder
 
 test-all: $(VENV)/.browser
 	@$(VENV)/bin/python -m pytest -m ""

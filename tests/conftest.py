@@ -1,6 +1,8 @@
 import gc
 import os
 import sys
+from collections import Counter
+from unittest.mock import patch
 
 import pytest
 
@@ -13,7 +15,11 @@ def pytest_addoption(parser) -> None:
     )
 
 
+@pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items) -> None:
+    # Modules that start workers come first, because they wait a lot. At the end they would leave the cores idle.
+    workers = Counter(item.path for item in items if "start_worker" in item.fixturenames)
+    items.sort(key=lambda item: (-workers[item.path], item.path))
     if config.getoption("--through-pgbouncer"):
         direct = [item for item in items if item.get_closest_marker("direct")]
         items[:] = [item for item in items if item not in direct]
@@ -23,6 +29,23 @@ def pytest_collection_modifyitems(config, items) -> None:
 def pytest_collection_finish() -> None:
     """Modules and tests stay until the end, so the garbage collector need not look through them again and again."""
     gc.freeze()
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_teardown(item, nextitem):
+    """Tests of one module that are rolled back share a connection, as those of one TestCase do."""
+    from django.db import connections
+
+    if nextitem is None or nextitem.path != item.path or not (_is_rolled_back(item) and _is_rolled_back(nextitem)):
+        return (yield)
+    with patch.object(connections["default"], "close", lambda: None):
+        return (yield)
+
+
+def _is_rolled_back(item) -> bool:
+    marker = item.get_closest_marker("django_db")
+    commits = {"transactional_db", "live_server"} & set(item.fixturenames)
+    return marker is not None and not (marker.args or marker.kwargs or commits)
 
 
 @pytest.hookimpl(wrapper=True)
