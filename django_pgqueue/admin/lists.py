@@ -10,6 +10,7 @@ and a zero that may be wrong is not shown.
 """
 
 from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext
 from datetime import timedelta
 from functools import cached_property
 from typing import Any, NamedTuple, cast
@@ -17,7 +18,7 @@ from typing import Any, NamedTuple, cast
 from django.contrib.admin import SimpleListFilter
 from django.contrib.admin.views.main import ALL_VAR, PAGE_VAR, ChangeList
 from django.core.paginator import EmptyPage, Page, Paginator
-from django.db import connections, models
+from django.db import connections, models, transaction
 from django.db.models.expressions import Combinable
 from django.db.models.functions import Now
 from django.http import HttpRequest
@@ -25,7 +26,7 @@ from django.utils.formats import number_format
 from django.utils.translation import gettext
 
 from ..functions import ClockTimestamp
-from ..statements.database import Connection, fetch
+from ..statements.database import PLANNER_SETTINGS_SQL, Connection, execute, fetch
 from ..states import Status
 from ..stats import AtLeast, count_text
 from . import search
@@ -207,7 +208,9 @@ class JobChangeList(ChangeList):
         return {"searched": count_text(search.SLICE_ROWS), "url": self.get_query_string({EVERYWHERE_VAR: "1"})}
 
     def get_results(self, request: HttpRequest) -> None:
-        super().get_results(request)
+        # The planner believes that few blocked jobs have a lane, and would read and sort them all.
+        with _off_an_index(self.queryset.db) if self.params.get("status") == Status.BLOCKED else nullcontext():
+            super().get_results(request)
         self.page_num = min(self.page_num, self.paginator.num_pages)
         if not self.multi_page or (self.show_all and self.can_show_all):
             # Django has set a queryset that would search again, without a limit.
@@ -239,6 +242,14 @@ class JobChangeList(ChangeList):
 
     def _active_filters(self) -> list[SimpleListFilter]:
         return [spec for spec in cast(list[SimpleListFilter], self.filter_specs) if spec.value() is not None]
+
+
+@contextmanager
+def _off_an_index(alias: str) -> Iterator[None]:
+    with transaction.atomic(alias):
+        execute(connections[alias], PLANNER_SETTINGS_SQL)
+        yield
+        transaction.set_rollback(True, alias)  # the settings would last to the end of an atomic request
 
 
 def _number(count: int | None) -> str:
