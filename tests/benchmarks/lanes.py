@@ -2,13 +2,18 @@
 lanes: jobs with one key, in order, and what parked jobs cost the others.
 
 `in-order` is one lane whose jobs run one after the other, `pinned` the same while vacuum can remove nothing:
-`last_over_first` is the rate of the last tenth of the jobs over that of the first. pgbench inserts and commits single
-rows, and `over_commits` is a lane's rate over that: each of its jobs needs a commit.
+`last_over_first` is the rate of the last tenth of the jobs over that of the first. The machine's speed changes
+more than that, so the first tenth is that of a second lane in another database, which runs at the same time. pgbench
+inserts and commits single rows, and `over_commits` is a lane's rate over that:
+each of its jobs needs a commit.
 
 `claim_1_ms` and `claim_100_ms` are the claims of jobs without a key, `beside-parked` with 100,000 blocked jobs of one
 key in the same table, `beside-none` without them, and `over_none` is the smaller of the two ratios of their speeds.
 """
 
+import os
+import signal
+import time
 from functools import partial
 from typing import Any
 
@@ -27,8 +32,8 @@ def cases(options: Options) -> list[Case]:
     part = QUICK if options.quick else 1
     jobs = options.jobs or JOBS // part
     found = [
-        Case(ours.name, "in-order", partial(_drain, ours, jobs, False)),
-        Case(ours.name, "pinned", partial(_drain, ours, jobs, True)),
+        Case(ours.name, "in-order", partial(_drain, ours, jobs)),
+        Case(ours.name, "pinned", partial(_last_beside_first, ours, jobs)),
         Case(ours.name, "beside-none", partial(_claims, ours, 0)),
         Case(ours.name, "beside-parked", partial(_claims, ours, PARKED // part)),
     ]
@@ -40,9 +45,8 @@ def cases(options: Options) -> list[Case]:
 def add_ratios(results: list[dict[str, Any]]) -> None:
     found = {(result["system"], result["variant"]): result for result in results if "error" not in result}
     commits = found.get(("pgbench", "in-order"))
-    for variant in ("in-order", "pinned"):
-        if commits and (lane := found.get((Ours.name, variant))):
-            lane["over_commits"] = round(lane["jobs_per_s"] / commits["commits_per_s"], 3)
+    if commits and (lane := found.get((Ours.name, "in-order"))):
+        lane["over_commits"] = round(lane["jobs_per_s"] / commits["commits_per_s"], 3)
     free, parked = found.get((Ours.name, "beside-none")), found.get((Ours.name, "beside-parked"))
     if free and parked:
         parked["over_none"] = round(min(free[f"claim_{limit}_ms"] / parked[f"claim_{limit}_ms"] for limit in LIMITS), 3)
@@ -54,17 +58,48 @@ def _commits(options: Options, jobs: int) -> Figures:
     return {"commits_per_s": rate}
 
 
-def _drain(system: System, jobs: int, is_pinned: bool) -> Figures:
-    stage = Stage(system, IN_ORDER)
-    stage.drive("bulk", jobs)
-    stage.settle_down()
-    with pinned_horizon(system.databases, stage.database, is_pinned), stage.workers() as workers:
+def _drain(system: System, jobs: int) -> Figures:
+    stage = _filled(Stage(system, IN_ORDER), jobs)
+    with stage.workers() as workers:
         stage.wait_for(jobs, workers, pause=0.05)
         stage.wait_until_none_waits()
+    return {"jobs_per_s": rates(_starts(stage, jobs)[jobs // 50 :])[0]["jobs_per_s"]}
+
+
+def _last_beside_first(system: System, jobs: int) -> Figures:
+    databases = system.databases
+    old = _filled(Stage(system, IN_ORDER), jobs)
+    new = _filled(Stage(system, IN_ORDER, databases.fresh("second_lane", system.install)), jobs)
+    with (
+        pinned_horizon(databases, old.database, True),
+        pinned_horizon(databases, new.database, True),
+        old.workers() as old_workers,
+    ):
+        old.wait_for(jobs - jobs // 10, old_workers, pause=0.05)
+        os.killpg(old_workers.roots[0], signal.SIGSTOP)
+        with new.workers() as new_workers:
+            new.wait_for(jobs // 100, new_workers)
+            os.killpg(old_workers.roots[0], signal.SIGCONT)
+            since = time.monotonic_ns()
+            old.wait_for(jobs, old_workers, pause=0.05)
+            old.wait_until_none_waits()
+    last = [moment for moment in _starts(old, jobs) if moment >= since]
+    first = [moment for _, moment in new.records.read() if since <= moment <= last[-1]]
+    return {"last_over_first": len(last) / len(first)}
+
+
+def _filled(stage: Stage, jobs: int) -> Stage:
+    stage.drive("bulk", jobs)
+    stage.settle_down()
+    return stage
+
+
+def _starts(stage: Stage, jobs: int) -> list[int]:
+    """Return when each job began. Raises unless they ran once each, in order."""
     stage.check(jobs)
     numbers = [number for number, _ in stage.records.read()]
     assert numbers == sorted(numbers), "The jobs did not run in order."
-    return rates([moment for _, moment in stage.records.read()][jobs // 50 :])[0]
+    return [moment for _, moment in stage.records.read()]
 
 
 def _claims(system: System, parked: int) -> Figures:
