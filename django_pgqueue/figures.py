@@ -7,7 +7,7 @@ children, and appends them to a table once a minute; whoever reads adds up the r
 
 import json
 from bisect import bisect_left, bisect_right
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -18,6 +18,8 @@ LONGEST_SECONDS = 1e9  # a job may have been available since '-infinity', for wh
 
 MAX_TASKS = 200  # in a row, each in one queue; a project may have a queue for each of its customers
 OTHERS = "(others)"  # the queue and the task of what does not fit
+
+Row = dict[str, Any]  # the counts of one task in one queue, as JSON has them
 
 
 @dataclass(slots=True)
@@ -74,10 +76,14 @@ class Histogram:
         """Return *counts* as JSON can have them."""
         return {f"{bound:g}": count for bound, count in self.counts.items()}
 
-    def add_written(self, counts: dict[str, int], seconds: float) -> None:
-        for bound, count in counts.items():
-            self.counts[float(bound)] = self.counts.get(float(bound), 0) + count
-        self.seconds += seconds
+    @classmethod
+    def of(cls, written: Iterable[dict[str, int]], seconds: float) -> "Histogram":
+        """Return the sum of what was *written*."""
+        counts: dict[str, int] = {}
+        for each in written:
+            for bound, count in each.items():
+                counts[bound] = counts.get(bound, 0) + count
+        return cls({float(bound): count for bound, count in counts.items()}, seconds)
 
 
 @dataclass(slots=True)
@@ -94,6 +100,17 @@ class Counts:
     failed: int = 0
     waited: Histogram = field(default_factory=Histogram)
     ran: Histogram = field(default_factory=Histogram)
+
+    @classmethod
+    def of(cls, rows: Sequence[Row]) -> "Counts":
+        """Return the sum of *rows*."""
+        return cls(
+            done=sum([row["done"] for row in rows]),
+            retried=sum([row["retried"] for row in rows]),
+            failed=sum([row["failed"] for row in rows]),
+            waited=Histogram.of([row["waited"] for row in rows], sum([row["waited_seconds"] for row in rows])),
+            ran=Histogram.of([row["ran"] for row in rows], sum([row["ran_seconds"] for row in rows])),
+        )
 
     @property
     def attempts(self) -> int:
@@ -142,15 +159,10 @@ class Figures:
     def add_json(self, text: str) -> None:
         """Add what `to_json` has written."""
         for row in json.loads(text):
-            counts = self.of(row["queue_name"], row["task_path"])
-            counts.done += row["done"]
-            counts.retried += row["retried"]
-            counts.failed += row["failed"]
-            counts.waited.add_written(row["waited"], row["waited_seconds"])
-            counts.ran.add_written(row["ran"], row["ran_seconds"])
+            self.of(row["queue_name"], row["task_path"]).add(Counts.of([row]))
 
 
-def _as_row(key: tuple[str, str], counts: Counts) -> dict[str, Any]:
+def _as_row(key: tuple[str, str], counts: Counts) -> Row:
     return {
         "queue_name": key[0],
         "task_path": key[1],

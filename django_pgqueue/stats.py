@@ -8,6 +8,7 @@ Dead letters are counted in both. A worker that is killed takes the figures of i
 lacks dead letters that somebody has requeued or discarded. For each task in a queue the source counts that has more.
 """
 
+import json
 from collections import defaultdict
 from collections.abc import Iterable
 from datetime import datetime
@@ -16,7 +17,7 @@ from typing import Any, NamedTuple
 from django.utils.formats import number_format
 from django.utils.translation import get_language
 
-from .figures import Counts, Figures, Histogram
+from .figures import Counts, Figures, Histogram, Row
 from .functions import moment_of
 from .statements import figures as statements
 from .statements.database import Connection
@@ -112,19 +113,16 @@ def read(connection: Connection, hours: int, queue_names: Iterable[str] = ()) ->
     now = statements.clock(connection)
     last = int(now // step)  # steps are numbered from 1970 on
     first = last + 1 - hours * HOUR // step
-    ended = _Ended()
-    for at, tasks in statements.appended_since(connection, first * step):
-        ended.add(int(at // step), tasks)
+    ended = _Ended(statements.appended_since(connection, first * step), step)
     ended.compare(statements.failed_since(connection, first * step, step))
-    by_queue, by_task, by_step = ended.sums()
     return Stats(
         moment_of(now),
-        _queues(connection, by_queue, queue_names),
+        _queues(connection, ended.by_queue(), queue_names),
         sorted(
-            (TaskStats(*key, *_values(counts)) for key, counts in by_task.items()),
+            (TaskStats(*key, *_values(counts)) for key, counts in ended.by_task.items()),
             key=lambda task: (-task.failed, -task.ran.seconds, task.queue_name, task.task_path),
         ),
-        [TimeStats(moment_of(number * step), *_values(by_step[number])) for number in range(first, last + 1)],
+        [TimeStats(moment_of(number * step), *_values(ended.by_step[number])) for number in range(first, last + 1)],
     )
 
 
@@ -132,20 +130,26 @@ def counted_today(connection: Connection) -> Figures:
     """See `JobManager.counted_today`."""
     now = statements.clock(connection)
     figures = Figures()
-    for _, tasks in statements.appended_since(connection, now - now % DAY):
-        figures.add_json(tasks)
+    for key, counts in _Ended(statements.appended_since(connection, now - now % DAY), DAY).by_task.items():
+        figures.of(*key).add(counts)
     return figures
 
 
 class _Ended:
-    """What has ended in the period, by step."""
+    """What has ended in the period: *by_task*, which is by queue and task, and *by_step*."""
 
-    def __init__(self) -> None:
-        self._steps: dict[int, Figures] = defaultdict(Figures)
-
-    def add(self, number: int, tasks: str) -> None:
-        """Add a row of figures to the step with this *number*."""
-        self._steps[number].add_json(tasks)
+    def __init__(self, appended: Iterable[tuple[float, str]], step: int) -> None:
+        self._rows: dict[tuple[str, str], list[tuple[int, Row]]] = defaultdict(list)  # each with the number of its step
+        of_steps: dict[int, list[Row]] = defaultdict(list)
+        for at, text in appended:
+            number, rows = int(at // step), json.loads(text)
+            of_steps[number] += rows
+            for row in rows:
+                self._rows[row["queue_name"], row["task_path"]].append((number, row))
+        self.by_step = defaultdict(Counts, {number: Counts.of(rows) for number, rows in of_steps.items()})
+        self.by_task = defaultdict(
+            Counts, {key: Counts.of([row for _, row in rows]) for key, rows in self._rows.items()}
+        )
 
     def compare(self, dead_letters: Iterable[tuple[str, str, int, int]]) -> None:
         """Take the numbers of *dead_letters*, as `failed_since` returns them, where they are more than was counted."""
@@ -153,22 +157,18 @@ class _Ended:
         for queue_name, task_path, number, count in dead_letters:
             found[queue_name, task_path][number] = count
         for key, by_step in found.items():
-            if sum(by_step.values()) > sum(figures.of(*key).failed for figures in self._steps.values()):
-                for number in {*by_step, *self._steps}:
-                    self._steps[number].of(*key).failed = by_step.get(number, 0)
+            if (failed := sum(by_step.values())) > self.by_task[key].failed:
+                self.by_task[key].failed = failed
+                for number, row in self._rows[key]:
+                    self.by_step[number].failed -= row["failed"]
+                for number, count in by_step.items():
+                    self.by_step[number].failed += count
 
-    def sums(self) -> tuple[dict[str, Counts], dict[tuple[str, str], Counts], dict[int, Counts]]:
-        """Return the sums by queue, by queue and task, and by step."""
-        by_queue: dict[str, Counts] = defaultdict(Counts)
-        by_task: dict[tuple[str, str], Counts] = defaultdict(Counts)
-        by_step: dict[int, Counts] = defaultdict(Counts)
-        for number, figures in self._steps.items():
-            for key, counts in figures:
-                by_task[key].add(counts)
-                by_step[number].add(counts)
-        for (queue_name, _), counts in by_task.items():
-            by_queue[queue_name].add(counts)
-        return by_queue, by_task, by_step
+    def by_queue(self) -> dict[str, Counts]:
+        sums: dict[str, Counts] = defaultdict(Counts)
+        for (queue_name, _), counts in self.by_task.items():
+            sums[queue_name].add(counts)
+        return sums
 
 
 def _queues(connection: Connection, ended: dict[str, Counts], queue_names: Iterable[str]) -> list[QueueStats]:
