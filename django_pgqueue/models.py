@@ -137,8 +137,12 @@ class Job(models.Model):
                 condition=Q(status=Status.PENDING),
             ),
             models.Index(fields=["lease_until"], name="pgqueue_job_running", condition=Q(status=Status.RUNNING)),
+            # Dead letters lie far apart in the table. They are counted by queue and task without reading it.
             models.Index(
-                F("finished_at").desc(), F("id").desc(), name="pgqueue_job_failed", condition=Q(status=Status.FAILED)
+                fields=["-finished_at", "-id"],
+                include=["queue_name", "task_path"],
+                name="pgqueue_job_dead",
+                condition=Q(status=Status.FAILED),
             ),
             # People look for these few jobs among millions. Jobs that nobody holds or cancels are never in it.
             models.Index(

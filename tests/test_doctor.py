@@ -96,14 +96,14 @@ def test_indexes_that_cost_and_do_not_serve_are_named():
     be_a_worker()
     enqueue()
     here("CREATE INDEX somebodys ON django_pgqueue_job (created_at)")
-    here("ALTER INDEX pgqueue_job_failed RENAME TO pgqueue_job_failed_old")
+    here("ALTER INDEX pgqueue_job_dead RENAME TO pgqueue_job_dead_old")
     try:
         found = findings()
     finally:
-        here("ALTER INDEX pgqueue_job_failed_old RENAME TO pgqueue_job_failed")
+        here("ALTER INDEX pgqueue_job_dead_old RENAME TO pgqueue_job_dead")
         here("DROP INDEX somebodys")
 
-    assert "pgqueue_job_failed is missing" in found["missing_index"].text
+    assert "pgqueue_job_dead is missing" in found["missing_index"].text
     assert found["unused_index"].severity == "info"
 
 

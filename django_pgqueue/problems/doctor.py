@@ -207,7 +207,7 @@ def _indexes(connection: Connection) -> Iterator[Problem]:
             "missing_index",
             Severity.ERROR,
             f"The index {name} is missing, so that a statement reads the whole table.",
-            "`manage.py sqlmigrate django_pgqueue 0001` shows how it is made. Add CONCURRENTLY.",
+            "`manage.py sqlmigrate django_pgqueue 0001`, 0008 or 0014 shows how it is made. Make it CONCURRENTLY.",
         )
     for index in indexes:
         name = index.name.rpartition(".")[2]

@@ -57,7 +57,7 @@ WITH latest AS MATERIALIZED (
 )
 SELECT job.task_path, latest.error_class, count(*), (SELECT count(*) FROM latest) = %(limit)s,
        count(DISTINCT job.id) FILTER (WHERE job.status = 'failed'),
-       min(latest.ended_at), min(latest.fingerprint), count(DISTINCT latest.fingerprint) = 1
+       min(latest.ended_at), min(latest.fingerprint), min(latest.fingerprint) = max(latest.fingerprint)
   FROM latest
   JOIN django_pgqueue_job AS job ON job.id = latest.job_id
  WHERE job.status IN ('pending', 'running', 'failed')

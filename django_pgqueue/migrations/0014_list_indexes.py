@@ -1,6 +1,6 @@
 from django.db import migrations, models
 
-from ._operations import AddIndexBeside
+from ._operations import AddIndexBeside, RemoveIndexBeside
 
 
 class Migration(migrations.Migration):
@@ -19,4 +19,14 @@ class Migration(migrations.Migration):
                 name="pgqueue_job_aside",
             ),
         ),
+        AddIndexBeside(
+            model_name="job",
+            index=models.Index(
+                fields=["-finished_at", "-id"],
+                include=("queue_name", "task_path"),
+                condition=models.Q(("status", "failed")),
+                name="pgqueue_job_dead",
+            ),
+        ),
+        RemoveIndexBeside(model_name="job", name="pgqueue_job_failed"),
     ]
