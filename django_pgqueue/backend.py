@@ -209,7 +209,7 @@ class PgQueueBackend(BaseTaskBackend):
         kwargs: dict[str, Any] = {}
         if isinstance(call, dict):
             kwargs = call
-        elif isinstance(call, list | tuple):
+        elif isinstance(call, (list, tuple)):
             args = call
         else:
             raise TypeError(

@@ -69,7 +69,7 @@ def storable_call(
 
 def texts_of(function: Callable[..., Any], array: list[Any], members: dict[str, Any]) -> tuple[str, str]:
     """Return the arguments of a `storable_call` as JSON texts; raises ``ValueError`` if they are too long."""
-    texts = _as_json(array), _as_json(members) if members else "{}"
+    texts = _array_as_json(array), _as_json(members) if members else "{}"
     if 4 * (len(texts[0]) + len(texts[1])) > MAX_JSON_BYTES:  # only then count, as a character has at most 4 bytes
         size = len(texts[0].encode()) + len(texts[1].encode())
         if size > MAX_JSON_BYTES:
@@ -78,6 +78,14 @@ def texts_of(function: Callable[..., Any], array: list[Any], members: dict[str, 
                 f"{MAX_JSON_BYTES:,} that a job may carry. Store the data elsewhere and pass its key."
             )
     return texts
+
+
+def _array_as_json(array: list[Any]) -> str:
+    """Most arguments are ids. Python prints a list of integers as JSON does, without setting up an encoder."""
+    for value in array:
+        if type(value) is not int:
+            return _as_json(array)
+    return repr(array)
 
 
 def encode_result(value: Any) -> str | None:
