@@ -5,8 +5,10 @@ import re
 import django
 import pytest
 
+from django_pgqueue.admin import search
 from django_pgqueue.admin.overview import Overview
 from django_pgqueue.models import Job, Pause
+from django_pgqueue.statements.paused_queues import BY_OUTAGE
 
 from ..admin_pages import LIST, make_attempt, make_job, make_jobs, page_of
 from .conftest import violations
@@ -131,3 +133,23 @@ def test_every_page_fits_on_a_phone_and_axe_has_no_complaint(visit, color_scheme
 
     assert set(widths.values()) == {PHONE["width"]}, widths
     assert {address: each for address, each in found.items() if each} == {}
+
+
+@pytest.mark.parametrize("look", [{}, {"viewport": PHONE, "color_scheme": "dark"}], ids=["wide", "phone"])
+def test_an_outage_is_named_and_an_old_job_can_be_searched_for(visit, monkeypatch, tmp_path, look):
+    monkeypatch.setattr(search, "SLICE_ROWS", 2)
+    make_job(task_path="shop.tasks.rare", queue_name="messages")
+    make_jobs(3)
+    reason = "The broker at amqp://shop:**@rabbit.example.org:5672// cannot be reached: ConnectionRefusedError"
+    Pause.objects.create(backend="default", queue_name="messages", paused_by=BY_OUTAGE, note=reason)
+    page = visit(**look)
+
+    for name, url in (("overview", OVERVIEW), ("list", f"{LIST}?task=shop.tasks.rare")):
+        page.goto(url)
+        page.screenshot(path=tmp_path / f"{name}.png")
+        expect(page.get_by_text(reason)).to_be_visible()
+        assert violations(page) == []
+        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+    page.get_by_role("link", name="Search all jobs").click()
+
+    expect(page.locator("#result_list tbody tr")).to_have_count(1)
