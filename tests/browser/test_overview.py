@@ -136,7 +136,7 @@ def test_every_page_fits_on_a_phone_and_axe_has_no_complaint(visit, color_scheme
 
 
 @pytest.mark.parametrize("look", [{}, {"viewport": PHONE, "color_scheme": "dark"}], ids=["wide", "phone"])
-def test_an_outage_is_named_and_an_old_job_can_be_searched_for(visit, monkeypatch, tmp_path, look):
+def test_an_outage_is_named_and_an_old_job_can_be_searched_for(visit, monkeypatch, look):
     monkeypatch.setattr(search, "SLICE_ROWS", 2)
     make_job(task_path="shop.tasks.rare", queue_name="messages")
     make_jobs(3)
@@ -144,9 +144,8 @@ def test_an_outage_is_named_and_an_old_job_can_be_searched_for(visit, monkeypatc
     Pause.objects.create(backend="default", queue_name="messages", paused_by=BY_OUTAGE, note=reason)
     page = visit(**look)
 
-    for name, url in (("overview", OVERVIEW), ("list", f"{LIST}?task=shop.tasks.rare")):
+    for url in (OVERVIEW, f"{LIST}?task=shop.tasks.rare"):
         page.goto(url)
-        page.screenshot(path=tmp_path / f"{name}.png")
         expect(page.get_by_text(reason)).to_be_visible()
         assert violations(page) == []
         assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
