@@ -2,7 +2,6 @@ import gc
 import os
 import sys
 from collections import Counter
-from unittest.mock import patch
 
 import pytest
 
@@ -31,21 +30,13 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
-@pytest.hookimpl(wrapper=True)
-def pytest_runtest_teardown(item, nextitem):
-    """Tests of one module that are rolled back share a connection, as those of one TestCase do."""
+@pytest.fixture(scope="session")
+def django_db_setup(django_db_setup):
+    """Before it drops a database, Django closes the wrapper that created it. A test may have replaced that one."""
     from django.db import connections
 
-    if nextitem is None or nextitem.path != item.path or not (_is_rolled_back(item) and _is_rolled_back(nextitem)):
-        return (yield)
-    with patch.object(connections["default"], "close", lambda: None):
-        return (yield)
-
-
-def _is_rolled_back(item) -> bool:
-    marker = item.get_closest_marker("django_db")
-    commits = {"transactional_db", "live_server"} & set(item.fixturenames)
-    return marker is not None and not (marker.args or marker.kwargs or commits)
+    yield
+    connections.close_all()
 
 
 @pytest.hookimpl(wrapper=True)
