@@ -218,6 +218,11 @@ def worker_session(alias: str = "default") -> Iterator[Session]:
         _let_go(session.connection)
 
 
+def wait_patiently(connection: psycopg.Connection) -> None:
+    """Let a worker's *connection* wait for a lock until the test has seen that, however busy the machine is."""
+    sql(connection, f"SET lock_timeout = '{PATIENCE_SECONDS // 2}s'; SET statement_timeout = 0")
+
+
 def worker_config(**changes: Any) -> WorkerConfig:
     """What a worker of one child with four slots is told, which does not poll; or as *changes* say."""
     values = {

@@ -29,6 +29,7 @@ from .helpers import (
     row,
     sql,
     wait_for_lock_wait,
+    wait_patiently,
     wait_until,
     worker_config,
     worker_session,
@@ -106,25 +107,27 @@ class TestWithoutAnAnswer:
             with pytest.raises(psycopg.errors.ConnectionTimeout):
                 ask(Session(alias, "test impatient"))
 
-    def test_whoever_looks_can_tell_waiting_from_doing_nothing(self, proxy, session):
+    def test_whoever_looks_can_tell_waiting_from_doing_nothing(self, proxy):
         def end_once_it_waits(end):
             wait_until(lambda: session.is_waiting, "the session to wait")
             end()
 
-        assert not session.is_waiting
-        proxy.go_deaf()
-        looking = InThread(lambda: end_once_it_waits(proxy.reset))
-        with pytest.raises(psycopg.OperationalError):
-            ask(session)
-        looking.result()
-        proxy.forward()
-
-        with session.round():
+        with proxy.alias(connect_timeout=PATIENCE_SECONDS) as alias, worker_session(alias) as session:
             assert not session.is_waiting
-        with barrier(51) as lock:
-            looking = InThread(lambda: end_once_it_waits(lock.release))
-            ask(session, "SELECT pg_advisory_xact_lock_shared(51)")
+            proxy.go_deaf()
+            looking = InThread(lambda: end_once_it_waits(proxy.reset))
+            with pytest.raises(psycopg.OperationalError):
+                ask(session)
             looking.result()
+            proxy.forward()
+
+            with session.round():
+                assert not session.is_waiting
+            wait_patiently(session.connection)
+            with barrier(51) as lock:
+                looking = InThread(lambda: end_once_it_waits(lock.release))
+                sql(session.connection, "SELECT pg_advisory_xact_lock_shared(51)")
+                looking.result()
 
 
 class TestBreakingOff:
@@ -133,8 +136,8 @@ class TestBreakingOff:
     def wait(self, times):
         """Break off *times* what waits for a lock; return its answer."""
         with worker_session() as session, barrier(52) as lock:
+            wait_patiently(session.connection)
             asking = InThread(lambda: ask(session, "SELECT 'answered' FROM pg_advisory_xact_lock_shared(52)"))
-            wait_until(lambda: session._connection is not None, "the connection")
             wait_for_lock_wait(connections["default"], session._connection.info.backend_pid)
             for _ in range(times):
                 session.break_off(time.monotonic() + 1_000)

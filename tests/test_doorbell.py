@@ -33,6 +33,7 @@ from django_pgqueue.worker.supervisor.doorbell import Doorbell, UnansweredRings
 from .app import tasks
 from .app.worker_tasks import leave_mark, mark_and_wait_for
 from .helpers import (
+    PATIENCE_SECONDS,
     InThread,
     backend,
     claim_jobs,
@@ -199,7 +200,8 @@ class TestFallingAsleep:
         assert awake.turn() == []
         assert advisory_locks() == 0
 
-    def test_an_enqueue_in_flight_is_waited_for_and_found_by_the_look_that_follows(self, worker):
+    def test_an_enqueue_in_flight_is_waited_for_and_found_by_the_look_that_follows(self, worker, monkeypatch):
+        monkeypatch.setattr(sleep_locks, "WAIT_SECONDS", PATIENCE_SECONDS)
         sleeper = worker().rests()
         with in_flight():
             assert "look" in sleeper.turn()  # for others that were in flight before, now and then

@@ -17,7 +17,7 @@ from django_pgqueue.worker.child import pauses, reach
 from django_pgqueue.worker.child.floors import Floors
 
 from .drivers import ClaimerDriver
-from .helpers import actor, enqueue, enqueue_jobs, make_due, sql, wait_until, worker_session
+from .helpers import PATIENCE_SECONDS, actor, enqueue, enqueue_jobs, make_due, sql, wait_until, worker_session
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -143,7 +143,8 @@ def test_a_job_that_becomes_due_right_after_the_look_that_saw_it_is_not_slept_ov
 
 
 def test_a_job_that_commits_behind_later_ones_is_claimed_without_a_look(below_the_floor, driver, monkeypatch):
-    """Its transaction has lasted a fraction of a second."""
+    """Its transaction is short."""
+    monkeypatch.setattr(floors_module, "SHORT_TRANSACTION_SECONDS", PATIENCE_SECONDS)
     enqueue_jobs(3)
     driver.rest()
     with actor() as late:

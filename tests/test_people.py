@@ -9,7 +9,7 @@ from django.db import connection, transaction
 from django.utils import timezone
 from psycopg import IsolationLevel
 
-from django_pgqueue import JobBusy, JobKeyHeld
+from django_pgqueue import JobBusy, JobKeyHeld, managers
 from django_pgqueue.exceptions import TaskCancelled
 from django_pgqueue.managers import Changed
 from django_pgqueue.models import Job, JobAttempt
@@ -40,10 +40,11 @@ from .helpers import (
     database_alias,
     enqueue,
     pausing,
+    pid_of,
     row,
     second_connection,
     sql,
-    wait_until,
+    wait_for_waiter,
 )
 
 ERROR = ErrorRecord.plain(ValueError, "no")
@@ -365,12 +366,14 @@ class TestKeysAtRequeue:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_key_that_is_taken_during_a_requeue_costs_only_its_own_job():
+def test_a_key_that_is_taken_during_a_requeue_costs_only_its_own_job(monkeypatch):
     """The requeue waits for the other transaction, meets its key, and leaves that job out."""
+    monkeypatch.setattr(managers, "KEY_PATIENCE_MILLISECONDS", PATIENCE_SECONDS * 1_000)
+    monkeypatch.setattr(managers, "BATCH_PATIENCE_SECONDS", PATIENCE_SECONDS)
     taken, *free = [dead_letter(f"key {number}") for number in range(4)]
     with taking_the_key_of(taken) as cursor:
         requeuing = InThread(lambda: Job.objects.filter(status="failed").requeue())
-        wait_for_any_lock_wait(connection)
+        wait_for_waiter(pid_of(cursor.db))
         cursor.execute("COMMIT")
 
     assert requeuing.result() == Changed(changed=3, busy=0, skipped=0, key_held=1)
@@ -417,19 +420,9 @@ def lock_on(job_id):
         cursor.execute("ROLLBACK")
 
 
-def wait_for_any_lock_wait(connection):
-    def someone_waits():
-        with connection.cursor() as cursor:
-            cursor.execute(
-                "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'"
-            )
-            return cursor.fetchone()[0]
-
-    wait_until(someone_waits, "the requeue to wait for the key")
-
-
 @pytest.mark.django_db(transaction=True)
-def test_a_key_that_another_transaction_is_about_to_take_makes_its_job_busy_and_nobody_waits_for_long():
+def test_a_key_that_another_transaction_is_about_to_take_makes_its_job_busy_and_nobody_waits_for_long(monkeypatch):
+    monkeypatch.setattr(managers, "BATCH_PATIENCE_SECONDS", PATIENCE_SECONDS)  # the halving goes on to its end
     taken, *free = [dead_letter(f"key {number}") for number in range(3)]
     with taking_the_key_of(taken), transaction.atomic():
         with pytest.raises(JobBusy):

@@ -846,13 +846,22 @@ def test_a_settle_that_deadlocks_with_someone_gives_way_and_settles_the_others()
         "UPDATE django_pgqueue_job SET status = 'cancelled', lease_until = NULL, finished_at = clock_timestamp(),"
         " claim_version = claim_version + 1 WHERE id = %s AND status = 'running'"
     )
-    with actor() as admin, worker_session() as session:
+    wait = (
+        f"IF NEW.id = {claims[0].job_id} AND NEW.status = 'done' THEN PERFORM set_config('lock_timeout', '0', true);"
+        " PERFORM pg_advisory_xact_lock_shared(99); PERFORM set_config('lock_timeout', '500ms', true); END IF;"
+    )
+    with job_trigger(wait), second_connection() as gate, actor() as admin, worker_session() as session:
+        worker_pid = pid_of(session.connection)
+        sql(gate, "SELECT pg_advisory_lock(99)")
         sql(admin, "SET deadlock_timeout = '60s'")
         sql(admin, "BEGIN")
         sql(admin, cancel, [claims[1].job_id])
         round_ = InThread(lambda: settle_as_a_worker(session, [Succeeded(claim) for claim in claims]))
-        wait_for_waiter(pid_of(admin))
-        sql(admin, cancel, [claims[0].job_id])
+        wait_for_waiter(pid_of(gate))  # the round has job 1
+        cancelling = InThread(lambda: sql(admin, cancel, [claims[0].job_id]))
+        wait_for_waiter(worker_pid)
+        sql(gate, "SELECT pg_advisory_unlock(99)")
+        cancelling.result()
         sql(admin, "COMMIT")
         settlement = round_.result()
 
