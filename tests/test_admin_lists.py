@@ -194,9 +194,8 @@ def test_a_period_is_looked_for_through_the_primary_key(admin):
     with CaptureQueriesContext(connection) as statements:
         admin.get(LIST + "?since=hour")
 
-    lists_and_counts = [sql for sql in map(sql_of, statements) if '"created_at" >=' in sql]
-    assert len(lists_and_counts) == 2
-    assert all('"id" >= ' in sql for sql in lists_and_counts)
+    [searched] = [sql for sql in map(sql_of, statements) if '"created_at" >=' in sql]
+    assert '"id" >= ' in searched
 
 
 def test_dead_letters_are_found_by_the_error_that_their_last_attempt_ended_with(admin):
@@ -217,10 +216,11 @@ def test_dead_letters_are_found_by_the_error_that_their_last_attempt_ended_with(
     assert "error" not in filter_choices(admin.get(LIST))
 
 
-def test_errors_are_looked_for_among_the_newest_dead_letters_only(admin, monkeypatch):
+@pytest.mark.parametrize("apart", [0, 1])
+def test_errors_are_looked_for_among_the_newest_dead_letters_only(admin, monkeypatch, apart):
     monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 2)
     now = timezone.now()
-    jobs = [make_job("failed", finished_at=now + timedelta(seconds=number)) for number in range(4)]
+    jobs = [make_job("failed", finished_at=now + timedelta(seconds=number * apart)) for number in range(4)]
     for job in jobs:
         make_attempt(job)
 
@@ -291,10 +291,31 @@ def test_what_an_index_finds_is_found_however_old_it_is(admin, monkeypatch, quer
     assert "were searched" not in text_of(response)
 
 
+@pytest.mark.parametrize(
+    ("query", "way_back"), [("", ""), ("?queue=a/0/%22", "?_changelist_filters=queue%3Da%252F0%252F%2522")]
+)
+def test_a_row_leads_to_its_job_with_the_way_back(admin, query, way_back):
+    job = make_job(queue_name='a/0/"')
+
+    assert text_of(admin.get(LIST + query)).count(f'href="{LIST}{job.pk}/change/{way_back}"') == 2
+
+
 def test_pending_jobs_are_listed_in_the_order_in_which_they_will_run(admin):
     first, second, urgent = make_job(), make_job(), make_job(priority=9)
 
     assert shown_ids(admin.get(LIST + "?status=pending")) == [urgent.pk, first.pk, second.pk]
+
+
+@pytest.mark.parametrize(("limit", "count"), [(50, "50+"), (100, "60")])
+def test_a_range_of_an_index_is_counted_and_paged_up_to_the_limit(admin, monkeypatch, limit, count):
+    monkeypatch.setattr(lists.CappedPaginator, "limit", limit)
+    ids = make_jobs(60)
+    make_job("done")
+
+    response = admin.get(LIST + "?status=pending&p=2")
+
+    assert shown_ids(response) == ids[40:limit]
+    assert str(response.context["cl"].result_count) == count
 
 
 def test_the_list_asks_few_statements_whatever_it_is_filtered_by(admin):

@@ -9,7 +9,7 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import managers
-from django_pgqueue.admin import lists
+from django_pgqueue.admin import lists, search
 from django_pgqueue.admin import verbs as admin_verbs
 from django_pgqueue.models import Job
 
@@ -296,7 +296,7 @@ def test_the_numbers_of_a_question_stop_at_their_limit(admin, monkeypatch):
         page = text_of(act(admin, "requeue", Job(pk=1), select_across="1"))
 
     assert page.count("10+") == 3
-    assert [sql for sql in map(sql_of, statements) if "COUNT(" in sql and "LIMIT" not in sql] == []
+    assert [sql for sql in map(sql_of, statements) if "COUNT(" in sql.upper() and "LIMIT" not in sql] == []
 
 
 def test_a_few_selected_jobs_are_changed_without_a_question_and_more_of_them_with_one(admin, monkeypatch):
@@ -338,7 +338,36 @@ def test_all_that_match_the_filter_are_changed_in_batches_once_that_is_confirmed
     assert [entry[0] for entry in history()] == ids
     assert [Job.objects.get(pk=job.pk).status for job in others] == ["cancelled", "failed"]
     # Three batches: statements that grow with batches, not with rows.
-    assert len(statements) < 60
+    assert len(statements) < 70
+
+
+@pytest.mark.parametrize("query", ["?task=shop.tasks.rare", "?task=shop.tasks.rare&everywhere=1", "?status=failed"])
+def test_all_that_match_are_counted_and_changed_slice_by_slice_also_beyond_the_list(admin, monkeypatch, query):
+    monkeypatch.setattr(search, "SLICE_ROWS", 3)
+    monkeypatch.setattr(lists.CappedPaginator, "limit", 4)
+    ids = make_jobs(10, "cancelled")
+    rare = [ids[place] for place in (0, 3, 4, 6, 7, 9)]  # at both ends of each slice
+    Job.objects.filter(pk__in=rare).update(task_path="shop.tasks.rare", status="failed")
+
+    with CaptureQueriesContext(connection) as statements:
+        question = act(admin, "requeue", Job(pk=1), query=query, select_across="1")
+    counts = [sql for sql in map(sql_of, statements) if "count(*)" in sql and '"status" IN (' in sql]
+    response = act(admin, "requeue", Job(pk=1), query=query, select_across="1", confirmed="yes")
+
+    assert (question.context["matching"], question.context["changing"]) == (6, 6)
+    assert len(counts) == 4
+    assert said(response) == [("success", "6 jobs were requeued.")]
+    assert [entry[0] for entry in history()] == rare
+
+
+def test_of_all_pending_jobs_one_that_starts_meanwhile_is_not_cancelled(admin, monkeypatch):
+    monkeypatch.setattr(managers, "BATCH_ROWS", 1)
+    monkeypatch.setattr(admin_verbs, "log_many", lambda *batch: Job.objects.claim("worker", 1))
+    make_jobs(2)
+
+    act(admin, "cancel", Job(pk=1), query="?status=pending", select_across="1", confirmed="yes")
+
+    assert [job.status for job in Job.objects.order_by("pk")] == ["cancelled", "running"]
 
 
 def test_of_all_that_match_only_those_that_the_verb_takes_are_walked(admin, monkeypatch):

@@ -21,7 +21,8 @@ from datetime import timedelta
 from typing import Any
 
 from django.contrib import admin
-from django.contrib.admin.views.main import PAGE_VAR, SEARCH_VAR, ChangeList
+from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
+from django.contrib.admin.views.main import PAGE_VAR, ChangeList
 from django.core.exceptions import PermissionDenied
 from django.core.paginator import Paginator
 from django.db import connections, models
@@ -44,7 +45,7 @@ from ..states import MOMENTS, Status
 from ..worker.child.owner_names import worker_of
 from . import dead_letters, effects, frames, page, paused_queues, schedules, waiting  # noqa: F401 (registers pages)
 from .filters import ErrorFilter, FingerprintFilter, QueueFilter, StatusFilter, TaskFilter, TimeFilter
-from .lists import EVERYWHERE_VAR, CappedPaginator, JobChangeList, is_indexed, urgent_ids
+from .lists import BIG_COLUMNS, EVERYWHERE_VAR, CappedPaginator, JobChangeList, access_for, is_id, urgent_ids
 from .readonly import ReadOnlyAdmin
 from .verbs import VerbsAdmin
 from .words import DISCARD, REQUEUE
@@ -129,18 +130,16 @@ class JobAdmin(VerbsAdmin):
         paginator: Any = super().get_paginator(request, queryset, *args, **kwargs)
         if not set(request.GET) - {PAGE_VAR, EVERYWHERE_VAR}:
             paginator.first_ids = urgent_ids(queryset)
-        term = request.GET.get(SEARCH_VAR, "").strip()
-        paginator.indexed = (
-            _is_id(term) or term.startswith(waiting.LANE_PREFIX) or is_indexed(self.get_queryset(request), request.GET)
-        )
-        paginator.everywhere = EVERYWHERE_VAR in request.GET
+        jobs = self.get_queryset(request)
+        paginator.unfiltered = jobs.defer(*BIG_COLUMNS).annotate(read_at=ClockTimestamp())
+        paginator.access = access_for(jobs, request.GET)
         return paginator
 
     def get_search_results(
         self, request: HttpRequest, queryset: models.QuerySet, search_term: str
     ) -> tuple[models.QuerySet, bool]:
         term = search_term.strip()
-        if _is_id(term):
+        if is_id(term):
             queryset = queryset.filter(pk=int(term))  # with "=id" Django would compare texts, without an index
         elif term.startswith(KEY_PREFIX):
             queryset = queryset.filter(job_key=term.removeprefix(KEY_PREFIX))
@@ -151,6 +150,15 @@ class JobAdmin(VerbsAdmin):
         elif term:
             queryset = queryset.filter(Q(task_path=term) | Q(job_key=term))
         return queryset, False
+
+    def action_checkbox(self, obj: Job) -> SafeString:
+        """Django's own renders three templates for each row, which is a quarter of the time that a row takes."""
+        return format_html(
+            '<input type="checkbox" name="{}" value="{}" class="action-select" aria-label="{}">',
+            ACTION_CHECKBOX_NAME,
+            obj.pk,
+            gettext("Select %(job)s") % {"job": obj},
+        )
 
     @admin.display(description=_("task"))
     def short_task(self, job: Job) -> SafeString:
@@ -318,7 +326,3 @@ class WorkerAdmin(ReadOnlyAdmin):
     @admin.display(description=_("last turn at"), ordering="turned_at")
     def turned(self, worker: Worker) -> str | None:
         return None if worker.turned_at is None else page.time_text(worker.turned_at)
-
-
-def _is_id(term: str) -> bool:
-    return term.isascii() and term.isdigit() and len(term) <= 19

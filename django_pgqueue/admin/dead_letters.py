@@ -9,10 +9,14 @@ from datetime import datetime
 from typing import NamedTuple
 from urllib.parse import urlencode
 
+from django.db import connections, models
+from django.db.models.functions import Coalesce
+from django.db.models.lookups import Exact
 from django.utils.safestring import SafeString
 from django.utils.text import Truncator
 
 from .. import registry
+from ..models import JobAttempt
 from ..statements.database import Connection, fetch
 from ..states import Status
 from . import page
@@ -72,24 +76,14 @@ SELECT task_path,
  ORDER BY jobs DESC, last_at DESC, task_path, fingerprint
 """
 
-IDS_SQL = """
-SELECT newest.id
-  FROM (
-    SELECT id
-      FROM django_pgqueue_job
-     WHERE status = 'failed'
-     ORDER BY finished_at DESC, id DESC
-     LIMIT %(scanned)s
-  ) AS newest
-  LEFT JOIN LATERAL (
-      SELECT error_class, fingerprint
-        FROM django_pgqueue_jobattempt
-       WHERE job_id = newest.id
-       ORDER BY claim_version DESC
-       LIMIT 1
-  ) AS last ON TRUE
- WHERE (%(error_class)s::text IS NULL OR last.error_class = %(error_class)s)
-   AND (%(fingerprint)s::text IS NULL OR COALESCE(last.fingerprint, %(unknown)s) = %(fingerprint)s)
+# The newest of the dead letters that are not looked at.
+TOO_OLD_SQL = """
+SELECT finished_at, id
+  FROM django_pgqueue_job
+ WHERE status = 'failed'
+ ORDER BY finished_at DESC, id DESC
+OFFSET %(scanned)s
+ LIMIT 1
 """
 
 ERROR_CLASSES_SQL = """
@@ -157,15 +151,14 @@ def groups(connection: Connection) -> tuple[list[Group], int]:
     return [Group(*row[:-1]) for row in rows], rows[0][-1] if rows else 0
 
 
-def ids_with(connection: Connection, *, error_class: str | None = None, fingerprint: str | None = None) -> list[int]:
-    """Return the ids of the dead letters, among the newest, that ended with such an error."""
-    parameters = {
-        "scanned": SCANNED_JOBS,
-        "error_class": error_class,
-        "fingerprint": fingerprint,
-        "unknown": UNKNOWN,
-    }
-    return [job_id for (job_id,) in fetch(connection, IDS_SQL, parameters)]
+def ended_with(jobs: models.QuerySet, column: str, value: str) -> models.QuerySet:
+    """Return those of *jobs* that are among the newest dead letters, and whose last attempt has *value* in *column*."""
+    if too_old := fetch(connections[jobs.db], TOO_OLD_SQL, {"scanned": SCANNED_JOBS}):
+        [(moment, job_id)] = too_old
+        jobs = jobs.filter(finished_at__gte=moment).exclude(finished_at=moment, pk__lte=job_id)
+    last = JobAttempt.objects.filter(job=models.OuterRef("pk")).order_by("-claim_version").values(column)[:1]
+    found = Coalesce(models.Subquery(last), models.Value(UNKNOWN), output_field=models.TextField())
+    return jobs.filter(Exact(found, value), status=Status.FAILED)
 
 
 def error_classes(connection: Connection) -> list[str]:

@@ -193,10 +193,7 @@ class ErrorFilter(ExactFilter):
         return value.removeprefix("builtins.")
 
     def matching(self, queryset: models.QuerySet, value: str) -> models.QuerySet:
-        # A list of ids, so that a verb has the same jobs in all its batches, though new dead letters may come
-        # meanwhile.
-        ids = dead_letters.ids_with(connections[queryset.db], **{self.column: value})
-        return queryset.filter(pk__in=ids)
+        return dead_letters.ended_with(queryset, self.column, value)
 
 
 class FingerprintFilter(ErrorFilter):

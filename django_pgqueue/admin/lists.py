@@ -9,14 +9,15 @@ counted among the newest NEWEST_ROWS jobs, the others by their indexes. A number
 and a zero that may be wrong is not shown.
 """
 
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, nullcontext
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
+from enum import Enum, auto
 from functools import cached_property
 from typing import Any, NamedTuple, cast
 
 from django.contrib.admin import SimpleListFilter
-from django.contrib.admin.views.main import ALL_VAR, PAGE_VAR, ChangeList
+from django.contrib.admin.views.main import ALL_VAR, PAGE_VAR, SEARCH_VAR, ChangeList
 from django.core.paginator import EmptyPage, Page, Paginator
 from django.db import connections, models, transaction
 from django.db.models.expressions import Combinable
@@ -25,12 +26,12 @@ from django.http import HttpRequest
 from django.utils.formats import number_format
 from django.utils.translation import gettext
 
-from ..functions import ClockTimestamp
 from ..statements.database import PLANNER_SETTINGS_SQL, Connection, execute, fetch
 from ..states import Status
 from ..stats import AtLeast, count_text
 from . import search
 from .filters import with_status
+from .waiting import LANE_PREFIX
 
 COUNTED_ROWS = 10_000
 NEWEST_ROWS = 10_000
@@ -41,22 +42,23 @@ EVERYWHERE_VAR = "everywhere"  # in the URL: search all jobs, not only the newes
 # The orders of the indexes. By the primary key, a query would read all jobs that were done since. Few jobs run.
 ORDERS: dict[Any, list[str | Combinable]] = {
     Status.PENDING: ["queue_name", "-priority", "available_at", "pk"],
-    Status.BLOCKED: ["lane", models.F("priority") * -1, "pk"],
+    Status.BLOCKED: ["lane", "status", models.F("priority") * -1, "pk"],
     Status.RUNNING: ["claimed_at", "pk"],
     Status.FAILED: ["-finished_at", "-pk"],
 }
 
+# Without an order the planner may hope to find enough jobs at the beginning of the table, where all are done.
 # The last three columns are about the newest jobs. Their subquery has no condition on the status, so that the planner
 # always reads them by the primary key.
 COUNT_SQL = """
 SELECT (SELECT count(*) FROM (
-           SELECT FROM django_pgqueue_job WHERE status = 'pending' LIMIT %(counted)s
+           SELECT FROM django_pgqueue_job WHERE status = 'pending' ORDER BY queue_name LIMIT %(counted)s
        ) AS pending) AS pending,
        (SELECT count(*) FROM (
-           SELECT FROM django_pgqueue_job WHERE status = 'running' LIMIT %(counted)s
+           SELECT FROM django_pgqueue_job WHERE status = 'running' ORDER BY lease_until LIMIT %(counted)s
        ) AS running) AS running,
        (SELECT count(*) FROM (
-           SELECT FROM django_pgqueue_job WHERE status = 'failed' LIMIT %(counted)s
+           SELECT FROM django_pgqueue_job WHERE status = 'failed' ORDER BY finished_at DESC LIMIT %(counted)s
        ) AS failed) AS failed,
        (SELECT count(*) FROM (
            SELECT FROM django_pgqueue_job WHERE status = 'held' LIMIT %(counted)s
@@ -86,10 +88,23 @@ class Tab(NamedTuple):
     is_current: bool
 
 
-def capped_count(rows: models.QuerySet, limit: int = COUNTED_ROWS) -> int:
-    """Count *rows*, but no further than *limit*, so that it takes no longer in a large table."""
-    count = rows.order_by()[:limit].values("pk").count()
-    return AtLeast(count) if count >= limit else count
+class Access(Enum):
+    """How the jobs of a list are found."""
+
+    RANGE = auto()  # they stand together in an index
+    AMONG_FEW = auto()  # an index finds them, and not many others
+    NEWEST = auto()  # by a search of the newest jobs
+    EVERYWHERE = auto()  # by a search of all jobs
+
+
+def capped_count(parts: Iterable[models.QuerySet], limit: int = COUNTED_ROWS) -> int:
+    """Count the rows of all *parts*, but no further than *limit*."""
+    count = 0
+    for part in parts:
+        count += search.count(part.order_by(), limit - count)
+        if count == limit:
+            return AtLeast(count)
+    return count
 
 
 def status_counts(connection: Connection) -> dict[str, int]:
@@ -116,35 +131,43 @@ def urgent_ids(jobs: models.QuerySet) -> list[int]:
     return [pk for urgent in (running, failed) for pk in urgent.values_list("pk", flat=True)[:URGENT_ROWS]]
 
 
-def is_indexed(jobs: models.QuerySet, filters: Mapping[str, Any]) -> bool:
-    """Whether an index finds those of *jobs* that match the *filters* of a URL, without reading many others."""
-    status = filters.get("status")
-    others = {name for name, value in filters.items() if value} - {"status", PAGE_VAR, ALL_VAR, EVERYWHERE_VAR}
-    if others & {"error", "fingerprint"}:  # these find a list of ids
-        return True
-    if status not in (*INDEXED, Status.BLOCKED):
-        return status is None and not others
-    if not others or (status == Status.PENDING and others == {"queue"}):
-        return True
-    return not jobs.filter(with_status(status)).order_by(*ORDERS.get(status, ())).values("pk")[search.SLICE_ROWS :][:1]
+def access_for(jobs: models.QuerySet, query: Mapping[str, Any]) -> Access:
+    """Return how to find those of *jobs* that the *query* of a URL asks for."""
+    status, term = query.get("status"), query.get(SEARCH_VAR, "").strip()
+    filters = {name for name, value in query.items() if value} - {"status", PAGE_VAR, ALL_VAR, EVERYWHERE_VAR}
+    has_index = status in (*INDEXED, Status.BLOCKED)
+    if (has_index and not filters) or (status == Status.PENDING and filters == {"queue"}):
+        return Access.RANGE
+    if not (status or filters) or is_id(term) or term.startswith(LANE_PREFIX) or filters & {"error", "fingerprint"}:
+        return Access.AMONG_FEW
+    if has_index:
+        # Rows that lie far apart take longer than those of a slice, unless the index has all that the filters read.
+        is_covered = status == Status.FAILED and filters <= {"queue", "task", "since"}
+        few = search.SLICE_ROWS if is_covered else min(search.SLICE_ROWS, COUNTED_ROWS)
+        if search.count(jobs.filter(with_status(query["status"])).order_by(*ORDERS.get(status, ())), few + 1) <= few:
+            return Access.AMONG_FEW
+    return Access.EVERYWHERE if EVERYWHERE_VAR in query else Access.NEWEST
+
+
+def is_id(term: str) -> bool:
+    return term.isascii() and term.isdigit() and len(term) <= 19
 
 
 class CappedPaginator(Paginator):
     """
-    Counts no further than *limit*, and keeps the ids that it has counted.
+    Counts no further than *limit*. The jobs with *first_ids* come before all others.
 
-    Finding rare jobs takes a `search`, so the count and the page share one. Unless the rows are *indexed*, that reads
-    the newest jobs, or *everywhere*. The jobs with *first_ids* come before all others.
+    A range of an index is counted there. Other jobs take longer to find, so the count and the page share what is found.
     """
 
     limit = COUNTED_ROWS
     first_ids: Sequence[int] = ()
-    indexed = True
-    everywhere = False
+    access = Access.AMONG_FEW
+    unfiltered: models.QuerySet | None = None  # where a page is read, so that no filter is paid for twice
 
     @cached_property
     def count(self) -> int:
-        return len(self._ids)
+        return search.count(self._rows, self.limit) if self.access is Access.RANGE else len(self._found.ids)
 
     def page(self, number: Any) -> Page:
         number = self.validate_number(number)
@@ -153,21 +176,33 @@ class CappedPaginator(Paginator):
 
     def rows(self, first: int, end: int) -> list[Any]:
         """Return the rows from *first* up to *end* in the list, by their ids."""
-        ids = self._ids[first:end]
+        ids = self._ids(end)[first:]
         places = {pk: place for place, pk in enumerate(ids)}
-        return sorted(self._rows.filter(pk__in=ids), key=lambda row: places[row.pk])
+        rows = self._rows if self.unfiltered is None else self.unfiltered
+        return sorted(rows.filter(pk__in=ids), key=lambda row: places[row.pk])
+
+    def all_ids(self) -> list[int] | None:
+        """Return the ids of all rows that match, ``None`` if there may be more than the list has."""
+        if self.access in (Access.NEWEST, Access.EVERYWHERE):
+            return None if self.is_capped else self._found.ids
+        ids = search.first_ids(self._rows, self.limit + 1)
+        return ids if len(ids) <= self.limit else None
+
+    def _ids(self, end: int) -> list[int]:
+        end = min(end, self.limit)
+        found = search.first_ids(self._rows, end) if self.access is Access.RANGE else self._found.ids[:end]
+        return list(dict.fromkeys([*self.first_ids, *found]))[:end]
 
     @cached_property
-    def found(self) -> search.Found:
-        if self.indexed:
+    def _found(self) -> search.Found:
+        if self.access is Access.AMONG_FEW:
             return search.Found(search.first_ids(self._rows, self.limit))
-        return search.search(self._rows, self.limit, everywhere=self.everywhere)
+        return search.search(self._rows, self.limit, everywhere=self.access is Access.EVERYWHERE)
 
-    @cached_property
-    def _ids(self) -> list[int]:
-        ids = self.found.ids
-        first = set(self.first_ids)
-        return [*self.first_ids, *(pk for pk in ids if pk not in first)][: self.limit] if first else ids
+    @property
+    def is_partial(self) -> bool:
+        """Whether older jobs may match than were searched."""
+        return self.access is Access.NEWEST and self._found.is_partial
 
     @property
     def _rows(self) -> models.QuerySet:
@@ -176,7 +211,7 @@ class CappedPaginator(Paginator):
     @property
     def is_capped(self) -> bool:
         """Whether there may be more rows than were counted."""
-        return self.count >= self.limit or self.found.is_partial
+        return self.count >= self.limit or self.is_partial
 
     def validate_number(self, number: Any) -> int:
         try:
@@ -189,27 +224,38 @@ class CappedPaginator(Paginator):
 
 
 class JobChangeList(ChangeList):
-    """Reads no big columns, and sorts only as an index does, whatever the URL asks for."""
+    """Sorts only as an index does, whatever the URL asks for."""
 
-    def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> models.QuerySet:
-        rows = super().get_queryset(request, exclude_parameters).defer(*BIG_COLUMNS)
-        return rows.annotate(read_at=ClockTimestamp())
+    preserved_filters: str
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        # Django would reverse a URL for each link, and resolve it again to add these: a third of what a row takes.
+        self._way_back, self.preserved_filters = self.preserved_filters, ""
+
+    def url_for_result(self, result: models.Model) -> str:
+        before, _, after = self._url_of_job_zero.rpartition("/0/")
+        return f"{before}/{result.pk}/{after}?{self._way_back}".removesuffix("?")
+
+    @cached_property
+    def _url_of_job_zero(self) -> str:
+        return super().url_for_result(self.model(pk=0))
 
     def get_ordering(self, request: HttpRequest, queryset: models.QuerySet) -> list[str | Combinable]:
-        return ORDERS.get(self.params.get("status"), ["-pk"])
+        is_of_lane = self.query.strip().startswith(LANE_PREFIX)
+        return ORDERS.get(Status.BLOCKED if is_of_lane else self.params.get("status"), ["-pk"])
 
     def get_filters_params(self, params: Any = None) -> dict[str, Any]:
         return {name: value for name, value in super().get_filters_params(params).items() if name != EVERYWHERE_VAR}
 
     def search_on(self) -> dict[str, str] | None:
         """Return how many jobs were *searched*, and the *url* that searches all; ``None`` if no job was left out."""
-        if not cast(CappedPaginator, self.paginator).found.is_partial:
+        if not cast(CappedPaginator, self.paginator).is_partial:
             return None
         return {"searched": count_text(search.SLICE_ROWS), "url": self.get_query_string({EVERYWHERE_VAR: "1"})}
 
     def get_results(self, request: HttpRequest) -> None:
-        # The planner believes that few blocked jobs have a lane, and would read and sort them all.
-        with _off_an_index(self.queryset.db) if self.params.get("status") == Status.BLOCKED else nullcontext():
+        with self._planned():
             super().get_results(request)
         self.page_num = min(self.page_num, self.paginator.num_pages)
         if not self.multi_page or (self.show_all and self.can_show_all):
@@ -218,6 +264,14 @@ class JobChangeList(ChangeList):
         # Not if digits are grouped, because Django would take the plus sign for a digit.
         if self.paginator.is_capped and number_format(self.result_count).isdigit():
             self.result_count = AtLeast(self.result_count)
+
+    def parts(self) -> list[models.QuerySet]:
+        """Return all jobs that match, also beyond the list, in parts that are quick to read; the oldest first."""
+        with self._planned():
+            ids = cast(CappedPaginator, self.paginator).all_ids()
+        if ids is None:
+            return [self.queryset.filter(piece.ids) for piece in search.slices(self.queryset)][::-1]
+        return [self.queryset.filter(pk__in=ids)]
 
     def tabs(self) -> Iterator[Tab]:
         """Yield a tab for all jobs and one for each status. They have numbers if there is no other filter."""
@@ -239,6 +293,10 @@ class JobChangeList(ChangeList):
             value = str(spec.value())
             found.append((str(spec.title), labels.get(value, value)))
         return [*found, *([(gettext("search"), self.query)] if self.query else [])]
+
+    def _planned(self) -> AbstractContextManager[None]:
+        """The planner believes that few blocked jobs have a lane, and would read and sort them all."""
+        return _off_an_index(self.queryset.db) if self.params.get("status") == Status.BLOCKED else nullcontext()
 
     def _active_filters(self) -> list[SimpleListFilter]:
         return [spec for spec in cast(list[SimpleListFilter], self.filter_specs) if spec.value() is not None]

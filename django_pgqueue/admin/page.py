@@ -5,7 +5,7 @@ from datetime import datetime, timedelta
 from typing import Any, NamedTuple
 
 from django.utils import timezone
-from django.utils.formats import date_format, number_format, time_format
+from django.utils.formats import date_format, number_format
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext, pgettext
@@ -125,7 +125,7 @@ def time_text(moment: datetime) -> SafeString:
         local = moment
     exact = local.isoformat()
     # An explicit format, because Django's own has no seconds in English. The time and its zone stay on one line.
-    time_and_zone = f"{time_format(local.time(), 'H:i:s')}\N{NO-BREAK SPACE}{local.tzname()}"
+    time_and_zone = f"{local:%H:%M:%S}\N{NO-BREAK SPACE}{local.tzname()}"
     text = f"{date_format(local, 'SHORT_DATE_FORMAT')} {time_and_zone}"
     return format_html('<time datetime="{}" title="{}">{}</time>', exact, exact, text)
 

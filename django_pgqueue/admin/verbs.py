@@ -188,11 +188,11 @@ class VerbsAdmin(ReadOnlyAdmin):
         elif _must_be_confirmed(request):
             return self._confirmation(request, queryset, verb)
         else:
-            if _takes_all(request):
-                queryset = queryset.filter(status__in=verb.takes)  # there may be millions in other statuses
-            change = getattr(queryset, verb.name)
+            parts = _taken_by(verb, self._list(request).parts()) if _takes_all(request) else [queryset]
+            log = partial(self._log_many, request, verb)
             try:
-                self._report(request, verb, change(partial(self._log_many, request, verb)))
+                outcomes = [getattr(part, verb.name)(log) for part in parts]
+                self._report(request, verb, Changed(*map(sum, zip(*outcomes, strict=True))))
             except IntegrityError:
                 self.message_user(request, REFERRED_TO, messages.ERROR)
         return None
@@ -232,20 +232,22 @@ class VerbsAdmin(ReadOnlyAdmin):
     # Asking first
 
     def _confirmation(self, request: HttpRequest, queryset: models.QuerySet, verb: Words) -> HttpResponse:
+        listed = self._list(request) if _takes_all(request) else None
+        parts = listed.parts() if listed else [queryset]
         context = {
             **self.page_context(request, verb.title),
             "verb": verb,
             "select_across": _takes_all(request),
             "selected": _selected(request)[:1] if _takes_all(request) else _selected(request),
-            "matching": capped_count(queryset),
-            "changing": capped_count(queryset.filter(status__in=verb.takes)),
-            "conditions": self._conditions(request) if _takes_all(request) else [],
+            "matching": capped_count(parts),
+            "changing": capped_count(_taken_by(verb, parts)),
+            "conditions": listed.conditions() if listed else [],
             "list_url": request.get_full_path(),
         }
         return TemplateResponse(request, "admin/django_pgqueue/job/confirm.html", context)
 
-    def _conditions(self, request: HttpRequest) -> list[tuple[str, str]]:
-        return cast(JobChangeList, self.get_changelist_instance(request)).conditions()
+    def _list(self, request: HttpRequest) -> JobChangeList:
+        return cast(JobChangeList, self.get_changelist_instance(request))
 
     def _to_list_if_gone(self, request: HttpRequest, verb: Words, job: Job | None) -> HttpResponse | None:
         """Return to the list of jobs if *verb* has deleted *job*, which has no page any more."""
@@ -270,6 +272,11 @@ def _offer_only(context: dict[str, Any], names: list[str]) -> None:
     field.choices = [(name, label) for name, label in field.choices if name in names or name not in VERBS]
     if not any(name for name, _label in field.choices):
         context["action_form"] = None
+
+
+def _taken_by(verb: Words, parts: Iterable[models.QuerySet]) -> list[models.QuerySet]:
+    """Leave out the jobs in statuses that *verb* does not take, of which there may be millions."""
+    return [part.filter(status__in=verb.takes) for part in parts]
 
 
 def _must_be_confirmed(request: HttpRequest) -> bool:
