@@ -99,7 +99,7 @@ def _read(question: Question) -> _Facts:
         held_back = _pauses(question, session)
         try:
             with session.round(STATEMENT_SECONDS) as connection:
-                return _Facts(None, workers, held_back, JobFacts.read(connection, question, held_back))
+                return _Facts(None, workers, held_back, JobFacts.read(connection, question, held_back, counted={}))
         except psycopg.Error as error:
             return _Facts(None, workers, held_back, error, _locked_by(session, error))
 

@@ -12,6 +12,7 @@ import json
 from collections import defaultdict
 from collections.abc import Iterable
 from datetime import datetime
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from django.utils.formats import number_format
@@ -135,18 +136,29 @@ def counted_today(connection: Connection) -> Figures:
     return figures
 
 
+def _parse(text: str) -> tuple[list[Row], Counts]:
+    """Return the rows in *text* and their sum. Nobody may change them."""
+    rows = json.loads(text)
+    return rows, Counts.of(rows)
+
+
+# The overview asks for the last hour every few seconds, and all but the newest figures are those of the time before.
+_parse_minute = lru_cache(maxsize=128)(_parse)
+
+
 class _Ended:
     """What has ended in the period: *by_task*, which is by queue and task, and *by_step*."""
 
     def __init__(self, appended: Iterable[tuple[float, str]], step: int) -> None:
         self._rows: dict[tuple[str, str], list[tuple[int, Row]]] = defaultdict(list)  # each with the number of its step
-        of_steps: dict[int, list[Row]] = defaultdict(list)
+        self.by_step: dict[int, Counts] = defaultdict(Counts)
+        parse = _parse_minute if step == MINUTE else _parse
         for at, text in appended:
-            number, rows = int(at // step), json.loads(text)
-            of_steps[number] += rows
+            number = int(at // step)
+            rows, total = parse(text)
+            self.by_step[number].add(total)
             for row in rows:
                 self._rows[row["queue_name"], row["task_path"]].append((number, row))
-        self.by_step = defaultdict(Counts, {number: Counts.of(rows) for number, rows in of_steps.items()})
         self.by_task = defaultdict(
             Counts, {key: Counts.of([row for _, row in rows]) for key, rows in self._rows.items()}
         )

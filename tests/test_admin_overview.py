@@ -208,3 +208,14 @@ def test_it_opens_in_a_project_without_time_zones(admin, settings):
     settings.USE_TZ = False
 
     assert "has failed 1 time" in text_of(admin.get(OVERVIEW))
+
+
+def test_due_jobs_are_counted_once_for_the_sentence_and_the_table(admin):
+    make_worker(serves={"named": [], "excluded": ["default"]})
+    make_jobs(7)
+
+    with CaptureQueriesContext(connection) as statements:
+        page = text_of(admin.get(OVERVIEW))
+
+    assert "7 jobs wait" in page
+    assert not any("due.jobs" in statement["sql"] for statement in statements)

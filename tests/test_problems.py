@@ -5,6 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 
 import pytest
+from django.db import connection
 from django.test import RequestFactory
 from django.utils import timezone
 
@@ -12,12 +13,12 @@ from django_pgqueue import views
 from django_pgqueue.models import Effect, Job, Schedule, ScheduleProgress
 from django_pgqueue.problems import facts, find_problems, locked_tables
 from django_pgqueue.problems.lanes import standing_lanes
-from django_pgqueue.statements import sessions
+from django_pgqueue.statements import health, sessions
 from django_pgqueue.statements.database import execute
 from django_pgqueue.statements.waiting import StandingLane
 from django_pgqueue.testing import run_jobs
 
-from .admin_pages import text_of
+from .admin_pages import make_attempt, make_job, text_of
 from .app.worker_tasks import mark_and_wait_for
 from .helpers import claim_one, enqueue, here, pid_of, second_connection, sql, wait_until
 from .test_health import be_a_worker, look, wait_for
@@ -41,6 +42,18 @@ def test_a_queue_that_nobody_serves_is_named_with_its_jobs():
     assert problem.remedy == "Start a worker that does: manage.py runworker --queue reports"
 
 
+def test_the_jobs_of_a_queue_are_counted_however_many_priorities_they_have():
+    be_a_worker(named=["default", "email", "slow"])
+    for priority in range(12):
+        wait_for(enqueue(queue_name="reports", priority=priority), 750)
+    enqueue(queue_name="exports")
+
+    reports, exports = problems("unserved_queue")
+
+    assert "'reports': 12 jobs wait" in reports.text
+    assert "'exports': 1 job waits" in exports.text
+
+
 def test_all_is_well_is_a_sentence_too():
     be_a_worker()
     enqueue()
@@ -62,6 +75,20 @@ def test_a_task_that_fails_again_and_again_is_named_with_its_exception():
     assert re.fullmatch(r"refuse_order has failed 3 times since \d\d:\d\d: ValueError\.", problem.text)
     assert "requeue --status failed --task tests.app.tasks.refuse_order" in problem.remedy
     assert problem.link.query["status"] == "failed"
+
+
+def test_failures_count_for_dead_letters_and_jobs_that_go_on_trying_but_not_for_those_that_are_over():
+    be_a_worker()
+    for status, attempts in [("failed", 1), ("pending", 1), ("pending", 0), ("done", 2), ("cancelled", 1)]:
+        make_attempt(make_job(status, attempts=attempts), ended_at=timezone.now())
+    make_job("failed")  # nothing says how
+    make_attempt(make_job("failed", attempts=1), ended_at=timezone.now() - timedelta(days=2))
+
+    [task] = health.failing_tasks(connection, 3_600)
+
+    assert (task.failures, task.dead_letters) == (2, 1)
+    plan = here(f"EXPLAIN {health.FAILING_SQL}", {"seconds": 3_600, "limit": health.SCANNED_ATTEMPTS})
+    assert "Full Join" in str(plan)
 
 
 def test_a_lock_that_fills_the_slots_of_a_worker_is_named_with_who_holds_it(start_worker, monkeypatch):

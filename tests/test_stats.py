@@ -238,3 +238,16 @@ def test_nothing_is_lost_while_the_supervisor_does_not_read():
     os.close(write_to)
     reader.close()
     assert total.of("default", "shop.tasks.send_receipt").done == 1_000
+
+
+@pytest.mark.django_db
+def test_what_a_caller_does_to_its_stats_changes_no_later_ones():
+    append(5, done=3)
+    stats = Job.objects.stats()
+    for part in (*stats.times, *stats.tasks):
+        part.waited.note(1.0)
+    counted = [sum(part.waited.count - 1 for part in parts) for parts in (stats.times, stats.tasks)]
+
+    later = Job.objects.stats()
+
+    assert [sum(part.waited.count for part in parts) for parts in (later.times, later.tasks)] == counted

@@ -186,3 +186,21 @@ def test_a_lane_that_waits_for_its_rate_does_not_stand_still():
     assert LaneCall.objects.filter(is_start=True).count() == 3
 
     assert stand_still() == "No job is waiting."
+
+
+@pytest.mark.parametrize("slow", [0, 1])
+def test_a_lane_moves_if_any_of_its_jobs_has_started_lately(slow):
+    ids = [enqueue(lane=TWO) for _ in range(3)]
+    claim_jobs(2)
+
+    assert stand_still(ids[slow]) == "No job is waiting."
+    age(*ids[:2], minutes=120)
+    assert "waits for its turn" in look()["jobs"].message
+
+
+def test_a_job_that_has_just_joined_a_lane_does_not_make_it_move():
+    first = enqueue(lane=ORDER)
+    stand_still()
+    enqueue(lane=ORDER)
+
+    assert f"Job {first} in 'default' waits for its turn" in look()["jobs"].message

@@ -28,7 +28,7 @@ from .. import registry
 from ..functions import ClockTimestamp
 from ..managers import jobs_database
 from ..models import Job, Pause, Worker
-from ..problems import find_problems, reading
+from ..problems import problems_in, reading
 from ..problems.problem import Link, Problem, Severity, span
 from ..problems.question import SILENT_AFTER_SECONDS
 from ..statements.database import is_lock_conflict
@@ -145,7 +145,8 @@ class Overview:
 
     @cached_property
     def _found(self) -> list[Problem]:
-        return find_problems(self._database)
+        queues = self.figures.hour.queues if self.figures else []
+        return problems_in(self._database, counted={queue.queue_name: queue.due for queue in queues})
 
     @property
     def _is_locked(self) -> bool:
@@ -161,7 +162,7 @@ class Overview:
     @cached_property
     def figures(self) -> Figures | None:
         """What the queues and periods are made of, ``None`` if somebody locks the tables."""
-        return None if self._is_locked else self._read(self._figures)
+        return self._read(self._figures)
 
     def _read(self, read: Callable[[], Any]) -> Any:
         """Return what *read* does, ``None`` if somebody locks the tables."""
@@ -248,7 +249,8 @@ class Overview:
 
     def _running_jobs(self) -> models.QuerySet:
         jobs = Job.objects.using(self._database).filter(status=Status.RUNNING).order_by("claimed_at")
-        return jobs.annotate(read_at=ClockTimestamp()).only("task_path", "claimed_by", "claimed_at")[:READ_JOBS]
+        columns = ("pk", "task_path", "claimed_by", "claimed_at", "read_at")
+        return jobs.annotate(read_at=ClockTimestamp()).values_list(*columns, named=True)[:READ_JOBS]
 
     # Addresses
 

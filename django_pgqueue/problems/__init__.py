@@ -6,7 +6,7 @@ because they all take them from here. The modules `workers`, `jobs` and `tasks` 
 they are made of.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from django.db import OperationalError, connections, transaction
@@ -33,10 +33,14 @@ def find_problems(using: str | None = None) -> list[Problem]:
     *using* is an alias in DATABASES, or ``None`` for the database that has the jobs. The list is never empty: if
     nothing is wrong, it says that. If somebody has locked the tables, that is all it says, after half a second.
     """
-    alias = using or jobs_database(Job)
+    return problems_in(using or jobs_database(Job), counted={})
+
+
+def problems_in(alias: str, counted: Mapping[str, int]) -> list[Problem]:
+    """As `find_problems`, for a caller who has just *counted* the due jobs of some queues."""
     try:
         with reading(alias) as connection:
-            problems = _find(connection, alias)
+            problems = _find(connection, alias, counted)
     except OperationalError as error:
         if not is_lock_conflict(error):
             raise
@@ -51,7 +55,7 @@ def locked_tables(alias: str) -> Problem:
         return locks.locked_tables(sessions.table_lockers(connection))
 
 
-def _find(connection: Connection, alias: str) -> list[Problem]:
+def _find(connection: Connection, alias: str, counted: Mapping[str, int]) -> list[Problem]:
     reported = health.reported_workers(connection)
     if not reported and health.is_unused(connection):
         return [workers.first_steps()]
@@ -63,7 +67,7 @@ def _find(connection: Connection, alias: str) -> list[Problem]:
             live = question.workers_among(reported)
             paused = pauses(connection, backend.alias)
             alive += len(live)
-            found += problems_of(question, live, JobFacts.read(connection, question, paused))
+            found += problems_of(question, live, JobFacts.read(connection, question, paused, counted))
             found += [jobs.paused_queue(pause) for pause in paused if not pause.is_outage]
     for worker in reported:
         if SILENT_AFTER_SECONDS < worker.seen_for < RECENT_SECONDS:
@@ -72,9 +76,10 @@ def _find(connection: Connection, alias: str) -> list[Problem]:
     found += tasks.failing_tasks(failing)
     found += jobs.unanswered_effects(effects.unanswered(connection))
     found += map(jobs.failing_schedule, health.failing_schedules(connection, MAX_WAIT_SECONDS))
-    count, last_at = health.dead_letters(connection)
-    if last_at is not None and not any(task.dead_letters for task in failing):
-        found.append(tasks.dead_letters(count, last_at))
+    if not any(task.dead_letters for task in failing):
+        count, last_at = health.dead_letters(connection)
+        if last_at is not None:
+            found.append(tasks.dead_letters(count, last_at))
     if all(problem.severity == Severity.INFO for problem in found):
         found.append(workers.all_well(alive))
     return found

@@ -1,5 +1,6 @@
 """What the database says about workers and jobs, read once for all problems."""
 
+from collections.abc import Mapping
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -17,7 +18,7 @@ BUSY_AFTER_SECONDS = 60.0  # how long jobs run before anybody asks why
 HUNG_AFTER_SECONDS = 3_600.0  # after this a job that others wait for may never end
 BLOCKED_AFTER_SECONDS = 30.0  # how long a session may wait for a lock
 
-COUNTED_BANDS = 8  # of those whose jobs have waited for longest
+COUNTED_QUEUES = 8  # of those whose jobs have waited for longest
 
 
 class JobFacts(NamedTuple):
@@ -38,7 +39,10 @@ class JobFacts(NamedTuple):
     outages: list[Pause]
 
     @classmethod
-    def read(cls, connection: Connection, question: Question, pauses: list[Pause]) -> "JobFacts":
+    def read(
+        cls, connection: Connection, question: Question, pauses: list[Pause], counted: Mapping[str, int]
+    ) -> "JobFacts":
+        """Read them all, but for the due jobs of the queues that are *counted* already."""
         paused = {pause.queue_name for pause in pauses}
         away = {pause.queue_name: pause for pause in pauses if pause.is_outage}
         bands = [
@@ -49,7 +53,7 @@ class JobFacts(NamedTuple):
         due_bands = due(bands)
         return cls(
             due=due_bands,
-            counts=health.count_due(connection, sorted(due_bands, key=attrgetter("due_in"))[:COUNTED_BANDS]),
+            counts=_count_due(connection, due_bands, counted),
             unknown=health.job_of_unknown_task(connection, bands, question.max_wait),
             refused=[
                 job
@@ -65,6 +69,14 @@ class JobFacts(NamedTuple):
             ],
             outages=list(away.values()),
         )
+
+
+def _count_due(connection: Connection, bands: list[Band], counted: Mapping[str, int]) -> dict[str, int]:
+    oldest_first = dict.fromkeys(band.queue_name for band in sorted(bands, key=attrgetter("due_in")))
+    names = list(oldest_first)[:COUNTED_QUEUES]
+    known = {name: int(counted[name]) for name in names if counted.get(name)}
+    others = [band for band in bands if band.queue_name in names and band.queue_name not in known]
+    return known | health.count_due(connection, others)
 
 
 def _standing_lanes(connection: Connection, longer_than: float) -> list[StandingLane]:

@@ -5,7 +5,6 @@ How long jobs have waited is answered by `sweep`. Each statement reads a limited
 """
 
 import json
-from collections import Counter
 from collections.abc import Sequence
 from datetime import datetime
 from typing import NamedTuple
@@ -26,20 +25,26 @@ SELECT name, hostname, backend, serves::text, concurrency,
  ORDER BY turned_at NULLS FIRST, name
 """
 
-# The range of the index that a band has is counted up to the limit.
+# The ranges that the bands of a queue have in the index are counted, together up to the limit.
 COUNT_DUE_SQL = """
-SELECT band.queue_name, due.jobs
-  FROM unnest(%(queue_names)s::text[], %(priorities)s::smallint[]) AS band(queue_name, priority)
+SELECT queue.name, due.jobs
+  FROM (SELECT DISTINCT unnest(%(queue_names)s::text[])) AS queue(name)
  CROSS JOIN LATERAL (
         SELECT count(*) AS jobs
           FROM (
             SELECT
-              FROM django_pgqueue_job
-             WHERE status = 'pending'
-               AND queue_name = band.queue_name
-               AND priority = band.priority
-               AND available_at <= (SELECT clock_timestamp())
-             ORDER BY available_at, id
+              FROM unnest(%(queue_names)s::text[], %(priorities)s::smallint[]) AS band(queue_name, priority)
+             CROSS JOIN LATERAL (
+                    SELECT
+                      FROM django_pgqueue_job
+                     WHERE status = 'pending'
+                       AND queue_name = band.queue_name
+                       AND priority = band.priority
+                       AND available_at <= (SELECT clock_timestamp())
+                     ORDER BY available_at, id
+                     LIMIT %(limit)s
+                 ) AS of_band
+             WHERE band.queue_name = queue.name
              LIMIT %(limit)s
           ) AS counted
      ) AS due
@@ -47,6 +52,9 @@ SELECT band.queue_name, due.jobs
 
 # The latest attempts that failed, of jobs that are not done yet: those that somebody has requeued have begun anew, and
 # have no attempts. A task fails again and again if one of its jobs has failed for good, or for the third time.
+#
+# Jobs that fail lie far apart in the table, and side by side in the index of dead letters. So that is asked first. A
+# full join is never a nested loop, which the planner would choose while it believes that nothing fails.
 FAILING_SQL = """
 WITH latest AS MATERIALIZED (
     SELECT job_id, attempt, error_class, fingerprint, ended_at
@@ -54,19 +62,35 @@ WITH latest AS MATERIALIZED (
      WHERE counted
      ORDER BY id DESC
      LIMIT %(limit)s
+), dead AS (
+    SELECT id, task_path
+      FROM django_pgqueue_job
+     WHERE status = 'failed'
+     ORDER BY finished_at DESC, id DESC
+     LIMIT %(limit)s
+), failure AS (
+    SELECT latest.*, COALESCE(dead.task_path, job.task_path) AS task_path, COALESCE(job.status, 'failed') AS status
+      FROM (SELECT * FROM latest WHERE ended_at > (SELECT clock_timestamp() - interval '1 day')) AS latest
+      FULL JOIN dead ON dead.id = latest.job_id
+      LEFT JOIN LATERAL (
+            SELECT task_path, status
+              FROM django_pgqueue_job
+             WHERE dead.id IS NULL
+               AND id = latest.job_id
+               AND status IN ('pending', 'running', 'failed')
+               AND attempts >= latest.attempt
+             LIMIT 1
+         ) AS job ON true
 )
-SELECT job.task_path, latest.error_class, count(*), (SELECT count(*) FROM latest) = %(limit)s,
-       count(DISTINCT job.id) FILTER (WHERE job.status = 'failed'),
-       min(latest.ended_at), min(latest.fingerprint), min(latest.fingerprint) = max(latest.fingerprint)
-  FROM latest
-  JOIN django_pgqueue_job AS job ON job.id = latest.job_id
- WHERE job.status IN ('pending', 'running', 'failed')
-   AND job.attempts >= latest.attempt
-   AND latest.ended_at > clock_timestamp() - interval '1 day'
- GROUP BY job.task_path, latest.error_class
-HAVING max(latest.ended_at) > clock_timestamp() - make_interval(secs => %(seconds)s::float8)
-   AND bool_or(job.status = 'failed' OR latest.attempt >= 3)
- ORDER BY count(*) DESC, job.task_path, latest.error_class
+SELECT task_path, error_class, count(*), (SELECT count(*) FROM latest) = %(limit)s,
+       count(DISTINCT job_id) FILTER (WHERE status = 'failed'),
+       min(ended_at), min(fingerprint), min(fingerprint) = max(fingerprint)
+  FROM failure
+ WHERE task_path IS NOT NULL
+ GROUP BY task_path, error_class
+HAVING max(ended_at) > clock_timestamp() - make_interval(secs => %(seconds)s::float8)
+   AND bool_or(status = 'failed' OR attempt >= 3)
+ ORDER BY count(*) DESC, task_path, error_class
 """
 
 # A worker that does not know a job's task puts the job off, by ten minutes at most. So such jobs stand among those that
@@ -191,10 +215,7 @@ def count_due(connection: Connection, bands: Sequence[Band]) -> dict[str, int]:
         "priorities": [band.priority for band in bands],
         "limit": COUNT_LIMIT,
     }
-    counts: Counter[str] = Counter()
-    for queue_name, count in fetch(connection, COUNT_DUE_SQL, parameters) if bands else ():
-        counts[queue_name] += count
-    return {queue_name: min(count, COUNT_LIMIT) for queue_name, count in counts.items()}
+    return dict(fetch(connection, COUNT_DUE_SQL, parameters)) if bands else {}
 
 
 class FailingTask(NamedTuple):

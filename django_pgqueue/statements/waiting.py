@@ -48,33 +48,39 @@ SELECT count(*)
   ) AS ahead
 """
 
-# Lanes in which somebody waits, and nothing has started for long. Lanes are read off their index one by one. One with
-# starts that still count for its rate does not stand still. The holder is found as in `lanes.ADMIT_SQL`, and first, so
-# that the line of a lane that moves is not read.
+# Lanes in which somebody waits, and nothing has started for long. One with starts that still count for its rate does
+# not stand still.
+#
+# Lanes are read off their index one by one, backwards, because a lane ends with its pending and running jobs. So one
+# row shows of most lanes that they move. In the others the holder is found as in `lanes.ADMIT_SQL`.
 STANDING_SQL = """
 WITH RECURSIVE lane AS (
     (
-        SELECT lane AS name, 1 AS place
+        SELECT lane AS name, status, GREATEST(claimed_at, created_at) AS since, 1 AS place
           FROM django_pgqueue_job
          WHERE lane IS NOT NULL AND status IN ('pending', 'blocked', 'running')
-         ORDER BY lane
+         ORDER BY lane DESC, status DESC
          LIMIT 1
     )
     UNION ALL
-    SELECT following.lane, place + 1
+    SELECT previous.*, place + 1
       FROM lane
      CROSS JOIN LATERAL (
-            SELECT job.lane
+            SELECT job.lane, job.status, GREATEST(claimed_at, created_at)
               FROM django_pgqueue_job AS job
-             WHERE job.lane > lane.name AND status IN ('pending', 'blocked', 'running')
-             ORDER BY job.lane
+             WHERE job.lane < lane.name AND job.status IN ('pending', 'blocked', 'running')
+             ORDER BY job.lane DESC, job.status DESC
              LIMIT 1
-         ) AS following
+         ) AS previous
      WHERE place < %(lanes)s
+), doubtful AS (
+    SELECT name
+      FROM lane
+     WHERE status = 'blocked' OR since < (SELECT clock_timestamp() - make_interval(secs => %(longer_than)s::float8))
 )
 SELECT name, waiting.id, waiting.queue_name, COALESCE(dead.job_id, holder.id),
        CASE WHEN dead.job_id IS NULL THEN holder.status ELSE 'failed' END, holder.queue_name, holder.seconds
-  FROM lane
+  FROM doubtful
   LEFT JOIN LATERAL (
         SELECT id, state AS status, queue_name,
                date_part('epoch', clock_timestamp()) - date_part('epoch', since) AS seconds
@@ -164,4 +170,4 @@ def count_ahead(connection: Connection, lane: str, priority: int, job_id: int) -
 def standing_lanes(connection: Connection, longer_than: float) -> list[StandingLane]:
     """Return up to NAMED_LANES lanes in which a job waits and none has started for *longer_than* seconds."""
     parameters = {"longer_than": longer_than, "lanes": LOOKED_AT_LANES, "limit": NAMED_LANES}
-    return [StandingLane(*row) for row in fetch(connection, STANDING_SQL, parameters)]
+    return sorted(StandingLane(*row) for row in fetch(connection, STANDING_SQL, parameters))

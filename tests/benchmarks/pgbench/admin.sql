@@ -25,6 +25,11 @@ SELECT 'default', (ARRAY['default', 'email', 'reports'])[n % 3 + 1],
         OFFSET 0
        ) AS job(at, status);
 
+-- Every lane moves, so whoever looks for one that stands still has to look at them all.
+UPDATE django_pgqueue_job
+   SET status = 'pending', claimed_at = now()
+ WHERE id = ANY(ARRAY(SELECT min(id) FROM django_pgqueue_job WHERE status = 'blocked' AND lane IS NOT NULL GROUP BY lane));
+
 INSERT INTO django_pgqueue_jobattempt (
     job_id, claim_version, attempt, outcome, counted, error_class, fingerprint, message, traceback, worker,
     started_at, ended_at
