@@ -91,6 +91,14 @@ def test_failures_count_for_dead_letters_and_jobs_that_go_on_trying_but_not_for_
     assert "Full Join" in str(plan)
 
 
+def test_failures_from_before_a_requeue_do_not_count():
+    job = make_job("failed", attempts=2)
+    for version, (attempt, error) in enumerate([(1, "Old"), (2, "Old"), (3, "Old"), (1, "New"), (2, "New")], 1):
+        make_attempt(job, claim_version=version, attempt=attempt, error_class=error, ended_at=timezone.now())
+
+    assert [(task.error_class, task.failures) for task in health.failing_tasks(connection, 3_600)] == [("New", 2)]
+
+
 def test_a_lock_that_fills_the_slots_of_a_worker_is_named_with_who_holds_it(start_worker, monkeypatch):
     monkeypatch.setattr(facts, "BLOCKED_AFTER_SECONDS", 0)
     monkeypatch.setattr(facts, "BUSY_AFTER_SECONDS", 0)

@@ -57,11 +57,16 @@ SELECT queue.name, due.jobs
 # full join is never a nested loop, which the planner would choose while it believes that nothing fails.
 FAILING_SQL = """
 WITH latest AS MATERIALIZED (
-    SELECT job_id, attempt, error_class, fingerprint, ended_at
+    SELECT id, job_id, attempt, error_class, fingerprint, ended_at
       FROM django_pgqueue_jobattempt
      WHERE counted
      ORDER BY id DESC
      LIMIT %(limit)s
+), recent AS (
+    SELECT *, row_number() OVER of_job <= first_value(attempt) OVER of_job AS is_since_requeue
+      FROM latest
+     WHERE ended_at > (SELECT clock_timestamp() - interval '1 day')
+    WINDOW of_job AS (PARTITION BY job_id ORDER BY id DESC ROWS UNBOUNDED PRECEDING)
 ), dead AS (
     SELECT id, task_path
       FROM django_pgqueue_job
@@ -70,7 +75,7 @@ WITH latest AS MATERIALIZED (
      LIMIT %(limit)s
 ), failure AS (
     SELECT latest.*, COALESCE(dead.task_path, job.task_path) AS task_path, COALESCE(job.status, 'failed') AS status
-      FROM (SELECT * FROM latest WHERE ended_at > (SELECT clock_timestamp() - interval '1 day')) AS latest
+      FROM (SELECT * FROM recent WHERE is_since_requeue) AS latest
       FULL JOIN dead ON dead.id = latest.job_id
       LEFT JOIN LATERAL (
             SELECT task_path, status
