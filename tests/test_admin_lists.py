@@ -6,6 +6,7 @@ from html import unescape
 
 import pytest
 from django.db import connection
+from django.db.models import Value
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
@@ -194,8 +195,9 @@ def test_a_period_is_looked_for_through_the_primary_key(admin):
     with CaptureQueriesContext(connection) as statements:
         admin.get(LIST + "?since=hour")
 
-    [searched] = [sql for sql in map(sql_of, statements) if '"created_at" >=' in sql]
-    assert '"id" >= ' in searched
+    lists_and_counts = [sql for sql in map(sql_of, statements) if '"created_at" >=' in sql]
+    assert len(lists_and_counts) == 2
+    assert all('"id" >= ' in sql for sql in lists_and_counts)
 
 
 def test_dead_letters_are_found_by_the_error_that_their_last_attempt_ended_with(admin):
@@ -298,6 +300,22 @@ def test_a_row_leads_to_its_job_with_the_way_back(admin, query, way_back):
     job = make_job(queue_name='a/0/"')
 
     assert text_of(admin.get(LIST + query)).count(f'href="{LIST}{job.pk}/change/{way_back}"') == 2
+
+
+def test_rows_have_what_the_search_of_a_subclass_adds(admin, monkeypatch):
+    def search_and_rank(self, request, jobs, term):
+        return jobs.annotate(rank=Value(7)), False
+
+    monkeypatch.setattr("django_pgqueue.admin.JobAdmin.get_search_results", search_and_rank)
+    make_job()
+
+    assert [job.rank for job in admin.get(LIST + "?q=x").context["cl"].result_list] == [7]
+
+
+def test_a_dead_letter_without_attempts_has_an_unknown_fingerprint_and_no_error(admin):
+    job = make_job("failed")
+
+    assert [shown_ids(admin.get(LIST, {name: "unknown"})) for name in ("fingerprint", "error")] == [[job.pk], []]
 
 
 def test_pending_jobs_are_listed_in_the_order_in_which_they_will_run(admin):

@@ -9,7 +9,7 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import managers
-from django_pgqueue.admin import lists, search
+from django_pgqueue.admin import JobAdmin, lists, search
 from django_pgqueue.admin import verbs as admin_verbs
 from django_pgqueue.models import Job
 
@@ -289,7 +289,7 @@ def test_where_nothing_would_change_the_question_has_no_yes(admin):
 
 
 def test_the_numbers_of_a_question_stop_at_their_limit(admin, monkeypatch):
-    monkeypatch.setattr(lists.capped_count, "__defaults__", (10,))
+    monkeypatch.setattr(lists, "COUNTED_ROWS", 10)
     make_jobs(12, "failed")
 
     with CaptureQueriesContext(connection) as statements:
@@ -355,9 +355,26 @@ def test_all_that_match_are_counted_and_changed_slice_by_slice_also_beyond_the_l
     response = act(admin, "requeue", Job(pk=1), query=query, select_across="1", confirmed="yes")
 
     assert (question.context["matching"], question.context["changing"]) == (6, 6)
-    assert len(counts) == 4
+    assert len(counts) == (0 if query == "?status=failed" else 4)  # a range of an index is counted at once
     assert said(response) == [("success", "6 jobs were requeued.")]
     assert [entry[0] for entry in history()] == rare
+
+
+@pytest.mark.parametrize("query", ["", "?status=failed"])
+@pytest.mark.parametrize("limit", [1, 100])
+def test_jobs_that_a_subclass_keeps_from_a_verb_are_not_among_all_that_match(admin, monkeypatch, query, limit):
+    def discard(self, request, queryset):
+        return super(JobAdmin, self).discard(request, queryset.exclude(queue_name="billing"))
+
+    monkeypatch.setattr(JobAdmin, "discard", discard)
+    monkeypatch.setattr(lists.CappedPaginator, "limit", limit)
+    kept, other = make_job("failed", queue_name="billing"), make_job("failed")
+
+    question = act(admin, "discard", other, query=query, select_across="1")
+    act(admin, "discard", other, query=query, select_across="1", confirmed="yes")
+
+    assert question.context["changing"] == 1
+    assert list(Job.objects.all()) == [kept]
 
 
 def test_of_all_pending_jobs_one_that_starts_meanwhile_is_not_cancelled(admin, monkeypatch):

@@ -45,7 +45,7 @@ from ..states import MOMENTS, Status
 from ..worker.child.owner_names import worker_of
 from . import dead_letters, effects, frames, page, paused_queues, schedules, waiting  # noqa: F401 (registers pages)
 from .filters import ErrorFilter, FingerprintFilter, QueueFilter, StatusFilter, TaskFilter, TimeFilter
-from .lists import BIG_COLUMNS, EVERYWHERE_VAR, CappedPaginator, JobChangeList, access_for, is_id, urgent_ids
+from .lists import EVERYWHERE_VAR, CappedPaginator, JobChangeList, access_for, is_id, urgent_ids
 from .readonly import ReadOnlyAdmin
 from .verbs import VerbsAdmin
 from .words import DISCARD, REQUEUE
@@ -130,9 +130,7 @@ class JobAdmin(VerbsAdmin):
         paginator: Any = super().get_paginator(request, queryset, *args, **kwargs)
         if not set(request.GET) - {PAGE_VAR, EVERYWHERE_VAR}:
             paginator.first_ids = urgent_ids(queryset)
-        jobs = self.get_queryset(request)
-        paginator.unfiltered = jobs.defer(*BIG_COLUMNS).annotate(read_at=ClockTimestamp())
-        paginator.access = access_for(jobs, request.GET)
+        paginator.access = access_for(self.get_queryset(request), request.GET)
         return paginator
 
     def get_search_results(

@@ -157,7 +157,8 @@ def ended_with(jobs: models.QuerySet, column: str, value: str) -> models.QuerySe
         [(moment, job_id)] = too_old
         jobs = jobs.filter(finished_at__gte=moment).exclude(finished_at=moment, pk__lte=job_id)
     last = JobAttempt.objects.filter(job=models.OuterRef("pk")).order_by("-claim_version").values(column)[:1]
-    found = Coalesce(models.Subquery(last), models.Value(UNKNOWN), output_field=models.TextField())
+    without_attempts = UNKNOWN if column == "fingerprint" else None
+    found = Coalesce(models.Subquery(last), models.Value(without_attempts), output_field=models.TextField())
     return jobs.filter(Exact(found, value), status=Status.FAILED)
 
 

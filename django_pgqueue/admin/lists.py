@@ -9,7 +9,7 @@ counted among the newest NEWEST_ROWS jobs, the others by their indexes. A number
 and a zero that may be wrong is not shown.
 """
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import timedelta
 from enum import Enum, auto
@@ -26,6 +26,7 @@ from django.http import HttpRequest
 from django.utils.formats import number_format
 from django.utils.translation import gettext
 
+from ..functions import ClockTimestamp
 from ..statements.database import PLANNER_SETTINGS_SQL, Connection, execute, fetch
 from ..states import Status
 from ..stats import AtLeast, count_text
@@ -97,14 +98,21 @@ class Access(Enum):
     EVERYWHERE = auto()  # by a search of all jobs
 
 
-def capped_count(parts: Iterable[models.QuerySet], limit: int = COUNTED_ROWS) -> int:
-    """Count the rows of all *parts*, but no further than *limit*."""
-    count = 0
+def count_in(parts: Iterable[models.QuerySet], statuses: Collection[str]) -> tuple[int, int]:
+    """Count the jobs of all *parts*, and those of them that have one of *statuses*; each up to COUNTED_ROWS."""
+    total = wanted = 0
     for part in parts:
-        count += search.count(part.order_by(), limit - count)
-        if count == limit:
-            return AtLeast(count)
-    return count
+        # Once there are enough, it only matters whether this part has any.
+        if found := search.count(part.order_by(), max(1, COUNTED_ROWS - total)):
+            total += found
+            wanted += search.count(part.order_by().filter(status__in=statuses), COUNTED_ROWS - wanted)
+        if wanted == COUNTED_ROWS:
+            break
+    return _capped(total), _capped(wanted)
+
+
+def _capped(count: int) -> int:
+    return AtLeast(COUNTED_ROWS) if count >= COUNTED_ROWS else count
 
 
 def status_counts(connection: Connection) -> dict[str, int]:
@@ -115,7 +123,7 @@ def status_counts(connection: Connection) -> dict[str, int]:
     unindexed = [status for status in Status if status not in INDEXED]
     return {
         **{
-            status: AtLeast(count) if count >= COUNTED_ROWS else count
+            status: _capped(count)
             for status, count in zip(INDEXED, (pending, running, failed, held, cancelled), strict=True)
         },
         **{status: of_newest(count) for status, count in zip(unindexed, others, strict=True)},
@@ -163,7 +171,6 @@ class CappedPaginator(Paginator):
     limit = COUNTED_ROWS
     first_ids: Sequence[int] = ()
     access = Access.AMONG_FEW
-    unfiltered: models.QuerySet | None = None  # where a page is read, so that no filter is paid for twice
 
     @cached_property
     def count(self) -> int:
@@ -178,8 +185,7 @@ class CappedPaginator(Paginator):
         """Return the rows from *first* up to *end* in the list, by their ids."""
         ids = self._ids(end)[first:]
         places = {pk: place for place, pk in enumerate(ids)}
-        rows = self._rows if self.unfiltered is None else self.unfiltered
-        return sorted(rows.filter(pk__in=ids), key=lambda row: places[row.pk])
+        return sorted(self._rows.filter(pk__in=ids), key=lambda row: places[row.pk])
 
     def all_ids(self) -> list[int] | None:
         """Return the ids of all rows that match, ``None`` if there may be more than the list has."""
@@ -224,7 +230,7 @@ class CappedPaginator(Paginator):
 
 
 class JobChangeList(ChangeList):
-    """Sorts only as an index does, whatever the URL asks for."""
+    """Reads no big columns, and sorts only as an index does, whatever the URL asks for."""
 
     preserved_filters: str
 
@@ -241,6 +247,10 @@ class JobChangeList(ChangeList):
     def _url_of_job_zero(self) -> str:
         return super().url_for_result(self.model(pk=0))
 
+    def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> models.QuerySet:
+        rows = super().get_queryset(request, exclude_parameters).defer(*BIG_COLUMNS)
+        return rows.annotate(read_at=ClockTimestamp())
+
     def get_ordering(self, request: HttpRequest, queryset: models.QuerySet) -> list[str | Combinable]:
         is_of_lane = self.query.strip().startswith(LANE_PREFIX)
         return ORDERS.get(Status.BLOCKED if is_of_lane else self.params.get("status"), ["-pk"])
@@ -250,7 +260,7 @@ class JobChangeList(ChangeList):
 
     def search_on(self) -> dict[str, str] | None:
         """Return how many jobs were *searched*, and the *url* that searches all; ``None`` if no job was left out."""
-        if not cast(CappedPaginator, self.paginator).is_partial:
+        if not self._paginator.is_partial:
             return None
         return {"searched": count_text(search.SLICE_ROWS), "url": self.get_query_string({EVERYWHERE_VAR: "1"})}
 
@@ -260,18 +270,27 @@ class JobChangeList(ChangeList):
         self.page_num = min(self.page_num, self.paginator.num_pages)
         if not self.multi_page or (self.show_all and self.can_show_all):
             # Django has set a queryset that would search again, without a limit.
-            self.result_list = cast(CappedPaginator, self.paginator).rows(0, self.result_count)
+            self.result_list = self._paginator.rows(0, self.result_count)
         # Not if digits are grouped, because Django would take the plus sign for a digit.
         if self.paginator.is_capped and number_format(self.result_count).isdigit():
             self.result_count = AtLeast(self.result_count)
 
-    def parts(self) -> list[models.QuerySet]:
-        """Return all jobs that match, also beyond the list, in parts that are quick to read; the oldest first."""
+    def parts(self, jobs: models.QuerySet) -> Iterator[models.QuerySet]:
+        """Yield *jobs*, which match the filters, in parts that are quick to read; the newest first."""
         with self._planned():
-            ids = cast(CappedPaginator, self.paginator).all_ids()
+            ids = self._paginator.all_ids()
         if ids is None:
-            return [self.queryset.filter(piece.ids) for piece in search.slices(self.queryset)][::-1]
-        return [self.queryset.filter(pk__in=ids)]
+            yield from (jobs.filter(piece.ids) for piece in search.slices(jobs))
+        else:
+            yield jobs.filter(pk__in=ids)
+
+    def count(self, jobs: models.QuerySet, statuses: Collection[str]) -> tuple[int, int]:
+        """Count *jobs*, which match the filters, and those of them that have one of *statuses*."""
+        if self._paginator.access is not Access.RANGE:
+            return count_in(self.parts(jobs), statuses)
+        with self._planned():
+            count = _capped(search.count(jobs, COUNTED_ROWS))
+        return count, count if self.params["status"] in statuses else 0
 
     def tabs(self) -> Iterator[Tab]:
         """Yield a tab for all jobs and one for each status. They have numbers if there is no other filter."""
@@ -293,6 +312,10 @@ class JobChangeList(ChangeList):
             value = str(spec.value())
             found.append((str(spec.title), labels.get(value, value)))
         return [*found, *([(gettext("search"), self.query)] if self.query else [])]
+
+    @property
+    def _paginator(self) -> CappedPaginator:
+        return cast(CappedPaginator, self.paginator)
 
     def _planned(self) -> AbstractContextManager[None]:
         """The planner believes that few blocked jobs have a lane, and would read and sort them all."""

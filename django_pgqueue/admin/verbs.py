@@ -8,7 +8,7 @@ Each verb needs its permission. That is checked twice: when Django offers the ac
 the verbs do is in `managers`, what is said about them in `words`.
 """
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any, cast
 
@@ -29,7 +29,7 @@ from ..exceptions import JobBusy, JobKeyHeld
 from ..managers import Changed, JobQuerySet
 from ..models import Job
 from .history import log_many
-from .lists import JobChangeList, capped_count
+from .lists import JobChangeList, count_in
 from .readonly import ReadOnlyAdmin
 from .words import (
     BUSY,
@@ -188,7 +188,7 @@ class VerbsAdmin(ReadOnlyAdmin):
         elif _must_be_confirmed(request):
             return self._confirmation(request, queryset, verb)
         else:
-            parts = _taken_by(verb, self._list(request).parts()) if _takes_all(request) else [queryset]
+            parts = self._parts(request, queryset, verb) if _takes_all(request) else [queryset]
             log = partial(self._log_many, request, verb)
             try:
                 outcomes = [getattr(part, verb.name)(log) for part in parts]
@@ -196,6 +196,10 @@ class VerbsAdmin(ReadOnlyAdmin):
             except IntegrityError:
                 self.message_user(request, REFERRED_TO, messages.ERROR)
         return None
+
+    def _parts(self, request: HttpRequest, queryset: JobQuerySet, verb: Words) -> Sequence[models.QuerySet]:
+        """Return the jobs that *verb* takes, the oldest first. There may be millions in other statuses."""
+        return list(self._list(request).parts(queryset.filter(status__in=verb.takes)))[::-1]
 
     def _change_one(self, request: HttpRequest, job: Job, verb: Words) -> None:
         values = {"id": job.pk, "job_key": job.job_key}
@@ -233,14 +237,14 @@ class VerbsAdmin(ReadOnlyAdmin):
 
     def _confirmation(self, request: HttpRequest, queryset: models.QuerySet, verb: Words) -> HttpResponse:
         listed = self._list(request) if _takes_all(request) else None
-        parts = listed.parts() if listed else [queryset]
+        matching, changing = listed.count(queryset, verb.takes) if listed else count_in([queryset], verb.takes)
         context = {
             **self.page_context(request, verb.title),
             "verb": verb,
             "select_across": _takes_all(request),
             "selected": _selected(request)[:1] if _takes_all(request) else _selected(request),
-            "matching": capped_count(parts),
-            "changing": capped_count(_taken_by(verb, parts)),
+            "matching": matching,
+            "changing": changing,
             "conditions": listed.conditions() if listed else [],
             "list_url": request.get_full_path(),
         }
@@ -272,11 +276,6 @@ def _offer_only(context: dict[str, Any], names: list[str]) -> None:
     field.choices = [(name, label) for name, label in field.choices if name in names or name not in VERBS]
     if not any(name for name, _label in field.choices):
         context["action_form"] = None
-
-
-def _taken_by(verb: Words, parts: Iterable[models.QuerySet]) -> list[models.QuerySet]:
-    """Leave out the jobs in statuses that *verb* does not take, of which there may be millions."""
-    return [part.filter(status__in=verb.takes) for part in parts]
 
 
 def _must_be_confirmed(request: HttpRequest) -> bool:
