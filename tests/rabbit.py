@@ -6,7 +6,7 @@ import socket
 import subprocess
 import tempfile
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -67,8 +67,11 @@ class Rabbit:
 
     def start(self) -> None:
         self._server = self._spawn(PROGRAMS / "rabbitmq-server")
+        self._wait_until(self._answers)
+
+    def _wait_until(self, condition: Callable[[], bool]) -> None:
         deadline = time.monotonic() + PATIENCE_SECONDS
-        while not self._answers():
+        while not condition():
             with suppress(subprocess.TimeoutExpired):
                 self._server.wait(0.1)
             assert self._server.poll() is None and time.monotonic() < deadline, (self._folder / "log").read_text()
@@ -88,6 +91,7 @@ class Rabbit:
         """Let connections be accepted, and nothing be answered."""
         self._signal(signal.SIGSTOP)
         try:
+            self._wait_until(self._stands_still)  # its threads go on until one of them has taken the signal
             yield
         finally:
             self._signal(signal.SIGCONT)
@@ -126,8 +130,15 @@ class Rabbit:
             return True
         return False
 
+    def _stands_still(self) -> bool:
+        return all("(stopped)" in status.read_text() for status in Path(f"/proc/{self._pid}/task").glob("*/status"))
+
     def _signal(self, number: signal.Signals) -> None:
-        os.kill(int((self._folder / "pid").read_text()), number)
+        os.kill(self._pid, number)
+
+    @property
+    def _pid(self) -> int:
+        return int((self._folder / "pid").read_text())
 
     def _spawn(self, program: str | Path) -> subprocess.Popen[bytes]:
         with (self._folder / "log").open("a") as log:
