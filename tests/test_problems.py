@@ -3,13 +3,14 @@
 import re
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from django.db import connection
 from django.test import RequestFactory
 from django.utils import timezone
 
-from django_pgqueue import views
+from django_pgqueue import registry, views
 from django_pgqueue.models import Effect, Job, Schedule, ScheduleProgress
 from django_pgqueue.problems import facts, find_problems, locked_tables
 from django_pgqueue.problems.lanes import standing_lanes
@@ -20,7 +21,7 @@ from django_pgqueue.testing import run_jobs
 
 from .admin_pages import make_attempt, make_job, text_of
 from .app.worker_tasks import mark_and_wait_for
-from .helpers import claim_one, enqueue, here, pid_of, second_connection, sql, wait_until
+from .helpers import claim_jobs, claim_one, enqueue, expire_lease, here, pid_of, second_connection, sql, wait_until
 from .test_health import be_a_worker, look, wait_for
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -97,6 +98,33 @@ def test_failures_from_before_a_requeue_do_not_count():
         make_attempt(job, claim_version=version, attempt=attempt, error_class=error, ended_at=timezone.now())
 
     assert [(task.error_class, task.failures) for task in health.failing_tasks(connection, 3_600)] == [("New", 2)]
+
+
+@pytest.mark.parametrize(
+    ("minutes", "timeout", "is_named"), [(50, None, False), (130, None, True), (130, 10_000, False), (130, 60, True)]
+)
+def test_a_job_that_runs_for_hours_is_named_unless_its_timeout_allows_that(monkeypatch, minutes, timeout, is_named):
+    monkeypatch.setitem(registry._found, "shop.tasks.export", SimpleNamespace(timeout=timeout))
+    be_a_worker()
+    first, _ = (enqueue(task_path="shop.tasks.export") for _ in range(2))
+    claim_jobs(2)
+    Job.objects.update(claimed_at=timezone.now() - timedelta(minutes=minutes))
+
+    said = [problem.text for problem in problems("long_job")]
+
+    assert said == ([f"Job {first} (export) has been running for 2 h."] if is_named else [])
+    assert look()["jobs"].ok
+
+
+def test_a_long_job_is_named_without_its_task_but_not_without_its_worker():
+    job_id = enqueue(task_path="gone.export")
+    claim_one()
+    Job.objects.update(claimed_at=timezone.now() - timedelta(hours=3))
+    assert len(problems("long_job")) == 1
+
+    expire_lease(job_id)
+
+    assert problems("long_job") == []
 
 
 def test_a_lock_that_fills_the_slots_of_a_worker_is_named_with_who_holds_it(start_worker, monkeypatch):

@@ -18,7 +18,7 @@ from ..statements import effects, health, sessions
 from ..statements.database import PLANNER_SETTINGS_SQL, Connection, execute, is_lock_conflict
 from ..statements.paused_queues import pauses
 from . import jobs, lanes, locks, tasks, workers
-from .facts import JobFacts
+from .facts import HUNG_AFTER_SECONDS, JobFacts
 from .problem import Problem, Severity
 from .question import MAX_WAIT_SECONDS, SILENT_AFTER_SECONDS, Question
 
@@ -74,6 +74,7 @@ def _find(connection: Connection, alias: str, counted: Mapping[str, int]) -> lis
             found.append(workers.gone_worker(worker, health.count_running_of(connection, worker)))
     failing = health.failing_tasks(connection, RECENT_SECONDS)
     found += tasks.failing_tasks(failing)
+    found += tasks.long_jobs(health.long_jobs(connection, HUNG_AFTER_SECONDS))
     found += jobs.unanswered_effects(effects.unanswered(connection))
     found += map(jobs.failing_schedule, health.failing_schedules(connection, MAX_WAIT_SECONDS))
     if not any(task.dead_letters for task in failing):

@@ -1,4 +1,4 @@
-"""What can be wrong with the tasks of a project: they fail, or no worker knows them."""
+"""What can be wrong with the tasks of a project: they fail, they hang, or no worker knows them."""
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
@@ -8,8 +8,8 @@ from django.utils.formats import date_format, number_format, time_format
 from django.utils.translation import gettext, ngettext
 
 from .. import registry
-from ..statements.health import FailingTask, JobOfUnknownTask
-from .problem import Link, Problem, Severity, count_text, jobs_page, local, quoted
+from ..statements.health import FailingTask, JobOfUnknownTask, LongJob
+from .problem import Link, Problem, Severity, count_text, jobs_page, local, quoted, span
 
 
 def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
@@ -48,6 +48,30 @@ def _moment(moment: datetime) -> str:
     if moment.date() == local(timezone.now()).date():
         return time
     return f"{date_format(moment, 'SHORT_DATE_FORMAT')} {time}"
+
+
+def long_jobs(jobs: Sequence[LongJob]) -> Iterator[Problem]:
+    """Yield a problem for each of *jobs*, unless the timeout of its task says that it may take so long."""
+    for job in jobs:
+        if job.seconds <= _timeout_of(job.task_path):
+            continue
+        text = gettext("Job %(job)s (%(task)s) has been running for %(time)s.") % {
+            "job": job.id,
+            "task": registry.name_of(job.task_path),
+            "time": span(job.seconds),
+        }
+        remedy = gettext(
+            "See what it is doing: %(command)s. If it hangs, cancel it; if it may take so long, "
+            "give its task a timeout."
+        ) % {"command": f"manage.py pgqueue stack {job.id}"}
+        yield Problem("long_job", Severity.WARNING, text, remedy, jobs_page(status="running", task=job.task_path))
+
+
+def _timeout_of(task_path: str) -> int:
+    try:
+        return getattr(registry.find(task_path), "timeout", None) or 0
+    except registry.UnknownTask:
+        return 0
 
 
 def unknown_task(job: JobOfUnknownTask) -> Problem:

@@ -149,6 +149,15 @@ SELECT claimed_by, count(*), min(id), date_part('epoch', clock_timestamp()) - da
  ORDER BY min(id)
 """
 
+LONG_JOBS_SQL = """
+SELECT DISTINCT ON (task_path) id, task_path, date_part('epoch', clock_timestamp()) - date_part('epoch', claimed_at)
+  FROM django_pgqueue_job
+ WHERE status = 'running'
+   AND claimed_at < clock_timestamp() - make_interval(secs => %(longer_than)s::float8)
+   AND isfinite(claimed_at)
+   AND lease_until > (SELECT clock_timestamp())
+ ORDER BY task_path, claimed_at, id
+"""
 
 DEAD_LETTERS_SQL = """
 SELECT count(*), max(finished_at)
@@ -315,3 +324,14 @@ class LongRunning(NamedTuple):
 def long_running(connection: Connection, longer_than: float) -> list[LongRunning]:
     """Return, for each child, the jobs that it has been running for more than *longer_than* seconds."""
     return [LongRunning(*row) for row in fetch(connection, LONG_RUNNING_SQL, {"longer_than": longer_than})]
+
+
+class LongJob(NamedTuple):
+    id: int
+    task_path: str
+    seconds: float
+
+
+def long_jobs(connection: Connection, longer_than: float) -> list[LongJob]:
+    """Return the oldest job of each task that a live worker has been running for more than *longer_than* seconds."""
+    return [LongJob(*row) for row in fetch(connection, LONG_JOBS_SQL, {"longer_than": longer_than})]

@@ -79,7 +79,8 @@ def test_the_first_page_says_what_is_wrong_and_whoever_follows_it_mends_it(visit
         problem("update_index has failed 277 times since .*TimeoutError"),
     ]
     gone = problem("Worker .* has disappeared")
-    for each in (unserved, locked, *failing, gone):
+    stuck = problem(r"\(sum_up_stock\) has been running for 2 h")
+    for each in (unserved, locked, *failing, gone, stuck):
         expect(each).to_be_visible(timeout=WITHIN)
     take_pictures(page, take)
 
@@ -94,7 +95,8 @@ def test_the_first_page_says_what_is_wrong_and_whoever_follows_it_mends_it(visit
     expect(locked).to_have_count(0, timeout=WITHIN)
 
     # Look at what hangs, and cancel it
-    page.get_by_role("link", name=re.compile("^sum_up_stock")).click()
+    stuck.get_by_role("link", name="Show").click()
+    page.locator("#result_list").get_by_role("link", name="sum_up_stock").click()
     page.get_by_role("link", name="What is it doing now?").click()
     expect(page.locator("pre")).to_have_text(re.compile("night_tasks.py.*sum_up_stock", re.DOTALL))
     page.get_by_role("link", name="Back to the job").click()
@@ -119,10 +121,10 @@ def test_the_first_page_says_what_is_wrong_and_whoever_follows_it_mends_it(visit
 
 
 def take_pictures(page, take):
-    for name, width, height in (("overview", 1200, 980), ("overview-phone", 390, 844)):
+    for name, width, height in (("overview", 1440, 1080), ("overview-phone", 390, 844)):
         page.set_viewport_size({"width": width, "height": height})
         for color_scheme, suffix in (("light", ""), ("dark", "-dark")):
             page.emulate_media(color_scheme=color_scheme)
             take(page, f"{name}{suffix}", height)
     page.emulate_media(color_scheme="light")
-    page.set_viewport_size({"width": 1200, "height": 980})
+    page.set_viewport_size({"width": 1440, "height": 900})
