@@ -60,8 +60,7 @@ def _sum(times: Sequence[TimeStats]) -> TimeStats:
 
 
 def period(title: str, times: Sequence[TimeStats]) -> Period:
-    zone = local(times[0].at).tzinfo  # to ask for the active one takes longer than all else that is done for a bar
-    hours = [f"{time.at.astimezone(zone):%H:%M}" for time in times]
+    hours = [f"{local(time.at):%H:%M}" for time in times]
     done = [charts.Bar(time.done, count_text(time.done)) for time in times]
     failed = [charts.Bar(time.failed, count_text(time.failed)) for time in times]
     waited = [
