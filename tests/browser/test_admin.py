@@ -170,6 +170,38 @@ def test_a_whole_group_of_dead_letters_is_requeued(visit):
     assert Job.objects.filter(status="failed").count() == 2
 
 
+def test_a_dead_letter_is_discarded_on_its_page(visit):
+    page = visit()
+    page.goto(page_of(make_job("failed")))
+
+    press(page, "discard", "Discard")
+
+    expect(page.locator(".messagelist")).to_have_text(re.compile("was discarded."))
+    assert not Job.objects.exists()
+
+
+def test_the_keyboard_alone_leads_from_the_overview_to_discarding_a_group(visit):
+    def tab_to_and_enter(element):
+        expect(element).to_be_visible()
+        for _ in range(100):
+            page.keyboard.press("Tab")
+            if element.evaluate("element => element === document.activeElement"):
+                break
+        expect(element).to_be_focused()
+        page.keyboard.press("Enter")
+
+    make_groups()
+    page = visit()
+    page.goto("/admin/django_pgqueue/")
+
+    tab_to_and_enter(page.get_by_role("link", name="Dead letters by cause"))
+    tab_to_and_enter(page.locator("tr", has_text="ConnectionRefusedError").get_by_role("button", name="Discard"))
+    tab_to_and_enter(page.get_by_role("button", name="Yes, I\u2019m sure"))
+
+    expect(page.locator(".messagelist")).to_have_text(re.compile("5 jobs were discarded."))
+    assert Job.objects.filter(status="failed").count() == 2
+
+
 def test_somebody_who_may_only_look_sees_everything_and_no_button(visit):
     [job, *_] = make_groups()
     page = visit("view_job")
