@@ -28,7 +28,7 @@ from . import payload
 from .attempt import current
 from .autocommit import IN_TEST
 from .conf import MAX_JOB_KEY_LENGTH, is_job_key
-from .exceptions import Fail, Hold, Snooze
+from .exceptions import ClaimLost, Fail, Hold, Snooze
 from .outcomes import ErrorRecord
 from .raised import chain_of
 from .statements import effects
@@ -76,7 +76,8 @@ def once(
 
     Raises what the function raises, `Snooze` if the effect is under way elsewhere for longer than WAIT_SECONDS, `Hold`
     or `Fail` as *unknown* says, and `Fail` if the result cannot be stored, or if the function writes to a database on
-    which the caller has a transaction open.
+    which the caller has a transaction open. Raises `ClaimLost` instead of calling the function if the attempt's job is
+    gone or was claimed again.
     """
     if iscoroutinefunction(function):
         raise TypeError(f"{_name_of(function)}() is async: write `await aonce(…)`.")
@@ -170,6 +171,9 @@ class _Effect:
                     if effects.begin(connection, self._beginning, self._seen):
                         return 0.0
                     found = effects.find(connection, key)
+                    has_result = found is not None and found.status == "happened"
+                    if not has_result and effects.is_superseded(connection, self._beginning):
+                        raise ClaimLost
             except OperationalError as error:
                 if is_lock_conflict(error):  # somebody writes how it has ended
                     return self._next_pause()
@@ -189,7 +193,7 @@ class _Effect:
                 if self._unknown == "fail":
                     raise Fail(text)
                 if self._beginning.claim is not None:
-                    self._record(partial(effects.hold_for, key=key, job_id=self._beginning.claim.job_id))
+                    self._record(partial(effects.hold_for, beginning=self._beginning))
                 raise Hold(text, key)
             self._seen = found.token
 

@@ -34,11 +34,36 @@ UNAVAILABLE_SECONDS = 1.0  # a job that has met an outage waits at least so long
 MAX_UNKNOWN_TASKS = 100  # this process warns of so many tasks, once each
 
 
-class Claim(NamedTuple):
-    """The right to run one job. *version* is the row's ``claim_version`` since the claim."""
-
+class _ClaimFields(NamedTuple):
     job_id: int
     version: int
+
+
+class Claim(_ClaimFields):
+    """
+    The right to run one job. *version* is the row's ``claim_version`` since the claim.
+
+    *token* distinguishes claims whose id and version were issued twice; see `statements.fence`. It is not part of the
+    tuple, which supervisors and children of different releases exchange. A claim without a token matches any claim with
+    its id and version, so whoever uses one must lock the row or check its owner.
+    """
+
+    token: int | None = None
+
+    @classmethod
+    def with_token(cls, job_id: int, version: int, token: int | None) -> "Claim":
+        claim = cls(job_id, version)
+        claim.token = token
+        return claim
+
+    def __eq__(self, other: object) -> bool:
+        token = getattr(other, "token", None)
+        return (self.token is None or token in (None, self.token)) and super().__eq__(other)
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = tuple.__hash__
 
 
 @dataclass(frozen=True, slots=True)

@@ -71,7 +71,7 @@ class Surrounded(Surroundings):
 
 
 def claim_of(job: ClaimedJob) -> Claim:
-    return Claim(job.id, job.claim_version)
+    return job.claim
 
 
 def expire_lease(job_id: int) -> None:

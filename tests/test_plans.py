@@ -361,6 +361,7 @@ def values_for(table, count):
         "messages": ["message"] * count,
         "tracebacks": ["traceback"] * count,
         "delay": 0.0,
+        "owner": "",
         "reason": "reason",
         "refunds": settling.MAX_REFUNDS,
         "message": "message",

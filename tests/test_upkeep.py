@@ -18,7 +18,7 @@ from django_pgqueue.worker.refusals import Refusals
 from django_pgqueue.worker.supervisor import deaths
 from django_pgqueue.worker.supervisor.deaths import DeadChild, DeadChildren, DeadWorkers, JobFate
 from django_pgqueue.worker.supervisor.pruner import Pruner
-from django_pgqueue.worker.supervisor.renewals import Renewals, newest
+from django_pgqueue.worker.supervisor.renewals import Renewals
 from django_pgqueue.worker.supervisor.scheduler import Scheduler
 from django_pgqueue.worker.supervisor.upkeep import Duty, Upkeep
 from django_pgqueue.worker.supervisor.upkeep_session import UpkeepSession
@@ -139,16 +139,6 @@ def test_while_ticks_are_due_the_other_duties_are_done(monkeypatch):
 
 
 # ---- leases
-
-
-def test_of_two_claims_of_one_job_the_older_is_lost():
-    """A child that lost a claim and took the job again may still run the first attempt."""
-    claims = [Claim(7, 3), Claim(8, 1), Claim(7, 1)]
-
-    held, superseded = newest(claims)
-
-    assert sorted(held) == [Claim(7, 3), Claim(8, 1)]
-    assert superseded == [Claim(7, 1)]
 
 
 # ---- dead workers

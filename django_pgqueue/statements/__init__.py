@@ -19,10 +19,7 @@ so ``search_path`` decides the schema.
 
 Two rules hold throughout.
 
-Whatever ends or renews a claim checks in the same statement that the claim still holds: the job is running, at the
-version of the claim. This check is the *fence*. It compares the text ``id:version:status`` with an array of texts. With
-``status = 'running'`` instead, the planner chose the index of running jobs, or a join, and the statement took eight
-times as long.
+Whatever ends or renews a claim checks in the same statement that the claim still holds: see `fence`.
 
 A statement for many rows passes over those that others have locked (SKIP LOCKED), or locks them in the order of their
 ids. Otherwise two of them could wait for each other.

@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from ..outcomes import Claim
 from .careful import Refused, savepoint, write_carefully
 from .database import Connection, fetch
+from .fence import TOKEN
 from .sweep import LANE_COLUMN, TRACE_COLUMN, Band, fetch_without, sweep
 
 
@@ -53,7 +54,7 @@ class ClaimedJob(NamedTuple):
 # The fields of a `ClaimedJob` in their order, but for *claimed_by*, which the caller knows. date_part() computes with
 # floats; EXTRACT would compute with decimals, which takes longer.
 CLAIMED_COLUMNS = f"""
-          id, claim_version, backend, queue_name, task_path, args::text, kwargs::text, priority,
+          id, claim_version, {TOKEN}, backend, queue_name, task_path, args::text, kwargs::text, priority,
           attempts, max_attempts, snoozes, date_part('epoch', available_at), date_part('epoch', created_at),
           date_part('epoch', started_at), date_part('epoch', claimed_at), {LANE_COLUMN}, {TRACE_COLUMN}
 """
@@ -262,7 +263,7 @@ def _arrays(bands: Sequence[Band]) -> dict[str, Any]:
 def _claimed(rows: list[tuple], owner: str) -> list[ClaimedJob]:
     """Return the jobs of *rows*, sorted as `claim` says, because RETURNING promises no order."""
     # _make() raises TypeError if there are more or fewer columns than fields.
-    jobs = [ClaimedJob._make((Claim(job_id, version), owner, *columns)) for job_id, version, *columns in rows]
+    jobs = [ClaimedJob._make((Claim.with_token(*row[:3]), owner, *row[3:])) for row in rows]
     jobs.sort(key=attrgetter("available_at", "claim"))
     jobs.sort(key=attrgetter("priority"), reverse=True)
     return jobs

@@ -13,14 +13,23 @@ from typing import Any, NamedTuple
 from ..outcomes import Claim
 from . import people
 from .database import Connection, change, fetch, text_for
+from .fence import TOKEN
 
 LONE_SECONDS = 300.0  # how long an effect that no job has begun may be under way
 KEPT_SECONDS = 30 * 86_400.0  # an effect is deleted so long after it began, but not before its job
 
+# False if the job is gone or was claimed again. After a failover its id may belong to another job, with which the
+# effect must not be linked. A cancelled job keeps its token, so its task can still use an effect to clean up.
+_IS_LAST_CLAIM = f"""(
+    %(claim_token)s::bigint IS NULL
+    OR EXISTS (SELECT FROM django_pgqueue_job WHERE id = %(job_id)s::bigint AND {TOKEN} = %(claim_token)s::bigint)
+)"""
+
 # Nothing is changed if the key has a row, unless that is as the caller has *seen* it.
-BEGIN_EFFECT_SQL = """
+BEGIN_EFFECT_SQL = f"""
 INSERT INTO django_pgqueue_effect AS effect (key, status, token, job_id, claim_version, error, held_jobs, began_at)
-VALUES (%(key)s, 'begun', %(token)s, %(job_id)s, %(claim_version)s, '', '[]', clock_timestamp())
+SELECT %(key)s, 'begun', %(token)s, %(job_id)s::bigint, %(claim_version)s::bigint, '', '[]', clock_timestamp()
+ WHERE {_IS_LAST_CLAIM}
     ON CONFLICT (key) DO UPDATE
           SET status = 'begun',
               token = EXCLUDED.token,
@@ -85,11 +94,12 @@ UPDATE django_pgqueue_effect
    AND status = 'begun'
 """
 
-HOLD_FOR_SQL = """
+HOLD_FOR_SQL = f"""
 UPDATE django_pgqueue_effect
    SET held_jobs = held_jobs || to_jsonb(%(job_id)s::bigint)
  WHERE key = %(key)s
    AND NOT held_jobs @> to_jsonb(%(job_id)s::bigint)
+   AND {_IS_LAST_CLAIM}
 """
 
 # An answer that is being written is waited for. Whoever writes one waits for no job.
@@ -165,7 +175,13 @@ class Beginning(NamedTuple):
 
     def _parameters(self) -> dict[str, Any]:
         job_id, version = self.claim or (None, None)
-        return {"key": self.key, "token": self.token, "job_id": job_id, "claim_version": version}
+        return {
+            "key": self.key,
+            "token": self.token,
+            "job_id": job_id,
+            "claim_version": version,
+            "claim_token": self.claim and self.claim.token,
+        }
 
 
 class Found(NamedTuple):
@@ -185,6 +201,11 @@ def begin(connection: Connection, beginning: Beginning, seen: str | None) -> boo
     Return whether it was recorded.
     """
     return bool(fetch(connection, BEGIN_EFFECT_SQL, {**beginning._parameters(), "seen": seen}))
+
+
+def is_superseded(connection: Connection, beginning: Beginning) -> bool:
+    """Whether the job of the attempt is gone or was claimed again, so that `begin` records nothing."""
+    return fetch(connection, f"SELECT NOT {_IS_LAST_CLAIM}", beginning._parameters())[0][0]
 
 
 def find(connection: Connection, key: str) -> Found | None:
@@ -211,9 +232,9 @@ def unknown(connection: Connection, beginning: Beginning, error: str) -> None:
     change(connection, UNKNOWN_SQL, {**beginning._parameters(), "error": text_for(connection)(error)})
 
 
-def hold_for(connection: Connection, key: str, job_id: int) -> None:
-    """Note that job *job_id* is held until a person has said whether the effect happened."""
-    change(connection, HOLD_FOR_SQL, {"key": key, "job_id": job_id})
+def hold_for(connection: Connection, beginning: Beginning) -> None:
+    """Note that the job of the attempt is held until a person has said whether the effect happened."""
+    change(connection, HOLD_FOR_SQL, beginning._parameters())
 
 
 def unhold_answered(connection: Connection, held: dict[int, str]) -> None:

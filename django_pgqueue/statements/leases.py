@@ -1,9 +1,9 @@
 """
 Renew leases, and take back the jobs whose lease has ended or whose process has died.
 
-A renewal names each claim by id and version, never by owner: if the COMMIT of a claim got no answer, its owner does not
-know of it, and would renew it for ever. Nothing here waits for a row lock. A row that is passed over now has its turn
-at the next renewal or recovery.
+A renewal names each claim by id and version, never by owner alone: if the COMMIT of a claim got no answer, its owner
+does not know of it, and would renew it for ever. A supervisor does not know the tokens of its children's claims, so it
+checks their owner instead. Nothing here waits for a row lock. A skipped row is handled by the next renewal or recovery.
 """
 
 from collections.abc import Iterable, Sequence
@@ -16,16 +16,18 @@ from ..states import AttemptOutcome
 from .attempts import RECORD_SQL, Record, record_parameters
 from .bell import ring_for
 from .database import Connection, fetch
-from .settle import MAX_LAST_ERROR_CHARS, fences
+from .fence import FENCE, TOKEN, fences
+from .settle import MAX_LAST_ERROR_CHARS
 
 EXPIRED_TEXT = "The lease ran out: the worker was killed, stalled, or cut off from the database."
 
-RENEW_SQL = """
+RENEW_SQL = f"""
 WITH held AS MATERIALIZED (
     SELECT id
       FROM django_pgqueue_job
      WHERE id = ANY(%(ids)s::bigint[])
-       AND (id::text || ':' || claim_version || ':' || status) = ANY(%(fences)s::text[])
+       AND {FENCE}
+       AND starts_with(claimed_by, %(owner)s)
      ORDER BY id
        FOR NO KEY UPDATE SKIP LOCKED
 )
@@ -36,11 +38,12 @@ RETURNING id
 """
 
 # Which claims still hold. Tells lost claims from those whose rows were locked when they should have been renewed.
-STANDING_SQL = """
-SELECT id
+STANDING_SQL = f"""
+SELECT id, claim_version
   FROM django_pgqueue_job
  WHERE id = ANY(%(ids)s::bigint[])
-   AND (id::text || ':' || claim_version || ':' || status) = ANY(%(fences)s::text[])
+   AND {FENCE}
+   AND starts_with(claimed_by, %(owner)s)
 """
 
 CANCELLED_SQL = """
@@ -51,8 +54,8 @@ SELECT id
 """
 
 # PostgreSQL checks the conditions again when it has locked a row, so a renewal that commits first wins.
-EXPIRED_SQL = """
-SELECT id, claim_version, attempts, max_attempts, task_path, queue_name, claimed_by
+EXPIRED_SQL = f"""
+SELECT id, claim_version, attempts, max_attempts, task_path, queue_name, claimed_by, {TOKEN}
   FROM django_pgqueue_job
  WHERE status = 'running'
    AND NOT (id = ANY(%(left_out)s::bigint[]))
@@ -69,8 +72,8 @@ SELECT id, claim_version, attempts, max_attempts, task_path, queue_name, claimed
    FOR NO KEY UPDATE SKIP LOCKED
 """
 
-OWNED_SQL = """
-SELECT id, claim_version, attempts, max_attempts, task_path, queue_name, claimed_by
+OWNED_SQL = f"""
+SELECT id, claim_version, attempts, max_attempts, task_path, queue_name, claimed_by, {TOKEN}
   FROM django_pgqueue_job
  WHERE status = 'running'
    AND starts_with(claimed_by, %(owner)s)
@@ -109,7 +112,7 @@ WITH ended AS (
            lease_until = NULL,
            last_error = %(summary)s
      WHERE id = ANY(%(ids)s::bigint[])
-       AND (id::text || ':' || claim_version || ':' || status) = ANY(%(fences)s::text[])
+       AND {FENCE}
     RETURNING id, claim_version - 1 AS claim_version, attempts AS attempt, true AS counted, claimed_by, claimed_at,
               1 AS place, status, queue_name, CASE WHEN status = 'pending' THEN available_at END AS available_at
 ), recorded AS ({RECORD_SQL}), rung AS ({ring_for("ended")})
@@ -127,10 +130,11 @@ class Running(NamedTuple):
     task_path: str
     queue_name: str
     claimed_by: str
+    token: int
 
     @property
     def claim(self) -> Claim:
-        return Claim(self.id, self.claim_version)
+        return Claim.with_token(self.id, self.claim_version, self.token)
 
     @property
     def has_attempts_left(self) -> bool:
@@ -142,20 +146,28 @@ class Recovered(NamedTuple):
     status: str  # pending, or failed if there were no attempts left
 
 
-def renew(connection: Connection, claims: Sequence[Claim], lease_seconds: float) -> set[int]:
+def renew(connection: Connection, claims: Sequence[Claim], lease_seconds: float, owner: str = "") -> set[int]:
     """
-    Let the leases of *claims* end *lease_seconds* from now, by the database's clock.
+    Let the leases of *claims* end *lease_seconds* from now, if they were made under a name that begins with *owner*.
 
     Return the ids of the jobs that were renewed. The others are locked by someone, or lost: `standing` tells which.
     """
-    parameters = {"ids": [claim.job_id for claim in claims], "fences": fences(claims), "lease_seconds": lease_seconds}
+    parameters = {**_fenced(claims), "owner": owner, "lease_seconds": lease_seconds}
     return {job_id for (job_id,) in fetch(connection, RENEW_SQL, parameters)}
 
 
 def standing(connection: Connection, claims: Sequence[Claim]) -> set[int]:
     """Return the ids of the jobs whose *claims* still hold."""
-    parameters = {"ids": [claim.job_id for claim in claims], "fences": fences(claims)}
-    return {job_id for (job_id,) in fetch(connection, STANDING_SQL, parameters)}
+    return {claim.job_id for claim in held_by(connection, claims, "")}
+
+
+def held_by(connection: Connection, claims: Sequence[Claim], owner: str) -> set[Claim]:
+    """Return those of *claims* that still hold, and were made under a name that begins with *owner*."""
+    return {Claim(*row) for row in fetch(connection, STANDING_SQL, {**_fenced(claims), "owner": owner})}
+
+
+def _fenced(claims: Sequence[Claim]) -> dict[str, list]:
+    return {"ids": [claim.job_id for claim in claims], "fences": fences(claims)}
 
 
 def cancelled(connection: Connection, claims: Sequence[Claim]) -> set[int]:
@@ -225,10 +237,8 @@ def recover(
     """
     if not jobs:
         return []
-    claims = [job.claim for job in jobs]
     parameters = {
-        "ids": [claim.job_id for claim in claims],
-        "fences": fences(claims),
+        **_fenced([job.claim for job in jobs]),
         "delays": list(delays),
         "summary": message[:MAX_LAST_ERROR_CHARS],
         **record_parameters(connection, [Record(outcome.value, error_class, outcome.value, message)]),

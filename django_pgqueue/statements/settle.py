@@ -37,6 +37,7 @@ from .attempts import RECORD_SQL, Record, record_parameters
 from .bell import ring_for
 from .careful import write_carefully
 from .database import ERRORS, Connection, fetch, is_lock_conflict, is_refusal, text_for
+from .fence import FENCE, FENCE_OF_ONE, TOKEN, fences
 
 SLICE = 200
 SUCCESSES_SLICE = 2_000  # their statement does without ``array_position``
@@ -48,26 +49,26 @@ Transaction = Callable[[], AbstractContextManager[Any]]
 Outcomes = Sequence[Outcome]
 Write = Callable[[Connection, list], Outcomes]  # returns the outcomes that it has not written
 
-SUCCEED_SQL = """
+SUCCEED_SQL = f"""
 UPDATE django_pgqueue_job
    SET status = 'done',
        finished_at = clock_timestamp(),
        lease_until = NULL,
        return_value = %(results)s::jsonb -> id::text
  WHERE id = ANY(%(ids)s::bigint[])
-   AND (id::text || ':' || claim_version || ':' || status) = ANY(%(fences)s::text[])
+   AND {FENCE}
 RETURNING id
 """
 
 # The same for one job. Workers keep its plan: it takes as long to plan as to run.
-SUCCEED_ONE_SQL = """
+SUCCEED_ONE_SQL = f"""
 UPDATE django_pgqueue_job
    SET status = 'done',
        finished_at = clock_timestamp(),
        lease_until = NULL,
        return_value = %(result)s::jsonb
  WHERE id = %(id)s::bigint
-   AND (id::text || ':' || claim_version || ':' || status) = %(fence)s::text
+   AND {FENCE_OF_ONE}
 RETURNING id
 """
 
@@ -80,7 +81,7 @@ WITH ended AS (
            lease_until = NULL,
            last_error = (%(summaries)s::text[])[array_position(%(ids)s::bigint[], id)]
      WHERE id = ANY(%(ids)s::bigint[])
-       AND (id::text || ':' || claim_version || ':' || status) = ANY(%(fences)s::text[])
+       AND {FENCE}
     RETURNING id, claim_version, attempts AS attempt, true AS counted, claimed_by, claimed_at,
               array_position(%(ids)s::bigint[], id) AS place, queue_name, available_at
 ), recorded AS ({RECORD_SQL}), rung AS ({ring_for("ended")})
@@ -100,21 +101,21 @@ WITH ended AS (
            last_error = CASE WHEN NOT starts_with(last_error, 'UnknownTask: ') THEN last_error END,
            lease_until = NULL
      WHERE id = ANY(%(ids)s::bigint[])
-       AND (id::text || ':' || claim_version || ':' || status) = ANY(%(fences)s::text[])
+       AND {FENCE}
     RETURNING id, queue_name, available_at
 ), rung AS ({ring_for("ended")})
 SELECT id, (SELECT count(*) FROM rung) FROM ended
 """
 
 # The attempt is refunded, so that the job can run when it is unheld.
-HOLD_SQL = """
+HOLD_SQL = f"""
 UPDATE django_pgqueue_job
    SET status = 'held',
        attempts = attempts - 1,
        last_error = (%(reasons)s::text[])[array_position(%(ids)s::bigint[], id)],
        lease_until = NULL
  WHERE id = ANY(%(ids)s::bigint[])
-   AND (id::text || ':' || claim_version || ':' || status) = ANY(%(fences)s::text[])
+   AND {FENCE}
 RETURNING id
 """
 
@@ -126,7 +127,7 @@ WITH ended AS (
            lease_until = NULL,
            last_error = (%(summaries)s::text[])[array_position(%(ids)s::bigint[], id)]
      WHERE id = ANY(%(ids)s::bigint[])
-       AND (id::text || ':' || claim_version || ':' || status) = ANY(%(fences)s::text[])
+       AND {FENCE}
     RETURNING id, claim_version, attempts AS attempt, true AS counted, claimed_by, claimed_at,
               array_position(%(ids)s::bigint[], id) AS place
 ), recorded AS ({RECORD_SQL})
@@ -147,7 +148,7 @@ WITH released AS (
            last_error = COALESCE(NULLIF(%(reason)s::text, ''), last_error),
            lease_until = NULL
      WHERE id = ANY(%(ids)s::bigint[])
-       AND (id::text || ':' || claim_version || ':' || status) = ANY(%(fences)s::text[])
+       AND {FENCE}
     RETURNING id, queue_name, available_at
 ), rung AS ({ring_for("released")})
 SELECT id, (SELECT count(*) FROM rung) FROM released
@@ -170,7 +171,7 @@ WITH ended AS MATERIALIZED (
            attempts >= max_attempts AS is_last
       FROM django_pgqueue_job AS job
      WHERE id = ANY(%(ids)s::bigint[])
-       AND (id::text || ':' || claim_version || ':' || status) = ANY(%(fences)s::text[])
+       AND {FENCE}
      ORDER BY id
        FOR NO KEY UPDATE
 ), recorded AS ({RECORD_SQL}), failed AS (
@@ -194,8 +195,8 @@ WITH ended AS MATERIALIZED (
 SELECT id, (SELECT count(*) FROM rung) FROM released
 """
 
-MISSING_SQL = """
-SELECT id, claim_version, status
+MISSING_SQL = f"""
+SELECT id, claim_version, COALESCE({TOKEN}, 0), status
   FROM django_pgqueue_job
  WHERE id = ANY(%(ids)s::bigint[])
 """
@@ -307,17 +308,18 @@ def _replace_refused(
 
 def _classify(connection: Connection, missing: Outcomes, settlement: Settlement) -> None:
     """Read the rows of the *missing* outcomes, which were not written, and sort these into *settlement*."""
-    found = {row[0]: (row[1], row[2]) for row in fetch(connection, MISSING_SQL, {"ids": _ids(missing)})}
+    rows = fetch(connection, MISSING_SQL, {"ids": _ids(missing)})
+    statuses = {Claim.with_token(*claim): status for *claim, status in rows}
     for outcome in missing:
-        version, status = found.get(outcome.claim.job_id, (None, None))
-        if version == outcome.claim.version and status == "running":
+        status = statuses.get(outcome.claim)
+        if status == "running":
             settlement.busy.append(outcome)
-        elif version == outcome.claim.version and status in _STANDS_AS_WRITTEN[type(outcome)]:
+        elif status in _STANDS_AS_WRITTEN[type(outcome)]:
             settlement.settled.append(outcome)
-        elif version == outcome.claim.version and status == "done":
+        elif status == "done":
             # Only the holder of the claim can have written this: an atomic task, whose COMMIT got no answer.
             settlement.settled.append(Succeeded(outcome.claim))
-        elif version == outcome.claim.version and status == "failed" and getattr(outcome, "started", False):
+        elif status == "failed" and getattr(outcome, "started", False):
             # It was interrupted too often.
             settlement.settled.append(Failed(outcome.claim, INTERRUPTED))
         else:
@@ -442,8 +444,3 @@ def _record(outcome: Retried | Failed) -> Record:
 
 def _ids(outcomes: Iterable[Outcome]) -> list[int]:
     return [outcome.claim.job_id for outcome in outcomes]
-
-
-def fences(claims: Iterable[Claim]) -> list[str]:
-    """Return the fence of each of *claims*: the text that the statements build from its row while the claim holds."""
-    return [f"{job_id}:{version}:running" for job_id, version in claims]

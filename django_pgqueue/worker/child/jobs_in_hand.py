@@ -108,10 +108,14 @@ class JobsInHand:
 
     def mark_lost(self) -> bool:
         """Give the tasks of lost claims a deadline. Return whether there are any for the interrupter to end."""
+        if self._said_lost.empty():
+            return False
+        # The supervisor names claims without their tokens. Of two with one id and version, the older one is lost.
+        oldest = {tuple(claim): job for claim, job in reversed(self._jobs.items())}
         has_marked = False
         while not self._said_lost.empty():
             claim, reason = self._said_lost.get()
-            job = self._jobs.get(claim)
+            job = oldest.get(tuple(claim))
             if job is None or job.attempted is not None or job.is_settling:
                 continue
             has_marked = True

@@ -120,10 +120,10 @@ class Rounds:
 
     def _release_old(self, connection: psycopg.Connection, in_hand: Collection[Claim]) -> None:
         """Give back the jobs that were claimed under old names, if the child does not know of them."""
+        held = leases.standing(connection, list(in_hand)) if in_hand else ()  # a lost claim's id may be another job's
         for name in self._names.old():
             # This finds also names that begin with this one, as worker/10 begins with worker/1.
-            owned = leases.lock_owned(connection, name, [claim.job_id for claim in in_hand])
-            jobs = [job for job in owned if job.claimed_by == name]
+            jobs = [job for job in leases.lock_owned(connection, name, held) if job.claimed_by == name]
             if jobs:
                 # A job whose row the database refuses to write stays until its lease has ended, and is recovered then.
                 refused = write_carefully(jobs, partial(_release, connection))

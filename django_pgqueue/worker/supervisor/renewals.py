@@ -7,6 +7,7 @@ child is told, and ends these tasks.
 
 import random
 import time
+from collections import Counter
 from collections.abc import Callable, Sequence
 
 from ...outcomes import Claim
@@ -47,40 +48,40 @@ class Renewals:
     def check(self) -> None:
         """Look for claims that are lost, without writing anything. Every worker does so when jobs are cancelled."""
         for child in self._children():
-            claims, superseded = newest([held.claim for held in child.held()])
-            if claims:
+            if claims := [held.claim for held in child.held()]:
                 with self._session.round() as connection:
-                    self._tell_lost(connection, child, claims, superseded)
+                    self._tell_lost(connection, child, claims)
 
     def _tell_how_long_to_claim(self) -> None:
         for child in self._children():
             child.note(claims_until=self._children_claim_until)
 
     def _renew_leases_of(self, child: ChildProcess) -> None:
-        claims, superseded = newest([held.claim for held in child.held()])
+        claims = [held.claim for held in child.held()]
         # A child that a signal or a debugger has stopped does no work. Its leases end, so that others can do it.
         if not claims or child.is_stopped():
             return
         until = time.monotonic() + self._config.lease
-        renewed = self._renew_claims(claims)
-        missing = [claim for claim in claims if claim.job_id not in renewed]
+        renewed = self._renew_claims(claims, child.owner)
+        # A child that lost a claim may claim the same id again. After a failover, either version can be lost.
+        counts = Counter(claim.job_id for claim in claims)
         still_held: set[int] = set()
-        if missing or superseded:
+        if doubtful := [claim for claim in claims if claim.job_id not in renewed or counts[claim.job_id] > 1]:
             with self._session.round() as connection:
-                still_held = self._tell_lost(connection, child, missing, superseded)
+                still_held = self._tell_lost(connection, child, doubtful) - renewed
         # A claim whose row is locked was not renewed, so the child cannot count on *until*. But a claim that the
         # database refuses to renew says nothing about the others.
         if all(job_id in self.refusals for job_id in still_held):
             child.note(leased_until=until)
 
-    def _renew_claims(self, claims: Sequence[Claim]) -> set[int]:
+    def _renew_claims(self, claims: Sequence[Claim], owner: str) -> set[int]:
         """Renew the leases of *claims* where that is possible. Return the ids of these jobs."""
         left_out = {*self.refusals.left_out}
         renewed: set[int] = set()
 
         def renew(part: Sequence[Claim]) -> None:
             with self._session.round() as connection:
-                done = leases.renew(connection, part, self._config.lease)
+                done = leases.renew(connection, part, self._config.lease, owner)
             renewed.update(done)
 
         refused = write_carefully([claim for claim in claims if claim.job_id not in left_out], renew)
@@ -88,30 +89,12 @@ class Renewals:
         self.refusals.written(renewed)
         return renewed
 
-    def _tell_lost(
-        self, connection: Connection, child: ChildProcess, claims: list[Claim], superseded: list[Claim]
-    ) -> set[int]:
-        """
-        Tell *child* that it has lost the *superseded* claims, and those of *claims* that it does not hold any more.
-
-        Return the ids of the jobs whose claims it still holds.
-        """
-        still_held = leases.standing(connection, claims) if claims else set()
+    def _tell_lost(self, connection: Connection, child: ChildProcess, claims: list[Claim]) -> set[int]:
+        """Tell *child* which of *claims* it has lost. Return the job ids of the others."""
+        still_held = leases.held_by(connection, claims, child.owner)
         # Jobs that were settled since the claims were read are missing, too. The child ignores what it does not hold.
-        if lost := superseded + [claim for claim in claims if claim.job_id not in still_held]:
+        if lost := [claim for claim in claims if claim not in still_held]:
             cancelled = leases.cancelled(connection, lost)
             child.tell_lost([claim for claim in lost if claim.job_id not in cancelled])
             child.tell_lost([claim for claim in lost if claim.job_id in cancelled], by_cancellation=True)
-        return still_held
-
-
-def newest(claims: list[Claim]) -> tuple[list[Claim], list[Claim]]:
-    """
-    Return the newest of *claims* for each job, and all others.
-
-    A child that has lost a claim and then claimed the same job again may hold both for a while. The older one is lost.
-    """
-    newest_of: dict[int, Claim] = {}
-    for claim in sorted(claims):
-        newest_of[claim.job_id] = claim
-    return list(newest_of.values()), [claim for claim in claims if newest_of[claim.job_id] != claim]
+        return {claim.job_id for claim in still_held}
