@@ -144,3 +144,16 @@ def test_a_child_that_has_not_begun_is_not_judged(child):
     for _ in range(1000):
         child.now += 1
         assert child._detector.judge(nothing, [], is_stopped=False) is None
+
+
+@pytest.mark.parametrize("is_starting", [True, False], ids=["slow imports", "C code that holds the interpreter"])
+def test_a_loop_is_not_blamed_for_the_time_in_which_it_could_not_run(child, is_starting):
+    if is_starting:
+        child._looped = child._breathed = 0.0
+    child.loops = child.breathes = False
+    assert child.pass_seconds(WEDGED_SECONDS * 2) is None
+
+    child.breathes = True
+
+    _, seconds = child.pass_seconds(WEDGED_SECONDS * 2)
+    assert seconds > WEDGED_SECONDS

@@ -58,19 +58,21 @@ class HangDetector:
     def judge(self, vitals: Vitals, held: Sequence[ClaimState], *, is_stopped: bool) -> Verdict | None:
         """Return why the child must end, or ``None`` if it may live."""
         now = time.monotonic()
-        passed = 0.0 if is_stopped else min(now - self._looked_at, LONGEST_LOOK_SECONDS)
+        has_begun = vitals.breathed > 0.0  # to import a large project takes as long as it takes
+        passed = min(now - self._looked_at, LONGEST_LOOK_SECONDS) if has_begun and not is_stopped else 0.0
         self._looked_at = now
         loop_is_silent = vitals.looped == self._vitals.looped
         interpreter_is_silent = vitals.breathed == self._vitals.breathed
         self._vitals = vitals
         self._loop_silent_for = self._loop_silent_for + passed if loop_is_silent else 0.0
         self._interpreter_silent_for = self._interpreter_silent_for + passed if interpreter_is_silent else 0.0
+        if self._interpreter_silent_for >= BREATHLESS_SECONDS:  # the loop could not run, and may not be the first to
+            self._loop_silent_for = 0.0
         self._late_for = {
             task.claim: self._late_for.get(task.claim, 0.0) + min(passed, now - task.deadline)
             for task in held
             if task.started and 0.0 < task.deadline < now
         }
-        has_begun = vitals.breathed > 0.0  # to import a large project takes as long as it takes
         return self._verdict() if has_begun and not is_stopped else None
 
     def _verdict(self) -> Verdict | None:
