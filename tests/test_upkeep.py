@@ -15,7 +15,7 @@ from django_pgqueue.statements.database import execute
 from django_pgqueue.worker.claim_table import ClaimState
 from django_pgqueue.worker.connection import Session
 from django_pgqueue.worker.refusals import Refusals
-from django_pgqueue.worker.supervisor import deaths
+from django_pgqueue.worker.supervisor import deaths, pruner
 from django_pgqueue.worker.supervisor.deaths import DeadChild, DeadChildren, DeadWorkers, JobFate
 from django_pgqueue.worker.supervisor.pruner import Pruner
 from django_pgqueue.worker.supervisor.renewals import Renewals
@@ -351,3 +351,14 @@ def test_pruning_goes_past_jobs_that_a_table_of_the_project_refers_to_and_warns_
     assert set(Job.objects.values_list("pk", flat=True)) == {kept, others[-1]}
     [warning] = caplog.records
     assert "'100% exports'" in warning.getMessage() and "BigIntegerField" in warning.getMessage()
+
+
+def test_the_pruner_does_not_pause_for_jobs_that_stay(session, monkeypatch):
+    monkeypatch.setattr(pruner, "PRUNE_ROWS", 2)
+    monkeypatch.setattr(pruner, "time", SimpleNamespace(monotonic=lambda: 0.0))
+    ids = enqueue_jobs(8)
+    here("UPDATE django_pgqueue_job SET status = 'done', finished_at = now() WHERE id >= %s", [ids[-2]])
+    pruning = Pruner(worker_config(retention=0), session)
+
+    assert [pruning.prune() for _ in range(4)] == [0, 0, 0, pruner.SLICE_PAUSE_SECONDS]
+    assert Job.objects.count() == 6

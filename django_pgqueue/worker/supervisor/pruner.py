@@ -10,6 +10,7 @@ they stay. A trigger may refuse a job, too. Then the slice is halved until that 
 
 import logging
 import random
+import time
 
 import psycopg
 
@@ -22,8 +23,34 @@ from .upkeep_session import UpkeepSession
 logger = logging.getLogger("django_pgqueue")
 
 PRUNE_ROWS = 1_000
-SLICE_PAUSE_SECONDS = 0.2  # between two slices
+SLICE_PAUSE_SECONDS = 0.2  # after a slice whose rows were all deleted
 PRUNE_PAUSE_SECONDS = 60.0  # after the last slice of the table
+SKIP_FACTOR = 2  # the pause after a slice with nothing to delete, as a multiple of its duration
+REST_FACTOR = 50  # the same for the pause after the last slice, if that is longer than PRUNE_PAUSE_SECONDS
+LONGEST_REST_SECONDS = 1_800.0
+
+
+class _Scan:
+    """
+    The position of a pruner in the primary key: *after* this id.
+
+    It skips quickly over rows that have to stay, such as future jobs, and rests longer if there were many.
+    """
+
+    def __init__(self) -> None:
+        self.after = 0
+        self._skipping_seconds = 0.0
+
+    def advance(self, pruned: upkeep.Pruned | effects.Pruned, took: float) -> float:
+        """Move past a slice that *took* so many seconds. Return the seconds until the next."""
+        if pruned.finished or pruned.last_id is None:
+            rest = min(max(PRUNE_PAUSE_SECONDS, REST_FACTOR * self._skipping_seconds), LONGEST_REST_SECONDS)
+            self.after, self._skipping_seconds = 0, 0.0
+            return rest * random.uniform(0.5, 1.5)
+        self.after = pruned.last_id
+        deleted_share = pruned.deleted / PRUNE_ROWS
+        self._skipping_seconds += took * (1 - deleted_share)
+        return min(SKIP_FACTOR * took + deleted_share * SLICE_PAUSE_SECONDS, SLICE_PAUSE_SECONDS)
 
 
 class Pruner:
@@ -33,7 +60,7 @@ class Pruner:
         self.refusals = Refusals("deleted")
         self._config = config
         self._session = session
-        self._up_to = 0
+        self._scan = _Scan()
         self._rows = PRUNE_ROWS
         self._has_references = False
 
@@ -41,6 +68,7 @@ class Pruner:
         """Delete the old jobs of the next slice. Return the seconds until the one after it is due."""
         if self._config.retention is None:
             return PRUNE_PAUSE_SECONDS
+        began = time.monotonic()
         try:
             pruned = self._prune_slice(self._config.retention)
         except psycopg.Error as error:
@@ -58,19 +86,18 @@ class Pruner:
         if pruned.deleted:
             logger.debug("Deleted %d done jobs.", pruned.deleted)
         if pruned.finished or pruned.last_id is None:
-            self._up_to = 0
             self._rows = PRUNE_ROWS
-            return PRUNE_PAUSE_SECONDS * random.uniform(0.5, 1.5)
-        self._up_to = pruned.last_id
-        return SLICE_PAUSE_SECONDS
+        return self._scan.advance(pruned, time.monotonic() - began)
 
     def _prune_slice(self, older_than: float) -> upkeep.Pruned:
         kept = [*self.refusals.left_out]
         if self._has_references:
             with self._session.single() as connection:
-                kept += upkeep.referred_to(connection, self._up_to, self._rows)
+                kept += upkeep.referred_to(connection, self._scan.after, self._rows)
         with self._session.single() as connection:
-            return upkeep.prune(connection, self._up_to, older_than, self._rows, self._config.foreign_backends, kept)
+            return upkeep.prune(
+                connection, self._scan.after, older_than, self._rows, self._config.foreign_backends, kept
+            )
 
     def _narrow_down(self, error: psycopg.Error) -> float:
         """Halve the slice, since the database refuses to delete one of its jobs. Return as `prune`."""
@@ -78,7 +105,7 @@ class Pruner:
             self._rows //= 2
             return SLICE_PAUSE_SECONDS
         with self._session.single() as connection:
-            culprit = upkeep.next_job(connection, self._up_to)
+            culprit = upkeep.next_job(connection, self._scan.after)
         if culprit is not None:
             self.refusals.add([(culprit, error)])
         self._rows = PRUNE_ROWS
@@ -90,21 +117,18 @@ class EffectPruner:
 
     def __init__(self, session: UpkeepSession) -> None:
         self._session = session
-        self._up_to = 0
+        self._scan = _Scan()
 
     def prune(self) -> float:
         """Delete the old effects of the next slice. Return the seconds until the one after it is due."""
+        began = time.monotonic()
         try:
             with self._session.single() as connection:
-                pruned = effects.prune(connection, self._up_to, PRUNE_ROWS)
+                pruned = effects.prune(connection, self._scan.after, PRUNE_ROWS)
         except psycopg.Error as error:
             if is_schema_missing(error) or is_right_missing(error):  # which the scheduler has said
                 return PRUNE_PAUSE_SECONDS
             raise
         if pruned.deleted:
             logger.debug("Deleted %d effects.", pruned.deleted)
-        if pruned.finished or pruned.last_id is None:
-            self._up_to = 0
-            return PRUNE_PAUSE_SECONDS * random.uniform(0.5, 1.5)
-        self._up_to = pruned.last_id
-        return SLICE_PAUSE_SECONDS
+        return self._scan.advance(pruned, time.monotonic() - began)
