@@ -216,3 +216,27 @@ def test_the_health_check_the_overview_and_the_stats_say_so(mails):
     assert checks["jobs"].message.startswith(problems["outage"].text)
     assert problems["outage"].text.endswith(": The provider is away.")
     assert ("paused" in checks, "paused_queue" in problems, queue.is_paused) == (False, False, False)
+
+
+def test_jobs_take_turns_as_the_probe_whatever_their_priority(make_driver):
+    healthy = enqueue(queue_name="email")
+    enqueue(queue_name="email", priority=5)  # as the last probe, which became available again later
+    begin_outage()
+    let_a_probe_be_due()
+    driver = make_driver()
+
+    look(driver)
+
+    assert driver.ids_in_hand == {healthy}
+
+
+def test_a_job_that_begins_one_outage_after_another_leaves_time_for_the_others(make_driver, mails):
+    Job.objects.filter(pk=mails[0]).update(claim_version=8)  # released four times
+    driver = make_driver()
+    driver.turn_until(lambda: driver.in_hand)
+
+    driver.run_next()
+    driver.turn_until(lambda: not driver.in_hand)
+
+    available_at, claimed_at = row(mails[0], "available_at", "claimed_at")
+    assert (available_at - claimed_at).total_seconds() >= 16

@@ -50,6 +50,12 @@ class ClaimedJob(NamedTuple):
     def claim_version(self) -> int:
         return self.claim.version
 
+    @property
+    def releases(self) -> int:
+        """How often the job was released. For a job that was requeued this is too many."""
+        # A claim raises the version by one, and so does a release. All other claims were attempts or snoozes.
+        return (self.claim_version - self.attempts - self.snoozes) // 2
+
 
 # The fields of a `ClaimedJob` in their order, but for *claimed_by*, which the caller knows. date_part() computes with
 # floats; EXTRACT would compute with decimals, which takes longer.

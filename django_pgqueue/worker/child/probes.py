@@ -8,6 +8,8 @@ outage that begins and ends between two of its own looks.
 import logging
 import time
 from collections.abc import Collection, Sequence
+from dataclasses import replace
+from operator import attrgetter
 
 import psycopg
 
@@ -27,6 +29,7 @@ from .owner_names import OwnerNames
 logger = logging.getLogger("django_pgqueue")
 
 LOOK_SECONDS = 1.0  # or POLL_SECONDS, if that is less
+LONGEST_DELAY_SECONDS = 30.0
 
 INFINITY = float("inf")
 
@@ -54,6 +57,8 @@ class Probes:
             if type(outcome) is Released:  # for any other reason, this says nothing about an outage
                 if isinstance(job.attempted.error, Unavailable):
                     self._note(job.row.queue_name, outcome.reason)
+                    if not is_probe:
+                        job.attempted = job.attempted._replace(outcome=replace(outcome, delay_seconds=_delay(job.row)))
             elif is_probe:
                 self._note(job.row.queue_name, None)
 
@@ -84,9 +89,10 @@ class Probes:
         while self.to_probe:
             queue_name = self.to_probe.pop()
             bands = sweep(connection, [queue_name])
-            due_bands = due(bands)
-            if not due_bands and any(band.due_in <= UNAVAILABLE_SECONDS for band in bands):
-                continue  # the last probe will be due again in a moment
+            # Priority is ignored, so that jobs take turns: one that always fails must not be every probe.
+            due_bands = sorted(due(bands), key=attrgetter("first_available_at"))
+            if not due_bands and any(band.due_in <= LONGEST_DELAY_SECONDS for band in bands):
+                continue  # a job that met the outage will be due again soon
             if not outages.take_probe(connection, self._config.backend, queue_name):
                 continue
             names.claiming()
@@ -101,3 +107,12 @@ class Probes:
     def _note(self, queue_name: str, reason: str | None) -> None:
         self._news[queue_name] = reason
         self.look_at = 0.0
+
+
+def _delay(job: ClaimedJob) -> float:
+    """
+    Return how long a job waits that has begun an outage. The delay doubles each time that the job was released.
+
+    If only this job is affected, another ends the outage, and the queue runs until this one is due again.
+    """
+    return min(UNAVAILABLE_SECONDS * 2 ** min(job.releases, 10), LONGEST_DELAY_SECONDS)
