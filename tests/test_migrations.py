@@ -100,6 +100,34 @@ def test_every_migration_has_one_for_the_way_back():
     assert all(operation.reversible for operation in operations)
 
 
+EXCLUSIVE_LOCKS_SQL = """
+SELECT relname::text FROM pg_locks JOIN pg_class ON oid = relation
+ WHERE pid = pg_backend_pid() AND relkind = 'r'
+   AND mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
+"""
+
+
+@pytest.mark.django_db(transaction=True)
+def test_no_migration_waits_for_a_table_without_the_short_timeout(empty_schema):
+    """Every reader or writer would queue behind it, for as long as a backup takes."""
+    MigrationExecutor(empty_schema).migrate([(APP, "0001_initial")])
+    offenders = []
+
+    def watch(execute, statement, *args):
+        before = set(sql(empty_schema.connection, EXCLUSIVE_LOCKS_SQL))
+        result = execute(statement, *args)
+        taken = {name for (name,) in set(sql(empty_schema.connection, EXCLUSIVE_LOCKS_SQL)) - before}
+        if taken & tables() and sql(empty_schema.connection, "SHOW lock_timeout") != [("100ms",)]:
+            offenders.append(statement)
+        return result
+
+    executor = MigrationExecutor(empty_schema)
+    with empty_schema.execute_wrapper(watch):
+        executor.migrate(executor.loader.graph.leaf_nodes(APP))
+
+    assert offenders == []
+
+
 # ---- an upgrade while workers of the release before go on
 
 

@@ -2,6 +2,8 @@
 
 from django.db import migrations, models
 
+from ._operations import WithShortLock
+
 
 class Migration(migrations.Migration):
     dependencies = [
@@ -9,24 +11,27 @@ class Migration(migrations.Migration):
     ]
 
     operations = [
-        migrations.AddField(
-            model_name="worker",
-            name="backend",
-            field=models.CharField(blank=True, max_length=128, null=True, verbose_name="backend"),
-        ),
-        migrations.AddField(
-            model_name="worker",
-            name="serves",
-            field=models.JSONField(blank=True, null=True, verbose_name="served queues"),
-        ),
-        migrations.AddField(
-            model_name="worker",
-            name="turned_at",
-            field=models.DateTimeField(
-                blank=True,
-                help_text="When the slowest of its control loops last did its work with the database.",
-                null=True,
-                verbose_name="last turn at",
+        WithShortLock(
+            ["worker"],
+            migrations.AddField(
+                model_name="worker",
+                name="backend",
+                field=models.CharField(blank=True, max_length=128, null=True, verbose_name="backend"),
+            ),
+            migrations.AddField(
+                model_name="worker",
+                name="serves",
+                field=models.JSONField(blank=True, null=True, verbose_name="served queues"),
+            ),
+            migrations.AddField(
+                model_name="worker",
+                name="turned_at",
+                field=models.DateTimeField(
+                    blank=True,
+                    help_text="When the slowest of its control loops last did its work with the database.",
+                    null=True,
+                    verbose_name="last turn at",
+                ),
             ),
         ),
     ]

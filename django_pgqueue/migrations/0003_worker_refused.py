@@ -2,6 +2,8 @@
 
 from django.db import migrations, models
 
+from ._operations import WithShortLock
+
 
 class Migration(migrations.Migration):
     dependencies = [
@@ -9,9 +11,12 @@ class Migration(migrations.Migration):
     ]
 
     operations = [
-        migrations.AddField(
-            model_name="worker",
-            name="refused",
-            field=models.JSONField(blank=True, null=True, verbose_name="refused jobs"),
+        WithShortLock(
+            ["worker"],
+            migrations.AddField(
+                model_name="worker",
+                name="refused",
+                field=models.JSONField(blank=True, null=True, verbose_name="refused jobs"),
+            ),
         ),
     ]

@@ -1,15 +1,8 @@
-import time
-
-from django.db import OperationalError, migrations, models, transaction
+from django.db import migrations, models
 
 import django_pgqueue.functions
 
-# PostgreSQL needs a table for itself to add columns and triggers. That takes an instant, but not while any other
-# transaction has used the table, and everyone who comes later would queue behind a migration that waits. So it waits
-# for TRY_MILLISECONDS only, and lets the others pass before it tries again.
-TRY_MILLISECONDS = 100
-PAUSE_SECONDS = 0.3
-PATIENCE_SECONDS = 1_800
+from ._operations import WithShortLock
 
 # The triggers write a call for whatever changes a lane; see `statements.lanes`. They run after the change, because a
 # trigger that runs before it locks every row once more, also of jobs without a lane. Their conditions are short,
@@ -143,27 +136,6 @@ DROP FUNCTION pgqueue_job_ids(int);
 """
 
 
-def lock_jobs(apps, schema_editor):
-    connection = schema_editor.connection
-    if connection.vendor != "postgresql" or schema_editor.collect_sql:
-        return
-    until = time.monotonic() + PATIENCE_SECONDS
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT current_setting('lock_timeout')")
-        [before] = cursor.fetchone()
-        while True:
-            try:
-                with transaction.atomic(using=connection.alias):
-                    cursor.execute(f"SET LOCAL lock_timeout = '{TRY_MILLISECONDS}ms'")
-                    cursor.execute("LOCK TABLE django_pgqueue_schedule, django_pgqueue_job IN ACCESS EXCLUSIVE MODE")
-                break
-            except OperationalError:
-                if time.monotonic() > until:
-                    raise
-            time.sleep(PAUSE_SECONDS)
-        cursor.execute("SELECT set_config('lock_timeout', %s, true)", [before])
-
-
 def create_functions(apps, schema_editor):
     if schema_editor.connection.vendor == "postgresql":
         schema_editor.execute(FUNCTIONS_SQL, params=None)
@@ -256,37 +228,39 @@ class Migration(migrations.Migration):
                 "verbose_name_plural": "jobs",
             },
         ),
-        migrations.RunPython(lock_jobs, migrations.RunPython.noop),
-        migrations.AddField(
-            model_name="schedule",
-            name="keys",
-            field=models.JSONField(blank=True, editable=False, null=True, verbose_name="keys"),
+        WithShortLock(
+            ["schedule", "job"],
+            migrations.AddField(
+                model_name="schedule",
+                name="keys",
+                field=models.JSONField(blank=True, editable=False, null=True, verbose_name="keys"),
+            ),
+            migrations.AddField(
+                model_name="job",
+                name="lane",
+                field=models.CharField(blank=True, max_length=520, null=True, verbose_name="lane"),
+            ),
+            migrations.AddField(
+                model_name="job",
+                name="lane_limit",
+                field=models.SmallIntegerField(blank=True, null=True, verbose_name="limit of the lane"),
+            ),
+            migrations.AddField(
+                model_name="job",
+                name="lane_rate",
+                field=models.IntegerField(blank=True, null=True, verbose_name="starts in a period"),
+            ),
+            migrations.AddField(
+                model_name="job",
+                name="lane_seconds",
+                field=models.FloatField(blank=True, null=True, verbose_name="period in seconds"),
+            ),
+            migrations.AddField(
+                model_name="job",
+                name="lane_waits",
+                field=models.BooleanField(blank=True, null=True, verbose_name="keeps its lane when it fails"),
+            ),
+            migrations.RunPython(create_functions, migrations.RunPython.noop),
+            migrations.RunPython(create_triggers, drop_triggers),
         ),
-        migrations.AddField(
-            model_name="job",
-            name="lane",
-            field=models.CharField(blank=True, max_length=520, null=True, verbose_name="lane"),
-        ),
-        migrations.AddField(
-            model_name="job",
-            name="lane_limit",
-            field=models.SmallIntegerField(blank=True, null=True, verbose_name="limit of the lane"),
-        ),
-        migrations.AddField(
-            model_name="job",
-            name="lane_rate",
-            field=models.IntegerField(blank=True, null=True, verbose_name="starts in a period"),
-        ),
-        migrations.AddField(
-            model_name="job",
-            name="lane_seconds",
-            field=models.FloatField(blank=True, null=True, verbose_name="period in seconds"),
-        ),
-        migrations.AddField(
-            model_name="job",
-            name="lane_waits",
-            field=models.BooleanField(blank=True, null=True, verbose_name="keeps its lane when it fails"),
-        ),
-        migrations.RunPython(create_functions, migrations.RunPython.noop),
-        migrations.RunPython(create_triggers, drop_triggers),
     ]

@@ -1,10 +1,8 @@
-from importlib import import_module
-
 from django.db import migrations, models
 
 import django_pgqueue.functions
 
-lock_jobs = import_module("django_pgqueue.migrations.0007_lanes").lock_jobs
+from ._operations import WithShortLock
 
 # What is in each queue now. It reads a few rows for each queue and priority, and counts up to 10,000, whatever the size
 # of the table: see `statements.sweep` for the way through the index.
@@ -142,10 +140,12 @@ class Migration(migrations.Migration):
             },
         ),
         migrations.RunPython(create_views, drop_views),
-        migrations.RunPython(lock_jobs, migrations.RunPython.noop),
-        migrations.AddField(
-            model_name="job",
-            name="trace",
-            field=models.TextField(blank=True, editable=False, null=True, verbose_name="trace"),
+        WithShortLock(
+            ["job"],
+            migrations.AddField(
+                model_name="job",
+                name="trace",
+                field=models.TextField(blank=True, editable=False, null=True, verbose_name="trace"),
+            ),
         ),
     ]

@@ -2,6 +2,8 @@ from django.db import migrations, models
 
 import django_pgqueue.functions
 
+from ._operations import WithShortLock
+
 
 class Migration(migrations.Migration):
     dependencies = [
@@ -9,10 +11,13 @@ class Migration(migrations.Migration):
     ]
 
     operations = [
-        migrations.AddField(
-            model_name="pause",
-            name="probe_at",
-            field=models.DateTimeField(blank=True, null=True, verbose_name="next probe at"),
+        WithShortLock(
+            ["pause"],
+            migrations.AddField(
+                model_name="pause",
+                name="probe_at",
+                field=models.DateTimeField(blank=True, null=True, verbose_name="next probe at"),
+            ),
         ),
         migrations.CreateModel(
             name="ConsumedMessage",
