@@ -111,6 +111,9 @@ OUTSIDE = Current()
 # next task, so nothing in it refers to the job.
 current: ContextVar[Current] = ContextVar("django_pgqueue_current", default=OUTSIDE)
 
+# True while `once` opens a second connection for one short transaction. A worker has a reserve for that.
+is_recording: ContextVar[bool] = ContextVar("django_pgqueue_is_recording", default=False)
+
 
 @dataclass(slots=True)
 class Begun:
@@ -255,10 +258,7 @@ def begin(job: ClaimedJob, earlier: Sequence[EarlierAttempt]) -> Begun | Attempt
         task = registry.find(job.task_path)
     except registry.UnknownTask as error:
         # During a deploy another worker may know the task already, and later this one will.
-        # A claim raises the version by one, and so does a release. All other claims were attempts or snoozes. For a job
-        # that was requeued this is too many, and it waits longer than it need.
-        releases = (job.claim_version - job.attempts - job.snoozes) // 2
-        outcome = Released(job.claim, delay_of_unknown_task(releases), reason=ErrorRecord.of(error).summary)
+        outcome = Released(job.claim, delay_of_unknown_task(job.releases), reason=ErrorRecord.of(error).summary)
         return Attempted(job, outcome, None, error, 0.0)
     try:
         args, kwargs = payload.decode_call(job.args, job.kwargs)

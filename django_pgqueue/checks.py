@@ -13,6 +13,7 @@ System checks: what can be seen to be wrong before anything runs.
     W001  the jobs' database uses a stricter isolation level than Read Committed
     W002  another app's ``runworker`` command hides ours
     W003  the broker is not one for which confirmations and order are promised
+    W004  the jobs' database has several hosts, and connections may go to a standby
 
 Django's own check of TASKS asks each backend, which calls `check_backend`. E008 and W002 are registered here.
 """
@@ -28,6 +29,7 @@ from django.db import connections, router
 from django.utils.connection import ConnectionDoesNotExist
 
 from .conf import MAX_QUEUE_NAME_LENGTH, Options, is_queue_name, problems, tenant_apps
+from .statements.database import may_reach_standby
 
 PREFIX = "django_pgqueue"
 KNOWN_TRANSPORTS = ("amqp", "amqps", "pyamqp", "memory")  # the last is for tests
@@ -137,6 +139,15 @@ def _check_database(where: str, alias: str) -> list[CheckMessage]:
                 f"{where}: the database {alias!r} uses an isolation level above Read Committed.",
                 hint="Workers use Read Committed all the same; verbs that you call may fail with SQLSTATE 40001.",
                 id=f"{PREFIX}.W001",
+            )
+        )
+    options = connection.settings_dict.get("OPTIONS", {})
+    if may_reach_standby({**options, "host": connection.settings_dict.get("HOST") or options.get("host")}):
+        found.append(
+            Warning(
+                f"{where}: the database {alias!r} has several hosts, and connections may go to a read-only standby.",
+                hint=f"Set DATABASES[{alias!r}]['OPTIONS']['target_session_attrs'] to 'read-write'.",
+                id=f"{PREFIX}.W004",
             )
         )
     return found

@@ -42,7 +42,8 @@ class Options:
 
     *database* is the alias that holds the jobs, ``None`` to ask the database router. *backoff* is ``None`` for the
     default rule. *retention_seconds* is how long done jobs are kept, ``None`` for ever; failed and cancelled ones
-    stay. *notify* says when an enqueue notifies workers: only if one sleeps, always, or never.
+    stay. *notify* says when an enqueue notifies workers: only if one sleeps, always, or never. Without
+    *reuse_connections*, every job opens a new database session.
 
     The jobs of messages wait in the queue *message_queue*, and send them to *broker_exchange* at *broker_url*.
     *broker_password* replaces that of the URL. Django's error reports hide it because of its name.
@@ -59,6 +60,7 @@ class Options:
     broker_password: str | None = field(default=None, repr=False)
     broker_exchange: str = "amq.topic"
     message_queue: str = "messages"
+    reuse_connections: bool = True
 
     @classmethod
     def parse(cls, alias: str, options: Mapping[str, Any]) -> "Options":
@@ -103,6 +105,8 @@ def _problem(name: str, value: Any) -> str | None:
             return f"'RETENTION_SECONDS' must be a number from 0 to 3000000000, or None to keep jobs, not {value!r}."
         case "NOTIFY" if value not in get_args(Notify):
             return f"'NOTIFY' must be 'asleep', 'always' or 'never', not {value!r}."
+        case "REUSE_CONNECTIONS" if not isinstance(value, bool):
+            return f"'REUSE_CONNECTIONS' must be True or False, not {value!r}."
         case "BROKER_URL" if value is not None:
             return _broker_problem(value if isinstance(value, str) else "")
         case "BROKER_PASSWORD" if not isinstance(value, str | None):

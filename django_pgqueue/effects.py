@@ -25,7 +25,7 @@ from asgiref.sync import sync_to_async
 from django.db import OperationalError, connections
 
 from . import payload
-from .attempt import current
+from .attempt import current, is_recording
 from .autocommit import IN_TEST
 from .conf import MAX_JOB_KEY_LENGTH, is_job_key
 from .exceptions import ClaimLost, Fail, Hold, Snooze
@@ -38,8 +38,8 @@ from .statements.database import (
     Connection,
     is_in_transaction,
     is_lock_conflict,
+    is_read_only,
     is_refusal,
-    sqlstate_of,
 )
 
 logger = logging.getLogger("django_pgqueue")
@@ -54,7 +54,6 @@ RECORD_SECONDS = 30.0  # how long to try to record how an effect has ended, whil
 READ_ONLY_SQL = "SAVEPOINT pgqueue_once; SET LOCAL transaction_read_only = on"
 # PostgreSQL restores the transaction's own mode when the savepoint ends.
 READ_WRITE_SQL = "ROLLBACK TO SAVEPOINT pgqueue_once; RELEASE SAVEPOINT pgqueue_once"
-_READ_ONLY = "25006"
 
 
 def once(
@@ -230,7 +229,7 @@ class _Effect:
         if isinstance(error, self._nothing_happened):
             self._end_not_happened()
             raise error
-        if self._read_only and any(sqlstate_of(link) == _READ_ONLY for link in chain_of(error)):
+        if self._read_only and any(map(is_read_only, chain_of(error))):
             refusal = Fail(
                 "The function that once() calls cannot write to a database on which a transaction is open, because "
                 "that may be rolled back. Save its result after the call, or call once() outside of the transaction."
@@ -265,9 +264,10 @@ class _Effect:
         a value.
         """
         until = time.monotonic() + RECORD_SECONDS
+        has_failed = False
         while True:
             try:
-                with _committing(self._alias) as connection:
+                with _committing(self._alias, reconnect=has_failed) as connection:
                     return write(connection)
             except ERRORS as error:
                 if is_refusal(error):
@@ -275,25 +275,29 @@ class _Effect:
                 if time.monotonic() > until or _is_in_test(connections[self._alias]):
                     logger.exception("It could not be recorded how the effect %r has ended.", self._beginning.key)
                     return None
+                has_failed = True  # the thread's connection may lead to a former primary
             time.sleep(random.uniform(0.5, 1.0) * LONGEST_PAUSE_SECONDS)
 
 
 @contextmanager
-def _committing(alias: str) -> Iterator[Any]:
+def _committing(alias: str, *, reconnect: bool = False) -> Iterator[Any]:
     """
     A connection to the database *alias*; what is written in the block is committed at its end.
 
     In a test this is the test's connection, so everything is rolled back with it. Otherwise it is the thread's own, but
-    if that is in a transaction, or was interrupted, another one is opened.
+    if that is in a transaction, or was interrupted, or with *reconnect*, another one is opened.
     """
     connection = connections[alias]
     if _is_in_test(connection):
         yield connection
         return
-    is_free = not connection.in_atomic_block and connection.get_autocommit() and not is_in_transaction(connection)
+    is_free = (
+        not (reconnect or connection.in_atomic_block)
+        and connection.get_autocommit()
+        and not is_in_transaction(connection)
+    )
     session = connection if is_free else _twin(connection)
     try:
-        session.ensure_connection()
         _run(session, BEGIN_ROUND_SQL)
         yield session
         _run(session, "COMMIT")
@@ -317,6 +321,14 @@ def _twin(connection: Any) -> Any:
     """Return another connection to the same database, not from Django's pool: the caller may have its last one."""
     twin = connection.copy()
     twin.settings_dict["OPTIONS"].pop("pool", None)
+    before = is_recording.set(True)
+    try:
+        twin.ensure_connection()
+    except BaseException:
+        twin.close()
+        raise
+    finally:
+        is_recording.reset(before)
     return twin
 
 

@@ -88,7 +88,7 @@ def look(question: Question) -> list[Check]:
 
 def _read(question: Question) -> _Facts:
     """Return what the database says. The parts that cannot be read are errors."""
-    with closing(Session(question.database, f"pgqueue health {os.getpid()}")) as session:
+    with closing(Session(question.database, f"pgqueue health {os.getpid()}", writes=False)) as session:
         try:
             with session.round(STATEMENT_SECONDS) as connection:
                 workers = question.workers_among(health.reported_workers(connection))

@@ -296,6 +296,8 @@ class Worker(models.Model):
     queues = models.TextField(_("queues"))
     serves = models.JSONField(_("served queues"), null=True, blank=True)
     concurrency = models.IntegerField(_("concurrency"), help_text=_("How many jobs it runs at the same time."))
+    # How many connections it can need for itself and its tasks. NULL for an earlier release.
+    max_connections = models.IntegerField(_("max connections"), null=True, blank=True)
     started_at = models.DateTimeField(_("started at"), db_default=ClockTimestamp())
     seen_at = models.DateTimeField(_("last seen at"), db_default=ClockTimestamp())
     turned_at = models.DateTimeField(

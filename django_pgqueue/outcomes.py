@@ -294,6 +294,8 @@ def log(job: "ClaimedJob", written: Outcome, ran_seconds: float, error: BaseExce
                 error,
                 extra=extra,
             )
+        case Released(started=True, reason=reason) if reason:
+            logger.warning("Job %s (%s) goes back to the queue: %s", job.id, job.task_path, reason, extra=extra)
         case Released(started=True):
             logger.info("Job %s (%s) was interrupted and goes back to the queue.", job.id, job.task_path, extra=extra)
 

@@ -182,9 +182,9 @@ def make_slots(caplog):
     caplog.handler.setLevel(0)
     made = []
 
-    def make(count):
+    def make(count, **options):
         claim_table = ClaimTable.create(500)
-        slots = Slots(count, claim_table, 0, "default", on_finish=lambda: None)
+        slots = Slots(count, claim_table, 0, "default", on_finish=lambda: None, **options)
         slots.start()
         made.append((slots, claim_table))
         return slots

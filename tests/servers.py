@@ -17,8 +17,8 @@ SETTINGS = {"fsync": "off"}
 
 
 @contextmanager
-def servers(count: int) -> Iterator[list[Server]]:
-    """Run *count* servers with the tables of the test's project; stopped and deleted in the end."""
+def servers(count: int, running: int | None = None) -> Iterator[list[Server]]:
+    """Make *count* copies of a server with the test project's tables, and start all or the first *running*."""
     started = [Server(Path(tempfile.mkdtemp(prefix="pgqueue-server-")), SETTINGS) for _ in range(count)]
     first, *others = started
     try:
@@ -27,7 +27,7 @@ def servers(count: int) -> Iterator[list[Server]]:
         first.stop()
         for server in others:
             subprocess.run(["cp", "-a", first.data, server.folder], check=True)
-        for server in started:
+        for server in started[:running]:
             server.start()
         yield started
     finally:

@@ -292,3 +292,20 @@ def test_an_app_of_tenants_is_found(settings, name, setting, apps_of):
     setattr(settings, setting, apps_of(["tests.app", name]))
 
     assert found()["E008"].hint == "List it in SHARED_APPS only."
+
+
+@pytest.mark.parametrize(
+    ("host", "options", "warns"),
+    [
+        ("one,two", {}, True),
+        ("", {"host": "one,two", "target_session_attrs": "any"}, True),
+        ("one,two", {"target_session_attrs": "read-write"}, False),
+        ("one,two", {"target_session_attrs": "primary"}, False),
+        ("one", {}, False),
+    ],
+)
+def test_several_hosts_need_target_session_attrs(monkeypatch, host, options, warns):
+    monkeypatch.setitem(connections["default"].settings_dict, "HOST", host)
+    monkeypatch.setitem(connections["default"].settings_dict, "OPTIONS", options)
+
+    assert list(found()) == ["W004"] * warns

@@ -136,7 +136,7 @@ def test_an_option_like_no_other_is_refused_with_the_list_of_them(name):
     assert problems({name: 5}) == [
         f"Unknown option {name!r}. "
         "The options are DATABASE, MAX_ATTEMPTS, BACKOFF, LEASE_SECONDS, POLL_SECONDS, RETENTION_SECONDS, NOTIFY, "
-        "BROKER_URL, BROKER_PASSWORD, BROKER_EXCHANGE, MESSAGE_QUEUE."
+        "BROKER_URL, BROKER_PASSWORD, BROKER_EXCHANGE, MESSAGE_QUEUE, REUSE_CONNECTIONS."
     ]
 
 

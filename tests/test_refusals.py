@@ -116,6 +116,7 @@ class Held:
     """A child as upkeep sees it, which holds *claims*."""
 
     def __init__(self, claims):
+        self.owner = "worker"
         self.claims = claims
         self.lost = []
         self.renewed_until = 0.0

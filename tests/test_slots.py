@@ -1,5 +1,6 @@
 """A slot goes on running jobs, whatever a task does, and whenever one is interrupted."""
 
+import asyncio
 import gc
 import json
 import random
@@ -266,3 +267,11 @@ def test_connections_belong_to_the_thread_that_opened_them(make_slots):
     attempted = ended(give(slots, lambda: connections["default"]._thread_ident == threading.get_ident()))
 
     assert attempted.outcome.result == "true"
+
+
+def test_every_slot_can_wait_in_a_thread_at_the_same_time(make_slots):
+    slots, all_waiting = make_slots(40), threading.Barrier(40)
+
+    jobs = [give(slots, lambda: asyncio.to_thread(all_waiting.wait, 60), tasks.act_async) for _ in range(40)]
+
+    assert [ended(job).error for job in jobs] == [None] * 40

@@ -17,7 +17,7 @@ from psycopg.types.numeric import FloatLoader
 from django_pgqueue.worker import task_connections, task_sessions
 from django_pgqueue.worker.task_connections import leave_clean
 
-from .helpers import InThread, actor, pid_of, sql, wait_until
+from .helpers import InThread, actor, enqueue, pid_of, sql, wait_until
 from .pooler import pgbouncer
 from .test_interruption import libpq as libpq
 
@@ -437,3 +437,27 @@ def test_behind_a_pooler_a_task_meets_nothing_that_the_last_one_has_left(monkeyp
         del answer["server"][7], answer["types"][7]
     assert after == before
     assert first == second
+
+
+def test_a_job_receives_no_notification_of_an_earlier_one():
+    def listen():
+        sql(connection, "LISTEN tenant")
+        with actor() as other:
+            sql(other, "NOTIFY tenant")
+        assert task_sessions._can_read(connection.connection.pgconn, 30)
+        return backend()
+
+    first, second = run_jobs_of_a_slot(listen, lambda: (backend(), list(connection.connection.notifies(timeout=0))))
+
+    assert second == (first, [])
+
+
+def test_sessions_are_not_reused_after_the_control_loop_has_reconnected(make_driver):
+    driver = make_driver()
+    [before] = run_jobs_of_a_slot(backend)
+
+    driver.end_connection()
+    enqueue()
+    driver.turn_until(lambda: driver.in_hand)
+
+    assert run_jobs_of_a_slot(backend) != [before]

@@ -7,7 +7,7 @@ from django.core.management import call_command
 
 from django_pgqueue.keys import Lane
 from django_pgqueue.models import Job, LaneCall
-from django_pgqueue.outcomes import Failed, Retried
+from django_pgqueue.outcomes import Claim, Failed, Retried
 from django_pgqueue.waiting import line_before, what_keeps
 
 from .helpers import claim_jobs, claim_one, enqueue, here, row
@@ -37,7 +37,7 @@ def test_a_job_waits_for_the_one_that_runs():
     admit()
     assert told(second) == f"Waits for job {first} of “customer:7”, which no worker has started yet."
 
-    claim = claim_one().claim
+    claim = Claim(*claim_one().claim)  # without its token, which depends on claimed_at
     age(first, minutes=4)
     assert told(second) == f"Waits for job {first} of “customer:7”, which has been running for 4\xa0minutes."
 

@@ -246,11 +246,12 @@ class JobInHand:
         job = new_job(task_path=write_after_reading.module_path, args=args)
         self.id = Job.objects.db_manager(using).enqueue(job).id
         wait_until(lambda: self._row().status == "running", "a job in hand")
+        # The row says "running" before the worker has the answer to its claim.
+        self._writer = wait_until(self._open, "the task to read")
 
     def finish(self) -> None:
-        pipe = wait_until(self._open, "the task to read")
-        os.write(pipe, b"done")
-        os.close(pipe)
+        os.write(self._writer, b"done")
+        os.close(self._writer)
 
     def must_have_run_once(self) -> None:
         assert self._effects.read_text() == "done\n"

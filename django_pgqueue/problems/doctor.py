@@ -13,7 +13,7 @@ from django.db.migrations.executor import MigrationExecutor
 from .. import registry
 from ..models import Job, JobAttempt
 from ..payload import check_call
-from ..statements import doctor, health
+from ..statements import capacity, doctor, health
 from ..statements.database import Connection
 from ..statements.doctor import Call, Holder, Settings, Table
 from ..statements.sessions import Session
@@ -49,7 +49,7 @@ def examine(alias: str) -> list[Problem]:
         found += _tables(tables)
         found += _vacuum(connection, settings, tables)
         found += _indexes(connection)
-        found += _pooler(alias)
+        found += list(_pooler(alias)) or _connections(connection)  # a pooler has limits of its own
         found += _unused_slots(connection, alias)
     found += examine_tasks(alias)
     order = list(Severity)
@@ -244,6 +244,11 @@ def _pooler(alias: str) -> Iterator[Problem]:
             "Web processes may use any. If workers use one, it must be in session mode: otherwise they hear no "
             "notifications, and jobs start up to POLL_SECONDS later.",
         )
+
+
+def _connections(connection: Connection) -> Iterator[Problem]:
+    if text := capacity.oversubscription(connection):
+        yield Problem("connections", Severity.WARNING, text, capacity.OVERSUBSCRIBED_REMEDY)
 
 
 def _unused_slots(connection: Connection, alias: str) -> Iterator[Problem]:

@@ -1,6 +1,7 @@
 """What the statements share: how they are run, the settings of a worker's session, and kinds of database errors."""
 
 import codecs
+import os
 from collections.abc import Callable, Mapping
 from typing import Any, Protocol
 
@@ -49,6 +50,7 @@ SET LOCAL jit = off
 
 _LOCK_CONFLICTS = frozenset({"55P03", "40P01", "57014"})  # lock not available, deadlock, statement cancelled
 _RIGHT_MISSING = "42501"
+_READ_ONLY = "25006"
 _SCHEMA_MISSING = frozenset({"42P01", "42703", "3F000"})  # no such table, column or schema
 
 # A SQLSTATE begins with its class. These classes are not about the values that were written, but about the connection,
@@ -111,6 +113,22 @@ def text_for(connection: Connection) -> Callable[[str], str]:
     except LookupError:  # Python does not know it
         codec = "ascii"
     return lambda text: text.encode(codec, "replace").decode(codec)
+
+
+def count_hosts(parameters: Mapping[str, Any]) -> int:
+    """Return how many servers the connection *parameters* name."""
+    return str(parameters.get("hostaddr") or parameters.get("host") or os.environ.get("PGHOST", "")).count(",") + 1
+
+
+def may_reach_standby(parameters: Mapping[str, Any]) -> bool:
+    """Whether the connection *parameters* name several servers and accept one that is read-only."""
+    target = parameters.get("target_session_attrs") or os.environ.get("PGTARGETSESSIONATTRS")
+    return count_hosts(parameters) > 1 and target not in ("read-write", "primary")
+
+
+def is_read_only(error: BaseException) -> bool:
+    """Whether a write failed because the transaction or the server is read-only."""
+    return sqlstate_of(error) == _READ_ONLY
 
 
 def is_lock_conflict(error: BaseException) -> bool:

@@ -31,8 +31,8 @@ VALUES (%(worker)s, %(definitions)s::jsonb, %(is_complete)s, clock_timestamp())
           SET definitions = EXCLUDED.definitions,
               is_complete = EXCLUDED.is_complete,
               declared_at = EXCLUDED.declared_at
-        WHERE old.definitions <> EXCLUDED.definitions
-           OR old.is_complete <> EXCLUDED.is_complete
+        WHERE %(replace)s
+          AND (old.definitions <> EXCLUDED.definitions OR old.is_complete <> EXCLUDED.is_complete)
 """
 
 FORGET_SQL = """
@@ -315,9 +315,21 @@ class Served(NamedTuple):
     makes_job: bool
 
 
-def declare(connection: Connection, worker: str, definitions: dict[str, dict[str, Any]], *, is_complete: bool) -> None:
-    """Write which schedules the code of *worker* has, by name."""
-    parameters = {"worker": worker, "definitions": json.dumps(definitions), "is_complete": is_complete}
+def declare(
+    connection: Connection,
+    worker: str,
+    definitions: dict[str, dict[str, Any]],
+    *,
+    is_complete: bool,
+    replace: bool = True,
+) -> None:
+    """Write which schedules the code of *worker* has, by name. Without *replace*, an existing declaration stays."""
+    parameters = {
+        "worker": worker,
+        "definitions": json.dumps(definitions),
+        "is_complete": is_complete,
+        "replace": replace,
+    }
     change(connection, DECLARE_SQL, parameters)
 
 

@@ -319,9 +319,11 @@ def _classify(connection: Connection, missing: Outcomes, settlement: Settlement)
         elif status == "done":
             # Only the holder of the claim can have written this: an atomic task, whose COMMIT got no answer.
             settlement.settled.append(Succeeded(outcome.claim))
-        elif status == "failed" and getattr(outcome, "started", False):
+        elif status == "failed" and isinstance(outcome, Released) and outcome.started:
             # It was interrupted too often.
-            settlement.settled.append(Failed(outcome.claim, INTERRUPTED))
+            settlement.settled.append(
+                Failed(outcome.claim, ErrorRecord.plain(Interrupted, outcome.reason or Interrupted.text))
+            )
         else:
             settlement.lost.append(outcome)
 
@@ -404,12 +406,13 @@ def _release(connection: Connection, outcomes: list[Released]) -> Outcomes:
 
 
 def _interrupt(connection: Connection, outcomes: list[Released]) -> Outcomes:
+    message = outcomes[0].reason or Interrupted.text
     parameters = {
         **_claims(outcomes),
         "delay": outcomes[0].delay_seconds,
         "refunds": MAX_REFUNDS,
-        "message": Interrupted.text,
-        **record_parameters(connection, [Record("released", class_path_of(Interrupted), "", Interrupted.text)]),
+        "message": message,
+        **record_parameters(connection, [Record("released", class_path_of(Interrupted), "", message)]),
     }
     return _change_each(connection, INTERRUPT_SQL, parameters, outcomes)
 

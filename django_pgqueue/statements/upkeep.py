@@ -82,10 +82,11 @@ WITH forgotten AS (
        AND name <> %(name)s
 )
 INSERT INTO django_pgqueue_worker (
-    name, hostname, process_id, backend, queues, serves, concurrency, started_at, seen_at, turned_at
+    name, hostname, process_id, backend, queues, serves, concurrency, max_connections, started_at, seen_at, turned_at
 )
 VALUES (
     %(name)s, %(hostname)s, %(process_id)s, %(backend)s, %(queues)s, %(serves)s::jsonb, %(concurrency)s,
+    %(max_connections)s,
     clock_timestamp(), clock_timestamp(), clock_timestamp() - make_interval(secs => %(turned_for)s::float8)
 )
     ON CONFLICT (name) DO UPDATE SET seen_at = EXCLUDED.seen_at, turned_at = EXCLUDED.turned_at
@@ -202,6 +203,7 @@ class WorkerReport(NamedTuple):
     serves: str
     concurrency: int
     turned_for: float
+    max_connections: int | None = None
 
 
 def report_worker(connection: Connection, report: WorkerReport) -> None:

@@ -48,6 +48,7 @@ The modules, in an order in which they can be read. `supervisor/`, the process t
     slots                      the threads that run jobs
     job_in_hand                a claimed job on its way through the child
     atomic                     call a task and write its ending in one transaction
+    database_faults            refunds attempts that found no connection, or a read-only server
     event_loop, series         where async tasks run; how they follow each other there
     interrupter, interruption  which tasks have to end, and how to end one from outside
     stacks                     what a task is doing now
@@ -64,6 +65,7 @@ What both processes use stands here:
     watchdog                   the thread that breaks off waits for a lost network
     refusals                   jobs whose rows the database does not let the worker write
     task_connections, task_sessions, cancelling    the database connections of the project's own code
+    connection_limit           how many of these there may be
     logs, call_thread          the thread that calls the project's log handlers
     steady, waiting            threads that begin again when they fail; how a thread sleeps and is woken
 """

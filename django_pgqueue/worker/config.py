@@ -6,6 +6,7 @@ from dataclasses import asdict, dataclass, field, fields
 from ..conf import Notify
 
 MAX_BUFFERED = 4_000  # jobs that wait in a child until a slot is free
+SUPERVISOR_CONNECTIONS = 3
 
 
 def most_claims(slots: int) -> int:
@@ -71,6 +72,7 @@ class WorkerConfig:
     notify: Notify = "asleep"
     foreign_backends: tuple[str, ...] = ()  # other backends on the same database, which prune their own jobs
     database_names: dict[str, str] = field(default_factory=dict)  # of the databases that tasks may use, by alias
+    max_connections: int | None = None  # of the tasks in each child, to each server; None follows the server
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))
@@ -91,6 +93,12 @@ class WorkerConfig:
     def slots(self) -> int:
         """How many jobs the worker runs at the same time."""
         return self.concurrency * self.processes
+
+    @property
+    def connections(self) -> int:
+        """How many connections the worker has when every running task has one."""
+        of_tasks = min(self.max_connections or self.concurrency, self.concurrency)
+        return SUPERVISOR_CONNECTIONS + self.processes * (1 + of_tasks)
 
     @property
     def renewal_interval(self) -> float:

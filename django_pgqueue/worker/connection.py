@@ -13,7 +13,7 @@ import os
 import socket
 import threading
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
 
@@ -27,9 +27,11 @@ from ..statements.database import (
     BEGIN_SQL,
     ROUND_LIMIT_SECONDS,
     SESSION_SQL,
+    count_hosts,
     execute,
     fetch,
     is_schema_missing,
+    may_reach_standby,
 )
 from ..statements.lanes import ADMIT_SQL, KNOWS_LANES_SQL, TAKE_SQL
 from ..statements.settle import SUCCEED_ONE_SQL
@@ -95,6 +97,16 @@ class WatchedConnection(psycopg.Connection):
     def is_waiting(self) -> bool:
         return self._asked_at is not None
 
+    def check_writable(self) -> None:
+        """
+        Raise if the server was read-only at its last answer. An idle worker writes nothing, and would not notice.
+
+        The server reports both settings when they change. A pooler may repeat the values of an earlier server.
+        """
+        status = self.pgconn.parameter_status
+        if self.is_direct and b"on" in (status(b"in_hot_standby"), status(b"default_transaction_read_only")):
+            raise psycopg.errors.ReadOnlySqlTransaction("the server is read-only")
+
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Allow `break_off` while the block runs."""
@@ -152,9 +164,21 @@ class Session:
     One connection at a time, opened when it is needed. For one thread, except `break_off` and `is_waiting`.
 
     *limit_seconds* is how long connecting and each statement may take, if that is less than ROUND_LIMIT_SECONDS.
+    If it *writes*, a read-only server counts as unavailable. *on_reconnect* is called after each reconnection.
     """
 
-    def __init__(self, alias: str, application_name: str, limit_seconds: float = ROUND_LIMIT_SECONDS) -> None:
+    def __init__(
+        self,
+        alias: str,
+        application_name: str,
+        limit_seconds: float = ROUND_LIMIT_SECONDS,
+        *,
+        writes: bool = True,
+        on_reconnect: Callable[[], object] = lambda: None,
+    ) -> None:
+        self._writes = writes
+        self._on_reconnect = on_reconnect
+        self._has_connected = False
         self.limit_seconds = min(limit_seconds, ROUND_LIMIT_SECONDS)
         self._alias = alias
         self._application_name = application_name
@@ -163,13 +187,18 @@ class Session:
 
     @property
     def connection(self) -> WatchedConnection:
-        """The open connection, in autocommit. Raises ``psycopg.OperationalError`` if the database is away."""
+        """The open connection, in autocommit. Raises one of `outages.AWAY` if the database is unavailable."""
         if self._connection is None or self._connection.closed:
             self._is_connecting = True
             try:
                 self._connection = self._connect()
             finally:
                 self._is_connecting = False
+            if self._has_connected:
+                self._on_reconnect()
+            self._has_connected = True
+        if self._writes:
+            self._connection.check_writable()
         return self._connection
 
     @property
@@ -228,7 +257,7 @@ class Session:
         of up to *longest_pause*, and the statement.
         """
         parameters = self._parameters()
-        connecting = parameters["connect_timeout"] * _count_hosts(parameters) * ADDRESSES_OF_A_HOST
+        connecting = parameters["connect_timeout"] * count_hosts(parameters) * ADDRESSES_OF_A_HOST
         return connecting + min(LONGEST_PAUSE_SECONDS * LONGEST_JITTER, longest_pause) + self.limit_seconds
 
     def _parameters(self) -> dict[str, Any]:
@@ -238,6 +267,8 @@ class Session:
             parameters.pop(name, None)
         parameters = {**_DEFAULTS, **parameters, "application_name": self._application_name}
         parameters["connect_timeout"] = _connect_seconds(parameters, self.limit_seconds)
+        if self._writes and may_reach_standby(parameters):
+            parameters["target_session_attrs"] = "read-write"
         return parameters
 
     def _connect(self) -> WatchedConnection:
@@ -273,12 +304,8 @@ def _limits(seconds: float, *, for_the_round: bool) -> dict[str, Any]:
     }
 
 
-def _count_hosts(parameters: dict[str, Any]) -> int:
-    return str(parameters.get("hostaddr") or parameters.get("host") or os.environ.get("PGHOST", "")).count(",") + 1
-
-
 def _connect_seconds(parameters: dict[str, Any], limit_seconds: float) -> int:
     """Return the time for one host: as DATABASES says, but all hosts together within LONGEST_CONNECT_SECONDS."""
-    share = min(LONGEST_CONNECT_SECONDS / (_count_hosts(parameters) * ADDRESSES_OF_A_HOST), limit_seconds)
+    share = min(LONGEST_CONNECT_SECONDS / (count_hosts(parameters) * ADDRESSES_OF_A_HOST), limit_seconds)
     wanted = int(parameters["connect_timeout"])  # zero means no limit
     return int(max(min(wanted or share, share), SHORTEST_CONNECT_SECONDS))

@@ -10,6 +10,7 @@ many a task runs, and it is needed several times for each job, so each thread ke
 
 import logging
 import threading
+from collections.abc import Collection
 from contextlib import suppress
 from typing import Any
 
@@ -26,6 +27,10 @@ logger = logging.getLogger("django_pgqueue")
 
 # PostgreSQL gives a transaction an id when it first writes something or locks a row.
 HAS_WRITTEN_SQL = b"SELECT pg_current_xact_id_if_assigned() IS NOT NULL"
+# reset_val ignores what the task has set for its own session.
+READ_ONLY_SERVER_SQL = b"""
+SELECT pg_is_in_recovery() OR reset_val::bool FROM pg_settings WHERE name = 'default_transaction_read_only'
+"""
 
 _thread = threading.local()  # `wrappers`: the list of the thread that reads it
 
@@ -106,6 +111,16 @@ def is_in_transaction() -> bool:
         )
         for wrapper in thread_wrappers()
     )
+
+
+def is_on_read_only_server(aliases: Collection[str]) -> bool:
+    """Whether the calling thread's connection to one of *aliases* leads to a server that accepts no writes."""
+    answers = (
+        task_sessions.ask(wrapper.connection.pgconn, READ_ONLY_SERVER_SQL)
+        for wrapper in thread_wrappers()
+        if wrapper.alias in aliases and wrapper.vendor == "postgresql" and wrapper.connection is not None
+    )
+    return any(answer is not None and answer.get_value(0, 0) == b"t" for answer in answers)
 
 
 def refuse_open_transactions(atomic_database: str | None = None) -> None:

@@ -7,14 +7,18 @@ ALL`` does, it has a new psycopg connection, and Django sets it up and sends ``c
 when a job has ended, and its answer is read when the next job connects.
 
 A session is only given to wrappers that connect with the parameters with which it was opened. It is closed when no job
-has taken it for a few seconds, so a child has no more sessions than its jobs need at the same time.
+has taken it for a few seconds, so a child has no more sessions than its jobs need at the same time. How many they
+may have is up to `connection_limit`.
 """
 
 import os
 import select
 import time
+import weakref
+from collections.abc import Hashable
 from contextlib import suppress
 from functools import lru_cache
+from math import inf
 from types import ModuleType
 from typing import Any
 
@@ -23,6 +27,11 @@ from django.db.backends.postgresql.base import DatabaseWrapper
 from psycopg import sql
 from psycopg.adapt import AdaptersMap
 from psycopg.pq import ConnStatus, ExecStatus, PGconn, PipelineStatus, TransactionStatus, abc
+
+from ..attempt import is_recording
+from ..statements import capacity
+from .connection import is_pooled
+from .connection_limit import ConnectionLimit, Permit, borrower
 
 UNUSED_SECONDS = 3.0  # a session that no job has taken for so long is closed
 # The greatest age of a session. The server's caches grow with it, and the host's name may point to another address by
@@ -41,25 +50,59 @@ SELECT pg_advisory_unlock_all(), set_config('TimeZone', {time_zone}, false)
 # This is not sent behind a pooler, because other clients have prepared statements in the same session.
 DEALLOCATE_SQL = b"DEALLOCATE ALL; "
 
+# libpq has no SQLSTATE for a failed connection. The last message is PgBouncer's.
+_SERVER_FULL = ("too many clients", "too many connections", "connection slots are reserved", "no more connections")
+
+_PERMIT = "django_pgqueue_permit"  # of a psycopg connection: its `Permit`, if it needs one
 _ATTRIBUTE = "django_pgqueue_session"  # of a psycopg connection: its `_Session`, if that may be kept
 _NOT_CONNECTED = PGconn.connect_start(b"=")  # libpq refuses these parameters before it looks for a server
 _NOT_CONNECTED.finish()
 
 _free: list["_Session"] = []  # the one that was given back last is at the end
-_forked_at = 0.0  # monotonic; when a task last forked this process
+_expired_at = 0.0  # monotonic; sessions that were opened earlier are not reused
+_reconnected_at = 0.0
+_limit = ConnectionLimit(None, lambda address: 0)
+_django_close = DatabaseWrapper._close  # type: ignore[attr-defined]
 
 
-def keep() -> None:
-    """Begin to keep sessions in this process, and to give them to Django's wrappers."""
+def keep(max_connections: int | None = None, *, reuse: bool = True) -> None:
+    """Begin to limit the sessions of Django's wrappers in this process, and to *reuse* them."""
+    global _limit
     if not isinstance(DatabaseWrapper.Database, _Driver):
-        DatabaseWrapper.Database = _Driver(DatabaseWrapper.Database)  # type: ignore[assignment]
+        _limit = ConnectionLimit(max_connections, lambda address: len(_idle(address)))
+        DatabaseWrapper.Database = _Driver(DatabaseWrapper.Database, reuse)  # type: ignore[assignment]
+        DatabaseWrapper._close = _close_and_release  # type: ignore[attr-defined]
 
 
 def keep_none() -> None:
     """Undo `keep`, and close the sessions that are free."""
+    global _limit
     if isinstance(DatabaseWrapper.Database, _Driver):
+        _limit = ConnectionLimit(None, lambda address: 0)
         DatabaseWrapper.Database = DatabaseWrapper.Database.module
+        DatabaseWrapper._close = _django_close  # type: ignore[attr-defined]
     close_unused(0.0)
+
+
+def limit() -> ConnectionLimit:
+    return _limit
+
+
+def expire_all() -> None:
+    """Reuse none of the sessions that are open now."""
+    global _expired_at
+    _expired_at = time.monotonic()
+
+
+def note_reconnect() -> None:
+    """Let tasks follow the control loop, which may have moved to a new primary."""
+    global _reconnected_at
+    _reconnected_at = time.monotonic()
+    expire_all()
+
+
+def has_reconnected_since(moment: float) -> bool:
+    return _reconnected_at > moment
 
 
 def close_unused(seconds: float = UNUSED_SECONDS) -> None:
@@ -79,12 +122,17 @@ def give_back(wrapper: Any) -> None:
         return
     # The task may have kept a cursor somewhere. It uses the session of its connection, and must not find this one.
     connection.pgconn = _NOT_CONNECTED
+    # The permit is released last, so that the next task finds this session instead of opening another.
+    permit = vars(connection).pop(_PERMIT, None)
     wrapper.close()
     wrapper.connection = None  # in an atomic block Django's close() does not do this
     if hasattr(connection, _ATTRIBUTE) and session.reset(wrapper.timezone_name):
         _free.append(session)
     else:
         session.pgconn.finish()
+    if permit is not None:
+        _close_surplus(permit, is_opening=False)
+        _limit.release(permit)
 
 
 def never_reuse(connection: Any) -> None:
@@ -114,8 +162,9 @@ class _Driver:
     `connect` returns a connection to a free session if there is one. All other names are those of the module.
     """
 
-    def __init__(self, module: ModuleType) -> None:
+    def __init__(self, module: ModuleType, reuse: bool) -> None:
         self.module = module
+        self._reuse = reuse
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.module, name)
@@ -123,16 +172,94 @@ class _Driver:
     def connect(self, *conninfo: str, **parameters: Any) -> Any:
         if conninfo or "context" not in parameters:  # a task calls this by itself
             return self.module.connect(*conninfo, **parameters)
-        wanted = _without_password(parameters)
-        for session in reversed(_free.copy()):
-            if session.parameters == wanted and _take(session):
-                if session.is_ready():
-                    return session.connection()
-                session.pgconn.finish()
-        connection = self.module.connect(**parameters)
-        if type(connection) is connection.__class__:  # a tool that traces connections may return a proxy
-            setattr(connection, _ATTRIBUTE, _Session(connection, wanted))
+        attempt = borrower.get()
+        if attempt is None or attempt.has_ended:
+            return _reused(parameters) or self._open(parameters)
+        permit = _limit.new_permit(_address(parameters), attempt, is_brief=is_recording.get())
+        try:
+            _limit.acquire(permit)
+            while (connection := _reused(parameters) or self._open_within_limit(parameters, permit)) is None:
+                _limit.release(permit)
+                _limit.acquire(permit)
+            setattr(connection, _PERMIT, permit)
+            _limit.connected(permit, weakref.ref(connection))
+        except BaseException:
+            _limit.release(permit)
+            raise
         return connection
+
+    def _open_within_limit(self, parameters: dict[str, Any], permit: Permit) -> Any:
+        """Return a connection to a new session, or ``None`` if the server has no room for it."""
+        _close_surplus(permit, is_opening=True)
+        try:
+            connection = self._open(parameters)
+        except psycopg.OperationalError as error:
+            if not any(text in str(error) for text in _SERVER_FULL):
+                raise
+            _limit.report_refusal(permit)
+            return None
+        may_stay = False
+        try:
+            may_stay = not _limit.needs_report(permit) or _limit.report(permit, _spare(connection))
+        finally:
+            if not may_stay:
+                connection.close()
+        return connection if may_stay else None
+
+    def _open(self, parameters: dict[str, Any]) -> Any:
+        began = time.monotonic()
+        connection = self.module.connect(**parameters)
+        if self._reuse and type(connection) is connection.__class__:  # a tool that traces may return a proxy
+            setattr(connection, _ATTRIBUTE, _Session(connection, _without_password(parameters), began))
+        return connection
+
+
+def _reused(parameters: dict[str, Any]) -> psycopg.Connection[Any] | None:
+    wanted = _without_password(parameters)
+    for session in reversed(_free.copy()):
+        if session.parameters == wanted and _take(session):
+            if session.is_ready():
+                return session.connection()
+            session.pgconn.finish()
+    return None
+
+
+def _spare(connection: psycopg.Connection[Any]) -> float:
+    """Return how many more connections tasks may open to the server of a new *connection*; ``inf`` if unknown."""
+    before = connection.autocommit, connection.prepare_threshold
+    connection.autocommit, connection.prepare_threshold = True, None
+    try:
+        spare = inf if is_pooled(connection) else min(each.spare for each in capacity.limits(connection))
+    except (psycopg.ProgrammingError, psycopg.NotSupportedError):  # a privilege was revoked, or it is not PostgreSQL
+        spare = inf
+    connection.autocommit, connection.prepare_threshold = before
+    return spare
+
+
+def _address(parameters: dict[str, Any]) -> Hashable:
+    return tuple(map(parameters.get, ("host", "hostaddr", "port", "service")))
+
+
+def _idle(address: Hashable) -> list["_Session"]:
+    return [session for session in _free.copy() if _address(session.parameters) == address]
+
+
+def _close_surplus(permit: Permit, *, is_opening: bool) -> None:
+    """Close the oldest idle sessions to the server of *permit* that exceed its limit."""
+    room = _limit.room_for_idle(permit, is_opening=is_opening)
+    if len(_free) > room:
+        for session in _idle(permit.server.address)[::-1][int(room) :]:
+            if _take(session):
+                session.pgconn.finish()
+
+
+def _close_and_release(wrapper: Any) -> None:
+    permit = getattr(wrapper.connection, _PERMIT, None)
+    try:
+        _django_close(wrapper)
+    finally:
+        if permit is not None:
+            _limit.release(permit)
 
 
 class _Session:
@@ -148,11 +275,11 @@ class _Session:
         "pgconn",
     )
 
-    def __init__(self, connection: psycopg.Connection[Any], parameters: dict[str, Any]) -> None:
+    def __init__(self, connection: psycopg.Connection[Any], parameters: dict[str, Any], opened_at: float) -> None:
         self.pgconn = connection.pgconn
         self.parameters = parameters
         self.free_since = 0.0
-        self._opened_at = time.monotonic()
+        self._opened_at = opened_at
         self._is_pooled: bool | None = None  # found out when it is given back for the first time
         self._connection_class = type(connection)
         self._cursor_factory = connection.cursor_factory  # a tool that traces statements may have set it
@@ -175,7 +302,7 @@ class _Session:
         pgconn = self.pgconn
         if (
             time.monotonic() - self._opened_at > min(max_age or LONGEST_SECONDS, LONGEST_SECONDS)
-            or self._opened_at < _forked_at  # the forked process has a copy, and may use or end it at any time
+            or self._opened_at < _expired_at
             or pgconn.status != ConnStatus.OK
             or pgconn.pipeline_status != PipelineStatus.OFF
             or pgconn.transaction_status == TransactionStatus.ACTIVE  # such as in the middle of a COPY
@@ -207,7 +334,11 @@ class _Session:
         """Whether the session was reset, and is still alive."""
         try:
             # If there is something to read after the answer, it is the server's message that it ends the session.
-            return _last_answer(self.pgconn) is not None and not _can_read(self.pgconn, 0.0)
+            if self._opened_at < _expired_at or _last_answer(self.pgconn) is None or _can_read(self.pgconn, 0.0):
+                return False
+            while self.pgconn.notifies():  # libpq keeps those that arrived before UNLISTEN
+                pass
+            return True
         except psycopg.Error:
             return False
 
@@ -253,10 +384,13 @@ def _can_read(pgconn: abc.PGconn, seconds: float) -> bool:
     return bool(poll.poll(seconds * 1_000))
 
 
-def _note_fork() -> None:
-    global _forked_at
-    _forked_at = time.monotonic()
+def _reset_after_fork() -> None:
+    """A forked process opens its own sessions. It must not use the limit, whose lock another thread may hold."""
+    global _limit
+    _limit = ConnectionLimit(None, lambda address: 0)
+    borrower.set(None)
+    _free.clear()
 
 
-# A forked process must not use the free sessions of this one, and has to open its own.
-os.register_at_fork(after_in_parent=_note_fork, after_in_child=_free.clear)
+# The forked process has a copy of each open session, and may use or end it at any time.
+os.register_at_fork(after_in_parent=expire_all, after_in_child=_reset_after_fork)

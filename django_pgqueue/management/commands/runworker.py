@@ -89,6 +89,13 @@ class Command(BaseCommand):
             help="How many child processes run jobs, each with --concurrency slots (default: 1).",
         )
         parser.add_argument(
+            "--max-connections",
+            type=_positive,
+            metavar="N",
+            help="How many connections the tasks of each child process may have to a database server; further tasks "
+            "wait (default: as many as leave a tenth of the server's connections free).",
+        )
+        parser.add_argument(
             "--max-jobs",
             type=_positive,
             metavar="N",
@@ -163,6 +170,7 @@ def _worker_config(flags: dict[str, Any]) -> WorkerConfig:
         queues=_queues(backend, flags["queues"] or [], flags["excluded"]),
         concurrency=flags["concurrency"],
         processes=flags["processes"],
+        max_connections=flags["max_connections"],
         max_jobs=flags["max_jobs"],
         max_memory=flags["max_memory"],
         burst=flags["burst"],

@@ -37,6 +37,11 @@ class Declarer(SteadyThread):
         self._config = config
         self._worker = worker
         self._has_imported = threading.Event()
+        self._is_due = threading.Event()
+
+    def repeat(self) -> None:
+        """Write the declaration again if it is missing: a failover may have lost it. From any thread."""
+        self._is_due.set()
 
     def wait_for_imports(self) -> None:
         """Wait until everything is imported, but not for ever."""
@@ -52,16 +57,20 @@ class Declarer(SteadyThread):
         self._has_imported.set()
         definitions = definitions_of(self._config.backend)
         session = Session(self._config.database, f"pgqueue declarer {os.getpid()}")
+        has_declared = False
         while True:
+            self._is_due.clear()
+            pause: float | None = TRY_AGAIN_SECONDS
             try:
                 with session.round() as connection:
-                    declare(connection, self._worker, definitions, is_complete=is_complete)
-                return
+                    # A repetition must not replace what a newer child has declared.
+                    declare(connection, self._worker, definitions, is_complete=is_complete, replace=not has_declared)
+                has_declared, pause = True, None
             except psycopg.Error as error:  # the supervisor says what is wrong
                 logger.debug("Schedules could not be declared: %s", error)
             finally:
                 session.close()
-            threading.Event().wait(TRY_AGAIN_SECONDS)
+            self._is_due.wait(pause)
 
 
 def definitions_of(backend: str) -> dict[str, dict[str, Any]]:

@@ -9,7 +9,7 @@ The loop alone decides. Other threads put things into queues or raise a flag, an
 
 import logging
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import TextIO
 
 import psycopg
@@ -73,11 +73,13 @@ class ControlLoop:
         wake_pipe: int | None = None,
         figures: int | None = None,
         stack_file: StackFile | None = None,
+        on_reconnect: Callable[[], object] = lambda: None,
     ) -> None:
         options = Options.parse(config.backend, task_backends[config.backend].options)
         self._config = config
         self._claim_table = claim_table
-        self._session = Session(config.database, application_name)
+        self._on_reconnect = on_reconnect
+        self._session = Session(config.database, application_name, on_reconnect=self._reconnected)
         self._watchdog = Watchdog([self._session], each_turn=self._look_around)
         self._slots = Slots(
             config.concurrency,
@@ -86,6 +88,8 @@ class ControlLoop:
             config.database,
             on_finish=self._note_finished,
             on_deadline=lambda: self._interrupter.wake(),
+            max_connections=config.max_connections,
+            reuses_connections=options.reuse_connections,
         )
         self._interrupter = Interrupter(self._slots.running)
         self._deadlock = DeadlockWatch(config.grace)
@@ -154,6 +158,11 @@ class ControlLoop:
         """Whether there is time at the end for the project's code: receivers of signals, and handlers of the log."""
         self._claim_table.note(looped=time.monotonic())
         return self._stop_by is None or time.monotonic() < self._stop_by
+
+    def _reconnected(self) -> None:
+        """The database may be another server now."""
+        task_sessions.note_reconnect()
+        self._on_reconnect()
 
     # ---- called by other threads
 
@@ -316,7 +325,7 @@ class ControlLoop:
     def _room(self) -> int:
         """Return how many jobs could be claimed. What has ended makes room, since a round writes it first."""
         unfinished = self._unfinished_count
-        places = self._claim_table.capacity - len(self._jobs)
+        places = min(self._claim_table.capacity - len(self._jobs), task_sessions.limit().max_jobs - unfinished)
         return int(max(min(self._pacing.wanted(unfinished), self._retirement.room(unfinished), places), 0))
 
     @property

@@ -20,6 +20,7 @@ from importlib.util import find_spec
 from io import TextIOWrapper
 from typing import Any, TextIO
 
+from ...statements.database import may_reach_standby
 from ...statements.sessions import TASK_SESSION
 from ..claim_table import ClaimTable
 from ..config import WorkerConfig
@@ -91,8 +92,8 @@ def _serve(orders: TextIO) -> int:
     _set_up_django()
     _adapt_databases(config, told.owner)
     configure_logging(config.log_level)
+    declarer = Declarer(config, worker_of(told.owner))
     if not config.burst:
-        declarer = Declarer(config, worker_of(told.owner))
         declarer.start()
         declarer.wait_for_imports()
     claim_table = ClaimTable(told.claim_table, told.vital_signs)
@@ -106,6 +107,7 @@ def _serve(orders: TextIO) -> int:
         told.wake_pipe,
         told.figures,
         stack_file,
+        on_reconnect=declarer.repeat,
     )
     if stack_file is not None:
         stack_file.receive_dumps()
@@ -174,6 +176,8 @@ def _adapt_databases(config: WorkerConfig, owner: str) -> None:
         settings["OPTIONS"] = {option: value for option, value in settings["OPTIONS"].items() if option != "pool"}
         if connections[alias].vendor == "postgresql" and "PGAPPNAME" not in os.environ:
             settings["OPTIONS"].setdefault("application_name", f"{TASK_SESSION} {owner.rpartition(':')[2]}")
+        if alias == config.database and may_reach_standby(connections[alias].get_connection_params()):
+            settings["OPTIONS"]["target_session_attrs"] = "read-write"
 
 
 def _run_exit_functions() -> None:

@@ -26,6 +26,9 @@ from ..task_connections import leave_for_good, refuse_open_transactions
 logger = logging.getLogger("django_pgqueue")
 
 STOP_SECONDS = 1.0
+# Threads for ``asyncio.to_thread`` beyond one for each slot: a task may make several calls at once, and the call of a
+# cancelled task keeps its thread. They start on demand.
+EXTRA_THREADS = 32
 
 Function = Callable[[], Coroutine[Any, Any, Any]]
 End = tuple[Any, BaseException | None]  # what a function has returned, and what it has raised
@@ -34,7 +37,8 @@ End = tuple[Any, BaseException | None]  # what a function has returned, and what
 class EventLoop:
     """The loop and its thread start with the first task."""
 
-    def __init__(self) -> None:
+    def __init__(self, slots: int) -> None:
+        self._max_threads = slots + EXTRA_THREADS
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
         self._thread: threading.Thread | None = None
@@ -70,7 +74,7 @@ class EventLoop:
         with self._lock:
             if self._loop is None:
                 self._loop = asyncio.new_event_loop()
-                self._loop.set_default_executor(_AnyThreads(thread_name_prefix="pgqueue-async-any"))
+                self._loop.set_default_executor(_AnyThreads(self._max_threads, thread_name_prefix="pgqueue-async-any"))
                 self._thread = threading.Thread(
                     target=self._work, args=(self._loop,), name="pgqueue-async", daemon=True
                 )

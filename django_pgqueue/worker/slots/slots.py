@@ -31,8 +31,10 @@ from ...exceptions import Interruption
 from ...outcomes import ErrorRecord, Failed, Released, Succeeded
 from .. import task_sessions
 from ..claim_table import ClaimTable
+from ..connection_limit import borrower
 from ..task_connections import begin_fresh, leave_clean, refuse_open_transactions, thread_wrappers
 from .atomic import atomically
+from .database_faults import JobBorrower, refund_if_due
 from .event_loop import EventLoop
 from .interruption import AsyncCode, SyncCode
 from .job_in_hand import JobInHand
@@ -56,15 +58,21 @@ class Slots:
     database: str
     on_finish: Callable[[], None]
     on_deadline: Callable[[], object] = lambda: None
+    max_connections: int | None = None
+    reuses_connections: bool = True
     finished: deque[JobInHand] = field(default_factory=deque)
     is_suspect: bool = False  # a task was interrupted and may have left a lock behind, or a slot has failed
     _running: dict[int, JobInHand] = field(default_factory=dict)  # by the slot's number
     _waiting: SimpleQueue[JobInHand | None] = field(default_factory=SimpleQueue)  # None ends the slot that takes it
     _threads: dict[int, threading.Thread] = field(default_factory=dict)
-    event_loop: EventLoop = field(default_factory=EventLoop)
+    _borrowers: dict[JobInHand, JobBorrower] = field(default_factory=dict)
+    event_loop: EventLoop = field(init=False)
+
+    def __post_init__(self) -> None:
+        self.event_loop = EventLoop(self.count)
 
     def start(self) -> None:
-        task_sessions.keep()
+        task_sessions.keep(self.max_connections, reuse=self.reuses_connections)
         for number in range(1, self.count + 1):
             self._start(number)
 
@@ -138,9 +146,21 @@ class Slots:
     def _begin(self, number: int, job: JobInHand) -> None:
         self.claim_table.start(job.place)
         self._running[number] = job
+        self._borrowers[job] = JobBorrower(job, self._postpone)
+
+    def _postpone(self, job: JobInHand, seconds: float) -> None:
+        if job.deadline < inf:
+            self.set_deadline(job, job.deadline + seconds)
+
+    def set_deadline(self, job: JobInHand, deadline: float) -> None:
+        """Have the task of *job* interrupted at the monotonic time *deadline*."""
+        job.deadline = deadline
+        self.claim_table.set_deadline(job.place, deadline)
+        self.on_deadline()
 
     def _end(self, number: int, job: JobInHand) -> None:
         del self._running[number]
+        self._borrowers.pop(job).end()
         job.deadline = inf  # however long the ending waits for the database
         self.claim_table.finish(job.place)
 
@@ -166,6 +186,7 @@ class Slots:
     def _call_in_series(self, job: JobInHand, begun: Begun) -> Coroutine[Any, Any, Any]:
         in_slot = _InSlot(self, job)
         current.set(Current(job.claim, self.database))
+        borrower.set(self._borrowers[job])
         return in_slot.call_async(AsyncCode(self.event_loop.loop()), begun.task, begun.arguments(in_slot), begun.kwargs)
 
     def _replace(self, number: int) -> bool:
@@ -181,12 +202,16 @@ class Slots:
     def _attempt(self, job: JobInHand, called: Called | None) -> Attempted:
         """Make the attempt of *job*, or what is left of it if a series has *called* the task."""
         try:
-            if called is not None:
-                return copy_context().run(_InSlot(self, job).end, called)
-            if job.is_lost:
-                return Attempted(job.row, Released(job.claim), None, None, 0.0)
             # A language, a time zone or anything else that the task activates ends with this copy of the context.
-            return copy_context().run(attempt.run, job.row, self.backoff, job.earlier, _InSlot(self, job))
+            context = copy_context()
+            context.run(borrower.set, self._borrowers[job])
+            if called is not None:
+                attempted = context.run(_InSlot(self, job).end, called)
+            elif job.is_lost:
+                return Attempted(job.row, Released(job.claim), None, None, 0.0)
+            else:
+                attempted = context.run(attempt.run, job.row, self.backoff, job.earlier, _InSlot(self, job))
+            return attempted if _was_interrupted(job) else refund_if_due(job, attempted, self.database, self.backoff)
         except BaseException as error:  # the thread goes on, whatever this was
             return _failed_around(job, error)
         finally:
@@ -264,9 +289,7 @@ class _InSlot(attempt.Surroundings):
         job.takes_context = task.takes_context
         job.code = code
         if (timeout := getattr(task, "timeout", None)) is not None:
-            job.deadline = time.monotonic() + timeout
-            self._slots.claim_table.set_deadline(job.place, job.deadline)
-            self._slots.on_deadline()
+            self._slots.set_deadline(job, time.monotonic() + timeout)
 
 
 def _failed_around(job: JobInHand, error: BaseException) -> Attempted:

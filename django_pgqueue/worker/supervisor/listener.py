@@ -121,6 +121,7 @@ class Listener(SteadyThread):
         self._wake()  # for jobs that were enqueued while nobody listened
         check_at = time.monotonic() + CHECK_SECONDS
         while not self._stopping.is_set():
+            connection.check_writable()  # after a switchover, notifications are sent on another server
             self._heed(connection.info.backend_pid)
             pause = self._doorbell.turn()
             if not self._heard:

@@ -14,6 +14,7 @@ import time
 
 import psycopg
 
+from ...statements import capacity
 from ...statements.database import is_lock_conflict
 from ...statements.sweep import sweep
 from ..config import WorkerConfig
@@ -233,9 +234,19 @@ class Supervisor:
                 with self._session.round() as connection:
                     sweep(connection, [])
                 outage.over()
+                self._check_capacity()
                 self._session.close()
                 return True
             except psycopg.Error as error:
                 self._session.close()
                 self._sleep(LOOK_SECONDS if is_lock_conflict(error) else outage.failed(error))
         return False
+
+    def _check_capacity(self) -> None:
+        """Warn if the workers can need more connections than the server allows. A pooler has limits of its own."""
+        try:
+            with self._session.single() as connection:
+                if connection.is_direct and (text := capacity.oversubscription(connection, self._config.connections)):
+                    logger.warning("%s %s", text, capacity.OVERSUBSCRIBED_REMEDY)
+        except psycopg.Error as error:  # upkeep reports missing migrations and privileges
+            logger.debug("Could not read the connection limits: %s", error)

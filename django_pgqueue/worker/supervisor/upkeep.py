@@ -193,6 +193,7 @@ class Upkeep(SteadyThread):
             serves=json.dumps(asdict(config.queues)),
             concurrency=config.slots,
             turned_for=time.monotonic() - self._last_turn(),
+            max_connections=config.connections,
         )
         with self.session.single() as connection:
             upkeep.report_worker(connection, report)

@@ -1,0 +1,250 @@
+"""
+Limit how many connections the tasks of a child have to each PostgreSQL server.
+
+An attempt needs a permit for each connection, and waits for one in order of arrival. The limit is
+``--max-connections``. Without that flag it follows the server: each new session reports how many connections are
+spare, and if none is, the child makes do with those that it has.
+
+Attempts that hold one connection and need another would wait for each other. So one of them at a time may exceed the
+limit. `once` has a reserve of its own, because it must not wait for the end of another job.
+
+A task can be interrupted anywhere in this module. Hence plain locks instead of a ``Condition``, whose Python code does
+not survive that, and `ConnectionLimit.release_all` after every attempt.
+"""
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Hashable
+from contextlib import AbstractContextManager
+from contextvars import ContextVar
+from dataclasses import dataclass, field
+from math import inf
+from typing import Any, Protocol
+
+import psycopg
+
+logger = logging.getLogger("django_pgqueue")
+
+WAIT_SECONDS = 60.0
+POLL_SECONDS = 0.5  # a thread that waits for a lock receives no interruption
+FULL_SECONDS = 2.0  # until a server that was full is tried again
+CONNECT_SECONDS = 1.0  # a connection that takes longer to open no longer delays others
+SPARE_SHARE = 8  # a child opens an eighth of the spare connections at a time, since other children open theirs too
+RESERVE = 3  # connections beyond the limit for the one attempt that may exceed it
+THROTTLE_SECONDS = 300.0  # after a timeout, the child runs no more jobs than it had connections
+WARNING_SECONDS = 60.0
+
+
+class NoConnection(psycopg.OperationalError):
+    """No connection became free in time."""
+
+
+class Borrower(Protocol):
+    """A running attempt."""
+
+    permits: list["Permit"]
+
+    @property
+    def has_ended(self) -> bool: ...
+
+    @property
+    def is_interrupted(self) -> bool: ...
+
+    def waiting(self, seconds: float) -> AbstractContextManager[None]:
+        """Stop the task's timeout during the block, which takes up to *seconds*."""
+
+
+# Threads that have no attempt, such as that of log handlers, may keep a connection indefinitely and are not limited.
+borrower: ContextVar[Borrower | None] = ContextVar("django_pgqueue_borrower", default=None)
+
+
+@dataclass(slots=True, eq=False)
+class _Server:
+    address: Hashable
+    permits: list["Permit"] = field(default_factory=list)  # those within the limit
+    spare: float = 0.0  # as last reported; infinite if the server cannot tell, as behind a pooler
+    full_until: float = 0.0
+    limit_while_full: float = inf
+    refuses_until: float = 0.0
+
+
+@dataclass(slots=True, eq=False)
+class Permit:
+    """The right to one connection. It *is_brief* if `once` asks for it."""
+
+    server: _Server
+    borrower: Borrower
+    is_brief: bool
+    asked_at: float = field(default_factory=time.monotonic)
+    granted_at: float | None = None
+    connection: Callable[[], Any] | None = None  # a weak reference
+    wake: threading.Lock = field(default_factory=threading.Lock)
+
+    @property
+    def is_abandoned(self) -> bool:
+        """Whether its connection was closed without Django, or garbage-collected."""
+        return self.connection is not None and getattr(self.connection(), "closed", True)
+
+
+class ConnectionLimit:
+    """*maximum* is ``--max-connections``. *count_idle* returns how many sessions to an address are ready for reuse."""
+
+    def __init__(self, maximum: int | None, count_idle: Callable[[Hashable], int]) -> None:
+        self._maximum = maximum
+        self._count_idle = count_idle
+        self._lock = threading.Lock()
+        self._servers: dict[Hashable, _Server] = {}
+        self._waiting: list[Permit] = []
+        self._reserved: list[Permit] = []
+        self._throttle = (0.0, 0)  # until when, and to how many jobs
+        self._warn_at = self._poll_at = 0.0
+
+    @property
+    def max_jobs(self) -> float:
+        """How many jobs the child should run at a time. More would only time out again."""
+        until, jobs = self._throttle
+        return jobs if time.monotonic() < until else inf
+
+    def new_permit(self, address: Hashable, borrower: Borrower, *, is_brief: bool) -> Permit:
+        """Return a permit to `acquire`."""
+        server = self._servers.get(address) or self._servers.setdefault(address, _Server(address))
+        return Permit(server, borrower, is_brief)
+
+    def acquire(self, permit: Permit) -> None:
+        """Wait until *permit* is granted, or raise `NoConnection`. Call `release` in either case."""
+        with self._lock:
+            permit.wake.acquire(blocking=False)
+            self._waiting.append(permit)
+            self._waiting.sort(key=lambda each: each.asked_at)  # one that met a full server keeps its place
+            self._grant()
+        if permit.granted_at is not None:
+            return
+        with permit.borrower.waiting(WAIT_SECONDS + POLL_SECONDS):
+            while not permit.wake.acquire(timeout=POLL_SECONDS):
+                if permit.borrower.is_interrupted and not permit.is_brief:
+                    raise NoConnection("The task was interrupted while it waited for a database connection.")
+                if (now := time.monotonic()) > permit.asked_at + WAIT_SECONDS:
+                    self._throttle = now + THROTTLE_SECONDS, max(len(permit.server.permits), 1)
+                    raise NoConnection(f"No database connection became free in {WAIT_SECONDS:g} s.")
+                self._poll(permit.server)
+
+    def connected(self, permit: Permit, connection: Callable[[], Any]) -> None:
+        with self._lock:
+            permit.connection = connection
+            self._grant()
+
+    def release(self, permit: Permit) -> None:
+        """Give up *permit*, whether it was granted or not."""
+        with self._lock:
+            self._remove(permit)
+            self._grant()
+
+    def release_all(self, borrower: Borrower) -> None:
+        for permit in borrower.permits.copy():
+            self.release(permit)
+
+    def room_for_idle(self, permit: Permit, *, is_opening: bool) -> float:
+        """
+        Return how many idle sessions the server of *permit* may have beside those in use.
+
+        A permit without a connection usually takes an idle session, so it counts only if a new one *is_opening*.
+        """
+        if (limit := self._limit(permit.server)) == inf:
+            return inf
+        permits = permit.server.permits.copy()
+        in_use = sum(not each.is_abandoned and (is_opening or each.connection is not None) for each in permits)
+        return max(limit - in_use, 0)
+
+    # ---- what the server says
+
+    def needs_report(self, permit: Permit) -> bool:
+        """Whether to call `report` after opening a session for *permit*."""
+        return self._maximum is None and permit.server.spare < inf and permit not in self._reserved
+
+    def report(self, permit: Permit, spare: float) -> bool:
+        """Record how many connections are *spare* beside the new one of *permit*. Return whether it may stay open."""
+        server = permit.server
+        with self._lock:
+            server.spare = spare
+            others = sum(each.connection is not None for each in server.permits)
+            if spare <= 0:
+                server.limit_while_full = max(others + 1 + spare, 1)
+                server.full_until = time.monotonic() + FULL_SECONDS
+            return spare >= 0 or not others  # every child may have one, or its jobs would never run
+
+    def report_refusal(self, permit: Permit) -> None:
+        """Record that the server has no connection left for *permit*."""
+        server = permit.server
+        with self._lock:
+            server.spare = 0
+            server.limit_while_full = sum(each.connection is not None for each in server.permits)
+            server.full_until = server.refuses_until = time.monotonic() + FULL_SECONDS
+
+    # ---- granting
+
+    def _limit(self, server: _Server) -> float:
+        return server.limit_while_full if time.monotonic() < server.full_until else self._maximum or inf
+
+    def _grant(self) -> None:
+        without_room: set[_Server] = set()
+        # Attempts that have a connection go first: they free two.
+        for permit in sorted(self._waiting, key=lambda each: not each.borrower.permits):
+            server = permit.server
+            if server not in without_room and self._has_room(server):
+                granted = server.permits
+            else:
+                without_room.add(server)
+                if not (permit.borrower.permits and self._may_exceed(permit)):
+                    continue
+                granted = self._reserved
+            permit.borrower.permits.append(permit)
+            granted.append(permit)
+            self._waiting.remove(permit)
+            permit.granted_at = time.monotonic()
+            permit.wake.release()
+
+    def _has_room(self, server: _Server) -> bool:
+        if len(server.permits) >= self._limit(server):
+            return False
+        if self._maximum is not None:
+            return True
+        recently = time.monotonic() - CONNECT_SECONDS
+        opening = sum(each.connection is None and (each.granted_at or 0) > recently for each in server.permits)
+        at_a_time = max(server.spare / SPARE_SHARE, 1)
+        return opening < at_a_time or opening < at_a_time + self._count_idle(server.address)
+
+    def _may_exceed(self, permit: Permit) -> bool:
+        if time.monotonic() < permit.server.refuses_until:
+            return False
+        rivals = [each for each in self._reserved if each.is_brief == permit.is_brief]
+        return len(rivals) < (1 if permit.is_brief else RESERVE) and all(
+            each.borrower is permit.borrower for each in rivals
+        )
+
+    def _remove(self, permit: Permit) -> None:
+        for permits in (self._waiting, self._reserved, permit.server.permits, permit.borrower.permits):
+            if permit in permits:
+                permits.remove(permit)
+        permit.granted_at = None
+
+    def _poll(self, server: _Server) -> None:
+        """Grant what has become possible with time, and warn that tasks wait."""
+        now = time.monotonic()
+        with self._lock:
+            if now < self._poll_at:  # another waiting thread just did
+                return
+            self._poll_at = now + POLL_SECONDS / 2
+            for permit in (*server.permits, *self._reserved):
+                if permit.is_abandoned:
+                    self._remove(permit)
+            is_at_limit = len(server.permits) >= self._limit(server)
+            self._grant()
+        if is_at_limit and now >= self._warn_at:
+            self._warn_at = now + WARNING_SECONDS
+            logger.warning(
+                "Tasks are waiting for a database connection (%d waiting, %d in use): %s.",
+                len(self._waiting),
+                len(server.permits),
+                "the server has none to spare" if now < server.full_until else f"--max-connections is {self._maximum}",
+            )

@@ -1,0 +1,99 @@
+"""
+Keep faults of the database from using up a job's time and attempts.
+
+The timeout of a task stops while it waits for a connection. An attempt is refunded if no connection became free, or if
+the server that it reached is not the primary.
+"""
+
+import time
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+
+import psycopg
+from django.db import DEFAULT_DB_ALIAS
+
+from ...attempt import Attempted
+from ...backoff import Backoff, constant_of, delay_after_loss
+from ...exceptions import Fail
+from ...outcomes import Failed, Released, Retried
+from ...raised import chain_of
+from ...statements.database import is_read_only
+from .. import task_sessions
+from ..connection_limit import NoConnection, Permit
+from ..task_connections import is_on_read_only_server
+from .job_in_hand import JobInHand
+
+READ_ONLY_TEXT = "The database server became read-only while the task ran."
+# How libpq rejects a host because of target_session_attrs. A failed connection has no SQLSTATE.
+NO_PRIMARY = ("session is read-only", "server is in hot standby mode")
+
+
+class JobBorrower:
+    """The `Borrower` for the attempt of *job*. *postpone* moves the job's deadline by some seconds."""
+
+    __slots__ = ("_job", "_postpone", "_waits", "permits")
+
+    def __init__(self, job: JobInHand, postpone: Callable[[JobInHand, float], None]) -> None:
+        self.permits: list[Permit] = []
+        self._job: JobInHand | None = job
+        self._postpone = postpone
+        self._waits = False
+
+    def end(self) -> None:
+        self._job = None  # the event loop may keep this object in a context
+        if self.permits:
+            task_sessions.limit().release_all(self)
+
+    @property
+    def has_ended(self) -> bool:
+        return self._job is None
+
+    @property
+    def is_interrupted(self) -> bool:
+        job = self._job
+        return job is None or (job.is_lost if job.code is None else job.code.reason is not None)
+
+    @contextmanager
+    def waiting(self, seconds: float) -> Iterator[None]:
+        if self._waits:  # another thread of an async task has stopped the timeout
+            yield
+            return
+        self._waits = True
+        until = time.monotonic() + seconds
+        self._move_deadline(seconds)
+        try:
+            yield
+        finally:
+            self._move_deadline(time.monotonic() - until)
+            self._waits = False
+
+    def _move_deadline(self, seconds: float) -> None:
+        if (job := self._job) is not None and not job.is_lost:
+            self._postpone(job, seconds)
+
+
+def refund_if_due(job: JobInHand, attempted: Attempted, database: str, backoff: Backoff | None) -> Attempted:
+    """Return *attempted*, as a release if the database was at fault. Call it before the connections are cleaned."""
+    error = attempted.error
+    if error is None or isinstance(error, Fail) or not isinstance(attempted.outcome, Retried | Failed):
+        return attempted
+    if not (reason := _fault(error, database, began=time.monotonic() - attempted.seconds)):
+        return attempted
+    delay = delay_after_loss(constant_of(backoff), job.row.attempts)
+    return attempted._replace(outcome=Released(job.claim, delay, started=True, reason=reason))
+
+
+def _fault(error: BaseException, database: str, began: float) -> str | None:
+    for link in chain_of(error):
+        if isinstance(link, NoConnection):
+            return str(link)
+        if type(link) is psycopg.OperationalError and any(text in str(link) for text in NO_PRIMARY):
+            return READ_ONLY_TEXT
+        if is_read_only(link):
+            # A write to a replica, or in a read-only transaction, is the task's own error.
+            was_demoted = task_sessions.has_reconnected_since(began) or is_on_read_only_server(
+                {database, DEFAULT_DB_ALIAS}
+            )
+            task_sessions.expire_all()
+            return READ_ONLY_TEXT if was_demoted else None
+    return None
