@@ -14,8 +14,9 @@ System checks: what can be seen to be wrong before anything runs.
     W002  another app's ``runworker`` command hides ours
     W003  the broker is not one for which confirmations and order are promised
     W004  the jobs' database has several hosts, and connections may go to a standby
+    W005  a module has a schedule, and workers do not import it
 
-Django's own check of TASKS asks each backend, which calls `check_backend`. E008 and W002 are registered here.
+Django's own check of TASKS asks each backend, which calls `check_backend`. E008, W002 and W005 are registered here.
 """
 
 from collections.abc import Iterable
@@ -29,6 +30,7 @@ from django.db import connections, router
 from django.utils.connection import ConnectionDoesNotExist
 
 from .conf import MAX_QUEUE_NAME_LENGTH, Options, is_queue_name, problems, tenant_apps
+from .discovery import dormant_schedule_modules
 from .statements.database import may_reach_standby
 
 PREFIX = "django_pgqueue"
@@ -204,4 +206,12 @@ def check_app_is_shared(app_configs: Any = None, **kwargs: Any) -> Iterable[Chec
             f"{PREFIX} is in TENANT_APPS, so jobs would be enqueued in the schemas of tenants, where no worker looks.",
             hint="List it in SHARED_APPS only.",
             id=f"{PREFIX}.E008",
+        )
+
+
+@register
+def check_schedules_are_imported(app_configs: Any = None, **kwargs: Any) -> Iterable[CheckMessage]:
+    for name, advice in dormant_schedule_modules(are_imported=False).items():
+        yield Warning(
+            f"The schedules in {name} do not run: workers do not import it.", hint=advice, id=f"{PREFIX}.W005"
         )

@@ -49,6 +49,7 @@ FIRST_TICK = datetime(2001, 1, 1, tzinfo=UTC)  # of every interval: a midnight, 
 MAX_EVERY_SECONDS = 366 * 24 * 3600
 MAX_EXPRESSION_LENGTH = 255
 MAX_ARGUMENT_LENGTH = 255
+SEARCHED_YEARS = 50  # as in cronsim
 
 
 class Missed(models.TextChoices):
@@ -101,17 +102,12 @@ class Timing(NamedTuple):
             step = timedelta(seconds=self.every_seconds)
             return FIRST_TICK + ((moment - FIRST_TICK) // step + 1) * step
         try:
-            ticks = CronSim(self._cron, moment.astimezone(_zone(self.time_zone)))
-        except CronSimError as error:
+            tick = _next_cron_tick(self._cron, _zone(self.time_zone), moment.astimezone(UTC))
+        except (CronSimError, OverflowError) as error:
             raise ValueError(f"{self.expression!r} never happens or cannot be read: {error}.") from None
-        for tick in ticks:
-            real = tick.astimezone(UTC).astimezone(tick.tzinfo)
-            # cronsim returns two kinds of ticks too many. In the hour that clocks repeat it begins with those of the
-            # first run, which are over. And where clocks skip midnight, "*" for the minute lets a day begin at 00:00
-            # all the same.
-            if real > moment and (real.hour == tick.hour or real.hour in ticks.hours):
-                return real.astimezone(UTC)
-        raise ValueError(f"{self.expression!r} does not happen in the next 50 years.")
+        if tick is None:
+            raise ValueError(f"{self.expression!r} does not happen in the next {SEARCHED_YEARS} years.")
+        return tick
 
     def upcoming(self, moment: datetime, count: int) -> list[datetime]:
         """Return the next *count* ticks after *moment*."""
@@ -157,6 +153,35 @@ class Timing(NamedTuple):
         while True:
             moment = self.next(moment)
             yield moment
+
+
+def _next_cron_tick(expression: str, zone: tzinfo, after: datetime) -> datetime | None:
+    """
+    Return the first tick of *expression* in *zone* that is later than *after*; both are in UTC.
+
+    cronsim gets wall-clock times only. Given a time zone, it assumes that clocks change on the hour and by an hour,
+    and elsewhere loses ticks or never returns.
+    """
+    # As in Debian's cron: a fixed time comes once a day, and with a wildcard every real time counts.
+    is_fixed = not any(field.startswith("*") for field in expression.split()[:2])
+    start = after.astimezone(zone).replace(tzinfo=None)
+    start -= _instants(start, zone)[-1] - after  # in a period that clocks will repeat, earlier times come again
+    found: list[datetime] = []
+    for wall in CronSim(expression, start):
+        if wall.year > start.year + SEARCHED_YEARS:  # clocks skip every match
+            break
+        while not (instants := _instants(wall, zone)) and is_fixed:
+            wall += timedelta(minutes=1)
+        found += [instant for instant in instants[: 1 if is_fixed else 2] if instant > after]
+        if instants and instants[0] > after:
+            break
+    return min(found, default=None)
+
+
+def _instants(wall: datetime, zone: tzinfo) -> list[datetime]:
+    """Return the first and the last time, in UTC, at which clocks in *zone* show *wall*; none if they skip it."""
+    first, last = (wall.replace(tzinfo=zone, fold=fold).astimezone(UTC) for fold in (0, 1))
+    return [first, last] if first <= last else []
 
 
 def _interval_in_words(seconds: int) -> str:

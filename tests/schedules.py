@@ -6,7 +6,7 @@ from datetime import timedelta
 from django_pgqueue import schedule
 from django_pgqueue.models import Job, Schedule, ScheduleProgress
 from django_pgqueue.schedules import declared
-from django_pgqueue.statements.schedules import declare
+from django_pgqueue.statements.declarations import declare
 from django_pgqueue.statements.upkeep import WorkerReport, forget_worker, report_worker
 from django_pgqueue.worker.supervisor.scheduler import Scheduler
 

@@ -6,9 +6,11 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
+from django_pgqueue import registry
 from django_pgqueue.models import Declaration, Job, Schedule, ScheduleProgress
 from django_pgqueue.worker.child import declarer
 
+from .app import tasks
 from .app.tasks import add, confirm_order
 from .helpers import InThread, here, second_connection, sql, wait_until, worker_config
 from .schedules import MINUTE, RARELY, SchedulingWorker, definition, jobs, make_schedule, make_tick, progress
@@ -226,7 +228,7 @@ def test_a_worker_that_comes_back_from_the_dead_does_not_serve_what_was_replaced
     new.work()
     make_tick("report")
 
-    old.scheduler._serve()
+    old.scheduler._serve(old.scheduler._served)
 
     assert not jobs().exists()
     new.work()
@@ -584,5 +586,76 @@ def test_a_child_waits_for_hanging_imports_a_while_and_then_runs_jobs(monkeypatc
 
     assert "still being imported" in caplog.text
     goes_on.set()
+    hanging.stop()
     hanging.join()
     assert [each.worker for each in Declaration.objects.all()] == ["a"]
+
+
+# ---- a renamed function
+
+OLD_NAME, NEW_NAME = "tests.app.tasks.former", tasks.nothing.module_path
+
+
+@pytest.fixture
+def releases(monkeypatch):
+    """The declarations before and after a rename that has kept the old name."""
+    monkeypatch.setattr(tasks, "former", tasks.nothing, raising=False)
+    monkeypatch.setattr(registry, "_found", {})
+    after = {NEW_NAME: definition()}
+    declarer.add_former_names(after, [OLD_NAME, "tests.app.tasks.deleted"])
+    return {OLD_NAME: {**definition(), "task_path": OLD_NAME, "fingerprint": "old"}}, after
+
+
+def in_force():
+    return dict(Schedule.objects.filter(retired_at=None).values_list("name", "is_enabled"))
+
+
+@pytest.mark.parametrize("is_enabled", [True, False])
+def test_a_renamed_schedule_takes_over_with_the_state_and_the_next_tick_of_the_old(worker, releases, is_enabled):
+    old, new = worker("old", declares=releases[0]), worker("new", declares=releases[1])
+    old.work()
+    Schedule.objects.get().switch(on=is_enabled)
+    new.work()
+    assert in_force() == {OLD_NAME: is_enabled}
+
+    old.leave()
+    make_tick(OLD_NAME)
+    new.work()
+
+    assert in_force() == {NEW_NAME: is_enabled}
+    assert [job.task_path for job in jobs()] == [NEW_NAME] * is_enabled
+
+
+def test_the_rollback_of_a_rename_never_has_both_schedules_in_force(worker, releases):
+    old, new = worker("old", declares=releases[0]), worker("new", declares=releases[1])
+    old.work()
+    old.leave()
+    new.work()
+
+    back = worker("back", declares=releases[0])
+    back.work()
+    assert in_force() == {NEW_NAME: True}
+
+    new.leave()
+    back.work()
+    assert in_force() == {OLD_NAME: True}
+
+
+def test_the_rows_read_for_a_due_schedule_do_not_grow_with_their_number(worker):
+    count = 2_000
+    serving = worker(declares=dict.fromkeys(map(str, range(count)), definition()))
+    serving.work()
+    ScheduleProgress.objects.update(next_at=make_tick("0"))
+
+    def rows_read():
+        here("SELECT pg_stat_force_next_flush()")
+        sql(serving.session.connection, "SELECT pg_stat_force_next_flush()")
+        return here(
+            "SELECT sum(seq_tup_read + idx_tup_fetch) FROM pg_stat_user_tables WHERE relname ~ 'pgqueue_schedule'"
+        )[0][0]
+
+    before = rows_read()
+    serving.work()
+
+    assert jobs().count() == count
+    assert rows_read() - before < 20 * count

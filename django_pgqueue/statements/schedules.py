@@ -1,5 +1,5 @@
 """
-Schedules: what workers declare, which definitions are in force, and the ticks that are due.
+Schedules: which definitions are in force, and the ticks that are due.
 
 Definitions and progress are in two tables, because a form that was open for an hour would write an old moment of the
 next run back. A worker first locks the progress of a schedule. Then it reads the definition in a second statement,
@@ -16,28 +16,6 @@ from typing import Any, NamedTuple
 from ..conf import Notify
 from .bell import RING, ring_for
 from .database import Connection, change, fetch
-
-# `forgotten` removes the rows of workers that were killed. Their names are gone from the table of workers after a day.
-DECLARE_SQL = """
-WITH forgotten AS (
-    DELETE FROM django_pgqueue_declaration
-     WHERE declared_at < clock_timestamp() - interval '7 days'
-       AND worker <> %(worker)s
-       AND worker <> ALL(ARRAY(SELECT name FROM django_pgqueue_worker))
-)
-INSERT INTO django_pgqueue_declaration AS old (worker, definitions, is_complete, declared_at)
-VALUES (%(worker)s, %(definitions)s::jsonb, %(is_complete)s, clock_timestamp())
-    ON CONFLICT (worker) DO UPDATE
-          SET definitions = EXCLUDED.definitions,
-              is_complete = EXCLUDED.is_complete,
-              declared_at = EXCLUDED.declared_at
-        WHERE %(replace)s
-          AND (old.definitions <> EXCLUDED.definitions OR old.is_complete <> EXCLUDED.is_complete)
-"""
-
-FORGET_SQL = """
-DELETE FROM django_pgqueue_declaration WHERE worker = %(worker)s
-"""
 
 # Runs once a second, so it must be cheap. The first column changes with every definition, the second when a worker
 # starts, ends or declares something else.
@@ -69,15 +47,6 @@ SELECT schedule.id, name, fingerprint, is_enabled AND retired_at IS NULL, retire
  WHERE backend = %(backend)s
 """
 
-DECLARED_SQL = """
-SELECT worker = %(worker)s, is_complete, COALESCE(definition.key, ''), definition.value ->> 'fingerprint'
-  FROM django_pgqueue_declaration
-  JOIN django_pgqueue_worker ON name = worker
-  LEFT JOIN LATERAL jsonb_each(definitions) AS definition ON true
- WHERE backend = %(backend)s
-   AND (worker = %(worker)s OR seen_at > clock_timestamp() - make_interval(secs => %(seen_within)s::float8))
-"""
-
 # One worker at a time changes which definitions are in force.
 TRY_LOCK_SQL = """
 SELECT pg_try_advisory_xact_lock('django_pgqueue_schedule'::regclass::oid::int, 0)
@@ -91,13 +60,24 @@ SELECT schedule_id
    FOR NO KEY UPDATE
 """
 
-# An existing row keeps its `is_enabled`, so that a schedule which people have switched off stays off.
+# An existing row keeps its `is_enabled`, so that a schedule which people have switched off stays off. A renamed
+# schedule takes it from its predecessor.
 ADOPT_SQL = """
 INSERT INTO django_pgqueue_schedule (
     backend, name, fingerprint, task_path, args, kwargs, queue_name, priority, max_attempts,
     expression, every_seconds, time_zone, tick_argument, missed, overlap, keys, is_enabled, changed_at
 )
-SELECT %(backend)s, declared.key, definition.*, true, clock_timestamp()
+SELECT %(backend)s::text, declared.key, definition.*,
+       COALESCE(
+           (
+               SELECT is_enabled
+                 FROM django_pgqueue_schedule
+                WHERE backend = %(backend)s AND name = COALESCE(%(predecessors)s::jsonb ->> declared.key, declared.key)
+                  FOR NO KEY UPDATE
+           ),
+           true
+       ),
+       clock_timestamp()
   FROM django_pgqueue_declaration
  CROSS JOIN LATERAL jsonb_each(definitions) AS declared
  CROSS JOIN LATERAL jsonb_to_record(declared.value) AS definition(
@@ -122,6 +102,7 @@ SELECT %(backend)s, declared.key, definition.*, true, clock_timestamp()
               missed = EXCLUDED.missed,
               overlap = EXCLUDED.overlap,
               keys = EXCLUDED.keys,
+              is_enabled = EXCLUDED.is_enabled,
               changed_at = EXCLUDED.changed_at,
               retired_at = NULL
 RETURNING id, name, is_enabled, changed_at, expression, every_seconds, time_zone
@@ -147,6 +128,14 @@ SELECT schedule_id, planned_for, next_at, problem
               problem = EXCLUDED.problem
 """
 
+BACKLOG_SQL = """
+SELECT schedule_id
+  FROM django_pgqueue_scheduleprogress
+ WHERE schedule_id = ANY(%(ids)s::bigint[])
+   AND next_at <= clock_timestamp()
+ ORDER BY next_at
+"""
+
 # SKIP LOCKED passes over schedules that another worker is serving.
 LOCK_DUE_SQL = """
 SELECT schedule_id
@@ -165,6 +154,7 @@ SELECT schedule.id, name, fingerprint, expression, every_seconds, time_zone, mis
   FROM django_pgqueue_schedule AS schedule
   JOIN django_pgqueue_scheduleprogress ON schedule_id = schedule.id
  WHERE schedule.id = ANY(%(ids)s::bigint[])
+   AND schedule_id = ANY(%(ids)s::bigint[])  -- or a merge join would read the whole index for each batch
    AND planned_for = changed_at
 """
 
@@ -180,6 +170,7 @@ WITH tick AS MATERIALIZED (
                schedule_id bigint, at timestamptz, label text, makes_job bool, following timestamptz, problem text
            )
       JOIN django_pgqueue_schedule AS schedule ON schedule.id = schedule_id
+     WHERE schedule.id = ANY(%(ids)s::bigint[])
 ), inserted AS (
     INSERT INTO django_pgqueue_job (
         backend, queue_name, task_path, args, kwargs, status, priority, job_key,
@@ -213,6 +204,7 @@ UPDATE django_pgqueue_scheduleprogress AS progress
   FROM tick
   LEFT JOIN inserted USING (task_path, job_key)
  WHERE progress.schedule_id = tick.schedule_id
+   AND progress.schedule_id = ANY(%(ids)s::bigint[])
 RETURNING tick.name, inserted.id, tick.makes_job, (SELECT count(*) FROM rung)
 """
 
@@ -247,18 +239,6 @@ class Standing(NamedTuple):
     planned_for: datetime | None
     next_at: datetime | None
     last_at: datetime | None
-
-
-class Declarations(NamedTuple):
-    """
-    What live workers declare: names and fingerprints. *own* is this worker's part, ``None`` until it has one.
-
-    *is_complete* is false if a module with schedules could not be imported here.
-    """
-
-    all: set[tuple[str, str]]
-    own: dict[str, str] | None
-    is_complete: bool
 
 
 class Adopted(NamedTuple):
@@ -315,29 +295,6 @@ class Served(NamedTuple):
     makes_job: bool
 
 
-def declare(
-    connection: Connection,
-    worker: str,
-    definitions: dict[str, dict[str, Any]],
-    *,
-    is_complete: bool,
-    replace: bool = True,
-) -> None:
-    """Write which schedules the code of *worker* has, by name. Without *replace*, an existing declaration stays."""
-    parameters = {
-        "worker": worker,
-        "definitions": json.dumps(definitions),
-        "is_complete": is_complete,
-        "replace": replace,
-    }
-    change(connection, DECLARE_SQL, parameters)
-
-
-def forget(connection: Connection, worker: str) -> None:
-    """Remove what *worker*, which ends, has declared."""
-    change(connection, FORGET_SQL, {"worker": worker})
-
-
 def look(connection: Connection, backend: str, ids: Sequence[int], seen_within: float) -> Look:
     """Return whether anything has changed, and when the first of the schedules with *ids* is due."""
     parameters = {"backend": backend, "ids": list(ids), "seen_within": seen_within}
@@ -350,17 +307,6 @@ def standing(connection: Connection, backend: str) -> list[Standing]:
     return [Standing(*map(_in_utc, row)) for row in fetch(connection, STANDING_SQL, {"backend": backend})]
 
 
-def declarations(connection: Connection, backend: str, worker: str, seen_within: float) -> Declarations:
-    """Return what the workers of *backend* declare that were seen in the last *seen_within* seconds, and *worker*."""
-    rows = fetch(connection, DECLARED_SQL, {"backend": backend, "worker": worker, "seen_within": seen_within})
-    own = [row for row in rows if row[0]]
-    return Declarations(
-        all={(name, fingerprint) for _, _, name, fingerprint in rows if name},
-        own={name: fingerprint for _, _, name, fingerprint in own if name} if own else None,
-        is_complete=all(is_complete for _, is_complete, _, _ in own),
-    )
-
-
 def try_lock(connection: Connection) -> bool:
     """Whether this transaction may change which definitions are in force."""
     return fetch(connection, TRY_LOCK_SQL, {})[0][0]
@@ -371,9 +317,11 @@ def lock_progress(connection: Connection, ids: Sequence[int]) -> None:
     fetch(connection, LOCK_PROGRESS_SQL, {"ids": list(ids)})
 
 
-def adopt(connection: Connection, backend: str, worker: str, names: Sequence[str]) -> list[Adopted]:
-    """Let what *worker* declares under *names* be in force."""
-    parameters = {"backend": backend, "worker": worker, "names": list(names)}
+def adopt(
+    connection: Connection, backend: str, worker: str, names: Sequence[str], predecessors: dict[str, str]
+) -> list[Adopted]:
+    """Let what *worker* declares under *names* be in force. *predecessors* has the former names of some."""
+    parameters = {"backend": backend, "worker": worker, "names": list(names), "predecessors": json.dumps(predecessors)}
     return [Adopted(*map(_in_utc, row)) for row in fetch(connection, ADOPT_SQL, parameters)]
 
 
@@ -385,6 +333,11 @@ def retire(connection: Connection, ids: Sequence[int]) -> None:
 def plan(connection: Connection, plans: Sequence[Plan]) -> None:
     """Write when schedules tick next."""
     change(connection, PLAN_SQL, {"plans": _documents(plans)})
+
+
+def backlog(connection: Connection, ids: Sequence[int]) -> list[int]:
+    """Return those of *ids* whose schedules are due, the longest due first."""
+    return [schedule_id for (schedule_id,) in fetch(connection, BACKLOG_SQL, {"ids": list(ids)})]
 
 
 def lock_due(connection: Connection, ids: Sequence[int], limit: int) -> list[int]:
@@ -399,7 +352,8 @@ def due(connection: Connection, ids: Sequence[int]) -> list[Due]:
 
 def serve(connection: Connection, ticks: Sequence[Tick], notify: Notify) -> list[Served]:
     """Make the jobs of *ticks*, one at most for each schedule, and write when these tick next."""
-    rows = fetch(connection, SERVE_SQL, {"ticks": _documents(ticks), "notify": notify})
+    ids = [tick.schedule_id for tick in ticks]
+    rows = fetch(connection, SERVE_SQL, {"ids": ids, "ticks": _documents(ticks), "notify": notify})
     return [Served(name, job_id, makes_job) for name, job_id, makes_job, _ in rows]
 
 

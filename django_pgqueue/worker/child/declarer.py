@@ -9,6 +9,8 @@ time, and then Python may give one of two threads a module that is only half loa
 import logging
 import os
 import threading
+from collections.abc import Iterable
+from contextlib import suppress
 from typing import Any
 
 import psycopg
@@ -16,9 +18,9 @@ import psycopg
 from ... import registry
 from ...compat import InvalidTask, task_backends
 from ...conf import Options
-from ...discovery import import_task_modules
+from ...discovery import dormant_schedule_modules, import_task_modules
 from ...schedules import declared
-from ...statements.schedules import declare
+from ...statements.declarations import declare, named_after_tasks
 from ..config import WorkerConfig
 from ..connection import Session
 from ..steady import SteadyThread
@@ -38,6 +40,12 @@ class Declarer(SteadyThread):
         self._worker = worker
         self._has_imported = threading.Event()
         self._is_due = threading.Event()
+        self._is_stopping = False
+
+    def stop(self) -> None:
+        """Have the thread end after the import or write that is in progress."""
+        self._is_stopping = True
+        self._is_due.set()
 
     def repeat(self) -> None:
         """Write the declaration again if it is missing: a failover may have lost it. From any thread."""
@@ -54,14 +62,21 @@ class Declarer(SteadyThread):
 
     def work(self) -> None:
         is_complete = import_task_modules()
-        self._has_imported.set()
-        definitions = definitions_of(self._config.backend)
+        try:  # before any job runs, which may import a dormant module
+            definitions = definitions_of(self._config.backend)
+            for name, advice in dormant_schedule_modules(are_imported=True).items() if is_complete else ():
+                logger.warning("The schedules in %s do not run: workers do not import it. %s", name, advice)
+        finally:
+            self._has_imported.set()
         session = Session(self._config.database, f"pgqueue declarer {os.getpid()}")
         has_declared = False
         while True:
             self._is_due.clear()
             pause: float | None = TRY_AGAIN_SECONDS
             try:
+                with session.single() as connection:
+                    existing = named_after_tasks(connection, self._config.backend)
+                add_former_names(definitions, existing)
                 with session.round() as connection:
                     # A repetition must not replace what a newer child has declared.
                     declare(connection, self._worker, definitions, is_complete=is_complete, replace=not has_declared)
@@ -70,7 +85,10 @@ class Declarer(SteadyThread):
                 logger.debug("Schedules could not be declared: %s", error)
             finally:
                 session.close()
-            self._is_due.wait(pause)
+            if not self._is_stopping:
+                self._is_due.wait(pause)
+            if self._is_stopping:
+                return
 
 
 def definitions_of(backend: str) -> dict[str, dict[str, Any]]:
@@ -87,3 +105,13 @@ def definitions_of(backend: str) -> dict[str, dict[str, Any]]:
         else:
             definitions[each.name] = each.definition(max_attempts)
     return definitions
+
+
+def add_former_names(definitions: dict[str, dict[str, Any]], existing: Iterable[str]) -> None:
+    """Note in *definitions* which *existing* schedules are named after a path that now leads to a renamed task."""
+    former: dict[str, list[str]] = {}
+    for name in sorted(set(existing) - definitions.keys()) if definitions else ():
+        with suppress(registry.UnknownTask):
+            former.setdefault(registry.find(name).module_path, []).append(name)
+    for name in former.keys() & definitions.keys():
+        definitions[name]["former_names"] = former[name]

@@ -116,7 +116,9 @@ def _serve(orders: TextIO) -> int:
     gc.collect()
     gc.freeze()
     os.write(told.voice, STARTED)
-    return loop.run()
+    code = loop.run()
+    declarer.stop()
+    return code
 
 
 def _restore_python_path(before: str | None) -> None:

@@ -9,6 +9,7 @@ or if a person has created the schedule. Workers keep the rows up to date as fol
 
     the code has a schedule without a row         its row is inserted
     the row has another definition than the code  it is replaced once no live worker declares that definition
+    the function of a schedule was renamed        the new name takes over once no live worker declares the old one
     no live worker declares the schedule          it retires, if this worker could import all modules with tasks
 
 This process runs no code of the project. Its children write to the database what the code declares.
@@ -27,7 +28,8 @@ from ...schedules import Missed, Timing, first_tick_of_successor
 from ...statements import schedules
 from ...statements.careful import Refused, savepoint, write_carefully
 from ...statements.database import Connection, is_lock_conflict, is_right_missing, is_schema_missing
-from ...statements.schedules import Adopted, Declarations, Due, Look, Plan, Served, Standing, Tick
+from ...statements.declarations import Declarations, forget_declaration, read_declarations
+from ...statements.schedules import Adopted, Due, Look, Plan, Served, Standing, Tick
 from ..config import WorkerConfig
 from ..connection import Session
 from ..outages import describe
@@ -48,12 +50,13 @@ ALL_WITHIN = timedelta(days=1)  # how far back missed="all" goes
 class Changes(NamedTuple):
     """
     What a worker has to write: the names of the definitions to adopt from its code, the schedules that retire, and
-    those whose next tick has to be planned.
+    those whose next tick has to be planned. *predecessors* has the schedule that a renamed one continues, by name.
     """
 
     adopted: list[str]
     retired: list[Standing]
     planned: list[Standing]
+    predecessors: dict[str, Standing]
 
     def __bool__(self) -> bool:
         return any(self)
@@ -70,6 +73,7 @@ class Scheduler:
         self._has_declared = False  # whether a child has imported all tasks
         self._declared: dict[str, str] = {}  # the fingerprints of the schedules in this worker's code, by name
         self._served: list[int] = []  # ids of the schedules that it serves
+        self._backlog: list[int] = []  # those of them that were due at the last poll, and that it has not tried since
         self._serve_at_once = SERVED_AT_ONCE
         self._busy_until: dict[int, float] = {}  # monotonic; schedules whose jobs cannot be inserted before, by id
         self._namesakes: set[str] = set()  # names that are in the log already, see `_state`
@@ -93,11 +97,13 @@ class Scheduler:
         """Remove the worker's declaration, because the worker ends."""
         try:
             with self._session.round() as connection:
-                schedules.forget(connection, self._name)
+                forget_declaration(connection, self._name)
         except psycopg.Error as error:
             logger.debug("What the worker has declared could not be removed: %s", error)
 
     def _turn(self) -> float:
+        if self._backlog:  # a poll reads every schedule, so there is none between batches
+            return self._serve_backlog()
         with self._session.single() as connection:
             look = schedules.look(connection, self._config.backend, self._served, LIVE_WITHIN_SECONDS)
         if self._has_warned:
@@ -106,7 +112,11 @@ class Scheduler:
         if look.signs != self._signs:
             return self._reconcile(look)
         if look.due_in is not None and look.due_in <= 0:
-            return 0.0 if self._serve() else BUSY_PAUSE_SECONDS
+            now = time.monotonic()
+            ids = [schedule_id for schedule_id in self._served if self._busy_until.get(schedule_id, 0.0) <= now]
+            with self._session.single() as connection:
+                self._backlog = schedules.backlog(connection, ids)
+            return self._serve_backlog()
         pause = IDLE_LOOK_SECONDS if self._has_declared and not look.has_schedules else LOOK_SECONDS
         return pause if look.due_in is None else min(look.due_in, pause)
 
@@ -137,7 +147,7 @@ class Scheduler:
 
     def _state(self, connection: Connection) -> tuple[list[Standing], Declarations]:
         backend = self._config.backend
-        declarations = schedules.declarations(connection, backend, self._name, LIVE_WITHIN_SECONDS)
+        declarations = read_declarations(connection, backend, self._name, LIVE_WITHIN_SECONDS)
         standing = schedules.standing(connection, backend)
         for each in standing:
             if each.fingerprint is None and each.name in (declarations.own or {}) and each.name not in self._namesakes:
@@ -152,9 +162,10 @@ class Scheduler:
         return fingerprint is None or self._declared.get(name) == fingerprint
 
     def _write(self, connection: Connection, standing: list[Standing], changes: Changes) -> None:
-        before = {each.name: each for each in standing}
+        before = {each.name: each for each in standing} | changes.predecessors
+        former_names = {name: each.name for name, each in changes.predecessors.items()}
         schedules.retire(connection, [each.id for each in changes.retired])
-        adopted = schedules.adopt(connection, self._config.backend, self._name, changes.adopted)
+        adopted = schedules.adopt(connection, self._config.backend, self._name, changes.adopted, former_names)
         plans = [_plan(each, partial(_first_tick, each, before.get(each.name))) for each in adopted]
         plans += [_plan(each, partial(_timing(each).next, each.changed_at)) for each in changes.planned]
         schedules.plan(connection, plans)
@@ -168,11 +179,15 @@ class Scheduler:
 
     # ---- serving
 
-    def _serve(self) -> bool:
-        """Serve some of the ticks that are due. Return whether there were any that no other worker is serving."""
+    def _serve_backlog(self) -> float:
+        """Serve the next batch. Return the seconds until the next turn."""
+        batch = self._backlog[: self._serve_at_once]
+        del self._backlog[: len(batch)]
+        return 0.0 if self._serve(batch) or self._backlog else BUSY_PAUSE_SECONDS
+
+    def _serve(self, ids: list[int]) -> bool:
+        """Serve the ticks of the schedules *ids*. Return whether there were any that no other worker is serving."""
         served: list[Served] = []
-        now = time.monotonic()
-        ids = [schedule_id for schedule_id in self._served if self._busy_until.get(schedule_id, 0.0) <= now]
         with self._session.round() as connection:
             locked = schedules.lock_due(connection, ids, self._serve_at_once)
             due = [each for each in schedules.due(connection, locked) if self._serves(each.name, each.fingerprint)]
@@ -209,16 +224,32 @@ def changes_to(standing: Iterable[Standing], declarations: Declarations) -> Chan
     own = declarations.own or {}
     existing = {each.name: each for each in standing}
     names_of_all = {name for name, _ in declarations.all}
-    adopted = [name for name, fingerprint in own.items() if _is_free(existing.get(name), fingerprint, declarations)]
+    adopted = {name for name, fingerprint in own.items() if _is_free(existing.get(name), fingerprint, declarations)}
+    predecessors = _predecessors(existing, declarations)
+    adopted -= {name for name, each in predecessors.items() if not each.is_retired and each.name in names_of_all}
+    predecessors = {name: each for name, each in predecessors.items() if name in adopted}
+    replaced = {each.name for each in predecessors.values()}
     retired = [
         each
         for each in existing.values()
         if declarations.own is not None
-        and declarations.is_complete
+        and (declarations.is_complete or each.name in replaced)
         and not (each.fingerprint is None or each.is_retired or each.name in names_of_all)
     ]
     planned = [each for each in existing.values() if each.planned_for != each.changed_at and each.name not in adopted]
-    return Changes(adopted, retired, planned)
+    return Changes(sorted(adopted), retired, planned, predecessors)
+
+
+def _predecessors(existing: dict[str, Standing], declarations: Declarations) -> dict[str, Standing]:
+    """Return, for each schedule that is not in force, the one that it continues after a rename or its rollback."""
+    pairs = [
+        (name, existing[other])
+        for former, new in declarations.renames
+        for name, other in ((new, former), (former, new))
+        if other in existing and other not in (declarations.own or {})
+        if name not in existing or (existing[name].is_retired and not existing[other].is_retired)
+    ]
+    return dict(sorted(pairs, key=lambda pair: (not pair[1].is_retired, pair[1].changed_at)))  # the last one wins
 
 
 def _is_free(standing: Standing | None, fingerprint: str, declarations: Declarations) -> bool:
