@@ -7,7 +7,7 @@ can be found out again.
 """
 
 import logging
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
@@ -17,7 +17,7 @@ from django.db import connections, router
 
 from . import payload, registry, results, tracing
 from .checks import check_backend
-from .compat import BaseTaskBackend, Task, TaskResultDoesNotExist, is_heard, task_backends, task_enqueued
+from .compat import BaseTaskBackend, Task, TaskResultDoesNotExist, is_heard, loadable_backends, task_enqueued
 from .conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, Options, is_queue_name
 from .exceptions import JobKeyHeld
 from .keys import NO_KEYS, Keys, checked_key, keys_of
@@ -62,6 +62,11 @@ class PgQueueBackend(BaseTaskBackend):
         """The alias of the database that holds this backend's jobs."""
         return self.settings.database or router.db_for_write(self._job)
 
+    def uses_database(self, alias: str) -> bool:
+        """Whether this backend's jobs are in *alias*. Other backends ask this, so a wrong option does not raise."""
+        named = self.options.get("DATABASE") if isinstance(self.options, Mapping) else None
+        return (named or router.db_for_write(self._job)) == alias
+
     @property
     def jobs(self) -> "JobManager":
         """The manager of jobs, bound to this backend's database."""
@@ -79,7 +84,7 @@ class PgQueueBackend(BaseTaskBackend):
 
     def neighbours(self) -> "list[PgQueueBackend]":
         """Our other backends whose jobs are in the same database."""
-        return [other for other in self._others() if other.database == self.database]
+        return [other for other in self._others() if other.uses_database(self.database)]
 
     def _others(self) -> "list[PgQueueBackend]":
         return [other for other in our_backends() if other.alias != self.alias]
@@ -225,7 +230,7 @@ class PgQueueBackend(BaseTaskBackend):
 
 def our_backends() -> list[PgQueueBackend]:
     """Return the backends in TASKS that are a `PgQueueBackend`."""
-    return [backend for backend in task_backends.all() if isinstance(backend, PgQueueBackend)]
+    return [backend for backend in loadable_backends() if isinstance(backend, PgQueueBackend)]
 
 
 def _job_id(result_id: object) -> int:

@@ -4,7 +4,7 @@ Django's Tasks framework under one name: ``django.tasks`` where Django has it (6
 """
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING
@@ -124,3 +124,13 @@ def load_framework() -> None:
     """Import the framework's system check and signal receivers, in case nothing else has."""
     import_module(f"{_FRAMEWORK}.checks")
     import_module(f"{_FRAMEWORK}.signals")
+
+
+def loadable_backends() -> Iterator[BaseTaskBackend]:
+    """Yield the backends in TASKS. One that cannot be loaded is left out: it raises for those who use it."""
+    for alias in task_backends:
+        try:
+            backend = task_backends[alias]
+        except Exception:  # its module or its constructor may raise anything
+            continue
+        yield backend

@@ -7,6 +7,7 @@ An option is for what web processes and workers must agree on. What may differ b
 To add an option: a field of `Options`, with its meaning in the docstring, and a case in `_problem`.
 """
 
+import re
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
@@ -14,7 +15,7 @@ from datetime import UTC, datetime
 from difflib import get_close_matches
 from importlib.util import find_spec
 from typing import Any, Literal, get_args
-from urllib.parse import urlsplit
+from urllib.parse import parse_qsl, urlsplit
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -33,6 +34,18 @@ MAX_BROKER_NAME_BYTES = 255  # of an exchange, a topic or a header in AMQP
 MAX_ATTEMPTS_LIMIT = 2**31 - 2
 # One day inside of Python's calendar, so that these moments exist in every time zone.
 EARLIEST, LATEST = datetime(1, 1, 2, tzinfo=UTC), datetime(9999, 12, 30, tzinfo=UTC)
+
+# The query parameters with which kombu can connect to an AMQP broker, and a pattern for their values. It passes on most
+# values as strings, so a timeout raises TypeError, and "ssl=0" turns TLS on.
+AMQP_PARAMETERS = {
+    "heartbeat": r"\d+(\.\d+)?",
+    "login_method": "AMQPLAIN|EXTERNAL|GSSAPI|PLAIN",
+    "insist": ".+",
+    "ssl": "(?i:1|true|yes|on)",
+    "ssl_cert_reqs": "required|optional|none|CERT_REQUIRED|CERT_OPTIONAL|CERT_NONE",
+    **dict.fromkeys(["ssl_ca_certs", "ssl_certfile", "ssl_keyfile", "ssl_ciphers", "ssl_server_hostname"], ".+"),
+    **dict.fromkeys(["ssl_do_handshake_on_connect", "ssl_suppress_ragged_eofs"], ".+"),
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -127,6 +140,19 @@ def _broker_problem(url: str) -> str | None:
         )
     if "kombu" not in sys.modules and find_spec("kombu") is None:  # once imported, it has no spec to be found
         return "'BROKER_URL' needs kombu. Install this package with its extra [messages]."
+    return next(filter(None, map(_query_problem, url.split(";"))), None)
+
+
+def _query_problem(url: str) -> str | None:
+    parts = urlsplit(url)
+    query = dict(parse_qsl(parts.query)) if parts.scheme in ("amqp", "amqps", "pyamqp") else {}
+    for name, value in query.items():
+        if name not in AMQP_PARAMETERS:
+            return f"'BROKER_URL' cannot have the parameter {name!r:.80}. It may have {', '.join(AMQP_PARAMETERS)}."
+        if not re.fullmatch(AMQP_PARAMETERS[name], value):
+            return f"'BROKER_URL': kombu cannot use {value!r:.80} as the parameter {name!r}."
+        if name.startswith("ssl_") and "ssl" in query:
+            return f"'BROKER_URL' cannot have both 'ssl' and {name!r}. Use amqps:// instead of 'ssl'."
     return None
 
 
@@ -193,8 +219,13 @@ def notify_for_all() -> Notify:
     It is "never" if any backend in TASKS says so, because a transaction that notifies cannot take part in a two-phase
     commit.
     """
-    options = [backend.get("OPTIONS", {}) for backend in getattr(settings, "TASKS", {}).values()]
-    return "never" if any(values.get("NOTIFY") == "never" for values in options) else "asleep"
+    return "never" if "never" in option_values("NOTIFY") else "asleep"
+
+
+def option_values(name: str) -> list[Any]:
+    """Return the option *name* of every backend in TASKS, unchecked."""
+    options = [backend.get("OPTIONS") for backend in getattr(settings, "TASKS", {}).values()]
+    return [values.get(name) for values in options if isinstance(values, Mapping)]
 
 
 def has_settings_module() -> bool:

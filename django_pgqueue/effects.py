@@ -40,6 +40,7 @@ from .statements.database import (
     is_lock_conflict,
     is_read_only,
     is_refusal,
+    require_postgresql,
 )
 
 logger = logging.getLogger("django_pgqueue")
@@ -288,6 +289,7 @@ def _committing(alias: str, *, reconnect: bool = False) -> Iterator[Any]:
     if that is in a transaction, or was interrupted, or with *reconnect*, another one is opened.
     """
     connection = connections[alias]
+    require_postgresql(connection)
     if _is_in_test(connection):
         yield connection
         return

@@ -18,6 +18,7 @@ LONGEST_SECONDS = 1e9  # a job may have been available since '-infinity', for wh
 
 MAX_TASKS = 200  # in a row, each in one queue; a project may have a queue for each of its customers
 OTHERS = "(others)"  # the queue and the task of what does not fit
+IDLE_SECONDS = 8 * 86_400  # after this a task may lose its place in the totals; a weekly one keeps it
 
 Row = dict[str, Any]  # the counts of one task in one queue, as JSON has them
 
@@ -160,6 +161,52 @@ class Figures:
         """Add what `to_json` has written."""
         for row in json.loads(text):
             self.of(row["queue_name"], row["task_path"]).add(Counts.of([row]))
+
+
+class Totals:
+    """
+    Counts that only rise, of up to MAX_TASKS tasks and of OTHERS. *text* is what `to_json` has written.
+
+    Which task has its own entry depends only on the order and the times of the figures that were added.
+    """
+
+    def __init__(self, text: str = "[]") -> None:
+        self.counts: dict[tuple[str, str], Counts] = {}
+        self._seen_at: dict[tuple[str, str], float] = {}  # the longest idle first; without OTHERS
+        for row in json.loads(text):
+            self._add(row, row["seen_at"])
+
+    def add_json(self, text: str, at: float) -> None:
+        """Add `Figures` that were written *at* this time."""
+        # Known tasks first, so that none of them counts as idle.
+        for row in sorted(json.loads(text), key=lambda row: (row["queue_name"], row["task_path"]) not in self.counts):
+            self._add(row, at)
+
+    def to_json(self) -> str:
+        keys = [*self._seen_at, *self.counts.keys() - self._seen_at.keys()]
+        return json.dumps([{**_as_row(key, self.counts[key]), "seen_at": self._seen_at.get(key, 0)} for key in keys])
+
+    def _add(self, row: Row, at: float) -> None:
+        key = row["queue_name"], row["task_path"]
+        if key in self._seen_at or (key != (OTHERS, OTHERS) and self._make_room(key, at)):
+            self._seen_at.pop(key, None)
+            self._seen_at[key] = at
+        else:
+            key = OTHERS, OTHERS
+        self.counts.setdefault(key, Counts()).add(Counts.of([row]))
+
+    def _make_room(self, new: tuple[str, str], at: float) -> bool:
+        if len(self._seen_at) < MAX_TASKS:
+            return True
+        idle = next(iter(self._seen_at))
+        if self._seen_at[idle] > at - IDLE_SECONDS:
+            return False
+        del self._seen_at[idle]
+        waited = self.counts.pop(idle).waited
+        # Waiting times are reported as one sum for each queue, which must not fall.
+        if heir := next((key for key in (*self._seen_at, new) if key[0] == idle[0]), None):
+            self.counts.setdefault(heir, Counts()).waited.add(waited)
+        return True
 
 
 def _as_row(key: tuple[str, str], counts: Counts) -> Row:

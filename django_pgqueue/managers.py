@@ -22,8 +22,8 @@ from django.db import connections, models, router, transaction
 from django.db.utils import IntegrityError, OperationalError
 
 from . import stats
-from .compat import task_backends
-from .conf import Notify
+from .compat import loadable_backends
+from .conf import Notify, option_values
 from .exceptions import JobBusy, JobKeyHeld
 from .figures import Figures
 from .keys import Keys
@@ -319,9 +319,7 @@ class JobManager(models.Manager.from_queryset(JobQuerySet)):  # type: ignore[mis
 
     def _queue_names(self) -> set[str]:
         """Return the queues that TASKS names for this database."""
-        backends: Iterable[Any] = task_backends.all()
-        ours = (backend for backend in backends if hasattr(type(backend), "jobs") and backend.database == self._alias)
-        return {name for backend in ours for name in backend.queues}
+        return {name for backend in _our_backends() if backend.uses_database(self._alias) for name in backend.queues}
 
     def change_one(self, verb: people.Verb, job_id: int) -> Changed:
         """
@@ -365,13 +363,25 @@ class JobManager(models.Manager.from_queryset(JobQuerySet)):  # type: ignore[mis
 
 def database_option() -> str | None:
     """Return the option DATABASE of the first PgQueueBackend in TASKS, ``None`` if the router decides."""
-    backends: Iterable[Any] = task_backends.all()
-    return next((backend.settings.database for backend in backends if hasattr(type(backend), "jobs")), None)
+    return next((backend.settings.database for backend in _our_backends()), None)
+
+
+def _our_backends() -> Iterator[Any]:
+    return (backend for backend in loadable_backends() if hasattr(type(backend), "jobs"))
 
 
 def jobs_database(job_class: type[models.Model]) -> str:
     """Return the alias of the database to which jobs are written if nobody has named another."""
     return database_option() or router.db_for_write(job_class)
+
+
+def database_of(row: models.Model) -> str:
+    """Return the alias to which *row* is written. It may have been read from a replica."""
+    if row._state.db is None:
+        return jobs_database(type(row))
+    if row._state.adding or row._state.db in option_values("DATABASE"):
+        return row._state.db
+    return router.db_for_write(type(row), instance=row)
 
 
 @contextmanager

@@ -1,8 +1,7 @@
 """
 The stats as metrics for Prometheus, in the words of ``prometheus-client``.
 
-Counters and histograms begin anew at midnight, UTC. To Prometheus that looks like the restart of a process, with which
-its functions reckon. The alternative would be a sum over all time, which somebody would have to keep.
+Counters and histograms are running totals; see `statements.totals`.
 
 Labels have a bound, because a project may have a queue for each of its customers.
 """
@@ -12,11 +11,12 @@ from collections.abc import Iterable, Iterator
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
-from .figures import BOUNDS, MAX_TASKS, OTHERS, Figures, Histogram
+from .figures import BOUNDS, MAX_TASKS, Counts, Histogram
 from .managers import jobs_database
-from .models import Job
+from .models import Job, Schedule
 from .problems import reading
-from .stats import QueueStats
+from .statements import totals
+from .stats import QueueStats, empty_queue
 
 MAX_QUEUES = 200
 
@@ -43,23 +43,23 @@ class StatsCollector:
     """
 
     def collect(self) -> Iterator[Metric]:
-        with reading(jobs_database(Job)):
-            queues, counted = Job.objects.stats().queues, Job.objects.counted_today()
+        alias = jobs_database(Job)
+        with reading(alias) as connection:
+            # Without any queue the gauges would be absent, which alerts take for a page that does not answer.
+            queues = Job.objects.stats().queues or [empty_queue(connection, "default")]
+            counted = totals.read(connection).counts
+            # increase() misses the first value of a series, so those of scheduled tasks begin at zero.
+            schedules = Schedule.objects.using(alias).filter(retired_at=None).order_by("queue_name", "task_path")
+            for labels in schedules.values_list("queue_name", "task_path").distinct()[:MAX_TASKS]:
+                if len(counted) < MAX_TASKS:
+                    counted.setdefault(labels, Counts())
         yield from _gauges(sorted(queues, key=_urgency)[:MAX_QUEUES])
-        yield from _counted(_bounded(counted))
+        yield from _counted(counted)
 
 
 def _urgency(queue: QueueStats) -> tuple[bool, bool, float]:
     """Sort the queues first that alerts are about."""
     return not queue.has_outage, not queue.failed, -(queue.oldest_seconds or 0)
-
-
-def _bounded(figures: Figures) -> Figures:
-    """Let the first tasks of the day keep their labels. The busiest would change, and then counters would fall."""
-    bounded = Figures()
-    for place, (labels, counts) in enumerate(figures):
-        bounded.of(*labels if place < MAX_TASKS else (OTHERS, OTHERS)).add(counts)
-    return bounded
 
 
 def _gauges(queues: Iterable[QueueStats]) -> Iterator[Metric]:
@@ -79,7 +79,7 @@ def _gauges(queues: Iterable[QueueStats]) -> Iterator[Metric]:
     yield last
 
 
-def _counted(figures: Figures) -> Iterator[Metric]:
+def _counted(counted: dict[tuple[str, str], Counts]) -> Iterator[Metric]:
     attempts = CounterMetricFamily(
         "pgqueue_attempts",
         "Attempts that have ended: done, retried later, or failed for good.",
@@ -90,13 +90,14 @@ def _counted(figures: Figures) -> Iterator[Metric]:
         "pgqueue_wait_duration_seconds", "How long jobs could have run before an attempt began.", labels=["queue"]
     )
     by_queue: dict[str, Histogram] = defaultdict(Histogram)
-    for (queue_name, task_path), counts in figures:
+    # Sums are rounded as they are stored. Otherwise their last digit could fall, which Prometheus takes for a reset.
+    for (queue_name, task_path), counts in sorted(counted.items()):
         for outcome in ("done", "retried", "failed"):
             attempts.add_metric([queue_name, task_path, outcome], getattr(counts, outcome))
-        ran.add_metric([queue_name, task_path], _buckets(counts.ran), counts.ran.seconds)
+        ran.add_metric([queue_name, task_path], _buckets(counts.ran), round(counts.ran.seconds, 3))
         by_queue[queue_name].add(counts.waited)
     for queue_name, histogram in by_queue.items():
-        waited.add_metric([queue_name], _buckets(histogram), histogram.seconds)
+        waited.add_metric([queue_name], _buckets(histogram), round(histogram.seconds, 3))
     yield from (attempts, ran, waited)
 
 

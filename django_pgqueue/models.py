@@ -10,18 +10,17 @@ Workers of the release before run beside it during a deploy, so a new column is 
 """
 
 from django.core.validators import MinValueValidator
-from django.db import connections, models, router
+from django.db import connections, models
 from django.db.models import F, Q
 from django.utils.translation import gettext_lazy as _
 
 from . import registry
-from .compat import task_backends
 from .conf import MAX_JOB_KEY_LENGTH, MAX_LANE_LENGTH, MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH
 from .effect_models import Effect  # noqa: F401 (Django looks for models here)
 from .exceptions import NoStack
 from .functions import ClockTimestamp, nearest_in_calendar
 from .lane_models import LaneCall, LaneFloor  # noqa: F401 (Django looks for models here)
-from .managers import Changed, JobManager, QueueQuerySet
+from .managers import Changed, JobManager, QueueQuerySet, database_of
 from .schedule_models import Declaration, Schedule, ScheduleProgress  # noqa: F401 (Django looks for models here)
 from .statements import people
 from .statements.stacks import ask_for_stack
@@ -222,7 +221,7 @@ class Job(models.Model):
         Asks the job's worker, on a connection of its own, and waits for up to 5 s. Raises `NoStack` if the job does not
         run, or if nobody answers. The text has file names, functions and lines of code, but no values.
         """
-        alias = self._state.db or type(self).objects.db
+        alias = database_of(self)
         connection = connections[alias].copy()  # outside of the caller's transaction, or nobody would hear the question
         try:
             text = ask_for_stack(connection, self.pk)
@@ -240,13 +239,8 @@ class Job(models.Model):
         raise NoStack(f"The task of job {self.pk} is just beginning or ending. Ask again.")
 
     def _change(self, verb: people.Verb) -> Changed:
-        # The job may have been read from a replica, so the router says where to write, unless a backend names the
-        # database of the job as its own.
-        using = self._state.db
-        if using not in {(backend.get("OPTIONS") or {}).get("DATABASE") for backend in task_backends.settings.values()}:
-            using = router.db_for_write(type(self), instance=self)
         # using() would return a queryset, which does not have this method of the manager.
-        return type(self).objects.db_manager(using).change_one(verb, self.pk)
+        return type(self).objects.db_manager(database_of(self)).change_one(verb, self.pk)
 
 
 class JobAttempt(models.Model):
@@ -348,6 +342,25 @@ class Figures(models.Model):
 
     def __str__(self) -> str:
         return str(self.at)
+
+
+class Totals(models.Model):
+    """One row: the sum of all `Figures` before *until*. See `statements.totals`."""
+
+    id = models.BigAutoField(_("id"), primary_key=True)
+    until = models.DateTimeField(_("until"))
+    tasks = models.JSONField(_("tasks"))
+
+    objects = QueueQuerySet.as_manager()
+
+    class Meta:
+        db_table = "django_pgqueue_totals"
+        verbose_name = _("totals")
+        verbose_name_plural = _("totals")
+        default_permissions = ("view",)
+
+    def __str__(self) -> str:
+        return str(self.until)
 
 
 class Pause(models.Model):

@@ -18,7 +18,7 @@ from django.utils.translation import gettext_lazy as _
 from .conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, notify_for_all
 from .functions import ClockTimestamp
 from .keys import Keys
-from .managers import QueueQuerySet
+from .managers import QueueQuerySet, database_of
 from .schedules import MAX_ARGUMENT_LENGTH, MAX_EXPRESSION_LENGTH, Missed, Skipped, Timing
 from .statements.database import fetch
 from .statements.enqueue import Inserted, NewJob, insert_job
@@ -127,7 +127,7 @@ class Schedule(models.Model):
         for name, value in values.items():
             setattr(self, name, value)
         self.changed_at = ClockTimestamp()
-        self.save(using=self._state.db, update_fields=None if self._state.adding else [*values, "changed_at"])
+        self.save(using=database_of(self), update_fields=None if self._state.adding else [*values, "changed_at"])
         self.refresh_from_db(using=self._state.db, fields=["changed_at"])
 
     def run_now(self) -> Inserted:
@@ -137,7 +137,7 @@ class Schedule(models.Model):
         If another job with its key is live, nothing is inserted, and that one is returned. Without *overlap* that is
         each job of this schedule.
         """
-        using = self._state.db or "default"
+        using = database_of(self)
         now = fetch(connections[using], "SELECT clock_timestamp()", {})[0][0]
         label = self.timing.label(now)
         keys = Keys.of_columns(self.keys or {})

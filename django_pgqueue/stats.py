@@ -183,6 +183,11 @@ class _Ended:
         return sums
 
 
+def empty_queue(connection: Connection, name: str) -> QueueStats:
+    """Return the statistics of a queue in which nothing has ended lately."""
+    return next(queue for queue in _queues(connection, {}, [name]) if queue.queue_name == name)
+
+
 def _queues(connection: Connection, ended: dict[str, Counts], queue_names: Iterable[str]) -> list[QueueStats]:
     now = {queue.queue_name: queue for queue in statements.queues_now(connection)}
     served = statements.served(connection, [*queue_names, *now, *ended])

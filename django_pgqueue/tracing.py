@@ -15,6 +15,7 @@ from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from .outcomes import Failed, Outcome, Retried
+from .raised import class_path_of
 
 if TYPE_CHECKING:
     from .statements.claim import ClaimedJob
@@ -43,9 +44,14 @@ def is_on() -> bool:
 @contextmanager
 def enqueueing(task_path: str, queue_name: str) -> Iterator[str | None]:
     """Make a span for an enqueue. Yield its context for the job to carry, ``None`` if it has none."""
-    attributes = _attributes(task_path, queue_name, "send")
-    with _current_span(f"enqueue {task_path}", None, kind=trace.SpanKind.PRODUCER, attributes=attributes):
-        yield _context_to_carry()
+    attributes = _attributes(task_path, queue_name, "send", "enqueue")
+    with _current_span(f"enqueue {task_path}", None, kind=trace.SpanKind.PRODUCER, attributes=attributes) as span:
+        try:
+            yield _context_to_carry()
+        except Exception as error:
+            with _logging_errors():
+                span.set_attribute("error.type", class_path_of(type(error)).removeprefix("builtins."))
+            raise
 
 
 def headers() -> dict[str, str]:
@@ -77,6 +83,7 @@ class RunSpan:
         with _logging_errors():
             self._span.set_attribute("pgqueue.outcome", type(outcome).__name__.lower())
             if isinstance(outcome, Retried | Failed):
+                self._span.set_attribute("error.type", outcome.error.class_path.removeprefix("builtins."))
                 if error is not None:
                     self._span.record_exception(error)
                 self._span.set_status(trace.StatusCode.ERROR, outcome.error.summary)
@@ -86,7 +93,7 @@ class RunSpan:
 def running(job: "ClaimedJob") -> Iterator[RunSpan]:
     """Make a span for an attempt of *job*."""
     attributes: dict[str, str | int] = {
-        **_attributes(job.task_path, job.queue_name, "process"),
+        **_attributes(job.task_path, job.queue_name, "process", "run"),
         "messaging.message.id": str(job.id),
         "pgqueue.attempt": job.attempts,
     }
@@ -130,11 +137,12 @@ def _carrier(text: str | None) -> dict[str, str]:
     return {name: value for name, value in carrier.items() if isinstance(value, str)}
 
 
-def _attributes(task_path: str, queue_name: str, operation: str) -> dict[str, str]:
+def _attributes(task_path: str, queue_name: str, operation_type: str, operation_name: str) -> dict[str, str]:
     """Return the attributes that OpenTelemetry's conventions for messaging ask for, and the task."""
     return {
         "messaging.system": "django_pgqueue",
-        "messaging.operation.type": operation,
+        "messaging.operation.type": operation_type,
+        "messaging.operation.name": operation_name,
         "messaging.destination.name": queue_name,
         "pgqueue.task": task_path,
     }

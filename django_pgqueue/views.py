@@ -1,9 +1,9 @@
 """The page that Prometheus reads: ``path("metrics/", django_pgqueue.views.metrics, {"token": "…"})``."""
 
-import binascii
 from base64 import b64decode
 
-from django.db import OperationalError
+from django.contrib.auth.decorators import login_not_required
+from django.db import NotSupportedError, OperationalError
 from django.http import HttpRequest, HttpResponse
 from django.utils.crypto import constant_time_compare
 from django.views.decorators.cache import never_cache
@@ -23,6 +23,7 @@ from .problems import locked_tables
 from .statements.database import is_lock_conflict
 
 
+@login_not_required
 @require_safe
 @never_cache
 @sensitive_variables("token")
@@ -42,6 +43,8 @@ def metrics(request: HttpRequest, token: str = "") -> HttpResponse:
     encode, content_type = choose_encoder(request.headers.get("Accept", ""))
     try:
         return HttpResponse(encode(StatsCollector()), content_type=content_type)
+    except NotSupportedError as error:
+        return HttpResponse(f"{error}\n", content_type="text/plain; charset=utf-8", status=503)
     except OperationalError as error:
         if not is_lock_conflict(error):
             raise
@@ -55,7 +58,7 @@ def _has_token(request: HttpRequest, token: str) -> bool:
     if scheme.lower() == "basic":
         try:
             credentials = b64decode(credentials, validate=True).decode().partition(":")[2]
-        except (binascii.Error, UnicodeDecodeError):
+        except ValueError:  # not ASCII, not Base64, or not UTF-8
             return False
     elif scheme.lower() != "bearer":
         return False

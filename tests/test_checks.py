@@ -309,3 +309,24 @@ def test_several_hosts_need_target_session_attrs(monkeypatch, host, options, war
     monkeypatch.setitem(connections["default"].settings_dict, "OPTIONS", options)
 
     assert list(found()) == ["W004"] * warns
+
+
+@pytest.mark.parametrize(
+    ("query", "is_refused"),
+    [
+        ("connection_timeout=3000", True),
+        ("connect_timeout=3", True),
+        ("heartbeat=often", True),
+        ("ssl=false", True),
+        ("ssl=1&ssl_ca_certs=/ca.pem", True),
+        ("ssl_cert_reqs=always", True),
+        ("ssl_check_hostname=false", True),
+        ("heartbeat=30&ssl=true", False),
+        ("login_method=EXTERNAL&ssl_certfile=/me.pem&ssl_cert_reqs=required", False),
+    ],
+)
+def test_a_broker_url_with_which_kombu_cannot_connect_is_refused(settings, query, is_refused):
+    settings.TASKS = {"default": backend(BROKER_URL=f"amqp://me:secret@one/;amqp://me:secret@two/?{query}")}
+
+    assert list(found()) == ["E001"] * is_refused
+    assert "secret" not in str(found())

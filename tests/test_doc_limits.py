@@ -9,7 +9,7 @@ from django_pgqueue.messaging import broker, publishing
 from django_pgqueue.statements import consumed, database, settle
 from django_pgqueue.statements import effects as recorded_effects
 from django_pgqueue.statements.outages import LONGEST_PROBE_PAUSE_SECONDS
-from django_pgqueue.worker import cancelling, connection, outages, refusals
+from django_pgqueue.worker import cancelling, connection, connection_limit, outages, refusals
 from django_pgqueue.worker.child import jobs_in_hand, loop
 from django_pgqueue.worker.slots import interrupter, job_in_hand
 from django_pgqueue.worker.supervisor import hangs, listener, restarts, supervisor
@@ -41,7 +41,8 @@ OF_A_JOB = {
     "a task's dotted path": [conf.MAX_TASK_PATH_LENGTH],
     "a stored error message": [raised.MAX_MESSAGE_CHARS],
     "a stored traceback": [raised.MAX_TRACEBACK_CHARS],
-    "attempts refunded because a worker stopped": [settle.MAX_REFUNDS],
+    "attempts refunded because a worker stopped, or for a database fault": [settle.MAX_REFUNDS],
+    "waiting for a database connection": [connection_limit.WAIT_SECONDS],
     "snoozes; the next one makes it a dead letter": [outcomes.MAX_SNOOZES],
     "a delay before the next attempt": [backoff.MAX_DELAY_SECONDS / 86_400],
 }

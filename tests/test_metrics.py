@@ -2,6 +2,7 @@
 
 import base64
 import json
+import random
 import re
 import shutil
 import socket
@@ -10,15 +11,18 @@ from contextlib import suppress
 from urllib.request import urlopen
 
 import pytest
+from django.db import connection
 from django.test import Client
 from django.urls import path
 from prometheus_client.parser import text_string_to_metric_families
 
-from django_pgqueue import metrics, views
+from django_pgqueue import figures, metrics, views
 from django_pgqueue.models import Job
+from django_pgqueue.statements import figures as statements
 from tests.app.tasks import refuse_order
 from tests.documents import ROOT
-from tests.helpers import claim_one, enqueue_jobs, wait_until
+from tests.helpers import backend, claim_one, enqueue_jobs, here, wait_until
+from tests.schedules import make_schedule
 from tests.test_stats import append, fail
 
 TOKEN = "a long secret"
@@ -63,7 +67,7 @@ def test_it_tells_what_is_in_the_queues_and_what_has_ended():
 
 
 def test_labels_have_a_bound_and_no_attempt_is_lost_by_it(monkeypatch):
-    monkeypatch.setattr(metrics, "MAX_TASKS", 2)
+    monkeypatch.setattr(figures, "MAX_TASKS", 2)
     monkeypatch.setattr(metrics, "MAX_QUEUES", 2)
     for number in range(1, 6):
         append(queue_name=f"customer-{number}", done=number)
@@ -87,6 +91,8 @@ def test_labels_have_a_bound_and_no_attempt_is_lost_by_it(monkeypatch):
         ("Bearer", 401),
         (basic("wrong"), 401),
         ("Basic %%%", 401),
+        ("Basic ü", 401),
+        ("Bearer ü", 401),
         ("Digest x", 401),
         ("", 401),
     ],
@@ -98,6 +104,69 @@ def test_a_scraper_needs_the_token(header, status):
 @pytest.mark.parametrize("header", ["", "Bearer", "Bearer ", basic("")])
 def test_without_a_token_no_scraper_is_let_in(header):
     assert Client().get("/for-staff/", headers={"Authorization": header}).status_code == 401
+
+
+def test_the_token_is_enough_if_all_pages_require_a_login(settings):
+    settings.MIDDLEWARE = [*settings.MIDDLEWARE, "django.contrib.auth.middleware.LoginRequiredMiddleware"]
+
+    assert samples()
+    assert Client().get("/metrics/").status_code == 401
+
+
+def test_an_idle_site_without_named_queues_still_has_gauges(settings):
+    settings.TASKS = {"default": backend()}
+
+    assert samples()["pgqueue_due_jobs", "default"] == samples()["pgqueue_slots", "default"] == 0
+
+
+def counters():
+    return {key: value for key, value in samples().items() if key[0].endswith(("_total", "_bucket", "_sum", "_count"))}
+
+
+def let_minutes_pass(minutes):
+    here("UPDATE django_pgqueue_figures SET at = at - %s * interval '1 min'", [minutes])
+    here(
+        "UPDATE django_pgqueue_totals SET until = until - %(minutes)s * interval '1 min', tasks = to_jsonb(ARRAY("
+        " SELECT task || jsonb_build_object('seen_at', (task -> 'seen_at')::numeric - %(minutes)s * 60)"
+        " FROM jsonb_array_elements(tasks) AS task))",
+        {"minutes": minutes},
+    )
+
+
+def test_no_counter_falls_whatever_is_appended_folded_or_deleted(monkeypatch):
+    monkeypatch.setattr(figures, "MAX_TASKS", 4)
+    chance, before, labels = random.Random(1), {}, set()
+    for _ in range(40):
+        counted = figures.Figures()
+        for _ in range(chance.randint(1, 6)):
+            counts = counted.of(chance.choice("ab"), chance.choice("tuvwx"))
+            counts.done += 1
+            counts.ran.note(chance.random())
+            counts.waited.note(chance.random())
+        statements.append(connection, counted)
+        after = counters()
+        assert {key for key in after if after[key] < before.get(key, 0)} == set()
+
+        let_minutes_pass(chance.choice([0, 1, 5, 24 * 60, 30 * 24 * 60]))
+        statements.fold(connection)
+
+        assert (before := counters()) == after
+        labels |= {key for key in after if "done" in key}
+    assert len(labels) > 5  # idle tasks have made room
+
+
+def test_the_counter_of_a_nightly_task_begins_at_zero_and_outlasts_midnight():
+    make_schedule(task_path="nightly")
+    key = "pgqueue_attempts_total", "default", "failed", "nightly"
+    seen = [samples()[key]]
+
+    for _ in range(2):
+        append(task_path="nightly", failed=50)
+        let_minutes_pass(24 * 60)
+        statements.fold(connection)
+        seen.append(samples()[key])
+
+    assert seen == [0, 50, 100]
 
 
 def test_staff_who_may_view_jobs_need_no_token(viewer, make_staff, client, django_user_model):

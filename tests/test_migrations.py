@@ -9,14 +9,17 @@ from pathlib import Path
 import pytest
 from django.apps import apps
 from django.core.management import call_command
-from django.db import IntegrityError, connection, transaction
+from django.db import IntegrityError, ProgrammingError, connection, transaction
 from django.db.migrations.executor import MigrationExecutor
 
+from django_pgqueue.figures import Figures
+from django_pgqueue.keys import Keys
 from django_pgqueue.models import Effect, Job, JobAttempt, LaneCall, LaneFloor, Pause, Schedule, Worker
+from django_pgqueue.statements import figures, totals
 from django_pgqueue.statements.enqueue import NewJob, insert_job
 from django_pgqueue.states import FINISHED, LIVE, Status
 
-from .helpers import InThread, claim_one, database_alias, enqueue, here, second_connection, sql, wait_until
+from .helpers import InThread, claim_one, database_alias, enqueue, here, new_job, second_connection, sql, wait_until
 
 APP = "django_pgqueue"
 MODELS = list(apps.get_app_config(APP).get_models())
@@ -132,6 +135,7 @@ def test_no_migration_waits_for_a_table_without_the_short_timeout(empty_schema):
 
 
 FORMAT_1 = "0002_worker_turns"
+FORMAT_2 = "0014_list_indexes"
 OLD_STATEMENTS = dict(
     text.split("\n\n", 1) for text in (Path(__file__).parent / "format_1.sql").read_text().split("\n-- ")[1:]
 )
@@ -226,6 +230,57 @@ def test_new_code_enqueues_before_the_tables_are_migrated(empty_schema):
     first, second, third = (insert_job(empty_schema, call._replace(job_key=key)) for key in (None, "sum", "sum"))
 
     assert (first.is_new, second.is_new, third) == (True, True, second._replace(is_new=False))
+
+
+@pytest.fixture
+def role(empty_schema):
+    here("DROP ROLE IF EXISTS upgraded; CREATE ROLE upgraded; GRANT USAGE ON SCHEMA migrating TO upgraded")
+    yield "upgraded"
+    sql(empty_schema, "RESET ROLE")
+    here("DROP OWNED BY upgraded; DROP ROLE upgraded")
+
+
+@pytest.mark.django_db(transaction=True)
+def test_claims_counters_and_privileges_of_the_second_format_outlast_the_upgrade(empty_schema, role):
+    MigrationExecutor(empty_schema).migrate([(APP, FORMAT_2)])
+    here(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA migrating TO {role}")
+    old = OldWorker(empty_schema)
+    old.enqueue()
+    claim = old.claim()
+    counted = Figures()
+    counted.of("default", "task").done = 7
+    for age in ("2 days", "-1 hour"):  # the second is of today, even if midnight comes during the test
+        insert = "INSERT INTO django_pgqueue_figures (at, tasks) VALUES (now() - %s::interval, %s)"
+        sql(empty_schema, insert, [age, counted.to_json()])
+
+    executor = MigrationExecutor(empty_schema)
+    executor.migrate(executor.loader.graph.leaf_nodes(APP))
+
+    sql(empty_schema, f"SET ROLE {role}")
+    old.report()
+    old.go_on_with(*claim)
+    figures.fold(empty_schema)
+    assert Job.objects.using("migrating").get().status == "done"
+    assert totals.read(empty_schema).counts["default", "task"].done == 7
+
+
+@pytest.mark.django_db(transaction=True)
+def test_only_roles_that_may_enqueue_can_use_the_security_definer_functions(empty_schema, role):
+    executor = MigrationExecutor(empty_schema)
+    executor.migrate(executor.loader.graph.leaf_nodes(APP))
+    sql(empty_schema, f"SET ROLE {role}")
+    for statement in (
+        "SELECT pgqueue_job_ids(1)",
+        "CREATE TEMP TABLE own (); CREATE TRIGGER own AFTER INSERT ON own EXECUTE FUNCTION pgqueue_lane()",
+    ):
+        with pytest.raises(ProgrammingError, match=r"permission denied for \w+ \w*pgqueue"):
+            sql(empty_schema, statement)
+
+    here(f"GRANT SELECT, INSERT, UPDATE ON migrating.django_pgqueue_job TO {role}")
+
+    keys = Keys.of_columns({"job_key": "once", "lane": "order:7"})
+    Job.objects.db_manager("migrating").enqueue_many(new_job(lane=keys.lane), [("[]", "{}")], [keys])
+    assert here("SELECT lane FROM migrating.django_pgqueue_lanecall") == [("order:7",)]
 
 
 # ---- names

@@ -358,6 +358,17 @@ class QueueMachine(RuleBasedStateMachine):
     def settle_many(self, actor, chosen):
         self.settle(actor, chosen)
 
+    @has("running")
+    @rule(actor=actors, kind=kinds, delay=seconds)
+    def use_a_claim_from_before_a_failover(self, actor, kind, delay):
+        """It has the id and the version of a current claim, and changes nothing."""
+        [current] = self.claims_at([0])
+        stale = Claim.with_token(*current, token=1)
+        outcome = self.outcome(actor, kind, stale, delay)
+
+        assert self.world.actors[actor].renew([stale], 60) == set()
+        assert self.world.actors[actor].settle([outcome]).lost == [outcome]
+
     def settle(self, actor, chosen):
         claims = self.claims_at([place for place, _, _ in chosen])
         endings = zip(claims, chosen, strict=True)

@@ -21,7 +21,19 @@ from django_pgqueue.testing import run_jobs
 
 from .admin_pages import make_attempt, make_job, text_of
 from .app.worker_tasks import mark_and_wait_for
-from .helpers import claim_jobs, claim_one, enqueue, expire_lease, here, pid_of, second_connection, sql, wait_until
+from .helpers import (
+    backend,
+    claim_jobs,
+    claim_one,
+    enqueue,
+    enqueue_jobs,
+    expire_lease,
+    here,
+    pid_of,
+    second_connection,
+    sql,
+    wait_until,
+)
 from .test_health import be_a_worker, look, wait_for
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -32,7 +44,8 @@ def problems(kind=None):
     return [problem for problem in find_problems() if kind in (None, problem.kind)]
 
 
-def test_a_queue_that_nobody_serves_is_named_with_its_jobs():
+def test_a_queue_that_nobody_serves_is_named_with_its_jobs(settings):
+    settings.TASKS = {"default": backend()}
     be_a_worker(named=["default", "email", "slow"])
     for _ in range(3):
         wait_for(enqueue(queue_name="reports"), 750)
@@ -90,6 +103,28 @@ def test_failures_count_for_dead_letters_and_jobs_that_go_on_trying_but_not_for_
     assert (task.failures, task.dead_letters) == (2, 1)
     plan = here(f"EXPLAIN {health.FAILING_SQL}", {"seconds": 3_600, "limit": health.SCANNED_ATTEMPTS})
     assert "Full Join" in str(plan)
+
+
+@pytest.mark.parametrize(("status", "attempt"), [("failed", 1), ("pending", 1), ("pending", 3)])
+def test_a_task_that_fails_5000_times_hides_no_other(status, attempt):
+    now = timezone.now()
+    for name in ("failed", "pending", "blocked", "done"):
+        job = make_job(name, task_path=name, attempts=3, **({"finished_at": now} if name == "failed" else {}))
+        make_attempt(job, attempt=3, fingerprint=name, ended_at=now)
+    flood = enqueue_jobs(5_000, task_path="flood")
+    Job.objects.filter(task_path="flood").update(
+        status=status, attempts=attempt, finished_at=now if status == "failed" else None
+    )
+    here(
+        "INSERT INTO django_pgqueue_jobattempt (job_id, claim_version, attempt, outcome, counted, error_class,"
+        " fingerprint, message, traceback, worker, started_at, ended_at)"
+        " SELECT unnest(%s), 1, %s, 'error', true, 'OSError', 'flood', '', '', '', now(), now()",
+        [flood, attempt],
+    )
+
+    found = [problem.text.partition(",")[0] for problem in problems("failing_task") if "flood" not in problem.text]
+
+    assert found == [f"{name} has failed 1 time" for name in ("blocked", "failed", "pending")]
 
 
 def test_failures_from_before_a_requeue_do_not_count():

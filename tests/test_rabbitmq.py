@@ -316,7 +316,8 @@ from shop.tasks import build_report
 with transaction.atomic():
     build_report.enqueue(6, year=2030)
     transaction.set_rollback(True)
-print(build_report.enqueue(7, year=2030).id)
+job = build_report.enqueue(7, year=2030)
+print(f"{job.id}-{job.enqueued_at.timestamp():.6f}")
 """
 REPEAT = "from django_pgqueue.models import Job; Job.objects.update(status='pending', finished_at=None)"
 

@@ -620,6 +620,7 @@ def test_a_renamed_schedule_takes_over_with_the_state_and_the_next_tick_of_the_o
 
     old.leave()
     make_tick(OLD_NAME)
+    new.work()  # retires the old one
     new.work()
 
     assert in_force() == {NEW_NAME: is_enabled}

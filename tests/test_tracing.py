@@ -1,6 +1,8 @@
 """Spans of enqueues and attempts, and that those of one job share a trace."""
 
+import psycopg
 import pytest
+from django.db import ProgrammingError
 from opentelemetry import propagate, trace
 from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
@@ -11,7 +13,7 @@ from django_pgqueue.messaging import broker
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.app import tasks, worker_tasks
-from tests.helpers import row
+from tests.helpers import here, row, worker_session
 
 pytestmark = pytest.mark.django_db
 
@@ -164,3 +166,35 @@ def test_a_message_carries_the_trace_in_which_it_was_published(project, use_brok
     assert (inside.trace_id, inside.span_id) == (request.context.trace_id, request.context.span_id)
     assert outside.is_valid
     assert outside.trace_id != inside.trace_id
+
+
+def test_spans_have_the_attributes_that_the_conventions_require(project):
+    tasks.refuse_order.enqueue(7)
+    run_jobs()
+    here("SET LOCAL search_path = nowhere")
+    with pytest.raises(ProgrammingError):
+        tasks.nothing.enqueue()
+
+    attributes = [span.attributes for span in project.spans.values()]
+    assert [(each["messaging.operation.name"], each.get("error.type")) for each in attributes] == [
+        ("enqueue", None),
+        ("run", "ValueError"),
+        ("enqueue", "django.db.utils.ProgrammingError"),
+    ]
+
+
+def test_the_statements_of_the_worker_itself_are_not_instrumented(project, monkeypatch):
+    connect = psycopg.Connection.connect.__func__
+
+    def instrumented(cls, cursor_factory=psycopg.Cursor, **parameters):
+        """The instrumentor for psycopg passes a subclass of the cursor factory."""
+
+        class Traced(cursor_factory):
+            execute = project.tracer.start_as_current_span("query")(cursor_factory.execute)
+
+        return connect(cls, cursor_factory=Traced, **parameters)
+
+    monkeypatch.setattr(psycopg.Connection, "connect", classmethod(instrumented))
+
+    with worker_session() as session, session.round():
+        assert project.spans == {}

@@ -112,7 +112,7 @@ class QueueFilter(ExactFilter):
     def known_values(self, model_admin: Any) -> Iterable[str]:
         database = model_admin.database
         for backend in our_backends():
-            if backend.database == database:
+            if backend.uses_database(database):
                 yield from backend.queues
         for band in sweep(connections[database]):
             yield band.queue_name

@@ -37,7 +37,7 @@ from ..stats import QueueStats, Stats, TimeStats, count_text
 from ..worker.child.owner_names import worker_of
 from . import paused_queues
 from .periods import Period, period, quarters_of_day
-from .readonly import ReadOnlyAdmin
+from .readonly import ReadOnlyAdmin, unsupported_text
 
 REFRESH_SECONDS = 5
 SHOWN_WORKERS = 100
@@ -110,6 +110,7 @@ class Overview:
         self._site = site
         is_ours = site.is_registered(Job)  # a project may have hidden the jobs
         self._database = cast(ReadOnlyAdmin, site.get_model_admin(Job)).database if is_ours else jobs_database(Job)
+        self.unsupported = unsupported_text(self._database)
 
     # Who may do what
 
@@ -126,7 +127,7 @@ class Overview:
         return self._may("add", Pause)
 
     def _may(self, what: str, model: type[models.Model]) -> bool:
-        if not self._site.is_registered(model):
+        if self.unsupported or not self._site.is_registered(model):
             return False
         allows: bool = getattr(self._site.get_model_admin(model), f"has_{what}_permission")(self._request)
         return allows

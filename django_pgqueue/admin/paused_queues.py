@@ -82,7 +82,7 @@ class PauseAdmin(ReadOnlyAdmin):
         return request.user.has_perm("django_pgqueue.pause_queue")
 
     def save_model(self, request: HttpRequest, obj: Pause, form: Any, change: bool) -> None:
-        backends = [each for each in our_backends() if each.database == self.database]
+        backends = [each for each in our_backends() if each.uses_database(self.database)]
         backend = next((each for each in backends if _has(each, obj.queue_name)), backends[0])
         hours = form.cleaned_data["hours"]
         seconds = None if hours is None else hours * 3_600

@@ -1,15 +1,29 @@
 """What the pages for jobs and workers share: they only show rows, and read them where the backend keeps them."""
 
+from collections.abc import Callable
+from functools import wraps
 from typing import Any
 
 import django
 from django.contrib import admin
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
-from django.db import models
-from django.http import HttpRequest
+from django.db import connections, models
+from django.http import HttpRequest, HttpResponse
+from django.template.response import TemplateResponse
+from django.urls import URLPattern
+from django.utils.text import capfirst
+from django.utils.translation import gettext
 
 from ..managers import jobs_database
 from ..models import Job
+
+
+def unsupported_text(alias: str) -> str:
+    """Return why the pages cannot use the database *alias*, or "" if they can."""
+    if connections[alias].vendor == "postgresql":
+        return ""
+    text = gettext("Background jobs need PostgreSQL, but the database “%(alias)s” is %(vendor)s.")
+    return text % {"alias": alias, "vendor": connections[alias].display_name}
 
 
 class ReadOnlyAdmin(admin.ModelAdmin):
@@ -27,6 +41,30 @@ class ReadOnlyAdmin(admin.ModelAdmin):
     @property
     def database(self) -> str:
         return self.using or jobs_database(Job)
+
+    @property
+    def urls(self) -> list[URLPattern]:
+        patterns = self.get_urls()
+        for pattern in patterns:
+            if isinstance(pattern, URLPattern):  # a subclass may add an include()
+                pattern.callback = self._on_postgresql(pattern.callback)
+        return patterns
+
+    def _on_postgresql(self, view: Callable[..., Any]) -> Callable[..., Any]:
+        """Return *view*, replaced by an explanation in a project that uses SQLite for development, for example."""
+
+        @wraps(view)
+        def checked(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
+            if unsupported_text(self.database):
+                return self.admin_site.admin_view(self._unsupported_view)(request)
+            return view(request, *args, **kwargs)
+
+        return checked
+
+    def _unsupported_view(self, request: HttpRequest) -> HttpResponse:
+        context = self.page_context(request, capfirst(self.opts.verbose_name_plural))
+        context["text"] = unsupported_text(self.database)
+        return TemplateResponse(request, "admin/django_pgqueue/needs_postgresql.html", context)
 
     def page_context(self, request: HttpRequest, title: Any) -> dict[str, Any]:
         """Return the context that a page of our own needs besides its contents."""

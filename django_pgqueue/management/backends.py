@@ -6,7 +6,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError
 from django.db import connections
 
-from ..backend import PgQueueBackend
+from ..backend import PgQueueBackend, our_backends
 from ..compat import task_backends
 
 
@@ -18,8 +18,8 @@ def backend_named(alias: str) -> PgQueueBackend:
     if not isinstance(backend, PgQueueBackend):
         raise CommandError(f"TASKS[{alias!r}] is {type(backend).__name__}; this command needs PgQueueBackend.")
     try:
-        backend.database  # noqa: B018 (raises if its options are wrong)
-        backend.foreign_queues()  # raises if those of another backend are
+        for each in (backend, *our_backends()):
+            each.settings  # noqa: B018 (raises if its options are wrong, as the system checks would)
     except ImproperlyConfigured as error:
         raise CommandError(str(error)) from error
     if backend.database not in connections.settings:

@@ -30,14 +30,14 @@ def act(backend: PgQueueBackend, options: dict[str, Any]) -> list[dict[str, Any]
     """Pause or resume a queue; return the pauses that hold now."""
     connection = connections[backend.database]
     name, by = options["queue_name"], options["by"] or getpass.getuser()
-    if name is not None:
-        check_queues(backend, {name})
     if options["verb"] == "resume":
         ended = paused_queues.resume(connection, backend.alias, name, None if options["everybody"] else by)
         if not ended:
+            check_queues(backend, {name})  # only now: a paused queue may have been removed from QUEUES
             others = [pause for pause in paused_queues.pauses(connection, backend.alias) if pause.queue_name == name]
             hint = f" {others[0]}. End that, too: --everybody" if others else ""
             raise CommandError(f"{by} has not paused {name!r}.{hint}")
     elif name is not None:
+        check_queues(backend, {name})
         paused_queues.pause(connection, backend.alias, name, by, options["note"] or "", options["seconds"])
     return [{**pause._asdict(), "text": str(pause)} for pause in paused_queues.pauses(connection, backend.alias)]

@@ -12,6 +12,7 @@ from ..backend import PgQueueBackend
 from ..compat import InvalidTask
 from ..exceptions import JobKeyHeld
 from ..models import Schedule
+from ..text import manage_command
 
 SWITCHES = {"on": True, "off": False}
 
@@ -39,7 +40,8 @@ def act(backend: PgQueueBackend, options: dict[str, Any]) -> list[dict[str, Any]
         for name in options[flag]:
             schedule = schedules.filter(name=name).first()
             if schedule is None:
-                raise CommandError(f"There is no schedule {name!r}. They are listed by: manage.py pgqueue schedules")
+                command = manage_command("pgqueue schedules", backend=backend.alias)
+                raise CommandError(f"There is no schedule {name!r}. They are listed by: {command}")
             if flag in SWITCHES:
                 schedule.switch(on=SWITCHES[flag])
             elif not (job := schedule.run_now()).is_new:

@@ -8,6 +8,7 @@ from django.core.management.base import CommandParser
 
 from ..figures import Histogram
 from ..stats import MAX_HOURS, QueueStats, Stats, TaskStats, count_text
+from ..text import visible
 from .durations import duration_text
 
 SHARE = 0.95  # of the attempts in a table
@@ -73,7 +74,7 @@ def _ended_cells(row: QueueStats | TaskStats) -> list[str]:
 
 def _table(titles: Sequence[str], rows: Any) -> list[str]:
     """Return the lines of a table. Texts are on the left of their columns, and numbers on the right."""
-    cells = [list(titles), *rows]
+    cells = [list(titles), *([*map(visible, row)] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     texts = {place for place, title in enumerate(titles) if title in ("queue", "task")}
     return [

@@ -11,6 +11,7 @@ from contextlib import contextmanager
 
 from django.db import OperationalError, connections, transaction
 
+from .. import conf
 from ..backend import our_backends
 from ..managers import jobs_database
 from ..models import Job
@@ -62,13 +63,13 @@ def _find(connection: Connection, alias: str, counted: Mapping[str, int]) -> lis
     found: list[Problem] = []
     alive = 0
     for backend in our_backends():
-        if backend.database == alias:
+        if backend.uses_database(alias) and not conf.problems(backend.options):  # system checks report those
             question = Question.about(backend)
             live = question.workers_among(reported)
             paused = pauses(connection, backend.alias)
             alive += len(live)
             found += problems_of(question, live, JobFacts.read(connection, question, paused, counted))
-            found += [jobs.paused_queue(pause) for pause in paused if not pause.is_outage]
+            found += [jobs.paused_queue(pause, backend.alias) for pause in paused if not pause.is_outage]
     for worker in reported:
         if SILENT_AFTER_SECONDS < worker.seen_for < RECENT_SECONDS:
             found.append(workers.gone_worker(worker, health.count_running_of(connection, worker)))
@@ -100,8 +101,8 @@ def problems_of(question: Question, live: list[health.ReportedWorker], facts: Jo
     served = [band for band in facts.due if any(workers.serves(worker, band.queue_name) for worker in live)]
     yield from jobs.late_queues(question, served, facts.counts)
     if facts.unknown is not None:
-        yield tasks.unknown_task(facts.unknown)
-    yield from lanes.standing_lanes(facts.standing)
+        yield tasks.unknown_task(facts.unknown, question.backend)
+    yield from lanes.standing_lanes(facts.standing, question.backend)
 
 
 @contextmanager

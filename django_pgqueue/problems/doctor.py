@@ -17,7 +17,9 @@ from ..statements import capacity, doctor, health
 from ..statements.database import Connection
 from ..statements.doctor import Call, Holder, Settings, Table
 from ..statements.sessions import Session
+from ..text import manage_command
 from ..worker.connection import is_pooled
+from ..worker.outages import migrate_command
 from . import find_problems, reading
 from .locks import holder_text
 from .problem import Problem, Severity, quoted, span
@@ -80,7 +82,7 @@ def _unfit(call: Call, reason: str) -> Problem:
         Severity.ERROR,
         f"This release cannot run {count} of {call.task_path}, such as job {call.job_id}: {reason}",
         "Let the task stay, or take the old arguments, until these jobs are done. If nobody needs them: "
-        f"manage.py pgqueue cancel --task {call.task_path}",
+        + manage_command("pgqueue cancel", task=call.task_path, backend=call.backend),
     )
 
 
@@ -89,7 +91,7 @@ def _migrations(alias: str) -> Iterator[Problem]:
     targets = [node for node in executor.loader.graph.leaf_nodes() if node[0] == "django_pgqueue"]
     plan = [migration.name for migration, _ in executor.migration_plan(targets) if migration.app_label == targets[0][0]]
     if plan:
-        command = "manage.py migrate" + ("" if alias == "default" else f" --database {alias}")
+        command = migrate_command(alias)
         yield Problem("migrations", Severity.ERROR, f"Migrations are missing: {', '.join(plan)}.", f"Run {command}")
 
 

@@ -10,6 +10,7 @@ from ..statements.effects import Unanswered
 from ..statements.health import RefusedJob, ReportedWorker, Schedule
 from ..statements.paused_queues import Pause
 from ..statements.sweep import Band
+from ..text import manage_command
 from .facts import HUNG_AFTER_SECONDS, JobFacts
 from .problem import Link, Problem, Severity, count_text, jobs_page, local, names, quoted, span, waiting_jobs
 from .question import Question, serves
@@ -63,7 +64,7 @@ def busy_workers(question: Question, workers: Sequence[ReportedWorker], facts: J
         remedy = gettext(
             "See what they are doing: %(command)s. If they hang, restart the worker and give their tasks a timeout; if "
             "they only take long, add workers."
-        ) % {"command": f"manage.py pgqueue stack {groups[0].first_id}"}
+        ) % {"command": manage_command("pgqueue stack", groups[0].first_id, backend=question.backend)}
         severity = Severity.ERROR if seconds > max(HUNG_AFTER_SECONDS, question.max_wait) else Severity.WARNING
         yield Problem("busy_worker", severity, text, remedy, jobs_page(status="running"))
 
@@ -80,7 +81,7 @@ def late_queues(question: Question, due: Sequence[Band], counts: dict[str, int])
                 "jobs": waiting_jobs(counts[name], -band.due_in),
             }
             remedy = gettext("Add workers, or look at what keeps them: %(command)s") % {
-                "command": "manage.py pgqueue list --status running"
+                "command": manage_command("pgqueue list", status="running", backend=question.backend)
             }
             yield Problem("late_queue", Severity.ERROR, text, remedy, jobs_page(status="running"))
 
@@ -95,7 +96,7 @@ def outage(pause: Pause) -> Problem:
     return Problem("outage", Severity.ERROR, text, remedy, jobs_page(status="pending", queue=pause.queue_name))
 
 
-def paused_queue(pause: Pause) -> Problem:
+def paused_queue(pause: Pause, backend: str) -> Problem:
     text = gettext("The queue %(queue)s has been paused by %(name)s since %(since)s%(note)s.") % {
         "queue": quoted(pause.queue_name),
         "name": pause.paused_by,
@@ -103,7 +104,7 @@ def paused_queue(pause: Pause) -> Problem:
         "note": f" ({' '.join(pause.note.split())})" if pause.note else "",
     }
     remedy = gettext("Let its jobs start again: %(command)s") % {
-        "command": f"manage.py pgqueue resume {pause.queue_name}"
+        "command": manage_command("pgqueue resume", pause.queue_name, by=pause.paused_by, backend=backend)
     }
     return Problem("paused_queue", Severity.INFO, text, remedy, Link("django_pgqueue_pause_changelist", {}))
 
@@ -139,5 +140,7 @@ def failing_schedule(schedule: Schedule) -> Problem:
         "schedule": quoted(schedule.name),
         "time": span(schedule.late or 0),
     }
-    remedy = gettext("Start a worker that has it in its code: %(command)s") % {"command": "manage.py runworker"}
+    remedy = gettext("Start a worker that has it in its code: %(command)s") % {
+        "command": manage_command("runworker", backend=schedule.backend)
+    }
     return Problem("failing_schedule", Severity.ERROR, text, remedy, page)

@@ -5,10 +5,11 @@ from collections.abc import Iterator, Sequence
 from django.utils.translation import gettext
 
 from ..statements.waiting import StandingLane
+from ..text import manage_command
 from .problem import Problem, Severity, jobs_page, names, quoted, span
 
 
-def standing_lanes(lanes: Sequence[StandingLane]) -> Iterator[Problem]:
+def standing_lanes(lanes: Sequence[StandingLane], backend: str = "default") -> Iterator[Problem]:
     """Yield a problem if some *lanes* stand still: why the first one does, and the names of the others."""
     if not lanes:
         return
@@ -24,7 +25,11 @@ def standing_lanes(lanes: Sequence[StandingLane]) -> Iterator[Problem]:
             "lanes": names([lane.name for lane in lanes[1:]])
         }
     yield Problem(
-        "standing_lane", Severity.ERROR, text, _remedy(lane), jobs_page(q=str(lane.holder_id or lane.waiting_id))
+        "standing_lane",
+        Severity.ERROR,
+        text,
+        _remedy(lane, backend),
+        jobs_page(q=str(lane.holder_id or lane.waiting_id)),
     )
 
 
@@ -39,14 +44,16 @@ def _reason(lane: StandingLane) -> str:
     return gettext(", where job %(holder)s has not started for %(time)s") % values
 
 
-def _remedy(lane: StandingLane) -> str:
+def _remedy(lane: StandingLane, backend: str) -> str:
     if lane.holder_id is None:
-        return gettext("Start a worker of this release: %(command)s") % {"command": "manage.py runworker"}
+        return gettext("Start a worker of this release: %(command)s") % {
+            "command": manage_command("runworker", backend=backend)
+        }
     if lane.holder_status == "failed":
-        return f"manage.py pgqueue requeue {lane.holder_id}"
+        return manage_command("pgqueue requeue", lane.holder_id, backend=backend)
     if lane.holder_status == "running":
         return gettext("If that hangs, cancel it: %(command)s") % {
-            "command": f"manage.py pgqueue cancel {lane.holder_id}"
+            "command": manage_command("pgqueue cancel", lane.holder_id, backend=backend)
         }
     return gettext("Does it wait for another attempt, or is %(queue)s paused, or served by no worker?") % {
         "queue": quoted(lane.holder_queue or "")

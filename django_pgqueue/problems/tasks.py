@@ -9,6 +9,7 @@ from django.utils.translation import gettext, ngettext
 
 from .. import registry
 from ..statements.health import FailingTask, JobOfUnknownTask, LongJob
+from ..text import manage_command
 from .problem import Link, Problem, Severity, count_text, jobs_page, local, quoted, span
 
 
@@ -28,7 +29,7 @@ def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
         }
         if task.dead_letters:
             remedy = gettext("Read the traceback, mend the cause, and requeue the jobs: %(command)s") % {
-                "command": f"manage.py pgqueue requeue --status failed --task {task.task_path}"
+                "command": manage_command("pgqueue requeue", status="failed", task=task.task_path, backend=task.backend)
             }
         else:
             remedy = gettext("It is tried again by itself. Read the traceback, and mend the cause.")
@@ -63,7 +64,7 @@ def long_jobs(jobs: Sequence[LongJob]) -> Iterator[Problem]:
         remedy = gettext(
             "See what it is doing: %(command)s. If it hangs, cancel it; if it may take so long, "
             "give its task a timeout."
-        ) % {"command": f"manage.py pgqueue stack {job.id}"}
+        ) % {"command": manage_command("pgqueue stack", job.id, backend=job.backend)}
         yield Problem("long_job", Severity.WARNING, text, remedy, jobs_page(status="running", task=job.task_path))
 
 
@@ -74,7 +75,7 @@ def _timeout_of(task_path: str) -> int:
         return 0
 
 
-def unknown_task(job: JobOfUnknownTask) -> Problem:
+def unknown_task(job: JobOfUnknownTask, backend: str) -> Problem:
     text = gettext("No worker could run job %(job)s in %(queue)s (%(reason)s).") % {
         "job": job.id,
         "queue": quoted(job.queue_name),
@@ -83,7 +84,7 @@ def unknown_task(job: JobOfUnknownTask) -> Problem:
     remedy = gettext(
         "Mend that and restart the workers: its jobs then run within ten minutes. Only if the task is gone for good, "
         "cancel what is left of it: %(command)s"
-    ) % {"command": f"manage.py pgqueue cancel --task {job.task_path}"}
+    ) % {"command": manage_command("pgqueue cancel", task=job.task_path, backend=backend)}
     return Problem("unknown_task", Severity.ERROR, text, remedy, jobs_page(task=job.task_path))
 
 

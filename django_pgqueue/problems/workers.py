@@ -6,17 +6,17 @@ from django.utils.translation import gettext, ngettext
 
 from ..statements.health import ReportedWorker
 from ..statements.sweep import Band
+from ..text import manage_command
 from .problem import Link, Problem, Severity, names, quoted, span, waiting_jobs
 from .question import Question, serves
 
 WORKERS_PAGE = Link("django_pgqueue_worker_changelist", {})
-START = "manage.py runworker"
 
 
 def first_steps() -> Problem:
     text = gettext("No job has been enqueued yet.")
     remedy = gettext("Enqueue one from your code, as in my_task.enqueue(), and start a worker: %(command)s")
-    return Problem("first_steps", Severity.INFO, text, remedy % {"command": START})
+    return Problem("first_steps", Severity.INFO, text, remedy % {"command": manage_command("runworker")})
 
 
 def all_well(alive: int) -> Problem:
@@ -33,7 +33,7 @@ def without_workers(question: Question) -> Problem:
         text = gettext("There is no live worker, so no job runs.")
     else:
         text = gettext("There is no live worker on %(host)s.") % {"host": question.hostname}
-    return Problem("no_worker", Severity.ERROR, text, gettext("Start one: %(command)s") % {"command": START})
+    return Problem("no_worker", Severity.ERROR, text, gettext("Start one: %(command)s") % {"command": _start(question)})
 
 
 def unserved_queues(
@@ -50,12 +50,19 @@ def unserved_queues(
             "queue": quoted(name),
             "jobs": waiting_jobs(counts[name], oldest[name]),
         }
-        remedy = gettext("Start a worker that does: %(command)s") % {"command": f"{START} --queue {name}"}
+        remedy = gettext("Start a worker that does: %(command)s") % {"command": _start(question, name)}
         yield Problem("unserved_queue", Severity.ERROR, text, remedy, WORKERS_PAGE)
     if idle := [name for name in unserved if name not in counts]:
         text = ngettext("Nobody serves the queue %(queues)s.", "Nobody serves the queues %(queues)s.", len(idle))
-        remedy = gettext("Start a worker that does: %(command)s") % {"command": START}
+        remedy = gettext("Start a worker that does: %(command)s") % {"command": _start(question)}
         yield Problem("unserved_queue", Severity.ERROR, text % {"queues": names(idle)}, remedy, WORKERS_PAGE)
+
+
+def _start(question: Question, queue_name: str | None = None) -> str:
+    """Return the command that starts a worker. It refuses to name a queue that is not in QUEUES, but serves it."""
+    if queue_name is None or (question.queues and queue_name not in question.queues):
+        return manage_command("runworker", backend=question.backend)
+    return manage_command("runworker", queue=queue_name, backend=question.backend)
 
 
 def gone_worker(worker: ReportedWorker, running: int) -> Problem:

@@ -71,8 +71,18 @@ class Connection(Protocol):
     def cursor(self) -> Any: ...
 
 
+def require_postgresql(connection: Any) -> None:
+    """Raise ``NotSupportedError`` if *connection* is Django's wrapper of another kind of database."""
+    if getattr(connection, "vendor", "postgresql") != "postgresql":
+        raise django.db.NotSupportedError(
+            f"This feature of django_pgqueue needs PostgreSQL, but the database {connection.alias!r} is "
+            f"{connection.display_name}."
+        )
+
+
 def fetch(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> list[tuple]:
     """Run *sql* and return its rows."""
+    require_postgresql(connection)
     # It need not be closed: it holds nothing on the server. A worker's connection has some ready.
     cursor = connection.cursor_for(sql) if hasattr(connection, "cursor_for") else connection.cursor()
     cursor.execute(sql, parameters)
@@ -81,6 +91,7 @@ def fetch(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> li
 
 def change(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> int:
     """Run *sql*, which returns no rows, and return how many it has changed."""
+    require_postgresql(connection)
     with connection.cursor() as cursor:
         cursor.execute(sql, parameters)
         return cursor.rowcount
@@ -88,6 +99,7 @@ def change(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> i
 
 def execute(connection: Connection, sql: str) -> None:
     """Run *sql*, one statement or several, without parameters."""
+    require_postgresql(connection)
     with connection.cursor() as cursor:
         cursor.execute(sql)
 

@@ -75,15 +75,15 @@ SELECT current_setting('autovacuum')::bool AND current_setting('track_counts')::
 # The ways in which live jobs call tasks, without the values. Of each queue and priority the first jobs are read, and of
 # the others the newest, so that the statement ends soon in a table of any size.
 CALLS_SQL = """
-SELECT task_path, jsonb_array_length(args), names, min(id), count(*)
+SELECT task_path, jsonb_array_length(args), names, min(id), count(*), backend
   FROM (
-    (SELECT id, task_path, args, kwargs
+    (SELECT id, backend, task_path, args, kwargs
        FROM django_pgqueue_job
       WHERE status = 'pending'
       ORDER BY queue_name, priority DESC, available_at, id
       LIMIT %(limit)s)
     UNION
-    (SELECT id, task_path, args, kwargs
+    (SELECT id, backend, task_path, args, kwargs
        FROM (SELECT * FROM django_pgqueue_job ORDER BY id DESC LIMIT %(limit)s) AS newest
       WHERE status IN ('pending', 'blocked', 'held', 'running'))
   ) AS job
@@ -91,7 +91,7 @@ SELECT task_path, jsonb_array_length(args), names, min(id), count(*)
         SELECT ARRAY(SELECT jsonb_object_keys(kwargs) ORDER BY 1) AS names
        ) AS named
  WHERE jsonb_typeof(args) = 'array' AND jsonb_typeof(kwargs) = 'object'
- GROUP BY task_path, jsonb_array_length(args), names
+ GROUP BY backend, task_path, jsonb_array_length(args), names
  ORDER BY task_path, min(id)
 """
 SCANNED_CALLS = 20_000
@@ -155,6 +155,7 @@ class Call(NamedTuple):
     names: list[str]
     job_id: int
     jobs: int
+    backend: str
 
 
 def holders(connection: Connection) -> list[Holder]:

@@ -13,19 +13,20 @@ from collections.abc import Sequence
 from typing import NamedTuple
 
 from ..figures import Figures
+from . import totals
 from .database import Connection, fetch
 from .paused_queues import BY_OUTAGE
 
 COUNT_LIMIT = 10_000  # counts of rows stop there, also in the view
 
-# Old rows are deleted along with it. Another worker may do the same at this moment.
+# Old rows are deleted along with it, once they are in the totals. Another worker may do the same at this moment.
 APPEND_SQL = """
 WITH forgotten AS (
     DELETE FROM django_pgqueue_figures
      WHERE id = ANY(ARRAY(
             SELECT id
               FROM django_pgqueue_figures
-             WHERE at < (SELECT clock_timestamp() - interval '28 days')
+             WHERE at < (SELECT LEAST(clock_timestamp() - interval '28 days', max(until)) FROM django_pgqueue_totals)
              ORDER BY at
              LIMIT 1000
                FOR UPDATE SKIP LOCKED
@@ -36,8 +37,13 @@ VALUES (clock_timestamp(), 0, %(tasks)s::jsonb)
 RETURNING id
 """
 
-# `stats` reads minutes of the last two hours, and quarters of the last two days. One worker at a time does this; the
-# others get no row.
+# One worker at a time folds; the others get no row. No append that is still uncommitted is as old as this whole minute.
+FOLD_UNTIL_SQL = """
+SELECT floor(date_part('epoch', clock_timestamp()) / 60) * 60 - 120
+ WHERE pg_try_advisory_xact_lock('django_pgqueue_figures'::regclass::oid::int, 0)
+"""
+
+# `stats` reads minutes of the last two hours, and quarters of the last two days.
 FOLDABLE_SQL = """
 SELECT id, date_part('epoch', at), target.step, tasks::text
   FROM django_pgqueue_figures AS figures
@@ -47,8 +53,7 @@ SELECT id, date_part('epoch', at), target.step, tasks::text
                     ELSE 60 END
       ) AS target(step)
  WHERE figures.step < target.step
-   AND at < (SELECT clock_timestamp() - interval '2 min')
-   AND (SELECT pg_try_advisory_xact_lock('django_pgqueue_figures'::regclass::oid::int, 0))
+   AND at < to_timestamp(%(until)s::float8)
  ORDER BY at
  LIMIT 1000
 """
@@ -123,8 +128,12 @@ def append(connection: Connection, figures: Figures) -> None:
 
 
 def fold(connection: Connection) -> None:
-    """Fold rows that are old enough, in the open transaction."""
-    rows = fetch(connection, FOLDABLE_SQL, {})
+    """Add the rows that are old enough to the totals and fold them, in the open transaction."""
+    if not (locked := fetch(connection, FOLD_UNTIL_SQL, {})):
+        return
+    [(until,)] = locked
+    totals.advance(connection, until)
+    rows = fetch(connection, FOLDABLE_SQL, {"until": until})
     folded: dict[tuple[int, int], Figures] = defaultdict(Figures)
     for _, at, step, tasks in rows:
         folded[int(at // step) * step, step].add_json(tasks)

@@ -14,6 +14,10 @@ from .sweep import Band
 
 COUNT_LIMIT = 10_000  # nobody counts on
 SCANNED_ATTEMPTS = 2_000
+# How far back to search for failing tasks that those attempts hide, and how many jobs of each to read.
+SEARCHED_DEAD_LETTERS = 100_000
+SEARCHED_ATTEMPTS = 20_000
+SAMPLED_JOBS = 100
 
 # There are only a few workers, so this needs no index. A worker of an earlier release has no backend and no turned_at.
 # One that has ended as it should has no row.
@@ -55,14 +59,8 @@ SELECT queue.name, due.jobs
 #
 # Jobs that fail lie far apart in the table, and side by side in the index of dead letters. So that is asked first. A
 # full join is never a nested loop, which the planner would choose while it believes that nothing fails.
-FAILING_SQL = """
-WITH latest AS MATERIALIZED (
-    SELECT id, job_id, attempt, error_class, fingerprint, ended_at
-      FROM django_pgqueue_jobattempt
-     WHERE counted
-     ORDER BY id DESC
-     LIMIT %(limit)s
-), recent AS (
+_FAILING_SQL = """
+WITH latest AS MATERIALIZED ({attempts}), recent AS (
     SELECT *, row_number() OVER of_job <= first_value(attempt) OVER of_job AS is_since_requeue
       FROM latest
      WHERE ended_at > (SELECT clock_timestamp() - interval '1 day')
@@ -82,14 +80,15 @@ WITH latest AS MATERIALIZED (
               FROM django_pgqueue_job
              WHERE dead.id IS NULL
                AND id = latest.job_id
-               AND status IN ('pending', 'running', 'failed')
+               AND status IN ('pending', 'blocked', 'running', 'failed')
                AND attempts >= latest.attempt
              LIMIT 1
          ) AS job ON true
 )
-SELECT task_path, error_class, count(*), (SELECT count(*) FROM latest) = %(limit)s,
+SELECT task_path, error_class, count(*), {is_counted_out},
        count(DISTINCT job_id) FILTER (WHERE status = 'failed'),
-       min(ended_at), min(fingerprint), min(fingerprint) = max(fingerprint)
+       min(ended_at), min(fingerprint), min(fingerprint) = max(fingerprint),
+       (SELECT backend FROM django_pgqueue_job WHERE id = max(failure.job_id))
   FROM failure
  WHERE task_path IS NOT NULL
  GROUP BY task_path, error_class
@@ -97,6 +96,63 @@ HAVING max(ended_at) > clock_timestamp() - make_interval(secs => %(seconds)s::fl
    AND bool_or(status = 'failed' OR attempt >= 3)
  ORDER BY count(*) DESC, task_path, error_class
 """
+
+FAILING_SQL = _FAILING_SQL.format(
+    attempts="""
+    SELECT id, job_id, attempt, error_class, fingerprint, ended_at
+      FROM django_pgqueue_jobattempt
+     WHERE counted
+     ORDER BY id DESC
+     LIMIT %(limit)s
+    """,
+    is_counted_out="(SELECT count(*) FROM latest) = %(limit)s",
+)
+
+HAS_MORE_FAILURES_SQL = """
+SELECT ended_at > clock_timestamp() - make_interval(secs => %(seconds)s::float8)
+  FROM django_pgqueue_jobattempt
+ ORDER BY id DESC
+OFFSET %(limit)s
+ LIMIT 1
+"""
+
+# One task may have caused all of the latest attempts. This samples the dead letters of each other task, from their
+# index alone, and the jobs that keep failing with each error.
+HIDDEN_FAILING_SQL = _FAILING_SQL.format(
+    attempts="""
+    SELECT id, job_id, attempt, error_class, fingerprint, ended_at
+      FROM django_pgqueue_jobattempt
+     WHERE counted
+       AND job_id = ANY(ARRAY(
+            SELECT id
+              FROM (
+                SELECT id, row_number() OVER (PARTITION BY task_path COLLATE "C" ORDER BY id DESC) AS place
+                  FROM (
+                    SELECT id, task_path
+                      FROM django_pgqueue_job
+                     WHERE status = 'failed'
+                       AND finished_at > (SELECT clock_timestamp() - make_interval(secs => %(seconds)s::float8))
+                     ORDER BY finished_at DESC, id DESC
+                     LIMIT %(dead_letters)s
+                  ) AS dead
+                 WHERE task_path <> ALL(%(known)s::text[])
+                UNION ALL
+                SELECT job_id, row_number() OVER (PARTITION BY fingerprint COLLATE "C" ORDER BY id DESC)
+                  FROM (
+                    SELECT id, job_id, attempt, fingerprint
+                      FROM django_pgqueue_jobattempt
+                     ORDER BY id DESC
+                     LIMIT %(attempts)s
+                  ) AS newest
+                 WHERE attempt >= 3
+              ) AS candidate
+             WHERE place <= %(sample)s
+             ORDER BY place
+             LIMIT %(limit)s
+           ))
+    """,
+    is_counted_out="count(*) >= %(sample)s",
+)
 
 # A worker that does not know a job's task puts the job off, by ten minutes at most. So such jobs stand among those that
 # are due in the next ten minutes, of which a limited number is read.
@@ -150,7 +206,8 @@ SELECT claimed_by, count(*), min(id), date_part('epoch', clock_timestamp()) - da
 """
 
 LONG_JOBS_SQL = """
-SELECT DISTINCT ON (task_path) id, task_path, date_part('epoch', clock_timestamp()) - date_part('epoch', claimed_at)
+SELECT DISTINCT ON (task_path) id, task_path, date_part('epoch', clock_timestamp()) - date_part('epoch', claimed_at),
+       backend
   FROM django_pgqueue_job
  WHERE status = 'running'
    AND claimed_at < clock_timestamp() - make_interval(secs => %(longer_than)s::float8)
@@ -173,7 +230,7 @@ SELECT count(*), max(finished_at)
 # There are few schedules.
 FAILING_SCHEDULES_SQL = """
 SELECT schedule.id, schedule.name, progress.problem,
-       EXTRACT(EPOCH FROM clock_timestamp() - progress.next_at)::float8
+       EXTRACT(EPOCH FROM clock_timestamp() - progress.next_at)::float8, schedule.backend
   FROM django_pgqueue_schedule AS schedule
   JOIN django_pgqueue_scheduleprogress AS progress ON progress.schedule_id = schedule.id
  WHERE schedule.is_enabled
@@ -247,12 +304,19 @@ class FailingTask(NamedTuple):
     since: datetime
     fingerprint: str
     has_one_fingerprint: bool
+    backend: str
 
 
 def failing_tasks(connection: Connection, within: float) -> list[FailingTask]:
     """Return the tasks that fail again and again, and have failed in the last *within* seconds."""
     parameters = {"seconds": within, "limit": SCANNED_ATTEMPTS}
-    return [FailingTask(*row) for row in fetch(connection, FAILING_SQL, parameters)]
+    tasks = [FailingTask(*row) for row in fetch(connection, FAILING_SQL, parameters)]
+    if fetch(connection, HAS_MORE_FAILURES_SQL, parameters) != [(True,)]:
+        return tasks
+    known = [task.task_path for task in tasks]
+    search = {"dead_letters": SEARCHED_DEAD_LETTERS, "attempts": SEARCHED_ATTEMPTS, "sample": SAMPLED_JOBS}
+    rows = fetch(connection, HIDDEN_FAILING_SQL, {**parameters, **search, "known": known})
+    return tasks + [task for task in map(FailingTask._make, rows) if task.task_path not in known]
 
 
 def dead_letters(connection: Connection) -> tuple[int, datetime | None]:
@@ -272,6 +336,7 @@ class Schedule(NamedTuple):
     name: str
     problem: str
     late: float | None
+    backend: str
 
 
 def failing_schedules(connection: Connection, later_than: float) -> list[Schedule]:
@@ -330,6 +395,7 @@ class LongJob(NamedTuple):
     id: int
     task_path: str
     seconds: float
+    backend: str
 
 
 def long_jobs(connection: Connection, longer_than: float) -> list[LongJob]:

@@ -272,8 +272,9 @@ class Session:
         return parameters
 
     def _connect(self) -> WatchedConnection:
-        # The factory is given here, too, because tools that trace statements replace the class's own.
-        connection = WatchedConnection.connect(**self._parameters(), cursor_factory=_WatchedCursor, autocommit=True)
+        connection = WatchedConnection.connect(**self._parameters(), autocommit=True)
+        # OpenTelemetry's instrumentor has replaced the factory, and would start a trace for every poll.
+        connection.cursor_factory = _WatchedCursor
         connection.alias = self._alias
         self._connection = connection  # so that the watchdog can break it off from here on
         try:

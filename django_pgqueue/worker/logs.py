@@ -12,13 +12,11 @@ import select
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 
+from ..text import visible, visible_lines
 from .call_thread import Call, CallThread
 
 # The package's logger, and those with which libraries and Django log in the worker's threads.
 LOGGERS = ("django_pgqueue", "psycopg", "django.dispatch", "asyncio")
-
-# Control characters are written as \x1b: in an error's text they could fake another line, or move a terminal's cursor.
-VISIBLE = {code: f"\\x{code:02x}" for code in (*range(32), *range(127, 160))}
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -37,7 +35,28 @@ def configure_logging(level: int) -> None:
 
 class _Formatter(logging.Formatter):
     def formatMessage(self, record: logging.LogRecord) -> str:
-        return super().formatMessage(record).translate(VISIBLE)
+        return visible(super().formatMessage(record))
+
+    def format(self, record: logging.LogRecord) -> str:
+        # A traceback is indented, so that a line of an exception's message cannot pass for another record.
+        return visible_lines(super().format(record)).replace("\n", "\n  ")
+
+
+def _escape(record: logging.LogRecord) -> None:
+    """Escape the control characters in the parts of *record* that hold stored text, for formatters of the project."""
+    message = record.getMessage()
+    if visible(message) != message:
+        if isinstance(record.args, tuple) and record.args:  # the template stays: Sentry groups by it
+            record.args = tuple(arg if visible(str(arg)) == str(arg) else visible(str(arg)) for arg in record.args)
+        else:
+            record.msg, record.args = visible_lines(message), ()
+    for name in ("task_path", "queue_name"):
+        if isinstance(value := getattr(record, name, None), str):
+            setattr(record, name, visible(value))
+    if record.exc_info:
+        text = logging.Formatter().formatException(record.exc_info)
+        if visible_lines(text) != text:
+            record.exc_text = visible_lines(text)  # formatters use this instead of formatting it again
 
 
 class LogWriter(logging.Filter):
@@ -107,6 +126,8 @@ class LogWriter(logging.Filter):
             return
         self._in_handlers = record
         try:
+            with suppress(Exception):  # an argument cannot be formatted, which the handler reports
+                _escape(record)
             logging.getLogger(record.name).handle(record)
         except BaseException as error:  # Python did not call the handlers after the one that raised
             _print(record, f"  (a log handler failed: {type(error).__name__})")
@@ -148,6 +169,6 @@ def _print(record: logging.LogRecord, remark: str = "") -> None:
     poll = select.poll()
     poll.register(2, select.POLLOUT)
     if poll.poll(0):  # a pipe that is ready has room for PIPE_BUF bytes
-        line = f"{record.levelname} [{record.process}] {message.translate(VISIBLE)}{remark}"
+        line = f"{record.levelname} [{record.process}] {visible(message)}{remark}"
         with suppress(OSError):
             os.write(2, line.encode(errors="replace")[: select.PIPE_BUF - 1] + b"\n")

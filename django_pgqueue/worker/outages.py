@@ -9,6 +9,7 @@ from django.db import DEFAULT_DB_ALIAS
 from django.db.backends.signals import connection_created
 
 from ..statements.database import is_right_missing, is_schema_missing
+from ..text import manage_command
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -79,4 +80,4 @@ def describe(error: BaseException) -> str:
 
 def migrate_command(alias: str) -> str:
     """Return the command that makes the tables in the database *alias*."""
-    return "manage.py migrate" if alias == DEFAULT_DB_ALIAS else f"manage.py migrate --database {alias}"
+    return "manage.py migrate" if alias == DEFAULT_DB_ALIAS else manage_command("migrate", database=alias)

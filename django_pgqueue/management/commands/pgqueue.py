@@ -18,8 +18,8 @@ from ...problems.problem import Severity
 from ...statements import people
 from ...states import FINISHED, MOMENTS, Status
 from ...stats import MAX_HOURS
+from ...text import visible, visible_json, visible_lines
 from ...waiting import line_before, what_keeps
-from ...worker.logs import VISIBLE
 from ...worker.outages import describe, migrate_command
 from .. import paused_queues, schedules, stats
 from ..backends import backend_named
@@ -59,11 +59,6 @@ LISTED = (
     "last_error",
 )
 BIG_COLUMNS = ("args", "kwargs", "return_value")
-
-# Control characters in what jobs have stored are shown as text, because a terminal would obey them. Only a traceback
-# keeps its line ends.
-_VISIBLE_IN_LINES = {**VISIBLE, ord("\n"): "\n"}
-_VISIBLE_IN_JSON = {code: f"\\u{code:04x}" for code in range(127, 160)}  # json itself escapes those below 32
 
 
 class Command(BaseCommand):
@@ -144,12 +139,15 @@ class Command(BaseCommand):
                     self._print(paused_queues.act(backend, options), options, "No queue is paused.")
                 case verb:
                     self._act(verb, jobs, options)
+        except CommandError as error:
+            error.args = (visible(str(error)),)  # it may quote stored text
+            raise
         except Error as error:
             cause = error.__cause__
             if not isinstance(cause, psycopg.Error):
-                raise CommandError(str(error)) from error
+                raise CommandError(visible(str(error))) from error
             cause.add_note(migrate_command(backend.database))
-            raise CommandError(describe(cause)) from error
+            raise CommandError(visible(describe(cause))) from error
 
     def _list(self, jobs: JobQuerySet, options: dict[str, Any]) -> None:
         rows = list(_filtered(jobs, options).order_by("-pk").values(*LISTED)[: options["limit"]])
@@ -161,7 +159,7 @@ class Command(BaseCommand):
             attempts = f"attempt {row['attempts']} of {row['max_attempts']}"
             error = f": {row['last_error']}" if row["last_error"] and row["status"] != Status.DONE else ""
             line = f"{row['id']:>10}  {row['status']:<9} {_moment(row):<30}  {task}, {attempts}{error}"
-            self.stdout.write(line.translate(VISIBLE))
+            self.stdout.write(visible(line))
         if not rows:
             self.stderr.write("There are no such jobs.")
         elif len(rows) == options["limit"]:
@@ -183,7 +181,7 @@ class Command(BaseCommand):
         if options["json"]:
             self._print_json(stats.as_json(found))
         else:
-            self.stdout.write(stats.as_text(found, options["hours"]).translate(_VISIBLE_IN_LINES))
+            self.stdout.write(stats.as_text(found, options["hours"]))
         self.stdout.flush()
 
     def _show(self, jobs: JobQuerySet, options: dict[str, Any]) -> None:
@@ -197,17 +195,17 @@ class Command(BaseCommand):
             return
         for name, value in values.items():
             shown = json.dumps(value, ensure_ascii=False) if name in BIG_COLUMNS else value
-            self.stdout.write(f"{name:>14}  {'' if value is None else shown}".translate(VISIBLE))
+            self.stdout.write(visible(f"{name:>14}  {'' if value is None else shown}"))
         for sentence in filter(None, (what_keeps(job), line_before(job))):
-            self.stdout.write(f"\n{sentence}".translate(_VISIBLE_IN_LINES))
+            self.stdout.write(f"\n{visible(str(sentence))}")
         for attempt in attempts:
             counted = "counted" if attempt["counted"] else "refunded"
             title = (
                 f"Attempt {attempt['attempt']} ({attempt['outcome']}, {counted}) by {attempt['worker']}, "
                 f"{attempt['started_at']} to {attempt['ended_at']}:"
             )
-            self.stdout.write(f"\n{title.translate(VISIBLE)}")
-            self.stdout.write((attempt["traceback"] or attempt["message"]).translate(_VISIBLE_IN_LINES))
+            self.stdout.write(f"\n{visible(title)}")
+            self.stdout.write(visible_lines(attempt["traceback"] or attempt["message"]))
 
     def _act(self, verb: str, jobs: JobQuerySet, options: dict[str, Any]) -> None:
         chosen = _filtered(jobs, options)
@@ -237,7 +235,7 @@ class Command(BaseCommand):
         if job is None:
             raise CommandError(f"There is no job {options['id']}.")
         try:
-            self._print([{"text": job.stack(), "id": job.pk}], options)
+            self._print([{"text": job.stack(), "id": job.pk}], options, has_lines=True)
         except NoStack as error:
             raise CommandError(str(error)) from error
 
@@ -245,7 +243,7 @@ class Command(BaseCommand):
         found = doctor.examine_tasks(database) if options["tasks"] else doctor.examine(database)
         rows = [
             {
-                "text": f"{problem.severity.upper():<8} {problem.text}\n         {problem.remedy}",
+                "text": f"{problem.severity.upper():<8} {visible(problem.text)}\n         {visible(problem.remedy)}",
                 "kind": problem.kind,
                 "severity": problem.severity,
                 "problem": problem.text,
@@ -253,21 +251,22 @@ class Command(BaseCommand):
             }
             for problem in found
         ]
-        self._print(rows, options, "Nothing is wrong.")
+        self._print(rows, options, "Nothing is wrong.", has_lines=True)
         if any(problem.severity in (Severity.ERROR, Severity.WARNING) for problem in found):
             raise SystemExit(1)
 
-    def _print(self, rows: list[dict[str, Any]], options: dict[str, Any], nothing: str = "") -> None:
+    def _print(
+        self, rows: list[dict[str, Any]], options: dict[str, Any], nothing: str = "", *, has_lines: bool = False
+    ) -> None:
         """Print the *text* of each row, or all rows as JSON."""
         if options["json"]:
             self._print_json(rows)
         else:
-            text = "\n".join(row["text"] for row in rows) or nothing
-            self.stdout.write(text.translate(_VISIBLE_IN_LINES))
+            escape = visible_lines if has_lines else visible
+            self.stdout.write("\n".join(escape(row["text"]) for row in rows) or nothing)
 
     def _print_json(self, value: Any) -> None:
-        document = json.dumps(value, cls=DjangoJSONEncoder, ensure_ascii=False, indent=2)
-        self.stdout.write(document.translate(_VISIBLE_IN_JSON))
+        self.stdout.write(visible_json(value, cls=DjangoJSONEncoder))
 
 
 def _add_filters(parser: CommandParser) -> None:

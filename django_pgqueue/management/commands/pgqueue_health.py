@@ -1,13 +1,13 @@
 """``manage.py pgqueue_health``: the checks of `health`, for monitoring and for people."""
 
 import argparse
-import json
 import socket
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser, no_translations
 
 from ... import health
+from ...text import visible, visible_json
 from ..backends import backend_named, check_queues
 
 
@@ -56,10 +56,10 @@ class Command(BaseCommand):
         is_well = all(check.ok for check in checks)
         if options["json"]:
             answer = {"ok": is_well, "checks": [check._asdict() for check in checks]}
-            self.stdout.write(json.dumps(answer, ensure_ascii=False, indent=2))
+            self.stdout.write(visible_json(answer))
         else:
             for check in checks:
-                self.stdout.write(f"{'ok' if check.ok else 'FAILED':<7} {check.name:<9} {check.message}")
+                self.stdout.write(f"{'ok' if check.ok else 'FAILED':<7} {check.name:<9} {visible(check.message)}")
         if not is_well:
             raise SystemExit(1)
 

@@ -1,0 +1,45 @@
+"""Put stored text into terminals, logs and shell commands so that it stays text."""
+
+import json
+import shlex
+from typing import Any
+
+# Control characters could fake another line or move a terminal's cursor. The others end or reverse a line.
+_UNSAFE = (*range(32), *range(127, 160), *range(0x2028, 0x202F), *range(0x2066, 0x206A))
+_ESCAPES = {code: f"\\x{code:02x}" if code < 256 else f"\\u{code:04x}" for code in _UNSAFE}
+_JSON_ESCAPES = {code: f"\\u{code:04x}" for code in _UNSAFE if code >= 32}  # json itself escapes the others
+
+
+def visible(text: str) -> str:
+    """Return *text* as one line, with control characters escaped."""
+    return text.translate(_ESCAPES)
+
+
+def visible_lines(text: str) -> str:
+    """Like `visible`, but keep the line breaks, as of a traceback."""
+    return "\n".join(map(visible, text.split("\n")))
+
+
+def visible_json(value: Any, **options: Any) -> str:
+    """Return *value* as an indented JSON document without raw control characters."""
+    return json.dumps(value, ensure_ascii=False, indent=2, **options).translate(_JSON_ESCAPES)
+
+
+def manage_command(command: str, *arguments: object, backend: str = "default", **options: str) -> str:
+    """Return the shell command that runs ``manage.py`` *command* with exactly these *arguments* and *options*."""
+    if backend != "default":
+        options["backend"] = backend
+    # argparse takes a separate word that begins with a hyphen for an option.
+    flags = [f"--{name}{'=' if value.startswith('-') else ' '}{_quote(value)}" for name, value in options.items()]
+    words = [_quote(str(argument)) for argument in arguments]
+    if any(str(argument).startswith("-") for argument in arguments):
+        return " ".join(["manage.py", command, *flags, "--", *words])
+    return " ".join(["manage.py", command, *words, *flags])
+
+
+def _quote(word: str) -> str:
+    """Quote *word* for a shell. Control characters, and repeated spaces that a browser would merge, need ``$'…'``."""
+    if visible(word) == word and "  " not in word:
+        return shlex.quote(word)
+    escaped = (chr(byte) if 32 < byte < 127 and byte not in b"'\\" else f"\\{byte:03o}" for byte in word.encode())
+    return f"$'{''.join(escaped)}'"
