@@ -17,7 +17,7 @@ groups:
           severity: critical
         annotations:
           summary: "Nobody serves the queue {{ $labels.queue }}: {{ $value }} jobs wait"
-          description: "Start a worker that does: manage.py runworker --queue {{ $labels.queue }}"
+          description: "Start a worker that does. manage.py pgqueue doctor prints the command."
 
       - alert: Outage
         expr: pgqueue_outage == 1
