@@ -90,7 +90,10 @@ def _likely_modules(config: AppConfig) -> Iterator[tuple[str, Path]]:
 
 def _uses_schedule(path: Path) -> bool:
     nodes = _nodes(path, containing=b"django_pgqueue")
-    names = {"django_pgqueue.schedule"} | {
+    packages = {
+        node.asname or node.name for node in nodes if isinstance(node, ast.alias) and node.name == "django_pgqueue"
+    }
+    names = {f"{package}.schedule" for package in packages} | {
         alias.asname or "schedule"
         for node in nodes
         if isinstance(node, ast.ImportFrom) and node.module in ("django_pgqueue", "django_pgqueue.schedules")

@@ -3,7 +3,7 @@
 from base64 import b64decode
 
 from django.contrib.auth.decorators import login_not_required
-from django.db import NotSupportedError, OperationalError
+from django.db import NotSupportedError, OperationalError, ProgrammingError
 from django.http import HttpRequest, HttpResponse
 from django.utils.crypto import constant_time_compare
 from django.views.decorators.cache import never_cache
@@ -20,7 +20,7 @@ from .managers import jobs_database
 from .metrics import StatsCollector
 from .models import Job
 from .problems import locked_tables
-from .statements.database import is_lock_conflict
+from .statements.database import is_lock_conflict, is_schema_missing
 
 
 @login_not_required
@@ -45,6 +45,10 @@ def metrics(request: HttpRequest, token: str = "") -> HttpResponse:
         return HttpResponse(encode(StatsCollector()), content_type=content_type)
     except NotSupportedError as error:
         return HttpResponse(f"{error}\n", content_type="text/plain; charset=utf-8", status=503)
+    except ProgrammingError as error:
+        if not is_schema_missing(error):
+            raise
+        return HttpResponse("Migrations are missing.\n", content_type="text/plain; charset=utf-8", status=503)
     except OperationalError as error:
         if not is_lock_conflict(error):
             raise

@@ -20,7 +20,7 @@ from django_pgqueue.worker import connection_limit, task_sessions
 from .app import tasks
 from .app.models import Mark
 from .app.worker_tasks import mark_and_wait_for
-from .helpers import PATIENCE_SECONDS, enqueue_jobs, here, pid_of, row, sql, wait_until
+from .helpers import PATIENCE_SECONDS, database_alias, here, pid_of, row, second_connection, sql, wait_until
 from .test_health import be_a_worker
 from .test_slots import ended, give
 from .workers import barrier, wait_for_mark
@@ -123,11 +123,11 @@ def test_tasks_that_hold_every_connection_get_a_second_one(make_slots, second):
     all_connected = threading.Barrier(3)
 
     def work():
-        with transaction.atomic():
+        with transaction.atomic(), ExitStack() as stack:
             pid = pid_of(connection)
             all_connected.wait(PATIENCE_SECONDS)
             if "alias" in second:
-                pid_of(connections["other"])
+                stack.enter_context(second_connection())
             if "once" in second:
                 once(f"charge:{pid}", int)
 
@@ -164,26 +164,70 @@ def test_an_idle_session_makes_room_for_another_alias(make_slots):
     slots = make_slots(1, max_connections=1)
     pid = int(ended(give(slots, lambda: pid_of(connection))).outcome.result)
 
-    assert_succeed(give(slots, lambda: pid_of(connections["other"])))
+    def work():
+        with database_alias("reports", application_name="reports") as reports:
+            pid_of(reports)
+
+    assert_succeed(give(slots, work))
 
     assert wait_until(lambda: not here("SELECT 1 FROM pg_stat_activity WHERE pid = %s", [pid]))
 
 
-@pytest.mark.parametrize("task", [tasks.act, tasks.act_atomically], ids=["plain", "atomic"])
-def test_a_wait_that_times_out_is_recorded_and_costs_no_attempt(make_slots, holders, make_driver, monkeypatch, task):
+def test_a_role_that_is_full_holds_up_no_other(limited_role, make_slots, holders):
+    slots = make_slots(2)
+    with ExitStack() as site:
+        for _ in range(10):
+            site.enter_context(limited_role())
+        give(slots, holders.hold)
+        holders.wait_for(connected=0, waiting=1)
+
+        assert_succeed(give(slots, lambda: pid_of(connections["other"])))
+
+
+def test_a_job_does_not_wait_for_its_own_connections(make_slots, monkeypatch):
+    monkeypatch.setattr(connection_limit, "STALL_SECONDS", 0.01)
+
+    def work():
+        with ExitStack() as stack:
+            for _ in range(7):
+                stack.enter_context(second_connection())
+
+    assert_succeed(give(make_slots(1, max_connections=1), work))
+
+
+def test_a_cancelled_async_task_does_not_use_the_connection_that_it_waited_for(make_slots, holders, monkeypatch):
+    monkeypatch.setattr(connection_limit, "POLL_SECONDS", PATIENCE_SECONDS)
+    slots = make_slots(2, max_connections=1)
+    give(slots, holders.hold)
+    holders.wait_for(connected=1)
+    job = give(slots, lambda: Mark.objects.acreate(note="late"), tasks.act_async)
+    holders.wait_for(connected=1, waiting=1)
+
+    job.code.interrupt(TaskCancelled)
+    wait_until(lambda: job.code.reason)
+    holders.go.set()
+
+    ended(job)
+    assert not Mark.objects.exists()
+
+
+async def count_in_a_group():
+    async with asyncio.TaskGroup() as group:
+        group.create_task(Mark.objects.acount())
+
+
+@pytest.mark.parametrize("task", [tasks.act, tasks.act_atomically, tasks.act_async], ids=["plain", "atomic", "group"])
+def test_a_wait_that_times_out_is_recorded_and_costs_no_attempt(make_slots, holders, monkeypatch, task):
     slots = make_slots(2, max_connections=1)
     give(slots, holders.hold)
     holders.wait_for(connected=1)
     monkeypatch.setattr(connection_limit, "WAIT_SECONDS", 0.05)
 
-    job = give(slots, holders.hold, task)
+    job = give(slots, count_in_a_group if task is tasks.act_async else holders.hold, task)
     Job.objects.settle([ended(job).outcome])
 
     assert row(job.row.id, "status", "attempts") == ("pending", 0)
     assert JobAttempt.objects.get(counted=False).message == "No database connection became free in 0.05 s."
-    enqueue_jobs(4)
-    driver = make_driver()
-    assert len(driver.turn_until(lambda: driver.in_hand)) == 1  # no more jobs than connections
 
 
 def test_the_timeout_of_a_task_stops_while_it_waits(make_slots, holders):

@@ -61,6 +61,7 @@ def write_app(folder, name, files):
     ("files", "dormant"),
     [
         ({}, ["tasks.nightly"]),
+        ({"tasks/nightly.py": "import django_pgqueue as q\n@q.schedule('@daily')\ndef f(): ..."}, ["tasks.nightly"]),
         ({"views.py": "from .tasks import nightly"}, ["tasks.nightly"]),
         ({"cron.py": NIGHTLY, "tests.py": NIGHTLY}, ["cron", "tasks.nightly"]),
         ({"tasks/__init__.py": "from . import nightly"}, []),

@@ -113,6 +113,12 @@ def test_the_token_is_enough_if_all_pages_require_a_login(settings):
     assert Client().get("/metrics/").status_code == 401
 
 
+def test_the_page_is_unavailable_until_the_tables_are_migrated():
+    here("DROP TABLE django_pgqueue_totals")
+
+    assert Client().get("/metrics/", headers={"Authorization": f"Bearer {TOKEN}"}).status_code == 503
+
+
 def test_an_idle_site_without_named_queues_still_has_gauges(settings):
     settings.TASKS = {"default": backend()}
 

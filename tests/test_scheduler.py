@@ -637,9 +637,11 @@ def test_the_rollback_of_a_rename_never_has_both_schedules_in_force(worker, rele
     back.work()
     assert in_force() == {NEW_NAME: True}
 
+    Schedule.objects.get(name=NEW_NAME).switch(on=False)
     new.leave()
     back.work()
-    assert in_force() == {OLD_NAME: True}
+    assert in_force() == {OLD_NAME: False}
+    assert Schedule.objects.get(name=OLD_NAME).task_path == OLD_NAME
 
 
 def test_the_rows_read_for_a_due_schedule_do_not_grow_with_their_number(worker):

@@ -1,6 +1,5 @@
 """How many connections the server allows this role, and how many the workers can open. Any role may read both."""
 
-from math import ceil
 from typing import NamedTuple
 
 from .database import Connection, fetch
@@ -50,7 +49,7 @@ class Limit(NamedTuple):
     @property
     def spare(self) -> int:
         """How many more connections tasks may open; negative if the headroom is in use."""
-        return self.allowed - ceil(self.allowed * HEADROOM) - self.used
+        return self.allowed - round(self.allowed * HEADROOM) - self.used
 
 
 def limits(connection: Connection) -> list[Limit]:

@@ -41,7 +41,8 @@ SELECT (
 
 STANDING_SQL = """
 SELECT schedule.id, name, fingerprint, is_enabled AND retired_at IS NULL, retired_at IS NOT NULL, changed_at,
-       expression, every_seconds, time_zone, planned_for, next_at, GREATEST(last_at, skipped_at)
+       expression, every_seconds, time_zone, planned_for, next_at, GREATEST(last_at, skipped_at),
+       CASE WHEN fingerprint = 'renamed' THEN task_path END
   FROM django_pgqueue_schedule AS schedule
   LEFT JOIN django_pgqueue_scheduleprogress ON schedule_id = schedule.id
  WHERE backend = %(backend)s
@@ -108,9 +109,12 @@ SELECT %(backend)s::text, declared.key, definition.*,
 RETURNING id, name, is_enabled, changed_at, expression, every_seconds, time_zone
 """
 
+# A renamed schedule remembers its successor, whose name is the new path of the task. After a rollback no code knows it.
 RETIRE_SQL = """
 UPDATE django_pgqueue_schedule
    SET retired_at = clock_timestamp(),
+       fingerprint = CASE WHEN %(successors)s::jsonb ? name THEN 'renamed' ELSE fingerprint END,
+       task_path = COALESCE(%(successors)s::jsonb ->> name, task_path),
        changed_at = clock_timestamp()
  WHERE id = ANY(%(ids)s::bigint[])
 """
@@ -239,6 +243,7 @@ class Standing(NamedTuple):
     planned_for: datetime | None
     next_at: datetime | None
     last_at: datetime | None
+    successor: str | None  # the name under which it continued, if it retired because of a rename
 
 
 class Adopted(NamedTuple):
@@ -325,9 +330,9 @@ def adopt(
     return [Adopted(*map(_in_utc, row)) for row in fetch(connection, ADOPT_SQL, parameters)]
 
 
-def retire(connection: Connection, ids: Sequence[int]) -> None:
-    """Let the schedules with *ids* stop: no code has them any more."""
-    change(connection, RETIRE_SQL, {"ids": list(ids)})
+def retire(connection: Connection, ids: Sequence[int], successors: dict[str, str]) -> None:
+    """Let the schedules with *ids* stop: no code has them any more. *successors* has the new names of some."""
+    change(connection, RETIRE_SQL, {"ids": list(ids), "successors": json.dumps(successors)})
 
 
 def plan(connection: Connection, plans: Sequence[Plan]) -> None:

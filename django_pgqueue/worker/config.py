@@ -72,7 +72,7 @@ class WorkerConfig:
     notify: Notify = "asleep"
     foreign_backends: tuple[str, ...] = ()  # other backends on the same database, which prune their own jobs
     database_names: dict[str, str] = field(default_factory=dict)  # of the databases that tasks may use, by alias
-    max_connections: int | None = None  # of the tasks in each child, to each server; None follows the server
+    max_connections: int | None = None  # of the tasks in each child, to each database; None follows the server
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))

@@ -1,5 +1,5 @@
 """
-Limit how many connections the tasks of a child have to each PostgreSQL server.
+Limit how many connections the tasks of a child have to each database, as each role.
 
 An attempt needs a permit for each connection, and waits for one in order of arrival. The limit is
 ``--max-connections``. Without that flag it follows the server: each new session reports how many connections are
@@ -15,12 +15,12 @@ not survive that, and `ConnectionLimit.release_all` after every attempt.
 import logging
 import threading
 import time
-from collections.abc import Callable, Hashable
+from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from math import inf
-from typing import Any, Protocol
+from typing import Any, NamedTuple, Protocol
 
 import psycopg
 
@@ -32,12 +32,27 @@ FULL_SECONDS = 2.0  # until a server that was full is tried again
 CONNECT_SECONDS = 1.0  # a connection that takes longer to open no longer delays others
 SPARE_SHARE = 8  # a child opens an eighth of the spare connections at a time, since other children open theirs too
 RESERVE = 3  # connections beyond the limit for the one attempt that may exceed it
-THROTTLE_SECONDS = 300.0  # after a timeout, the child runs no more jobs than it had connections
+STALL_SECONDS = 2.0  # if it gives none of them back for so long, it gets another: it may be waiting for itself
 WARNING_SECONDS = 60.0
 
 
 class NoConnection(psycopg.OperationalError):
     """No connection became free in time."""
+
+
+class Address(NamedTuple):
+    """The connection parameters that share a limit. A role or a database that is full must not hold up the others."""
+
+    host: Any
+    hostaddr: Any
+    port: Any
+    service: Any
+    dbname: Any
+    user: Any
+
+    @classmethod
+    def of(cls, parameters: dict[str, Any]) -> "Address":
+        return cls._make(map(parameters.get, cls._fields))
 
 
 class Borrower(Protocol):
@@ -61,7 +76,7 @@ borrower: ContextVar[Borrower | None] = ContextVar("django_pgqueue_borrower", de
 
 @dataclass(slots=True, eq=False)
 class _Server:
-    address: Hashable
+    address: Address
     permits: list["Permit"] = field(default_factory=list)  # those within the limit
     spare: float = 0.0  # as last reported; infinite if the server cannot tell, as behind a pooler
     full_until: float = 0.0
@@ -84,29 +99,23 @@ class Permit:
     @property
     def is_abandoned(self) -> bool:
         """Whether its connection was closed without Django, or garbage-collected."""
-        return self.connection is not None and getattr(self.connection(), "closed", True)
+        reference = self.connection  # its own thread may clear it at any time
+        return reference is not None and getattr(reference(), "closed", True) and self.connection is not None
 
 
 class ConnectionLimit:
     """*maximum* is ``--max-connections``. *count_idle* returns how many sessions to an address are ready for reuse."""
 
-    def __init__(self, maximum: int | None, count_idle: Callable[[Hashable], int]) -> None:
+    def __init__(self, maximum: int | None, count_idle: Callable[[Address], int]) -> None:
         self._maximum = maximum
         self._count_idle = count_idle
         self._lock = threading.Lock()
-        self._servers: dict[Hashable, _Server] = {}
+        self._servers: dict[Address, _Server] = {}
         self._waiting: list[Permit] = []
         self._reserved: list[Permit] = []
-        self._throttle = (0.0, 0)  # until when, and to how many jobs
         self._warn_at = self._poll_at = 0.0
 
-    @property
-    def max_jobs(self) -> float:
-        """How many jobs the child should run at a time. More would only time out again."""
-        until, jobs = self._throttle
-        return jobs if time.monotonic() < until else inf
-
-    def new_permit(self, address: Hashable, borrower: Borrower, *, is_brief: bool) -> Permit:
+    def new_permit(self, address: Address, borrower: Borrower, *, is_brief: bool) -> Permit:
         """Return a permit to `acquire`."""
         server = self._servers.get(address) or self._servers.setdefault(address, _Server(address))
         return Permit(server, borrower, is_brief)
@@ -121,11 +130,13 @@ class ConnectionLimit:
         if permit.granted_at is not None:
             return
         with permit.borrower.waiting(WAIT_SECONDS + POLL_SECONDS):
-            while not permit.wake.acquire(timeout=POLL_SECONDS):
+            while True:
+                is_granted = permit.wake.acquire(timeout=POLL_SECONDS)
                 if permit.borrower.is_interrupted and not permit.is_brief:
                     raise NoConnection("The task was interrupted while it waited for a database connection.")
-                if (now := time.monotonic()) > permit.asked_at + WAIT_SECONDS:
-                    self._throttle = now + THROTTLE_SECONDS, max(len(permit.server.permits), 1)
+                if is_granted:
+                    return
+                if time.monotonic() > permit.asked_at + WAIT_SECONDS:
                     raise NoConnection(f"No database connection became free in {WAIT_SECONDS:g} s.")
                 self._poll(permit.server)
 
@@ -144,17 +155,9 @@ class ConnectionLimit:
         for permit in borrower.permits.copy():
             self.release(permit)
 
-    def room_for_idle(self, permit: Permit, *, is_opening: bool) -> float:
-        """
-        Return how many idle sessions the server of *permit* may have beside those in use.
-
-        A permit without a connection usually takes an idle session, so it counts only if a new one *is_opening*.
-        """
-        if (limit := self._limit(permit.server)) == inf:
-            return inf
-        permits = permit.server.permits.copy()
-        in_use = sum(not each.is_abandoned and (is_opening or each.connection is not None) for each in permits)
-        return max(limit - in_use, 0)
+    def room_for_idle(self, permit: Permit) -> float:
+        """Return how many idle sessions fit beside *permit* and the others in use; negative above the limit."""
+        return self._limit(permit.server) - len(permit.server.permits) - (permit in self._reserved)
 
     # ---- what the server says
 
@@ -218,9 +221,11 @@ class ConnectionLimit:
         if time.monotonic() < permit.server.refuses_until:
             return False
         rivals = [each for each in self._reserved if each.is_brief == permit.is_brief]
-        return len(rivals) < (1 if permit.is_brief else RESERVE) and all(
-            each.borrower is permit.borrower for each in rivals
-        )
+        if not rivals:
+            return True
+        if permit.is_brief or rivals[0].borrower is not permit.borrower:
+            return False
+        return len(rivals) < RESERVE or time.monotonic() > (rivals[-1].granted_at or 0) + STALL_SECONDS
 
     def _remove(self, permit: Permit) -> None:
         for permits in (self._waiting, self._reserved, permit.server.permits, permit.borrower.permits):
@@ -243,8 +248,10 @@ class ConnectionLimit:
         if is_at_limit and now >= self._warn_at:
             self._warn_at = now + WARNING_SECONDS
             logger.warning(
-                "Tasks are waiting for a database connection (%d waiting, %d in use): %s.",
-                len(self._waiting),
+                "Tasks are waiting for a database connection (%d waiting, %d in use, database %r, role %r): %s.",
+                sum(each.server is server for each in self._waiting.copy()),
                 len(server.permits),
+                server.address.dbname,
+                server.address.user,
                 "the server has none to spare" if now < server.full_until else f"--max-connections is {self._maximum}",
             )

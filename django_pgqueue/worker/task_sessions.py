@@ -15,7 +15,6 @@ import os
 import select
 import time
 import weakref
-from collections.abc import Hashable
 from contextlib import suppress
 from functools import lru_cache
 from math import inf
@@ -31,7 +30,7 @@ from psycopg.pq import ConnStatus, ExecStatus, PGconn, PipelineStatus, Transacti
 from ..attempt import is_recording
 from ..statements import capacity
 from .connection import is_pooled
-from .connection_limit import ConnectionLimit, Permit, borrower
+from .connection_limit import Address, ConnectionLimit, Permit, borrower
 
 UNUSED_SECONDS = 3.0  # a session that no job has taken for so long is closed
 # The greatest age of a session. The server's caches grow with it, and the host's name may point to another address by
@@ -120,18 +119,19 @@ def give_back(wrapper: Any) -> None:
     if session is None or not session.can_be_reset(connection, wrapper.settings_dict["CONN_MAX_AGE"]):
         wrapper.close()
         return
+    # The permit is released last, so that the next task finds this session instead of opening another.
+    if permit := vars(connection).pop(_PERMIT, None):
+        permit.connection = None  # or it would count as abandoned from here on
     # The task may have kept a cursor somewhere. It uses the session of its connection, and must not find this one.
     connection.pgconn = _NOT_CONNECTED
-    # The permit is released last, so that the next task finds this session instead of opening another.
-    permit = vars(connection).pop(_PERMIT, None)
     wrapper.close()
     wrapper.connection = None  # in an atomic block Django's close() does not do this
-    if hasattr(connection, _ATTRIBUTE) and session.reset(wrapper.timezone_name):
+    fits = permit is None or _limit.room_for_idle(permit) >= 0
+    if fits and hasattr(connection, _ATTRIBUTE) and session.reset(wrapper.timezone_name):
         _free.append(session)
     else:
         session.pgconn.finish()
     if permit is not None:
-        _close_surplus(permit, is_opening=False)
         _limit.release(permit)
 
 
@@ -175,7 +175,7 @@ class _Driver:
         attempt = borrower.get()
         if attempt is None or attempt.has_ended:
             return _reused(parameters) or self._open(parameters)
-        permit = _limit.new_permit(_address(parameters), attempt, is_brief=is_recording.get())
+        permit = _limit.new_permit(Address.of(parameters), attempt, is_brief=is_recording.get())
         try:
             _limit.acquire(permit)
             while (connection := _reused(parameters) or self._open_within_limit(parameters, permit)) is None:
@@ -190,7 +190,7 @@ class _Driver:
 
     def _open_within_limit(self, parameters: dict[str, Any], permit: Permit) -> Any:
         """Return a connection to a new session, or ``None`` if the server has no room for it."""
-        _close_surplus(permit, is_opening=True)
+        _close_surplus(permit)
         try:
             connection = self._open(parameters)
         except psycopg.OperationalError as error:
@@ -236,17 +236,13 @@ def _spare(connection: psycopg.Connection[Any]) -> float:
     return spare
 
 
-def _address(parameters: dict[str, Any]) -> Hashable:
-    return tuple(map(parameters.get, ("host", "hostaddr", "port", "service")))
+def _idle(address: Address) -> list["_Session"]:
+    return [session for session in _free.copy() if Address.of(session.parameters) == address]
 
 
-def _idle(address: Hashable) -> list["_Session"]:
-    return [session for session in _free.copy() if _address(session.parameters) == address]
-
-
-def _close_surplus(permit: Permit, *, is_opening: bool) -> None:
+def _close_surplus(permit: Permit) -> None:
     """Close the oldest idle sessions to the server of *permit* that exceed its limit."""
-    room = _limit.room_for_idle(permit, is_opening=is_opening)
+    room = max(_limit.room_for_idle(permit), 0)
     if len(_free) > room:
         for session in _idle(permit.server.address)[::-1][int(room) :]:
             if _take(session):

@@ -92,7 +92,7 @@ class Command(BaseCommand):
             "--max-connections",
             type=_positive,
             metavar="N",
-            help="How many connections the tasks of each child process may have to a database server; further tasks "
+            help="How many connections the tasks of each child process may have to each database; further tasks "
             "wait (default: as many as leave a tenth of the server's connections free).",
         )
         parser.add_argument(

@@ -325,7 +325,7 @@ class ControlLoop:
     def _room(self) -> int:
         """Return how many jobs could be claimed. What has ended makes room, since a round writes it first."""
         unfinished = self._unfinished_count
-        places = min(self._claim_table.capacity - len(self._jobs), task_sessions.limit().max_jobs - unfinished)
+        places = self._claim_table.capacity - len(self._jobs)
         return int(max(min(self._pacing.wanted(unfinished), self._retirement.room(unfinished), places), 0))
 
     @property

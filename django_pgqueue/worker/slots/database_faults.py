@@ -23,6 +23,8 @@ from ..connection_limit import NoConnection, Permit
 from ..task_connections import is_on_read_only_server
 from .job_in_hand import JobInHand
 
+FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS = 15.0, 600.0  # before a job that got no connection runs again
+
 READ_ONLY_TEXT = "The database server became read-only while the task ran."
 # How libpq rejects a host because of target_session_attrs. A failed connection has no SQLSTATE.
 NO_PRIMARY = ("session is read-only", "server is in hot standby mode")
@@ -80,11 +82,13 @@ def refund_if_due(job: JobInHand, attempted: Attempted, database: str, backoff: 
     if not (reason := _fault(error, database, began=time.monotonic() - attempted.seconds)):
         return attempted
     delay = delay_after_loss(constant_of(backoff), job.row.attempts)
+    if reason != READ_ONLY_TEXT:  # long jobs have the connections, so the refunds have to last for hours
+        delay = min(FIRST_DELAY_SECONDS * 2 ** min(job.row.releases, 10), LONGEST_DELAY_SECONDS)
     return attempted._replace(outcome=Released(job.claim, delay, started=True, reason=reason))
 
 
 def _fault(error: BaseException, database: str, began: float) -> str | None:
-    for link in chain_of(error):
+    for link in _causes(error):
         if isinstance(link, NoConnection):
             return str(link)
         if type(link) is psycopg.OperationalError and any(text in str(link) for text in NO_PRIMARY):
@@ -97,3 +101,11 @@ def _fault(error: BaseException, database: str, began: float) -> str | None:
             task_sessions.expire_all()
             return READ_ONLY_TEXT if was_demoted else None
     return None
+
+
+def _causes(error: BaseException, depth: int = 3) -> Iterator[BaseException]:
+    """Yield *error* and its causes. A ``TaskGroup`` fails because of the first member of its exception group."""
+    for link in chain_of(error):
+        yield link
+        if isinstance(link, BaseExceptionGroup) and depth:
+            yield from _causes(link.exceptions[0], depth - 1)

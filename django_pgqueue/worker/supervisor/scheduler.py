@@ -164,7 +164,9 @@ class Scheduler:
     def _write(self, connection: Connection, standing: list[Standing], changes: Changes) -> None:
         before = {each.name: each for each in standing} | changes.predecessors
         former_names = {name: each.name for name, each in changes.predecessors.items()}
-        schedules.retire(connection, [each.id for each in changes.retired])
+        schedules.retire(
+            connection, [each.id for each in changes.retired], {old: new for new, old in former_names.items()}
+        )
         adopted = schedules.adopt(connection, self._config.backend, self._name, changes.adopted, former_names)
         plans = [_plan(each, partial(_first_tick, each, before.get(each.name))) for each in adopted]
         plans += [_plan(each, partial(_timing(each).next, each.changed_at)) for each in changes.planned]
@@ -242,10 +244,10 @@ def changes_to(standing: Iterable[Standing], declarations: Declarations) -> Chan
 
 def _predecessors(existing: dict[str, Standing], declarations: Declarations) -> dict[str, Standing]:
     """Return, for each schedule that is not in force, the one that it continues after a rename or its rollback."""
+    rollbacks = {(each.successor, each.name) for each in existing.values() if each.successor}
     pairs = [
         (name, existing[other])
-        for former, new in declarations.renames
-        for name, other in ((new, former), (former, new))
+        for other, name in declarations.renames | rollbacks
         if other in existing and other not in (declarations.own or {})
         if name not in existing or (existing[name].is_retired and not existing[other].is_retired)
     ]
