@@ -52,7 +52,7 @@ class Claim(_ClaimFields):
 
     @classmethod
     def with_token(cls, job_id: int, version: int, token: int | None) -> "Claim":
-        claim = cls(job_id, version)
+        claim = tuple.__new__(cls, (job_id, version))  # faster than the constructor, and called for every job
         claim.token = token
         return claim
 

@@ -270,7 +270,7 @@ def _claimed(rows: list[tuple], owner: str) -> list[ClaimedJob]:
     """Return the jobs of *rows*, sorted as `claim` says, because RETURNING promises no order."""
     # _make() raises TypeError if there are more or fewer columns than fields.
     jobs = [ClaimedJob._make((Claim.with_token(*row[:3]), owner, *row[3:])) for row in rows]
-    jobs.sort(key=attrgetter("available_at", "claim"))
+    jobs.sort(key=attrgetter("available_at", "claim.job_id"))
     jobs.sort(key=attrgetter("priority"), reverse=True)
     return jobs
 

@@ -190,6 +190,8 @@ class ConnectionLimit:
         return server.limit_while_full if time.monotonic() < server.full_until else self._maximum or inf
 
     def _grant(self) -> None:
+        if not self._waiting:
+            return
         without_room: set[_Server] = set()
         # Attempts that have a connection go first: they free two.
         for permit in sorted(self._waiting, key=lambda each: not each.borrower.permits):
@@ -210,11 +212,11 @@ class ConnectionLimit:
     def _has_room(self, server: _Server) -> bool:
         if len(server.permits) >= self._limit(server):
             return False
-        if self._maximum is not None:
+        at_a_time = max(server.spare / SPARE_SHARE, 1)
+        if self._maximum is not None or len(server.permits) < at_a_time:
             return True
         recently = time.monotonic() - CONNECT_SECONDS
         opening = sum(each.connection is None and (each.granted_at or 0) > recently for each in server.permits)
-        at_a_time = max(server.spare / SPARE_SHARE, 1)
         return opening < at_a_time or opening < at_a_time + self._count_idle(server.address)
 
     def _may_exceed(self, permit: Permit) -> bool:
