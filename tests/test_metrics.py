@@ -257,7 +257,9 @@ def test_prometheus_reads_the_site_and_its_alert_fires_for_a_dead_letter(prometh
     start_worker("--burst").wait()
 
     assert wait_until(lambda: firing(prometheus), "an alert") == [("DeadLetter", "email")]
-    [attempts] = prometheus("query?query=pgqueue_attempts_total%7Boutcome%3D%22failed%22%7D")["result"]
+    # The scrape that saw the dead letter may have come before the worker wrote its counters.
+    failed = "query?query=pgqueue_attempts_total%7Boutcome%3D%22failed%22%7D"
+    [attempts] = wait_until(lambda: prometheus(failed)["result"], "the counter")
     assert attempts["value"][1] == "1"
 
 
