@@ -76,7 +76,8 @@ def dormant_schedule_modules(*, are_imported: bool) -> dict[str, str]:
 
 
 def _project_apps() -> list[AppConfig]:
-    return [each for each in apps.get_app_configs() if each.name.partition(".")[0] not in ("django", "django_pgqueue")]
+    packages = [each for each in apps.get_app_configs() if hasattr(each.module, "__path__")]  # a module has no modules
+    return [each for each in packages if each.name.partition(".")[0] not in ("django", "django_pgqueue")]
 
 
 def _likely_modules(config: AppConfig) -> Iterator[tuple[str, Path]]:

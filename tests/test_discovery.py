@@ -84,6 +84,16 @@ def test_a_check_names_the_import_that_a_schedule_lacks(tmp_path, monkeypatch, f
     assert "reports.tasks" not in sys.modules
 
 
+def test_the_neighbours_of_an_app_that_is_one_module_are_not_its_schedules(tmp_path, monkeypatch):
+    (tmp_path / "single.py").write_text("")
+    (tmp_path / "cron.py").write_text(NIGHTLY)
+    monkeypatch.syspath_prepend(tmp_path)
+
+    with override_settings(INSTALLED_APPS=["single"]):
+        assert list(check_schedules_are_imported()) == []
+    del sys.modules["single"]
+
+
 def test_a_worker_warns_of_a_dormant_schedule_and_does_not_start_it(tmp_path, transactional_db, start_worker):
     write_app(tmp_path, "reports", {})
 
