@@ -1,4 +1,8 @@
+from typing import Any
+
 from django.apps import AppConfig
+from django.db import connections, router
+from django.db.models.signals import post_migrate
 from django.utils.translation import gettext_lazy as _
 
 
@@ -13,3 +17,11 @@ class PgQueueConfig(AppConfig):
         from .compat import load_framework
 
         load_framework()
+        post_migrate.connect(_install_missing_sql, sender=self)
+
+
+def _install_missing_sql(sender: AppConfig, using: str, **kwargs: Any) -> None:
+    from .statements.schema import install_missing
+
+    if connections[using].vendor == "postgresql" and router.allow_migrate_model(using, sender.get_model("Job")):
+        install_missing(connections[using])

@@ -33,6 +33,7 @@ from .compat import (
     task_started,
 )
 from .exceptions import DECISIONS, Interruption, TaskTimeout, UnstorableResult
+from .keys import has_lanes
 from .outcomes import Claim, ErrorRecord, Failed, Outcome, Released, Succeeded
 from .raised import chain_of, is_from_keyboard, presentable
 from .statements.claim import ClaimedJob, EarlierAttempt
@@ -69,6 +70,10 @@ class Surroundings:
     def atomically(self, perform: Callable[[], Succeeded]) -> Succeeded:
         """Run an atomic task by calling *perform* in a transaction. Here the caller has begun that already."""
         return perform()
+
+    def is_outdated(self, task: Task) -> bool:
+        """Whether the job must not start now, because it was admitted with other limits than *task* has."""
+        return False
 
     def is_lost(self) -> bool:
         """Whether the claim is lost. Tasks ask this through their context."""
@@ -236,7 +241,7 @@ def run(
 def _run(
     job: ClaimedJob, backoff: Backoff | None, earlier: Sequence[EarlierAttempt], surroundings: Surroundings
 ) -> Attempted:
-    begun = begin(job, earlier)
+    begun = begin(job, earlier, surroundings)
     if isinstance(begun, Attempted):
         return begun
     try:
@@ -248,7 +253,7 @@ def _run(
         return begun.failed(error, surroundings.reason(), backoff)
 
 
-def begin(job: ClaimedJob, earlier: Sequence[EarlierAttempt]) -> Begun | Attempted:
+def begin(job: ClaimedJob, earlier: Sequence[EarlierAttempt], surroundings: Surroundings = PLAIN) -> Begun | Attempted:
     """
     Find the task of *job*, decode its arguments, and send ``task_started``.
 
@@ -263,11 +268,18 @@ def begin(job: ClaimedJob, earlier: Sequence[EarlierAttempt]) -> Begun | Attempt
     try:
         args, kwargs = payload.decode_call(job.args, job.kwargs)
     except ValueError as error:
-        return Attempted(job, Failed(job.claim, ErrorRecord.of(error)), None, error, 0.0)
+        return Attempted(job, Failed(job.claim, ErrorRecord.of(error), was_called=False), None, error, 0.0)
+    if involves_lane(job, task) and surroundings.is_outdated(task):
+        return Attempted(job, Released(job.claim), None, None, 0.0)
     begun = Begun(job, task, args, kwargs, earlier, time.monotonic())
     if is_heard(task_started, logging.INFO):
         _send(task_started, "task_started", begun.result)
     return begun
+
+
+def involves_lane(job: ClaimedJob, task: Task) -> bool:
+    """Whether *job* has a lane, or new jobs of its *task* may have one."""
+    return job.lane is not None or has_lanes(task)
 
 
 def _interrupted_for(error: BaseException, reason: type[Interruption] | None) -> type[Interruption] | None:

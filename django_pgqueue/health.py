@@ -25,7 +25,7 @@ import psycopg
 from .problems import problems_of
 from .problems.facts import NO_JOBS, JobFacts
 from .problems.locks import holder_text
-from .problems.problem import Problem, Severity
+from .problems.problem import Problem, Severity, count_text
 from .problems.question import MAX_WAIT_SECONDS as MAX_WAIT_SECONDS
 from .problems.question import Question as Question
 from .problems.workers import loop_turns
@@ -157,12 +157,16 @@ def _live(workers: list[ReportedWorker]) -> str:
 
 
 def _oldest(jobs: JobFacts) -> str:
+    blocked = ""
+    if jobs.blocked:
+        count = "1 job waits" if jobs.blocked == 1 else f"{count_text(jobs.blocked)} jobs wait"
+        blocked = f" {count} for an order or a limit."
     if not jobs.due:
-        return "No job is waiting."
+        return f"No job could start now.{blocked}" if blocked else "No job is waiting."
     oldest = min(jobs.due, key=attrgetter("due_in"))
     return (
         f"Job {oldest.first_id} in {oldest.queue_name!r} has been available for {-oldest.due_in:.0f} s; none has "
-        "waited longer."
+        f"waited longer.{blocked}"
     )
 
 

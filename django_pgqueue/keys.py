@@ -24,6 +24,7 @@ UNLIMITED = 32_767  # as the limit of a lane that has only a rate
 MAX_RATE = 10_000  # each start leaves a row for as long as it counts
 PERIODS = {"s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
 IF_EXISTS = ("keep", "replace", "debounce", "error")
+REPLACING = ("replace", "debounce")  # with these, the last call counts
 ON_FAILURE = ("continue", "wait")
 KEY_NAMES = ("order_key", "limit_key", "job_key")
 
@@ -43,6 +44,17 @@ class Lane(NamedTuple):
     rate: int | None = None
     seconds: float | None = None
     waits: bool | None = None
+
+    @classmethod
+    def of_limits(cls, name: str, limits: Sequence[float | None]) -> "Lane":
+        """Return the lane of a claimed job, which has its *limit*, *rate* and *seconds* as floats."""
+        limit, rate, seconds = limits
+        return cls(name, None if limit is None else int(limit), None if rate is None else int(rate), seconds)
+
+    @property
+    def kind(self) -> str:
+        """``order``, ``limit``, or ``task`` for a limit without a key."""
+        return self.name.partition(":")[0]
 
 
 class Keys(NamedTuple):
@@ -213,8 +225,37 @@ def keys_of(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Keys:
     return Keys(_text(task.job_key, args, kwargs), _lane(task, args, kwargs))
 
 
+def has_lanes(task: Any) -> bool:
+    """Whether jobs of *task*, which may be one of Django's own, wait for each other."""
+    return hasattr(task, "order_key") and bool(task.order_key or task.max_running or task.rate_limit)
+
+
+def current_lane(
+    task: Any, stored: Lane | None, call: Callable[[], tuple[Sequence[Any], Mapping[str, Any]]]
+) -> Lane | None:
+    """
+    Return the lane of a job that was enqueued in the lane *stored*, with the limits that *task* has now.
+
+    A stored key may come from ``using()``, so it stays if the task can have such a key. Otherwise the key is computed
+    from the arguments that *call* returns.
+    """
+    kind = stored and stored.kind
+    if not has_lanes(task):
+        return stored._replace(rate=None, seconds=None) if stored and kind == "order" else None
+    rate, seconds = _rate(task)
+    if stored and kind == "order" and task.max_running is None:
+        return stored._replace(rate=rate, seconds=seconds)
+    if stored and kind == "limit" and task.order_key is None:
+        return stored._replace(limit=task.max_running or UNLIMITED, rate=rate, seconds=seconds)
+    return _lane(task, *call()) if task.order_key or task.limit_key else _lane(task, (), {})
+
+
+def _rate(task: Any) -> tuple[int, float] | tuple[None, None]:
+    return (None, None) if task.rate_limit is None else rate_of(task.rate_limit)
+
+
 def _lane(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Lane | None:
-    rate, seconds = (None, None) if task.rate_limit is None else rate_of(task.rate_limit)
+    rate, seconds = _rate(task)
     if task.order_key is not None:
         key = _text(task.order_key, args, kwargs)
         return None if key is None else Lane(f"order:{key}", None, rate, seconds, task.on_failure == "wait" or None)

@@ -30,7 +30,8 @@ from .keys import Keys
 from .outcomes import Claim, Outcome, Released, Settlement
 from .statements import claim as claiming
 from .statements import enqueue as enqueueing
-from .statements import lanes, leases, people, upkeep
+from .statements import lane_offers, lanes, leases, people, upkeep
+from .statements.careful import bounded_waits
 from .statements.database import ERRORS, PLANNER_SETTINGS_SQL, execute, is_lock_conflict, is_refusal, sqlstate_of
 from .statements.settle import settle, settle_carefully
 from .states import FINISHED, Status
@@ -111,11 +112,11 @@ class JobQuerySet(QueueQuerySet):
         """
         Give the failed and cancelled jobs of this queryset fresh attempts, available now.
 
-        A job whose key a live job holds is left out. Of several jobs with the same key, only the first is requeued. A
-        job whose key another transaction is about to take counts as busy, and sometimes other jobs of its batch do,
-        too.
+        A job whose key a live job holds is left out. Of several jobs with the same key, only one is requeued: the
+        last with ``if_exists="replace"`` or ``"debounce"``, and otherwise the first. A job whose key another
+        transaction is about to take counts as busy, and sometimes other jobs of its batch do, too.
         """
-        return self._change(people.REQUEUE, each_batch)
+        return self._change(people.REQUEUE, each_batch, self._superseded())
 
     def discard(self, each_batch: EachBatch | None = None) -> Changed:
         """
@@ -149,12 +150,24 @@ class JobQuerySet(QueueQuerySet):
                 deleted += upkeep.delete_finished(connections[using], ids, statuses, seconds, spares_lanes=True)
         return deleted
 
-    def _change(self, verb: people.Verb, each_batch: EachBatch | None) -> Changed:
+    def _superseded(self) -> set[int]:
+        """Return the ids of the jobs to requeue whose call a later one of these jobs replaces."""
+        jobs = self.using(self._write_alias)
+        if jobs.query.is_sliced:
+            jobs = type(self)(self.model, using=self._write_alias).filter(
+                pk__in=list(jobs.values_list("pk", flat=True))
+            )
+        keyed = jobs.filter(status__in=people.REQUEUE.takes, job_key__isnull=False).order_by()
+        return people.superseded(keyed.values_list("pk", "task_path", "job_key", "if_exists"))
+
+    def _change(self, verb: people.Verb, each_batch: EachBatch | None, superseded: Collection[int] = ()) -> Changed:
         using = self._write_alias
         connection = connections[using]
         changed = busy = key_held = total = running = 0
-        for ids in self.using(using)._batches_of_ids():
-            total += len(ids)
+        for batch in self.using(using)._batches_of_ids():
+            ids = [job_id for job_id in batch if job_id not in superseded]
+            total += len(batch)
+            key_held += len(batch) - len(ids)
             with transaction.atomic(using=using, savepoint=False):
                 until = time.monotonic() + BATCH_PATIENCE_SECONDS
                 done = _change_some(verb, using, ids, until) if _may_write(using) else {}
@@ -251,13 +264,22 @@ class JobManager(models.Manager.from_queryset(JobQuerySet)):  # type: ignore[mis
         there may still be jobs that are not due, or locked by others. Outside a transaction the claim is committed at
         once. Above Read Committed, two claims at the same time may raise ``OperationalError`` (40001).
         """
+        with self._transaction() as connection:
+            lane_offers.accept(connection, limit, queue_names, older_than=0)
+        while True:
+            with self._transaction() as connection:  # one for each batch of checks, which lock their lanes
+                if lanes.admit(connection).again_in > 0:
+                    return claiming.sweep_and_claim(connection, queue_names, owner, limit, lease_seconds)
+
+    @contextmanager
+    def _transaction(self) -> Iterator[Any]:
+        """Run the block in the caller's transaction, or else in a new one with a worker's planner settings."""
         connection = self._connection
         is_ours = not connection.in_atomic_block
         with transaction.atomic(using=self._alias, savepoint=False):
             if is_ours:  # these settings last until the end of the transaction, and must not affect the caller's
                 execute(connection, PLANNER_SETTINGS_SQL)
-            lanes.admit(connection)
-            return claiming.sweep_and_claim(connection, queue_names, owner, limit, lease_seconds)
+            yield connection
 
     def settle(self, outcomes: Sequence[Outcome]) -> Settlement:
         """
@@ -306,11 +328,7 @@ class JobManager(models.Manager.from_queryset(JobQuerySet)):  # type: ignore[mis
         """
         if not 1 <= hours <= MAX_HOURS:
             raise ValueError(f"Figures are kept for {MAX_HOURS} hours: ask for 1 to {MAX_HOURS}, not {hours!r}.")
-        connection = self._connection
-        is_ours = not connection.in_atomic_block
-        with transaction.atomic(using=self._alias, savepoint=False):
-            if is_ours:  # as in `claim`
-                execute(connection, PLANNER_SETTINGS_SQL)
+        with self._transaction() as connection:
             return stats.read(connection, hours, self._queue_names())
 
     def counted_today(self) -> Figures:
@@ -331,7 +349,7 @@ class JobManager(models.Manager.from_queryset(JobQuerySet)):  # type: ignore[mis
         """
         try:
             # The row is locked with NOWAIT, but that would still wait for a table that is locked, as by a migration.
-            with self._atomic(), _bounded_waits(self._connection):
+            with self._atomic(), bounded_waits(self._connection):
                 if people.lock_one(self._connection, job_id) not in verb.takes:
                     return Changed(changed=0, busy=0, skipped=1)
                 if done := verb.change(self._connection, [job_id]):
@@ -384,19 +402,6 @@ def database_of(row: models.Model) -> str:
     return router.db_for_write(type(row), instance=row)
 
 
-@contextmanager
-def _bounded_waits(connection: Any, milliseconds: int = 500) -> Iterator[None]:
-    """In this block, wait no longer than *milliseconds* for a lock. Then restore the caller's own limit."""
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "SELECT current_setting('lock_timeout'), set_config('lock_timeout', %s, true)", [f"{milliseconds}ms"]
-        )
-        before, _ = cursor.fetchone()
-    yield  # if this raises, the rollback to the caller's savepoint restores the limit
-    with connection.cursor() as cursor:
-        cursor.execute("SELECT set_config('lock_timeout', %s, true)", [before])
-
-
 def _may_write(using: str) -> bool:
     """
     Whether rows of the jobs' table can be changed at this moment.
@@ -404,7 +409,7 @@ def _may_write(using: str) -> bool:
     They cannot while an index is built, for example. Then it would take very long to try each job.
     """
     try:
-        with transaction.atomic(using=using), _bounded_waits(connections[using]):
+        with transaction.atomic(using=using), bounded_waits(connections[using]):
             execute(connections[using], "LOCK TABLE django_pgqueue_job IN ROW EXCLUSIVE MODE")
     except OperationalError as error:
         if not is_lock_conflict(error):
@@ -421,7 +426,7 @@ def _change_some(verb: people.Verb, using: str, ids: Sequence[int], until: float
     of that part are left out, too.
     """
     try:
-        with transaction.atomic(using=using), _bounded_waits(connections[using], KEY_PATIENCE_MILLISECONDS):
+        with transaction.atomic(using=using), bounded_waits(connections[using], KEY_PATIENCE_MILLISECONDS):
             return verb.change(connections[using], ids)
     except (IntegrityError, OperationalError) as error:
         if isinstance(error, OperationalError) and not _is_in_the_way(error):

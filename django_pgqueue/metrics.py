@@ -23,6 +23,7 @@ MAX_QUEUES = 200
 # What a queue has: the metric, its help, and how it is read.
 GAUGES = {
     "pgqueue_due_jobs": ("Jobs that could run now and wait; counted up to 10000.", lambda queue: queue.due),
+    "pgqueue_blocked_jobs": ("Due jobs that wait for their order or limit; counted up to 10000.", lambda q: q.blocked),
     "pgqueue_oldest_due_job_age_seconds": (
         "How long the first of the jobs that wait could have run; 0 if none waits.",
         lambda queue: queue.oldest_seconds or 0,

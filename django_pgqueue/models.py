@@ -11,7 +11,8 @@ Workers of the release before run beside it during a deploy, so a new column is 
 
 from django.core.validators import MinValueValidator
 from django.db import connections, models
-from django.db.models import F, Q
+from django.db.models import F, Q, Value
+from django.db.models.functions import Coalesce
 from django.utils.translation import gettext_lazy as _
 
 from . import registry
@@ -19,7 +20,7 @@ from .conf import MAX_JOB_KEY_LENGTH, MAX_LANE_LENGTH, MAX_QUEUE_NAME_LENGTH, MA
 from .effect_models import Effect  # noqa: F401 (Django looks for models here)
 from .exceptions import NoStack
 from .functions import ClockTimestamp, nearest_in_calendar
-from .lane_models import LaneCall, LaneFloor  # noqa: F401 (Django looks for models here)
+from .lane_models import DeferredCall, LaneCall, LaneFloor, LaneOffer  # noqa: F401 (Django looks for models here)
 from .managers import Changed, JobManager, QueueQuerySet, database_of
 from .schedule_models import Declaration, Schedule, ScheduleProgress  # noqa: F401 (Django looks for models here)
 from .statements import people
@@ -78,6 +79,13 @@ class Job(models.Model):
     lane_rate = models.IntegerField(_("starts in a period"), null=True, blank=True)
     lane_seconds = models.FloatField(_("period in seconds"), null=True, blank=True)
     lane_waits = models.BooleanField(_("keeps its lane when it fails"), null=True, blank=True)
+    # Why a blocked job is not simply in the lane's line: it is "scheduled" and joins when it is due, or comes "first".
+    lane_state = models.CharField(_("state in the lane"), max_length=16, null=True, blank=True)  # noqa: DJ001
+    # Its place in an order instead of its id, if a later call has replaced it. From the sequence of ids.
+    lane_place = models.BigIntegerField(_("place in the lane"), null=True, blank=True)
+    # How it left the line: "express" after waiting for other jobs, or "forced" by start_anyway().
+    admission = models.CharField(_("admission"), max_length=16, null=True, blank=True)  # noqa: DJ001
+    if_exists = models.CharField(_("if the key exists"), max_length=16, null=True, blank=True)  # noqa: DJ001
     job_key = models.CharField(_("job key"), max_length=MAX_JOB_KEY_LENGTH, null=True, blank=True)  # noqa: DJ001 (most have none)
     last_error = models.TextField(_("last error"), null=True, blank=True)  # noqa: DJ001 (no error yet)
     # Of the enqueue: see `tracing`.
@@ -157,6 +165,28 @@ class Job(models.Model):
                 "id",
                 name="pgqueue_job_lane",
                 condition=Q(lane__isnull=False, status__in=(Status.PENDING, Status.BLOCKED, Status.RUNNING)),
+            ),
+            # Blocked jobs, apart from those that are not due. The COALESCE keeps the planner off the index above.
+            models.Index(
+                Coalesce("lane", Value("")),
+                "queue_name",
+                F("priority") * -1,
+                Coalesce("lane_place", "id"),
+                name="pgqueue_job_line",
+                condition=Q(status=Status.BLOCKED, lane_state__isnull=True),
+            ),
+            models.Index(
+                "lane_state",
+                Coalesce("lane", Value("")),
+                "available_at",
+                name="pgqueue_job_off_line",
+                condition=Q(status=Status.BLOCKED, lane_state__isnull=False),
+            ),
+            # With the status in this condition, the planner could use the index of pending jobs instead.
+            models.Index(
+                fields=["queue_name", "priority", "available_at", "id"],
+                name="pgqueue_job_express",
+                condition=Q(admission="express", lease_until__isnull=True, finished_at__isnull=True),
             ),
         ]
 
@@ -415,6 +445,6 @@ class ConsumedMessage(models.Model):
 
 
 # PostgreSQL knows moments beyond Python's calendar, such as infinity.
-for _field in (*Job._meta.concrete_fields, *Pause._meta.concrete_fields):
+for _field in (*Job._meta.concrete_fields, *Pause._meta.concrete_fields, *LaneCall._meta.concrete_fields):
     if isinstance(_field, models.DateTimeField):
         _field.select_format = nearest_in_calendar  # type: ignore[method-assign]

@@ -150,6 +150,7 @@ class Failed:
     claim: Claim
     error: ErrorRecord
     ending: str = "error"
+    was_called: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -158,16 +159,24 @@ class Released:
     *started* says whether the task was interrupted after it had begun. That is recorded, and after too many
     interruptions the attempt counts.
 
-    *reason*, if it is not empty, becomes the job's last error.
+    *reason*, if it is not empty, becomes the job's last error. A task that *was_called* has raised `Unavailable`.
     """
 
     claim: Claim
     delay_seconds: float = 0.0
     started: bool = False
     reason: str = ""
+    was_called: bool = False
 
 
 Outcome = Succeeded | Retried | Snoozed | Held | Failed | Released
+
+
+def is_unstarted(outcome: Outcome) -> bool:
+    """Whether the claim has ended without the task being called. Then it does not count for a rate limit."""
+    if isinstance(outcome, Released):
+        return not (outcome.started or outcome.was_called)
+    return isinstance(outcome, Failed) and not outcome.was_called
 
 
 @dataclass(slots=True)
@@ -215,7 +224,7 @@ def after_error(
     if isinstance(error, Hold):
         return Held(job.claim, record.message, error.effect)
     if isinstance(error, Unavailable):
-        return Released(job.claim, UNAVAILABLE_SECONDS, reason=record.message)
+        return Released(job.claim, UNAVAILABLE_SECONDS, reason=record.message, was_called=True)
     ending = "error" if interrupted_for is None else "timeout"
     if not isinstance(error, Fail | Snooze) and job.attempts < job.max_attempts:
         delay = _retry_seconds(job, error, rule, task_result)

@@ -46,10 +46,11 @@ def count_text(count: int) -> str:
 
 class QueueStats(NamedTuple):
     """
-    A queue. *due*, *running* and *dead_letters* say what is there now. They are `AtLeast` where counting has stopped.
+    A queue. *due*, *blocked*, *running* and *dead_letters* say what is there now. They are `AtLeast` where counting has
+    stopped.
 
-    *due* jobs could run now and wait, the first of them for *oldest_seconds*. *slots* are those of all live workers
-    that serve the queue. The others say what has ended in the period.
+    *due* jobs could start now, the first of them for *oldest_seconds*. *blocked* ones are due, but wait for their order
+    or limit. *slots* are those of all live workers that serve the queue. The others say what has ended in the period.
     """
 
     queue_name: str
@@ -66,6 +67,7 @@ class QueueStats(NamedTuple):
     failed: int
     waited: Histogram
     ran: Histogram
+    blocked: int = 0
 
 
 class TaskStats(NamedTuple):
@@ -192,7 +194,15 @@ def _queues(connection: Connection, ended: dict[str, Counts], queue_names: Itera
     now = {queue.queue_name: queue for queue in statements.queues_now(connection)}
     served = statements.served(connection, [*queue_names, *now, *ended])
     return [
-        QueueStats._make((name, *_present(now.get(name)), *service, *_values(ended.get(name) or Counts())))
+        QueueStats._make(
+            (
+                name,
+                *_present(now.get(name)),
+                *service,
+                *_values(ended.get(name) or Counts()),
+                _at_least(now[name].blocked) if name in now else 0,
+            )
+        )
         for name, service in served.items()
     ]
 
@@ -200,11 +210,13 @@ def _queues(connection: Connection, ended: dict[str, Counts], queue_names: Itera
 def _present(queue: QueueNow | None) -> tuple[Any, ...]:
     if queue is None:
         return 0, None, 0, 0, None
-    due, running, dead_letters = (
-        AtLeast(count) if count >= COUNT_LIMIT else count for count in (queue.due, queue.running, queue.dead_letters)
-    )
+    due, running, dead_letters = map(_at_least, (queue.due, queue.running, queue.dead_letters))
     last_at = queue.last_dead_letter_at
     return due, queue.oldest_seconds, running, dead_letters, None if last_at is None else moment_of(last_at)
+
+
+def _at_least(count: int) -> int:
+    return AtLeast(count) if count >= COUNT_LIMIT else count
 
 
 def _values(counts: Counts) -> tuple[Any, ...]:

@@ -20,7 +20,7 @@ from .backend import PgQueueBackend
 from .compat import Task, TaskResult, task_backends
 from .outcomes import Claim, Succeeded
 from .statements.claim import ClaimedJob, earlier_attempts
-from .statements.lanes import forget_starts
+from .statements.lanes import skip_waits
 from .statements.sweep import sweep
 from .worker.slots.atomic import atomically
 from .worker.task_connections import is_in_transaction, leave_clean, refuse_open_transactions
@@ -85,7 +85,10 @@ def _next(backend: PgQueueBackend, queue_names: Sequence[str] | None) -> list[Cl
     def claim() -> list[ClaimedJob]:
         return backend.jobs.claim(OWNER, 1, queue_names=_names(queue_names, backend), lease_seconds=3_600)
 
-    return claim() or (claim() if forget_starts(connections[backend.database]) else [])
+    jobs = claim()
+    for _ in range(2):  # the end of a rate's window may lead to an offer
+        jobs = jobs or (claim() if skip_waits(connections[backend.database]) else [])
+    return jobs
 
 
 def _names(queue_names: Sequence[str] | None, backend: PgQueueBackend) -> Sequence[str] | None:

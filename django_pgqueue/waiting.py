@@ -33,10 +33,13 @@ def what_keeps(job: Job) -> Sentence | None:
     if holder is not None and holder.status == Status.FAILED:
         text = gettext("Waits until somebody requeues or discards job {job} of “{key}”, which has failed.")
         return Sentence(text, {"job": holder.id, "key": key})
+    if holder is not None and holder.status == Status.HELD:
+        text = gettext("Waits for job {job} of “{key}”, which is held until somebody says whether its effect happened.")
+        return Sentence(text, {"job": holder.id, "key": key})
     if holder is not None and holder.holders >= (job.lane_limit or 1):
         return _behind(holder, key)
     if job.lane_rate is not None:
-        starts, seconds = waiting.starts_in(connection, job.lane)
+        starts, seconds = waiting.starts_in(connection, job.lane, job.lane_seconds)
         if seconds is not None and starts >= job.lane_rate:
             text = gettext("Waits for the rate limit of “{key}”: the next job may start in {time}.")
             return Sentence(text, {"key": key, "time": _length(seconds)})
@@ -45,9 +48,10 @@ def what_keeps(job: Job) -> Sentence | None:
 
 def line_before(job: Job) -> Sentence | None:
     """Say how many jobs stand in line before *job*, ``None`` if there are none."""
-    if job.status != Status.BLOCKED or job.lane is None:
+    if job.status != Status.BLOCKED or job.lane is None or job.lane_state == "first":
         return None
-    count = waiting.count_ahead(connections[job._state.db or "default"], job.lane, job.priority, job.pk)
+    connection = connections[job._state.db or "default"]
+    count = waiting.count_ahead(connection, job.lane, job.priority, job.lane_place or job.pk)
     if count == waiting.COUNTED_JOBS:
         return Sentence(gettext("At least {count} jobs are in line before it."), {"count": count})
     text = ngettext("{count} job is in line before it.", "{count} jobs are in line before it.", count)
@@ -63,6 +67,9 @@ def _behind(holder: waiting.Holder, key: str) -> Sentence:
         seconds = holder.since
     elif holder.status == Status.CANCELLED:
         text = gettext("Waits for job {job} of “{key}”, which was cancelled: its task may still run for {time}.")
+        seconds = holder.more
+    elif holder.more > 0 and holder.since is None:
+        text = gettext("Waits for job {job} of “{key}”, which is due in {time}.")
         seconds = holder.more
     elif holder.more > 0:
         text = gettext("Waits for job {job} of “{key}”, which runs again in {time}.")

@@ -4,7 +4,7 @@ import io
 import os
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from types import SimpleNamespace
 from typing import Any
 
@@ -14,6 +14,7 @@ from django_pgqueue.attempt import Attempted, run
 from django_pgqueue.exceptions import ClaimLost, Interruption
 from django_pgqueue.outcomes import Claim, Outcome, Succeeded
 from django_pgqueue.worker.child.claimer import Claimer
+from django_pgqueue.worker.child.limit_updater import LimitUpdater
 from django_pgqueue.worker.child.loop import ControlLoop
 from django_pgqueue.worker.child.owner_names import OwnerNames
 from django_pgqueue.worker.claim_table import ClaimTable
@@ -44,8 +45,10 @@ class LoopDriver:
         self.pacing = self.loop._pacing
         self.session = self.loop._session
         self.names = self.loop._names
+        self.limits = self.loop._limits
 
     def close(self) -> None:
+        wait_until(lambda: not self.limits.is_busy, "the update of limits")
         self.session.close()
         self.claim_table.close()
         os.close(self._reader)
@@ -236,3 +239,9 @@ class ClaimerDriver:
 
 class _GivenUpError(Exception):
     pass
+
+
+def update_limits(alias: str, ids: list[int]) -> None:
+    """Apply the limits in the code to the jobs with *ids*, as the newest worker would."""
+    with closing(Session(alias, "test limits")) as session:
+        LimitUpdater(worker_config(database=alias), "newest", lambda: None)._update(session, ids)

@@ -4,6 +4,8 @@ Whether lanes keep what they promise, whatever happens: ``python -m tests.lane_t
 With ``--rate`` one key of ten starts a second always has jobs, a worker is killed, and the server is restarted. No
 second may have more starts, and over all there must be nine tenths of them.
 
+With ``--upgrade COMMIT`` the trial begins with the tables and workers of that release, and migrates under load.
+
 Real workers, killed or stopped for longer than their leases; enqueues, some in transactions that stay open; people who
 hold, cancel and requeue. A trigger notes each start and end of a claim by the server's clock, inside the statement
 that writes it. So an interval begins before the job does and ends after it: if these do not overlap more than a limit
@@ -15,6 +17,7 @@ import itertools
 import os
 import random
 import shutil
+import subprocess
 import sys
 import tempfile
 import threading
@@ -27,6 +30,8 @@ from signal import SIGCONT, SIGKILL, SIGSTOP
 ROOT = Path(__file__).resolve().parent.parent
 sys.path[:0] = [str(ROOT), str(ROOT / "example_project")]
 
+from .liveness import FORGOTTEN_SQL, WITHOUT_REPAIR  # noqa: E402
+
 LEASE_SECONDS = 3
 RATE, PERIOD = 10, 1.0
 PAIRED = 3
@@ -35,30 +40,33 @@ ROUND_SECONDS = 12.0  # in which each of those who enqueue has done so once
 TRACE_SQL = """
 CREATE TABLE trace (
     place bigint GENERATED ALWAYS AS IDENTITY, job bigint, lane text, lane_limit int, starts bool, at timestamptz,
-    claimed_at timestamptz, status text
+    claimed_at timestamptz, status text, may_be_refunded bool
 );
 CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$
 BEGIN
-    INSERT INTO trace (job, lane, lane_limit, starts, at, claimed_at, status)
-    VALUES (NEW.id, NEW.lane, NEW.lane_limit, NEW.status = 'running', clock_timestamp(), NEW.claimed_at, NEW.status);
+    INSERT INTO trace (job, lane, lane_limit, starts, at, claimed_at, status, may_be_refunded)
+    VALUES (NEW.id, NEW.lane, NEW.lane_limit, NEW.status = 'running', clock_timestamp(), NEW.claimed_at, NEW.status,
+            NEW.attempts < OLD.attempts OR NEW.status = 'cancelled');
     RETURN NULL;
 END $$;
 CREATE TRIGGER note AFTER UPDATE ON django_pgqueue_job FOR EACH ROW
     WHEN ((OLD.status = 'running') <> (NEW.status = 'running')) EXECUTE FUNCTION note()
 """
 TRACED_SQL = """
-SELECT job, lane, lane_limit, starts, at, claimed_at, status FROM trace WHERE lane IS NOT NULL ORDER BY at, starts
+SELECT job, lane, lane_limit, starts, at, claimed_at, status, may_be_refunded
+  FROM trace
+ WHERE lane IS NOT NULL
+ ORDER BY at, starts
 """
-LIVE_SQL = "SELECT count(*) FROM django_pgqueue_job WHERE status IN ('pending', 'blocked', 'running', 'held')"
-# Lanes with a line, nobody admitted and no call: there must be none, ever.
-FORGOTTEN_SQL = """
-SELECT DISTINCT lane
-  FROM django_pgqueue_job AS job
- WHERE status = 'blocked'
-   AND NOT EXISTS (SELECT FROM django_pgqueue_lanecall AS call WHERE call.lane = job.lane)
-   AND NOT EXISTS (
-           SELECT FROM django_pgqueue_job AS other WHERE other.lane = job.lane AND status IN ('pending', 'running')
-       )
+LIVE_SQL = """
+SELECT count(*) + (SELECT count(*) FROM django_pgqueue_deferredcall) FROM django_pgqueue_job WHERE finished_at IS NULL
+"""
+STATUSES_SQL = "SELECT status, count(*) FROM django_pgqueue_job GROUP BY status"
+LAST_CALLS_SQL = """
+SELECT DISTINCT ON (job_key) job_key, (args ->> 1)::int
+  FROM django_pgqueue_job
+ WHERE starts_with(job_key, 'doc')
+ ORDER BY job_key, claimed_at DESC
 """
 
 
@@ -110,8 +118,25 @@ def enqueue_limited():
         tasks.two_at_once.enqueue("two")
         tasks.three_at_once.enqueue("three")
         tasks.ten_a_second.enqueue("rate")
+        tasks.three_at_once.using(queue_name="email", priority=1).enqueue("three")
         tasks.without_key.enqueue()
         time.sleep(0.1)
+
+
+def enqueue_replacing(seed, until, last_calls):
+    """Calls for a few job keys, some in transactions that outlast the job. Note the last call of each key."""
+    from django.db import transaction
+
+    from .app import lane_tasks
+
+    choice = random.Random(seed)
+    for version in itertools.takewhile(lambda _: time.monotonic() < until, itertools.count()):
+        key = f"doc{version // 4}"
+        with transaction.atomic():
+            lane_tasks.replaced.enqueue(key, version)
+            time.sleep(choice.choice([0.0, 0.005, 0.02]))
+        last_calls[key] = version
+        time.sleep(choice.uniform(0.0, 0.02))
 
 
 def people(seed, until):
@@ -122,7 +147,7 @@ def people(seed, until):
 
     choice = random.Random(seed)
     while time.monotonic() < until:
-        jobs = Job.objects.exclude(lane__startswith="order:strict").order_by("?")[:8]
+        jobs = Job.objects.exclude(lane__startswith="order:strict").filter(job_key=None).order_by("?")[:8]
         ids = list(jobs.values_list("pk", flat=True))
         verb = choice.choice(["hold", "hold", "cancel", "requeue", "unhold"])
         with transaction.atomic():
@@ -151,21 +176,23 @@ def in_thread(function, *arguments, times=1):
 def problems(rows):
     """Return what was wrong, as texts, and how many ran at once in each lane."""
     wrong, running, most, starts, turn, done_up_to = [], Counter(), Counter(), {}, {}, {}
-    for job, lane, limit, is_start, _, claimed_at, status in rows:
+    for job, lane, limit, is_start, at, claimed_at, status, may_be_refunded in rows:
         running[lane] += 1 if is_start else -1
         most[lane] = max(most[lane], running[lane])
         if running[lane] > (limit or 1):
             wrong.append(f"{lane}: {running[lane]} at once, job {job}")
         if is_start:
-            starts.setdefault(lane, []).append(claimed_at)
+            starts.setdefault(lane, {})[job, claimed_at] = at
+        elif may_be_refunded:
+            del starts[lane][job, claimed_at]
         if lane.startswith("order:strict"):
             if is_start and turn.get(lane) not in (None, job):
                 wrong.append(f"{lane}: job {job} started in the turn of {turn[lane]}")
             if is_start and job < done_up_to.get(lane, 0):
                 wrong.append(f"{lane}: job {job} started after {done_up_to[lane]}")
-            turn[lane] = job if is_start or status == "pending" else None
+            turn[lane] = job if is_start or status in ("pending", "failed") else None
             done_up_to[lane] = max(done_up_to.get(lane, 0), job)
-    moments = sorted(starts.get("limit:rate", []))
+    moments = sorted(starts.get("limit:rate", {}).values())
     for first, last in zip(moments, moments[RATE:], strict=False):
         if (last - first).total_seconds() < PERIOD - 1e-6:
             wrong.append(f"limit:rate: {RATE + 1} starts in {(last - first).total_seconds()} s, from {first}")
@@ -180,15 +207,28 @@ def ask(statement):
         return cursor.fetchall() if cursor.description else []
 
 
-def start_worker(directory, number):
-    from .workers import RunningWorker
+def environment_of(release):
+    """The environment of a process that runs the package in the folder *release*, or today's."""
+    if release is None:
+        return {"MORE_APPS": WITHOUT_REPAIR}
+    return {"PYTHONPATH": f"{release}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"}
 
-    return RunningWorker(
+
+def migrate(release):
+    command = [sys.executable, "-m", "django", "migrate", "-v0"]
+    subprocess.run(command, cwd=ROOT, env=os.environ | environment_of(release), check=True)
+
+
+def start_worker(directory, number, release=None, **environment):
+    from .workers import FreshWorker, RunningWorker
+
+    return (FreshWorker if release else RunningWorker)(
         directory / f"worker-{number}.log",
         *("--concurrency", "4", "--processes", "2"),
         LEASE_SECONDS=str(LEASE_SECONDS),
         POLL_SECONDS="0.5",
         BACKOFF="0.05",  # also after the death of a process
+        **environment_of(release) | environment,
     )
 
 
@@ -222,24 +262,38 @@ def run_at_a_rate(seconds, workers_count, directory, server):
     return bool(wrong) or share < 0.9
 
 
-def run(seconds, seed, workers_count, directory):
-    """Return whether anything was wrong."""
+def run(seconds, seed, workers_count, directory, release):
+    """Return whether anything was wrong. The first worker runs *release*, if there is one, until the faults end."""
     from django.db import connection
+
+    from django_pgqueue.models import Job
+
+    from .app import lane_tasks
+    from .app.models import Mark
 
     choice = random.Random(seed)
     made = itertools.count()
-    workers = [start_worker(directory, next(made)) for _ in range(workers_count)]
+    workers = [start_worker(directory, next(made), release) for _ in range(workers_count)]
     for worker in workers:
         worker.wait_ready()
     began = time.monotonic()
     pairs = threading.Barrier(PAIRED)
     times = max(int(seconds / ROUND_SECONDS), 1)
+    lane_tasks.stops_its_order.enqueue_many(["strict-stopped", number == 1] for number in range(4))
     threads = [
         in_thread(enqueue_in_order, times=times),
         in_thread(enqueue_limited, times=times),
         *(in_thread(enqueue_in_pairs, priority, pairs, times=times) for priority in range(PAIRED)),
-        in_thread(people, seed, began + seconds),
         *(in_thread(enqueue_slowly, seed + number, times=times) for number in range(2)),
+    ]
+    if release:
+        time.sleep(seconds / 4)
+        print(f"migrating beside {dict(ask(STATUSES_SQL))}", flush=True)
+        migrate(None)
+    last_calls = {}
+    threads += [
+        in_thread(people, seed, began + seconds),
+        in_thread(enqueue_replacing, seed, began + seconds, last_calls),
     ]
     kills = stops = 0
     forgotten = set()
@@ -254,14 +308,20 @@ def run(seconds, seed, workers_count, directory):
                 kills += 1
             elif what < 0.85:
                 workers[number].kill_all()
-                workers[number] = start_worker(directory, next(made))
+                workers[number] = start_worker(directory, next(made), None if number else release)
                 kills += 1
             else:
                 workers[number].signal_all(SIGSTOP)
                 time.sleep(LEASE_SECONDS * 1.3)
                 workers[number].signal_all(SIGCONT)
                 stops += 1
-        forgotten |= {lane for (lane,) in ask(FORGOTTEN_SQL)}
+        elif not Mark.objects.exists():
+            Mark.objects.create(note="fixed")
+            if release:  # its workers drop the checks of deferred calls, which only the repair finds then
+                workers.append(start_worker(directory, next(made), MORE_APPS=""))
+        else:
+            Job.objects.filter(task_path=lane_tasks.stops_its_order.module_path).requeue()
+        forgotten |= {lane for (lane,) in ask(FORGOTTEN_SQL) if not (release and lane.startswith("deferred"))}
         [(left,)] = ask(LIVE_SQL)
         left += any(thread.is_alive() for thread in threads)
     for worker in workers:
@@ -271,7 +331,8 @@ def run(seconds, seed, workers_count, directory):
     rows = ask(TRACED_SQL)
     wrong, most = problems(rows)
     wrong += [f"{lane}: forgotten" for lane in forgotten] + [f"{left} jobs left"] * bool(left)
-    jobs = dict(ask("SELECT status, count(*) FROM django_pgqueue_job GROUP BY status"))
+    wrong += [f"{key}: the last call was not the last to run" for key, _ in last_calls.items() - {*ask(LAST_CALLS_SQL)}]
+    jobs = dict(ask(STATUSES_SQL))
     limited = {
         lane: count for lane, count in sorted(most.items()) if not lane.startswith(("order:strict", "order:pair"))
     }
@@ -289,6 +350,7 @@ def main():
     parser.add_argument("--workers", type=int, default=3)
     parser.add_argument("--rate", action="store_true")
     parser.add_argument("--pooled", action="store_true", help="workers connect through PgBouncer")
+    parser.add_argument("--upgrade", metavar="COMMIT", help="begin with this release")
     options = parser.parse_args()
     from private_postgres import Server
 
@@ -302,11 +364,11 @@ def main():
         import django
 
         django.setup()
-        from django.core.management import call_command
-
+        from .benchmarks.environments import package_at
         from .pooler import pgbouncer
 
-        call_command("migrate", verbosity=0)
+        release = options.upgrade and package_at(options.upgrade)[1]
+        migrate(release)
         ask(TRACE_SQL)
         with pgbouncer("transaction") if options.pooled else nullcontext(server.url) as url:
             os.environ["WORKER_DATABASE_URL"] = url
@@ -314,7 +376,7 @@ def main():
                 failed = run_at_a_rate(options.seconds, options.workers, directory, server)
             else:
                 seed = random.randrange(10**6) if options.seed is None else options.seed
-                failed = run(options.seconds, seed, options.workers, directory)
+                failed = run(options.seconds, seed, options.workers, directory, release)
     finally:
         server.stop("immediate")
         if failed:

@@ -60,22 +60,27 @@ class Project:
                 process.terminate()
 
 
-@contextmanager
-def new_database(suffix: str) -> Iterator[tuple[str, dict[str, str]]]:
-    """A new database on the server of the tests: its name, and the environment in which libpq finds the server."""
+def server_environment() -> dict[str, str]:
+    """The environment in which libpq finds the server of the tests."""
     settings = connections["default"].settings_dict
-    name = f"{settings['NAME']}_{suffix}"
     values = {
         "PGHOST": settings["OPTIONS"].get("host") or settings["HOST"],
         "PGPORT": settings["PORT"],
         "PGUSER": settings["USER"],
         "PGPASSWORD": settings["PASSWORD"],
     }
+    return {variable: str(value) for variable, value in values.items() if value}
+
+
+@contextmanager
+def new_database(suffix: str) -> Iterator[tuple[str, dict[str, str]]]:
+    """A new database on the server of the tests: its name, and `server_environment`."""
+    name = f"{connections['default'].settings_dict['NAME']}_{suffix}"
     with second_connection() as connection:
         sql(connection, f'DROP DATABASE IF EXISTS "{name}" WITH (FORCE)')
         sql(connection, f'CREATE DATABASE "{name}"')
         try:
-            yield name, {variable: str(value) for variable, value in values.items() if value}
+            yield name, server_environment()
         finally:
             sql(connection, f'DROP DATABASE "{name}" WITH (FORCE)')
 

@@ -63,8 +63,8 @@ def test_a_queue_has_its_figures(admin):
 
     rows = {row[0]: row[1:] for row in rows_of(text_of(admin.get(OVERVIEW)), "pgqueue-cards pgqueue-queues")}
 
-    assert rows["email"] == ["1", "12 min", "1 of 4", "0", "0", "served Pause"]
-    assert rows["slow"] == ["0", "\N{EN DASH}", "0 of 0", "0", "0", "not served Pause"]
+    assert rows["email"] == ["1", "12 min", "0", "1 of 4", "0", "0", "served Pause"]
+    assert rows["slow"] == ["0", "\N{EN DASH}", "0", "0 of 0", "0", "0", "not served Pause"]
 
 
 def test_a_worker_says_what_it_runs_and_one_that_is_gone_is_marked(admin):

@@ -40,7 +40,7 @@ LAYERS = [
     ("statements",),
     ("registry", "discovery", "schedules", "tasks"),
     ("payload", "keys", "conf", "states", "compat", "functions"),
-    ("outcomes", "raised", "backoff", "exceptions", "figures", "tracing", "text"),
+    ("outcomes", "raised", "backoff", "exceptions", "figures", "tracing", "text", "admission", "sql"),
 ]
 HEIGHT = {name: -place for place, names in enumerate(LAYERS) for name in names}
 

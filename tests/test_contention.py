@@ -87,6 +87,11 @@ def claim_due_of_many_bands(connection, claims):
     return {job.id for job in claiming.claim(connection, bands, "worker/2", len(claims), 60)}
 
 
+def claim_express_first(connection, claims):
+    bands = claiming.due(claiming.sweep(connection))
+    return {job.id for job in claiming.claim(connection, bands, "worker/2", len(claims), 60, express_first=True)}
+
+
 def claim_carefully(connection, claims):
     bands = claiming.due(claiming.sweep(connection))
     jobs, refused = claiming.claim_carefully(connection, bands, "worker/2", len(claims), 60)
@@ -105,6 +110,7 @@ def bury(connection, claims):
 VERBS = {
     "claim": Verb(("pending",), claim_due),
     "claim from many bands": Verb(("pending",), claim_due_of_many_bands),
+    "claim express jobs first": Verb(("pending",), claim_express_first),
     "claim carefully": Verb(("pending",), claim_carefully),
     "succeed": ending(Succeeded),
     "succeed with a result": ending(lambda claim: Succeeded(claim, "1")),

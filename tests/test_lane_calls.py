@@ -196,12 +196,12 @@ def test_whatever_happens_there_is_somebody_who_runs_or_a_call():
         done.append(claim.job_id)
 
     assert sorted(done) == ids
-    assert not lanes.remind(connection, "", 10)
 
 
 def test_an_old_call_is_found_by_a_child_that_looks_at_new_ones_only_after_its_jobs(make_driver, monkeypatch):
     """A transaction that has lasted an hour leaves such a call."""
     monkeypatch.setattr("django_pgqueue.worker.child.lanes.PAUSE_FACTOR", 1e9)
+    monkeypatch.setattr("django_pgqueue.worker.child.lanes.LONGEST_PAUSE_SECONDS", 1e9)
     monkeypatch.setattr("django_pgqueue.worker.child.lanes.CHEAP_SECONDS", 600)
     driver = make_driver()
     enqueue(lane=ORDER)

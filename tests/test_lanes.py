@@ -6,7 +6,7 @@ from django.db import connection, transaction
 from django_pgqueue.keys import Lane
 from django_pgqueue.models import Job, LaneCall, LaneFloor
 from django_pgqueue.outcomes import ErrorRecord, Failed, Retried, Succeeded
-from django_pgqueue.statements import lanes
+from django_pgqueue.statements import lane_repair, lanes
 from tests.app import tasks
 
 from .helpers import claim_jobs, claim_one, enqueue, expire_lease, here, make_due, row, second_connection, sql
@@ -55,11 +55,11 @@ def test_jobs_with_one_key_run_one_at_a_time_in_order():
 
 
 def test_a_higher_priority_comes_first_then_the_earlier_enqueue():
-    running = enqueue(lane=ORDER)
+    admitted = enqueue(lane=ORDER)
     admit()
     first, second, urgent, soon = (enqueue(lane=ORDER, priority=priority) for priority in (0, 0, 10, 5))
 
-    assert [run_next() for _ in range(5)] == [running, urgent, soon, first, second]
+    assert [run_next() for _ in range(5)] == [urgent, soon, admitted, first, second]
 
 
 def test_other_keys_and_jobs_without_one_do_not_wait():
@@ -234,7 +234,7 @@ def test_a_job_that_is_ended_while_it_runs_keeps_its_place_until_its_task_has_en
     enqueue(lane=ORDER)  # which lets somebody look
     assert admit() == []
 
-    lanes.leave(connection, [(ORDER.name, claim)])
+    assert Job.objects.settle([Succeeded(claim)]).lost
 
     assert admit() == [second]
 
@@ -269,14 +269,15 @@ def test_an_unheld_or_requeued_job_stands_in_line():
     first, second, third = (enqueue(lane=ORDER) for _ in range(3))
     Job.objects.filter(pk=first).cancel()
     Job.objects.filter(pk=second).hold()
-    assert admit() == [third]
+    running = claim_one()
 
     assert Job.objects.filter(pk=first).requeue()
     assert Job.objects.filter(pk=second).unhold()
 
     assert [row(job_id, "status") for job_id in (first, second)] == [("blocked",)] * 2
     assert admit() == []
-    assert [run_next() for _ in range(3)] == [third, first, second]
+    end(running.claim)
+    assert [running.id, run_next(), run_next()] == [third, first, second]
 
 
 # ---- transactions
@@ -319,7 +320,8 @@ def test_only_one_worker_at_a_time_looks_at_a_lane():
         enqueue(lane=ORDER)
 
         with transaction.atomic():
-            assert lanes.admit(connection)[:2] == ([], True)
+            admission = lanes.admit(connection)
+        assert (admission.jobs, admission.again_in) == ([], lanes.LOCKED_LANE_SECONDS)
 
         sql(other, "COMMIT")
     call_all()
@@ -366,8 +368,7 @@ def test_a_look_begins_at_the_first_live_job_of_a_busy_lane():
     assert LaneFloor.objects.get().job_id == second
     Job.objects.filter(pk=first).update(status="held", finished_at=None)
     Job.objects.filter(pk=first).unhold()  # it comes to stand before the floor
-    run_next()
-    assert [run_next()] == [first]
+    assert [run_next(), run_next()] == [first, second]
     assert not LaneFloor.objects.exists()
 
 
@@ -379,23 +380,11 @@ def test_the_floor_of_an_empty_lane_is_forgotten():
     with transaction.atomic():
         lanes.set_floors(connection, [ORDER.name])
 
-    lanes.forget_floors(connection)
+    lane_repair.restart_lanes(connection)
     assert LaneFloor.objects.count() == 1
     run_next()
-    lanes.forget_floors(connection)
+    lane_repair.restart_lanes(connection)
     assert not LaneFloor.objects.exists()
-
-
-def test_a_lane_without_a_call_is_reminded():
-    ids = [enqueue(lane=Lane(f"order:{number}")) for number in range(5)]
-    LaneCall.objects.all().delete()
-    assert admit() == []
-
-    last = lanes.remind(connection, "", 3)
-    assert last == "order:2"
-    assert lanes.remind(connection, last, 3) is None
-
-    assert admit() == ids
 
 
 # ---- a worker of the release before, beside this one

@@ -13,8 +13,19 @@ from django.db import IntegrityError, ProgrammingError, connection, transaction
 from django.db.migrations.executor import MigrationExecutor
 
 from django_pgqueue.figures import Figures
-from django_pgqueue.keys import Keys
-from django_pgqueue.models import Effect, Job, JobAttempt, LaneCall, LaneFloor, Pause, Schedule, Worker
+from django_pgqueue.keys import Keys, Lane
+from django_pgqueue.models import (
+    Effect,
+    Job,
+    JobAttempt,
+    LaneCall,
+    LaneFloor,
+    LaneOffer,
+    Pause,
+    Schedule,
+    Worker,
+)
+from django_pgqueue.outcomes import Succeeded
 from django_pgqueue.statements import figures, totals
 from django_pgqueue.statements.enqueue import NewJob, insert_job
 from django_pgqueue.states import FINISHED, LIVE, Status
@@ -137,12 +148,14 @@ def test_no_migration_waits_for_a_table_without_the_short_timeout(empty_schema):
 FORMAT_1 = "0002_worker_turns"
 FORMAT_2 = "0014_list_indexes"
 OLD_STATEMENTS = dict(
-    text.split("\n\n", 1) for text in (Path(__file__).parent / "format_1.sql").read_text().split("\n-- ")[1:]
+    text.split("\n\n", 1)
+    for name in ("format_1.sql", "format_2.sql")
+    for text in (Path(__file__).parent / name).read_text().split("\n-- ")[1:]
 )
 
 
 class OldWorker:
-    """What a worker of format 1 sends, on a connection of its own."""
+    """What a worker of format 1 or 2 sends, on a connection of its own."""
 
     def __init__(self, connection):
         self.connection = connection
@@ -159,6 +172,11 @@ class OldWorker:
         band = {"queue_name": "default", "priority": 0, "floor_at": 0.0, "floor_id": 0}
         [claimed] = self.ask("claim", **band, owner="old:1:a:2:b/1", lease_seconds=60, limit=1)
         return claimed[:2]
+
+    def admit(self):
+        with transaction.atomic(using=self.connection.alias):
+            lanes = [lane for lane, is_ours, _ in self.ask("take checks", since=float("-inf"), limit=200) if is_ours]
+            return sorted(row[3] for row in self.ask("admit", lanes=lanes))
 
     def report(self):
         who = {"name": "old:1:a", "hostname": "old", "process_id": 1, "backend": "default", "queues": "*"}
@@ -265,6 +283,70 @@ def test_claims_counters_and_privileges_of_the_second_format_outlast_the_upgrade
 
 
 @pytest.mark.django_db(transaction=True)
+def test_orders_and_limits_of_the_second_format_outlast_the_upgrade(empty_schema, role):
+    MigrationExecutor(empty_schema).migrate([(APP, FORMAT_2)])
+    here(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA migrating TO {role}")
+    jobs, old = Job.objects.db_manager("migrating"), OldWorker(empty_schema)
+    lanes = [Lane("order:stopped", waits=True), Lane("order:running"), Lane("limit:rate", 9, 1, 3_600.0)]
+    failed, after_failed, running, after_running, started, after_started = (
+        insert_job(empty_schema, new_job(lane=lane)).id for lane in lanes for _ in range(2)
+    )
+    later = insert_job(empty_schema, new_job(lane=Lane("order:later"))).id
+    sql(empty_schema, "UPDATE django_pgqueue_job SET available_at = available_at + '1 day' WHERE id = %s", [later])
+    assert old.admit() == [failed, running, started]
+    claims = dict(old.claim() for _ in range(3))
+    fail = "UPDATE django_pgqueue_job SET status = 'failed', finished_at = now(), lease_until = NULL WHERE id = %s"
+    sql(empty_schema, fail, [failed])
+
+    executor = MigrationExecutor(empty_schema)
+    executor.migrate(executor.loader.graph.leaf_nodes(APP))
+
+    sql(empty_schema, f"SET ROLE {role}")
+    assert (old.admit(), jobs.claim("new", 9)) == ([], [])
+    assert jobs.get(pk=later).lane_state == "scheduled"
+    assert [(queue.due, queue.blocked) for queue in jobs.stats().queues] == [(0, 3)]
+    old.go_on_with(running, claims[running])
+    assert old.admit() == [after_running]
+    jobs.requeue()
+    [first, second] = jobs.claim("new", 9)
+    assert {first.id, second.id} == {failed, after_running}
+    jobs.settle([Succeeded(job.claim) for job in (first, second)])
+    assert old.admit() == [after_failed]
+    assert jobs.get(pk=after_started).status == "blocked"
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_role_that_could_enqueue_can_defer_a_call_and_an_earlier_worker_enqueues_it(empty_schema, role):
+    MigrationExecutor(empty_schema).migrate([(APP, FORMAT_2)])
+    here(f"GRANT SELECT, INSERT, UPDATE ON migrating.django_pgqueue_job TO {role}")
+    executor = MigrationExecutor(empty_schema)
+    executor.migrate(executor.loader.graph.leaf_nodes(APP))
+    old, call = OldWorker(empty_schema), new_job(job_key="k", if_exists="replace")
+    sql(empty_schema, f"SET ROLE {role}")
+
+    insert_job(empty_schema, call)
+    job_id, version = old.claim()
+    insert_job(empty_schema, call._replace(args="[3, 4]"))
+    old.ask("succeed", ids=[job_id], version=version, results="{}")
+
+    assert Job.objects.using("migrating").get(status="pending").args == [3, 4]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_role_needs_only_the_view_to_count_blocked_jobs(empty_schema, role):
+    executor = MigrationExecutor(empty_schema)
+    executor.migrate(executor.loader.graph.leaf_nodes(APP))
+    for _ in range(3):
+        insert_job(empty_schema, new_job(lane=Lane("order:7")))
+    sql(empty_schema, f"SET ROLE {role}")
+    assert sql(empty_schema, "SELECT * FROM pgqueue_blocked_jobs()") == []
+
+    here(f"GRANT SELECT ON migrating.django_pgqueue_queues_now TO {role}")
+
+    assert sql(empty_schema, "SELECT due, blocked FROM django_pgqueue_queues_now") == [(1, 2)]
+
+
+@pytest.mark.django_db(transaction=True)
 def test_only_roles_that_may_enqueue_can_use_the_security_definer_functions(empty_schema, role):
     executor = MigrationExecutor(empty_schema)
     executor.migrate(executor.loader.graph.leaf_nodes(APP))
@@ -314,7 +396,7 @@ def test_ids_are_big_and_given_by_the_database(db):
     )
 
     assert sorted(identities) == sorted(
-        (model._meta.db_table, "bigint", "YES") for model in MODELS if model not in (LaneCall, LaneFloor)
+        (model._meta.db_table, "bigint", "YES") for model in MODELS if model not in (LaneCall, LaneFloor, LaneOffer)
     )
 
 

@@ -12,20 +12,21 @@ import re
 import psycopg
 import pytest
 
-from django_pgqueue.keys import NO_KEYS
+from django_pgqueue.keys import Keys
 from django_pgqueue.statements import claim as claiming
-from django_pgqueue.statements import effects, health, lanes, leases, people, upkeep, waiting
+from django_pgqueue.statements import effects, health, lane_repair, lane_state, lanes, leases, people, upkeep, waiting
 from django_pgqueue.statements import enqueue as enqueueing
 from django_pgqueue.statements import settle as settling
 from django_pgqueue.statements import sweep as sweeping
 from django_pgqueue.statements.database import CANCEL_CHANNEL
-from tests.helpers import sql, worker_session
+from tests.helpers import new_job, sql, worker_session
 
 pytestmark = pytest.mark.django_db
 
 PENDING, RUNNING, PRIMARY_KEY = "pgqueue_job_pending", "pgqueue_job_running", "django_pgqueue_job_pkey"
 JOB_KEY = "pgqueue_job_key"
-LANE = "pgqueue_job_lane"
+LANE, LINE, OFF_LINE = "pgqueue_job_lane", "pgqueue_job_line", "pgqueue_job_off_line"
+EXPRESS = "pgqueue_job_express"
 ATTEMPTS = "pgqueue_attempt_claim"
 JOINS = {"Nested Loop", "Hash Join", "Merge Join"}
 SORTS = {"Sort", "Incremental Sort"}
@@ -42,6 +43,9 @@ CREATE UNLOGGED TABLE plans.django_pgqueue_jobattempt (
 CREATE UNLOGGED TABLE plans.django_pgqueue_effect (LIKE django_pgqueue_effect INCLUDING ALL);
 CREATE UNLOGGED TABLE plans.django_pgqueue_lanecall (LIKE django_pgqueue_lanecall INCLUDING ALL);
 CREATE UNLOGGED TABLE plans.django_pgqueue_lanefloor (LIKE django_pgqueue_lanefloor INCLUDING ALL);
+CREATE UNLOGGED TABLE plans.django_pgqueue_laneoffer (LIKE django_pgqueue_laneoffer INCLUDING ALL);
+CREATE UNLOGGED TABLE plans.django_pgqueue_deferredcall (LIKE django_pgqueue_deferredcall INCLUDING ALL);
+CREATE FUNCTION plans.pgqueue_job_ids(int) RETURNS SETOF bigint LANGUAGE sql AS 'SELECT 1';
 """
 
 INDEXES_SQL = """
@@ -336,6 +340,15 @@ def test_a_claim_reads_each_band_off_the_pending_index_without_sorting(table, li
         assert plan.types & JOINS <= {"Nested Loop"}, plan
 
 
+def test_express_jobs_are_read_off_their_own_index(table):
+    """Otherwise a claim would search the whole backlog for them."""
+    bands = [claiming.Band(*band, 0.0, 0, 0.0) for band in ALL_BANDS]
+    statement, parameters = claiming.claim_statement(bands, "host:1:a/1", 10, 60, express_first=True)
+    check(table, statement, parameters, job=[EXPRESS, PENDING, PRIMARY_KEY], buffers=300, join=True)
+    for plan in table.plans(statement, parameters):
+        assert [node["Index Name"] for node in plan.nodes if "Index Cond" in node] == [EXPRESS, PENDING, PRIMARY_KEY]
+
+
 def test_the_past_of_retried_jobs_is_read_by_its_key(table):
     for count in (1, 50, 500):
         parameters = {"ids": table.ids("running", count)}
@@ -363,6 +376,8 @@ def values_for(table, count):
         "delay": 0.0,
         "owner": "",
         "reason": "reason",
+        "was_called": False,
+        "unstarted": ids[:1],
         "refunds": settling.MAX_REFUNDS,
         "message": "message",
     }
@@ -435,9 +450,19 @@ def lines(table):
 def test_a_look_at_lanes_reads_the_first_in_line_off_their_index(lines):
     """It neither reads the rest of a line, nor the index of all pending or running jobs."""
     parameters = {"lanes": [f"order:{number}" for number in range(5)]}
-    check(lines, lanes.ADMIT_SQL, parameters, job=[LANE, PRIMARY_KEY], buffers=400, sort=True, join=True)
+    state = {**parameters, "locked": [], "finds_checks": True}
+    check(lines, lane_state.STATE_SQL, state, job=[LANE, LINE, OFF_LINE], buffers=400, sort=True, join=True)
+    check(lines, lanes.JOIN_LINE_SQL, parameters, job=[OFF_LINE, PRIMARY_KEY], buffers=100, join=True)
     check(lines, lanes.SET_FLOOR_SQL, parameters, job=[LANE], buffers=200, sort=True, join=True)
-    check(lines, lanes.REMIND_SQL, {"after": "", "limit": 5}, job=[LANE], buffers=200, join=True)
+    scan = lane_repair.LANES_SQL.format(before="true")
+    check(lines, scan, {"limit": 5}, job=[LANE], buffers=200, sort=True, join=True)
+    check(lines, lane_repair.UNBLOCK_SQL, {"limit": 5}, job=[LINE, OFF_LINE, PRIMARY_KEY], buffers=100, sort=True)
+
+
+def test_admission_writes_by_the_primary_key(lines):
+    ids = lines.ids("blocked", 5)
+    check(lines, lanes.ADMIT_SQL, {"ids": ids, "versions": "{}", "rooms": "{}"}, job=[PRIMARY_KEY], buffers=200)
+    check(lines, lanes.REVOKE_SQL, {"ids": ids, "lanes": ["order:3"]}, job=[PRIMARY_KEY], buffers=200)
 
 
 def test_what_a_job_waits_for_is_read_off_the_index_of_its_lane(lines):
@@ -516,9 +541,10 @@ def test_the_holders_of_keys_are_found_by_their_keys(table):
     check(table, enqueueing.HOLDERS_SQL, parameters, job=[JOB_KEY], buffers=20 + 8 * 50)
     kept = {"ids": table.ids("pending", 50), "notify": "asleep"}
     check(table, enqueueing.KEEP_SQL, kept, job=[PRIMARY_KEY], buffers=40 + 30 * 50)
-    newest = {"task_path": "shop.tasks.send_receipt", "job_key": "key 7", "args": "[1]", "kwargs": "{}", "priority": 0}
-    times = {"run_after": None, "delay": 30.0, "max_delay": 60.0, "notify": "asleep"}
-    check(table, enqueueing.REPLACE_SQL, {**NO_KEYS.columns, **newest, **times}, job=[JOB_KEY], buffers=100)
+    newest = new_job(job_key="key 7", if_exists="debounce", delay=30.0, max_delay=60.0)
+    parameters = {**newest._asdict(), **Keys(newest.job_key).columns, "notify": "asleep"}
+    for statement in (enqueueing.replace_sql, enqueueing.defer_sql):
+        check(table, statement(enqueueing.Options.of(newest)), parameters, job=[JOB_KEY], buffers=100, join=True)
 
 
 @pytest.mark.parametrize("limit", [10, 1000])

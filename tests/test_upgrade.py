@@ -118,7 +118,6 @@ def test_a_worker_goes_on_with_the_package_that_was_installed_over_its_own(site,
     site.install_new_package()
     for step in ("before the tables are migrated", "after"):
         if step == "after":
-            site.migrate()
             parcel = site.enqueue()
             parcel.wait_for("running", 1)
         [child] = wait_until(lambda: is_alone(worker.children()), "the worker to have one child")
@@ -126,6 +125,9 @@ def test_a_worker_goes_on_with_the_package_that_was_installed_over_its_own(site,
 
         os.kill(child, SIGKILL)
 
+        if step != "after":  # the new child waits for the migrations
+            worker.wait_for_log("tables are not ready .* Run 'manage.py migrate'")
+            site.migrate()
         parcel.wait_for("running", 2)
         parcel.wait_for_renewal()
         parcel.let_in()

@@ -7,7 +7,7 @@ from django.core.management import call_command
 
 from django_pgqueue.keys import Lane
 from django_pgqueue.models import Job, LaneCall
-from django_pgqueue.outcomes import Claim, Failed, Retried
+from django_pgqueue.outcomes import Claim, Failed, Held, Retried
 from django_pgqueue.waiting import line_before, what_keeps
 
 from .helpers import claim_jobs, claim_one, enqueue, here, row
@@ -171,10 +171,22 @@ def test_health_names_a_dead_letter_that_others_wait_for():
     assert "manage.py pgqueue requeue" in said
 
 
+def test_the_page_and_health_name_a_job_that_is_held_for_an_effect():
+    held, waiting = (enqueue(lane=ORDER._replace(waits=True)) for _ in range(2))
+    end(claim_one().claim, Held, "unknown")
+    admit()
+
+    assert told(waiting).startswith(f"Waits for job {held} of “customer:7”, which is held until somebody says")
+    assert f"until somebody says whether the effect of job {held} happened" in stand_still()
+
+
 def test_health_says_if_nobody_looks_at_a_lane():
     enqueue(lane=ORDER)
+    assert stand_still().startswith("The queue 'default' is behind: 1 job waits, for 2 h.")
 
-    assert "and nobody keeps it from running. Start a worker of this release" in stand_still()
+    LaneCall.objects.all().delete()
+
+    assert "and nobody keeps it from running. Start a worker of this release" in look()["jobs"].message
 
 
 def test_a_lane_that_waits_for_its_rate_does_not_stand_still():
@@ -185,7 +197,7 @@ def test_a_lane_that_waits_for_its_rate_does_not_stand_still():
         end(claim)
     assert LaneCall.objects.filter(is_start=True).count() == 3
 
-    assert stand_still() == "No job is waiting."
+    assert stand_still() == "No job could start now. 1 job waits for an order or a limit."
 
 
 @pytest.mark.parametrize("slow", [0, 1])
@@ -193,7 +205,7 @@ def test_a_lane_moves_if_any_of_its_jobs_has_started_lately(slow):
     ids = [enqueue(lane=TWO) for _ in range(3)]
     claim_jobs(2)
 
-    assert stand_still(ids[slow]) == "No job is waiting."
+    assert stand_still(ids[slow]) == "No job could start now. 1 job waits for an order or a limit."
     age(*ids[:2], minutes=120)
     assert "waits for its turn" in look()["jobs"].message
 
@@ -202,5 +214,6 @@ def test_a_job_that_has_just_joined_a_lane_does_not_make_it_move():
     first = enqueue(lane=ORDER)
     stand_still()
     enqueue(lane=ORDER)
+    LaneCall.objects.all().delete()
 
     assert f"Job {first} in 'default' waits for its turn" in look()["jobs"].message

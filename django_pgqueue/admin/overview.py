@@ -57,9 +57,11 @@ class ShownProblem(NamedTuple):
 class ShownQueue(NamedTuple):
     stats: QueueStats
     url: str
+    blocked_url: str
     failed_url: str
     pause_url: str | None
     due: str
+    blocked: str
     oldest: str
     running: str
     slots: str
@@ -190,9 +192,11 @@ class Overview:
             yield ShownQueue(
                 stats=queue,
                 url=self._list(status=Status.PENDING, queue=queue.queue_name),
+                blocked_url=self._list(status=Status.BLOCKED, queue=queue.queue_name),
                 failed_url=self._list(status=Status.FAILED, queue=queue.queue_name, since="hour"),
                 pause_url=self._page("django_pgqueue_pause_add", {"queue_name": queue.queue_name}),
                 due=count_text(queue.due),
+                blocked=count_text(queue.blocked),
                 oldest="" if queue.oldest_seconds is None else span(queue.oldest_seconds),
                 # A worker also claims jobs that do not have a slot yet.
                 running=count_text(min(queue.running, queue.slots) if queue.slots else queue.running),

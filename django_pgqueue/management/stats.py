@@ -40,7 +40,9 @@ def as_text(stats: Stats, hours: int) -> str:
         f"{stats.at:%Y-%m-%d %H:%M:%S %Z}; done, retried and failed in {period}.",
         f"{SHARE:.0%} of the attempts have waited and run no longer than this.",
         "",
-        *_table(("queue", "due", "oldest", "running", "slots", "dead", *_ENDED), map(_queue_cells, stats.queues)),
+        *_table(
+            ("queue", "due", "oldest", "blocked", "running", "slots", "dead", *_ENDED), map(_queue_cells, stats.queues)
+        ),
     ]
     if stats.tasks:
         lines += ["", *_table(("task", "queue", *_ENDED), map(_task_cells, stats.tasks))]
@@ -53,6 +55,7 @@ def _queue_cells(queue: QueueStats) -> list[str]:
         queue.queue_name + (" (paused)" if queue.is_paused else " (outage)" if queue.has_outage else ""),
         count_text(queue.due),
         oldest,
+        count_text(queue.blocked),
         count_text(queue.running),
         str(queue.slots),
         count_text(queue.dead_letters),

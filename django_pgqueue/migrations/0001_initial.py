@@ -4,6 +4,8 @@ from django.db import migrations, models
 
 import django_pgqueue.functions
 
+from ._operations import RunPostgreSQL
+
 # Two updates a job leave two dead rows behind, and the table may hold millions of finished jobs: autovacuum must
 # come after some thousands of dead rows, not after a fifth of the table.
 STORAGE_SQL = """
@@ -15,11 +17,6 @@ ALTER TABLE django_pgqueue_job SET (
     autovacuum_analyze_threshold = 1000
 )
 """
-
-
-def set_storage(apps, schema_editor):
-    if schema_editor.connection.vendor == "postgresql":
-        schema_editor.execute(STORAGE_SQL)
 
 
 class Migration(migrations.Migration):
@@ -310,5 +307,5 @@ class Migration(migrations.Migration):
                 "constraints": [models.UniqueConstraint(fields=("job", "claim_version"), name="pgqueue_attempt_claim")],
             },
         ),
-        migrations.RunPython(set_storage, migrations.RunPython.noop),
+        RunPostgreSQL([STORAGE_SQL], RunPostgreSQL.noop),
     ]

@@ -2,8 +2,10 @@ from django.db import migrations, models
 
 import django_pgqueue.functions
 
-from ._operations import WithShortLock
+from ._operations import RunPostgreSQL, WithShortLock
 
+# The current functions are in django_pgqueue/sql/.
+#
 # The triggers write a call for whatever changes a lane; see `statements.lanes`. They run after the change, because a
 # trigger that runs before it locks every row once more, also of jobs without a lane. Their conditions are short,
 # because PostgreSQL reads them anew for every statement. Where one call of a transaction is enough for many jobs of a
@@ -135,20 +137,10 @@ DROP FUNCTION pgqueue_lane();
 DROP FUNCTION pgqueue_job_ids(int);
 """
 
-
-def create_functions(apps, schema_editor):
-    if schema_editor.connection.vendor == "postgresql":
-        schema_editor.execute(FUNCTIONS_SQL, params=None)
-
-
-def create_triggers(apps, schema_editor):
-    if schema_editor.connection.vendor == "postgresql":
-        schema_editor.execute(TRIGGERS_SQL)
-
-
-def drop_triggers(apps, schema_editor):
-    if schema_editor.connection.vendor == "postgresql":
-        schema_editor.execute(DROP_TRIGGERS_SQL)
+# Without lanes nothing would ever admit these jobs.
+UNBLOCK_SQL = """
+UPDATE django_pgqueue_job SET status = 'pending', available_at = GREATEST(available_at, now()) WHERE status = 'blocked'
+"""
 
 
 class Migration(migrations.Migration):
@@ -260,7 +252,6 @@ class Migration(migrations.Migration):
                 name="lane_waits",
                 field=models.BooleanField(blank=True, null=True, verbose_name="keeps its lane when it fails"),
             ),
-            migrations.RunPython(create_functions, migrations.RunPython.noop),
-            migrations.RunPython(create_triggers, drop_triggers),
+            RunPostgreSQL([FUNCTIONS_SQL, TRIGGERS_SQL], [DROP_TRIGGERS_SQL, UNBLOCK_SQL]),
         ),
     ]

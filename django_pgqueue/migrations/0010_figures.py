@@ -2,7 +2,7 @@ from django.db import migrations, models
 
 import django_pgqueue.functions
 
-from ._operations import WithShortLock
+from ._operations import RunPostgreSQL, WithShortLock
 
 # What is in each queue now. It reads a few rows for each queue and priority, and counts up to 10,000, whatever the size
 # of the table: see `statements.sweep` for the way through the index.
@@ -100,18 +100,6 @@ SELECT figures.at, task.*
 """
 
 
-def create_views(apps, schema_editor):
-    if schema_editor.connection.vendor == "postgresql":
-        schema_editor.execute(QUEUES_NOW_SQL)
-        schema_editor.execute(ENDED_SQL)
-
-
-def drop_views(apps, schema_editor):
-    if schema_editor.connection.vendor == "postgresql":
-        schema_editor.execute("DROP VIEW django_pgqueue_ended")
-        schema_editor.execute("DROP VIEW django_pgqueue_queues_now")
-
-
 class Migration(migrations.Migration):
     dependencies = [
         ("django_pgqueue", "0009_effects"),
@@ -139,7 +127,7 @@ class Migration(migrations.Migration):
                 "indexes": [models.Index(fields=["at"], name="pgqueue_figures_at")],
             },
         ),
-        migrations.RunPython(create_views, drop_views),
+        RunPostgreSQL([QUEUES_NOW_SQL, ENDED_SQL], ["DROP VIEW django_pgqueue_ended, django_pgqueue_queues_now"]),
         WithShortLock(
             ["job"],
             migrations.AddField(

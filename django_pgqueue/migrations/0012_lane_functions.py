@@ -2,7 +2,9 @@ from importlib import import_module
 
 from django.db import migrations
 
-create_functions = import_module("django_pgqueue.migrations.0007_lanes").create_functions
+from ._operations import RunPostgreSQL
+
+FUNCTIONS_SQL = import_module("django_pgqueue.migrations.0007_lanes").FUNCTIONS_SQL
 
 
 class Migration(migrations.Migration):
@@ -13,5 +15,5 @@ class Migration(migrations.Migration):
     ]
 
     operations = [
-        migrations.RunPython(create_functions, migrations.RunPython.noop),
+        RunPostgreSQL([FUNCTIONS_SQL], RunPostgreSQL.noop),
     ]

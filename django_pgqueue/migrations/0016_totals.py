@@ -1,27 +1,11 @@
 from django.db import migrations, models
 
-from ._operations import RunPostgreSQL
+from ._operations import RunPostgreSQL, copy_privileges
 
 # Until now the counters began at midnight. Starting the totals there keeps them from jumping.
 START_SQL = """
 INSERT INTO django_pgqueue_totals (id, until, tasks)
 SELECT 1, date_trunc('day', now(), 'UTC'), '[]' WHERE EXISTS (SELECT FROM django_pgqueue_figures)
-"""
-
-# Roles that use the figures today need the same privileges on the totals.
-GRANT_SQL = """
-DO $$
-DECLARE
-    given record;
-BEGIN
-    FOR given IN
-        SELECT privilege_type, CASE grantee WHEN 0 THEN 'PUBLIC' ELSE grantee::regrole::text END AS role
-          FROM pg_class, aclexplode(COALESCE(relacl, acldefault('r', relowner)))
-         WHERE oid = 'django_pgqueue_figures'::regclass
-    LOOP
-        EXECUTE format('GRANT %s ON django_pgqueue_totals TO %s', given.privilege_type, given.role);
-    END LOOP;
-END $$
 """
 
 
@@ -45,5 +29,7 @@ class Migration(migrations.Migration):
                 "default_permissions": ("view",),
             },
         ),
-        RunPostgreSQL([START_SQL, GRANT_SQL], RunPostgreSQL.noop),
+        RunPostgreSQL(
+            [START_SQL, copy_privileges("django_pgqueue_figures", "django_pgqueue_totals")], RunPostgreSQL.noop
+        ),
     ]

@@ -8,12 +8,11 @@ import time
 from collections.abc import Iterator
 
 from django.db import connections
-from django.db.migrations.executor import MigrationExecutor
 
 from .. import registry
 from ..models import Job, JobAttempt
 from ..payload import check_call
-from ..statements import capacity, doctor, health
+from ..statements import capacity, doctor, health, schema
 from ..statements.database import Connection
 from ..statements.doctor import Call, Holder, Settings, Table
 from ..statements.sessions import Session
@@ -36,8 +35,8 @@ BLOATED_ENTRY_BYTES = 500
 
 def examine(alias: str) -> list[Problem]:
     """Return what is wrong, or will be, with the queue in the database *alias*: the worst first."""
-    if missing := list(_migrations(alias)):
-        return missing  # the other questions need the tables
+    if missing := list(_migrations(alias)) or list(_missing_sql(alias)):
+        return missing  # the other questions need the tables and views
     found = [problem for problem in find_problems(alias) if problem.severity != Severity.SUCCESS]
     if any(problem.kind == "locked_tables" for problem in found):
         return found
@@ -51,6 +50,7 @@ def examine(alias: str) -> list[Problem]:
         found += _tables(tables)
         found += _vacuum(connection, settings, tables)
         found += _indexes(connection)
+        found += _disabled_triggers(connection)
         found += list(_pooler(alias)) or _connections(connection)  # a pooler has limits of its own
         found += _unused_slots(connection, alias)
     found += examine_tasks(alias)
@@ -87,12 +87,21 @@ def _unfit(call: Call, reason: str) -> Problem:
 
 
 def _migrations(alias: str) -> Iterator[Problem]:
-    executor = MigrationExecutor(connections[alias])
-    targets = [node for node in executor.loader.graph.leaf_nodes() if node[0] == "django_pgqueue"]
-    plan = [migration.name for migration, _ in executor.migration_plan(targets) if migration.app_label == targets[0][0]]
-    if plan:
+    if plan := schema.unapplied_migrations(connections[alias]):
         command = migrate_command(alias)
         yield Problem("migrations", Severity.ERROR, f"Migrations are missing: {', '.join(plan)}.", f"Run {command}")
+
+
+def _missing_sql(alias: str) -> Iterator[Problem]:
+    if missing := schema.missing(connections[alias]):
+        text = f"Jobs with keys or monitoring cannot work, because the database lacks: {', '.join(missing)}."
+        yield Problem("missing_trigger", Severity.ERROR, text, f"Run {migrate_command(alias)}")
+
+
+def _disabled_triggers(connection: Connection) -> Iterator[Problem]:
+    for table, name in schema.disabled_triggers(connection):
+        text = f"The trigger {name} is disabled, so jobs with keys start late or exceed their limits."
+        yield Problem("disabled_trigger", Severity.ERROR, text, f"ALTER TABLE {table} ENABLE TRIGGER {name}")
 
 
 def _settings(settings: Settings) -> Iterator[Problem]:
@@ -209,7 +218,7 @@ def _indexes(connection: Connection) -> Iterator[Problem]:
             "missing_index",
             Severity.ERROR,
             f"The index {name} is missing, so that a statement reads the whole table.",
-            "`manage.py sqlmigrate django_pgqueue 0001`, 0008 or 0014 shows how it is made. Make it CONCURRENTLY.",
+            "`manage.py sqlmigrate django_pgqueue 0001`, 0008, 0014 or 0019 shows its SQL. Create it CONCURRENTLY.",
         )
     for index in indexes:
         name = index.name.rpartition(".")[2]

@@ -11,7 +11,7 @@ from ..statements.health import JobOfUnknownTask, LongRunning, RefusedJob
 from ..statements.paused_queues import Pause
 from ..statements.sessions import Wait, waits
 from ..statements.sweep import Band, sweep
-from ..statements.waiting import StandingLane, standing_lanes
+from ..statements.waiting import Blocked, StandingLane, blocked, standing_lanes
 from .question import Question
 
 BUSY_AFTER_SECONDS = 60.0  # how long jobs run before anybody asks why
@@ -26,7 +26,7 @@ class JobFacts(NamedTuple):
     The jobs of the queues that a question is about, and that are not paused.
 
     *due* are the bands with jobs that could run now. *counts* says how many these are, for the queues whose jobs have
-    waited for longest.
+    waited for longest. So many others are *blocked*: they wait for their order or limit.
     """
 
     due: list[Band]
@@ -37,6 +37,7 @@ class JobFacts(NamedTuple):
     waits: list[Wait]
     standing: list[StandingLane]
     outages: list[Pause]
+    blocked: int = 0
 
     @classmethod
     def read(
@@ -50,10 +51,15 @@ class JobFacts(NamedTuple):
             for band in sweep(connection, sorted(question.asked_for) or None)
             if question.is_about(band.queue_name) and band.queue_name not in paused
         ]
-        due_bands = due(bands)
+        in_lanes = [
+            each
+            for each in blocked(connection)
+            if question.is_about(each.band.queue_name) and each.band.queue_name not in paused
+        ]
+        due_bands = due([*bands, *(each.band for each in in_lanes if each.ready)])
         return cls(
             due=due_bands,
-            counts=_count_due(connection, due_bands, counted),
+            counts=_count_due(connection, due_bands, in_lanes, counted),
             unknown=health.job_of_unknown_task(connection, bands, question.max_wait),
             refused=[
                 job
@@ -64,24 +70,26 @@ class JobFacts(NamedTuple):
             waits=waits(connection, BLOCKED_AFTER_SECONDS),
             standing=[
                 lane
-                for lane in _standing_lanes(connection, max(HUNG_AFTER_SECONDS, question.max_wait))
+                for lane in standing_lanes(connection, max(HUNG_AFTER_SECONDS, question.max_wait))
                 if question.is_about(lane.queue_name) and lane.holder_queue not in away
             ],
             outages=list(away.values()),
+            blocked=sum(each.waiting for each in in_lanes),
         )
 
 
-def _count_due(connection: Connection, bands: list[Band], counted: Mapping[str, int]) -> dict[str, int]:
+def _count_due(
+    connection: Connection, bands: list[Band], in_lanes: list[Blocked], counted: Mapping[str, int]
+) -> dict[str, int]:
     oldest_first = dict.fromkeys(band.queue_name for band in sorted(bands, key=attrgetter("due_in")))
     names = list(oldest_first)[:COUNTED_QUEUES]
     known = {name: int(counted[name]) for name in names if counted.get(name)}
-    others = [band for band in bands if band.queue_name in names and band.queue_name not in known]
-    return known | health.count_due(connection, others)
-
-
-def _standing_lanes(connection: Connection, longer_than: float) -> list[StandingLane]:
-    knows_lanes = getattr(connection, "knows_lanes", True)  # not between an installation and ``migrate``
-    return standing_lanes(connection, longer_than) if knows_lanes else []
+    others = {(band.queue_name, band.priority): band for band in bands if band.queue_name in {*names} - {*known}}
+    counts = health.count_due(connection, list(others.values()))
+    for band, ready, _ in in_lanes:
+        if band.queue_name in counts:
+            counts[band.queue_name] += ready
+    return known | counts
 
 
 NO_JOBS = JobFacts([], {}, None, [], [], [], [], [])

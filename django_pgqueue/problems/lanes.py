@@ -39,6 +39,8 @@ def _reason(lane: StandingLane) -> str:
         return gettext(", and nobody keeps it from running")
     if lane.holder_status == "failed":
         return gettext(" until somebody requeues or discards job %(holder)s") % values
+    if lane.holder_status == "held":
+        return gettext(" until somebody says whether the effect of job %(holder)s happened") % values
     if lane.holder_status == "running":
         return gettext(", where job %(holder)s has been running for %(time)s") % values
     return gettext(", where job %(holder)s has not started for %(time)s") % values
@@ -51,6 +53,8 @@ def _remedy(lane: StandingLane, backend: str) -> str:
         }
     if lane.holder_status == "failed":
         return manage_command("pgqueue requeue", lane.holder_id, backend=backend)
+    if lane.holder_status == "held":
+        return gettext("Answer on the page of the effect in the admin.")
     if lane.holder_status == "running":
         return gettext("If that hangs, cancel it: %(command)s") % {
             "command": manage_command("pgqueue cancel", lane.holder_id, backend=backend)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple, TypeVar
 
-from .database import ERRORS, Connection, execute, is_about_rows
+from .database import ERRORS, Connection, execute, fetch, is_about_rows
 
 Item = TypeVar("Item")
 
@@ -63,3 +63,12 @@ def savepoint(connection: Connection) -> Iterator[None]:
             execute(connection, "ROLLBACK TO SAVEPOINT pgqueue_careful")
         raise
     execute(connection, "RELEASE SAVEPOINT pgqueue_careful")
+
+
+@contextmanager
+def bounded_waits(connection: Connection, milliseconds: int = 500) -> Iterator[None]:
+    """In this block, wait no longer than *milliseconds* for a lock. Then restore the caller's own limit."""
+    sql = "SELECT current_setting('lock_timeout'), set_config('lock_timeout', %(limit)s, true)"
+    [(before, _)] = fetch(connection, sql, {"limit": f"{milliseconds}ms"})
+    yield  # if this raises, the rollback to the caller's savepoint restores the limit
+    fetch(connection, sql, {"limit": before})

@@ -4,9 +4,13 @@ Claim jobs that may run now.
 `claim` visits the bands that a sweep has found, in the order given. It reads rows off the pending index one by one
 until it has enough, so it locks none beyond its limit, and sorts and joins nothing. A band is the pending jobs of one
 queue and priority, and its floor is where claims begin; `sweep` says more, and why the values stand in subselects.
+
+A job that had to wait for its lane is admitted as *express*. It joins the end of its band like any other, but some
+claims take such jobs first. Otherwise each job of an order would wait for the whole backlog of its queue.
 """
 
 from collections.abc import Collection, Sequence
+from itertools import groupby
 from operator import attrgetter
 from typing import Any, NamedTuple
 
@@ -14,7 +18,7 @@ from ..outcomes import Claim
 from .careful import Refused, savepoint, write_carefully
 from .database import Connection, fetch
 from .fence import TOKEN
-from .sweep import LANE_COLUMN, TRACE_COLUMN, Band, fetch_without, sweep
+from .sweep import Band, fetch_without, sweep
 
 
 class ClaimedJob(NamedTuple):
@@ -41,6 +45,8 @@ class ClaimedJob(NamedTuple):
     claimed_at: float
     lane: str | None
     trace: str | None
+    limits: list[float | None] | None = None  # those of its `Lane`: limit, rate and seconds
+    is_express: bool | None = None
 
     @property
     def id(self) -> int:
@@ -62,20 +68,24 @@ class ClaimedJob(NamedTuple):
 CLAIMED_COLUMNS = f"""
           id, claim_version, {TOKEN}, backend, queue_name, task_path, args::text, kwargs::text, priority,
           attempts, max_attempts, snoozes, date_part('epoch', available_at), date_part('epoch', created_at),
-          date_part('epoch', started_at), date_part('epoch', claimed_at), {LANE_COLUMN}, {TRACE_COLUMN}
+          date_part('epoch', started_at), date_part('epoch', claimed_at), lane, trace,
+          CASE WHEN lane IS NOT NULL THEN ARRAY[lane_limit, lane_rate, lane_seconds] END, admission = 'express'
 """
 
-# A claim from one band. Nearly all claims are of this kind, because most workers know only one.
-CLAIM_FROM_ONE_SQL = f"""
-UPDATE django_pgqueue_job
+# Not the clock, so that all timestamps of a claim are equal. In a condition, the clock could not use the index.
+_SET_CLAIMED = """
    SET status = 'running',
        attempts = attempts + 1,
        claim_version = claim_version + 1,
        claimed_by = %(owner)s,
-       -- Not the clock, so that all moments of a claim are equal. And below, the clock could not use the index.
        claimed_at = statement_timestamp(),
        lease_until = statement_timestamp() + make_interval(secs => %(lease_seconds)s::float8),
        started_at = COALESCE(started_at, statement_timestamp())
+"""
+
+# A claim from one band. Nearly all claims are of this kind, because most workers know only one.
+CLAIM_FROM_ONE_SQL = f"""
+UPDATE django_pgqueue_job {_SET_CLAIMED}
  -- An array, because the planner once made a join with these ids a merge over the whole primary key.
  WHERE id = ANY(ARRAY(
         SELECT id
@@ -95,14 +105,7 @@ RETURNING {CLAIMED_COLUMNS}
 
 # The same from several bands, in the order of the arrays.
 CLAIM_SQL = f"""
-UPDATE django_pgqueue_job
-   SET status = 'running',
-       attempts = attempts + 1,
-       claim_version = claim_version + 1,
-       claimed_by = %(owner)s,
-       claimed_at = statement_timestamp(),
-       lease_until = statement_timestamp() + make_interval(secs => %(lease_seconds)s::float8),
-       started_at = COALESCE(started_at, statement_timestamp())
+UPDATE django_pgqueue_job {_SET_CLAIMED}
  WHERE id = ANY(ARRAY(
         SELECT job.id
           FROM unnest(
@@ -120,6 +123,50 @@ UPDATE django_pgqueue_job
                  ORDER BY available_at, id
                  LIMIT (SELECT %(limit)s::bigint)
                    FOR NO KEY UPDATE SKIP LOCKED
+             ) AS job
+         LIMIT (SELECT %(limit)s::bigint)
+     ))
+RETURNING {CLAIMED_COLUMNS}
+"""
+
+# The same with each band twice: once for its express jobs, and later for the others.
+CLAIM_EXPRESS_FIRST_SQL = f"""
+UPDATE django_pgqueue_job {_SET_CLAIMED}
+ WHERE id = ANY(ARRAY(
+        SELECT job.id
+          FROM unnest(
+                   (SELECT %(queue_names)s::text[]), (SELECT %(priorities)s::smallint[]),
+                   (SELECT %(floors_at)s::float8[]), (SELECT %(floor_ids)s::bigint[]), (SELECT %(are_express)s::bool[])
+               ) AS band(queue_name, priority, floor_at, floor_id, is_express)
+         CROSS JOIN LATERAL (
+                SELECT * FROM (
+                    SELECT id
+                      FROM django_pgqueue_job
+                     WHERE is_express AND admission = 'express' AND lease_until IS NULL AND finished_at IS NULL
+                       AND status COLLATE "C" = 'pending'
+                       AND id <> ALL((SELECT %(left_out)s::bigint[])::bigint[])
+                       AND queue_name = band.queue_name
+                       AND priority = band.priority
+                       AND available_at <= statement_timestamp()
+                       AND (available_at, id) >= (to_timestamp(band.floor_at), band.floor_id)
+                     ORDER BY available_at, id
+                     LIMIT (SELECT %(limit)s::bigint)
+                       FOR NO KEY UPDATE SKIP LOCKED
+                ) AS express
+                UNION ALL
+                SELECT * FROM (
+                    SELECT id
+                      FROM django_pgqueue_job
+                     WHERE status = 'pending'
+                       AND NOT is_express AND admission IS DISTINCT FROM 'express'
+                       AND queue_name = band.queue_name
+                       AND priority = band.priority
+                       AND available_at <= statement_timestamp()
+                       AND (available_at, id) >= (to_timestamp(band.floor_at), band.floor_id)
+                     ORDER BY available_at, id
+                     LIMIT (SELECT %(limit)s::bigint)
+                       FOR NO KEY UPDATE SKIP LOCKED
+                ) AS other
              ) AS job
          LIMIT (SELECT %(limit)s::bigint)
      ))
@@ -149,14 +196,7 @@ SELECT job.id
 """
 
 CLAIM_PICKED_SQL = f"""
-UPDATE django_pgqueue_job
-   SET status = 'running',
-       attempts = attempts + 1,
-       claim_version = claim_version + 1,
-       claimed_by = %(owner)s,
-       claimed_at = statement_timestamp(),
-       lease_until = statement_timestamp() + make_interval(secs => %(lease_seconds)s::float8),
-       started_at = COALESCE(started_at, statement_timestamp())
+UPDATE django_pgqueue_job {_SET_CLAIMED}
  WHERE id = ANY(%(ids)s::bigint[])
 RETURNING {CLAIMED_COLUMNS}
 """
@@ -201,22 +241,32 @@ def claim(
     limit: int,
     lease_seconds: float,
     left_out: Collection[int] = (),
+    *,
+    express_first: bool = False,
 ) -> list[ClaimedJob]:
     """
     Turn up to *limit* due jobs of *bands* to running, for *owner*, with a lease of *lease_seconds*.
 
     Bands are served in the order given. Fewer jobs than *limit*, or none, means that the others are not due or are
     locked at this moment, not that the queue is empty. The jobs come sorted by priority, then availability, then id.
-    Jobs whose ids are *left_out* stay where they are.
+    Jobs whose ids are *left_out* stay where they are. *express_first* applies within each priority.
     """
     if not bands or limit < 1:
         return []
-    return _claimed(fetch_without(connection, left_out, *claim_statement(bands, owner, limit, lease_seconds)), owner)
+    statement = claim_statement(bands, owner, limit, lease_seconds, express_first=express_first)
+    return _claimed(fetch_without(connection, left_out, *statement), owner)
 
 
-def claim_statement(bands: Sequence[Band], owner: str, limit: int, lease_seconds: float) -> tuple[str, dict[str, Any]]:
+def claim_statement(
+    bands: Sequence[Band], owner: str, limit: int, lease_seconds: float, *, express_first: bool = False
+) -> tuple[str, dict[str, Any]]:
     """Return the statement that claims from *bands*, and its parameters."""
     common = {"owner": owner, "limit": limit, "lease_seconds": lease_seconds}
+    if express_first:
+        by_priority = [list(group) for _, group in groupby(bands, key=attrgetter("priority"))]
+        twice = [band for group in by_priority for band in group * 2]
+        are_express = [is_express for group in by_priority for is_express in (True, False) for _ in group]
+        return CLAIM_EXPRESS_FIRST_SQL, {**_arrays(twice), "are_express": are_express, "left_out": [], **common}
     if len(bands) == 1:
         [band] = bands
         return CLAIM_FROM_ONE_SQL, {

@@ -7,17 +7,20 @@ own order, so that two callers with the same keys do not wait for each other.
 
 When a waiting job has the key already, it is kept from starting until the caller's transaction ends. Otherwise it could
 run without the data that this transaction writes, and no other job would run afterwards.
+
+A call that should replace that of a job which has started is deferred until that job ends; see `deferred_calls`.
 """
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
+from functools import cache
 from itertools import islice
 from typing import Any, NamedTuple
 
 from ..conf import Notify
-from ..keys import NO_KEYS, Keys, Lane
+from ..keys import NO_KEYS, REPLACING, Keys, Lane
 from .bell import RING, SOMEONE_SLEEPS, ring_for
-from .database import CHANNEL, Connection, fetch, is_in_transaction
+from .database import CHANNEL, Connection, execute, fetch, is_in_transaction
 
 # Limits of one statement: how many jobs it inserts, and how long their arguments are together, because PostgreSQL
 # limits the size of a JSON document.
@@ -60,147 +63,130 @@ class Inserted(NamedTuple):
     is_new: bool = True
 
 
-# A *run_after* in the past becomes now, here and in the other inserts: claims begin at a floor (see `sweep`), and no
-# job may appear below it.
-INSERT_SQL = f"""
-INSERT INTO django_pgqueue_job (
-    backend, queue_name, task_path, args, kwargs, status, priority,
-    available_at, created_at, attempts, max_attempts, claim_version
-)
-VALUES (
-    %(backend)s, %(queue_name)s, %(task_path)s, %(args)s::jsonb, %(kwargs)s::jsonb, 'pending', %(priority)s,
-    GREATEST(%(run_after)s::timestamptz, clock_timestamp()), clock_timestamp(), 0, %(max_attempts)s, 0
-)
-RETURNING id, date_part('epoch', created_at), {RING}
-"""
-
-# The same for most jobs: they are due at once, and NOTIFY is "asleep". PostgreSQL reads and plans each enqueue anew,
-# which takes it longer than the insert.
-INSERT_NOW_SQL = f"""
-INSERT INTO django_pgqueue_job (
-    backend, queue_name, task_path, args, kwargs, status, priority,
-    available_at, created_at, attempts, max_attempts, claim_version
-)
-VALUES (
-    %(backend)s, %(queue_name)s, %(task_path)s, %(args)s::jsonb, %(kwargs)s::jsonb, 'pending', %(priority)s,
-    clock_timestamp(), clock_timestamp(), 0, %(max_attempts)s, 0
-)
-RETURNING id, date_part('epoch', created_at), CASE WHEN {SOMEONE_SLEEPS} THEN pg_notify('{CHANNEL}', queue_name) END
-"""
-
-# The ids rise in the order of the SELECT, so they can be sorted to match the calls. The arguments are two JSON
-# documents, because PostgreSQL reads one long text much faster than an array of many short ones.
-INSERT_MANY_SQL = f"""
-WITH inserted AS (
-    INSERT INTO django_pgqueue_job (
-        backend, queue_name, task_path, args, kwargs, status, priority,
-        available_at, created_at, attempts, max_attempts, claim_version
-    )
-    SELECT %(backend)s, %(queue_name)s, %(task_path)s, call.args, call.kwargs, 'pending', %(priority)s,
-           GREATEST(%(run_after)s::timestamptz, (SELECT clock_timestamp())), (SELECT clock_timestamp()),
-           0, %(max_attempts)s, 0
-      FROM ROWS FROM (
-               jsonb_array_elements(%(args)s::jsonb), jsonb_array_elements(%(kwargs)s::jsonb)
-           ) WITH ORDINALITY AS call(args, kwargs, place)
-     ORDER BY call.place
-    RETURNING id, queue_name, available_at
-), rung AS (
-    SELECT {RING} FROM (SELECT queue_name, available_at FROM inserted LIMIT 1) AS any_of_them
-)
-SELECT array_agg(id ORDER BY id), (SELECT count(*) FROM rung) FROM inserted
-"""
-
-
-def _insert_with_key(status: str, lane_columns: str = "", lane_values: str = "") -> str:
+class Options(NamedTuple):
     """
-    Return the insert of a job that has a job key, or a lane, or both.
+    Which optional columns an insert writes.
 
-    On a conflict it does nothing, because an error would end the caller's transaction. The condition is that of the
-    unique index.
+    Most jobs have none, and PostgreSQL takes longer to parse and plan an enqueue than to run it. They can also be
+    enqueued before the tables are migrated.
     """
-    return f"""
-INSERT INTO django_pgqueue_job (
-    backend, queue_name, task_path, args, kwargs, status, priority, job_key,{lane_columns}
-    available_at, created_at, attempts, max_attempts, claim_version
-)
-VALUES (
-    %(backend)s, %(queue_name)s, %(task_path)s, %(args)s::jsonb, %(kwargs)s::jsonb, '{status}', %(priority)s,
-    %(job_key)s,{lane_values}
-    GREATEST(
-        %(run_after)s::timestamptz, clock_timestamp(), clock_timestamp() + make_interval(secs => %(delay)s::float8)
-    ), clock_timestamp(), 0, %(max_attempts)s, 0
-)
+
+    has_trace: bool = False
+    has_job_key: bool = False
+    has_lane: bool = False
+    is_scheduled: bool = False  # it joins its lane when it is due
+    replaces: bool = False
+
+    @classmethod
+    def of(cls, job: NewJob) -> "Options":
+        lane = job.lane
+        # In an order, a debounced job has its place at once.
+        is_scheduled = lane is not None and (job.run_after is not None or None not in (job.delay, lane.limit))
+        has_job_key = job.job_key is not None
+        replaces = has_job_key and job.if_exists in REPLACING
+        return cls(job.trace is not None, has_job_key, lane is not None, is_scheduled, replaces)
+
+
+_PLAIN = Options()
+
+
+def _columns(options: Options, source: str = "%({})s", clock: str = "clock_timestamp()") -> dict[str, str]:
+    """Return the SQL for each column of a new job. *source* is the template of the values that differ in a bulk."""
+    # A *run_after* in the past becomes now: claims begin at a floor (see `sweep`), and no job may appear below it.
+    due = "%(run_after)s::timestamptz"
+    if options.replaces:
+        due = f"GREATEST({due}, {clock} + make_interval(secs => %(delay)s::float8))"
+    columns = {
+        "backend": "%(backend)s",
+        "queue_name": "%(queue_name)s::text",
+        "task_path": "%(task_path)s::text",
+        "args": f"{source.format('args')}::jsonb",
+        "kwargs": f"{source.format('kwargs')}::jsonb",
+        "status": "'pending'",
+        "priority": "%(priority)s",
+        "available_at": f"GREATEST({due}, {clock})",
+        "created_at": clock,
+        "attempts": "0",
+        "max_attempts": "%(max_attempts)s",
+        "claim_version": "0",
+    }
+    if options.has_trace:
+        columns["trace"] = "%(trace)s"
+    if options.has_job_key:
+        columns["job_key"] = f"{source.format('job_key')}::text"
+    if options.has_lane:
+        lane = f"{source.format('lane')}::text"
+        columns |= {"status": f"CASE WHEN {lane} IS NULL THEN 'pending' ELSE 'blocked' END", "lane": lane}
+        columns |= {name: f"%({name})s::{kind}" for name, kind in _LIMITS.items()}
+        if options.is_scheduled:
+            columns["lane_state"] = f"CASE WHEN {lane} IS NOT NULL AND {due} > {clock} THEN 'scheduled' END"
+    if options.replaces:
+        columns["if_exists"] = "%(if_exists)s"
+    return columns
+
+
+_LIMITS = {"lane_limit": "smallint", "lane_rate": "int", "lane_seconds": "float8", "lane_waits": "bool"}
+
+# An error would end the caller's transaction. The condition is that of the unique index.
+_ON_CONFLICT = """
     ON CONFLICT (task_path, job_key)
           WHERE job_key IS NOT NULL AND status IN ('pending', 'blocked', 'held', 'running')
-       DO NOTHING
-RETURNING id, date_part('epoch', created_at), {RING}
+       DO NOTHING"""
+
+# Calls that were deferred earlier must not run after the one that the CTE `written` has stored.
+_SUPERSEDE = """superseded AS (
+    DELETE FROM django_pgqueue_deferredcall
+     WHERE task_path = %(task_path)s AND job_key = %(job_key)s AND EXISTS (TABLE written)
+)"""
+
+
+@cache
+def insert_sql(options: Options, is_usual: bool = False) -> str:
+    """Return the insert of one job. It *is_usual*, and shorter, if the job is due at once and NOTIFY is "asleep"."""
+    columns, ring = _columns(options), RING
+    if is_usual:
+        columns["available_at"] = "clock_timestamp()"
+        ring = f"CASE WHEN {SOMEONE_SLEEPS} THEN pg_notify('{CHANNEL}', queue_name) END"
+    sql = f"""
+INSERT INTO django_pgqueue_job ({", ".join(columns)})
+VALUES ({", ".join(columns.values())}){_ON_CONFLICT if options.has_job_key else ""}
+RETURNING id, date_part('epoch', created_at), {ring}
 """
+    return f"WITH written AS ({sql}), {_SUPERSEDE} TABLE written" if options.replaces else sql
 
 
-# It names no lanes, so new code can enqueue by job keys before the tables are migrated.
-INSERT_WITH_KEY_SQL = _insert_with_key("pending")
+@cache
+def insert_many_sql(options: Options) -> str:
+    """
+    Return the insert of many jobs. The arguments are JSON documents, which PostgreSQL reads faster than arrays.
 
-INSERT_IN_LANE_SQL = _insert_with_key(
-    "blocked",
-    " lane, lane_limit, lane_rate, lane_seconds, lane_waits,",
-    " %(lane)s, %(lane_limit)s, %(lane_rate)s, %(lane_seconds)s, %(lane_waits)s,",
-)
-
-# Many jobs that each have a lane, or none.
-INSERT_MANY_IN_LANES_SQL = f"""
+    Without job keys the ids rise in the order of the calls. Keys are taken in their own order, so those calls have ids.
+    """
+    columns = _columns(options, "call.{}", "(SELECT clock_timestamp())")
+    sources = {name: f"jsonb_array_elements(%({name})s::jsonb)" for name in ("args", "kwargs")}
+    if options.has_lane:
+        sources["lane"] = "unnest(%(lanes)s::text[])"
+    order, result = "call.place", "array_agg(id ORDER BY id)"
+    if options.has_job_key:
+        columns["id"] = "call.id"
+        sources |= {"id": "unnest(%(ids)s::bigint[])", "job_key": "unnest(%(job_keys)s::text[])"}
+        order, result = f'call.job_key COLLATE "C"{_ON_CONFLICT}', "id, job_key"
+    return f"""
 WITH inserted AS (
-    INSERT INTO django_pgqueue_job (
-        backend, queue_name, task_path, args, kwargs, status, priority, lane, lane_limit, lane_rate, lane_seconds,
-        lane_waits, available_at, created_at, attempts, max_attempts, claim_version
-    )
-    SELECT %(backend)s, %(queue_name)s, %(task_path)s, call.args, call.kwargs,
-           CASE WHEN call.lane IS NULL THEN 'pending' ELSE 'blocked' END, %(priority)s,
-           call.lane, %(lane_limit)s::smallint, %(lane_rate)s::int, %(lane_seconds)s::float8, %(lane_waits)s::bool,
-           GREATEST(%(run_after)s::timestamptz, (SELECT clock_timestamp())), (SELECT clock_timestamp()),
-           0, %(max_attempts)s, 0
-      FROM ROWS FROM (
-               jsonb_array_elements(%(args)s::jsonb), jsonb_array_elements(%(kwargs)s::jsonb),
-               unnest(%(lanes)s::text[])
-           ) WITH ORDINALITY AS call(args, kwargs, lane, place)
-     ORDER BY call.place
-    RETURNING id, queue_name, available_at
-), rung AS (
-    SELECT {RING} FROM (SELECT queue_name, available_at FROM inserted LIMIT 1) AS any_of_them
-)
-SELECT array_agg(id ORDER BY id), (SELECT count(*) FROM rung) FROM inserted
-"""
-
-# Workers run jobs of one lane in the order of their ids, and keys are taken in another order than that of the calls. So
-# the calls get their ids first.
-IDS_SQL = """
-SELECT id FROM pgqueue_job_ids(%(count)s::int) AS id ORDER BY id
-"""
-
-INSERT_MANY_WITH_KEYS_SQL = f"""
-WITH inserted AS (
-    INSERT INTO django_pgqueue_job (
-        id, backend, queue_name, task_path, args, kwargs, status, priority, job_key, lane, lane_limit, lane_rate,
-        lane_seconds, lane_waits, available_at, created_at, attempts, max_attempts, claim_version
-    )
-    SELECT call.id, %(backend)s, %(queue_name)s, %(task_path)s, call.args, call.kwargs,
-           CASE WHEN call.lane IS NULL THEN 'pending' ELSE 'blocked' END, %(priority)s, call.job_key,
-           call.lane, %(lane_limit)s::smallint, %(lane_rate)s::int, %(lane_seconds)s::float8, %(lane_waits)s::bool,
-           GREATEST(%(run_after)s::timestamptz, (SELECT clock_timestamp())), (SELECT clock_timestamp()),
-           0, %(max_attempts)s, 0
-      FROM ROWS FROM (
-               unnest(%(ids)s::bigint[]),
-               jsonb_array_elements(%(args)s::jsonb), jsonb_array_elements(%(kwargs)s::jsonb),
-               unnest(%(job_keys)s::text[]), unnest(%(lanes)s::text[])
-           ) AS call(id, args, kwargs, job_key, lane)
-     ORDER BY call.job_key COLLATE "C"
-        ON CONFLICT (task_path, job_key)
-              WHERE job_key IS NOT NULL AND status IN ('pending', 'blocked', 'held', 'running')
-           DO NOTHING
+    INSERT INTO django_pgqueue_job ({", ".join(columns)})
+    SELECT {", ".join(columns.values())}
+      FROM ROWS FROM ({", ".join(sources.values())}) WITH ORDINALITY AS call({", ".join(sources)}, place)
+     ORDER BY {order}
     RETURNING id, job_key, queue_name, available_at
 ), rung AS (
     SELECT {RING} FROM (SELECT queue_name, available_at FROM inserted LIMIT 1) AS any_of_them
 )
-SELECT id, job_key, (SELECT count(*) FROM rung) FROM inserted
+SELECT {result}, (SELECT count(*) FROM rung) FROM inserted
+"""
+
+
+IDS_SQL = """
+SELECT id FROM pgqueue_job_ids(%(count)s::int) AS id ORDER BY id
 """
 
 HOLDERS_SQL = """
@@ -235,42 +221,64 @@ WITH kept AS MATERIALIZED (
 """
 
 
-# The newest call takes the place of that of a job which has not started since it was enqueued or requeued. The job goes
-# back into its line, because it may be due later now. A claim that comes first wins: the row is checked again under its
-# lock.
-#
-# A job that is overdue stays so: otherwise one that is replaced all the time would never be first in a busy queue. With
-# another priority it becomes due now, because claims begin at a floor for each priority (see `sweep`).
-REPLACE_SQL = f"""
-WITH replaced AS (
-    UPDATE django_pgqueue_job
-       SET args = %(args)s::jsonb,
-           kwargs = %(kwargs)s::jsonb,
-           priority = %(priority)s,
-           status = CASE WHEN status = 'held' THEN 'held'
-                         WHEN %(lane)s::text IS NULL THEN 'pending'
-                         ELSE 'blocked' END,
-           lane = %(lane)s,
-           lane_limit = %(lane_limit)s,
-           lane_rate = %(lane_rate)s,
-           lane_seconds = %(lane_seconds)s,
-           lane_waits = %(lane_waits)s,
-           available_at = GREATEST(
-               CASE WHEN priority = %(priority)s THEN LEAST(available_at, clock_timestamp())
-                    ELSE clock_timestamp() END,
+@cache
+def replace_sql(options: Options) -> str:
+    """
+    Return the statement by which a call replaces that of a job which has not started since it was enqueued or requeued.
+
+    The job has to be admitted again, and in an order it moves to the end. A claim that comes first wins: the row is
+    checked again under its lock.
+    """
+    columns = {"lane_state": "NULL", **_columns(options._replace(has_trace=True, has_lane=True))}
+    for kept in ("task_path", "job_key", "created_at", "attempts", "claim_version"):
+        del columns[kept]
+    columns |= {
+        "status": f"CASE WHEN status = 'held' THEN 'held' ELSE {columns['status']} END",
+        "admission": "NULL",
+        "lane_place": "CASE WHEN starts_with(%(lane)s::text, 'order:') THEN (SELECT pgqueue_job_ids(1)) END",
+        # A job that is overdue stays so: otherwise one that is replaced all the time would never be first in a busy
+        # queue. In another band it becomes due now, because each band has its floor (see `sweep`).
+        "available_at": """GREATEST(
+               CASE WHEN priority = %(priority)s AND queue_name = %(queue_name)s
+                    THEN LEAST(available_at, clock_timestamp()) ELSE clock_timestamp() END,
                %(run_after)s::timestamptz,
                LEAST(
                    clock_timestamp() + make_interval(secs => %(delay)s::float8),
                    created_at + make_interval(secs => %(max_delay)s::float8)
                )
-           )
+           )""",
+    }
+    return f"""
+WITH written AS (
+    UPDATE django_pgqueue_job
+       SET {", ".join(f"{name} = {value}" for name, value in columns.items())}
      WHERE task_path = %(task_path)s
        AND job_key = %(job_key)s
        AND status IN ('pending', 'blocked', 'held', 'running')
        AND started_at IS NULL
     RETURNING id, created_at, queue_name, available_at
-), rung AS ({ring_for("replaced", RING)})
-SELECT id, date_part('epoch', created_at), (SELECT count(*) FROM rung) FROM replaced
+), {_SUPERSEDE}, rung AS ({ring_for("written", RING)})
+SELECT id, date_part('epoch', created_at), (SELECT count(*) FROM rung) FROM written
+"""
+
+
+@cache
+def defer_sql(options: Options) -> str:
+    """Return the statement that stores a call for later, if a job that has started holds its key. It locks no job."""
+    return f"""
+WITH holder AS MATERIALIZED (
+    SELECT id, created_at, queue_name, clock_timestamp() AS available_at
+      FROM django_pgqueue_job
+     WHERE task_path = %(task_path)s
+       AND job_key = %(job_key)s
+       AND status IN ('pending', 'blocked', 'held', 'running')
+       AND started_at IS NOT NULL
+), deferred AS (
+    INSERT INTO django_pgqueue_deferredcall (job_id, task_path, job_key, columns, max_delay, created_at)
+    SELECT (SELECT pgqueue_job_ids(1)), task_path, job_key, to_jsonb(call), %(max_delay)s::float8, call.created_at
+      FROM holder, (SELECT {", ".join(f"{value} AS {name}" for name, value in _columns(options).items())}) AS call
+), rung AS ({ring_for("holder", RING)})
+SELECT id, date_part('epoch', created_at), (SELECT count(*) FROM rung) FROM holder
 """
 
 
@@ -282,22 +290,37 @@ def insert_job(connection: Connection, job: NewJob, notify: Notify = "asleep") -
     """
     parameters = _parameters(job, notify, job.args, job.kwargs)
     if job.job_key is None and job.lane is None:
-        insert_sql = INSERT_NOW_SQL if job.run_after is None and notify == "asleep" else INSERT_SQL
-        [(job_id, created_at, _)] = fetch(connection, _traced(job, insert_sql), parameters)
-        return Inserted(job_id, created_at)
-    parameters |= {**Keys(job.job_key, job.lane).columns, "delay": job.delay, "max_delay": job.max_delay}
-    insert_sql = INSERT_WITH_KEY_SQL if job.lane is None else INSERT_IN_LANE_SQL
+        options = _PLAIN if job.trace is None else Options(has_trace=True)
+    else:
+        options = Options.of(job)
+        parameters |= Keys(job.job_key, job.lane).columns
+        parameters |= {"if_exists": job.if_exists, "delay": job.delay, "max_delay": job.max_delay}
+    sql = insert_sql(options, job.run_after is None and job.delay is None and notify == "asleep")
     while True:
-        for job_id, created_at, _ in fetch(connection, _traced(job, insert_sql), parameters):
+        for job_id, created_at, _ in fetch(connection, sql, parameters):
             return Inserted(job_id, created_at)
         assert job.job_key is not None  # otherwise there is no conflict
         # Only a new statement sees a holder that was committed while the insert waited for it.
-        if job.if_exists in ("replace", "debounce"):
-            for job_id, created_at, _ in fetch(connection, _traced(job, REPLACE_SQL), parameters):
+        if options.replaces:
+            holders = _replace(connection, options, parameters) or fetch(connection, defer_sql(options), parameters)
+            for job_id, created_at, _ in holders:
                 return Inserted(job_id, created_at, is_new=False)
-        for job_id, _, created_at in _holders(connection, job, [job.job_key], notify):
-            return Inserted(job_id, created_at, is_new=False)
-        # The holder has ended in between: the key is free.
+        else:
+            for job_id, _, created_at in _holders(connection, job, [job.job_key], notify):
+                return Inserted(job_id, created_at, is_new=False)
+        # The holder has ended or was released in between.
+
+
+def _replace(connection: Connection, options: Options, parameters: dict[str, Any]) -> list[tuple]:
+    if not is_in_transaction(connection):
+        return fetch(connection, replace_sql(options), parameters)
+    # An UPDATE that loses the race with a claim keeps the row locked, which would block the job's heartbeat.
+    execute(connection, "SAVEPOINT pgqueue_replace")
+    rows = fetch(connection, replace_sql(options), parameters)
+    if not rows:
+        execute(connection, "ROLLBACK TO SAVEPOINT pgqueue_replace")
+    execute(connection, "RELEASE SAVEPOINT pgqueue_replace")
+    return rows
 
 
 def insert_jobs(
@@ -315,14 +338,13 @@ def insert_jobs(
     """
     any_lane = next(filter(None, lanes), None)
     names = iter([lane and lane.name for lane in lanes])
+    sql = insert_many_sql(Options.of(template._replace(job_key=None, lane=any_lane)))
     ids: list[int] = []
     for part in _parts(calls):
         parameters = _parameters(template, notify, *_documents(part))
-        if any_lane is None:
-            [(inserted, _)] = fetch(connection, _traced(template, INSERT_MANY_SQL), parameters)
-        else:
+        if any_lane is not None:
             parameters |= {**Keys(lane=any_lane).columns, "lanes": list(islice(names, len(part)))}
-            [(inserted, _)] = fetch(connection, _traced(template, INSERT_MANY_IN_LANES_SQL), parameters)
+        [(inserted, _)] = fetch(connection, sql, parameters)
         ids += inserted
     return ids
 
@@ -352,6 +374,7 @@ def insert_jobs_with_keys(
     ids: dict[str, int] = {}
     rest = iter(ordered := sorted(calls, key=lambda call: (call.keys.job_key or "", call.id)))
     any_lane = next((call.keys.lane for call in calls if call.keys.lane), None)
+    sql = insert_many_sql(Options.of(template._replace(lane=any_lane))._replace(has_job_key=True, replaces=False))
     for part in _parts([call.texts for call in ordered]):
         taken = list(islice(rest, len(part)))
         keys = [call.keys.job_key for call in taken]
@@ -362,11 +385,7 @@ def insert_jobs_with_keys(
             "job_keys": keys,
             "lanes": [call.keys.lane and call.keys.lane.name for call in taken],
         }
-        ids |= {
-            key: job_id
-            for job_id, key, _ in fetch(connection, _traced(template, INSERT_MANY_WITH_KEYS_SQL), parameters)
-            if key
-        }
+        ids |= {key: job_id for job_id, key, _ in fetch(connection, sql, parameters) if key}
         if held := [key for key in dict.fromkeys(keys) if key and key not in ids]:
             ids |= {key: job_id for job_id, key, _ in _holders(connection, template, held, notify)}
             if any(key not in ids for key in held):
@@ -399,19 +418,6 @@ def _parameters(job: NewJob, notify: Notify, args: str, kwargs: str) -> dict[str
         "notify": notify,
         "trace": job.trace,
     }
-
-
-def _traced(job: NewJob, sql: str) -> str:
-    """
-    Return *sql*, which inserts or replaces jobs, so that it also writes the trace of *job*.
-
-    Most projects trace nothing, and their statements stay as they are.
-    """
-    if job.trace is None:
-        return sql
-    sql = sql.replace("claim_version\n", "claim_version, trace\n", 1)
-    sql = sql.replace("%(max_attempts)s, 0\n", "%(max_attempts)s, 0, %(trace)s\n", 1)
-    return sql.replace("SET args = ", "SET trace = %(trace)s, args = ", 1)
 
 
 def _documents(calls: Sequence[tuple[str, str]]) -> tuple[str, str]:

@@ -5,7 +5,7 @@ A worker appends one row for a minute, and none for a minute in which nothing ha
 workers are folded: into one for each minute, then for a quarter, then for an hour. So reading a day takes as long for
 fifty workers as for one. Rows are only ever added up, so it does no harm if a step has two.
 
-The views ``django_pgqueue_queues_now`` and ``django_pgqueue_ended`` are made by migration 0010.
+The views ``django_pgqueue_queues_now`` and ``django_pgqueue_ended`` are in ``sql/views_2.sql``.
 """
 
 from collections import defaultdict
@@ -76,7 +76,7 @@ SELECT date_part('epoch', at), tasks::text
 """
 
 QUEUES_NOW_SQL = """
-SELECT queue_name, due, oldest_seconds, running, dead_letters, date_part('epoch', last_dead_letter_at)
+SELECT queue_name, due, oldest_seconds, running, dead_letters, date_part('epoch', last_dead_letter_at), blocked
   FROM django_pgqueue_queues_now
 """
 
@@ -170,6 +170,7 @@ class QueueNow(NamedTuple):
     running: int
     dead_letters: int
     last_dead_letter_at: float | None
+    blocked: int
 
 
 def queues_now(connection: Connection) -> list[QueueNow]:

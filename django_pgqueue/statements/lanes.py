@@ -1,175 +1,162 @@
 """
-Let jobs with a key run one at a time in order, a few at once, or so many in a period.
+Admission: let jobs with a key run one at a time in order, a few at once, or at a limited rate.
 
-All jobs with one key are a *lane*. Those that wait in it are blocked. The lane *admits* some: they become pending, and
-are ordinary jobs from then on. So claims, endings and recovery know nothing of lanes.
+All jobs with one key are a *lane*. Those that wait in it are blocked. *Admitted* ones are pending, so claims, outcomes
+and recovery treat them like any other job. `admission` decides which jobs these are.
 
-Triggers write a *call* for whatever changes a lane, in the transaction of the change: "look at this lane, from then
-on". So no change is forgotten, also of an earlier release or by hand. To look at lanes takes two statements in one
-transaction, at Read Committed. The first takes the calls that are due, and locks their lanes. The second admits jobs.
-Its snapshot is younger than the locks, so it sees every job that was admitted before. If the transaction is rolled
-back, the calls are there again.
+A trigger requests a *check* for every change of a lane, in the transaction of the change (``sql/lanes_2.sql``). A
+worker takes the checks that are due and locks their lanes. Only then does it read their state, at Read Committed, so it
+sees every earlier admission. If its transaction is rolled back, the checks are there again.
 
 Enqueues lock nothing: a transaction that stays open after an enqueue keeps nobody else from using the key.
+
+Workers of earlier releases take the same checks and locks, and count the same rows.
 """
 
-from collections.abc import Iterable, Sequence
-from typing import NamedTuple
+import json
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
 
-from ..outcomes import Claim
+from ..admission import Decision, decide
+from . import deferred_calls, lane_offers, lane_state
 from .bell import RING_IF_ASLEEP
 from .careful import savepoint, write_carefully
 from .database import Connection, change, fetch
 from .sweep import Band
 
-CALLS = 200  # to take at a time. Each may lock a lane, and the server has room for some thousands of locks
+CHECKS = 100  # of the oldest, and as many of the newest. Each may lock a lane; the server has some thousands of locks
+JOINED_JOBS = 1_000  # of one lane at a time
+PASSES = 4  # over a lane in one transaction
 
-# This table comes with the last column that a claim reads, later than those of lanes.
-KNOWS_LANES_SQL = "SELECT to_regclass('django_pgqueue_figures') IS NOT NULL"
+# After how many seconds a lane is checked again.
+LOCKED_LANE_SECONDS = 0.005
+LOCKED_JOB_SECONDS = 0.05
+REFUSED_SECONDS = 10.0
 
-# Tell the trigger that a worker looks by itself at the lanes it changes. For all others it notifies sleeping workers.
+# Tell the trigger that this worker checks the lanes it changes. For all others the trigger notifies sleeping workers.
 SESSION_LOOKS_SQL = "SET django_pgqueue.looks = 'on'"
 TRANSACTION_LOOKS_SQL = "SET LOCAL django_pgqueue.looks = 'on'"
 
-# A lane's lock is tried and never waited for, because a worker may be stopped while it has one. Then the lane is called
-# again soon. The table's OID keeps these locks apart from those of other schemas, and of the project.
-TAKE_SQL = """
-WITH taken AS MATERIALIZED (
+# In a backlog of checks the newest are taken, too, so that neither the next job of an order nor a new job waits for it.
+#
+# A lane's lock is never waited for, because a worker may be stopped while it has one. The table's OID keeps these locks
+# apart from those of other schemas, and of the project.
+TAKE_SQL = f"""
+WITH oldest AS MATERIALIZED (
+    SELECT id, due_at
+      FROM django_pgqueue_lanecall
+     WHERE due_at BETWEEN to_timestamp((SELECT %(since)s::float8)) AND (SELECT clock_timestamp())
+     ORDER BY due_at
+     LIMIT (SELECT %(limit)s::bigint)
+       FOR UPDATE SKIP LOCKED
+), backlog AS MATERIALIZED (
+    SELECT max(due_at) AS since FROM oldest HAVING count(*) = (SELECT %(limit)s::bigint)
+), newest AS MATERIALIZED (
+    SELECT id
+      FROM django_pgqueue_lanecall
+     WHERE due_at BETWEEN (TABLE backlog) AND (SELECT clock_timestamp())
+     ORDER BY due_at DESC
+     LIMIT (SELECT %(limit)s::bigint)
+       FOR UPDATE SKIP LOCKED
+), taken AS MATERIALIZED (
     DELETE FROM django_pgqueue_lanecall
-     WHERE id = ANY(ARRAY(
-            SELECT id
-              FROM django_pgqueue_lanecall
-             WHERE due_at <= (SELECT clock_timestamp())
-               AND due_at >= to_timestamp((SELECT %(since)s::float8))
-             ORDER BY due_at
-             LIMIT (SELECT %(limit)s::bigint)
-               FOR UPDATE SKIP LOCKED
-         ))
-    RETURNING lane, rank, job_id
+     WHERE id = ANY(ARRAY(SELECT id FROM oldest UNION ALL TABLE newest))
+    RETURNING lane, due_at, rank, job_id
 ), tried AS MATERIALIZED (
-    SELECT lane,
-           pg_try_advisory_xact_lock(
-               hashtextextended(lane, 'django_pgqueue_job'::regclass::oid::bigint)
-           ) AS is_ours
-      FROM (SELECT DISTINCT lane FROM taken) AS called
-), called_again AS (
+    SELECT lane, max(due_at) FILTER (WHERE rank = 32768) AS room_since,
+           pg_try_advisory_xact_lock(hashtextextended(lane, 'django_pgqueue_job'::regclass::oid::bigint)) AS is_ours
+      FROM taken
+     GROUP BY lane
+), put_back AS (
     INSERT INTO django_pgqueue_lanecall (due_at, lane, rank, job_id)
-    SELECT DISTINCT ON (lane) clock_timestamp() + interval '5 ms', lane, rank, job_id
+    SELECT DISTINCT ON (lane, rank = 32768) clock_timestamp() + interval '{LOCKED_LANE_SECONDS} s', lane, rank, job_id
       FROM taken
      WHERE lane = ANY(ARRAY(SELECT lane FROM tried WHERE NOT is_ours))
-     ORDER BY lane, rank, job_id
-), lowered AS (
+     ORDER BY lane, rank = 32768, rank, job_id
+), reset AS (
     DELETE FROM django_pgqueue_lanefloor AS floor
-     USING taken
-     WHERE floor.lane = taken.lane
-       AND floor.lane = ANY(ARRAY(SELECT lane FROM tried WHERE is_ours))
-       AND (taken.rank, taken.job_id) < (floor.rank, floor.job_id)
+     WHERE lane = ANY(ARRAY(SELECT lane FROM tried WHERE is_ours))
+       AND (SELECT bool_or((rank, job_id) < (floor.rank, floor.job_id)) FROM taken WHERE lane = floor.lane)
 )
-SELECT lane, is_ours, (SELECT count(*) FROM taken) FROM tried
+SELECT lane, is_ours, date_part('epoch', room_since), date_part('epoch', (TABLE backlog)) FROM tried
 """
 
-# *room* says how many more jobs may be admitted: by the limit of the first in line and of those admitted, and by its
-# rate. Calls that are not due count, too: starts for the rate, and the places that jobs have kept. *next* are the first
-# in line, none of them beyond its own limit and rate. If somebody has locked one of these, the lane is called again,
-# and in an ordered lane nobody passes that job.
-#
-# An admitted job is available from now on. So a claim that has begun before cannot take it, and starts are never
-# earlier than the admission that has counted the others.
-#
-# The admitted jobs are looked for by a *state* that the planner does not know. So it reads the index of the lane, and
-# not that of all pending jobs, or of all running ones. With both in one condition, PostgreSQL before 17 reads the line.
-ADMIT_SQL = """
-WITH lane AS MATERIALIZED (
-    SELECT name, clock_timestamp() AS now, COALESCE(floor.rank, -32768) AS rank, COALESCE(floor.job_id, 0) AS job_id
-      FROM unnest((SELECT %(lanes)s::text[])) AS name
-      LEFT JOIN django_pgqueue_lanefloor AS floor ON floor.lane = name
-), room AS MATERIALIZED (
-    SELECT lane.*, admitted + kept AS taken, unstarted + started AS starts,
-           LEAST(
-               LEAST(COALESCE(first.lane_limit, 1), least) - admitted - kept,
-               first.lane_rate - unstarted - started
-           ) AS free
-      FROM lane
-     CROSS JOIN LATERAL (
-            SELECT lane_limit, lane_rate
-              FROM django_pgqueue_job
-             WHERE lane = name AND status = 'blocked' AND available_at <= now
-               AND (priority * -1, id) >= (lane.rank, lane.job_id)
-             ORDER BY priority * -1, id
-             LIMIT 1
-         ) AS first
-     CROSS JOIN LATERAL (
-            SELECT count(*) AS admitted, count(*) FILTER (WHERE state = 'pending') AS unstarted,
-                   min(COALESCE(lane_limit, 1)) AS least
-              FROM unnest(ARRAY['pending', 'running']) AS state
+JOIN_LINE_SQL = f"""
+WITH joined AS (
+    UPDATE django_pgqueue_job
+       SET lane_state = NULL
+     WHERE id = ANY(ARRAY(
+            SELECT job.id
+              FROM unnest(%(lanes)s::text[]) AS name
              CROSS JOIN LATERAL (
-                    SELECT lane_limit
+                    SELECT id
                       FROM django_pgqueue_job
-                     WHERE lane = name
-                       AND status = state
-                       AND status IN ('pending', 'blocked', 'running')  -- the condition of the index
-                       AND (priority * -1, id) >= (lane.rank, lane.job_id)
-                    OFFSET 0
+                     WHERE COALESCE(lane, '') = name AND status = 'blocked' AND lane_state = 'scheduled'
+                       AND available_at <= (SELECT clock_timestamp())
+                     ORDER BY available_at
+                     LIMIT {JOINED_JOBS}
+                       FOR NO KEY UPDATE SKIP LOCKED
                  ) AS job
-         ) AS live
-     CROSS JOIN LATERAL (
-            SELECT count(*) FILTER (WHERE is_start) AS started, count(claim_version) AS kept
-              FROM django_pgqueue_lanecall
-             WHERE lane = name AND due_at > now AND (is_start OR claim_version IS NOT NULL)
-         ) AS counted
-), next AS MATERIALIZED (
-    SELECT name, id
-      FROM (
-        SELECT name, id, row_number() OVER line AS place,
-               LEAST(min(COALESCE(lane_limit, 1)) OVER line - taken, min(lane_rate) OVER line - starts) AS least
-          FROM room
-         CROSS JOIN LATERAL (
-                SELECT id, priority, lane_limit, lane_rate
-                  FROM django_pgqueue_job
-                 WHERE lane = name AND status = 'blocked' AND available_at <= now
-                   AND (priority * -1, id) >= (room.rank, room.job_id)
-                 ORDER BY priority * -1, id
-                 LIMIT GREATEST(free, 0)
-             ) AS job
-        WINDOW line AS (PARTITION BY name ORDER BY priority * -1, id)
-      ) AS candidate
-     WHERE place <= least
-), locked AS MATERIALIZED (
-    SELECT id
-      FROM django_pgqueue_job
-     WHERE id = ANY(ARRAY(SELECT id FROM next))
-       AND status COLLATE "C" = 'blocked'
-       AND available_at <= clock_timestamp()
-       FOR NO KEY UPDATE SKIP LOCKED
-), called_again AS (
-    INSERT INTO django_pgqueue_lanecall (due_at, lane)
-    SELECT DISTINCT clock_timestamp() + interval '50 ms', name
-      FROM next
-     WHERE id <> ALL(ARRAY(SELECT id FROM locked))
+           ))
+    RETURNING lane, priority * -1 AS rank, id
+), reset AS (
+    DELETE FROM django_pgqueue_lanefloor AS floor
+     WHERE lane = ANY(%(lanes)s::text[])
+       AND (SELECT bool_or((rank, id) < (floor.rank, floor.job_id)) FROM joined WHERE lane = floor.lane)
 )
+SELECT DISTINCT lane FROM joined
+"""
+
+REVOKE_SQL = """
+UPDATE django_pgqueue_job
+   SET status = 'blocked',
+       admission = NULL,
+       lane_state = NULLIF(lane_state, 'scheduled')
+ WHERE id = ANY(ARRAY(
+        SELECT id
+          FROM django_pgqueue_job
+         WHERE id = ANY(%(ids)s::bigint[])
+           AND lane COLLATE "C" = ANY(%(lanes)s::text[])
+           AND status COLLATE "C" = 'pending'
+           AND admission IS DISTINCT FROM 'forced'
+           AND (lane_limit IS NOT NULL OR started_at IS NULL)
+           FOR NO KEY UPDATE SKIP LOCKED
+       ))
+RETURNING id
+"""
+
+# A job is available from the time when it could first have started. If it had to wait for its lane, it is "express";
+# see `claim`. A row that has changed since it was read stays blocked, and the change has requested another check.
+ADMIT_SQL = """
 UPDATE django_pgqueue_job
    SET status = 'pending',
-       available_at = GREATEST(available_at, clock_timestamp())
- WHERE id = ANY(ARRAY(SELECT id FROM locked))
-RETURNING queue_name, priority, date_part('epoch', available_at), id, lane
+       (available_at, admission) = (
+           SELECT GREATEST(available_at, room_since), CASE WHEN room_since > available_at THEN 'express' END
+             FROM to_timestamp(((SELECT %(rooms)s::jsonb) ->> id::text)::float8) AS room_since
+       )
+ WHERE id = ANY(ARRAY(
+        SELECT id
+          FROM django_pgqueue_job
+         WHERE id = ANY((SELECT %(ids)s::bigint[])::bigint[])
+           AND xmin::text = (SELECT %(versions)s::jsonb) ->> id::text
+           FOR NO KEY UPDATE SKIP LOCKED
+       ))
+RETURNING queue_name, priority, date_part('epoch', available_at), id, lane, admission IS NOT NULL
 """
 
-# For a lane whose next job the database refuses to admit, because of a trigger or a constraint of the project.
-PUT_OFF_SQL = """
-WITH called_again AS (
-    INSERT INTO django_pgqueue_lanecall (due_at, lane)
-    SELECT clock_timestamp() + interval '10 s', %(lane)s
-)
-SELECT id
-  FROM django_pgqueue_job
- WHERE lane = %(lane)s AND status = 'blocked' AND available_at <= clock_timestamp()
- ORDER BY priority * -1, id
- LIMIT 1
+# Rank 32768 says that the lane has gained room.
+CHECK_AGAIN_SQL = """
+INSERT INTO django_pgqueue_lanecall (lane, due_at, rank)
+SELECT lane, COALESCE(to_timestamp(at), clock_timestamp() + make_interval(secs => delay)), 32767 + has_room::int
+  FROM unnest(%(lanes)s::text[], %(delays)s::float8[], %(times)s::float8[], %(rooms)s::bool[])
+           AS again(lane, delay, at, has_room)
 """
 
-# The index keeps the entries of jobs that have left the line until vacuum removes them, which a long transaction
-# prevents. So a busy lane has a *floor*, a place in its line before which no live job stands: looks begin there. It is
-# set under the lane's lock. A job that comes to stand before it leaves a call with its place, which removes the floor.
+# An index keeps the entries of jobs that have left the line until vacuum removes them, which a long transaction
+# prevents. So a busy lane has a scan cursor, its *floor*, which is set under the lane's lock. A job that arrives before
+# it requests a check with its position, which removes the floor.
 SET_FLOOR_SQL = """
 INSERT INTO django_pgqueue_lanefloor (lane, rank, job_id)
 SELECT name, first.rank, first.id
@@ -200,72 +187,11 @@ SELECT {RING_IF_ASLEEP}
        ) AS changed
 """
 
-# For rows that came without the triggers, as by logical replication: a call for each lane with a line that nobody would
-# look at. *after* and *limit* let the caller walk through the lanes in steps.
-REMIND_SQL = """
-WITH RECURSIVE lane AS (
-    (
-        SELECT lane AS name, 1 AS place
-          FROM django_pgqueue_job
-         WHERE lane > %(after)s AND status IN ('pending', 'blocked', 'running')
-         ORDER BY lane
-         LIMIT 1
-    )
-    UNION ALL
-    SELECT following.lane, place + 1
-      FROM lane
-     CROSS JOIN LATERAL (
-            SELECT job.lane
-              FROM django_pgqueue_job AS job
-             WHERE job.lane > lane.name AND status IN ('pending', 'blocked', 'running')
-             ORDER BY job.lane
-             LIMIT 1
-         ) AS following
-     WHERE place < %(limit)s
-), called AS (
-    INSERT INTO django_pgqueue_lanecall (due_at, lane, rank, job_id)
-    SELECT clock_timestamp(), name, -32768, 0
-      FROM lane
-     WHERE EXISTS (SELECT FROM django_pgqueue_job AS job WHERE job.lane = name AND status = 'blocked')
-       AND NOT EXISTS (
-               SELECT FROM django_pgqueue_job AS job WHERE job.lane = name AND status IN ('pending', 'running')
-           )
-)
-SELECT max(name), count(*) FROM lane
-"""
-
-# The floors of lanes without a live job. Whoever looks at such a lane later begins at its first entry.
-FORGET_FLOORS_SQL = """
-DELETE FROM django_pgqueue_lanefloor
- WHERE lane = ANY(ARRAY(
-        SELECT lane
-          FROM django_pgqueue_lanefloor AS floor
-         WHERE NOT EXISTS (
-                   SELECT
-                     FROM django_pgqueue_job AS job
-                    WHERE job.lane = floor.lane AND status IN ('pending', 'blocked', 'running')
-               )
-           FOR UPDATE SKIP LOCKED
-     ))
-"""
-
-# For tests, which do not wait: the starts until now count for no rate any more, and their lanes are looked at.
-FORGET_STARTS_SQL = """
+EXPIRE_STARTS_SQL = """
 UPDATE django_pgqueue_lanecall
    SET due_at = clock_timestamp()
  WHERE is_start
    AND due_at > clock_timestamp()
-"""
-
-# The task of a cancelled or deleted job has ended before its lease did.
-LEAVE_SQL = """
-UPDATE django_pgqueue_lanecall AS call
-   SET due_at = clock_timestamp()
-  FROM unnest(%(lanes)s::text[], %(ids)s::bigint[], %(versions)s::int[]) AS claim(lane, job_id, version)
- WHERE call.lane = claim.lane
-   AND call.job_id = claim.job_id
-   AND call.claim_version = claim.version
-   AND call.due_at < 'infinity'
 """
 
 
@@ -277,89 +203,178 @@ class Admitted(NamedTuple):
     available_at: float
     id: int
     lane: str
+    is_express: bool
 
     @property
     def band(self) -> Band:
-        """The band that the job stands in now."""
+        """The band that the job is in now."""
         return Band(self.queue_name, self.priority, self.available_at, self.id, 0.0)
 
 
-class Admission(NamedTuple):
+@dataclass(slots=True)
+class Admission:
     """
-    The *jobs* that were admitted, and whether there are more calls that are due, at once or in a moment.
+    The *jobs* that were admitted, and the errors of jobs that the database has *refused* to write, by id.
 
-    *refused* has the first job in each line that the database refuses to write, by its id, with the error.
+    The next check is due in *again_in* seconds, as far as is known. If more checks are due than were taken, they begin
+    at *backlog_since*, by the database's clock.
     """
 
-    jobs: Sequence[Admitted]
-    is_called_again: bool
-    refused: Sequence[tuple[int, BaseException]] = ()
+    jobs: list[Admitted] = field(default_factory=list)
+    refused: dict[int, BaseException] = field(default_factory=dict)
+    again_in: float = float("inf")
+    backlog_since: float | None = None
+    has_offered: bool = False
+    scan_seconds: float = 0.0  # to find the checks
 
 
 def admit(connection: Connection, since: float = float("-inf"), *, carefully: bool = False) -> Admission:
     """
-    Look at the lanes that were called, and admit the jobs for which they have room.
+    Check the lanes that are due, and admit the jobs for which they have room.
 
-    To be called in a transaction at Read Committed. Earlier calls than *since*, by the database's clock, stay. If it is
-    done *carefully*, a row that the database refuses to write keeps no other lane waiting.
+    To be called in a transaction at Read Committed. Checks before *since*, by the database's clock, stay. If it is done
+    *carefully*, a row that the database refuses to write keeps no other lane waiting.
     """
-    tried = fetch(connection, TAKE_SQL, {"since": since, "limit": CALLS})
-    lanes = [lane for lane, is_ours, _ in tried if is_ours]
-    is_called_again = len(lanes) < len(tried) or any(taken == CALLS for _, _, taken in tried)
-    if carefully:
-        return _admit_carefully(connection, lanes)._replace(is_called_again=is_called_again)
-    rows = fetch(connection, ADMIT_SQL, {"lanes": lanes}) if lanes else []
-    return Admission([Admitted(*row) for row in rows], is_called_again)
+    began = time.monotonic()
+    taken = fetch(connection, TAKE_SQL, {"since": since, "limit": CHECKS})
+    scan_seconds = time.monotonic() - began
+    checker = _Checker(connection, {lane: room_since for lane, is_ours, room_since, _ in taken if is_ours}, carefully)
+    admission = checker.run()
+    admission.scan_seconds = scan_seconds
+    if not all(is_ours for _, is_ours, _, _ in taken):
+        admission.again_in = min(admission.again_in, LOCKED_LANE_SECONDS)
+    if taken and (backlog_since := taken[0][-1]) is not None:
+        admission.backlog_since, admission.again_in = backlog_since, 0.0
+    return admission
 
 
-def _admit_carefully(connection: Connection, lanes: Sequence[str]) -> Admission:
-    jobs: list[Admitted] = []
+class _Checker:
+    """Checks locked lanes. *rooms* has their names, each with the time at which it last gained room, if it did."""
 
-    def write(part: Sequence[str]) -> None:
-        with savepoint(connection):
-            rows = fetch(connection, ADMIT_SQL, {"lanes": list(part)})
-        jobs.extend(Admitted(*row) for row in rows)
+    def __init__(self, connection: Connection, rooms: dict[str, float | None], carefully: bool) -> None:
+        self._connection = connection
+        self._rooms = rooms
+        self._carefully = carefully
+        self._admission = Admission()
+        self._locked: set[int] = set()
+        self._delays: dict[str, float] = {}  # until a lane is checked again
+        self._times: dict[str, float] = {}  # the same by the database's clock
 
-    refused = [
-        (job_id, error)
-        for lane, error in write_carefully(lanes, write)
-        for (job_id,) in fetch(connection, PUT_OFF_SQL, {"lane": lane})
-    ]
-    return Admission(jobs, False, refused)
+    def run(self) -> Admission:
+        self._resolve_deferred([name for name in self._rooms if name.startswith(deferred_calls.PREFIX)])
+        lanes = [name for name in self._rooms if not name.startswith(deferred_calls.PREFIX)]
+        for _ in range(PASSES):
+            lanes = lanes and self._pass(lanes)
+        self._delays = dict.fromkeys(lanes, 0.0) | self._delays
+        self._request_checks()
+        return self._admission
+
+    def _resolve_deferred(self, names: Sequence[str]) -> None:
+        ids = [int(name.removeprefix(deferred_calls.PREFIX)) for name in names]
+        for call_id, error in deferred_calls.resolve(self._connection, ids).items() if ids else ():
+            self._delays[f"{deferred_calls.PREFIX}{call_id}"] = REFUSED_SECONDS if error else LOCKED_JOB_SECONDS
+            if error:
+                self._admission.refused[call_id] = error
+
+    def _pass(self, lanes: Sequence[str]) -> list[str]:
+        """Read *lanes* and write what is decided. Return those that have to be read again."""
+        snapshots = lane_state.read(self._connection, lanes, self._locked)
+        again = self._join_lines([each.state.name for each in snapshots if each.has_due_scheduled])
+        decisions = {each.state.name: decide(each.state) for each in snapshots if each.state.name not in again}
+        self._times |= {each.state.name: each.recheck_at for each in snapshots if each.recheck_at is not None}
+        # While a scheduled job is locked, nobody knows who is first in its order.
+        for each in snapshots:
+            if each.has_due_scheduled and each.state.name not in again:
+                self._delays[each.state.name] = LOCKED_JOB_SECONDS
+                if any(job.limit is None for job in each.state.candidates):
+                    del decisions[each.state.name]
+        self._make_offers(decisions)
+        revoked = self._revoke(decisions)
+        ready = {lane: each for lane, each in decisions.items() if all(job.id in revoked for job in each.revoke)}
+        self._delays |= dict.fromkeys(decisions.keys() - ready.keys(), LOCKED_JOB_SECONDS)
+        return [*again, *self._admit(ready)]
+
+    def _join_lines(self, lanes: list[str]) -> set[str]:
+        """Move the scheduled jobs that are due into the lines of *lanes*. Return the lanes in which any has moved."""
+        return {lane for (lane,) in self._write(JOIN_LINE_SQL, lanes, lambda part: {"lanes": part})}
+
+    def _make_offers(self, decisions: dict[str, Decision]) -> None:
+        if offers := [(lane, *offer) for lane, each in decisions.items() for offer in each.offer.items()]:
+            lane_offers.make(self._connection, offers)
+            self._admission.has_offered = True
+
+    def _revoke(self, decisions: dict[str, Decision]) -> set[int]:
+        def parameters(lanes: list[str]) -> dict[str, Any]:
+            return {"lanes": lanes, "ids": [job.id for lane in lanes for job in decisions[lane].revoke]}
+
+        lanes = [lane for lane, each in decisions.items() if each.revoke]
+        if lanes:
+            self._admission.again_in = 0.0  # the trigger requests a check
+        return {job_id for (job_id,) in self._write(REVOKE_SQL, lanes, parameters)}
+
+    def _admit(self, decisions: dict[str, Decision]) -> list[str]:
+        """Admit the jobs of *decisions*. Return the lanes in which other jobs may follow."""
+
+        def parameters(lanes: list[str]) -> dict[str, Any]:
+            versions = {job.id: job.version for lane in lanes for job in decisions[lane].admit}
+            rooms = {job.id: self._rooms[lane] for lane in lanes for job in decisions[lane].admit}
+            return {"ids": list(versions), "versions": json.dumps(versions), "rooms": json.dumps(rooms)}
+
+        rows = self._write(ADMIT_SQL, [lane for lane, each in decisions.items() if each.admit], parameters, decisions)
+        self._admission.jobs += map(Admitted._make, rows)
+        admitted = {row[3] for row in rows}
+        again = []
+        for lane, decision in decisions.items():
+            if locked := [job for job in decision.admit if job.id not in admitted]:
+                self._delays.setdefault(lane, LOCKED_JOB_SECONDS)
+                self._locked.update(job.id for job in locked)
+            if decision.is_partial or any(job.limit is not None for job in locked):  # nobody passes in an order
+                again.append(lane)
+        return again
+
+    def _write(
+        self,
+        sql: str,
+        lanes: list[str],
+        parameters: Callable[[list[str]], dict[str, Any]],
+        decisions: dict[str, Decision] | None = None,
+    ) -> list[tuple]:
+        """Run *sql* with the *parameters* of *lanes*, and return its rows."""
+        if not self._carefully:
+            return fetch(self._connection, sql, parameters(lanes)) if lanes else []
+        rows: list[tuple] = []
+
+        def write(part: Sequence[str]) -> None:
+            with savepoint(self._connection):
+                written = fetch(self._connection, sql, parameters(list(part)))
+            rows.extend(written)
+
+        for lane, error in write_carefully(lanes, write):
+            self._delays[lane] = REFUSED_SECONDS
+            if decisions:
+                self._admission.refused[decisions[lane].admit[0].id] = error
+        return rows
+
+    def _request_checks(self) -> None:
+        checks: list[tuple[str, float | None, float | None, bool]] = []
+        checks += [(lane, delay, None, self._rooms[lane] is not None) for lane, delay in self._delays.items()]
+        checks += [(lane, None, at, True) for lane, at in self._times.items()]
+        if checks:
+            columns = zip(("lanes", "delays", "times", "rooms"), map(list, zip(*checks, strict=True)), strict=True)
+            change(self._connection, CHECK_AGAIN_SQL, dict(columns))
+            self._admission.again_in = min([self._admission.again_in, *self._delays.values()])
 
 
 def set_floors(connection: Connection, lanes: Sequence[str]) -> None:
-    """Let looks at *lanes* begin at the first live job. Only for lanes that this transaction has locked."""
+    """Let scans of *lanes* begin at the first live job. Only for lanes that this transaction has locked."""
     change(connection, SET_FLOOR_SQL, {"lanes": list(lanes)})
 
 
 def ring(connection: Connection, jobs: Sequence[Admitted]) -> None:
-    """Notify workers that sleep of the admitted *jobs*."""
+    """Notify sleeping workers of the admitted *jobs*."""
     fetch(connection, RING_SQL, {"queue_names": sorted({job.queue_name for job in jobs})})
 
 
-def remind(connection: Connection, after: str, limit: int) -> str | None:
-    """
-    Call up to *limit* lanes behind *after* if they have a line and nobody would look at it.
-
-    Return the last lane, or ``None`` if there are no more.
-    """
-    [(last, count)] = fetch(connection, REMIND_SQL, {"after": after, "limit": limit})
-    return last if count == limit else None
-
-
-def forget_floors(connection: Connection) -> None:
-    """Delete what is known of lanes in which nobody waits or runs any more."""
-    change(connection, FORGET_FLOORS_SQL, {})
-
-
-def forget_starts(connection: Connection) -> bool:
-    """Let the period of every rate be over. Return whether a start has counted for one."""
-    return change(connection, FORGET_STARTS_SQL, {}) > 0
-
-
-def leave(connection: Connection, claims: Iterable[tuple[str, Claim]]) -> None:
-    """Give up the places that cancelled or deleted jobs have kept for their tasks: *claims*, each with its lane."""
-    lanes, ended = zip(*claims, strict=True)
-    ids, versions = zip(*ended, strict=True)
-    change(connection, LEAVE_SQL, {"lanes": list(lanes), "ids": list(ids), "versions": list(versions)})
+def skip_waits(connection: Connection) -> bool:
+    """Expire all rate-limit windows and offers, for tests. Return whether there were any."""
+    return (change(connection, EXPIRE_STARTS_SQL, {}) > 0) | lane_offers.expire(connection)

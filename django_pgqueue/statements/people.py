@@ -9,11 +9,14 @@ Cancelling a running job ends its claim: nothing that the task does afterwards i
 workers, and the one that runs the task stops it.
 """
 
-from collections.abc import Callable, Sequence
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
+from .. import registry
 from ..conf import notify_for_all
 from ..exceptions import TaskCancelled
+from ..keys import REPLACING
 from ..raised import class_path_of
 from ..states import LIVE, Status
 from .attempts import RECORD_SQL, Record, record_parameters
@@ -33,7 +36,9 @@ WITH locked AS MATERIALIZED (
        FOR NO KEY UPDATE SKIP LOCKED
 )
 UPDATE django_pgqueue_job
-   SET status = 'held'
+   SET status = 'held',
+       lane_state = NULL,
+       admission = NULL
  WHERE id = ANY(ARRAY(SELECT id FROM locked))
 RETURNING id, false AS was_running
 """
@@ -50,6 +55,7 @@ WITH locked AS MATERIALIZED (
 ), started AS (
     UPDATE django_pgqueue_job
        SET status = 'pending',
+           admission = 'forced',
            available_at = clock_timestamp()
      WHERE id = ANY(ARRAY(SELECT id FROM locked))
     RETURNING id, queue_name, available_at
@@ -221,6 +227,26 @@ def requeue(connection: Connection, ids: Sequence[int]) -> Done:
     Raises a unique violation (23505) when another transaction takes a key of theirs meanwhile.
     """
     return _changed(connection, REQUEUE_SQL, ids)
+
+
+def superseded(jobs: Iterable[tuple[int, str, str, str | None]]) -> set[int]:
+    """Return the ids of those *jobs* (id, task, job key, if_exists) whose call a later one of them replaces."""
+    by_key: dict[tuple[str, str], dict[int, str | None]] = defaultdict(dict)
+    for job_id, task_path, job_key, if_exists in jobs:
+        by_key[task_path, job_key][job_id] = if_exists
+    ids: set[int] = set()
+    for (task_path, _), calls in by_key.items():
+        if len(calls) > 1 and (calls[last := max(calls)] or _declared_if_exists(task_path)) in REPLACING:
+            ids |= calls.keys() - {last}
+    return ids
+
+
+def _declared_if_exists(task_path: str) -> str | None:
+    """Return the *if_exists* of a task. Jobs of earlier releases do not have it in their rows."""
+    try:
+        return getattr(registry.find(task_path), "if_exists", None)
+    except registry.UnknownTask:
+        return None
 
 
 def lock_dead_letters(connection: Connection, ids: Sequence[int]) -> Done:

@@ -9,8 +9,8 @@ A row that was not changed is read once more, and its outcome is one of three th
 holds, but someone has locked the row), *settled* (the row is as we wrote it: the COMMIT got through and its answer did
 not), or *lost*.
 
-To add an outcome: its class goes to `outcomes`; here go its statement, the function that runs it, its place in
-`_statements_for`, and how its row looks afterwards, in _STANDS_AS_WRITTEN.
+To add an outcome: its class goes to `outcomes`, its statement to `outcome_sql`; here go the function that runs it, its
+place in `_statements_for`, and how its row looks afterwards, in _STANDS_AS_WRITTEN.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -33,11 +33,21 @@ from ..outcomes import (
     class_path_of,
 )
 from . import effects
-from .attempts import RECORD_SQL, Record, record_parameters
-from .bell import ring_for
+from .attempts import Record, record_parameters
 from .careful import write_carefully
 from .database import ERRORS, Connection, fetch, is_lock_conflict, is_refusal, text_for
-from .fence import FENCE, FENCE_OF_ONE, TOKEN, fences
+from .fence import TOKEN, fences
+from .lane_places import leave
+from .outcome_sql import (
+    FAIL_SQL,
+    HOLD_SQL,
+    INTERRUPT_SQL,
+    RELEASE_SQL,
+    RETRY_SQL,
+    SNOOZE_SQL,
+    SUCCEED_ONE_SQL,
+    SUCCEED_SQL,
+)
 
 SLICE = 200
 SUCCESSES_SLICE = 2_000  # their statement does without ``array_position``
@@ -49,154 +59,8 @@ Transaction = Callable[[], AbstractContextManager[Any]]
 Outcomes = Sequence[Outcome]
 Write = Callable[[Connection, list], Outcomes]  # returns the outcomes that it has not written
 
-SUCCEED_SQL = f"""
-UPDATE django_pgqueue_job
-   SET status = 'done',
-       finished_at = clock_timestamp(),
-       lease_until = NULL,
-       return_value = %(results)s::jsonb -> id::text
- WHERE id = ANY(%(ids)s::bigint[])
-   AND {FENCE}
-RETURNING id
-"""
-
-# The same for one job. Workers keep its plan: it takes as long to plan as to run.
-SUCCEED_ONE_SQL = f"""
-UPDATE django_pgqueue_job
-   SET status = 'done',
-       finished_at = clock_timestamp(),
-       lease_until = NULL,
-       return_value = %(result)s::jsonb
- WHERE id = %(id)s::bigint
-   AND {FENCE_OF_ONE}
-RETURNING id
-"""
-
-RETRY_SQL = f"""
-WITH ended AS (
-    UPDATE django_pgqueue_job
-       SET status = 'pending',
-           available_at = clock_timestamp()
-               + make_interval(secs => (%(delays)s::float8[])[array_position(%(ids)s::bigint[], id)]),
-           lease_until = NULL,
-           last_error = (%(summaries)s::text[])[array_position(%(ids)s::bigint[], id)]
-     WHERE id = ANY(%(ids)s::bigint[])
-       AND {FENCE}
-    RETURNING id, claim_version, attempts AS attempt, true AS counted, claimed_by, claimed_at,
-              array_position(%(ids)s::bigint[], id) AS place, queue_name, available_at
-), recorded AS ({RECORD_SQL}), rung AS ({ring_for("ended")})
-SELECT id, (SELECT count(*) FROM rung) FROM ended
-"""
-
-# The attempt is refunded and leaves no record, but the job counts its snoozes. If its last error says that no worker
-# knew its task, that is cleared, because this worker does.
-SNOOZE_SQL = f"""
-WITH ended AS (
-    UPDATE django_pgqueue_job
-       SET status = 'pending',
-           available_at = clock_timestamp()
-               + make_interval(secs => (%(delays)s::float8[])[array_position(%(ids)s::bigint[], id)]),
-           attempts = attempts - 1,
-           snoozes = snoozes + 1,
-           last_error = CASE WHEN NOT starts_with(last_error, 'UnknownTask: ') THEN last_error END,
-           lease_until = NULL
-     WHERE id = ANY(%(ids)s::bigint[])
-       AND {FENCE}
-    RETURNING id, queue_name, available_at
-), rung AS ({ring_for("ended")})
-SELECT id, (SELECT count(*) FROM rung) FROM ended
-"""
-
-# The attempt is refunded, so that the job can run when it is unheld.
-HOLD_SQL = f"""
-UPDATE django_pgqueue_job
-   SET status = 'held',
-       attempts = attempts - 1,
-       last_error = (%(reasons)s::text[])[array_position(%(ids)s::bigint[], id)],
-       lease_until = NULL
- WHERE id = ANY(%(ids)s::bigint[])
-   AND {FENCE}
-RETURNING id
-"""
-
-FAIL_SQL = f"""
-WITH ended AS (
-    UPDATE django_pgqueue_job
-       SET status = 'failed',
-           finished_at = clock_timestamp(),
-           lease_until = NULL,
-           last_error = (%(summaries)s::text[])[array_position(%(ids)s::bigint[], id)]
-     WHERE id = ANY(%(ids)s::bigint[])
-       AND {FENCE}
-    RETURNING id, claim_version, attempts AS attempt, true AS counted, claimed_by, claimed_at,
-              array_position(%(ids)s::bigint[], id) AS place
-), recorded AS ({RECORD_SQL})
-SELECT id FROM ended
-"""
-
-# The task was not called, or has met an outage. The attempt is refunded and leaves no record. The version rises, so
-# that nobody who still has the claim can end it.
-RELEASE_SQL = f"""
-WITH released AS (
-    UPDATE django_pgqueue_job
-       SET status = 'pending',
-           claim_version = claim_version + 1,
-           attempts = attempts - 1,
-           -- Equal if this was the first claim: then the job has not started yet.
-           started_at = NULLIF(started_at, claimed_at),
-           available_at = GREATEST(available_at, clock_timestamp() + make_interval(secs => %(delay)s::float8)),
-           last_error = COALESCE(NULLIF(%(reason)s::text, ''), last_error),
-           lease_until = NULL
-     WHERE id = ANY(%(ids)s::bigint[])
-       AND {FENCE}
-    RETURNING id, queue_name, available_at
-), rung AS ({ring_for("released")})
-SELECT id, (SELECT count(*) FROM rung) FROM released
-"""
-
-# The task was interrupted. The attempt is recorded, and refunded unless this job was interrupted too often already:
-# then it counts. If the last attempt counts, the job fails, at the same version as by any other failure. A failed job
-# is not returned, so `_classify` reads its row, and its outcome becomes `Failed`.
-INTERRUPT_SQL = f"""
-WITH ended AS MATERIALIZED (
-    SELECT id, claim_version, attempts AS attempt, claimed_by, claimed_at, 1 AS place,
-           -- A requeue resets started_at, and so this count begins anew.
-           (
-               SELECT count(*)
-                 FROM django_pgqueue_jobattempt AS earlier
-                WHERE earlier.job_id = job.id
-                  AND NOT earlier.counted
-                  AND earlier.started_at >= job.started_at
-           ) >= %(refunds)s AS counted,
-           attempts >= max_attempts AS is_last
-      FROM django_pgqueue_job AS job
-     WHERE id = ANY(%(ids)s::bigint[])
-       AND {FENCE}
-     ORDER BY id
-       FOR NO KEY UPDATE
-), recorded AS ({RECORD_SQL}), failed AS (
-    UPDATE django_pgqueue_job
-       SET status = 'failed',
-           finished_at = clock_timestamp(),
-           last_error = %(message)s,
-           lease_until = NULL
-     WHERE id = ANY(ARRAY(SELECT id FROM ended WHERE counted AND is_last))
-), released AS (
-    UPDATE django_pgqueue_job
-       SET status = 'pending',
-           claim_version = claim_version + 1,
-           attempts = CASE WHEN id = ANY(ARRAY(SELECT id FROM ended WHERE counted)) THEN attempts ELSE attempts - 1 END,
-           available_at = GREATEST(available_at, clock_timestamp() + make_interval(secs => %(delay)s::float8)),
-           last_error = %(message)s,
-           lease_until = NULL
-     WHERE id = ANY(ARRAY(SELECT id FROM ended WHERE NOT (counted AND is_last)))
-    RETURNING id, queue_name, available_at
-), rung AS ({ring_for("released")})
-SELECT id, (SELECT count(*) FROM rung) FROM released
-"""
-
 MISSING_SQL = f"""
-SELECT id, claim_version, COALESCE({TOKEN}, 0), status
+SELECT id, claim_version, COALESCE({TOKEN}, 0), status, lane IS NULL
   FROM django_pgqueue_job
  WHERE id = ANY(%(ids)s::bigint[])
 """
@@ -309,7 +173,7 @@ def _replace_refused(
 def _classify(connection: Connection, missing: Outcomes, settlement: Settlement) -> None:
     """Read the rows of the *missing* outcomes, which were not written, and sort these into *settlement*."""
     rows = fetch(connection, MISSING_SQL, {"ids": _ids(missing)})
-    statuses = {Claim.with_token(*claim): status for *claim, status in rows}
+    statuses = {Claim.with_token(*claim): status for *claim, status, _ in rows}
     for outcome in missing:
         status = statuses.get(outcome.claim)
         if status == "running":
@@ -326,6 +190,9 @@ def _classify(connection: Connection, missing: Outcomes, settlement: Settlement)
             )
         else:
             settlement.lost.append(outcome)
+    without_lane = {job_id for job_id, *_, has_no_lane in rows if has_no_lane}
+    if lost := [outcome for outcome in settlement.lost if outcome.claim.job_id not in without_lane]:
+        leave(connection, lost)
 
 
 def _statements_for(outcomes: Outcomes) -> list[tuple[Write, list]]:
@@ -360,8 +227,8 @@ def _slices_of_successes(outcomes: list[Succeeded]) -> Iterable[list[Succeeded]]
         yield outcomes[start:]
 
 
-def _release_group(outcome: Released) -> tuple[bool, float, str]:
-    return outcome.started, outcome.delay_seconds, outcome.reason
+def _release_group(outcome: Released) -> tuple[bool, float, str, bool]:
+    return outcome.started, outcome.delay_seconds, outcome.reason, outcome.was_called
 
 
 def _succeed(connection: Connection, outcomes: list[Succeeded]) -> Outcomes:
@@ -397,12 +264,15 @@ def _hold(connection: Connection, outcomes: list[Held]) -> Outcomes:
 
 
 def _fail(connection: Connection, outcomes: list[Failed]) -> Outcomes:
-    return _change_each(connection, FAIL_SQL, {**_claims(outcomes), **_errors(connection, outcomes)}, outcomes)
+    unstarted = _ids(outcome for outcome in outcomes if not outcome.was_called)
+    parameters = {**_claims(outcomes), **_errors(connection, outcomes), "unstarted": unstarted}
+    return _change_each(connection, FAIL_SQL, parameters, outcomes)
 
 
 def _release(connection: Connection, outcomes: list[Released]) -> Outcomes:
     delay, reason = outcomes[0].delay_seconds, text_for(connection)(outcomes[0].reason[:MAX_LAST_ERROR_CHARS])
-    return _change_each(connection, RELEASE_SQL, {**_claims(outcomes), "delay": delay, "reason": reason}, outcomes)
+    parameters = {**_claims(outcomes), "delay": delay, "reason": reason, "was_called": outcomes[0].was_called}
+    return _change_each(connection, RELEASE_SQL, parameters, outcomes)
 
 
 def _interrupt(connection: Connection, outcomes: list[Released]) -> Outcomes:

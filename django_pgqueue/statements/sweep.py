@@ -19,6 +19,7 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import pairwise
 from typing import Any, NamedTuple
 
+from . import lane_offers
 from .database import Connection, fetch
 
 PRIORITY_BOUND = 2**15 + 1  # more than the column can hold
@@ -54,12 +55,13 @@ class Sweep(NamedTuple):
     """
     The bands that were found, and the database's *clock*. The first job of a known band is that of its part.
 
-    *called_at* is when to look at a lane, see `lanes`; ``inf`` for never.
+    *called_at* is when to check a lane, and *offered_at* when the oldest offer was made; see `lanes`. ``inf`` for none.
     """
 
     bands: list[Band]
     clock: float
     called_at: float = float("inf")
+    offered_at: float = float("inf")
 
 
 # The first job in a part of each known band.
@@ -148,22 +150,16 @@ outside AS (
 )
 """
 
-# Two rows have no queue. One tells the time, the other, with a priority, when to look at a lane.
-_CALLED_SQL = """
-SELECT NULL, 0, date_part('epoch', min(due_at)), NULL
+# Three rows have no queue. In the place of the priority they have the position of their value in a `Sweep`.
+_CLOCKS_SQL = f"""
+SELECT NULL, 1, date_part('epoch', clock_timestamp()), NULL
+UNION ALL
+SELECT NULL, 2, date_part('epoch', min(due_at)), NULL
   FROM django_pgqueue_lanecall
  WHERE due_at >= to_timestamp((SELECT %(called_since)s::float8))
-"""
-_CLOCKS_SQL = f"""
-SELECT NULL, NULL, date_part('epoch', clock_timestamp()), NULL
 UNION ALL
-{_CALLED_SQL}
+SELECT NULL, 3, date_part('epoch', min(made_at)), NULL FROM ({lane_offers.OLDEST_OFFERS_SQL}) AS served
 """
-
-# What a claim returns of the lane. Until ``migrate`` has run, workers of this release do without lanes.
-LANE_COLUMN = "lane AS lane_of_the_job"
-TRACE_COLUMN = "trace AS trace_of_the_job"  # which the same migration adds
-WITHOUT_LANES = {LANE_COLUMN: "NULL::text", TRACE_COLUMN: "NULL::text", _CALLED_SQL: "SELECT NULL, 0, NULL, NULL"}
 
 # The sweep of a worker that serves a few queues: it does not walk through the bands of thousands of others.
 SWEEP_QUEUES_SQL = f"""
@@ -217,18 +213,9 @@ def sweep_parts(
     rows = fetch_without(
         connection, left_out, sql, {**sweep_parameters(known, queue_names, excluded), "called_since": called_since}
     )
-    clock, called_at = _clocks(rows)
-    found = [row for row in rows if row[0] is not None]
-    return Sweep(
-        [Band(name, priority, at, job_id, at - clock) for name, priority, at, job_id in found], clock, called_at
-    )
-
-
-def _clocks(rows: Sequence[tuple]) -> tuple[float, float]:
-    """Return the database's clock, and when to look at a lane, from the rows without a queue."""
-    moments = {priority: moment for name, priority, moment, _ in rows if name is None}
-    called_at = moments[0]
-    return moments[None], float("inf") if called_at is None else called_at
+    times = {position: float("inf") if at is None else at for name, position, at, _ in rows if name is None}
+    bands = [Band(name, priority, at, job_id, at - times[1]) for name, priority, at, job_id in rows if name is not None]
+    return Sweep(bands, times[1], times[2], times[3])
 
 
 def sweep_parameters(
@@ -249,6 +236,7 @@ def sweep_parameters(
         "gap_above": [above for _, _, above in gaps],
         "skipped": sorted({*priorities, *excluded}) if queue_names is None else [],
         "called_since": float("-inf"),
+        **lane_offers.served(queue_names, excluded),
     }
 
 
@@ -264,13 +252,9 @@ def fetch_without(
     """
     Run *sql*, a sweep or a claim, as if there were no jobs with the ids *left_out*, and return its rows.
 
-    The condition is added only if it is needed, which is rare: then the usual statement keeps its plan. The same holds
-    for the parts about lanes, which are left out if the database does not know them yet.
+    The condition is added only if it is needed, which is rare: then the usual statement keeps its plan.
     """
     if left_out:
         sql = sql.replace("WHERE status = 'pending'", "WHERE status = 'pending' AND id <> ALL(%(left_out)s::bigint[])")
         parameters = {**parameters, "left_out": list(left_out)}
-    if not getattr(connection, "knows_lanes", True):
-        for text, replacement in WITHOUT_LANES.items():
-            sql = sql.replace(text, replacement)
     return fetch(connection, sql, parameters)

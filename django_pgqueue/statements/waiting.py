@@ -3,12 +3,13 @@
 from typing import NamedTuple
 
 from .database import Connection, fetch
+from .sweep import Band
 
 COUNTED_JOBS = 1_000  # a longer line is not counted to its end
 LOOKED_AT_LANES = 10_000  # for those that stand still, so that a health check stays quick
 NAMED_LANES = 100
 
-# Those that have a place in the lane. Some have ended and keep it: a dead letter until somebody has seen to it, which
+# Those that have a place in the lane. Some have ended and keep it: a job that has stopped its order, which
 # comes first here, and a cancelled job for its task. Then comes the longest running.
 HOLDER_SQL = """
 SELECT id, status, date_part('epoch', clock_timestamp()) - date_part('epoch', claimed_at),
@@ -22,17 +23,17 @@ SELECT id, status, date_part('epoch', clock_timestamp()) - date_part('epoch', cl
       FROM django_pgqueue_lanecall AS call
       JOIN django_pgqueue_job AS job ON job.id = call.job_id
      WHERE call.lane = %(lane)s AND call.claim_version IS NOT NULL AND call.due_at > clock_timestamp()
-       AND job.status IN ('cancelled', 'failed')
+       AND job.status IN ('cancelled', 'failed', 'held')
   ) AS job
- ORDER BY status = 'failed' DESC, status DESC, claimed_at, id
+ ORDER BY status IN ('failed', 'held') DESC, status DESC, claimed_at, id
  LIMIT 1
 """
 
 # The starts that count for the rate of a lane, and when the first of them does not count any more.
 STARTS_SQL = """
-SELECT count(*), date_part('epoch', min(due_at) - clock_timestamp())
-  FROM django_pgqueue_lanecall
- WHERE lane = %(lane)s AND is_start AND due_at > clock_timestamp()
+SELECT count(*), date_part('epoch', min(ends_at) - clock_timestamp())
+  FROM django_pgqueue_lanecall, LEAST(due_at, started_at + make_interval(secs => %(seconds)s::float8)) AS ends_at
+ WHERE lane = %(lane)s AND is_start AND ends_at > clock_timestamp()
 """
 
 AHEAD_SQL = """
@@ -42,8 +43,9 @@ SELECT count(*)
       FROM django_pgqueue_job
      WHERE lane = %(lane)s
        AND status = 'blocked'
-       AND (priority * -1, id) < (%(priority)s * -1, %(id)s)
-       AND available_at <= clock_timestamp()
+       AND (priority * -1, id) < (%(priority)s * -1, %(id)s)  -- for the index; no place is before its job's id
+       AND (priority * -1, COALESCE(lane_place, id)) < (%(priority)s * -1, %(id)s)
+       AND (available_at <= clock_timestamp() OR if_exists = 'debounce' AND lane_limit IS NULL)
      LIMIT %(limit)s
   ) AS ahead
 """
@@ -52,7 +54,7 @@ SELECT count(*)
 # not stand still.
 #
 # Lanes are read off their index one by one, backwards, because a lane ends with its pending and running jobs. So one
-# row shows of most lanes that they move. In the others the holder is found as in `lanes.ADMIT_SQL`.
+# row shows of most lanes that they move. In the others the holder is found as in `lane_state`.
 STANDING_SQL = """
 WITH RECURSIVE lane AS (
     (
@@ -79,7 +81,8 @@ WITH RECURSIVE lane AS (
      WHERE status = 'blocked' OR since < (SELECT clock_timestamp() - make_interval(secs => %(longer_than)s::float8))
 )
 SELECT name, waiting.id, waiting.queue_name, COALESCE(dead.job_id, holder.id),
-       CASE WHEN dead.job_id IS NULL THEN holder.status ELSE 'failed' END, holder.queue_name, holder.seconds
+       COALESCE((SELECT status FROM django_pgqueue_job WHERE id = dead.job_id), holder.status),
+       holder.queue_name, holder.seconds
   FROM doubtful
   LEFT JOIN LATERAL (
         SELECT id, state AS status, queue_name,
@@ -107,7 +110,7 @@ SELECT name, waiting.id, waiting.queue_name, COALESCE(dead.job_id, holder.id),
   LEFT JOIN LATERAL (
         SELECT job_id
           FROM django_pgqueue_lanecall AS call
-         WHERE call.lane = name AND claim_version IS NOT NULL AND due_at = 'infinity'
+         WHERE call.lane = name AND claim_version IS NOT NULL AND due_at > '9000-01-01'
          LIMIT 1
      ) AS dead ON true
  WHERE NOT EXISTS (
@@ -116,6 +119,20 @@ SELECT name, waiting.id, waiting.queue_name, COALESCE(dead.job_id, holder.id),
        )
  LIMIT %(limit)s
 """
+
+BLOCKED_SQL = """
+SELECT queue_name, priority, date_part('epoch', ready_since), first_ready_id,
+       date_part('epoch', ready_since) - date_part('epoch', clock_timestamp()), ready, waiting
+  FROM pgqueue_blocked_jobs()
+"""
+
+
+class Blocked(NamedTuple):
+    """The blocked jobs of a *band* that are due. *ready* ones could start; *waiting* ones wait for their lane."""
+
+    band: Band
+    ready: int
+    waiting: int
 
 
 class Holder(NamedTuple):
@@ -137,8 +154,8 @@ class StandingLane(NamedTuple):
     """
     A lane in which job *waiting_id* waits.
 
-    The holder is a dead letter that somebody has to see to, or else the last job that was admitted, *seconds* ago. It
-    is ``None`` if nobody keeps that job from running.
+    The holder is a failed or held job that has stopped the order, or else the last job that was admitted,
+    *seconds* ago. It is ``None`` if nobody keeps that job from running.
     """
 
     name: str
@@ -150,20 +167,25 @@ class StandingLane(NamedTuple):
     seconds: float | None
 
 
+def blocked(connection: Connection) -> list[Blocked]:
+    """Return the blocked jobs that are due. A band's first job is the first that is ready, if any is."""
+    return [Blocked(Band(*band), ready, waiting) for *band, ready, waiting in fetch(connection, BLOCKED_SQL, {})]
+
+
 def holder_of(connection: Connection, lane: str) -> Holder | None:
     """Return the job that those of *lane* wait for, ``None`` if it has none."""
     rows = fetch(connection, HOLDER_SQL, {"lane": lane})
     return Holder(*rows[0]) if rows else None
 
 
-def starts_in(connection: Connection, lane: str) -> tuple[int, float | None]:
-    """Return how many starts count for the rate of *lane*, and in how many seconds there will be one less."""
-    return fetch(connection, STARTS_SQL, {"lane": lane})[0]
+def starts_in(connection: Connection, lane: str, seconds: float | None) -> tuple[int, float | None]:
+    """Return how many starts of *lane* count for a period of *seconds*, and when there will be one less."""
+    return fetch(connection, STARTS_SQL, {"lane": lane, "seconds": seconds})[0]
 
 
-def count_ahead(connection: Connection, lane: str, priority: int, job_id: int) -> int:
+def count_ahead(connection: Connection, lane: str, priority: int, place: int) -> int:
     """Count the jobs of *lane* that stand in line before this one, COUNTED_JOBS at most."""
-    parameters = {"lane": lane, "priority": priority, "id": job_id, "limit": COUNTED_JOBS}
+    parameters = {"lane": lane, "priority": priority, "id": place, "limit": COUNTED_JOBS}
     return fetch(connection, AHEAD_SQL, parameters)[0][0]
 
 

@@ -19,7 +19,7 @@ The modules, in an order in which they can be read. `supervisor/`, the process t
     figures_writer             another duty: append what was counted
     dead_letters               another duty: have a child announce the dead letters of dead processes
     scheduler, paused_queues   more duties: make the jobs of schedules; hear which queues people have paused
-    reminder                   and one more: look after lanes that nobody would look at
+    lane_repair                and one more: release blocked jobs that no worker would check
     listener                   the thread that hears notifications
     doorbell, sleep_locks      who is woken when a job is enqueued; the locks of a worker that sleeps
     stacks                     answers people who ask what a task is doing now
@@ -31,6 +31,7 @@ The modules, in an order in which they can be read. `supervisor/`, the process t
     rounds                     one transaction of that loop
     claimer                    when to claim jobs, and when to look for them first
     lanes                      when to let jobs go that wait for others
+    express, limit_updater     which claims prefer such jobs; applying changed limits to a backlog
     probes                     which job tries whether the outage of a queue is over
     floors, looks              where a claim begins; how to find the jobs that it does not meet
     pauses, reach              how often to look, and how far back

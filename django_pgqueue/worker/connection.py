@@ -21,7 +21,7 @@ import psycopg
 from django.db import DEFAULT_DB_ALIAS, connections
 from psycopg import sql
 
-from ..statements.claim import CLAIM_FROM_ONE_SQL, CLAIM_SQL
+from ..statements.claim import CLAIM_EXPRESS_FIRST_SQL, CLAIM_FROM_ONE_SQL, CLAIM_SQL
 from ..statements.database import (
     BEGIN_ROUND_SQL,
     BEGIN_SQL,
@@ -33,8 +33,9 @@ from ..statements.database import (
     is_schema_missing,
     may_reach_standby,
 )
-from ..statements.lanes import ADMIT_SQL, KNOWS_LANES_SQL, TAKE_SQL
-from ..statements.settle import SUCCEED_ONE_SQL
+from ..statements.lane_state import STATE_SQL
+from ..statements.lanes import ADMIT_SQL, TAKE_SQL
+from ..statements.outcome_sql import SUCCEED_ONE_SQL
 from ..statements.sweep import SWEEP_QUEUES_SQL, SWEEP_SQL
 from .outages import LONGEST_JITTER, LONGEST_PAUSE_SECONDS, migrate_command
 
@@ -45,7 +46,10 @@ ANSWER_FACTOR = 1.5  # an answer may take so much longer than the server's limit
 SHORTEST_IDLE_LIMIT_SECONDS = 1.0
 # PostgreSQL needs longer to plan these statements than to find one job with them. All others are planned each time with
 # their values: it then makes a hash table of an array of fences, which it would otherwise search for each row.
-PREPARED = frozenset({CLAIM_SQL, CLAIM_FROM_ONE_SQL, SWEEP_SQL, SWEEP_QUEUES_SQL, SUCCEED_ONE_SQL, TAKE_SQL, ADMIT_SQL})
+PREPARED = frozenset(
+    {CLAIM_SQL, CLAIM_FROM_ONE_SQL, CLAIM_EXPRESS_FIRST_SQL, SWEEP_SQL, SWEEP_QUEUES_SQL, SUCCEED_ONE_SQL}
+    | {TAKE_SQL, STATE_SQL, ADMIT_SQL}
+)
 
 # The second limit is for a transaction whose client is gone: its rows must not stay locked.
 LIMIT_SQL = """
@@ -69,7 +73,6 @@ class WatchedConnection(psycopg.Connection):
     A connection that another thread can break off, once an answer takes longer than *answer_within* seconds.
 
     *is_direct*: no pooler is in between, so this session of the server belongs to this connection, and keeps settings.
-    *knows_lanes*: the tables have what `statements.lanes` needs. They have not between an installation and ``migrate``.
     """
 
     def __init__(self, *args: Any, **options: Any) -> None:
@@ -78,7 +81,6 @@ class WatchedConnection(psycopg.Connection):
         self.alias = DEFAULT_DB_ALIAS
         self.answer_within = ROUND_LIMIT_SECONDS * ANSWER_FACTOR
         self.is_direct = False
-        self.knows_lanes = True
         self._asked_at: float | None = None
         self._overdue: float | None = None
         self._was_broken_off = False
@@ -280,7 +282,6 @@ class Session:
         try:
             if role := connections[self._alias].settings_dict["OPTIONS"].get("assume_role"):
                 connection.execute(sql.SQL("SET ROLE {}").format(sql.Identifier(role)))
-            [(connection.knows_lanes,)] = fetch(connection, KNOWS_LANES_SQL, {})
             if not is_pooled(connection):
                 execute(connection, SESSION_SQL)
                 fetch(connection, LIMIT_SQL, _limits(self.limit_seconds, for_the_round=False))

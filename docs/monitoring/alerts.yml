@@ -37,6 +37,15 @@ groups:
           summary: "A job in the queue {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}"
           description: "manage.py pgqueue_health says why. If the workers are only busy, start more."
 
+      - alert: JobsStayBlocked
+        expr: pgqueue_blocked_jobs > 0
+        for: 1h
+        labels:
+          severity: info
+        annotations:
+          summary: "Jobs in the queue {{ $labels.queue }} have been waiting for an order or a limit for an hour"
+          description: "More workers would not help. manage.py pgqueue doctor names the keys in which nothing starts."
+
       - alert: ManyAttemptsFail
         expr: >
           sum by (queue, task) (rate(pgqueue_attempts_total{outcome!="done"}[10m]))

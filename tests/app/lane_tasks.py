@@ -5,6 +5,8 @@ import time
 
 from django_pgqueue import task
 
+from .models import Mark
+
 PAUSE = (0.001, 0.01)
 
 
@@ -47,3 +49,14 @@ def without_key():
 @task(max_running=10)
 def ten_at_once():
     """It returns at once."""
+
+
+@task(job_key="{key}", if_exists="replace", max_attempts=20, backoff=0.05)
+def replaced(key, version):
+    _work()
+
+
+@task(max_attempts=1, order_key="{key}", on_failure="wait")
+def stops_its_order(key, fails):
+    if fails and not Mark.objects.filter(note="fixed").exists():
+        raise ValueError("a dead letter")

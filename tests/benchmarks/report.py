@@ -43,6 +43,8 @@ FIGURES = {
     "claim_100_ms": "claim of 100, ms",
     "sweep_ms": "sweep, ms",
     "over_empty": "of empty",
+    "rows_per_job": "rows read/job",
+    "over_least": "of the smaller case",
     "over_none": "speed beside none",
     "statements_per_s": "statements/s",
     "transactions_per_s": "transactions/s",
@@ -104,6 +106,9 @@ GOALS = (
     Goal("lanes", ("in-order", "over_commits"), None, "≥", 0.1),
     Goal("lanes", ("pinned", "last_over_first"), None, "≥", 0.9),
     Goal("lanes", ("beside-parked", "over_none"), None, "≥", 0.95),
+    Goal("keys", ("orm-keys", "over_plain"), None, "≥", 0.7),
+    Goal("keys", ("many-keys", "over_least"), None, "≤", 1.5),
+    Goal("keys", ("many-future", "over_least"), None, "≤", 1.5),
     Goal("messages", ("plain", "over_kombu"), None, "≥", 0.5),
     Goal("mixed", ("mixed", "p95_ms"), (OURS, "own-queue", "p95_ms"), "≤", 1.5),
 )

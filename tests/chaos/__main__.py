@@ -19,6 +19,7 @@ import psycopg
 ROOT = Path(__file__).resolve().parent.parent.parent
 sys.path[:0] = [str(ROOT), str(ROOT / "example_project")]  # for private_postgres; workers inherit PYTHONPATH
 
+from ..liveness import FORGOTTEN_SQL  # noqa: E402
 from . import effects, lone_faults  # noqa: E402
 from .faults import CREATE_TRIGGER_SQL, Faults  # noqa: E402
 from .fleet import GRACE_SECONDS, Fleet  # noqa: E402
@@ -109,7 +110,7 @@ def _run(seed: int, seconds: float, server: Server, proxy: Any, directory: Path,
         for producer in producers:
             producer.start()
         began = time.monotonic()
-        _chaos(seed, began + seconds, server, fleet, faults, producers, report)
+        forgotten = _chaos(seed, began + seconds, server, fleet, faults, producers, report)
         report.say("the faults are over")
         faults.end()
         _drain(server, fleet, producers, report)
@@ -122,6 +123,7 @@ def _run(seed: int, seconds: float, server: Server, proxy: Any, directory: Path,
             if producer.is_alive():
                 producer.join(10)
     verdict = Verdict(server, ledger)
+    verdict.blame("forgotten", [f"{lane} had room, and no check" for lane in sorted(forgotten)])
     verdict.blame("workers_lost", [f"{worker} ended by itself" for worker in fleet.ended_by_themselves])
     verdict.blame("workers_lost", [f"{worker} would not end" for worker in fleet.would_not_end])
     verdict.numbers |= {"faults": dict(sorted(faults.counts.items())), "seed": seed}
@@ -136,7 +138,9 @@ def _chaos(
     faults: Faults,
     producers: list[Producer],
     report: "Report",
-) -> None:
+) -> set[str]:
+    """Let faults happen. Return the lanes in which a job was seen that could run and that nobody would admit."""
+    forgotten: set[str] = set()
     pauses = random.Random(f"{seed} pauses")
     live = 0
     next_fault = time.monotonic() + min(SETTLING_SECONDS, (until - time.monotonic()) / 4)
@@ -149,9 +153,11 @@ def _chaos(
             report.say(words)
         with suppress(psycopg.errors.LockNotAvailable):  # a fault of ours
             live = server.fetch(LIVE_SQL)[0][0]
+            forgotten.update(lane for (lane,) in server.fetch(FORGOTTEN_SQL))
         for producer in producers:
             producer.is_held_back = live > HIGH_TIDE
         time.sleep(0.2)
+    return forgotten
 
 
 def _drain(server: Server, fleet: Fleet, producers: list[Producer], report: "Report") -> None:

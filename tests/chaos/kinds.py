@@ -42,6 +42,11 @@ KINDS = {
         Kind("atomic_flaky", 4, is_once=True),  # fails after its effect, the first time
         Kind("atomic_slow", 3, is_once=True),
         Kind("atomic_parent", 4, is_once=True, has_child=True),
+        Kind("in_order", 4),
+        Kind("atomic_in_order", 2, is_once=True),
+        Kind("limited", 3),  # fails the first time
+        Kind("limited_elsewhere", 3),  # with the same limit, in another queue
+        Kind("at_a_rate", 3),
         # For faults that happen alone.
         Kind("steady", 0),
         Kind("overdue_in_sql", 0),

@@ -20,7 +20,7 @@ from .kinds import KINDS
 PAUSE_AFTER_ERROR_SECONDS = 0.2
 HIGH_TIDE = 300  # jobs that wait or run; from here on producers wait
 
-LIVE_SQL = "SELECT count(*) FROM django_pgqueue_job WHERE status IN ('pending', 'running')"
+LIVE_SQL = "SELECT count(*) FROM django_pgqueue_job WHERE status IN ('pending', 'blocked', 'running')"
 
 
 class Fate(enum.Enum):

@@ -15,7 +15,7 @@ DATABASES = {
     }
 }
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
-INSTALLED_APPS = ["django_pgqueue", "tests.chaos"]
+INSTALLED_APPS = ["django_pgqueue", "tests.chaos", "tests.liveness.WithoutRepair"]
 LOGGING = {
     "version": 1,
     "disable_existing_loggers": False,
@@ -30,6 +30,7 @@ SECRET_KEY = "chaos has no secrets"
 TASKS = {
     "default": {
         "BACKEND": "django_pgqueue.PgQueueBackend",
+        "QUEUES": [],
         "OPTIONS": {
             "LEASE_SECONDS": LEASE_SECONDS,
             # So many that no job is failed by bad luck alone, and every row is there to be counted in the end.

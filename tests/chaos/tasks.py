@@ -122,3 +122,34 @@ def atomic_slow(context, token):
 def atomic_parent(context, token):
     effects.happen_with(context, token)
     quick.enqueue(child_of(token))
+
+
+def _one_of_ten(token):
+    return token[-1]
+
+
+@task(takes_context=True, order_key=_one_of_ten)
+def in_order(context, token):
+    effects.record(context, "in_order", token)
+
+
+@task(takes_context=True, order_key=_one_of_ten, atomic=True)
+def atomic_in_order(context, token):
+    effects.happen_with(context, token)
+
+
+@task(takes_context=True, max_running=3, limit_key="shared", priority=1)
+def limited(context, token):
+    if context.attempt == 1:
+        raise Flaw(token)
+    effects.record(context, "limited", token)
+
+
+@task(takes_context=True, max_running=3, limit_key="shared", queue_name="elsewhere")
+def limited_elsewhere(context, token):
+    effects.record(context, "limited_elsewhere", token)
+
+
+@task(takes_context=True, rate_limit="10/s")
+def at_a_rate(context, token):
+    effects.record(context, "at_a_rate", token)

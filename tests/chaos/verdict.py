@@ -11,7 +11,15 @@ JOBS_SQL = "SELECT id, args->>0, status, attempts FROM django_pgqueue_job ORDER 
 EFFECTS_SQL = "SELECT token, job_id, claimed_at FROM chaos_effect"
 ONCE_EFFECTS_SQL = "SELECT token FROM chaos_once"
 FINISHED = ("done", "failed", "cancelled")
-MUST_BE_ZERO = ("lost", "stuck", "rolled_back_effects", "atomic_doubled", "claims_run_twice", "workers_lost")
+MUST_BE_ZERO = (
+    "lost",
+    "stuck",
+    "forgotten",
+    "rolled_back_effects",
+    "atomic_doubled",
+    "claims_run_twice",
+    "workers_lost",
+)
 SHOWN = 10  # examples of each kind of trouble
 
 

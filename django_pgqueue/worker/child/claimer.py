@@ -18,6 +18,7 @@ from ...statements.lanes import Admitted
 from ...statements.paused_queues import Pause
 from ..config import WorkerConfig
 from ..refusals import Refusals
+from .express import ExpressShare
 from .looks import Looks
 from .owner_names import OwnerNames
 from .probes import Probes
@@ -78,6 +79,7 @@ class Claimer:
         self._floors = self._looks.floors
         self._pauses = self._looks.pauses
         self.lanes = self._looks.lanes
+        self._express = ExpressShare()
         self._refused_pause = 0.0
         self._paused: frozenset[str] = frozenset()
 
@@ -121,6 +123,8 @@ class Claimer:
         for job in jobs:
             if self._config.queues.serves(job.queue_name) and job.queue_name not in self._paused:
                 self._floors.lower(job.band)
+                if job.is_express:
+                    self._express.expect()
 
     def postpone(self, until: float) -> None:
         """Do nothing before the moment *until*."""
@@ -149,7 +153,8 @@ class Claimer:
     @property
     def is_drained(self) -> bool:
         """Whether there is no job that may run now. Those that others have locked count as jobs."""
-        return self._mode is Mode.RESTING and not self._floors.any_due() and self.lanes.next_at > time.monotonic() + 0.1
+        are_lanes_idle = self.lanes.next_at > time.monotonic() + 0.1 and self.lanes.accept_at == float("inf")
+        return self._mode is Mode.RESTING and not self._floors.any_due() and are_lanes_idle
 
     def claim(self, connection: psycopg.Connection, names: OwnerNames, wanted: int) -> list[claiming.ClaimedJob]:
         """Claim up to *wanted* jobs under the current one of *names*, unless a look shows that there are none."""
@@ -192,22 +197,31 @@ class Claimer:
         unasked = self._config.poll
         if not self._config.burst and not self._floors.any_due():
             unasked = max(unasked, LOOK_UNASKED_SECONDS)
-        called_in = max(self.lanes.next_at - time.monotonic(), 0.0)
+        called_in = max(min(self.lanes.next_at, self.lanes.accept_at) - time.monotonic(), 0.0)
         return min(unasked * random.uniform(0.8, 1.2), self._floors.next_due_in(), called_in)
 
     def _look_and_claim(
         self, connection: psycopg.Connection, names: OwnerNames, wanted: int
     ) -> list[claiming.ClaimedJob]:
         has_seen_any = self._looks.look(connection, everywhere=self._config.burst)
+        if self._mode is Mode.BUSY:
+            self._express.expect()  # another worker may have admitted one behind this backlog
         return self._claim(connection, names, wanted) if has_seen_any else []
 
     def _claim(self, connection: psycopg.Connection, names: OwnerNames, wanted: int) -> list[claiming.ClaimedJob]:
         began = time.monotonic()
         names.claiming()
         jobs = claiming.claim(
-            connection, self._floors.bands(), names.current, wanted, self._config.lease, self.refusals.left_out
+            connection,
+            self._floors.bands(),
+            names.current,
+            wanted,
+            self._config.lease,
+            self.refusals.left_out,
+            express_first=self._express.is_next,
         )
-        self._looks.claimed(jobs, wanted, time.monotonic() - began)
+        in_order = self._express.claimed(jobs, wanted)  # the others must not raise a floor
+        self._looks.claimed(in_order, wanted - len(jobs) + len(in_order), time.monotonic() - began)
         self.refusals.written(job.id for job in jobs)
         return jobs
 

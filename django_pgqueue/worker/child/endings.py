@@ -50,12 +50,10 @@ class Endings:
         for job in finished:
             assert job.attempted is not None
             if job.row.lane is not None:
-                if job.is_lost:
-                    self._claimer.lanes.leave(job.row.lane, job.claim)
                 self._claimer.look_at_lanes()
             if job.attempted.is_settled:
                 self._end([job.attempted.outcome])
-            elif job.is_lost:
+            elif job.is_lost and job.row.lane is None:  # with a lane, the write frees its place
                 self._end_lost(job.claim)
             else:
                 to_write.append(job.attempted.outcome)
@@ -69,8 +67,8 @@ class Endings:
         if settlement.settled:
             self._end(settlement.settled)
         for lost in settlement.lost:
-            self._end_lost(lost.claim)
-            if not isinstance(lost, Released) or lost.started:
+            job = self._end_lost(lost.claim)
+            if not (job and job.is_lost) and (not isinstance(lost, Released) or lost.started):
                 log_lost(lost.claim, ClaimLost)
 
     def _end(self, outcomes: Sequence[Outcome]) -> None:
@@ -107,9 +105,9 @@ class Endings:
         counts.waited.note(*[attempted.job.claimed_at - attempted.job.available_at for attempted in attempts])
         counts.ran.note(*[attempted.seconds for attempted in attempts])
 
-    def _end_lost(self, claim: Claim) -> None:
+    def _end_lost(self, claim: Claim) -> JobInHand | None:
         self._expect_more()
-        self._jobs.remove(claim)
+        return self._jobs.remove(claim)
 
     def _expect_more(self) -> None:
         if self._is_burst:

@@ -10,7 +10,7 @@ from collections.abc import Iterator, KeysView, Mapping, Sequence
 from queue import SimpleQueue
 
 from ...exceptions import Interruption
-from ...outcomes import Claim, Released
+from ...outcomes import Claim
 from ...statements.claim import ClaimedJob, EarlierAttempt
 from ..claim_table import ClaimTable
 from ..slots.job_in_hand import JobInHand, log_lost
@@ -90,14 +90,14 @@ class JobsInHand:
             return float("inf")
         return self._moved_at + STALE_SECONDS
 
-    def release_unstarted(self) -> list[Released]:
-        """Take back the jobs that no slot has begun, and return the outcomes that release them."""
+    def take_back_unstarted(self) -> list[JobInHand]:
+        """Take back the jobs that no slot has begun, and return those that have to be released."""
         self._moved_at = None
         unstarted = self._slots.take_back()
         for job in unstarted:
-            if job.is_lost:
+            if job.is_lost and job.row.lane is None:  # with a lane, the release frees its place
                 self.remove(job.claim)
-        return [Released(job.claim) for job in unstarted if not job.is_lost]
+        return [job for job in unstarted if job.claim in self._jobs]
 
     # ---- claims that are lost
 

@@ -36,7 +36,7 @@ class Looks:
 
     def __init__(self, queues: Queues, share: int = 1, left_out: Callable[[], Collection[int]] = tuple) -> None:
         self.floors = Floors(share)
-        self.lanes = Lanes(self.floors.clock)
+        self.lanes = Lanes(self.floors.clock, queues)
         self.pauses = LookPauses(share)
         self._reach = Reach(share)
         self._queues = self._served = queues
@@ -47,6 +47,7 @@ class Looks:
     def pass_over(self, paused: Collection[str]) -> None:
         """Find no jobs of the queues *paused*, and know nothing of them; of all others that are served find them."""
         self._queues = replace(self._served, excluded=(*self._served.excluded, *paused))
+        self.lanes.queues = self._queues
         self.floors.forget_queues(paused)
 
     def claimed(self, jobs: Sequence[ClaimedJob], wanted: int, took: float) -> None:
@@ -70,7 +71,7 @@ class Looks:
         )
         took = time.monotonic() - began
         floors.clock.set(seen.clock)
-        self.lanes.next_at = time.monotonic() + seen.called_at - seen.clock
+        self.lanes.learn(seen)
         walking_seconds = self._walking_seconds(connection, took)
         are_dear = is_dear(walking_seconds)
         forget_after = FORGET_DEAR_SECONDS if are_dear or self._reach.is_limited else FORGET_SECONDS

@@ -18,6 +18,7 @@ from ...compat import task_backends
 from ...conf import Options
 from ...exceptions import Interrupted, Interruption
 from ...outcomes import Claim, Released
+from ...statements.claim import ClaimedJob
 from .. import task_sessions
 from ..claim_table import ClaimTable
 from ..config import WorkerConfig
@@ -36,9 +37,10 @@ from .announcer import Announcer
 from .claimer import Claimer
 from .endings import Endings
 from .jobs_in_hand import JobsInHand
+from .limit_updater import LimitUpdater
 from .notifications import Notifications
 from .orders import Orders
-from .owner_names import OwnerNames
+from .owner_names import OwnerNames, worker_of
 from .pacing import Pacing
 from .reports import Reports
 from .retirement import Retirement
@@ -81,6 +83,7 @@ class ControlLoop:
         self._on_reconnect = on_reconnect
         self._session = Session(config.database, application_name, on_reconnect=self._reconnected)
         self._watchdog = Watchdog([self._session], each_turn=self._look_around)
+        self._limits = LimitUpdater(config, worker_of(owner), self._note_limits_updated)
         self._slots = Slots(
             config.concurrency,
             claim_table,
@@ -88,6 +91,7 @@ class ControlLoop:
             config.database,
             on_finish=self._note_finished,
             on_deadline=lambda: self._interrupter.wake(),
+            is_outdated=self._limits.is_outdated,
             max_connections=config.max_connections,
             reuses_connections=options.reuse_connections,
         )
@@ -127,6 +131,7 @@ class ControlLoop:
         self._stop_by: float | None = None  # the end of the grace period, once the child is told to stop
 
         self._has_to_look_up_pauses = True
+        self._are_limits_updated = False
         self._is_asleep = False  # a job that finishes rings the alarm
         self._is_gathering = False  # it sleeps to let endings gather
         self._has_interrupted = False  # what still ran at the end of the grace period
@@ -180,6 +185,10 @@ class ControlLoop:
         self._has_to_look_up_pauses = True
         self._alarm.ring()
 
+    def _note_limits_updated(self) -> None:
+        self._are_limits_updated = True
+        self._alarm.ring()
+
     def _show_stack(self, job_id: int) -> None:
         if self._stack_file is not None:
             self._stack_file.show(job_id, stack_of(job_id, self._slots.running()))
@@ -204,6 +213,8 @@ class ControlLoop:
     def turn(self) -> float:
         """Do what there is to do. Return the seconds to sleep afterwards."""
         pause = self._act()
+        if self._claimer.lanes.are_in_use and not self._is_stopping:
+            self._limits.scan_soon()
         self._claim_table.note(looped=time.monotonic())
         takes_jobs = not self._is_stopping and not self._retirement.retires
         self._reports.tell_rest(self._claimer.rests_since if takes_jobs else 0.0)
@@ -249,16 +260,28 @@ class ControlLoop:
             if not self._heed_pauses():
                 return self._seconds_to_sleep()
             now = time.monotonic()  # it may have had to connect
+        has_checks = self._heed_lanes()
         wanted = self._wanted(now)
         if self._settler.ready and self._claimer.is_checking:
             wanted = 0  # first the endings, which alone are one statement; the look can wait a turn
         if not wanted and self._may_gather():
             self._is_gathering = True
             return max(self._settler.since + GATHER_SECONDS - now, 0.0)
-        if not wanted and now < self._settler.next_at and not self._names.has_old:
+        if not wanted and now < self._settler.next_at and not self._names.has_old and not has_checks:
             self._claim_table.note(worked=now)  # nothing was asked of the database, so nothing has failed
             return self._seconds_to_sleep()
         return self._make_round(wanted)
+
+    def _heed_lanes(self) -> bool:
+        """Return whether checks are due. These do not wait for a free slot, because they may admit an urgent job."""
+        if self._is_stopping:
+            return False
+        if self._are_limits_updated:
+            self._are_limits_updated = False
+            self._claimer.ask_for_look()
+        if is_due := self._claimer.lanes.is_due():
+            self._claimer.call()
+        return is_due
 
     def _heed_pauses(self) -> bool:
         """Look up which queues are paused, and start no more of their jobs. Return whether the database answered."""
@@ -281,9 +304,14 @@ class ControlLoop:
 
     def _release_unstarted(self) -> bool:
         """Give back the jobs that no slot has begun. Return whether there were any."""
-        released = self._jobs.release_unstarted()
-        self._settler.add(released)
-        return bool(released)
+        jobs = self._jobs.take_back_unstarted()
+        self._release([job.row for job in jobs])
+        return bool(jobs)
+
+    def _release(self, jobs: Sequence[ClaimedJob]) -> None:
+        self._settler.add(Released(job.claim) for job in jobs)
+        if any(job.lane is not None for job in jobs):
+            self._claimer.lanes.call()
 
     def _make_round(self, wanted: int) -> float:
         """Write what has ended and claim up to *wanted* jobs. Return the seconds to sleep afterwards."""
@@ -309,7 +337,7 @@ class ControlLoop:
     def _start(self, done: Round) -> None:
         if self._is_stopping or time.monotonic() > done.lease_ends:
             # It was told to stop meanwhile, or the round took so long that other workers may have the jobs.
-            self._settler.add(Released(job.claim) for job in done.claimed)
+            self._release(done.claimed)
         else:
             self._jobs.start(done.claimed, done.earlier, done.lease_ends)
 
@@ -357,8 +385,9 @@ class ControlLoop:
             moments.append(self._retry_at)
         if self._stop_by is not None:
             moments.append(self._stop_by)
-        elif self._room():
-            moments.append(max(self._claimer.next_at, self._retry_at))
+        else:
+            claim_at = self._claimer.next_at if self._room() else float("inf")
+            moments.append(max(min(claim_at, self._claimer.lanes.next_at), self._retry_at))
         if self._names.has_old:
             moments.append(now + 1.0)
         return max(min(moments) - now, 0.0)
@@ -376,7 +405,8 @@ class ControlLoop:
             overdue_at = time.monotonic() - self._config.grace
             are_overdue = all(job.deadline < overdue_at for job in self._jobs)
             return (not self._settler and are_overdue) or self._has_outlasted_grace()
-        is_done = self._retirement.retires or (self._config.burst and self._claimer.is_drained)
+        is_updating = self._limits.is_busy or self._are_limits_updated
+        is_done = self._retirement.retires or (self._config.burst and self._claimer.is_drained and not is_updating)
         return not self._settler and (self._deadlock.is_found or (is_done and not self._jobs))
 
     def _has_outlasted_grace(self) -> bool:

@@ -71,7 +71,7 @@ class Rounds:
         settler, claimer, names = self._settler, self._claimer, self._names
         has_endings = settler.ready > 0
         lanes = claimer.lanes
-        looks_at_lanes = lanes.is_due()
+        looks_at_lanes = lanes.is_due(wanted)
         is_one_statement = (
             settler.is_one_statement
             and not (has_endings and wanted)
@@ -88,10 +88,10 @@ class Rounds:
                     lanes.begin(connection)
                 settlement = settler.write(connection)
                 if looks_at_lanes:
-                    admission = lanes.look(connection)
+                    admission = lanes.look(connection, wanted)
                     admitted = admission.jobs
                     claimer.admitted(admitted)
-                    claimer.refusals.add(admission.refused)
+                    claimer.refusals.add(admission.refused.items())
                 if wanted:
                     claimed = claimer.claim(connection, names, wanted)
                     earlier = claiming.earlier_attempts(connection, claimed)

@@ -24,7 +24,7 @@ is_async = cache(iscoroutinefunction)  # to find this out takes a tenth of the t
 def suits_series(job: JobInHand) -> bool:
     """Whether the task of *job* is async, and no code of the project has to run before it."""
     task = registry.found(job.row.task_path)
-    if task is None or not is_async(task.func):
+    if task is None or not is_async(task.func) or attempt.involves_lane(job.row, task):
         return False
     return not (job.is_lost or tracing.is_on() or is_heard(task_started, logging.INFO))
 

@@ -29,6 +29,7 @@ from ...backoff import Backoff
 from ...compat import Task
 from ...exceptions import Interruption
 from ...outcomes import ErrorRecord, Failed, Released, Succeeded
+from ...statements.claim import ClaimedJob
 from .. import task_sessions
 from ..claim_table import ClaimTable
 from ..connection_limit import borrower
@@ -50,6 +51,7 @@ class Slots:
 
     Jobs that have ended are added to `finished`, in no particular order. After each, *on_finish* is called in the
     slot's thread or the event loop. *on_deadline* is called when a task that has a timeout begins.
+    *is_outdated* is asked before a job with keys starts; see `attempt.Surroundings`.
     """
 
     count: int
@@ -58,6 +60,7 @@ class Slots:
     database: str
     on_finish: Callable[[], None]
     on_deadline: Callable[[], object] = lambda: None
+    is_outdated: Callable[[ClaimedJob, Task], bool] = lambda job, task: False
     max_connections: int | None = None
     reuses_connections: bool = True
     finished: deque[JobInHand] = field(default_factory=deque)
@@ -274,6 +277,9 @@ class _InSlot(attempt.Surroundings):
 
         self._atomic_database = self._slots.database
         return atomically(self._slots.database, self._job.claim, perform, before_settling=note)
+
+    def is_outdated(self, task: Task) -> bool:
+        return self._slots.is_outdated(self._job.row, task)
 
     def is_lost(self) -> bool:
         """Whether the claim is lost, or may be, because it could not be renewed for as long as a lease."""

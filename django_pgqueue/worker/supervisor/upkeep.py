@@ -34,10 +34,10 @@ from ..steady import SteadyThread
 from .dead_letters import DeadLetters
 from .deaths import DeadChild, DeadChildren, DeadWorkers
 from .figures_writer import FiguresWriter
+from .lane_repair import LaneRepair
 from .paused_queues import PausedQueues
 from .process import ChildProcess
 from .pruner import EffectPruner, Pruner
-from .reminder import Reminder
 from .renewals import Renewals
 from .scheduler import Scheduler
 from .upkeep_session import UpkeepSession
@@ -82,7 +82,6 @@ class Upkeep(SteadyThread):
         self._dead_children = DeadChildren(config, self.session, not_taken_back, self._note_failures)
         self._dead_workers = DeadWorkers(config, self.session, self._renewals, not_taken_back, self._note_failures)
         pruner = Pruner(config, self.session)
-        reminder = Reminder(self.session)
         self._refusals = (self._renewals.refusals, not_taken_back, pruner.refusals)
 
         self._renewing = Duty(self._renewals.renew)
@@ -97,7 +96,7 @@ class Upkeep(SteadyThread):
             self._dead_letters.tell,
             pruner.prune,
             EffectPruner(self.session).prune,
-            reminder.remind,
+            LaneRepair(name, self.session).repair,
             self.figures.append_due,
             self._scheduler.turn,  # the last, because it makes no pause while ticks are due
         )

@@ -3,6 +3,7 @@
 import json
 import os
 import time
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from ..record import record
@@ -74,5 +75,26 @@ BY_SHAPE = {
     "held": wait,
     "orm": read_and_save,
     "orm-async": read_and_save_async,
-    **({"in-order": noop.using(order_key="customer:7")} if hasattr(noop, "order_key") else {}),
 }
+
+if hasattr(noop, "order_key"):
+
+    @task(order_key="customer:{number}")
+    def noop_with_key(number):
+        record(number)
+
+    @task(order_key="customer:{number}")
+    def read_and_save_with_key(number):
+        work.read_and_save(number)
+
+    @task(max_running=4)
+    def noop_limited(number):
+        record(number)
+
+    BY_SHAPE |= {
+        "in-order": noop.using(order_key="customer:7"),
+        "keys": noop_with_key,
+        "orm-keys": read_and_save_with_key,
+        "limited": noop_limited,
+        "limited-later": noop_limited.using(run_after=datetime.now(UTC) + timedelta(days=30)),
+    }

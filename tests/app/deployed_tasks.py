@@ -1,0 +1,13 @@
+"""A task whose limits depend on the environment of its process, as if each worker had another release."""
+
+import json
+import os
+
+from django_pgqueue import task
+
+from .worker_tasks import mark_and_wait_for
+
+
+@task(**json.loads(os.environ.get("DEPLOYED_LIMITS", "{}")))
+def call_service(note, key):
+    mark_and_wait_for.func(note, key)

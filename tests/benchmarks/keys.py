@@ -1,0 +1,82 @@
+"""
+keys: what jobs with keys cost, however many others wait.
+
+`orm-keys` runs ORM tasks that each have an order key of their own, on four slots; `over_plain` is their rate over that
+of `orm-plain`, the same tasks without keys. The other variants count the rows of our tables that PostgreSQL reads for
+each no-op job, from the worker's start to its end: with few and many distinct keys, and for one key with
+`max_running=4` beside no future jobs and many. `over_least` compares each pair.
+"""
+
+import time
+from functools import partial
+from typing import Any
+
+from .bench import Case, Figures, Options, Stage
+from .drain import drain
+from .systems import System, Variant
+
+FLAGS = {"flags": ["--concurrency", "4"]}
+ORM_JOBS, FEW, MANY, DUE = 5_000, 10_000, 100_000, 2_000
+QUICK = 10
+PAIRS = {"many-keys": "few-keys", "many-future": "no-future"}
+
+SESSIONS_SQL = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+ROWS_SQL = """
+SELECT sum(idx_tup_fetch + seq_tup_read)::float8 FROM pg_stat_user_tables WHERE relname LIKE 'django_pgqueue%'
+"""
+
+
+def cases(options: Options) -> list[Case]:
+    part = QUICK if options.quick else 1
+    runs = {
+        "orm-plain": partial(_orm, "orm", ORM_JOBS // part),
+        "orm-keys": partial(_orm, "orm-keys", ORM_JOBS // part),
+        "few-keys": partial(_rows, "keys", FEW // part, 0),
+        "many-keys": partial(_rows, "keys", MANY // part, 0),
+        "no-future": partial(_rows, "limited", DUE // part, 0),
+        "many-future": partial(_rows, "limited", DUE // part, MANY // part),
+    }
+    return [
+        Case(system.name, name, partial(run, system))
+        for system in options.ours
+        for name, run in runs.items()
+        if options.wants(name)
+    ]
+
+
+def add_ratios(results: list[dict[str, Any]]) -> None:
+    found = {(result["system"], result["variant"]): result for result in results if "error" not in result}
+    for (system, variant), result in found.items():
+        if variant == "orm-keys" and (plain := found.get((system, "orm-plain"))):
+            result["over_plain"] = round(result["jobs_per_s"] / plain["jobs_per_s"], 3)
+        if least := found.get((system, PAIRS.get(variant))):
+            result["over_least"] = round(result["rows_per_job"] / least["rows_per_job"], 3)
+
+
+def _orm(shape: str, jobs: int, system: System) -> Figures:
+    figures = drain(Stage(system, Variant(1, {**FLAGS, "logging": "default"}, shape)), jobs, pause=0.05)
+    return {"jobs_per_s": figures["jobs_per_s"]}
+
+
+def _rows(shape: str, jobs: int, future: int, system: System) -> Figures:
+    stage = Stage(system, Variant(1, FLAGS, shape))
+    if future:
+        Stage(system, Variant(shape="limited-later"), stage.database).drive("bulk", future)
+    stage.drive("bulk", jobs)
+    stage.settle_down()
+    before = _rows_read(stage)
+    with stage.workers() as workers:
+        stage.wait_for(jobs, workers, pause=0.05)
+    moments = [moment for _, moment in stage.records.read()]
+    return {
+        "rows_per_job": (_rows_read(stage) - before) / jobs,
+        "jobs_per_s": jobs / (max(moments) - min(moments)) * 1e9,
+    }
+
+
+def _rows_read(stage: Stage) -> float:
+    """A session reports its counters when it ends."""
+    databases = stage.system.databases
+    while databases.value(stage.database, SESSIONS_SQL):
+        time.sleep(0.05)
+    return databases.value(stage.database, ROWS_SQL)

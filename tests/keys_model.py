@@ -1,0 +1,222 @@
+"""
+What the documentation promises about jobs with keys, in plain Python.
+
+It knows no admission: a job waits, and the model says whether it could start. Times are seconds.
+"""
+
+from dataclasses import dataclass, field, replace
+from itertools import count
+from typing import NamedTuple
+
+PERIODS = {"m": 60, "h": 3_600}
+LIVE = ("waiting", "held", "running")
+
+
+@dataclass
+class Job:
+    name: str  # of its task
+    version: int  # its argument
+    queue: str
+    priority: int
+    available: float
+    created: float
+    place: int
+    id: int | None = None
+    status: str = "waiting"
+    attempts: int = 0
+    lease: float = 0.0
+    claims: int = 0  # since it was enqueued or requeued, without releases of the first
+    is_forced: bool = False  # started anyway
+    has_turn: bool = False  # it waits for a retry, and its order waits for it
+    is_postponed: bool = False  # that retry waits for the rate
+    stops_order: bool = False
+    is_first: bool = False  # it had stopped its order
+    start: "Start | None" = None  # of its last claim
+
+
+class Start(NamedTuple):
+    lane: str
+    at: float
+    period: float
+    job_id: int
+
+
+class Kept(NamedTuple):
+    """The place of a job that was cancelled while it ran."""
+
+    lane: str
+    until: float
+    start: Start | None
+
+
+@dataclass
+class Model:
+    tasks: dict  # by name, as they are deployed
+    now: float
+    jobs: list[Job] = field(default_factory=list)
+    starts: list[Start] = field(default_factory=list)
+    kept: dict = field(default_factory=dict)  # by claim
+    deferred: dict[str, Job] = field(default_factory=dict)  # by the name of the task
+    overridden: set[str] = field(default_factory=set)  # lanes in which a job was started anyway
+    places: count = field(default_factory=count)
+
+    def having(self, *statuses):
+        return [job for job in self.jobs if job.status in statuses]
+
+    def lane(self, job):
+        task = self.tasks[job.name]
+        if task.order_key:
+            return f"order:{task.order_key}"
+        return job.name if task.max_running or task.rate_limit else None
+
+    def is_ordered(self, job):
+        return bool(self.tasks[job.name].order_key)
+
+    def rate(self, job):
+        starts, _, period = (self.tasks[job.name].rate_limit or "").partition("/")
+        return (int(starts), PERIODS[period]) if starts else (float("inf"), 0)
+
+    def siblings(self, job, *statuses):
+        return [other for other in self.having(*statuses) if self.lane(job) and self.lane(other) == self.lane(job)]
+
+    # ---- which jobs could start
+
+    def window_ends(self, job):
+        """When the starts that count for the rate of *job* stop counting, the latest first."""
+        _, period = self.rate(job)
+        ends = [start.at + min(start.period, period) for start in self.starts if start.lane == self.lane(job)]
+        return sorted((end for end in ends if end > self.now), reverse=True)
+
+    def room(self, job, *, is_strict, since_lease=float("-inf")):
+        """
+        How many jobs like *job* could start.
+
+        A job that was started anyway takes a place, but not from one that was promised it. So it counts only if the
+        answer *is_strict*: that many must be able to start, and no more than the other answer may.
+        """
+        taken = [job for job in self.siblings(job, "running") if job.lease >= since_lease]
+        taken += [other for other in self.siblings(job, "waiting") if other.has_turn]
+        forced = [other for other in self.siblings(job, "waiting") if other.is_forced and not other.has_turn]
+        kept = [each for each in self.kept.values() if each.lane == self.lane(job) and each.until > self.now]
+        stopping = [other for other in self.siblings(job, "failed", "held") if other.stops_order]
+        limit = 1 if self.is_ordered(job) else self.tasks[job.name].max_running or float("inf")
+        if not is_strict and self.lane(job) in self.overridden:
+            return limit
+        unstarted = len(forced) if is_strict else 0
+        by_rate = self.rate(job)[0] - len(self.window_ends(job))
+        return max(min(limit - len(taken) - len(kept) - len(stopping), by_rate) - unstarted, 0)
+
+    def line(self, job):
+        """The waiting jobs that compete with *job*, the first first."""
+        jobs = [other for other in self.siblings(job, "waiting") if not other.is_forced and not other.has_turn]
+        if not self.is_ordered(job):
+            jobs = [other for other in jobs if other.queue == job.queue and other.available <= self.now]
+            return sorted(jobs, key=lambda other: -other.priority)
+        jobs = [other for other in jobs if other.available <= self.now or self.tasks[other.name].delay]
+        return sorted(jobs, key=lambda other: (not other.is_first, -other.priority, other.place))
+
+    def could_start(self, job, *, is_strict, **options):
+        """Whether *job* is among those that could start now, if only its queue were served."""
+        if job.status != "waiting" or job.available > self.now:
+            return False
+        if self.lane(job) is None or job.is_forced or job.has_turn:
+            return True
+        line, room = self.line(job), self.room(job, is_strict=is_strict, **options)
+        if not self.is_ordered(job):
+            ahead = line.index(job) if is_strict else sum(other.priority > job.priority for other in line)
+            return ahead < room
+        # A job that had started before it was held is not overtaken once it is next.
+        if is_strict:
+            return room > 0 and line[0] is job and not any(other.claims for other in line[1:])
+        return room > 0 and (line[0] is job or job.claims > 0)
+
+    def forget_overrides(self):
+        """Once a lane is quiet, it no longer matters that one of its jobs was started anyway."""
+        busy = [job for job in self.jobs if job.status == "running" or job.is_forced or job.has_turn]
+        busy += [job for job in self.having("waiting") if self.window_ends(job)]
+        kept = [each.lane for each in self.kept.values() if each.until > self.now]
+        self.overridden &= {*map(self.lane, busy), *kept, *(self.lane(job) for job in self.jobs if job.stops_order)}
+
+    # ---- what happens
+
+    def enqueue(self, name, version, queue, priority, delay):
+        """Return the job that has the call or holds its key, and whether it is new."""
+        task = self.tasks[name]
+        call = Job(name, version, queue, priority, self.now + (task.delay or delay), self.now, next(self.places))
+        holder = self.holder(name)
+        if holder is None:
+            self.jobs.append(call)
+            return call, True
+        if task.if_exists in ("replace", "debounce"):
+            earlier = self.deferred.pop(name, None)
+            if holder.claims:
+                self.deferred[name] = replace(call, created=(earlier or call).created)
+            else:
+                self._replace(holder, call)
+        return holder, False
+
+    def holder(self, name):
+        return next((job for job in self.having(*LIVE) if job.name == name and self.tasks[name].job_key), None)
+
+    def _replace(self, job, call):
+        job.version, job.queue, job.priority, job.place = call.version, call.queue, call.priority, call.place
+        job.available = min(call.available, job.created + (self.tasks[job.name].max_delay or float("inf")))
+        job.is_forced = job.is_first = job.has_turn = job.is_postponed = False
+
+    def start(self, job, lease):
+        job.status, job.lease, job.has_turn, job.is_postponed = "running", self.now + lease, False, False
+        job.attempts += 1
+        job.claims += 1
+        _, period = self.rate(job)
+        job.start = Start(self.lane(job), self.now, period, job.id) if period else None
+        self.starts += filter(None, [job.start])
+
+    def refund(self, start):
+        if start in self.starts:
+            self.starts.remove(start)
+
+    def run_again(self, job, delay=0.0, *, is_released=False):
+        job.status, job.available = "waiting", self.now + delay
+        job.is_forced &= is_released or self.is_ordered(job)
+        job.has_turn = self.is_ordered(job) and (job.claims > 0 or job.is_forced)
+        self.postpone(job)
+
+    def postpone(self, job):
+        """A job that has the turn of its order is due only when the rate allows."""
+        ends, (rate, _) = self.window_ends(job), self.rate(job)
+        if job.has_turn and len(ends) >= rate and ends[rate - 1] > job.available:
+            job.available, job.is_postponed = ends[rate - 1], True
+
+    def leave(self, job, status, *, stops_order=False):
+        """Let *job* become held, or finish."""
+        job.status, job.stops_order = status, stops_order and self.tasks[job.name].on_failure == "wait"
+        job.is_forced = job.is_first = job.has_turn = job.is_postponed = False
+        if status != "held" and self.holder(job.name) is None and (call := self.deferred.pop(job.name, None)):
+            call.available = min(call.available, call.created + (self.tasks[job.name].max_delay or float("inf")))
+            self.jobs.append(call)
+
+    def come_back(self, job):
+        """Unhold or requeue *job*."""
+        if job.status != "held":
+            job.attempts, job.claims, job.available = 0, 0, self.now
+        job.status, job.is_first, job.stops_order = "waiting", job.stops_order, False
+
+    def requeue(self, jobs):
+        by_key = {}
+        for job in sorted(jobs, key=lambda job: job.id):
+            task = self.tasks[job.name]
+            key = job.name if task.job_key else job.id
+            if self.holder(job.name) is None and (key not in by_key or task.if_exists in ("replace", "debounce")):
+                by_key[key] = job
+        for job in by_key.values():
+            self.come_back(job)
+
+    def deploy(self, name, task):
+        has_changed = (task.max_running, task.rate_limit) != (self.tasks[name].max_running, self.tasks[name].rate_limit)
+        self.tasks[name] = task
+        for job in self.having(*LIVE):
+            if job.name == name and has_changed:
+                job.is_forced &= self.lane(job) is not None
+                if job.is_postponed:
+                    job.available, job.is_postponed = self.now, False
+                self.postpone(job)
