@@ -177,14 +177,14 @@ class Model:
 
     def run_again(self, job, delay=0.0, *, is_released=False):
         job.status, job.available = "waiting", self.now + delay
-        job.is_forced &= is_released or self.is_ordered(job)
-        job.has_turn = self.is_ordered(job) and (job.claims > 0 or job.is_forced)
+        job.is_forced &= is_released
+        job.has_turn = self.is_ordered(job) and job.claims > 0
         self.postpone(job)
 
     def postpone(self, job):
         """A job that has the turn of its order is due only when the rate allows."""
         ends, (rate, _) = self.window_ends(job), self.rate(job)
-        if job.has_turn and len(ends) >= rate and ends[rate - 1] > job.available:
+        if job.has_turn and not job.is_forced and len(ends) >= rate and ends[rate - 1] > job.available:
             job.available, job.is_postponed = ends[rate - 1], True
 
     def leave(self, job, status, *, stops_order=False):

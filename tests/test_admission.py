@@ -171,6 +171,17 @@ def test_a_job_that_was_started_anyway_is_not_blocked_again():
     assert claim_one().id == forced
 
 
+def test_a_job_that_was_started_anyway_does_not_wait_for_the_rate_of_its_order():
+    _, forced = enqueue_in([DAILY._replace(name="order:daily", limit=None)] * 2)
+    run_next()
+    Job.objects.filter(pk=forced).start_anyway()
+
+    Job.objects.filter(pk=forced).update(lane_seconds=3_600)  # a deploy
+    end(claim_one().claim, Released)
+
+    assert claim_one().id == forced
+
+
 def test_a_locked_job_does_not_hold_up_its_limit():
     locked, _, third, fourth = enqueue_in([TWO] * 4)
     with second_connection() as other:

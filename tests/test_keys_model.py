@@ -116,6 +116,7 @@ class KeysMachine(RuleBasedStateMachine):
         self.claimed = {}  # the last claim of each job, by id
         self.pauses = set()  # (queue, by)
         self.versions = 0
+        self.dumped_at = BEGINNING
         deploy(TASKS)
         self.empty_tables()
         self.wait(0)
@@ -346,8 +347,10 @@ class KeysMachine(RuleBasedStateMachine):
     def update_limits(self):
         update_limits(ALIAS, list(self.jobs.values_list("pk", flat=True)))
 
+    @precondition(lambda self: self.model.now > self.dumped_at + 15 * TICK)  # it takes as long as ten other steps
     @rule()
     def dump_and_load(self):
+        self.dumped_at = self.model.now
         [(sequence,)] = sql(self.connection, "SELECT nextval('django_pgqueue_job_id_seq')")
         call_command("dumpdata", "django_pgqueue", database=ALIAS, output="dump.json", verbosity=0)
         self.empty_tables()

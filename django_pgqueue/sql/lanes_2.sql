@@ -78,7 +78,13 @@ BEGIN
     -- 2. What it becomes.
     IF NEW.lane IS NULL THEN
         NULL;
+    ELSIF NEW.status = 'pending' AND NEW.admission = 'forced' AND (
+              before = 'pending' AND NEW.lane_limit IS NULL
+              OR before = 'running' AND NEW.attempts < OLD.attempts AND NEW.claim_version > OLD.claim_version
+          ) THEN
+        NULL;  -- its order got another rate, or its claim was released: start_anyway() applies until it starts
     ELSIF NEW.status = 'pending' AND before IN ('pending', 'running') AND NEW.lane_limit IS NULL THEN
+        UPDATE django_pgqueue_job SET admission = NULL WHERE id = NEW.id AND NEW.admission = 'forced';
         -- In an order, a job that will run again stays admitted. Nothing else would make it wait for the rate.
         UPDATE django_pgqueue_job
            SET available_at = start.ends_at
@@ -91,9 +97,6 @@ BEGIN
              LIMIT 1
           ) AS start
          WHERE id = NEW.id AND start.ends_at > NEW.available_at;
-    ELSIF NEW.status = 'pending' AND before = 'running' AND NEW.admission = 'forced'
-          AND NEW.attempts < OLD.attempts AND NEW.claim_version > OLD.claim_version THEN
-        NULL;  -- released: start_anyway() still applies
     ELSIF NEW.status = 'pending' AND before NOT IN ('pending', 'blocked') THEN
         -- Retried, released, requeued or unheld: it needs to be admitted again. This trigger fires once more.
         UPDATE django_pgqueue_job
