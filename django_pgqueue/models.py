@@ -83,7 +83,7 @@ class Job(models.Model):
     lane_state = models.CharField(_("state in the lane"), max_length=16, null=True, blank=True)  # noqa: DJ001
     # Its place in an order instead of its id, if a later call has replaced it. From the sequence of ids.
     lane_place = models.BigIntegerField(_("place in the lane"), null=True, blank=True)
-    # How it left the line: "express" after waiting for other jobs, or "forced" by start_anyway().
+    # "express" after waiting for other jobs, "forced" by start_anyway(), or "none" if it got its lane while running.
     admission = models.CharField(_("admission"), max_length=16, null=True, blank=True)  # noqa: DJ001
     if_exists = models.CharField(_("if the key exists"), max_length=16, null=True, blank=True)  # noqa: DJ001
     job_key = models.CharField(_("job key"), max_length=MAX_JOB_KEY_LENGTH, null=True, blank=True)  # noqa: DJ001 (most have none)

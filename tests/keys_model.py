@@ -130,6 +130,12 @@ class Model:
             return room > 0 and line[0] is job and not any(other.claims for other in line[1:])
         return room > 0 and (line[0] is job or job.claims > 0)
 
+    def wait(self, seconds):
+        self.now += seconds
+        for job in self.having("waiting"):
+            job.has_turn &= job.claims > 0 or job.available > self.now  # a released job can be overtaken once it is due
+            job.is_postponed &= job.has_turn
+
     def forget_overrides(self):
         """Once a lane is quiet, it no longer matters that one of its jobs was started anyway."""
         busy = [job for job in self.jobs if job.status == "running" or job.is_forced or job.has_turn]
@@ -178,7 +184,7 @@ class Model:
     def run_again(self, job, delay=0.0, *, is_released=False):
         job.status, job.available = "waiting", self.now + delay
         job.is_forced &= is_released
-        job.has_turn = self.is_ordered(job) and job.claims > 0
+        job.has_turn = self.is_ordered(job)
         self.postpone(job)
 
     def postpone(self, job):

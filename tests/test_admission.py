@@ -182,6 +182,15 @@ def test_a_job_that_was_started_anyway_does_not_wait_for_the_rate_of_its_order()
     assert claim_one().id == forced
 
 
+def test_a_job_that_was_released_with_a_delay_keeps_its_place_in_an_order():
+    enqueue_in([ORDER] * 2)
+    end(claim_one().claim, Released, 3_600.0)
+
+    enqueue(lane=ORDER, priority=100)
+
+    assert admit() == []
+
+
 def test_a_locked_job_does_not_hold_up_its_limit():
     locked, _, third, fourth = enqueue_in([TWO] * 4)
     with second_connection() as other:

@@ -59,6 +59,19 @@ def test_a_lower_limit_applies_even_to_admitted_jobs(start_worker, before):
     assert set(Job.objects.values_list("attempts", flat=True)) == {1}
 
 
+def test_a_new_order_applies_even_to_jobs_that_are_claimed_together(start_worker):
+    ids = backlog(6)
+
+    with barrier(GATE):
+        start_worker("--concurrency", "4", **limits(order_key="{note}"))
+        wait_for_mark("old")
+        wait_until(lambda: statuses() == ["blocked"] * 5 + ["running"], "the others to be blocked")
+
+        assert Mark.objects.count() == 1
+    wait_until(lambda: statuses() == ["done"] * 6, "all to be done")
+    assert list(Job.objects.order_by("finished_at").values_list("pk", flat=True)) == ids
+
+
 def test_a_higher_limit_applies_at_once(start_worker):
     backlog(6, max_running=1)
 

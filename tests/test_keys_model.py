@@ -126,7 +126,7 @@ class KeysMachine(RuleBasedStateMachine):
         sql(self.connection, f"TRUNCATE {', '.join(tables)}")
 
     def wait(self, seconds):
-        self.model.now += seconds
+        self.model.wait(seconds)
         sql(self.connection, "UPDATE clock SET seconds = %s", [self.model.now])
 
     def pick(self, number, *statuses):
@@ -232,11 +232,11 @@ class KeysMachine(RuleBasedStateMachine):
                 outcome = Held(claim, "unknown effect")
                 model.leave(job, "held", stops_order=True)
             case "release":
-                outcome = Released(claim)
-                model.run_again(job, is_released=True)
+                outcome = Released(claim, delay)
+                model.run_again(job, delay, is_released=True)
             case "outage":
-                outcome = replace(after_error(row, Unavailable(), None, None, list), claim=claim, delay_seconds=0)
-                model.run_again(job, is_released=True)
+                outcome = replace(after_error(row, Unavailable(), None, None, list), claim=claim, delay_seconds=delay)
+                model.run_again(job, delay, is_released=True)
                 outages.report(self.connection, "default", job.queue, "unavailable")
                 self.pauses.add((job.queue, paused_queues.BY_OUTAGE))
 

@@ -83,7 +83,8 @@ BEGIN
               OR before = 'running' AND NEW.attempts < OLD.attempts AND NEW.claim_version > OLD.claim_version
           ) THEN
         NULL;  -- its order got another rate, or its claim was released: start_anyway() applies until it starts
-    ELSIF NEW.status = 'pending' AND before IN ('pending', 'running') AND NEW.lane_limit IS NULL THEN
+    ELSIF NEW.status = 'pending' AND before IN ('pending', 'running') AND NEW.lane_limit IS NULL
+          AND NEW.admission IS DISTINCT FROM 'none' THEN
         UPDATE django_pgqueue_job SET admission = NULL WHERE id = NEW.id AND NEW.admission = 'forced';
         -- In an order, a job that will run again stays admitted. Nothing else would make it wait for the rate.
         UPDATE django_pgqueue_job

@@ -97,9 +97,10 @@ SELECT name, 'scheduled' = ANY(states),
               FROM unnest(ARRAY['pending', 'running']) AS state
              CROSS JOIN LATERAL (
                     SELECT {_CANDIDATE},
-                           -- A job of an order that waits for a retry keeps its place.
+                           -- A job of an order that waits to be claimed again keeps its place.
                            state = 'pending' AND admission IS DISTINCT FROM 'forced'
-                               AND (lane_limit IS NOT NULL OR started_at IS NULL) AS is_revocable
+                               AND (lane_limit IS NOT NULL OR started_at IS NULL AND available_at <= now)
+                               AS is_revocable
                       FROM django_pgqueue_job
                      WHERE lane = name
                        AND status = state

@@ -121,7 +121,7 @@ UPDATE django_pgqueue_job
            AND lane COLLATE "C" = ANY(%(lanes)s::text[])
            AND status COLLATE "C" = 'pending'
            AND admission IS DISTINCT FROM 'forced'
-           AND (lane_limit IS NOT NULL OR started_at IS NULL)
+           AND (lane_limit IS NOT NULL OR started_at IS NULL AND available_at <= clock_timestamp())
            FOR NO KEY UPDATE SKIP LOCKED
        ))
 RETURNING id

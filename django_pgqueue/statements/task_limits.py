@@ -73,6 +73,10 @@ SELECT id
  ORDER BY id
 """
 
+RUNNING_SQL = """
+SELECT id FROM django_pgqueue_job WHERE status = 'running' AND task_path = ANY(%(task_paths)s::text[])
+"""
+
 READ_SQL = f"""
 SELECT {_COLUMNS} FROM django_pgqueue_job WHERE id = ANY(%(ids)s::bigint[]) AND finished_at IS NULL
 """
@@ -87,7 +91,9 @@ WITH updated AS (
                       CASE WHEN new.lane IS NULL THEN NULL
                            WHEN changed.status = job.status THEN lane_state
                            WHEN available_at > clock_timestamp() THEN 'scheduled' END,
-                      CASE WHEN changed.status = job.status AND new.lane IS NOT NULL THEN admission END,
+                      CASE WHEN changed.status <> job.status OR new.lane IS NULL THEN NULL
+                           WHEN new.lane = job.lane OR admission = 'forced' THEN admission
+                           WHEN job.status = 'running' THEN 'none' END,
                       CASE WHEN job.status = 'blocked' AND new.lane IS NULL
                            THEN GREATEST(available_at, clock_timestamp())
                            WHEN is_retry AND EXISTS (
@@ -100,7 +106,7 @@ WITH updated AS (
                           AS new(lane text, lane_limit smallint, lane_rate int, lane_seconds float8, lane_waits bool),
                       LATERAL (
                           SELECT job.status = 'pending' AND new.lane = job.lane AND new.lane_limit IS NULL
-                                 AND started_at IS NOT NULL AS is_retry
+                                 AND (started_at IS NOT NULL OR available_at > clock_timestamp()) AS is_retry
                       ) AS kind,
                       LATERAL (
                           SELECT CASE WHEN job.status NOT IN ('pending', 'blocked') THEN job.status
@@ -151,6 +157,11 @@ def alike(connection: Connection, job: LiveJob) -> list[int]:
     """Return the ids of the live jobs that have the task and the limits of *job*."""
     parameters = {"task_path": job.task_path, **Keys(lane=job.lane).columns}
     return [job_id for (job_id,) in fetch(connection, ALIKE_SQL, parameters)]
+
+
+def running(connection: Connection, jobs: Sequence[LiveJob]) -> list[int]:
+    """Return the ids of the running jobs that have the task of one of *jobs*."""
+    return [job_id for (job_id,) in fetch(connection, RUNNING_SQL, {"task_paths": [job.task_path for job in jobs]})]
 
 
 def read(connection: Connection, ids: Sequence[int]) -> list[LiveJob]:

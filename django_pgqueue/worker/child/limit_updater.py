@@ -133,7 +133,9 @@ class LimitUpdater:
             self._newer = [*map(Queues.of, task_limits.newer_workers(connection, self._config.backend, self._name))]
         self._asked_at = time.monotonic()
         if jobs := [job for job, _ in requests if self._decides(job)]:
-            self._update(session, [job.id for job in jobs])
+            with session.single() as connection:  # all at once, or a later job could be the first in a new order
+                ids = task_limits.running(connection, jobs)
+            self._update(session, ids)
         for _, is_done in requests:
             is_done.set()
         return jobs
