@@ -21,7 +21,7 @@ from .compat import Task, TaskResult, task_backends
 from .outcomes import Claim, Succeeded
 from .statements.claim import ClaimedJob, earlier_attempts
 from .statements.lanes import skip_waits
-from .statements.sweep import sweep
+from .statements.sweep import waiting_queues
 from .worker.slots.atomic import atomically
 from .worker.task_connections import is_in_transaction, leave_clean, refuse_open_transactions
 
@@ -95,10 +95,10 @@ def _names(queue_names: Sequence[str] | None, backend: PgQueueBackend) -> Sequen
     """
     Return the queues to run, or ``None`` for all.
 
-    Unless they are named, these are all queues with due jobs, but for those that belong to other backends.
+    Unless they are named, these are all queues with waiting jobs, but for those that belong to other backends.
     """
     if queue_names is None and (foreign := backend.foreign_queues()):
-        return sorted({band.queue_name for band in sweep(connections[backend.database])} - foreign)
+        return sorted(waiting_queues(connections[backend.database]) - foreign)
     return queue_names
 
 

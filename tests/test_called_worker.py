@@ -52,6 +52,13 @@ class WorkerInTestsMixin:
 
         assert list(Job.objects.values_list("status", flat=True)) == ["done"] * 3
 
+    def test_jobs_with_keys_run(self):
+        tasks.add.using(order_key="k").enqueue_many([[1, 2]] * 3)
+
+        run_burst()
+
+        assert list(Job.objects.values_list("status", flat=True)) == ["done"] * 3
+
 
 class TestInTestCase(WorkerInTestsMixin, TestCase):
     pass

@@ -195,6 +195,12 @@ def sweep(connection: Connection, queue_names: Sequence[str] | None = None) -> l
     return sweep_parts(connection, (), queue_names).bands
 
 
+def waiting_queues(connection: Connection) -> set[str]:
+    """Return the queues with a pending or blocked job. For tests: it reads all these jobs."""
+    query = "SELECT DISTINCT queue_name FROM django_pgqueue_job WHERE status IN ('pending', 'blocked')"
+    return {name for (name,) in fetch(connection, query, {})}
+
+
 def sweep_parts(
     connection: Connection,
     known: Sequence[Part],

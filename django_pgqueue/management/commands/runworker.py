@@ -11,7 +11,7 @@ from django.db import connections
 from ...backend import PgQueueBackend
 from ...backoff import constant_of
 from ...conf import has_settings_module
-from ...statements.sweep import sweep
+from ...statements.sweep import waiting_queues
 from ...testing import run_jobs
 from ...worker.config import Queues, WorkerConfig
 from ...worker.logs import configure_logging
@@ -155,8 +155,7 @@ def _run_in_this_process(config: WorkerConfig) -> None:
         )
     ran: list[Any] = [None]
     while ran:
-        bands = sweep(connections[config.database], config.queues.to_sweep)
-        names = {band.queue_name for band in bands if config.queues.serves(band.queue_name)}
+        names = filter(config.queues.serves, waiting_queues(connections[config.database]))
         ran = run_jobs(queue_names=sorted(names), backend=config.backend)
 
 
