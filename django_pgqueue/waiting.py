@@ -1,4 +1,4 @@
-"""What a blocked job waits for, in sentences: for its page in the admin, and for ``pgqueue show``."""
+"""What a job waits for, in sentences: for its page in the admin, and for ``pgqueue show``."""
 
 from datetime import timedelta
 from typing import Any, NamedTuple
@@ -8,7 +8,7 @@ from django.utils import timezone
 from django.utils.timesince import timesince
 from django.utils.translation import gettext, ngettext
 
-from .models import Job
+from .models import DeferredCall, Job
 from .statements import waiting
 from .states import Status
 
@@ -28,6 +28,8 @@ def what_keeps(job: Job) -> Sentence | None:
     if job.status != Status.BLOCKED or job.lane is None:
         return None
     key = job.lane.partition(":")[2]
+    if (due_in := (job.available_at - timezone.now()).total_seconds()) > 0:
+        return Sentence(gettext("Is due in {time}."), {"time": _length(due_in)})
     connection = connections[job._state.db or "default"]
     holder = waiting.holder_of(connection, job.lane)
     if holder is not None and holder.status == Status.FAILED:
@@ -38,24 +40,43 @@ def what_keeps(job: Job) -> Sentence | None:
         return Sentence(text, {"job": holder.id, "key": key})
     if holder is not None and holder.holders >= (job.lane_limit or 1):
         return _behind(holder, key)
+    room = (job.lane_limit or 1) - (holder.holders if holder else 0)
     if job.lane_rate is not None:
         starts, seconds = waiting.starts_in(connection, job.lane, job.lane_seconds)
         if seconds is not None and starts >= job.lane_rate:
             text = gettext("Waits for the rate limit of “{key}”: the next job may start in {time}.")
             return Sentence(text, {"key": key, "time": _length(seconds)})
+        room = min(room, job.lane_rate - starts)
+    if _count_ahead(job) < min(room, waiting.COUNTED_JOBS):
+        return Sentence(gettext("Waits only for a worker: “{key}” has room for it."), {"key": key})
     return Sentence(gettext("Waits for its turn in “{key}”."), {"key": key})
 
 
 def line_before(job: Job) -> Sentence | None:
     """Say how many jobs stand in line before *job*, ``None`` if there are none."""
-    if job.status != Status.BLOCKED or job.lane is None or job.lane_state == "first":
+    if job.status != Status.BLOCKED:
         return None
-    connection = connections[job._state.db or "default"]
-    count = waiting.count_ahead(connection, job.lane, job.priority, job.lane_place or job.pk)
+    count = _count_ahead(job)
     if count == waiting.COUNTED_JOBS:
         return Sentence(gettext("At least {count} jobs are in line before it."), {"count": count})
     text = ngettext("{count} job is in line before it.", "{count} jobs are in line before it.", count)
     return Sentence(text, {"count": count}) if count else None
+
+
+def deferred_call(job: Job) -> Sentence | None:
+    """Say so if a call is deferred until *job* ends."""
+    calls = DeferredCall.objects.using(job._state.db).filter(task_path=job.task_path, job_key=job.job_key)
+    if job.job_key is None or job.finished_at is not None or not calls.exists():
+        return None
+    return Sentence(gettext("A later call becomes a new job when this one ends or is cancelled."), {})
+
+
+def _count_ahead(job: Job) -> int:
+    if job.lane is None or job.lane_state == "first":
+        return 0
+    return waiting.count_ahead(
+        connections[job._state.db or "default"], job.lane, job.priority, job.lane_place or job.pk
+    )
 
 
 def _behind(holder: waiting.Holder, key: str) -> Sentence:

@@ -181,6 +181,7 @@ def test_an_ordinary_role_may_ask_and_sees_less():
     enqueue()
     here("CREATE ROLE plain")
     here("GRANT SELECT ON ALL TABLES IN SCHEMA public TO plain")
+    here("REVOKE SELECT ON django_migrations FROM plain")
     try:
         here("SET ROLE plain")
         found = findings()

@@ -470,9 +470,10 @@ def test_what_a_job_waits_for_is_read_off_the_index_of_its_lane(lines):
     place = {"lane": "order:3", "priority": 0, "id": 2**62, "limit": waiting.COUNTED_JOBS}
     check(lines, waiting.AHEAD_SQL, place, job=[LANE], buffers=700)
     standing = {"longer_than": 3_600.0, "lanes": 5, "limit": 5}
+    allowed = {LANE, PRIMARY_KEY, "pgqueue_job_key"}
     for statement, parameters in ((waiting.HOLDER_SQL, {"lane": "order:3"}), (waiting.STANDING_SQL, standing)):
         for plan in lines.plans(statement, parameters):
-            assert {index for _, index in plan.scans_of("django_pgqueue_job")} <= {LANE, PRIMARY_KEY}, plan
+            assert {index for _, index in plan.scans_of("django_pgqueue_job")} <= allowed, plan
 
 
 def test_calls_are_taken_off_their_indexes(lines):

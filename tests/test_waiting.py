@@ -1,9 +1,11 @@
 """Blocked jobs as people meet them: what they wait for, which lanes stand still, and how to start one anyway."""
 
 import re
+from datetime import timedelta
 
 import pytest
 from django.core.management import call_command
+from django.utils import timezone
 
 from django_pgqueue.keys import Lane
 from django_pgqueue.models import Job, LaneCall
@@ -84,6 +86,30 @@ def test_a_job_waits_for_a_rate():
     assert re.fullmatch(
         r"Waits for the rate limit of “webhooks”: the next job may start in (1\xa0minute|\d+ seconds).", told(ids[-1])
     )
+
+
+def test_a_job_says_if_it_waits_only_for_a_worker_or_for_its_time():
+    ids = [enqueue(lane=TWO) for _ in range(4)]
+    Job.objects.filter(pk=ids[3]).update(available_at=timezone.now() + timedelta(minutes=90))
+
+    assert [told(job_id) for job_id in ids[1:]] == [
+        "Waits only for a worker: “account:7” has room for it.",
+        "Waits for its turn in “account:7”.",
+        "Is due in 1\xa0hour.",
+    ]
+
+
+def test_the_page_and_the_shell_mention_a_deferred_call(admin, capsys):
+    job_id = enqueue(job_key="k", if_exists="replace")
+    claim_one()
+    page = f"/admin/django_pgqueue/job/{job_id}/change/"
+    assert "A later call" not in admin.get(page).text
+
+    enqueue(job_key="k", if_exists="replace")
+
+    call_command("pgqueue", "show", job_id)
+    assert "A later call becomes a new job" in capsys.readouterr().out
+    assert "A later call becomes a new job" in admin.get(page).text
 
 
 def test_texts_of_users_stay_texts(admin):
@@ -169,6 +195,14 @@ def test_health_names_a_dead_letter_that_others_wait_for():
     assert "until somebody requeues or discards job" in said
     assert "Nothing starts either in 'order:customer:8'." in said
     assert "manage.py pgqueue requeue" in said
+
+
+def test_health_does_not_suggest_requeueing_a_dead_letter_whose_job_key_is_held():
+    enqueue(lane=ORDER._replace(waits=True), job_key="k")
+    end(claim_one().claim, Failed, ERROR)
+    newer = enqueue(lane=ORDER._replace(waits=True), job_key="k")
+
+    assert f"Job {newer} has its job key now, so it cannot be requeued. Discard it" in stand_still()
 
 
 def test_the_page_and_health_name_a_job_that_is_held_for_an_effect():

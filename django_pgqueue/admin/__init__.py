@@ -42,6 +42,7 @@ from ..models import Job, Worker
 from ..problems.problem import span
 from ..problems.question import SILENT_AFTER_SECONDS
 from ..states import MOMENTS, Status
+from ..waiting import deferred_call
 from ..worker.child.owner_names import worker_of
 from . import dead_letters, effects, frames, page, paused_queues, schedules, waiting  # noqa: F401 (registers pages)
 from .filters import ErrorFilter, FingerprintFilter, QueueFilter, StatusFilter, TaskFilter, TimeFilter
@@ -85,6 +86,7 @@ class JobAdmin(VerbsAdmin):
                     ("status_label", "attempts_used", "claimed_by"),
                     "waits_for",
                     ("task_path", "job_key", "lane"),
+                    "deferred_call",
                     ("queue_name", "priority", "backend"),
                     "last_error",
                 )
@@ -92,7 +94,15 @@ class JobAdmin(VerbsAdmin):
         ),
         (_("Arguments and result"), {"fields": ("shown_args", "shown_kwargs", "shown_return_value")}),
     )
-    readonly_fields = ("status_label", "waits_for", "attempts_used", "shown_args", "shown_kwargs", "shown_return_value")
+    readonly_fields = (
+        "status_label",
+        "waits_for",
+        "deferred_call",
+        "attempts_used",
+        "shown_args",
+        "shown_kwargs",
+        "shown_return_value",
+    )
 
     class Media:
         css = {"all": ("django_pgqueue/admin.css",)}
@@ -224,12 +234,14 @@ class JobAdmin(VerbsAdmin):
         return super().render_change_form(request, context, add, change, form_url, obj)
 
     def get_fieldsets(self, request: HttpRequest, obj: Any = None) -> Any:
-        """Leave out what a job waits for unless it is blocked."""
+        """Leave out what a job waits for unless it is blocked, and its deferred call unless it has one."""
         fieldsets = super().get_fieldsets(request, obj)
-        if obj is not None and obj.status == Status.BLOCKED:
-            return fieldsets
+        shown: dict[Any, Any] = {
+            "waits_for": obj and obj.status == Status.BLOCKED,
+            "deferred_call": obj and deferred_call(obj),
+        }
         return [
-            (title, {**options, "fields": tuple(name for name in options["fields"] if name != "waits_for")})
+            (title, {**options, "fields": tuple(name for name in options["fields"] if shown.get(name, True))})
             for title, options in fieldsets
         ]
 
@@ -238,6 +250,10 @@ class JobAdmin(VerbsAdmin):
         site = self.admin_site.name
         page_url = reverse(self.url_name("change"), args=[0], current_app=site)
         return waiting.text_for(job, page_url, reverse(self.url_name("changelist"), current_app=site))
+
+    @admin.display(description=_("deferred call"))
+    def deferred_call(self, job: Job) -> str:
+        return str(deferred_call(job) or "")
 
     @admin.display(description=_("positional arguments"))
     def shown_args(self, job: Job) -> SafeString:

@@ -87,7 +87,7 @@ def _unfit(call: Call, reason: str) -> Problem:
 
 
 def _migrations(alias: str) -> Iterator[Problem]:
-    if plan := schema.unapplied_migrations(connections[alias]):
+    if schema.may_read_migrations(connections[alias]) and (plan := schema.unapplied_migrations(connections[alias])):
         command = migrate_command(alias)
         yield Problem("migrations", Severity.ERROR, f"Migrations are missing: {', '.join(plan)}.", f"Run {command}")
 

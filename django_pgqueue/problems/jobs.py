@@ -110,7 +110,7 @@ def paused_queue(pause: Pause, backend: str) -> Problem:
 
 
 def _moment_text(moment: datetime) -> str:
-    return date_format(local(moment), "SHORT_DATETIME_FORMAT")
+    return date_format(local(moment), "SHORT_DATETIME_FORMAT").rstrip(".")  # "p.m." may end a sentence
 
 
 def unanswered_effects(effects: Sequence[Unanswered]) -> Iterator[Problem]:

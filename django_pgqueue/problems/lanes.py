@@ -51,6 +51,10 @@ def _remedy(lane: StandingLane, backend: str) -> str:
         return gettext("Start a worker of this release: %(command)s") % {
             "command": manage_command("runworker", backend=backend)
         }
+    if lane.key_holder_id is not None:
+        return gettext("Job %(job)s has its job key now, so it cannot be requeued. Discard it in the admin.") % {
+            "job": lane.key_holder_id
+        }
     if lane.holder_status == "failed":
         return manage_command("pgqueue requeue", lane.holder_id, backend=backend)
     if lane.holder_status == "held":

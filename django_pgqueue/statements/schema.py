@@ -79,6 +79,12 @@ def install_missing(connection: Any) -> None:
             execute(connection, sql.read(name))
 
 
+def may_read_migrations(connection: Connection) -> bool:
+    """Whether the role may read Django's table of migrations, which workers do not need."""
+    query = "SELECT has_table_privilege(to_regclass('django_migrations'), 'SELECT') IS NOT FALSE"
+    return fetch(connection, query, {})[0][0]
+
+
 def unapplied_migrations(connection: Any) -> list[str]:
     """Return the names of our migrations that have not been applied."""
     executor = MigrationExecutor(connection)

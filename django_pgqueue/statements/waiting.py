@@ -82,7 +82,17 @@ WITH RECURSIVE lane AS (
 )
 SELECT name, waiting.id, waiting.queue_name, COALESCE(dead.job_id, holder.id),
        COALESCE((SELECT status FROM django_pgqueue_job WHERE id = dead.job_id), holder.status),
-       holder.queue_name, holder.seconds
+       holder.queue_name, holder.seconds,
+       (
+           SELECT (
+                      SELECT id
+                        FROM django_pgqueue_job
+                       WHERE task_path = failed.task_path AND job_key = failed.job_key AND id <> failed.id
+                         AND status IN ('pending', 'blocked', 'held', 'running')
+                  )
+             FROM django_pgqueue_job AS failed
+            WHERE id = dead.job_id
+       )
   FROM doubtful
   LEFT JOIN LATERAL (
         SELECT id, state AS status, queue_name,
@@ -155,7 +165,8 @@ class StandingLane(NamedTuple):
     A lane in which job *waiting_id* waits.
 
     The holder is a failed or held job that has stopped the order, or else the last job that was admitted,
-    *seconds* ago. It is ``None`` if nobody keeps that job from running.
+    *seconds* ago. It is ``None`` if nobody keeps that job from running. A failed holder cannot be requeued while the
+    job *key_holder_id* has its job key.
     """
 
     name: str
@@ -165,6 +176,7 @@ class StandingLane(NamedTuple):
     holder_status: str | None
     holder_queue: str | None
     seconds: float | None
+    key_holder_id: int | None = None
 
 
 def blocked(connection: Connection) -> list[Blocked]:

@@ -254,6 +254,6 @@ class ConnectionLimit:
                 sum(each.server is server for each in self._waiting.copy()),
                 len(server.permits),
                 server.address.dbname,
-                server.address.user,
+                server.address.user or "(default)",
                 "the server has none to spare" if now < server.full_until else f"--max-connections is {self._maximum}",
             )

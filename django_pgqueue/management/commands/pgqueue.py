@@ -19,7 +19,7 @@ from ...statements import people
 from ...states import FINISHED, MOMENTS, Status
 from ...stats import MAX_HOURS
 from ...text import visible, visible_json, visible_lines
-from ...waiting import line_before, what_keeps
+from ...waiting import deferred_call, line_before, what_keeps
 from ...worker.outages import describe, migrate_command
 from .. import paused_queues, schedules, stats
 from ..backends import backend_named
@@ -196,7 +196,7 @@ class Command(BaseCommand):
         for name, value in values.items():
             shown = json.dumps(value, ensure_ascii=False) if name in BIG_COLUMNS else value
             self.stdout.write(visible(f"{name:>14}  {'' if value is None else shown}"))
-        for sentence in filter(None, (what_keeps(job), line_before(job))):
+        for sentence in filter(None, (what_keeps(job), line_before(job), deferred_call(job))):
             self.stdout.write(f"\n{visible(str(sentence))}")
         for attempt in attempts:
             counted = "counted" if attempt["counted"] else "refunded"
