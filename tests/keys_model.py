@@ -133,7 +133,8 @@ class Model:
     def wait(self, seconds):
         self.now += seconds
         for job in self.having("waiting"):
-            job.has_turn &= job.claims > 0 or job.available > self.now  # a released job can be overtaken once it is due
+            # A job that was released can be overtaken once it is due.
+            job.has_turn &= job.claims > 0 or (job.available > self.now and not self.tasks[job.name].delay)
             job.is_postponed &= job.has_turn
 
     def forget_overrides(self):

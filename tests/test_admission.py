@@ -191,6 +191,17 @@ def test_a_job_that_was_released_with_a_delay_keeps_its_place_in_an_order():
     assert admit() == []
 
 
+def test_an_urgent_job_passes_a_debounced_one_that_was_admitted_before_it_is_due():
+    job_id = enqueue(lane=ORDER, job_key="k", if_exists="debounce")
+    Job.objects.filter(pk=job_id).update(available_at=timezone.now() + timedelta(hours=1))
+    admit()
+    assert row(job_id, "status") == ("pending",)
+
+    urgent = enqueue(lane=ORDER, priority=100)
+
+    assert claim_one().id == urgent
+
+
 def test_a_locked_job_does_not_hold_up_its_limit():
     locked, _, third, fourth = enqueue_in([TWO] * 4)
     with second_connection() as other:

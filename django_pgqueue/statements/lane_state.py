@@ -22,6 +22,13 @@ def has_check(by: str) -> str:
        ) IS TRUE"""
 
 
+# Whether a pending job can lose its place. In an order it cannot once it has started, nor while it waits to be claimed
+# again, because later jobs pass a blocked job that is not due, unless that is debounced.
+IS_REVOCABLE = """admission IS DISTINCT FROM 'forced' AND (
+    lane_limit IS NOT NULL
+    OR started_at IS NULL AND (available_at <= clock_timestamp() OR if_exists IS NOT DISTINCT FROM 'debounce')
+)"""
+
 _CANDIDATE = """id, xmin::text AS version, queue_name, priority, COALESCE(lane_place, id) AS place,
                    lane_limit, lane_rate, lane_seconds, lane_state IS NOT DISTINCT FROM 'first' AS is_first"""
 
@@ -97,10 +104,7 @@ SELECT name, 'scheduled' = ANY(states),
               FROM unnest(ARRAY['pending', 'running']) AS state
              CROSS JOIN LATERAL (
                     SELECT {_CANDIDATE},
-                           -- A job of an order that waits to be claimed again keeps its place.
-                           state = 'pending' AND admission IS DISTINCT FROM 'forced'
-                               AND (lane_limit IS NOT NULL OR started_at IS NULL AND available_at <= now)
-                               AS is_revocable
+                           state = 'pending' AND {IS_REVOCABLE} AS is_revocable
                       FROM django_pgqueue_job
                      WHERE lane = name
                        AND status = state

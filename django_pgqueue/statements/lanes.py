@@ -109,7 +109,7 @@ WITH joined AS (
 SELECT DISTINCT lane FROM joined
 """
 
-REVOKE_SQL = """
+REVOKE_SQL = f"""
 UPDATE django_pgqueue_job
    SET status = 'blocked',
        admission = NULL,
@@ -120,8 +120,7 @@ UPDATE django_pgqueue_job
          WHERE id = ANY(%(ids)s::bigint[])
            AND lane COLLATE "C" = ANY(%(lanes)s::text[])
            AND status COLLATE "C" = 'pending'
-           AND admission IS DISTINCT FROM 'forced'
-           AND (lane_limit IS NOT NULL OR started_at IS NULL AND available_at <= clock_timestamp())
+           AND {lane_state.IS_REVOCABLE}
            FOR NO KEY UPDATE SKIP LOCKED
        ))
 RETURNING id
