@@ -8,11 +8,14 @@ import pytest
 from django_pgqueue import task
 from django_pgqueue.keys import UNLIMITED, Lane, current_lane
 from django_pgqueue.models import Job, LaneCall
+from django_pgqueue.outcomes import Failed
 
 from .app.deployed_tasks import call_service
+from .app.model_tasks import paced_step
 from .app.models import Mark
-from .helpers import wait_until
-from .test_lanes import admit, run_next
+from .drivers import update_limits
+from .helpers import claim_one, wait_until
+from .test_lanes import ERROR, admit, end, run_next
 from .workers import barrier, wait_for_mark
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -93,6 +96,19 @@ def test_an_older_worker_obeys_the_limits_of_a_newer_one(start_worker):
         wait_for_mark("old", 3)
     assert "Applied" not in older.log
     assert not LaneCall.objects.filter(is_start=True).exists()
+
+
+def test_a_requeued_dead_letter_stays_the_first_of_its_order():
+    earlier = replace(paced_step, rate_limit="100/s")
+    failed = int(earlier.enqueue(1).id)
+    end(claim_one().claim, Failed, ERROR)
+    earlier.using(priority=5).enqueue(2)
+    Job.objects.requeue()
+    admit()
+
+    update_limits("default", list(Job.objects.values_list("pk", flat=True)))
+
+    assert claim_one().id == failed
 
 
 def send(account):

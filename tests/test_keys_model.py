@@ -347,7 +347,7 @@ class KeysMachine(RuleBasedStateMachine):
     def update_limits(self):
         update_limits(ALIAS, list(self.jobs.values_list("pk", flat=True)))
 
-    @precondition(lambda self: self.model.now > self.dumped_at + 15 * TICK)  # it takes as long as ten other steps
+    @precondition(lambda self: self.model.jobs and self.model.now > self.dumped_at + 15 * TICK)  # it is slow
     @rule()
     def dump_and_load(self):
         self.dumped_at = self.model.now

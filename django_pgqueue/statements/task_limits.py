@@ -90,6 +90,7 @@ WITH updated AS (
                SELECT new.lane, new.lane_limit, new.lane_rate, new.lane_seconds, new.lane_waits, changed.status,
                       CASE WHEN new.lane IS NULL THEN NULL
                            WHEN changed.status = job.status THEN lane_state
+                           WHEN lane_state = 'first' AND new.lane = job.lane THEN 'first'
                            WHEN available_at > clock_timestamp() THEN 'scheduled' END,
                       CASE WHEN changed.status <> job.status OR new.lane IS NULL THEN NULL
                            WHEN new.lane = job.lane OR admission = 'forced' THEN admission
