@@ -29,6 +29,7 @@ class Job:
     is_forced: bool = False  # started anyway
     has_turn: bool = False  # it waits for a retry, and its order waits for it
     is_postponed: bool = False  # that retry waits for the rate
+    had_turn: bool = False  # its order has waited for it after a release
     stops_order: bool = False
     is_first: bool = False  # it had stopped its order
     start: "Start | None" = None  # of its last claim
@@ -125,10 +126,10 @@ class Model:
         if not self.is_ordered(job):
             ahead = line.index(job) if is_strict else sum(other.priority > job.priority for other in line)
             return ahead < room
-        # A job that had started before it was held is not overtaken once it is next.
+        # A job that has had the turn may or may not be overtaken once it is next.
         if is_strict:
-            return room > 0 and line[0] is job and not any(other.claims for other in line[1:])
-        return room > 0 and (line[0] is job or job.claims > 0)
+            return room > 0 and line[0] is job and not any(other.claims or other.had_turn for other in line[1:])
+        return room > 0 and (line[0] is job or job.claims > 0 or job.had_turn)
 
     def wait(self, seconds):
         self.now += seconds
@@ -136,6 +137,7 @@ class Model:
             # A job that was released can be overtaken once it is due.
             job.has_turn &= job.claims > 0 or (job.available > self.now and not self.tasks[job.name].delay)
             job.is_postponed &= job.has_turn
+            job.had_turn |= job.has_turn
 
     def forget_overrides(self):
         """Once a lane is quiet, it no longer matters that one of its jobs was started anyway."""
@@ -168,7 +170,7 @@ class Model:
     def _replace(self, job, call):
         job.version, job.queue, job.priority, job.place = call.version, call.queue, call.priority, call.place
         job.available = min(call.available, job.created + (self.tasks[job.name].max_delay or float("inf")))
-        job.is_forced = job.is_first = job.has_turn = job.is_postponed = False
+        job.is_forced = job.is_first = job.has_turn = job.had_turn = job.is_postponed = False
 
     def start(self, job, lease):
         job.status, job.lease, job.has_turn, job.is_postponed = "running", self.now + lease, False, False
@@ -197,7 +199,7 @@ class Model:
     def leave(self, job, status, *, stops_order=False):
         """Let *job* become held, or finish."""
         job.status, job.stops_order = status, stops_order and self.tasks[job.name].on_failure == "wait"
-        job.is_forced = job.is_first = job.has_turn = job.is_postponed = False
+        job.is_forced = job.is_first = job.has_turn = job.had_turn = job.is_postponed = False
         if status != "held" and self.holder(job.name) is None and (call := self.deferred.pop(job.name, None)):
             call.available = min(call.available, call.created + (self.tasks[job.name].max_delay or float("inf")))
             self.jobs.append(call)

@@ -390,6 +390,7 @@ class KeysMachine(RuleBasedStateMachine):
         due = [job for job in model.having("waiting") if job.available <= model.now]
         least = Counter(job.queue for job in due if model.could_start(job, is_strict=True, since_lease=model.now))
         unsure = [job for job in due if model.lane(job) in model.overridden or (model.is_ordered(job) and job.claims)]
+        unsure += [job for job in due if job.had_turn]
         total = sum(queue.due for queue in reported.values())
         spans_queues = len({job.queue for job in model.having("waiting") if model.is_ordered(job)}) > 1
         is_debounced = any(model.tasks[job.name].delay and job not in due for job in model.having("waiting"))
