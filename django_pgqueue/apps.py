@@ -21,7 +21,7 @@ class PgQueueConfig(AppConfig):
 
 
 def _install_missing_sql(sender: AppConfig, using: str, **kwargs: Any) -> None:
-    from .statements.schema import install_missing
+    from .db.schema import install_missing
 
     if connections[using].vendor == "postgresql" and router.allow_migrate_model(using, sender.get_model("Job")):
         install_missing(connections[using])

@@ -15,21 +15,23 @@ from typing import TYPE_CHECKING, Any
 from django.core.checks import CheckMessage
 from django.db import connections, router
 
-from . import payload, registry, results, tracing
+from . import registry
 from .checks import check_backend
 from .compat import BaseTaskBackend, Task, TaskResultDoesNotExist, is_heard, loadable_backends, task_enqueued
-from .conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, Options, is_queue_name
+from .core import serialization
+from .core.conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, Options, is_queue_name
+from .core.keys import NO_KEYS, Keys, checked_key, keys_of
+from .core.states import Status
+from .db.claim import EarlierAttempt
+from .db.enqueue import Inserted, NewJob, insert_job
 from .exceptions import JobKeyHeld
-from .keys import NO_KEYS, Keys, checked_key, keys_of
-from .statements.claim import EarlierAttempt
-from .statements.enqueue import Inserted, NewJob, insert_job
-from .states import Status
+from .execution import results, tracing
 from .tasks import InvalidTaskOption, JobResult
 from .tasks import Task as OurTask
 
 if TYPE_CHECKING:
-    from .managers import JobManager
     from .models import Job
+    from .models.managers import JobManager
 
 MAX_ID = 2**63 - 1
 MAX_VALID = 1_000  # how many tasks a backend remembers as valid
@@ -112,8 +114,8 @@ class PgQueueBackend(BaseTaskBackend):
         See `Task.enqueue`. Sends ``task_enqueued`` for a job that was made.
         """
         self._check(task)
-        call = payload.storable_call(task.func, task.takes_context, args, kwargs)
-        job = self._new_job(task, *payload.texts_of(task.func, *call))
+        call = serialization.storable_call(task.func, task.takes_context, args, kwargs)
+        job = self._new_job(task, *serialization.texts_of(task.func, *call))
         if isinstance(task, OurTask) and task.has_keys:
             job = job._replace(**keys_of(task, *call)._asdict(), **task.second_job)
         while not (inserted := self._insert(job)).is_new:
@@ -221,8 +223,8 @@ class PgQueueBackend(BaseTaskBackend):
                 f"Call {place} must be a list or tuple of arguments, or a dictionary of keyword ones, not {call!r:.80}."
             )
         try:
-            stored = payload.storable_call(task.func, task.takes_context, args, kwargs)
-            return payload.texts_of(task.func, *stored), keys_of(task, *stored) if has_keys else NO_KEYS
+            stored = serialization.storable_call(task.func, task.takes_context, args, kwargs)
+            return serialization.texts_of(task.func, *stored), keys_of(task, *stored) if has_keys else NO_KEYS
         except (TypeError, ValueError) as error:
             kind = TypeError if isinstance(error, TypeError) else ValueError  # a subclass may need more than a text
             raise kind(f"Call {place}: {error}") from None

@@ -29,9 +29,9 @@ from django.core.management import get_commands
 from django.db import connections, router
 from django.utils.connection import ConnectionDoesNotExist
 
-from .conf import MAX_QUEUE_NAME_LENGTH, Options, is_queue_name, problems, tenant_apps
+from .core.conf import MAX_QUEUE_NAME_LENGTH, Options, is_queue_name, problems, tenant_apps
+from .db.base import may_reach_standby
 from .discovery import dormant_schedule_modules
-from .statements.database import may_reach_standby
 
 PREFIX = "django_pgqueue"
 KNOWN_TRANSPORTS = ("amqp", "amqps", "pyamqp", "memory")  # the last is for tests

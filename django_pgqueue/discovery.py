@@ -18,7 +18,7 @@ from django.apps import AppConfig, apps
 from django.utils.module_loading import module_has_submodule
 
 from .compat import Task
-from .outcomes import ErrorRecord
+from .core.outcomes import ErrorRecord
 
 logger = logging.getLogger("django_pgqueue")
 

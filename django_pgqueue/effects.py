@@ -24,17 +24,15 @@ from typing import Any, Literal, get_args
 from asgiref.sync import sync_to_async
 from django.db import OperationalError, connections
 
-from . import payload
-from .attempt import current, is_recording
-from .autocommit import IN_TEST
-from .conf import MAX_JOB_KEY_LENGTH, is_job_key
-from .exceptions import ClaimLost, Fail, Hold, Snooze
-from .outcomes import ErrorRecord
-from .raised import chain_of
-from .statements import effects
-from .statements.database import (
+from .core import serialization
+from .core.conf import MAX_JOB_KEY_LENGTH, is_job_key
+from .core.errors import chain_of
+from .core.outcomes import ErrorRecord
+from .db import effects
+from .db.base import (
     BEGIN_ROUND_SQL,
     ERRORS,
+    IN_TEST,
     Connection,
     is_in_transaction,
     is_lock_conflict,
@@ -42,6 +40,8 @@ from .statements.database import (
     is_refusal,
     require_postgresql,
 )
+from .exceptions import ClaimLost, Fail, Hold, Snooze
+from .execution.attempt import current, is_recording
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -242,7 +242,7 @@ class _Effect:
 
     def _end_happened(self, returned: Any) -> Any:
         try:
-            result = payload.encode_result(returned)
+            result = serialization.encode_result(returned)
             is_recorded = self._record(partial(effects.happened, beginning=self._beginning, result=result))
         except (TypeError, ValueError, *ERRORS) as error:
             reason = ErrorRecord.of(error).summary
@@ -360,8 +360,8 @@ def _refuse_open_transactions() -> None:
 
 
 def _default_database() -> str:
-    from .managers import jobs_database
     from .models import Job
+    from .models.managers import jobs_database
 
     return jobs_database(Job)
 

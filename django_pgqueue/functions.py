@@ -7,7 +7,7 @@ from typing import Any
 from django.db import models
 from django.utils import timezone
 
-from .conf import EARLIEST, LATEST, uses_time_zones
+from .core.conf import EARLIEST, LATEST, uses_time_zones
 
 _CALENDAR = EARLIEST.timestamp(), LATEST.timestamp()
 

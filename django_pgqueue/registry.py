@@ -20,8 +20,8 @@ from django.core.signals import setting_changed
 from django.dispatch import receiver
 
 from .compat import InvalidTask, Task
+from .core.outcomes import ErrorRecord
 from .exceptions import Interruption, PgQueueError
-from .outcomes import ErrorRecord
 
 _found: dict[str, Task] = {}
 

@@ -3,7 +3,7 @@ Schedules as code declares them, and the moments at which they are due.
 
 A *tick* is a moment at which a schedule wants a job. What stands here is about definitions only: `schedule` notes
 what the modules of a project declare, a `Timing` tells ticks from expressions and intervals. Which of them have run
-is in the database, and the workers' business: see `worker.supervisor.scheduler`.
+is in the database, and the workers' business: see `worker.maintenance.scheduler`.
 """
 
 import json
@@ -21,11 +21,11 @@ from django.utils import timezone as django_timezone
 from django.utils.translation import get_language, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 
-from . import payload
 from .compat import Task
-from .conf import MAX_TASK_PATH_LENGTH
-from .keys import keys_of
-from .raised import storable_text
+from .core import serialization
+from .core.conf import MAX_TASK_PATH_LENGTH
+from .core.errors import storable_text
+from .core.keys import keys_of
 from .tasks import InvalidTaskOption
 
 AnyTask = TypeVar("AnyTask", bound=Task)
@@ -325,8 +325,8 @@ def stored_call(
         raise ValueError(f"The name of an argument may have at most {MAX_ARGUMENT_LENGTH} characters.")
     if clash := moment.keys() & kwargs.keys():
         raise ValueError(f"{clash.pop()!r} is given twice: in kwargs, and as the tick's argument.")
-    array, members = payload.storable_call(task.func, task.takes_context, args, {**kwargs, **moment})
-    payload.texts_of(task.func, array, members)  # raises if they are too long
+    array, members = serialization.storable_call(task.func, task.takes_context, args, {**kwargs, **moment})
+    serialization.texts_of(task.func, array, members)  # raises if they are too long
     return array, {key: value for key, value in members.items() if key not in moment}
 
 

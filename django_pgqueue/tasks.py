@@ -14,20 +14,13 @@ from typing import Any, overload
 
 from asgiref.sync import sync_to_async
 
-from . import payload
-from .backoff import Backoff, is_backoff, seconds
 from .compat import BaseTaskBackend, InvalidTask, TaskContext, TaskResult, task_backends
 from .compat import Task as DjangoTask
-from .conf import (
-    EARLIEST,
-    LATEST,
-    MAX_QUEUE_NAME_LENGTH,
-    MAX_TASK_PATH_LENGTH,
-    is_attempt_count,
-    is_queue_name,
-)
-from .keys import CallKey, call_key
-from .keys import problem as problem_of_keys
+from .core import serialization
+from .core.backoff import Backoff, is_backoff, seconds
+from .core.conf import EARLIEST, LATEST, MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, is_attempt_count, is_queue_name
+from .core.keys import CallKey, call_key
+from .core.keys import problem as problem_of_keys
 
 DEFAULT = "default"
 Key = str | Callable[..., str | None]  # on the decorator
@@ -180,7 +173,7 @@ class Task(DjangoTask):
     def _checking_backend(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         backend = self.get_backend()
         if not getattr(backend, "checks_calls", False):  # Django's backends accept what PgQueueBackend would refuse
-            payload.encode_call(self.func, self.takes_context, args, kwargs)
+            serialization.encode_call(self.func, self.takes_context, args, kwargs)
         return backend
 
     def _with_our_context(self, args: tuple[Any, ...]) -> tuple[Any, ...]:

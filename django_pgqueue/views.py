@@ -16,11 +16,11 @@ except ImportError as error:
     error.add_note("For this view install prometheus-client: pip install 'django-pgqueue-jobs[prometheus]'")
     raise
 
-from .managers import jobs_database
-from .metrics import StatsCollector
+from .db.base import is_lock_conflict, is_schema_missing
 from .models import Job
+from .models.managers import jobs_database
+from .monitoring.prometheus import StatsCollector
 from .problems import locked_tables
-from .statements.database import is_lock_conflict, is_schema_missing
 
 
 @login_not_required

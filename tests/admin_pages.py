@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 from django.contrib.admin.models import LogEntry
 from django.db import connection
 
-from django_pgqueue.admin.verbs import ACTIONS_ARE_ON_PAGES
+from django_pgqueue.admin.actions import ACTIONS_ARE_ON_PAGES
 from django_pgqueue.models import Job, JobAttempt
 
 from .helpers import second_connection

@@ -173,7 +173,7 @@ def switching_often():
 @pytest.fixture
 def make_slots(caplog):
     """Start so many slots in this process; every job that they were given must have ended with the test."""
-    from django_pgqueue.worker.claim_table import ClaimTable
+    from django_pgqueue.worker.ipc.claim_table import ClaimTable
     from django_pgqueue.worker.slots.slots import Slots
 
     # As with Django's default LOGGING, nobody hears that a task starts. Otherwise pytest's own handler would.

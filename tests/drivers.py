@@ -10,18 +10,18 @@ from typing import Any
 
 import psycopg
 
-from django_pgqueue.attempt import Attempted, run
+from django_pgqueue.core.outcomes import Claim, Outcome, Succeeded
+from django_pgqueue.db.connection import Session
 from django_pgqueue.exceptions import ClaimLost, Interruption
-from django_pgqueue.outcomes import Claim, Outcome, Succeeded
-from django_pgqueue.worker.child.claimer import Claimer
+from django_pgqueue.execution.attempt import Attempted, run
 from django_pgqueue.worker.child.limit_updater import LimitUpdater
 from django_pgqueue.worker.child.loop import ControlLoop
-from django_pgqueue.worker.child.owner_names import OwnerNames
-from django_pgqueue.worker.claim_table import ClaimTable
+from django_pgqueue.worker.claiming.claimer import Claimer
+from django_pgqueue.worker.claiming.owner_names import OwnerNames
 from django_pgqueue.worker.config import most_claims
-from django_pgqueue.worker.connection import Session
-from django_pgqueue.worker.messages import WAKE
-from django_pgqueue.worker.slots.job_in_hand import JobInHand
+from django_pgqueue.worker.ipc.claim_table import ClaimTable
+from django_pgqueue.worker.ipc.protocol import WAKE
+from django_pgqueue.worker.slots.job import JobInHand
 
 from .helpers import here, wait_until, worker_config
 

@@ -76,7 +76,7 @@ class ForkedProcess(ForkServerProcess):
 
 def _fork_first_child() -> None:
     """Fork before there are threads and settings, and give that process to the supervisor when it starts a child."""
-    from django_pgqueue.worker.supervisor import process
+    from django_pgqueue.worker.ipc import process
 
     ours, theirs = socket.socketpair()
     if (pid := os.fork()) == 0:

@@ -12,15 +12,15 @@ import psycopg
 from django.db import connections
 from django.db.backends.signals import connection_created
 
-from django_pgqueue.attempt import Surroundings
+from django_pgqueue.core.outcomes import Claim, ClaimedJob
+from django_pgqueue.core.queues import Queues
+from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, execute
+from django_pgqueue.db.connection import Session
+from django_pgqueue.db.enqueue import NewJob
+from django_pgqueue.db.notifications import ANY_KEY, TABLE
+from django_pgqueue.execution.attempt import Surroundings
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import Claim
-from django_pgqueue.statements.bell import ANY_KEY, TABLE
-from django_pgqueue.statements.claim import ClaimedJob
-from django_pgqueue.statements.database import PLANNER_SETTINGS_SQL, execute
-from django_pgqueue.statements.enqueue import NewJob
-from django_pgqueue.worker.config import Queues, WorkerConfig
-from django_pgqueue.worker.connection import Session
+from django_pgqueue.worker.config import WorkerConfig
 
 PATIENCE_SECONDS = 90  # how long a test waits for an event before it fails
 

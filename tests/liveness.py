@@ -48,6 +48,6 @@ class WithoutRepair(AppConfig):
     name = "tests.liveness"
 
     def ready(self):
-        from django_pgqueue.statements import lane_repair
+        from django_pgqueue.db.limits import repair
 
-        lane_repair.is_needed = lambda connection, worker: False
+        repair.is_needed = lambda connection, worker: False

@@ -9,10 +9,10 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
-from django_pgqueue.managers import Changed
-from django_pgqueue.outcomes import Claim, Failed, Outcome, Released, Retried, Snoozed, Succeeded
-from django_pgqueue.statements import people
-from django_pgqueue.statements.settle import INTERRUPTED
+from django_pgqueue.core.outcomes import Claim, Failed, Outcome, Released, Retried, Snoozed, Succeeded
+from django_pgqueue.db import actions
+from django_pgqueue.db.finalize import INTERRUPTED
+from django_pgqueue.models.managers import Changed
 
 LIVE = ("pending", "held", "running")
 FINISHED = ("done", "failed", "cancelled")
@@ -287,11 +287,11 @@ class Side:
 
     # ---- people
 
-    def change(self, verb: people.Verb, ids: Collection[int]) -> tuple[dict[int, bool], Changed]:
+    def change(self, verb: actions.Verb, ids: Collection[int]) -> tuple[dict[int, bool], Changed]:
         """Do *verb* to many jobs; return those that it changed, by id and whether they ran, and its counts."""
         rows = [row for job_id, row in self.rows().items() if job_id in ids]
         changing = self._some(ids, verb.takes)
-        if verb is people.REQUEUE:
+        if verb is actions.REQUEUE:
             changing = self._first_of_each_key(row for row in changing if not self._holders(row.key))
         for row in changing:
             self.write(row.id, CHANGES[verb](self, row))
@@ -343,11 +343,11 @@ class Side:
         return deleted
 
 
-CHANGES: dict[people.Verb, Callable[[Side, Row], Row]] = {
-    people.HOLD: Side.hold,
-    people.UNHOLD: Side.unhold,
-    people.CANCEL: Side.cancel,
-    people.REQUEUE: Side.requeue,
+CHANGES: dict[actions.Verb, Callable[[Side, Row], Row]] = {
+    actions.HOLD: Side.hold,
+    actions.UNHOLD: Side.unhold,
+    actions.CANCEL: Side.cancel,
+    actions.REQUEUE: Side.requeue,
 }
 
 

@@ -4,11 +4,11 @@ from contextlib import ExitStack
 from datetime import timedelta
 
 from django_pgqueue import schedule
+from django_pgqueue.db.declarations import declare
+from django_pgqueue.db.maintenance import WorkerReport, forget_worker, report_worker
 from django_pgqueue.models import Job, Schedule, ScheduleProgress
 from django_pgqueue.schedules import declared
-from django_pgqueue.statements.declarations import declare
-from django_pgqueue.statements.upkeep import WorkerReport, forget_worker, report_worker
-from django_pgqueue.worker.supervisor.scheduler import Scheduler
+from django_pgqueue.worker.maintenance.scheduler import Scheduler
 
 from .app.tasks import nothing
 from .helpers import here, worker_config, worker_session

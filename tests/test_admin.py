@@ -9,8 +9,8 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 from django.utils import timezone
 
-from django_pgqueue.admin.lists import CappedPaginator
-from django_pgqueue.admin.page import time_text
+from django_pgqueue.admin.changelist import CappedPaginator
+from django_pgqueue.admin.job_detail import time_text
 from django_pgqueue.models import Job, Worker
 
 from .admin_pages import (

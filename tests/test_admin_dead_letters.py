@@ -7,9 +7,8 @@ from django.db import connection
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from django_pgqueue import managers
 from django_pgqueue.admin import dead_letters
-from django_pgqueue.models import Job
+from django_pgqueue.models import Job, managers
 
 from .admin_pages import LIST, NOON, act, history, make_attempt, make_job, new_job, rows_of, said, shown_ids, text_of
 

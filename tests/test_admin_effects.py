@@ -6,8 +6,8 @@ from django.db import connection
 from django.urls import reverse
 
 from django_pgqueue import once
+from django_pgqueue.db.effects import Beginning, begin
 from django_pgqueue.models import Effect
-from django_pgqueue.statements.effects import Beginning, begin
 
 from .admin_pages import said, text_of
 from .helpers import row

@@ -5,7 +5,7 @@ import traceback
 
 import pytest
 
-from django_pgqueue.admin import frames
+from django_pgqueue.admin import tracebacks
 
 from .admin_pages import make_attempt, make_job, page_of, text_of
 
@@ -35,7 +35,7 @@ shop.Declined
 
 
 def own_lines(text):
-    return [line.strip() for part in frames.parts(text) if part.is_own for line in part.text.splitlines()]
+    return [line.strip() for part in tracebacks.parts(text) if part.is_own for line in part.text.splitlines()]
 
 
 def test_frames_of_the_project_are_told_from_those_of_libraries():
@@ -53,7 +53,7 @@ def test_frames_of_the_project_are_told_from_those_of_libraries():
 
 
 def test_frames_that_follow_each_other_make_one_part():
-    assert [part.is_own for part in frames.parts(TRACEBACK)] == [False, True, False, True, False]
+    assert [part.is_own for part in tracebacks.parts(TRACEBACK)] == [False, True, False, True, False]
 
 
 @pytest.mark.parametrize(
@@ -61,7 +61,7 @@ def test_frames_that_follow_each_other_make_one_part():
     [TRACEBACK, "", "\n", "no traceback", TRACEBACK.replace("\n", "\r\n"), '  File "a.py", line 1', "\x85\u2028\x0c"],
 )
 def test_no_character_is_lost(text):
-    assert "".join(part.text for part in frames.parts(text)) == text
+    assert "".join(part.text for part in tracebacks.parts(text)) == text
 
 
 @pytest.mark.parametrize(
@@ -80,12 +80,12 @@ def test_no_character_is_lost(text):
         ("/usr/lib/python313.zip/json.py", False),
         ("<frozen importlib._bootstrap>", False),
         (traceback.__file__, False),
-        (frames.__file__, False),
+        (tracebacks.__file__, False),
         (__file__, True),
     ],
 )
 def test_a_file_is_the_projects_unless_it_belongs_to_python_to_a_package_or_to_us(path, is_own):
-    assert frames.is_own_file(path) == is_own
+    assert tracebacks.is_own_file(path) == is_own
 
 
 def test_a_group_of_errors_is_read_like_any_other():

@@ -10,7 +10,7 @@ from django.db.models import Value
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from django_pgqueue.admin import dead_letters, filters, lists, search
+from django_pgqueue.admin import changelist, dead_letters, filters, search
 from django_pgqueue.models import Job
 
 from .admin_pages import (
@@ -119,8 +119,8 @@ def test_tabs_have_no_numbers_where_these_would_be_about_other_jobs_than_the_lis
 
 
 def test_a_number_that_may_be_too_low_has_a_plus(admin, monkeypatch):
-    monkeypatch.setattr(lists, "COUNTED_ROWS", 3)
-    monkeypatch.setattr(lists, "NEWEST_ROWS", 6)
+    monkeypatch.setattr(changelist, "COUNTED_ROWS", 3)
+    monkeypatch.setattr(changelist, "NEWEST_ROWS", 6)
     make_jobs(5, "done")
     make_jobs(4, "pending")
     make_job("failed")
@@ -326,7 +326,7 @@ def test_pending_jobs_are_listed_in_the_order_in_which_they_will_run(admin):
 
 @pytest.mark.parametrize(("limit", "count"), [(50, "50+"), (100, "60")])
 def test_a_range_of_an_index_is_counted_and_paged_up_to_the_limit(admin, monkeypatch, limit, count):
-    monkeypatch.setattr(lists.CappedPaginator, "limit", limit)
+    monkeypatch.setattr(changelist.CappedPaginator, "limit", limit)
     ids = make_jobs(60)
     make_job("done")
 

@@ -8,10 +8,9 @@ from django.db import connection
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue import managers
-from django_pgqueue.admin import JobAdmin, lists, search
-from django_pgqueue.admin import verbs as admin_verbs
-from django_pgqueue.models import Job
+from django_pgqueue.admin import JobAdmin, changelist, search
+from django_pgqueue.admin import actions as admin_verbs
+from django_pgqueue.models import Job, managers
 
 from .admin_pages import (
     LIST,
@@ -289,7 +288,7 @@ def test_where_nothing_would_change_the_question_has_no_yes(admin):
 
 
 def test_the_numbers_of_a_question_stop_at_their_limit(admin, monkeypatch):
-    monkeypatch.setattr(lists, "COUNTED_ROWS", 10)
+    monkeypatch.setattr(changelist, "COUNTED_ROWS", 10)
     make_jobs(12, "failed")
 
     with CaptureQueriesContext(connection) as statements:
@@ -344,7 +343,7 @@ def test_all_that_match_the_filter_are_changed_in_batches_once_that_is_confirmed
 @pytest.mark.parametrize("query", ["?task=shop.tasks.rare", "?task=shop.tasks.rare&everywhere=1", "?status=failed"])
 def test_all_that_match_are_counted_and_changed_slice_by_slice_also_beyond_the_list(admin, monkeypatch, query):
     monkeypatch.setattr(search, "SLICE_ROWS", 3)
-    monkeypatch.setattr(lists.CappedPaginator, "limit", 4)
+    monkeypatch.setattr(changelist.CappedPaginator, "limit", 4)
     ids = make_jobs(10, "cancelled")
     rare = [ids[place] for place in (0, 3, 4, 6, 7, 9)]  # at both ends of each slice
     Job.objects.filter(pk__in=rare).update(task_path="shop.tasks.rare", status="failed")
@@ -367,7 +366,7 @@ def test_jobs_that_a_subclass_keeps_from_a_verb_are_not_among_all_that_match(adm
         return super(JobAdmin, self).discard(request, queryset.exclude(queue_name="billing"))
 
     monkeypatch.setattr(JobAdmin, "discard", discard)
-    monkeypatch.setattr(lists.CappedPaginator, "limit", limit)
+    monkeypatch.setattr(changelist.CappedPaginator, "limit", limit)
     kept, other = make_job("failed", queue_name="billing"), make_job("failed")
 
     question = act(admin, "discard", other, query=query, select_across="1")

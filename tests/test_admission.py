@@ -8,13 +8,15 @@ from django.db.models import F
 from django.utils import timezone
 
 from django_pgqueue import Unavailable
-from django_pgqueue.admission import OFFER_SECONDS
-from django_pgqueue.keys import Keys, Lane
+from django_pgqueue.core.keys import Keys, Lane
+from django_pgqueue.core.limits import OFFER_SECONDS
+from django_pgqueue.core.outcomes import Held, Released, after_error
+from django_pgqueue.core.queues import Queues
+from django_pgqueue.db import paused_queues
+from django_pgqueue.db.limits import admission as lanes
+from django_pgqueue.db.limits import offers
 from django_pgqueue.models import Job, LaneCall, LaneOffer
-from django_pgqueue.outcomes import Held, Released, after_error
-from django_pgqueue.statements import lane_offers, lanes, paused_queues
 from django_pgqueue.testing import run_jobs
-from django_pgqueue.worker.config import Queues
 
 from .app import lane_tasks
 from .app.tasks import add
@@ -234,7 +236,7 @@ def test_a_queue_that_does_not_answer_its_offer_gives_way():
     others = enqueue_in([ONE] * 2)
     assert Job.objects.claim("worker", queue_names=["default"]) == []
 
-    lane_offers.expire(connection)
+    offers.expire(connection)
 
     for job_id in others:  # the second one does not wait again
         job = claim_one(queue_names=["default"])
@@ -246,7 +248,7 @@ def test_a_queue_that_answers_again_has_its_priority_again():
     urgent = enqueue(lane=ONE, queue_name="bulk", priority=5)
     enqueue_in([ONE] * 3)
     admit()
-    lane_offers.expire(connection)
+    offers.expire(connection)
     running = claim_one(queue_names=["default"])
 
     assert Job.objects.claim("worker", queue_names=["bulk"]) == []
@@ -315,7 +317,7 @@ def run_in_order(driver, count):
 
 @pytest.mark.parametrize("queue_name", ["default", "email"])
 def test_an_order_keeps_moving_through_a_backlog_of_younger_jobs(make_driver, monkeypatch, queue_name):
-    monkeypatch.setattr("django_pgqueue.worker.child.pacing.MAX_BUFFERED", 0)
+    monkeypatch.setattr("django_pgqueue.worker.claiming.prefetch.MAX_BUFFERED", 0)
     steps = enqueue_in([ORDER] * 10)
     enqueue_jobs(200, queue_name=queue_name)
     admit()
@@ -326,7 +328,7 @@ def test_an_order_keeps_moving_through_a_backlog_of_younger_jobs(make_driver, mo
 
 
 def test_long_lines_do_not_starve_newcomers(make_driver, monkeypatch):
-    monkeypatch.setattr("django_pgqueue.worker.child.pacing.MAX_BUFFERED", 0)
+    monkeypatch.setattr("django_pgqueue.worker.claiming.prefetch.MAX_BUFFERED", 0)
     enqueue_in(distinct(5) * 100)
     driver = make_driver(concurrency=1)
     run_in_order(driver, 10)
@@ -397,7 +399,7 @@ def test_enqueueing_reads_a_constant_number_of_rows_for_each_job(lanes_):
 
 def test_jobs_without_keys_cause_no_statement_about_lanes(make_driver, monkeypatch):
     monkeypatch.setattr(lanes, "admit", None)
-    monkeypatch.setattr(lane_offers, "accept", None)
+    monkeypatch.setattr(offers, "accept", None)
     add.enqueue_many([[1, 2]] * 20)
     driver = make_driver()
     monkeypatch.setattr(driver.limits, "scan_soon", None)

@@ -9,8 +9,8 @@ from contextlib import suppress
 import pytest
 
 from django_pgqueue.worker.child.wake_pipe import WakePipe
-from django_pgqueue.worker.messages import LOOK, WAKE
-from django_pgqueue.worker.waiting import Alarm
+from django_pgqueue.worker.ipc.protocol import LOOK, WAKE
+from django_pgqueue.worker.ipc.wakeup import Alarm
 
 
 @pytest.fixture

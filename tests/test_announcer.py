@@ -7,10 +7,10 @@ from types import SimpleNamespace
 import pytest
 from django.utils import translation
 
-from django_pgqueue import attempt
+from django_pgqueue.execution import attempt
 from django_pgqueue.worker import call_thread
 from django_pgqueue.worker.call_thread import CallThread
-from django_pgqueue.worker.child.announcer import Announcer
+from django_pgqueue.worker.child.task_signals import Announcer
 
 from .helpers import PATIENCE_SECONDS, wait_until
 

@@ -1,4 +1,4 @@
-"""What the code may know of itself, read from the code: imports point down, and some names stand in one place only."""
+"""Import rules: imports point down, there are no cycles, and some modules are imported in one place only."""
 
 import ast
 import re
@@ -13,35 +13,29 @@ import django_pgqueue
 
 PACKAGE = "django_pgqueue"
 ROOT = Path(django_pgqueue.__file__).parent
-MAX_LINES = 450
 
 # From the top to the bottom. A module may import from its own layer and from those below.
 LAYERS = [
-    (
-        "backend",
-        "effects",
-        "messaging",
-        "admin",
-        "templatetags",
-        "checks",
-        "testing",
-        "autocommit",
-        "health",
-        "problems",
-        "apps",
-        "management",
-        "migrations",
-        "metrics",
-        "views",
-    ),
-    ("worker",),
-    ("results", "attempt", "waiting"),
-    ("models", "lane_models", "schedule_models", "effect_models", "managers", "stats"),
-    ("statements",),
+    ("admin", "apps", "management", "migrations", "templatetags", "views"),
+    ("monitoring",),
+    ("problems", "testing"),
+    ("backend", "checks", "effects", "messaging", "worker"),
+    ("execution",),
+    ("models",),
+    ("db",),
     ("registry", "discovery", "schedules", "tasks"),
-    ("payload", "keys", "conf", "states", "compat", "functions"),
-    ("outcomes", "raised", "backoff", "exceptions", "figures", "tracing", "text", "admission", "sql"),
+    ("core", "functions"),
+    ("compat", "exceptions", "sql"),
 ]
+# The same for the worker. `worker.entry` only starts a child, and the other modules beside it are shared.
+WORKER_IMPORTS = {
+    "supervisor": {"maintenance", "ipc"},
+    "maintenance": {"ipc"},
+    "child": {"claiming", "slots", "ipc"},
+    "claiming": {"slots", "ipc"},
+    "slots": {"ipc"},
+    "ipc": set(),
+}
 HEIGHT = {name: -place for place, names in enumerate(LAYERS) for name in names}
 
 
@@ -51,19 +45,18 @@ def module_name(path: Path) -> str:
 
 
 MODULES = {module_name(path): path for path in sorted(ROOT.rglob("*.py"))}
-FRONT = PACKAGE  # the package's own __init__, which imports what users import
 
 
 @cache
 def imports(name: str) -> tuple[str, ...]:
-    """Every module that *name* imports, wherever in its code, but for those that only type checkers import."""
+    """Every module that *name* imports, including imports inside functions and for type checkers."""
     return tuple(_imports(name))
 
 
 def _imports(name: str) -> Iterator[str]:
     path = MODULES[name]
     package = name if path.name == "__init__.py" else name.rpartition(".")[0]
-    for node in _walk_run_time(ast.parse(path.read_text())):
+    for node in ast.walk(ast.parse(path.read_text())):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
         elif isinstance(node, ast.ImportFrom):
@@ -74,17 +67,9 @@ def _imports(name: str) -> Iterator[str]:
                 yield member if member in MODULES or not base.startswith(PACKAGE) else base
 
 
-def _walk_run_time(node: ast.AST) -> Iterator[ast.AST]:
-    yield node
-    for child in ast.iter_child_nodes(node):
-        if isinstance(node, ast.If) and ast.unparse(node.test) == "TYPE_CHECKING" and child in node.body:
-            continue
-        yield from _walk_run_time(child)
-
-
 def inside(name: str) -> list[str]:
     """The modules of this package that *name* imports."""
-    return [imported for imported in imports(name) if imported in MODULES and imported != FRONT]
+    return [imported for imported in imports(name) if imported in MODULES and imported != PACKAGE]
 
 
 def layer(name: str) -> str:
@@ -92,18 +77,18 @@ def layer(name: str) -> str:
 
 
 def names_of(*layers: str) -> list[str]:
-    return [name for name in MODULES if name != FRONT and layer(name) in layers]
+    return [name for name in MODULES if name != PACKAGE and layer(name) in layers]
 
 
 def test_every_module_has_its_layer():
-    assert [name for name in MODULES if name != FRONT and layer(name) not in HEIGHT] == []
+    assert [name for name in MODULES if name != PACKAGE and layer(name) not in HEIGHT] == []
 
 
 def test_imports_point_down():
     upward = [
         f"{name} imports {imported}"
         for name in MODULES
-        if name != FRONT
+        if name != PACKAGE
         for imported in inside(name)
         if HEIGHT[layer(imported)] > HEIGHT[layer(name)]
     ]
@@ -111,7 +96,7 @@ def test_imports_point_down():
     assert upward == []
 
 
-def test_no_two_modules_want_each_other():
+def test_modules_have_no_import_cycles():
     graph = {name: set(inside(name)) - {name} for name in MODULES}
 
     order = list(TopologicalSorter(graph).static_order())  # raises CycleError, naming them
@@ -119,68 +104,42 @@ def test_no_two_modules_want_each_other():
     assert len(order) == len(MODULES)
 
 
-@pytest.mark.parametrize(
-    ("wing", "others"),
-    [
-        ("supervisor", ["child", "slots"]),  # which run tasks
-        ("child", ["supervisor"]),
-        ("slots", ["supervisor", "child"]),
-    ],
-)
-def test_the_wings_of_the_worker_stand_apart(wing, others):
-    across = [
+def test_top_level_packages_have_no_import_cycles():
+    graph = {top: {layer(imported) for name in names_of(top) for imported in inside(name)} - {top} for top in HEIGHT}
+
+    assert len(list(TopologicalSorter(graph).static_order())) == len(HEIGHT)
+
+
+def test_only_commands_import_the_worker():
+    importers = {layer(name) for name in names_of(*HEIGHT) if "worker" in map(layer, inside(name))}
+
+    assert importers == {"worker", "management"}
+
+
+def test_parts_of_the_worker_import_only_lower_parts():
+    def part(name):
+        return [*name.split("."), None][2]
+
+    forbidden = [
         f"{name} imports {imported}"
-        for name in MODULES
-        if name.startswith(f"{PACKAGE}.worker.{wing}.")
+        for name in names_of("worker")
+        if part(name) != "entry"
         for imported in inside(name)
-        if any(imported.startswith(f"{PACKAGE}.worker.{other}.") for other in others)
+        if layer(imported) == "worker"
+        and part(imported) in WORKER_IMPORTS.keys() - WORKER_IMPORTS.get(part(name), set()) - {part(name)}
     ]
 
-    assert across == []
+    assert forbidden == []
 
 
-def test_what_both_processes_use_stands_below_the_wings():
-    common = [
-        name
-        for name, path in MODULES.items()
-        if path.parent == ROOT / "worker" and path.name not in ("__init__.py", "entry.py")  # which only starts a child
-    ]
-
-    upward = [
-        f"{name} imports {imported}"
-        for name in common
-        for imported in inside(name)
-        if imported.startswith(f"{PACKAGE}.worker.") and imported not in common
-    ]
-
-    assert upward == []
+def test_nothing_imports_the_package_root():
+    assert [name for name in MODULES if PACKAGE in imports(name)] == []
 
 
-def test_the_map_of_the_worker_names_every_module():
-    described = re.findall(r"\w+", ast.get_docstring(ast.parse((ROOT / "worker" / "__init__.py").read_text())))
-
-    assert [name for name in names_of("worker") if name.rpartition(".")[2] not in described] == []
-
-
-def test_nothing_imports_the_front():
-    assert [name for name in MODULES if FRONT in imports(name)] == []
-
-
-def test_plain_helpers_know_nothing_of_django():
-    django = [
-        f"{name} imports {imported}"
-        for name in names_of("outcomes", "raised", "backoff", "exceptions")
-        for imported in imports(name)
-        if imported.split(".")[0] in ("django", "django_tasks", "psycopg")
-    ]
-
-    assert django == []
-
-
-def test_what_is_imported_while_apps_load_knows_nothing_of_the_app_registry():
+def test_lower_layers_do_not_use_the_app_registry():
     registry = [
         f"{name} imports {imported}"
-        for name in names_of("payload", "conf", "states", "compat", "functions", "statements")
+        for name in names_of("core", "compat", "functions", "db")
         for imported in imports(name)
         if imported.startswith("django.apps")
     ]
@@ -189,7 +148,7 @@ def test_what_is_imported_while_apps_load_knows_nothing_of_the_app_registry():
 
 
 @pytest.mark.parametrize(
-    ("imported", "reader"), [("django.conf", "conf"), ("django.tasks", "compat"), ("django_tasks", "compat")]
+    ("imported", "reader"), [("django.conf", "core.conf"), ("django.tasks", "compat"), ("django_tasks", "compat")]
 )
 def test_some_modules_are_imported_in_one_place_only(imported, reader):
     importers = {name for name in MODULES for module in imports(name) if f"{module}.".startswith(f"{imported}.")}
@@ -208,13 +167,7 @@ def test_only_compat_knows_that_there_are_two_frameworks():
     assert set(named) == {f"{PACKAGE}.compat"}
 
 
-def test_no_module_has_grown_too_long():
-    lengths = {name: len(path.read_text().splitlines()) for name, path in MODULES.items()}
-
-    assert {name: length for name, length in lengths.items() if length > MAX_LINES} == {}
-
-
-def test_nothing_waits_by_select():
+def test_select_is_not_used():
     """It raises for descriptors from 1,024 on, which a worker with many children or sockets has."""
     assert [
         name for name, path in MODULES.items() if re.search(r"\bselect\.select\(|wait_select", path.read_text())

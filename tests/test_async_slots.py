@@ -10,14 +10,14 @@ from asgiref.sync import async_to_sync, sync_to_async
 from django.db import OperationalError, connection, connections
 from django.utils.functional import lazy
 
-from django_pgqueue.attempt import current
 from django_pgqueue.compat import task_started
+from django_pgqueue.core.outcomes import Failed, Released, Retried, Succeeded
 from django_pgqueue.exceptions import ClaimLost, TaskTimeout
-from django_pgqueue.outcomes import Failed, Released, Retried, Succeeded
-from django_pgqueue.worker import cancelling, task_sessions
+from django_pgqueue.execution import query_cancel, session_pool
+from django_pgqueue.execution.attempt import current
+from django_pgqueue.execution.connections import leave_clean
 from django_pgqueue.worker.slots import slots as slots_module
-from django_pgqueue.worker.slots.job_in_hand import JobInHand
-from django_pgqueue.worker.task_connections import leave_clean
+from django_pgqueue.worker.slots.job import JobInHand
 
 from .app import tasks
 from .app.models import Mark
@@ -226,7 +226,7 @@ def test_an_attempt_that_is_cancelled_ends_when_its_synchronous_part_has(make_sl
 
 def are_all_given_back():
     """Whether no database session is open but the test's, once those are closed that no job uses."""
-    task_sessions.close_unused(0.0)
+    session_pool.close_unused(0.0)
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
@@ -274,7 +274,7 @@ def test_cancelling_reaches_no_statement_of_the_job_that_comes_next(make_slots, 
     """To cancel takes a while for each database. Meanwhile the next job may have got the thread and its sessions."""
     slots = make_slots(1)
     next_waits = threading.Event()
-    cancel = cancelling._cancel
+    cancel = query_cancel._cancel
 
     def cancel_and_dawdle(*arguments):
         cancel(*arguments)
@@ -291,7 +291,7 @@ def test_cancelling_reaches_no_statement_of_the_job_that_comes_next(make_slots, 
     async def following():
         await sync_to_async(lambda: sql(connections["other"], "SELECT pg_advisory_lock(77)"))()
 
-    monkeypatch.setattr(cancelling, "_cancel", cancel_and_dawdle)
+    monkeypatch.setattr(query_cancel, "_cancel", cancel_and_dawdle)
     with second_connection("other") as holder:
         sql(holder, "SELECT pg_advisory_lock(77)")
         given = give(slots, first, following)

@@ -6,13 +6,14 @@ from functools import partial
 import pytest
 from django.db import IntegrityError, connection, connections, transaction
 
-from django_pgqueue import Fail, Retry, Snooze, attempt, task
+from django_pgqueue import Fail, Retry, Snooze, task
 from django_pgqueue.compat import InvalidTask, TaskResultStatus
+from django_pgqueue.core.outcomes import Failed, Released, Retried, Succeeded
 from django_pgqueue.exceptions import ClaimLost, TransactionEnded
+from django_pgqueue.execution import attempt
+from django_pgqueue.execution.atomic import atomically
 from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.outcomes import Failed, Released, Retried, Succeeded
 from django_pgqueue.testing import run_jobs
-from django_pgqueue.worker.slots.atomic import atomically
 
 from .app import tasks
 from .app.models import Mark

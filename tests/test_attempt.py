@@ -11,18 +11,14 @@ import pytest
 from django.dispatch import Signal
 from django.utils.log import AdminEmailHandler, RequireDebugFalse, RequireDebugTrue
 
-from django_pgqueue import Fail, Retry, Snooze, attempt, compat, outcomes, results
+from django_pgqueue import Fail, Retry, Snooze, compat
 from django_pgqueue.compat import TaskResultStatus
+from django_pgqueue.core import outcomes
+from django_pgqueue.core.errors import MAX_MESSAGE_CHARS, MAX_TRACEBACK_CHARS
+from django_pgqueue.core.outcomes import ErrorRecord, Failed, Released, Retried, Snoozed
 from django_pgqueue.exceptions import Interrupted, Interruption, TaskTimeout, UnstorableResult
+from django_pgqueue.execution import attempt, results
 from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.outcomes import (
-    ErrorRecord,
-    Failed,
-    Released,
-    Retried,
-    Snoozed,
-)
-from django_pgqueue.raised import MAX_MESSAGE_CHARS, MAX_TRACEBACK_CHARS
 from django_pgqueue.testing import run_jobs
 
 from .app import tasks

@@ -23,10 +23,11 @@ from django_pgqueue.compat import (
     task_finished,
     task_started,
 )
+from django_pgqueue.core.outcomes import ErrorRecord, Failed, Released, Retried, Succeeded
 from django_pgqueue.exceptions import ClaimExpired, Interrupted
 from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.outcomes import ErrorRecord, Failed, Released, Retried, Succeeded
-from django_pgqueue.testing import OWNER, run_jobs
+from django_pgqueue.testing import run_jobs
+from django_pgqueue.testing.runner import OWNER
 
 from .app import tasks
 from .helpers import backend, claim_of, claim_one, database_alias, expire_lease, here, make_due, name_of, row
@@ -212,7 +213,7 @@ def test_a_lost_attempt_has_an_importable_error(db):
 
 
 def test_an_interruption_that_counts_has_an_importable_error(db, monkeypatch):
-    monkeypatch.setattr("django_pgqueue.statements.settle.MAX_REFUNDS", 1)
+    monkeypatch.setattr("django_pgqueue.db.finalize.MAX_REFUNDS", 1)
     result = tasks.add.enqueue(1, 2)
     for owner in ("refunded", "counted"):
         Job.objects.settle([Released(claim_of(claim_one(owner)), started=True)])

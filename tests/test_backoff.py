@@ -4,7 +4,7 @@ from fractions import Fraction
 
 import pytest
 
-from django_pgqueue.backoff import (
+from django_pgqueue.core.backoff import (
     JITTER,
     LONGEST_DELAY_SECONDS,
     MAX_DELAY_SECONDS,

@@ -3,10 +3,10 @@
 import pytest
 from django.core.management import call_command
 
-from django_pgqueue.metrics import StatsCollector
 from django_pgqueue.models import Job
+from django_pgqueue.models.stats import AtLeast
+from django_pgqueue.monitoring.prometheus import StatsCollector
 from django_pgqueue.problems import find_problems
-from django_pgqueue.stats import AtLeast
 
 from .admin_pages import text_of
 from .helpers import claim_one, expire_lease, here

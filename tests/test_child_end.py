@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from django_pgqueue.outcomes import Claim
+from django_pgqueue.core.outcomes import Claim
 
 from .helpers import InThread, enqueue, enqueue_jobs, here, row, wait_until
 

@@ -7,11 +7,11 @@ import pytest
 from django.db import connections, transaction
 from django.utils import timezone
 
-from django_pgqueue import attempt
+from django_pgqueue.core.outcomes import Claim, ErrorRecord, Released, Retried, Succeeded
+from django_pgqueue.db import claim as claiming
+from django_pgqueue.db import connection as connection_module
+from django_pgqueue.execution import attempt
 from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.outcomes import Claim, ErrorRecord, Released, Retried, Succeeded
-from django_pgqueue.statements import claim as claiming
-from django_pgqueue.worker import connection as connection_module
 from tests.helpers import (
     InThread,
     actor,

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from django_pgqueue.outcomes import Claim
-from django_pgqueue.worker.claim_table import ClaimState, ClaimTable, Vitals
+from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.worker.ipc.claim_table import ClaimState, ClaimTable, Vitals
 
 LARGEST = 2**63 - 1
 

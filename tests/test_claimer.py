@@ -7,8 +7,8 @@ import pytest
 from django.utils import timezone
 
 from django_pgqueue.models import Job
-from django_pgqueue.worker.child import floors, pauses, reach
-from django_pgqueue.worker.child.looks import Looks
+from django_pgqueue.worker.claiming import cursors, pauses, reach
+from django_pgqueue.worker.claiming.scanner import Looks
 
 from .drivers import ClaimerDriver
 from .helpers import actor, enqueue, enqueue_jobs, sql, wait_until, worker_session
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 @pytest.fixture
 def driver(monkeypatch):
     """Its claims begin at their floors, so that what comes below is there for looks to find."""
-    monkeypatch.setattr(floors, "OVERLAP_JOBS", 1)
+    monkeypatch.setattr(cursors, "OVERLAP_JOBS", 1)
     with worker_session() as session:
         yield ClaimerDriver(session)
 

@@ -5,13 +5,13 @@ import random
 import psycopg
 import pytest
 
+from django_pgqueue.core.outcomes import ErrorRecord, Failed, Released, Retried, Succeeded
+from django_pgqueue.core.states import AttemptOutcome
+from django_pgqueue.db import actions, leases, maintenance
+from django_pgqueue.db import claim as claiming
+from django_pgqueue.db import enqueue as enqueueing
+from django_pgqueue.db.finalize import settle
 from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.outcomes import ErrorRecord, Failed, Released, Retried, Succeeded
-from django_pgqueue.statements import claim as claiming
-from django_pgqueue.statements import enqueue as enqueueing
-from django_pgqueue.statements import leases, people, upkeep
-from django_pgqueue.statements.settle import settle
-from django_pgqueue.states import AttemptOutcome
 from tests.helpers import (
     InThread,
     actor,
@@ -119,10 +119,10 @@ def test_all_verbs_at_once_never_deadlock_and_lose_no_job():
     def requeue(connection, turn):
         ids = [job_id for (job_id,) in sql(connection, "SELECT id FROM django_pgqueue_job WHERE status = 'failed'")]
         random.Random(turn).shuffle(ids)
-        people.requeue(connection, ids)
+        actions.requeue(connection, ids)
 
     def prune(connection, turn):
-        pruned.append(upkeep.prune(connection, 0, 0.0, 100).deleted)
+        pruned.append(maintenance.prune(connection, 0, 0.0, 100).deleted)
 
     pruned = []
     verbs = [work, work, renew, renew, enqueue_some, recover, requeue, prune, prune]

@@ -9,14 +9,14 @@ import psycopg
 import pytest
 from django.db import connections
 
-from django_pgqueue.outcomes import Succeeded
-from django_pgqueue.statements import claim as claiming
-from django_pgqueue.statements import sweep as sweeping
-from django_pgqueue.statements.settle import settle
-from django_pgqueue.worker import connection as connection_module
-from django_pgqueue.worker.connection import ADDRESSES_OF_A_HOST, Session, _connect_seconds, _WatchedCursor
-from django_pgqueue.worker.outages import Outage
-from django_pgqueue.worker.supervisor.upkeep import Upkeep
+from django_pgqueue.core.outcomes import Succeeded
+from django_pgqueue.db import claim as claiming
+from django_pgqueue.db import connection as connection_module
+from django_pgqueue.db import scan as sweeping
+from django_pgqueue.db.connection import ADDRESSES_OF_A_HOST, Session, _connect_seconds, _WatchedCursor
+from django_pgqueue.db.finalize import settle
+from django_pgqueue.db.reconnect import Outage
+from django_pgqueue.worker.maintenance.loop import Upkeep
 from django_pgqueue.worker.watchdog import Watchdog
 
 from .helpers import (

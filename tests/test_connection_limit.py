@@ -10,12 +10,12 @@ import pytest
 from django.db import connection, connections, transaction
 
 from django_pgqueue import once
+from django_pgqueue.core.outcomes import Retried, Succeeded
+from django_pgqueue.db import capacity
 from django_pgqueue.exceptions import TaskCancelled
+from django_pgqueue.execution import connection_limit, session_pool
 from django_pgqueue.models import Job, JobAttempt, Worker
-from django_pgqueue.outcomes import Retried, Succeeded
-from django_pgqueue.problems.doctor import examine
-from django_pgqueue.statements import capacity
-from django_pgqueue.worker import connection_limit, task_sessions
+from django_pgqueue.monitoring.doctor import examine
 
 from .app import tasks
 from .app.models import Mark
@@ -46,7 +46,7 @@ class Holders:
         assert self.go.wait(PATIENCE_SECONDS)
 
     def wait_for(self, connected, waiting=0):
-        wait_until(lambda: (len(self.pids), len(task_sessions.limit()._waiting)) == (connected, waiting))
+        wait_until(lambda: (len(self.pids), len(session_pool.limit()._waiting)) == (connected, waiting))
 
 
 @pytest.fixture

@@ -21,15 +21,15 @@ from django.db import OperationalError, connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import JobBusy
-from django_pgqueue.managers import Changed
+from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Held, Released, Retried, Snoozed, Succeeded
+from django_pgqueue.db import actions, leases, maintenance
+from django_pgqueue.db import claim as claiming
+from django_pgqueue.db import enqueue as enqueueing
+from django_pgqueue.db import finalize as settling
+from django_pgqueue.db.base import is_lock_conflict, is_refusal
+from django_pgqueue.db.finalize import settle, settle_carefully
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import Claim, ErrorRecord, Failed, Held, Released, Retried, Snoozed, Succeeded
-from django_pgqueue.statements import claim as claiming
-from django_pgqueue.statements import enqueue as enqueueing
-from django_pgqueue.statements import leases, people, upkeep
-from django_pgqueue.statements import settle as settling
-from django_pgqueue.statements.database import is_lock_conflict, is_refusal
-from django_pgqueue.statements.settle import settle, settle_carefully
+from django_pgqueue.models.managers import Changed
 
 from .helpers import (
     InThread,
@@ -123,16 +123,16 @@ VERBS = {
     "renew": Verb(("running",), lambda connection, claims: leases.renew(connection, claims, 60)),
     "recover": Verb(("running",), recover),
     "bury": Verb(("running",), bury),
-    "hold": by_person(people.HOLD),
-    "unhold": by_person(people.UNHOLD),
-    "start anyway": by_person(people.START_ANYWAY),
-    "cancel": by_person(people.CANCEL),
-    "requeue": by_person(people.REQUEUE),
-    "discard": by_person(people.DISCARD),
-    "prune": Verb(("done",), lambda connection, claims: set(range(upkeep.prune(connection, 0, 0.0, 100).deleted))),
+    "hold": by_person(actions.HOLD),
+    "unhold": by_person(actions.UNHOLD),
+    "start anyway": by_person(actions.START_ANYWAY),
+    "cancel": by_person(actions.CANCEL),
+    "requeue": by_person(actions.REQUEUE),
+    "discard": by_person(actions.DISCARD),
+    "prune": Verb(("done",), lambda connection, claims: set(range(maintenance.prune(connection, 0, 0.0, 100).deleted))),
     "delete finished": Verb(
         ("done",),
-        lambda connection, claims: set(range(upkeep.delete_finished(connection, ids_of(claims), ["done"], 0.0))),
+        lambda connection, claims: set(range(maintenance.delete_finished(connection, ids_of(claims), ["done"], 0.0))),
     ),
 }
 every_verb = pytest.mark.parametrize("name", VERBS)
@@ -230,7 +230,7 @@ def test_no_statement_that_locks_or_changes_jobs_is_missing_here():
     """Whoever writes another verb is told to add it above."""
     texts = {
         f"{module.__name__}.{name}": text
-        for module in (claiming, settling, leases, people, upkeep)
+        for module in (claiming, settling, leases, actions, maintenance)
         for name, text in getmembers(module)
         if name.endswith("_SQL") and re.search(r"UPDATE django_pgqueue_job\b|FOR (NO KEY )?UPDATE", text)
     }
@@ -247,7 +247,7 @@ def test_no_statement_that_locks_or_changes_jobs_is_missing_here():
             with worker.round() as connection:
                 verb.change(connection, jobs_in(verb.statuses[0], count))
         settle_carefully(worker.connection, [Succeeded(Claim(0, 0))], worker.round)
-        people.lock_one(worker.connection, 0)
+        actions.lock_one(worker.connection, 0)
 
     assert [name for name, text in texts.items() if text not in used] == []
 
@@ -366,12 +366,12 @@ READERS = {
     "standing": lambda connection: leases.standing(connection, [Claim(1, 1)]),
     "cancelled": lambda connection: leases.cancelled(connection, [Claim(1, 1)]),
     "left of an owner": lambda connection: leases.count_owned(connection, "worker"),
-    "left out": lambda connection: people.left_out(connection, [1], people.HOLD.takes),
-    "lock one": lambda connection: people.lock_one(connection, 1),
-    "report worker": lambda connection: upkeep.report_worker(
-        connection, upkeep.WorkerReport("w", "host", 1, "default", "*", "{}", 1, 0.0)
+    "left out": lambda connection: actions.left_out(connection, [1], actions.HOLD.takes),
+    "lock one": lambda connection: actions.lock_one(connection, 1),
+    "report worker": lambda connection: maintenance.report_worker(
+        connection, maintenance.WorkerReport("w", "host", 1, "default", "*", "{}", 1, 0.0)
     ),
-    "forget worker": lambda connection: upkeep.forget_worker(connection, "w"),
+    "forget worker": lambda connection: maintenance.forget_worker(connection, "w"),
     "enqueue": lambda connection: enqueueing.insert_job(connection, new_job()),
 }
 

@@ -14,10 +14,10 @@ from django.db.migrations.executor import MigrationExecutor
 from django.utils import timezone
 from private_postgres import find_programs
 
-from django_pgqueue.keys import Lane
+from django_pgqueue.core.keys import Lane
+from django_pgqueue.core.outcomes import Failed, Held, Retried
+from django_pgqueue.db import schema
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import Failed, Held, Retried
-from django_pgqueue.statements import schema
 from django_pgqueue.testing import run_jobs
 
 from .app import model_tasks as tasks

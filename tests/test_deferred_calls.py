@@ -6,11 +6,10 @@ import pytest
 from django.db import connection, transaction
 from django.utils import timezone
 
-from django_pgqueue import managers
-from django_pgqueue.models import DeferredCall, Job
-from django_pgqueue.outcomes import Claim, Failed, Released, Retried, Succeeded
-from django_pgqueue.statements import lanes
-from django_pgqueue.statements.settle import settle
+from django_pgqueue.core.outcomes import Claim, Failed, Released, Retried, Succeeded
+from django_pgqueue.db.finalize import settle
+from django_pgqueue.db.limits import admission
+from django_pgqueue.models import DeferredCall, Job, managers
 from django_pgqueue.testing import run_jobs
 
 from .app.model_tasks import price, put, put_later, receipt, step
@@ -231,7 +230,7 @@ def test_a_worker_does_not_wait_for_a_caller_that_is_taking_the_key(running):
             assert price.enqueue(3).created
 
             with transaction.atomic(using="worker"):
-                assert lanes.admit(worker).again_in == lanes.LOCKED_JOB_SECONDS
+                assert admission.admit(worker).again_in == admission.LOCKED_JOB_SECONDS
 
     call_all()
     assert ran() == [3]
@@ -243,7 +242,7 @@ def test_a_job_ends_even_if_the_database_refuses_its_deferred_call(running):
     try:
         end(running)
         with transaction.atomic():
-            assert "not_two" in str(lanes.admit(connection).refused)
+            assert "not_two" in str(admission.admit(connection).refused)
     finally:
         here("ALTER TABLE django_pgqueue_job DROP CONSTRAINT not_two")
 

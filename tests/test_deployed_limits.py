@@ -6,9 +6,9 @@ from dataclasses import replace
 import pytest
 
 from django_pgqueue import task
-from django_pgqueue.keys import UNLIMITED, Lane, current_lane
+from django_pgqueue.core.keys import UNLIMITED, Lane, current_lane
+from django_pgqueue.core.outcomes import Failed
 from django_pgqueue.models import Job, LaneCall
-from django_pgqueue.outcomes import Failed
 
 from .app.deployed_tasks import call_service
 from .app.model_tasks import paced_step

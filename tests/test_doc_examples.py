@@ -18,9 +18,10 @@ from django.db import InternalError, OperationalError, connection, transaction
 from django.test.utils import isolate_apps
 from django.utils import timezone
 
-from django_pgqueue import attempt, registry
+from django_pgqueue import registry
+from django_pgqueue.core.outcomes import Succeeded
+from django_pgqueue.execution import attempt
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import Succeeded
 from django_pgqueue.testing import run_jobs
 
 from .app import tasks

@@ -15,13 +15,13 @@ from django.db import connection
 
 import django_pgqueue
 from django_pgqueue import aonce, once
-from django_pgqueue.conf import Options
-from django_pgqueue.managers import JobQuerySet
+from django_pgqueue.core.conf import Options
+from django_pgqueue.core.states import AttemptOutcome, Status
 from django_pgqueue.models import (
     Job,
 )
+from django_pgqueue.models.managers import JobQuerySet
 from django_pgqueue.schedules import schedule
-from django_pgqueue.states import AttemptOutcome, Status
 from django_pgqueue.tasks import Context, Task, task
 from django_pgqueue.testing import run_jobs
 from django_pgqueue.worker.supervisor import supervisor

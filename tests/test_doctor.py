@@ -7,8 +7,8 @@ from django.core.management import call_command
 from django.db import connection, connections
 from django.db.migrations.loader import MigrationLoader
 
-from django_pgqueue.problems import doctor
-from django_pgqueue.statements.doctor import Settings, Table
+from django_pgqueue.db.diagnostics import Settings, Table
+from django_pgqueue.monitoring import doctor
 
 from .helpers import claim_one, enqueue, here, pid_of, second_connection, sql
 from .test_health import be_a_worker, wait_for

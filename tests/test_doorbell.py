@@ -18,17 +18,17 @@ import pytest
 from django.db import DatabaseError, connections, transaction
 from django.utils import timezone
 
+from django_pgqueue.core.queues import Queues
+from django_pgqueue.db import actions
+from django_pgqueue.db.base import CHANNEL
+from django_pgqueue.db.connection import Session
+from django_pgqueue.db.enqueue import insert_job
+from django_pgqueue.db.notifications import ANY_KEY, HANDOVER_CHANNEL
 from django_pgqueue.models import Job
-from django_pgqueue.statements import people
-from django_pgqueue.statements.bell import ANY_KEY, HANDOVER_CHANNEL
-from django_pgqueue.statements.database import CHANNEL
-from django_pgqueue.statements.enqueue import insert_job
-from django_pgqueue.worker.claim_table import Vitals
-from django_pgqueue.worker.config import Queues
-from django_pgqueue.worker.connection import Session
-from django_pgqueue.worker.supervisor import doorbell as doorbells
+from django_pgqueue.worker.ipc.claim_table import Vitals
+from django_pgqueue.worker.supervisor import dispatcher as doorbells
 from django_pgqueue.worker.supervisor import sleep_locks
-from django_pgqueue.worker.supervisor.doorbell import Doorbell, UnansweredRings
+from django_pgqueue.worker.supervisor.dispatcher import Doorbell, UnansweredRings
 
 from .app import tasks
 from .app.worker_tasks import leave_mark, mark_and_wait_for
@@ -560,7 +560,7 @@ class TestOption:
             before[verb]()
 
             here("BEGIN")
-            changed = getattr(people, verb)(connections["default"], [job_id])
+            changed = getattr(actions, verb)(connections["default"], [job_id])
             here("PREPARE TRANSACTION 'second phase'")
             here("ROLLBACK PREPARED 'second phase'")
 

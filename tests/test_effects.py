@@ -13,11 +13,12 @@ from django.db import OperationalError, connection, transaction
 from django.test import TestCase
 from django.utils import timezone
 
-from django_pgqueue import Fail, aonce, attempt, effects, once
+from django_pgqueue import Fail, aonce, effects, once
+from django_pgqueue.core.outcomes import Failed, Held, Retried, Snoozed, Succeeded
+from django_pgqueue.db import effects as statements
 from django_pgqueue.exceptions import Hold, TaskTimeout
+from django_pgqueue.execution import attempt
 from django_pgqueue.models import Effect, Job
-from django_pgqueue.outcomes import Failed, Held, Retried, Snoozed, Succeeded
-from django_pgqueue.statements import effects as statements
 from django_pgqueue.testing import run_jobs
 
 from .app import tasks

@@ -11,10 +11,10 @@ from django.utils import timezone
 
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import BaseTaskBackend, InvalidTask, TaskResultStatus, task_enqueued
-from django_pgqueue.conf import LATEST
+from django_pgqueue.core.conf import LATEST
+from django_pgqueue.db.base import CHANNEL
+from django_pgqueue.db.enqueue import BULK_ROWS
 from django_pgqueue.models import Job
-from django_pgqueue.statements.database import CHANNEL
-from django_pgqueue.statements.enqueue import BULK_ROWS
 from django_pgqueue.tasks import rerouted
 from django_pgqueue.testing import run_jobs
 
@@ -589,7 +589,7 @@ def test_many_jobs_can_be_enqueued_from_async_code(db):
 
 
 def test_many_jobs_with_large_arguments_go_in_several_statements(db, monkeypatch, django_assert_num_queries):
-    monkeypatch.setattr("django_pgqueue.statements.enqueue.BULK_CHARS", 1_000)
+    monkeypatch.setattr("django_pgqueue.db.enqueue.BULK_CHARS", 1_000)
     texts = ["x" * 400, "y" * 400, "z" * 400, "large" * 500, "small"]
 
     with django_assert_num_queries(4):

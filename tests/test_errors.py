@@ -4,9 +4,9 @@ import re
 
 import pytest
 
-from django_pgqueue.outcomes import ErrorRecord, Retried
+from django_pgqueue.core.outcomes import ErrorRecord, Retried
 from django_pgqueue.worker.slots.interruption import SyncCode
-from django_pgqueue.worker.slots.job_in_hand import JobInHand
+from django_pgqueue.worker.slots.job import JobInHand
 
 from .app import tasks
 from .errors import ERRORS, caused_by

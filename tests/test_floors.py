@@ -8,13 +8,13 @@ from types import SimpleNamespace
 import pytest
 from django.utils import timezone
 
+from django_pgqueue.core.outcomes import Claim, ErrorRecord, Retried, Snoozed
+from django_pgqueue.db import claim as claiming
+from django_pgqueue.db import scan as sweeping
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import Claim, ErrorRecord, Retried, Snoozed
-from django_pgqueue.statements import claim as claiming
-from django_pgqueue.statements import sweep as sweeping
-from django_pgqueue.worker.child import floors as floors_module
-from django_pgqueue.worker.child import pauses, reach
-from django_pgqueue.worker.child.floors import Floors
+from django_pgqueue.worker.claiming import cursors as floors_module
+from django_pgqueue.worker.claiming import pauses, reach
+from django_pgqueue.worker.claiming.cursors import Floors
 
 from .drivers import ClaimerDriver
 from .helpers import PATIENCE_SECONDS, actor, enqueue, enqueue_jobs, make_due, sql, wait_until, worker_session

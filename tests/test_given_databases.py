@@ -10,15 +10,15 @@ from django.core.management import call_command
 from django.db import connections
 from django.db.backends.signals import connection_created
 
+from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Held, Released, Retried, Succeeded
+from django_pgqueue.db import effects, notifications
+from django_pgqueue.db.connection import Session
+from django_pgqueue.db.finalize import settle
+from django_pgqueue.db.reconnect import describe
 from django_pgqueue.models import Effect, Job, JobAttempt, Worker
-from django_pgqueue.outcomes import Claim, ErrorRecord, Failed, Held, Released, Retried, Succeeded
-from django_pgqueue.statements import bell, effects
-from django_pgqueue.statements.settle import settle
-from django_pgqueue.worker.connection import Session
-from django_pgqueue.worker.outages import describe
-from django_pgqueue.worker.refusals import Refusals
-from django_pgqueue.worker.supervisor.deaths import DeadChild, DeadChildren
-from django_pgqueue.worker.supervisor.upkeep_session import UpkeepSession
+from django_pgqueue.worker.maintenance.recovery import DeadChild, DeadChildren
+from django_pgqueue.worker.maintenance.session import UpkeepSession
+from django_pgqueue.worker.quarantine import Refusals
 from django_pgqueue.worker.watchdog import Watchdog
 
 from .app import tasks
@@ -112,9 +112,9 @@ class TestSessions:
                 session_of("assuming") as later,
             ):
                 process_id = pid_of(lost.connection)
-                identity = bell.prepare(lost.connection)
+                identity = notifications.prepare(lost.connection)
 
-                bell.end_session(later.connection, identity)
+                notifications.end_session(later.connection, identity)
 
                 assert sql(later.connection, "SELECT current_user::text") == [("pgqueue_test_assumed",)]
                 assert here("SELECT 1 FROM pg_stat_activity WHERE pid = %s", [process_id]) == []

@@ -2,8 +2,8 @@
 
 import pytest
 
-from django_pgqueue.outcomes import Claim
-from django_pgqueue.worker.claim_table import ClaimState, Vitals
+from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.worker.ipc.claim_table import ClaimState, Vitals
 from django_pgqueue.worker.supervisor import hangs
 from django_pgqueue.worker.supervisor.hangs import UNRESPONSIVE_SECONDS, WEDGED_SECONDS, HangDetector
 

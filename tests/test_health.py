@@ -11,11 +11,11 @@ from django.core.management import CommandError, call_command
 from django.db import connections
 from django.utils import timezone
 
-from django_pgqueue import health
 from django_pgqueue.compat import task_backends
+from django_pgqueue.core.outcomes import Snoozed
+from django_pgqueue.db.maintenance import WorkerReport, report_worker
 from django_pgqueue.models import Job, Worker
-from django_pgqueue.outcomes import Snoozed
-from django_pgqueue.statements.upkeep import WorkerReport, report_worker
+from django_pgqueue.monitoring import health
 from django_pgqueue.testing import run_jobs
 
 from .app.worker_tasks import leave_mark

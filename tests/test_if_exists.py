@@ -9,9 +9,9 @@ from django.utils import timezone
 
 from django_pgqueue import task
 from django_pgqueue.compat import InvalidTask
+from django_pgqueue.core.outcomes import ErrorRecord, Retried
 from django_pgqueue.exceptions import JobKeyHeld
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import ErrorRecord, Retried
 from django_pgqueue.testing import run_jobs
 
 from .app.models import Mark

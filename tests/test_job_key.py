@@ -6,9 +6,9 @@ from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import InvalidTask, task_enqueued
+from django_pgqueue.core.outcomes import ErrorRecord, Failed, Succeeded
+from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import ErrorRecord, Failed, Succeeded
-from django_pgqueue.statements import enqueue as enqueueing
 from django_pgqueue.testing import run_jobs
 
 from .app.models import Mark

@@ -7,8 +7,8 @@ from django.apps import apps
 from django.core.management import CommandError, call_command
 from django.db import connections
 
-from django_pgqueue.managers import Changed
 from django_pgqueue.models import Job, JobAttempt, Worker
+from django_pgqueue.models.managers import Changed
 from django_pgqueue.testing import run_jobs
 
 from .app.tasks import add, nothing

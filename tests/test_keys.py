@@ -6,9 +6,9 @@ import pytest
 
 from django_pgqueue import task
 from django_pgqueue.compat import InvalidTask
-from django_pgqueue.keys import CallKey, keys_of
+from django_pgqueue.core.keys import CallKey, keys_of
+from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.models import Job
-from django_pgqueue.statements import enqueue as enqueueing
 from tests.app import tasks
 
 from .helpers import InThread, backend, row

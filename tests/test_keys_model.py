@@ -26,10 +26,20 @@ from hypothesis.stateful import (
 )
 
 from django_pgqueue import JobKeyHeld, Task, registry
+from django_pgqueue.core.outcomes import (
+    Claim,
+    ErrorRecord,
+    Failed,
+    Held,
+    Released,
+    Retried,
+    Snoozed,
+    Succeeded,
+    after_error,
+)
+from django_pgqueue.db import outages, paused_queues
 from django_pgqueue.exceptions import Unavailable
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import Claim, ErrorRecord, Failed, Held, Released, Retried, Snoozed, Succeeded, after_error
-from django_pgqueue.statements import outages, paused_queues
 
 from .app import model_tasks
 from .drivers import update_limits

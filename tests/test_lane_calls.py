@@ -3,10 +3,10 @@
 import pytest
 from django.db import connection, transaction
 
-from django_pgqueue.keys import Lane
+from django_pgqueue.core.keys import Lane
+from django_pgqueue.core.outcomes import ErrorRecord, Retried, Succeeded
+from django_pgqueue.db.limits import admission
 from django_pgqueue.models import Job, LaneCall
-from django_pgqueue.outcomes import ErrorRecord, Retried, Succeeded
-from django_pgqueue.statements import lanes
 from tests.app import tasks
 
 from .helpers import claim_jobs, claim_one, enqueue, here, row, second_connection, sql
@@ -76,7 +76,7 @@ def test_a_job_that_is_started_before_it_is_due_has_a_place_also_before_the_floo
     first, second = enqueue(lane=ORDER), enqueue(lane=ORDER)
     assert admit() == [first]
     with transaction.atomic():
-        lanes.set_floors(connection, [ORDER.name])
+        admission.set_floors(connection, [ORDER.name])
     urgent = enqueue(lane=ORDER, priority=10, run_after=here(f"SELECT {TOMORROW}")[0][0])
     run_next()
 
@@ -200,9 +200,9 @@ def test_whatever_happens_there_is_somebody_who_runs_or_a_call():
 
 def test_an_old_call_is_found_by_a_child_that_looks_at_new_ones_only_after_its_jobs(make_driver, monkeypatch):
     """A transaction that has lasted an hour leaves such a call."""
-    monkeypatch.setattr("django_pgqueue.worker.child.lanes.PAUSE_FACTOR", 1e9)
-    monkeypatch.setattr("django_pgqueue.worker.child.lanes.LONGEST_PAUSE_SECONDS", 1e9)
-    monkeypatch.setattr("django_pgqueue.worker.child.lanes.CHEAP_SECONDS", 600)
+    monkeypatch.setattr("django_pgqueue.worker.claiming.admission_checks.PAUSE_FACTOR", 1e9)
+    monkeypatch.setattr("django_pgqueue.worker.claiming.admission_checks.LONGEST_PAUSE_SECONDS", 1e9)
+    monkeypatch.setattr("django_pgqueue.worker.claiming.admission_checks.CHEAP_SECONDS", 600)
     driver = make_driver()
     enqueue(lane=ORDER)
     driver.turn_until(lambda: driver.in_hand)

@@ -5,12 +5,12 @@ from contextlib import closing, contextmanager
 import pytest
 from django.db import connection
 
-from django_pgqueue.keys import Lane
+from django_pgqueue.core.keys import Lane
+from django_pgqueue.core.outcomes import Failed
+from django_pgqueue.db.limits import offers
 from django_pgqueue.models import Job, LaneCall, LaneFloor, LaneOffer, Worker
-from django_pgqueue.outcomes import Failed
-from django_pgqueue.statements import lane_offers
-from django_pgqueue.worker.supervisor import lane_repair
-from django_pgqueue.worker.supervisor.upkeep_session import UpkeepSession
+from django_pgqueue.worker.maintenance import admission_repair
+from django_pgqueue.worker.maintenance.session import UpkeepSession
 
 from .app.model_tasks import price
 from .app.worker_tasks import leave_mark
@@ -34,13 +34,13 @@ def without_triggers():
 @pytest.fixture
 def repair(caplog, monkeypatch):
     """Make one pass, and return what it has logged."""
-    monkeypatch.setattr(lane_repair, "BATCH", 3)
-    monkeypatch.setattr(lane_repair, "PAUSE_SECONDS", 1e6)
+    monkeypatch.setattr(admission_repair, "BATCH", 3)
+    monkeypatch.setattr(admission_repair, "PAUSE_SECONDS", 1e6)
 
     def make_pass():
         caplog.clear()
         with closing(UpkeepSession(worker_config())) as session:
-            routine = lane_repair.LaneRepair("this", session)
+            routine = admission_repair.LaneRepair("this", session)
             while routine.repair() < 1e5:
                 pass
         return caplog.text
@@ -95,7 +95,7 @@ def test_lost_offers(repair):
 
     assert TWO.name in repair()
     admit()
-    lane_offers.expire(connection)
+    offers.expire(connection)
     assert claim_one(queue_names=["default"]).id == other
 
 

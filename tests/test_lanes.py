@@ -3,10 +3,11 @@
 import pytest
 from django.db import connection, transaction
 
-from django_pgqueue.keys import Lane
+from django_pgqueue.core.keys import Lane
+from django_pgqueue.core.outcomes import ErrorRecord, Failed, Retried, Succeeded
+from django_pgqueue.db.limits import admission as lanes
+from django_pgqueue.db.limits import repair
 from django_pgqueue.models import Job, LaneCall, LaneFloor
-from django_pgqueue.outcomes import ErrorRecord, Failed, Retried, Succeeded
-from django_pgqueue.statements import lane_repair, lanes
 from tests.app import tasks
 
 from .helpers import claim_jobs, claim_one, enqueue, expire_lease, here, make_due, row, second_connection, sql
@@ -380,10 +381,10 @@ def test_the_floor_of_an_empty_lane_is_forgotten():
     with transaction.atomic():
         lanes.set_floors(connection, [ORDER.name])
 
-    lane_repair.restart_lanes(connection)
+    repair.restart_lanes(connection)
     assert LaneFloor.objects.count() == 1
     run_next()
-    lane_repair.restart_lanes(connection)
+    repair.restart_lanes(connection)
     assert not LaneFloor.objects.exists()
 
 

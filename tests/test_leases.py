@@ -6,13 +6,13 @@ import pytest
 from django.db import connections, transaction
 from django.utils import timezone
 
-from django_pgqueue import backoff
+from django_pgqueue.core import backoff
+from django_pgqueue.core.outcomes import Claim, Succeeded, class_path_of
+from django_pgqueue.core.states import AttemptOutcome
+from django_pgqueue.db import leases
+from django_pgqueue.db.finalize import settle
 from django_pgqueue.exceptions import ClaimExpired, WorkerCrashed
 from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.outcomes import Claim, Succeeded, class_path_of
-from django_pgqueue.statements import leases
-from django_pgqueue.statements.settle import settle
-from django_pgqueue.states import AttemptOutcome
 from tests.helpers import (
     InThread,
     actor,

@@ -6,10 +6,10 @@ from urllib.parse import urlsplit
 
 import pytest
 
+from django_pgqueue.db import connection as connection_module
+from django_pgqueue.db.base import CANCEL_CHANNEL
 from django_pgqueue.models import Job
-from django_pgqueue.statements.database import CANCEL_CHANNEL
-from django_pgqueue.worker import connection as connection_module
-from django_pgqueue.worker.claim_table import Vitals
+from django_pgqueue.worker.ipc.claim_table import Vitals
 from django_pgqueue.worker.supervisor import listener as listener_module
 from django_pgqueue.worker.supervisor import sleep_locks
 from django_pgqueue.worker.supervisor.listener import Listener

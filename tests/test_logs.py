@@ -8,14 +8,14 @@ import threading
 
 import pytest
 
-from django_pgqueue.worker import call_thread, steady
-from django_pgqueue.worker.child.declarer import Declarer
-from django_pgqueue.worker.child.orders import Orders
+from django_pgqueue.worker import call_thread, threads
+from django_pgqueue.worker.child.schedule_sync import Declarer
+from django_pgqueue.worker.child.supervisor_link import Orders
 from django_pgqueue.worker.logs import LogWriter
+from django_pgqueue.worker.maintenance.loop import Upkeep
 from django_pgqueue.worker.slots.interrupter import Interrupter
-from django_pgqueue.worker.steady import SteadyThread
 from django_pgqueue.worker.supervisor.listener import Listener
-from django_pgqueue.worker.supervisor.upkeep import Upkeep
+from django_pgqueue.worker.threads import SteadyThread
 from django_pgqueue.worker.watchdog import Watchdog
 
 from .app.worker_tasks import fail, fail_with_a_broken_backoff, leave_mark
@@ -143,7 +143,7 @@ def test_a_process_that_a_task_forks_writes_its_lines_by_itself(add, capfd):
 
 
 def test_a_thread_of_the_worker_that_fails_begins_again(monkeypatch, caplog):
-    monkeypatch.setattr(steady, "PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr(threads, "PAUSE_SECONDS", 0.0)
     failures = [SystemExit(), MemoryError(), ValueError()]
 
     class Failing(SteadyThread):

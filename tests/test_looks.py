@@ -7,11 +7,12 @@ from types import SimpleNamespace
 import psycopg
 import pytest
 
-from django_pgqueue.statements import sweep as sweeping
-from django_pgqueue.worker.child import floors, looks, pauses, reach
-from django_pgqueue.worker.child.looks import Looks
-from django_pgqueue.worker.child.pauses import LookPauses
-from django_pgqueue.worker.config import Queues
+from django_pgqueue.core.queues import Queues
+from django_pgqueue.db import scan as sweeping
+from django_pgqueue.worker.claiming import cursors, pauses, reach
+from django_pgqueue.worker.claiming import scanner as looks
+from django_pgqueue.worker.claiming.pauses import LookPauses
+from django_pgqueue.worker.claiming.scanner import Looks
 
 from .drivers import ClaimerDriver
 from .helpers import actor, enqueue, enqueue_jobs, here, sql, wait_until, worker_session
@@ -28,7 +29,7 @@ def session():
 @pytest.fixture
 def driver(session, monkeypatch):
     """Claims begin at their floors, so that what comes below is there for looks to find."""
-    monkeypatch.setattr(floors, "OVERLAP_JOBS", 1)
+    monkeypatch.setattr(cursors, "OVERLAP_JOBS", 1)
     return ClaimerDriver(session)
 
 
@@ -36,7 +37,7 @@ def driver(session, monkeypatch):
 def clock(monkeypatch):
     """The monotonic clock of all that decides about looks; it stands still."""
     clock = SimpleNamespace(now=1e6, monotonic=lambda: clock.now)
-    for module in (floors, looks, pauses, reach):
+    for module in (cursors, looks, pauses, reach):
         monkeypatch.setattr(module, "time", clock)
     return clock
 

@@ -16,9 +16,11 @@ from django.test import Client
 from django.urls import path
 from prometheus_client.parser import text_string_to_metric_families
 
-from django_pgqueue import figures, metrics, views
+from django_pgqueue import views
+from django_pgqueue.core import counters as figures
+from django_pgqueue.db import statistics as statements
 from django_pgqueue.models import Job
-from django_pgqueue.statements import figures as statements
+from django_pgqueue.monitoring import prometheus as metrics
 from tests.app.tasks import refuse_order
 from tests.documents import ROOT
 from tests.helpers import backend, claim_one, enqueue_jobs, here, wait_until

@@ -12,8 +12,12 @@ from django.core.management import call_command
 from django.db import IntegrityError, ProgrammingError, connection, transaction
 from django.db.migrations.executor import MigrationExecutor
 
-from django_pgqueue.figures import Figures
-from django_pgqueue.keys import Keys, Lane
+from django_pgqueue.core.counters import Figures
+from django_pgqueue.core.keys import Keys, Lane
+from django_pgqueue.core.outcomes import Succeeded
+from django_pgqueue.core.states import FINISHED, LIVE, Status
+from django_pgqueue.db import statistics, totals
+from django_pgqueue.db.enqueue import NewJob, insert_job
 from django_pgqueue.models import (
     Effect,
     Job,
@@ -25,10 +29,6 @@ from django_pgqueue.models import (
     Schedule,
     Worker,
 )
-from django_pgqueue.outcomes import Succeeded
-from django_pgqueue.statements import figures, totals
-from django_pgqueue.statements.enqueue import NewJob, insert_job
-from django_pgqueue.states import FINISHED, LIVE, Status
 
 from .helpers import InThread, claim_one, database_alias, enqueue, here, new_job, second_connection, sql, wait_until
 
@@ -277,7 +277,7 @@ def test_claims_counters_and_privileges_of_the_second_format_outlast_the_upgrade
     sql(empty_schema, f"SET ROLE {role}")
     old.report()
     old.go_on_with(*claim)
-    figures.fold(empty_schema)
+    statistics.fold(empty_schema)
     assert Job.objects.using("migrating").get().status == "done"
     assert totals.read(empty_schema).counts["default", "task"].done == 7
 

@@ -27,15 +27,15 @@ from hypothesis.stateful import (
 )
 
 from django_pgqueue import JobBusy, JobKeyHeld
-from django_pgqueue.managers import Changed
+from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Released, Retried, Snoozed, Succeeded
+from django_pgqueue.db import actions, leases, maintenance
+from django_pgqueue.db import claim as claiming
+from django_pgqueue.db import enqueue as enqueueing
+from django_pgqueue.db import finalize as settling
+from django_pgqueue.db.base import is_lock_conflict, is_refusal
+from django_pgqueue.db.connection import Session
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import Claim, ErrorRecord, Failed, Released, Retried, Snoozed, Succeeded
-from django_pgqueue.statements import claim as claiming
-from django_pgqueue.statements import enqueue as enqueueing
-from django_pgqueue.statements import leases, people, upkeep
-from django_pgqueue.statements import settle as settling
-from django_pgqueue.statements.database import is_lock_conflict, is_refusal
-from django_pgqueue.worker.connection import Session
+from django_pgqueue.models.managers import Changed
 
 from .helpers import database_alias, here, new_job, sql
 from .model import FINISHED, LIVE, MAX_REFUNDS, Attempt, Queue, Row, Transaction
@@ -43,7 +43,7 @@ from .model import FINISHED, LIVE, MAX_REFUNDS, Attempt, Queue, Row, Transaction
 pytestmark = pytest.mark.django_db(transaction=True)
 
 ERROR = ErrorRecord.plain(ValueError, "no")
-VERBS = {"hold": people.HOLD, "unhold": people.UNHOLD, "cancel": people.CANCEL, "requeue": people.REQUEUE}
+VERBS = {"hold": actions.HOLD, "unhold": actions.UNHOLD, "cancel": actions.CANCEL, "requeue": actions.REQUEUE}
 
 # The names in our statements are unqualified: a schema in front of pg_catalog answers for the clock, and for the
 # server's start, which was long before.
@@ -178,7 +178,7 @@ class Worker:
 
     def prune(self, older_than):
         with self.round() as connection:
-            return upkeep.prune(connection, 0, older_than, 1_000).deleted
+            return maintenance.prune(connection, 0, older_than, 1_000).deleted
 
 
 class World:

@@ -5,11 +5,12 @@ import select
 
 import pytest
 
-from django_pgqueue.statements.database import CHANNEL
+from django_pgqueue.core.queues import Queues
+from django_pgqueue.db.base import CHANNEL
+from django_pgqueue.worker.child.direct_listener import Notifications
 from django_pgqueue.worker.child.loop import ControlLoop
-from django_pgqueue.worker.child.notifications import Notifications
-from django_pgqueue.worker.claim_table import ClaimTable
-from django_pgqueue.worker.config import Queues, most_claims
+from django_pgqueue.worker.config import most_claims
+from django_pgqueue.worker.ipc.claim_table import ClaimTable
 
 from .app.worker_tasks import leave_mark
 from .helpers import PATIENCE_SECONDS, InThread, here, wait_until, worker_config, worker_session

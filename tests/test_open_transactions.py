@@ -3,8 +3,8 @@
 import pytest
 from django.db import connections
 
-from django_pgqueue.outcomes import Failed, Succeeded
-from django_pgqueue.worker.slots.job_in_hand import JobInHand
+from django_pgqueue.core.outcomes import Failed, Succeeded
+from django_pgqueue.worker.slots.job import JobInHand
 
 from .app import transaction_tasks as tasks
 from .app.models import Mark

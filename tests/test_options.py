@@ -8,9 +8,9 @@ import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import CommandError, call_command
 
-from django_pgqueue.backoff import default_delay
 from django_pgqueue.compat import task_backends
-from django_pgqueue.conf import Options, problems
+from django_pgqueue.core.backoff import default_delay
+from django_pgqueue.core.conf import Options, problems
 
 from .helpers import backend, name_of
 
@@ -56,8 +56,8 @@ def test_options_cannot_be_changed_afterwards():
 @pytest.mark.parametrize(
     ("path", "rule"),
     [
-        ("django_pgqueue.backoff.default_delay", default_delay),
-        ("django_pgqueue.backoff.LONGEST_DELAY_SECONDS", 3600.0),
+        ("django_pgqueue.core.backoff.default_delay", default_delay),
+        ("django_pgqueue.core.backoff.LONGEST_DELAY_SECONDS", 3600.0),
     ],
 )
 def test_the_backoff_may_be_a_dotted_path(path, rule):

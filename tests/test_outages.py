@@ -3,11 +3,12 @@
 import pytest
 from django.db import connection
 
-from django_pgqueue import Unavailable, health
+from django_pgqueue import Unavailable
 from django_pgqueue.compat import task_backends
+from django_pgqueue.db import outages, paused_queues
 from django_pgqueue.models import Job, JobAttempt, Pause
+from django_pgqueue.monitoring import health
 from django_pgqueue.problems import find_problems
-from django_pgqueue.statements import outages, paused_queues
 
 from .app import tasks
 from .helpers import actor, enqueue, enqueue_jobs, here, row

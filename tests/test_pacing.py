@@ -4,7 +4,13 @@ import random
 
 import pytest
 
-from django_pgqueue.worker.child.pacing import BUFFERED_SECONDS, LARGE_CLAIM, MAX_BUFFERED, MAX_BUFFERED_CHARS, Pacing
+from django_pgqueue.worker.claiming.prefetch import (
+    BUFFERED_SECONDS,
+    LARGE_CLAIM,
+    MAX_BUFFERED,
+    MAX_BUFFERED_CHARS,
+    Pacing,
+)
 from django_pgqueue.worker.config import most_claims
 
 

@@ -4,11 +4,11 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
 
-from django_pgqueue import health
 from django_pgqueue.compat import task_backends
+from django_pgqueue.db import paused_queues
 from django_pgqueue.models import Job, Pause
-from django_pgqueue.statements import paused_queues
-from django_pgqueue.worker.child import jobs_in_hand
+from django_pgqueue.monitoring import health
+from django_pgqueue.worker.child import in_flight
 
 from .app.models import Mark
 from .helpers import enqueue, enqueue_jobs, here, new_job, wait_until
@@ -69,7 +69,7 @@ def test_what_runs_goes_on_and_what_has_not_started_goes_back(start_worker, tmp_
 
 
 def test_what_a_child_has_claimed_and_not_started_goes_back_at_once(make_driver, monkeypatch):
-    monkeypatch.setattr(jobs_in_hand, "STALE_SECONDS", 1_000.0)
+    monkeypatch.setattr(in_flight, "STALE_SECONDS", 1_000.0)
     driver = make_driver()
     driver.expect_short_jobs()
     enqueue_jobs(20)

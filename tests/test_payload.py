@@ -14,7 +14,7 @@ from django.utils.safestring import mark_safe
 from django.utils.text import format_lazy
 from django.utils.translation import gettext_lazy, override
 
-from django_pgqueue.payload import MAX_DEPTH, MAX_JSON_BYTES, decode_call, encode_call, encode_result
+from django_pgqueue.core.serialization import MAX_DEPTH, MAX_JSON_BYTES, decode_call, encode_call, encode_result
 
 
 def anything(*args, **kwargs):

@@ -9,11 +9,8 @@ from django.db import connection, transaction
 from django.utils import timezone
 from psycopg import IsolationLevel
 
-from django_pgqueue import JobBusy, JobKeyHeld, managers
-from django_pgqueue.exceptions import TaskCancelled
-from django_pgqueue.managers import Changed
-from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.outcomes import (
+from django_pgqueue import JobBusy, JobKeyHeld
+from django_pgqueue.core.outcomes import (
     Claim,
     ErrorRecord,
     Failed,
@@ -23,8 +20,11 @@ from django_pgqueue.outcomes import (
     Succeeded,
     class_path_of,
 )
-from django_pgqueue.statements import people
-from django_pgqueue.statements.database import CANCEL_CHANNEL
+from django_pgqueue.db import actions
+from django_pgqueue.db.base import CANCEL_CHANNEL
+from django_pgqueue.exceptions import TaskCancelled
+from django_pgqueue.models import Job, JobAttempt, managers
+from django_pgqueue.models.managers import Changed
 from django_pgqueue.testing import run_jobs
 
 from .app.models import Mark
@@ -147,14 +147,14 @@ class TestCancellingWhatRuns:
         running.refresh_from_db()
         assert (running.status, running.claim_version, running.lease_until) == ("cancelled", 3, None)
         assert running.finished_at is not None
-        assert running.last_error == people.CANCELLED_TEXT
+        assert running.last_error == actions.CANCELLED_TEXT
 
     def test_the_attempt_counts_and_is_kept_as_cancelled(self, running):
         running.cancel()
 
         attempt = running.failed_attempts.get(claim_version=2)
         assert (attempt.attempt, attempt.outcome, attempt.counted) == (2, "cancelled", True)
-        assert (attempt.error_class, attempt.message) == (class_path_of(TaskCancelled), people.CANCELLED_TEXT)
+        assert (attempt.error_class, attempt.message) == (class_path_of(TaskCancelled), actions.CANCELLED_TEXT)
         assert (attempt.worker, attempt.started_at) == ("second", running.claimed_at)
         assert attempt.ended_at >= attempt.started_at
         assert row(running.pk, "attempts") == (2,)
@@ -295,7 +295,7 @@ def test_a_job_that_is_claimed_after_a_cancel_has_looked_is_found_running_under_
     job_id = enqueue()
     with pausing() as pause, actor() as a:
         pause.stop(a)
-        cancelling = InThread(lambda: people.cancel(a, [job_id]))
+        cancelling = InThread(lambda: actions.cancel(a, [job_id]))
         pause.wait_for_arrival()
         claimed = claim_one()
         pause.go_on()
@@ -313,7 +313,7 @@ def test_a_job_that_ends_after_a_cancel_has_looked_stays_as_it_ended():
     claim = claim_of(claim_one())
     with pausing() as pause, actor() as a:
         pause.stop(a)
-        cancelling = InThread(lambda: people.cancel(a, [job_id]))
+        cancelling = InThread(lambda: actions.cancel(a, [job_id]))
         pause.wait_for_arrival()
         Job.objects.settle([Succeeded(claim)])
         pause.go_on()
@@ -345,7 +345,7 @@ class TestKeysAtRequeue:
         nothing.using(job_key="k").enqueue()
         Job.objects.filter(status="pending").hold()
 
-        assert people.requeue(connection, [job.pk]) == {}
+        assert actions.requeue(connection, [job.pk]) == {}
 
     def test_of_several_dead_letters_with_one_key_the_first_is_requeued(self):
         jobs = [dead_letter("k") for _ in range(3)]
@@ -415,7 +415,7 @@ def lock_on(job_id):
     """A second connection holds the row of *job_id* for the length of a block."""
     with second_connection() as other, other.cursor() as cursor:
         cursor.execute("BEGIN")
-        assert people.lock_one(other, job_id)
+        assert actions.lock_one(other, job_id)
         yield
         cursor.execute("ROLLBACK")
 
@@ -441,7 +441,7 @@ def test_a_key_that_another_transaction_is_about_to_take_makes_its_job_busy_and_
 def test_a_requeue_of_many_ends_no_transaction_that_has_some_of_their_keys_and_wants_another(monkeypatch):
     """A circle. Whoever waits longest looks for it, and fails; that must not be the one who enqueues."""
     wanted, *taken = [dead_letter(f"key {number}") for number in range(41)]
-    change, is_taken = people.REQUEUE.change, threading.Event()
+    change, is_taken = actions.REQUEUE.change, threading.Event()
 
     def change_and_tell(asked, ids):
         done = change(asked, ids)
@@ -449,7 +449,7 @@ def test_a_requeue_of_many_ends_no_transaction_that_has_some_of_their_keys_and_w
             is_taken.set()
         return done
 
-    monkeypatch.setattr(people, "REQUEUE", people.REQUEUE._replace(change=change_and_tell))
+    monkeypatch.setattr(actions, "REQUEUE", actions.REQUEUE._replace(change=change_and_tell))
     with transaction.atomic():
         nothing.enqueue_many([[]] * 40, job_keys=[job.job_key for job in taken])
         with connection.cursor() as cursor:
@@ -463,7 +463,7 @@ def test_a_requeue_of_many_ends_no_transaction_that_has_some_of_their_keys_and_w
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("verb", [people.HOLD, people.CANCEL], ids=["hold", "cancel"])
+@pytest.mark.parametrize("verb", [actions.HOLD, actions.CANCEL], ids=["hold", "cancel"])
 def test_above_read_committed_a_job_that_others_have_changed_is_busy(verb):
     """40001, which ends no transaction of the caller."""
     ids = [enqueue(), enqueue()]
@@ -475,7 +475,7 @@ def test_above_read_committed_a_job_that_others_have_changed_is_busy(verb):
         with pytest.raises(JobBusy):
             Job.objects.db_manager("strict").change_one(verb, ids[0])
         many = jobs.filter(pk__in=ids)
-        assert (many.hold() if verb is people.HOLD else many.cancel()) == Changed(changed=1, busy=1, skipped=0)
+        assert (many.hold() if verb is actions.HOLD else many.cancel()) == Changed(changed=1, busy=1, skipped=0)
 
 
 class PrimaryAndReplica:

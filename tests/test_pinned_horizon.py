@@ -2,7 +2,7 @@
 
 import pytest
 
-from django_pgqueue.statements import claim as claiming
+from django_pgqueue.db import claim as claiming
 from tests.helpers import second_connection, sql, worker_session
 
 from .test_plans import EXPLAIN, Plan, copy_tables, fill

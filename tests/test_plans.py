@@ -12,13 +12,15 @@ import re
 import psycopg
 import pytest
 
-from django_pgqueue.keys import Keys
-from django_pgqueue.statements import claim as claiming
-from django_pgqueue.statements import effects, health, lane_repair, lane_state, lanes, leases, people, upkeep, waiting
-from django_pgqueue.statements import enqueue as enqueueing
-from django_pgqueue.statements import settle as settling
-from django_pgqueue.statements import sweep as sweeping
-from django_pgqueue.statements.database import CANCEL_CHANNEL
+from django_pgqueue.core.keys import Keys
+from django_pgqueue.db import actions, effects, health, leases, maintenance
+from django_pgqueue.db import claim as claiming
+from django_pgqueue.db import enqueue as enqueueing
+from django_pgqueue.db import finalize as settling
+from django_pgqueue.db import scan as sweeping
+from django_pgqueue.db.base import CANCEL_CHANNEL
+from django_pgqueue.db.limits import admission, blocked_jobs, repair
+from django_pgqueue.db.limits import state as lane_state
 from tests.helpers import new_job, sql, worker_session
 
 pytestmark = pytest.mark.django_db
@@ -452,32 +454,35 @@ def test_a_look_at_lanes_reads_the_first_in_line_off_their_index(lines):
     parameters = {"lanes": [f"order:{number}" for number in range(5)]}
     state = {**parameters, "locked": [], "finds_checks": True}
     check(lines, lane_state.STATE_SQL, state, job=[LANE, LINE, OFF_LINE], buffers=400, sort=True, join=True)
-    check(lines, lanes.JOIN_LINE_SQL, parameters, job=[OFF_LINE, PRIMARY_KEY], buffers=100, join=True)
-    check(lines, lanes.SET_FLOOR_SQL, parameters, job=[LANE], buffers=200, sort=True, join=True)
-    scan = lane_repair.LANES_SQL.format(before="true")
+    check(lines, admission.JOIN_LINE_SQL, parameters, job=[OFF_LINE, PRIMARY_KEY], buffers=100, join=True)
+    check(lines, admission.SET_FLOOR_SQL, parameters, job=[LANE], buffers=200, sort=True, join=True)
+    scan = repair.LANES_SQL.format(before="true")
     check(lines, scan, {"limit": 5}, job=[LANE], buffers=200, sort=True, join=True)
-    check(lines, lane_repair.UNBLOCK_SQL, {"limit": 5}, job=[LINE, OFF_LINE, PRIMARY_KEY], buffers=100, sort=True)
+    check(lines, repair.UNBLOCK_SQL, {"limit": 5}, job=[LINE, OFF_LINE, PRIMARY_KEY], buffers=100, sort=True)
 
 
 def test_admission_writes_by_the_primary_key(lines):
     ids = lines.ids("blocked", 5)
-    check(lines, lanes.ADMIT_SQL, {"ids": ids, "versions": "{}", "rooms": "{}"}, job=[PRIMARY_KEY], buffers=200)
-    check(lines, lanes.REVOKE_SQL, {"ids": ids, "lanes": ["order:3"]}, job=[PRIMARY_KEY], buffers=200)
+    check(lines, admission.ADMIT_SQL, {"ids": ids, "versions": "{}", "rooms": "{}"}, job=[PRIMARY_KEY], buffers=200)
+    check(lines, admission.REVOKE_SQL, {"ids": ids, "lanes": ["order:3"]}, job=[PRIMARY_KEY], buffers=200)
 
 
 def test_what_a_job_waits_for_is_read_off_the_index_of_its_lane(lines):
     """Neither the page of a job nor a health check reads all jobs that wait."""
-    place = {"lane": "order:3", "priority": 0, "id": 2**62, "limit": waiting.COUNTED_JOBS}
-    check(lines, waiting.AHEAD_SQL, place, job=[LANE], buffers=700)
+    place = {"lane": "order:3", "priority": 0, "id": 2**62, "limit": blocked_jobs.COUNTED_JOBS}
+    check(lines, blocked_jobs.AHEAD_SQL, place, job=[LANE], buffers=700)
     standing = {"longer_than": 3_600.0, "lanes": 5, "limit": 5}
     allowed = {LANE, PRIMARY_KEY, "pgqueue_job_key"}
-    for statement, parameters in ((waiting.HOLDER_SQL, {"lane": "order:3"}), (waiting.STANDING_SQL, standing)):
+    for statement, parameters in (
+        (blocked_jobs.HOLDER_SQL, {"lane": "order:3"}),
+        (blocked_jobs.STANDING_SQL, standing),
+    ):
         for plan in lines.plans(statement, parameters):
             assert {index for _, index in plan.scans_of("django_pgqueue_job")} <= allowed, plan
 
 
 def test_calls_are_taken_off_their_indexes(lines):
-    for plan in lines.plans(lanes.TAKE_SQL, {"since": float("-inf"), "limit": 200}):
+    for plan in lines.plans(admission.TAKE_SQL, {"since": float("-inf"), "limit": 200}):
         indexes = {index for _, index in plan.scans_of("django_pgqueue_lanecall")}
         assert None not in indexes, plan
 
@@ -521,16 +526,16 @@ def test_a_recovery_finds_its_rows_by_the_primary_key_without_a_join(table, coun
 @pytest.mark.parametrize("count", [1, 50, 1000])
 def test_a_requeue_finds_its_rows_by_the_primary_key(table, count):
     parameters = {"ids": table.ids("failed", count), "notify": "asleep"}
-    check(table, people.REQUEUE_SQL, parameters, job=[PRIMARY_KEY, JOB_KEY], buffers=40 + 30 * count)
+    check(table, actions.REQUEUE_SQL, parameters, job=[PRIMARY_KEY, JOB_KEY], buffers=40 + 30 * count)
     left = {"ids": parameters["ids"], "statuses": ["failed", "cancelled"]}
-    check(table, people.LEFT_OUT_SQL, left, job=[PRIMARY_KEY, JOB_KEY], buffers=40 + 30 * count)
-    check(table, people.LOCK_ONE_SQL, {"id": parameters["ids"][0]}, job=[PRIMARY_KEY], buffers=12)
+    check(table, actions.LEFT_OUT_SQL, left, job=[PRIMARY_KEY, JOB_KEY], buffers=40 + 30 * count)
+    check(table, actions.LOCK_ONE_SQL, {"id": parameters["ids"][0]}, job=[PRIMARY_KEY], buffers=12)
 
 
 @pytest.mark.parametrize("count", [1, 50, 1000])
 def test_what_a_person_holds_or_cancels_is_found_by_the_primary_key(table, count):
     constants = {**values_for(table, 1), "last_error": "m", "cancel_channel": CANCEL_CHANNEL, "notify": "asleep"}
-    for statement in (people.HOLD_SQL, people.UNHOLD_SQL, people.CANCEL_SQL):
+    for statement in (actions.HOLD_SQL, actions.UNHOLD_SQL, actions.CANCEL_SQL):
         for status in ("pending", "running"):
             values = used_by(statement, {**constants, "ids": table.ids(status, count)})
             check(table, statement, values, job=[PRIMARY_KEY], buffers=40 + 30 * count)
@@ -553,12 +558,12 @@ def test_pruning_walks_the_primary_key(table, limit):
     others = {"foreign_backends": ["reports"], "kept": [1]}
     for after in (0, 5_000):
         parameters = {"after": after, "older_than": 3600.0, "limit": limit, **others}
-        check(table, upkeep.PRUNE_SQL, parameters, job=[PRIMARY_KEY], attempts=[ATTEMPTS], buffers=40 + 16 * limit)
+        check(table, maintenance.PRUNE_SQL, parameters, job=[PRIMARY_KEY], attempts=[ATTEMPTS], buffers=40 + 16 * limit)
     for status in ("done", "failed"):
         parameters = {"ids": table.ids(status, limit), "statuses": [status], "older_than": 3600.0, "spares_lanes": True}
         check(
             table,
-            upkeep.DELETE_FINISHED_SQL,
+            maintenance.DELETE_FINISHED_SQL,
             parameters,
             job=[PRIMARY_KEY],
             attempts=[ATTEMPTS],

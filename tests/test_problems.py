@@ -11,12 +11,12 @@ from django.test import RequestFactory
 from django.utils import timezone
 
 from django_pgqueue import registry, views
+from django_pgqueue.db import health, locks
+from django_pgqueue.db.base import execute
+from django_pgqueue.db.limits.blocked_jobs import StandingLane
 from django_pgqueue.models import Effect, Job, Schedule, ScheduleProgress
 from django_pgqueue.problems import facts, find_problems, locked_tables
-from django_pgqueue.problems.lanes import standing_lanes
-from django_pgqueue.statements import health, sessions
-from django_pgqueue.statements.database import execute
-from django_pgqueue.statements.waiting import StandingLane
+from django_pgqueue.problems.blocked_jobs import standing_lanes
 from django_pgqueue.testing import run_jobs
 
 from .admin_pages import make_attempt, make_job, text_of
@@ -332,7 +332,7 @@ def test_a_migration_that_waits_for_a_reader_is_not_to_blame():
 def test_who_holds_a_lock_and_waits_for_another_is_not_to_blame():
     blockers = {4: [3, 2], 3: [2], 2: [1], 6: [5]}
 
-    assert sessions._first_holders(4, blockers) == {1}
+    assert locks._first_holders(4, blockers) == {1}
 
 
 @pytest.mark.usefixtures("in_english")

@@ -6,11 +6,11 @@ import pytest
 from django.db import connections, transaction
 from django.utils import timezone
 
-from django_pgqueue.managers import BATCH_ROWS
+from django_pgqueue.core.outcomes import ErrorRecord, Failed, Released, Retried, Succeeded
+from django_pgqueue.core.states import FINISHED
+from django_pgqueue.db import maintenance
 from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.outcomes import ErrorRecord, Failed, Released, Retried, Succeeded
-from django_pgqueue.statements import upkeep
-from django_pgqueue.states import FINISHED
+from django_pgqueue.models.managers import BATCH_ROWS
 from tests.helpers import (
     InThread,
     actor,
@@ -53,7 +53,7 @@ def walk(connection, limit=1_000):
     """Walk the table once from its beginning, as a worker does; return how many were deleted in each step."""
     steps, after = [], 0
     while True:
-        pruned = upkeep.prune(connection, after, WEEK, limit)
+        pruned = maintenance.prune(connection, after, WEEK, limit)
         steps.append(pruned.deleted)
         if pruned.finished:
             return steps
@@ -115,7 +115,7 @@ def test_the_attempts_of_deleted_jobs_go_with_them_and_no_others(prune):
 
 @pytest.mark.django_db
 def test_an_empty_table_is_walked_at_once():
-    assert upkeep.prune(connections["default"], 0, WEEK, 1_000) == (0, None, True)
+    assert maintenance.prune(connections["default"], 0, WEEK, 1_000) == (0, None, True)
     assert Job.objects.all().prune(WEEK) == 0
 
 
@@ -125,9 +125,9 @@ def test_a_walk_looks_at_so_many_rows_in_each_step_and_goes_on_from_there():
     ids = done_jobs(7)
     connection = connections["default"]
 
-    steps = [upkeep.prune(connection, 0, WEEK, 3)]
+    steps = [maintenance.prune(connection, 0, WEEK, 3)]
     while not steps[-1].finished:
-        steps.append(upkeep.prune(connection, steps[-1].last_id, WEEK, 3))
+        steps.append(maintenance.prune(connection, steps[-1].last_id, WEEK, 3))
 
     assert [tuple(step) for step in steps] == [(3, ids[2], False), (3, ids[5], False), (1, ids[6], True)]
     assert left() == []
@@ -286,9 +286,9 @@ def test_two_pruners_share_the_jobs_and_neither_waits():
     with actor() as a, actor() as b:
         for connection in (a, b):
             sql(connection, "BEGIN")
-        first = upkeep.prune(a, 0, WEEK, 6).deleted
-        second = upkeep.delete_finished(b, ids[::-1], ["done"], WEEK)
-        third = upkeep.prune(b, 0, WEEK, 1_000).deleted
+        first = maintenance.prune(a, 0, WEEK, 6).deleted
+        second = maintenance.delete_finished(b, ids[::-1], ["done"], WEEK)
+        third = maintenance.prune(b, 0, WEEK, 1_000).deleted
         for connection in (a, b):
             sql(connection, "COMMIT")
 
@@ -305,7 +305,7 @@ def test_many_pruners_at_once_delete_every_job_once():
         with worker_session() as session:
             while True:
                 with session.round() as connection:
-                    pruned = upkeep.prune(connection, after, WEEK, 7)
+                    pruned = maintenance.prune(connection, after, WEEK, 7)
                 deleted += pruned.deleted
                 if pruned.finished:
                     return deleted
@@ -330,7 +330,7 @@ def test_a_large_table_is_pruned_in_steps_none_of_which_takes_long():
         while True:
             with session.round() as connection:
                 connection.execute("SET LOCAL statement_timeout = '2s'")
-                pruned = upkeep.prune(connection, after, WEEK, 1_000)
+                pruned = maintenance.prune(connection, after, WEEK, 1_000)
             deleted += pruned.deleted
             if pruned.finished:
                 break
@@ -353,8 +353,8 @@ def test_a_job_that_comes_back_to_life_meanwhile_is_not_deleted(how):
         )
         pause.stop(pruner)
         prune = {
-            "walk": lambda: upkeep.prune(pruner, 0, WEEK, 1_000).deleted,
-            "ids": lambda: upkeep.delete_finished(pruner, [revived, younger, old], ["done"], WEEK),
+            "walk": lambda: maintenance.prune(pruner, 0, WEEK, 1_000).deleted,
+            "ids": lambda: maintenance.delete_finished(pruner, [revived, younger, old], ["done"], WEEK),
         }[how]
         pruning = InThread(prune)
         pause.wait_for_arrival()

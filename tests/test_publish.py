@@ -15,8 +15,9 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import transaction
 from django.views.debug import SafeExceptionReporterFilter
 
-from django_pgqueue import apublish, conf, publish
+from django_pgqueue import apublish, publish
 from django_pgqueue.compat import task_backends
+from django_pgqueue.core import conf
 from django_pgqueue.exceptions import MessageRefused, Unroutable
 from django_pgqueue.messaging import broker
 from django_pgqueue.models import Job

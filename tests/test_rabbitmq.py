@@ -8,11 +8,12 @@ from contextlib import contextmanager
 import pytest
 from django.db import transaction
 
-from django_pgqueue import Unavailable, health, publish
+from django_pgqueue import Unavailable, publish
 from django_pgqueue.compat import task_backends
 from django_pgqueue.exceptions import MessageRefused, Unroutable
 from django_pgqueue.messaging import broker
 from django_pgqueue.models import Job, JobAttempt, Pause
+from django_pgqueue.monitoring import health
 from django_pgqueue.testing import run_jobs
 
 from .app.worker_tasks import leave_mark

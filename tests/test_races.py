@@ -10,11 +10,11 @@ from contextlib import contextmanager
 import pytest
 from django.db import OperationalError, connection, transaction
 
+from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Released, Retried, Snoozed, Succeeded
+from django_pgqueue.db import claim as claiming
+from django_pgqueue.db import leases
+from django_pgqueue.db.finalize import settle
 from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.outcomes import Claim, ErrorRecord, Failed, Released, Retried, Snoozed, Succeeded
-from django_pgqueue.statements import claim as claiming
-from django_pgqueue.statements import leases
-from django_pgqueue.statements.settle import settle
 
 from .app.tasks import nothing
 from .helpers import (

@@ -4,21 +4,21 @@ import time
 
 import pytest
 
-from django_pgqueue import health
 from django_pgqueue.compat import task_backends
-from django_pgqueue.keys import Lane
+from django_pgqueue.core.keys import Lane
+from django_pgqueue.core.outcomes import Claim, Succeeded
+from django_pgqueue.db.connection import Session
 from django_pgqueue.models import Job, JobAttempt, Worker
-from django_pgqueue.outcomes import Claim, Succeeded
-from django_pgqueue.worker import refusals as refusals_module
-from django_pgqueue.worker.child.claimer import CAREFUL_JOBS, Claimer
-from django_pgqueue.worker.child.owner_names import OwnerNames
+from django_pgqueue.monitoring import health
+from django_pgqueue.worker import quarantine as refusals_module
 from django_pgqueue.worker.child.rounds import Rounds
 from django_pgqueue.worker.child.settler import Settler
-from django_pgqueue.worker.claim_table import ClaimState
-from django_pgqueue.worker.connection import Session
-from django_pgqueue.worker.supervisor.deaths import DeadChild
-from django_pgqueue.worker.supervisor.pruner import Pruner
-from django_pgqueue.worker.supervisor.upkeep import Duty, Upkeep
+from django_pgqueue.worker.claiming.claimer import CAREFUL_JOBS, Claimer
+from django_pgqueue.worker.claiming.owner_names import OwnerNames
+from django_pgqueue.worker.ipc.claim_table import ClaimState
+from django_pgqueue.worker.maintenance.loop import Duty, Upkeep
+from django_pgqueue.worker.maintenance.pruner import Pruner
+from django_pgqueue.worker.maintenance.recovery import DeadChild
 
 from .app.worker_tasks import leave_mark
 from .helpers import claim_jobs, enqueue, enqueue_jobs, expire_lease, here, row, wait_until, worker_config
@@ -304,7 +304,7 @@ class TestRecovering:
         assert [f"job {ids[3]} be taken back" in said for said in errors(caplog)] == [True]
 
     def test_many_of_them_starve_nobody(self, upkeep, monkeypatch):
-        monkeypatch.setattr("django_pgqueue.worker.supervisor.deaths.RECOVERY_ROWS", 5)
+        monkeypatch.setattr("django_pgqueue.worker.maintenance.recovery.RECOVERY_ROWS", 5)
         ids = enqueue_jobs(12)
         claim_jobs(12)
         for job_id in ids:
@@ -391,7 +391,7 @@ def jobs_check():
 @pytest.fixture
 def statements_that_fail(monkeypatch):
     """How many statements the database has refused so far."""
-    from django_pgqueue.worker.connection import _WatchedCursor
+    from django_pgqueue.db.connection import _WatchedCursor
 
     count = [0]
     execute = _WatchedCursor.execute

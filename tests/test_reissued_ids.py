@@ -5,16 +5,17 @@ from unittest.mock import Mock
 import pytest
 from django.db import connection
 
-from django_pgqueue import attempt, once
+from django_pgqueue import once
+from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Held, Released, Retried, Snoozed, Succeeded
+from django_pgqueue.db import effects
 from django_pgqueue.exceptions import ClaimLost
+from django_pgqueue.execution import attempt
+from django_pgqueue.execution.atomic import atomically
 from django_pgqueue.models import Effect, Job
-from django_pgqueue.outcomes import Claim, ErrorRecord, Failed, Held, Released, Retried, Snoozed, Succeeded
-from django_pgqueue.statements import effects
-from django_pgqueue.worker.claim_table import ClaimState
-from django_pgqueue.worker.slots.atomic import atomically
-from django_pgqueue.worker.supervisor import pruner
-from django_pgqueue.worker.supervisor.renewals import Renewals
-from django_pgqueue.worker.supervisor.upkeep_session import UpkeepSession
+from django_pgqueue.worker.ipc.claim_table import ClaimState
+from django_pgqueue.worker.maintenance import pruner
+from django_pgqueue.worker.maintenance.heartbeat import Renewals
+from django_pgqueue.worker.maintenance.session import UpkeepSession
 
 from .app import tasks
 from .app.models import Mark

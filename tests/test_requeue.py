@@ -5,11 +5,11 @@ import pytest
 from django.db import OperationalError, transaction
 from django.utils import timezone
 
+from django_pgqueue.core.outcomes import ErrorRecord, Failed, Retried, Succeeded
+from django_pgqueue.db import actions
 from django_pgqueue.exceptions import JobBusy, PgQueueError
-from django_pgqueue.managers import BATCH_ROWS, Changed
 from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.outcomes import ErrorRecord, Failed, Retried, Succeeded
-from django_pgqueue.statements import people
+from django_pgqueue.models.managers import BATCH_ROWS, Changed
 from tests.helpers import (
     InThread,
     actor,
@@ -162,7 +162,7 @@ def test_a_job_requeued_and_claimed_by_others_meanwhile_is_not_requeued_again():
     first, second = dead_letters(2)
     with pausing() as pause, actor() as a:
         pause.stop(a)
-        requeuing = InThread(lambda: people.requeue(a, [first, second]))
+        requeuing = InThread(lambda: actions.requeue(a, [first, second]))
         pause.wait_for_arrival()
         Job.objects.filter(pk=first).requeue()
         claim_one()
@@ -180,8 +180,8 @@ def test_two_requeues_share_the_jobs_and_neither_waits():
     with actor() as a, actor() as b:
         for connection in (a, b):
             sql(connection, "BEGIN")
-        first = people.requeue(a, ids[:6])
-        second = people.requeue(b, ids[::-1])
+        first = actions.requeue(a, ids[:6])
+        second = actions.requeue(b, ids[::-1])
         for connection in (a, b):
             sql(connection, "COMMIT")
 
@@ -240,7 +240,7 @@ def test_the_lock_on_one_job_is_not_waited_for():
         sql(person, "SET statement_timeout = '5s'")  # waiting would end with QueryCanceled
 
         with pytest.raises(psycopg.errors.LockNotAvailable):
-            people.lock_one(person, job_id)
+            actions.lock_one(person, job_id)
 
 
 @two_connections

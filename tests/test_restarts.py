@@ -4,13 +4,13 @@ import logging
 
 import pytest
 
-from django_pgqueue.figures import Figures
-from django_pgqueue.outcomes import Claim
-from django_pgqueue.worker.claim_table import ClaimState, Vitals
-from django_pgqueue.worker.messages import EXIT_RETIRED
+from django_pgqueue.core.counters import Figures
+from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.worker.ipc.claim_table import ClaimState, Vitals
+from django_pgqueue.worker.ipc.process import Said
+from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED
 from django_pgqueue.worker.supervisor import hangs, restarts
 from django_pgqueue.worker.supervisor.hangs import Verdict
-from django_pgqueue.worker.supervisor.process import Said
 from django_pgqueue.worker.supervisor.restarts import ChildKeeper
 from django_pgqueue.worker.supervisor.supervisor import Supervisor
 

@@ -8,7 +8,7 @@ import pytest
 
 from django_pgqueue import registry
 from django_pgqueue.models import Declaration, Job, Schedule, ScheduleProgress
-from django_pgqueue.worker.child import declarer
+from django_pgqueue.worker.child import schedule_sync
 
 from .app import tasks
 from .app.tasks import add, confirm_order
@@ -577,9 +577,9 @@ def test_without_use_tz_runs_are_no_further_away(worker, settings, place):
 
 def test_a_child_waits_for_hanging_imports_a_while_and_then_runs_jobs(monkeypatch, caplog):
     goes_on = threading.Event()
-    monkeypatch.setattr(declarer, "import_task_modules", lambda: goes_on.wait())
-    monkeypatch.setattr(declarer, "IMPORT_SECONDS", 0.01)
-    hanging = declarer.Declarer(worker_config(), "a")
+    monkeypatch.setattr(schedule_sync, "import_task_modules", lambda: goes_on.wait())
+    monkeypatch.setattr(schedule_sync, "IMPORT_SECONDS", 0.01)
+    hanging = schedule_sync.Declarer(worker_config(), "a")
     hanging.start()
 
     hanging.wait_for_imports()
@@ -602,7 +602,7 @@ def releases(monkeypatch):
     monkeypatch.setattr(tasks, "former", tasks.nothing, raising=False)
     monkeypatch.setattr(registry, "_found", {})
     after = {NEW_NAME: definition()}
-    declarer.add_former_names(after, [OLD_NAME, "tests.app.tasks.deleted"])
+    schedule_sync.add_former_names(after, [OLD_NAME, "tests.app.tasks.deleted"])
     return {OLD_NAME: {**definition(), "task_path": OLD_NAME, "fingerprint": "old"}}, after
 
 

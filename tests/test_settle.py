@@ -10,9 +10,7 @@ from django.db import connections, transaction
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from django_pgqueue.exceptions import Interrupted, UnstorableResult
-from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.outcomes import (
+from django_pgqueue.core.outcomes import (
     Claim,
     ErrorRecord,
     Failed,
@@ -23,14 +21,10 @@ from django_pgqueue.outcomes import (
     Succeeded,
     class_path_of,
 )
-from django_pgqueue.statements import settle as settling
-from django_pgqueue.statements.settle import (
-    MAX_LAST_ERROR_CHARS,
-    MAX_REFUNDS,
-    REFUSED_TEXT,
-    settle,
-    settle_carefully,
-)
+from django_pgqueue.db import finalize as settling
+from django_pgqueue.db.finalize import MAX_LAST_ERROR_CHARS, MAX_REFUNDS, REFUSED_TEXT, settle, settle_carefully
+from django_pgqueue.exceptions import Interrupted, UnstorableResult
+from django_pgqueue.models import Job, JobAttempt
 from tests.helpers import (
     InThread,
     actor,

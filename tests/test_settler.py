@@ -2,8 +2,8 @@
 
 import pytest
 
-from django_pgqueue.outcomes import Claim, ErrorRecord, Failed, Snoozed, Succeeded
-from django_pgqueue.statements.settle import _statements_for
+from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Snoozed, Succeeded
+from django_pgqueue.db.finalize import _statements_for
 from django_pgqueue.worker.child.settler import FEW, Settler
 
 ERROR = ErrorRecord.plain(ValueError, "no")

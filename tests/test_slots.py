@@ -10,11 +10,11 @@ import threading
 import pytest
 from django.db import connection, connections, transaction
 
-from django_pgqueue.attempt import Attempted, Begun
+from django_pgqueue.core.outcomes import Retried, Succeeded
 from django_pgqueue.exceptions import ClaimLost, Interrupted, Interruption, TaskCancelled, TaskTimeout
-from django_pgqueue.outcomes import Retried, Succeeded
+from django_pgqueue.execution.attempt import Attempted, Begun
 from django_pgqueue.worker.slots.interrupter import Interrupter
-from django_pgqueue.worker.slots.job_in_hand import JobInHand
+from django_pgqueue.worker.slots.job import JobInHand
 
 from .app import tasks
 from .app.models import Mark

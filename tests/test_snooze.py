@@ -4,8 +4,8 @@ from datetime import timedelta
 
 import pytest
 
+from django_pgqueue.core.outcomes import MAX_SNOOZES, Snoozed
 from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.outcomes import MAX_SNOOZES, Snoozed
 from django_pgqueue.testing import run_jobs
 
 from .app.tasks import snooze

@@ -59,7 +59,7 @@ def test_it_shows_where_a_task_is_whatever_it_does(start_worker, capsys):
 
 
 def test_a_job_that_does_not_run_has_none(monkeypatch):
-    monkeypatch.setattr("django_pgqueue.statements.stacks.ANSWER_SECONDS", 0.1)
+    monkeypatch.setattr("django_pgqueue.db.stacks.ANSWER_SECONDS", 0.1)
 
     with pytest.raises(NoStack, match="is not running"):
         Job.objects.get(pk=enqueue()).stack()

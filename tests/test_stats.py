@@ -7,15 +7,15 @@ import pytest
 from django.core.management import call_command
 from django.db import connections
 
-from django_pgqueue.figures import MAX_TASKS, OTHERS, Figures, Histogram
+from django_pgqueue.core.counters import MAX_TASKS, OTHERS, Figures, Histogram
+from django_pgqueue.db import paused_queues
+from django_pgqueue.db import statistics as statements
 from django_pgqueue.models import Figures as FiguresRow
 from django_pgqueue.models import Job, Worker
-from django_pgqueue.statements import figures as statements
-from django_pgqueue.statements import paused_queues
-from django_pgqueue.stats import AtLeast, count_text
-from django_pgqueue.worker.figures_pipe import FiguresReader, FiguresSender
-from django_pgqueue.worker.supervisor.figures_writer import FiguresWriter
-from django_pgqueue.worker.supervisor.upkeep_session import UpkeepSession
+from django_pgqueue.models.stats import AtLeast, count_text
+from django_pgqueue.worker.ipc.stats_pipe import FiguresReader, FiguresSender
+from django_pgqueue.worker.maintenance.session import UpkeepSession
+from django_pgqueue.worker.maintenance.stats_writer import FiguresWriter
 from tests.helpers import claim_one, enqueue, enqueue_jobs, here, worker_config
 
 

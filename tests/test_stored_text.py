@@ -11,13 +11,13 @@ from django.core.management import CommandError, call_command
 from django.db import connection
 from django.utils import timezone
 
+from django_pgqueue.db import outages, paused_queues
+from django_pgqueue.db.limits.blocked_jobs import StandingLane
 from django_pgqueue.management.commands import runworker
 from django_pgqueue.models import Job, Pause, ScheduleProgress, Worker
+from django_pgqueue.monitoring.doctor import examine
 from django_pgqueue.problems import find_problems
-from django_pgqueue.problems.doctor import examine
-from django_pgqueue.problems.lanes import standing_lanes
-from django_pgqueue.statements import outages, paused_queues
-from django_pgqueue.statements.waiting import StandingLane
+from django_pgqueue.problems.blocked_jobs import standing_lanes
 from django_pgqueue.worker.logs import LogWriter
 
 from .admin_pages import make_attempt, make_job

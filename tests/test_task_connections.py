@@ -4,8 +4,8 @@ import pytest
 from django.db import connections
 from django.db.backends.postgresql.base import DatabaseWrapper
 
-from django_pgqueue.worker import task_connections
-from django_pgqueue.worker.task_connections import leave_clean, thread_wrappers
+from django_pgqueue.execution import connections as task_connections
+from django_pgqueue.execution.connections import leave_clean, thread_wrappers
 
 from .helpers import InThread
 

@@ -14,8 +14,9 @@ from django.db.backends.signals import connection_created
 from psycopg.rows import dict_row
 from psycopg.types.numeric import FloatLoader
 
-from django_pgqueue.worker import task_connections, task_sessions
-from django_pgqueue.worker.task_connections import leave_clean
+from django_pgqueue.execution import connections as task_connections
+from django_pgqueue.execution import session_pool
+from django_pgqueue.execution.connections import leave_clean
 
 from .helpers import InThread, actor, enqueue, pid_of, sql, wait_until
 from .pooler import pgbouncer
@@ -29,9 +30,9 @@ pytestmark = [
 
 @pytest.fixture(autouse=True)
 def _kept():
-    task_sessions.keep()
+    session_pool.keep()
     yield
-    task_sessions.keep_none()
+    session_pool.keep_none()
 
 
 def run_jobs_of_a_slot(*tasks):
@@ -207,7 +208,7 @@ def test_unused_sessions_are_closed_while_the_slot_is_busy():
         used, unused = backend(), on_other()()
         leave_clean()
         before = backend()  # the next job, which needs only one
-        task_sessions.close_unused(0.0)
+        session_pool.close_unused(0.0)
         wait_until(lambda: not sql(connection, "SELECT 1 FROM pg_stat_activity WHERE pid = %s", [unused]), "its end")
         return before == used == backend()
 
@@ -215,7 +216,7 @@ def test_unused_sessions_are_closed_while_the_slot_is_busy():
 
 
 def test_a_session_is_closed_when_it_is_too_old(monkeypatch):
-    monkeypatch.setattr(task_sessions, "LONGEST_SECONDS", 0.0)
+    monkeypatch.setattr(session_pool, "LONGEST_SECONDS", 0.0)
 
     first, second = run_jobs_of_a_slot(backend, backend)
 
@@ -288,13 +289,13 @@ def test_the_session_of_an_interrupted_task_is_not_given_to_another():
 
 def test_a_session_in_which_a_statement_is_about_to_be_cancelled_is_not_given_to_another(monkeypatch):
     """Not even if that is decided while the session is given back, because the server may cancel later."""
-    can_be_reset = task_sessions._Session.can_be_reset
+    can_be_reset = session_pool._Session.can_be_reset
 
     def decide_now(session, connection, max_age):
-        task_sessions.never_reuse(connection)
+        session_pool.never_reuse(connection)
         return can_be_reset(session, connection, max_age)
 
-    monkeypatch.setattr(task_sessions._Session, "can_be_reset", decide_now)
+    monkeypatch.setattr(session_pool._Session, "can_be_reset", decide_now)
 
     first, second = run_jobs_of_a_slot(backend, backend)
 
@@ -382,13 +383,13 @@ def test_a_task_may_open_a_connection_through_djangos_database_module():
 
 def test_a_process_that_a_task_forks_has_none_of_the_sessions():
     run_jobs_of_a_slot(backend)
-    assert task_sessions._free
+    assert session_pool._free
 
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # this process has threads
         forked = os.fork()
     if not forked:
-        os._exit(len(task_sessions._free))
+        os._exit(len(session_pool._free))
     assert os.waitpid(forked, 0)[1] == 0
     assert run_jobs_of_a_slot(backend), "and this one still has them"
 
@@ -444,7 +445,7 @@ def test_a_job_receives_no_notification_of_an_earlier_one():
         sql(connection, "LISTEN tenant")
         with actor() as other:
             sql(other, "NOTIFY tenant")
-        assert task_sessions._can_read(connection.connection.pgconn, 30)
+        assert session_pool._can_read(connection.connection.pgconn, 30)
         return backend()
 
     first, second = run_jobs_of_a_slot(listen, lambda: (backend(), list(connection.connection.notifies(timeout=0))))

@@ -10,8 +10,8 @@ import pytest
 from asgiref.sync import async_to_sync
 
 from django_pgqueue import Context, Fail, Retry, Task, task
-from django_pgqueue.backoff import default_delay
 from django_pgqueue.compat import InvalidTask, TaskContext, TaskResultStatus
+from django_pgqueue.core.backoff import default_delay
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 

@@ -8,7 +8,8 @@ from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from django_pgqueue import publish, tracing
+from django_pgqueue import publish
+from django_pgqueue.execution import tracing
 from django_pgqueue.messaging import broker
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs

@@ -17,16 +17,8 @@ from signal import SIGKILL
 import pytest
 
 import django_pgqueue
-from django_pgqueue.outcomes import Claim
-from django_pgqueue.worker.messages import (
-    CLAIMS_IN_A_LINE,
-    Beginning,
-    Lose,
-    Retire,
-    Stop,
-    read_order,
-    write_order,
-)
+from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.worker.ipc.protocol import CLAIMS_IN_A_LINE, Beginning, Lose, Retire, Stop, read_order, write_order
 
 from .documents import ROOT
 from .helpers import database_alias, sql, wait_until, worker_config

@@ -7,21 +7,21 @@ from types import SimpleNamespace
 import psycopg
 import pytest
 
+from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.db import claim as claiming
+from django_pgqueue.db import scan as sweeping
+from django_pgqueue.db.base import execute
+from django_pgqueue.db.connection import Session
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import Claim
-from django_pgqueue.statements import claim as claiming
-from django_pgqueue.statements import sweep as sweeping
-from django_pgqueue.statements.database import execute
-from django_pgqueue.worker.claim_table import ClaimState
-from django_pgqueue.worker.connection import Session
-from django_pgqueue.worker.refusals import Refusals
-from django_pgqueue.worker.supervisor import deaths, pruner
-from django_pgqueue.worker.supervisor.deaths import DeadChild, DeadChildren, DeadWorkers, JobFate
-from django_pgqueue.worker.supervisor.pruner import Pruner
-from django_pgqueue.worker.supervisor.renewals import Renewals
-from django_pgqueue.worker.supervisor.scheduler import Scheduler
-from django_pgqueue.worker.supervisor.upkeep import Duty, Upkeep
-from django_pgqueue.worker.supervisor.upkeep_session import UpkeepSession
+from django_pgqueue.worker.ipc.claim_table import ClaimState
+from django_pgqueue.worker.maintenance import pruner, recovery
+from django_pgqueue.worker.maintenance.heartbeat import Renewals
+from django_pgqueue.worker.maintenance.loop import Duty, Upkeep
+from django_pgqueue.worker.maintenance.pruner import Pruner
+from django_pgqueue.worker.maintenance.recovery import DeadChild, DeadChildren, DeadWorkers, JobFate
+from django_pgqueue.worker.maintenance.scheduler import Scheduler
+from django_pgqueue.worker.maintenance.session import UpkeepSession
+from django_pgqueue.worker.quarantine import Refusals
 
 from .helpers import claim_one, enqueue, enqueue_jobs, expire_lease, here, row, wait_until, worker_config
 
@@ -162,7 +162,7 @@ def test_recovery_looks_back_a_lease_before_its_last_look_and_once_a_minute_at_a
     dead_workers.take_back()
     assert [row(job_id, "status") for job_id in (recent, old)] == [("pending",), ("running",)]
 
-    monkeypatch.setattr(deaths, "ALL_LEASES_SECONDS", 0.0)
+    monkeypatch.setattr(recovery, "ALL_LEASES_SECONDS", 0.0)
     dead_workers.take_back()
     assert row(old, "status") == ("pending",)
 
@@ -190,7 +190,7 @@ def test_after_an_outage_recovery_waits_for_as_long_as_others_may_need_to_come_b
 
 def test_recovery_that_stops_at_its_number_of_rows_goes_on_from_there(dead_workers, monkeypatch):
     """The look is over when nothing is left."""
-    monkeypatch.setattr(deaths, "RECOVERY_ROWS", 2)
+    monkeypatch.setattr(recovery, "RECOVERY_ROWS", 2)
     ids = enqueue_jobs(3)
     for _ in ids:
         claim_one()
@@ -302,7 +302,7 @@ def test_each_dead_letter_that_no_child_can_tell_of_is_an_error_in_the_log(
 
 def test_so_is_one_that_a_child_was_killed_with_once_too_often(dead_children, caplog, monkeypatch):
     """Told to stop, it did not end; its refunds are used up."""
-    monkeypatch.setattr("django_pgqueue.statements.settle.MAX_REFUNDS", 1)
+    monkeypatch.setattr("django_pgqueue.db.finalize.MAX_REFUNDS", 1)
     job_id = enqueue(max_attempts=1)
 
     for _ in range(2):

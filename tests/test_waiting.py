@@ -7,10 +7,10 @@ import pytest
 from django.core.management import call_command
 from django.utils import timezone
 
-from django_pgqueue.keys import Lane
+from django_pgqueue.core.keys import Lane
+from django_pgqueue.core.outcomes import Claim, Failed, Held, Retried
 from django_pgqueue.models import Job, LaneCall
-from django_pgqueue.outcomes import Claim, Failed, Held, Retried
-from django_pgqueue.waiting import line_before, what_keeps
+from django_pgqueue.monitoring.wait_reasons import line_before, what_keeps
 
 from .helpers import claim_jobs, claim_one, enqueue, here, row
 from .test_health import be_a_worker, look

@@ -6,9 +6,9 @@ from contextlib import contextmanager
 import pytest
 from django.db import transaction
 
+from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Released, Retried, Snoozed, Succeeded
+from django_pgqueue.db.base import CHANNEL
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import Claim, ErrorRecord, Failed, Released, Retried, Snoozed, Succeeded
-from django_pgqueue.statements.database import CHANNEL
 from tests.helpers import (
     PATIENCE_SECONDS,
     claim_jobs,

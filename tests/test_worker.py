@@ -8,8 +8,8 @@ from django.core.management import CommandError, call_command
 from django.db import connections
 from django.utils import timezone
 
+from django_pgqueue.core.outcomes import Succeeded
 from django_pgqueue.models import Job, JobAttempt, Worker
-from django_pgqueue.outcomes import Succeeded
 
 from .app.models import Mark
 from .app.worker_tasks import (

@@ -8,11 +8,11 @@ from pathlib import Path
 import pytest
 from django.db import connections
 
+from django_pgqueue.core.outcomes import Claim, Succeeded
+from django_pgqueue.execution.connections import leave_clean
 from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.outcomes import Claim, Succeeded
-from django_pgqueue.worker.supervisor.process import ChildProcess
+from django_pgqueue.worker.ipc.process import ChildProcess
 from django_pgqueue.worker.supervisor.supervisor import MAX_EARLY_DEATHS, Supervisor
-from django_pgqueue.worker.task_connections import leave_clean
 
 from .app.models import Mark
 from .app.worker_tasks import (

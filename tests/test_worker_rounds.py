@@ -6,14 +6,14 @@ import time
 import psycopg
 import pytest
 
+from django_pgqueue.core.outcomes import Claim, ErrorRecord, Retried
+from django_pgqueue.db import claim as claiming
 from django_pgqueue.models import Job
-from django_pgqueue.outcomes import Claim, ErrorRecord, Retried
-from django_pgqueue.statements import claim as claiming
 from django_pgqueue.worker import call_thread
-from django_pgqueue.worker.child import jobs_in_hand
-from django_pgqueue.worker.child.pacing import MAX_BUFFERED
+from django_pgqueue.worker.child import in_flight
+from django_pgqueue.worker.claiming.prefetch import MAX_BUFFERED
 from django_pgqueue.worker.config import most_claims
-from django_pgqueue.worker.messages import LOOK, MORE, MORE_JOBS, WAKE
+from django_pgqueue.worker.ipc.protocol import LOOK, MORE, MORE_JOBS, WAKE
 
 from .helpers import actor, enqueue, enqueue_jobs, here, row, sql, wait_until
 
@@ -57,7 +57,7 @@ def test_a_wake_up_in_the_middle_of_a_round_is_not_lost(make_driver, monkeypatch
 
 
 def test_a_child_holds_what_it_has_published_and_never_more_than_fits(make_driver, monkeypatch):
-    monkeypatch.setattr(jobs_in_hand, "STALE_SECONDS", 1_000.0)  # no slot runs here, and none is to be missed
+    monkeypatch.setattr(in_flight, "STALE_SECONDS", 1_000.0)  # no slot runs here, and none is to be missed
     driver = make_driver()
     driver.expect_short_jobs()
     enqueue_jobs(2 * MAX_BUFFERED)
@@ -71,7 +71,7 @@ def test_a_child_holds_what_it_has_published_and_never_more_than_fits(make_drive
 
 def test_jobs_that_find_no_slot_go_back_soon(make_driver, monkeypatch):
     """The slots' jobs take longer than those before, and another child may have a free slot."""
-    monkeypatch.setattr(jobs_in_hand, "STALE_SECONDS", 0.0)
+    monkeypatch.setattr(in_flight, "STALE_SECONDS", 0.0)
     driver = make_driver()
     driver.expect_short_jobs()
     enqueue_jobs(20)

@@ -13,8 +13,8 @@ from typing import Any
 
 from django.db import connections
 
+from django_pgqueue.db.notifications import ANY_KEY, FIRST_LEAD_KEY
 from django_pgqueue.models import Job
-from django_pgqueue.statements.bell import ANY_KEY, FIRST_LEAD_KEY
 
 from .app.models import Mark
 from .app.worker_tasks import write_after_reading

@@ -36,20 +36,21 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
+from django_pgqueue.core.queues import worker_of
+from django_pgqueue.core.states import MOMENTS, Status
+from django_pgqueue.monitoring.wait_reasons import deferred_call
+from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS
+
 from ..exceptions import NoStack
 from ..functions import ClockTimestamp
 from ..models import Job, Worker
 from ..problems.problem import span
-from ..problems.question import SILENT_AFTER_SECONDS
-from ..states import MOMENTS, Status
-from ..waiting import deferred_call
-from ..worker.child.owner_names import worker_of
-from . import dead_letters, effects, frames, page, paused_queues, schedules, waiting  # noqa: F401 (registers pages)
+from . import dead_letters, effects, job_detail, paused_queues, schedules, tracebacks, waiting  # noqa: F401 (registers pages)
+from .action_labels import DISCARD, REQUEUE
+from .actions import VerbsAdmin
+from .changelist import EVERYWHERE_VAR, CappedPaginator, JobChangeList, access_for, is_id, urgent_ids
 from .filters import ErrorFilter, FingerprintFilter, QueueFilter, StatusFilter, TaskFilter, TimeFilter
-from .lists import EVERYWHERE_VAR, CappedPaginator, JobChangeList, access_for, is_id, urgent_ids
 from .readonly import ReadOnlyAdmin
-from .verbs import VerbsAdmin
-from .words import DISCARD, REQUEUE
 
 SHOWN_ERROR_CHARS = 80  # in the list
 RUNNING_COLUMNS = {"status_label": "running_time", "created": "worker"}  # in the list of running jobs
@@ -185,15 +186,15 @@ class JobAdmin(VerbsAdmin):
 
     @admin.display(description=_("available at"))
     def available(self, job: Job) -> str:
-        return page.time_text(job.available_at)
+        return job_detail.time_text(job.available_at)
 
     @admin.display(description=_("created at"))
     def created(self, job: Job) -> str:
-        return page.time_text(job.created_at)
+        return job_detail.time_text(job.created_at)
 
     @admin.display(description=_("claimed at"))
     def claimed(self, job: Job) -> str | None:
-        return None if job.claimed_at is None else page.time_text(job.claimed_at)
+        return None if job.claimed_at is None else job_detail.time_text(job.claimed_at)
 
     @admin.display(description=_("running for"))
     def running_time(self, job: Any) -> str | None:
@@ -205,7 +206,7 @@ class JobAdmin(VerbsAdmin):
 
     @admin.display(description=_("finished at"))
     def finished(self, job: Job) -> str | None:
-        return None if job.finished_at is None else page.time_text(job.finished_at)
+        return None if job.finished_at is None else job_detail.time_text(job.finished_at)
 
     @admin.display(description=_("last error"), empty_value="")
     def short_error(self, job: Job) -> str | None:
@@ -224,9 +225,9 @@ class JobAdmin(VerbsAdmin):
         obj: Any = None,
     ) -> HttpResponse:
         if obj is not None:
-            attempts, are_all = page.attempts(obj)
+            attempts, are_all = job_detail.attempts(obj)
             context.update(
-                timeline=page.timeline(obj),
+                timeline=job_detail.timeline(obj),
                 attempts=attempts,
                 attempts_are_all=are_all,
                 newest_traceback=next((attempt for attempt in attempts if attempt.traceback), None),
@@ -257,15 +258,15 @@ class JobAdmin(VerbsAdmin):
 
     @admin.display(description=_("positional arguments"))
     def shown_args(self, job: Job) -> SafeString:
-        return page.json_text(job.args)
+        return job_detail.json_text(job.args)
 
     @admin.display(description=_("keyword arguments"))
     def shown_kwargs(self, job: Job) -> SafeString:
-        return page.json_text(job.kwargs)
+        return job_detail.json_text(job.kwargs)
 
     @admin.display(description=_("return value"))
     def shown_return_value(self, job: Job) -> str:
-        return page.json_text(job.return_value) if job.status == Status.DONE else self.get_empty_value_display()
+        return job_detail.json_text(job.return_value) if job.status == Status.DONE else self.get_empty_value_display()
 
     # What a running task is doing
 
@@ -278,7 +279,7 @@ class JobAdmin(VerbsAdmin):
         job = get_object_or_404(self.get_queryset(request), pk=job_id)
         context = {**self.page_context(request, gettext("What %(job)s is doing") % {"job": job}), "job": job}
         try:
-            context["stack"] = frames.parts(job.stack())
+            context["stack"] = tracebacks.parts(job.stack())
         except NoStack as error:
             context["reason"] = error
         return TemplateResponse(request, "admin/django_pgqueue/job/stack.html", context)
@@ -331,12 +332,12 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("started at"), ordering="started_at")
     def started(self, worker: Worker) -> str:
-        return page.time_text(worker.started_at)
+        return job_detail.time_text(worker.started_at)
 
     @admin.display(description=_("last seen at"), ordering="seen_at")
     def seen(self, worker: Worker) -> str:
-        return page.time_text(worker.seen_at)
+        return job_detail.time_text(worker.seen_at)
 
     @admin.display(description=_("last turn at"), ordering="turned_at")
     def turned(self, worker: Worker) -> str | None:
-        return None if worker.turned_at is None else page.time_text(worker.turned_at)
+        return None if worker.turned_at is None else job_detail.time_text(worker.turned_at)

@@ -15,11 +15,12 @@ from django.db.models.lookups import Exact
 from django.utils.safestring import SafeString
 from django.utils.text import Truncator
 
+from django_pgqueue.core.states import Status
+from django_pgqueue.db.base import Connection, fetch
+
 from .. import registry
 from ..models import JobAttempt
-from ..statements.database import Connection, fetch
-from ..states import Status
-from . import page
+from . import job_detail
 
 SCANNED_JOBS = 10_000
 RECENT_JOBS = 1_000  # the dead letters whose error classes the filter offers
@@ -131,11 +132,11 @@ class Group(NamedTuple):
 
     @property
     def last(self) -> SafeString:
-        return page.time_text(self.last_at)
+        return job_detail.time_text(self.last_at)
 
     @property
     def first(self) -> SafeString:
-        return page.time_text(self.first_at)
+        return job_detail.time_text(self.first_at)
 
     @property
     def query(self) -> str:

@@ -18,14 +18,15 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext, pgettext
 from django.utils.translation import gettext_lazy as _
 
-from .. import payload
-from ..effect_models import Effect, EffectStatus
+from django_pgqueue.core import serialization
+from django_pgqueue.core.states import Status
+from django_pgqueue.db import effects
+from django_pgqueue.models.effects import Effect, EffectStatus
+
 from ..functions import ClockTimestamp
 from ..models import Job
-from ..statements import effects
-from ..states import Status
-from .lists import CappedPaginator
-from .page import json_text, time_text
+from .changelist import CappedPaginator
+from .job_detail import json_text, time_text
 from .readonly import ReadOnlyAdmin
 
 HAPPENED, NOT_HAPPENED = "happened", "not happened"
@@ -57,7 +58,7 @@ class AnswerForm(forms.ModelForm):
 
     def clean_result(self) -> Any:
         try:
-            payload.encode_result(self.cleaned_data["result"])
+            serialization.encode_result(self.cleaned_data["result"])
         except (TypeError, ValueError) as error:
             raise forms.ValidationError(str(error)) from error
         return self.cleaned_data["result"]

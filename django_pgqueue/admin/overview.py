@@ -24,17 +24,18 @@ from django.urls import NoReverseMatch, reverse
 from django.utils.functional import cached_property
 from django.utils.translation import gettext
 
+from django_pgqueue.core.queues import worker_of
+from django_pgqueue.core.states import Status
+from django_pgqueue.db.base import is_lock_conflict
+from django_pgqueue.models.managers import jobs_database
+from django_pgqueue.models.stats import QueueStats, Stats, TimeStats, count_text
+from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS
+
 from .. import registry
 from ..functions import ClockTimestamp
-from ..managers import jobs_database
 from ..models import Job, Pause, Worker
 from ..problems import problems_in, reading
 from ..problems.problem import Link, Problem, Severity, span
-from ..problems.question import SILENT_AFTER_SECONDS
-from ..statements.database import is_lock_conflict
-from ..states import Status
-from ..stats import QueueStats, Stats, TimeStats, count_text
-from ..worker.child.owner_names import worker_of
 from . import paused_queues
 from .periods import Period, period, quarters_of_day
 from .readonly import ReadOnlyAdmin, unsupported_text

@@ -12,13 +12,14 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext
 
+from django_pgqueue.core.queues import Queues
+from django_pgqueue.db import paused_queues
+from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS
+
 from ..backend import PgQueueBackend, our_backends
 from ..functions import ClockTimestamp
 from ..models import Pause, Worker
-from ..problems.question import SILENT_AFTER_SECONDS
-from ..statements import paused_queues
-from ..worker.config import Queues
-from .page import time_text
+from .job_detail import time_text
 from .readonly import ReadOnlyAdmin
 
 HOLDS = models.Q(until=None) | models.Q(until__gt=ClockTimestamp())

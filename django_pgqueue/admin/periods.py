@@ -13,10 +13,11 @@ from typing import NamedTuple
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext
 
-from ..figures import Counts
+from django_pgqueue.core.counters import Counts
+from django_pgqueue.models.stats import QUARTER, TimeStats, count_text
+
 from ..models import Job
 from ..problems.problem import local, span
-from ..stats import QUARTER, TimeStats, count_text
 from . import charts
 
 

@@ -14,7 +14,8 @@ from django.urls import URLPattern
 from django.utils.text import capfirst
 from django.utils.translation import gettext
 
-from ..managers import jobs_database
+from django_pgqueue.models.managers import jobs_database
+
 from ..models import Job
 
 

@@ -24,13 +24,14 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
+from django_pgqueue.core.states import Status
+
 from .. import registry
 from ..backend import our_backends
 from ..discovery import import_task_modules, known_task_paths
 from ..models import Job, Schedule
 from ..schedules import Timing, stored_call, stored_keys
-from ..states import Status
-from .page import json_text, time_text
+from .job_detail import json_text, time_text
 from .readonly import ReadOnlyAdmin
 
 SHOWN_RUNS = 10

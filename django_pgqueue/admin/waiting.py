@@ -5,9 +5,10 @@ from urllib.parse import urlencode
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 
+from django_pgqueue.core.states import Status
+from django_pgqueue.monitoring.wait_reasons import line_before, what_keeps
+
 from ..models import Job
-from ..states import Status
-from ..waiting import line_before, what_keeps
 
 LANE_PREFIX = "lane:"  # of a search for the jobs of a lane
 

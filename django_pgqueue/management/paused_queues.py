@@ -6,8 +6,9 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 from django.db import connections
 
+from django_pgqueue.db import paused_queues
+
 from ..backend import PgQueueBackend
-from ..statements import paused_queues
 from .backends import check_queues
 from .durations import seconds
 

@@ -7,12 +7,13 @@ from typing import Any
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, CommandParser
 
+from django_pgqueue.core.text import manage_command
+
 from .. import registry
 from ..backend import PgQueueBackend
 from ..compat import InvalidTask
 from ..exceptions import JobKeyHeld
 from ..models import Schedule
-from ..text import manage_command
 
 SWITCHES = {"on": True, "off": False}
 

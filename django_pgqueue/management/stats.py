@@ -6,9 +6,10 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 
-from ..figures import Histogram
-from ..stats import MAX_HOURS, QueueStats, Stats, TaskStats, count_text
-from ..text import visible
+from django_pgqueue.core.counters import Histogram
+from django_pgqueue.core.text import visible
+from django_pgqueue.models.stats import MAX_HOURS, QueueStats, Stats, TaskStats, count_text
+
 from .durations import duration_text
 
 SHARE = 0.95  # of the attempts in a table

@@ -18,8 +18,9 @@ from typing import Any, NamedTuple
 import kombu
 from amqp.exceptions import Blocked, ChannelError, MessageNacked
 
+from django_pgqueue.core.outcomes import ErrorRecord
+
 from ..exceptions import MessageRefused, Unavailable, Unroutable
-from ..outcomes import ErrorRecord
 
 CONNECT_SECONDS = 5.0
 CONFIRM_SECONDS = 10.0

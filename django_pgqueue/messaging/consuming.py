@@ -16,8 +16,8 @@ from uuid import UUID
 from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from psycopg.pq import TransactionStatus
 
-from ..conf import MAX_JOB_KEY_LENGTH, is_job_key
-from ..statements import consumed
+from django_pgqueue.core.conf import MAX_JOB_KEY_LENGTH, is_job_key
+from django_pgqueue.db import consumed_messages
 
 PRUNE_CHANCE = 0.01  # after a message; each time deletes up to ten times as many records as have come since the last
 
@@ -92,7 +92,7 @@ def _consuming(message_id: object, consumer: str, using: str) -> Iterator[bool]:
             f"not {message_id!r:.80}."
         )
     with transaction.atomic(using):
-        is_new = consumed.record(connections[using], consumer, str(message_id))
+        is_new = consumed_messages.record(connections[using], consumer, str(message_id))
         yield is_new
         if not is_new:
             transaction.set_rollback(True, using)
@@ -103,4 +103,4 @@ def _consuming(message_id: object, consumer: str, using: str) -> Iterator[bool]:
                 "Put the statement that may fail into a transaction.atomic() of its own."
             )
         elif random() < PRUNE_CHANCE:
-            transaction.on_commit(lambda: consumed.prune(connections[using]), using, robust=True)
+            transaction.on_commit(lambda: consumed_messages.prune(connections[using]), using, robust=True)

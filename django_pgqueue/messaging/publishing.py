@@ -11,9 +11,10 @@ from uuid import uuid4
 
 from asgiref.sync import sync_to_async
 
-from .. import tracing
-from ..conf import MAX_BROKER_NAME_BYTES, MAX_JOB_KEY_LENGTH, is_broker_name, is_job_key
-from ..keys import ON_FAILURE
+from django_pgqueue.core.conf import MAX_BROKER_NAME_BYTES, MAX_JOB_KEY_LENGTH, is_broker_name, is_job_key
+from django_pgqueue.core.keys import ON_FAILURE
+from django_pgqueue.execution import tracing
+
 from ..tasks import rerouted
 from .sending import options_of, send_message
 

@@ -16,9 +16,10 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 from django.dispatch import receiver
 
-from .. import tracing
+from django_pgqueue.core.conf import Options
+from django_pgqueue.execution import tracing
+
 from ..compat import task_backends
-from ..conf import Options
 from ..exceptions import Unavailable
 from ..tasks import Context, Task
 

@@ -6,7 +6,7 @@ from ._operations import RunPostgreSQL, WithShortLock
 
 # The current functions are in django_pgqueue/sql/.
 #
-# The triggers write a call for whatever changes a lane; see `statements.lanes`. They run after the change, because a
+# The triggers write a call for whatever changes a lane; see `db.limits.admission`. They run after the change, because a
 # trigger that runs before it locks every row once more, also of jobs without a lane. Their conditions are short,
 # because PostgreSQL reads them anew for every statement. Where one call of a transaction is enough for many jobs of a
 # lane, it writes no other.
@@ -91,7 +91,7 @@ BEGIN
         END IF;
     END IF;
 
-    -- As in `statements.bell`. An enqueue notifies by itself, and a worker that looks at the lane in this transaction
+    -- As in `db.notifications`. An enqueue notifies by itself, and a worker that looks at the lane in this transaction
     -- says so.
     IF TG_OP <> 'INSERT' AND current_setting('django_pgqueue.looks', true) IS DISTINCT FROM 'on'
        AND NOT (pg_try_advisory_xact_lock_shared(jobs, hashtext(OLD.queue_name) & 63)

@@ -5,7 +5,7 @@ import django_pgqueue.functions
 from ._operations import RunPostgreSQL, WithShortLock
 
 # What is in each queue now. It reads a few rows for each queue and priority, and counts up to 10,000, whatever the size
-# of the table: see `statements.sweep` for the way through the index.
+# of the table: see `db.scan` for the way through the index.
 QUEUES_NOW_SQL = """
 CREATE VIEW django_pgqueue_queues_now AS
 WITH RECURSIVE band AS (

@@ -7,7 +7,7 @@ from django.contrib.postgres.operations import AddIndexConcurrently, RemoveIndex
 from django.db import migrations
 from django.db.migrations.operations.base import Operation
 
-from ..statements.schema import lock_tables
+from django_pgqueue.db.schema import lock_tables
 
 
 def copy_privileges(source: str, target: str, privileges: str = "privilege_type") -> str:

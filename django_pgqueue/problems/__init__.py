@@ -11,17 +11,19 @@ from contextlib import contextmanager
 
 from django.db import OperationalError, connections, transaction
 
-from .. import conf
+from django_pgqueue.core import conf
+from django_pgqueue.db import effects, health
+from django_pgqueue.db import locks as sessions
+from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, Connection, execute, is_lock_conflict
+from django_pgqueue.db.paused_queues import pauses
+from django_pgqueue.models.managers import jobs_database
+
 from ..backend import our_backends
-from ..managers import jobs_database
 from ..models import Job
-from ..statements import effects, health, sessions
-from ..statements.database import PLANNER_SETTINGS_SQL, Connection, execute, is_lock_conflict
-from ..statements.paused_queues import pauses
-from . import jobs, lanes, locks, tasks, workers
+from . import blocked_jobs, jobs, locks, tasks, workers
 from .facts import HUNG_AFTER_SECONDS, JobFacts
 from .problem import Problem, Severity
-from .question import MAX_WAIT_SECONDS, SILENT_AFTER_SECONDS, Question
+from .scope import MAX_WAIT_SECONDS, SILENT_AFTER_SECONDS, Question
 
 PATIENCE_SQL = "SET LOCAL lock_timeout = '500ms'; SET LOCAL statement_timeout = '3s'"
 RECENT_SECONDS = 3_600.0  # what happened before is no problem of now
@@ -102,7 +104,7 @@ def problems_of(question: Question, live: list[health.ReportedWorker], facts: Jo
     yield from jobs.late_queues(question, served, facts.counts)
     if facts.unknown is not None:
         yield tasks.unknown_task(facts.unknown, question.backend)
-    yield from lanes.standing_lanes(facts.standing, question.backend)
+    yield from blocked_jobs.standing_lanes(facts.standing, question.backend)
 
 
 @contextmanager

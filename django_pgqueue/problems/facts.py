@@ -4,15 +4,16 @@ from collections.abc import Mapping
 from operator import attrgetter
 from typing import NamedTuple
 
-from ..statements import health
-from ..statements.claim import due
-from ..statements.database import Connection
-from ..statements.health import JobOfUnknownTask, LongRunning, RefusedJob
-from ..statements.paused_queues import Pause
-from ..statements.sessions import Wait, waits
-from ..statements.sweep import Band, sweep
-from ..statements.waiting import Blocked, StandingLane, blocked, standing_lanes
-from .question import Question
+from django_pgqueue.db import health
+from django_pgqueue.db.base import Connection
+from django_pgqueue.db.claim import due
+from django_pgqueue.db.health import JobOfUnknownTask, LongRunning, RefusedJob
+from django_pgqueue.db.limits.blocked_jobs import Blocked, StandingLane, blocked, standing_lanes
+from django_pgqueue.db.locks import Wait, waits
+from django_pgqueue.db.paused_queues import Pause
+from django_pgqueue.db.scan import Band, sweep
+
+from .scope import Question
 
 BUSY_AFTER_SECONDS = 60.0  # how long jobs run before anybody asks why
 HUNG_AFTER_SECONDS = 3_600.0  # after this a job that others wait for may never end

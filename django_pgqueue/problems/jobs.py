@@ -6,14 +6,15 @@ from datetime import datetime
 from django.utils.formats import date_format
 from django.utils.translation import gettext, ngettext
 
-from ..statements.effects import Unanswered
-from ..statements.health import RefusedJob, ReportedWorker, Schedule
-from ..statements.paused_queues import Pause
-from ..statements.sweep import Band
-from ..text import manage_command
+from django_pgqueue.core.text import manage_command
+from django_pgqueue.db.effects import Unanswered
+from django_pgqueue.db.health import RefusedJob, ReportedWorker, Schedule
+from django_pgqueue.db.paused_queues import Pause
+from django_pgqueue.db.scan import Band
+
 from .facts import HUNG_AFTER_SECONDS, JobFacts
 from .problem import Link, Problem, Severity, count_text, jobs_page, local, names, quoted, span, waiting_jobs
-from .question import Question, serves
+from .scope import Question, serves
 
 BUSY_FOR_LONG_SECONDS = 300.0
 

@@ -4,8 +4,9 @@ from collections.abc import Iterator, Sequence
 
 from django.utils.translation import gettext, ngettext
 
-from ..statements.health import LongRunning, ReportedWorker
-from ..statements.sessions import TASK_SESSION, Session, Wait
+from django_pgqueue.db.health import LongRunning, ReportedWorker
+from django_pgqueue.db.locks import TASK_SESSION, Session, Wait
+
 from .problem import Problem, Severity, jobs_page, quoted, span
 
 

@@ -9,7 +9,7 @@ from django.utils.formats import number_format
 from django.utils.timezone import is_aware, localtime
 from django.utils.translation import gettext, ngettext
 
-from ..statements.health import COUNT_LIMIT
+from django_pgqueue.db.health import COUNT_LIMIT
 
 SHOWN_NAMES = 5
 

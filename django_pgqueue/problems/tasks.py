@@ -7,9 +7,10 @@ from django.utils import timezone
 from django.utils.formats import date_format, number_format, time_format
 from django.utils.translation import gettext, ngettext
 
+from django_pgqueue.core.text import manage_command
+from django_pgqueue.db.health import FailingTask, JobOfUnknownTask, LongJob
+
 from .. import registry
-from ..statements.health import FailingTask, JobOfUnknownTask, LongJob
-from ..text import manage_command
 from .problem import Link, Problem, Severity, count_text, jobs_page, local, quoted, span
 
 

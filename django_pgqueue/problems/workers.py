@@ -4,11 +4,12 @@ from collections.abc import Iterator, Sequence
 
 from django.utils.translation import gettext, ngettext
 
-from ..statements.health import ReportedWorker
-from ..statements.sweep import Band
-from ..text import manage_command
+from django_pgqueue.core.text import manage_command
+from django_pgqueue.db.health import ReportedWorker
+from django_pgqueue.db.scan import Band
+
 from .problem import Link, Problem, Severity, names, quoted, span, waiting_jobs
-from .question import Question, serves
+from .scope import Question, serves
 
 WORKERS_PAGE = Link("django_pgqueue_worker_changelist", {})
 

@@ -1,4 +1,4 @@
--- Enqueue the last call that was deferred while a job held its job key. See statements/deferred_calls.py.
+-- Enqueue the last call that was deferred while a job held its job key. See db/deferred_calls.py.
 
 -- Replace the deferred calls of a free key with one job. *new_id* is an unused id.
 CREATE OR REPLACE FUNCTION pgqueue_enqueue_deferred(task text, key text, new_id bigint) RETURNS void
@@ -25,7 +25,7 @@ BEGIN
     job.snoozes := 0;
     INSERT INTO django_pgqueue_job SELECT job.*;
 
-    -- As in statements/bell.py.
+    -- As in db/notifications.py.
     IF NOT (pg_try_advisory_xact_lock_shared(jobs, hashtext(job.queue_name) & 63)
             AND pg_try_advisory_xact_lock_shared(jobs, 64)) THEN
         PERFORM pg_notify('django_pgqueue', job.queue_name);

@@ -1,4 +1,4 @@
--- Record every change of a job that has a lane, in the transaction of the change. See statements/lanes.py.
+-- Record every change of a job that has a lane, in the transaction of the change. See db/limits/admission.py.
 --
 -- This is a trigger so that it also covers earlier releases, restores and handwritten SQL. It admits nothing.
 
@@ -125,7 +125,7 @@ BEGIN
         UPDATE django_pgqueue_job SET lane_state = 'first' WHERE id = NEW.id AND before = 'running' AND status = 'held';
     END IF;
 
-    -- As in statements/bell.py. An enqueue notifies by itself, and a worker says so if it will check the lane.
+    -- As in db/notifications.py. An enqueue notifies by itself, and a worker says so if it will check the lane.
     IF TG_OP <> 'INSERT' AND current_setting('django_pgqueue.looks', true) IS DISTINCT FROM 'on' THEN
         jobs := TG_RELID::int;
         IF NOT (pg_try_advisory_xact_lock_shared(jobs, hashtext(OLD.queue_name) & 63)

@@ -172,7 +172,7 @@ DO $$ BEGIN
     );
 END $$;
 
--- What is in each queue now. Counts stop at 10,000. See statements/sweep.py for the way through the index.
+-- What is in each queue now. Counts stop at 10,000. See db/scan.py for the way through the index.
 CREATE OR REPLACE VIEW django_pgqueue_queues_now AS
 WITH RECURSIVE band AS (
     (

@@ -12,7 +12,7 @@ from contextvars import copy_context
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from .task_connections import begin_fresh, leave_clean
+from django_pgqueue.execution.connections import begin_fresh, leave_clean
 
 FAR_BEHIND = 1_000  # waiting calls
 MOST_WAITING = 20_000  # calls; each may keep an exception with all its frames in memory

@@ -3,7 +3,8 @@
 import json
 from dataclasses import asdict, dataclass, field, fields
 
-from ..conf import Notify
+from django_pgqueue.core.conf import Notify
+from django_pgqueue.core.queues import Queues
 
 MAX_BUFFERED = 4_000  # jobs that wait in a child until a slot is free
 SUPERVISOR_CONNECTIONS = 3
@@ -12,36 +13,6 @@ SUPERVISOR_CONNECTIONS = 3
 def most_claims(slots: int) -> int:
     """Return how many jobs a child with *slots* may hold: those that run, wait or are to be settled."""
     return slots + 2 * MAX_BUFFERED
-
-
-@dataclass(frozen=True, slots=True)
-class Queues:
-    """
-    The queues that a worker serves: those *named*, or all if none is named, but never those *excluded*.
-
-    "All" means every queue that has jobs, also one that was removed from the settings. The queues of other backends on
-    the same database are *excluded*.
-    """
-
-    named: tuple[str, ...] = ()
-    excluded: tuple[str, ...] = ()
-
-    @property
-    def to_sweep(self) -> list[str] | None:
-        """The names of the queues in which to look for jobs, ``None`` for all."""
-        return [name for name in self.named if name not in self.excluded] if self.named else None
-
-    def serves(self, queue_name: str) -> bool:
-        return queue_name not in self.excluded and (not self.named or queue_name in self.named)
-
-    @classmethod
-    def of(cls, values: dict[str, list[str]]) -> "Queues":
-        """Make it of what ``asdict`` returned, also after a way through JSON."""
-        return cls(tuple(values["named"]), tuple(values["excluded"]))
-
-    def __str__(self) -> str:
-        names = ", ".join(self.named) or "*"
-        return f"{names} except {', '.join(self.excluded)}" if self.excluded else names
 
 
 @dataclass(frozen=True, slots=True)

@@ -12,7 +12,8 @@ import select
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 
-from ..text import visible, visible_lines
+from django_pgqueue.core.text import visible, visible_lines
+
 from .call_thread import Call, CallThread
 
 # The package's logger, and those with which libraries and Django log in the worker's threads.

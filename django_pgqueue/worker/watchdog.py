@@ -9,8 +9,9 @@ import threading
 import time
 from collections.abc import Callable, Iterable
 
-from .connection import Session
-from .steady import SteadyThread
+from django_pgqueue.db.connection import Session
+
+from .threads import SteadyThread
 
 LONGEST_PAUSE_SECONDS = 1.0
 SHORTEST_PAUSE_SECONDS = 0.05

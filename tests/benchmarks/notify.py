@@ -11,7 +11,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
-from django_pgqueue.conf import problems
+from django_pgqueue.core.conf import problems
 
 from .bench import BenchmarkError, Case, Figures, Options, Stage
 from .systems import Ours, System, Variant

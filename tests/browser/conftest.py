@@ -119,7 +119,7 @@ def violations(page):
 
 def press(page, verb, label):
     """Run *verb* on the page of a job: from the page's actions on Django 6.1, and before that by a button."""
-    from django_pgqueue.admin.verbs import ACTIONS_ARE_ON_PAGES
+    from django_pgqueue.admin.actions import ACTIONS_ARE_ON_PAGES
 
     if ACTIONS_ARE_ON_PAGES:
         page.get_by_label("Action:").select_option(verb)

@@ -7,7 +7,7 @@ import django
 import pytest
 from django.utils import timezone
 
-from django_pgqueue.keys import Lane
+from django_pgqueue.core.keys import Lane
 from django_pgqueue.models import Job
 
 from ..admin_pages import LIST, locked_elsewhere, make_attempt, make_job, make_jobs, page_of

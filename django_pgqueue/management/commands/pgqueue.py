@@ -10,17 +10,18 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.core.serializers.json import DjangoJSONEncoder
 from django.db import Error
 
+from django_pgqueue.core.states import FINISHED, MOMENTS, Status
+from django_pgqueue.core.text import visible, visible_json, visible_lines
+from django_pgqueue.db import actions
+from django_pgqueue.db.reconnect import describe, migrate_command
+from django_pgqueue.models.managers import Changed, JobManager, JobQuerySet
+from django_pgqueue.models.stats import MAX_HOURS
+from django_pgqueue.monitoring import doctor
+from django_pgqueue.monitoring.wait_reasons import deferred_call, line_before, what_keeps
+
 from ...exceptions import NoStack
-from ...managers import Changed, JobManager, JobQuerySet
 from ...models import Job
-from ...problems import doctor
 from ...problems.problem import Severity
-from ...statements import people
-from ...states import FINISHED, MOMENTS, Status
-from ...stats import MAX_HOURS
-from ...text import visible, visible_json, visible_lines
-from ...waiting import deferred_call, line_before, what_keeps
-from ...worker.outages import describe, migrate_command
 from .. import paused_queues, schedules, stats
 from ..backends import backend_named
 from ..durations import seconds
@@ -35,13 +36,13 @@ class Verb(NamedTuple):
 
 
 VERBS = {
-    "requeue": Verb(people.REQUEUE.takes, "give failed and cancelled jobs fresh attempts", "requeued"),
-    "hold": Verb(people.HOLD.takes, "set pending and blocked jobs aside", "held"),
-    "unhold": Verb(people.UNHOLD.takes, "put held jobs back", "unheld"),
+    "requeue": Verb(actions.REQUEUE.takes, "give failed and cancelled jobs fresh attempts", "requeued"),
+    "hold": Verb(actions.HOLD.takes, "set pending and blocked jobs aside", "held"),
+    "unhold": Verb(actions.UNHOLD.takes, "put held jobs back", "unheld"),
     "start-anyway": Verb(
-        people.START_ANYWAY.takes, "let blocked jobs run now, whatever they wait for", "no longer waiting"
+        actions.START_ANYWAY.takes, "let blocked jobs run now, whatever they wait for", "no longer waiting"
     ),
-    "cancel": Verb(people.CANCEL.takes, "end jobs that wait without running them, and stop running ones", "cancelled"),
+    "cancel": Verb(actions.CANCEL.takes, "end jobs that wait without running them, and stop running ones", "cancelled"),
 }
 MOMENT_WORDS = {"available_at": "due", "claimed_at": "since", "finished_at": "at"}
 LISTED = (

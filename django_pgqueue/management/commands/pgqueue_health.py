@@ -6,8 +6,9 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser, no_translations
 
-from ... import health
-from ...text import visible, visible_json
+from django_pgqueue.core.text import visible, visible_json
+from django_pgqueue.monitoring import health
+
 from ..backends import backend_named, check_queues
 
 

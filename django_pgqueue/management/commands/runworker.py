@@ -8,14 +8,16 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connections
 
+from django_pgqueue.core.backoff import constant_of
+from django_pgqueue.core.conf import has_settings_module
+from django_pgqueue.core.queues import Queues
+from django_pgqueue.db.scan import waiting_queues
+from django_pgqueue.worker.config import WorkerConfig
+from django_pgqueue.worker.supervisor.os_signals import Signals
+
 from ...backend import PgQueueBackend
-from ...backoff import constant_of
-from ...conf import has_settings_module
-from ...statements.sweep import waiting_queues
 from ...testing import run_jobs
-from ...worker.config import Queues, WorkerConfig
 from ...worker.logs import configure_logging
-from ...worker.supervisor.signals import Signals
 from ...worker.supervisor.supervisor import Supervisor
 from ..backends import backend_named, check_queues
 

@@ -18,16 +18,19 @@ from collections.abc import Callable, Sequence
 from contextlib import closing, suppress
 from queue import SimpleQueue
 
-from ... import payload, registry
+from django_pgqueue import registry
+from django_pgqueue.core import serialization
+from django_pgqueue.core.keys import Lane, current_lane
+from django_pgqueue.core.outcomes import ClaimedJob
+from django_pgqueue.core.queues import Queues
+from django_pgqueue.db.base import execute
+from django_pgqueue.db.connection import Session
+from django_pgqueue.db.limits import updates
+from django_pgqueue.db.limits.updates import LiveJob
+from django_pgqueue.db.reconnect import describe
+from django_pgqueue.worker.config import WorkerConfig
+
 from ...compat import Task
-from ...keys import Lane, current_lane
-from ...statements import task_limits
-from ...statements.claim import ClaimedJob
-from ...statements.database import execute
-from ...statements.task_limits import LiveJob
-from ..config import Queues, WorkerConfig
-from ..connection import Session
-from ..outages import describe
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -113,7 +116,7 @@ class LimitUpdater:
                 continue
             with session.round() as connection:
                 execute(connection, "SET LOCAL statement_timeout = '10min'")
-                ids = task_limits.alike(connection, job)
+                ids = updates.alike(connection, job)
             searched = time.monotonic() - began
             count = 0
             for start in range(0, len(ids), BATCH):
@@ -130,11 +133,11 @@ class LimitUpdater:
         """Update the jobs for which slots wait, and return those that this worker decides."""
         requests = self._take_requests()
         with session.single() as connection:
-            self._newer = [*map(Queues.of, task_limits.newer_workers(connection, self._config.backend, self._name))]
+            self._newer = [*map(Queues.of, updates.newer_workers(connection, self._config.backend, self._name))]
         self._asked_at = time.monotonic()
         if jobs := [job for job, _ in requests if self._decides(job)]:
             with session.single() as connection:  # all at once, or a later job could be the first in a new order
-                ids = task_limits.running(connection, jobs)
+                ids = updates.running(connection, jobs)
             self._update(session, ids)
         for _, is_done in requests:
             is_done.set()
@@ -145,7 +148,7 @@ class LimitUpdater:
         after: str | None = None if self._config.queues in self._newer else ""
         while after is not None:
             with session.single() as connection:
-                jobs, after = task_limits.rate_limited(connection, after, BATCH)
+                jobs, after = updates.rate_limited(connection, after, BATCH)
             changed = {job.id for job in self._changed(jobs)}
             outdated += [job for job in jobs if job.id in changed]
         return outdated
@@ -155,11 +158,11 @@ class LimitUpdater:
         count = 0
         for _ in range(2):
             with session.single() as connection:
-                jobs = task_limits.read(connection, ids)
+                jobs = updates.read(connection, ids)
             if not (changed := self._changed(jobs)):
                 break
             with session.single() as connection:
-                updated = task_limits.update(connection, changed)
+                updated = updates.update(connection, changed)
             count += len(updated)
             if not (ids := [job.id for job in changed if job.id not in updated]):
                 break
@@ -178,6 +181,6 @@ class LimitUpdater:
 def lane_for(job: LiveJob, task: Task) -> Lane | None:
     """Return the lane that *job* should have according to *task*. If its key cannot be computed, that is its own."""
     try:
-        return current_lane(task, job.lane, lambda: payload.decode_call(job.args, job.kwargs))
+        return current_lane(task, job.lane, lambda: serialization.decode_call(job.args, job.kwargs))
     except Exception:  # the task will meet the same arguments, and report them
         return job.lane

@@ -14,38 +14,39 @@ from typing import TextIO
 
 import psycopg
 
+from django_pgqueue.core.conf import Options
+from django_pgqueue.core.outcomes import Claim, ClaimedJob, Released
+from django_pgqueue.core.queues import worker_of
+from django_pgqueue.db.connection import Session
+from django_pgqueue.execution import session_pool
+from django_pgqueue.worker.claiming.claimer import Claimer
+from django_pgqueue.worker.claiming.owner_names import OwnerNames
+from django_pgqueue.worker.claiming.prefetch import Pacing
+from django_pgqueue.worker.ipc.claim_table import ClaimTable
+from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED, LOOK, MORE, RETIRES, SUSPECT, WAKE
+from django_pgqueue.worker.ipc.stack_file import StackFile
+from django_pgqueue.worker.ipc.stats_pipe import FiguresSender
+from django_pgqueue.worker.ipc.wakeup import Alarm
+from django_pgqueue.worker.slots.job import JobInHand
+
 from ...compat import task_backends
-from ...conf import Options
 from ...exceptions import Interrupted, Interruption
-from ...outcomes import Claim, Released
-from ...statements.claim import ClaimedJob
-from .. import task_sessions
-from ..claim_table import ClaimTable
 from ..config import WorkerConfig
-from ..connection import Session
-from ..figures_pipe import FiguresSender
-from ..messages import EXIT_RETIRED, LOOK, MORE, RETIRES, SUSPECT, WAKE
 from ..slots.deadlock import DeadlockWatch
 from ..slots.interrupter import Interrupter
-from ..slots.job_in_hand import JobInHand
 from ..slots.slots import Slots
 from ..slots.stacks import stack_of
-from ..stack_file import StackFile
-from ..waiting import Alarm
 from ..watchdog import Watchdog
-from .announcer import Announcer
-from .claimer import Claimer
-from .endings import Endings
-from .jobs_in_hand import JobsInHand
+from .completion import Endings
+from .direct_listener import Notifications
+from .in_flight import JobsInHand
 from .limit_updater import LimitUpdater
-from .notifications import Notifications
-from .orders import Orders
-from .owner_names import OwnerNames, worker_of
-from .pacing import Pacing
+from .recycling import Retirement
 from .reports import Reports
-from .retirement import Retirement
 from .rounds import Round, Rounds
 from .settler import Settler
+from .supervisor_link import Orders
+from .task_signals import Announcer
 from .wake_pipe import WakePipe
 
 logger = logging.getLogger("django_pgqueue")
@@ -166,7 +167,7 @@ class ControlLoop:
 
     def _reconnected(self) -> None:
         """The database may be another server now."""
-        task_sessions.note_reconnect()
+        session_pool.note_reconnect()
         self._on_reconnect()
 
     # ---- called by other threads
@@ -202,7 +203,7 @@ class ControlLoop:
         """Do what has to be done about once a second whatever the loop does: the watchdog's thread calls this."""
         now = time.monotonic()
         self._claim_table.note(breathed=now)
-        task_sessions.close_unused()
+        session_pool.close_unused()
         if self._session.is_waiting:
             self._claim_table.note(looped=now)  # the loop waits for the database, and that has a limit
         if self._deadlock.look(self._jobs.unfinished()):

@@ -20,16 +20,17 @@ from importlib.util import find_spec
 from io import TextIOWrapper
 from typing import Any, TextIO
 
-from ...statements.database import may_reach_standby
-from ...statements.sessions import TASK_SESSION
-from ..claim_table import ClaimTable
+from django_pgqueue.core.queues import worker_of
+from django_pgqueue.db.base import may_reach_standby
+from django_pgqueue.db.locks import TASK_SESSION
+from django_pgqueue.worker.ipc.claim_table import ClaimTable
+from django_pgqueue.worker.ipc.protocol import STARTED, STOP_SIGNALS, Beginning
+from django_pgqueue.worker.ipc.stack_file import StackFile
+
 from ..config import WorkerConfig
 from ..logs import configure_logging
-from ..messages import STARTED, STOP_SIGNALS, Beginning
-from ..stack_file import StackFile
-from .declarer import Declarer
 from .loop import ControlLoop
-from .owner_names import worker_of
+from .schedule_sync import Declarer
 
 # While slots run short jobs, the control loop waits this long for the interpreter after each answer of the database.
 # Python's default is 5 ms.

@@ -4,8 +4,8 @@ import os
 import time
 from contextlib import suppress
 
-from ..claim_table import ClaimTable
-from ..messages import MORE_JOBS, RESTS
+from django_pgqueue.worker.ipc.claim_table import ClaimTable
+from django_pgqueue.worker.ipc.protocol import MORE_JOBS, RESTS
 
 # A busy child would say after each claim that there are more jobs, and each time the supervisor would have to wake up.
 MORE_JOBS_PAUSE_SECONDS = 0.02

@@ -12,18 +12,19 @@ from typing import NamedTuple
 
 import psycopg
 
-from ...outcomes import Claim, Released, Settlement
-from ...statements import claim as claiming
-from ...statements import leases
-from ...statements.careful import savepoint, write_carefully
-from ...statements.database import is_about_rows, is_lock_conflict, is_refusal, is_right_missing, is_schema_missing
-from ...statements.lanes import Admitted, ring
-from ...statements.paused_queues import Pause, pauses
-from ...statements.settle import settle
-from ..connection import Session
-from ..outages import Outage
-from .claimer import Claimer
-from .owner_names import OwnerNames
+from django_pgqueue.core.outcomes import Claim, Released, Settlement
+from django_pgqueue.db import claim as claiming
+from django_pgqueue.db import leases
+from django_pgqueue.db.base import is_about_rows, is_lock_conflict, is_refusal, is_right_missing, is_schema_missing
+from django_pgqueue.db.batches import savepoint, write_carefully
+from django_pgqueue.db.connection import Session
+from django_pgqueue.db.finalize import settle
+from django_pgqueue.db.limits.admission import Admitted, ring
+from django_pgqueue.db.paused_queues import Pause, pauses
+from django_pgqueue.db.reconnect import Outage
+from django_pgqueue.worker.claiming.claimer import Claimer
+from django_pgqueue.worker.claiming.owner_names import OwnerNames
+
 from .settler import BUSY_PAUSE_SECONDS, Settler
 
 logger = logging.getLogger("django_pgqueue")

@@ -10,9 +10,9 @@ from collections.abc import Iterable
 
 import psycopg
 
-from ...outcomes import Outcome, Settlement, Succeeded
-from ...statements.settle import settle, settle_carefully
-from ..connection import Session
+from django_pgqueue.core.outcomes import Outcome, Settlement, Succeeded
+from django_pgqueue.db.connection import Session
+from django_pgqueue.db.finalize import settle, settle_carefully
 
 FEW = 100  # outcomes; for more of them the cost of a transaction does not matter
 BUSY_PAUSE_SECONDS = 0.2  # before an ending is tried again whose row is locked

@@ -12,16 +12,17 @@ from contextlib import contextmanager
 import psycopg
 from django.db import DEFAULT_DB_ALIAS
 
-from ...attempt import Attempted
-from ...backoff import Backoff, constant_of, delay_after_loss
+from django_pgqueue.core.backoff import Backoff, constant_of, delay_after_loss
+from django_pgqueue.core.errors import chain_of
+from django_pgqueue.core.outcomes import Failed, Released, Retried
+from django_pgqueue.db.base import is_read_only
+from django_pgqueue.execution import session_pool
+from django_pgqueue.execution.attempt import Attempted
+from django_pgqueue.execution.connection_limit import NoConnection, Permit
+from django_pgqueue.execution.connections import is_on_read_only_server
+
 from ...exceptions import Fail
-from ...outcomes import Failed, Released, Retried
-from ...raised import chain_of
-from ...statements.database import is_read_only
-from .. import task_sessions
-from ..connection_limit import NoConnection, Permit
-from ..task_connections import is_on_read_only_server
-from .job_in_hand import JobInHand
+from .job import JobInHand
 
 FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS = 15.0, 600.0  # before a job that got no connection runs again
 
@@ -44,7 +45,7 @@ class JobBorrower:
     def end(self) -> None:
         self._job = None  # the event loop may keep this object in a context
         if self.permits:
-            task_sessions.limit().release_all(self)
+            session_pool.limit().release_all(self)
 
     @property
     def has_ended(self) -> bool:
@@ -95,10 +96,10 @@ def _fault(error: BaseException, database: str, began: float) -> str | None:
             return READ_ONLY_TEXT
         if is_read_only(link):
             # A write to a replica, or in a read-only transaction, is the task's own error.
-            was_demoted = task_sessions.has_reconnected_since(began) or is_on_read_only_server(
+            was_demoted = session_pool.has_reconnected_since(began) or is_on_read_only_server(
                 {database, DEFAULT_DB_ALIAS}
             )
-            task_sessions.expire_all()
+            session_pool.expire_all()
             return READ_ONLY_TEXT if was_demoted else None
     return None
 

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from .interruption import AsyncCode
-from .job_in_hand import JobInHand
+from .job import JobInHand
 
 logger = logging.getLogger("django_pgqueue")
 

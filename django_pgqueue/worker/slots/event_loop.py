@@ -21,7 +21,7 @@ from typing import Any
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 
-from ..task_connections import leave_for_good, refuse_open_transactions
+from django_pgqueue.execution.connections import leave_for_good, refuse_open_transactions
 
 logger = logging.getLogger("django_pgqueue")
 

@@ -9,9 +9,10 @@ import threading
 import time
 from collections.abc import Callable
 
+from django_pgqueue.worker.threads import SteadyThread
+
 from ...exceptions import Interruption, TaskTimeout
-from ..steady import SteadyThread
-from .job_in_hand import JobInHand
+from .job import JobInHand
 
 REPEAT_SECONDS = 5.0  # between two interruptions of the same task
 STARTING_SECONDS = 0.1  # between two looks at a job whose task the slot has not called yet

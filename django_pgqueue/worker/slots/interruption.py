@@ -35,12 +35,13 @@ from typing import Any
 from django.db.backends.signals import connection_created
 from django.dispatch import receiver
 
-from ...attempt import conclude
+from django_pgqueue.core.errors import chain_of, traceback_of
+from django_pgqueue.execution import session_pool
+from django_pgqueue.execution.attempt import conclude
+from django_pgqueue.execution.connections import thread_wrappers
+from django_pgqueue.execution.query_cancel import cancel_statement
+
 from ...exceptions import Interruption
-from ...raised import chain_of, traceback_of
-from .. import task_sessions
-from ..cancelling import cancel_statement
-from ..task_connections import thread_wrappers
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -264,5 +265,5 @@ def _cancel_statements(opened: Iterable[_Opened]) -> None:
         if raw is None or wrapper.vendor != "postgresql":
             continue
         # First, or the session could be given to another task, whose statement would be cancelled.
-        task_sessions.never_reuse(raw)
+        session_pool.never_reuse(raw)
         cancel_statement(wrapper, raw)

@@ -12,11 +12,13 @@ from functools import cache
 from inspect import iscoroutinefunction
 from typing import Any, NamedTuple
 
-from ... import attempt, registry, tracing
-from ...attempt import Attempted, Begun
+from django_pgqueue import registry
+from django_pgqueue.execution import attempt, tracing
+from django_pgqueue.execution.attempt import Attempted, Begun
+
 from ...compat import is_heard, task_started
 from .event_loop import EventLoop
-from .job_in_hand import JobInHand
+from .job import JobInHand
 
 is_async = cache(iscoroutinefunction)  # to find this out takes a tenth of the time that an empty job takes
 

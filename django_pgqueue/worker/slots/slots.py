@@ -23,22 +23,21 @@ from math import inf
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from ... import attempt
-from ...attempt import Attempted, Begun, Current, current
-from ...backoff import Backoff
+from django_pgqueue.core.backoff import Backoff
+from django_pgqueue.core.outcomes import ClaimedJob, ErrorRecord, Failed, Released, Succeeded
+from django_pgqueue.execution import attempt, session_pool
+from django_pgqueue.execution.atomic import atomically
+from django_pgqueue.execution.attempt import Attempted, Begun, Current, current
+from django_pgqueue.execution.connection_limit import borrower
+from django_pgqueue.execution.connections import begin_fresh, leave_clean, refuse_open_transactions, thread_wrappers
+from django_pgqueue.worker.ipc.claim_table import ClaimTable
+
 from ...compat import Task
 from ...exceptions import Interruption
-from ...outcomes import ErrorRecord, Failed, Released, Succeeded
-from ...statements.claim import ClaimedJob
-from .. import task_sessions
-from ..claim_table import ClaimTable
-from ..connection_limit import borrower
-from ..task_connections import begin_fresh, leave_clean, refuse_open_transactions, thread_wrappers
-from .atomic import atomically
 from .database_faults import JobBorrower, refund_if_due
 from .event_loop import EventLoop
 from .interruption import AsyncCode, SyncCode
-from .job_in_hand import JobInHand
+from .job import JobInHand
 from .series import Called, Series, is_async, suits_series
 
 logger = logging.getLogger("django_pgqueue")
@@ -75,7 +74,7 @@ class Slots:
         self.event_loop = EventLoop(self.count)
 
     def start(self) -> None:
-        task_sessions.keep(self.max_connections, reuse=self.reuses_connections)
+        session_pool.keep(self.max_connections, reuse=self.reuses_connections)
         for number in range(1, self.count + 1):
             self._start(number)
 
@@ -112,7 +111,7 @@ class Slots:
                 thread.join()
                 thread = self._threads[number]  # after an interruption this is another
         self.event_loop.stop()
-        task_sessions.keep_none()
+        session_pool.keep_none()
 
     def _start(self, number: int) -> None:
         # A daemon, so that a task which outlasts the grace period does not keep the process alive.

@@ -3,8 +3,9 @@
 import traceback
 from collections.abc import Iterable
 
-from ..stack_file import stack_text
-from .job_in_hand import JobInHand
+from django_pgqueue.worker.ipc.stack_file import stack_text
+
+from .job import JobInHand
 
 
 def stack_of(job_id: int, running: Iterable[JobInHand]) -> str:

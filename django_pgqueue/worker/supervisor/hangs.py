@@ -18,9 +18,9 @@ import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from ...outcomes import Claim
-from ..claim_table import ClaimState, Vitals
-from .process import ChildProcess
+from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.worker.ipc.claim_table import ClaimState, Vitals
+from django_pgqueue.worker.ipc.process import ChildProcess
 
 logger = logging.getLogger("django_pgqueue")
 

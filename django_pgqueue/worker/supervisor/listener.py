@@ -19,16 +19,17 @@ from collections.abc import Callable
 
 import psycopg
 
-from ...statements.bell import HANDOVER_CHANNEL
-from ...statements.database import CANCEL_CHANNEL, CHANNEL, execute
-from ...statements.stacks import STACK_CHANNEL
+from django_pgqueue.db.base import CANCEL_CHANNEL, CHANNEL, execute
+from django_pgqueue.db.connection import Session, WatchedConnection
+from django_pgqueue.db.notifications import HANDOVER_CHANNEL
+from django_pgqueue.db.reconnect import Outage
+from django_pgqueue.db.stacks import STACK_CHANNEL
+from django_pgqueue.worker.ipc.process import ChildProcess
+from django_pgqueue.worker.ipc.wakeup import Alarm
+from django_pgqueue.worker.threads import SteadyThread
+
 from ..config import WorkerConfig
-from ..connection import Session, WatchedConnection
-from ..outages import Outage
-from ..steady import SteadyThread
-from ..waiting import Alarm
-from .doorbell import Doorbell
-from .process import ChildProcess
+from .dispatcher import Doorbell
 
 logger = logging.getLogger("django_pgqueue")
 

@@ -10,12 +10,13 @@ import logging
 import time
 from collections.abc import Callable
 
-from ...figures import Figures
+from django_pgqueue.core.counters import Figures
+from django_pgqueue.worker.ipc.process import ChildProcess, Said
+from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED
+from django_pgqueue.worker.maintenance.recovery import DeadChild, cause_of
+
 from ..config import WorkerConfig
-from ..messages import EXIT_RETIRED
-from .deaths import DeadChild, cause_of
 from .hangs import ChildWatch
-from .process import ChildProcess, Said
 
 logger = logging.getLogger("django_pgqueue")
 

@@ -1,5 +1,5 @@
 """
-The locks that a worker holds while it sleeps, so that enqueues ring for it: see `statements.bell`.
+The locks that a worker holds while it sleeps, so that enqueues ring for it: see `db.notifications`.
 
 There is one for each queue that the worker names, or one for all queues, and the lock of the *leader*. Of all workers
 that serve the same queues, only the leader takes any other lock, and only the leader is woken by a notification.
@@ -23,11 +23,11 @@ from zlib import crc32
 import psycopg
 from psycopg.pq import DiagnosticField, ExecStatus
 
-from ...statements import bell
-from ...statements.database import execute, is_lock_conflict
-from ..config import Queues
-from ..connection import Session, WatchedConnection
-from ..waiting import readable
+from django_pgqueue.core.queues import Queues
+from django_pgqueue.db import notifications
+from django_pgqueue.db.base import execute, is_lock_conflict
+from django_pgqueue.db.connection import Session, WatchedConnection
+from django_pgqueue.worker.ipc.wakeup import readable
 
 MAX_NAMED_QUEUES = 8  # a worker of more queues takes the lock for all
 WAIT_SECONDS = 1.0  # for a lock, at a time; the snapshot of a longer wait would keep vacuum from its work
@@ -72,13 +72,13 @@ class SleepLocks:
         self._listening = connection
         # The server may not have noticed yet that our last sessions are lost. They would keep us from their locks.
         while self._lost_sessions:
-            bell.end_session(connection, self._lost_sessions[-1])
+            notifications.end_session(connection, self._lost_sessions[-1])
             self._lost_sessions.pop()
-        self._lost_sessions.append(bell.prepare(connection))
-        self._table = bell.table_of(connection)
+        self._lost_sessions.append(notifications.prepare(connection))
+        self._table = notifications.table_of(connection)
         names = self._queues.to_sweep
         are_few = names is not None and len(names) <= MAX_NAMED_QUEUES
-        self._keys = bell.keys_of(connection, names or []) if are_few else [bell.ANY_KEY]
+        self._keys = notifications.keys_of(connection, names or []) if are_few else [notifications.ANY_KEY]
 
     def close(self) -> None:
         """Close the second connection. The locks of a session end with it."""
@@ -90,7 +90,7 @@ class SleepLocks:
     def check(self) -> None:
         """Raise unless both connections still answer, and the locks are those that enqueues try."""
         assert self._listening is not None
-        if bell.table_of(self._listening) != self._table:  # restored from a dump, or migrated to zero and back
+        if notifications.table_of(self._listening) != self._table:  # restored from a dump, or migrated to zero and back
             raise psycopg.OperationalError("The jobs' table has been made anew.")
         if self._waiting is not None and not self.waits_since:
             self._waiting.execute("SELECT 1")
@@ -100,7 +100,7 @@ class SleepLocks:
         assert self._listening is not None
         had = len(self._held) + (self.leads_since > 0)
         missing = [key for key in self._keys if key not in self._held]
-        tried = bell.try_locks(self._listening, self.leads_since > 0, self._lead_key, missing)
+        tried = notifications.try_locks(self._listening, self.leads_since > 0, self._lead_key, missing)
         now = time.monotonic()
         self.leads_since = (self.leads_since or now) if tried.leads else 0.0
         self._held |= tried.ours
@@ -115,8 +115,8 @@ class SleepLocks:
         if self._waiting is not None:
             if self.waits_since:  # to enqueues a worker that waits for a lock looks like one that has it
                 self._give_up_wait()
-            bell.let_go(self._waiting, hand_over=False)
-        bell.let_go(self._listening, hand_over=True)
+            notifications.let_go(self._waiting, hand_over=False)
+        notifications.let_go(self._listening, hand_over=True)
         self.leads_since = self.try_at = 0.0
         self._held.clear()
 
@@ -143,9 +143,9 @@ class SleepLocks:
     def _begin_to_wait(self, key: int) -> None:
         if self._waiting is None:
             self._waiting = self._waiter.connection
-            self._lost_sessions.append(bell.prepare(self._waiting))
+            self._lost_sessions.append(notifications.prepare(self._waiting))
             execute(self._waiting, f"SET lock_timeout = '{WAIT_SECONDS:g}s'")
-        self._waiting.pgconn.send_query(bell.WAIT_SQL.format(key=key).encode())
+        self._waiting.pgconn.send_query(notifications.WAIT_SQL.format(key=key).encode())
         self._waiting.pgconn.flush()
         self._awaited_key = key
         self.waits_since = time.monotonic()
@@ -193,4 +193,4 @@ def _lead_key(queues: Queues) -> int:
         queues.to_sweep is None,
         sorted(queues.excluded) if not queues.named else [],
     ]
-    return bell.FIRST_LEAD_KEY + crc32(json.dumps(served).encode()) % 2_000_000_000
+    return notifications.FIRST_LEAD_KEY + crc32(json.dumps(served).encode()) % 2_000_000_000

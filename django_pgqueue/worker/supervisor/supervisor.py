@@ -14,21 +14,22 @@ import time
 
 import psycopg
 
-from ...statements import capacity
-from ...statements.database import is_lock_conflict
-from ...statements.sweep import sweep
+from django_pgqueue.db import capacity
+from django_pgqueue.db.base import is_lock_conflict
+from django_pgqueue.db.connection import Session
+from django_pgqueue.db.reconnect import Outage
+from django_pgqueue.db.scan import sweep
+from django_pgqueue.worker.ipc.process import ChildProcess
+from django_pgqueue.worker.maintenance.loop import Upkeep
+
 from ..config import WorkerConfig
-from ..connection import Session
 from ..logs import LogWriter
-from ..outages import Outage
 from ..watchdog import Watchdog
 from .hangs import KILL_AFTER_SECONDS
 from .listener import Listener
-from .process import ChildProcess
+from .os_signals import EXIT_FORCED, Signals, reap_orphans
 from .restarts import MAX_EARLY_DEATHS, ChildKeeper
-from .signals import EXIT_FORCED, Signals, reap_orphans
-from .stacks import Stacks
-from .upkeep import Upkeep
+from .stack_requests import Stacks
 
 logger = logging.getLogger("django_pgqueue")
 

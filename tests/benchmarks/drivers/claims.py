@@ -5,8 +5,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from statistics import median
 
-from django_pgqueue.statements.claim import claim, due, sweep
-from django_pgqueue.worker.connection import Session
+from django_pgqueue.db.claim import claim, due, sweep
+from django_pgqueue.db.connection import Session
 
 
 class _NotForGood(Exception):

@@ -1,0 +1,164 @@
+"""What the admin says about each verb: on buttons, in questions and messages, and in the history."""
+
+from typing import Any, NamedTuple
+
+from django.utils.translation import gettext_lazy as _
+from django.utils.translation import ngettext_lazy
+
+from django_pgqueue.core.states import Status
+from django_pgqueue.db import actions
+
+
+class Words(NamedTuple):
+    """
+    The texts for one verb. *name* is the method of a queryset, of a job and of the admin that does it.
+
+    *done*, *left* and *running* depend on ``count``: how many jobs were changed, were left as they are because of their
+    status, and were running when they were changed. Those that end in *one* are for a single job and contain its
+    ``id``.
+    """
+
+    name: str
+    permission: str
+    takes: tuple[Status, ...]
+    button: Any
+    title: Any
+    effect: Any
+    done: Any
+    done_one: Any
+    left: Any
+    left_one: Any
+    history: Any
+    running: Any = None
+    running_one: Any = None
+
+
+REQUEUE = Words(
+    name="requeue",
+    permission="requeue",
+    takes=actions.REQUEUE.takes,
+    button=_("Requeue"),
+    title=_("Requeue jobs"),
+    effect=_(
+        "Failed and cancelled jobs become pending again: with fresh attempts, available at once, in their old queue. "
+        "What their tasks have already done is done again."
+    ),
+    done=ngettext_lazy("%(count)d job was requeued.", "%(count)d jobs were requeued.", "count"),
+    done_one=_("Job %(id)d was requeued."),
+    left=ngettext_lazy(
+        "%(count)d job was left as it is: neither failed nor cancelled.",
+        "%(count)d jobs were left as they are: neither failed nor cancelled.",
+        "count",
+    ),
+    left_one=_("Job %(id)d was left as it is: neither failed nor cancelled."),
+    history=_("Requeued."),
+)
+HOLD = Words(
+    name="hold",
+    permission="hold",
+    takes=actions.HOLD.takes,
+    button=_("Hold"),
+    title=_("Hold jobs"),
+    effect=_("Pending and blocked jobs are set aside: no worker runs them until somebody unholds them."),
+    done=ngettext_lazy("%(count)d job is held.", "%(count)d jobs are held.", "count"),
+    done_one=_("Job %(id)d is held."),
+    left=ngettext_lazy(
+        "%(count)d job was left as it is: neither pending nor blocked.",
+        "%(count)d jobs were left as they are: neither pending nor blocked.",
+        "count",
+    ),
+    left_one=_("Job %(id)d was left as it is: neither pending nor blocked."),
+    history=_("Held."),
+)
+UNHOLD = Words(
+    name="unhold",
+    permission="hold",
+    takes=actions.UNHOLD.takes,
+    button=_("Unhold"),
+    title=_("Unhold jobs"),
+    effect=_("Held jobs become pending again, and run when they are due."),
+    done=ngettext_lazy("%(count)d job is no longer held.", "%(count)d jobs are no longer held.", "count"),
+    done_one=_("Job %(id)d is no longer held."),
+    left=ngettext_lazy(
+        "%(count)d job was left as it is: not held.", "%(count)d jobs were left as they are: not held.", "count"
+    ),
+    left_one=_("Job %(id)d was left as it is: not held."),
+    history=_("Unheld."),
+)
+CANCEL = Words(
+    name="cancel",
+    permission="cancel",
+    takes=actions.CANCEL.takes,
+    button=_("Cancel job"),
+    title=_("Cancel jobs"),
+    effect=_(
+        "Jobs that wait end without running. Running ones are stopped: what their tasks have done by then is "
+        "not undone, unless they are atomic. A cancelled job can be requeued."
+    ),
+    done=ngettext_lazy("%(count)d job was cancelled.", "%(count)d jobs were cancelled.", "count"),
+    done_one=_("Job %(id)d was cancelled."),
+    left=ngettext_lazy(
+        "%(count)d job was left as it is: it has finished.",
+        "%(count)d jobs were left as they are: they have finished.",
+        "count",
+    ),
+    left_one=_("Job %(id)d was left as it is: it has finished."),
+    history=_("Cancelled."),
+    running=ngettext_lazy(
+        "%(count)d of them was running; its task is being stopped.",
+        "%(count)d of them were running; their tasks are being stopped.",
+        "count",
+    ),
+    running_one=_("Job %(id)d was running. It was cancelled, and its task is being stopped."),
+)
+START_ANYWAY = Words(
+    name="start_anyway",
+    permission="start",
+    takes=actions.START_ANYWAY.takes,
+    button=_("Start now anyway"),
+    title=_("Start jobs anyway"),
+    effect=_(
+        "Blocked jobs become pending at once. They run beside or before the jobs that they wait for: out of order, or "
+        "beyond a limit."
+    ),
+    done=ngettext_lazy("%(count)d job no longer waits.", "%(count)d jobs no longer wait.", "count"),
+    done_one=_("Job %(id)d no longer waits for others."),
+    left=ngettext_lazy(
+        "%(count)d job was left as it is: not blocked.", "%(count)d jobs were left as they are: not blocked.", "count"
+    ),
+    left_one=_("Job %(id)d was left as it is: not blocked."),
+    history=_("Started anyway."),
+)
+DISCARD = Words(
+    name="discard",
+    permission="discard",
+    takes=actions.DISCARD.takes,
+    button=_("Discard"),
+    title=_("Discard dead letters"),
+    effect=_("Failed jobs are deleted, with their attempts. This cannot be undone."),
+    done=ngettext_lazy("%(count)d job was discarded.", "%(count)d jobs were discarded.", "count"),
+    done_one=_("Job %(id)d was discarded."),
+    left=ngettext_lazy(
+        "%(count)d job was left as it is: not failed.", "%(count)d jobs were left as they are: not failed.", "count"
+    ),
+    left_one=_("Job %(id)d was left as it is: not failed."),
+    history=_("Discarded."),
+)
+VERBS = {verb.name: verb for verb in (REQUEUE, HOLD, UNHOLD, START_ANYWAY, CANCEL, DISCARD)}
+
+BUSY_ONE = _("Job %(id)d is busy: locked by another transaction at this moment. Try again.")
+BUSY = ngettext_lazy(
+    "%(count)d job is busy: locked by another transaction at this moment. Try again.",
+    "%(count)d jobs are busy: locked by other transactions at this moment. Try again.",
+    "count",
+)
+REFERRED_TO = _("Nothing was discarded: another table refers to these jobs.")
+KEY_HELD_ONE = _(
+    "Job %(id)d was left as it is: another job with its key “%(job_key)s” has not finished yet. "
+    "Let that one finish, or cancel it, and try again."
+)
+KEY_HELD = ngettext_lazy(
+    "%(count)d job was left as it is: another job with its key has not finished yet, or was requeued just now.",
+    "%(count)d jobs were left as they are: others with their keys have not finished yet, or were requeued just now.",
+    "count",
+)

@@ -1,0 +1,272 @@
+"""
+The keys of jobs: which second one is dropped, and which wait for each other.
+
+On the decorator a key is a template of the call's arguments, ``"customer:{customer_id}"``, or a function that gets
+these arguments and returns the key. `CallKey` is either of them. In ``using()`` a key is the text itself. An argument
+that is ``None`` gives no key, and neither does a function that returns ``None``.
+
+`keys_of` works out all keys of a job, for whoever inserts one.
+"""
+
+import inspect
+import json
+import re
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
+from string import Formatter
+from typing import Any, NamedTuple
+
+from . import backoff
+from .conf import MAX_JOB_KEY_LENGTH, is_job_key
+from .serialization import arguments_of
+
+UNLIMITED = 32_767  # as the limit of a lane that has only a rate
+MAX_RATE = 10_000  # each start leaves a row for as long as it counts
+PERIODS = {"s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
+IF_EXISTS = ("keep", "replace", "debounce", "error")
+REPLACING = ("replace", "debounce")  # with these, the last call counts
+ON_FAILURE = ("continue", "wait")
+KEY_NAMES = ("order_key", "limit_key", "job_key")
+
+_NAMED = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY, inspect.Parameter.POSITIONAL_ONLY)
+
+
+class Lane(NamedTuple):
+    """
+    The lane of a job, see `db.limits.admission`. Up to *limit* jobs run at once; ``None`` means in order.
+
+    With a *rate*, so many jobs of the lane start in any period of so many *seconds*. If it *waits*, no other job runs
+    when one has failed for good, until somebody requeues or discards that.
+    """
+
+    name: str
+    limit: int | None = None
+    rate: int | None = None
+    seconds: float | None = None
+    waits: bool | None = None
+
+    @classmethod
+    def of_limits(cls, name: str, limits: Sequence[float | None]) -> "Lane":
+        """Return the lane of a claimed job, which has its *limit*, *rate* and *seconds* as floats."""
+        limit, rate, seconds = limits
+        return cls(name, None if limit is None else int(limit), None if rate is None else int(rate), seconds)
+
+    @property
+    def kind(self) -> str:
+        """``order``, ``limit``, or ``task`` for a limit without a key."""
+        return self.name.partition(":")[0]
+
+
+class Keys(NamedTuple):
+    """The keys of one job. While it is live, no other job of its task has the *job_key*."""
+
+    job_key: str | None = None
+    lane: Lane | None = None
+
+    @property
+    def columns(self) -> dict[str, Any]:
+        """The columns of its row."""
+        name, limit, rate, seconds, waits = self.lane or (None,) * 5
+        return {
+            "job_key": self.job_key,
+            "lane": name,
+            "lane_limit": limit,
+            "lane_rate": rate,
+            "lane_seconds": seconds,
+            "lane_waits": waits,
+        }
+
+    @classmethod
+    def of_columns(cls, columns: Mapping[str, Any]) -> "Keys":
+        """Undo `columns`; those that are missing are ``None``."""
+        job_key, name, *limits = (columns.get(column) for column in NO_KEYS.columns)
+        return cls(job_key, None if name is None else Lane(name, *limits))
+
+
+NO_KEYS = Keys()
+
+
+@dataclass(frozen=True)
+class CallKey:
+    """
+    A key that is worked out for each call.
+
+    *source* is the template or the function, as it was written. *fields* are the arguments that a template names.
+    """
+
+    name: str
+    source: str | Callable[..., str | None]
+    function: Callable[..., Any]
+    takes_context: bool
+    fields: tuple[str, ...] = ()
+
+    def of(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+        """Return the key of a call. Raises ``ValueError`` if it is too long, or no text."""
+        key = self._fill_in(self.source, args, kwargs) if isinstance(self.source, str) else self.source(*args, **kwargs)
+        return checked_key(key, f"The {self.name} of {self.function.__qualname__}()")
+
+    def _fill_in(self, template: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+        arguments = arguments_of(self.function, self.takes_context, args, kwargs)
+        values = {name: _plain(arguments[name]) for name in self.fields}
+        return None if any(value is None for value in values.values()) else template.format_map(values)
+
+
+def call_key(name: str, key: Any, function: Callable[..., Any], takes_context: bool) -> Any:
+    """
+    Return *key* as given to the decorator: a `CallKey`, or the text itself if it names no argument.
+
+    Raises ``ValueError`` if it is neither a template of the arguments of *function* nor a function.
+    """
+    if key is None or not callable(function):  # what is no function is refused elsewhere
+        return key
+    if callable(key):
+        if inspect.iscoroutinefunction(key):
+            raise ValueError(f"{name} must not be async, because it is called by enqueue()")
+        return CallKey(name, key, function, takes_context)
+    if not isinstance(key, str):
+        raise ValueError(f"{name} must be a template of the arguments, or a function, not {key!r:.80}")
+    try:
+        fields = _fields(key)
+    except ValueError as error:
+        raise ValueError(f"{name} is no template: {error}. Write a brace that is meant as text twice") from None
+    parameters = [*inspect.signature(function, follow_wrapped=False).parameters.values()][bool(takes_context) :]
+    known = [parameter.name for parameter in parameters if parameter.kind in _NAMED]
+    for field in fields:
+        if field not in known:
+            arguments = ", ".join(known) or "none"
+            raise ValueError(f"{name} names {field!r}, but the arguments of the task are: {arguments}")
+    return CallKey(name, key, function, takes_context, tuple(fields)) if fields else key.format()
+
+
+def _fields(template: str) -> list[str]:
+    return [field for _, field, _, _ in Formatter().parse(template) if field is not None]
+
+
+def _plain(value: Any) -> Any:
+    """Return lists and objects as JSON. Equal objects have equal keys, whatever the order of their members."""
+    return json.dumps(value, ensure_ascii=False, sort_keys=True) if isinstance(value, dict | list | tuple) else value
+
+
+def checked_key(key: Any, what: str) -> str | None:
+    """Return *key*. Raises ``ValueError``, which begins with *what* it is, unless it can be stored or is ``None``."""
+    if key is not None and not is_job_key(key):
+        raise ValueError(f"{what} must be text of 1 to {MAX_JOB_KEY_LENGTH} characters, not {key!r:.80}.")
+    return key
+
+
+def rate_of(text: str) -> tuple[int, float]:
+    """Return how many starts *text* allows, such as ``"10/s"``, and in how many seconds. Raises ``ValueError``."""
+    match = re.fullmatch(r"([1-9][0-9]{0,4})/([smhd])", text) if isinstance(text, str) else None
+    if match is None or int(match[1]) > MAX_RATE:
+        raise ValueError(
+            f"rate_limit must be a number up to {MAX_RATE:,} and a period, such as '10/s', '100/m', '5/h' or '1/d', "
+            f"not {text!r:.80}"
+        )
+    return int(match[1]), PERIODS[match[2]]
+
+
+def problem(task: Any) -> str | None:
+    """Return what is wrong with the keys and limits of *task*, ``None`` if they can work."""
+    try:
+        for name in KEY_NAMES:
+            if not isinstance(key := getattr(task, name), CallKey):
+                checked_key(key, name)
+        if task.rate_limit is not None:
+            rate_of(task.rate_limit)
+    except ValueError as error:
+        return str(error).rstrip(".")
+    most = task.max_running
+    if most is not None and (isinstance(most, bool) or not isinstance(most, int) or not 1 <= most < UNLIMITED):
+        return f"max_running must be a whole number from 1 to {UNLIMITED - 1}, not {most!r}"
+    if task.on_failure not in ON_FAILURE:
+        return f"on_failure must be {' or '.join(map(repr, ON_FAILURE))}, not {task.on_failure!r}"
+    if task.on_failure == "wait" and task.order_key is None:
+        return "on_failure='wait' is for jobs in order, so it needs an order_key"
+    if task.order_key is not None and task.max_running is not None:
+        return "order_key already means one at a time; max_running is for jobs that need no order. Use one of them"
+    if task.order_key is not None and task.limit_key is not None:
+        return "limit_key is the key of max_running or rate_limit; beside order_key, a rate_limit is for each order_key"
+    if task.limit_key is not None and task.max_running is None and task.rate_limit is None:
+        return "limit_key does nothing without max_running or rate_limit"
+    return _problem_of_second(task)
+
+
+def _problem_of_second(task: Any) -> str | None:
+    """Return what is wrong with what happens to a second job that has the job key of a live one."""
+    if task.if_exists not in IF_EXISTS:
+        return f"if_exists must be {', '.join(map(repr, IF_EXISTS))}, not {task.if_exists!r}"
+    delays = (task.delay, task.max_delay)
+    if task.if_exists != "debounce":
+        return None if delays == (None, None) else "delay and max_delay are for if_exists='debounce'"
+    if None in delays:
+        return "if_exists='debounce' needs a delay and a max_delay, such as delay=30, max_delay=300"
+    try:
+        delay, max_delay = map(backoff.seconds, delays)
+    except (TypeError, ValueError) as error:
+        return str(error).rstrip(".")
+    if not 0 < delay <= max_delay:
+        return f"delay must be more than 0, and max_delay no less than it, not {task.delay!r} and {task.max_delay!r}"
+    if task.run_after is not None:
+        return "if_exists='debounce' says by itself when the job runs, so it takes no run_after"
+    return None
+
+
+def keys_of(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Keys:
+    """
+    Return the keys of a job of *task* for this call.
+
+    Raises ``ValueError`` if one of them is too long or no text, or if *if_exists* has no job key to look for; and
+    whatever a function raises that makes a key.
+    """
+    if task.job_key is None and task.if_exists != "keep":
+        raise ValueError(
+            f"{task.module_path}: if_exists={task.if_exists!r} needs a job_key, on the decorator or in using()."
+        )
+    return Keys(_text(task.job_key, args, kwargs), _lane(task, args, kwargs))
+
+
+def has_lanes(task: Any) -> bool:
+    """Whether jobs of *task*, which may be one of Django's own, wait for each other."""
+    return hasattr(task, "order_key") and bool(task.order_key or task.max_running or task.rate_limit)
+
+
+def current_lane(
+    task: Any, stored: Lane | None, call: Callable[[], tuple[Sequence[Any], Mapping[str, Any]]]
+) -> Lane | None:
+    """
+    Return the lane of a job that was enqueued in the lane *stored*, with the limits that *task* has now.
+
+    A stored key may come from ``using()``, so it stays if the task can have such a key. Otherwise the key is computed
+    from the arguments that *call* returns.
+    """
+    kind = stored and stored.kind
+    if not has_lanes(task):
+        return stored._replace(rate=None, seconds=None) if stored and kind == "order" else None
+    rate, seconds = _rate(task)
+    if stored and kind == "order" and task.max_running is None:
+        return stored._replace(rate=rate, seconds=seconds)
+    if stored and kind == "limit" and task.order_key is None:
+        return stored._replace(limit=task.max_running or UNLIMITED, rate=rate, seconds=seconds)
+    return _lane(task, *call()) if task.order_key or task.limit_key else _lane(task, (), {})
+
+
+def _rate(task: Any) -> tuple[int, float] | tuple[None, None]:
+    return (None, None) if task.rate_limit is None else rate_of(task.rate_limit)
+
+
+def _lane(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Lane | None:
+    rate, seconds = _rate(task)
+    if task.order_key is not None:
+        key = _text(task.order_key, args, kwargs)
+        return None if key is None else Lane(f"order:{key}", None, rate, seconds, task.on_failure == "wait" or None)
+    if task.max_running is None and rate is None:
+        return None
+    limit = task.max_running or UNLIMITED
+    if task.limit_key is None:
+        return Lane(f"task:{task.module_path}", limit, rate, seconds)
+    key = _text(task.limit_key, args, kwargs)
+    return None if key is None else Lane(f"limit:{key}", limit, rate, seconds)
+
+
+def _text(key: str | CallKey | None, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+    return key.of(args, kwargs) if isinstance(key, CallKey) else key

@@ -1,0 +1,66 @@
+"""How many connections the server allows this role, and how many the workers can open. Any role may read both."""
+
+from typing import NamedTuple
+
+from .base import Connection, fetch
+
+HEADROOM = 0.1  # the share of a limit that tasks leave to other clients
+
+# Of other roles' sessions an ordinary role sees the database and the user, but not the backend type. Most background
+# processes lack one of the two. reserved_connections is new in PostgreSQL 16.
+LIMITS_SQL = """
+WITH session AS (
+    SELECT datid, usesysid FROM pg_stat_get_activity(NULL) WHERE datid IS NOT NULL AND usesysid IS NOT NULL
+)
+SELECT 'max_connections',
+       current_setting('max_connections')::int - current_setting('superuser_reserved_connections')::int
+           - COALESCE(current_setting('reserved_connections', true)::int, 0),
+       (SELECT count(*) FROM session)
+UNION ALL
+SELECT 'the CONNECTION LIMIT of the role', rolconnlimit, (SELECT count(*) FROM session WHERE usesysid = role.oid)
+  FROM pg_roles AS role
+ WHERE rolname = session_user AND rolconnlimit >= 0 AND NOT rolsuper
+UNION ALL
+SELECT 'the CONNECTION LIMIT of the database', datconnlimit, (SELECT count(*) FROM session WHERE datid = database.oid)
+  FROM pg_database AS database
+ WHERE datname = current_database() AND datconnlimit >= 0 AND NOT current_setting('is_superuser')::bool
+"""
+
+# A worker of an earlier release reports only its slots. With one process it has four connections of its own.
+FLEET_SQL = """
+SELECT COALESCE(sum(COALESCE(max_connections, concurrency + 4)), 0)
+  FROM django_pgqueue_worker
+ WHERE seen_at > clock_timestamp() - interval '30 s'
+"""
+
+OVERSUBSCRIBED_REMEDY = (
+    "Tasks will wait for connections, and other clients may be refused. Lower --concurrency, set --max-connections, "
+    "or raise the limit."
+)
+
+
+class Limit(NamedTuple):
+    """The setting *name* allows so many connections, of which some are *used*."""
+
+    name: str
+    allowed: int
+    used: int
+
+    @property
+    def spare(self) -> int:
+        """How many more connections tasks may open; negative if the headroom is in use."""
+        return self.allowed - round(self.allowed * HEADROOM) - self.used
+
+
+def limits(connection: Connection) -> list[Limit]:
+    """Return the limits that apply to the role of *connection*."""
+    return [Limit(*row) for row in fetch(connection, LIMITS_SQL, {})]
+
+
+def oversubscription(connection: Connection, starting: int = 0) -> str | None:
+    """Return a warning if the live workers, and one that adds *starting* connections, can exceed a limit."""
+    wanted = fetch(connection, FLEET_SQL, {})[0][0] + starting
+    lowest = min(limits(connection), key=lambda limit: limit.allowed)
+    if wanted <= lowest.allowed:
+        return None
+    return f"The workers can need {wanted} connections, but {lowest.name} leaves {lowest.allowed} for all clients."

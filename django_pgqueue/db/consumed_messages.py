@@ -1,0 +1,36 @@
+"""The records of messages that consumers have dealt with: see `messaging.consuming`."""
+
+from .base import Connection, change
+
+KEPT_SECONDS = 30 * 86_400.0
+PRUNE_ROWS = 1_000
+
+# If another transaction has inserted the same record and has not ended, this waits for it.
+RECORD_CONSUMED_SQL = """
+INSERT INTO django_pgqueue_consumedmessage (consumer, message_id)
+VALUES (%(consumer)s, %(message_id)s)
+    ON CONFLICT (consumer, message_id) DO NOTHING
+"""
+
+
+def record(connection: Connection, consumer: str, message_id: str) -> bool:
+    """Record in the open transaction that *consumer* deals with a message. Return ``False`` for a repeat."""
+    return change(connection, RECORD_CONSUMED_SQL, {"consumer": consumer, "message_id": message_id}) == 1
+
+
+PRUNE_CONSUMED_SQL = """
+DELETE FROM django_pgqueue_consumedmessage
+ WHERE id = ANY(ARRAY(
+        SELECT id
+          FROM django_pgqueue_consumedmessage
+         WHERE consumed_at < statement_timestamp() - make_interval(secs => %(older_than)s::float8)
+         ORDER BY consumed_at
+         LIMIT %(limit)s
+           FOR UPDATE SKIP LOCKED
+     ))
+"""
+
+
+def prune(connection: Connection) -> None:
+    """Delete up to PRUNE_ROWS records that are older than KEPT_SECONDS."""
+    change(connection, PRUNE_CONSUMED_SQL, {"older_than": KEPT_SECONDS, "limit": PRUNE_ROWS})

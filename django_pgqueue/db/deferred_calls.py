@@ -1,0 +1,98 @@
+"""
+Calls that were deferred because a job which had started held their job key. `enqueue` inserts them.
+
+A trigger enqueues the last one when that job ends (``sql/deferred_calls_1.sql``). The caller does not lock the running
+job, which would block its heartbeat, so the job may end before the call is committed. Therefore each call also leaves
+an admission check, for which a worker runs `resolve`.
+"""
+
+from collections.abc import Sequence
+
+from .base import ERRORS, Connection, change, execute, fetch, is_about_rows, is_lock_conflict
+from .batches import bounded_waits, savepoint
+
+PREFIX = "deferred:"  # in the place of a lane's name, followed by the id of a call
+
+KEYS_SQL = """
+SELECT max(id), task_path, job_key,
+       (
+           SELECT id
+             FROM django_pgqueue_job AS job
+            WHERE job.task_path = call.task_path
+              AND job.job_key = call.job_key
+              AND status IN ('pending', 'blocked', 'held', 'running')
+            LIMIT 1
+       )
+  FROM django_pgqueue_deferredcall AS call
+ WHERE id = ANY(%(ids)s::bigint[])
+ GROUP BY task_path, job_key
+"""
+
+# A job that can be locked is not ending now, so whoever ends it will see the call.
+STILL_LIVE_SQL = """
+SELECT id
+  FROM django_pgqueue_job
+ WHERE id = ANY(%(ids)s::bigint[]) AND finished_at IS NULL
+   FOR SHARE SKIP LOCKED
+"""
+
+# Only the last call runs, and max_delay counts from the first.
+COMPACT_SQL = """
+DELETE FROM django_pgqueue_deferredcall
+ WHERE id = ANY(ARRAY(
+        SELECT id
+          FROM django_pgqueue_deferredcall
+         WHERE id = ANY(ARRAY(
+                SELECT unnest(ids[2:cardinality(ids) - 1])
+                  FROM unnest(%(task_paths)s::text[], %(job_keys)s::text[]) AS key(task_path, job_key)
+                 CROSS JOIN LATERAL (
+                        SELECT array_agg(id ORDER BY id) AS ids
+                          FROM django_pgqueue_deferredcall AS call
+                         WHERE call.task_path = key.task_path AND call.job_key = key.job_key
+                     ) AS calls
+               ))
+           FOR UPDATE SKIP LOCKED
+       ))
+"""
+
+ENQUEUE_SQL = """
+SELECT pgqueue_enqueue_deferred(%(task_path)s, %(job_key)s, id) FROM pgqueue_job_ids(1) AS id
+"""
+
+
+def resolve(connection: Connection, ids: Sequence[int]) -> dict[int, BaseException | None]:
+    """
+    Make sure that the calls *ids* are enqueued, now or when their key is freed. To be called in a transaction.
+
+    Return the ids to try again, each with the error if the database has refused its job.
+    """
+    keys = fetch(connection, KEYS_SQL, {"ids": list(ids)})
+    again: dict[int, BaseException | None] = {}
+    if held := [key for key in keys if key[-1] is not None]:
+        _, task_paths, job_keys, holders = map(list, zip(*held, strict=True))
+        live = _still_live(connection, holders)
+        again |= {call_id: None for call_id, *_, holder in held if holder not in live}
+        change(connection, COMPACT_SQL, {"task_paths": task_paths, "job_keys": job_keys})
+    for call_id, task_path, job_key, holder in keys:
+        if holder is None:
+            try:
+                _enqueue(connection, task_path, job_key)
+            except ERRORS as error:
+                is_taken = is_lock_conflict(error) or "pgqueue_job_key" in str(error)
+                if not is_taken and not is_about_rows(error):
+                    raise
+                again[call_id] = None if is_taken else error
+    return again
+
+
+def _still_live(connection: Connection, ids: Sequence[int]) -> set[int]:
+    execute(connection, "SAVEPOINT pgqueue_probe")
+    rows = fetch(connection, STILL_LIVE_SQL, {"ids": ids})
+    execute(connection, "ROLLBACK TO SAVEPOINT pgqueue_probe; RELEASE SAVEPOINT pgqueue_probe")  # releases the locks
+    return {job_id for (job_id,) in rows}
+
+
+def _enqueue(connection: Connection, task_path: str, job_key: str) -> None:
+    """Enqueue the last call of a free key, without waiting for an open transaction that is about to take the key."""
+    with savepoint(connection), bounded_waits(connection, 5):
+        fetch(connection, ENQUEUE_SQL, {"task_path": task_path, "job_key": job_key})

@@ -1,0 +1,180 @@
+"""
+What a DBA would look at: who holds vacuum back, dead rows, indexes, and the settings of autovacuum.
+
+All of it comes from catalogs and statistics that any role may read. Of other roles' sessions an ordinary role does not
+see state and age.
+"""
+
+from typing import NamedTuple
+
+from .base import Connection, fetch
+
+# A dead row can be removed once nobody may still see it. Each of these keeps an old snapshot, and age() counts the
+# transactions that have begun since.
+HOLDERS_SQL = """
+SELECT kind, name, pid, state, seconds, transactions
+  FROM (
+    SELECT 'session' AS kind, application_name AS name, pid, state,
+           EXTRACT(EPOCH FROM clock_timestamp() - xact_start)::float8 AS seconds,
+           GREATEST(age(backend_xmin), age(backend_xid)) AS transactions
+      FROM pg_stat_activity
+     WHERE pid <> pg_backend_pid()
+       AND backend_type = 'client backend'
+       AND (backend_xid IS NOT NULL OR backend_xmin IS NOT NULL)
+       AND (datname = current_database() OR backend_xid IS NOT NULL)
+    UNION ALL
+    SELECT 'slot', slot_name, 0, CASE WHEN active THEN 'active' ELSE 'inactive' END, NULL,
+           GREATEST(age(xmin), age(catalog_xmin))
+      FROM pg_replication_slots
+     WHERE xmin IS NOT NULL
+    UNION ALL
+    SELECT 'prepared', gid, 0, NULL, EXTRACT(EPOCH FROM clock_timestamp() - prepared)::float8, age(transaction)
+      FROM pg_prepared_xacts
+    UNION ALL
+    SELECT 'standby', application_name, pid, state, NULL, age(backend_xmin)
+      FROM pg_stat_replication
+     WHERE backend_xmin IS NOT NULL
+  ) AS holder
+ ORDER BY transactions DESC NULLS LAST
+ LIMIT 3
+"""
+
+TABLES_SQL = """
+SELECT statistics.relname, n_live_tup, n_dead_tup, pg_table_size(relid),
+       EXTRACT(EPOCH FROM clock_timestamp() - GREATEST(last_vacuum, last_autovacuum))::float8,
+       class.reloptions @> ARRAY['autovacuum_enabled=false'],
+       COALESCE((SELECT split_part(option, '=', 2)::float8
+                   FROM unnest(class.reloptions) AS option
+                  WHERE option LIKE 'autovacuum_vacuum_scale_factor=%%'),
+                current_setting('autovacuum_vacuum_scale_factor')::float8)
+  FROM pg_stat_user_tables AS statistics
+  JOIN pg_class AS class ON class.oid = relid
+ WHERE relid IN (
+           'django_pgqueue_job'::regclass, 'django_pgqueue_jobattempt'::regclass, 'django_pgqueue_worker'::regclass
+       )
+ ORDER BY statistics.relname
+"""
+
+INDEXES_SQL = """
+SELECT indexrelid::regclass::text, indisvalid, COALESCE(idx_scan, 0), pg_relation_size(indexrelid),
+       GREATEST(class.reltuples, 0)::float8
+  FROM pg_index
+  JOIN pg_class AS class ON class.oid = indexrelid
+  LEFT JOIN pg_stat_user_indexes USING (indexrelid)
+ WHERE pg_index.indrelid IN ('django_pgqueue_job'::regclass, 'django_pgqueue_jobattempt'::regclass)
+ ORDER BY 1
+"""
+
+SETTINGS_SQL = """
+SELECT current_setting('autovacuum')::bool AND current_setting('track_counts')::bool,
+       current_setting('default_transaction_isolation'),
+       EXTRACT(EPOCH FROM clock_timestamp())::float8,
+       pg_has_role('pg_read_all_stats', 'USAGE')
+"""
+
+# The ways in which live jobs call tasks, without the values. Of each queue and priority the first jobs are read, and of
+# the others the newest, so that the statement ends soon in a table of any size.
+CALLS_SQL = """
+SELECT task_path, jsonb_array_length(args), names, min(id), count(*), backend
+  FROM (
+    (SELECT id, backend, task_path, args, kwargs
+       FROM django_pgqueue_job
+      WHERE status = 'pending'
+      ORDER BY queue_name, priority DESC, available_at, id
+      LIMIT %(limit)s)
+    UNION
+    (SELECT id, backend, task_path, args, kwargs
+       FROM (SELECT * FROM django_pgqueue_job ORDER BY id DESC LIMIT %(limit)s) AS newest
+      WHERE status IN ('pending', 'blocked', 'held', 'running'))
+  ) AS job
+ CROSS JOIN LATERAL (
+        SELECT ARRAY(SELECT jsonb_object_keys(kwargs) ORDER BY 1) AS names
+       ) AS named
+ WHERE jsonb_typeof(args) = 'array' AND jsonb_typeof(kwargs) = 'object'
+ GROUP BY backend, task_path, jsonb_array_length(args), names
+ ORDER BY task_path, min(id)
+"""
+SCANNED_CALLS = 20_000
+
+
+class Holder(NamedTuple):
+    """
+    What keeps an old snapshot: a ``session``, a replication ``slot``, a ``prepared`` transaction or a ``standby``.
+
+    It has done so for *seconds*, if that is known, and for so many *transactions* of others.
+    """
+
+    kind: str
+    name: str
+    pid: int
+    state: str | None
+    seconds: float | None
+    transactions: int | None
+
+
+class Table(NamedTuple):
+    """A table of ours, with estimated numbers of rows. It was vacuumed *vacuumed_for* seconds ago."""
+
+    name: str
+    live: int
+    dead: int
+    size: int
+    vacuumed_for: float | None
+    has_no_autovacuum: bool | None
+    scale_factor: float
+
+
+class Index(NamedTuple):
+    """An index of our tables, with its estimated number of *entries*."""
+
+    name: str
+    is_valid: bool
+    scans: int
+    size: int
+    entries: float
+
+
+class Settings(NamedTuple):
+    """The server's, and its *clock* as seconds since 1970."""
+
+    has_autovacuum: bool
+    isolation_level: str
+    clock: float
+    sees_all_sessions: bool
+
+
+class Call(NamedTuple):
+    """
+    How some *jobs*, the first of which is *job_id*, call a task.
+
+    There are so many *positional* arguments. The others have *names*.
+    """
+
+    task_path: str
+    positional: int
+    names: list[str]
+    job_id: int
+    jobs: int
+    backend: str
+
+
+def holders(connection: Connection) -> list[Holder]:
+    """Return what holds vacuum back, the oldest first, at most three."""
+    return [Holder(*row) for row in fetch(connection, HOLDERS_SQL, {})]
+
+
+def tables(connection: Connection) -> list[Table]:
+    return [Table(*row) for row in fetch(connection, TABLES_SQL, {})]
+
+
+def indexes(connection: Connection) -> list[Index]:
+    return [Index(*row) for row in fetch(connection, INDEXES_SQL, {})]
+
+
+def settings(connection: Connection) -> Settings:
+    return Settings(*fetch(connection, SETTINGS_SQL, {})[0])
+
+
+def calls(connection: Connection) -> list[Call]:
+    """Return how live jobs call their tasks, each way once."""
+    return [Call(*row) for row in fetch(connection, CALLS_SQL, {"limit": SCANNED_CALLS})]

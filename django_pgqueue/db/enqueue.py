@@ -1,0 +1,439 @@
+"""
+Insert jobs in the transaction that is open, and notify workers at its commit if they sleep.
+
+A job with a key is inserted only if no live job of its task has that key. If another transaction has inserted such a
+job and has not ended yet, the statement waits for it: after a rollback the key is free. Several keys are taken in their
+own order, so that two callers with the same keys do not wait for each other.
+
+When a waiting job has the key already, it is kept from starting until the caller's transaction ends. Otherwise it could
+run without the data that this transaction writes, and no other job would run afterwards.
+
+A call that should replace that of a job which has started is deferred until that job ends; see `deferred_calls`.
+"""
+
+from collections.abc import Iterator, Sequence
+from datetime import datetime
+from functools import cache
+from itertools import islice
+from typing import Any, NamedTuple
+
+from django_pgqueue.core.conf import Notify
+from django_pgqueue.core.keys import NO_KEYS, REPLACING, Keys, Lane
+
+from .base import CHANNEL, Connection, execute, fetch, is_in_transaction
+from .notifications import RING, SOMEONE_SLEEPS, ring_for
+
+# Limits of one statement: how many jobs it inserts, and how long their arguments are together, because PostgreSQL
+# limits the size of a JSON document.
+BULK_ROWS = 5_000
+BULK_CHARS = 8_000_000
+
+
+class NewJob(NamedTuple):
+    """
+    A job to insert. *args* and *kwargs* are JSON texts. Without *run_after* it is available at once.
+
+    *if_exists* is that of `Task`, and so are *delay* and *max_delay*, which are in seconds.
+    """
+
+    backend: str
+    queue_name: str
+    task_path: str
+    args: str
+    kwargs: str
+    priority: int
+    max_attempts: int
+    run_after: datetime | None
+    job_key: str | None = None
+    lane: Lane | None = None
+    if_exists: str = "keep"
+    delay: float | None = None
+    max_delay: float | None = None
+    trace: str | None = None  # see `tracing`
+
+
+class Inserted(NamedTuple):
+    """
+    The job that an enqueue has inserted, or the live job that holds its key: then *is_new* is False.
+
+    *created_at* is in seconds since 1970 by the database's clock, because a number is read much faster than a datetime.
+    """
+
+    id: int
+    created_at: float
+    is_new: bool = True
+
+
+class Options(NamedTuple):
+    """
+    Which optional columns an insert writes.
+
+    Most jobs have none, and PostgreSQL takes longer to parse and plan an enqueue than to run it. They can also be
+    enqueued before the tables are migrated.
+    """
+
+    has_trace: bool = False
+    has_job_key: bool = False
+    has_lane: bool = False
+    is_scheduled: bool = False  # it joins its lane when it is due
+    replaces: bool = False
+
+    @classmethod
+    def of(cls, job: NewJob) -> "Options":
+        lane = job.lane
+        # In an order, a debounced job has its place at once.
+        is_scheduled = lane is not None and (job.run_after is not None or None not in (job.delay, lane.limit))
+        has_job_key = job.job_key is not None
+        replaces = has_job_key and job.if_exists in REPLACING
+        return cls(job.trace is not None, has_job_key, lane is not None, is_scheduled, replaces)
+
+
+_PLAIN = Options()
+
+
+def _columns(options: Options, source: str = "%({})s", clock: str = "clock_timestamp()") -> dict[str, str]:
+    """Return the SQL for each column of a new job. *source* is the template of the values that differ in a bulk."""
+    # A *run_after* in the past becomes now: claims begin at a floor (see `sweep`), and no job may appear below it.
+    due = "%(run_after)s::timestamptz"
+    if options.replaces:
+        due = f"GREATEST({due}, {clock} + make_interval(secs => %(delay)s::float8))"
+    columns = {
+        "backend": "%(backend)s",
+        "queue_name": "%(queue_name)s::text",
+        "task_path": "%(task_path)s::text",
+        "args": f"{source.format('args')}::jsonb",
+        "kwargs": f"{source.format('kwargs')}::jsonb",
+        "status": "'pending'",
+        "priority": "%(priority)s",
+        "available_at": f"GREATEST({due}, {clock})",
+        "created_at": clock,
+        "attempts": "0",
+        "max_attempts": "%(max_attempts)s",
+        "claim_version": "0",
+    }
+    if options.has_trace:
+        columns["trace"] = "%(trace)s"
+    if options.has_job_key:
+        columns["job_key"] = f"{source.format('job_key')}::text"
+    if options.has_lane:
+        lane = f"{source.format('lane')}::text"
+        columns |= {"status": f"CASE WHEN {lane} IS NULL THEN 'pending' ELSE 'blocked' END", "lane": lane}
+        columns |= {name: f"%({name})s::{kind}" for name, kind in _LIMITS.items()}
+        if options.is_scheduled:
+            columns["lane_state"] = f"CASE WHEN {lane} IS NOT NULL AND {due} > {clock} THEN 'scheduled' END"
+    if options.replaces:
+        columns["if_exists"] = "%(if_exists)s"
+    return columns
+
+
+_LIMITS = {"lane_limit": "smallint", "lane_rate": "int", "lane_seconds": "float8", "lane_waits": "bool"}
+
+# An error would end the caller's transaction. The condition is that of the unique index.
+_ON_CONFLICT = """
+    ON CONFLICT (task_path, job_key)
+          WHERE job_key IS NOT NULL AND status IN ('pending', 'blocked', 'held', 'running')
+       DO NOTHING"""
+
+# Calls that were deferred earlier must not run after the one that the CTE `written` has stored.
+_SUPERSEDE = """superseded AS (
+    DELETE FROM django_pgqueue_deferredcall
+     WHERE task_path = %(task_path)s AND job_key = %(job_key)s AND EXISTS (TABLE written)
+)"""
+
+
+@cache
+def insert_sql(options: Options, is_usual: bool = False) -> str:
+    """Return the insert of one job. It *is_usual*, and shorter, if the job is due at once and NOTIFY is "asleep"."""
+    columns, ring = _columns(options), RING
+    if is_usual:
+        columns["available_at"] = "clock_timestamp()"
+        ring = f"CASE WHEN {SOMEONE_SLEEPS} THEN pg_notify('{CHANNEL}', queue_name) END"
+    sql = f"""
+INSERT INTO django_pgqueue_job ({", ".join(columns)})
+VALUES ({", ".join(columns.values())}){_ON_CONFLICT if options.has_job_key else ""}
+RETURNING id, date_part('epoch', created_at), {ring}
+"""
+    return f"WITH written AS ({sql}), {_SUPERSEDE} TABLE written" if options.replaces else sql
+
+
+@cache
+def insert_many_sql(options: Options) -> str:
+    """
+    Return the insert of many jobs. The arguments are JSON documents, which PostgreSQL reads faster than arrays.
+
+    Without job keys the ids rise in the order of the calls. Keys are taken in their own order, so those calls have ids.
+    """
+    columns = _columns(options, "call.{}", "(SELECT clock_timestamp())")
+    sources = {name: f"jsonb_array_elements(%({name})s::jsonb)" for name in ("args", "kwargs")}
+    if options.has_lane:
+        sources["lane"] = "unnest(%(lanes)s::text[])"
+    order, result = "call.place", "array_agg(id ORDER BY id)"
+    if options.has_job_key:
+        columns["id"] = "call.id"
+        sources |= {"id": "unnest(%(ids)s::bigint[])", "job_key": "unnest(%(job_keys)s::text[])"}
+        order, result = f'call.job_key COLLATE "C"{_ON_CONFLICT}', "id, job_key"
+    return f"""
+WITH inserted AS (
+    INSERT INTO django_pgqueue_job ({", ".join(columns)})
+    SELECT {", ".join(columns.values())}
+      FROM ROWS FROM ({", ".join(sources.values())}) WITH ORDINALITY AS call({", ".join(sources)}, place)
+     ORDER BY {order}
+    RETURNING id, job_key, queue_name, available_at
+), rung AS (
+    SELECT {RING} FROM (SELECT queue_name, available_at FROM inserted LIMIT 1) AS any_of_them
+)
+SELECT {result}, (SELECT count(*) FROM rung) FROM inserted
+"""
+
+
+IDS_SQL = """
+SELECT id FROM pgqueue_job_ids(%(count)s::int) AS id ORDER BY id
+"""
+
+HOLDERS_SQL = """
+SELECT id, job_key, date_part('epoch', created_at)
+  FROM django_pgqueue_job
+ WHERE task_path = %(task_path)s
+   AND job_key = ANY(%(job_keys)s::text[])
+   AND status IN ('pending', 'blocked', 'held', 'running')
+"""
+
+# How long after it was due a job is still kept from starting. Without this limit, a key that is enqueued all the time
+# would keep its job from ever running.
+KEPT_SECONDS = 5
+
+# Lock the pending jobs until the commit, so that claims pass over them. A row that cannot be locked is being claimed.
+# Workers may have passed over jobs that are due by now, so they are notified. Those that are due only later than
+# KEPT_SECONDS from now need no notification, because few transactions last that long.
+KEEP_SQL = f"""
+WITH kept AS MATERIALIZED (
+    SELECT queue_name, available_at
+      FROM django_pgqueue_job
+     WHERE id = ANY(%(ids)s::bigint[])
+       AND status COLLATE "C" IN ('pending', 'blocked')
+       AND available_at > clock_timestamp() - interval '{KEPT_SECONDS} s'
+       FOR SHARE SKIP LOCKED
+), soon AS (
+    SELECT queue_name, available_at
+      FROM kept
+     WHERE available_at < clock_timestamp() + interval '{KEPT_SECONDS} s'
+)
+{ring_for("soon", RING)}
+"""
+
+
+@cache
+def replace_sql(options: Options) -> str:
+    """
+    Return the statement by which a call replaces that of a job which has not started since it was enqueued or requeued.
+
+    The job has to be admitted again, and in an order it moves to the end. A claim that comes first wins: the row is
+    checked again under its lock.
+    """
+    columns = {"lane_state": "NULL", **_columns(options._replace(has_trace=True, has_lane=True))}
+    for kept in ("task_path", "job_key", "created_at", "attempts", "claim_version"):
+        del columns[kept]
+    columns |= {
+        "status": f"CASE WHEN status = 'held' THEN 'held' ELSE {columns['status']} END",
+        "admission": "NULL",
+        "lane_place": "CASE WHEN starts_with(%(lane)s::text, 'order:') THEN (SELECT pgqueue_job_ids(1)) END",
+        # A job that is overdue stays so: otherwise one that is replaced all the time would never be first in a busy
+        # queue. In another band it becomes due now, because each band has its floor (see `sweep`).
+        "available_at": """GREATEST(
+               CASE WHEN priority = %(priority)s AND queue_name = %(queue_name)s
+                    THEN LEAST(available_at, clock_timestamp()) ELSE clock_timestamp() END,
+               %(run_after)s::timestamptz,
+               LEAST(
+                   clock_timestamp() + make_interval(secs => %(delay)s::float8),
+                   created_at + make_interval(secs => %(max_delay)s::float8)
+               )
+           )""",
+    }
+    return f"""
+WITH written AS (
+    UPDATE django_pgqueue_job
+       SET {", ".join(f"{name} = {value}" for name, value in columns.items())}
+     WHERE task_path = %(task_path)s
+       AND job_key = %(job_key)s
+       AND status IN ('pending', 'blocked', 'held', 'running')
+       AND started_at IS NULL
+    RETURNING id, created_at, queue_name, available_at
+), {_SUPERSEDE}, rung AS ({ring_for("written", RING)})
+SELECT id, date_part('epoch', created_at), (SELECT count(*) FROM rung) FROM written
+"""
+
+
+@cache
+def defer_sql(options: Options) -> str:
+    """Return the statement that stores a call for later, if a job that has started holds its key. It locks no job."""
+    return f"""
+WITH holder AS MATERIALIZED (
+    SELECT id, created_at, queue_name, clock_timestamp() AS available_at
+      FROM django_pgqueue_job
+     WHERE task_path = %(task_path)s
+       AND job_key = %(job_key)s
+       AND status IN ('pending', 'blocked', 'held', 'running')
+       AND started_at IS NOT NULL
+), deferred AS (
+    INSERT INTO django_pgqueue_deferredcall (job_id, task_path, job_key, columns, max_delay, created_at)
+    SELECT (SELECT pgqueue_job_ids(1)), task_path, job_key, to_jsonb(call), %(max_delay)s::float8, call.created_at
+      FROM holder, (SELECT {", ".join(f"{value} AS {name}" for name, value in _columns(options).items())}) AS call
+), rung AS ({ring_for("holder", RING)})
+SELECT id, date_part('epoch', created_at), (SELECT count(*) FROM rung) FROM holder
+"""
+
+
+def insert_job(connection: Connection, job: NewJob, notify: Notify = "asleep") -> Inserted:
+    """
+    Insert one job. If a live job of the task holds its key, do what *if_exists* says, and return that one instead.
+
+    If that one waits, it does not start before the caller's transaction ends; see KEPT_SECONDS.
+    """
+    parameters = _parameters(job, notify, job.args, job.kwargs)
+    if job.job_key is None and job.lane is None:
+        options = _PLAIN if job.trace is None else Options(has_trace=True)
+    else:
+        options = Options.of(job)
+        parameters |= Keys(job.job_key, job.lane).columns
+        parameters |= {"if_exists": job.if_exists, "delay": job.delay, "max_delay": job.max_delay}
+    sql = insert_sql(options, job.run_after is None and job.delay is None and notify == "asleep")
+    while True:
+        for job_id, created_at, _ in fetch(connection, sql, parameters):
+            return Inserted(job_id, created_at)
+        assert job.job_key is not None  # otherwise there is no conflict
+        # Only a new statement sees a holder that was committed while the insert waited for it.
+        if options.replaces:
+            holders = _replace(connection, options, parameters) or fetch(connection, defer_sql(options), parameters)
+            for job_id, created_at, _ in holders:
+                return Inserted(job_id, created_at, is_new=False)
+        else:
+            for job_id, _, created_at in _holders(connection, job, [job.job_key], notify):
+                return Inserted(job_id, created_at, is_new=False)
+        # The holder has ended or was released in between.
+
+
+def _replace(connection: Connection, options: Options, parameters: dict[str, Any]) -> list[tuple]:
+    if not is_in_transaction(connection):
+        return fetch(connection, replace_sql(options), parameters)
+    # An UPDATE that loses the race with a claim keeps the row locked, which would block the job's heartbeat.
+    execute(connection, "SAVEPOINT pgqueue_replace")
+    rows = fetch(connection, replace_sql(options), parameters)
+    if not rows:
+        execute(connection, "ROLLBACK TO SAVEPOINT pgqueue_replace")
+    execute(connection, "RELEASE SAVEPOINT pgqueue_replace")
+    return rows
+
+
+def insert_jobs(
+    connection: Connection,
+    template: NewJob,
+    calls: Sequence[tuple[str, str]],
+    notify: Notify = "asleep",
+    lanes: Sequence[Lane | None] = (),
+) -> list[int]:
+    """
+    Insert one pending job like *template* for each pair of JSON texts in *calls*.
+
+    *lanes* has the lane of each call, or is empty; they differ in nothing but their names. Return the ids in the order
+    of *calls*. To be called in a transaction, because many jobs take several statements.
+    """
+    any_lane = next(filter(None, lanes), None)
+    names = iter([lane and lane.name for lane in lanes])
+    sql = insert_many_sql(Options.of(template._replace(job_key=None, lane=any_lane)))
+    ids: list[int] = []
+    for part in _parts(calls):
+        parameters = _parameters(template, notify, *_documents(part))
+        if any_lane is not None:
+            parameters |= {**Keys(lane=any_lane).columns, "lanes": list(islice(names, len(part)))}
+        [(inserted, _)] = fetch(connection, sql, parameters)
+        ids += inserted
+    return ids
+
+
+def take_ids(connection: Connection, count: int) -> list[int]:
+    """Return *count* ids for new jobs, in ascending order."""
+    return [job_id for (job_id,) in fetch(connection, IDS_SQL, {"count": count})]
+
+
+class KeyedCall(NamedTuple):
+    """One of many jobs to insert: its *id*, the JSON texts of its arguments, and its keys."""
+
+    id: int
+    texts: tuple[str, str]
+    keys: Keys = NO_KEYS
+
+
+def insert_jobs_with_keys(
+    connection: Connection, template: NewJob, calls: Sequence[KeyedCall], notify: Notify = "asleep"
+) -> dict[str, int] | None:
+    """
+    Insert a job like *template* for each of *calls*, but for those whose job key a live job or an earlier call has.
+
+    Return the id of the job that now has each key, or ``None`` if the holder of one has ended in between. To take that
+    key now would break the order in which keys are taken, so the caller rolls back and tries all of them again.
+    """
+    ids: dict[str, int] = {}
+    rest = iter(ordered := sorted(calls, key=lambda call: (call.keys.job_key or "", call.id)))
+    any_lane = next((call.keys.lane for call in calls if call.keys.lane), None)
+    sql = insert_many_sql(Options.of(template._replace(lane=any_lane))._replace(has_job_key=True, replaces=False))
+    for part in _parts([call.texts for call in ordered]):
+        taken = list(islice(rest, len(part)))
+        keys = [call.keys.job_key for call in taken]
+        parameters = {
+            **_parameters(template, notify, *_documents(part)),
+            **Keys(lane=any_lane).columns,
+            "ids": [call.id for call in taken],
+            "job_keys": keys,
+            "lanes": [call.keys.lane and call.keys.lane.name for call in taken],
+        }
+        ids |= {key: job_id for job_id, key, _ in fetch(connection, sql, parameters) if key}
+        if held := [key for key in dict.fromkeys(keys) if key and key not in ids]:
+            ids |= {key: job_id for job_id, key, _ in _holders(connection, template, held, notify)}
+            if any(key not in ids for key in held):
+                return None
+    return ids
+
+
+def _holders(connection: Connection, job: NewJob, job_keys: list[str], notify: Notify) -> list[tuple[int, str, float]]:
+    """
+    Return the id, the key and the moment of creation of each live job of the same task that has one of *job_keys*.
+
+    In a transaction, those that wait are kept from starting.
+    """
+    holders = fetch(connection, HOLDERS_SQL, {"task_path": job.task_path, "job_keys": job_keys})
+    if holders and is_in_transaction(connection):
+        fetch(connection, KEEP_SQL, {"ids": [job_id for job_id, _, _ in holders], "notify": notify})
+    return holders
+
+
+def _parameters(job: NewJob, notify: Notify, args: str, kwargs: str) -> dict[str, Any]:
+    return {
+        "backend": job.backend,
+        "queue_name": job.queue_name,
+        "task_path": job.task_path,
+        "args": args,
+        "kwargs": kwargs,
+        "priority": job.priority,
+        "run_after": job.run_after,
+        "max_attempts": job.max_attempts,
+        "notify": notify,
+        "trace": job.trace,
+    }
+
+
+def _documents(calls: Sequence[tuple[str, str]]) -> tuple[str, str]:
+    """Return the arguments of all *calls* as one JSON array, and their keyword arguments as another."""
+    return f"[{','.join([args for args, _ in calls])}]", f"[{','.join([kwargs for _, kwargs in calls])}]"
+
+
+def _parts(calls: Sequence[tuple[str, str]]) -> Iterator[Sequence[tuple[str, str]]]:
+    """Cut *calls* into parts of up to BULK_ROWS, and of no more than BULK_CHARS unless one alone is larger."""
+    start = chars = 0
+    for place, (args, kwargs) in enumerate(calls):
+        size = len(args) + len(kwargs)
+        if place > start and (place - start == BULK_ROWS or chars + size > BULK_CHARS):
+            yield calls[start:place]
+            start, chars = place, 0
+        chars += size
+    if calls:
+        yield calls[start:]

@@ -1,0 +1,320 @@
+"""
+Write the endings of claims: succeed, retry, snooze, hold, fail, release.
+
+There is one statement for each kind of ending. None has a join: the values of all jobs travel in arrays beside their
+ids, and ``array_position`` finds those of a job. It looks through the ids one by one, so such a statement writes at
+most SLICE rows. Results, which may be large, are one JSON object with the ids as keys.
+
+A row that was not changed is read once more, and its outcome is one of three things: *busy* (the claim still
+holds, but someone has locked the row), *settled* (the row is as we wrote it: the COMMIT got through and its answer did
+not), or *lost*.
+
+To add an outcome: its class goes to `outcomes`, its statement to `outcome_sql`; here go the function that runs it, its
+place in `_statements_for`, and how its row looks afterwards, in _STANDS_AS_WRITTEN.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager
+from itertools import groupby
+from typing import Any
+
+from django_pgqueue.core.outcomes import (
+    Claim,
+    ErrorRecord,
+    Failed,
+    Held,
+    Outcome,
+    Released,
+    Retried,
+    Settlement,
+    Snoozed,
+    Succeeded,
+    class_path_of,
+)
+from django_pgqueue.exceptions import Interrupted, UnstorableResult
+
+from . import effects
+from .attempts import Record, record_parameters
+from .base import ERRORS, Connection, fetch, is_lock_conflict, is_refusal, text_for
+from .batches import write_carefully
+from .fence import TOKEN, fences
+from .limits.refunds import leave
+from .outcome_sql import (
+    FAIL_SQL,
+    HOLD_SQL,
+    INTERRUPT_SQL,
+    RELEASE_SQL,
+    RETRY_SQL,
+    SNOOZE_SQL,
+    SUCCEED_ONE_SQL,
+    SUCCEED_SQL,
+)
+
+SLICE = 200
+SUCCESSES_SLICE = 2_000  # their statement does without ``array_position``
+SLICE_CHARS = 8_000_000  # of the results in one statement: 200 large ones took longer than a statement may
+MAX_REFUNDS = 20  # how many interruptions of one job cost no attempt
+MAX_LAST_ERROR_CHARS = 500
+
+Transaction = Callable[[], AbstractContextManager[Any]]
+Outcomes = Sequence[Outcome]
+Write = Callable[[Connection, list], Outcomes]  # returns the outcomes that it has not written
+
+MISSING_SQL = f"""
+SELECT id, claim_version, COALESCE({TOKEN}, 0), status, lane IS NULL
+  FROM django_pgqueue_job
+ WHERE id = ANY(%(ids)s::bigint[])
+"""
+
+LOCK_SQL = """
+SELECT id
+  FROM django_pgqueue_job
+ WHERE id = ANY(%(ids)s::bigint[])
+ ORDER BY id
+   FOR NO KEY UPDATE SKIP LOCKED
+"""
+
+# The statuses that a row may have, at the version of the claim, if the outcome was written already.
+_STANDS_AS_WRITTEN = {
+    Succeeded: ("done",),
+    Retried: ("pending", "blocked", "held", "cancelled"),  # someone may have held or cancelled the job since
+    Snoozed: ("pending", "blocked", "held", "cancelled"),
+    Held: ("held", "pending", "blocked", "cancelled"),
+    Failed: ("failed",),
+    Released: (),  # raises the version, unless the job fails
+}
+
+INTERRUPTED = ErrorRecord.plain(Interrupted, Interrupted.text)
+REFUSED_TEXT = "The database refused to store how this attempt ended; the worker's log has the reason."
+
+
+def settle(connection: Connection, outcomes: Outcomes) -> Settlement:
+    """
+    Write *outcomes* in the open transaction.
+
+    Raises whatever the database raises. Then the transaction is broken, and nothing is written: roll it back and call
+    `settle_carefully`, which finds the outcomes that cannot be written.
+    """
+    settlement = Settlement()
+    for part in _one_for_each_job(outcomes):
+        settlement.add(_settle_distinct(connection, part))
+    return settlement
+
+
+def _one_for_each_job(outcomes: Iterable[Outcome]) -> Iterable[list[Outcome]]:
+    """
+    Yield *outcomes* in parts that have no job twice, as the statements tell outcomes apart by the job's id.
+
+    A worker that has lost a claim and then claimed the job anew may have an outcome for each claim.
+    """
+    rest = list(outcomes)
+    while rest:
+        part: dict[int, Outcome] = {}
+        later = [outcome for outcome in rest if part.setdefault(outcome.claim.job_id, outcome) is not outcome]
+        yield list(part.values())
+        rest = later
+
+
+def _settle_distinct(connection: Connection, outcomes: Outcomes) -> Settlement:
+    missing = [outcome for write, part in _statements_for(outcomes) for outcome in write(connection, part)]
+    if not missing:
+        return Settlement(settled=list(outcomes))
+    ids = set(_ids(missing))
+    settlement = Settlement(settled=[outcome for outcome in outcomes if outcome.claim.job_id not in ids])
+    _classify(connection, missing, settlement)
+    return settlement
+
+
+def settle_carefully(connection: Connection, outcomes: Outcomes, transaction: Transaction) -> Settlement:
+    """
+    Write *outcomes* after `settle` has failed, so that one bad row does not keep the others from being written.
+
+    *transaction* opens a transaction, or a savepoint in one. Rows that others have locked come back as busy. If the
+    database refuses an outcome, the job fails with REFUSED_TEXT instead. Errors that are not about single rows are
+    raised, such as a lost connection or a missing table.
+    """
+    settlement = Settlement()
+
+    def write(part: Outcomes) -> None:
+        try:
+            with transaction():
+                written = _settle_free(connection, part)
+        except ERRORS as error:
+            if not is_lock_conflict(error):
+                raise
+            written = Settlement(busy=list(part))
+        settlement.add(written)
+
+    for outcome, error in write_carefully(outcomes, write, is_refusal):
+        settlement.add(_replace_refused(connection, outcome, error, transaction))
+    return settlement
+
+
+def _settle_free(connection: Connection, outcomes: Outcomes) -> Settlement:
+    """Write those of *outcomes* whose rows nobody has locked."""
+    free = {job_id for (job_id,) in fetch(connection, LOCK_SQL, {"ids": _ids(outcomes)})}
+    settlement = settle(connection, [outcome for outcome in outcomes if outcome.claim.job_id in free])
+    if locked := [outcome for outcome in outcomes if outcome.claim.job_id not in free]:
+        _classify(connection, locked, settlement)
+    return settlement
+
+
+def _replace_refused(
+    connection: Connection, outcome: Outcome, error: BaseException, transaction: Transaction
+) -> Settlement:
+    replacement = Failed(outcome.claim, ErrorRecord.plain(UnstorableResult, REFUSED_TEXT))
+    settlement = Settlement(refused=[(outcome, error)])
+    if outcome == replacement:  # the database refuses even this, so the job is recovered when its lease has ended
+        settlement.lost.append(outcome)
+    else:
+        settlement.add(settle_carefully(connection, [replacement], transaction))
+    return settlement
+
+
+def _classify(connection: Connection, missing: Outcomes, settlement: Settlement) -> None:
+    """Read the rows of the *missing* outcomes, which were not written, and sort these into *settlement*."""
+    rows = fetch(connection, MISSING_SQL, {"ids": _ids(missing)})
+    statuses = {Claim.with_token(*claim): status for *claim, status, _ in rows}
+    for outcome in missing:
+        status = statuses.get(outcome.claim)
+        if status == "running":
+            settlement.busy.append(outcome)
+        elif status in _STANDS_AS_WRITTEN[type(outcome)]:
+            settlement.settled.append(outcome)
+        elif status == "done":
+            # Only the holder of the claim can have written this: an atomic task, whose COMMIT got no answer.
+            settlement.settled.append(Succeeded(outcome.claim))
+        elif status == "failed" and isinstance(outcome, Released) and outcome.started:
+            # It was interrupted too often.
+            settlement.settled.append(
+                Failed(outcome.claim, ErrorRecord.plain(Interrupted, outcome.reason or Interrupted.text))
+            )
+        else:
+            settlement.lost.append(outcome)
+    without_lane = {job_id for job_id, *_, has_no_lane in rows if has_no_lane}
+    if lost := [outcome for outcome in settlement.lost if outcome.claim.job_id not in without_lane]:
+        leave(connection, lost)
+
+
+def _statements_for(outcomes: Outcomes) -> list[tuple[Write, list]]:
+    """Return the functions to call, each with the outcomes to call it with."""
+    by_kind: dict[type[Outcome], list] = {Succeeded: [], Retried: [], Snoozed: [], Held: [], Failed: [], Released: []}
+    for outcome in outcomes:
+        by_kind[type(outcome)].append(outcome)
+    calls: list[tuple[Write, list]] = []
+    calls += [(_succeed, part) for part in _slices_of_successes(by_kind[Succeeded])]
+    calls += [(_retry, part) for part in _slices(by_kind[Retried])]
+    calls += [(_snooze, part) for part in _slices(by_kind[Snoozed])]
+    calls += [(_hold, part) for part in _slices(by_kind[Held])]
+    calls += [(_fail, part) for part in _slices(by_kind[Failed])]
+    for (started, *_), group in groupby(sorted(by_kind[Released], key=_release_group), key=_release_group):
+        calls.append((_interrupt if started else _release, list(group)))
+    return calls
+
+
+def _slices(outcomes: list) -> Iterable[list]:
+    return (outcomes[start : start + SLICE] for start in range(0, len(outcomes), SLICE))
+
+
+def _slices_of_successes(outcomes: list[Succeeded]) -> Iterable[list[Succeeded]]:
+    """Cut *outcomes* into parts of up to SUCCESSES_SLICE, and of up to SLICE_CHARS unless one alone is larger."""
+    start = chars = 0
+    for place, (_, result) in enumerate(outcomes):
+        if place - start == SUCCESSES_SLICE or (result and place > start and chars + len(result) > SLICE_CHARS):
+            yield outcomes[start:place]
+            start, chars = place, 0
+        chars += len(result or "")
+    if outcomes:
+        yield outcomes[start:]
+
+
+def _release_group(outcome: Released) -> tuple[bool, float, str, bool]:
+    return outcome.started, outcome.delay_seconds, outcome.reason, outcome.was_called
+
+
+def _succeed(connection: Connection, outcomes: list[Succeeded]) -> Outcomes:
+    if len(outcomes) == 1:
+        [(claim, result)] = [(outcome.claim, outcome.result) for outcome in outcomes]
+        [fence] = fences([claim])
+        return _change_each(
+            connection, SUCCEED_ONE_SQL, {"id": claim.job_id, "fence": fence, "result": result}, outcomes
+        )
+    results = [f'"{outcome.claim.job_id}":{outcome.result}' for outcome in outcomes if outcome.result is not None]
+    parameters = {**_claims(outcomes), "results": f"{{{','.join(results)}}}"}
+    return _change_each(connection, SUCCEED_SQL, parameters, outcomes)
+
+
+def _retry(connection: Connection, outcomes: list[Retried]) -> Outcomes:
+    delays = [outcome.delay_seconds for outcome in outcomes]
+    parameters = {**_claims(outcomes), **_errors(connection, outcomes), "delays": delays}
+    return _change_each(connection, RETRY_SQL, parameters, outcomes)
+
+
+def _snooze(connection: Connection, outcomes: list[Snoozed]) -> Outcomes:
+    delays = [outcome.delay_seconds for outcome in outcomes]
+    return _change_each(connection, SNOOZE_SQL, {**_claims(outcomes), "delays": delays}, outcomes)
+
+
+def _hold(connection: Connection, outcomes: list[Held]) -> Outcomes:
+    storable = text_for(connection)
+    reasons = [storable(outcome.reason[:MAX_LAST_ERROR_CHARS]) for outcome in outcomes]
+    missing = _change_each(connection, HOLD_SQL, {**_claims(outcomes), "reasons": reasons}, outcomes)
+    if held := {each.claim.job_id: each.effect for each in outcomes if each.effect is not None and each not in missing}:
+        effects.unhold_answered(connection, held)
+    return missing
+
+
+def _fail(connection: Connection, outcomes: list[Failed]) -> Outcomes:
+    unstarted = _ids(outcome for outcome in outcomes if not outcome.was_called)
+    parameters = {**_claims(outcomes), **_errors(connection, outcomes), "unstarted": unstarted}
+    return _change_each(connection, FAIL_SQL, parameters, outcomes)
+
+
+def _release(connection: Connection, outcomes: list[Released]) -> Outcomes:
+    delay, reason = outcomes[0].delay_seconds, text_for(connection)(outcomes[0].reason[:MAX_LAST_ERROR_CHARS])
+    parameters = {**_claims(outcomes), "delay": delay, "reason": reason, "was_called": outcomes[0].was_called}
+    return _change_each(connection, RELEASE_SQL, parameters, outcomes)
+
+
+def _interrupt(connection: Connection, outcomes: list[Released]) -> Outcomes:
+    message = outcomes[0].reason or Interrupted.text
+    parameters = {
+        **_claims(outcomes),
+        "delay": outcomes[0].delay_seconds,
+        "refunds": MAX_REFUNDS,
+        "message": message,
+        **record_parameters(connection, [Record("released", class_path_of(Interrupted), "", message)]),
+    }
+    return _change_each(connection, INTERRUPT_SQL, parameters, outcomes)
+
+
+def _change_each(connection: Connection, sql: str, parameters: dict[str, Any], outcomes: Outcomes) -> Outcomes:
+    """Run *sql*, which returns the ids of the rows it has changed, and return the other *outcomes*."""
+    changed = {row[0] for row in fetch(connection, sql, parameters)}
+    return [outcome for outcome in outcomes if outcome.claim.job_id not in changed]
+
+
+def _claims(outcomes: Outcomes) -> dict[str, Any]:
+    return {"ids": _array(_ids(outcomes)), "fences": _array(fences(outcome.claim for outcome in outcomes))}
+
+
+def _array(values: Iterable[object]) -> str:
+    """Write *values* as an array of PostgreSQL, without quotes. With a list, psycopg would take 30 times as long."""
+    return f"{{{','.join(map(str, values))}}}"
+
+
+def _errors(connection: Connection, outcomes: Sequence[Retried | Failed]) -> dict[str, Any]:
+    storable = text_for(connection)
+    return {
+        "summaries": [storable(outcome.error.summary[:MAX_LAST_ERROR_CHARS]) for outcome in outcomes],
+        **record_parameters(connection, [_record(outcome) for outcome in outcomes]),
+    }
+
+
+def _record(outcome: Retried | Failed) -> Record:
+    error = outcome.error
+    return Record(outcome.ending, error.class_path, error.fingerprint, error.message, error.traceback)
+
+
+def _ids(outcomes: Iterable[Outcome]) -> list[int]:
+    return [outcome.claim.job_id for outcome in outcomes]

@@ -1,0 +1,382 @@
+"""
+Admission: let jobs with a key run one at a time in order, a few at once, or at a limited rate.
+
+All jobs with one key are a *lane*. Those that wait in it are blocked. *Admitted* ones are pending, so claims, outcomes
+and recovery treat them like any other job. `admission` decides which jobs these are.
+
+A trigger requests a *check* for every change of a lane, in the transaction of the change (``sql/lanes_2.sql``). A
+worker takes the checks that are due and locks their lanes. Only then does it read their state, at Read Committed, so it
+sees every earlier admission. If its transaction is rolled back, the checks are there again.
+
+Enqueues lock nothing: a transaction that stays open after an enqueue keeps nobody else from using the key.
+
+Workers of earlier releases take the same checks and locks, and count the same rows.
+"""
+
+import json
+import time
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Any, NamedTuple
+
+from django_pgqueue.core.limits import Decision, decide
+from django_pgqueue.db import deferred_calls
+from django_pgqueue.db.base import Connection, change, fetch
+from django_pgqueue.db.batches import savepoint, write_carefully
+from django_pgqueue.db.notifications import RING_IF_ASLEEP
+from django_pgqueue.db.scan import Band
+
+from . import offers as lane_offers
+from . import state
+
+CHECKS = 100  # of the oldest, and as many of the newest. Each may lock a lane; the server has some thousands of locks
+JOINED_JOBS = 1_000  # of one lane at a time
+PASSES = 4  # over a lane in one transaction
+
+# After how many seconds a lane is checked again.
+LOCKED_LANE_SECONDS = 0.005
+LOCKED_JOB_SECONDS = 0.05
+REFUSED_SECONDS = 10.0
+
+# Tell the trigger that this worker checks the lanes it changes. For all others the trigger notifies sleeping workers.
+SESSION_LOOKS_SQL = "SET django_pgqueue.looks = 'on'"
+TRANSACTION_LOOKS_SQL = "SET LOCAL django_pgqueue.looks = 'on'"
+
+# In a backlog of checks the newest are taken, too, so that neither the next job of an order nor a new job waits for it.
+#
+# A lane's lock is never waited for, because a worker may be stopped while it has one. The table's OID keeps these locks
+# apart from those of other schemas, and of the project.
+TAKE_SQL = f"""
+WITH oldest AS MATERIALIZED (
+    SELECT id, due_at
+      FROM django_pgqueue_lanecall
+     WHERE due_at BETWEEN to_timestamp((SELECT %(since)s::float8)) AND (SELECT clock_timestamp())
+     ORDER BY due_at
+     LIMIT (SELECT %(limit)s::bigint)
+       FOR UPDATE SKIP LOCKED
+), backlog AS MATERIALIZED (
+    SELECT max(due_at) AS since FROM oldest HAVING count(*) = (SELECT %(limit)s::bigint)
+), newest AS MATERIALIZED (
+    SELECT id
+      FROM django_pgqueue_lanecall
+     WHERE due_at BETWEEN (TABLE backlog) AND (SELECT clock_timestamp())
+     ORDER BY due_at DESC
+     LIMIT (SELECT %(limit)s::bigint)
+       FOR UPDATE SKIP LOCKED
+), taken AS MATERIALIZED (
+    DELETE FROM django_pgqueue_lanecall
+     WHERE id = ANY(ARRAY(SELECT id FROM oldest UNION ALL TABLE newest))
+    RETURNING lane, due_at, rank, job_id
+), tried AS MATERIALIZED (
+    SELECT lane, max(due_at) FILTER (WHERE rank = 32768) AS room_since,
+           pg_try_advisory_xact_lock(hashtextextended(lane, 'django_pgqueue_job'::regclass::oid::bigint)) AS is_ours
+      FROM taken
+     GROUP BY lane
+), put_back AS (
+    INSERT INTO django_pgqueue_lanecall (due_at, lane, rank, job_id)
+    SELECT DISTINCT ON (lane, rank = 32768) clock_timestamp() + interval '{LOCKED_LANE_SECONDS} s', lane, rank, job_id
+      FROM taken
+     WHERE lane = ANY(ARRAY(SELECT lane FROM tried WHERE NOT is_ours))
+     ORDER BY lane, rank = 32768, rank, job_id
+), reset AS (
+    DELETE FROM django_pgqueue_lanefloor AS floor
+     WHERE lane = ANY(ARRAY(SELECT lane FROM tried WHERE is_ours))
+       AND (SELECT bool_or((rank, job_id) < (floor.rank, floor.job_id)) FROM taken WHERE lane = floor.lane)
+)
+SELECT lane, is_ours, date_part('epoch', room_since), date_part('epoch', (TABLE backlog)) FROM tried
+"""
+
+JOIN_LINE_SQL = f"""
+WITH joined AS (
+    UPDATE django_pgqueue_job
+       SET lane_state = NULL
+     WHERE id = ANY(ARRAY(
+            SELECT job.id
+              FROM unnest(%(lanes)s::text[]) AS name
+             CROSS JOIN LATERAL (
+                    SELECT id
+                      FROM django_pgqueue_job
+                     WHERE COALESCE(lane, '') = name AND status = 'blocked' AND lane_state = 'scheduled'
+                       AND available_at <= (SELECT clock_timestamp())
+                     ORDER BY available_at
+                     LIMIT {JOINED_JOBS}
+                       FOR NO KEY UPDATE SKIP LOCKED
+                 ) AS job
+           ))
+    RETURNING lane, priority * -1 AS rank, id
+), reset AS (
+    DELETE FROM django_pgqueue_lanefloor AS floor
+     WHERE lane = ANY(%(lanes)s::text[])
+       AND (SELECT bool_or((rank, id) < (floor.rank, floor.job_id)) FROM joined WHERE lane = floor.lane)
+)
+SELECT DISTINCT lane FROM joined
+"""
+
+REVOKE_SQL = f"""
+UPDATE django_pgqueue_job
+   SET status = 'blocked',
+       admission = NULL,
+       lane_state = NULLIF(lane_state, 'scheduled')
+ WHERE id = ANY(ARRAY(
+        SELECT id
+          FROM django_pgqueue_job
+         WHERE id = ANY(%(ids)s::bigint[])
+           AND lane COLLATE "C" = ANY(%(lanes)s::text[])
+           AND status COLLATE "C" = 'pending'
+           AND {state.IS_REVOCABLE}
+           FOR NO KEY UPDATE SKIP LOCKED
+       ))
+RETURNING id
+"""
+
+# A job is available from the time when it could first have started. If it had to wait for its lane, it is "express";
+# see `claim`. A row that has changed since it was read stays blocked, and the change has requested another check.
+ADMIT_SQL = """
+UPDATE django_pgqueue_job
+   SET status = 'pending',
+       (available_at, admission) = (
+           SELECT GREATEST(available_at, room_since), CASE WHEN room_since > available_at THEN 'express' END
+             FROM to_timestamp(((SELECT %(rooms)s::jsonb) ->> id::text)::float8) AS room_since
+       )
+ WHERE id = ANY(ARRAY(
+        SELECT id
+          FROM django_pgqueue_job
+         WHERE id = ANY((SELECT %(ids)s::bigint[])::bigint[])
+           AND xmin::text = (SELECT %(versions)s::jsonb) ->> id::text
+           FOR NO KEY UPDATE SKIP LOCKED
+       ))
+RETURNING queue_name, priority, date_part('epoch', available_at), id, lane, admission IS NOT NULL
+"""
+
+# Rank 32768 says that the lane has gained room.
+CHECK_AGAIN_SQL = """
+INSERT INTO django_pgqueue_lanecall (lane, due_at, rank)
+SELECT lane, COALESCE(to_timestamp(at), clock_timestamp() + make_interval(secs => delay)), 32767 + has_room::int
+  FROM unnest(%(lanes)s::text[], %(delays)s::float8[], %(times)s::float8[], %(rooms)s::bool[])
+           AS again(lane, delay, at, has_room)
+"""
+
+# An index keeps the entries of jobs that have left the line until vacuum removes them, which a long transaction
+# prevents. So a busy lane has a scan cursor, its *floor*, which is set under the lane's lock. A job that arrives before
+# it requests a check with its position, which removes the floor.
+SET_FLOOR_SQL = """
+INSERT INTO django_pgqueue_lanefloor (lane, rank, job_id)
+SELECT name, first.rank, first.id
+  FROM unnest((SELECT %(lanes)s::text[])) AS name
+  LEFT JOIN django_pgqueue_lanefloor AS floor ON floor.lane = name
+ CROSS JOIN LATERAL (
+        SELECT job.rank, job.id
+          FROM (SELECT unnest(ARRAY['pending', 'blocked', 'running']) AS status) AS live
+         CROSS JOIN LATERAL (
+                SELECT priority * -1 AS rank, id
+                  FROM django_pgqueue_job AS job
+                 WHERE lane = name
+                   AND job.status = live.status
+                   AND job.status IN ('pending', 'blocked', 'running')  -- the condition of the index
+                   AND (priority * -1, id) >= (COALESCE(floor.rank, -32768), COALESCE(floor.job_id, 0))
+                 ORDER BY priority * -1, id
+                 LIMIT 1
+             ) AS job
+         ORDER BY job.rank, job.id
+         LIMIT 1
+     ) AS first
+    ON CONFLICT (lane) DO UPDATE SET rank = EXCLUDED.rank, job_id = EXCLUDED.job_id
+"""
+
+RING_SQL = f"""
+SELECT {RING_IF_ASLEEP}
+  FROM (SELECT DISTINCT queue_name, clock_timestamp() AS available_at FROM unnest(%(queue_names)s::text[]) AS queue_name
+       ) AS changed
+"""
+
+EXPIRE_STARTS_SQL = """
+UPDATE django_pgqueue_lanecall
+   SET due_at = clock_timestamp()
+ WHERE is_start
+   AND due_at > clock_timestamp()
+"""
+
+
+class Admitted(NamedTuple):
+    """A job that its lane has just admitted. *available_at* is as in `Band`."""
+
+    queue_name: str
+    priority: int
+    available_at: float
+    id: int
+    lane: str
+    is_express: bool
+
+    @property
+    def band(self) -> Band:
+        """The band that the job is in now."""
+        return Band(self.queue_name, self.priority, self.available_at, self.id, 0.0)
+
+
+@dataclass(slots=True)
+class Admission:
+    """
+    The *jobs* that were admitted, and the errors of jobs that the database has *refused* to write, by id.
+
+    The next check is due in *again_in* seconds, as far as is known. If more checks are due than were taken, they begin
+    at *backlog_since*, by the database's clock.
+    """
+
+    jobs: list[Admitted] = field(default_factory=list)
+    refused: dict[int, BaseException] = field(default_factory=dict)
+    again_in: float = float("inf")
+    backlog_since: float | None = None
+    has_offered: bool = False
+    scan_seconds: float = 0.0  # to find the checks
+
+
+def admit(connection: Connection, since: float = float("-inf"), *, carefully: bool = False) -> Admission:
+    """
+    Check the lanes that are due, and admit the jobs for which they have room.
+
+    To be called in a transaction at Read Committed. Checks before *since*, by the database's clock, stay. If it is done
+    *carefully*, a row that the database refuses to write keeps no other lane waiting.
+    """
+    began = time.monotonic()
+    taken = fetch(connection, TAKE_SQL, {"since": since, "limit": CHECKS})
+    scan_seconds = time.monotonic() - began
+    checker = _Checker(connection, {lane: room_since for lane, is_ours, room_since, _ in taken if is_ours}, carefully)
+    admission = checker.run()
+    admission.scan_seconds = scan_seconds
+    if not all(is_ours for _, is_ours, _, _ in taken):
+        admission.again_in = min(admission.again_in, LOCKED_LANE_SECONDS)
+    if taken and (backlog_since := taken[0][-1]) is not None:
+        admission.backlog_since, admission.again_in = backlog_since, 0.0
+    return admission
+
+
+class _Checker:
+    """Checks locked lanes. *rooms* has their names, each with the time at which it last gained room, if it did."""
+
+    def __init__(self, connection: Connection, rooms: dict[str, float | None], carefully: bool) -> None:
+        self._connection = connection
+        self._rooms = rooms
+        self._carefully = carefully
+        self._admission = Admission()
+        self._locked: set[int] = set()
+        self._delays: dict[str, float] = {}  # until a lane is checked again
+        self._times: dict[str, float] = {}  # the same by the database's clock
+
+    def run(self) -> Admission:
+        self._resolve_deferred([name for name in self._rooms if name.startswith(deferred_calls.PREFIX)])
+        lanes = [name for name in self._rooms if not name.startswith(deferred_calls.PREFIX)]
+        for _ in range(PASSES):
+            lanes = lanes and self._pass(lanes)
+        self._delays = dict.fromkeys(lanes, 0.0) | self._delays
+        self._request_checks()
+        return self._admission
+
+    def _resolve_deferred(self, names: Sequence[str]) -> None:
+        ids = [int(name.removeprefix(deferred_calls.PREFIX)) for name in names]
+        for call_id, error in deferred_calls.resolve(self._connection, ids).items() if ids else ():
+            self._delays[f"{deferred_calls.PREFIX}{call_id}"] = REFUSED_SECONDS if error else LOCKED_JOB_SECONDS
+            if error:
+                self._admission.refused[call_id] = error
+
+    def _pass(self, lanes: Sequence[str]) -> list[str]:
+        """Read *lanes* and write what is decided. Return those that have to be read again."""
+        snapshots = state.read(self._connection, lanes, self._locked)
+        again = self._join_lines([each.state.name for each in snapshots if each.has_due_scheduled])
+        decisions = {each.state.name: decide(each.state) for each in snapshots if each.state.name not in again}
+        self._times |= {each.state.name: each.recheck_at for each in snapshots if each.recheck_at is not None}
+        # While a scheduled job is locked, nobody knows who is first in its order.
+        for each in snapshots:
+            if each.has_due_scheduled and each.state.name not in again:
+                self._delays[each.state.name] = LOCKED_JOB_SECONDS
+                if any(job.limit is None for job in each.state.candidates):
+                    del decisions[each.state.name]
+        self._make_offers(decisions)
+        revoked = self._revoke(decisions)
+        ready = {lane: each for lane, each in decisions.items() if all(job.id in revoked for job in each.revoke)}
+        self._delays |= dict.fromkeys(decisions.keys() - ready.keys(), LOCKED_JOB_SECONDS)
+        return [*again, *self._admit(ready)]
+
+    def _join_lines(self, lanes: list[str]) -> set[str]:
+        """Move the scheduled jobs that are due into the lines of *lanes*. Return the lanes in which any has moved."""
+        return {lane for (lane,) in self._write(JOIN_LINE_SQL, lanes, lambda part: {"lanes": part})}
+
+    def _make_offers(self, decisions: dict[str, Decision]) -> None:
+        if offers := [(lane, *offer) for lane, each in decisions.items() for offer in each.offer.items()]:
+            lane_offers.make(self._connection, offers)
+            self._admission.has_offered = True
+
+    def _revoke(self, decisions: dict[str, Decision]) -> set[int]:
+        def parameters(lanes: list[str]) -> dict[str, Any]:
+            return {"lanes": lanes, "ids": [job.id for lane in lanes for job in decisions[lane].revoke]}
+
+        lanes = [lane for lane, each in decisions.items() if each.revoke]
+        if lanes:
+            self._admission.again_in = 0.0  # the trigger requests a check
+        return {job_id for (job_id,) in self._write(REVOKE_SQL, lanes, parameters)}
+
+    def _admit(self, decisions: dict[str, Decision]) -> list[str]:
+        """Admit the jobs of *decisions*. Return the lanes in which other jobs may follow."""
+
+        def parameters(lanes: list[str]) -> dict[str, Any]:
+            versions = {job.id: job.version for lane in lanes for job in decisions[lane].admit}
+            rooms = {job.id: self._rooms[lane] for lane in lanes for job in decisions[lane].admit}
+            return {"ids": list(versions), "versions": json.dumps(versions), "rooms": json.dumps(rooms)}
+
+        rows = self._write(ADMIT_SQL, [lane for lane, each in decisions.items() if each.admit], parameters, decisions)
+        self._admission.jobs += map(Admitted._make, rows)
+        admitted = {row[3] for row in rows}
+        again = []
+        for lane, decision in decisions.items():
+            if locked := [job for job in decision.admit if job.id not in admitted]:
+                self._delays.setdefault(lane, LOCKED_JOB_SECONDS)
+                self._locked.update(job.id for job in locked)
+            if decision.is_partial or any(job.limit is not None for job in locked):  # nobody passes in an order
+                again.append(lane)
+        return again
+
+    def _write(
+        self,
+        sql: str,
+        lanes: list[str],
+        parameters: Callable[[list[str]], dict[str, Any]],
+        decisions: dict[str, Decision] | None = None,
+    ) -> list[tuple]:
+        """Run *sql* with the *parameters* of *lanes*, and return its rows."""
+        if not self._carefully:
+            return fetch(self._connection, sql, parameters(lanes)) if lanes else []
+        rows: list[tuple] = []
+
+        def write(part: Sequence[str]) -> None:
+            with savepoint(self._connection):
+                written = fetch(self._connection, sql, parameters(list(part)))
+            rows.extend(written)
+
+        for lane, error in write_carefully(lanes, write):
+            self._delays[lane] = REFUSED_SECONDS
+            if decisions:
+                self._admission.refused[decisions[lane].admit[0].id] = error
+        return rows
+
+    def _request_checks(self) -> None:
+        checks: list[tuple[str, float | None, float | None, bool]] = []
+        checks += [(lane, delay, None, self._rooms[lane] is not None) for lane, delay in self._delays.items()]
+        checks += [(lane, None, at, True) for lane, at in self._times.items()]
+        if checks:
+            columns = zip(("lanes", "delays", "times", "rooms"), map(list, zip(*checks, strict=True)), strict=True)
+            change(self._connection, CHECK_AGAIN_SQL, dict(columns))
+            self._admission.again_in = min([self._admission.again_in, *self._delays.values()])
+
+
+def set_floors(connection: Connection, lanes: Sequence[str]) -> None:
+    """Let scans of *lanes* begin at the first live job. Only for lanes that this transaction has locked."""
+    change(connection, SET_FLOOR_SQL, {"lanes": list(lanes)})
+
+
+def ring(connection: Connection, jobs: Sequence[Admitted]) -> None:
+    """Notify sleeping workers of the admitted *jobs*."""
+    fetch(connection, RING_SQL, {"queue_names": sorted({job.queue_name for job in jobs})})
+
+
+def skip_waits(connection: Connection) -> bool:
+    """Expire all rate-limit windows and offers, for tests. Return whether there were any."""
+    return (change(connection, EXPIRE_STARTS_SQL, {}) > 0) | lane_offers.expire(connection)

@@ -1,0 +1,49 @@
+"""Give back what a claim has taken from its lane: a start that did not happen, and the place of a cancelled job."""
+
+from collections.abc import Sequence
+
+from django_pgqueue.core.outcomes import Outcome, is_unstarted
+from django_pgqueue.db.base import Connection, change
+
+
+def refund_sql(claims: str) -> str:
+    """Return a statement that deletes the starts of *claims*: a table with *id* and *claimed_at*, and a condition."""
+    return f"""
+    DELETE FROM django_pgqueue_lanecall
+     WHERE id = ANY(ARRAY(
+            SELECT (
+                       SELECT id
+                         FROM django_pgqueue_lanecall
+                        WHERE job_id = claim.id AND is_start AND started_at >= claim.claimed_at
+                        ORDER BY started_at
+                        LIMIT 1
+                   )
+              FROM (SELECT id, claimed_at FROM {claims}) AS claim
+           ))
+"""
+
+
+# A job that is cancelled or deleted while it runs keeps its place until its lease ends, or until this.
+LEAVE_SQL = f"""
+WITH vacated AS (
+    UPDATE django_pgqueue_lanecall
+       SET due_at = clock_timestamp()
+     WHERE job_id = ANY(%(ids)s::bigint[])
+       AND claim_version IS NOT NULL
+       AND job_id || ':' || claim_version = ANY(%(claims)s::text[])
+       AND due_at BETWEEN clock_timestamp() + interval '1 us' AND clock_timestamp() + interval '1000 years'
+    RETURNING job_id AS id, claim_version, started_at AS claimed_at
+)
+{refund_sql("vacated WHERE id || ':' || claim_version = ANY(%(unstarted)s::text[])")}
+"""
+
+
+def leave(connection: Connection, outcomes: Sequence[Outcome]) -> None:
+    """Free the places that were kept for the lost claims of *outcomes*, whose tasks have ended or never started."""
+    claims = {f"{outcome.claim.job_id}:{outcome.claim.version}": outcome for outcome in outcomes}
+    parameters = {
+        "ids": [outcome.claim.job_id for outcome in outcomes],
+        "claims": list(claims),
+        "unstarted": [claim for claim, outcome in claims.items() if is_unstarted(outcome)],
+    }
+    change(connection, LEAVE_SQL, parameters)

@@ -1,0 +1,209 @@
+"""
+Find and release blocked jobs that could run, but that no worker would check.
+
+There are none unless the trigger was bypassed: by logical replication, a partial restore or handwritten SQL, or because
+a worker of an earlier release took a check that it did not understand.
+"""
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from django_pgqueue.core.limits import decide
+from django_pgqueue.db.base import Connection, change, fetch
+from django_pgqueue.db.notifications import ring_for
+
+from . import state
+
+# A pass reads every lane, so only the newest live worker makes it. Earlier releases report no max_connections.
+IS_NEEDED_SQL = """
+SELECT (
+           EXISTS (SELECT FROM django_pgqueue_job WHERE status = 'blocked' AND lane_state IS NULL)
+           OR EXISTS (SELECT FROM django_pgqueue_job WHERE status = 'blocked' AND lane_state IS NOT NULL)
+           OR EXISTS (TABLE django_pgqueue_deferredcall)
+           OR EXISTS (TABLE django_pgqueue_lanefloor)
+           OR EXISTS (TABLE django_pgqueue_laneoffer)
+       ) AND NOT EXISTS (
+           SELECT FROM django_pgqueue_worker
+            WHERE max_connections IS NOT NULL
+              AND seen_at > clock_timestamp() - interval '15 s'
+              AND started_at > (SELECT started_at FROM django_pgqueue_worker WHERE name = %(worker)s)
+       )
+"""
+
+# Lanes are read off their index backwards, because a lane ends with its running and pending jobs. So one row shows that
+# an order has an admitted job.
+LANES_SQL = f"""
+WITH RECURSIVE lane AS (
+    (
+        SELECT lane AS name, status, lane_limit, 1 AS position
+          FROM django_pgqueue_job
+         WHERE lane IS NOT NULL AND status IN ('pending', 'blocked', 'running') AND {{before}}
+         ORDER BY lane DESC, status DESC
+         LIMIT 1
+    )
+    UNION ALL
+    SELECT previous.*, position + 1
+      FROM lane
+     CROSS JOIN LATERAL (
+            SELECT job.lane, job.status, job.lane_limit
+              FROM django_pgqueue_job AS job
+             WHERE job.lane < lane.name AND job.status IN ('pending', 'blocked', 'running')
+             ORDER BY job.lane DESC, job.status DESC
+             LIMIT 1
+         ) AS previous
+     WHERE position < %(limit)s
+)
+SELECT name,
+       (status = 'blocked' OR lane_limit IS NOT NULL) AND NOT {state.has_check("clock_timestamp()")}
+  FROM lane
+ ORDER BY position
+"""
+
+# A floor is deleted if a live job is before it, or if its lane is empty: a project may have a new key every day.
+FORGET_FLOORS_SQL = """
+DELETE FROM django_pgqueue_lanefloor
+ WHERE lane = ANY(ARRAY(
+        SELECT lane
+          FROM django_pgqueue_lanefloor AS floor
+         WHERE (
+                   SELECT bool_and((first.rank, first.id) >= (floor.rank, floor.job_id))
+                     FROM unnest(ARRAY['pending', 'blocked', 'running']) AS state
+                    CROSS JOIN LATERAL (
+                           SELECT priority * -1 AS rank, id
+                             FROM django_pgqueue_job AS job
+                            WHERE job.lane = floor.lane AND status = state
+                              AND status IN ('pending', 'blocked', 'running')
+                            ORDER BY priority * -1, id
+                            LIMIT 1
+                        ) AS first
+               ) IS NOT TRUE
+           FOR UPDATE SKIP LOCKED
+     ))
+"""
+
+FORGET_OFFERS_SQL = """
+DELETE FROM django_pgqueue_laneoffer
+ WHERE id = ANY(ARRAY(
+        SELECT id
+          FROM django_pgqueue_laneoffer AS offer
+         WHERE NOT EXISTS (
+                   SELECT FROM django_pgqueue_job AS job
+                    WHERE job.lane = offer.lane AND status IN ('pending', 'blocked', 'running')
+                   OFFSET 0
+               )
+           FOR UPDATE SKIP LOCKED
+     ))
+"""
+
+# A lane is stopped by a job that is gone, or neither failed nor held.
+RESTART_SQL = """
+UPDATE django_pgqueue_lanecall
+   SET due_at = clock_timestamp()
+ WHERE id = ANY(ARRAY(
+        SELECT id
+          FROM django_pgqueue_lanecall AS call
+         WHERE claim_version IS NOT NULL AND due_at > '9000-01-01'
+           AND (SELECT status IN ('failed', 'held') FROM django_pgqueue_job WHERE id = call.job_id) IS NOT TRUE
+           FOR NO KEY UPDATE SKIP LOCKED
+     ))
+RETURNING lane
+"""
+
+UNBLOCK_SQL = f"""
+WITH unblocked AS (
+    UPDATE django_pgqueue_job
+       SET status = 'pending', lane_state = NULL, available_at = GREATEST(available_at, clock_timestamp())
+     WHERE id = ANY(ARRAY(
+            SELECT id FROM django_pgqueue_job
+             WHERE id = ANY(ARRAY(
+                    SELECT id FROM django_pgqueue_job
+                     WHERE COALESCE(lane, '') = '' AND status = 'blocked' AND lane_state IS NULL
+                    UNION ALL
+                    SELECT id FROM django_pgqueue_job
+                     WHERE COALESCE(lane, '') = '' AND status = 'blocked' AND lane_state IN ('first', 'scheduled')
+                     LIMIT %(limit)s
+                   ))
+               AND status COLLATE "C" = 'blocked'
+               FOR NO KEY UPDATE SKIP LOCKED
+           ))
+       AND COALESCE(lane, '') COLLATE "C" = ''
+    RETURNING id, queue_name, available_at
+), rung AS ({ring_for("unblocked")})
+SELECT id, (SELECT count(*) FROM rung) FROM unblocked
+"""
+
+DEFERRED_SQL = """
+WITH overdue AS (
+    SELECT max(id) AS id, job_key
+      FROM django_pgqueue_deferredcall AS call
+     WHERE NOT EXISTS (
+               SELECT FROM django_pgqueue_job AS job
+                WHERE job.task_path = call.task_path AND job.job_key = call.job_key
+                  AND status IN ('pending', 'blocked', 'held', 'running')
+               OFFSET 0
+           )
+     GROUP BY task_path, job_key
+    HAVING NOT bool_or(EXISTS (SELECT FROM django_pgqueue_lanecall WHERE lane = 'deferred:' || call.id))
+), requested AS (
+    INSERT INTO django_pgqueue_lanecall (lane, due_at) SELECT 'deferred:' || id, clock_timestamp() FROM overdue
+)
+SELECT job_key FROM overdue
+"""
+
+REQUEST_CHECKS_SQL = """
+INSERT INTO django_pgqueue_lanecall (lane, due_at, rank) SELECT unnest(%(lanes)s::text[]), clock_timestamp(), -32768
+"""
+
+
+class Scanned(NamedTuple):
+    """The lanes that were *repaired*. The scan continues before the *last* lane, which is ``None`` at its end."""
+
+    repaired: list[str]
+    last: str | None
+
+
+def is_needed(connection: Connection, worker: str) -> bool:
+    """Whether there may be something to repair, and it is up to *worker*."""
+    return fetch(connection, IS_NEEDED_SQL, {"worker": worker})[0][0]
+
+
+def repair_lanes(connection: Connection, before: str | None, limit: int) -> Scanned:
+    """Request a check for each of the *limit* lanes *before* that one which needs one and has none."""
+    sql = LANES_SQL.format(before="true" if before is None else "lane < %(before)s")
+    rows = fetch(connection, sql, {"before": before, "limit": limit})
+    doubtful = [name for name, is_doubtful in rows if is_doubtful]
+    snapshots = state.read(connection, doubtful, finds_checks=True) if doubtful else []
+    repaired = [snapshot.state.name for snapshot in snapshots if _needs_check(snapshot)]
+    request_checks(connection, repaired)
+    return Scanned(repaired, rows[-1][0] if len(rows) == limit else None)
+
+
+def _needs_check(snapshot: state.Snapshot) -> bool:
+    if snapshot.has_check:
+        return False
+    decision = decide(snapshot.state)
+    awaits_offer = bool(decision.revoke and snapshot.state.offers)  # accepting it will request the check
+    return snapshot.has_due_scheduled or bool(decision.offer) or (bool(decision.admit) and not awaits_offer)
+
+
+def request_checks(connection: Connection, lanes: Sequence[str]) -> None:
+    """Have *lanes* checked now, from their beginning."""
+    if lanes:
+        change(connection, REQUEST_CHECKS_SQL, {"lanes": list(lanes)})
+
+
+def restart_lanes(connection: Connection) -> list[str]:
+    """Delete cursors and offers that no longer apply. Restart and return the lanes that nothing stops any more."""
+    change(connection, FORGET_FLOORS_SQL, {})
+    change(connection, FORGET_OFFERS_SQL, {})
+    return [lane for (lane,) in fetch(connection, RESTART_SQL, {})]
+
+
+def unblock_without_lane(connection: Connection, limit: int) -> list[int]:
+    """Make up to *limit* blocked jobs pending that have no lane, and return their ids."""
+    return sorted(job_id for job_id, _ in fetch(connection, UNBLOCK_SQL, {"limit": limit}))
+
+
+def repair_deferred(connection: Connection) -> list[str]:
+    """Request a check for the deferred calls whose job key is free, and return these keys."""
+    return [job_key for (job_key,) in fetch(connection, DEFERRED_SQL, {})]

@@ -1,0 +1,185 @@
+"""Update the limits in the rows of live jobs after a deploy. See `worker.child.limit_updater`."""
+
+import json
+from collections.abc import Sequence
+from typing import Any, NamedTuple
+
+from django_pgqueue.core.keys import Keys, Lane
+from django_pgqueue.db.base import Connection, fetch
+from django_pgqueue.db.notifications import ring_for
+
+# Which queues the live workers serve that started after this one. Only releases with max_connections update limits.
+NEWER_WORKERS_SQL = """
+SELECT serves::text
+  FROM django_pgqueue_worker
+ WHERE backend = %(backend)s
+   AND max_connections IS NOT NULL
+   AND seen_at > clock_timestamp() - interval '30 s'
+   AND started_at > (SELECT started_at FROM django_pgqueue_worker WHERE name = %(name)s)
+"""
+
+_COLUMNS = """id, task_path, queue_name, args::text, kwargs::text,
+           lane, lane_limit, lane_rate, lane_seconds, lane_waits, xmin::text"""
+
+# The jobs that a rate limit keeps from being claimed, one for each lane: the retry of an order, or the first in line.
+RATE_LIMITED_SQL = f"""
+WITH RECURSIVE lane AS (
+    (
+        SELECT lane AS name, 1 AS position
+          FROM django_pgqueue_lanecall
+         WHERE is_start AND lane > %(after)s
+         ORDER BY lane
+         LIMIT 1
+    )
+    UNION ALL
+    SELECT following.lane, position + 1
+      FROM lane
+     CROSS JOIN LATERAL (
+            SELECT lane FROM django_pgqueue_lanecall WHERE is_start AND lane > name ORDER BY lane LIMIT 1
+         ) AS following
+     WHERE position < %(limit)s
+)
+SELECT name, position, job.*
+  FROM lane
+  LEFT JOIN LATERAL (
+        SELECT first.*
+          FROM unnest(ARRAY['pending', 'blocked']) AS state
+         CROSS JOIN LATERAL (
+                SELECT {_COLUMNS}
+                  FROM django_pgqueue_job AS job
+                 WHERE job.lane = name AND status = state AND status IN ('pending', 'blocked', 'running')
+                 ORDER BY priority * -1, id
+                 LIMIT 1
+             ) AS first
+     ) AS job ON true
+ ORDER BY position
+"""
+
+# No index has the task, so this reads all live jobs. Each status is read off its own index.
+ALIKE_SQL = """
+SELECT id
+  FROM (
+    SELECT * FROM django_pgqueue_job WHERE status = 'running'
+    UNION ALL
+    SELECT * FROM django_pgqueue_job WHERE status = 'pending'
+    UNION ALL
+    SELECT * FROM django_pgqueue_job WHERE status = 'blocked' AND lane IS NOT NULL
+    UNION ALL
+    SELECT * FROM django_pgqueue_job WHERE status = 'held'
+  ) AS job
+ WHERE task_path = %(task_path)s
+   AND (split_part(lane, ':', 1), lane_limit, lane_rate, lane_seconds) IS NOT DISTINCT FROM
+       (split_part(%(lane)s::text, ':', 1), %(lane_limit)s::smallint, %(lane_rate)s::int, %(lane_seconds)s::float8)
+ ORDER BY id
+"""
+
+RUNNING_SQL = """
+SELECT id FROM django_pgqueue_job WHERE status = 'running' AND task_path = ANY(%(task_paths)s::text[])
+"""
+
+READ_SQL = f"""
+SELECT {_COLUMNS} FROM django_pgqueue_job WHERE id = ANY(%(ids)s::bigint[]) AND finished_at IS NULL
+"""
+
+# An admitted job has to be admitted again, unless it was started anyway or waits for a retry in its order. Such a retry
+# may have been postponed until the end of the old rate's window; the trigger postpones it again if need be.
+UPDATE_SQL = f"""
+WITH updated AS (
+    UPDATE django_pgqueue_job AS job
+       SET (lane, lane_limit, lane_rate, lane_seconds, lane_waits, status, lane_state, admission, available_at) = (
+               SELECT new.lane, new.lane_limit, new.lane_rate, new.lane_seconds, new.lane_waits, changed.status,
+                      CASE WHEN new.lane IS NULL THEN NULL
+                           WHEN changed.status = job.status THEN lane_state
+                           WHEN lane_state = 'first' AND new.lane = job.lane THEN 'first'
+                           WHEN available_at > clock_timestamp() THEN 'scheduled' END,
+                      CASE WHEN changed.status <> job.status OR new.lane IS NULL THEN NULL
+                           WHEN new.lane = job.lane OR admission = 'forced' THEN admission
+                           WHEN job.status = 'running' THEN 'none' END,
+                      CASE WHEN job.status = 'blocked' AND new.lane IS NULL
+                           THEN GREATEST(available_at, clock_timestamp())
+                           WHEN is_retry AND EXISTS (
+                               SELECT FROM django_pgqueue_lanecall
+                                WHERE lane = job.lane AND is_start
+                                  AND available_at IN (due_at, started_at + make_interval(secs => job.lane_seconds))
+                           ) THEN clock_timestamp()
+                           ELSE available_at END
+                 FROM jsonb_to_record(%(lanes)s::jsonb -> id::text)
+                          AS new(lane text, lane_limit smallint, lane_rate int, lane_seconds float8, lane_waits bool),
+                      LATERAL (
+                          SELECT job.status = 'pending' AND new.lane = job.lane AND new.lane_limit IS NULL
+                                 AND (started_at IS NOT NULL OR available_at > clock_timestamp()) AS is_retry
+                      ) AS kind,
+                      LATERAL (
+                          SELECT CASE WHEN job.status NOT IN ('pending', 'blocked') THEN job.status
+                                      WHEN new.lane IS NULL OR is_retry THEN 'pending'
+                                      WHEN admission = 'forced' THEN job.status
+                                      ELSE 'blocked' END AS status
+                      ) AS changed
+           )
+     WHERE id = ANY(ARRAY(
+            SELECT id
+              FROM django_pgqueue_job
+             WHERE id = ANY(%(ids)s::bigint[]) AND xmin::text = %(versions)s::jsonb ->> id::text
+               FOR NO KEY UPDATE SKIP LOCKED
+           ))
+    RETURNING id, queue_name, available_at
+), rung AS ({ring_for("updated")})
+SELECT id, (SELECT count(*) FROM rung) FROM updated
+"""
+
+
+class LiveJob(NamedTuple):
+    """What decides the lane of a job. *args* and *kwargs* are JSON; *version* identifies the row as it was read."""
+
+    id: int
+    task_path: str
+    queue_name: str
+    args: str
+    kwargs: str
+    lane: Lane | None
+    version: str = ""
+
+
+def newer_workers(connection: Connection, backend: str, name: str) -> list[dict[str, list[str]]]:
+    """Return the queues of each live worker that started after the worker *name*, as ``Queues.of`` takes them."""
+    return [
+        json.loads(serves) for (serves,) in fetch(connection, NEWER_WORKERS_SQL, {"backend": backend, "name": name})
+    ]
+
+
+def rate_limited(connection: Connection, after: str, limit: int) -> tuple[list[LiveJob], str | None]:
+    """Return the next jobs of *limit* lanes with a rate *after* that one, and the last lane (``None`` at the end)."""
+    rows = fetch(connection, RATE_LIMITED_SQL, {"after": after, "limit": limit})
+    jobs = [_live_job(row[2:]) for row in rows if row[2] is not None]
+    return jobs, rows[-1][0] if rows and rows[-1][1] == limit else None
+
+
+def alike(connection: Connection, job: LiveJob) -> list[int]:
+    """Return the ids of the live jobs that have the task and the limits of *job*."""
+    parameters = {"task_path": job.task_path, **Keys(lane=job.lane).columns}
+    return [job_id for (job_id,) in fetch(connection, ALIKE_SQL, parameters)]
+
+
+def running(connection: Connection, jobs: Sequence[LiveJob]) -> list[int]:
+    """Return the ids of the running jobs that have the task of one of *jobs*."""
+    return [job_id for (job_id,) in fetch(connection, RUNNING_SQL, {"task_paths": [job.task_path for job in jobs]})]
+
+
+def read(connection: Connection, ids: Sequence[int]) -> list[LiveJob]:
+    """Return the live jobs among *ids*."""
+    return [_live_job(row) for row in fetch(connection, READ_SQL, {"ids": list(ids)})]
+
+
+def update(connection: Connection, jobs: Sequence[LiveJob]) -> set[int]:
+    """Write the lanes of *jobs*. Return the ids of those that had not changed since they were read, nor were locked."""
+    parameters = {
+        "ids": [job.id for job in jobs],
+        "versions": json.dumps({job.id: job.version for job in jobs}),
+        "lanes": json.dumps({job.id: Keys(lane=job.lane).columns for job in jobs}),
+    }
+    return {job_id for job_id, _ in fetch(connection, UPDATE_SQL, parameters)}
+
+
+def _live_job(row: Sequence[Any]) -> LiveJob:
+    job_id, task_path, queue_name, args, kwargs, name, *limits, version = row
+    return LiveJob(job_id, task_path, queue_name, args, kwargs, None if name is None else Lane(name, *limits), version)

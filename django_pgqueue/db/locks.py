@@ -1,0 +1,113 @@
+"""
+Who waits for whose lock, in the database's own words.
+
+An ordinary role sees of other roles' sessions only that they are there, and their names. State and age are ``None``
+then, unless the role is a member of ``pg_read_all_stats``. The text of a statement is never read.
+"""
+
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from .base import Connection, fetch
+
+TASK_SESSION = "pgqueue task"  # begins the application_name of the sessions that tasks use
+
+# A worker's own sessions wait for the locks of `bell` for as long as another worker is to be woken first. Nothing else
+# of ours waits for longer than half a second.
+WAITS_SQL = """
+WITH waiting AS MATERIALIZED (
+    SELECT pid, min(waitstart) AS since
+      FROM pg_locks
+     WHERE NOT granted
+       AND waitstart < clock_timestamp() - make_interval(secs => %(longer_than)s::float8)
+     GROUP BY pid
+     LIMIT 1000
+)
+SELECT waiting.pid, session.application_name, EXTRACT(EPOCH FROM clock_timestamp() - waiting.since)::float8,
+       pg_blocking_pids(waiting.pid)
+  FROM waiting
+  JOIN pg_stat_activity AS session USING (pid)
+ WHERE session.datname = current_database()
+   AND NOT starts_with(session.application_name, 'pgqueue bell')
+ ORDER BY waiting.since
+"""
+
+SESSIONS_SQL = """
+SELECT pid, application_name, state, EXTRACT(EPOCH FROM clock_timestamp() - xact_start)::float8
+  FROM pg_stat_activity
+ WHERE pid = ANY(%(pids)s::int[])
+"""
+
+# Only this mode keeps others from reading a table. Who waits for it does so, too: those who come later wait behind.
+LOCKERS_SQL = """
+SELECT COALESCE(pid, 0),
+       bool_or(mode = 'AccessExclusiveLock' AND relation IN (
+           SELECT oid FROM pg_class WHERE starts_with(relname, 'django_pgqueue_') AND pg_table_is_visible(oid)
+       )),
+       CASE WHEN bool_and(granted) THEN '{}' ELSE pg_blocking_pids(pid) END
+  FROM pg_locks
+ WHERE database = (SELECT oid FROM pg_database WHERE datname = current_database())
+    OR NOT granted
+ GROUP BY pid
+"""
+
+
+class Session(NamedTuple):
+    """A session of the server. *seconds* is the age of its transaction. *pid* 0 is a prepared transaction."""
+
+    pid: int
+    application_name: str = ""
+    state: str | None = None
+    seconds: float | None = None
+
+
+class Wait(NamedTuple):
+    """The sessions called *waiting* have waited for a lock of *holder*, which waits for nobody, for up to *seconds*."""
+
+    holder: Session
+    waiting: list[str]
+    seconds: float
+
+
+def waits(connection: Connection, longer_than: float) -> list[Wait]:
+    """Return who has waited for a lock for more than *longer_than* seconds, by who holds it, the most first."""
+    rows = fetch(connection, WAITS_SQL, {"longer_than": longer_than})
+    if not rows:
+        return []
+    blockers = {pid: pids for pid, _, _, pids in rows}
+    found: dict[int, list[tuple[str, float]]] = {}
+    for pid, name, seconds, _ in rows:
+        for holder in _first_holders(pid, blockers):
+            found.setdefault(holder, []).append((name, seconds))
+    sessions = {row[0]: Session(*row) for row in fetch(connection, SESSIONS_SQL, {"pids": list(found)})}
+    result = [
+        Wait(sessions.get(pid, Session(pid)), [name for name, _ in waiting], max(seconds for _, seconds in waiting))
+        for pid, waiting in found.items()
+    ]
+    return sorted(result, key=lambda wait: -len(wait.waiting))
+
+
+def table_lockers(connection: Connection) -> list[Session]:
+    """Return the sessions because of which others cannot read our tables, and which wait for nobody themselves."""
+    rows = fetch(connection, LOCKERS_SQL, {})
+    blockers = {pid: pids for pid, _, pids in rows if pids}
+    lockers = [pid for pid, is_locker, _ in rows if is_locker]
+    pids = {holder for pid in lockers for holder in (_first_holders(pid, blockers) if pid in blockers else {pid})}
+    sessions = [Session(*row) for row in fetch(connection, SESSIONS_SQL, {"pids": list(pids)})]
+    return [*sessions, *([Session(0)] if 0 in pids else [])]
+
+
+def _first_holders(pid: int, blockers: dict[int, Sequence[int]]) -> Iterable[int]:
+    """Return those at the beginning of the queue in which *pid* stands. Others may wait for a lock and hold one."""
+    seen: set[int] = set()
+    to_visit = [*blockers[pid]]
+    holders: set[int] = set()
+    while to_visit:
+        blocker = to_visit.pop()
+        if blocker not in seen:
+            seen.add(blocker)
+            if blocker in blockers:
+                to_visit += blockers[blocker]
+            else:
+                holders.add(blocker)
+    return holders

@@ -1,0 +1,84 @@
+"""What a worker does while the database does not do what it is asked: it pauses, tries again, and says so once."""
+
+import logging
+import random
+import time
+
+import psycopg
+from django.db import DEFAULT_DB_ALIAS
+from django.db.backends.signals import connection_created
+
+from django_pgqueue.core.text import manage_command
+
+from .base import is_right_missing, is_schema_missing
+
+logger = logging.getLogger("django_pgqueue")
+
+FIRST_PAUSE_SECONDS = 0.1
+LONGEST_PAUSE_SECONDS = 5.0
+SHORTEST_JITTER, LONGEST_JITTER = 0.8, 1.2
+
+# The errors while a database cannot be used. A read-only one is a standby, or is about to become the primary.
+AWAY = (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction)
+
+SCHEMA_HINT = (
+    " If a receiver of connection_created chooses their schema, let DATABASES do it: 'OPTIONS': {'options': "
+    "'-c search_path=...'}. A worker's own sessions send no signal."
+)
+RIGHTS_HINT = (
+    "A worker needs SELECT, INSERT, UPDATE and DELETE on all tables whose names begin with django_pgqueue_, and USAGE "
+    "on their schema: GRANT them."
+)
+
+
+class Outage:
+    """
+    A time in which every try fails. It gives the pauses between the tries, and one line in the log at each end.
+
+    All threads meet the same lost connection, so most of them log it at a low *level*. Any other error may be met by
+    one thread alone, and is always a warning.
+    """
+
+    def __init__(self, level: int) -> None:
+        self._lowest_level = level
+        self._level = level
+        self._since: float | None = None
+        self._pause = FIRST_PAUSE_SECONDS
+
+    def failed(self, error: BaseException) -> float:
+        """Note that a try has failed with *error*. Return the seconds until the next, twice as long each time."""
+        if self._since is None:
+            self._since = time.monotonic()
+            is_away = isinstance(error, AWAY)
+            self._level = self._lowest_level if is_away else max(self._lowest_level, logging.WARNING)
+            traceback_of = None if isinstance(error, psycopg.Error) else error
+            logger.log(self._level, "%s Trying until it works.", describe(error), exc_info=traceback_of)
+        pause = self._pause * random.uniform(SHORTEST_JITTER, LONGEST_JITTER)
+        self._pause = min(self._pause * 2, LONGEST_PAUSE_SECONDS)
+        return pause
+
+    def over(self) -> None:
+        """Note that a try has worked."""
+        if self._since is not None:
+            logger.log(self._level, "The database answers again, after %.1f s.", time.monotonic() - self._since)
+            self._since = None
+            self._pause = FIRST_PAUSE_SECONDS
+
+
+def describe(error: BaseException) -> str:
+    """Return one line that says what *error* means for a worker, and what to do about it."""
+    text = " ".join(str(error).split())
+    if is_schema_missing(error):
+        command = getattr(error, "__notes__", ["manage.py migrate"])[0]
+        hint = SCHEMA_HINT if connection_created.has_listeners() else ""
+        return f"The jobs' tables are not ready ({text}). Run '{command}'.{hint}"
+    if is_right_missing(error):
+        return f"The database role lacks a right ({text}). {RIGHTS_HINT}"
+    if isinstance(error, AWAY):
+        return f"The database is not available ({text})."
+    return f"The database is there, and something fails ({type(error).__name__}: {text})."
+
+
+def migrate_command(alias: str) -> str:
+    """Return the command that makes the tables in the database *alias*."""
+    return "manage.py migrate" if alias == DEFAULT_DB_ALIAS else manage_command("migrate", database=alias)

@@ -1,0 +1,372 @@
+"""
+Schedules: which definitions are in force, and the ticks that are due.
+
+Definitions and progress are in two tables, because a form that was open for an hour would write an old moment of the
+next run back. A worker first locks the progress of a schedule. Then it reads the definition in a second statement,
+which sees everything that was committed before the lock.
+
+All moments come from the database's clock.
+"""
+
+import json
+from collections.abc import Sequence
+from datetime import UTC, datetime
+from typing import Any, NamedTuple
+
+from django_pgqueue.core.conf import Notify
+
+from .base import Connection, change, fetch
+from .notifications import RING, ring_for
+
+# Runs once a second, so it must be cheap. The first column changes with every definition, the second when a worker
+# starts, ends or declares something else.
+LOOK_SQL = """
+SELECT (
+           SELECT count(*) || ' ' || COALESCE(sum(hashtext(id || ' ' || changed_at)), 0)
+             FROM django_pgqueue_schedule
+            WHERE backend = %(backend)s
+       ),
+       (
+           SELECT string_agg(worker || ' ' || declared_at, ', ' ORDER BY worker)
+             FROM django_pgqueue_declaration
+             JOIN django_pgqueue_worker ON name = worker
+            WHERE backend = %(backend)s
+              AND seen_at > clock_timestamp() - make_interval(secs => %(seen_within)s::float8)
+       ),
+       (
+           SELECT EXTRACT(EPOCH FROM min(next_at) - clock_timestamp())::float8
+             FROM django_pgqueue_scheduleprogress
+            WHERE schedule_id = ANY(%(ids)s::bigint[])
+       )
+"""
+
+STANDING_SQL = """
+SELECT schedule.id, name, fingerprint, is_enabled AND retired_at IS NULL, retired_at IS NOT NULL, changed_at,
+       expression, every_seconds, time_zone, planned_for, next_at, GREATEST(last_at, skipped_at),
+       CASE WHEN fingerprint = 'renamed' THEN task_path END
+  FROM django_pgqueue_schedule AS schedule
+  LEFT JOIN django_pgqueue_scheduleprogress ON schedule_id = schedule.id
+ WHERE backend = %(backend)s
+"""
+
+# One worker at a time changes which definitions are in force.
+TRY_LOCK_SQL = """
+SELECT pg_try_advisory_xact_lock('django_pgqueue_schedule'::regclass::oid::int, 0)
+"""
+
+LOCK_PROGRESS_SQL = """
+SELECT schedule_id
+  FROM django_pgqueue_scheduleprogress
+ WHERE schedule_id = ANY(%(ids)s::bigint[])
+ ORDER BY schedule_id
+   FOR NO KEY UPDATE
+"""
+
+# An existing row keeps its `is_enabled`, so that a schedule which people have switched off stays off. A renamed
+# schedule takes it from its predecessor.
+ADOPT_SQL = """
+INSERT INTO django_pgqueue_schedule (
+    backend, name, fingerprint, task_path, args, kwargs, queue_name, priority, max_attempts,
+    expression, every_seconds, time_zone, tick_argument, missed, overlap, keys, is_enabled, changed_at
+)
+SELECT %(backend)s::text, declared.key, definition.*,
+       COALESCE(
+           (
+               SELECT is_enabled
+                 FROM django_pgqueue_schedule
+                WHERE backend = %(backend)s AND name = COALESCE(%(predecessors)s::jsonb ->> declared.key, declared.key)
+                  FOR NO KEY UPDATE
+           ),
+           true
+       ),
+       clock_timestamp()
+  FROM django_pgqueue_declaration
+ CROSS JOIN LATERAL jsonb_each(definitions) AS declared
+ CROSS JOIN LATERAL jsonb_to_record(declared.value) AS definition(
+           fingerprint text, task_path text, args jsonb, kwargs jsonb, queue_name text, priority smallint,
+           max_attempts int, expression text, every_seconds int, time_zone text, tick_argument text, missed text,
+           overlap bool, keys jsonb
+       )
+ WHERE worker = %(worker)s
+   AND declared.key = ANY(%(names)s::text[])
+    ON CONFLICT (backend, name) DO UPDATE
+          SET fingerprint = EXCLUDED.fingerprint,
+              task_path = EXCLUDED.task_path,
+              args = EXCLUDED.args,
+              kwargs = EXCLUDED.kwargs,
+              queue_name = EXCLUDED.queue_name,
+              priority = EXCLUDED.priority,
+              max_attempts = EXCLUDED.max_attempts,
+              expression = EXCLUDED.expression,
+              every_seconds = EXCLUDED.every_seconds,
+              time_zone = EXCLUDED.time_zone,
+              tick_argument = EXCLUDED.tick_argument,
+              missed = EXCLUDED.missed,
+              overlap = EXCLUDED.overlap,
+              keys = EXCLUDED.keys,
+              is_enabled = EXCLUDED.is_enabled,
+              changed_at = EXCLUDED.changed_at,
+              retired_at = NULL
+RETURNING id, name, is_enabled, changed_at, expression, every_seconds, time_zone
+"""
+
+# A renamed schedule remembers its successor, whose name is the new path of the task. After a rollback no code knows it.
+RETIRE_SQL = """
+UPDATE django_pgqueue_schedule
+   SET retired_at = clock_timestamp(),
+       fingerprint = CASE WHEN %(successors)s::jsonb ? name THEN 'renamed' ELSE fingerprint END,
+       task_path = COALESCE(%(successors)s::jsonb ->> name, task_path),
+       changed_at = clock_timestamp()
+ WHERE id = ANY(%(ids)s::bigint[])
+"""
+
+PLAN_SQL = """
+INSERT INTO django_pgqueue_scheduleprogress (schedule_id, planned_for, next_at, problem)
+SELECT schedule_id, planned_for, next_at, problem
+  FROM jsonb_to_recordset(%(plans)s::jsonb) AS plan(
+           schedule_id bigint, planned_for timestamptz, next_at timestamptz, problem text
+       )
+ WHERE schedule_id IN (SELECT id FROM django_pgqueue_schedule)
+    ON CONFLICT (schedule_id) DO UPDATE
+          SET planned_for = EXCLUDED.planned_for,
+              next_at = EXCLUDED.next_at,
+              problem = EXCLUDED.problem
+"""
+
+BACKLOG_SQL = """
+SELECT schedule_id
+  FROM django_pgqueue_scheduleprogress
+ WHERE schedule_id = ANY(%(ids)s::bigint[])
+   AND next_at <= clock_timestamp()
+ ORDER BY next_at
+"""
+
+# SKIP LOCKED passes over schedules that another worker is serving.
+LOCK_DUE_SQL = """
+SELECT schedule_id
+  FROM django_pgqueue_scheduleprogress
+ WHERE schedule_id = ANY(%(ids)s::bigint[])
+   AND next_at <= clock_timestamp()
+ ORDER BY next_at
+ LIMIT %(limit)s
+   FOR NO KEY UPDATE SKIP LOCKED
+"""
+
+# `planned_for` differs if the schedule was switched, edited or replaced since its next tick was planned. Then that tick
+# is planned again, and not served.
+DUE_SQL = """
+SELECT schedule.id, name, fingerprint, expression, every_seconds, time_zone, missed, next_at, clock_timestamp()
+  FROM django_pgqueue_schedule AS schedule
+  JOIN django_pgqueue_scheduleprogress ON schedule_id = schedule.id
+ WHERE schedule.id = ANY(%(ids)s::bigint[])
+   AND schedule_id = ANY(%(ids)s::bigint[])  -- or a merge join would read the whole index for each batch
+   AND planned_for = changed_at
+"""
+
+# A job has the key that its task gives it, or else one of its schedule. Without overlap all ticks have the same key, so
+# no job is inserted while an earlier one is live. With overlap each tick has its own.
+SERVE_SQL = f"""
+WITH tick AS MATERIALIZED (
+    SELECT given.*, schedule.*,
+           COALESCE(
+               keys ->> 'job_key', 'schedule ' || schedule.id || CASE WHEN overlap THEN ' ' || label ELSE '' END
+           ) AS job_key
+      FROM jsonb_to_recordset(%(ticks)s::jsonb) AS given(
+               schedule_id bigint, at timestamptz, label text, makes_job bool, following timestamptz, problem text
+           )
+      JOIN django_pgqueue_schedule AS schedule ON schedule.id = schedule_id
+     WHERE schedule.id = ANY(%(ids)s::bigint[])
+), inserted AS (
+    INSERT INTO django_pgqueue_job (
+        backend, queue_name, task_path, args, kwargs, status, priority, job_key,
+        lane, lane_limit, lane_rate, lane_seconds, lane_waits,
+        available_at, created_at, attempts, max_attempts, claim_version
+    )
+    SELECT backend, queue_name, task_path, args,
+           CASE WHEN tick_argument = '' THEN kwargs ELSE kwargs || jsonb_build_object(tick_argument, label) END,
+           CASE WHEN keys ->> 'lane' IS NULL THEN 'pending' ELSE 'blocked' END, priority, job_key,
+           keys ->> 'lane', (keys ->> 'lane_limit')::smallint, (keys ->> 'lane_rate')::int,
+           (keys ->> 'lane_seconds')::float8, (keys ->> 'lane_waits')::bool,
+           clock_timestamp(), clock_timestamp(), 0, max_attempts, 0
+      FROM tick
+     WHERE makes_job
+     ORDER BY job_key COLLATE "C"
+        ON CONFLICT (task_path, job_key)
+              WHERE job_key IS NOT NULL AND status IN ('pending', 'blocked', 'held', 'running')
+           DO NOTHING
+    RETURNING id, task_path, job_key, queue_name, available_at
+), rung AS ({ring_for("inserted", RING)})
+UPDATE django_pgqueue_scheduleprogress AS progress
+   SET next_at = tick.following,
+       problem = tick.problem,
+       last_at = CASE WHEN inserted.id IS NULL THEN last_at ELSE tick.at END,
+       last_job_id = COALESCE(inserted.id, last_job_id),
+       skipped_at = CASE WHEN inserted.id IS NULL THEN tick.at ELSE skipped_at END,
+       skipped_for = CASE WHEN inserted.id IS NOT NULL THEN skipped_for
+                          WHEN tick.makes_job THEN 'overlap'
+                          WHEN tick.problem <> '' THEN 'problem'
+                          ELSE 'missed' END
+  FROM tick
+  LEFT JOIN inserted USING (task_path, job_key)
+ WHERE progress.schedule_id = tick.schedule_id
+   AND progress.schedule_id = ANY(%(ids)s::bigint[])
+RETURNING tick.name, inserted.id, tick.makes_job, (SELECT count(*) FROM rung)
+"""
+
+
+class Look(NamedTuple):
+    """*signs* are other ones when there is something to `standing`. *due_in* is in seconds, ``None`` for never."""
+
+    signs: tuple[str, str | None]
+    due_in: float | None
+
+    @property
+    def has_schedules(self) -> bool:
+        return not self.signs[0].startswith("0 ")
+
+
+class Standing(NamedTuple):
+    """
+    A schedule as its rows say. *fingerprint* is ``None`` for one that was made in the admin.
+
+    *planned_for* is the change for which *next_at* was found. *last_at* is the last tick that was served or skipped.
+    """
+
+    id: int
+    name: str
+    fingerprint: str | None
+    is_on: bool
+    is_retired: bool
+    changed_at: datetime
+    expression: str
+    every_seconds: int | None
+    time_zone: str
+    planned_for: datetime | None
+    next_at: datetime | None
+    last_at: datetime | None
+    successor: str | None  # the name under which it continued, if it retired because of a rename
+
+
+class Adopted(NamedTuple):
+    id: int
+    name: str
+    is_on: bool
+    changed_at: datetime
+    expression: str
+    every_seconds: int | None
+    time_zone: str
+
+
+class Plan(NamedTuple):
+    """The next tick of a schedule, ``None`` if it has none: it is off, or there is a *problem*."""
+
+    schedule_id: int
+    planned_for: datetime
+    next_at: datetime | None
+    problem: str = ""
+
+
+class Due(NamedTuple):
+    id: int
+    name: str
+    fingerprint: str | None
+    expression: str
+    every_seconds: int | None
+    time_zone: str
+    missed: str
+    next_at: datetime
+    now: datetime
+
+
+class Tick(NamedTuple):
+    """
+    A tick to be served: *at* that moment, which tasks get as the *label*. *following* is the next one.
+
+    It *makes_job* unless it was missed, or there is a *problem*.
+    """
+
+    schedule_id: int
+    at: datetime
+    label: str
+    makes_job: bool
+    following: datetime | None
+    problem: str = ""
+
+
+class Served(NamedTuple):
+    """What came of a tick. One that *makes_job* has none, all the same, if the job of an earlier one is live."""
+
+    name: str
+    job_id: int | None
+    makes_job: bool
+
+
+def look(connection: Connection, backend: str, ids: Sequence[int], seen_within: float) -> Look:
+    """Return whether anything has changed, and when the first of the schedules with *ids* is due."""
+    parameters = {"backend": backend, "ids": list(ids), "seen_within": seen_within}
+    [(schedules, declarations, due_in)] = fetch(connection, LOOK_SQL, parameters)
+    return Look((schedules, declarations), due_in)
+
+
+def standing(connection: Connection, backend: str) -> list[Standing]:
+    """Return all schedules of *backend*."""
+    return [Standing(*map(_in_utc, row)) for row in fetch(connection, STANDING_SQL, {"backend": backend})]
+
+
+def try_lock(connection: Connection) -> bool:
+    """Whether this transaction may change which definitions are in force."""
+    return fetch(connection, TRY_LOCK_SQL, {})[0][0]
+
+
+def lock_progress(connection: Connection, ids: Sequence[int]) -> None:
+    """Keep workers from serving the schedules with *ids*; wait for those that do."""
+    fetch(connection, LOCK_PROGRESS_SQL, {"ids": list(ids)})
+
+
+def adopt(
+    connection: Connection, backend: str, worker: str, names: Sequence[str], predecessors: dict[str, str]
+) -> list[Adopted]:
+    """Let what *worker* declares under *names* be in force. *predecessors* has the former names of some."""
+    parameters = {"backend": backend, "worker": worker, "names": list(names), "predecessors": json.dumps(predecessors)}
+    return [Adopted(*map(_in_utc, row)) for row in fetch(connection, ADOPT_SQL, parameters)]
+
+
+def retire(connection: Connection, ids: Sequence[int], successors: dict[str, str]) -> None:
+    """Let the schedules with *ids* stop: no code has them any more. *successors* has the new names of some."""
+    change(connection, RETIRE_SQL, {"ids": list(ids), "successors": json.dumps(successors)})
+
+
+def plan(connection: Connection, plans: Sequence[Plan]) -> None:
+    """Write when schedules tick next."""
+    change(connection, PLAN_SQL, {"plans": _documents(plans)})
+
+
+def backlog(connection: Connection, ids: Sequence[int]) -> list[int]:
+    """Return those of *ids* whose schedules are due, the longest due first."""
+    return [schedule_id for (schedule_id,) in fetch(connection, BACKLOG_SQL, {"ids": list(ids)})]
+
+
+def lock_due(connection: Connection, ids: Sequence[int], limit: int) -> list[int]:
+    """Lock those of the schedules with *ids* that are due and free, the longest due first; return their ids."""
+    return [schedule_id for (schedule_id,) in fetch(connection, LOCK_DUE_SQL, {"ids": list(ids), "limit": limit})]
+
+
+def due(connection: Connection, ids: Sequence[int]) -> list[Due]:
+    """Return what there is to serve of schedules that `lock_due` has locked."""
+    return [Due(*map(_in_utc, row)) for row in fetch(connection, DUE_SQL, {"ids": list(ids)})]
+
+
+def serve(connection: Connection, ticks: Sequence[Tick], notify: Notify) -> list[Served]:
+    """Make the jobs of *ticks*, one at most for each schedule, and write when these tick next."""
+    ids = [tick.schedule_id for tick in ticks]
+    rows = fetch(connection, SERVE_SQL, {"ids": ids, "ticks": _documents(ticks), "notify": notify})
+    return [Served(name, job_id, makes_job) for name, job_id, makes_job, _ in rows]
+
+
+def _in_utc(value: Any) -> Any:
+    """Python reckons with the local time of moments that are in one time zone, which is the session's."""
+    return value.astimezone(UTC) if isinstance(value, datetime) else value
+
+
+def _documents(rows: Sequence[Any]) -> str:
+    return json.dumps([row._asdict() for row in rows], default=datetime.isoformat)

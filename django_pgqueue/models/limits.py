@@ -1,0 +1,121 @@
+"""Internal tables for jobs with keys. See `db.limits.admission` and `db.deferred_calls`."""
+
+from django.db import models
+from django.utils.translation import gettext_lazy as _
+
+from django_pgqueue.core.conf import MAX_JOB_KEY_LENGTH, MAX_LANE_LENGTH, MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH
+from django_pgqueue.functions import ClockTimestamp, RandomUUID
+
+from .managers import QueueQuerySet
+
+END_OF_LINE = 32_768  # no job's priority is so low
+
+
+class LaneCall(models.Model):
+    """An admission check: a request to check a lane from *due_at* on. The worker that does so deletes the row."""
+
+    id = models.UUIDField(_("id"), primary_key=True, db_default=RandomUUID())
+    lane = models.CharField(_("lane"), max_length=MAX_LANE_LENGTH)
+    due_at = models.DateTimeField(_("due at"))
+    # Two kinds of checks also count against the lane until they are due. One records a start, for the rate limit.
+    is_start = models.BooleanField(_("start"), db_default=False)
+    started_at = models.DateTimeField(_("started at"), null=True, blank=True)
+    # The other keeps a job's place: until the lease ends if it was cancelled or deleted while running, and indefinitely
+    # if it stops its lane (on_failure="wait").
+    claim_version = models.IntegerField(_("claim version"), null=True, blank=True)
+    # The position of a job that has joined the lane. Other checks sort after all jobs.
+    rank = models.IntegerField(_("rank"), db_default=END_OF_LINE)
+    job_id = models.BigIntegerField(_("job"), db_default=0)
+
+    objects = QueueQuerySet.as_manager()
+
+    class Meta:
+        db_table = "django_pgqueue_lanecall"
+        verbose_name = _("call of a lane")
+        verbose_name_plural = _("calls of lanes")
+        default_permissions = ("view",)
+        indexes = [
+            models.Index(fields=["due_at"], name="pgqueue_lanecall_due"),
+            models.Index(fields=["lane", "due_at"], name="pgqueue_lanecall_lane"),
+            models.Index(
+                fields=["lane", "due_at"],
+                name="pgqueue_lanecall_counted",
+                condition=models.Q(is_start=True) | models.Q(claim_version__isnull=False),
+            ),
+            models.Index(
+                fields=["job_id"],
+                name="pgqueue_lanecall_job",
+                condition=models.Q(is_start=True) | models.Q(claim_version__isnull=False),
+            ),
+        ]
+
+    def __str__(self) -> str:
+        return self.lane
+
+
+class LaneFloor(models.Model):
+    """The scan cursor of a busy lane: no live job has an earlier position."""
+
+    lane = models.CharField(_("lane"), max_length=MAX_LANE_LENGTH, primary_key=True)
+    rank = models.IntegerField(_("rank"))
+    job_id = models.BigIntegerField(_("job"))
+
+    objects = QueueQuerySet.as_manager()
+
+    class Meta:
+        db_table = "django_pgqueue_lanefloor"
+        verbose_name = _("floor of a lane")
+        verbose_name_plural = _("floors of lanes")
+        default_permissions = ("view",)
+
+    def __str__(self) -> str:
+        return self.lane
+
+
+class LaneOffer(models.Model):
+    """Asks the workers of a queue whether they have a free slot, because several queues compete for a lane's limit."""
+
+    id = models.UUIDField(_("id"), primary_key=True, db_default=RandomUUID())
+    lane = models.CharField(_("lane"), max_length=MAX_LANE_LENGTH)
+    queue_name = models.CharField(_("queue"), max_length=MAX_QUEUE_NAME_LENGTH)
+    priority = models.SmallIntegerField(_("priority"))
+    made_at = models.DateTimeField(_("created at"), db_default=ClockTimestamp())
+
+    objects = QueueQuerySet.as_manager()
+
+    class Meta:
+        db_table = "django_pgqueue_laneoffer"
+        verbose_name = _("offer of a lane")
+        verbose_name_plural = _("offers of lanes")
+        default_permissions = ("view",)
+        indexes = [
+            models.Index(fields=["lane"], name="pgqueue_laneoffer_lane"),
+            models.Index(fields=["queue_name", "made_at"], name="pgqueue_laneoffer_queue"),
+        ]
+
+    def __str__(self) -> str:
+        return self.lane
+
+
+class DeferredCall(models.Model):
+    """A call with ``if_exists="replace"`` or ``"debounce"`` that waits for a started job to free its key."""
+
+    id = models.BigAutoField(_("id"), primary_key=True)
+    job_id = models.BigIntegerField(_("job"))  # reserved for the job that it becomes
+    task_path = models.CharField(_("task"), max_length=MAX_TASK_PATH_LENGTH)
+    job_key = models.CharField(_("job key"), max_length=MAX_JOB_KEY_LENGTH)
+    columns = models.JSONField(_("columns of the job"))
+    max_delay = models.FloatField(_("max delay in seconds"), null=True, blank=True)
+    created_at = models.DateTimeField(_("created at"), db_default=ClockTimestamp())
+
+    objects = QueueQuerySet.as_manager()
+
+    class Meta:
+        db_table = "django_pgqueue_deferredcall"
+        verbose_name = _("deferred call")
+        verbose_name_plural = _("deferred calls")
+        default_permissions = ("view",)
+        indexes = [models.Index(fields=["task_path", "job_key"], name="pgqueue_deferredcall_key")]
+
+    def __str__(self) -> str:
+        return self.job_key

@@ -1,0 +1,216 @@
+"""
+The rows of schedules: their definitions, how far each has come, and what workers declare.
+
+A schedule's definition is written by people and deploys, and its progress by workers only. A form shows what was true
+when it was opened, so it must not have the moment of the next run among its columns.
+"""
+
+import json
+from datetime import UTC, datetime
+from typing import Any
+
+from django.core.validators import MinValueValidator
+from django.db import connections, models, transaction
+from django.db.models import Q
+from django.utils import timezone
+from django.utils.translation import gettext_lazy as _
+
+from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, notify_for_all
+from django_pgqueue.core.keys import Keys
+from django_pgqueue.db.base import fetch
+from django_pgqueue.db.enqueue import Inserted, NewJob, insert_job
+from django_pgqueue.functions import ClockTimestamp
+from django_pgqueue.schedules import MAX_ARGUMENT_LENGTH, MAX_EXPRESSION_LENGTH, Missed, Skipped, Timing
+
+from .managers import QueueQuerySet, database_of
+
+
+class Schedule(models.Model):
+    """
+    When to enqueue which task: the definition that is in force, from the code or made by a person.
+
+    When it runs next is in its `ScheduleProgress`, which only workers write. They notice a change by *changed_at*.
+    """
+
+    id = models.BigAutoField(_("id"), primary_key=True)
+    backend = models.CharField(_("backend"), max_length=128)
+    name = models.CharField(_("name"), max_length=MAX_TASK_PATH_LENGTH)
+    # Of the definition in the code; NULL for a schedule that a person has made.
+    fingerprint = models.CharField(_("fingerprint"), max_length=32, null=True, editable=False)  # noqa: DJ001
+    task_path = models.CharField(
+        _("task"), max_length=MAX_TASK_PATH_LENGTH, help_text=_("The function that runs, as a dotted path.")
+    )
+    args = models.JSONField(_("positional arguments"), default=list, blank=True)
+    kwargs = models.JSONField(_("keyword arguments"), default=dict, blank=True)
+    queue_name = models.CharField(_("queue"), max_length=MAX_QUEUE_NAME_LENGTH)
+    priority = models.SmallIntegerField(_("priority"), default=0, help_text=_("From -100 to 100; higher runs first."))
+    max_attempts = models.IntegerField(_("max attempts"), default=5, validators=[MinValueValidator(1)])
+    expression = models.CharField(
+        _("cron expression"),
+        max_length=MAX_EXPRESSION_LENGTH,
+        blank=True,
+        help_text=_("Minute, hour, day, month, day of week: “30 2 * * mon-fri”. Or @daily and its like."),
+    )
+    every_seconds = models.IntegerField(
+        _("interval in seconds"), null=True, blank=True, help_text=_("Instead of a cron expression.")
+    )
+    time_zone = models.CharField(_("time zone"), max_length=64, default="UTC", help_text=_("Of the cron expression."))
+    tick_argument = models.CharField(
+        _("argument for the moment"),
+        max_length=MAX_ARGUMENT_LENGTH,
+        blank=True,
+        help_text=_("The name of a keyword argument that tells the task for which moment it runs."),
+    )
+    missed = models.CharField(_("missed runs"), max_length=16, choices=Missed, default=Missed.LATEST)
+    overlap = models.BooleanField(
+        _("may overlap"), default=False, help_text=_("Whether to make a job while an earlier one has not finished.")
+    )
+    # The columns of `Keys`, for each of its jobs; NULL without any.
+    keys = models.JSONField(_("keys"), null=True, blank=True, editable=False)
+    is_enabled = models.BooleanField(_("on"), default=True)
+    changed_at = models.DateTimeField(_("changed at"), db_default=ClockTimestamp(), editable=False)
+    # Since then no worker has it in its code.
+    retired_at = models.DateTimeField(_("retired at"), null=True, editable=False)
+
+    objects = QueueQuerySet.as_manager()
+
+    class Meta:
+        db_table = "django_pgqueue_schedule"
+        verbose_name = _("schedule")
+        verbose_name_plural = _("schedules")
+        default_permissions = ("view",)
+        permissions = [
+            ("switch_schedule", "Can switch schedule on and off"),
+            ("run_schedule", "Can run schedule now"),
+            ("write_schedule", "Can write schedule"),
+        ]
+        constraints = [
+            models.UniqueConstraint(fields=["backend", "name"], name="pgqueue_schedule_name"),
+            models.CheckConstraint(
+                name="pgqueue_schedule_timing",
+                violation_error_message=_("Give a cron expression or an interval, and not both."),
+                condition=Q(every_seconds__isnull=True, expression__gt="")
+                | Q(every_seconds__isnull=False, every_seconds__gte=1, expression=""),
+            ),
+        ]
+
+    def __str__(self) -> str:
+        return self.name
+
+    @property
+    def timing(self) -> Timing:
+        return Timing(self.expression, self.every_seconds, self.time_zone)
+
+    @property
+    def known_progress(self) -> "ScheduleProgress | None":
+        """How far it has come; ``None`` until a worker has seen it."""
+        return getattr(self, "progress", None)
+
+    def next_runs(self, count: int) -> list[datetime]:
+        """Return when it runs next, *count* moments or none, also before a worker has seen it."""
+        progress = self.known_progress
+        if not self.is_enabled or self.retired_at is not None or (progress is not None and progress.problem):
+            return []
+        try:
+            if progress is None or progress.planned_for != self.changed_at or progress.next_at is None:
+                return self.timing.upcoming(datetime.now(UTC), count)
+            first = _aware(progress.next_at)
+            return [first, *self.timing.upcoming(first, count - 1)]
+        except ValueError:
+            return []
+
+    def switch(self, *, on: bool) -> None:
+        """Switch this schedule on or off. One that is switched on makes up for nothing."""
+        self.write(is_enabled=on)
+
+    def write(self, **values: Any) -> None:
+        """Write *values*, and nothing else, so that what others have changed stays; workers plan the next run anew."""
+        for name, value in values.items():
+            setattr(self, name, value)
+        self.changed_at = ClockTimestamp()
+        self.save(using=database_of(self), update_fields=None if self._state.adding else [*values, "changed_at"])
+        self.refresh_from_db(using=self._state.db, fields=["changed_at"])
+
+    def run_now(self) -> Inserted:
+        """
+        Enqueue a job now, beside those that come by themselves.
+
+        If another job with its key is live, nothing is inserted, and that one is returned. Without *overlap* that is
+        each job of this schedule.
+        """
+        using = database_of(self)
+        now = fetch(connections[using], "SELECT clock_timestamp()", {})[0][0]
+        label = self.timing.label(now)
+        keys = Keys.of_columns(self.keys or {})
+        job = NewJob(
+            backend=self.backend,
+            queue_name=self.queue_name,
+            task_path=self.task_path,
+            args=json.dumps(self.args),
+            kwargs=json.dumps({**self.kwargs, **({self.tick_argument: label} if self.tick_argument else {})}),
+            priority=self.priority,
+            max_attempts=self.max_attempts,
+            run_after=None,
+            job_key=keys.job_key or (None if self.overlap else f"schedule {self.pk}"),
+            lane=keys.lane,
+        )
+        inserted = insert_job(connections[using], job, notify_for_all())
+        if inserted.is_new:
+            # Later, since a lock on that row keeps the schedule from running by itself.
+            progress = ScheduleProgress.objects.using(using).filter(schedule=self)
+            transaction.on_commit(lambda: progress.update(last_job_id=inserted.id), using=using, robust=True)
+        return inserted
+
+
+class ScheduleProgress(models.Model):
+    """How far a schedule has come. Only workers write these rows, and no form: what it shows may be an hour old."""
+
+    id = models.BigAutoField(_("id"), primary_key=True)
+    schedule = models.OneToOneField(
+        Schedule, models.CASCADE, related_name="progress", verbose_name=_("schedule"), db_constraint=False
+    )
+    planned_for = models.DateTimeField(_("planned for the change at"))
+    next_at = models.DateTimeField(_("next run"), null=True)
+    last_at = models.DateTimeField(_("last run for"), null=True)
+    last_job_id = models.BigIntegerField(_("last job"), null=True)
+    skipped_at = models.DateTimeField(_("skipped"), null=True)
+    skipped_for = models.CharField(_("skipped for"), max_length=16, choices=Skipped, db_default="", blank=True)
+    problem = models.TextField(_("problem"), db_default="", blank=True)
+
+    objects = QueueQuerySet.as_manager()
+
+    class Meta:
+        db_table = "django_pgqueue_scheduleprogress"
+        verbose_name = _("progress of a schedule")
+        verbose_name_plural = _("progress of schedules")
+        default_permissions = ("view",)
+
+    def __str__(self) -> str:
+        return f"{self.schedule_id}: {self.next_at}"
+
+
+class Declaration(models.Model):
+    """The schedules that one worker has in its code, by name. It serves these and no others."""
+
+    id = models.BigAutoField(_("id"), primary_key=True)
+    worker = models.CharField(_("worker"), max_length=255)
+    definitions = models.JSONField(_("definitions"))
+    is_complete = models.BooleanField(_("complete"))
+    declared_at = models.DateTimeField(_("declared at"), db_default=ClockTimestamp())
+
+    objects = QueueQuerySet.as_manager()
+
+    class Meta:
+        db_table = "django_pgqueue_declaration"
+        verbose_name = _("declaration")
+        verbose_name_plural = _("declarations")
+        default_permissions = ("view",)
+        constraints = [models.UniqueConstraint(fields=["worker"], name="pgqueue_declaration_worker")]
+
+    def __str__(self) -> str:
+        return self.worker
+
+
+def _aware(moment: datetime) -> datetime:
+    """The ORM reads moments without a time zone if USE_TZ is off."""
+    return timezone.make_aware(moment, timezone.get_default_timezone()) if timezone.is_naive(moment) else moment

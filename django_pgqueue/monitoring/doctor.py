@@ -1,0 +1,285 @@
+"""
+What a good DBA would look at when nothing seems wrong: ``manage.py pgqueue doctor``.
+
+The findings are for a terminal, and so in English. Each says what to do.
+"""
+
+import time
+from collections.abc import Iterator
+
+from django.db import connections
+
+from django_pgqueue import registry
+from django_pgqueue.core.serialization import check_call
+from django_pgqueue.core.text import manage_command
+from django_pgqueue.db import capacity, diagnostics, health, schema
+from django_pgqueue.db.base import Connection
+from django_pgqueue.db.connection import is_pooled
+from django_pgqueue.db.diagnostics import Call, Holder, Settings, Table
+from django_pgqueue.db.locks import Session
+from django_pgqueue.db.reconnect import migrate_command
+from django_pgqueue.models import Job, JobAttempt
+from django_pgqueue.problems import find_problems, reading
+from django_pgqueue.problems.locks import holder_text
+from django_pgqueue.problems.problem import Problem, Severity, quoted, span
+from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS, serves
+
+MANY_DEAD_ROWS = 10_000  # fewer are no reason to look for who keeps them
+OLD_SNAPSHOT_SECONDS = 300.0
+CLOCK_SKEW_SECONDS = 2.0
+LONG_WAIT_SECONDS = 60.0  # while no job waits so long, free slots are a reserve
+BIG_BYTES = 100 * 1024**2  # what is smaller may be as bloated as it likes
+BLOATED_ROW_BYTES = 10_000  # longer values are stored elsewhere
+BLOATED_ENTRY_BYTES = 500
+
+
+def examine(alias: str) -> list[Problem]:
+    """Return what is wrong, or will be, with the queue in the database *alias*: the worst first."""
+    if missing := list(_migrations(alias)) or list(_missing_sql(alias)):
+        return missing  # the other questions need the tables and views
+    found = [problem for problem in find_problems(alias) if problem.severity != Severity.SUCCESS]
+    if any(problem.kind == "locked_tables" for problem in found):
+        return found
+    with reading(alias) as connection:
+        before = time.time()
+        settings = diagnostics.settings(connection)
+        after = time.time()
+        tables = diagnostics.tables(connection)
+        found += _settings(settings)
+        found += _clock(settings.clock, before, after)
+        found += _tables(tables)
+        found += _vacuum(connection, settings, tables)
+        found += _indexes(connection)
+        found += _disabled_triggers(connection)
+        found += list(_pooler(alias)) or _connections(connection)  # a pooler has limits of its own
+        found += _unused_slots(connection, alias)
+    found += examine_tasks(alias)
+    order = list(Severity)
+    return sorted(found, key=lambda problem: order.index(problem.severity))
+
+
+def examine_tasks(alias: str) -> list[Problem]:
+    """Return the jobs that this release of the project cannot run: their task is gone, or takes other arguments."""
+    with reading(alias) as connection:
+        calls = diagnostics.calls(connection)
+    return [_unfit(call, reason) for call in calls if (reason := _why_not(call))]
+
+
+def _why_not(call: Call) -> str:
+    """Return why this release cannot run jobs that call their task like this, or ""."""
+    try:
+        task = registry.find(call.task_path)
+        check_call(task.func, task.takes_context, [None] * call.positional, dict.fromkeys(call.names))
+    except (registry.UnknownTask, TypeError) as error:
+        return str(error)
+    return ""
+
+
+def _unfit(call: Call, reason: str) -> Problem:
+    count = "1 job" if call.jobs == 1 else f"{call.jobs} jobs"
+    return Problem(
+        "unfit_job",
+        Severity.ERROR,
+        f"This release cannot run {count} of {call.task_path}, such as job {call.job_id}: {reason}",
+        "Let the task stay, or take the old arguments, until these jobs are done. If nobody needs them: "
+        + manage_command("pgqueue cancel", task=call.task_path, backend=call.backend),
+    )
+
+
+def _migrations(alias: str) -> Iterator[Problem]:
+    if schema.may_read_migrations(connections[alias]) and (plan := schema.unapplied_migrations(connections[alias])):
+        command = migrate_command(alias)
+        yield Problem("migrations", Severity.ERROR, f"Migrations are missing: {', '.join(plan)}.", f"Run {command}")
+
+
+def _missing_sql(alias: str) -> Iterator[Problem]:
+    if missing := schema.missing(connections[alias]):
+        text = f"Jobs with keys or monitoring cannot work, because the database lacks: {', '.join(missing)}."
+        yield Problem("missing_trigger", Severity.ERROR, text, f"Run {migrate_command(alias)}")
+
+
+def _disabled_triggers(connection: Connection) -> Iterator[Problem]:
+    for table, name in schema.disabled_triggers(connection):
+        text = f"The trigger {name} is disabled, so jobs with keys start late or exceed their limits."
+        yield Problem("disabled_trigger", Severity.ERROR, text, f"ALTER TABLE {table} ENABLE TRIGGER {name}")
+
+
+def _settings(settings: Settings) -> Iterator[Problem]:
+    if not settings.has_autovacuum:
+        yield Problem(
+            "autovacuum",
+            Severity.ERROR,
+            "Autovacuum is off, so dead rows stay for ever, and each claim takes longer.",
+            "Switch on autovacuum and track_counts in the server's settings.",
+        )
+    if settings.isolation_level not in ("read committed", "read uncommitted"):
+        yield Problem(
+            "isolation_level",
+            Severity.WARNING,
+            f"Transactions are {settings.isolation_level} by default.",
+            "Workers use Read Committed all the same. Your own calls, such as requeue(), may fail with SQLSTATE 40001: "
+            "be ready to repeat them.",
+        )
+
+
+def _clock(clock: float, before: float, after: float) -> Iterator[Problem]:
+    skew = before - clock if clock < before else clock - after
+    if skew > CLOCK_SKEW_SECONDS:
+        side = "behind" if clock < before else "ahead of"
+        yield Problem(
+            "clock",
+            Severity.WARNING,
+            f"The database's clock is {span(skew)} {side} that of this machine. Jobs run by the database's clock.",
+            "Have both set by NTP. A run_after that this machine has computed is wrong by as much.",
+        )
+
+
+def _tables(tables: list[Table]) -> Iterator[Problem]:
+    for table in tables:
+        if table.has_no_autovacuum:
+            yield Problem(
+                "autovacuum",
+                Severity.ERROR,
+                f"Autovacuum is off for {table.name}.",
+                f"ALTER TABLE {table.name} RESET (autovacuum_enabled)",
+            )
+        if table.name == Job._meta.db_table and table.scale_factor > 0.05:
+            yield Problem(
+                "autovacuum",
+                Severity.WARNING,
+                f"Autovacuum waits until {table.scale_factor:.0%} of {table.name} are dead rows.",
+                f"ALTER TABLE {table.name} SET (autovacuum_vacuum_scale_factor = 0.01)",
+            )
+        if table.dead > max(MANY_DEAD_ROWS, table.live):
+            when = "never" if table.vacuumed_for is None else f"{span(table.vacuumed_for)} ago"
+            yield Problem(
+                "dead_rows",
+                Severity.WARNING,
+                f"{table.name} has {table.dead:,} dead rows and {table.live:,} live ones; it was last vacuumed {when}.",
+                "See whether something holds vacuum back, which is said here if so. If not, autovacuum is too slow: "
+                "lower autovacuum_vacuum_cost_delay, or raise autovacuum_max_workers.",
+            )
+        elif table.size > BIG_BYTES and table.size > BLOATED_ROW_BYTES * (table.live + table.dead):
+            yield Problem(
+                "bloat",
+                Severity.WARNING,
+                f"{table.name} takes {table.size / 1024**2:,.0f} MB for {table.live:,} rows. "
+                "The rest is free, and is used again.",
+                "To have the space back, use pg_repack; or VACUUM FULL, during which no job can be enqueued.",
+            )
+
+
+def _vacuum(connection: Connection, settings: Settings, tables: list[Table]) -> Iterator[Problem]:
+    """Yield who holds vacuum back, but only if there are dead rows that it could remove."""
+    dead = sum(table.dead for table in tables)
+    if dead < MANY_DEAD_ROWS:
+        return
+    for holder in diagnostics.holders(connection):
+        if holder.seconds is None or holder.seconds > OLD_SNAPSHOT_SECONDS:
+            text, remedy = _holder(holder)
+            if holder.kind == "session" and not settings.sees_all_sessions and holder.state is None:
+                remedy += " To see more, GRANT pg_read_all_stats to this role."
+            yield Problem("vacuum", Severity.WARNING, f"Vacuum cannot remove {dead:,} dead rows: {text}", remedy)
+
+
+def _holder(holder: Holder) -> tuple[str, str]:
+    """Return who keeps an old snapshot, and what to do about it."""
+    match holder.kind:
+        case "session":
+            session = Session(holder.pid, holder.name, holder.state, holder.seconds)
+            return (
+                f"{holder_text(session)} may still see them.",
+                f"If nobody needs what it does, end it: SELECT pg_terminate_backend({holder.pid}). To prevent it, set "
+                "idle_in_transaction_session_timeout.",
+            )
+        case "slot":
+            return (
+                f"the replication slot {quoted(holder.name)} ({holder.state}) keeps them.",
+                "If no replica uses it any more, SELECT pg_drop_replication_slot(…) removes it.",
+            )
+        case "prepared":
+            return (
+                f"the prepared transaction {quoted(holder.name)} may still see them.",
+                "COMMIT PREPARED or ROLLBACK PREPARED ends it.",
+            )
+    return (
+        f"a query on the standby {quoted(holder.name)} may still see them.",
+        "End long queries there, or switch off its hot_standby_feedback.",
+    )
+
+
+def _indexes(connection: Connection) -> Iterator[Problem]:
+    indexes = diagnostics.indexes(connection)
+    names = {index.name.rpartition(".")[2] for index in indexes}
+    ours = {index.name for model in (Job, JobAttempt) for index in model._meta.indexes}
+    ours |= {constraint.name for model in (Job, JobAttempt) for constraint in model._meta.constraints}
+    for name in sorted({index.name for index in Job._meta.indexes} - names):
+        yield Problem(
+            "missing_index",
+            Severity.ERROR,
+            f"The index {name} is missing, so that a statement reads the whole table.",
+            "`manage.py sqlmigrate django_pgqueue 0001`, 0008, 0014 or 0019 shows its SQL. Create it CONCURRENTLY.",
+        )
+    for index in indexes:
+        name = index.name.rpartition(".")[2]
+        if not index.is_valid:
+            yield Problem(
+                "invalid_index",
+                Severity.ERROR,
+                f"The index {index.name} is invalid: it is written, and never read.",
+                f"REINDEX INDEX CONCURRENTLY {index.name}",
+            )
+        elif name not in ours and not name.endswith("_pkey") and not index.scans:
+            yield Problem(
+                "unused_index",
+                Severity.INFO,
+                f"The index {index.name} is not ours, and no query has used it. Each job pays for it.",
+                f"DROP INDEX CONCURRENTLY {index.name}",
+            )
+        elif index.size > BIG_BYTES and index.size > BLOATED_ENTRY_BYTES * index.entries:
+            yield Problem(
+                "bloat",
+                Severity.WARNING,
+                f"The index {index.name} takes {index.size / 1024**2:,.0f} MB for {index.entries:,.0f} entries.",
+                f"REINDEX INDEX CONCURRENTLY {index.name}",
+            )
+
+
+def _pooler(alias: str) -> Iterator[Problem]:
+    session = connections[alias].connection
+    if session is not None and is_pooled(session):
+        yield Problem(
+            "pooler",
+            Severity.INFO,
+            "There is a pooler between this machine and the database.",
+            "Web processes may use any. If workers use one, it must be in session mode: otherwise they hear no "
+            "notifications, and jobs start up to POLL_SECONDS later.",
+        )
+
+
+def _connections(connection: Connection) -> Iterator[Problem]:
+    if text := capacity.oversubscription(connection):
+        yield Problem("connections", Severity.WARNING, text, capacity.OVERSUBSCRIBED_REMEDY)
+
+
+def _unused_slots(connection: Connection, alias: str) -> Iterator[Problem]:
+    """Yield the workers that have free slots while jobs wait in a queue which they do not serve."""
+    waits = {
+        queue.queue_name: seconds
+        for queue in Job.objects.db_manager(alias).stats().queues
+        if (seconds := queue.oldest_seconds or 0) > LONG_WAIT_SECONDS and not (queue.is_paused or queue.has_outage)
+    }
+    for worker in health.reported_workers(connection):
+        others = [name for name in waits if not serves(worker, name)]
+        if not others or worker.seen_for > SILENT_AFTER_SECONDS:
+            continue
+        if (free := worker.concurrency - health.count_running_of(connection, worker)) > 0:
+            name = max(others, key=waits.__getitem__)
+            yield Problem(
+                "unused_slots",
+                Severity.INFO,
+                f"Worker {worker.name} has {free} of {worker.concurrency} slots free, and does not serve the queue "
+                f"{quoted(name)}, where a job has waited for {span(waits[name])}.",
+                "Unless they are meant as a reserve, change its --queue or --exclude-queue, or move slots to a worker "
+                "of that queue.",
+            )

@@ -1,0 +1,117 @@
+"""
+The child's thread that imports the tasks of the project, and declares their schedules.
+
+The supervisor serves schedules and renews leases, so it must not import code of the project: an import may hang. Here a
+hanging import delays the first jobs by a few seconds. They wait because they would import the same modules at the same
+time, and then Python may give one of two threads a module that is only half loaded.
+"""
+
+import logging
+import os
+import threading
+from collections.abc import Iterable
+from contextlib import suppress
+from typing import Any
+
+import psycopg
+
+from django_pgqueue import registry
+from django_pgqueue.compat import InvalidTask, task_backends
+from django_pgqueue.core.conf import Options
+from django_pgqueue.db.connection import Session
+from django_pgqueue.db.declarations import declare, named_after_tasks
+from django_pgqueue.discovery import dormant_schedule_modules, import_task_modules
+from django_pgqueue.schedules import declared
+from django_pgqueue.worker.config import WorkerConfig
+from django_pgqueue.worker.threads import SteadyThread
+
+logger = logging.getLogger("django_pgqueue")
+
+IMPORT_SECONDS = 10.0
+TRY_AGAIN_SECONDS = 30.0  # the tables may not be there yet
+
+
+class Declarer(SteadyThread):
+    """*worker* is the name of the worker under which its supervisor looks for the declaration."""
+
+    def __init__(self, config: WorkerConfig, worker: str) -> None:
+        super().__init__("pgqueue-declarer")
+        self._config = config
+        self._worker = worker
+        self._has_imported = threading.Event()
+        self._is_due = threading.Event()
+        self._is_stopping = False
+
+    def stop(self) -> None:
+        """Have the thread end after the import or write that is in progress."""
+        self._is_stopping = True
+        self._is_due.set()
+
+    def repeat(self) -> None:
+        """Write the declaration again if it is missing: a failover may have lost it. From any thread."""
+        self._is_due.set()
+
+    def wait_for_imports(self) -> None:
+        """Wait until everything is imported, but not for ever."""
+        if not self._has_imported.wait(IMPORT_SECONDS):
+            logger.warning(
+                "The tasks of the project are still being imported after %.0f s. Jobs run meanwhile; schedules of this "
+                "worker's code wait.",
+                IMPORT_SECONDS,
+            )
+
+    def work(self) -> None:
+        is_complete = import_task_modules()
+        try:  # before any job runs, which may import a dormant module
+            definitions = definitions_of(self._config.backend)
+            for name, advice in dormant_schedule_modules(are_imported=True).items() if is_complete else ():
+                logger.warning("The schedules in %s do not run: workers do not import it. %s", name, advice)
+        finally:
+            self._has_imported.set()
+        session = Session(self._config.database, f"pgqueue declarer {os.getpid()}")
+        has_declared = False
+        while True:
+            self._is_due.clear()
+            pause: float | None = TRY_AGAIN_SECONDS
+            try:
+                with session.single() as connection:
+                    existing = named_after_tasks(connection, self._config.backend)
+                add_former_names(definitions, existing)
+                with session.round() as connection:
+                    # A repetition must not replace what a newer child has declared.
+                    declare(connection, self._worker, definitions, is_complete=is_complete, replace=not has_declared)
+                has_declared, pause = True, None
+            except psycopg.Error as error:  # the supervisor says what is wrong
+                logger.debug("Schedules could not be declared: %s", error)
+            finally:
+                session.close()
+            if not self._is_stopping:
+                self._is_due.wait(pause)
+            if self._is_stopping:
+                return
+
+
+def definitions_of(backend: str) -> dict[str, dict[str, Any]]:
+    """Return the schedules that the imported modules have declared for *backend*, by name, as their rows have them."""
+    max_attempts = Options.parse(backend, task_backends[backend].options).max_attempts
+    definitions = {}
+    for each in declared.values():
+        if each.task.backend != backend:
+            continue
+        try:
+            registry.check_reachable(each.task)
+        except InvalidTask as error:
+            logger.error("The schedule %r does not run. %s", each.name, error)
+        else:
+            definitions[each.name] = each.definition(max_attempts)
+    return definitions
+
+
+def add_former_names(definitions: dict[str, dict[str, Any]], existing: Iterable[str]) -> None:
+    """Note in *definitions* which *existing* schedules are named after a path that now leads to a renamed task."""
+    former: dict[str, list[str]] = {}
+    for name in sorted(set(existing) - definitions.keys()) if definitions else ():
+        with suppress(registry.UnknownTask):
+            former.setdefault(registry.find(name).module_path, []).append(name)
+    for name in former.keys() & definitions.keys():
+        definitions[name]["former_names"] = former[name]

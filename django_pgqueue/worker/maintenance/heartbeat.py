@@ -1,0 +1,101 @@
+"""
+The leases of what this worker's children hold: they are renewed three times before they end.
+
+A renewal also shows which claims a child has lost, because its lease had ended or somebody has cancelled the job. The
+child is told, and ends these tasks.
+"""
+
+import random
+import time
+from collections import Counter
+from collections.abc import Callable, Sequence
+
+from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.db import leases
+from django_pgqueue.db.base import Connection
+from django_pgqueue.db.batches import write_carefully
+from django_pgqueue.worker.config import WorkerConfig
+from django_pgqueue.worker.ipc.process import ChildProcess
+from django_pgqueue.worker.quarantine import Refusals
+
+from .session import UpkeepSession
+
+
+class Renewals:
+    """*children* returns those that live now. *refusals* has the jobs that the database does not let it renew."""
+
+    def __init__(
+        self, config: WorkerConfig, session: UpkeepSession, children: Callable[[], list[ChildProcess]]
+    ) -> None:
+        self.refusals = Refusals("renewed")
+        self.renewed_at = time.monotonic()
+        self._config = config
+        self._session = session
+        self._children = children
+        self._children_claim_until = self.renewed_at + config.lease
+
+    def renew(self) -> float:
+        """Renew all leases. Return the seconds until the next renewal."""
+        began = time.monotonic()
+        self._tell_how_long_to_claim()  # before anything can fail, because some children may have just started
+        for child in self._children():
+            self._renew_leases_of(child)
+        self.renewed_at = time.monotonic()
+        if not self._session.is_away:  # without any claims the database was not asked, and may still be away
+            self._children_claim_until = began + self._config.lease
+            self._tell_how_long_to_claim()
+        return self._config.renewal_interval * random.uniform(0.8, 1.0)
+
+    def check(self) -> None:
+        """Look for claims that are lost, without writing anything. Every worker does so when jobs are cancelled."""
+        for child in self._children():
+            if claims := [held.claim for held in child.held()]:
+                with self._session.round() as connection:
+                    self._tell_lost(connection, child, claims)
+
+    def _tell_how_long_to_claim(self) -> None:
+        for child in self._children():
+            child.note(claims_until=self._children_claim_until)
+
+    def _renew_leases_of(self, child: ChildProcess) -> None:
+        claims = [held.claim for held in child.held()]
+        # A child that a signal or a debugger has stopped does no work. Its leases end, so that others can do it.
+        if not claims or child.is_stopped():
+            return
+        until = time.monotonic() + self._config.lease
+        renewed = self._renew_claims(claims, child.owner)
+        # A child that lost a claim may claim the same id again. After a failover, either version can be lost.
+        counts = Counter(claim.job_id for claim in claims)
+        still_held: set[int] = set()
+        if doubtful := [claim for claim in claims if claim.job_id not in renewed or counts[claim.job_id] > 1]:
+            with self._session.round() as connection:
+                still_held = self._tell_lost(connection, child, doubtful) - renewed
+        # A claim whose row is locked was not renewed, so the child cannot count on *until*. But a claim that the
+        # database refuses to renew says nothing about the others.
+        if all(job_id in self.refusals for job_id in still_held):
+            child.note(leased_until=until)
+
+    def _renew_claims(self, claims: Sequence[Claim], owner: str) -> set[int]:
+        """Renew the leases of *claims* where that is possible. Return the ids of these jobs."""
+        left_out = {*self.refusals.left_out}
+        renewed: set[int] = set()
+
+        def renew(part: Sequence[Claim]) -> None:
+            with self._session.round() as connection:
+                done = leases.renew(connection, part, self._config.lease, owner)
+            renewed.update(done)
+
+        refused = write_carefully([claim for claim in claims if claim.job_id not in left_out], renew)
+        self.refusals.add((claim.job_id, error) for claim, error in refused)
+        self.refusals.written(renewed)
+        return renewed
+
+    def _tell_lost(self, connection: Connection, child: ChildProcess, claims: list[Claim]) -> set[int]:
+        """Tell *child* which of *claims* it has lost. Return the job ids of the others."""
+        still_held = leases.held_by(connection, claims, child.owner)
+        # Jobs that were settled since the claims were read are missing, too. The child ignores what it does not hold.
+        if lost := [claim for claim in claims if claim not in still_held]:
+            cancelled = leases.cancelled(connection, lost)
+            child.tell_lost([claim for claim in lost if claim.job_id not in cancelled])
+            child.tell_lost([claim for claim in lost if claim.job_id in cancelled], by_cancellation=True)
+        return {claim.job_id for claim in still_held}

@@ -1,0 +1,60 @@
+"""A claimed job in the hands of a child: on its way from the control loop to a slot, and back."""
+
+import logging
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from django_pgqueue.core.outcomes import Claim, ClaimedJob
+from django_pgqueue.db.claim import EarlierAttempt
+from django_pgqueue.exceptions import Interruption, TaskCancelled
+from django_pgqueue.execution.attempt import Attempted
+
+from .interruption import AsyncCode, SyncCode
+
+logger = logging.getLogger("django_pgqueue")
+
+NOTICE_SECONDS = 5.0  # a task that takes the context has this long to ask it whether the claim is lost
+
+
+@dataclass(slots=True, eq=False)
+class JobInHand:
+    """
+    One claimed job. Its slot writes all fields from *code* on, and the control loop writes *lost_for*.
+
+    *earlier* are the counted attempts before this one, *place* is where the claim stands in the claim table.
+    """
+
+    row: ClaimedJob
+    claim: Claim
+    earlier: Sequence[EarlierAttempt]
+    place: int
+    lease_ends: float  # monotonic, if nobody renews the lease
+    lost_for: type[Interruption] | None = None  # why the claim has ended before the attempt, if it has
+    code: SyncCode | AsyncCode | None = None  # from when the task is called
+    takes_context: bool = False
+    deadline: float = float("inf")  # monotonic; when the task has to have ended
+    is_settling: bool = False  # an atomic task has returned, and its transaction is about to commit
+    attempted: Attempted | None = None  # when all is over
+
+    @property
+    def is_lost(self) -> bool:
+        return self.lost_for is not None
+
+    @property
+    def seconds_to_notice(self) -> float:
+        """How long the task may go on when its claim is lost, to find that out and end by itself."""
+        return NOTICE_SECONDS if self.takes_context else 0.0
+
+
+def log_lost(claim: Claim, reason: type[Interruption]) -> None:
+    """Log that *claim* has ended before its task did, for *reason*."""
+    extra = {"job_id": claim.job_id}
+    if reason is TaskCancelled:
+        logger.info("Job %s was cancelled; its task is being ended.", claim.job_id, extra=extra)
+    else:
+        logger.warning(
+            "The claim of job %s (version %s) is lost: its lease ran out, or someone changed the job. "
+            "What this attempt does is not recorded.",
+            *claim,
+            extra=extra,
+        )

@@ -1,0 +1,181 @@
+"""
+When this worker sleeps, and which child is woken when a job is enqueued.
+
+Enqueues notify only while a worker sleeps, and they know that by its locks (`SleepLocks`). A child *rests* while it has
+a free slot and no job for it. As soon as a child rests, the worker takes the locks, and has a child look once more.
+Jobs that were enqueued before are found by that look; later ones ring.
+
+Of all workers that serve the same queues only the leader is woken, because one job must not wake them all. It hands
+over to another worker when a ring is not answered: no child has a free slot, or none reacts. It also hands over when a
+child has found more jobs than it can take, and when the worker stops. A single job does not make it leave.
+
+Whatever goes wrong here costs no more than a poll interval, after which a child looks by itself.
+"""
+
+import time
+from collections.abc import Callable
+
+from django_pgqueue.db.connection import Session, WatchedConnection
+from django_pgqueue.worker.config import WorkerConfig
+from django_pgqueue.worker.ipc.process import ChildProcess
+
+from .sleep_locks import TRY_AGAIN_SECONDS, SleepLocks
+
+HAND_OVER_SECONDS = 0.02  # while no child rests; a job may end in this time, and its slot take the job that rang
+NO_ANSWER_SECONDS = 0.5  # while a child rests, which should have looked by then
+FIRST_LOOK_SECONDS = 0.005  # between the first two looks during a wait for a lock
+
+NEVER = float("inf")
+
+
+class UnansweredRings:
+    """Rings that no look for jobs has answered yet. All moments are monotonic."""
+
+    def __init__(self) -> None:
+        self.since: float | None = None
+        self._latest = 0.0
+
+    def add(self, moment: float) -> None:
+        """A child must look after *moment*."""
+        self._latest = moment
+        if self.since is None:
+            self.since = moment
+
+    def answer(self, moment: float) -> None:
+        """A child has looked at *moment*, or later, and still has a free slot."""
+        if self.since is not None and moment >= self.since:
+            self.since = None if moment >= self._latest else moment
+
+    def clear(self) -> None:
+        self.since = None
+
+    def seconds(self, now: float) -> float:
+        """Return for how long the oldest ring has not been answered, zero if there is none."""
+        return 0.0 if self.since is None else now - self.since
+
+
+class Doorbell:
+    """
+    For the listener's thread, except `more_jobs` and `retire`.
+
+    *children* returns those that live. *wake* has a child claim jobs, *look* has one look whether there are any. Once
+    it *is_retired* the worker does not sleep any more.
+    """
+
+    def __init__(
+        self,
+        config: WorkerConfig,
+        children: Callable[[], list[ChildProcess]],
+        wake: Callable[[], None],
+        look: Callable[[], None],
+        waiter: Session,
+    ) -> None:
+        self.is_retired = config.burst or config.notify == "never"
+        self.locks = SleepLocks(config.queues, waiter)
+        self._children = children
+        self._wake = wake
+        self._look = look
+        self._rings = UnansweredRings()
+        self._has_more_jobs = False
+        self._looked_at = 0.0  # monotonic; the last look during a wait for a lock
+
+    # ---- what happens
+
+    def open(self, connection: WatchedConnection) -> None:
+        """*connection* listens from now on."""
+        self.locks.open(connection)
+
+    def close(self) -> None:
+        """A connection is lost, or the worker ends."""
+        self.locks.close()
+        self._rings.clear()
+
+    def rang(self) -> None:
+        """A job was enqueued in a queue that the worker serves."""
+        if self.locks.leads_since:
+            self._rings.add(time.monotonic())
+        elif not self.is_retired:
+            return
+        if not any(child.vitals().hears_since for child in self._children() if child.takes_jobs):
+            self._wake()
+
+    def handed_over(self) -> None:
+        """Another worker has let its locks go."""
+        self.locks.try_at = 0.0
+
+    def more_jobs(self) -> None:
+        """A child has found more jobs than it can take. From any thread."""
+        self._has_more_jobs = True
+
+    def retire(self) -> None:
+        """The worker claims no more jobs. From any thread."""
+        self.is_retired = True
+
+    # ---- what is to be done
+
+    def turn(self) -> float:
+        """Do what there is to do now. Return the seconds until the next turn, unless something happens before."""
+        now = time.monotonic()
+        if self.locks.hear():
+            self._look_once_more()
+        if self._has_more_jobs:
+            self._has_more_jobs = False
+            if self.locks.leads_since:
+                self._rings.add(now)
+        self._tell_children()
+        resting = [vitals for child in self._children() if child.takes_jobs and (vitals := child.vitals()).rests_since]
+        self._rings.answer(max((vitals.worked for vitals in resting), default=0.0))
+        if self._rings.seconds(now) >= HAND_OVER_SECONDS and any(vitals.hears_since for vitals in resting):
+            self._look()  # it hears notifications itself, and may have answered this one before it came here
+        if self.locks.leads_since and self._has_to_hand_over(now, is_resting=bool(resting)):
+            self.locks.let_go()
+            self._rings.clear()
+            self._tell_children()
+            if resting:  # a child that does not react would only be rung again
+                self.locks.try_at = now + TRY_AGAIN_SECONDS
+        if resting and not self.is_retired:
+            self._fall_asleep(now)
+        return self._pause(now, wants_locks=bool(resting) and not self.is_retired)
+
+    def _has_to_hand_over(self, now: float, *, is_resting: bool) -> bool:
+        return self.is_retired or self._rings.seconds(now) >= (NO_ANSWER_SECONDS if is_resting else HAND_OVER_SECONDS)
+
+    def _fall_asleep(self, now: float) -> None:
+        """Take the locks that are missing. During a wait for one, have a child look now and then."""
+        locks = self.locks
+        if not locks.are_complete and not locks.waits_since and now >= locks.try_at and locks.try_missing():
+            self._tell_children()
+            self._look_once_more()
+        if locks.waits_since and now >= self._next_look_at:
+            self._looked_at = time.monotonic()
+            self._look()
+
+    def _look_once_more(self) -> None:
+        """Have a child look for jobs that were enqueued before the lock was taken, and so did not ring."""
+        self._rings.add(time.monotonic())
+        self._look()
+
+    @property
+    def _next_look_at(self) -> float:
+        """At once when a wait for a lock begins, and then each time after a pause twice as long."""
+        waited = self._looked_at - self.locks.waits_since
+        return self._looked_at + max(waited, FIRST_LOOK_SECONDS) if waited >= 0 else 0.0
+
+    def _tell_children(self) -> None:
+        """Let the children know whether this worker leads. A child that is alone then hears notifications itself."""
+        for child in self._children():
+            since = self.locks.leads_since if child.takes_jobs else 0.0
+            if child.vitals().leads_since != since:
+                child.note(leads_since=since)
+
+    def _pause(self, now: float, *, wants_locks: bool) -> float:
+        """Return the seconds until there is something to do that was not due at the beginning of this turn, *now*."""
+        locks = self.locks
+        moments = [NEVER]
+        if locks.waits_since:
+            moments += [locks.wait_ends_by, self._next_look_at]
+        elif wants_locks and not locks.are_complete:
+            moments.append(locks.try_at)
+        if self._rings.since is not None:
+            moments += [self._rings.since + HAND_OVER_SECONDS, self._rings.since + NO_ANSWER_SECONDS]
+        return max(min(moment for moment in moments if moment > now) - time.monotonic(), 0.0)
