@@ -52,7 +52,7 @@ def _pooler(request):
     if not request.config.getoption("--through-pgbouncer"):
         yield
         return
-    from .pooler import pgbouncer
+    from .support.pooler import pgbouncer
 
     request.getfixturevalue("django_db_setup")  # the sessions that it keeps must end before the database does
     with pgbouncer("transaction") as url:
@@ -94,7 +94,7 @@ def pytest_report_header() -> str:
 @pytest.fixture
 def make_driver():
     """Make control loops that a test turns by hand; see `LoopDriver`."""
-    from .drivers import LoopDriver
+    from .support.drivers import LoopDriver
 
     made = []
 
@@ -110,7 +110,7 @@ def make_driver():
 @pytest.fixture
 def start_worker(tmp_path):
     """Start real workers with flags and environment; whatever still runs at the end of the test is killed."""
-    from .workers import kind_for
+    from .support.workers import kind_for
 
     started = []
 
@@ -198,7 +198,7 @@ def make_slots(caplog):
 @pytest.fixture(scope="module")
 def rabbit():
     """A RabbitMQ for the tests of a module."""
-    from .rabbit import private_rabbit
+    from .support.rabbit import private_rabbit
 
     with private_rabbit() as server:
         yield server
@@ -209,7 +209,7 @@ def use_broker(settings):
     """Let the default backend have the broker at a URL, and other options."""
     from django_pgqueue.messaging import broker
 
-    from .helpers import backend
+    from .support.helpers import backend
 
     def use(url, **options):
         settings.TASKS = {"default": backend("default", "email", "slow", "messages", BROKER_URL=url, **options)}

@@ -36,7 +36,7 @@ INSTALLED_APPS = [
     "django.contrib.sessions",
     "django.contrib.staticfiles",
     "django_pgqueue",
-    "tests.app",
+    "tests.support.app",
 ]
 LANGUAGE_CODE = os.environ.get("LANGUAGE_CODE", "en-us")
 MIDDLEWARE = [
@@ -54,7 +54,7 @@ ROOT_URLCONF = "tests.urls"
 # time; those of the demo and the quickstart do.
 if test_database := os.environ.get("TEST_DATABASE"):
     DATABASES["default"]["NAME"] = test_database
-    INSTALLED_APPS = ["django_pgqueue", "tests.app"]
+    INSTALLED_APPS = ["django_pgqueue", "tests.support.app"]
     del ROOT_URLCONF
 INSTALLED_APPS += os.environ.get("MORE_APPS", "").split()  # that a test has written
 SECRET_KEY = "tests"
@@ -104,7 +104,7 @@ if "LOGGING_OF_A_PROJECT" in os.environ:
 if "LOG_HANDLER" in os.environ:
     LOGGING = {
         "version": 1,
-        "handlers": {"project": {"class": f"tests.app.log_handlers.{os.environ['LOG_HANDLER']}"}},
+        "handlers": {"project": {"class": f"tests.support.app.log_handlers.{os.environ['LOG_HANDLER']}"}},
         "loggers": {"django_pgqueue": {"handlers": ["project"], "level": "INFO"}},
     }
 

@@ -9,9 +9,9 @@ from django.utils import timezone
 
 from django_pgqueue.core.keys import Lane
 from django_pgqueue.models import Job
+from tests.support.admin_pages import LIST, locked_elsewhere, make_attempt, make_job, make_jobs, page_of
+from tests.support.helpers import claim_one, enqueue
 
-from ..admin_pages import LIST, locked_elsewhere, make_attempt, make_job, make_jobs, page_of
-from ..helpers import claim_one, enqueue
 from .conftest import press, violations
 
 try:

@@ -3,8 +3,8 @@
 import pytest
 
 from django_pgqueue import once
+from tests.api.test_effects import Gateway, again, attempt_to
 
-from ..test_effects import Gateway, again, attempt_to
 from .conftest import violations
 
 pytestmark = [pytest.mark.browser, pytest.mark.django_db(transaction=True)]

@@ -13,10 +13,10 @@ from django.db import connections
 
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.problems import facts
+from tests.support.app import night_tasks
+from tests.support.app.models import Mark
+from tests.support.helpers import here, wait_until
 
-from ..app import night_tasks
-from ..app.models import Mark
-from ..helpers import here, wait_until
 from .conftest import press
 
 try:

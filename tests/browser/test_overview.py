@@ -9,8 +9,8 @@ from django_pgqueue.admin import search
 from django_pgqueue.admin.overview import Overview
 from django_pgqueue.db.paused_queues import BY_OUTAGE
 from django_pgqueue.models import Job, Pause
+from tests.support.admin_pages import LIST, make_attempt, make_job, make_jobs, page_of
 
-from ..admin_pages import LIST, make_attempt, make_job, make_jobs, page_of
 from .conftest import violations
 
 try:

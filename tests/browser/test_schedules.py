@@ -24,7 +24,7 @@ def test_a_schedule_is_made_run_and_switched_off(visit):
 
     page.goto(LIST)
     page.get_by_role("link", name="Add schedule").first.click()
-    page.get_by_label("Task:").fill("tests.app.tasks.add")
+    page.get_by_label("Task:").fill("tests.support.app.tasks.add")
     page.get_by_label("Positional arguments:").fill("[1, 2]")
     page.get_by_label("Cron expression:").fill("30 2 * * mon-fri")
     page.get_by_label("Time zone:").fill("Europe/Berlin")
@@ -32,7 +32,7 @@ def test_a_schedule_is_made_run_and_switched_off(visit):
     page.get_by_role("button", name="Save", exact=True).click()
     expect(page.get_by_text("At 02:30 on Monday through Friday (Europe/Berlin)")).to_be_visible()
 
-    page.get_by_role("link", name="tests.app.tasks.add").first.click()
+    page.get_by_role("link", name="tests.support.app.tasks.add").first.click()
     expect(page.locator(".field-next_runs time")).to_have_count(10)
     assert django.VERSION < (6, 1) or violations(page) == []
     page.get_by_role("button", name="Run now").click()

@@ -8,8 +8,8 @@ import pytest
 from django.utils import timezone
 
 from django_pgqueue.models import Job
+from tests.support.admin_pages import LIST, make_attempt, new_job, page_of
 
-from ..admin_pages import LIST, make_attempt, new_job, page_of
 from .test_admin import DEAD_LETTERS, TRACEBACK
 
 SIZE = {"width": 1440, "height": 900}

@@ -14,7 +14,8 @@ import pytest
 from django.db import connection
 from psycopg import sql
 
-from ..helpers import wait_until
+from tests.support.helpers import wait_until
+
 from ..settings import ROOT, database_url
 from .conftest import press, violations
 

@@ -19,7 +19,8 @@ import psycopg
 ROOT = Path(__file__).resolve().parent.parent.parent
 sys.path[:0] = [str(ROOT), str(ROOT / "example_project")]  # for private_postgres; workers inherit PYTHONPATH
 
-from ..liveness import FORGOTTEN_SQL  # noqa: E402
+from tests.support.liveness import FORGOTTEN_SQL  # noqa: E402
+
 from . import effects, lone_faults  # noqa: E402
 from .faults import CREATE_TRIGGER_SQL, Faults  # noqa: E402
 from .fleet import GRACE_SECONDS, Fleet  # noqa: E402
@@ -205,7 +206,7 @@ def _proxy(server: Server, *, for_producers: bool = True):
     """The network between the server and everyone else here, but those outside."""
     from django.db import connections
 
-    from tests.proxy import Proxy  # needs Django
+    from tests.support.proxy import Proxy  # needs Django
 
     proxy = Proxy(("127.0.0.1", server.port), "postgres", dbname="postgres")
     try:

@@ -23,7 +23,7 @@ from .server import Server
 from .verdict import Verdict
 
 if TYPE_CHECKING:
-    from tests.proxy import Proxy
+    from tests.support.proxy import Proxy
 
 RATE = 20  # jobs a second
 STREAM = ("quick", "quick", "atomic", "quick", "quick", "quick", "quick", "atomic", "quick", "steady")

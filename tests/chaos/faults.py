@@ -20,7 +20,7 @@ from .kinds import LEASE_SECONDS
 from .server import Server
 
 if TYPE_CHECKING:
-    from tests.proxy import Proxy  # which needs Django, once it is set up
+    from tests.support.proxy import Proxy  # which needs Django, once it is set up
 
 TERMINATE_SQL = """
 SELECT pg_terminate_backend(pid)

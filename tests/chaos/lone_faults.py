@@ -21,7 +21,7 @@ from .producers import Ledger, Producer
 from .server import Server
 
 if TYPE_CHECKING:
-    from tests.proxy import Proxy  # which needs Django, once it is set up
+    from tests.support.proxy import Proxy  # which needs Django, once it is set up
 
 CONNECTIONS = 80  # that the server takes at once
 PATIENCE_SECONDS = 60.0  # for what must happen

@@ -1,0 +1,354 @@
+"""Finding jobs in the admin: tabs, filters and search, none of which looks at more than it must."""
+
+import re
+from datetime import timedelta
+from html import unescape
+
+import pytest
+from django.db import connection
+from django.db.models import Value
+from django.test.utils import CaptureQueriesContext
+from django.utils import timezone
+
+from django_pgqueue.admin import changelist, dead_letters, filters, search
+from django_pgqueue.models import Job
+from tests.support.admin_pages import (
+    LIST,
+    cells_of,
+    filter_choices,
+    make_attempt,
+    make_job,
+    make_jobs,
+    new_job,
+    shown_ids,
+    sql_of,
+    text_of,
+)
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
+
+
+# Tabs
+
+
+def test_the_tabs_count_the_jobs_of_each_status(admin):
+    make_jobs(3)
+    make_job("held")
+    make_jobs(2, "failed")
+
+    tabs = tabs_of(admin.get(LIST))
+
+    assert tabs == {
+        "All": "",
+        "pending": "3",
+        "held": "1",
+        "running": "0",
+        "done": "0",
+        "failed": "2",
+        "cancelled": "0",
+    }
+
+
+def test_the_tab_of_blocked_jobs_stands_where_there_are_some_or_they_are_asked_for(admin):
+    assert "blocked" not in tabs_of(admin.get(LIST + "?queue=default"))
+    assert "blocked" in tabs_of(admin.get(LIST + "?status=blocked"))
+    make_job("blocked")
+    assert tabs_of(admin.get(LIST))["blocked"] == "1"
+
+
+@pytest.mark.parametrize(
+    ("status", "column"),
+    [("", "created"), ("pending", "available"), ("done", "finished"), ("failed", "finished")],
+)
+def test_a_list_shows_the_moment_that_its_status_is_about(admin, status, column):
+    make_job(status or "pending")
+
+    page = text_of(admin.get(f"{LIST}?status={status}" if status else LIST))
+
+    assert re.findall(r'<td class="field-(created|available|claimed|finished)', page) == [column]
+
+
+def test_running_jobs_are_shown_with_their_time_and_worker_the_longest_first(admin):
+    now = timezone.now()
+    young = make_job("running", claimed_at=now - timedelta(seconds=90), claimed_by="web-1:12:1")
+    old = make_job("running", claimed_at=now - timedelta(hours=3), claimed_by="web-2:13:1")
+
+    response = admin.get(LIST + "?status=running")
+
+    assert shown_ids(response) == [old.pk, young.pk]
+    assert {"3 h", "90 s", "web-1", "web-2"} <= cells_of(text_of(response))
+
+
+def test_the_list_of_all_jobs_begins_with_what_runs_and_what_has_failed_today(admin):
+    now = timezone.now()
+    [running, failed, long_failed] = [make_job(status) for status in ("running", "failed", "failed")]
+    Job.objects.filter(pk=failed.pk).update(finished_at=now)
+    Job.objects.filter(pk=long_failed.pk).update(finished_at=now - timedelta(days=2))
+    newest = make_jobs(2, "done")
+
+    assert shown_ids(admin.get(LIST)) == [running.pk, failed.pk, *newest[::-1], long_failed.pk]
+    assert shown_ids(admin.get(LIST + "?queue=default")) == [*newest[::-1], long_failed.pk, failed.pk, running.pk]
+
+
+def test_many_urgent_jobs_do_not_push_the_newest_from_the_first_page(admin):
+    make_jobs(100, "running")
+    [newest] = make_jobs(1, "done")
+
+    first, second, third = [shown_ids(admin.get(f"{LIST}?p={number}")) for number in (1, 2, 3)]
+
+    assert newest in first
+    assert len({*first, *second, *third}) == 101
+
+
+def test_a_tab_leads_to_its_status_and_keeps_the_other_filters(admin):
+    make_jobs(3)
+
+    page = text_of(admin.get(LIST + "?queue=default&status=pending&p=2"))
+
+    assert '<a href="?queue=default&amp;status=held">held</a>' in page
+    assert '<a href="?queue=default&amp;status=pending" aria-current="page">pending</a>' in page
+    assert '<a href="?queue=default">All</a>' in page
+
+
+@pytest.mark.parametrize("query", ["queue=default", "task=tests.support.app.tasks.add", "since=hour", "q=1"])
+def test_tabs_have_no_numbers_where_these_would_be_about_other_jobs_than_the_list(admin, query):
+    make_jobs(3)
+
+    assert set(tabs_of(admin.get(f"{LIST}?{query}")).values()) == {""}
+
+
+def test_a_number_that_may_be_too_low_has_a_plus(admin, monkeypatch):
+    monkeypatch.setattr(changelist, "COUNTED_ROWS", 3)
+    monkeypatch.setattr(changelist, "NEWEST_ROWS", 6)
+    make_jobs(5, "done")
+    make_jobs(4, "pending")
+    make_job("failed")
+
+    tabs = tabs_of(admin.get(LIST + "?status=blocked"))
+
+    assert tabs["pending"] == "3+"
+    assert tabs["failed"] == "1"
+    assert tabs["done"] == "1+"  # one of the newest six jobs
+    assert tabs["blocked"] == ""  # nobody knows
+
+
+def test_all_numbers_come_from_one_statement_of_which_each_part_is_bounded(admin):
+    make_job()
+
+    with CaptureQueriesContext(connection) as statements:
+        admin.get(LIST)
+
+    [counts] = [sql for sql in map(sql_of, statements) if "count(*)" in sql]
+    assert counts.count("FROM django_pgqueue_job") == counts.count("LIMIT") == 6
+
+
+# Filters
+
+
+@pytest.mark.parametrize(("since", "found"), [("hour", 1), ("day", 2), ("week", 3)])
+def test_jobs_are_found_by_when_they_were_created(admin, since, found):
+    ages = [timedelta(days=30), timedelta(days=2), timedelta(hours=2), timedelta(minutes=2)]
+    ids = [make_job(created_at=timezone.now() - age).pk for age in ages]
+
+    response = admin.get(f"{LIST}?since={since}")
+
+    assert shown_ids(response) == ids[::-1][:found]
+
+
+def test_dead_letters_are_found_by_when_they_failed(admin):
+    long_ago, now = timezone.now() - timedelta(days=3), timezone.now()
+    make_job("failed", created_at=now, finished_at=long_ago)
+    late = make_job("failed", created_at=long_ago, finished_at=now)
+
+    response = admin.get(LIST + "?status=failed&since=hour")
+
+    assert shown_ids(response) == [late.pk]
+    assert "time of failure" in text_of(response)
+
+
+@pytest.mark.parametrize("count", [0, 1, 2, 1_000])
+def test_the_first_job_of_a_period_is_found_by_halving(count, monkeypatch):
+    monkeypatch.setattr(filters, "OUT_OF_ORDER_ROWS", 0)
+    now = timezone.now()
+    old = [new_job(created_at=now - timedelta(hours=2)) for _ in range(count)]
+    young = [new_job(created_at=now) for _ in range(count)]
+    ids = [job.pk for job in Job.objects.bulk_create(old + young)]
+    Job.objects.filter(pk__in=ids[:count:3]).delete()  # gaps
+
+    first_id = filters._first_id_within(connection, timedelta(hours=1))
+
+    assert list(Job.objects.filter(pk__gte=first_id).order_by("pk").values_list("pk", flat=True)) == ids[count:]
+
+
+def test_where_all_jobs_are_older_than_the_period_none_is_looked_at(admin):
+    ids = make_jobs(3)
+    Job.objects.update(created_at=timezone.now() - timedelta(days=1))
+
+    assert filters._first_id_within(connection, timedelta(hours=1)) <= ids[-1] + 1
+    assert shown_ids(admin.get(LIST + "?since=hour")) == []
+
+
+def test_a_period_is_looked_for_through_the_primary_key(admin):
+    make_jobs(3)
+
+    with CaptureQueriesContext(connection) as statements:
+        admin.get(LIST + "?since=hour")
+
+    lists_and_counts = [sql for sql in map(sql_of, statements) if '"created_at" >=' in sql]
+    assert len(lists_and_counts) == 2
+    assert all('"id" >= ' in sql for sql in lists_and_counts)
+
+
+def test_dead_letters_are_found_by_the_error_that_their_last_attempt_ended_with(admin):
+    first, second, third = [make_job("failed") for _ in range(3)]
+    make_attempt(first, 1, error_class="shop.Declined")
+    make_attempt(first, 2, error_class="builtins.OSError", fingerprint="b")
+    make_attempt(second, 1, error_class="shop.Declined")
+    make_attempt(third, 1, error_class="shop.Declined", fingerprint="c")
+
+    by_class = admin.get(LIST + "?status=failed&error=shop.Declined")
+    by_fingerprint = admin.get(LIST + "?status=failed&fingerprint=c")
+    by_both = admin.get(LIST + "?status=failed&fingerprint=c&error=builtins.OSError")
+
+    assert sorted(shown_ids(by_class)) == [second.pk, third.pk]
+    assert shown_ids(by_fingerprint) == [third.pk]
+    assert shown_ids(by_both) == []
+    assert filter_choices(by_class)["error"] == ["All", "OSError", "shop.Declined"]
+    assert "error" not in filter_choices(admin.get(LIST))
+
+
+@pytest.mark.parametrize("apart", [0, 1])
+def test_errors_are_looked_for_among_the_newest_dead_letters_only(admin, monkeypatch, apart):
+    monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 2)
+    now = timezone.now()
+    jobs = [make_job("failed", finished_at=now + timedelta(seconds=number * apart)) for number in range(4)]
+    for job in jobs:
+        make_attempt(job)
+
+    response = admin.get(LIST + "?status=failed&error=builtins.OSError")
+
+    assert shown_ids(response) == [jobs[3].pk, jobs[2].pk]
+
+
+@pytest.mark.parametrize(
+    "query",
+    [
+        "since=century",
+        "since=%00",
+        "error=nonsense",
+        "error=%00",
+        "fingerprint=",
+        "fingerprint=%00",
+        "q=key:",
+        "q=key:x",
+    ],
+)
+def test_a_senseless_value_finds_nothing(admin, query):
+    job = make_job("failed")
+    make_attempt(job)
+
+    response = admin.get(f"{LIST}?{query}")
+
+    assert response.status_code == 200
+    assert shown_ids(response) == []
+
+
+# Search
+
+
+@pytest.mark.parametrize("term", ["order-7", "key:order-7", "key:123"])
+def test_a_job_is_found_by_its_key(admin, term):
+    make_job(job_key="order-70")
+    wanted = make_job(job_key=term.removeprefix("key:"))
+
+    assert shown_ids(admin.get(LIST, {"q": term})) == [wanted.pk]
+
+
+@pytest.mark.parametrize("query", ["task=shop.tasks.rare", "q=shop.tasks.rare", "task=shop.tasks.rare&status=pending"])
+def test_what_no_index_finds_is_looked_for_among_the_newest_jobs_and_on_request_among_all(admin, monkeypatch, query):
+    monkeypatch.setattr(search, "SLICE_ROWS", 3)
+    ids = make_jobs(10)[::-1]
+    rare = [ids[place] for place in (0, 2, 3, 5, 6, 9)]  # at both ends of each slice
+    Job.objects.filter(pk__in=rare).update(task_path="shop.tasks.rare")
+
+    newest = admin.get(f"{LIST}?{query}")
+    [link] = re.findall(r'<a href="([^"]*)">Search all jobs', text_of(newest))
+    everywhere = admin.get(LIST + unescape(link))
+
+    assert (shown_ids(newest), shown_ids(everywhere)) == (rare[:2], rare)
+    assert "Only the newest 3 jobs were searched." in text_of(newest)
+    assert "were searched" not in text_of(everywhere)
+
+
+@pytest.mark.parametrize("query", ["status=held", "status=held&queue=default", "q={id}"])
+def test_what_an_index_finds_is_found_however_old_it_is(admin, monkeypatch, query):
+    monkeypatch.setattr(search, "SLICE_ROWS", 3)
+    old = make_job("held")
+    make_jobs(10, "done")
+
+    response = admin.get(f"{LIST}?{query.format(id=old.pk)}")
+
+    assert shown_ids(response) == [old.pk]
+    assert "were searched" not in text_of(response)
+
+
+@pytest.mark.parametrize(
+    ("query", "way_back"), [("", ""), ("?queue=a/0/%22", "?_changelist_filters=queue%3Da%252F0%252F%2522")]
+)
+def test_a_row_leads_to_its_job_with_the_way_back(admin, query, way_back):
+    job = make_job(queue_name='a/0/"')
+
+    assert text_of(admin.get(LIST + query)).count(f'href="{LIST}{job.pk}/change/{way_back}"') == 2
+
+
+def test_rows_have_what_the_search_of_a_subclass_adds(admin, monkeypatch):
+    def search_and_rank(self, request, jobs, term):
+        return jobs.annotate(rank=Value(7)), False
+
+    monkeypatch.setattr("django_pgqueue.admin.JobAdmin.get_search_results", search_and_rank)
+    make_job()
+
+    assert [job.rank for job in admin.get(LIST + "?q=x").context["cl"].result_list] == [7]
+
+
+def test_a_dead_letter_without_attempts_has_an_unknown_fingerprint_and_no_error(admin):
+    job = make_job("failed")
+
+    assert [shown_ids(admin.get(LIST, {name: "unknown"})) for name in ("fingerprint", "error")] == [[job.pk], []]
+
+
+def test_pending_jobs_are_listed_in_the_order_in_which_they_will_run(admin):
+    first, second, urgent = make_job(), make_job(), make_job(priority=9)
+
+    assert shown_ids(admin.get(LIST + "?status=pending")) == [urgent.pk, first.pk, second.pk]
+
+
+@pytest.mark.parametrize(("limit", "count"), [(50, "50+"), (100, "60")])
+def test_a_range_of_an_index_is_counted_and_paged_up_to_the_limit(admin, monkeypatch, limit, count):
+    monkeypatch.setattr(changelist.CappedPaginator, "limit", limit)
+    ids = make_jobs(60)
+    make_job("done")
+
+    response = admin.get(LIST + "?status=pending&p=2")
+
+    assert shown_ids(response) == ids[40:limit]
+    assert str(response.context["cl"].result_count) == count
+
+
+def test_the_list_asks_few_statements_whatever_it_is_filtered_by(admin):
+    make_attempt(make_job("failed"))
+    query = "?status=failed&since=week&queue=default&task=tests.support.app.tasks.add&error=builtins.OSError&q=tests.support.app.tasks.add"
+    admin.get(LIST + query)
+
+    with CaptureQueriesContext(connection) as statements:
+        response = admin.get(LIST + query)
+
+    assert response.status_code == 200
+    assert len(statements) <= 10
+
+
+def tabs_of(response):
+    """The label of each tab and its number."""
+    [tabs] = re.findall(r'<nav class="pgqueue-tabs".*?</nav>', text_of(response), re.DOTALL)
+    links = re.findall(r"<a [^>]*>([^<]*?) ?(?:<span[^>]*>([^<]*)</span>)?</a>", tabs)
+    return dict(links)

@@ -1,0 +1,115 @@
+"""The admin shows effects of which nobody knows whether they happened, and records what a person says."""
+
+import pytest
+from django.contrib.admin.models import LogEntry
+from django.db import connection
+from django.urls import reverse
+
+from django_pgqueue import once
+from django_pgqueue.db.effects import Beginning, begin
+from django_pgqueue.models import Effect
+from tests.api.test_effects import Gateway, again, attempt_to
+from tests.support.admin_pages import said, text_of
+from tests.support.helpers import row
+
+LIST = reverse("admin:django_pgqueue_effect_changelist")
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
+
+
+def page_of(key="charge"):
+    return reverse("admin:django_pgqueue_effect_change", args=[Effect.objects.get(key=key).pk])
+
+
+def answer(client, answer, result="null", key="charge", **changes):
+    values = {"answer": answer, "result": result, "seen": Effect.objects.get(key=key).token, **changes}
+    return client.post(page_of(key), values, follow=True)
+
+
+def held_job(gateway):
+    """A job whose charge got no answer, and which waits for a person."""
+    job_id, _ = attempt_to(lambda: once("charge", gateway.charge, unknown="hold")["id"])
+    again(job_id)
+    assert row(job_id, "status") == ("held",)
+    return job_id
+
+
+def test_a_person_says_that_it_happened_and_the_job_goes_on_with_the_result(admin):
+    gateway = Gateway(TimeoutError("no answer"))
+    job_id = held_job(gateway)
+    assert "unknown" in text_of(admin.get(LIST)) and "TimeoutError: no answer" in text_of(admin.get(LIST))
+
+    response = answer(admin, "happened", '{"id": 102}')
+
+    assert said(response) == [("success", "The answer was recorded. Jobs that waited for it go on.")]
+    assert again(job_id).result == "102"
+    assert gateway.calls == 1
+    assert LogEntry.objects.get().get_change_message() == "It happened"
+    assert "charge" not in text_of(admin.get(LIST, {})).partition("0 effects")[0].partition("search")[2]
+
+
+def test_a_person_says_that_it_did_not_happen_and_the_job_does_it(admin):
+    gateway = Gateway(TimeoutError("no answer"))
+    job_id = held_job(gateway)
+
+    answer(admin, "not happened")
+
+    assert (again(job_id).result, gateway.calls) == ("2", 2)
+
+
+@pytest.mark.parametrize("result", ["{", '"\\u0000"', "[" * 101 + "]" * 101])
+def test_a_result_that_cannot_be_stored_is_refused(admin, result):
+    held_job(Gateway(TimeoutError()))
+
+    response = answer(admin, "happened", result)
+
+    assert response.context["adminform"].errors["result"]
+    assert Effect.objects.get().status == "unknown"
+
+
+def test_an_answer_to_what_has_changed_since_is_not_recorded(admin):
+    held_job(Gateway(TimeoutError()))
+
+    response = answer(admin, "happened", "1", seen="another")
+
+    assert "Nothing was recorded" in said(response)[0][1]
+    assert (Effect.objects.get().status, LogEntry.objects.count()) == ("unknown", 0)
+
+
+def test_an_effect_whose_result_is_missing_takes_only_a_result(admin):
+    with pytest.raises(Exception, match="cannot be stored"):
+        once("charge", Gateway(object()).charge)
+    assert "It did not happen" not in text_of(admin.get(page_of()))
+    assert answer(admin, "not happened").context["adminform"].errors["answer"]
+
+    answer(admin, "happened", '"ch_102"')
+
+    assert once("charge", print) == "ch_102"
+
+
+def test_what_is_under_way_or_has_happened_is_shown_and_takes_no_answer(admin):
+    begin(connection, Beginning("charge", "a", None), None)
+    assert "under way" in text_of(admin.get(LIST))
+    assert "What happened?" not in text_of(admin.get(page_of()))
+
+    once("done", Gateway().charge)
+
+    assert "4200" in text_of(admin.get(page_of("done")))
+    assert "done" not in Effect.objects.exclude(status="happened").values_list("key", flat=True)
+    assert "1 effect" in text_of(admin.get(LIST, {"q": "done"}))
+    assert admin.post(page_of("done"), {"answer": "happened"}).status_code == 403
+
+
+def test_each_needs_its_permission(make_staff, viewer):
+    held_job(Gateway(TimeoutError()))
+
+    assert viewer.get(LIST).status_code == 403
+    assert make_staff("view_effect").post(page_of(), {"answer": "happened"}).status_code == 403
+    assert said(answer(make_staff("answer_effect"), "not happened"))[0][0] == "success"
+
+
+def test_what_users_write_stays_text(admin):
+    with pytest.raises(ValueError, match="script"):
+        once("<script>alert(1)</script>", Gateway(ValueError("<script>alert(2)</script>")).charge)
+
+    for page in (LIST, page_of("<script>alert(1)</script>")):
+        assert "<script>alert" not in admin.get(page).content.decode()

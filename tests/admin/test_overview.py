@@ -1,0 +1,220 @@
+"""The first page of the app in the admin: what it shows to whom, and what that costs."""
+
+import re
+import subprocess
+import sys
+from datetime import timedelta
+from itertools import pairwise
+
+import pytest
+from django.contrib.admin import AdminSite
+from django.db import connection
+from django.test.utils import CaptureQueriesContext
+from django.urls import reverse
+from django.utils import timezone
+
+from django_pgqueue.admin.periods import quarters_of_day
+from django_pgqueue.admin.schedules import ScheduleAdmin
+from django_pgqueue.models import Job, Pause, Schedule, Worker
+from tests.models.test_stats import append
+from tests.support.admin_pages import make_attempt, make_job, make_jobs, rows_of, text_of
+
+OVERVIEW = "/admin/django_pgqueue/"
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
+
+
+def make_worker(name="web-1", **columns):
+    defaults = {"hostname": name, "process_id": 1, "backend": "default", "queues": "*", "concurrency": 4}
+    return Worker.objects.create(name=name, **defaults | columns)
+
+
+def test_the_page_says_what_is_wrong_and_leads_to_what_helps(admin):
+    make_worker()
+    for _ in range(3):
+        job = make_job("failed", task_path="shop.tasks.send_receipt", attempts=1, finished_at=timezone.now())
+        make_attempt(job, ended_at=timezone.now())
+
+    page = text_of(admin.get(OVERVIEW))
+
+    assert "<title>(1) Background jobs |" in page
+    [(text, url)] = re.findall(
+        r'<strong>(send_receipt has failed 3 times[^<]*)</strong>.*?<a href="([^"]*)"', page, re.S
+    )
+    assert "OSError" in text
+    assert len(admin.get(url.replace("&amp;", "&")).context["cl"].result_list) == 3
+
+
+def test_all_well_is_a_sentence_too(admin):
+    make_worker()
+
+    page = text_of(admin.get(OVERVIEW))
+
+    assert "<title>Background jobs |" in page
+    assert "All is well" in page
+
+
+def test_a_queue_has_its_figures(admin):
+    make_worker(serves={"named": ["default", "email"], "excluded": []})
+    waiting = make_job(queue_name="email")
+    Job.objects.filter(pk=waiting.pk).update(available_at=timezone.now() - timedelta(minutes=12, seconds=5))
+    make_job("running", queue_name="email", claimed_by="web-1:1:1")
+
+    rows = {row[0]: row[1:] for row in rows_of(text_of(admin.get(OVERVIEW)), "pgqueue-cards pgqueue-queues")}
+
+    assert rows["email"] == ["1", "12 min", "0", "1 of 4", "0", "0", "served Pause"]
+    assert rows["slow"] == ["0", "\N{EN DASH}", "0", "0 of 0", "0", "0", "not served Pause"]
+
+
+def test_a_worker_says_what_it_runs_and_one_that_is_gone_is_marked(admin):
+    now = timezone.now()
+    make_worker()
+    make_worker("web-2", seen_at=now - timedelta(minutes=5, seconds=1))
+    jobs = [
+        make_job("running", claimed_by="web-1:7:1", claimed_at=now - timedelta(minutes=number, seconds=1))
+        for number in (2, 5, 4, 3)
+    ]
+
+    rows = {row[0]: row[1:] for row in rows_of(text_of(admin.get(OVERVIEW)), "pgqueue-cards pgqueue-workers")}
+
+    assert rows["web-1"] == ["*", "4 of 4", f"add {jobs[1].pk} 5 min add {jobs[2].pk} 4 min add {jobs[3].pk} 3 min"]
+    assert rows["web-2 gone for 5 min"] == ["*", "0 of 4", "nothing"]
+
+
+@pytest.mark.parametrize(
+    ("codenames", "shown"),
+    [
+        (["view_job", "view_worker"], ["Queues", "Workers", "Last hour", "Last 24 hours"]),
+        (["view_job"], ["Queues", "Last hour", "Last 24 hours"]),
+        (["view_worker"], ["Workers"]),
+        (["view_schedule"], []),
+    ],
+)
+def test_everybody_sees_what_they_may_see_elsewhere(make_staff, codenames, shown):
+    make_job()
+
+    page = text_of(make_staff(*codenames).get(OVERVIEW))
+
+    headings = re.findall(r"<(?:caption|figcaption)>(.*?)</", page.split('id="pgqueue-live"')[1])
+    assert headings == shown
+
+
+def test_a_visitor_is_led_only_to_pages_that_they_may_open(make_staff):
+    Pause.objects.create(backend="default", queue_name="email", paused_by="Ada")
+    make_worker()
+
+    for_jobs = text_of(make_staff("view_job").get(OVERVIEW))
+    for_both = text_of(make_staff("view_job", "view_pause").get(OVERVIEW))
+
+    assert "email" in for_jobs
+    assert '/pause/">Show<' not in for_jobs
+    assert '/pause/">Show<' in for_both
+
+
+def test_only_those_who_may_pause_queues_have_buttons_for_it(make_staff):
+    Pause.objects.create(backend="default", queue_name="email", paused_by="Ada")
+
+    for_viewers = text_of(make_staff("view_job", "view_pause", "view_worker").get(OVERVIEW))
+    for_others = text_of(make_staff("view_job", "pause_queue").get(OVERVIEW))
+
+    live = for_viewers.split('id="pgqueue-live"')[1]
+    assert "<button" not in live and ">Pause<" not in live
+    assert ">Resume</button>" in for_others and ">Pause</a>" in for_others
+
+
+def test_the_page_asks_few_statements_however_much_there_is(admin):
+    def make_more(numbers):
+        make_jobs(len(numbers), "running")
+        make_jobs(len(numbers), "failed")
+        for number in numbers:
+            make_worker(f"web-{number}")
+            make_job(queue_name=f"queue {number}")
+            Pause.objects.create(backend="default", queue_name=f"queue {number}", paused_by="Ada")
+
+    make_more(range(2))
+    admin.get(OVERVIEW)
+    with CaptureQueriesContext(connection) as few:
+        admin.get(OVERVIEW)
+    make_more(range(2, 30))
+    with CaptureQueriesContext(connection) as many:
+        admin.get(OVERVIEW)
+
+    assert len(many) == len(few) <= 40
+
+
+def test_names_stay_text(admin):
+    name = "<script>alert(1)</script>'\""
+    make_worker(name)
+    make_job(queue_name=name)
+    Pause.objects.create(backend="default", queue_name=name, paused_by=name, note=name)
+
+    page = text_of(admin.get(OVERVIEW))
+
+    assert "<script>alert" not in page
+    assert "&lt;script&gt;alert" in page
+
+
+def test_a_project_without_the_admin_has_templates_all_the_same():
+    code = """
+import django
+from django.conf import settings
+settings.configure(
+    INSTALLED_APPS=["django_pgqueue"],
+    TEMPLATES=[{"BACKEND": "django.template.backends.django.DjangoTemplates"}],
+)
+django.setup()
+from django.template import engines
+print(engines["django"].from_string("served").render())
+"""
+    ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
+
+    assert (ran.stdout, ran.stderr) == ("served\n", "")
+
+
+def test_a_project_may_have_taken_pages_out_of_its_admin(admin_user, rf):
+    site = AdminSite("sparse")
+    site.register(Schedule, ScheduleAdmin)
+    request = rf.get(OVERVIEW)
+    request.user = admin_user
+
+    page = site.app_index(request, "django_pgqueue").render().content.decode()
+
+    assert "Schedules" in page
+    assert "<caption>Queues" not in page
+
+
+def test_the_page_has_no_address_of_its_own():
+    assert reverse("admin:app_list", args=["django_pgqueue"]) == OVERVIEW
+
+
+def test_the_day_is_read_once_and_still_has_what_has_just_ended(django_assert_num_queries):
+    for minutes_ago in (10, 44, 46, 59, 61, 600):
+        append(minutes_ago, done=1)
+    minutes = Job.objects.stats().times
+    quarters_of_day("default", minutes)
+    minutes[-1] = minutes[-1]._replace(done=100)
+
+    with django_assert_num_queries(0):
+        day = quarters_of_day("default", minutes)
+
+    assert sum(quarter.done for quarter in day) == 106
+    assert {later.at - earlier.at for earlier, later in pairwise(day)} == {timedelta(minutes=15)}
+
+
+def test_it_opens_in_a_project_without_time_zones(admin, settings):
+    make_attempt(make_job("failed", attempts=1), ended_at=timezone.now())
+    Pause.objects.create(backend="default", queue_name="email", paused_by="Ada")
+    settings.USE_TZ = False
+
+    assert "has failed 1 time" in text_of(admin.get(OVERVIEW))
+
+
+def test_due_jobs_are_counted_once_for_the_sentence_and_the_table(admin):
+    make_worker(serves={"named": [], "excluded": ["default"]})
+    make_jobs(7)
+
+    with CaptureQueriesContext(connection) as statements:
+        page = text_of(admin.get(OVERVIEW))
+
+    assert "7 jobs wait" in page
+    assert not any("due.jobs" in statement["sql"] for statement in statements)

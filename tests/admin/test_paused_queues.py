@@ -1,0 +1,67 @@
+"""Queues that are paused and resumed in the admin."""
+
+import pytest
+
+from django_pgqueue.models import Pause, Worker
+from tests.support.admin_pages import LIST as JOBS
+from tests.support.admin_pages import said, text_of
+
+LIST = "/admin/django_pgqueue/pause/"
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
+
+
+def pause(client, **changes):
+    return client.post(f"{LIST}add/", {"queue_name": "email", "hours": "", "note": "provider is down"} | changes)
+
+
+def test_a_paused_queue_is_named_on_the_page_of_jobs(admin):
+    assert pause(admin, hours="2").status_code == 302
+
+    held = Pause.objects.get()
+    assert (held.backend, held.paused_by, (held.until - held.paused_at).total_seconds()) == (
+        *("default", "admin"),
+        pytest.approx(7_200, abs=1),
+    )
+    page = text_of(admin.get(JOBS))
+    assert "The queue <strong>email</strong> has been paused since" in page and "provider is down" in page
+
+
+def test_it_is_resumed_by_an_action(admin):
+    pause(admin)
+
+    response = admin.post(LIST, {"action": "resume", "_selected_action": [Pause.objects.get().pk]}, follow=True)
+
+    assert said(response)[-1] == ("success", "1 pause was ended.")
+    assert not Pause.objects.exists()
+    assert "has been paused" not in text_of(admin.get(JOBS))
+
+
+def test_workers_that_do_not_heed_a_pause_are_named_beside_it(admin):
+    """As those of earlier releases, which know nothing of pauses."""
+    pause(admin)
+    Pause.objects.update(heeded_by=["new"])
+    for name, serves in {"new": None, "old": None, "elsewhere": {"named": ["slow"], "excluded": []}}.items():
+        Worker.objects.create(name=name, hostname="h", process_id=1, queues="*", concurrency=1, serves=serves)
+
+    assert '<td class="field-not_heeded_by">old</td>' in text_of(admin.get(LIST))
+
+
+@pytest.mark.parametrize(("right", "status"), [("view_pause", 403), ("pause_queue", 302)])
+def test_pausing_has_its_right(make_staff, right, status):
+    client = make_staff(right)
+
+    assert pause(client).status_code == status
+    assert client.get(LIST).status_code == 200
+
+
+def test_who_may_look_at_jobs_only_sees_no_page_of_pauses(viewer):
+    assert viewer.get(LIST).status_code == 403
+
+
+def test_a_queue_that_does_not_exist_is_not_paused(admin):
+    """Its name was mistyped, and the jobs would go on."""
+    response = pause(admin, queue_name="emial")
+
+    assert "emial is not one of the available choices" in text_of(response)
+    assert not Pause.objects.exists()

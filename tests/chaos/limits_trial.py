@@ -1,0 +1,389 @@
+"""
+Whether lanes keep what they promise, whatever happens: ``python -m tests.chaos.limits_trial --seconds 60 --seed 1``.
+
+With ``--rate`` one key of ten starts a second always has jobs, a worker is killed, and the server is restarted. No
+second may have more starts, and over all there must be nine tenths of them.
+
+With ``--upgrade COMMIT`` the trial begins with the tables and workers of that release, and migrates under load.
+
+Real workers, killed or stopped for longer than their leases; enqueues, some in transactions that stay open; people who
+hold, cancel and requeue. A trigger notes each start and end of a claim by the server's clock, inside the statement
+that writes it. So an interval begins before the job does and ends after it: if these do not overlap more than a limit
+allows, the jobs did not. It prints what was wrong, and ends with 1 if anything was.
+"""
+
+import argparse
+import itertools
+import os
+import random
+import shutil
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections import Counter
+from contextlib import nullcontext
+from pathlib import Path
+from signal import SIGCONT, SIGKILL, SIGSTOP
+
+ROOT = Path(__file__).resolve().parent.parent.parent
+sys.path[:0] = [str(ROOT), str(ROOT / "example_project")]
+
+from tests.support.liveness import FORGOTTEN_SQL, WITHOUT_REPAIR  # noqa: E402
+
+LEASE_SECONDS = 3
+RATE, PERIOD = 10, 1.0
+PAIRED = 3
+PAIRS = itertools.count()
+ROUND_SECONDS = 12.0  # in which each of those who enqueue has done so once
+TRACE_SQL = """
+CREATE TABLE trace (
+    place bigint GENERATED ALWAYS AS IDENTITY, job bigint, lane text, lane_limit int, starts bool, at timestamptz,
+    claimed_at timestamptz, status text, may_be_refunded bool
+);
+CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$
+BEGIN
+    INSERT INTO trace (job, lane, lane_limit, starts, at, claimed_at, status, may_be_refunded)
+    VALUES (NEW.id, NEW.lane, NEW.lane_limit, NEW.status = 'running', clock_timestamp(), NEW.claimed_at, NEW.status,
+            NEW.attempts < OLD.attempts OR NEW.status = 'cancelled');
+    RETURN NULL;
+END $$;
+CREATE TRIGGER note AFTER UPDATE ON django_pgqueue_job FOR EACH ROW
+    WHEN ((OLD.status = 'running') <> (NEW.status = 'running')) EXECUTE FUNCTION note()
+"""
+TRACED_SQL = """
+SELECT job, lane, lane_limit, starts, at, claimed_at, status, may_be_refunded
+  FROM trace
+ WHERE lane IS NOT NULL
+ ORDER BY at, starts
+"""
+LIVE_SQL = """
+SELECT count(*) + (SELECT count(*) FROM django_pgqueue_deferredcall) FROM django_pgqueue_job WHERE finished_at IS NULL
+"""
+STATUSES_SQL = "SELECT status, count(*) FROM django_pgqueue_job GROUP BY status"
+LAST_CALLS_SQL = """
+SELECT DISTINCT ON (job_key) job_key, (args ->> 1)::int
+  FROM django_pgqueue_job
+ WHERE starts_with(job_key, 'doc')
+ ORDER BY job_key, claimed_at DESC
+"""
+
+
+def enqueue_in_order():
+    """20 customers, 30 jobs each, in order, by one session; some at once."""
+    from tests.support.app import lane_tasks
+
+    for _ in range(3):
+        for _ in range(5):
+            for customer in range(20):
+                lane_tasks.in_order.enqueue(f"strict{customer}")
+        lane_tasks.in_order.enqueue_many([f"strict{customer}"] for _ in range(5) for customer in range(20))
+        time.sleep(2.0)
+
+
+def enqueue_slowly(seed):
+    """Transactions that stay open for up to a second, with the keys of others."""
+    from django.db import transaction
+
+    from tests.support.app import lane_tasks as tasks
+
+    choice = random.Random(seed)
+    for _ in range(12):
+        with transaction.atomic():
+            for _ in range(10):
+                limited = choice.choice([tasks.one_at_once, tasks.two_at_once, tasks.three_at_once])
+                limited.using(priority=choice.randrange(3)).enqueue("shared")
+                tasks.in_order.using(priority=choice.randrange(3)).enqueue(f"loose{choice.randrange(5)}")
+            tasks.without_key.enqueue()
+            time.sleep(choice.uniform(0.0, 1.0))
+
+
+def enqueue_in_pairs(priority, barrier):
+    """Jobs of a lane in which nobody waits, at the same moment: two workers may look, and see another job first."""
+    from tests.support.app import lane_tasks
+
+    task = lane_tasks.in_order.using(priority=priority)
+    for _ in range(300):
+        barrier.wait()
+        task.enqueue(f"pair{next(PAIRS) // PAIRED}")
+        time.sleep(0.01)
+
+
+def enqueue_limited():
+    from tests.support.app import lane_tasks as tasks
+
+    for _ in range(60):
+        tasks.one_at_once.enqueue("one")
+        tasks.two_at_once.enqueue("two")
+        tasks.three_at_once.enqueue("three")
+        tasks.ten_a_second.enqueue("rate")
+        tasks.three_at_once.using(queue_name="email", priority=1).enqueue("three")
+        tasks.without_key.enqueue()
+        time.sleep(0.1)
+
+
+def enqueue_replacing(seed, until, last_calls):
+    """Calls for a few job keys, some in transactions that outlast the job. Note the last call of each key."""
+    from django.db import transaction
+
+    from tests.support.app import lane_tasks
+
+    choice = random.Random(seed)
+    for version in itertools.takewhile(lambda _: time.monotonic() < until, itertools.count()):
+        key = f"doc{version // 4}"
+        with transaction.atomic():
+            lane_tasks.replaced.enqueue(key, version)
+            time.sleep(choice.choice([0.0, 0.005, 0.02]))
+        last_calls[key] = version
+        time.sleep(choice.uniform(0.0, 0.02))
+
+
+def people(seed, until):
+    """Hold, unhold, cancel and requeue jobs whose order is not checked; think for a while before the commit."""
+    from django.db import transaction
+
+    from django_pgqueue.models import Job
+
+    choice = random.Random(seed)
+    while time.monotonic() < until:
+        jobs = Job.objects.exclude(lane__startswith="order:strict").filter(job_key=None).order_by("?")[:8]
+        ids = list(jobs.values_list("pk", flat=True))
+        verb = choice.choice(["hold", "hold", "cancel", "requeue", "unhold"])
+        with transaction.atomic():
+            getattr(Job.objects.filter(pk__in=ids), verb)()
+            time.sleep(choice.choice([0.0, 0.0, 0.3]))
+        time.sleep(0.1)
+    while Job.objects.filter(status="held").exists():
+        Job.objects.filter(status="held").unhold()
+
+
+def in_thread(function, *arguments, times=1):
+    from django.db import connections
+
+    def run():
+        try:
+            for _ in range(times):
+                function(*arguments)
+        finally:
+            connections.close_all()
+
+    thread = threading.Thread(target=run, name=function.__name__)
+    thread.start()
+    return thread
+
+
+def problems(rows):
+    """Return what was wrong, as texts, and how many ran at once in each lane."""
+    wrong, running, most, starts, turn, done_up_to = [], Counter(), Counter(), {}, {}, {}
+    for job, lane, limit, is_start, at, claimed_at, status, may_be_refunded in rows:
+        running[lane] += 1 if is_start else -1
+        most[lane] = max(most[lane], running[lane])
+        if running[lane] > (limit or 1):
+            wrong.append(f"{lane}: {running[lane]} at once, job {job}")
+        if is_start:
+            starts.setdefault(lane, {})[job, claimed_at] = at
+        elif may_be_refunded:
+            del starts[lane][job, claimed_at]
+        if lane.startswith("order:strict"):
+            if is_start and turn.get(lane) not in (None, job):
+                wrong.append(f"{lane}: job {job} started in the turn of {turn[lane]}")
+            if is_start and job < done_up_to.get(lane, 0):
+                wrong.append(f"{lane}: job {job} started after {done_up_to[lane]}")
+            turn[lane] = job if is_start or status in ("pending", "failed") else None
+            done_up_to[lane] = max(done_up_to.get(lane, 0), job)
+    moments = sorted(starts.get("limit:rate", {}).values())
+    for first, last in zip(moments, moments[RATE:], strict=False):
+        if (last - first).total_seconds() < PERIOD - 1e-6:
+            wrong.append(f"limit:rate: {RATE + 1} starts in {(last - first).total_seconds()} s, from {first}")
+    return wrong, most
+
+
+def ask(statement):
+    from django.db import connection
+
+    with connection.cursor() as cursor:
+        cursor.execute(statement)
+        return cursor.fetchall() if cursor.description else []
+
+
+def environment_of(release):
+    """The environment of a process that runs the package in the folder *release*, or today's."""
+    if release is None:
+        return {"MORE_APPS": WITHOUT_REPAIR}
+    return {"PYTHONPATH": f"{release}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"}
+
+
+def migrate(release):
+    command = [sys.executable, "-m", "django", "migrate", "-v0"]
+    subprocess.run(command, cwd=ROOT, env=os.environ | environment_of(release), check=True)
+
+
+def start_worker(directory, number, release=None, **environment):
+    from tests.support.workers import FreshWorker, RunningWorker
+
+    return (FreshWorker if release else RunningWorker)(
+        directory / f"worker-{number}.log",
+        *("--concurrency", "4", "--processes", "2"),
+        LEASE_SECONDS=str(LEASE_SECONDS),
+        POLL_SECONDS="0.5",
+        BACKOFF="0.05",  # also after the death of a process
+        **environment_of(release) | environment,
+    )
+
+
+def run_at_a_rate(seconds, workers_count, directory, server):
+    """Return whether anything was wrong."""
+    from django.db import connection
+
+    from tests.support.app import lane_tasks
+
+    lane_tasks.ten_a_second.enqueue_many(["rate"] for _ in range(int(seconds * RATE * 1.2 / PERIOD)))
+    workers = [start_worker(directory, number) for number in range(workers_count)]
+    for worker in workers:
+        worker.wait_ready()
+    time.sleep(seconds / 3)
+    workers[0].kill_all()
+    workers[0] = start_worker(directory, workers_count)
+    time.sleep(seconds / 3)
+    connection.close()
+    server.stop()
+    server.start()
+    time.sleep(seconds / 3)
+    for worker in workers:
+        worker.kill_all()
+    wrong, _ = problems(ask(TRACED_SQL))
+    [(starts, took)] = ask(
+        "SELECT count(*), date_part('epoch', max(claimed_at) - min(claimed_at)) FROM trace WHERE starts"
+    )
+    connection.close()
+    share = starts / took / RATE * PERIOD
+    print(f"{starts} starts in {took:.0f} s: {share:.3f} of the rate; {len(wrong)} wrong", *wrong[:20], sep="\n")
+    return bool(wrong) or share < 0.9
+
+
+def run(seconds, seed, workers_count, directory, release):
+    """Return whether anything was wrong. The first worker runs *release*, if there is one, until the faults end."""
+    from django.db import connection
+
+    from django_pgqueue.models import Job
+    from tests.support.app import lane_tasks
+    from tests.support.app.models import Mark
+
+    choice = random.Random(seed)
+    made = itertools.count()
+    workers = [start_worker(directory, next(made), release) for _ in range(workers_count)]
+    for worker in workers:
+        worker.wait_ready()
+    began = time.monotonic()
+    pairs = threading.Barrier(PAIRED)
+    times = max(int(seconds / ROUND_SECONDS), 1)
+    lane_tasks.stops_its_order.enqueue_many(["strict-stopped", number == 1] for number in range(4))
+    threads = [
+        in_thread(enqueue_in_order, times=times),
+        in_thread(enqueue_limited, times=times),
+        *(in_thread(enqueue_in_pairs, priority, pairs, times=times) for priority in range(PAIRED)),
+        *(in_thread(enqueue_slowly, seed + number, times=times) for number in range(2)),
+    ]
+    if release:
+        time.sleep(seconds / 4)
+        print(f"migrating beside {dict(ask(STATUSES_SQL))}", flush=True)
+        migrate(None)
+    last_calls = {}
+    threads += [
+        in_thread(people, seed, began + seconds),
+        in_thread(enqueue_replacing, seed, began + seconds, last_calls),
+    ]
+    kills = stops = 0
+    forgotten = set()
+    left = 1
+    while left and time.monotonic() < began + 4 * seconds + 60:
+        time.sleep(choice.uniform(0.2, 1.0))
+        number = choice.randrange(workers_count)
+        if time.monotonic() < began + seconds:
+            what = choice.random()
+            if what < 0.7 and workers[number].children():
+                os.kill(choice.choice(workers[number].children()), SIGKILL)
+                kills += 1
+            elif what < 0.85:
+                workers[number].kill_all()
+                workers[number] = start_worker(directory, next(made), None if number else release)
+                kills += 1
+            else:
+                workers[number].signal_all(SIGSTOP)
+                time.sleep(LEASE_SECONDS * 1.3)
+                workers[number].signal_all(SIGCONT)
+                stops += 1
+        elif not Mark.objects.exists():
+            Mark.objects.create(note="fixed")
+            if release:  # its workers drop the checks of deferred calls, which only the repair finds then
+                workers.append(start_worker(directory, next(made), MORE_APPS=""))
+        else:
+            Job.objects.filter(task_path=lane_tasks.stops_its_order.module_path).requeue()
+        forgotten |= {lane for (lane,) in ask(FORGOTTEN_SQL) if not (release and lane.startswith("deferred"))}
+        [(left,)] = ask(LIVE_SQL)
+        left += any(thread.is_alive() for thread in threads)
+    for worker in workers:
+        worker.kill_all()
+    for thread in threads:
+        thread.join()
+    rows = ask(TRACED_SQL)
+    wrong, most = problems(rows)
+    wrong += [f"{lane}: forgotten" for lane in forgotten] + [f"{left} jobs left"] * bool(left)
+    wrong += [f"{key}: the last call was not the last to run" for key, _ in last_calls.items() - {*ask(LAST_CALLS_SQL)}]
+    jobs = dict(ask(STATUSES_SQL))
+    limited = {
+        lane: count for lane, count in sorted(most.items()) if not lane.startswith(("order:strict", "order:pair"))
+    }
+    took = time.monotonic() - began
+    print(f"seed {seed}: {took:.0f} s, {kills} kills, {stops} stops, {len(rows)} starts and ends, {jobs}")
+    print(f"most at once: {limited}; {len(wrong)} wrong", *wrong[:20], sep="\n", flush=True)
+    connection.close()
+    return bool(wrong)
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--seconds", type=float, default=20.0)
+    parser.add_argument("--seed", type=int, default=None)
+    parser.add_argument("--workers", type=int, default=3)
+    parser.add_argument("--rate", action="store_true")
+    parser.add_argument("--pooled", action="store_true", help="workers connect through PgBouncer")
+    parser.add_argument("--upgrade", metavar="COMMIT", help="begin with this release")
+    options = parser.parse_args()
+    from private_postgres import Server
+
+    directory = Path(tempfile.mkdtemp(prefix="pgqueue-lanes-"))
+    directory.chmod(0o755)
+    server = Server(directory / "server", {"fsync": "off", "synchronous_commit": "off"})
+    server.start()
+    os.environ |= {"DATABASE_URL": server.url, "DJANGO_SETTINGS_MODULE": "tests.settings"}
+    failed = True
+    try:
+        import django
+
+        django.setup()
+        from tests.benchmarks.environments import package_at
+        from tests.support.pooler import pgbouncer
+
+        release = options.upgrade and package_at(options.upgrade)[1]
+        migrate(release)
+        ask(TRACE_SQL)
+        with pgbouncer("transaction") if options.pooled else nullcontext(server.url) as url:
+            os.environ["WORKER_DATABASE_URL"] = url
+            if options.rate:
+                failed = run_at_a_rate(options.seconds, options.workers, directory, server)
+            else:
+                seed = random.randrange(10**6) if options.seed is None else options.seed
+                failed = run(options.seconds, seed, options.workers, directory, release)
+    finally:
+        server.stop("immediate")
+        if failed:
+            print(f"The logs of the workers are in {directory}.")
+        else:
+            shutil.rmtree(directory)
+    return int(failed)
+
+
+if __name__ == "__main__":
+    sys.exit(main())

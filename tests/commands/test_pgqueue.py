@@ -1,0 +1,239 @@
+"""``manage.py pgqueue``: the verbs of the admin from a shell."""
+
+import json
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from django_pgqueue.models import Job
+from django_pgqueue.testing import run_jobs
+from tests.support.admin_pages import make_job
+from tests.support.app.tasks import add, nothing
+from tests.support.app.worker_tasks import fail
+from tests.support.helpers import backend, claim_one, enqueue, here, row, second_connection, sql
+
+pytestmark = pytest.mark.django_db
+
+
+@pytest.fixture
+def pgqueue(capsys):
+    """Call the command and return what it printed."""
+
+    def call(*arguments):
+        call_command("pgqueue", *arguments)
+        return capsys.readouterr().out
+
+    return call
+
+
+def test_jobs_are_listed_newest_first_by_what_is_asked_for(pgqueue):
+    first = add.enqueue(1, 2)
+    second = nothing.using(queue_name="email").enqueue()
+    fail.enqueue("broken")
+    run_jobs(queue_names=["default"])
+
+    everything = pgqueue("list")
+    failed = json.loads(pgqueue("list", "--status", "failed", "--json"))
+    email = json.loads(pgqueue("list", "--queue", "email", "--json"))
+    adds = json.loads(pgqueue("list", "--task", add.module_path, "--limit", "1", "--json"))
+
+    assert everything.index("worker_tasks.fail") < everything.index("tests.support.app.tasks.nothing")
+    assert "attempt 1 of 1: ValueError: broken" in everything
+    assert [job["last_error"] for job in failed] == ["ValueError: broken"]
+    assert [job["id"] for job in email] == [int(second.id)]
+    assert [job["id"] for job in adds] == [int(first.id)]
+
+
+def test_a_list_says_since_when_each_job_is_what_it_is(pgqueue):
+    """With its time and without an error that is over."""
+    done = nothing.enqueue()
+    run_jobs()
+    running = enqueue()
+    claim_one()
+    pending = enqueue()
+    Job.objects.filter(pk=done.id).update(last_error="ValueError: at first")
+
+    lines = {int(line.split()[0]): line for line in pgqueue("list").splitlines()}
+
+    for job_id, word, column in (
+        (int(done.id), "done      at", "finished_at"),
+        (running, "running   since", "claimed_at"),
+        (pending, "pending   due", "available_at"),
+    ):
+        assert f"{word:<15} {row(job_id, column)[0]:%Y-%m-%d %H:%M:%S}+0000" in lines[job_id]
+    assert "at first" not in lines[int(done.id)]
+
+
+def test_a_list_that_is_cut_off_or_empty_says_so(capsys):
+    enqueue()
+    enqueue()
+
+    call_command("pgqueue", "list", "--limit", "1")
+    assert "newest 1; --limit" in capsys.readouterr().err
+    call_command("pgqueue", "list", "--limit", "3")
+    assert capsys.readouterr().err == ""
+    call_command("pgqueue", "list", "--status", "failed")
+    assert "no such jobs" in capsys.readouterr().err
+
+
+def test_one_job_is_shown_with_its_arguments_and_failed_attempts(pgqueue):
+    job_id = fail.enqueue("\N{FISH} broken").id
+    run_jobs()
+
+    text = pgqueue("show", job_id)
+    document = json.loads(pgqueue("show", job_id, "--json"))
+
+    assert "\N{FISH} broken" in text
+    assert "Attempt 1 (error, counted) by run_jobs" in text
+    assert "Traceback (most recent call last)" in text
+    assert document["status"] == "failed"
+    assert document["failed_attempts"][0]["error_class"] == "builtins.ValueError"
+
+
+@pytest.mark.parametrize("control", ["\x1b", "\r", "\x7f", "\x9b"])
+def test_stored_texts_move_no_cursor_and_pretend_to_be_no_other_line(pgqueue, control):
+    job_id = fail.enqueue(f"red{control}[31m").id
+    run_jobs()
+    Job.objects.update(task_path=f"shop{control}.tasks\n7")
+
+    texts = [pgqueue("list"), pgqueue("show", job_id)]
+    document = pgqueue("show", job_id, "--json")
+
+    assert [control in text for text in (*texts, document)] == [False] * 3
+    assert all(f"shop\\x{ord(control):02x}.tasks\\x0a7" in text for text in texts)
+    assert "\nTraceback (most recent call last):\n" in texts[1]
+    assert json.loads(document)["args"] == [f"red{control}[31m"]
+
+
+def test_dead_letters_are_requeued_by_id(pgqueue):
+    job_id = fail.enqueue("broken").id
+    run_jobs()
+
+    assert pgqueue("requeue", job_id).strip() == "1 requeued"
+
+    assert row(int(job_id), "status", "attempts") == ("pending", 0)
+
+
+def test_jobs_are_held_put_back_and_cancelled_by_what_they_have_in_common(pgqueue):
+    for _ in range(3):
+        nothing.using(queue_name="email").enqueue()
+    other = enqueue()
+
+    held = json.loads(pgqueue("hold", "--queue", "email", "--json"))
+    unheld = pgqueue("unhold", "--status", "held")
+    cancelled = pgqueue("cancel", "--task", nothing.module_path)
+
+    assert held == {"verb": "hold", "changed": 3, "busy": 0, "skipped": 0, "key_held": 0, "running": 0}
+    assert unheld.strip() == "3 unheld"
+    assert cancelled.strip() == "3 cancelled"
+    assert row(other, "status") == ("pending",)
+
+
+def test_all_means_all_that_the_verb_applies_to(pgqueue):
+    running, pending = enqueue(), enqueue()
+    claim_one()
+
+    assert pgqueue("hold", "--all").strip() == "1 held"
+
+    assert [row(job_id, "status")[0] for job_id in (running, pending)] == ["running", "held"]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_held_means_set_aside_and_never_locked(pgqueue):
+    locked, _ = enqueue(), enqueue()
+
+    with second_connection() as other:
+        sql(other, "BEGIN")
+        sql(other, "SELECT 1 FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked])
+        said = pgqueue("hold", "--all")
+
+    assert said.strip() == "1 held, 1 busy (locked by another transaction; try again)"
+
+
+def test_cancelling_says_how_many_were_running(pgqueue):
+    for _ in range(3):
+        enqueue()
+    claim_one()
+
+    assert pgqueue("cancel", "--all").strip() == "3 cancelled (1 of them running, being stopped)"
+
+
+def test_a_verb_without_jobs_asks_which(pgqueue):
+    enqueue()
+
+    with pytest.raises(CommandError, match="Which jobs"):
+        pgqueue("cancel")
+
+    assert Job.objects.get().status == "pending"
+
+
+def test_a_job_that_was_named_and_not_changed_gives_exit_code_1(pgqueue):
+    job_id = enqueue()
+    claim_one()
+
+    with pytest.raises(SystemExit) as exit_code:
+        pgqueue("hold", str(job_id))
+
+    assert exit_code.value.code == 1
+
+
+def test_jobs_that_are_not_there_are_told_from_those_that_were_left(capsys):
+    job_id = enqueue()
+
+    with pytest.raises(SystemExit):
+        call_command("pgqueue", "requeue", str(job_id), "999", "1000")
+    assert capsys.readouterr().out.strip() == "0 requeued, 1 skipped (in another status), 2 not found"
+
+    call_command("pgqueue", "requeue", "--queue", "nope")
+    assert capsys.readouterr().out.startswith("None was requeued")
+
+
+def test_tables_that_are_missing_are_named_without_a_traceback(pgqueue):
+    here("ALTER TABLE django_pgqueue_job RENAME TO gone")
+
+    with pytest.raises(CommandError, match=r"Run 'manage\.py migrate'"):
+        pgqueue("list")
+
+
+@pytest.mark.parametrize("command", [["pgqueue", "list"], ["pgqueue_health"], ["runworker"]], ids=" ".join)
+def test_a_database_that_is_not_configured_is_named(settings, command):
+    settings.TASKS = {"default": backend(DATABASE="jobs")}
+
+    with pytest.raises(CommandError, match="'jobs' is not in DATABASES"):
+        call_command(*command)
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["show", "999"], "There is no job 999"),
+        (["list", "--backend", "nope"], "no backend 'nope'"),
+        (["list", "--backend", "dummy"], "needs PgQueueBackend"),
+        (["list", "--status", "lost"], "invalid choice: 'lost'"),
+    ],
+)
+def test_what_does_not_exist_is_said_plainly(pgqueue, arguments, message):
+    with pytest.raises(CommandError, match=message):
+        pgqueue(*arguments)
+
+
+def test_finished_jobs_of_one_status_are_pruned(pgqueue):
+    for status in ("done", "failed", "cancelled"):
+        make_job(status)
+    fresh = make_job("failed", finished_at=here("SELECT now()")[0][0])
+
+    assert pgqueue("prune", "--status", "failed", "--older-than", "30d") == "1 failed jobs deleted.\n"
+    assert json.loads(pgqueue("prune", "--older-than", "12h", "--json"))[0]["deleted"] == 1
+
+    assert {job.status for job in Job.objects.exclude(pk=fresh.pk)} == {"cancelled"}
+    assert Job.objects.filter(pk=fresh.pk).exists()
+
+
+@pytest.mark.parametrize("arguments", [["--older-than", "soon"], [], ["--status", "pending", "--older-than", "1d"]])
+def test_what_is_not_finished_or_not_old_is_not_pruned(pgqueue, arguments):
+    enqueue()
+
+    with pytest.raises(CommandError):
+        pgqueue("prune", *arguments)
+
+    assert Job.objects.exists()

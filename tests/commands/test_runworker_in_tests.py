@@ -1,0 +1,149 @@
+"""``call_command("runworker")``: in tests of projects, where it runs the jobs in their process, and elsewhere."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+from django.core import mail
+from django.core.management import CommandError, call_command
+from django.db import connections
+from django.test import TestCase, TransactionTestCase, override_settings
+
+from django_pgqueue.models import Job
+from tests.settings import database_url
+from tests.support.app import tasks
+from tests.support.app.models import Mark
+from tests.support.app.worker_tasks import leave_mark
+from tests.support.documents import ROOT
+from tests.support.helpers import backend, enqueue
+
+
+def run_burst(**flags):
+    call_command("runworker", burst=True, **flags)
+
+
+@pytest.mark.filterwarnings("ignore:Django 2028")  # wants MAILERS, which older releases do not know
+class WorkerInTestsMixin:
+    """What a test runner and a test set up holds for the tasks, too."""
+
+    def test_mail_arrives_in_the_outbox(self):
+        tasks.ACTS["action"] = lambda: mail.send_mail("Receipt", "Thank you", None, ["reader@example.com"])
+        tasks.act.enqueue("action")
+
+        run_burst()
+
+        assert [message.subject for message in mail.outbox] == ["Receipt"]
+
+    @override_settings(DEFAULT_FROM_EMAIL="overridden@example.com")
+    def test_overridden_settings_hold(self):
+        tasks.ACTS["action"] = lambda: mail.send_mail("Receipt", "Thank you", None, ["reader@example.com"])
+        tasks.act.enqueue("action")
+
+        run_burst()
+
+        assert mail.outbox[0].from_email == "overridden@example.com"
+
+    def test_jobs_that_jobs_enqueue_run_too(self):
+        tasks.enqueue_next.enqueue(2)
+
+        run_burst()
+
+        assert list(Job.objects.values_list("status", flat=True)) == ["done"] * 3
+
+    def test_jobs_with_keys_run(self):
+        tasks.add.using(order_key="k").enqueue_many([[1, 2]] * 3)
+
+        run_burst()
+
+        assert list(Job.objects.values_list("status", flat=True)) == ["done"] * 3
+
+
+class TestInTestCase(WorkerInTestsMixin, TestCase):
+    pass
+
+
+class TestInTransactionTestCase(WorkerInTestsMixin, TransactionTestCase):
+    pass
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(
+    ("flags", "served"),
+    [
+        ({}, {"default", "email", "removed"}),
+        ({"queues": ["email", "slow"]}, {"email"}),
+        ({"excluded": ["email"]}, {"default", "removed"}),
+        ({"backend": "reports"}, {"reports", "removed"}),
+    ],
+)
+def test_in_a_test_it_serves_the_queues_that_it_would_serve(settings, flags, served):
+    settings.TASKS = {"default": backend("default", "email", "slow"), "reports": backend("reports")}
+    for name in ("default", "email", "removed", "reports"):
+        enqueue(queue_name=name)
+
+    run_burst(**flags)
+
+    assert set(Job.objects.exclude(attempts=0).values_list("queue_name", flat=True)) == served
+
+
+@pytest.mark.django_db
+def test_in_a_test_it_does_not_wait_for_jobs():
+    with pytest.raises(CommandError, match=r"needs --burst.* Or call run_jobs\(\)"):
+        call_command("runworker")
+
+
+# ---- elsewhere: a script
+
+CALL = """
+import signal, sys
+import django
+django.setup()
+from django.core.management import call_command
+from django.db import connections, transaction
+from django.test import override_settings
+
+connections.settings["default"]["NAME"] = sys.argv[1]
+handled = (signal.SIGTERM, signal.SIGINT, signal.SIGCHLD)
+before = [signal.getsignal(number) for number in handled]
+{call}
+assert [signal.getsignal(number) for number in handled] == before
+"""
+
+
+def run_script(call):
+    database = connections["default"].settings_dict["NAME"]
+    return subprocess.run(
+        [sys.executable, "-c", CALL.format(call=call), database],
+        cwd=ROOT,
+        env={**os.environ, "DJANGO_SETTINGS_MODULE": "tests.settings", "DATABASE_URL": database_url},
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_script_starts_a_worker_on_its_own_databases_and_has_its_signals_back():
+    """Those may not be the databases of the settings, where real jobs may wait."""
+    leave_mark.enqueue("here")
+
+    done = run_script("call_command('runworker', burst=True)")
+
+    assert done.returncode == 0, done.stderr
+    assert Mark.objects.get().note == "here"
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize(
+    ("surroundings", "message"),
+    [
+        ("override_settings(USE_TZ=True)", "override_settings() do not reach its child"),
+        ("transaction.atomic()", "does not see what this transaction has enqueued"),
+    ],
+)
+def test_a_script_is_told_what_a_worker_cannot_know(surroundings, message):
+    done = run_script(f"with {surroundings}: call_command('runworker', burst=True)")
+
+    assert done.returncode == 1
+    assert message in done.stderr

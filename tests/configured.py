@@ -1,9 +1,0 @@
-"""The settings of the suite as projects with django-configurations have them: a class."""
-
-from configurations import Configuration
-
-from . import settings
-
-
-class Tests(Configuration):
-    locals().update({name: value for name, value in vars(settings).items() if name.isupper()})

@@ -1,0 +1,68 @@
+"""Whatever a task raises in a slot is recorded with its own name, and with a traceback that begins at the task."""
+
+import re
+
+import pytest
+
+from django_pgqueue.core.outcomes import ErrorRecord, Retried
+from django_pgqueue.worker.slots.interruption import SyncCode
+from django_pgqueue.worker.slots.job import JobInHand
+from tests.support.app import tasks
+from tests.support.errors import ERRORS, caused_by
+from tests.support.helpers import claim_one, wait_until
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def outcome_in_a_slot(slots, task):
+    task.enqueue("raise")
+    row = claim_one()
+    job = JobInHand(row, row.claim, (), slots.claim_table.add(row.claim), lease_ends=float("inf"))
+    slots.give([job])
+    wait_until(lambda: job.attempted, "the job to end")
+    return job.attempted.outcome
+
+
+def raise_error(error):
+    raise error
+
+
+async def raise_error_async(error):
+    raise error
+
+
+def must_be_recorded(outcome, error, function):
+    """The traceback begins in a file of the tests, and names the error."""
+    assert type(outcome) is Retried
+    [first, *_] = re.findall(r'File "(.*)", line', outcome.error.traceback)
+    assert first in (tasks.__file__, __file__)  # Python has made another error of a coroutine's StopIteration
+    assert f"in {function}" in outcome.error.traceback
+    assert vars(type)["__qualname__"].__get__(type(error))[:100] in outcome.error.traceback
+
+
+@pytest.mark.parametrize("name", ERRORS)
+def test_what_a_sync_task_raises_is_recorded(name, make_slots):
+    tasks.ACTS["raise"] = lambda: raise_error(ERRORS[name]())
+
+    outcome = outcome_in_a_slot(make_slots(1), tasks.act)
+
+    must_be_recorded(outcome, ERRORS[name](), "raise_error")
+
+
+@pytest.mark.parametrize("name", ERRORS)
+def test_what_an_async_task_raises_is_recorded(name, make_slots):
+    tasks.ACTS["raise"] = lambda: raise_error_async(ERRORS[name]())
+
+    outcome = outcome_in_a_slot(make_slots(1), tasks.act_async)
+
+    must_be_recorded(outcome, ERRORS[name](), "raise_error_async")
+
+
+def test_causes_begin_with_the_projects_frames_as_well():
+    try:
+        SyncCode().run(lambda: 1 / 0)
+    except ZeroDivisionError as cause:
+        cause.__traceback__ = cause.__traceback__.tb_next  # as without this function
+        error = caused_by(cause)
+
+    assert re.findall(r'File "(.*)", line', ErrorRecord.of(error).traceback) == [__file__]

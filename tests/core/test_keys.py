@@ -1,0 +1,213 @@
+"""What a developer writes: keys on the decorator and in using(), and what is refused there."""
+
+from random import Random
+
+import pytest
+
+from django_pgqueue import task
+from django_pgqueue.compat import InvalidTask
+from django_pgqueue.core.keys import CallKey, keys_of
+from django_pgqueue.db import enqueue as enqueueing
+from django_pgqueue.models import Job
+from tests.db.limits.test_limits import run_next
+from tests.support.app import tasks
+from tests.support.helpers import InThread, backend, row
+
+
+def importing(customer_id, file="a.csv", *, note=None):
+    """Its arguments are of each kind."""
+
+
+def with_context(context, customer_id):
+    """It takes the context, which is no argument of a call."""
+
+
+def key_of(template, *args, takes_context=False, **kwargs):
+    function = with_context if takes_context else importing
+    made = task(order_key=template, takes_context=takes_context)(function)
+    lane = keys_of(made, args, kwargs).lane
+    return lane and lane.name
+
+
+@pytest.mark.parametrize(
+    ("template", "args", "kwargs", "key"),
+    {
+        "a positional argument": ("customer:{customer_id}", [7], {}, "order:customer:7"),
+        "a named argument": ("customer:{customer_id}", [], {"customer_id": "x"}, "order:customer:x"),
+        "a default": ("{customer_id}/{file}", [7], {}, "order:7/a.csv"),
+        "None gives no key": ("{customer_id}/{note}", [7], {}, None),
+        "braces written twice": ("{{{customer_id}}}", [7], {}, "order:{7}"),
+        "no argument at all": ("{{all}}", [7], {}, "order:{all}"),
+        "a function": (lambda customer_id, file: f"{file}-{customer_id}", [7, "b"], {}, "order:b-7"),
+        "a function that returns None": (lambda customer_id: None, [7], {}, None),
+    }.values(),
+)
+def test_a_key_on_the_decorator_is_worked_out_for_each_call(template, args, kwargs, key):
+    assert key_of(template, *args, **kwargs) == key
+
+
+def test_the_context_is_no_argument_of_the_call():
+    assert key_of("customer:{customer_id}", 7, takes_context=True) == "order:customer:7"
+    with pytest.raises(InvalidTask, match="names 'context', but the arguments of the task are: customer_id"):
+        key_of("{context}", 7, takes_context=True)
+
+
+def test_in_using_a_key_is_the_text_itself():
+    assert (
+        keys_of(tasks.import_orders.using(order_key="{customer_id}"), (7, "a"), {}).lane.name == "order:{customer_id}"
+    )
+
+
+def test_without_a_limit_key_the_task_is_the_key():
+    made = task(max_running=3)(importing)
+
+    lane = keys_of(made, (7,), {}).lane
+
+    assert (lane.name, lane.limit) == ("task:tests.core.test_keys.importing", 3)
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    {
+        "an unknown argument": (
+            {"order_key": "{customer}"},
+            "names 'customer', but the arguments of the task are: cust",
+        ),
+        "no name": ({"order_key": "{}"}, "names '', but"),
+        "an attribute": ({"order_key": "{file.name}"}, "names 'file.name', but"),
+        "a lonely brace": ({"order_key": "{customer_id"}, "order_key is no template"),
+        "no text": ({"order_key": 7}, "order_key must be a template of the arguments, or a function, not 7"),
+        "an empty key": ({"order_key": ""}, "order_key must be text of 1 to 255 characters"),
+        "order and a limit": ({"order_key": "a", "max_running": 2}, "order_key already means one at a time"),
+        "order and a limit's key": ({"order_key": "a", "limit_key": "b", "rate_limit": "1/s"}, "for each order_key"),
+        "a key without a limit": ({"limit_key": "a"}, "limit_key does nothing without max_running or rate_limit"),
+        "an unknown answer to failure": ({"order_key": "a", "on_failure": "stop"}, "must be 'continue' or 'wait'"),
+        "no order to wait in": ({"max_running": 1, "on_failure": "wait"}, "so it needs an order_key"),
+        "no number": ({"max_running": "3"}, "max_running must be a whole number"),
+        "zero": ({"max_running": 0}, "max_running must be a whole number"),
+        "True": ({"max_running": True}, "max_running must be a whole number"),
+        "no period": ({"rate_limit": "10"}, "rate_limit must be a number up to 10,000 and a period"),
+        "no rate": ({"rate_limit": "0/s"}, "rate_limit must be"),
+        "a number": ({"rate_limit": 10}, "rate_limit must be"),
+    }.values(),
+)
+def test_what_cannot_work_is_refused_where_it_is_written(settings, message):
+    with pytest.raises(InvalidTask, match=message):
+        task(**settings)(importing)
+
+
+def test_an_async_function_cannot_make_a_key():
+    async def key(customer_id):
+        return "a"
+
+    with pytest.raises(InvalidTask, match="must not be async"):
+        task(order_key=key)(importing)
+
+
+def test_using_refuses_what_the_decorator_would():
+    with pytest.raises(InvalidTask, match="order_key already means one at a time"):
+        tasks.report.using(order_key="a")
+
+
+@pytest.mark.parametrize("key", ["x" * 256, "", "\x00", 7])
+def test_a_key_that_cannot_be_stored_is_refused_before_any_sql(key):
+    made = CallKey("order_key", lambda value: value, importing, False)
+
+    with pytest.raises(ValueError, match=r"The order_key of importing\(\) must be text of 1 to 255 characters"):
+        made.of((key,), {})
+
+
+@pytest.mark.django_db
+def test_each_call_of_enqueue_many_has_its_own_key():
+    ids = tasks.import_orders.enqueue_many([[7, "a"], {"customer_id": None, "file": "b"}, (8, "c")])
+
+    assert [row(job_id, "lane", "status") for job_id in ids] == [
+        ("order:customer:7", "blocked"),
+        (None, "pending"),
+        ("order:customer:8", "blocked"),
+    ]
+
+
+@pytest.mark.django_db
+def test_a_job_key_on_the_decorator_finds_the_job_that_has_it():
+    first = tasks.send_one_receipt.enqueue(1)
+
+    second, other = tasks.send_one_receipt.enqueue(1, text="again"), tasks.send_one_receipt.enqueue(2)
+
+    assert (second.id, second.created, other.created) == (first.id, False, True)
+    assert tasks.send_one_receipt.enqueue_many([[1], [2], [3], [3]])[:2] == [int(first.id), int(other.id)]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_tasks_queues_and_backends_share_a_named_key(settings):
+    settings.TASKS = {"default": backend("default", "email"), "reports": backend("reports")}
+    ids = [
+        int(task.using(order_key="customer:7", **elsewhere).enqueue("x").id)
+        for task, elsewhere in (
+            (tasks.echo, {}),
+            (tasks.echo, {"queue_name": "email"}),
+            (tasks.confirm_order, {"backend": "reports", "queue_name": "reports"}),
+        )
+    ]
+
+    assert [run_next() for _ in ids] == ids
+
+
+# ---- equal arguments have equal keys, and others have others
+
+
+with_job_key = task(job_key="{customer_id}:{file}")(importing)
+
+
+def key_for(*args, **kwargs):
+    return keys_of(with_job_key, args, kwargs).job_key
+
+
+def test_equal_objects_have_equal_keys_whatever_the_order_of_their_members():
+    assert key_for({"a": 1, "b": [{"c": 2, "d": 3}]}) == key_for({"b": [{"d": 3, "c": 2}], "a": 1})
+    assert key_for({}) != key_for({"a": 1})
+    assert key_for(7, "x") == key_for(file="x", customer_id=7)
+
+
+def test_a_key_is_text_so_a_number_and_its_digits_are_equal():
+    assert [key_for(value, "") for value in (1, "1", 1.0, True)] == ["1:", "1:", "1.0:", "True:"]
+
+
+def test_arguments_that_differ_anywhere_inside_have_other_keys():
+    random = Random(7)
+
+    def nested(depth):
+        if depth == 0:
+            return random.choice([0, 1, "a", "b", None, True])
+        return random.choice([[nested(depth - 1), nested(0)], {"x": nested(depth - 1), "y": nested(0)}])
+
+    values = {repr(value): value for value in (nested(4) for _ in range(5_000))}
+
+    assert len(values) > 2_000
+    assert len({key_for(value) for value in values.values()}) == len(values)
+
+
+@pytest.mark.django_db(transaction=True)
+class TestManyJobsWithBothKeys:
+    """A job key keeps the second out, an order key makes the others wait."""
+
+    def test_they_run_in_the_order_of_the_calls(self):
+        ordered = tasks.add.using(order_key="customer:7")
+
+        ids = ordered.enqueue_many([[1, 1], [2, 2], [3, 3], [4, 4]], job_keys=["c", None, "a", "c"])
+
+        assert ids == [*sorted(ids[:3]), ids[0]]
+        assert [run_next() for _ in range(3)] == ids[:3]
+
+    def test_two_callers_with_the_same_keys_do_not_wait_for_each_other(self, monkeypatch):
+        monkeypatch.setattr(enqueueing, "BULK_ROWS", 10)  # in several statements
+        keys = [f"{number}" for number in range(200)]
+        ordered = tasks.nothing.using(order_key="customer:7")
+        for _ in range(5):
+            Job.objects.all().delete()
+
+            one = InThread(lambda: ordered.enqueue_many([[]] * 200, job_keys=keys))
+            two = InThread(lambda: ordered.enqueue_many([[]] * 200, job_keys=keys[::-1]))
+
+            assert one.result() == two.result()[::-1]
+            assert sorted(one.result()) in (one.result(), two.result())

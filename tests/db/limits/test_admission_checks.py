@@ -1,0 +1,214 @@
+"""No job is forgotten in its lane, however it came there, and whatever is done to it before it is admitted."""
+
+import pytest
+from django.db import connection, transaction
+
+from django_pgqueue.core.keys import Lane
+from django_pgqueue.core.outcomes import ErrorRecord, Retried, Succeeded
+from django_pgqueue.db.limits import admission
+from django_pgqueue.models import Job, LaneCall
+from tests.support.app import tasks
+from tests.support.helpers import claim_jobs, claim_one, enqueue, here, row, second_connection, sql
+
+from .test_limits import ORDER, RATE, TWO, admit, call_all, end, run_next
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+TOMORROW = "clock_timestamp() + interval '1 day'"
+INSERT_SQL = """
+INSERT INTO public.django_pgqueue_job (
+    backend, queue_name, task_path, args, kwargs, status, priority, attempts, max_attempts, claim_version, lane
+)
+VALUES ('default', 'default', 'tests.support.app.tasks.nothing', '[]', '{}', 'blocked', 0, 0, 5, 0, 'order:customer:7')
+"""
+
+
+def test_a_transaction_calls_a_lane_once_for_all_that_it_does():
+    with transaction.atomic():
+        ids = [enqueue(lane=ORDER) for _ in range(10)]
+        assert LaneCall.objects.count() == 1
+        enqueue(lane=ORDER, priority=5)  # which comes to stand before the others
+        assert LaneCall.objects.count() == 2
+    assert len(admit()) == 1
+
+    Job.objects.filter(pk__in=ids).update(status="held")
+
+    assert LaneCall.objects.count() == 1
+
+
+def test_the_call_of_a_savepoint_that_was_rolled_back_is_made_anew():
+    with transaction.atomic():
+        with transaction.atomic():
+            enqueue(lane=ORDER)
+            transaction.set_rollback(True)
+        job_id = enqueue(lane=ORDER)
+
+    assert admit() == [job_id]
+
+
+@pytest.mark.parametrize(("old", "new"), [((3, 1.0), (1, 60.0)), ((1, 60.0), (3, 1.0))], ids=["slower", "faster"])
+def test_a_lane_goes_on_after_its_rate_has_changed(old, new):
+    first = enqueue(lane=RATE._replace(rate=old[0], seconds=old[1]))
+    run_next()
+    second = enqueue(lane=RATE._replace(rate=new[0], seconds=new[1]))
+
+    admitted = admit()
+    assert admitted or LaneCall.objects.exists()
+    call_all()
+
+    assert admitted + admit() == [second]
+    assert row(first, "status") == ("done",)
+
+
+def test_a_blocked_job_may_be_put_off_and_brought_forward():
+    first, second = enqueue(lane=ORDER), enqueue(lane=ORDER)
+
+    here(f"UPDATE django_pgqueue_job SET available_at = {TOMORROW} WHERE id = %s RETURNING 1", [first])
+    assert admit() == [second]
+    run_next()
+    assert admit() == []
+    here("UPDATE django_pgqueue_job SET available_at = clock_timestamp() WHERE id = %s RETURNING 1", [first])
+
+    assert admit() == [first]
+
+
+def test_a_job_that_is_started_before_it_is_due_has_a_place_also_before_the_floor():
+    first, second = enqueue(lane=ORDER), enqueue(lane=ORDER)
+    assert admit() == [first]
+    with transaction.atomic():
+        admission.set_floors(connection, [ORDER.name])
+    urgent = enqueue(lane=ORDER, priority=10, run_after=here(f"SELECT {TOMORROW}")[0][0])
+    run_next()
+
+    Job.objects.filter(pk=urgent).start_anyway()
+
+    assert admit() == []
+    assert [run_next(), run_next()] == [urgent, second]
+
+
+def test_a_job_that_is_put_off_while_a_worker_looks_is_not_admitted():
+    first = enqueue(lane=ORDER)
+    with second_connection() as other:
+        sql(other, "BEGIN")
+        sql(other, f"UPDATE django_pgqueue_job SET available_at = {TOMORROW} WHERE id = %s", [first])
+
+        assert admit() == []
+
+        sql(other, "COMMIT")
+    call_all()
+    LaneCall.objects.create(lane=ORDER.name, due_at=here("SELECT clock_timestamp()")[0][0])
+    assert admit() == []
+
+
+def test_a_job_may_change_its_lane():
+    """As when an enqueue with another customer replaces it."""
+    first, second = enqueue(lane=ORDER), enqueue(lane=ORDER)
+    assert admit() == [first]
+
+    change = "UPDATE django_pgqueue_job SET lane = %s, status = %s WHERE id = %s RETURNING 1"
+    here(change, ["order:customer:8", "blocked", first])
+    assert admit() == [first, second]
+    here(change, [None, "pending", second])
+    third = enqueue(lane=ORDER)
+
+    assert admit() == [third]
+
+
+def test_whoever_is_stricter_and_leaves_the_line_makes_room():
+    """The first in line would not run beside another. The second would."""
+    running = enqueue(lane=TWO)
+    admit()
+    strict, other = enqueue(lane=TWO._replace(limit=1)), enqueue(lane=TWO)
+    assert admit() == []
+
+    Job.objects.filter(pk=strict).delete()
+
+    assert admit() == [other]
+    assert row(running, "status") == ("pending",)
+
+
+def test_the_projects_own_locks_on_the_same_text_are_others():
+    job_id = enqueue(lane=ORDER)
+    with second_connection() as other:
+        sql(other, "BEGIN")
+        for function in ("hashtextextended(%s, 0)", "hashtext(%s)"):
+            sql(other, f"SELECT pg_advisory_xact_lock({function})", [ORDER.name])
+
+        assert admit() == [job_id]
+
+        sql(other, "ROLLBACK")
+
+
+def test_jobs_can_be_restored_without_a_search_path():
+    """As by ``pg_dump --data-only``."""
+    with second_connection() as other:
+        sql(other, "SET search_path = ''")
+        sql(other, INSERT_SQL)
+
+    assert len(admit()) == 1
+
+
+def test_a_role_that_may_only_write_jobs_writes_calls_and_nothing_else():
+    """The trigger has its owner's rights, so it must not take a table of the caller for that of the calls."""
+    here("CREATE ROLE enqueuer")
+    try:
+        here("GRANT INSERT ON django_pgqueue_job TO enqueuer")
+        with second_connection() as other:
+            sql(other, "CREATE TEMPORARY TABLE django_pgqueue_lanecall (LIKE django_pgqueue_lanecall INCLUDING ALL)")
+            sql(other, "SET ROLE enqueuer")
+            sql(other, INSERT_SQL)
+    finally:
+        here("DROP OWNED BY enqueuer; DROP ROLE enqueuer")
+
+    assert len(admit()) == 1
+
+
+def test_jobs_with_both_keys_run_in_the_order_of_the_calls():
+    """Whatever the order of their job keys is."""
+    task = tasks.add.using(order_key="customer:7")
+    ids = task.enqueue_many([[1, 2], [3, 4], [5, 6]], job_keys=["c", "b", "a"])
+
+    assert [run_next() for _ in ids] == ids == sorted(ids)
+
+
+def test_several_queues_may_share_a_lane():
+    first, second = enqueue(lane=ORDER, queue_name="imports"), enqueue(lane=ORDER, queue_name="mails")
+
+    assert admit() == [first]
+    [claim] = claim_jobs(1, queue_names=["imports"])
+    end(claim)
+
+    assert admit() == [second]
+
+
+def test_whatever_happens_there_is_somebody_who_runs_or_a_call():
+    """A job of a limit is tried again, in the same moment as another ends."""
+    lane = Lane("limit:one", limit=1)
+    ids = [enqueue(lane=lane) for _ in range(2)]
+    admit()
+    end(claim_one().claim, Retried, 0.0, ErrorRecord.plain(ValueError, "no"))
+    done = []
+
+    for _ in range(2):
+        call_all()
+        claim = claim_one().claim
+        end(claim, Succeeded)
+        done.append(claim.job_id)
+
+    assert sorted(done) == ids
+
+
+def test_an_old_call_is_found_by_a_child_that_looks_at_new_ones_only_after_its_jobs(make_driver, monkeypatch):
+    """A transaction that has lasted an hour leaves such a call."""
+    monkeypatch.setattr("django_pgqueue.worker.claiming.admission_checks.PAUSE_FACTOR", 1e9)
+    monkeypatch.setattr("django_pgqueue.worker.claiming.admission_checks.LONGEST_PAUSE_SECONDS", 1e9)
+    monkeypatch.setattr("django_pgqueue.worker.claiming.admission_checks.CHEAP_SECONDS", 600)
+    driver = make_driver()
+    enqueue(lane=ORDER)
+    driver.turn_until(lambda: driver.in_hand)
+    late = enqueue(lane=TWO)
+    here("UPDATE django_pgqueue_lanecall SET due_at = due_at - interval '1 hour'")
+
+    driver.finish(1)
+
+    driver.turn_until(lambda: driver.ids_in_hand == {late})

@@ -1,0 +1,134 @@
+"""A limit that is changed in the code applies to the jobs that wait already."""
+
+import json
+from dataclasses import replace
+
+import pytest
+
+from django_pgqueue import task
+from django_pgqueue.core.keys import UNLIMITED, Lane, current_lane
+from django_pgqueue.core.outcomes import Failed
+from django_pgqueue.models import Job, LaneCall
+from tests.support.app.deployed_tasks import call_service
+from tests.support.app.model_tasks import paced_step
+from tests.support.app.models import Mark
+from tests.support.drivers import update_limits
+from tests.support.helpers import claim_one, wait_until
+from tests.support.workers import barrier, wait_for_mark
+
+from .test_limits import ERROR, admit, end, run_next
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+GATE = 61
+
+
+def limits(**options):
+    return {"DEPLOYED_LIMITS": json.dumps(options)}
+
+
+def backlog(count, **options):
+    return replace(call_service, **options).enqueue_many([["old", GATE]] * count)
+
+
+def statuses():
+    return sorted(Job.objects.values_list("status", flat=True))
+
+
+@pytest.mark.parametrize("flags", [(), ("--burst",)])
+@pytest.mark.parametrize("deployed", [{"rate_limit": "100/s"}, {}], ids=["raised", "removed"])
+def test_a_backlog_that_waits_for_the_old_rate_runs_at_the_new_one(start_worker, deployed, flags):
+    backlog(6, rate_limit="2/h")
+    run_next(), run_next(), admit()
+
+    start_worker(*flags, **limits(**deployed))
+
+    wait_for_mark("old ended", 4)
+
+
+@pytest.mark.parametrize("before", [{"max_running": 4}, {}], ids=["lowered", "added"])
+def test_a_lower_limit_applies_even_to_admitted_jobs(start_worker, before):
+    backlog(6, **before)
+    admit()
+
+    with barrier(GATE):
+        start_worker("--concurrency", "4", **limits(max_running=1))
+        wait_for_mark("old")
+        wait_until(lambda: statuses() == ["blocked"] * 5 + ["running"], "the others to be blocked")
+
+        assert Mark.objects.count() == 1
+        assert set(Job.objects.values_list("lane", "lane_limit")) == {(f"task:{call_service.module_path}", 1)}
+    wait_for_mark("old ended", 6)
+    assert set(Job.objects.values_list("attempts", flat=True)) == {1}
+
+
+def test_a_new_order_applies_even_to_jobs_that_are_claimed_together(start_worker):
+    ids = backlog(6)
+
+    with barrier(GATE):
+        start_worker("--concurrency", "4", **limits(order_key="{note}"))
+        wait_for_mark("old")
+        wait_until(lambda: statuses() == ["blocked"] * 5 + ["running"], "the others to be blocked")
+
+        assert Mark.objects.count() == 1
+    wait_until(lambda: statuses() == ["done"] * 6, "all to be done")
+    assert list(Job.objects.order_by("finished_at").values_list("pk", flat=True)) == ids
+
+
+def test_a_higher_limit_applies_at_once(start_worker):
+    backlog(6, max_running=1)
+
+    with barrier(GATE):
+        start_worker("--concurrency", "4", **limits(max_running=3))
+
+        wait_for_mark("old", 3)
+
+
+def test_an_older_worker_obeys_the_limits_of_a_newer_one(start_worker):
+    older = start_worker("--concurrency", "4", **limits(max_running=1)).wait_ready()
+    wait_until(lambda: Job.objects.stats().queues[0].slots == 4, "its report")
+    start_worker("--concurrency", "1", **limits(max_running=3)).wait_ready()
+    wait_until(lambda: Job.objects.stats().queues[0].slots == 5, "its report")
+
+    with barrier(GATE):
+        backlog(6, max_running=3)
+
+        wait_for_mark("old", 3)
+    assert "Applied" not in older.log
+    assert not LaneCall.objects.filter(is_start=True).exists()
+
+
+def test_a_requeued_dead_letter_stays_the_first_of_its_order():
+    earlier = replace(paced_step, rate_limit="100/s")
+    failed = int(earlier.enqueue(1).id)
+    end(claim_one().claim, Failed, ERROR)
+    earlier.using(priority=5).enqueue(2)
+    Job.objects.requeue()
+    admit()
+
+    update_limits("default", list(Job.objects.values_list("pk", flat=True)))
+
+    assert claim_one().id == failed
+
+
+def send(account):
+    """A task needs a function."""
+
+
+@pytest.mark.parametrize(
+    ("options", "stored", "expected"),
+    [
+        ({}, Lane("order:x", None, 5, 1.0, True), Lane("order:x", waits=True)),
+        ({}, Lane("limit:x", 2), None),
+        ({"rate_limit": "1/m"}, Lane("order:x"), Lane("order:x", None, 1, 60.0)),
+        ({"rate_limit": "1/m"}, Lane("limit:x", 2), Lane("limit:x", UNLIMITED, 1, 60.0)),
+        ({"max_running": 2}, Lane("task:before.a.rename", 2), Lane(f"task:{__name__}.send", 2)),
+        ({"max_running": 2, "limit_key": "{account}"}, Lane("task:x", 2), Lane("limit:7", 2)),
+        ({"max_running": 2, "limit_key": "{account}"}, Lane("order:x"), Lane("limit:7", 2)),
+        ({"max_running": 2, "limit_key": lambda account: None}, None, None),
+        ({"order_key": "{account}"}, Lane("limit:x", 2), Lane("order:7")),
+        ({"order_key": "{account}"}, Lane("order:from using"), Lane("order:from using")),
+    ],
+)
+def test_a_stored_key_stays_if_the_task_can_have_it(options, stored, expected):
+    assert current_lane(task(**options)(send), stored, lambda: ([7], {})) == expected

@@ -1,0 +1,72 @@
+"""Workers and jobs with keys: nobody who could run is left standing, whoever dies."""
+
+from concurrent.futures import ThreadPoolExecutor
+from signal import SIGKILL
+
+import pytest
+from django.db import connection
+
+from django_pgqueue.models import Job
+from tests.support.app.lane_tasks import ten_at_once
+from tests.support.app.models import Mark
+from tests.support.app.tasks import add
+from tests.support.app.worker_tasks import leave_mark, mark_and_wait_for
+from tests.support.helpers import claim_jobs, enqueue, row, wait_until
+from tests.support.workers import barrier, wait_for_mark
+
+from .test_limits import ORDER, end, run_next
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def test_a_worker_passes_those_that_wait_and_forgets_none(start_worker):
+    """It has room for other jobs, loses a process in the middle, and is left alone with a long line."""
+    worker = start_worker("--concurrency", "4", LEASE_SECONDS="2", BACKOFF="0")
+    with barrier(41) as lock:
+        first = mark_and_wait_for.using(order_key="customer:7").enqueue("first", 41)
+        wait_for_mark("first")
+        in_line = leave_mark.using(order_key="customer:7").enqueue_many([["in line"]] * 2_000)
+        leave_mark.enqueue("other")
+        wait_for_mark("other")
+        assert not Mark.objects.filter(note="in line").exists()
+
+        Job.objects.filter(pk__in=in_line[2:]).cancel()
+        worker.signal_child(SIGKILL)
+        wait_for_mark("first", 2)
+        lock.release()
+
+    wait_for_mark("in line", 2)
+    assert row(int(first.id), "status", "attempts") == ("done", 2)
+
+    def enqueue_some(_):
+        for _ in range(50):
+            ten_at_once.enqueue()
+        connection.close()
+
+    with ThreadPoolExecutor(8) as callers:
+        list(callers.map(enqueue_some, range(8)))
+    done = Job.objects.filter(task_path=ten_at_once.module_path, status="done")
+    wait_until(lambda: done.count() == 400, "all of them")
+    assert worker.stop() == 0
+
+
+def test_many_that_wait_are_not_in_the_way_of_a_claim():
+    running = enqueue(lane=ORDER, priority=100)
+    claim_jobs(1)
+    add.using(order_key="customer:7", priority=100).enqueue_many([[1, 2]] * 5_000)
+
+    other = enqueue()
+
+    assert [claim.job_id for claim in claim_jobs(1)] == [other]
+    assert row(running, "status") == ("running",)
+
+
+def test_the_urgent_one_is_next_when_the_place_is_free():
+    enqueue(lane=ORDER)
+    [running] = claim_jobs(1)
+    low = add.using(order_key="customer:7", priority=-5).enqueue_many([[1, 2]] * 100)
+    urgent = enqueue(lane=ORDER, priority=5)
+
+    end(running)
+
+    assert [run_next(), run_next()] == [urgent, low[0]]

@@ -1,0 +1,178 @@
+"""Many workers at once on one table; some of them lose their connections in the middle."""
+
+import random
+
+import psycopg
+import pytest
+
+from django_pgqueue.core.outcomes import ErrorRecord, Failed, Released, Retried, Succeeded
+from django_pgqueue.core.states import AttemptOutcome
+from django_pgqueue.db import actions, leases, maintenance
+from django_pgqueue.db import claim as claiming
+from django_pgqueue.db import enqueue as enqueueing
+from django_pgqueue.db.finalize import settle
+from django_pgqueue.models import Job, JobAttempt
+from tests.support.helpers import (
+    InThread,
+    actor,
+    claim_of,
+    claim_one,
+    enqueue,
+    enqueue_jobs,
+    expire_lease,
+    here,
+    new_job,
+    pid_of,
+    row,
+    sql,
+    wait_until,
+    worker_session,
+)
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+ERROR = ErrorRecord.plain(ValueError, "no")
+
+
+def claim_on(connection, limit, owner):
+    bands = claiming.due(claiming.sweep(connection))
+    return claiming.claim(connection, bands, owner, limit, 60)
+
+
+# ---- many workers
+
+
+@pytest.mark.parametrize("level", ["read committed", "serializable"])
+def test_many_workers_run_every_job_exactly_once(level):
+    """No claim is lost, none is given twice, and nobody fails."""
+    ids = enqueue_jobs(150) + enqueue_jobs(150, priority=3) + enqueue_jobs(100, queue_name="other")
+    ran = []
+
+    def work(owner):
+        outcomes, lost = [], []
+        with worker_session() as session:
+            session.connection.execute(f"SET default_transaction_isolation = '{level}'")
+            while True:
+                with session.round() as connection:
+                    settlement = settle(connection, outcomes)
+                    jobs = claim_on(connection, 7, owner)
+                lost += settlement.lost + settlement.busy
+                if not jobs and not outcomes and Job.objects.filter(status="done").count() == len(ids):
+                    return lost
+                ran.extend(job.id for job in jobs)
+                outcomes = [Succeeded(claim_of(job), str(job.id) if job.id % 2 else None) for job in jobs]
+
+    workers = [InThread(lambda n=n: work(f"worker {n}")) for n in range(4)]
+    lost = [worker.result() for worker in workers]
+
+    assert lost == [[], [], [], []]
+    assert sorted(ran) == sorted(ids)
+    assert set(Job.objects.values_list("status", "attempts", "claim_version")) == {("done", 1, 1)}
+    assert JobAttempt.objects.count() == 0
+
+
+def test_all_verbs_at_once_never_deadlock_and_lose_no_job():
+    """Whoever meets a locked row passes over it or waits for it in the order of ids."""
+    claims_held, rounds = {}, 40
+
+    def patiently(call):
+        with actor() as connection:
+            for turn in range(rounds):
+                with connection.transaction():
+                    call(connection, turn)
+
+    def work(connection, turn):
+        jobs = claim_on(connection, 20, "worker")
+        for job in jobs:
+            claims_held[claim_of(job)] = None
+        outcomes = []
+        for claim in random.Random(turn).sample(list(claims_held), min(len(claims_held), 25)):
+            claims_held.pop(claim, None)
+            kind = (claim.job_id + claim.version) % 6
+            outcomes.append(
+                [
+                    Succeeded(claim),
+                    Succeeded(claim, "1"),
+                    Retried(claim, 0, ERROR),
+                    Failed(claim, ERROR),
+                    Released(claim),
+                    Released(claim, started=True),
+                ][kind]
+            )
+        settle(connection, outcomes)
+
+    def renew(connection, turn):
+        leases.renew(connection, list(claims_held), 60)
+
+    def enqueue_some(connection, turn):
+        enqueueing.insert_jobs(connection, new_job(priority=turn % 3), [("[]", "{}")] * 10)
+
+    def recover(connection, turn):
+        connection.execute(
+            "UPDATE django_pgqueue_job SET lease_until = clock_timestamp() - interval '1 s' WHERE id IN ("
+            " SELECT id FROM django_pgqueue_job WHERE status = 'running' AND id %% 7 = %s FOR UPDATE SKIP LOCKED)",
+            [turn % 7],
+        )
+        jobs = leases.lock_expired(connection, 10)
+        leases.recover(connection, jobs, [0.0] * len(jobs), AttemptOutcome.LOST, "a.B", "m")
+
+    def requeue(connection, turn):
+        ids = [job_id for (job_id,) in sql(connection, "SELECT id FROM django_pgqueue_job WHERE status = 'failed'")]
+        random.Random(turn).shuffle(ids)
+        actions.requeue(connection, ids)
+
+    def prune(connection, turn):
+        pruned.append(maintenance.prune(connection, 0, 0.0, 100).deleted)
+
+    pruned = []
+    verbs = [work, work, renew, renew, enqueue_some, recover, requeue, prune, prune]
+    actors = [InThread(lambda verb=verb: patiently(verb)) for verb in verbs]
+    for each in actors:
+        each.result()
+
+    assert Job.objects.count() + sum(pruned) == 10 * rounds
+    ended = JobAttempt.objects.values_list("job", "claim_version")
+    assert len(set(ended)) == len(ended)
+
+
+# ---- lost connections
+
+
+def test_a_claim_whose_commit_was_not_answered_is_renewed_by_nobody():
+    """A renewal names claims, not owners; so that lease runs out and the job is taken back."""
+    enqueue_jobs(2)
+    with worker_session() as child, worker_session() as supervisor:
+        with child.round() as connection:
+            [known] = claim_on(connection, 1, "child/1")
+        sql(child.connection, "BEGIN")
+        [unknown] = claim_on(child.connection, 1, "child/1")
+        child.connection.pgconn.send_query(b"COMMIT")
+        child.connection.pgconn.flush()
+        child.connection.pgconn.finish()
+        wait_until(lambda: Job.objects.filter(status="running").count() == 2)
+        for job in (known, unknown):
+            expire_lease(job.id)
+
+        with supervisor.round() as connection:
+            renewed = leases.renew(connection, [claim_of(known)], 60)
+        recovered = Job.objects.recover()
+
+    assert renewed == {known.id}
+    assert [job.id for job in recovered] == [unknown.id]
+    assert row(known.id, "status") == ("running",)
+
+
+def test_a_worker_killed_between_its_settle_and_its_commit_has_settled_nothing():
+    """The job is as it was, and its lease will run out."""
+    enqueue()
+    claim = claim_of(claim_one())
+    with actor() as dead:
+        sql(dead, "BEGIN")
+        settle(dead, [Succeeded(claim)])
+        backend = pid_of(dead)
+        here("SELECT pg_terminate_backend(%s)", [backend])
+        with pytest.raises(psycopg.OperationalError):
+            sql(dead, "COMMIT")
+
+    assert row(claim.job_id, "status", "claim_version") == ("running", 1)
+    assert Job.objects.settle([Succeeded(claim)]).settled == [Succeeded(claim)]

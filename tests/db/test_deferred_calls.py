@@ -1,0 +1,282 @@
+"""With replace and debounce the last call is always processed, also if it comes after the job has started."""
+
+from datetime import timedelta
+
+import pytest
+from django.db import connection, transaction
+from django.utils import timezone
+
+from django_pgqueue.core.outcomes import Claim, Failed, Released, Retried, Succeeded
+from django_pgqueue.db.finalize import settle
+from django_pgqueue.db.limits import admission
+from django_pgqueue.models import DeferredCall, Job, managers
+from django_pgqueue.testing import run_jobs
+from tests.support.app.model_tasks import price, put, put_later, receipt, step
+from tests.support.app.worker_tasks import mark_and_wait_for
+from tests.support.helpers import (
+    InThread,
+    backend,
+    claim_one,
+    database_alias,
+    here,
+    pid_of,
+    row,
+    second_connection,
+    sql,
+    wait_for_waiter,
+)
+from tests.support.workers import barrier, wait_for_mark
+
+from .limits.test_limits import ERROR, admit, call_all, end
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def ran():
+    return [result.args[0] for result in run_jobs()]
+
+
+def waiting():
+    return list(Job.objects.filter(status__in=["pending", "blocked"]).values_list("args__0", flat=True))
+
+
+@pytest.fixture
+def running():
+    price.enqueue(1)
+    return claim_one().claim
+
+
+@pytest.mark.parametrize("ending", ["succeed", "fail", "cancel", "delete"])
+def test_the_last_call_is_enqueued_when_the_job_ends(running, ending):
+    results = [price.enqueue(version) for version in (2, 3)]
+    assert {(int(result.id), result.created) for result in results} == {(running.job_id, False)}
+    assert Job.objects.count() == 1
+
+    if ending in ("cancel", "delete"):
+        getattr(Job.objects.filter(pk=running.job_id), ending)()
+    else:
+        Job.objects.settle([Succeeded(running) if ending == "succeed" else Failed(running, ERROR)])
+
+    assert (waiting(), DeferredCall.objects.count()) == ([3], 0)
+
+
+def test_a_call_waits_for_the_retry_of_the_job(running):
+    end(running, Retried, 0, ERROR)
+
+    price.enqueue(2)
+
+    assert ran() == [1, 2]
+
+
+def test_keep_still_drops_the_call():
+    receipt.enqueue(1)
+    claim = claim_one().claim
+
+    receipt.enqueue(2)
+    end(claim)
+
+    assert ran() == []
+
+
+@pytest.mark.parametrize("binds_on_the_server", [False, True])
+@pytest.mark.parametrize("has_started", [False, True])
+def test_every_option_of_the_new_call_applies(settings, has_started, binds_on_the_server):
+    tomorrow = timezone.now() + timedelta(days=1)
+    with database_alias("binding", server_side_binding=binds_on_the_server):
+        settings.TASKS = {"default": backend(), "other": backend(DATABASE="binding", MAX_ATTEMPTS=9)}
+        task = mark_and_wait_for.using(job_key="k", if_exists="replace")
+        task.enqueue("old", 1)
+        claims = [claim_one().claim] if has_started else []
+
+        options = {"queue_name": "email", "priority": 7, "run_after": tomorrow, "order_key": "o", "backend": "other"}
+        task.using(**options).enqueue(note="new", key=2)
+        Job.objects.settle([Succeeded(claim) for claim in claims])
+
+    columns = ("args", "kwargs", "queue_name", "priority", "available_at", "lane", "backend", "max_attempts")
+    assert row(Job.objects.get(status="blocked").pk, *columns) == (
+        *([], {"note": "new", "key": 2}, "email", 7, tomorrow, "order:o", "other", 9),
+    )
+
+
+def test_max_delay_counts_from_the_first_deferred_call():
+    put_later.enqueue(1)
+    Job.objects.update(available_at=timezone.now())
+    claim = claim_one().claim
+    put_later.enqueue(2)
+    first_at = timezone.now() - timedelta(seconds=40)
+    DeferredCall.objects.update(created_at=first_at)
+    for version in (3, 4, 5):
+        put_later.enqueue(version)
+    admit()
+    assert DeferredCall.objects.count() == 2  # the first and the last
+
+    end(claim)
+
+    assert Job.objects.values_list("args", "available_at").get(status="blocked") == (
+        [5],
+        first_at + timedelta(seconds=50),
+    )
+
+
+def test_a_later_call_that_replaces_the_job_supersedes_a_deferred_one(running):
+    price.enqueue(2)
+    end(running, Released)
+
+    price.enqueue(3)
+
+    assert ran() == [3]
+
+
+# ---- in an order
+
+
+def test_a_replaced_job_takes_the_place_of_the_newest_call():
+    for task, version in ((put, 1), (step, 2), (put, 3), (step, 4)):
+        task.enqueue(version)
+        admit()
+
+    assert ran() == [2, 3, 4]
+
+
+def test_a_deferred_call_has_its_place_before_later_jobs():
+    put.enqueue(1)
+    claim = claim_one().claim
+    for task, version in ((step, 2), (put, 3), (step, 4)):
+        task.enqueue(version)
+
+    end(claim)
+
+    assert ran() == [2, 3, 4]
+
+
+def test_a_debounced_job_keeps_its_place_while_it_is_not_due():
+    first = put_later.enqueue(1)
+    step.enqueue(2)
+    assert ran() == []
+
+    Job.objects.filter(pk=first.id).update(available_at=timezone.now())
+
+    assert ran() == [1, 2]
+
+
+# ---- transactions
+
+
+def test_a_call_that_is_rolled_back_is_not_enqueued(running):
+    price.enqueue(2)
+    with transaction.atomic():
+        price.enqueue(3)
+        transaction.set_rollback(True)
+
+    end(running)
+
+    assert ran() == [2]
+
+
+def test_a_job_renews_and_ends_while_the_caller_has_not_committed(running):
+    with database_alias("worker"), transaction.atomic():
+        price.enqueue(2)
+
+        assert Job.objects.db_manager("worker").renew([running]) == {running.job_id}
+        assert Job.objects.db_manager("worker").settle([Succeeded(running)]).settled
+
+    assert ran() == [2]
+
+
+def test_a_caller_that_loses_the_race_with_a_claim_does_not_keep_the_row_locked():
+    job_id = int(price.enqueue(1).id)
+    with database_alias("worker") as worker:
+        jobs, worker_pid = Job.objects.db_manager("worker"), pid_of(worker)
+        worker.inc_thread_sharing()
+        sql(worker, "BEGIN")
+        sql(worker, "SELECT FROM django_pgqueue_job FOR NO KEY UPDATE")
+
+        def claim_when_waited_for():
+            wait_for_waiter(worker_pid)
+            claimed = (
+                "status = 'running', claimed_by = 'w', claimed_at = now(), started_at = now(), lease_until = now()"
+            )
+            sql(worker, f"UPDATE django_pgqueue_job SET {claimed}; COMMIT")
+
+        claiming = InThread(claim_when_waited_for)
+        with transaction.atomic():
+            assert not price.enqueue(2).created
+            claiming.result()
+
+            assert jobs.renew([Claim(job_id, 0)]) == {job_id}
+
+
+def test_a_call_is_not_lost_if_the_end_of_the_job_commits_after_it(running):
+    """Neither the trigger of the end nor the first check of the call sees the other."""
+    with second_connection() as ender:
+        with transaction.atomic():
+            price.enqueue(2)
+            sql(ender, "BEGIN")
+            settle(ender, [Succeeded(running)])
+        admit()
+        sql(ender, "COMMIT")
+
+    call_all()
+
+    assert ran() == [2]
+
+
+def test_a_worker_does_not_wait_for_a_caller_that_is_taking_the_key(running):
+    with database_alias("worker") as worker:
+        with transaction.atomic():
+            price.enqueue(2)
+            Job.objects.db_manager("worker").settle([Succeeded(running)])
+        with transaction.atomic():
+            assert price.enqueue(3).created
+
+            with transaction.atomic(using="worker"):
+                assert admission.admit(worker).again_in == admission.LOCKED_JOB_SECONDS
+
+    call_all()
+    assert ran() == [3]
+
+
+def test_a_job_ends_even_if_the_database_refuses_its_deferred_call(running):
+    price.enqueue(2)
+    here("ALTER TABLE django_pgqueue_job ADD CONSTRAINT not_two CHECK (args <> '[2]')")
+    try:
+        end(running)
+        with transaction.atomic():
+            assert "not_two" in str(admission.admit(connection).refused)
+    finally:
+        here("ALTER TABLE django_pgqueue_job DROP CONSTRAINT not_two")
+
+    call_all()
+    assert (row(running.job_id, "status"), ran()) == (("done",), [2])
+
+
+def test_a_worker_runs_the_deferred_call_without_polling(start_worker):
+    task = mark_and_wait_for.using(job_key="k", if_exists="replace")
+    start_worker(POLL_SECONDS="3600").wait_ready()
+    with barrier(51):
+        task.enqueue("first", 51)
+        wait_for_mark("first")
+        task.enqueue("last", 51)
+
+    wait_for_mark("last ended")
+
+
+# ---- requeue
+
+
+@pytest.mark.parametrize(
+    ("task", "is_old", "version"),
+    [(price, False, 3), (price, True, 3), (receipt.using(if_exists="replace"), False, 3), (receipt, False, 1)],
+    ids=["replace", "by an earlier release", "using()", "keep"],
+)
+def test_requeueing_dead_letters_of_one_key_picks_the_call_that_counts(monkeypatch, task, is_old, version):
+    monkeypatch.setattr(managers, "BATCH_ROWS", 2)
+    for each in (1, 2, 3):
+        task.enqueue(each)
+        end(claim_one().claim, Failed, ERROR)
+    if is_old:
+        Job.objects.update(if_exists=None)
+
+    changed = Job.objects.requeue()
+
+    assert (changed.changed, changed.key_held, waiting()) == (1, 2, [version])

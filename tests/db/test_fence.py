@@ -1,0 +1,182 @@
+"""After an asynchronous failover or a restore, ids and claim versions are issued again. Old claims must not match."""
+
+from unittest.mock import Mock
+
+import pytest
+from django.db import connection
+
+from django_pgqueue import once
+from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Held, Released, Retried, Snoozed, Succeeded
+from django_pgqueue.db import effects
+from django_pgqueue.exceptions import ClaimLost
+from django_pgqueue.execution import attempt
+from django_pgqueue.execution.atomic import atomically
+from django_pgqueue.models import Effect, Job
+from django_pgqueue.worker.ipc.claim_table import ClaimState
+from django_pgqueue.worker.maintenance import pruner
+from django_pgqueue.worker.maintenance.heartbeat import Renewals
+from django_pgqueue.worker.maintenance.session import UpkeepSession
+from tests.support.app import tasks
+from tests.support.app.models import Mark
+from tests.support.helpers import claim_jobs, claim_one, enqueue, enqueue_jobs, here, row, worker_config
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+ERROR = ErrorRecord.plain(ValueError, "no")
+OUTCOMES = {
+    "succeed": lambda claim: Succeeded(claim, "1"),
+    "retry": lambda claim: Retried(claim, 1, ERROR),
+    "snooze": lambda claim: Snoozed(claim, 1),
+    "hold": lambda claim: Held(claim, "why"),
+    "fail": lambda claim: Failed(claim, ERROR),
+    "release": Released,
+    "interrupt": lambda claim: Released(claim, started=True),
+}
+
+
+def reissue():
+    """Replace every job by a new one with the same id."""
+    ids = list(Job.objects.values_list("pk", flat=True))
+    Job.objects.all().delete()
+    for job_id in ids:
+        Job.objects.filter(pk=enqueue()).update(id=job_id)
+
+
+def claim_twice(count=1):
+    """Return old and new claims with equal ids, versions and owner."""
+    enqueue_jobs(count)
+    old = claim_jobs(count)
+    reissue()
+    return old, claim_jobs(count)
+
+
+@pytest.fixture
+def session():
+    session = UpkeepSession(worker_config())
+    yield session
+    session.close()
+
+
+@pytest.mark.parametrize("count", [1, 3])
+@pytest.mark.parametrize("name", OUTCOMES)
+def test_an_old_claim_does_not_finalize_the_new_job(name, count):
+    old, new = claim_twice(count)
+    stale = [*map(OUTCOMES[name], old)]
+
+    assert Job.objects.settle(stale).lost == stale
+    assert len(Job.objects.settle([*map(OUTCOMES[name], new)]).settled) == count
+    assert Job.objects.settle(stale).lost == stale  # it is not mistaken for a commit whose answer was lost
+
+
+def test_an_old_claim_does_not_renew_the_new_job():
+    old, [new] = claim_twice()
+
+    assert (Job.objects.renew(old), Job.objects.renew([new])) == (set(), {new.job_id})
+
+
+def test_an_atomic_task_does_not_run_under_an_old_claim():
+    [old], _ = claim_twice()
+
+    with pytest.raises(ClaimLost):
+        atomically("default", old, lambda: Mark.objects.create(note="stale") and Succeeded(old))
+
+    assert not Mark.objects.exists()
+
+
+def test_an_old_claim_begins_no_effect(monkeypatch):
+    charge = Mock(return_value=1)
+    monkeypatch.setitem(tasks.ACTS, "pay", lambda: once("charge", charge))
+    tasks.act.enqueue("pay")
+    old = claim_one()
+    reissue()
+    claim_one()
+
+    assert isinstance(attempt.run(old, None).error, ClaimLost)
+    assert not charge.called
+    assert not Effect.objects.exists()
+
+
+def test_an_old_claim_does_not_link_the_new_job_with_an_effect():
+    [old], _ = claim_twice()
+    Effect.objects.create(key="charge", status="unknown")
+
+    effects.hold_for(connection, effects.Beginning("charge", "a", old))
+
+    assert Effect.objects.get().held_jobs == []
+
+
+def renew_for(session, owner, claims):
+    """Renew as the supervisor of a child that holds *claims*. Return those that it reports as lost."""
+    child = Mock(owner=owner, held=lambda: [ClaimState(claim, True) for claim in claims], is_stopped=lambda: False)
+    Renewals(worker_config(), session, lambda: [child]).renew()
+    return [claim for call in child.tell_lost.call_args_list for claim in call.args[0]]
+
+
+def test_a_supervisor_does_not_renew_the_claim_of_another_child(session):
+    job_id = enqueue()
+    claim_one("other/1")
+    lease = row(job_id, "lease_until")
+
+    assert renew_for(session, "ours", [Claim(job_id, 1)]) == [Claim(job_id, 1)]
+    assert row(job_id, "lease_until") == lease
+
+
+@pytest.mark.parametrize("lost_version", [1, 5])
+def test_the_database_decides_which_of_two_claims_of_one_id_is_lost(session, lost_version):
+    job_id = enqueue()
+    Job.objects.update(claim_version=2)
+    claim_one("ours/1")
+    lease = row(job_id, "lease_until")
+
+    assert renew_for(session, "ours", [Claim(job_id, 3), Claim(job_id, lost_version)]) == [Claim(job_id, lost_version)]
+    assert row(job_id, "lease_until") > lease
+
+
+@pytest.mark.parametrize("is_reported", [False, True])
+def test_a_child_that_claims_an_id_and_version_again_keeps_both_apart(make_driver, is_reported):
+    job_id = enqueue()
+    driver = make_driver(poll=0.01, burst=True)
+    driver.turn_until(lambda: driver.in_hand)
+    reissue()
+    driver.turn_until(lambda: len(driver.in_hand) == 2)
+    if is_reported:
+        driver.lose(Claim(job_id, 1))
+        driver.turn()
+
+    driver.finish(1, lambda claim: Succeeded(claim, '"old"'))
+    driver.finish(1, lambda claim: Succeeded(claim, '"new"'))
+    driver.turn_until(lambda: not driver.in_hand)
+
+    assert row(job_id, "status", "return_value") == ("done", "new")
+    assert not driver.published
+
+
+def test_a_job_that_reappears_behind_the_scan_cursor_is_claimed(make_driver):
+    first, *_ = enqueue_jobs(3)
+    driver = make_driver()
+    driver.turn_until(lambda: len(driver.in_hand) == 3)
+    driver.finish_all()
+    driver.turn_until(lambda: not driver.in_hand)
+
+    here(
+        "UPDATE django_pgqueue_job SET status = 'pending', finished_at = NULL, claim_version = 0,"
+        " available_at = now() - interval '1 hour' WHERE id = %s",
+        [first],
+    )
+    driver.wake()
+
+    assert driver.turn_until(lambda: driver.ids_in_hand) == {first}
+
+
+def test_a_pruner_whose_cursor_is_past_the_last_id_starts_over(session, monkeypatch):
+    monkeypatch.setattr(pruner, "PRUNE_ROWS", 2)
+    first, _ = enqueue_jobs(2)
+    pruning = pruner.Pruner(worker_config(retention=0), session)
+    pruning.prune()
+    Job.objects.exclude(pk=first).delete()
+    Job.objects.settle([Succeeded(claim_one().claim)])
+
+    pruning.prune()
+    pruning.prune()
+
+    assert not Job.objects.exists()

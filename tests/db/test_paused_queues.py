@@ -1,0 +1,205 @@
+"""Queues that people pause: nothing of them starts, what runs goes on, and everybody has to let go."""
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db import connection
+
+from django_pgqueue.compat import task_backends
+from django_pgqueue.db import paused_queues
+from django_pgqueue.models import Job, Pause
+from django_pgqueue.monitoring import health
+from django_pgqueue.worker.child import in_flight
+from tests.support.app.models import Mark
+from tests.support.helpers import enqueue, enqueue_jobs, here, new_job, wait_until
+from tests.support.workers import JobInHand
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def pause(queue_name="email", by="anna", **options):
+    return paused_queues.pause(connection, "default", queue_name, by, **options)
+
+
+def resume(queue_name="email", by=None):
+    return paused_queues.resume(connection, "default", queue_name, by)
+
+
+def are_heeded():
+    return all(each.heeded_by for each in Pause.objects.all())
+
+
+def leave_mark(note, queue_name="email"):
+    """Enqueue a job that leaves a mark."""
+    args = f'["{note}"]'
+    return Job.objects.enqueue(
+        new_job(task_path="tests.support.app.worker_tasks.leave_mark", args=args, queue_name=queue_name)
+    ).id
+
+
+def test_no_job_of_a_paused_queue_starts_until_it_is_resumed(start_worker):
+    """Also on a worker that knows the queue, polls rarely and is idle."""
+    start_worker(POLL_SECONDS="3600").wait_ready()
+    leave_mark("before")
+    wait_until(lambda: Mark.objects.filter(note="before").exists(), "the queue to be known")
+
+    pause()
+    wait_until(are_heeded, "the worker to hear of it")
+    jobs = [leave_mark("meanwhile") for _ in range(3)]
+    leave_mark("elsewhere", "default")
+    wait_until(lambda: Mark.objects.filter(note="elsewhere").exists(), "a job of another queue")
+    assert set(Job.objects.filter(pk__in=jobs).values_list("status", "attempts")) == {("pending", 0)}
+
+    resume()
+    wait_until(lambda: Mark.objects.filter(note="meanwhile").count() == 3, "the jobs to run")
+
+
+def test_what_runs_goes_on_and_what_has_not_started_goes_back(start_worker, tmp_path):
+    start_worker("--concurrency", "1").wait_ready()
+    running = JobInHand(tmp_path)
+    waiting = [enqueue() for _ in range(20)]
+
+    pause("default")
+    wait_until(are_heeded, "the worker to hear of it")
+    running.finish()
+
+    wait_until(lambda: Job.objects.get(pk=running.id).status == "done", "the running job to end")
+    running.must_have_run_once()
+    assert set(Job.objects.filter(pk__in=waiting).values_list("status", "attempts")) == {("pending", 0)}
+
+
+def test_what_a_child_has_claimed_and_not_started_goes_back_at_once(make_driver, monkeypatch):
+    monkeypatch.setattr(in_flight, "STALE_SECONDS", 1_000.0)
+    driver = make_driver()
+    driver.expect_short_jobs()
+    enqueue_jobs(20)
+    driver.turn_until(lambda: len(driver.in_hand) == 20)
+    running = {driver.begin_task(interrupt=lambda reason: None) for _ in range(4)}
+
+    pause("default")
+    driver.loop._look_up_pauses()
+    driver.turn_until(lambda: driver.in_hand == running)
+
+    assert Job.objects.filter(status="pending", attempts=0).count() == 16
+
+
+def test_a_worker_that_starts_while_a_queue_is_paused_begins_none_of_its_jobs(start_worker):
+    pause()
+    paused = leave_mark("paused")
+    leave_mark("free", "default")
+
+    start_worker()
+
+    wait_until(lambda: Mark.objects.filter(note="free").exists(), "a job of another queue")
+    wait_until(are_heeded, "the worker to say that it has heard")
+    assert Job.objects.get(pk=paused).status == "pending"
+
+
+def test_a_burst_ends_without_the_jobs_of_a_paused_queue(start_worker):
+    pause()
+    paused = leave_mark("paused")
+    free = leave_mark("free", "default")
+
+    assert start_worker("--burst").wait() == 0
+
+    assert [Job.objects.get(pk=job).status for job in (paused, free)] == ["pending", "done"]
+
+
+def test_the_queue_runs_when_all_have_let_go_or_their_time_is_over(start_worker):
+    start_worker().wait_ready()
+    pause(by="anna")
+    pause(by="ben", seconds=3600)
+    wait_until(are_heeded, "the worker to hear of it")
+    job = leave_mark("late")
+
+    resume(by="anna")
+    leave_mark("free", "default")
+    wait_until(lambda: Mark.objects.filter(note="free").exists(), "a job of another queue")
+    assert Job.objects.get(pk=job).status == "pending"
+
+    here("UPDATE django_pgqueue_pause SET until = clock_timestamp()")
+    wait_until(lambda: Job.objects.get(pk=job).status == "done", "the end of the last pause")
+
+
+def test_a_second_pause_by_the_same_person_takes_the_place_of_the_first():
+    pause(seconds=60)
+    pause(note="provider is down")
+
+    [held] = Pause.objects.all()
+    assert (held.note, held.until) == ("provider is down", None)
+    assert resume() == 1
+
+
+def test_a_pause_for_ages_keeps_no_worker_from_other_queues(start_worker):
+    """PostgreSQL's calendar goes on where Python's ends, and each worker reads the end of the pause."""
+    pause(seconds=1e12)
+    job = enqueue()
+
+    assert start_worker("--burst").wait() == 0
+
+    assert Job.objects.get(pk=job).status == "done"
+
+
+def test_a_pause_until_infinity_has_no_end():
+    """Somebody may write that by hand. Python has no such moment, and children read all pauses before they claim."""
+    pause()
+    here("UPDATE django_pgqueue_pause SET until = 'infinity'")
+
+    [found] = paused_queues.pauses(connection, "default")
+
+    assert found.until is None
+
+
+# ---- from a shell, and what monitoring says
+
+
+@pytest.fixture
+def pgqueue(capsys):
+    def call(*arguments):
+        call_command("pgqueue", *arguments)
+        return capsys.readouterr().out
+
+    return call
+
+
+def test_a_queue_is_paused_and_resumed_from_a_shell(pgqueue):
+    said = pgqueue("pause", "email", "--for", "2h", "--note", "provider is down", "--by", "anna")
+
+    held = Pause.objects.get()
+    assert said.startswith("'email' has been paused by anna since ") and said.endswith(": provider is down\n")
+    assert (held.until - held.paused_at).total_seconds() == pytest.approx(7_200, abs=1)
+    with pytest.raises(CommandError, match=r"ben has not paused 'email'.*by anna.*--everybody"):
+        pgqueue("resume", "email", "--by", "ben")
+    assert pgqueue("resume", "email", "--by", "anna") == "No queue is paused.\n"
+
+
+def test_a_note_of_several_lines_is_one_line_in_a_shell(pgqueue):
+    """People write it in a large field of the admin, and monitoring reads `pgqueue_health` by lines."""
+    pause(note="provider is down\r\nsee ticket 7")
+
+    assert pgqueue("pause").endswith(": provider is down see ticket 7\n")
+
+
+@pytest.mark.parametrize("arguments", [["pause", "mail"], ["pause", "email", "--for", "soon"], ["resume", "email"]])
+def test_what_makes_no_sense_is_refused(pgqueue, arguments):
+    with pytest.raises(CommandError):
+        pgqueue(*arguments)
+
+    assert not Pause.objects.exists()
+
+
+def test_a_paused_queue_raises_no_alarm():
+    here(
+        "INSERT INTO django_pgqueue_worker (name, hostname, process_id, backend, queues, serves, concurrency,"
+        " started_at, seen_at, turned_at) VALUES ('w', 'h', 1, 'default', '*',"
+        """ '{"named": [], "excluded": []}', 4, now(), now(), now())"""
+    )
+    enqueue(queue_name="email")
+    here("UPDATE django_pgqueue_job SET available_at = now() - interval '1 day'")
+    question = health.Question.about(task_backends["default"])
+    assert not all(check.ok for check in health.look(question))
+
+    pause(note="provider is down")
+
+    checks = {check.name: check for check in health.look(question)}
+    assert all(check.ok for check in checks.values())
+    assert "'email' has been paused by anna" in checks["paused"].message

@@ -1,0 +1,319 @@
+"""Tasks wait for a database connection instead of using up those of the server."""
+
+import asyncio
+import threading
+import time
+from contextlib import ExitStack
+
+import psycopg
+import pytest
+from django.db import connection, connections, transaction
+
+from django_pgqueue import once
+from django_pgqueue.core.outcomes import Retried, Succeeded
+from django_pgqueue.db import capacity
+from django_pgqueue.exceptions import TaskCancelled
+from django_pgqueue.execution import connection_limit, session_pool
+from django_pgqueue.models import Job, JobAttempt, Worker
+from django_pgqueue.monitoring.doctor import examine
+from tests.monitoring.test_health import be_a_worker
+from tests.support.app import tasks
+from tests.support.app.models import Mark
+from tests.support.app.worker_tasks import mark_and_wait_for
+from tests.support.helpers import (
+    PATIENCE_SECONDS,
+    database_alias,
+    here,
+    pid_of,
+    row,
+    second_connection,
+    sql,
+    wait_until,
+)
+from tests.support.workers import barrier, wait_for_mark
+from tests.worker.slots.test_slots import ended, give
+
+pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+
+
+@pytest.fixture(autouse=True)
+def _short_pauses(monkeypatch):
+    monkeypatch.setattr(connection_limit, "POLL_SECONDS", 0.02)
+    monkeypatch.setattr(connection_limit, "FULL_SECONDS", 0.1)
+
+
+class Holders:
+    """Tasks that keep a connection until `go` is set."""
+
+    def __init__(self):
+        self.pids = []
+        self.go = threading.Event()
+
+    def hold(self):
+        self.pids.append(pid_of(connection))
+        assert self.go.wait(PATIENCE_SECONDS)
+
+    def wait_for(self, connected, waiting=0):
+        wait_until(lambda: (len(self.pids), len(session_pool.limit()._waiting)) == (connected, waiting))
+
+
+@pytest.fixture
+def holders(make_slots):
+    holders = Holders()
+    yield holders
+    holders.go.set()
+
+
+@pytest.fixture
+def limited_role(monkeypatch):
+    """New connections are those of an ordinary role that may have ten."""
+    here("DROP ROLE IF EXISTS limited; CREATE ROLE limited LOGIN PASSWORD 'limited' CONNECTION LIMIT 10")
+    with monkeypatch.context() as patch:
+        for name in ("USER", "PASSWORD"):
+            patch.setitem(connections.settings["default"], name, "limited")
+        yield lambda: psycopg.connect(**connection.get_connection_params(), autocommit=True)
+    here("DROP ROLE limited")
+
+
+def assert_succeed(*jobs):
+    assert [(type(ended(job).outcome), job.attempted.error) for job in jobs] == [(Succeeded, None)] * len(jobs)
+
+
+def test_tasks_share_the_allowed_connections_and_others_do_not_wait(make_slots, holders):
+    slots = make_slots(8, max_connections=2)
+    jobs = [give(slots, holders.hold) for _ in range(6)]
+    holders.wait_for(connected=2, waiting=4)
+
+    assert_succeed(give(slots, int))
+    holders.go.set()
+
+    assert_succeed(*jobs)
+    assert len(set(holders.pids)) == 2
+
+
+def test_by_default_tasks_leave_a_tenth_free_and_take_what_becomes_free(limited_role, make_slots, holders):
+    slots = make_slots(12)
+    with ExitStack() as site:
+        for _ in range(4):
+            site.enter_context(limited_role())
+        jobs = [give(slots, holders.hold) for _ in range(12)]
+        holders.wait_for(connected=5, waiting=7)
+
+    holders.wait_for(connected=9, waiting=3)
+    holders.go.set()
+
+    assert_succeed(*jobs)
+
+
+@pytest.mark.parametrize("maximum", [None, 5])
+def test_a_task_waits_while_the_server_refuses_connections(limited_role, make_slots, holders, maximum):
+    with ExitStack() as site:
+        *_, last = (site.enter_context(limited_role()) for _ in range(10))
+        job = give(make_slots(1, max_connections=maximum), holders.hold)
+        holders.wait_for(connected=0, waiting=1)
+
+        last.close()
+        holders.go.set()
+
+        assert_succeed(job)
+
+
+def test_an_ordinary_role_counts_the_sessions_of_other_roles(limited_role):
+    with limited_role() as session:
+        server, role = capacity.limits(session)
+
+    assert (role.allowed, role.used) == (10, 1)
+    assert server.used >= 2
+
+
+@pytest.mark.parametrize("second", ["once", "alias", "alias and once"])
+def test_tasks_that_hold_every_connection_get_a_second_one(make_slots, second):
+    all_connected = threading.Barrier(3)
+
+    def work():
+        with transaction.atomic(), ExitStack() as stack:
+            pid = pid_of(connection)
+            all_connected.wait(PATIENCE_SECONDS)
+            if "alias" in second:
+                stack.enter_context(second_connection())
+            if "once" in second:
+                once(f"charge:{pid}", int)
+
+    slots = make_slots(3, max_connections=3)
+
+    assert_succeed(*[give(slots, work) for _ in range(3)])
+
+
+def test_an_async_task_gets_connections_in_other_threads(make_slots):
+    async def work():
+        await Mark.objects.acount()
+        await asyncio.gather(*(asyncio.to_thread(Mark.objects.count) for _ in range(6)))
+
+    slots = make_slots(3, max_connections=1)
+
+    assert_succeed(*[give(slots, work, tasks.act_async) for _ in range(3)])
+
+
+@pytest.mark.parametrize("close", [lambda: connection.close(), lambda: connection.connection.close()])
+def test_a_connection_that_a_task_closes_is_free_for_others(make_slots, close):
+    both_done = threading.Barrier(2)
+
+    def work():
+        pid_of(connection)
+        close()
+        both_done.wait(PATIENCE_SECONDS)
+
+    slots = make_slots(2, max_connections=1)
+
+    assert_succeed(give(slots, work), give(slots, work))
+
+
+def test_an_idle_session_makes_room_for_another_alias(make_slots):
+    slots = make_slots(1, max_connections=1)
+    pid = int(ended(give(slots, lambda: pid_of(connection))).outcome.result)
+
+    def work():
+        with database_alias("reports", application_name="reports") as reports:
+            pid_of(reports)
+
+    assert_succeed(give(slots, work))
+
+    assert wait_until(lambda: not here("SELECT 1 FROM pg_stat_activity WHERE pid = %s", [pid]))
+
+
+def test_a_role_that_is_full_holds_up_no_other(limited_role, make_slots, holders):
+    slots = make_slots(2)
+    with ExitStack() as site:
+        for _ in range(10):
+            site.enter_context(limited_role())
+        give(slots, holders.hold)
+        holders.wait_for(connected=0, waiting=1)
+
+        assert_succeed(give(slots, lambda: pid_of(connections["other"])))
+
+
+def test_a_job_does_not_wait_for_its_own_connections(make_slots, monkeypatch):
+    monkeypatch.setattr(connection_limit, "STALL_SECONDS", 0.01)
+
+    def work():
+        with ExitStack() as stack:
+            for _ in range(7):
+                stack.enter_context(second_connection())
+
+    assert_succeed(give(make_slots(1, max_connections=1), work))
+
+
+def test_a_cancelled_async_task_does_not_use_the_connection_that_it_waited_for(make_slots, holders, monkeypatch):
+    monkeypatch.setattr(connection_limit, "POLL_SECONDS", PATIENCE_SECONDS)
+    slots = make_slots(2, max_connections=1)
+    give(slots, holders.hold)
+    holders.wait_for(connected=1)
+    job = give(slots, lambda: Mark.objects.acreate(note="late"), tasks.act_async)
+    holders.wait_for(connected=1, waiting=1)
+
+    job.code.interrupt(TaskCancelled)
+    wait_until(lambda: job.code.reason)
+    holders.go.set()
+
+    ended(job)
+    assert not Mark.objects.exists()
+
+
+async def count_in_a_group():
+    async with asyncio.TaskGroup() as group:
+        group.create_task(Mark.objects.acount())
+
+
+@pytest.mark.parametrize("task", [tasks.act, tasks.act_atomically, tasks.act_async], ids=["plain", "atomic", "group"])
+def test_a_wait_that_times_out_is_recorded_and_costs_no_attempt(make_slots, holders, monkeypatch, task):
+    slots = make_slots(2, max_connections=1)
+    give(slots, holders.hold)
+    holders.wait_for(connected=1)
+    monkeypatch.setattr(connection_limit, "WAIT_SECONDS", 0.05)
+
+    job = give(slots, count_in_a_group if task is tasks.act_async else holders.hold, task)
+    Job.objects.settle([ended(job).outcome])
+
+    assert row(job.row.id, "status", "attempts") == ("pending", 0)
+    assert JobAttempt.objects.get(counted=False).message == "No database connection became free in 0.05 s."
+
+
+def test_the_timeout_of_a_task_stops_while_it_waits(make_slots, holders):
+    slots = make_slots(2, max_connections=1)
+    give(slots, holders.hold)
+    holders.wait_for(connected=1)
+    deadline, seen = time.monotonic() + 1_000, []
+
+    def work():
+        slots.set_deadline(own := slots.running()[-1], deadline)
+        began = time.monotonic()
+        pid_of(connection)
+        seen.extend([own.deadline - deadline, time.monotonic() - began])
+
+    job = give(slots, work)
+    wait_until(lambda: deadline < job.deadline < float("inf"))
+    holders.go.set()
+
+    assert_succeed(job)
+    postponed, waited = seen
+    assert 0 < postponed <= waited
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_waiting_task_can_be_cancelled(make_slots, holders, is_async):
+    slots = make_slots(2, max_connections=1)
+    give(slots, holders.hold)
+    holders.wait_for(connected=1)
+    job = give(slots, Mark.objects.acount, tasks.act_async) if is_async else give(slots, Mark.objects.count)
+    holders.wait_for(connected=1, waiting=1)
+
+    job.code.interrupt(TaskCancelled)
+
+    assert (ended(job).outcome.started, job.attempted.outcome.reason) == (True, "")
+    holders.go.set()
+    assert_succeed(give(slots, Mark.objects.count))
+
+
+def test_a_write_in_a_session_that_the_task_made_read_only_is_its_own_failure(make_slots):
+    def work():
+        here("SET default_transaction_read_only = on")
+        Mark.objects.create(note="refused")
+
+    assert isinstance(ended(give(make_slots(1), work)).outcome, Retried)
+
+
+@pytest.mark.parametrize(("reuses", "value"), [(True, '""'), (False, None)])
+def test_a_custom_setting_is_null_again_only_without_reuse(make_slots, reuses, value):
+    slots = make_slots(1, reuses_connections=reuses)
+    give(slots, lambda: here("SELECT set_config('app.tenant', '7', true)"))
+
+    job = give(slots, lambda: sql(connection, "SELECT current_setting('app.tenant', true)")[0][0])
+
+    assert ended(job).outcome.result == value
+
+
+def test_a_worker_obeys_the_flag_and_logs_that_tasks_wait(start_worker):
+    with barrier(71) as lock:
+        mark_and_wait_for.enqueue_many([["connected", 71]] * 5)
+        worker = start_worker("--concurrency", "5", "--max-connections", "2")
+        worker.wait_for_log("Tasks are waiting for a database connection .*--max-connections is 2")
+        wait_for_mark("connected", 2)
+        assert Mark.objects.count() == 2
+        lock.release()
+
+    wait_until(lambda: Job.objects.filter(status="done", attempts=1).count() == 5)
+    assert Worker.objects.get().max_connections == 6
+
+
+def test_start_up_and_doctor_warn_if_the_workers_can_exceed_the_server(start_worker):
+    be_a_worker()
+    allowed = capacity.limits(connection)[0].allowed
+    Worker.objects.update(max_connections=allowed - 1)
+    assert "connections" not in [problem.kind for problem in examine("default")]
+
+    worker = start_worker()
+
+    text = f"The workers can need {allowed + 7} connections, but max_connections leaves {allowed} for all clients."
+    worker.wait_for_log(text)
+    wait_until(lambda: Worker.objects.count() == 2)
+    assert text in [problem.text for problem in examine("default")]

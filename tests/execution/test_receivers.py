@@ -1,0 +1,98 @@
+"""What receivers of signals find, and what becomes of their errors; and that people read each error once."""
+
+import asyncio
+import logging
+import re
+
+import django
+import pytest
+
+from django_pgqueue.compat import TaskResultStatus, task_finished, task_started
+from django_pgqueue.testing import run_jobs
+from tests.support.app import tasks
+from tests.support.app.worker_tasks import end_process_at_once, fail, leave_mark
+from tests.support.errors import hostile_error
+from tests.support.helpers import enqueue, row
+from tests.support.workers import wait_for_mark
+
+BROKEN = {
+    "an error": lambda: ValueError("no"),
+    "SystemExit": lambda: SystemExit(1),
+    "GeneratorExit": GeneratorExit,
+    "StopIteration": StopIteration,
+    "CancelledError": asyncio.CancelledError,
+    "hostile": lambda: hostile_error("__getattribute__", SystemExit()),
+}
+
+
+@pytest.mark.parametrize("make_error", BROKEN.values(), ids=BROKEN.keys())
+@pytest.mark.parametrize("signal", [task_started, task_finished], ids=["task_started", "task_finished"])
+def test_what_a_receiver_raises_is_logged_and_ignored(db, caplog, signal, make_error):
+    def broken_receiver(**kwargs):
+        raise make_error()
+
+    tasks.add.enqueue(1, 2)
+    signal.connect(broken_receiver)
+    try:
+        [ran] = run_jobs()
+    finally:
+        signal.disconnect(broken_receiver)
+
+    assert (ran.status, ran.return_value) == (TaskResultStatus.SUCCESSFUL, 3)
+    [record] = [record for record in caplog.records if record.name == "django_pgqueue"]
+    assert record.levelno == logging.WARNING
+    assert f" failed for job {ran.id} (tests.support.app.tasks.add): " in record.getMessage()
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("debug", [{}, {"DEBUG": "1"}], ids=["", "DEBUG"])
+def test_with_djangos_logging_a_dead_letters_traceback_is_printed_once(start_worker, debug):
+    fail.enqueue("no way out")
+
+    worker = start_worker("--burst", **debug)
+
+    assert worker.wait() == 0
+    assert worker.log.count("Traceback (most recent call last)") == 1
+    [first, *_] = re.findall(r'File "(.*)", line', worker.log)
+    assert first.endswith("tests/support/app/worker_tasks.py")
+    # Django's line is there as well with DEBUG. The backport's has no handler, so Python prints it.
+    assert (" state=FAILED" in worker.log) == (bool(debug) or django.VERSION < (6, 0))
+
+
+@pytest.mark.django_db(transaction=True)
+def test_with_djangos_logging_the_worker_tells_of_a_broken_receiver(start_worker):
+    job = leave_mark.enqueue("ran")
+
+    worker = start_worker("--burst", BREAK_RECEIVERS="1")
+
+    assert worker.wait() == 0
+    assert row(int(job.id), "status") == ("done",)
+    for signal in ("task_started", "task_finished"):
+        assert f"A receiver of {signal} failed for job {job.id} " in worker.log
+    assert "in _broken_receiver" in worker.log
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_dead_letter_is_announced_even_if_its_process_died(start_worker):
+    """Another child does so, because the process that notices it must not wait for receivers."""
+    crashed = end_process_at_once.enqueue(11)
+
+    start_worker(MARK_ENDS="1")
+
+    wait_for_mark(f"{crashed.id} FAILED WorkerCrashed")
+
+
+def test_a_dead_letter_is_announced_even_if_its_arguments_cannot_be_read(db):
+    job_id = enqueue(args='{"not": "a list"}')
+    heard = []
+
+    def note(task_result, **kwargs):
+        heard.append((task_result.id, task_result.status))
+
+    task_finished.connect(note)
+    try:
+        run_jobs()
+    finally:
+        task_finished.disconnect(note)
+
+    assert heard == [(str(job_id), TaskResultStatus.FAILED)]

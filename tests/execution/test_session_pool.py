@@ -1,0 +1,463 @@
+"""A job gets the database session of an earlier one, and finds it as if it were new."""
+
+import os
+import socket
+import warnings
+from contextlib import suppress
+from urllib.parse import urlsplit
+
+import psycopg
+import pytest
+from django.db import DataError, connection, connections, transaction
+from django.db.backends.postgresql.base import DatabaseWrapper
+from django.db.backends.signals import connection_created
+from psycopg.rows import dict_row
+from psycopg.types.numeric import FloatLoader
+
+from django_pgqueue.execution import connections as task_connections
+from django_pgqueue.execution import session_pool
+from django_pgqueue.execution.connections import leave_clean
+from tests.support.helpers import InThread, actor, enqueue, pid_of, sql, wait_until
+from tests.support.pooler import pgbouncer
+from tests.worker.slots.test_interruption import libpq as libpq
+
+pytestmark = [
+    pytest.mark.django_db(transaction=True, databases=["default", "other"]),
+    pytest.mark.direct("asks which session it has, and a pooler gives it another for each transaction"),
+]
+
+
+@pytest.fixture(autouse=True)
+def _kept():
+    session_pool.keep()
+    yield
+    session_pool.keep_none()
+
+
+def run_jobs_of_a_slot(*tasks):
+    """Run *tasks* in one thread, as its jobs, and return what each has returned."""
+
+    def run():
+        answers = []
+        for task in tasks:
+            answers.append(task())
+            leave_clean()
+        return answers
+
+    return InThread(run).result()
+
+
+def backend():
+    return pid_of(connection)
+
+
+def test_jobs_that_follow_each_other_have_one_session_whatever_conn_max_age_says():
+    assert connection.settings_dict["CONN_MAX_AGE"] == 0
+    assert len(set(run_jobs_of_a_slot(*[backend] * 5))) == 1
+
+
+def test_jobs_at_the_same_time_have_sessions_of_their_own():
+    def beside_another():
+        return backend(), InThread(backend).result()
+
+    [(one, other)] = run_jobs_of_a_slot(beside_another)
+    assert one != other
+
+
+STATE_SQL = """
+SELECT current_setting('search_path'), current_setting('statement_timeout'), current_setting('TimeZone'),
+    current_setting('transaction_read_only'), current_setting('transaction_isolation'), current_user,
+    to_regclass('pg_temp.left_behind')::text, (SELECT array_agg(name) FROM pg_prepared_statements),
+    (SELECT array_agg(name) FROM pg_cursors WHERE is_holdable), (SELECT array_agg(c) FROM pg_listening_channels() c),
+    (SELECT count(*) FROM pg_locks WHERE locktype = 'advisory' AND pid = pg_backend_pid()), 1.5::numeric
+"""
+
+
+def state():
+    """Return what a task can find out about its session, and about psycopg's connection to it."""
+    [answer] = sql(connection, STATE_SQL)
+    raw = connection.connection
+    return {
+        "server": list(answer),
+        "types": [type(value) for value in answer],
+        "psycopg": (raw.autocommit, raw.read_only, raw.isolation_level, raw.deferrable, raw.prepare_threshold),
+        "rows": (raw.row_factory, raw.cursor_factory, raw.server_cursor_factory),
+        "handlers": (list(raw._notice_handlers), list(raw._notify_handlers)),
+        "django": (connection.in_atomic_block, connection.get_autocommit(), connection.isolation_level),
+    }
+
+
+def statement(text):
+    return lambda: sql(connection, text)
+
+
+def raw(**attributes):
+    def task():
+        connection.ensure_connection()
+        for name, value in attributes.items():
+            setattr(connection.connection, name, value)
+
+    return task
+
+
+def enter_atomic():
+    transaction.atomic().__enter__()
+    sql(connection, "SELECT 1")
+
+
+def fail_in_a_transaction():
+    enter_atomic()
+    with suppress(DataError):  # division by zero
+        sql(connection, "SELECT 1 / 0")
+
+
+def listen_to_notices():
+    connection.ensure_connection()
+    connection.connection.add_notice_handler(print)
+    connection.connection.add_notify_handler(print)
+
+
+def load_numerics_as_floats():
+    connection.ensure_connection()
+    connection.connection.adapters.register_loader("numeric", FloatLoader)
+
+
+LEFT = {
+    "a setting": statement("SET search_path = pg_catalog"),
+    "a limit": statement("SET statement_timeout = '7s'"),
+    "a time zone": statement("SET TimeZone = 'Asia/Tokyo'"),
+    "a role": statement("SET ROLE pg_monitor"),
+    "a temporary table": statement("CREATE TEMPORARY TABLE left_behind (x int)"),
+    "a prepared statement": statement("PREPARE left_behind AS SELECT 1"),
+    "a cursor": statement("DECLARE left_behind CURSOR WITH HOLD FOR SELECT 1"),
+    "a channel": statement("LISTEN left_behind"),
+    "an advisory lock": statement("SELECT pg_advisory_lock(99)"),
+    "a transaction": statement("BEGIN ISOLATION LEVEL SERIALIZABLE READ ONLY"),
+    "an atomic block": enter_atomic,
+    "a transaction that has failed": fail_in_a_transaction,
+    "autocommit off": lambda: transaction.set_autocommit(False),
+    "psycopg's read_only": raw(read_only=True),
+    "psycopg's isolation_level": raw(isolation_level=psycopg.IsolationLevel.SERIALIZABLE),
+    "psycopg's row_factory": raw(row_factory=dict_row),
+    "psycopg's cursor_factory": raw(cursor_factory=psycopg.Cursor),
+    "psycopg's adapters": load_numerics_as_floats,
+    "psycopg's handlers": listen_to_notices,
+}
+
+
+@pytest.mark.parametrize("leave", LEFT.values(), ids=LEFT.keys())
+def test_a_task_meets_nothing_that_the_last_one_has_left(leave):
+    first, before, _, second, after = run_jobs_of_a_slot(backend, state, leave, backend, state)
+
+    assert after == before
+    assert first == second, "the session itself is kept"
+
+
+def on_other(statement="SELECT pg_backend_pid()"):
+    return lambda: sql(connections["other"], statement)[0][0]
+
+
+def test_what_django_sets_for_each_session_is_set_again(monkeypatch):
+    monkeypatch.setitem(connections.settings["other"]["OPTIONS"], "assume_role", "pg_monitor")
+
+    assert run_jobs_of_a_slot(*[on_other("SELECT current_user")] * 2) == ["pg_monitor"] * 2
+
+
+def test_what_the_project_sets_for_each_session_is_set_again():
+    """Otherwise a schema, a limit or a setting for row security would be missing after the first job."""
+
+    def set_limit(connection, **signal):
+        sql(connection, "SET statement_timeout = '77s'")
+
+    connection_created.connect(set_limit)
+    try:
+        limits = run_jobs_of_a_slot(*[lambda: sql(connection, "SHOW statement_timeout")] * 2)
+    finally:
+        connection_created.disconnect(set_limit)
+    assert limits == [[("77s",)]] * 2
+
+
+def end_session(process_id):
+    with actor() as administrator:
+        sql(administrator, "SELECT pg_terminate_backend(%s, 10000)", [process_id])
+
+
+def test_a_session_that_the_server_has_ended_is_not_given_to_a_job():
+    """The server ends it after idle_session_timeout, or when it restarts."""
+
+    def run():
+        first = backend()
+        leave_clean()
+        end_session(first)
+        return first, backend()
+
+    first, second = InThread(run).result()
+    assert first != second
+
+
+def test_a_task_that_does_not_use_the_database_has_no_session():
+    def silent():
+        return connection.connection
+
+    assert run_jobs_of_a_slot(backend, silent)[1] is None
+
+
+def test_unused_sessions_are_closed_while_the_slot_is_busy():
+    def run():
+        used, unused = backend(), on_other()()
+        leave_clean()
+        before = backend()  # the next job, which needs only one
+        session_pool.close_unused(0.0)
+        wait_until(lambda: not sql(connection, "SELECT 1 FROM pg_stat_activity WHERE pid = %s", [unused]), "its end")
+        return before == used == backend()
+
+    assert InThread(run).result()
+
+
+def test_a_session_is_closed_when_it_is_too_old(monkeypatch):
+    monkeypatch.setattr(session_pool, "LONGEST_SECONDS", 0.0)
+
+    first, second = run_jobs_of_a_slot(backend, backend)
+
+    assert first != second
+
+
+def test_conn_max_age_limits_the_age_when_it_is_a_time(monkeypatch):
+    monkeypatch.setitem(connections.settings["default"], "CONN_MAX_AGE", 1e-9)
+
+    first, second = run_jobs_of_a_slot(backend, backend)
+
+    assert first != second
+
+
+def test_another_database_gets_no_session_of_the_first():
+    first, second = run_jobs_of_a_slot(backend, on_other())
+
+    assert first != second
+
+
+def test_a_password_that_changes_does_not_matter(monkeypatch):
+    """It may be a token that is fetched for each connection."""
+    numbers = iter(range(10))
+    parameters = DatabaseWrapper.get_connection_params
+    monkeypatch.setattr(
+        DatabaseWrapper, "get_connection_params", lambda self: {**parameters(self), "password": f"{next(numbers)}"}
+    )
+
+    first, second = run_jobs_of_a_slot(backend, backend)
+
+    assert first == second
+    assert next(numbers) >= 2
+
+
+def test_a_cursor_that_a_task_has_left_somewhere_cannot_use_the_session_of_the_next():
+    kept = []
+
+    def leave_a_cursor():
+        connection.ensure_connection()
+        kept.append(connection.connection.cursor())
+
+    def use_it():
+        backend()
+        with pytest.raises(psycopg.OperationalError):
+            kept[0].execute("SELECT 1")
+
+    run_jobs_of_a_slot(leave_a_cursor, use_it)
+
+
+def test_a_copy_that_a_task_has_left_in_the_middle_ends_with_its_session():
+    def copy():
+        first = backend()
+        connection.connection.pgconn.exec_(b"COPY app_mark (note) FROM STDIN")
+        return first
+
+    first, second = run_jobs_of_a_slot(copy, backend)
+
+    assert first != second
+
+
+def test_the_session_of_an_interrupted_task_is_not_given_to_another():
+    def run():
+        first = backend()
+        leave_clean(may_use=False)
+        return first, backend()
+
+    first, second = InThread(run).result()
+    assert first != second
+
+
+def test_a_session_in_which_a_statement_is_about_to_be_cancelled_is_not_given_to_another(monkeypatch):
+    """Not even if that is decided while the session is given back, because the server may cancel later."""
+    can_be_reset = session_pool._Session.can_be_reset
+
+    def decide_now(session, connection, max_age):
+        session_pool.never_reuse(connection)
+        return can_be_reset(session, connection, max_age)
+
+    monkeypatch.setattr(session_pool._Session, "can_be_reset", decide_now)
+
+    first, second = run_jobs_of_a_slot(backend, backend)
+
+    assert first != second
+
+
+def test_a_statement_that_an_interrupted_task_has_just_sent_is_cancelled(libpq):
+    """Otherwise the server would go on with it, and keep its locks."""
+
+    def run():
+        process_id = backend()
+        connection.connection.pgconn.send_query(b"SELECT pg_sleep(6000)")
+        connection.connection.pgconn.flush()
+        with actor() as onlooker:  # PostgreSQL ignores a cancel that overtakes its statement
+            asleep = "SELECT 1 FROM pg_stat_activity WHERE pid = %s AND wait_event = 'PgSleep'"
+            wait_until(lambda: sql(onlooker, asleep, [process_id]), "the statement to begin")
+        leave_clean(may_use=False)
+        return process_id
+
+    interrupted = InThread(run).result()
+    with actor() as onlooker:
+        wait_until(lambda: not sql(onlooker, "SELECT 1 FROM pg_stat_activity WHERE pid = %s", [interrupted]), "its end")
+
+
+def test_a_wrapper_of_another_package_is_new_for_each_job_and_its_session_is_not():
+    """The wrapper may remember which tenant it serves."""
+
+    class TenantWrapper(DatabaseWrapper):
+        tenant = None
+
+    def run():
+        answers = []
+        for _ in range(2):
+            connections["default"] = wrapper = TenantWrapper(connections["default"].settings_dict, "default")
+            task_connections._forget_wrappers()
+            wrapper.tenant = "first"
+            answers.append(backend())
+            leave_clean()
+            answers.append(connections["default"] is wrapper)
+        return answers
+
+    first, is_kept, second, _ = InThread(run).result()
+    assert first == second
+    assert not is_kept
+
+
+def test_a_tool_that_wraps_connections_gets_a_new_one_for_each_job(monkeypatch):
+    """Nobody knows what it remembers of the last job."""
+
+    class Traced:
+        def __init__(self, connection):
+            self.__dict__["_connection"] = connection
+
+        @property
+        def __class__(self):
+            return type(self._connection)
+
+        def __getattr__(self, name):
+            return getattr(self._connection, name)
+
+        def __setattr__(self, name, value):
+            setattr(self._connection, name, value)
+
+    connect = psycopg.connect
+    monkeypatch.setattr(psycopg, "connect", lambda *args, **parameters: Traced(connect(*args, **parameters)))
+
+    first, second = run_jobs_of_a_slot(backend, backend)
+
+    assert first != second
+
+
+def test_a_task_may_open_a_connection_through_djangos_database_module():
+    """It may need one of its own, such as for LISTEN."""
+
+    def connect():
+        parameters = connection.get_connection_params()
+        text = psycopg.conninfo.make_conninfo(
+            **{name: parameters[name] for name in ("dbname", "user", "host", "port") if name in parameters}
+        )
+        with connection.Database.connect(text) as own:
+            return own.execute("SELECT 1").fetchone()
+
+    assert run_jobs_of_a_slot(connect) == [(1,)]
+
+
+def test_a_process_that_a_task_forks_has_none_of_the_sessions():
+    run_jobs_of_a_slot(backend)
+    assert session_pool._free
+
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore", DeprecationWarning)  # this process has threads
+        forked = os.fork()
+    if not forked:
+        os._exit(len(session_pool._free))
+    assert os.waitpid(forked, 0)[1] == 0
+    assert run_jobs_of_a_slot(backend), "and this one still has them"
+
+
+def test_a_process_that_a_task_forks_shares_no_session_with_later_jobs():
+    """It has a copy of the task's connection, and may use or close it long after the task has returned."""
+    ours, theirs = socket.socketpair()
+
+    def fork():
+        connection.ensure_connection()
+        with warnings.catch_warnings():
+            warnings.simplefilter("ignore", DeprecationWarning)
+            if not (forked := os.fork()):
+                theirs.recv(1)
+                connection.close()  # as forked processes have to
+                os._exit(0)
+        return forked
+
+    def let_it_close_its_connection():
+        first = backend()
+        ours.send(b"x")
+        assert os.waitpid(forked_at[0], 0)[1] == 0
+        return first == backend()
+
+    forked_at = []
+    with ours, theirs:
+        assert run_jobs_of_a_slot(lambda: forked_at.append(fork()), let_it_close_its_connection)[1]
+
+
+@pytest.mark.pgbouncer
+@pytest.mark.parametrize("mode", ["transaction", "session"])
+def test_behind_a_pooler_a_task_meets_nothing_that_the_last_one_has_left(monkeypatch, mode):
+    """Only statements that other clients have prepared stay in the session."""
+    with pgbouncer(mode, pool_size=1) as url:
+        address = urlsplit(url)
+        monkeypatch.setitem(connections.settings["default"], "HOST", address.hostname)
+        monkeypatch.setitem(connections.settings["default"], "PORT", address.port)
+        careless = [leave for name, leave in LEFT.items() if name != "a prepared statement"]
+
+        first, before, *_, second, after = run_jobs_of_a_slot(
+            backend, state, statement("PREPARE others AS SELECT 1"), *careless, backend, state
+        )
+
+    assert "others" in after["server"][7]
+    for answer in (before, after):
+        del answer["server"][7], answer["types"][7]
+    assert after == before
+    assert first == second
+
+
+def test_a_job_receives_no_notification_of_an_earlier_one():
+    def listen():
+        sql(connection, "LISTEN tenant")
+        with actor() as other:
+            sql(other, "NOTIFY tenant")
+        assert session_pool._can_read(connection.connection.pgconn, 30)
+        return backend()
+
+    first, second = run_jobs_of_a_slot(listen, lambda: (backend(), list(connection.connection.notifies(timeout=0))))
+
+    assert second == (first, [])
+
+
+def test_sessions_are_not_reused_after_the_control_loop_has_reconnected(make_driver):
+    driver = make_driver()
+    [before] = run_jobs_of_a_slot(backend)
+
+    driver.end_connection()
+    enqueue()
+    driver.turn_until(lambda: driver.in_hand)
+
+    assert run_jobs_of_a_slot(backend) != [before]

@@ -1,0 +1,201 @@
+"""Spans of enqueues and attempts, and that those of one job share a trace."""
+
+import psycopg
+import pytest
+from django.db import ProgrammingError
+from opentelemetry import propagate, trace
+from opentelemetry.sdk.trace import SpanProcessor, TracerProvider
+from opentelemetry.sdk.trace.export import SimpleSpanProcessor
+from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
+
+from django_pgqueue import publish
+from django_pgqueue.execution import tracing
+from django_pgqueue.messaging import broker
+from django_pgqueue.models import Job
+from django_pgqueue.testing import run_jobs
+from tests.support.app import tasks, worker_tasks
+from tests.support.helpers import here, row, worker_session
+
+pytestmark = pytest.mark.django_db
+
+
+class Tracer:
+    """A project with an SDK, and the spans that it has exported."""
+
+    def __init__(self):
+        self._exporter = InMemorySpanExporter()
+        self.provider = TracerProvider()
+        self.provider.add_span_processor(SimpleSpanProcessor(self._exporter))
+        self.tracer = self.provider.get_tracer("project")
+
+    @property
+    def spans(self):
+        return {span.name: span for span in self._exporter.get_finished_spans()}
+
+
+@pytest.fixture
+def project(monkeypatch):
+    project = Tracer()
+    monkeypatch.setattr(tracing, "_tracer", project.tracer)
+    monkeypatch.setattr(tracing, "is_on", lambda: True)
+    return project
+
+
+@pytest.mark.parametrize("task", [tasks.act, tasks.act_async], ids=["sync", "async"])
+def test_a_job_runs_in_the_trace_of_the_request_that_enqueued_it(project, monkeypatch, task):
+    def look_up():
+        with project.tracer.start_as_current_span("query"):
+            return None
+
+    async def look_up_async():
+        return look_up()
+
+    monkeypatch.setitem(tasks.ACTS, "look up", look_up_async if task is tasks.act_async else look_up)
+    with project.tracer.start_as_current_span("request"):
+        task.enqueue("look up")
+
+    [ran] = run_jobs()
+
+    assert ran.status == "SUCCESSFUL"
+    request, enqueue, run, query = (
+        project.spans[name] for name in ("request", f"enqueue {task.module_path}", f"run {task.module_path}", "query")
+    )
+    assert [span.parent.span_id for span in (enqueue, run, query)] == [
+        span.context.span_id for span in (request, enqueue, run)
+    ]
+    assert run.attributes["messaging.message.id"] == ran.id
+
+
+def test_each_way_to_enqueue_carries_the_trace(project):
+    tasks.add.enqueue(1, 2)
+    tasks.add.using(job_key="a").enqueue(1, 2)
+    tasks.add.enqueue_many([[1, 2], [3, 4]])
+    tasks.add.enqueue_many([[1, 2]], job_keys=["b"])
+
+    assert [trace is not None and "traceparent" in trace for trace in Job.objects.values_list("trace", flat=True)] == [
+        True
+    ] * 5
+
+
+def test_a_failed_attempt_has_its_error(project):
+    tasks.refuse_order.enqueue(1)
+
+    run_jobs()
+
+    span = project.spans["run tests.support.app.tasks.refuse_order"]
+    assert span.status.status_code == trace.StatusCode.ERROR
+    assert [event.name for event in span.events] == ["exception"]
+    assert span.attributes["pgqueue.outcome"] == "retried"
+
+
+def test_a_large_baggage_is_left_behind(project, monkeypatch):
+    monkeypatch.setattr(tracing, "MAX_CONTEXT_CHARS", 10)
+
+    tasks.add.enqueue(1, 2)
+
+    assert list(tracing._carrier(Job.objects.get().trace)) == ["traceparent"]
+
+
+def test_without_an_sdk_nothing_is_stored():
+    tasks.add.enqueue(1, 2)
+    tasks.add.enqueue_many([[1, 2]])
+
+    assert [result.return_value for result in run_jobs()] == [3, 3]
+    assert set(Job.objects.values_list("trace", flat=True)) == {None}
+
+
+class Broken(SpanProcessor):
+    """A project's own, which raises at *point*."""
+
+    def __init__(self, point):
+        setattr(self, point, self.fail)
+
+    def fail(self, *args, **kwargs):
+        raise LookupError("no such exporter")
+
+
+@pytest.mark.parametrize("point", ["on_start", "on_end", "inject", "extract"])
+def test_a_processor_or_propagator_that_fails_costs_no_job(project, monkeypatch, caplog, point):
+    if point.startswith("on_"):
+        project.provider.add_span_processor(Broken(point))
+    else:
+        monkeypatch.setattr(propagate, point, Broken(point).fail)
+    tasks.add.enqueue(1, 2)
+    tasks.add.enqueue_many([[1, 2]])
+
+    assert [result.return_value for result in run_jobs()] == [3, 3]
+    assert "no such exporter" in caplog.text
+
+
+def test_an_enqueue_that_fails_still_raises(project):
+    with pytest.raises(LookupError), tracing.enqueueing("shop.tasks.charge", "default"):
+        raise LookupError
+
+    assert project.spans["enqueue shop.tasks.charge"].status.status_code == trace.StatusCode.ERROR
+
+
+@pytest.mark.parametrize("trace", ["{", "[1]", '{"traceparent": "nonsense"}', '{"traceparent": 7}'])
+def test_a_trace_that_cannot_be_read_keeps_no_job_from_running(project, trace):
+    tasks.add.enqueue(1, 2)
+    Job.objects.update(trace=trace)
+
+    assert [result.return_value for result in run_jobs()] == [3]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_task_in_a_worker_finds_the_trace_of_its_request(project, start_worker):
+    with project.tracer.start_as_current_span("request") as request:
+        jobs = [task.enqueue() for task in (worker_tasks.tell_trace, worker_tasks.tell_trace_async)]
+
+    start_worker("--burst", TRACE="1").wait()
+
+    found = {row(int(job.id), "return_value") for job in jobs}
+    assert found == {(trace.format_trace_id(request.get_span_context().trace_id),)}
+
+
+def test_a_message_carries_the_trace_in_which_it_was_published(project, use_broker, monkeypatch):
+    sent = []
+    use_broker("memory://")
+    monkeypatch.setattr(broker, "send", lambda url, message: sent.append(message))
+    with project.tracer.start_as_current_span("request") as request:
+        publish("orders.paid", {})
+    publish("orders.paid", {})
+
+    run_jobs()
+
+    inside, outside = (trace.get_current_span(propagate.extract(each.headers)).get_span_context() for each in sent)
+    assert (inside.trace_id, inside.span_id) == (request.context.trace_id, request.context.span_id)
+    assert outside.is_valid
+    assert outside.trace_id != inside.trace_id
+
+
+def test_spans_have_the_attributes_that_the_conventions_require(project):
+    tasks.refuse_order.enqueue(7)
+    run_jobs()
+    here("SET LOCAL search_path = nowhere")
+    with pytest.raises(ProgrammingError):
+        tasks.nothing.enqueue()
+
+    attributes = [span.attributes for span in project.spans.values()]
+    assert [(each["messaging.operation.name"], each.get("error.type")) for each in attributes] == [
+        ("enqueue", None),
+        ("run", "ValueError"),
+        ("enqueue", "django.db.utils.ProgrammingError"),
+    ]
+
+
+def test_the_statements_of_the_worker_itself_are_not_instrumented(project, monkeypatch):
+    connect = psycopg.Connection.connect.__func__
+
+    def instrumented(cls, cursor_factory=psycopg.Cursor, **parameters):
+        """The instrumentor for psycopg passes a subclass of the cursor factory."""
+
+        class Traced(cursor_factory):
+            execute = project.tracer.start_as_current_span("query")(cursor_factory.execute)
+
+        return connect(cls, cursor_factory=Traced, **parameters)
+
+    monkeypatch.setattr(psycopg.Connection, "connect", classmethod(instrumented))
+
+    with worker_session() as session, session.round():
+        assert project.spans == {}

@@ -1,0 +1,183 @@
+"""A process is killed at each point of `once`: how often the other side was paid, how the job ends, what people see."""
+
+import re
+import threading
+from collections import Counter
+from contextlib import contextmanager
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from signal import SIGKILL
+
+import pytest
+from django.urls import reverse
+
+from django_pgqueue import once
+from django_pgqueue.models import Job
+from tests.api.test_effects import again, attempt_to, recorded
+from tests.support.app import effect_tasks
+from tests.support.app.effect_tasks import ask, pay
+from tests.support.helpers import PATIENCE_SECONDS, here, row, wait_until
+from tests.support.workers import a_place_to_wait_at
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
+
+POLICIES = ("repeat", "hold", "fail")
+
+
+class PaymentServer(ThreadingHTTPServer):
+    """
+    Counts the payments for each key, and answers with their number.
+
+    A key names the place at which the first request for it gets no answer, such as ``pay:hold``.
+    """
+
+    daemon_threads = True
+
+    def __init__(self):
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.payments = Counter()
+        self.standing = set()
+        self.may_end = threading.Event()
+        self.both = threading.Barrier(2)  # for the keys that begin with ``meet``
+        self.url = f"http://127.0.0.1:{self.server_port}"
+
+    def handle_error(self, request, client_address):
+        """The client was killed, or has hung up."""
+
+
+class _Handler(BaseHTTPRequestHandler):
+    def do_GET(self):
+        _, what, key = self.path.split("/")
+        if what == "pay":
+            self.server.payments[key] += 1
+        if what == "before" and key.startswith("meet"):
+            self.server.both.wait(PATIENCE_SECONDS)
+        if key.startswith(f"{what}:") and key not in self.server.standing:
+            self.server.standing.add(key)
+            self.server.may_end.wait()
+            return
+        self.send_response(200)
+        self.end_headers()
+        self.wfile.write(str(self.server.payments[key]).encode())
+
+    def log_message(self, *args):
+        pass
+
+
+@pytest.fixture
+def server():
+    server = PaymentServer()
+    thread = threading.Thread(target=server.serve_forever, name="payment-server")
+    thread.start()
+    yield server
+    server.may_end.set()
+    server.shutdown()
+    server.server_close()
+    thread.join()
+
+
+@contextmanager
+def standing_before_the_confirmation():
+    """The statement that records what has happened waits, for the keys that begin with ``confirm``."""
+    with a_place_to_wait_at(72) as lock:
+        here(
+            "CREATE FUNCTION pgqueue_test_confirm() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN"
+            " WHILE NEW.status = 'happened' AND pgqueue_test_is_held() LOOP PERFORM pg_sleep(0.01); END LOOP;"
+            " RETURN NEW; END$$"
+        )
+        here(
+            "CREATE TRIGGER pgqueue_test BEFORE UPDATE ON django_pgqueue_effect FOR EACH ROW"
+            " WHEN (NEW.key LIKE 'confirm:%%') EXECUTE FUNCTION pgqueue_test_confirm()"
+        )
+        yield lock
+        here("DROP FUNCTION pgqueue_test_confirm CASCADE")
+
+
+def count_confirmations():
+    question = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND query LIKE '%%_pgqueue_effect%%'"
+    return here(question)[0][0]
+
+
+def shown(admin, key):
+    """What the admin's list says about the effect."""
+    page = admin.get(reverse("admin:django_pgqueue_effect_changelist"), {"q": key}).content.decode()
+    return re.findall(r'class="pgqueue-state \w+">([^<]*)<', page)
+
+
+def test_a_process_is_killed_at_each_point(start_worker, server, admin):
+    points = ("before", "begun", "pay", "confirm", "after")
+    with standing_before_the_confirmation() as lock:
+        jobs = {
+            (point, unknown): int(pay.enqueue(server.url, f"{point}:{unknown}", unknown).id)
+            for point in points
+            for unknown in POLICIES
+        }
+        worker = start_worker("--concurrency", str(len(jobs)), BACKOFF="0").wait_ready()
+        wait_until(lambda: len(server.standing) == 12 and count_confirmations() == 3, "all to stand at their points")
+
+        worker.signal_child(SIGKILL)
+        lock.release()
+
+        ended = ("done", "held", "failed")
+        wait_until(lambda: Job.objects.filter(status__in=ended).count() == len(jobs), "the jobs to end")
+
+    def found(point, unknown):
+        key = f"{point}:{unknown}"
+        return server.payments[key], *row(jobs[point, unknown], "status"), shown(admin, key)
+
+    happened = ("done", ["happened"])
+    unsure = [("held", ["unknown"]), ("failed", ["unknown"])]
+    assert {point: [found(point, unknown) for unknown in POLICIES] for point in points} == {
+        "before": [(1, *happened)] * 3,
+        "begun": [(1, *happened), *((0, *each) for each in unsure)],
+        "pay": [(2, *happened), *((1, *each) for each in unsure)],
+        "confirm": [(2, *happened), *((1, *each) for each in unsure)],
+        "after": [(1, *happened)] * 3,
+    }
+
+
+def test_the_other_side_answers_too_late_or_not_at_all(server, monkeypatch):
+    monkeypatch.setattr(effect_tasks, "TIMEOUT_SECONDS", 0.2)
+    found = {}
+    for unknown in POLICIES:
+        key = f"pay:{unknown}"
+        job_id, _ = attempt_to(lambda: once(key, ask, server.url, "pay", key, unknown=unknown))  # noqa: B023
+        again(job_id)
+        found[unknown] = server.payments[key], *row(job_id, "status"), recorded(key)
+
+    assert found == {
+        "repeat": (2, "done", "happened"),
+        "hold": (1, "held", "unknown"),
+        "fail": (1, "failed", "unknown"),
+    }
+
+
+def test_a_refused_connection_is_proof_that_nothing_happened(server):
+    def refuse(*args):
+        raise ConnectionRefusedError
+
+    calls = [refuse, ask]
+
+    def charge():
+        call = calls.pop(0)
+        return once(
+            "charge", call, server.url, "pay", "charge", unknown="hold", nothing_happened=ConnectionRefusedError
+        )
+
+    job_id, _ = attempt_to(charge)
+    again(job_id)
+
+    assert (server.payments["charge"], *row(job_id, "status")) == (1, "done")
+
+
+@pytest.mark.slow
+def test_two_workers_meet_under_one_key_fifty_times(start_worker, server):
+    """The server answers both at once before they begin."""
+    for _ in range(2):
+        start_worker("--concurrency", "1", POLL_SECONDS="0.05").wait_ready()
+
+    for number in range(50):
+        jobs = [pay.enqueue(server.url, f"meet-{number}", "fail").id for _ in range(2)]
+        wait_until(lambda jobs=jobs: Job.objects.filter(pk__in=jobs, status="done").count() == 2, "both to be done")
+        assert set(Job.objects.filter(pk__in=jobs).values_list("return_value", "attempts")) == {(1, 1)}
+
+    assert server.payments == {f"meet-{number}": 1 for number in range(50)}

@@ -1,0 +1,190 @@
+"""Django's and PostgreSQL's own tools, on jobs in every status and with every kind of key."""
+
+import io
+import os
+import subprocess
+from datetime import timedelta
+
+import pytest
+import sqlparse
+from django.core.management import call_command
+from django.core.management.sql import emit_post_migrate_signal
+from django.db import connection
+from django.db.migrations.executor import MigrationExecutor
+from django.utils import timezone
+from private_postgres import find_programs
+
+from django_pgqueue.core.keys import Lane
+from django_pgqueue.core.outcomes import Failed, Held, Retried
+from django_pgqueue.db import schema
+from django_pgqueue.models import Job
+from django_pgqueue.testing import run_jobs
+from tests.db.limits.test_limits import ERROR, admit, end
+from tests.monitoring.test_doctor import findings
+from tests.support.app import model_tasks as tasks
+from tests.support.documents import ROOT
+from tests.support.helpers import claim_one, enqueue, here, new_job, sql
+from tests.support.projects import Project, new_database, server_environment
+from tests.upgrade.test_migrations import APP, FORMAT_2, empty_schema  # noqa: F401 (a fixture)
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def make_jobs_of_every_kind():
+    """Each argument says whether the job must run after a restore."""
+    for number, ending in enumerate([(), (Failed, ERROR), (Held, "unknown"), (Retried, 3_600.0, ERROR), None]):
+        for task in (tasks.strict_step, tasks.limited, tasks.rated, tasks.put, tasks.plain):
+            keys = {"order_key": f"{task.name}{number}"} if task.order_key else {}
+            keys |= {"limit_key": f"{task.name}{number}"} if task.max_running or task.rate_limit else {}
+            keys |= {"job_key": str(number)} if task.job_key else {}
+            task = task.using(**keys)
+            task.enqueue("first")
+            claim = claim_one(queue_names=["default"], lease_seconds=3_600).claim
+            if ending is not None:
+                end(claim, *ending)
+            task.using(queue_name="email").enqueue(f"after {task.name} {number}")
+    tasks.limited.using(run_after=timezone.now() + timedelta(days=1)).enqueue("scheduled")
+    Job.objects.filter(pk=tasks.step.enqueue("cancelled").id).cancel()
+    admit()
+
+
+def snapshot():
+    return list(Job.objects.order_by("pk").values_list("pk", "status", "lane", "job_key", "args", "lane_state"))
+
+
+def empty_tables():
+    here("TRUNCATE " + ", ".join(name for name in connection.introspection.table_names() if name.startswith(APP)))
+
+
+def by_fixture(tmp_path, label=APP):
+    call_command("dumpdata", label, output=tmp_path / "dump.json", verbosity=0)
+    empty_tables()
+    call_command("loaddata", tmp_path / "dump.json", verbosity=0)
+
+
+def by_pg_dump(tmp_path):
+    def run(program, *arguments):
+        command = [find_programs() / program, "--dbname", connection.settings_dict["NAME"], *arguments]
+        subprocess.run(command, env={**os.environ, **server_environment()}, check=True, capture_output=True)
+
+    run("pg_dump", "--data-only", "--format=custom", f"--table={APP}_*", f"--file={tmp_path}/dump")
+    empty_tables()
+    run("pg_restore", "--exit-on-error", tmp_path / "dump")
+
+
+def by_fixture_of_jobs(tmp_path):
+    by_fixture(tmp_path, f"{APP}.Job")
+
+
+@pytest.mark.parametrize("restore", [by_fixture, by_fixture_of_jobs, by_pg_dump])
+def test_restored_jobs_wait_and_run_as_before(tmp_path, restore):
+    make_jobs_of_every_kind()
+    before = snapshot()
+
+    restore(tmp_path)
+
+    assert snapshot() == before
+    ran = {result.args[0] for result in run_jobs()}
+    assert {name for name in ran if "step" in name or "put" in name} == {
+        *("after strict_step 0", "after put 0", "after put 1"),
+    }
+    assert len(ran) == 3 + 3 * 5
+
+    Job.objects.filter(task_path=tasks.strict_step.module_path, status="failed").requeue()
+    Job.objects.unhold()
+    ran = {result.args[0] for result in run_jobs()}
+    assert ran == {"first", "after strict_step 1", "after strict_step 2"} | (
+        set() if restore is by_fixture_of_jobs else {"after put 2"}  # a deferred call
+    )
+
+
+def test_sqlmigrate_prints_everything(empty_schema):  # noqa: F811
+    for _, name in MigrationExecutor(connection).loader.graph.forwards_plan(*latest(connection)):
+        text = call_command("sqlmigrate", APP, name, stdout=io.StringIO())
+        for statement in sqlparse.split(text):
+            sql(empty_schema, statement)
+
+    assert schema.missing(empty_schema) == []
+    jobs = Job.objects.db_manager(empty_schema.alias)
+    job_id = jobs.enqueue(new_job(lane=Lane("order:7"))).id
+    assert [job.id for job in jobs.claim("worker")] == [job_id]
+
+
+def latest(connection):
+    return MigrationExecutor(connection).loader.graph.leaf_nodes(APP)
+
+
+@pytest.mark.parametrize("target", [FORMAT_2, "0006_discard_job"])
+def test_migrating_back_strands_no_job(empty_schema, target):  # noqa: F811
+    MigrationExecutor(empty_schema).migrate(latest(empty_schema))
+    jobs = Job.objects.db_manager(empty_schema.alias)
+    replacing = new_job(job_key="k", if_exists="replace", lane=Lane("order:7", waits=True))
+    jobs.enqueue(replacing)
+    [held] = jobs.claim("worker")
+    jobs.enqueue(replacing)
+    jobs.enqueue(new_job(lane=replacing.lane))
+    jobs.settle([Held(held.claim, "unknown")])
+
+    MigrationExecutor(empty_schema).migrate([(APP, target)])
+    MigrationExecutor(empty_schema).migrate(latest(empty_schema))
+
+    jobs.unhold()
+    while claimed := jobs.claim("worker"):
+        jobs.settle([Failed(job.claim, ERROR) for job in claimed])
+        jobs.discard()
+    assert not jobs.exists()
+
+
+SETTINGS = """
+from tests.settings import *
+DATABASES = {{"default": {{"ENGINE": "django.db.backends.postgresql", "NAME": "{name}"}}}}
+DATABASES["default"]["TEST"] = {{"MIGRATE": False}}
+INSTALLED_APPS = ["django_pgqueue", "tests.support.app"]
+del ROOT_URLCONF
+"""
+TESTS = """
+from django.test import TestCase
+from django_pgqueue.models import Job
+from django_pgqueue.testing import run_jobs
+from tests.support.app.model_tasks import receipt, step
+
+class Keys(TestCase):
+    def test_all(self):
+        step.enqueue_many([[1], [2]])
+        receipt.enqueue_many([[1]], job_keys=["a"])
+        self.assertEqual(Job.objects.stats().queues[0].due, 2)
+        self.assertEqual(len(run_jobs()), 3)
+"""
+
+
+def test_a_test_database_without_migrations_runs_jobs_with_keys(tmp_path):
+    with new_database("unmigrated") as (name, server):
+        (tmp_path / "unmigrated.py").write_text(SETTINGS.format(name=name))
+        (tmp_path / "test_keys.py").write_text(TESTS)
+        environment = {"PYTHONPATH": f"{tmp_path}{os.pathsep}{ROOT}", "DATABASE_URL": "postgres:///unused", **server}
+
+        output = Project(tmp_path, environment).run(
+            "python", "-m", "django", "test", "--noinput", "--settings=unmigrated"
+        )
+
+    assert "Ran 1 test" in output
+
+
+def test_the_doctor_finds_a_missing_trigger_and_migrate_restores_it():
+    here("DROP TRIGGER pgqueue_lane_insert ON django_pgqueue_job")
+    try:
+        problem = findings()["missing_trigger"]
+    finally:
+        emit_post_migrate_signal(0, False, "default")
+
+    assert ("trigger pgqueue_lane_insert" in problem.text, problem.remedy) == (True, "Run manage.py migrate")
+    assert "missing_trigger" not in findings()
+    assert [enqueue(lane=Lane("order:7"))] == admit()
+
+
+def test_the_doctor_finds_a_disabled_trigger():
+    here("ALTER TABLE django_pgqueue_job DISABLE TRIGGER pgqueue_lane_update")
+
+    here(findings()["disabled_trigger"].remedy)
+
+    assert "disabled_trigger" not in findings()

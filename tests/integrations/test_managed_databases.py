@@ -1,0 +1,247 @@
+"""Databases as projects have them: roles with few rights or short limits, poolers, and other encodings than UTF-8."""
+
+from contextlib import closing, contextmanager
+from urllib.parse import urlsplit
+from uuid import uuid4
+
+import psycopg
+import pytest
+from django.core.management import call_command
+from django.db import connections
+from django.db.backends.signals import connection_created
+
+from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Held, Released, Retried, Succeeded
+from django_pgqueue.db import effects, notifications
+from django_pgqueue.db.connection import Session
+from django_pgqueue.db.finalize import settle
+from django_pgqueue.db.reconnect import describe
+from django_pgqueue.models import Effect, Job, JobAttempt, Worker
+from django_pgqueue.worker.maintenance.recovery import DeadChild, DeadChildren
+from django_pgqueue.worker.maintenance.session import UpkeepSession
+from django_pgqueue.worker.quarantine import Refusals
+from django_pgqueue.worker.watchdog import Watchdog
+from tests.faults.test_database_outage import worker_role as worker_role
+from tests.support.app import tasks
+from tests.support.app.models import Mark
+from tests.support.app.worker_tasks import fail, fail_once, leave_mark
+from tests.support.helpers import (
+    backend,
+    database_alias,
+    here,
+    new_job,
+    pid_of,
+    second_connection,
+    sql,
+    wait_until,
+    worker_config,
+)
+from tests.support.pooler import pgbouncer
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+TABLES = ("django_pgqueue_job", "django_pgqueue_jobattempt", "django_pgqueue_worker")
+
+
+@contextmanager
+def as_role(role, name="as_role", **options):
+    """An alias of the test database for *role*."""
+    with database_alias(name, **options) as connection:
+        user = urlsplit(role.url)
+        connection.settings_dict.update(USER=user.username, PASSWORD=user.password or "")
+        yield connection
+
+
+@contextmanager
+def session_of(alias):
+    session = Session(alias, "test given")
+    try:
+        yield session
+    finally:
+        session.close()
+
+
+class TestRights:
+    def test_four_rights_on_the_tables_are_all_that_workers_and_commands_need(
+        self, start_worker, worker_role, settings, monkeypatch
+    ):
+        settings.TASKS = {"default": backend("default", "email", "slow", DATABASE="as_role")}
+        with as_role(worker_role) as connection:
+            connection.ensure_connection()
+            monkeypatch.setitem(connections.settings, "as_role", connection.settings_dict)
+            done = [leave_mark.enqueue("a"), tasks.add.using(job_key="key").enqueue(1, 2)]
+            failed = fail.enqueue("for good")
+            fail_once.enqueue("twice")
+            cancelled = leave_mark.enqueue_many([["b"], ["c"]])
+            call_command("pgqueue", "hold", cancelled[0])
+            call_command("pgqueue", "unhold", cancelled[0])
+            call_command("pgqueue", "cancel", *cancelled)
+
+            worker = start_worker("--burst", DATABASE_URL=worker_role.url)
+            assert worker.wait() == 0
+
+            assert "lacks a right" not in worker.log and "permission denied" not in worker.log
+            call_command("pgqueue", "requeue", failed.id)
+            call_command("pgqueue", "list")
+            call_command("pgqueue", "show", failed.id)
+            with pytest.raises(SystemExit):  # no worker runs
+                call_command("pgqueue_health")
+            assert Job.objects.using("as_role").filter(status="failed").prune(0, statuses=["failed"]) >= 0
+        jobs, attempts, workers = (model.objects.using("default") for model in (Job, JobAttempt, Worker))
+        assert set(jobs.filter(pk__in=[result.id for result in done]).values_list("status")) <= {("done",)}
+        assert Mark.objects.filter(note="a").exists()
+        assert attempts.filter(outcome="error").exists()
+        assert not workers.exists()
+
+    @pytest.mark.parametrize("table", TABLES)
+    def test_one_that_is_missing_is_named_with_the_table(self, start_worker, worker_role, table):
+        here(f"REVOKE UPDATE, INSERT ON {table} FROM {worker_role.name}")
+        fail.enqueue("leaves a record")
+
+        worker = start_worker(DATABASE_URL=worker_role.url)
+
+        worker.wait_for_log(rf"lacks a right \(permission denied for table {table}\b.*needs SELECT, INSERT, UPDATE and")
+
+
+class TestSessions:
+    def test_the_limit_of_a_role_on_idle_sessions_does_not_end_the_workers(self, worker_role):
+        worker_role.alter("SET idle_session_timeout = '1s'")
+        with as_role(worker_role, "limited") as ordinary, session_of("limited") as session:
+            limits = [sql(connection, "SHOW idle_session_timeout") for connection in (ordinary, session.connection)]
+
+        assert limits == [[("1s",)], [("0",)]]
+
+    def test_a_session_with_another_role_is_known_and_can_be_ended(self, worker_role):
+        """Of a session whose role one does not have, the server tells nobody when it began."""
+        here(f"CREATE ROLE pgqueue_test_assumed; GRANT pgqueue_test_assumed TO {worker_role.name}")
+        here(f"GRANT {worker_role.name} TO CURRENT_USER")
+        try:
+            with (
+                as_role(worker_role, "assuming", assume_role="pgqueue_test_assumed"),
+                session_of("assuming") as lost,
+                session_of("assuming") as later,
+            ):
+                process_id = pid_of(lost.connection)
+                identity = notifications.prepare(lost.connection)
+
+                notifications.end_session(later.connection, identity)
+
+                assert sql(later.connection, "SELECT current_user::text") == [("pgqueue_test_assumed",)]
+                assert here("SELECT 1 FROM pg_stat_activity WHERE pid = %s", [process_id]) == []
+        finally:
+            here("DROP ROLE pgqueue_test_assumed")
+
+    def test_a_schema_that_a_receiver_chooses_is_said_to_be_needed_in_the_settings(self):
+        def choose(connection, **signal):
+            with connection.cursor() as cursor:
+                cursor.execute("SET search_path = elsewhere")
+
+        connection_created.connect(choose)
+        try:
+            with (
+                database_alias("lost", options="-c search_path=pg_catalog"),
+                session_of("lost") as session,
+                pytest.raises(psycopg.ProgrammingError) as raised,
+            ):
+                sql(session.connection, "SELECT 1 FROM django_pgqueue_job")
+        finally:
+            connection_created.disconnect(choose)
+
+        assert "search_path" in describe(raised.value)
+
+
+@pytest.fixture
+def latin():
+    """An alias of a database whose encoding is LATIN1."""
+    here("CREATE DATABASE pgqueue_test_latin TEMPLATE template0 ENCODING LATIN1 LOCALE_PROVIDER libc LOCALE 'C'")
+    try:
+        with database_alias("latin") as connection:
+            connection.settings_dict["NAME"] = "pgqueue_test_latin"
+            call_command("migrate", "django_pgqueue", database="latin", verbosity=0)
+            yield connection
+    finally:
+        here("DROP DATABASE pgqueue_test_latin WITH (FORCE)")
+
+
+class TestLatin1:
+    TEXT = "é costs 3 €…"
+    STORED = "é costs 3 ??"
+
+    @pytest.mark.parametrize("who", ["worker", "django"])
+    def test_what_the_database_cannot_store_of_an_error_is_replaced(self, latin, who):
+        class Costly(Exception):
+            pass
+
+        jobs = Job.objects.db_manager("latin")
+        jobs.enqueue_many(new_job(), [("[]", "{}")] * 5)
+        claims = [Claim(job.id, job.claim_version) for job in jobs.claim("worker", 5)]
+        error = ErrorRecord.plain(Costly, self.TEXT)
+        ends = [Retried(claims[0], 0.0, error), Failed(claims[1], error), Released(claims[2], reason=self.TEXT)]
+        ends += [Succeeded(claims[3], '"é"'), Held(claims[4], reason=self.TEXT)]
+
+        with session_of("latin") as session:
+            settlement = settle(session.connection if who == "worker" else latin, ends)
+
+        assert len(settlement.settled) == 5
+        attempts = JobAttempt.objects.using("latin")
+        assert set(attempts.values_list("message", flat=True)) == {self.STORED}
+        errors = [text for text in jobs.values_list("last_error", flat=True) if text]
+        assert len(errors) == 4 and all(self.STORED in text for text in errors)
+
+    def test_so_it_is_in_the_error_of_an_effect(self, latin):
+        for end in (effects.unknown, effects.happened_without_result):
+            beginning = effects.Beginning(end.__name__, uuid4().hex, None)
+            effects.begin(latin, beginning, None)
+
+            end(latin, beginning, self.TEXT)
+
+        assert [effect.error for effect in Effect.objects.using("latin")] == [self.STORED] * 2
+
+
+@pytest.mark.pgbouncer
+class TestThroughPgBouncer:
+    def test_a_worker_that_stops_does_not_wait_for_sessions_that_the_pooler_keeps(self, start_worker):
+        with pgbouncer("transaction") as url:
+            worker = start_worker("--processes", "4", DATABASE_URL=url)
+            wait_until(lambda: worker.log.count("is ready") == 4, "all children")
+            job = leave_mark.enqueue("done")
+            wait_until(lambda: Job.objects.get(pk=job.id).status == "done", "the job")
+            wait_until(Worker.objects.exists)
+
+            assert worker.stop() == 0
+
+        assert not Worker.objects.exists(), "it has not come to say goodbye"
+
+    def test_a_session_that_the_pooler_keeps_under_a_dead_childs_name_is_not_waited_for(self):
+        """Which session keeps a name is chance with real workers. Here the pooler gives it to nobody else."""
+        child = DeadChild("host:1:a", "pgqueue child dead", [], "exit code 0", 0.0, blames_tasks=False)
+        with pgbouncer("transaction") as url, database_alias("pooled") as pooled:
+            address = urlsplit(url)
+            pooled.settings_dict.update(HOST=address.hostname, PORT=address.port)
+            config = worker_config(database="pooled")
+            with closing(UpkeepSession(config)) as upkeep:
+                # PgBouncer hands out the session that was given back last, which is then upkeep's.
+                with upkeep.round(), closing(Session("pooled", child.application_name)) as session:
+                    sql(session.connection, "SELECT 1")
+                dead_children = DeadChildren(config, upkeep, Refusals("taken back"), lambda jobs: None)
+
+                wait_until(lambda: dead_children.take_back(child), "upkeep to be done with the child")
+
+            assert here("SELECT 1 FROM pg_stat_activity WHERE application_name = %s", [child.application_name])
+
+    def test_a_pool_that_is_used_up_is_named(self):
+        with pgbouncer("transaction", pool_size=1) as url, database_alias("pooled") as pooled:
+            address = urlsplit(url)
+            pooled.settings_dict.update(HOST=address.hostname, PORT=address.port)
+            with second_connection("pooled") as other, session_of("pooled") as session:
+                sql(session.connection, "SELECT 1")
+                sql(other, "BEGIN")
+                sql(other, "SELECT 1")
+                session.connection.answer_within = 0.1
+
+                watchdog = Watchdog([session])
+                watchdog.start()
+                try:
+                    with pytest.raises(psycopg.OperationalError, match="its pool may be used up"):
+                        sql(session.connection, "SELECT 1")
+                finally:
+                    watchdog.stop()

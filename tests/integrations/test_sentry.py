@@ -1,0 +1,83 @@
+"""Sentry, as it is on PyPI, but for its transport, which keeps the events instead of sending them."""
+
+import pytest
+
+from tests.support.packages import programs_with
+from tests.support.projects import Project, new_database
+
+pytestmark = [pytest.mark.package, pytest.mark.django_db]
+
+SETTINGS = """
+import logging
+import os
+from pathlib import Path
+
+import sentry_sdk
+from sentry_sdk.integrations.logging import LoggingIntegration
+from sentry_sdk.transport import Transport
+
+
+class Kept(Transport):
+    def capture_envelope(self, envelope):
+        if event := envelope.get_event():
+            errors = [error["type"] for error in event.get("exception", {}).get("values", [])]
+            with Path("events").open("a") as file:
+                print([event["level"], event["logger"], errors], file=file)
+
+
+sentry_sdk.init(
+    dsn="https://key@sentry.invalid/1",
+    integrations=[LoggingIntegration(event_level=logging.ERROR)],
+    transport=Kept,
+)
+DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["DATABASE_NAME"]}}
+DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
+INSTALLED_APPS = ["django_pgqueue", "shop"]
+SECRET_KEY = "sentry"
+TASKS = {"default": {"BACKEND": "django_pgqueue.PgQueueBackend"}}
+USE_TZ = True
+"""
+QUIET_FRAMEWORK = """
+LOGGING = {
+    "version": 1,
+    "disable_existing_loggers": False,
+    "loggers": {"django.tasks": {"level": "CRITICAL"}},
+}
+"""
+TASKS = """
+from django_pgqueue import task
+
+@task(max_attempts=2, backoff=0)
+def pay(number):
+    raise LookupError(number)
+"""
+ENQUEUE = "import django; django.setup(); from shop.tasks import pay; pay.enqueue(1); pay.enqueue(2)"
+EVENT = str(["error", "django_pgqueue", ["LookupError"]])
+
+each_sdk = pytest.mark.parametrize("sdk", ["sentry-sdk==2.*", "sentry-sdk==3.*"])
+
+
+@each_sdk
+def test_with_the_settings_of_our_docs_a_dead_letter_is_one_event(sdk, tmp_path):
+    assert events_of_two_dead_letters(sdk, SETTINGS + QUIET_FRAMEWORK, tmp_path) == [EVENT, EVENT]
+
+
+@each_sdk
+def test_with_djangos_logging_only_our_event_carries_the_exception(sdk, tmp_path):
+    events = events_of_two_dead_letters(sdk, SETTINGS, tmp_path)
+
+    assert [event for event in events if "LookupError" in event] == [EVENT, EVENT]
+
+
+def events_of_two_dead_letters(sdk, settings, tmp_path):
+    (tmp_path / "shop").mkdir()
+    (tmp_path / "shop" / "__init__.py").touch()
+    (tmp_path / "shop" / "tasks.py").write_text(TASKS)
+    (tmp_path / "settings.py").write_text(settings)
+    with new_database("sentry") as (name, server):
+        here = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": str(tmp_path)}
+        project = Project(tmp_path, {**server, **here}, programs_with("django==6.*", sdk))
+        project.run("python", "-m", "django", "migrate", "-v0")
+        project.run("python", "-c", ENQUEUE)
+        project.run("python", "-m", "django", "runworker", "--burst")
+    return (tmp_path / "events").read_text().splitlines()

@@ -1,0 +1,127 @@
+"""A consumer acts once on a message, however often it arrives."""
+
+from contextlib import suppress
+from uuid import uuid4
+
+import pytest
+from django.db import IntegrityError, connection, transaction
+
+from django_pgqueue import consume_once
+from django_pgqueue.messaging import consuming
+from django_pgqueue.models import ConsumedMessage
+from tests.support.app.models import Mark
+from tests.support.helpers import InThread, here, name_of, pid_of, wait_for_waiter
+
+pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
+
+
+@consume_once(lambda message_id, error=None: message_id)
+def ship(message_id, error=None):
+    Mark.objects.create(note="shipped")
+    if error:
+        raise error
+    return "shipped"
+
+
+@consume_once(lambda message_id: message_id)
+def bill(message_id):
+    return "billed"
+
+
+@pytest.mark.parametrize("message_id", ["it's %s", 0, uuid4()], ids=["text", "number", "uuid"])
+def test_a_function_is_not_called_for_a_repeat(message_id):
+    assert [ship(message_id), ship(str(message_id)), ship("another")] == ["shipped", None, "shipped"]
+
+
+def test_a_block_that_does_not_ask_is_rolled_back_for_a_repeat():
+    answers, committed = [], []
+
+    with transaction.atomic():
+        for _ in range(2):
+            with consume_once("a") as is_new:
+                answers.append(is_new)
+                Mark.objects.create(note="shipped")
+                transaction.on_commit(lambda: committed.append(True))
+
+    assert (answers, Mark.objects.count(), committed) == ([True, False], 1, [True])
+
+
+def test_after_an_error_the_message_is_new_again():
+    with pytest.raises(LookupError):
+        ship("a", LookupError())
+    with pytest.raises(LookupError), consume_once("a", consumer=f"{__name__}.ship"):
+        raise LookupError
+
+    assert ship("a") == "shipped"
+    assert Mark.objects.count() == 1
+
+
+def test_a_database_error_that_was_caught_does_not_pass_for_success():
+    with pytest.raises(transaction.TransactionManagementError), consume_once("a"), suppress(IntegrityError):
+        Mark.objects.create(note=None)
+
+    assert not ConsumedMessage.objects.exists()
+
+
+def test_each_consumer_gets_the_message():
+    renamed = consume_once("a", consumer=f"{__name__}.bill")(lambda: "billed again")
+
+    assert [ship("a"), bill("a"), renamed()] == ["shipped", "billed", None]
+
+
+@pytest.mark.parametrize(("is_rolled_back", "second_result"), [(False, None), (True, "shipped")])
+def test_a_second_process_waits_for_what_becomes_of_the_first(is_rolled_back, second_result):
+    with transaction.atomic():
+        ship("a")
+        second = InThread(lambda: ship("a"))
+        wait_for_waiter(pid_of(connection))
+        transaction.set_rollback(is_rolled_back)
+
+    assert second.result() == second_result
+    assert Mark.objects.count() == 1
+
+
+def test_the_record_is_in_the_database_of_the_transaction():
+    for _ in range(2):
+        with consume_once("a", using="other"):
+            Mark.objects.using("other").create(note="shipped")
+
+    assert Mark.objects.using("other").count() == ConsumedMessage.objects.using("other").count() == 1
+    assert not ConsumedMessage.objects.exists()
+
+
+def test_records_are_deleted_after_thirty_days(monkeypatch):
+    ship(29)
+    ship(31)
+    here("UPDATE django_pgqueue_consumedmessage SET consumed_at = now() - message_id::int * interval '1 day'")
+    monkeypatch.setattr(consuming, "PRUNE_CHANCE", 1)
+
+    ship(0)
+
+    assert set(ConsumedMessage.objects.values_list("message_id", flat=True)) == {"0", "29"}
+
+
+@pytest.mark.parametrize("message_id", [None, "", True, b"a", "a" * 256, "a\x00", {}], ids=name_of)
+def test_a_message_without_a_usable_id_is_refused_before_any_sql(message_id, django_assert_num_queries):
+    with django_assert_num_queries(0), pytest.raises(ValueError, match="A message's id must be"):
+        ship(message_id)
+
+
+async def coroutine(): ...
+
+
+def generator():
+    yield
+
+
+@pytest.mark.parametrize("function", [coroutine, generator])
+def test_a_function_that_would_run_outside_of_the_transaction_is_refused(function):
+    with pytest.raises(TypeError, match="Decorate a plain function"):
+        consume_once("a")(function)
+
+
+def test_the_bare_decorator_says_how_to_write_it():
+    handle = consume_once(lambda message: None)
+
+    with pytest.raises(TypeError, match="needs to know the id"):
+        handle({"order": 7})

@@ -1,0 +1,364 @@
+"""Messages and a real RabbitMQ."""
+
+import json
+import signal
+from collections import defaultdict
+from contextlib import contextmanager
+
+import pytest
+from django.db import transaction
+
+from django_pgqueue import Unavailable, publish
+from django_pgqueue.compat import task_backends
+from django_pgqueue.exceptions import MessageRefused, Unroutable
+from django_pgqueue.messaging import broker
+from django_pgqueue.models import Job, JobAttempt, Pause
+from django_pgqueue.monitoring import health
+from django_pgqueue.testing import run_jobs
+from tests.support.app.worker_tasks import leave_mark
+from tests.support.documents import ROOT, blocks
+from tests.support.helpers import here, wait_until
+from tests.support.packages import programs_with
+from tests.support.projects import Project, new_database
+from tests.support.workers import wait_for_status
+
+pytestmark = [pytest.mark.rabbitmq, pytest.mark.django_db(transaction=True)]
+
+PAID = broker.Message("id", "amq.topic", "orders.paid", b"{}", {}, 0)
+
+
+@pytest.fixture
+def arrived(rabbit, use_broker):
+    """Take the messages about orders that the broker has."""
+    use_broker(rabbit.url)
+    with rabbit.queue("orders.#") as queue:
+        yield lambda: rabbit.take_all(queue)
+
+
+def is_sent(url):
+    try:
+        broker.send(url, PAID)
+    except Unavailable:
+        return False
+    return True
+
+
+def test_a_message_arrives_as_persistent_json_with_its_id_and_time(arrived):
+    message_id = publish("orders.paid", {"sum": "7 €"}, key="order:7", headers={"version": "2"})
+
+    [result] = run_jobs()
+
+    [message] = arrived()
+    assert json.loads(message.body) == {"sum": "7 €"}
+    assert (message.message_id, message.content_type, message.delivery_mode) == (message_id, "application/json", 2)
+    assert message.headers == {"key": "order:7", "published_at": result.enqueued_at.isoformat(), "version": "2"}
+    assert message.timestamp == int(result.enqueued_at.timestamp())
+
+
+def test_the_largest_message_that_is_accepted_arrives(arrived):
+    headers = {f"{number:255}": "é" * 200 for number in range(100)}
+    publish("orders." + "é" * 124, "€" * 320_000, key="€" * 247, headers=headers)
+
+    run_jobs()
+
+    assert [json.loads(message.body) for message in arrived()] == ["€" * 320_000]
+
+
+def test_an_unroutable_message_is_a_dead_letter_that_says_so_and_its_neighbours_are_not(arrived):
+    for topic in ["order.paid", "orders.paid", "order.paid", "order.paid", "orders.paid"]:
+        publish(topic, {})
+
+    results = run_jobs()
+
+    assert [result.status == "FAILED" for result in results] == [True, False, True, True, False]
+    assert [error.exception_class for error in results[0].errors] == [Unroutable]
+    assert "No queue of the broker takes the topic 'order.paid'" in Job.objects.earliest("pk").last_error
+    assert len(arrived()) == 2
+
+
+def test_a_message_that_the_broker_refuses_costs_only_itself(rabbit, arrived):
+    with rabbit.queue("full", **{"x-max-length": 0, "x-overflow": "reject-publish"}):
+        with pytest.raises(MessageRefused, match="full"):
+            broker.send(rabbit.url, PAID._replace(topic="full"))
+        with pytest.raises(MessageRefused, match="no exchange 'missing'"):
+            broker.send(rabbit.url, PAID._replace(exchange="missing"))
+
+        broker.send(rabbit.url, PAID)
+
+    assert len(arrived()) == 1
+
+
+def test_a_wrong_password_is_an_outage(rabbit):
+    with pytest.raises(Unavailable, match="ACCESS_REFUSED") as raised:
+        broker.send(rabbit.url.replace(":guest", ":secret"), PAID)
+
+    assert "secret" not in str(raised.value)
+
+
+def test_the_next_node_is_tried(rabbit, arrived):
+    broker.send(f"{rabbit.url}missing;{rabbit.url}", PAID)
+
+    assert len(arrived()) == 1
+
+
+def test_a_certificate_must_be_trusted_and_made_for_the_host(rabbit, arrived):
+    url, trust = f"amqps://guest:guest@localhost:{rabbit.tls_port}/", f"?ssl_ca_certs={rabbit.certificate}"
+
+    broker.send(url + trust, PAID)
+
+    for wrong in (url, url.replace("localhost", "127.0.0.1") + trust):
+        with pytest.raises(Unavailable, match="CERTIFICATE_VERIFY_FAILED"):
+            broker.send(wrong, PAID)
+    assert len(arrived()) == 1
+
+
+def test_a_connection_is_kept_and_replaced_unnoticed_when_it_has_ended(rabbit, arrived):
+    for _ in range(3):
+        broker.send(rabbit.url, PAID)
+    assert rabbit.control("list_connections", "client_properties").count("django_pgqueue") == 1
+    rabbit.control("close_all_connections", "maintenance")
+
+    broker.send(rabbit.url, PAID)
+
+    assert len(arrived()) == 4
+
+
+def test_a_silent_broker_is_an_outage_and_its_late_answer_confirms_no_other_message(rabbit, arrived, monkeypatch):
+    broker.send(rabbit.url, PAID)
+    with rabbit.frozen(), monkeypatch.context() as impatient:
+        impatient.setattr(broker, "CONFIRM_SECONDS", 0.2)
+        impatient.setattr(broker, "CONNECT_SECONDS", 0.2)
+
+        with pytest.raises(Unavailable, match="has not answered"):
+            broker.send(rabbit.url, PAID)
+        with pytest.raises(Unavailable, match="cannot be reached"):
+            broker.send(rabbit.url, PAID)
+
+    with pytest.raises(Unroutable):
+        broker.send(rabbit.url, PAID._replace(topic="nobody.listens"))
+
+
+def test_a_broker_that_is_short_of_memory_is_an_outage_and_gets_no_more_connections(rabbit, arrived):
+    rabbit.control("set_vm_memory_high_watermark", "0")
+    try:
+        wait_until(lambda: not is_sent(rabbit.url), "the alarm")
+        for _ in range(10):
+            with pytest.raises(Unavailable, match="short of memory"):
+                broker.send(rabbit.url, PAID)
+        assert rabbit.control("list_connections", "client_properties").count("django_pgqueue") == 1
+    finally:
+        rabbit.control("set_vm_memory_high_watermark", "0.4")
+
+    wait_until(lambda: is_sent(rabbit.url), "the end of the alarm")
+
+
+# ---- everything at once
+
+
+class Shop:
+    """Publishes numbers under a hundred keys, and remembers the ids of those that were committed."""
+
+    def __init__(self):
+        self.ids = []
+
+    def publish(self, count):
+        with transaction.atomic():
+            for number in range(len(self.ids), len(self.ids) + count):
+                self.ids.append(publish("orders.paid", number, key=f"order:{number % 100}" if number % 7 else None))
+        with transaction.atomic():
+            for number in range(count // 20):
+                publish("orders.paid", -1, key=f"order:{number % 100}")
+            transaction.set_rollback(True)
+
+    def be_busy(self):
+        """Return while workers are in the middle of 2,000 more messages."""
+        self.publish(2_000)
+        self.wait_until_sent(len(self.ids) - 1_800)
+
+    def wait_until_sent(self, count):
+        done = Job.objects.filter(queue_name="messages", status="done")
+        while (before := done.count()) < count:
+            wait_until(lambda: done.count() > before, f"more than {before} messages to be sent")
+
+
+def pass_an_hour():
+    """Move the outage into the past, probe by probe. Return how many probes there were."""
+    probes = 0
+    while here("SELECT now() - paused_at < interval '1 hour' FROM django_pgqueue_pause") == [(True,)]:
+        before = releases()
+        here("UPDATE django_pgqueue_pause SET paused_at = paused_at - (probe_at - now()), probe_at = now()")
+        probes += wait_until(lambda: releases() - before, "a probe")  # noqa: B023
+    return probes
+
+
+def releases():
+    """A claim raises the version of a job by one, and so does its release."""
+    return here("SELECT sum(claim_version / 2)::int FROM django_pgqueue_job WHERE queue_name = 'messages'")[0][0]
+
+
+def test_ten_thousand_messages_arrive_in_order_whatever_happens_to_broker_and_workers(rabbit, arrived, start_worker):
+    def start():
+        return start_worker(BROKER_URL=rabbit.url, LEASE_SECONDS="6", POLL_SECONDS="0.05", BACKOFF="0").wait_ready()
+
+    shop, first, second = Shop(), start(), start()
+    for how in (signal.SIGTERM, signal.SIGKILL):
+        shop.be_busy()
+        rabbit.stop(how)
+        rabbit.start()
+
+    shop.be_busy()
+    rabbit.stop(signal.SIGKILL)
+    shop.publish(500)
+    wait_until(lambda: Pause.objects.exists() and not Job.objects.filter(status="running").exists(), "the outage")
+    attempts = JobAttempt.objects.count()
+    probes = pass_an_hour()
+    wait_for_status(leave_mark.enqueue("another queue").id, "done")
+    checks = {check.name: check for check in health.look(health.Question.about(task_backends["default"]))}
+    assert JobAttempt.objects.count() == attempts
+    rabbit.start()
+    here("UPDATE django_pgqueue_pause SET probe_at = now()")
+
+    shop.be_busy()
+    first.signal_child(signal.SIGKILL)
+    second.kill_all()
+    start()
+    shop.publish(1_500)
+    shop.wait_until_sent(10_000)
+
+    messages = arrived()
+    assert {(message.message_id, int(message.body)) for message in messages} == {
+        *zip(shop.ids, range(10_000), strict=True)
+    }
+    by_key = defaultdict(list)
+    for message in {message.message_id: message for message in messages}.values():
+        by_key[message.headers.get("key")].append(int(message.body))
+    assert [key for key, numbers in by_key.items() if key and numbers != sorted(numbers)] == []
+    assert len(by_key) == 101
+    assert 100 < probes < 250
+    assert not checks["jobs"].ok
+    assert "cannot be reached" in checks["jobs"].message
+    assert not Pause.objects.exists()
+    print(f"{len(messages) - 10_000} repeats, {probes} probes in the hour")
+
+
+# ---- the example in docs/messages.md
+
+MANAGE = ("python", "-m", "django")
+CONSUMER_SETTINGS = """
+import os
+
+DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["DATABASE_NAME"]}}
+INSTALLED_APPS = ["django_pgqueue", "shipping"]
+"""
+PARCEL = """
+from django.db import models
+
+class Parcel(models.Model):
+    order_id = models.IntegerField()
+"""
+CONSUME = "import os; from shipping.consumer import consume; consume(os.environ['BROKER_URL'])"
+SHIPPED = "print(*Parcel.objects.order_by('pk').values_list('order_id', flat=True))"
+
+
+@contextmanager
+def project_of(page, files, folder, rabbit, **options):
+    """A project with its tables, made of the files on a *page* of the docs and other *files*."""
+    shown = {block.file_name: block.text for block in blocks(ROOT / "docs" / page, "python") if block.file_name}
+    for name, text in (shown | files).items():
+        (folder / name).parent.mkdir(exist_ok=True)
+        (folder / name).write_text(text)
+    with new_database("messages") as (name, server):
+        ours = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": "mysite.settings", "BROKER_URL": rabbit.url}
+        project = Project(folder, {**server, **ours, "PYTHONPATH": str(folder)}, **options)
+        project.run(*MANAGE, "migrate", "--run-syncdb", "-v0")
+        yield project
+
+
+def test_a_project_that_only_consumes_ships_each_order_once(rabbit, use_broker, tmp_path):
+    use_broker(rabbit.url)
+    files = {"mysite/settings.py": CONSUMER_SETTINGS, "shipping/__init__.py": "", "shipping/models.py": PARCEL}
+    with project_of("messages.md", files, tmp_path, rabbit) as project:
+        with project.running(*MANAGE, "shell", "-c", CONSUME):
+            wait_until(lambda: "shipping" in rabbit.control("list_consumers"), "the consumer")
+
+            for order in (7, 8):
+                Job.objects.update(status="pending", finished_at=None)
+                publish("orders.paid", {"order": order})
+                run_jobs()
+
+            wait_until(lambda: "8" in project.run(*MANAGE, "shell", "-v0", "-c", SHIPPED), "the last parcel")
+        rabbit.control("delete_queue", "shipping")
+        assert project.run(*MANAGE, "shell", "-v0", "-c", SHIPPED) == "7 8\n"
+
+
+# ---- the example in docs/past-one-database.md
+
+SETTINGS = """
+import os
+
+CELERY_BROKER_URL = os.environ["BROKER_URL"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["DATABASE_NAME"]}}
+INSTALLED_APPS = ["django_pgqueue", "shop"]
+SECRET_KEY = "celery"
+TASKS = {"default": {"BACKEND": "django_pgqueue.PgQueueBackend", "QUEUES": ["default", "reports"]}}
+"""
+REPORTS = """
+from celery import current_task
+
+def write_report(account_id, year):
+    with open("reports", "a") as file:
+        print(current_task.request.id, account_id, year, file=file)
+"""
+ENQUEUE = """
+from django.db import transaction
+from shop.tasks import build_report
+
+with transaction.atomic():
+    build_report.enqueue(6, year=2030)
+    transaction.set_rollback(True)
+job = build_report.enqueue(7, year=2030)
+print(f"{job.id}-{job.enqueued_at.timestamp():.6f}")
+"""
+REPEAT = "from django_pgqueue.models import Job; Job.objects.update(status='pending', finished_at=None)"
+
+
+@pytest.fixture
+def project(rabbit, tmp_path):
+    files = {"mysite/settings.py": SETTINGS, "shop/__init__.py": "", "shop/reports.py": REPORTS, "reports": ""}
+    with project_of("past-one-database.md", files, tmp_path, rabbit, programs=programs_with("celery==5.*")) as project:
+        yield project
+
+
+@pytest.mark.package
+def test_celery_runs_the_jobs_of_a_queue_once_each_under_their_ids(rabbit, project, tmp_path):
+    first = project.run(*MANAGE, "shell", "-v0", "-c", ENQUEUE).strip()
+    with rabbit.frozen():
+        project.run(*MANAGE, "runworker", "--burst")
+    assert "'reports' has been paused by an outage" in project.run(*MANAGE, "pgqueue", "pause")
+    project.run(*MANAGE, "runworker", "--burst")
+    project.run(*MANAGE, "shell", "-v0", "-c", REPEAT)
+    second = project.run(*MANAGE, "shell", "-v0", "-c", ENQUEUE).strip()
+    project.run(*MANAGE, "runworker", "--burst")
+
+    with project.running("celery", "-A", "mysite.celery", "worker", "-Q", "reports", "--concurrency", "1"):
+        wait_until(lambda: f"{second} 7" in (tmp_path / "reports").read_text(), "Celery to run the last job")
+
+    assert (tmp_path / "reports").read_text().splitlines() == [f"{first} 7 2030", f"{second} 7 2030"]
+
+
+@pytest.mark.package
+def test_forwarding_gives_up_a_connection_that_falls_silent_and_goes_on_later(rabbit, project):
+    def enqueue():
+        return project.run(*MANAGE, "shell", "-v0", "-c", ENQUEUE).strip()
+
+    def wait_for_call(job_id):
+        wait_until(lambda: job_id in [call.headers["id"] for call in rabbit.take_all(queue)], "the call")
+
+    with rabbit.queue("reports") as queue, project.running(*MANAGE, "runworker"):
+        wait_for_call(enqueue())
+
+        with rabbit.frozen():
+            enqueue()
+            wait_until(lambda: "paused by an outage" in project.run(*MANAGE, "pgqueue", "pause"), "the outage")
+
+        wait_for_call(enqueue())

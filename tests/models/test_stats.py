@@ -1,0 +1,253 @@
+"""What workers count, and what `Job.objects.stats()` makes of it."""
+
+import json
+import os
+
+import pytest
+from django.core.management import call_command
+from django.db import connections
+
+from django_pgqueue.core.counters import MAX_TASKS, OTHERS, Figures, Histogram
+from django_pgqueue.db import paused_queues
+from django_pgqueue.db import statistics as statements
+from django_pgqueue.models import Figures as FiguresRow
+from django_pgqueue.models import Job, Worker
+from django_pgqueue.models.stats import AtLeast, count_text
+from django_pgqueue.worker.ipc.stats_pipe import FiguresReader, FiguresSender
+from django_pgqueue.worker.maintenance.session import UpkeepSession
+from django_pgqueue.worker.maintenance.stats_writer import FiguresWriter
+from tests.support.helpers import claim_one, enqueue, enqueue_jobs, here, worker_config
+
+
+def append(minutes_ago=0, queue_name="default", task_path="shop.tasks.send_receipt", **counts):
+    """Append a row as a worker does."""
+    figures = Figures()
+    for name, count in counts.items():
+        setattr(figures.of(queue_name, task_path), name, count)
+    row = FiguresRow.objects.create(tasks=json.loads(figures.to_json()))
+    here("UPDATE django_pgqueue_figures SET at = at - %s * interval '1 min' WHERE id = %s", [minutes_ago, row.pk])
+
+
+def fail(count=1, minutes_ago=0, **changes):
+    """Make dead letters."""
+    ids = enqueue_jobs(count, **changes)
+    here(
+        "UPDATE django_pgqueue_job SET status = 'failed', finished_at = clock_timestamp() - %s * interval '1 min'"
+        " WHERE id = ANY(%s)",
+        [minutes_ago, ids],
+    )
+    return ids
+
+
+def queue(name="default", **options):
+    [found] = [queue for queue in Job.objects.stats(**options).queues if queue.queue_name == name]
+    return found
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_worker_counts_how_attempts_end_and_appends_one_row(start_worker):
+    enqueue_jobs(3)
+    enqueue(task_path="tests.support.app.tasks.refuse_order", args="[1]", max_attempts=1)
+    enqueue(task_path="tests.support.app.tasks.refuse_order", args="[1]")
+    enqueue(task_path="tests.support.app.tasks.ask_somebody", args='["Paid?"]')  # no attempt, so nothing to count
+
+    start_worker("--burst").wait()
+
+    stats = Job.objects.stats()
+    found = {
+        task.task_path.rpartition(".")[2]: (task.done, task.retried, task.failed, task.waited.count, task.ran.count)
+        for task in stats.tasks
+    }
+    assert found == {"add": (3, 0, 0, 3, 3), "refuse_order": (0, 1, 1, 2, 2)}
+    assert FiguresRow.objects.count() == 1
+    assert here("SELECT task_path, done, retried, failed FROM django_pgqueue_ended ORDER BY done") == [
+        ("tests.support.app.tasks.refuse_order", 0, 1, 1),
+        ("tests.support.app.tasks.add", 3, 0, 0),
+    ]
+
+
+def test_stats_say_what_is_in_each_queue_of_the_settings_and_of_the_table(db):
+    enqueue_jobs(3, queue_name="email")
+    claim_one(queue_names=["email"])
+    fail(queue_name="gone")
+
+    queues = {queue.queue_name: (queue.due, queue.running, queue.dead_letters) for queue in Job.objects.stats().queues}
+
+    assert queues == {"default": (0, 0, 0), "email": (2, 1, 0), "gone": (0, 0, 1), "slow": (0, 0, 0)}
+
+
+def test_a_queue_has_the_slots_of_the_live_workers_that_serve_it(db):
+    for place, (named, excluded, seconds) in enumerate(
+        [([], [], 0), (["email"], [], 0), ([], ["email"], 0), (["email", "slow"], [], 0), ([], [], 60)]
+    ):
+        worker = Worker.objects.create(
+            name=f"worker {place}", process_id=1, concurrency=10**place, serves={"named": named, "excluded": excluded}
+        )
+        here(
+            "UPDATE django_pgqueue_worker SET seen_at = seen_at - %s * interval '1 s' WHERE id = %s",
+            [seconds, worker.pk],
+        )
+
+    slots = {queue.queue_name: queue.slots for queue in Job.objects.stats().queues}
+
+    assert slots == {"default": 101, "email": 1011, "slow": 1101}
+
+
+def test_a_paused_queue_is_there_even_if_nothing_else_tells_of_it(db):
+    paused_queues.pause(connections["default"], "default", "gone", "Ada")
+
+    assert [queue.queue_name for queue in Job.objects.stats().queues if queue.is_paused] == ["gone"]
+
+
+def test_dead_letters_count_from_the_source_that_has_more(db):
+    append(minutes_ago=5, task_path="tests.support.app.tasks.add", failed=3)  # two of which were requeued
+    fail(1, minutes_ago=5)
+    fail(4, minutes_ago=3, queue_name="email")  # their worker was killed before it could append its row
+
+    stats = Job.objects.stats()
+
+    assert {queue.queue_name: queue.failed for queue in stats.queues if queue.failed} == {"default": 3, "email": 4}
+    assert sum(step.failed for step in stats.times) == 7
+
+
+def test_the_times_are_without_gaps(db):
+    append(minutes_ago=5, done=2)
+    append(minutes_ago=90, done=1)
+
+    assert [len(Job.objects.stats(hours).times) for hours in (1, 24, 672)] == [60, 96, 672]
+    assert [sum(step.done for step in Job.objects.stats(hours).times) for hours in (1, 2)] == [2, 3]
+
+
+@pytest.mark.parametrize("hours", [0, -1, 673])
+def test_stats_are_of_the_time_for_which_figures_are_kept(db, hours):
+    with pytest.raises(ValueError, match="ask for 1 to 672"):
+        Job.objects.stats(hours)
+
+
+def test_counts_stop_and_say_so(db):
+    enqueue_jobs(10_001)
+
+    due = queue().due
+
+    assert (due, isinstance(due, AtLeast), count_text(due), count_text(7)) == (10_000, True, "10,000+", "7")
+
+
+def test_rows_are_deleted_after_four_weeks_by_those_who_append(db):
+    append(minutes_ago=29 * 24 * 60)
+    append(minutes_ago=27 * 24 * 60)
+
+    statements.append(connections["default"], Figures())
+
+    assert FiguresRow.objects.count() == 2
+
+
+def test_rows_are_folded_and_their_sums_stay(db):
+    """Three workers, for two minutes of the last hour, and for two of yesterday that share a quarter."""
+    yesterday = 24 * 60
+    for minutes_ago in (10, 11, yesterday, yesterday):
+        for _ in range(3):
+            append(minutes_ago=minutes_ago, done=1)
+    append(done=1)
+    before = [Job.objects.stats(hours) for hours in (1, 48)]
+
+    statements.fold(connections["default"])
+    statements.fold(connections["default"])  # finds nothing more to do
+
+    assert sorted(FiguresRow.objects.values_list("step", flat=True)) == [0, 60, 60, 900]
+    after = [Job.objects.stats(hours) for hours in (1, 48)]
+    assert [(stats.tasks, stats.times) for stats in after] == [(stats.tasks, stats.times) for stats in before]
+
+
+def test_a_histogram_knows_its_mean_and_a_bound_for_most():
+    histogram = Histogram()
+    for seconds in (0.002, 0.02, 0.02, 0.2, 20_000.0):
+        histogram.note(seconds)
+
+    assert (histogram.count, histogram.quantile(0.5), histogram.quantile(0.8), histogram.quantile(1)) == (
+        5,
+        0.03,
+        0.3,
+        float("inf"),
+    )
+    histogram.note(float("inf"))  # a job that has been available since '-infinity'
+    assert json.loads(json.dumps(histogram.seconds, allow_nan=False)) > 0
+    assert (Histogram().mean, Histogram().quantile(0.5)) == (None, None)
+
+
+def test_figures_have_a_limited_number_of_tasks():
+    figures = Figures()
+    for number in range(MAX_TASKS + 5):
+        figures.of(f"customer {number}", "shop.tasks.send_receipt").done += 1
+
+    read = Figures()
+    read.add_json(figures.to_json())
+
+    assert len(dict(read)) == MAX_TASKS + 1
+    assert read.of(OTHERS, OTHERS).done == 5
+
+
+def test_the_command_prints_the_same_as_tables_and_as_json(db, capsys):
+    enqueue_jobs(2, queue_name="email")
+    append(queue_name="email", done=1_234)
+
+    call_command("pgqueue", "stats")
+    text = capsys.readouterr().out
+    call_command("pgqueue", "stats", "--json")
+    document = json.loads(capsys.readouterr().out)
+
+    [email] = [line.split() for line in text.splitlines() if line.startswith("email")]
+    assert (email[1], email[8]) == ("2", "1,234")
+    [email] = [queue for queue in document["queues"] if queue["queue_name"] == "email"]
+    assert (email["due"], email["done"], email["waited"]["p95"]) == (2, 1_234, None)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_what_a_worker_counts_before_migrate_has_run_is_written_afterwards():
+    session = UpkeepSession(worker_config())
+    writer = FiguresWriter(session)
+    figures = Figures()
+    figures.of("default", "shop.tasks.send_receipt").done = 2
+    writer.add(figures)
+    here("ALTER TABLE django_pgqueue_figures RENAME TO not_there_yet")
+    try:
+        writer.append()
+    finally:
+        here("ALTER TABLE not_there_yet RENAME TO django_pgqueue_figures")
+
+    writer.append()
+    writer.append()  # nothing is left
+
+    session.close()
+    assert queue().done == 2
+
+
+def test_nothing_is_lost_while_the_supervisor_does_not_read():
+    read_from, write_to = os.pipe()
+    for descriptor in (read_from, write_to):
+        os.set_blocking(descriptor, False)
+    sender, reader = FiguresSender(write_to), FiguresReader(read_from)
+    for _ in range(1_000):  # the pipe takes a few hundred
+        sender.figures.of("default", "shop.tasks.send_receipt").done += 1
+        sender.send()
+
+    total = Figures()
+    while figures := reader.read():
+        total.add(figures)
+        sender.send()
+
+    os.close(write_to)
+    reader.close()
+    assert total.of("default", "shop.tasks.send_receipt").done == 1_000
+
+
+@pytest.mark.django_db
+def test_what_a_caller_does_to_its_stats_changes_no_later_ones():
+    append(5, done=3)
+    stats = Job.objects.stats()
+    for part in (*stats.times, *stats.tasks):
+        part.waited.note(1.0)
+    counted = [sum(part.waited.count - 1 for part in parts) for parts in (stats.times, stats.tasks)]
+
+    later = Job.objects.stats()
+
+    assert [sum(part.waited.count for part in parts) for parts in (later.times, later.tasks)] == counted

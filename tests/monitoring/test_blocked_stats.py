@@ -1,0 +1,81 @@
+"""Monitoring tells jobs that wait for their limit from those that could run, also while no worker admits them."""
+
+import pytest
+from django.core.management import call_command
+
+from django_pgqueue.models import Job
+from django_pgqueue.models.stats import AtLeast
+from django_pgqueue.monitoring.prometheus import StatsCollector
+from django_pgqueue.problems import find_problems
+from tests.admin.test_overview import OVERVIEW, rows_of
+from tests.db.limits.test_admission import distinct, enqueue_in
+from tests.db.limits.test_limits import ORDER, RATE, TWO, admit
+from tests.support.admin_pages import text_of
+from tests.support.helpers import claim_one, expire_lease, here
+
+from .test_health import be_a_worker
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
+
+
+def due_and_blocked(queue_name="default"):
+    return next((queue.due, queue.blocked) for queue in Job.objects.stats().queues if queue.queue_name == queue_name)
+
+
+@pytest.mark.parametrize(
+    ("lanes", "counts"),
+    [(distinct(500), (500, 0)), ([ORDER] * 500, (1, 499)), ([TWO] * 500, (2, 498)), ([RATE] * 500, (3, 497))],
+    ids=["distinct keys", "order", "limit", "rate"],
+)
+def test_the_counts_are_the_same_before_and_after_admission(lanes, counts):
+    enqueue_in(lanes)
+    assert due_and_blocked() == counts
+
+    admit()
+
+    assert due_and_blocked() == counts
+
+
+def test_a_job_of_a_dead_worker_does_not_hide_its_line():
+    enqueue_in([ORDER] * 3)
+    job = claim_one()
+    assert due_and_blocked() == (0, 2)
+
+    expire_lease(job.id)
+
+    assert due_and_blocked() == (1, 1)
+
+
+def test_each_queue_of_a_shared_limit_has_its_due_jobs():
+    for queue_name in ("email", "default"):
+        enqueue_in([TWO] * 3, queue_name=queue_name)
+    admit()
+
+    assert due_and_blocked("email") == due_and_blocked() == (2, 1)
+
+
+@pytest.mark.slow
+def test_counting_stops():
+    enqueue_in(distinct(15_000))
+    assert due_and_blocked() == (10_000, 0)
+
+    enqueue_in([ORDER] * 25_000)
+    claim_one()
+
+    assert all(isinstance(count, AtLeast) for count in due_and_blocked())
+
+
+def test_views_metrics_commands_problems_and_the_overview_say_the_same(admin, capsys):
+    enqueue_in([TWO] * 5, queue_name="email")
+    be_a_worker(named=["default"])
+
+    call_command("pgqueue", "stats")
+
+    assert here("SELECT due, blocked, oldest_seconds > 0 FROM django_pgqueue_queues_now") == [(2, 3, True)]
+    gauges = {s.name: s.value for m in StatsCollector().collect() for s in m.samples if s.labels["queue"] == "email"}
+    assert (gauges["pgqueue_due_jobs"], gauges["pgqueue_blocked_jobs"]) == (2, 3)
+    [line] = [line.split() for line in capsys.readouterr().out.splitlines() if line.startswith("email")]
+    assert (line[1], line[4]) == ("2", "3")
+    assert any("Nobody serves the queue 'email': 2 jobs wait" in problem.text for problem in find_problems())
+    rows = {row[0]: row[1:] for row in rows_of(text_of(admin.get(OVERVIEW)), "pgqueue-cards pgqueue-queues")}
+    assert (rows["email"][0], rows["email"][2]) == ("2", "3")

@@ -1,0 +1,194 @@
+"""``manage.py pgqueue doctor``: what a DBA would look at, each finding with what to do."""
+
+import json
+
+import pytest
+from django.core.management import call_command
+from django.db import connection, connections
+from django.db.migrations.loader import MigrationLoader
+
+from django_pgqueue.db.diagnostics import Settings, Table
+from django_pgqueue.monitoring import doctor
+from tests.support.helpers import claim_one, enqueue, here, pid_of, second_connection, sql
+
+from .test_health import be_a_worker, wait_for
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def findings():
+    """What the doctor finds, by kind; the last one counts."""
+    return {problem.kind: problem for problem in doctor.examine("default")}
+
+
+@pytest.fixture
+def answer(capsys):
+    def call(*arguments):
+        code = 0
+        try:
+            call_command("pgqueue", "doctor", *arguments)
+        except SystemExit as end:
+            code = end.code
+        return code, capsys.readouterr().out
+
+    return call
+
+
+def test_a_healthy_queue_has_nothing(answer):
+    be_a_worker()
+    enqueue()
+
+    assert answer() == (0, "Nothing is wrong.\n")
+
+
+def test_free_slots_are_named_while_jobs_wait_in_a_queue_that_their_worker_does_not_serve():
+    be_a_worker("mailer", named=["email"])
+    be_a_worker("others", excluded=["email"])
+    enqueue(queue_name="email")
+    claim_one("mailer:1")
+    waiting = enqueue(queue_name="slow")
+    assert "unused_slots" not in findings()
+
+    wait_for(waiting, 600)
+
+    assert findings()["unused_slots"].text == (
+        "Worker mailer has 3 of 4 slots free, and does not serve the queue 'slow', where a job has waited for 10 min."
+    )
+
+
+def test_jobs_that_this_release_cannot_run_are_named_before_a_deploy(answer):
+    gone = enqueue(task_path="tests.support.app.tasks.deleted")
+    unfit = [enqueue(args="[1]"), enqueue(args="[2]")]
+    enqueue(args="[1]", kwargs='{"b": 2}')
+
+    code, printed = answer("--tasks", "--json")
+
+    assert code == 1
+    assert [row["problem"].partition(": ")[0] for row in json.loads(printed)] == [
+        f"This release cannot run 2 jobs of tests.support.app.tasks.add, such as job {unfit[0]}",
+        f"This release cannot run 1 job of tests.support.app.tasks.deleted, such as job {gone}",
+    ]
+    assert "missing a required argument: 'b'" in printed
+
+
+def test_who_holds_vacuum_back_is_named_only_if_it_matters(monkeypatch):
+    be_a_worker()
+    enqueue()
+    monkeypatch.setattr(doctor, "OLD_SNAPSHOT_SECONDS", 0)
+    with second_connection() as someone:
+        sql(someone, "SET application_name = 'shell'")
+        sql(someone, "BEGIN ISOLATION LEVEL REPEATABLE READ")
+        sql(someone, "SELECT 1")
+        without_dead_rows = findings()
+        monkeypatch.setattr(doctor, "MANY_DEAD_ROWS", 0)
+        [vacuum] = [
+            problem
+            for problem in doctor.examine("default")
+            if problem.kind == "vacuum" and f"session {pid_of(someone)} " in problem.text
+        ]
+
+    assert "vacuum" not in without_dead_rows
+    assert "(idle in transaction for " in vacuum.text and "application 'shell') may still see them" in vacuum.text
+    assert "pg_terminate_backend" in vacuum.remedy
+
+
+def test_indexes_that_cost_and_do_not_serve_are_named():
+    be_a_worker()
+    enqueue()
+    here("CREATE INDEX somebodys ON django_pgqueue_job (created_at)")
+    here("ALTER INDEX pgqueue_job_dead RENAME TO pgqueue_job_dead_old")
+    try:
+        found = findings()
+    finally:
+        here("ALTER INDEX pgqueue_job_dead_old RENAME TO pgqueue_job_dead")
+        here("DROP INDEX somebodys")
+
+    assert "pgqueue_job_dead is missing" in found["missing_index"].text
+    assert found["unused_index"].severity == "info"
+
+
+def test_an_index_whose_making_failed_is_invalid():
+    be_a_worker()
+    enqueue()
+    enqueue()
+    with pytest.raises(Exception, match="duplicated"):
+        here("CREATE UNIQUE INDEX CONCURRENTLY half_made ON django_pgqueue_job (status)")
+    try:
+        found = findings()
+    finally:
+        here("DROP INDEX half_made")
+
+    assert found["invalid_index"].remedy == "REINDEX INDEX CONCURRENTLY half_made"
+
+
+def test_settings_of_autovacuum_that_are_not_in_force():
+    be_a_worker()
+    enqueue()
+    here("ALTER TABLE django_pgqueue_job SET (autovacuum_enabled = false, autovacuum_vacuum_scale_factor = 0.2)")
+    try:
+        found = [problem.text for problem in doctor.examine("default") if problem.kind == "autovacuum"]
+    finally:
+        here("ALTER TABLE django_pgqueue_job RESET (autovacuum_enabled)")
+        here("ALTER TABLE django_pgqueue_job SET (autovacuum_vacuum_scale_factor = 0.01)")
+
+    assert found == [
+        "Autovacuum is off for django_pgqueue_job.",
+        "Autovacuum waits until 20% of django_pgqueue_job are dead rows.",
+    ]
+
+
+def test_what_statistics_and_settings_can_say():
+    full = Table("django_pgqueue_job", 1_000, 50_000, 10**6, 7_200.0, False, 0.01)
+    bloated = full._replace(dead=0, size=10**9)
+    kinds = [problem.kind for problem in doctor._tables([full, bloated])]
+    settings = list(doctor._settings(Settings(False, "serializable", 0.0, True)))
+    behind = next(iter(doctor._clock(100.0, 160.0, 160.1)))
+    ahead = next(iter(doctor._clock(200.0, 159.9, 160.0)))
+
+    assert kinds == ["dead_rows", "bloat"]
+    assert [problem.kind for problem in settings] == ["autovacuum", "isolation_level"]
+    assert "60 s behind" in behind.text and "40 s ahead of" in ahead.text
+    assert not list(doctor._clock(100.0, 99.0, 101.0))
+
+
+@pytest.mark.parametrize("is_pooled", [True, False])
+def test_a_pooler_is_good_to_know(monkeypatch, is_pooled):
+    be_a_worker()
+    enqueue()
+    monkeypatch.setattr(doctor, "is_pooled", lambda session: is_pooled)
+
+    found = findings()
+
+    assert ("pooler" in found) == is_pooled
+    assert not is_pooled or found["pooler"].severity == "info"
+
+
+def test_missing_migrations_are_all_that_is_said():
+    [(app, latest)] = MigrationLoader(connection).graph.leaf_nodes("django_pgqueue")
+    here("DELETE FROM django_migrations WHERE app = %s AND name = %s", [app, latest])
+    try:
+        [problem] = doctor.examine("default")
+    finally:
+        here("INSERT INTO django_migrations (app, name, applied) VALUES (%s, %s, clock_timestamp())", [app, latest])
+
+    assert problem.text == f"Migrations are missing: {latest}."
+    assert problem.remedy == "Run manage.py migrate"
+
+
+def test_an_ordinary_role_may_ask_and_sees_less():
+    """As on a managed database: it owns nothing, and may only read and write the tables."""
+    be_a_worker()
+    enqueue()
+    here("CREATE ROLE plain")
+    here("GRANT SELECT ON ALL TABLES IN SCHEMA public TO plain")
+    here("REVOKE SELECT ON django_migrations FROM plain")
+    try:
+        here("SET ROLE plain")
+        found = findings()
+    finally:
+        here("RESET ROLE")
+        here("REVOKE ALL ON ALL TABLES IN SCHEMA public FROM plain")
+        here("DROP ROLE plain")
+        connections["default"].close()
+
+    assert found == {}

@@ -1,0 +1,350 @@
+"""What is wrong now, in sentences: each kind of problem is named, with the way to mend it."""
+
+import re
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from types import SimpleNamespace
+
+import pytest
+from django.db import connection
+from django.test import RequestFactory
+from django.utils import timezone
+
+from django_pgqueue import registry, views
+from django_pgqueue.db import health, locks
+from django_pgqueue.db.base import execute
+from django_pgqueue.db.limits.blocked_jobs import StandingLane
+from django_pgqueue.models import Effect, Job, Schedule, ScheduleProgress
+from django_pgqueue.problems import facts, find_problems, locked_tables
+from django_pgqueue.problems.blocked_jobs import standing_lanes
+from django_pgqueue.testing import run_jobs
+from tests.support.admin_pages import make_attempt, make_job, text_of
+from tests.support.app.worker_tasks import mark_and_wait_for
+from tests.support.helpers import (
+    backend,
+    claim_jobs,
+    claim_one,
+    enqueue,
+    enqueue_jobs,
+    expire_lease,
+    here,
+    pid_of,
+    second_connection,
+    sql,
+    wait_until,
+)
+
+from .test_health import be_a_worker, look, wait_for
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def problems(kind=None):
+    """What is wrong, by kind; one kind may have several."""
+    return [problem for problem in find_problems() if kind in (None, problem.kind)]
+
+
+def test_a_queue_that_nobody_serves_is_named_with_its_jobs(settings):
+    settings.TASKS = {"default": backend()}
+    be_a_worker(named=["default", "email", "slow"])
+    for _ in range(3):
+        wait_for(enqueue(queue_name="reports"), 750)
+
+    [problem] = problems("unserved_queue")
+
+    assert problem.text == "Nobody serves the queue 'reports': 3 jobs wait, the oldest for 12 min."
+    assert problem.remedy == "Start a worker that does: manage.py runworker --queue reports"
+
+
+def test_the_jobs_of_a_queue_are_counted_however_many_priorities_they_have():
+    be_a_worker(named=["default", "email", "slow"])
+    for priority in range(12):
+        wait_for(enqueue(queue_name="reports", priority=priority), 750)
+    enqueue(queue_name="exports")
+
+    reports, exports = problems("unserved_queue")
+
+    assert "'reports': 12 jobs wait" in reports.text
+    assert "'exports': 1 job waits" in exports.text
+
+
+def test_all_is_well_is_a_sentence_too():
+    be_a_worker()
+    enqueue()
+
+    assert [(problem.kind, problem.text) for problem in problems()] == [
+        ("all_well", "All is well: 1 worker runs, and no job waits for long.")
+    ]
+    assert here("SHOW enable_seqscan") == [("on",)]
+
+
+def test_a_task_that_fails_again_and_again_is_named_with_its_exception():
+    be_a_worker()
+    for _ in range(3):
+        enqueue(max_attempts=1, task_path="tests.support.app.tasks.refuse_order", args="[1]")
+    run_jobs()
+
+    [problem] = problems("failing_task")
+
+    assert re.fullmatch(r"refuse_order has failed 3 times since \d\d:\d\d: ValueError\.", problem.text)
+    assert "requeue --status failed --task tests.support.app.tasks.refuse_order" in problem.remedy
+    assert problem.link.query["status"] == "failed"
+
+
+def test_failures_count_for_dead_letters_and_jobs_that_go_on_trying_but_not_for_those_that_are_over():
+    be_a_worker()
+    for status, attempts in [("failed", 1), ("pending", 1), ("pending", 0), ("done", 2), ("cancelled", 1)]:
+        make_attempt(make_job(status, attempts=attempts), ended_at=timezone.now())
+    make_job("failed")  # nothing says how
+    make_attempt(make_job("failed", attempts=1), ended_at=timezone.now() - timedelta(days=2))
+
+    [task] = health.failing_tasks(connection, 3_600)
+
+    assert (task.failures, task.dead_letters) == (2, 1)
+    plan = here(f"EXPLAIN {health.FAILING_SQL}", {"seconds": 3_600, "limit": health.SCANNED_ATTEMPTS})
+    assert "Full Join" in str(plan)
+
+
+@pytest.mark.parametrize(("status", "attempt"), [("failed", 1), ("pending", 1), ("pending", 3)])
+def test_a_task_that_fails_5000_times_hides_no_other(status, attempt):
+    now = timezone.now()
+    for name in ("failed", "pending", "blocked", "done"):
+        job = make_job(name, task_path=name, attempts=3, **({"finished_at": now} if name == "failed" else {}))
+        make_attempt(job, attempt=3, fingerprint=name, ended_at=now)
+    flood = enqueue_jobs(5_000, task_path="flood")
+    Job.objects.filter(task_path="flood").update(
+        status=status, attempts=attempt, finished_at=now if status == "failed" else None
+    )
+    here(
+        "INSERT INTO django_pgqueue_jobattempt (job_id, claim_version, attempt, outcome, counted, error_class,"
+        " fingerprint, message, traceback, worker, started_at, ended_at)"
+        " SELECT unnest(%s), 1, %s, 'error', true, 'OSError', 'flood', '', '', '', now(), now()",
+        [flood, attempt],
+    )
+
+    found = [problem.text.partition(",")[0] for problem in problems("failing_task") if "flood" not in problem.text]
+
+    assert found == [f"{name} has failed 1 time" for name in ("blocked", "failed", "pending")]
+
+
+def test_failures_from_before_a_requeue_do_not_count():
+    job = make_job("failed", attempts=2)
+    for version, (attempt, error) in enumerate([(1, "Old"), (2, "Old"), (3, "Old"), (1, "New"), (2, "New")], 1):
+        make_attempt(job, claim_version=version, attempt=attempt, error_class=error, ended_at=timezone.now())
+
+    assert [(task.error_class, task.failures) for task in health.failing_tasks(connection, 3_600)] == [("New", 2)]
+
+
+@pytest.mark.parametrize(
+    ("minutes", "timeout", "is_named"), [(50, None, False), (130, None, True), (130, 10_000, False), (130, 60, True)]
+)
+def test_a_job_that_runs_for_hours_is_named_unless_its_timeout_allows_that(monkeypatch, minutes, timeout, is_named):
+    monkeypatch.setitem(registry._found, "shop.tasks.export", SimpleNamespace(timeout=timeout))
+    be_a_worker()
+    first, _ = (enqueue(task_path="shop.tasks.export") for _ in range(2))
+    claim_jobs(2)
+    Job.objects.update(claimed_at=timezone.now() - timedelta(minutes=minutes))
+
+    said = [problem.text for problem in problems("long_job")]
+
+    assert said == ([f"Job {first} (export) has been running for 2 h."] if is_named else [])
+    assert look()["jobs"].ok
+
+
+def test_a_long_job_is_named_without_its_task_but_not_without_its_worker():
+    job_id = enqueue(task_path="gone.export")
+    claim_one()
+    Job.objects.update(claimed_at=timezone.now() - timedelta(hours=3))
+    assert len(problems("long_job")) == 1
+
+    expire_lease(job_id)
+
+    assert problems("long_job") == []
+
+
+def test_a_lock_that_fills_the_slots_of_a_worker_is_named_with_who_holds_it(start_worker, monkeypatch):
+    monkeypatch.setattr(facts, "BLOCKED_AFTER_SECONDS", 0)
+    monkeypatch.setattr(facts, "BUSY_AFTER_SECONDS", 0)
+    start_worker("--concurrency", "2").wait_ready()
+    with second_connection() as someone:
+        sql(someone, "SET application_name = 'shell'")
+        sql(someone, "BEGIN")
+        sql(someone, "SELECT pg_advisory_xact_lock(8)")
+        mark_and_wait_for.enqueue("one", 8)
+        mark_and_wait_for.enqueue("two", 8)
+
+        pid = pid_of(someone)
+        both = wait_until(
+            lambda: next((found for found in problems("blocked_worker") if "; 2 of them" in found.text), None),
+            "both to be noticed",
+        )
+
+    assert both.severity == "error"
+    assert re.fullmatch(
+        r"All 2 slots of worker \S+ have been busy for [\d.]+ s; 2 of them wait for a lock that session "
+        rf"{pid} \(idle in transaction for [\d.]+ s, application 'shell'\) holds\.",
+        both.text,
+    )
+    assert both.remedy == f"If nobody needs what it does, end it: SELECT pg_terminate_backend({pid})"
+
+
+def test_a_worker_that_was_killed_is_named_with_the_jobs_that_it_had():
+    be_a_worker()
+    be_a_worker("host:1:a", seen_for=65)
+    enqueue()
+    claim_one("host:1:a:2:b/1")
+
+    [problem] = problems("gone_worker")
+
+    assert problem.text == (
+        "Worker host:1:a has disappeared: it has not reported for 65 s, and nobody has stopped it. "
+        "1 job that it ran has not gone back yet."
+    )
+
+
+def test_a_schedule_that_does_not_run_says_why():
+    be_a_worker()
+    schedule = Schedule.objects.create(
+        backend="default", name="nightly", task_path="t", queue_name="default", expression="@daily"
+    )
+    progress = ScheduleProgress.objects.create(schedule=schedule, planned_for=timezone.now(), problem="No such task.")
+    broken = problems("failing_schedule")
+    ScheduleProgress.objects.filter(pk=progress.pk).update(
+        problem="", next_at=timezone.now() - timedelta(minutes=12, seconds=1)
+    )
+    late = problems("failing_schedule")
+
+    assert [problem.text for problem in broken + late] == [
+        "The schedule 'nightly' does not run: No such task.",
+        "The schedule 'nightly' should have run 12 min ago.",
+    ]
+
+
+def test_dead_letters_of_earlier_days_are_good_to_know_and_no_problem():
+    be_a_worker()
+    enqueue(max_attempts=1, task_path="tests.support.app.tasks.refuse_order", args="[1]")
+    run_jobs()
+    here("UPDATE django_pgqueue_jobattempt SET ended_at = ended_at - interval '2 h'")
+
+    assert [(problem.kind, problem.severity) for problem in problems()] == [
+        ("all_well", "success"),
+        ("dead_letters", "info"),
+    ]
+
+
+def test_an_empty_project_is_told_what_to_do_first():
+    assert [problem.kind for problem in problems()] == ["first_steps"]
+
+
+def test_workers_that_are_all_busy_are_named_while_others_wait():
+    be_a_worker("host:1:a")
+    for _ in range(5):
+        enqueue()
+    for _ in range(4):
+        claim_one("host:1:a:2:b/1")
+    here("UPDATE django_pgqueue_job SET claimed_at = claimed_at - interval '10 min' WHERE status = 'running'")
+
+    [problem] = problems("busy_worker")
+
+    assert problem.severity == "warning"
+    assert "All 4 slots of worker host:1:a have been in the same jobs for 10 min" in problem.text
+
+
+@pytest.fixture
+def lock():
+    """A migration that has locked the jobs, and is not done yet: its process id."""
+    with second_connection() as someone:
+        sql(someone, "SET application_name = 'migrate'")
+        sql(someone, "BEGIN")
+        sql(someone, "LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE")
+        yield pid_of(someone)
+
+
+def test_an_effect_that_waits_for_a_person_is_named():
+    be_a_worker()
+    job = Job.objects.get(pk=enqueue())
+    job.hold()
+    Effect.objects.create(key="charge:order-102", status="unknown", held_jobs=[job.pk])
+
+    [problem] = problems("unanswered_effect")
+    job.cancel()
+
+    assert problem.text == "1 job is held until somebody says whether this effect has happened: 'charge:order-102'."
+    assert problem.link == ("django_pgqueue_effect_changelist", {"q": "charge:order-102"})
+    assert not problems("unanswered_effect")
+
+
+def test_a_lane_that_stands_still_is_named_with_the_job_that_blocks_it():
+    failed = StandingLane("order-1", 7, "default", 5, "failed", "default", 7_300.0)
+    running = failed._replace(name="order-2", holder_status="running")
+
+    [problem] = standing_lanes([failed, running])
+    [other] = standing_lanes([running])
+
+    assert problem.text == (
+        "Job 7 in 'default' waits for its turn in 'order-1' until somebody requeues or discards job 5. "
+        "Nothing starts either in 'order-2'."
+    )
+    assert problem.remedy == "manage.py pgqueue requeue 5"
+    assert other.text.endswith("in 'order-2', where job 5 has been running for 2 h.")
+
+
+def test_who_locks_the_jobs_is_all_that_can_be_said(lock):
+    [problem] = problems()
+
+    assert (problem.kind, problem.severity) == ("locked_tables", "error")
+    assert f"they are locked by session {lock} (idle in transaction for " in problem.text
+    assert problem.remedy.endswith(f"SELECT pg_terminate_backend({lock})")
+
+
+def test_an_ordinary_role_sees_who_holds_a_lock_and_not_what_it_does(lock):
+    """Of sessions of other roles, pg_stat_activity shows everybody the names; state and times are null."""
+    here("CREATE ROLE plain")
+    try:
+        here("SET ROLE plain")
+        problem = locked_tables("default")
+    finally:
+        here("RESET ROLE")
+        here("DROP ROLE plain")
+
+    assert f"session {lock} (this role may not see its state, application 'migrate')" in problem.text
+
+
+def test_a_migration_that_waits_for_a_reader_is_not_to_blame():
+    with second_connection() as reader, second_connection() as migration:
+        migration.inc_thread_sharing()
+        sql(reader, "BEGIN")
+        sql(reader, "SELECT count(*) FROM django_pgqueue_job")
+        with ThreadPoolExecutor(1) as pool:
+            waiting = pool.submit(execute, migration, "DO $$ BEGIN LOCK TABLE django_pgqueue_job; END $$")
+            try:
+                [problem] = wait_until(
+                    lambda: [one for one in problems() if one.kind == "locked_tables"], "the migration to wait"
+                )
+                pid = pid_of(reader)
+            finally:
+                sql(reader, "ROLLBACK")
+            waiting.result()
+
+    assert f"locked by session {pid} (idle in transaction" in problem.text
+
+
+def test_who_holds_a_lock_and_waits_for_another_is_not_to_blame():
+    blockers = {4: [3, 2], 3: [2], 2: [1], 6: [5]}
+
+    assert locks._first_holders(4, blockers) == {1}
+
+
+@pytest.mark.usefixtures("in_english")
+def test_pages_answer_while_the_jobs_are_locked(admin, lock):
+    be_a_worker("host:1:a")
+
+    page = text_of(admin.get("/admin/django_pgqueue/"))
+    request = RequestFactory().get("/metrics/", headers={"Authorization": "Bearer secret"})
+    metrics = views.metrics(request, token="secret")
+    health = {name: check for name, check in look().items() if not check.ok}
+
+    assert f"locked by session {lock} " in page
+    assert "host:1:a" in page
+    assert (metrics.status_code, f"locked by session {lock} " in metrics.content.decode()) == (503, True)
+    assert f"Someone locks the tables: session {lock} " in health["jobs"].message

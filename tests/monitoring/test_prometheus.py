@@ -1,0 +1,281 @@
+"""The page that Prometheus reads, the alert rules and the dashboard."""
+
+import base64
+import json
+import random
+import re
+import shutil
+import socket
+import subprocess
+from contextlib import suppress
+from urllib.request import urlopen
+
+import pytest
+from django.db import connection
+from django.test import Client
+from django.urls import path
+from prometheus_client.parser import text_string_to_metric_families
+
+from django_pgqueue import views
+from django_pgqueue.core import counters as figures
+from django_pgqueue.db import statistics as statements
+from django_pgqueue.models import Job
+from django_pgqueue.monitoring import prometheus as metrics
+from tests.models.test_stats import append, fail
+from tests.support.app.tasks import refuse_order
+from tests.support.documents import ROOT
+from tests.support.helpers import backend, claim_one, enqueue_jobs, here, wait_until
+from tests.support.schedules import make_schedule
+
+TOKEN = "a long secret"
+ALERTS = ROOT / "docs" / "monitoring" / "alerts.yml"
+DASHBOARD = ROOT / "docs" / "monitoring" / "grafana.json"
+
+urlpatterns = [path("metrics/", views.metrics, {"token": TOKEN}), path("for-staff/", views.metrics)]
+
+pytestmark = [pytest.mark.django_db, pytest.mark.urls(__name__)]
+
+
+def samples(**headers):
+    """What a scraper reads: the value of each metric, by its name and its labels in their order."""
+    response = Client().get("/metrics/", headers={"Authorization": f"Bearer {TOKEN}", **headers})
+    assert response.status_code == 200
+    return {
+        (sample.name, *sorted(sample.labels.values())): sample.value
+        for family in text_string_to_metric_families(response.content.decode())
+        for sample in family.samples
+    }
+
+
+def basic(password):
+    return "Basic " + base64.b64encode(f"prometheus:{password}".encode()).decode()
+
+
+def test_it_tells_what_is_in_the_queues_and_what_has_ended():
+    enqueue_jobs(3)
+    claim_one()
+    fail(2, queue_name="email")
+    append(task_path="shop.tasks.send_receipt", done=7, retried=1)
+
+    found = samples()
+
+    assert found["pgqueue_due_jobs", "default"] == 2
+    assert found["pgqueue_running_jobs", "default"] == 1
+    assert found["pgqueue_slots", "slow"] == 0
+    assert found["pgqueue_dead_letters", "email"] == 2
+    assert found["pgqueue_last_dead_letter_timestamp_seconds", "email"] > 1_700_000_000
+    assert found["pgqueue_attempts_total", "default", "done", "shop.tasks.send_receipt"] == 7
+    assert found["pgqueue_wait_duration_seconds_bucket", "+Inf", "default"] == 0
+
+
+def test_labels_have_a_bound_and_no_attempt_is_lost_by_it(monkeypatch):
+    monkeypatch.setattr(figures, "MAX_TASKS", 2)
+    monkeypatch.setattr(metrics, "MAX_QUEUES", 2)
+    for number in range(1, 6):
+        append(queue_name=f"customer-{number}", done=number)
+    enqueue_jobs(1, queue_name="customer-5")
+    fail(queue_name="customer-4")
+
+    found = samples()
+
+    done = {key[1]: count for key, count in found.items() if key[0] == "pgqueue_attempts_total" and "done" in key}
+    assert done == {"customer-1": 1, "customer-2": 2, "(others)": 12}
+    assert {key[1] for key in found if key[0] == "pgqueue_due_jobs"} == {"customer-4", "customer-5"}
+
+
+@pytest.mark.parametrize(
+    ("header", "status"),
+    [
+        (f"Bearer {TOKEN}", 200),
+        (f"bearer {TOKEN}", 200),
+        (basic(TOKEN), 200),
+        ("Bearer wrong", 401),
+        ("Bearer", 401),
+        (basic("wrong"), 401),
+        ("Basic %%%", 401),
+        ("Basic ü", 401),
+        ("Bearer ü", 401),
+        ("Digest x", 401),
+        ("", 401),
+    ],
+)
+def test_a_scraper_needs_the_token(header, status):
+    assert Client().get("/metrics/", headers={"Authorization": header}).status_code == status
+
+
+@pytest.mark.parametrize("header", ["", "Bearer", "Bearer ", basic("")])
+def test_without_a_token_no_scraper_is_let_in(header):
+    assert Client().get("/for-staff/", headers={"Authorization": header}).status_code == 401
+
+
+def test_the_token_is_enough_if_all_pages_require_a_login(settings):
+    settings.MIDDLEWARE = [*settings.MIDDLEWARE, "django.contrib.auth.middleware.LoginRequiredMiddleware"]
+
+    assert samples()
+    assert Client().get("/metrics/").status_code == 401
+
+
+def test_the_page_is_unavailable_until_the_tables_are_migrated():
+    here("DROP TABLE django_pgqueue_totals")
+
+    assert Client().get("/metrics/", headers={"Authorization": f"Bearer {TOKEN}"}).status_code == 503
+
+
+def test_an_idle_site_without_named_queues_still_has_gauges(settings):
+    settings.TASKS = {"default": backend()}
+
+    assert samples()["pgqueue_due_jobs", "default"] == samples()["pgqueue_slots", "default"] == 0
+
+
+def counters():
+    return {key: value for key, value in samples().items() if key[0].endswith(("_total", "_bucket", "_sum", "_count"))}
+
+
+def let_minutes_pass(minutes):
+    here("UPDATE django_pgqueue_figures SET at = at - %s * interval '1 min'", [minutes])
+    here(
+        "UPDATE django_pgqueue_totals SET until = until - %(minutes)s * interval '1 min', tasks = to_jsonb(ARRAY("
+        " SELECT task || jsonb_build_object('seen_at', (task -> 'seen_at')::numeric - %(minutes)s * 60)"
+        " FROM jsonb_array_elements(tasks) AS task))",
+        {"minutes": minutes},
+    )
+
+
+def test_no_counter_falls_whatever_is_appended_folded_or_deleted(monkeypatch):
+    monkeypatch.setattr(figures, "MAX_TASKS", 4)
+    chance, before, labels = random.Random(1), {}, set()
+    for _ in range(40):
+        counted = figures.Figures()
+        for _ in range(chance.randint(1, 6)):
+            counts = counted.of(chance.choice("ab"), chance.choice("tuvwx"))
+            counts.done += 1
+            counts.ran.note(chance.random())
+            counts.waited.note(chance.random())
+        statements.append(connection, counted)
+        after = counters()
+        assert {key for key in after if after[key] < before.get(key, 0)} == set()
+
+        let_minutes_pass(chance.choice([0, 1, 5, 24 * 60, 30 * 24 * 60]))
+        statements.fold(connection)
+
+        assert (before := counters()) == after
+        labels |= {key for key in after if "done" in key}
+    assert len(labels) > 5  # idle tasks have made room
+
+
+def test_the_counter_of_a_nightly_task_begins_at_zero_and_outlasts_midnight():
+    make_schedule(task_path="nightly")
+    key = "pgqueue_attempts_total", "default", "failed", "nightly"
+    seen = [samples()[key]]
+
+    for _ in range(2):
+        append(task_path="nightly", failed=50)
+        let_minutes_pass(24 * 60)
+        statements.fold(connection)
+        seen.append(samples()[key])
+
+    assert seen == [0, 50, 100]
+
+
+def test_staff_who_may_view_jobs_need_no_token(viewer, make_staff, client, django_user_model):
+    client.force_login(django_user_model.objects.create_user("customer"))
+
+    assert [each.get("/for-staff/").status_code for each in (viewer, make_staff("view_worker"), client)] == [
+        200,
+        401,
+        401,
+    ]
+
+
+def test_the_rules_and_the_dashboard_ask_for_metrics_that_there_are():
+    append(done=1)
+    fail()
+    there = {name for name, *_ in samples()}
+    dashboard = json.loads(DASHBOARD.read_text())
+    questions = [target["expr"] for panel in dashboard["panels"] for target in panel["targets"]]
+
+    asked_for = set(re.findall(r"pgqueue_\w+", "\n".join([ALERTS.read_text(), *questions]))) - {"pgqueue_health"}
+
+    assert asked_for - there == set()
+
+
+# ---- a real Prometheus
+
+CONFIGURATION = """
+global: {{scrape_interval: 1s, evaluation_interval: 1s}}
+rule_files: [{alerts}]
+scrape_configs:
+  - job_name: site
+    metrics_path: /metrics/
+    authorization: {{credentials: {token}}}
+    static_configs: [targets: ["{site}"]]
+"""
+
+
+@pytest.fixture
+def prometheus(live_server, tmp_path):
+    """A Prometheus with our rules that reads the test's site; call it to ask its API."""
+    program = shutil.which("prometheus")
+    assert program, "install Prometheus"
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{free.getsockname()[1]}"
+    site = live_server.url.removeprefix("http://")
+    (tmp_path / "prometheus.yml").write_text(CONFIGURATION.format(alerts=ALERTS, token=TOKEN, site=site))
+
+    def ask(path):
+        with urlopen(f"http://{address}/api/v1/{path}", timeout=10) as answer:
+            return json.load(answer)["data"]
+
+    def is_ready():
+        with suppress(OSError):
+            return ask("status/runtimeinfo")
+
+    flags = ["--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address={address}"]
+    with (tmp_path / "log").open("w") as log:
+        process = subprocess.Popen([program, *flags], cwd=tmp_path, stdout=log, stderr=log)
+        try:
+            wait_until(is_ready, "Prometheus")
+            yield ask
+        finally:
+            process.terminate()
+            process.wait(30)
+
+
+def firing(prometheus):
+    """The alerts that fire, each with its queue."""
+    alerts = prometheus("alerts")["alerts"]
+    return [(each["labels"]["alertname"], each["labels"].get("queue")) for each in alerts if each["state"] == "firing"]
+
+
+@pytest.mark.prometheus
+@pytest.mark.django_db(transaction=True)
+def test_prometheus_reads_the_site_and_its_alert_fires_for_a_dead_letter(prometheus, start_worker):
+    wait_until(lambda: prometheus("query?query=pgqueue_slots")["result"], "metrics")
+    assert firing(prometheus) == []
+
+    refuse_order.using(queue_name="email").enqueue(7)
+    Job.objects.update(max_attempts=1)
+    start_worker("--burst").wait()
+
+    assert wait_until(lambda: firing(prometheus), "an alert") == [("DeadLetter", "email")]
+    # The scrape that saw the dead letter may have come before the worker wrote its counters.
+    failed = "query?query=pgqueue_attempts_total%7Boutcome%3D%22failed%22%7D"
+    [attempts] = wait_until(lambda: prometheus(failed)["result"], "the counter")
+    assert attempts["value"][1] == "1"
+
+
+@pytest.mark.prometheus
+def test_promtool_finds_no_mistake_in_the_rules():
+    subprocess.run(["promtool", "check", "rules", ALERTS], check=True)
+
+
+@pytest.mark.prometheus
+def test_promtool_finds_no_mistake_in_the_names_of_the_metrics():
+    append(done=1)
+    fail()
+    page = Client().get("/metrics/", headers={"Authorization": f"Bearer {TOKEN}"}).content
+
+    checked = subprocess.run(["promtool", "check", "metrics"], input=page, capture_output=True)
+
+    assert (checked.returncode, checked.stderr.decode()) == (0, "")

@@ -1,0 +1,253 @@
+"""Blocked jobs as people meet them: what they wait for, which lanes stand still, and how to start one anyway."""
+
+import re
+from datetime import timedelta
+
+import pytest
+from django.core.management import call_command
+from django.utils import timezone
+
+from django_pgqueue.core.keys import Lane
+from django_pgqueue.core.outcomes import Claim, Failed, Held, Retried
+from django_pgqueue.models import Job, LaneCall
+from django_pgqueue.monitoring.wait_reasons import line_before, what_keeps
+from tests.db.limits.test_limits import ERROR, ORDER, RATE, TWO, admit, end
+from tests.support.helpers import claim_jobs, claim_one, enqueue, here, row
+
+from .test_health import be_a_worker, look
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
+
+
+def told(job_id):
+    """What the newest of some jobs waits for, without its line."""
+    return str(what_keeps(Job.objects.get(pk=job_id)))
+
+
+def age(*job_ids, minutes):
+    """Let the jobs have begun, and others have waited, for so long."""
+    [(moment,)] = here("SELECT clock_timestamp() - make_interval(mins => %s)", [minutes])
+    Job.objects.update(created_at=moment, available_at=moment)
+    Job.objects.filter(pk__in=job_ids).update(claimed_at=moment)
+
+
+# ---- what a job waits for
+
+
+def test_a_job_waits_for_the_one_that_runs():
+    first, second = enqueue(lane=ORDER), enqueue(lane=ORDER)
+    admit()
+    assert told(second) == f"Waits for job {first} of “customer:7”, which no worker has started yet."
+
+    claim = Claim(*claim_one().claim)  # without its token, which depends on claimed_at
+    age(first, minutes=4)
+    assert told(second) == f"Waits for job {first} of “customer:7”, which has been running for 4\xa0minutes."
+
+    end(claim, Retried, 3_600.0, ERROR)
+    assert re.fullmatch(
+        rf"Waits for job {first} of “customer:7”, which runs again in (1\xa0hour|59\xa0minutes).", told(second)
+    )
+
+
+def test_a_job_waits_for_the_task_of_a_cancelled_one():
+    first, second = enqueue(lane=ORDER), enqueue(lane=ORDER)
+    claim_one(lease_seconds=600)
+    Job.objects.filter(pk=first).cancel()
+
+    assert "which was cancelled: its task may still run for " in told(second)
+
+
+def test_a_job_waits_until_somebody_has_seen_to_a_dead_letter():
+    first, second = (enqueue(lane=ORDER._replace(waits=True)) for _ in range(2))
+    end(claim_one().claim, Failed, ERROR)
+    admit()
+
+    assert told(second) == f"Waits until somebody requeues or discards job {first} of “customer:7”, which has failed."
+
+
+def test_a_job_waits_for_one_of_several():
+    first, _, third = (enqueue(lane=TWO) for _ in range(3))
+    admit()
+    claim_jobs(2)
+    age(first, minutes=4)
+
+    assert told(third) == (
+        f"Waits for one of the 2 jobs of “account:7” that run, such as {first}, which began 4\xa0minutes ago."
+    )
+
+
+def test_a_job_waits_for_a_rate():
+    ids = [enqueue(lane=RATE) for _ in range(4)]
+    admit()
+    for claim in claim_jobs(3):
+        end(claim)
+    admit()
+
+    assert re.fullmatch(
+        r"Waits for the rate limit of “webhooks”: the next job may start in (1\xa0minute|\d+ seconds).", told(ids[-1])
+    )
+
+
+def test_a_job_says_if_it_waits_only_for_a_worker_or_for_its_time():
+    ids = [enqueue(lane=TWO) for _ in range(4)]
+    Job.objects.filter(pk=ids[3]).update(available_at=timezone.now() + timedelta(minutes=90))
+
+    assert [told(job_id) for job_id in ids[1:]] == [
+        "Waits only for a worker: “account:7” has room for it.",
+        "Waits for its turn in “account:7”.",
+        "Is due in 1\xa0hour.",
+    ]
+
+
+def test_the_page_and_the_shell_mention_a_deferred_call(admin, capsys):
+    job_id = enqueue(job_key="k", if_exists="replace")
+    claim_one()
+    page = f"/admin/django_pgqueue/job/{job_id}/change/"
+    assert "A later call" not in admin.get(page).text
+
+    enqueue(job_key="k", if_exists="replace")
+
+    call_command("pgqueue", "show", job_id)
+    assert "A later call becomes a new job" in capsys.readouterr().out
+    assert "A later call becomes a new job" in admin.get(page).text
+
+
+def test_texts_of_users_stay_texts(admin):
+    ids = [enqueue(lane=Lane("order:{job} <b>%s")) for _ in range(2)]
+    claim_one()
+
+    page = admin.get(f"/admin/django_pgqueue/job/{ids[1]}/change/").content.decode()
+
+    assert "of “{job} &lt;b&gt;%s”" in page
+
+
+# ---- on the page, and in a shell
+
+
+def test_the_page_of_a_blocked_job_links_to_the_other_and_to_the_line(admin):
+    first, second, third = (enqueue(lane=ORDER) for _ in range(3))
+    claim_one()
+
+    page = admin.get(f"/admin/django_pgqueue/job/{third}/change/").content.decode()
+
+    assert re.search(rf'Waits for job <a href="[^"]*/{first}/change/">{first}</a> of “customer:7”', page)
+    [line] = re.findall(r'<a href="([^"]*)">1 job is in line before it.</a>', page)
+    listed = admin.get(line.replace("&amp;", "&")).context["cl"].result_list
+    assert {job.pk for job in listed} == {second, third}
+    assert "Waits for" not in admin.get(f"/admin/django_pgqueue/job/{first}/change/").content.decode()
+
+
+def test_the_shell_shows_it_and_starts_a_job_anyway(capsys):
+    first, second, third = (enqueue(lane=ORDER) for _ in range(3))
+    claim_one()
+
+    call_command("pgqueue", "show", third)
+    assert f"{told(third)}\n\n{line_before(Job.objects.get(pk=third))}" in capsys.readouterr().out
+    call_command("pgqueue", "start-anyway", third)
+
+    assert "1 no longer waiting" in capsys.readouterr().out
+    assert [row(job_id, "status")[0] for job_id in (first, second, third)] == ["running", "blocked", "pending"]
+
+
+def test_to_start_a_job_anyway_takes_a_right_of_its_own(make_staff):
+    _, second = enqueue(lane=ORDER), enqueue(lane=ORDER)
+    admit()
+    data = {"action": "start_anyway", "_selected_action": [second]}
+
+    make_staff("view_job", "hold_job", "cancel_job", "requeue_job").post("/admin/django_pgqueue/job/", data)
+    assert row(second, "status") == ("blocked",)
+
+    make_staff("view_job", "start_job").post("/admin/django_pgqueue/job/", data)
+    assert row(second, "status") == ("pending",)
+
+
+# ---- lanes that stand still
+
+
+def stand_still(*job_ids):
+    """Return what the health check says once all have waited for two hours."""
+    be_a_worker()
+    age(*job_ids, minutes=120)
+    return look()["jobs"].message
+
+
+def test_health_names_the_job_that_others_wait_for():
+    holder, waiting = enqueue(lane=ORDER), enqueue(lane=ORDER)
+    claim_one()
+    be_a_worker()
+    assert look()["jobs"].ok
+
+    said = stand_still(holder)
+
+    assert f"Job {waiting} in 'default' waits for its turn in 'order:customer:7', where job {holder} has " in said
+    assert f"manage.py pgqueue cancel {holder}" in said
+    assert look(queue_names=["email"])["jobs"].ok
+
+
+def test_health_names_a_dead_letter_that_others_wait_for():
+    for lane in (ORDER, Lane("order:customer:8")):
+        for _ in range(2):
+            enqueue(lane=lane._replace(waits=True))
+        end(claim_one().claim, Failed, ERROR)
+
+    said = stand_still()
+
+    assert "until somebody requeues or discards job" in said
+    assert "Nothing starts either in 'order:customer:8'." in said
+    assert "manage.py pgqueue requeue" in said
+
+
+def test_health_does_not_suggest_requeueing_a_dead_letter_whose_job_key_is_held():
+    enqueue(lane=ORDER._replace(waits=True), job_key="k")
+    end(claim_one().claim, Failed, ERROR)
+    newer = enqueue(lane=ORDER._replace(waits=True), job_key="k")
+
+    assert f"Job {newer} has its job key now, so it cannot be requeued. Discard it" in stand_still()
+
+
+def test_the_page_and_health_name_a_job_that_is_held_for_an_effect():
+    held, waiting = (enqueue(lane=ORDER._replace(waits=True)) for _ in range(2))
+    end(claim_one().claim, Held, "unknown")
+    admit()
+
+    assert told(waiting).startswith(f"Waits for job {held} of “customer:7”, which is held until somebody says")
+    assert f"until somebody says whether the effect of job {held} happened" in stand_still()
+
+
+def test_health_says_if_nobody_looks_at_a_lane():
+    enqueue(lane=ORDER)
+    assert stand_still().startswith("The queue 'default' is behind: 1 job waits, for 2 h.")
+
+    LaneCall.objects.all().delete()
+
+    assert "and nobody keeps it from running. Start a worker of this release" in look()["jobs"].message
+
+
+def test_a_lane_that_waits_for_its_rate_does_not_stand_still():
+    for _ in range(4):
+        enqueue(lane=RATE._replace(seconds=86_400.0))
+    admit()
+    for claim in claim_jobs(3):
+        end(claim)
+    assert LaneCall.objects.filter(is_start=True).count() == 3
+
+    assert stand_still() == "No job could start now. 1 job waits for an order or a limit."
+
+
+@pytest.mark.parametrize("slow", [0, 1])
+def test_a_lane_moves_if_any_of_its_jobs_has_started_lately(slow):
+    ids = [enqueue(lane=TWO) for _ in range(3)]
+    claim_jobs(2)
+
+    assert stand_still(ids[slow]) == "No job could start now. 1 job waits for an order or a limit."
+    age(*ids[:2], minutes=120)
+    assert "waits for its turn" in look()["jobs"].message
+
+
+def test_a_job_that_has_just_joined_a_lane_does_not_make_it_move():
+    first = enqueue(lane=ORDER)
+    stand_still()
+    enqueue(lane=ORDER)
+    LaneCall.objects.all().delete()
+
+    assert f"Job {first} in 'default' waits for its turn" in look()["jobs"].message

@@ -1,0 +1,9 @@
+"""The settings of the suite as projects with django-configurations have them: a class."""
+
+from configurations import Configuration
+
+from tests import settings
+
+
+class Tests(Configuration):
+    locals().update({name: value for name, value in vars(settings).items() if name.isupper()})

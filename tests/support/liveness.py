@@ -1,0 +1,53 @@
+"""For trials with real workers: find blocked jobs that nobody would admit, and keep workers from repairing that."""
+
+from django.apps import AppConfig
+
+WITHOUT_REPAIR = "tests.support.liveness.WithoutRepair"  # for INSTALLED_APPS
+
+# Lanes with room for their first job that is due, and no check that would admit it. There must be none, at any time.
+# A check may be postponed by ten seconds if the database refuses to write a job.
+FORGOTTEN_SQL = """
+SELECT lane
+  FROM (
+    SELECT DISTINCT ON (lane) lane, lane_limit, lane_rate
+      FROM django_pgqueue_job
+     WHERE status = 'blocked' AND available_at <= now()
+     ORDER BY lane, priority DESC, id
+  ) AS first,
+       LATERAL (
+           SELECT count(*) AS jobs, count(*) FILTER (WHERE status = 'pending') AS pending,
+                  min(COALESCE(lane_limit, 1)) AS least
+             FROM django_pgqueue_job
+            WHERE lane = first.lane AND status IN ('pending', 'running')
+       ) AS admitted,
+       LATERAL (
+           SELECT count(*) FILTER (WHERE is_start) AS starts, count(claim_version) AS kept,
+                  bool_or(due_at <= now() + CASE WHEN is_start OR claim_version > 0 THEN '0' ELSE interval '11 s' END)
+                      AS is_due
+             FROM django_pgqueue_lanecall
+            WHERE lane = first.lane
+       ) AS checks
+ WHERE is_due IS NOT TRUE
+   AND jobs + kept < LEAST(COALESCE(lane_limit, 1), least)
+   AND (starts + pending < lane_rate) IS NOT FALSE
+UNION ALL
+SELECT 'deferred call of ' || job_key
+  FROM django_pgqueue_deferredcall AS call
+ GROUP BY task_path, job_key
+HAVING NOT bool_or(EXISTS (SELECT FROM django_pgqueue_lanecall WHERE lane = 'deferred:' || call.id))
+   AND NOT EXISTS (
+           SELECT FROM django_pgqueue_job
+            WHERE (task_path, job_key) = (call.task_path, call.job_key) AND finished_at IS NULL
+       )
+"""
+
+
+class WithoutRepair(AppConfig):
+    """The repair would hide what the trials are looking for."""
+
+    name = "tests.support.liveness"
+
+    def ready(self):
+        from django_pgqueue.db.limits import repair
+
+        repair.is_needed = lambda connection, worker: False

@@ -1,0 +1,38 @@
+"""Projects test tasks with keys by run_jobs(), in a TestCase, which never commits."""
+
+from django.db.models.functions import Now
+from django.test import TestCase
+
+from django_pgqueue.models import Job
+from django_pgqueue.testing import run_jobs
+from tests.support.app.tasks import call_webhook, import_orders, report, send_one_receipt, update_search
+
+
+class TestKeyedJobs(TestCase):
+    def test_jobs_in_an_order_run_in_order(self):
+        for file in "abc":
+            import_orders.enqueue(7, file)
+        import_orders.using(priority=1).enqueue(7, "urgent")
+
+        self.assertEqual([ran.return_value for ran in run_jobs()], ["urgent", "a", "b", "c"])
+
+    def test_limits_let_all_jobs_run(self):
+        """Also those of a rate: otherwise the test would depend on the time."""
+        ids = report.enqueue_many([[1]] * 5) + call_webhook.enqueue_many([["https://example.com"]] * 10)
+
+        self.assertCountEqual([int(ran.id) for ran in run_jobs()], ids)
+
+    def test_a_second_job_is_dropped(self):
+        send_one_receipt.enqueue(1)
+        send_one_receipt.enqueue(1)
+
+        self.assertEqual(len(run_jobs()), 1)
+
+    def test_jobs_for_later_can_be_made_due(self):
+        update_search.enqueue(7, "a")
+        update_search.using(order_key="search").enqueue(8, "b")
+        self.assertEqual(run_jobs(), [])
+
+        Job.objects.filter(status__in=["pending", "blocked"]).update(available_at=Now())
+
+        self.assertEqual([ran.return_value for ran in run_jobs()], ["a", "b"])

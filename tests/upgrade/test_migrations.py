@@ -1,0 +1,571 @@
+"""The tables: their migrations, back and forth and beneath running workers, their names, and which rows they refuse."""
+
+import os
+import subprocess
+import sys
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+from django.apps import apps
+from django.core.management import call_command
+from django.db import IntegrityError, ProgrammingError, connection, transaction
+from django.db.migrations.executor import MigrationExecutor
+
+from django_pgqueue.core.counters import Figures
+from django_pgqueue.core.keys import Keys, Lane
+from django_pgqueue.core.outcomes import Succeeded
+from django_pgqueue.core.states import FINISHED, LIVE, Status
+from django_pgqueue.db import statistics, totals
+from django_pgqueue.db.enqueue import NewJob, insert_job
+from django_pgqueue.models import (
+    Effect,
+    Job,
+    JobAttempt,
+    LaneCall,
+    LaneFloor,
+    LaneOffer,
+    Pause,
+    Schedule,
+    Worker,
+)
+from tests.support.helpers import (
+    InThread,
+    claim_one,
+    database_alias,
+    enqueue,
+    here,
+    new_job,
+    second_connection,
+    sql,
+    wait_until,
+)
+
+APP = "django_pgqueue"
+MODELS = list(apps.get_app_config(APP).get_models())
+LONGEST_NAME = 30
+
+
+def names():
+    """Every index and constraint that the models name."""
+    return [rule.name for model in MODELS for rule in (*model._meta.indexes, *model._meta.constraints)]
+
+
+# ---- the migrations themselves
+
+
+def test_no_migration_is_missing(db):
+    call_command("makemigrations", APP, check=True, dry_run=True, verbosity=0)
+
+
+@pytest.mark.parametrize("language", ["de", "ar"])
+def test_no_migration_is_missing_under_another_language(language):
+    done = subprocess.run(
+        [sys.executable, "-m", "django", "makemigrations", APP, "--check", "--dry-run"],
+        env={**os.environ, "LANGUAGE_CODE": language},
+        capture_output=True,
+        text=True,
+        timeout=60,
+    )
+
+    assert (done.returncode, done.stdout) == (0, f"No changes detected in app '{APP}'\n"), done.stderr
+
+
+@pytest.fixture
+def empty_schema():
+    """An alias whose connection sees an empty schema of the test database."""
+    here("CREATE SCHEMA migrating")
+    with database_alias("migrating", options="-c search_path=migrating") as elsewhere:
+        yield elsewhere
+    here("SET client_min_messages = warning; DROP SCHEMA migrating CASCADE; RESET client_min_messages")
+
+
+def tables():
+    return {name for (name,) in here("SELECT tablename FROM pg_tables WHERE schemaname = 'migrating'")}
+
+
+@pytest.mark.django_db(transaction=True)
+def test_all_migrations_can_be_undone_and_done_again(empty_schema):
+    latest = MigrationExecutor(empty_schema).loader.graph.leaf_nodes(APP)
+    counts = []
+
+    for target in (latest, [(APP, None)], latest):
+        MigrationExecutor(empty_schema).migrate(target)
+        counts.append(len(tables() - {"django_migrations"}))
+
+    assert counts == [len(MODELS), 0, len(MODELS)]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_no_migration_names_a_schema(empty_schema):
+    """The tables of another schema are the same, down to their indexes, and none is elsewhere."""
+    MigrationExecutor(empty_schema).migrate(MigrationExecutor(empty_schema).loader.graph.leaf_nodes(APP))
+
+    described = [
+        here(
+            "SELECT replace(indexdef, schemaname || '.', '') FROM pg_indexes"
+            " WHERE schemaname = %s AND tablename LIKE 'django_pgqueue%%' ORDER BY 1",
+            [schema],
+        )
+        for schema in ("public", "migrating")
+    ]
+
+    assert described[0] == described[1] != []
+
+
+def test_every_migration_has_one_for_the_way_back():
+    folder = Path(import_module(f"{APP}.migrations").__path__[0])
+    modules = [import_module(f"{APP}.migrations.{path.stem}") for path in folder.glob("0*.py")]
+
+    operations = [operation for module in modules for operation in module.Migration.operations]
+
+    assert operations
+    assert all(operation.reversible for operation in operations)
+
+
+EXCLUSIVE_LOCKS_SQL = """
+SELECT relname::text FROM pg_locks JOIN pg_class ON oid = relation
+ WHERE pid = pg_backend_pid() AND relkind = 'r'
+   AND mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
+"""
+
+
+@pytest.mark.django_db(transaction=True)
+def test_no_migration_waits_for_a_table_without_the_short_timeout(empty_schema):
+    """Every reader or writer would queue behind it, for as long as a backup takes."""
+    MigrationExecutor(empty_schema).migrate([(APP, "0001_initial")])
+    offenders = []
+
+    def watch(execute, statement, *args):
+        before = set(sql(empty_schema.connection, EXCLUSIVE_LOCKS_SQL))
+        result = execute(statement, *args)
+        taken = {name for (name,) in set(sql(empty_schema.connection, EXCLUSIVE_LOCKS_SQL)) - before}
+        if taken & tables() and sql(empty_schema.connection, "SHOW lock_timeout") != [("100ms",)]:
+            offenders.append(statement)
+        return result
+
+    executor = MigrationExecutor(empty_schema)
+    with empty_schema.execute_wrapper(watch):
+        executor.migrate(executor.loader.graph.leaf_nodes(APP))
+
+    assert offenders == []
+
+
+# ---- an upgrade while workers of the release before go on
+
+
+FORMAT_1 = "0002_worker_turns"
+FORMAT_2 = "0014_list_indexes"
+OLD_STATEMENTS = dict(
+    text.split("\n\n", 1)
+    for name in ("format_1.sql", "format_2.sql")
+    for text in (Path(__file__).parent / name).read_text().split("\n-- ")[1:]
+)
+
+
+class OldWorker:
+    """What a worker of format 1 or 2 sends, on a connection of its own."""
+
+    def __init__(self, connection):
+        self.connection = connection
+
+    def ask(self, name, /, **parameters):
+        return sql(self.connection, OLD_STATEMENTS[name], parameters)
+
+    def enqueue(self):
+        values = {
+            "backend": "default",
+            "queue_name": "default",
+            "task_path": "tests.support.app.tasks.add",
+            "priority": 0,
+        }
+        others = {"args": "[1, 2]", "kwargs": "{}", "run_after": None, "max_attempts": 5, "notify": "asleep"}
+        return self.ask("enqueue", **values, **others)[0][0]
+
+    def claim(self):
+        band = {"queue_name": "default", "priority": 0, "floor_at": 0.0, "floor_id": 0}
+        [claimed] = self.ask("claim", **band, owner="old:1:a:2:b/1", lease_seconds=60, limit=1)
+        return claimed[:2]
+
+    def admit(self):
+        with transaction.atomic(using=self.connection.alias):
+            lanes = [lane for lane, is_ours, _ in self.ask("take checks", since=float("-inf"), limit=200) if is_ours]
+            return sorted(row[3] for row in self.ask("admit", lanes=lanes))
+
+    def report(self):
+        who = {"name": "old:1:a", "hostname": "old", "process_id": 1, "backend": "default", "queues": "*"}
+        self.ask("report worker", **who, serves='{"named": [], "excluded": []}', concurrency=4, turned_for=0.0)
+
+    def go_on_with(self, job_id, version):
+        """Renew, fail, claim again, succeed."""
+        fences = [f"{job_id}:{version}:running"]
+        assert self.ask("renew", ids=[job_id], fences=fences, lease_seconds=60) == [(job_id,)]
+        texts = {name: ["x"] for name in ("summaries", "error_classes", "fingerprints", "messages", "tracebacks")}
+        [(retried, _)] = self.ask("retry", ids=[job_id], fences=fences, delays=[-1], endings=["error"], **texts)
+        assert retried == job_id
+        job_id, version = self.claim()
+        self.ask("succeed", ids=[job_id], version=version, results=f'{{"{job_id}": 3}}')
+
+
+def go_on_beside_the_migration(connection, another):
+    """Enqueue on *another* while the migration waits for the transaction of *connection*, then commit that."""
+    is_waited_for = """
+        SELECT 1 FROM pg_locks WHERE relation = to_regclass('migrating.django_pgqueue_job') AND NOT granted
+    """
+    try:
+        wait_until(lambda: here(is_waited_for), "the migration that needs the table for itself")
+        sql(another, "SET lock_timeout = '5s'")
+        OldWorker(another).enqueue()  # it does not queue behind the migration
+        sql(another, "SELECT count(*) FROM django_pgqueue_schedule")
+    finally:
+        sql(connection, "COMMIT")  # the migration would wait for half an hour
+
+
+@pytest.mark.django_db(transaction=True)
+def test_workers_of_the_first_format_go_on_while_the_tables_are_migrated_and_after(empty_schema):
+    MigrationExecutor(empty_schema).migrate([(APP, FORMAT_1)])
+    tables = ("django_pgqueue_job", "django_pgqueue_jobattempt", "django_pgqueue_worker")
+    files = "SELECT " + ", ".join(f"pg_relation_filenode('migrating.{table}')" for table in tables)
+    before = here(files)
+    with second_connection("migrating") as connection, second_connection("migrating") as another:
+        old = OldWorker(connection)
+        old.report()
+        old.enqueue()
+        claim = old.claim()
+        sql(connection, "BEGIN")
+        old.enqueue()  # the migration waits for this transaction
+        for shared in (connection, another):
+            shared.inc_thread_sharing()
+        others = InThread(lambda: go_on_beside_the_migration(connection, another))
+
+        latest = MigrationExecutor(empty_schema).loader.graph.leaf_nodes(APP)
+        sql(empty_schema, "SET lock_timeout = '1s'")
+        MigrationExecutor(empty_schema).migrate(latest)
+
+        others.result()
+        old.report()
+        old.go_on_with(*claim)
+        assert old.ask("live workers", seen_within=60, backend="default")[0][0] == "old:1:a"
+    assert here(files) == before, "a table was written anew"
+    jobs = Job.objects.using("migrating")
+    assert sorted(jobs.values_list("status", flat=True)) == ["done", "pending", "pending"]
+    assert [worker.name for worker in Worker.objects.using("migrating")] == ["old:1:a"]
+    assert len(Job.objects.db_manager("migrating").claim("new", 3)) == 2
+
+
+@pytest.mark.django_db(transaction=True)
+def test_new_code_enqueues_before_the_tables_are_migrated(empty_schema):
+    """A process may start between the installation of a release and its migrations."""
+    MigrationExecutor(empty_schema).migrate([(APP, FORMAT_1)])
+    call = NewJob("default", "default", "tests.support.app.tasks.add", "[1, 2]", "{}", 0, 5, None)
+
+    first, second, third = (insert_job(empty_schema, call._replace(job_key=key)) for key in (None, "sum", "sum"))
+
+    assert (first.is_new, second.is_new, third) == (True, True, second._replace(is_new=False))
+
+
+@pytest.fixture
+def role(empty_schema):
+    here("DROP ROLE IF EXISTS upgraded; CREATE ROLE upgraded; GRANT USAGE ON SCHEMA migrating TO upgraded")
+    yield "upgraded"
+    sql(empty_schema, "RESET ROLE")
+    here("DROP OWNED BY upgraded; DROP ROLE upgraded")
+
+
+@pytest.mark.django_db(transaction=True)
+def test_claims_counters_and_privileges_of_the_second_format_outlast_the_upgrade(empty_schema, role):
+    MigrationExecutor(empty_schema).migrate([(APP, FORMAT_2)])
+    here(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA migrating TO {role}")
+    old = OldWorker(empty_schema)
+    old.enqueue()
+    claim = old.claim()
+    counted = Figures()
+    counted.of("default", "task").done = 7
+    for age in ("2 days", "-1 hour"):  # the second is of today, even if midnight comes during the test
+        insert = "INSERT INTO django_pgqueue_figures (at, tasks) VALUES (now() - %s::interval, %s)"
+        sql(empty_schema, insert, [age, counted.to_json()])
+
+    executor = MigrationExecutor(empty_schema)
+    executor.migrate(executor.loader.graph.leaf_nodes(APP))
+
+    sql(empty_schema, f"SET ROLE {role}")
+    old.report()
+    old.go_on_with(*claim)
+    statistics.fold(empty_schema)
+    assert Job.objects.using("migrating").get().status == "done"
+    assert totals.read(empty_schema).counts["default", "task"].done == 7
+
+
+@pytest.mark.django_db(transaction=True)
+def test_orders_and_limits_of_the_second_format_outlast_the_upgrade(empty_schema, role):
+    MigrationExecutor(empty_schema).migrate([(APP, FORMAT_2)])
+    here(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA migrating TO {role}")
+    jobs, old = Job.objects.db_manager("migrating"), OldWorker(empty_schema)
+    lanes = [Lane("order:stopped", waits=True), Lane("order:running"), Lane("limit:rate", 9, 1, 3_600.0)]
+    failed, after_failed, running, after_running, started, after_started = (
+        insert_job(empty_schema, new_job(lane=lane)).id for lane in lanes for _ in range(2)
+    )
+    later = insert_job(empty_schema, new_job(lane=Lane("order:later"))).id
+    sql(empty_schema, "UPDATE django_pgqueue_job SET available_at = available_at + '1 day' WHERE id = %s", [later])
+    assert old.admit() == [failed, running, started]
+    claims = dict(old.claim() for _ in range(3))
+    fail = "UPDATE django_pgqueue_job SET status = 'failed', finished_at = now(), lease_until = NULL WHERE id = %s"
+    sql(empty_schema, fail, [failed])
+
+    executor = MigrationExecutor(empty_schema)
+    executor.migrate(executor.loader.graph.leaf_nodes(APP))
+
+    sql(empty_schema, f"SET ROLE {role}")
+    assert (old.admit(), jobs.claim("new", 9)) == ([], [])
+    assert jobs.get(pk=later).lane_state == "scheduled"
+    assert [(queue.due, queue.blocked) for queue in jobs.stats().queues] == [(0, 3)]
+    old.go_on_with(running, claims[running])
+    assert old.admit() == [after_running]
+    jobs.requeue()
+    [first, second] = jobs.claim("new", 9)
+    assert {first.id, second.id} == {failed, after_running}
+    jobs.settle([Succeeded(job.claim) for job in (first, second)])
+    assert old.admit() == [after_failed]
+    assert jobs.get(pk=after_started).status == "blocked"
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_role_that_could_enqueue_can_defer_a_call_and_an_earlier_worker_enqueues_it(empty_schema, role):
+    MigrationExecutor(empty_schema).migrate([(APP, FORMAT_2)])
+    here(f"GRANT SELECT, INSERT, UPDATE ON migrating.django_pgqueue_job TO {role}")
+    executor = MigrationExecutor(empty_schema)
+    executor.migrate(executor.loader.graph.leaf_nodes(APP))
+    old, call = OldWorker(empty_schema), new_job(job_key="k", if_exists="replace")
+    sql(empty_schema, f"SET ROLE {role}")
+
+    insert_job(empty_schema, call)
+    job_id, version = old.claim()
+    insert_job(empty_schema, call._replace(args="[3, 4]"))
+    old.ask("succeed", ids=[job_id], version=version, results="{}")
+
+    assert Job.objects.using("migrating").get(status="pending").args == [3, 4]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_role_needs_only_the_view_to_count_blocked_jobs(empty_schema, role):
+    executor = MigrationExecutor(empty_schema)
+    executor.migrate(executor.loader.graph.leaf_nodes(APP))
+    for _ in range(3):
+        insert_job(empty_schema, new_job(lane=Lane("order:7")))
+    sql(empty_schema, f"SET ROLE {role}")
+    assert sql(empty_schema, "SELECT * FROM pgqueue_blocked_jobs()") == []
+
+    here(f"GRANT SELECT ON migrating.django_pgqueue_queues_now TO {role}")
+
+    assert sql(empty_schema, "SELECT due, blocked FROM django_pgqueue_queues_now") == [(1, 2)]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_only_roles_that_may_enqueue_can_use_the_security_definer_functions(empty_schema, role):
+    executor = MigrationExecutor(empty_schema)
+    executor.migrate(executor.loader.graph.leaf_nodes(APP))
+    sql(empty_schema, f"SET ROLE {role}")
+    for statement in (
+        "SELECT pgqueue_job_ids(1)",
+        "CREATE TEMP TABLE own (); CREATE TRIGGER own AFTER INSERT ON own EXECUTE FUNCTION pgqueue_lane()",
+    ):
+        with pytest.raises(ProgrammingError, match=r"permission denied for \w+ \w*pgqueue"):
+            sql(empty_schema, statement)
+
+    here(f"GRANT SELECT, INSERT, UPDATE ON migrating.django_pgqueue_job TO {role}")
+
+    keys = Keys.of_columns({"job_key": "once", "lane": "order:7"})
+    Job.objects.db_manager("migrating").enqueue_many(new_job(lane=keys.lane), [("[]", "{}")], [keys])
+    assert here("SELECT lane FROM migrating.django_pgqueue_lanecall") == [("order:7",)]
+
+
+# ---- names
+
+
+def test_every_index_and_constraint_is_named_by_us_within_the_limit():
+    assert all(name.startswith("pgqueue_") and len(name) <= LONGEST_NAME for name in names())
+    assert len(set(names())) == len(names())
+
+
+def test_the_database_knows_them_by_these_names(db):
+    in_database = {
+        name
+        for (name,) in here(
+            "SELECT conname FROM pg_constraint WHERE conrelid::regclass::text LIKE 'django_pgqueue%%'"
+            " UNION SELECT indexname FROM pg_indexes WHERE tablename LIKE 'django_pgqueue%%'"
+        )
+    }
+
+    assert set(names()) <= in_database
+
+
+def test_every_table_has_the_apps_name():
+    assert {model._meta.db_table for model in MODELS} == {f"{APP}_{model._meta.model_name}" for model in MODELS}
+
+
+def test_ids_are_big_and_given_by_the_database(db):
+    identities = here(
+        "SELECT table_name::text, data_type::text, is_identity::text FROM information_schema.columns"
+        " WHERE table_name LIKE 'django_pgqueue%%' AND column_name = 'id' AND data_type <> 'uuid'"
+    )
+
+    assert sorted(identities) == sorted(
+        (model._meta.db_table, "bigint", "YES") for model in MODELS if model not in (LaneCall, LaneFloor, LaneOffer)
+    )
+
+
+def test_the_table_of_jobs_is_vacuumed_early(db):
+    [(options,)] = here("SELECT reloptions FROM pg_class WHERE oid = 'django_pgqueue_job'::regclass")
+
+    assert "autovacuum_vacuum_scale_factor=0.01" in options
+    assert "autovacuum_analyze_scale_factor=0.05" in options
+
+
+def test_a_row_written_by_hand_has_the_moments_of_the_clock(db):
+    job = Job.objects.create(backend="default", queue_name="default", task_path="tests.support.app.tasks.add")
+    job.refresh_from_db()
+
+    [(began,)] = here("SELECT now()")
+    assert min(job.available_at, job.created_at) > began
+
+
+# ---- permissions and words
+
+
+def test_only_what_a_person_may_do_is_a_permission():
+    assert {model._meta.default_permissions for model in MODELS} == {("view",)}
+    assert {model: [name for name, _ in model._meta.permissions] for model in MODELS if model._meta.permissions} == {
+        Job: ["requeue_job", "cancel_job", "hold_job", "start_job", "discard_job"],
+        Effect: ["answer_effect"],
+        Pause: ["pause_queue"],
+        Schedule: ["switch_schedule", "run_schedule", "write_schedule"],
+    }
+
+
+def test_every_word_that_people_see_can_be_translated():
+    def is_lazy(text):
+        return not text or hasattr(text, "__proxy__") or type(text).__name__ == "__proxy__"
+
+    words = [
+        (model._meta.model_name, getattr(field, "name", ""), text)
+        for model in MODELS
+        for field in model._meta.fields
+        for text in (field.verbose_name, field.help_text)
+    ]
+    words += [(model._meta.model_name, "", model._meta.verbose_name) for model in MODELS]
+    words += [(model._meta.model_name, "", model._meta.verbose_name_plural) for model in MODELS]
+
+    assert [word for word in words if not is_lazy(word[-1])] == []
+
+
+# ---- what the database refuses
+
+
+def refused(constraint):
+    return pytest.raises(IntegrityError, match=f'constraint "{constraint}"')
+
+
+def update(job_id, **changes):
+    with transaction.atomic():
+        Job.objects.filter(pk=job_id).update(**changes)
+
+
+@pytest.mark.parametrize("status", ["", "PENDING", "unknown", "succeeded"])
+def test_a_status_that_does_not_exist_is_refused(db, status):
+    with refused("pgqueue_job_status"):
+        update(enqueue(), status=status)
+
+
+@pytest.mark.parametrize("priority", [-101, 101, 32_767])
+def test_a_priority_beyond_100_is_refused(db, priority):
+    with refused("pgqueue_job_priority"):
+        update(enqueue(), priority=priority)
+
+
+@pytest.mark.parametrize("changes", [{"attempts": -1}, {"max_attempts": 0}, {"max_attempts": -1}])
+def test_impossible_attempts_are_refused(db, changes):
+    with refused("pgqueue_job_attempts"):
+        update(enqueue(), **changes)
+
+
+@pytest.mark.parametrize("status", FINISHED)
+def test_a_finished_job_has_a_moment_of_its_end(db, status):
+    with refused("pgqueue_job_status"):
+        update(enqueue(), status=status)
+
+
+@pytest.mark.parametrize("status", LIVE)
+def test_a_live_job_has_none(db, status):
+    job_id = enqueue()
+    claim_one()
+    [(now,)] = here("SELECT now()")
+    lease = {} if status == Status.RUNNING else {"lease_until": None}
+
+    with refused("pgqueue_job_status"):
+        update(job_id, status=status, finished_at=now, **lease)
+
+
+@pytest.mark.parametrize("missing", ["lease_until", "claimed_by", "claimed_at"])
+def test_a_running_job_has_an_owner_and_a_lease(db, missing):
+    job_id = enqueue()
+    claim_one()
+
+    with refused("pgqueue_job_status"):
+        update(job_id, **{missing: None})
+
+
+@pytest.mark.parametrize("status", ["pending", "blocked", "held", "done", "failed", "cancelled"])
+def test_no_other_job_has_a_lease(db, status):
+    job_id = enqueue()
+    claim_one()
+    [(now,)] = here("SELECT now()")
+
+    with refused("pgqueue_job_status"):
+        update(job_id, status=status, finished_at=now if status in FINISHED else None)
+
+
+def test_a_key_belongs_to_one_live_job_of_a_task(db):
+    first, second, third = (enqueue() for _ in range(3))
+    update(first, job_key="order-1")
+    [(now,)] = here("SELECT now()")
+
+    with refused("pgqueue_job_key"):
+        update(second, job_key="order-1")
+    update(second, job_key="order-1", task_path="tests.support.app.tasks.echo")
+    update(first, status="failed", finished_at=now)
+    update(third, job_key="order-1")
+
+
+def test_one_claim_has_one_record(db):
+    job_id = enqueue()
+    record = {
+        **{"job_id": job_id, "claim_version": 1, "attempt": 1, "outcome": "error", "counted": True},
+        **{"error_class": "E", "fingerprint": "f", "message": "", "traceback": "", "worker": "w"},
+    }
+    [(now,)] = here("SELECT now()")
+    JobAttempt.objects.create(**record, started_at=now, ended_at=now)
+
+    with pytest.raises(IntegrityError, match='"pgqueue_attempt_claim"'), transaction.atomic():
+        JobAttempt.objects.create(**record, started_at=now, ended_at=now)
+
+
+def test_a_workers_name_is_its_own(db):
+    Worker.objects.create(name="w", hostname="h", process_id=1, queues="*", concurrency=1)
+
+    with pytest.raises(IntegrityError, match='"pgqueue_worker_name"'), transaction.atomic():
+        Worker.objects.create(name="w", hostname="h", process_id=2, queues="*", concurrency=1)
+
+
+def test_deleting_a_job_deletes_its_records(db):
+    job_id = enqueue()
+    here(
+        "INSERT INTO django_pgqueue_jobattempt (job_id, claim_version, attempt, outcome, counted, error_class,"
+        " fingerprint, message, traceback, worker, started_at, ended_at)"
+        " VALUES (%s, 1, 1, 'error', true, '', '', '', '', '', now(), now())",
+        [job_id],
+    )
+
+    Job.objects.filter(pk=job_id).delete()
+
+    assert not JobAttempt.objects.exists()
+    connection.check_constraints()

@@ -1,0 +1,349 @@
+"""The turns of a child's control loop, one by one."""
+
+import logging
+import time
+
+import psycopg
+import pytest
+
+from django_pgqueue.core.outcomes import Claim, ErrorRecord, Retried
+from django_pgqueue.db import claim as claiming
+from django_pgqueue.models import Job
+from django_pgqueue.worker import call_thread
+from django_pgqueue.worker.child import in_flight
+from django_pgqueue.worker.claiming.prefetch import MAX_BUFFERED
+from django_pgqueue.worker.config import most_claims
+from django_pgqueue.worker.ipc.protocol import LOOK, MORE, MORE_JOBS, WAKE
+from tests.support.helpers import actor, enqueue, enqueue_jobs, here, row, sql, wait_until
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def _refuse_for_a_lock(*args):
+    raise psycopg.errors.LockNotAvailable("canceling statement due to lock timeout")
+
+
+def _lose_the_connection(*args):
+    raise psycopg.OperationalError("the connection is lost")
+
+
+def _commit_and_lose_the_connection(connection, jobs):
+    connection.execute("COMMIT")
+    connection.close()
+    _lose_the_connection()
+
+
+# ---- claiming
+
+
+def test_a_wake_up_in_the_middle_of_a_round_is_not_lost(make_driver, monkeypatch):
+    """The round has not seen the job, and would sleep until the next poll, in ten minutes."""
+    driver = make_driver()
+    look = driver.claimer._looks.look
+
+    def look_and_be_woken(*args, **options):
+        has_seen_any = look(*args, **options)
+        enqueue()
+        driver.wake()
+        return has_seen_any
+
+    with monkeypatch.context() as patch:
+        patch.setattr(driver.claimer._looks, "look", look_and_be_woken)
+        driver.turn()
+    assert not driver.in_hand
+
+    driver.turn_until(lambda: len(driver.in_hand) == 1)
+
+
+def test_a_child_holds_what_it_has_published_and_never_more_than_fits(make_driver, monkeypatch):
+    monkeypatch.setattr(in_flight, "STALE_SECONDS", 1_000.0)  # no slot runs here, and none is to be missed
+    driver = make_driver()
+    driver.expect_short_jobs()
+    enqueue_jobs(2 * MAX_BUFFERED)
+
+    for _ in range(4):
+        driver.turn()
+        assert driver.published == driver.in_hand
+
+    assert len(driver.in_hand) == 4 + MAX_BUFFERED
+
+
+def test_jobs_that_find_no_slot_go_back_soon(make_driver, monkeypatch):
+    """The slots' jobs take longer than those before, and another child may have a free slot."""
+    monkeypatch.setattr(in_flight, "STALE_SECONDS", 0.0)
+    driver = make_driver()
+    driver.expect_short_jobs()
+    enqueue_jobs(20)
+    driver.turn()
+    assert len(driver.in_hand) == 20
+    running = {driver.begin_task(interrupt=lambda reason: None) for _ in range(4)}
+
+    driver.turn_until(lambda: driver.in_hand == running)
+
+    assert Job.objects.filter(status="pending", attempts=0).count() == 16
+
+
+def test_a_child_asks_for_company_when_its_claims_are_published(make_driver, monkeypatch):
+    """Before that it would look idle, and be the one that is woken."""
+    driver = make_driver()
+    said = []
+    monkeypatch.setattr(driver.loop._reports, "say", lambda word: said.append((word, len(driver.published))))
+    enqueue_jobs(9)
+
+    driver.turn()
+
+    assert said == [(MORE_JOBS, 4)]
+
+
+@pytest.mark.parametrize("word", [b"", WAKE, LOOK, MORE])
+def test_nothing_is_claimed_while_receivers_are_far_behind_whoever_calls(make_driver, monkeypatch, word):
+    """What they have not been told yet is kept in memory."""
+    driver = make_driver()
+    enqueue()
+    monkeypatch.setattr(call_thread, "FAR_BEHIND", 0)
+
+    driver.say(word)
+    for _ in range(3):
+        assert 0 < driver.turn() <= 1
+    assert not driver.in_hand
+
+    monkeypatch.setattr(call_thread, "FAR_BEHIND", 1)
+    driver.turn_until(lambda: len(driver.in_hand) == 1)
+
+
+@pytest.mark.parametrize("happens", ["it is told to stop", "the leases may have ended"])
+def test_jobs_that_a_round_has_claimed_go_back_unstarted_if_meanwhile(make_driver, monkeypatch, happens):
+    """Nobody renews claims that are not published yet, so another worker may have recovered them."""
+    driver = make_driver()
+    job_id = enqueue()
+    do = driver.loop._rounds.do
+
+    def do_and_be_late(wanted, in_hand):
+        done = do(wanted, in_hand)
+        if happens == "it is told to stop":
+            driver.loop.stop(10.0)
+            return done
+        return done._replace(lease_ends=time.monotonic() - 1)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(driver.loop._rounds, "do", do_and_be_late)
+        driver.turn_until(lambda: row(job_id, "claim_version") == (1,))
+    assert not driver.in_hand
+    driver.claimer.postpone(float("inf"))
+
+    driver.turn_until(lambda: row(job_id, "status", "attempts") == ("pending", 0))
+
+
+# ---- settling
+
+
+def test_what_has_ended_is_written_before_the_child_looks_for_more(make_driver):
+    """Nobody has said that there is more, and an ending by itself is one statement."""
+    driver = make_driver(concurrency=1)
+    job_id = enqueue()
+    driver.turn_until(lambda: driver.in_hand)
+    driver.finish_all()
+    wait_until(lambda: driver.claimer.is_checking, "the next look")
+
+    driver.turn()
+
+    assert row(job_id, "status") == ("done",)
+    assert driver.claimer.is_checking
+    driver.turn_until(lambda: driver.claimer.rests_since)
+
+
+def test_what_a_child_collects_at_once_is_one_lesson_for_its_pacing(make_driver, monkeypatch):
+    """Of thousands of short jobs some stand still while another thread runs; where they stand must not matter."""
+    driver = make_driver(concurrency=1)
+    driver.expect_short_jobs()
+    enqueue_jobs(100)
+    driver.turn()
+    lessons = []
+    monkeypatch.setattr(driver.pacing, "finished", lambda jobs, seconds: lessons.append(jobs))
+
+    driver.finish(100)
+    driver.turn()
+
+    assert lessons == [100]
+
+
+def test_what_cannot_be_settled_takes_the_place_of_other_jobs_in_the_end(make_driver):
+    """Someone who locks running rows for an hour must not make a child hold more than it can publish."""
+    driver = make_driver()
+    driver.expect_short_jobs()
+    enqueue_jobs(3 * MAX_BUFFERED)
+    with actor() as other:
+        sql(other, "BEGIN")
+        for _ in range(5):
+            driver.turn()
+            driver.finish_all()
+            sql(other, "SELECT 1 FROM django_pgqueue_job WHERE status = 'running' FOR UPDATE")
+            driver.skip_pause()
+
+        assert len(driver.in_hand) == most_claims(4)
+        sql(other, "ROLLBACK")
+
+    driver.turn_until(lambda: Job.objects.filter(status="done").count() == most_claims(4))
+
+
+def test_an_ending_whose_row_someone_holds_keeps_no_other_job_from_being_claimed(make_driver):
+    """A person may hold it for an hour."""
+    driver = make_driver()
+    locked = enqueue()
+    driver.turn_until(lambda: driver.in_hand)
+    driver.finish_all()
+    with actor() as other:
+        sql(other, "BEGIN")
+        sql(other, "SELECT 1 FROM django_pgqueue_job FOR UPDATE")
+        driver.turn_until(lambda: not driver.loop._settler.ready)
+        next_job = enqueue()
+        driver.wake()
+
+        driver.turn_until(lambda: next_job in driver.ids_in_hand)
+        assert row(locked, "status") == ("running",)
+        sql(other, "ROLLBACK")
+
+    driver.turn_until(lambda: row(locked, "status") == ("done",))
+
+
+def test_a_child_wakes_up_for_a_job_that_is_retried(make_driver):
+    """No look has seen that job, and the next poll is in ten minutes."""
+    driver = make_driver()
+    enqueue()
+    driver.turn_until(lambda: driver.in_hand and driver.claimer.rests_since)
+    driver.finish(1, lambda claim: Retried(claim, 5.0, ErrorRecord.plain(ValueError, "no")))
+
+    driver.turn_until(lambda: not driver.in_hand)
+
+    assert driver.turn() <= 5.0
+
+
+# ---- when the database fails
+
+
+def test_jobs_of_a_claim_that_needs_no_transaction_go_back_when_what_follows_it_fails(make_driver, monkeypatch):
+    """They are committed, and nobody would run them before their lease ends."""
+    driver = make_driver()
+    job_id = enqueue()
+    with monkeypatch.context() as patch:
+        patch.setattr(claiming, "earlier_attempts", _refuse_for_a_lock)
+        driver.turn_until(lambda: row(job_id, "status") == ("running",))
+    assert not driver.in_hand
+    driver.skip_pause()
+
+    driver.turn_until(lambda: driver.ids_in_hand == {job_id})
+
+    assert row(job_id, "attempts") == (1,)
+
+
+def test_jobs_of_a_claim_that_was_rolled_back_are_not_run(make_driver, monkeypatch):
+    """What has ended is written all the same, one by one."""
+    driver = make_driver(concurrency=2)
+    ended, following = enqueue_jobs(2, priority=1), enqueue_jobs(2)
+    driver.turn_until(lambda: len(driver.in_hand) == 2)
+    driver.finish_all()
+    driver.wake()
+    with monkeypatch.context() as patch:
+        patch.setattr(claiming, "earlier_attempts", _refuse_for_a_lock)
+        driver.turn()
+
+    assert not driver.in_hand
+    assert {row(job_id, "status") for job_id in ended} == {("done",)}
+    assert {row(job_id, "status", "attempts") for job_id in following} == {("pending", 0)}
+
+
+def test_after_a_look_that_failed_a_child_claims_at_once(make_driver):
+    """Nobody asks for that look a second time."""
+    driver = make_driver()
+    driver.turn_until(lambda: driver.claimer.rests_since)
+    job_id = enqueue()
+    driver.end_connection()
+    driver.say(LOOK)
+    driver.turn()
+    assert not driver.in_hand
+
+    driver.turn_until(lambda: driver.ids_in_hand == {job_id})
+
+
+def test_an_outage_without_a_claim_in_doubt_leaves_no_names_to_look_after(make_driver, monkeypatch):
+    driver = make_driver()
+    enqueue()
+    driver.turn_until(lambda: driver.in_hand)
+    driver.session.close()
+
+    driver.refuse_connections(monkeypatch)
+    for _ in range(50):
+        driver.skip_pause()
+        driver.wake()
+        driver.turn()
+
+    assert not driver.names.has_old
+
+
+def test_a_claim_whose_commit_was_not_answered_goes_back_also_after_an_outage_longer_than_its_lease(
+    make_driver, monkeypatch
+):
+    driver = make_driver(lease=1.0)
+    job_id = enqueue()
+    with monkeypatch.context() as patch:
+        patch.setattr(claiming, "earlier_attempts", _commit_and_lose_the_connection)
+        driver.turn()
+    assert row(job_id, "status", "claimed_by") == ("running", "test/1")
+    clock = time.monotonic
+    monkeypatch.setattr(time, "monotonic", lambda: clock() + 30)  # the database is away for that long
+    with monkeypatch.context() as patch:
+        driver.refuse_connections(patch)
+        driver.turn()
+    driver.skip_pause()
+
+    driver.turn()
+
+    # Released, its attempt refunded, and claimed once more in the same round.
+    assert driver.in_hand == {Claim(job_id, 3)}
+    assert row(job_id, "attempts", "claimed_by") == (1, "test/2")
+
+
+def test_a_name_that_another_begins_with_gives_nothing_of_that_back(make_driver):
+    """test/1 is the beginning of test/10, and what is claimed under that may be under way."""
+    driver = make_driver()
+    for _ in range(9):
+        driver.names.claiming()
+        driver.names.lost_touch()
+    job_id = enqueue()
+    driver.turn_until(lambda: driver.in_hand)
+
+    driver.loop._rounds.do(0, ())
+
+    assert driver.names.has_old
+    assert row(job_id, "status", "claim_version", "claimed_by") == ("running", 1, "test/10")
+
+
+def test_an_error_that_only_a_claim_meets_is_told_at_once_as_a_warning(make_driver, caplog):
+    driver = make_driver()
+    enqueue()
+    here("ALTER TABLE django_pgqueue_jobattempt RENAME TO elsewhere")
+    try:
+        here("UPDATE django_pgqueue_job SET attempts = 1")
+        with caplog.at_level(logging.WARNING, "django_pgqueue"):
+            for _ in range(3):
+                driver.skip_pause()
+                driver.turn()
+    finally:
+        here("ALTER TABLE elsewhere RENAME TO django_pgqueue_jobattempt")
+
+    assert [record.levelname for record in caplog.records] == ["WARNING"]
+    assert "manage.py migrate" in caplog.text
+
+
+def test_a_round_that_failed_after_its_claim_neither_ends_a_burst_nor_waits_for_the_poll(make_driver, monkeypatch):
+    driver = make_driver(burst=True)
+    enqueue()
+    with monkeypatch.context() as patch:
+        patch.setattr(claiming, "earlier_attempts", _lose_the_connection)
+        driver.turn()
+
+    assert not driver.is_finished
+    driver.skip_pause()
+    driver.turn()
+
+    assert len(driver.in_hand) == 1

@@ -1,0 +1,242 @@
+"""While something is away that a queue needs, one job probes, the others wait, and other queues go on."""
+
+import pytest
+from django.db import connection
+
+from django_pgqueue import Unavailable
+from django_pgqueue.compat import task_backends
+from django_pgqueue.db import outages, paused_queues
+from django_pgqueue.models import Job, JobAttempt, Pause
+from django_pgqueue.monitoring import health
+from django_pgqueue.problems import find_problems
+from tests.support.app import tasks
+from tests.support.helpers import actor, enqueue, enqueue_jobs, here, row
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
+
+
+@pytest.fixture(autouse=True)
+def _no_probe_by_itself(monkeypatch):
+    monkeypatch.setattr(outages, "SHORTEST_PROBE_PAUSE_SECONDS", 600.0)
+    monkeypatch.setattr(outages, "LONGEST_PROBE_PAUSE_SECONDS", 1_200.0)
+
+
+@pytest.fixture
+def mails(monkeypatch):
+    """Ten jobs whose provider is away."""
+
+    def send():
+        raise Unavailable("The provider is away.")
+
+    monkeypatch.setitem(tasks.ACTS, "send", send)
+    return tasks.act.using(queue_name="email").enqueue_many([["send"]] * 10)
+
+
+def begin_outage():
+    connection.ensure_connection()
+    outages.report(connection, "default", "email", "The provider is away.")
+
+
+def let_a_probe_be_due():
+    here("UPDATE django_pgqueue_pause SET probe_at = now()")
+
+
+def look(driver):
+    """Let a loop look up the pauses, and claim what it then wants to."""
+    driver.claimer.probes.look_at = 0.0
+    driver.turn()
+    driver.turn()
+
+
+def test_the_first_job_that_meets_it_stops_its_queue_and_no_other(make_driver, mails):
+    driver = make_driver()
+    driver.turn_until(lambda: driver.in_hand)
+    other = enqueue()
+
+    driver.run_next()
+    driver.turn_until(lambda: driver.ids_in_hand == {other})
+
+    assert set(Job.objects.filter(pk__in=mails).values_list("status", "attempts", "snoozes")) == {("pending", 0, 0)}
+    assert not JobAttempt.objects.exists()
+    assert row(mails[0], "last_error") == (Pause.objects.get().note,) == ("The provider is away.",)
+
+
+@pytest.mark.parametrize("paused_by", [paused_queues.BY_OUTAGE, "anna"])
+def test_a_job_whose_key_admits_it_meanwhile_waits_too(make_driver, paused_by):
+    paused_queues.pause(connection, "default", "email", paused_by)
+    job = tasks.add.using(queue_name="email", order_key="order:7").enqueue(1, 2)
+    driver = make_driver()
+
+    driver.turn_until(lambda: row(job.id, "status") != ("blocked",))
+    look(driver)
+
+    assert not driver.in_hand
+
+
+def test_of_all_children_one_claims_one_probe(make_driver, mails):
+    begin_outage()
+    drivers = [make_driver() for _ in range(3)]
+    look(drivers[0])
+    assert not drivers[0].in_hand
+
+    let_a_probe_be_due()
+    for driver in drivers * 2:
+        look(driver)
+
+    assert [driver.ids_in_hand for driver in drivers] == [{mails[0]}, set(), set()]
+
+
+def test_a_probe_that_is_being_taken_is_neither_taken_again_nor_waited_for():
+    begin_outage()
+    let_a_probe_be_due()
+
+    with actor() as first, first.transaction():
+        assert outages.take_probe(first, "default", "email")
+        assert not outages.take_probe(connection, "default", "email")
+
+
+def test_after_a_probe_has_failed_the_next_job_is_tried(make_driver, mails):
+    begin_outage()
+    since = Pause.objects.get().paused_at
+    driver = make_driver()
+    probes = []
+
+    for _ in range(3):
+        let_a_probe_be_due()
+        look(driver)
+        probes += driver.ids_in_hand
+        driver.run_next()
+        driver.turn_until(lambda: not driver.in_hand)
+
+    assert probes == mails[:3]
+    assert Pause.objects.get().paused_at == since
+
+
+@pytest.mark.parametrize("send", [lambda: None, lambda: 1 / 0], ids=["success", "an error of its own"])
+def test_a_probe_that_gets_through_ends_it_for_all_children(make_driver, mails, send):
+    begin_outage()
+    let_a_probe_be_due()
+    prober, other = make_driver(), make_driver(poll=0.01)
+    look(prober)
+    other.turn()
+    tasks.ACTS["send"] = send
+
+    prober.run_next()
+
+    prober.turn_until(lambda: len(prober.in_hand) == 4)
+    other.turn_until(lambda: len(other.in_hand) == 4)
+    assert not Pause.objects.exists()
+
+
+def test_a_probe_ends_it_that_takes_so_long_that_the_next_has_begun(make_driver, mails):
+    begin_outage()
+    driver = make_driver()
+    for _ in range(2):
+        let_a_probe_be_due()
+        look(driver)
+    assert driver.ids_in_hand == set(mails[:2])
+
+    driver.finish(1)
+    driver.turn_until(lambda: mails[0] not in driver.ids_in_hand)
+
+    assert not Pause.objects.exists()
+
+
+def test_a_job_that_began_before_it_does_not_end_it(make_driver):
+    enqueue_jobs(1, queue_name="email")
+    driver = make_driver()
+    driver.turn_until(lambda: driver.in_hand)
+    begin_outage()
+
+    driver.finish(1)
+    driver.turn_until(lambda: not driver.in_hand)
+
+    assert Pause.objects.exists()
+
+
+def test_a_queue_that_a_person_has_paused_is_not_probed(make_driver, mails):
+    begin_outage()
+    paused_queues.pause(connection, "default", "email", "anna")
+    let_a_probe_be_due()
+    driver = make_driver()
+
+    look(driver)
+
+    assert not driver.in_hand
+
+
+def test_it_ends_when_no_job_is_left_that_could_probe(make_driver):
+    begin_outage()
+    let_a_probe_be_due()
+
+    make_driver().turn_until(lambda: not Pause.objects.exists())
+
+
+def test_a_burst_that_finds_no_job_ends_it_too(make_driver):
+    begin_outage()
+    let_a_probe_be_due()
+    driver = make_driver(burst=True)
+
+    driver.turn_until(lambda: driver.is_finished)
+
+    assert not Pause.objects.exists()
+
+
+@pytest.mark.parametrize(("lasted", "minutes"), [("1 s", 10), ("150 min", 15), ("9 days", 20)])
+def test_probes_become_rarer_up_to_a_limit(lasted, minutes):
+    begin_outage()
+    here("UPDATE django_pgqueue_pause SET paused_at = now() - %s::interval", [lasted])
+
+    begin_outage()
+
+    assert here("SELECT round(date_part('epoch', probe_at - now()) / 60) FROM django_pgqueue_pause") == [(minutes,)]
+
+
+def test_a_row_that_cannot_be_written_holds_up_no_ending(make_driver, mails, caplog):
+    driver = make_driver(concurrency=1)
+    driver.turn_until(lambda: driver.in_hand)
+    with actor() as other, other.transaction():
+        outages.report(other, "default", "email", "not committed")
+
+        driver.run_next()
+        driver.turn_until(lambda: driver.ids_in_hand == {mails[1]})
+
+    assert row(mails[0], "status", "attempts") == ("pending", 0)
+    assert "The outage of the queue 'email' cannot be written" in caplog.text
+
+
+def test_the_health_check_the_overview_and_the_stats_say_so(mails):
+    begin_outage()
+
+    checks = {check.name: check for check in health.look(health.Question.about(task_backends["default"]))}
+    problems = {problem.kind: problem for problem in find_problems()}
+    [queue] = [queue for queue in Job.objects.stats().queues if queue.has_outage]
+
+    assert not checks["jobs"].ok
+    assert checks["jobs"].message.startswith(problems["outage"].text)
+    assert problems["outage"].text.endswith(": The provider is away.")
+    assert ("paused" in checks, "paused_queue" in problems, queue.is_paused) == (False, False, False)
+
+
+def test_jobs_take_turns_as_the_probe_whatever_their_priority(make_driver):
+    healthy = enqueue(queue_name="email")
+    enqueue(queue_name="email", priority=5)  # as the last probe, which became available again later
+    begin_outage()
+    let_a_probe_be_due()
+    driver = make_driver()
+
+    look(driver)
+
+    assert driver.ids_in_hand == {healthy}
+
+
+def test_a_job_that_begins_one_outage_after_another_leaves_time_for_the_others(make_driver, mails):
+    Job.objects.filter(pk=mails[0]).update(claim_version=8)  # released four times
+    driver = make_driver()
+    driver.turn_until(lambda: driver.in_hand)
+
+    driver.run_next()
+    driver.turn_until(lambda: not driver.in_hand)
+
+    available_at, claimed_at = row(mails[0], "available_at", "claimed_at")
+    assert (available_at - claimed_at).total_seconds() >= 16

@@ -1,0 +1,64 @@
+"""What a task is doing now: its Python stack, asked for from anywhere."""
+
+import pytest
+from django.core.management import call_command
+
+from django_pgqueue import NoStack
+from django_pgqueue.models import Job, Worker
+from tests.support.app import long_tasks, worker_tasks
+from tests.support.helpers import enqueue, wait_until
+from tests.support.workers import barrier
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def begun(result):
+    """The job of *result*, once its task has begun."""
+    job = Job.objects.get(pk=result.id)
+    wait_until(lambda: job.refresh_from_db() or job.status == "running", "the job to run")
+    return job
+
+
+def stack_with(job, text):
+    """The stack of *job*, as soon as it contains *text*: a task needs a moment to get there."""
+
+    def look():
+        try:
+            return text in (stack := job.stack()) and stack
+        except NoStack:
+            return None
+
+    return wait_until(look, f"a stack with {text!r}")
+
+
+def test_it_shows_where_a_task_is_whatever_it_does(start_worker, capsys):
+    start_worker("--concurrency", "3").wait_ready()
+    with barrier(7):
+        thread = begun(worker_tasks.mark_and_wait_for.enqueue("secret-value", 7))
+        coroutine = begun(worker_tasks.async_mark_and_sleep.enqueue("note"))
+
+        in_thread = stack_with(thread, "_wait_for(key)")
+        in_loop = stack_with(coroutine, "in async_mark_and_sleep")
+
+        assert "in mark_and_wait_for" in in_thread.splitlines()[0]
+        assert "secret-value" not in in_thread and "slots.py" not in in_thread
+        assert "in async_mark_and_sleep" in in_loop.splitlines()[0]
+
+        call_command("pgqueue", "stack", str(thread.pk))
+        assert "in mark_and_wait_for" in capsys.readouterr().out
+
+        # C code holds the interpreter, so the child cannot answer by itself.
+        busy = begun(long_tasks.hold_the_gil_without_a_limit.enqueue("gil", 30))
+        in_c = stack_with(busy, "C code has held Python's interpreter")
+
+        assert "in hold_the_gil_without_a_limit" in in_c
+        assert "ctypes.PyDLL(None).sleep(seconds)" in in_c
+        assert "in mark_and_wait_for" in in_c
+    assert not Worker.objects.filter(stack__isnull=False).exists()
+
+
+def test_a_job_that_does_not_run_has_none(monkeypatch):
+    monkeypatch.setattr("django_pgqueue.db.stacks.ANSWER_SECONDS", 0.1)
+
+    with pytest.raises(NoStack, match="is not running"):
+        Job.objects.get(pk=enqueue()).stack()

@@ -1,0 +1,276 @@
+"""A slot goes on running jobs, whatever a task does, and whenever one is interrupted."""
+
+import asyncio
+import gc
+import json
+import random
+import sys
+import threading
+
+import pytest
+from django.db import connection, connections, transaction
+
+from django_pgqueue.core.outcomes import Retried, Succeeded
+from django_pgqueue.exceptions import ClaimLost, Interrupted, Interruption, TaskCancelled, TaskTimeout
+from django_pgqueue.execution.attempt import Attempted, Begun
+from django_pgqueue.worker.slots.interrupter import Interrupter
+from django_pgqueue.worker.slots.job import JobInHand
+from tests.support.app import tasks
+from tests.support.app.models import Mark
+from tests.support.helpers import claim_one, wait_until
+
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    # Python only reports an interruption that arrives in a destructor, or in a callback of the garbage collector.
+    pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
+]
+
+
+def give(slots, action, task=tasks.act):
+    """Hand a job that does *action* to a slot."""
+    name = f"act {random.random()}"
+    tasks.ACTS[name] = action
+    task.enqueue(name)
+    row = claim_one()
+    job = JobInHand(row, row.claim, (), slots.claim_table.add(row.claim), lease_ends=float("inf"))
+    slots.give([job])
+    return job
+
+
+def ended(job):
+    wait_until(lambda: job.attempted is not None, "the attempt to end")
+    return job.attempted
+
+
+def slot_threads():
+    return {thread.name for thread in threading.enumerate() if thread.name.startswith("pgqueue-slot")}
+
+
+def count_backends():
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
+        )
+        return cursor.fetchone()[0]
+
+
+def spin():
+    while True:
+        pass
+
+
+def query_for_ever():
+    with transaction.atomic():
+        Mark.objects.create(note="interrupted")
+        while True:
+            Mark.objects.count()
+
+
+@pytest.mark.filterwarnings("ignore:connection .* was deleted while still open:ResourceWarning")
+@pytest.mark.parametrize("times", [50, pytest.param(150, marks=pytest.mark.slow)])
+def test_interruptions_in_the_middle_of_queries_cost_no_slot_and_no_connection(make_slots, monkeypatch, times):
+    """
+    No thread is lost, no connection is left in the middle of a command, and none stays open: the next job in
+    the slot always finds everything as it should be.
+    """
+    # One may arrive in a connection's destructor. The interpreter reports it and forgets it; pytest would keep it,
+    # with the connection in its traceback.
+    monkeypatch.setattr(sys, "unraisablehook", lambda unraisable: None)
+    slots = make_slots(2)
+    interrupted = 0
+    for number in range(times):
+        job = give(slots, query_for_ever)
+        wait_until(lambda job=job: job.code is not None, "the task to run")
+        threading.Event().wait(random.random() * 0.02)  # any moment will do
+        while job.attempted is None:
+            job.code.interrupt(TaskTimeout)
+            threading.Event().wait(0.05)
+            if job.code._sent == 2 and job.attempted is None:
+                job.code._sent = 1  # a destructor swallowed it; the product would replace the process
+        attempted = ended(job)
+        assert isinstance(attempted.outcome, Retried) and attempted.outcome.ending == "timeout", attempted
+        interrupted += 1
+        if number % 10 == 0:
+            probes = [give(slots, lambda: Mark.objects.filter(note="interrupted").count() * 0) for _ in range(2)]
+            assert [ended(probe).outcome for probe in probes] == [Succeeded(probe.claim, "0") for probe in probes]
+
+    assert interrupted == times
+    wait_until(lambda: slot_threads() == {"pgqueue-slot-1", "pgqueue-slot-2"}, "both slots to be there")
+    del job, attempted, probes
+    slots.finished.clear()
+    gc.collect()  # one that was interrupted while it connected has no owner who could close it
+    wait_until(lambda: count_backends() == 0, "no connection to be left")
+    assert not Mark.objects.exists(), "each was in a transaction"
+
+
+@pytest.mark.parametrize("reason", [TaskTimeout, TaskCancelled, ClaimLost, Interrupted])
+def test_a_thread_whose_task_was_interrupted_runs_no_other(make_slots, reason):
+    """The task may also have kept a lock of the process, so that is suspect."""
+    slots = make_slots(1)
+    before = threads_by_ident(slots)
+    job = give(slots, query_for_ever)
+    wait_until(lambda: job.code is not None, "the task to run")
+    while job.attempted is None:
+        job.code.interrupt(reason)
+        threading.Event().wait(0.05)
+
+    after = ended(give(slots, threading.get_ident)).outcome
+
+    assert after.result not in before
+    assert slots.is_suspect
+
+
+def test_where_no_thread_can_be_started_that_of_an_interrupted_task_goes_on(make_slots, monkeypatch):
+    """Otherwise the slot would be gone."""
+    slots = make_slots(1)
+    job = give(slots, spin)
+    wait_until(lambda: job.code is not None, "the task to run")
+
+    def refuse(thread):
+        raise RuntimeError("can't start new thread")
+
+    with monkeypatch.context() as patch:
+        patch.setattr(threading.Thread, "start", refuse)
+        while job.attempted is None:
+            job.code.interrupt(TaskTimeout)
+            threading.Event().wait(0.05)
+        wait_until(lambda: slots.finished, "the job to be settled")
+
+    assert ended(give(slots, lambda: 5)).outcome.result == "5"
+
+
+def threads_by_ident(slots):
+    return {str(thread.ident) for thread in slots._threads.values()}
+
+
+def test_a_job_whose_claim_is_lost_before_it_begins_is_not_run(make_slots):
+    slots = make_slots(1)
+    is_running, may_end = threading.Event(), threading.Event()
+
+    def wait():
+        is_running.set()
+        may_end.wait()
+
+    first = give(slots, wait)
+    is_running.wait()
+    ran = []
+    second = give(slots, lambda: ran.append(1))
+    second.lost_for = Interruption
+    may_end.set()
+
+    ended(first), ended(second)
+
+    assert ran == []
+
+
+def test_a_task_that_asks_its_context_hears_that_its_claim_is_lost(make_slots):
+    """Also long before its lease would have ended."""
+    slots = make_slots(1)
+    is_running, may_end = threading.Event(), threading.Event()
+
+    def ask(context):
+        before = context.cancelled
+        is_running.set()
+        may_end.wait()
+        return [before, context.cancelled]
+
+    job = give(slots, ask, task=tasks.act_with_context)
+    is_running.wait()
+    job.lost_for = ClaimLost
+    may_end.set()
+
+    assert json.loads(ended(job).outcome.result) == [False, True]
+
+
+def test_what_a_job_was_made_of_is_freed_when_it_has_ended_without_the_garbage_collector(make_slots):
+    """With many short jobs, half of the CPU time would go to the garbage collector."""
+    slots = make_slots(1)
+
+    async def work():
+        """An async task."""
+
+    def left():
+        things = [thing for thing in gc.get_objects() if isinstance(thing, JobInHand | Attempted | Begun)]
+        return [type(thing) for thing in things if (thing.row if isinstance(thing, JobInHand) else thing.job).id in ids]
+
+    gc.collect()
+    gc.disable()
+    try:
+        ids = [
+            give(slots, None, task=tasks.send_receipt).row.id,
+            give(slots, lambda: 1).row.id,
+            give(slots, work, task=tasks.act_async).row.id,
+        ]
+        wait_until(lambda: len(slots.finished) == 3, "all to be handed back")
+        slots.finished.clear()
+
+        wait_until(lambda: not left(), "everything to be freed")
+    finally:
+        gc.enable()
+
+
+def test_a_task_that_has_ended_does_not_run_while_it_waits_to_be_settled(make_slots):
+    """The database may be away for long. If the task seemed to go on, its process would be replaced."""
+    slots = make_slots(1)
+
+    job = give(slots, None, task=tasks.send_receipt)
+    wait_until(lambda: slots.finished, "the attempt to end")
+
+    [entry] = slots.claim_table.read()
+    assert (entry.started, entry.finished) == (False, True)
+    assert job.deadline == float("inf")
+
+
+def test_the_interrupter_sleeps_until_there_is_something_to_do(make_slots):
+    slots = make_slots(1)
+    interrupter = Interrupter(slots.running)
+    may_end = threading.Event()
+    job = give(slots, may_end.wait)
+    wait_until(lambda: job.code is not None, "the task to run")
+
+    assert interrupter._interrupt_due() is None
+    job.deadline = 0.0
+    assert 0 < interrupter._interrupt_due() <= 5.0, "it looks again whether the task has ended"
+    assert job.code.reason is TaskTimeout
+
+    may_end.set()
+    ended(job)
+    assert interrupter._interrupt_due() is None
+
+
+def test_the_interrupter_leaves_tasks_alone_that_are_committing_or_have_not_been_called(make_slots):
+    slots = make_slots(1)
+    interrupter = Interrupter(slots.running)
+    may_end = threading.Event()
+    job = give(slots, may_end.wait)
+    wait_until(lambda: job.code is not None, "the task to run")
+    job.deadline = 0.0
+
+    job.is_settling = True
+    while_it_settles = interrupter._interrupt_due()
+    job.is_settling = False
+    job.code, code = None, job.code
+    before_it_is_called = interrupter._interrupt_due()
+
+    job.code = code
+    may_end.set()
+    ended(job)
+    assert while_it_settles is None
+    assert before_it_is_called > 0
+
+
+def test_connections_belong_to_the_thread_that_opened_them(make_slots):
+    """Only the interrupter reads them from another thread."""
+    slots = make_slots(1)
+
+    attempted = ended(give(slots, lambda: connections["default"]._thread_ident == threading.get_ident()))
+
+    assert attempted.outcome.result == "true"
+
+
+def test_every_slot_can_wait_in_a_thread_at_the_same_time(make_slots):
+    slots, all_waiting = make_slots(40), threading.Barrier(40)
+
+    jobs = [give(slots, lambda: asyncio.to_thread(all_waiting.wait, 60), tasks.act_async) for _ in range(40)]
+
+    assert [ended(job).error for job in jobs] == [None] * 40

@@ -1,0 +1,304 @@
+"""Where a child is watched and replaced: what its supervisor makes of its end."""
+
+import logging
+
+import pytest
+
+from django_pgqueue.core.counters import Figures
+from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.worker.ipc.claim_table import ClaimState, Vitals
+from django_pgqueue.worker.ipc.process import Said
+from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED
+from django_pgqueue.worker.supervisor import hangs, restarts
+from django_pgqueue.worker.supervisor.hangs import Verdict
+from django_pgqueue.worker.supervisor.restarts import ChildKeeper
+from django_pgqueue.worker.supervisor.supervisor import Supervisor
+from tests.support.helpers import worker_config as config
+
+
+class FakeChild:
+    """A child that ends when the test says so."""
+
+    application_name = "child"
+    voice = -1
+
+    def __init__(self, config, name):
+        self.pid = self.owner = f"child {id(self)}"
+        self.was_told_to_stop = False
+        self.was_killed = False
+        self.retires = False
+        self.is_suspect = False
+        self.code = None
+        self.holds = []
+        self.looks = 0
+
+    def said(self):
+        return Said(has_started=True)
+
+    def counted(self):
+        return Figures()
+
+    def exit_code(self):
+        return self.code
+
+    def vitals(self):
+        return Vitals()
+
+    def held(self):
+        return self.holds
+
+    def held_count(self):
+        return len(self.holds)
+
+    @property
+    def takes_jobs(self):
+        return not (self.retires or self.was_told_to_stop)
+
+    def retire(self):
+        self.retires = True
+
+    def look(self):
+        self.looks += 1
+
+    def is_stopped(self):
+        return False
+
+    def stop(self, grace):
+        self.was_told_to_stop = True
+
+    def kill(self):
+        self.was_killed = True
+
+    def wait(self, seconds):
+        return self.code
+
+    def forget(self):
+        pass
+
+
+@pytest.fixture
+def make_keeper(monkeypatch):
+    monkeypatch.setattr(restarts, "ChildProcess", FakeChild)
+
+    def make(**changes):
+        deaths = []
+        keeper = ChildKeeper(config(**changes), "worker", deaths.append, lambda figures: None)
+        keeper.deaths = deaths
+        keeper.tend()
+        return keeper
+
+    return make
+
+
+def give_verdict(keeper, *, can_hear=True, blames_tasks=False):
+    """Let the child be found to hang."""
+    keeper._watch._detector.judge = lambda *args, **options: Verdict("it hangs", can_hear, blames_tasks)
+    keeper.tend()
+
+
+HELD = [ClaimState(Claim(1, 1), True)]
+
+
+@pytest.mark.parametrize("held", [[], HELD], ids=["all ended", "one goes on"])
+def test_a_child_that_was_replaced_does_not_end_a_burst(make_keeper, held):
+    """It was told to stop, and has left jobs to others."""
+    keeper = make_keeper(burst=True)
+    first = keeper.child
+    give_verdict(keeper)
+    assert first.was_told_to_stop
+
+    first.holds, first.code = held, 0
+    keeper.tend()
+
+    assert not keeper.is_over
+    assert keeper.child not in (None, first)
+
+
+def test_a_burst_is_over_when_a_child_has_nothing_left(make_keeper):
+    keeper = make_keeper(burst=True)
+
+    keeper.child.code = 0
+    keeper.tend()
+
+    assert keeper.is_over
+
+
+def test_a_stop_during_a_replacement_starts_no_other_child(make_keeper):
+    keeper = make_keeper()
+    first = keeper.child
+    give_verdict(keeper)
+
+    keeper.stop(5.0)
+    first.code = 0
+    keeper.tend()
+
+    assert keeper.is_over
+    assert len(keeper.deaths) == 1
+
+
+def test_a_second_signal_during_a_replacement_kills_and_reports_once(make_keeper):
+    keeper = make_keeper()
+    first = keeper.child
+    give_verdict(keeper)
+    keeper.stop(5.0)
+
+    first.code = -9
+    keeper.kill()
+    keeper.tend()
+
+    assert keeper.is_over and first.was_killed
+    assert [death.blames_tasks for death in keeper.deaths] == [False]
+
+
+def test_a_child_that_does_not_end_in_its_time_is_killed(make_keeper, monkeypatch):
+    keeper = make_keeper(grace=0.0)
+    give_verdict(keeper)
+    assert not keeper.child.was_killed
+
+    monkeypatch.setattr(hangs.time, "monotonic", lambda: keeper._watch._kill_at + 1)
+    keeper.tend()
+
+    assert keeper.child.was_killed
+
+
+def test_a_child_that_speaks_often_is_not_watched_each_time(make_keeper, monkeypatch):
+    """What it holds is a table of thousands; and what is the matter with it takes seconds to tell."""
+    keeper = make_keeper()
+    moments = [100 + 0.02 * turn for turn in range(100)]
+    looks = []
+    keeper._watch._detector.judge = lambda *args, **options: looks.append(hangs.time.monotonic())
+
+    for moment in moments:
+        monkeypatch.setattr(hangs.time, "monotonic", lambda moment=moment: moment)
+        keeper.tend()
+
+    assert looks == pytest.approx([100, 100.5, 101, 101.5], abs=0.03)
+
+
+@pytest.mark.parametrize("blames_tasks", [True, False])
+def test_tasks_are_blamed_for_a_child_that_gave_no_sign_of_life_only(make_keeper, blames_tasks):
+    keeper = make_keeper()
+    first = keeper.child
+    give_verdict(keeper, can_hear=False, blames_tasks=blames_tasks)
+    assert first.was_killed
+
+    first.holds, first.code = HELD, -9
+    keeper.tend()
+
+    [death] = keeper.deaths
+    assert (death.blames_tasks, death.cause, death.held) == (blames_tasks, "it hangs", HELD)
+
+
+def test_a_recycled_child_is_replaced_at_once_and_one_that_died_after_a_pause(make_keeper, caplog):
+    caplog.set_level(logging.INFO, "django_pgqueue")
+    keeper = make_keeper()
+    first = keeper.child
+
+    first.code = EXIT_RETIRED
+    keeper.tend()
+    second = keeper.child
+    assert second not in (None, first)
+    second.code = EXIT_RETIRED
+    second.holds = HELD  # a task has ended the process with this code
+    keeper.tend()
+
+    assert keeper.child is None and keeper.restart_at > 0
+    assert "died (exit code 10)" in caplog.text
+
+
+@pytest.fixture
+def supervisor(monkeypatch):
+    monkeypatch.setattr(restarts, "ChildProcess", FakeChild)
+    supervisor = Supervisor(config(processes=2))
+    tend_all(supervisor)
+    return supervisor
+
+
+def tend_all(supervisor):
+    for keeper in supervisor._keepers:
+        keeper.tend()
+    supervisor._replace_retired()
+
+
+def test_a_child_that_claims_no_more_is_not_asked_to_look_for_jobs(supervisor):
+    """Where no notification arrives, every second look would find nothing."""
+    retired, other = supervisor._children()
+    retired.retires = True
+
+    for _ in range(4):
+        supervisor._let_one_poll()
+
+    assert (retired.looks, other.looks) == (0, 4)
+
+
+def test_no_more_children_are_left_to_their_last_jobs_than_there_are_processes(supervisor):
+    """Each may have a job of hours, and a thousand others a minute would start a thousand processes."""
+    for _ in range(5):
+        for child in supervisor._children():
+            child.retires = True
+        tend_all(supervisor)
+    assert len(supervisor._children()) == 4
+
+    first = supervisor._children()[0]
+    first.code = EXIT_RETIRED
+    tend_all(supervisor)
+    tend_all(supervisor)
+    assert len(supervisor._children()) == 4
+    assert first not in supervisor._children()
+    assert sum(child.retires for child in supervisor._children()) == 3
+
+
+def test_many_timeouts_at_once_start_one_child_after_the_other_and_somebody_claims(supervisor):
+    """Each timeout asks for a new process, and in the worst case all tasks are over their time."""
+    for _ in range(20):
+        for child in supervisor._children():
+            child.is_suspect = True
+        started_before = set(supervisor._children())
+        tend_all(supervisor)
+        tend_all(supervisor)
+
+        assert len(set(supervisor._children()) - started_before) <= 2
+        assert any(child.takes_jobs for child in supervisor._children())
+
+    assert len(supervisor._children()) == 5
+
+
+def test_a_suspect_child_is_replaced_when_the_last_successor_has_started(supervisor, monkeypatch):
+    tend_all(supervisor)
+    first, second = supervisor._children()
+    monkeypatch.setattr(FakeChild, "said", lambda child: Said())
+    first.is_suspect = second.is_suspect = True
+
+    tend_all(supervisor)
+    tend_all(supervisor)
+    assert (first.retires, second.retires) == (True, False)
+
+    monkeypatch.undo()
+    for keeper in supervisor._keepers:
+        keeper._is_ready = True
+    supervisor._replace_retired()
+    assert second.retires
+
+
+def test_what_a_child_leaves_that_waited_for_a_lost_lock_goes_back(make_keeper, caplog):
+    keeper = make_keeper()
+    keeper.child.is_suspect = True
+    keeper.child.holds = HELD
+    keeper.child.code = EXIT_RETIRED
+
+    keeper.tend()
+
+    [death] = keeper.deaths
+    assert not death.blames_tasks
+
+
+def test_a_child_with_a_task_that_does_not_end_is_replaced_before_it_has_ended(supervisor):
+    """Its other jobs have the grace period, in which nobody would claim."""
+    stuck = supervisor._children()[0]
+    give_verdict(supervisor._keepers[0])
+
+    tend_all(supervisor)
+    tend_all(supervisor)
+
+    assert stuck.was_told_to_stop
+    assert sum(child.takes_jobs for child in supervisor._children()) == 2

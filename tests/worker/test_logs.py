@@ -1,0 +1,247 @@
+"""Whatever a log handler of the project does, no thread of the worker ends by it or waits for it."""
+
+import fcntl
+import logging
+import os
+import signal
+import threading
+
+import pytest
+
+from django_pgqueue.worker import call_thread, threads
+from django_pgqueue.worker.child.schedule_sync import Declarer
+from django_pgqueue.worker.child.supervisor_link import Orders
+from django_pgqueue.worker.logs import LogWriter
+from django_pgqueue.worker.maintenance.loop import Upkeep
+from django_pgqueue.worker.slots.interrupter import Interrupter
+from django_pgqueue.worker.supervisor.listener import Listener
+from django_pgqueue.worker.threads import SteadyThread
+from django_pgqueue.worker.watchdog import Watchdog
+from tests.support.app.worker_tasks import fail, fail_with_a_broken_backoff, leave_mark
+from tests.support.helpers import PATIENCE_SECONDS, here, row, wait_until
+from tests.support.workers import JobInHand, wait_for_mark, wait_for_status
+
+logger = logging.getLogger("django_pgqueue")
+
+
+class Handler(logging.Handler):
+    """Keeps the lines that it gets, and calls *what* with each."""
+
+    def __init__(self, what=lambda record: None):
+        super().__init__()
+        self.messages = []
+        self.threads = set()
+        self._what = what
+
+    def emit(self, record):
+        self.messages.append(record.getMessage())
+        self.threads.add(threading.current_thread().name)
+        self._what(record)
+
+
+@pytest.fixture
+def add():
+    """Add handlers to the package's logger, for this test."""
+    added = []
+
+    def add_one(handler):
+        added.append(handler)
+        logger.addHandler(handler)
+        return handler
+
+    yield add_one
+    for handler in added:
+        logger.removeHandler(handler)
+
+
+def refuse(record):
+    raise ConnectionError("the chat is away")
+
+
+@pytest.mark.parametrize("name", ["django_pgqueue", "psycopg", "django.dispatch", "asyncio"])
+def test_only_the_log_thread_calls_handlers(add, name):
+    handler = Handler()
+    logging.getLogger(name).addHandler(handler)
+    try:
+        with LogWriter().writing():
+            logging.getLogger(name).error("a line of %s", name)
+    finally:
+        logging.getLogger(name).removeHandler(handler)
+
+    assert handler.messages == [f"a line of {name}"]
+    assert handler.threads == {"pgqueue-log"}
+
+
+def test_lines_whose_handler_or_filter_raises_are_printed_to_standard_error(add, capfd):
+    add(Handler(refuse))
+    behind = add(Handler())
+
+    def refuse_one(record):
+        if record.getMessage() == "third":
+            raise ValueError
+        return True
+
+    logger.addFilter(refuse_one)
+    try:
+        with LogWriter().writing():
+            logger.error("first")
+            logger.error("second")
+            logger.error("third")
+    finally:
+        logger.removeFilter(refuse_one)
+
+    printed = capfd.readouterr().err
+    assert behind.messages == [], "Python leaves out the handlers behind one that raises"
+    assert f"ERROR [{os.getpid()}] first  (a log handler failed: ConnectionError)\n" in printed
+    assert "second  (a log handler failed: ConnectionError)" in printed
+    assert "third  (a log handler failed: ValueError)" in printed
+
+
+def test_a_handler_that_blocks_does_not_delay_the_end(add, capfd):
+    """When the interpreter ends, logging.shutdown() waits for each handler's lock."""
+    may_return = threading.Event()
+    blocking = add(Handler(lambda record: may_return.wait(PATIENCE_SECONDS)))
+    with LogWriter().writing():
+        logger.error("first")
+        wait_until(lambda: blocking.messages == ["first"], "the handler to block")
+
+        logger.error("second, of %s", "a job")
+
+    assert blocking.lock.acquire(blocking=False)
+    blocking.lock.release()
+    may_return.set()
+    assert "second, of a job" in capfd.readouterr().err
+
+
+def test_lines_that_are_dropped_are_counted(add, monkeypatch):
+    monkeypatch.setattr(call_thread, "MOST_WAITING", 3)
+    may_return = threading.Event()
+    handler = add(Handler(lambda record: may_return.wait(PATIENCE_SECONDS)))
+    with LogWriter().writing(lambda: True):
+        logger.error("blocks")
+        wait_until(lambda: handler.messages, "the handler to block")
+        for number in range(5):
+            logger.error("%d", number)
+        may_return.set()
+
+    assert handler.messages[:2] == ["blocks", "2 log lines were dropped, because a handler took too long."]
+    assert handler.messages[2:] == ["0", "1", "2"]
+
+
+def test_a_process_that_a_task_forks_writes_its_lines_by_itself(add, capfd):
+    """It has no copy of the log thread."""
+    add(Handler(lambda record: os.write(2, f"by {os.getpid()}\n".encode())))
+    with LogWriter().writing():
+        forked = os.fork()
+        if not forked:
+            logger.error("from the fork")
+            os._exit(0)
+        os.waitpid(forked, 0)
+
+    assert f"by {forked}\n" in capfd.readouterr().err
+
+
+def test_a_thread_of_the_worker_that_fails_begins_again(monkeypatch, caplog):
+    monkeypatch.setattr(threads, "PAUSE_SECONDS", 0.0)
+    failures = [SystemExit(), MemoryError(), ValueError()]
+
+    class Failing(SteadyThread):
+        def work(self):
+            if failures:
+                raise failures.pop()
+
+    thread = Failing("test")
+    thread.start()
+    thread.join(PATIENCE_SECONDS)
+
+    assert not thread.is_alive()
+    assert [record.getMessage() for record in caplog.records] == ["The thread test has failed, and begins again."] * 3
+
+
+@pytest.mark.parametrize("kind", [Declarer, Interrupter, Listener, Orders, Upkeep, Watchdog])
+def test_so_does_each_that_a_worker_cannot_do_without(kind):
+    assert kind.run is SteadyThread.run
+
+
+class TestWorkers:
+    """The same in real workers."""
+
+    pytestmark = pytest.mark.django_db(transaction=True)
+
+    def test_a_handler_that_raises_ends_no_thread(self, start_worker, tmp_path):
+        worker = start_worker("--grace", "60", LOG_HANDLER="Refusing", LEASE_SECONDS="3").wait_ready()
+        job = JobInHand(tmp_path)
+
+        end_upkeep_session()
+        wait_for_renewals(job.id)
+        fail.enqueue("for good")
+        worker.wait_for_log("failed for good")
+        leave_mark.enqueue("next")
+        wait_for_mark("next")
+
+        job.finish()
+        wait_for_status(job.id, "done")
+        job.must_have_run_once()
+        worker.signal_child(signal.SIGKILL)
+        worker.wait_for_log(r"died \(SIGKILL\)")
+        leave_mark.enqueue("another child")
+        wait_for_mark("another child")
+        assert worker.stop() == 0
+
+    def test_a_handler_that_raises_for_a_line_of_a_slot_costs_neither_the_slot_nor_the_retry(self, start_worker):
+        broken = fail_with_a_broken_backoff.enqueue("for now")
+        following = leave_mark.enqueue("next")
+
+        worker = start_worker("--concurrency", "1", LOG_HANDLER="Refusing")
+
+        wait_for_status(following.id, "done")
+        wait_for_status(broken.id, "pending")
+        assert row(int(broken.id), "attempts", "last_error") == (1, "ValueError: for now")
+        worker.wait_for_log("The backoff of .* failed")
+
+    def test_a_handler_that_blocks_delays_only_the_log(self, start_worker, tmp_path):
+        path = tmp_path / "lock"
+        path.touch()
+        worker = start_worker("--grace", "60", LOG_HANDLER="Waiting", LOG_LOCK=str(path), LEASE_SECONDS="3")
+        worker.wait_ready()
+        job = JobInHand(tmp_path)
+        with path.open() as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+
+            end_upkeep_session()
+            failed = fail.enqueue("for good")
+            wait_for_status(failed.id, "failed")
+            wait_for_renewals(job.id)
+            leave_mark.enqueue("next")
+            wait_for_mark("next")
+
+            assert "failed for good" not in worker.log
+        worker.wait_for_log("failed for good")
+        job.finish()
+        wait_for_status(job.id, "done")
+        job.must_have_run_once()
+        assert worker.stop() == 0
+
+    def test_a_handler_that_blocks_does_not_keep_a_worker_from_ending(self, start_worker, tmp_path):
+        path = tmp_path / "lock"
+        path.touch()
+        worker = start_worker("--grace", "1", LOG_HANDLER="Waiting", LOG_LOCK=str(path)).wait_ready()
+        with path.open() as lock:
+            fcntl.flock(lock, fcntl.LOCK_EX)
+            failed = fail.enqueue("for good")
+            wait_for_status(failed.id, "failed")
+
+            assert worker.stop() == 0
+
+        assert "failed for good" in worker.log, "at standard error, past the handler"
+
+
+def end_upkeep_session():
+    """End the session that renews leases, so that the thread which uses it logs something."""
+    here("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'pgqueue upkeep%%'")
+
+
+def wait_for_renewals(job_id, count=3):
+    for _ in range(count):
+        before = row(job_id, "lease_until")
+        wait_until(lambda before=before: row(job_id, "lease_until") != before, "a renewal")
