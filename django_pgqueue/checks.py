@@ -31,7 +31,7 @@ from django.utils.connection import ConnectionDoesNotExist
 
 from .core.conf import MAX_QUEUE_NAME_LENGTH, Options, is_queue_name, problems, tenant_apps
 from .db.base import may_reach_standby
-from .discovery import dormant_schedule_modules
+from .registry import dormant_schedule_modules
 
 PREFIX = "django_pgqueue"
 KNOWN_TRANSPORTS = ("amqp", "amqps", "pyamqp", "memory")  # the last is for tests

@@ -45,7 +45,7 @@ from ..exceptions import NoStack
 from ..functions import ClockTimestamp
 from ..models import Job, Worker
 from ..problems.problem import span
-from . import dead_letters, effects, job_detail, paused_queues, schedules, tracebacks, waiting  # noqa: F401 (registers pages)
+from . import dead_letters, effects, job_detail, paused_queues, schedules, tracebacks  # noqa: F401 (registers pages)
 from .action_labels import DISCARD, REQUEUE
 from .actions import VerbsAdmin
 from .changelist import EVERYWHERE_VAR, CappedPaginator, JobChangeList, access_for, is_id, urgent_ids
@@ -152,10 +152,10 @@ class JobAdmin(VerbsAdmin):
             queryset = queryset.filter(pk=int(term))  # with "=id" Django would compare texts, without an index
         elif term.startswith(KEY_PREFIX):
             queryset = queryset.filter(job_key=term.removeprefix(KEY_PREFIX))
-        elif term.startswith(waiting.LANE_PREFIX):
+        elif term.startswith(job_detail.LANE_PREFIX):
             # The index has no others.
             live = (Status.PENDING, Status.BLOCKED, Status.RUNNING)
-            queryset = queryset.filter(lane=term.removeprefix(waiting.LANE_PREFIX), status__in=live)
+            queryset = queryset.filter(lane=term.removeprefix(job_detail.LANE_PREFIX), status__in=live)
         elif term:
             queryset = queryset.filter(Q(task_path=term) | Q(job_key=term))
         return queryset, False
@@ -250,7 +250,7 @@ class JobAdmin(VerbsAdmin):
     def waits_for(self, job: Job) -> SafeString:
         site = self.admin_site.name
         page_url = reverse(self.url_name("change"), args=[0], current_app=site)
-        return waiting.text_for(job, page_url, reverse(self.url_name("changelist"), current_app=site))
+        return job_detail.text_for(job, page_url, reverse(self.url_name("changelist"), current_app=site))
 
     @admin.display(description=_("deferred call"))
     def deferred_call(self, job: Job) -> str:

@@ -33,7 +33,7 @@ from django_pgqueue.models.stats import AtLeast, count_text
 
 from . import search
 from .filters import with_status
-from .waiting import LANE_PREFIX
+from .job_detail import LANE_PREFIX
 
 COUNTED_ROWS = 10_000
 NEWEST_ROWS = 10_000

@@ -25,10 +25,10 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.core.states import Status
+from django_pgqueue.registry import import_task_modules, known_task_paths
 
 from .. import registry
 from ..backend import our_backends
-from ..discovery import import_task_modules, known_task_paths
 from ..models import Job, Schedule
 from ..schedules import Timing, stored_call, stored_keys
 from .job_detail import json_text, time_text

@@ -33,9 +33,9 @@ from .base import (
     may_reach_standby,
 )
 from .claim import CLAIM_EXPRESS_FIRST_SQL, CLAIM_FROM_ONE_SQL, CLAIM_SQL
+from .finalize import SUCCEED_ONE_SQL
 from .limits.admission import ADMIT_SQL, TAKE_SQL
 from .limits.state import STATE_SQL
-from .outcome_sql import SUCCEED_ONE_SQL
 from .reconnect import LONGEST_JITTER, LONGEST_PAUSE_SECONDS, migrate_command
 from .scan import SWEEP_QUEUES_SQL, SWEEP_SQL
 

@@ -6,16 +6,22 @@ workers are folded: into one for each minute, then for a quarter, then for an ho
 fifty workers as for one. Rows are only ever added up, so it does no harm if a step has two.
 
 The views ``django_pgqueue_queues_now`` and ``django_pgqueue_ended`` are in ``sql/views_2.sql``.
+
+The running totals behind the counters of the metrics page.
+
+A counter must never fall, but rows of figures are merged, cut to the busiest tasks, and deleted. So before that happens
+they are added to the one row of ``django_pgqueue_totals``, which covers all figures before its ``until``. A reader adds
+the later rows in the same way, and gets the same values before and after.
 """
 
 from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from django_pgqueue.core.counters import Figures
+from django_pgqueue.core.counters import Figures, Totals
 
-from . import totals
-from .base import Connection, fetch
+from . import statistics
+from .base import Connection, change, fetch
 from .paused_queues import BY_OUTAGE
 
 COUNT_LIMIT = 10_000  # counts of rows stop there, also in the view
@@ -133,7 +139,7 @@ def fold(connection: Connection) -> None:
     if not (locked := fetch(connection, FOLD_UNTIL_SQL, {})):
         return
     [(until,)] = locked
-    totals.advance(connection, until)
+    statistics.advance(connection, until)
     rows = fetch(connection, FOLDABLE_SQL, {"until": until})
     folded: dict[tuple[int, int], Figures] = defaultdict(Figures)
     for _, at, step, tasks in rows:
@@ -197,3 +203,37 @@ def failed_since(connection: Connection, since: float, step: int) -> list[tuple[
     newest are counted.
     """
     return fetch(connection, FAILED_SQL, {"since": since, "step": step})
+
+
+# One statement, so that both parts have one snapshot.
+READ_SQL = """
+SELECT NULL::float8 AS at, NULL::bigint AS id, tasks::text FROM django_pgqueue_totals
+UNION ALL
+SELECT date_part('epoch', at), id, tasks::text
+  FROM django_pgqueue_figures
+ WHERE at >= COALESCE((SELECT max(until) FROM django_pgqueue_totals), '-infinity')
+   AND at < to_timestamp(%(until)s::float8)
+ ORDER BY at NULLS FIRST, id
+"""
+
+WRITE_SQL = """
+INSERT INTO django_pgqueue_totals AS old (id, until, tasks)
+VALUES (1, to_timestamp(%(until)s::float8), %(tasks)s::jsonb)
+    ON CONFLICT (id) DO UPDATE SET until = EXCLUDED.until, tasks = EXCLUDED.tasks WHERE old.until < EXCLUDED.until
+"""
+
+
+def read(connection: Connection, until: float = float("inf")) -> Totals:
+    """Return the stored totals plus the later figures before *until*, in seconds since 1970."""
+    totals = Totals()
+    for at, _, tasks in fetch(connection, READ_SQL, {"until": until}):
+        if at is None:
+            totals = Totals(tasks)
+        else:
+            totals.add_json(tasks, at)
+    return totals
+
+
+def advance(connection: Connection, until: float) -> None:
+    """Add the figures before *until* to the stored totals. Only one transaction at a time may do this."""
+    change(connection, WRITE_SQL, {"until": until, "tasks": read(connection, until).to_json()})

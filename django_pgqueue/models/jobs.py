@@ -374,7 +374,7 @@ class Figures(models.Model):
 
 
 class Totals(models.Model):
-    """One row: the sum of all `Figures` before *until*. See `db.totals`."""
+    """One row: the sum of all `Figures` before *until*. See `db.statistics`."""
 
     id = models.BigAutoField(_("id"), primary_key=True)
     until = models.DateTimeField(_("until"))

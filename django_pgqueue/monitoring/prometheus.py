@@ -1,7 +1,7 @@
 """
 The stats as metrics for Prometheus, in the words of ``prometheus-client``.
 
-Counters and histograms are running totals; see `db.totals`.
+Counters and histograms are running totals; see `db.statistics`.
 
 Labels have a bound, because a project may have a queue for each of its customers.
 """
@@ -12,7 +12,7 @@ from collections.abc import Iterable, Iterator
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
 from django_pgqueue.core.counters import BOUNDS, MAX_TASKS, Counts, Histogram
-from django_pgqueue.db import totals
+from django_pgqueue.db import statistics
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.models.managers import jobs_database
 from django_pgqueue.models.stats import QueueStats, empty_queue
@@ -48,7 +48,7 @@ class StatsCollector:
         with reading(alias) as connection:
             # Without any queue the gauges would be absent, which alerts take for a page that does not answer.
             queues = Job.objects.stats().queues or [empty_queue(connection, "default")]
-            counted = totals.read(connection).counts
+            counted = statistics.read(connection).counts
             # increase() misses the first value of a series, so those of scheduled tasks begin at zero.
             schedules = Schedule.objects.using(alias).filter(retired_at=None).order_by("queue_name", "task_path")
             for labels in schedules.values_list("queue_name", "task_path").distinct()[:MAX_TASKS]:

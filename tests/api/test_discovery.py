@@ -7,8 +7,8 @@ import pytest
 from django.test import override_settings
 
 from django_pgqueue.checks import check_schedules_are_imported
-from django_pgqueue.discovery import import_task_modules
 from django_pgqueue.models import Declaration
+from django_pgqueue.registry import import_task_modules
 from tests.support.helpers import wait_until
 
 

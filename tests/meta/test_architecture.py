@@ -23,7 +23,7 @@ LAYERS = [
     ("execution",),
     ("models",),
     ("db",),
-    ("registry", "discovery", "schedules", "tasks"),
+    ("registry", "schedules", "tasks"),
     ("core", "functions"),
     ("compat", "exceptions", "sql"),
 ]

@@ -16,7 +16,8 @@ from django_pgqueue.core.counters import Figures
 from django_pgqueue.core.keys import Keys, Lane
 from django_pgqueue.core.outcomes import Succeeded
 from django_pgqueue.core.states import FINISHED, LIVE, Status
-from django_pgqueue.db import statistics, totals
+from django_pgqueue.db import statistics
+from django_pgqueue.db import statistics as totals
 from django_pgqueue.db.enqueue import NewJob, insert_job
 from django_pgqueue.models import (
     Effect,

@@ -27,7 +27,7 @@ from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED, LOOK, MORE, RETIRES
 from django_pgqueue.worker.ipc.stack_file import StackFile
 from django_pgqueue.worker.ipc.stats_pipe import FiguresSender
 from django_pgqueue.worker.ipc.wakeup import Alarm
-from django_pgqueue.worker.slots.job import JobInHand
+from django_pgqueue.worker.slots.job import JobInHand, stack_of
 
 from ...compat import task_backends
 from ...exceptions import Interrupted, Interruption
@@ -35,19 +35,15 @@ from ..config import WorkerConfig
 from ..slots.deadlock import DeadlockWatch
 from ..slots.interrupter import Interrupter
 from ..slots.slots import Slots
-from ..slots.stacks import stack_of
 from ..watchdog import Watchdog
-from .completion import Endings
+from .completion import Endings, Settler
 from .direct_listener import Notifications
 from .in_flight import JobsInHand
 from .limit_updater import LimitUpdater
 from .recycling import Retirement
-from .reports import Reports
 from .rounds import Round, Rounds
-from .settler import Settler
-from .supervisor_link import Orders
+from .supervisor_link import Orders, Reports, WakePipe
 from .task_signals import Announcer
-from .wake_pipe import WakePipe
 
 logger = logging.getLogger("django_pgqueue")
 

@@ -25,7 +25,7 @@ from django_pgqueue.db.reconnect import Outage
 from django_pgqueue.worker.claiming.claimer import Claimer
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
 
-from .settler import BUSY_PAUSE_SECONDS, Settler
+from .completion import BUSY_PAUSE_SECONDS, Settler
 
 logger = logging.getLogger("django_pgqueue")
 

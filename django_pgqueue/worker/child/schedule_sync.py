@@ -20,7 +20,7 @@ from django_pgqueue.compat import InvalidTask, task_backends
 from django_pgqueue.core.conf import Options
 from django_pgqueue.db.connection import Session
 from django_pgqueue.db.declarations import declare, named_after_tasks
-from django_pgqueue.discovery import dormant_schedule_modules, import_task_modules
+from django_pgqueue.registry import dormant_schedule_modules, import_task_modules
 from django_pgqueue.schedules import declared
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.threads import SteadyThread

@@ -3,16 +3,36 @@ The child's thread that reads the orders of its supervisor, lines in a pipe.
 
 The pipe ends when the supervisor dies. Then nobody renews the leases of this child any more, so it has to be gone
 before they end.
+
+What a child tells its supervisor: single bytes in a pipe, and moments in the claim table.
+
+The pipe in which the supervisor wakes a child: single bytes, see `messages`.
+
+The control loop waits for them itself. A thread between the two would cost each job a tenth of a millisecond.
 """
 
 import logging
+import os
+import time
 from collections.abc import Callable
+from contextlib import suppress
 from typing import TextIO
 
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.exceptions import ClaimLost, Interruption, TaskCancelled
 from django_pgqueue.worker.config import WorkerConfig
-from django_pgqueue.worker.ipc.protocol import Announce, LookUpPauses, Lose, Retire, ShowStack, Stop, read_order
+from django_pgqueue.worker.ipc.claim_table import ClaimTable
+from django_pgqueue.worker.ipc.protocol import (
+    MORE_JOBS,
+    RESTS,
+    Announce,
+    LookUpPauses,
+    Lose,
+    Retire,
+    ShowStack,
+    Stop,
+    read_order,
+)
 from django_pgqueue.worker.threads import SteadyThread
 
 logger = logging.getLogger("django_pgqueue")
@@ -65,3 +85,69 @@ class Orders(SteadyThread):
                     self._lose(claims, TaskCancelled if are_cancelled else ClaimLost)
         logger.warning("The supervisor is gone; stopping.")
         self._stop_child(min(self._config.grace, self._config.lease / 3))
+
+
+# A busy child would say after each claim that there are more jobs, and each time the supervisor would have to wake up.
+MORE_JOBS_PAUSE_SECONDS = 0.02
+
+
+class Reports:
+    """For the control loop. *descriptor* is that of the pipe; ``None`` for a child without a supervisor."""
+
+    def __init__(self, descriptor: int | None, claim_table: ClaimTable) -> None:
+        self._descriptor = descriptor
+        self._claim_table = claim_table
+        self._told_rest = 0.0
+        self._may_say_more_at = 0.0  # monotonic
+        self.next_at = float("inf")  # when `send_due` has something to say, monotonic
+
+    def claimed(self, *, has_all: bool) -> None:
+        """Say, not too often, that there may be more jobs. *has_all* is whether a claim got all that it wanted."""
+        self.next_at = max(time.monotonic(), self._may_say_more_at) if has_all else float("inf")
+        self.send_due()
+
+    def send_due(self) -> None:
+        """Say what had to wait, if it is time."""
+        now = time.monotonic()
+        if now >= self.next_at:
+            self.next_at = float("inf")
+            self._may_say_more_at = now + MORE_JOBS_PAUSE_SECONDS
+            self.say(MORE_JOBS)
+
+    def tell_rest(self, rests_since: float) -> None:
+        """Tell since when the child has a free slot and no job for it, zero if it has none."""
+        before, self._told_rest = self._told_rest, rests_since
+        if rests_since != before:
+            self._claim_table.note(rests_since=rests_since)
+            if rests_since and not before:
+                self.say(RESTS)
+
+    def say(self, word: bytes) -> None:
+        if self._descriptor is not None:
+            with suppress(OSError):  # a pipe that is full wakes the supervisor, too
+                os.write(self._descriptor, word)
+
+
+class WakePipe:
+    """*descriptor* is the end to read from, which does not block; ``None`` for a child without a supervisor."""
+
+    def __init__(self, descriptor: int | None) -> None:
+        self._descriptor = descriptor
+
+    @property
+    def descriptors(self) -> list[int]:
+        """What to wait for."""
+        return [] if self._descriptor is None else [self._descriptor]
+
+    def read(self) -> bytes:
+        """Return the bytes that have arrived since the last time."""
+        if self._descriptor is None:
+            return b""
+        try:
+            words = os.read(self._descriptor, 4096)
+        except BlockingIOError:
+            return b""
+        if not words:
+            # The supervisor is dead. `Orders` sees that, too, and this pipe could be read without an end.
+            self._descriptor = None
+        return words

@@ -4,6 +4,11 @@ How a child's control loop finds jobs: when it claims, when it looks first, and 
 Most claims know where to begin (`floors`), and are one statement. But a claim does not show whether there is more: a
 band may be new, or a job have come late. A look (`looks`) shows that, and costs a statement, too. So the `Claimer`
 looks when it is likely to have found all there was, and rests when a look has seen nothing.
+
+Which claims take express jobs first; see `db.claim`.
+
+Such jobs get up to half of a child's starts. So a key with a long line keeps moving through a backlog, and the backlog
+keeps moving however many such keys there are.
 """
 
 import random
@@ -13,6 +18,7 @@ from enum import Enum, auto
 
 import psycopg
 
+from django_pgqueue.core.outcomes import ClaimedJob
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db.limits.admission import Admitted
 from django_pgqueue.db.paused_queues import Pause
@@ -20,7 +26,6 @@ from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.quarantine import Refusals
 
 from .circuit_breaker import Probes
-from .express import ExpressShare
 from .owner_names import OwnerNames
 from .scanner import Looks
 
@@ -244,3 +249,30 @@ class Claimer:
             self._refused_pause = 0.0
             self._go_on(Mode.CAREFUL if refused else Mode.CALLED)  # there may be more where these were
         return jobs
+
+
+class ExpressShare:
+    """For one control loop."""
+
+    def __init__(self) -> None:
+        self._are_expected = False
+        self._owed = 0  # starts in the order of the queue
+
+    @property
+    def is_next(self) -> bool:
+        """Whether the next claim takes express jobs first."""
+        return self._are_expected and self._owed <= 0
+
+    def expect(self) -> None:
+        """Note that there may be express jobs."""
+        self._are_expected = True
+
+    def claimed(self, jobs: Sequence[ClaimedJob], wanted: int) -> Sequence[ClaimedJob]:
+        """Learn from a claim of *wanted* jobs. Return those of its *jobs* that came in the order of the queue."""
+        if not self.is_next:
+            self._owed = max(self._owed - wanted, 0)
+            return jobs
+        in_order = [job for job in jobs if not job.is_express]
+        self._owed = max(len(jobs) - 2 * len(in_order), 0)
+        self._are_expected = len(in_order) < len(jobs)
+        return in_order

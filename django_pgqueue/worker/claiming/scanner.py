@@ -3,6 +3,16 @@ How a child finds the jobs that its claims do not meet: it *looks* for them, now
 
 A look asks for the first pending job of each known band, also below its floor (`floors`), and for bands that are not
 known. How often it may do so, and how far back, depends on how long that takes (`pauses`, `reach`).
+
+When a child may look for jobs below its floors: a look is paid for with a pause many times as long as it took.
+
+An idle child waits 20 times as long before it looks again, a busy one 100 times. So looks take a twentieth of a
+child's time at most, however many dead entries there are to walk over.
+
+How far back a child looks below its floors, and what it does about the rest.
+
+Jobs that commit late are rarely old. So once it takes long to walk over dead entries, a look reaches back some seconds
+only, as far as that is cheap. What is older is looked at behind it, a piece at a time, from new to old and again.
 """
 
 import time
@@ -16,8 +26,6 @@ from django_pgqueue.db.scan import Part, Sweep, sweep_parts
 
 from .admission_checks import Lanes
 from .cursors import Floors
-from .pauses import LookPauses
-from .reach import Reach, is_dear
 
 # A band that has been empty for this long is forgotten.
 FORGET_SECONDS = 2.0
@@ -120,3 +128,131 @@ class Looks:
             self._sweep(connection, nothing)
             self._fixed_seconds = min(time.monotonic() - now, took)
         return took - self._fixed_seconds
+
+
+IDLE_FACTOR = 20
+BUSY_FACTOR = 100
+SHORTEST_IDLE_PAUSE_SECONDS = 0.004
+SHORTEST_BUSY_PAUSE_SECONDS = 0.1
+
+FREE_SECONDS = 0.002  # a look takes about this long when there is nothing to walk over, and this part is not paid for
+DEAREST_SECONDS = 0.25  # what took longer is paid for as if it had taken this: the machine may have stood still
+
+
+class LookPauses:
+    """
+    For one control loop. *share* is the number of children that look for jobs in one worker.
+
+    Each child pauses as many times longer as there are children, so that together they look as often as one would.
+    """
+
+    def __init__(self, share: int = 1) -> None:
+        self._share = share
+        self._may_look_at = 0.0  # monotonic, as the next
+        self._must_look_at = 0.0
+        self._last_took = 0.0
+
+    def may_look(self) -> bool:
+        """Whether the pause of an idle child is over."""
+        return time.monotonic() >= self._may_look_at
+
+    def must_look(self) -> bool:
+        """Whether also a busy child should look: a band may be new, or a job have come late."""
+        return time.monotonic() >= self._must_look_at
+
+    @property
+    def soon_at(self) -> float:
+        """When to look after a claim that has perhaps left jobs, monotonic. If no look is allowed then, claim again."""
+        return min(self._may_look_at, time.monotonic() + self._share * SHORTEST_IDLE_PAUSE_SECONDS)
+
+    @property
+    def later_at(self) -> float:
+        """When to look after a claim that has probably left no jobs, monotonic. A look is allowed then."""
+        return max(self._may_look_at, time.monotonic() + self._share * SHORTEST_IDLE_PAUSE_SECONDS)
+
+    def looked(self, seconds: float) -> None:
+        """Begin a pause after a look that took so many *seconds*."""
+        now = time.monotonic()
+        self._may_look_at = now + self._share * SHORTEST_IDLE_PAUSE_SECONDS
+        self._must_look_at = now + self._share * SHORTEST_BUSY_PAUSE_SECONDS
+        # The shorter of two looks counts, because a single one may be slow by accident.
+        self.lengthen(min(seconds, self._last_took))
+        self._last_took = seconds
+
+    def lengthen(self, seconds: float) -> None:
+        """Let the pause pay for something that took so many *seconds*."""
+        now = time.monotonic()
+        paid_for = min(max(seconds - FREE_SECONDS, 0.0), DEAREST_SECONDS)
+        self._may_look_at = max(self._may_look_at, now + self._share * IDLE_FACTOR * paid_for)
+        self._must_look_at = max(self._must_look_at, now + self._share * BUSY_FACTOR * paid_for)
+
+
+CHEAP_SECONDS = 0.004  # of walking; after such a look the next may reach further
+DEAR_SECONDS = 0.008  # of walking; after two such looks in a row the next reaches less far
+SHORTEST_REACH_SECONDS = 1.0
+GROWTH = 4.0  # a reach, or a piece, changes by this factor at most
+GROW_AGAIN_SECONDS = 30.0  # after a look that reached too far
+PIECE_SECONDS = 0.02  # of walking; a piece is made as wide as this allows
+
+
+def is_dear(walking_seconds: float) -> bool:
+    """Whether a look walked over so many dead entries that others should be spared that."""
+    return walking_seconds > DEAR_SECONDS
+
+
+class Reach:
+    """
+    For one control loop. *share* is the number of children that look for jobs in one worker.
+
+    *seconds* is how far before now a look begins; ``inf`` while it may walk over all there is.
+    """
+
+    def __init__(self, share: int = 1) -> None:
+        self.seconds = INFINITY
+        self._share = share
+        self._was_dear = False  # the last look
+        self._may_grow_at = 0.0  # monotonic
+        self._piece_until: float | None = None  # by the database's clock; None for a piece that begins at the reach
+        self._piece_width = SHORTEST_REACH_SECONDS
+        self._next_piece_at = 0.0  # monotonic
+
+    @property
+    def is_limited(self) -> bool:
+        return self.seconds < INFINITY
+
+    def looked(self, walking_seconds: float, age_of_oldest: float) -> None:
+        """
+        Learn from a look that took *walking_seconds* to walk over entries.
+
+        *age_of_oldest* is the seconds since the oldest moment at which there ever was a job. A reach that goes back
+        further becomes unlimited.
+        """
+        now = time.monotonic()
+        was_dear, self._was_dear = self._was_dear, is_dear(walking_seconds)
+        if was_dear and self._was_dear:
+            shorter = SHORTEST_REACH_SECONDS if self.seconds == INFINITY else self.seconds / GROWTH
+            self.seconds = max(shorter, SHORTEST_REACH_SECONDS)
+            self._may_grow_at = now + GROW_AGAIN_SECONDS
+        elif walking_seconds < CHEAP_SECONDS and now > self._may_grow_at:
+            self.seconds *= GROWTH
+            if self.seconds > age_of_oldest:
+                self.seconds = INFINITY
+
+    # ---- the pieces behind
+
+    def is_piece_due(self) -> bool:
+        """Whether there is something that looks do not reach, and it is time to look at the next piece of it."""
+        return self.is_limited and time.monotonic() >= self._next_piece_at
+
+    def next_piece(self, now: float, oldest: float) -> tuple[float, float]:
+        """Return where the next piece begins and ends. These and the arguments are moments of the database's clock."""
+        until = now - self.seconds if self._piece_until is None else self._piece_until
+        since = until - self._piece_width
+        return (since if since > oldest else -INFINITY), until
+
+    def looked_at_piece(self, since: float, took: float, walking_seconds: float) -> None:
+        """Learn from the look at a piece that began at *since*, and *took* so many seconds, with walking and all."""
+        self._piece_until = None if since == -INFINITY else since
+        self._piece_width *= max(min(PIECE_SECONDS / max(walking_seconds, 1e-6), GROWTH), 1 / GROWTH)
+        pause = max(SHORTEST_BUSY_PAUSE_SECONDS, BUSY_FACTOR / 2 * took)
+        self._next_piece_at = time.monotonic() + self._share * pause

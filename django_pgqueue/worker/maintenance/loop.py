@@ -34,11 +34,10 @@ from django_pgqueue.worker.quarantine import Refusals
 from django_pgqueue.worker.threads import SteadyThread
 
 from .admission_repair import LaneRepair
-from .dead_letters import DeadLetters
 from .heartbeat import Renewals
 from .pause_watcher import PausedQueues
 from .pruner import EffectPruner, Pruner
-from .recovery import DeadChild, DeadChildren, DeadWorkers
+from .recovery import DeadChild, DeadChildren, DeadLetters, DeadWorkers
 from .scheduler import Scheduler
 from .session import UpkeepSession
 from .stats_writer import FiguresWriter

@@ -9,13 +9,18 @@ these jobs (`DeadWorkers`). Nobody knows which tasks were running, so each job h
 
 The last statement of a dead process may still be committed. So the jobs of a dead child are taken back again and again,
 until the server has none of its sessions any more, and no claim in its name.
+
+The part of upkeep that has a child announce the dead letters of dead processes.
+
+Receivers of ``task_finished`` are the project's code. They may be slow, and leases must be renewed meanwhile.
 """
 
 import logging
 import random
 import signal
 import time
-from collections.abc import Callable, Sequence
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple
@@ -26,9 +31,12 @@ from django_pgqueue.core.states import AttemptOutcome
 from django_pgqueue.db import leases
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.finalize import INTERRUPTED, settle
+from django_pgqueue.db.leases import Running
 from django_pgqueue.exceptions import ClaimExpired, TaskTimeout, WorkerCrashed
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.claim_table import ClaimState
+from django_pgqueue.worker.ipc.process import ChildProcess
+from django_pgqueue.worker.ipc.protocol import CLAIMS_IN_A_LINE
 from django_pgqueue.worker.quarantine import Refusals
 
 from .heartbeat import Renewals
@@ -303,3 +311,30 @@ def cause_of(exit_code: int) -> str:
         return signal.Signals(-exit_code).name
     except ValueError:
         return f"signal {-exit_code}"
+
+
+TELL_SECONDS = 2.0
+MOST_WAITING = 1_000  # while no child lives
+
+
+class DeadLetters:
+    """For upkeep's thread. *children* returns those that live now."""
+
+    def __init__(self, children: Callable[[], list[ChildProcess]]) -> None:
+        self._children = children
+        self._waiting: deque[int] = deque(maxlen=MOST_WAITING)  # ids of jobs
+
+    def add(self, jobs: Iterable[Running]) -> None:
+        """Have those of *jobs* announced that have no attempts left."""
+        self._waiting.extend(job.id for job in jobs if not job.has_attempts_left)
+
+    def tell(self) -> float:
+        """Tell a child, if one takes orders. Return the seconds until the next time."""
+        for child in self._children():
+            while self._waiting and child.takes_jobs:
+                job_ids = [*self._waiting][:CLAIMS_IN_A_LINE]
+                if not child.announce(job_ids):
+                    break
+                for _ in job_ids:
+                    self._waiting.popleft()
+        return TELL_SECONDS

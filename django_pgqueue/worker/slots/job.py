@@ -1,13 +1,19 @@
-"""A claimed job in the hands of a child: on its way from the control loop to a slot, and back."""
+"""
+A claimed job in the hands of a child: on its way from the control loop to a slot, and back.
+
+What the task of a job is doing now, as far as this child can tell.
+"""
 
 import logging
-from collections.abc import Sequence
+import traceback
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
 from django_pgqueue.core.outcomes import Claim, ClaimedJob
 from django_pgqueue.db.claim import EarlierAttempt
 from django_pgqueue.exceptions import Interruption, TaskCancelled
 from django_pgqueue.execution.attempt import Attempted
+from django_pgqueue.worker.ipc.stack_file import stack_text
 
 from .interruption import AsyncCode, SyncCode
 
@@ -58,3 +64,13 @@ def log_lost(claim: Claim, reason: type[Interruption]) -> None:
             *claim,
             extra=extra,
         )
+
+
+def stack_of(job_id: int, running: Iterable[JobInHand]) -> str:
+    """Return the Python stack of a job's task, the innermost call last, or "" if it is not among those *running*."""
+    for job in running:
+        if job.claim.job_id == job_id and job.code is not None:
+            # Without the values of variables, which may be secrets.
+            frames = traceback.StackSummary.extract(iter(job.code.frames()), capture_locals=False)
+            return stack_text(reversed(frames))
+    return ""

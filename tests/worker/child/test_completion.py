@@ -4,7 +4,7 @@ import pytest
 
 from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Snoozed, Succeeded
 from django_pgqueue.db.finalize import _statements_for
-from django_pgqueue.worker.child.settler import FEW, Settler
+from django_pgqueue.worker.child.completion import FEW, Settler
 
 ERROR = ErrorRecord.plain(ValueError, "no")
 

@@ -7,7 +7,8 @@ import pytest
 from django.utils import timezone
 
 from django_pgqueue.models import Job
-from django_pgqueue.worker.claiming import cursors, pauses, reach
+from django_pgqueue.worker.claiming import cursors, scanner
+from django_pgqueue.worker.claiming import scanner as reach
 from django_pgqueue.worker.claiming.scanner import Looks
 from tests.support.drivers import ClaimerDriver
 from tests.support.helpers import actor, enqueue, enqueue_jobs, sql, wait_until, worker_session
@@ -62,7 +63,7 @@ def test_what_was_claimed_is_not_kept_waiting_for_a_look(resting, monkeypatch):
     before = time.monotonic()
 
     assert resting.claim() == [job_id]
-    assert resting.claimer.next_at >= before + pauses.SHORTEST_IDLE_PAUSE_SECONDS, "nor for one at once after it"
+    assert resting.claimer.next_at >= before + scanner.SHORTEST_IDLE_PAUSE_SECONDS, "nor for one at once after it"
 
 
 def test_a_claim_that_was_filled_is_followed_by_a_look_and_a_second_one_by_a_third(resting):

@@ -13,7 +13,8 @@ from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import scan as sweeping
 from django_pgqueue.models import Job
 from django_pgqueue.worker.claiming import cursors as floors_module
-from django_pgqueue.worker.claiming import pauses, reach
+from django_pgqueue.worker.claiming import scanner
+from django_pgqueue.worker.claiming import scanner as reach
 from django_pgqueue.worker.claiming.cursors import Floors
 from tests.support.drivers import ClaimerDriver
 from tests.support.helpers import (
@@ -243,7 +244,7 @@ def test_a_job_that_someone_holds_below_the_floor_lets_no_claim_begin_there_but_
 def test_nothing_is_missed_whatever_commits_late_or_is_rolled_back(monkeypatch):
     """Random transactions, some of which take long; each committed job is claimed, once."""
     dice = random.Random(20)
-    monkeypatch.setattr(pauses, "SHORTEST_BUSY_PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr(scanner, "SHORTEST_BUSY_PAUSE_SECONDS", 0.0)
     monkeypatch.setattr(reach, "SHORTEST_BUSY_PAUSE_SECONDS", 0.0)
     monkeypatch.setattr(floors_module, "OVERLAP_JOBS", 4)
     committed, claimed = [], []

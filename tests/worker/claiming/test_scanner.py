@@ -9,10 +9,10 @@ import pytest
 
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db import scan as sweeping
-from django_pgqueue.worker.claiming import cursors, pauses, reach
+from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.claiming import scanner as looks
-from django_pgqueue.worker.claiming.pauses import LookPauses
-from django_pgqueue.worker.claiming.scanner import Looks
+from django_pgqueue.worker.claiming import scanner as reach
+from django_pgqueue.worker.claiming.scanner import LookPauses, Looks
 from tests.support.drivers import ClaimerDriver
 from tests.support.helpers import actor, enqueue, enqueue_jobs, here, sql, wait_until, worker_session
 
@@ -36,7 +36,7 @@ def driver(session, monkeypatch):
 def clock(monkeypatch):
     """The monotonic clock of all that decides about looks; it stands still."""
     clock = SimpleNamespace(now=1e6, monotonic=lambda: clock.now)
-    for module in (cursors, looks, pauses, reach):
+    for module in (cursors, looks, scanner, reach):
         monkeypatch.setattr(module, "time", clock)
     return clock
 

@@ -8,7 +8,7 @@ from contextlib import suppress
 
 import pytest
 
-from django_pgqueue.worker.child.wake_pipe import WakePipe
+from django_pgqueue.worker.child.supervisor_link import WakePipe
 from django_pgqueue.worker.ipc.protocol import LOOK, WAKE
 from django_pgqueue.worker.ipc.wakeup import Alarm
 
