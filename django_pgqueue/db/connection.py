@@ -166,7 +166,8 @@ class Session:
     One connection at a time, opened when it is needed. For one thread, except `break_off` and `is_waiting`.
 
     *limit_seconds* is how long connecting and each statement may take, if that is less than ROUND_LIMIT_SECONDS.
-    If it *writes*, a read-only server counts as unavailable. *on_reconnect* is called after each reconnection.
+    If it *writes*, a read-only server counts as unavailable. *on_connect* is called after each connection
+    is opened, with whether it is the session's first.
     """
 
     def __init__(
@@ -176,10 +177,10 @@ class Session:
         limit_seconds: float = ROUND_LIMIT_SECONDS,
         *,
         writes: bool = True,
-        on_reconnect: Callable[[], object] = lambda: None,
+        on_connect: Callable[[bool], object] = lambda is_first: None,
     ) -> None:
         self._writes = writes
-        self._on_reconnect = on_reconnect
+        self._on_connect = on_connect
         self._has_connected = False
         self.limit_seconds = min(limit_seconds, ROUND_LIMIT_SECONDS)
         self._alias = alias
@@ -196,8 +197,7 @@ class Session:
                 self._connection = self._connect()
             finally:
                 self._is_connecting = False
-            if self._has_connected:
-                self._on_reconnect()
+            self._on_connect(not self._has_connected)
             self._has_connected = True
         if self._writes:
             self._connection.check_writable()

@@ -72,13 +72,13 @@ class ControlLoop:
         wake_pipe: int | None = None,
         figures: int | None = None,
         stack_file: StackFile | None = None,
-        on_reconnect: Callable[[], object] = lambda: None,
+        on_connect: Callable[[], object] = lambda: None,
     ) -> None:
         options = Options.parse(config.backend, task_backends[config.backend].options)
         self._config = config
         self._claim_table = claim_table
-        self._on_reconnect = on_reconnect
-        self._session = Session(config.database, application_name, on_reconnect=self._reconnected)
+        self._on_connect = on_connect
+        self._session = Session(config.database, application_name, on_connect=self._connected)
         self._watchdog = Watchdog([self._session], each_turn=self._look_around)
         self._limits = LimitUpdater(config, worker_of(owner), self._note_limits_updated)
         self._slots = Slots(
@@ -161,10 +161,11 @@ class ControlLoop:
         self._claim_table.note(looped=time.monotonic())
         return self._stop_by is None or time.monotonic() < self._stop_by
 
-    def _reconnected(self) -> None:
-        """The database may be another server now."""
-        session_pool.note_reconnect()
-        self._on_reconnect()
+    def _connected(self, is_first: bool) -> None:
+        """After a failover, even the first connection can reach another server than the child's start-up did."""
+        if not is_first:
+            session_pool.note_reconnect()
+        self._on_connect()
 
     # ---- called by other threads
 

@@ -108,7 +108,7 @@ def _serve(orders: TextIO) -> int:
         told.wake_pipe,
         told.figures,
         stack_file,
-        on_reconnect=declarer.repeat,
+        on_connect=declarer.repeat,
     )
     if stack_file is not None:
         stack_file.receive_dumps()

@@ -347,3 +347,17 @@ def test_a_round_that_failed_after_its_claim_neither_ends_a_burst_nor_waits_for_
     driver.turn()
 
     assert len(driver.in_hand) == 1
+
+
+def test_schedules_are_declared_again_after_every_connection_including_the_first(make_driver):
+    """A failover between the child's declaration and its first query would otherwise lose the declaration."""
+    driver = make_driver()
+    calls = []
+    driver.loop._on_connect = lambda: calls.append("declare")
+
+    driver.turn()
+    driver.session.close()
+    driver.wake()
+    driver.turn()
+
+    assert calls == ["declare", "declare"]
