@@ -6,11 +6,24 @@ code also runs with Django's ImmediateBackend and DummyBackend, and on Django 6.
 keywords.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from inspect import iscoroutinefunction
-from typing import Any, overload
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Concatenate,
+    Generic,
+    Literal,
+    ParamSpec,
+    Protocol,
+    Self,
+    TypedDict,
+    TypeVar,
+    Unpack,
+    overload,
+)
 
 from asgiref.sync import sync_to_async
 
@@ -24,6 +37,11 @@ from .core.keys import problem as problem_of_keys
 
 DEFAULT = "default"
 Key = str | Callable[..., str | None]  # on the decorator
+IfExists = Literal["keep", "replace", "debounce", "error"]
+OnFailure = Literal["continue", "wait"]
+
+P = ParamSpec("P")  # a task's parameters, without its context
+R = TypeVar("R")  # its return value
 
 
 class InvalidTaskOption(InvalidTask, ValueError):
@@ -31,7 +49,7 @@ class InvalidTaskOption(InvalidTask, ValueError):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Task(DjangoTask):
+class Task(DjangoTask, Generic[P, R]):
     """
     A function that can be enqueued.
 
@@ -65,8 +83,8 @@ class Task(DjangoTask):
     limit_key: str | CallKey | None = None
     max_running: int | None = None
     rate_limit: str | None = None
-    on_failure: str = "continue"
-    if_exists: str = "keep"
+    on_failure: OnFailure = "continue"
+    if_exists: IfExists = "keep"
     delay: float | timedelta | None = None
     max_delay: float | timedelta | None = None
 
@@ -87,7 +105,7 @@ class Task(DjangoTask):
             return {"if_exists": self.if_exists}
         return {"if_exists": self.if_exists, "delay": seconds(self.delay), "max_delay": seconds(self.max_delay)}
 
-    def enqueue(self, *args: Any, **kwargs: Any) -> TaskResult:
+    def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> "JobResult[R]":
         """
         Insert a job that calls the task with these arguments, in the transaction that is open now, and return its
         result.
@@ -101,7 +119,7 @@ class Task(DjangoTask):
         backend = self._checking_backend(args, kwargs)
         return backend.enqueue(self, args, kwargs)
 
-    async def aenqueue(self, *args: Any, **kwargs: Any) -> TaskResult:
+    async def aenqueue(self, *args: P.args, **kwargs: P.kwargs) -> "JobResult[R]":
         """See enqueue()."""
         backend = self._checking_backend(args, kwargs)
         return await backend.aenqueue(self, args, kwargs)
@@ -128,10 +146,29 @@ class Task(DjangoTask):
         """See enqueue_many()."""
         return await sync_to_async(self.enqueue_many)(calls, job_keys=job_keys)
 
-    def call(self, *args: Any, **kwargs: Any) -> Any:
+    if TYPE_CHECKING:
+
+        def get_result(self, result_id: str) -> "JobResult[R]": ...
+
+        async def aget_result(self, result_id: str) -> "JobResult[R]": ...
+
+    @overload
+    def call(self, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+    @overload
+    def call(self, context: TaskContext, /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+    def call(self, *args: Any, **kwargs: Any) -> Any:  # type: ignore[misc]  # mypy can't match P.args
+        """Call the function now, without a job. If the task takes a context, pass it first."""
         return super().call(*self._with_our_context(args), **kwargs)
 
-    async def acall(self, *args: Any, **kwargs: Any) -> Any:
+    @overload
+    async def acall(self, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+    @overload
+    async def acall(self, context: TaskContext, /, *args: P.args, **kwargs: P.kwargs) -> R: ...
+
+    async def acall(self, *args: Any, **kwargs: Any) -> Any:  # type: ignore[misc]
         return await super().acall(*self._with_our_context(args), **kwargs)
 
     def using(
@@ -144,10 +181,10 @@ class Task(DjangoTask):
         job_key: str | None = None,
         order_key: str | None = None,
         limit_key: str | None = None,
-        if_exists: str | None = None,
+        if_exists: IfExists | None = None,
         delay: float | timedelta | None = None,
         max_delay: float | timedelta | None = None,
-    ) -> "Task":
+    ) -> Self:
         """
         Return the task with other routing: Django's four settings and the keys, each checked now.
 
@@ -183,10 +220,15 @@ class Task(DjangoTask):
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class JobResult(TaskResult):  # type: ignore[misc]  # frozen, too, which the stubs do not say
+class JobResult(TaskResult, Generic[R]):  # type: ignore[misc]  # frozen, too, which the stubs do not say
     """A TaskResult of this backend. *created* is False when enqueue found a live job with the same key."""
 
     created: bool = True
+
+    if TYPE_CHECKING:
+
+        @property
+        def return_value(self) -> R: ...
 
     def __post_init__(self) -> None:
         """Leave out the normalizing of arguments that Django does here, because `payload` has done it."""
@@ -214,31 +256,75 @@ class Context(TaskContext):  # type: ignore[misc]  # frozen, too, which the stub
         return self.is_cancelled()
 
 
-@overload
-def task(function: Callable[..., Any], /) -> Task: ...
+class _Options(TypedDict, total=False):
+    """The options of `task` that don't affect the type of the task."""
+
+    priority: int
+    queue_name: str
+    backend: str
+    max_attempts: int | None
+    backoff: Backoff | None
+    timeout: int | None
+    atomic: bool
+    job_key: Key | None
+    order_key: Key | None
+    limit_key: Key | None
+    max_running: int | None
+    rate_limit: str | None
+    on_failure: OnFailure
+    if_exists: IfExists
+    delay: float | timedelta | None
+    max_delay: float | timedelta | None
+
+
+class _Decorator(Protocol):
+    @overload
+    def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> Task[P, R]: ...
+
+    @overload
+    def __call__(self, function: Callable[P, R], /) -> Task[P, R]: ...
+
+
+class _ContextDecorator(Protocol):
+    @overload
+    def __call__(self, function: Callable[Concatenate[Context, P], Coroutine[Any, Any, R]], /) -> Task[P, R]: ...
+
+    @overload
+    def __call__(self, function: Callable[Concatenate[Context, P], R], /) -> Task[P, R]: ...
 
 
 @overload
 def task(
+    function: Callable[P, Coroutine[Any, Any, R]],
+    /,
     *,
-    priority: int = 0,
-    queue_name: str = DEFAULT,
-    backend: str = DEFAULT,
-    takes_context: bool = False,
-    max_attempts: int | None = None,
-    backoff: Backoff | None = None,
-    timeout: int | None = None,
-    atomic: bool = False,
-    job_key: Key | None = None,
-    order_key: Key | None = None,
-    limit_key: Key | None = None,
-    max_running: int | None = None,
-    rate_limit: str | None = None,
-    on_failure: str = "continue",
-    if_exists: str = "keep",
-    delay: float | timedelta | None = None,
-    max_delay: float | timedelta | None = None,
-) -> Callable[[Callable[..., Any]], Task]: ...
+    takes_context: Literal[False] = False,
+    **options: Unpack[_Options],
+) -> Task[P, R]: ...
+
+
+@overload
+def task(
+    function: Callable[P, R], /, *, takes_context: Literal[False] = False, **options: Unpack[_Options]
+) -> Task[P, R]: ...
+
+
+@overload
+def task(
+    function: Callable[..., Any], /, *, takes_context: Literal[True], **options: Unpack[_Options]
+) -> Task[..., Any]: ...
+
+
+@overload
+def task(*, takes_context: Literal[False] = False, **options: Unpack[_Options]) -> _Decorator: ...
+
+
+@overload
+def task(*, takes_context: Literal[True], **options: Unpack[_Options]) -> _ContextDecorator: ...
+
+
+@overload
+def task(*, takes_context: bool, **options: Unpack[_Options]) -> Callable[[Callable[..., Any]], Task[..., Any]]: ...
 
 
 def task(
@@ -258,11 +344,11 @@ def task(
     limit_key: Key | None = None,
     max_running: int | None = None,
     rate_limit: str | None = None,
-    on_failure: str = "continue",
-    if_exists: str = "keep",
+    on_failure: OnFailure = "continue",
+    if_exists: IfExists = "keep",
     delay: float | timedelta | None = None,
     max_delay: float | timedelta | None = None,
-) -> Task | Callable[[Callable[..., Any]], Task]:
+) -> Any:
     """
     Make a module-level function, sync or async, a task: ``@task`` or ``@task(queue_name="email")``.
 

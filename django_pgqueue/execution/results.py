@@ -62,7 +62,7 @@ def of_row(job: "Job", earlier: Sequence[EarlierAttempt], *, created: bool = Tru
     unrecorded = [job.claimed_by or ""] if status in (Status.RUNNING, Status.DONE) and job.attempts else []
     recent = _most_recent(earlier, job.attempts - len(unrecorded))
     args, kwargs = _readable_call(job)
-    result = JobResult(
+    result: JobResult = JobResult(
         task=rerouted(
             _task_at(job.task_path),
             backend=job.backend,

@@ -9,6 +9,8 @@ attempt to see it, that is ``ClaimedJob`` in `db.claim`; for the task itself, ``
 Workers of the release before run beside it during a deploy, so a new column is nullable or has a ``db_default``.
 """
 
+from typing import ClassVar, Self
+
 from django.core.validators import MinValueValidator
 from django.db import connections, models
 from django.db.models import F, Q, Value
@@ -95,7 +97,7 @@ class Job(models.Model):
     )
     finished_at = models.DateTimeField(_("finished at"), null=True, blank=True)
 
-    objects = JobManager()
+    objects: ClassVar[JobManager[Self]] = JobManager()
 
     class Meta:
         db_table = "django_pgqueue_job"

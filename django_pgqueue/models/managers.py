@@ -16,7 +16,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from datetime import timedelta
 from functools import partial
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from django.db import connections, models, router, transaction
 from django.db.utils import IntegrityError, OperationalError
@@ -69,9 +69,10 @@ class Changed(NamedTuple):
 
 
 EachBatch = Callable[[set[int]], object]
+M = TypeVar("M", bound=models.Model)
 
 
-class QueueQuerySet(models.QuerySet):
+class QueueQuerySet(models.QuerySet[M]):
     """A queryset of one of our tables. Unless ``using()`` says otherwise, it uses the database that has the jobs."""
 
     @property
@@ -80,7 +81,7 @@ class QueueQuerySet(models.QuerySet):
         return self._db or (job and job._state.db) or database_option() or super().db  # type: ignore[attr-defined]
 
 
-class JobQuerySet(QueueQuerySet):
+class JobQuerySet(QueueQuerySet[M]):
     """
     Jobs, with verbs for all of them.
 
@@ -208,7 +209,14 @@ class JobQuerySet(QueueQuerySet):
             last = ids[-1]
 
 
-class JobManager(models.Manager.from_queryset(JobQuerySet)):  # type: ignore[misc]
+if TYPE_CHECKING:
+    # Type checkers can't follow from_queryset(). This describes the class that it creates.
+    class _JobManagerBase(JobQuerySet[M], models.Manager[M]): ...
+else:
+    _JobManagerBase = models.Manager.from_queryset(JobQuerySet)
+
+
+class JobManager(_JobManagerBase[M]):
     """
     The queue.
 
