@@ -17,10 +17,10 @@ from django.db import connections, router
 
 from . import registry
 from .checks import check_backend
-from .compat import BaseTaskBackend, Task, TaskResultDoesNotExist, is_heard, loadable_backends, task_enqueued
+from .compat import BaseTaskBackend, Task, TaskResultDoesNotExist, loadable_backends, should_send, task_enqueued
 from .core import serialization
 from .core.conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, Options, is_queue_name
-from .core.keys import NO_KEYS, Keys, checked_key, keys_of
+from .core.keys import NO_KEYS, Keys, resolve_keys, validate_key
 from .core.states import Status
 from .db.claim import EarlierAttempt
 from .db.enqueue import Inserted, NewJob, insert_job
@@ -81,10 +81,10 @@ class PgQueueBackend(BaseTaskBackend):
         return Job
 
     def foreign_queues(self) -> set[str]:
-        """The queues of the `neighbours`, which workers of this backend do not serve."""
-        return {name for other in self.neighbours() for name in other.queues}
+        """The queues of the `sibling_backends`, which workers of this backend do not serve."""
+        return {name for other in self.sibling_backends() for name in other.queues}
 
-    def neighbours(self) -> "list[PgQueueBackend]":
+    def sibling_backends(self) -> "list[PgQueueBackend]":
         """Our other backends whose jobs are in the same database."""
         return [other for other in self._others() if other.uses_database(self.database)]
 
@@ -114,17 +114,17 @@ class PgQueueBackend(BaseTaskBackend):
         See `Task.enqueue`. Sends ``task_enqueued`` for a job that was made.
         """
         self._check(task)
-        call = serialization.storable_call(task.func, task.takes_context, args, kwargs)
-        job = self._new_job(task, *serialization.texts_of(task.func, *call))
+        call = serialization.normalize_call(task.func, task.takes_context, args, kwargs)
+        job = self._new_job(task, *serialization.dump_arguments(task.func, *call))
         if isinstance(task, OurTask) and task.has_keys:
-            job = job._replace(**keys_of(task, *call)._asdict(), **task.second_job)
+            job = job._replace(**resolve_keys(task, *call)._asdict(), **task.if_exists_options)
         while not (inserted := self._insert(job)).is_new:
             if job.if_exists == "error":
                 raise JobKeyHeld(f"Job {inserted.id} has the key {job.job_key!r} and has not finished yet.")
             with suppress(TaskResultDoesNotExist):  # the job that had the key has ended and was deleted in between
                 return self.result_of(inserted.id, created=False)
-        result = results.of_new_job(task, self.alias, inserted.id, inserted.created_at, *call)
-        if is_heard(task_enqueued, logging.DEBUG):
+        result = results.from_new_job(task, self.alias, inserted.id, inserted.created_at, *call)
+        if should_send(task_enqueued, logging.DEBUG):
             task_enqueued.send(type(self), task_result=result)
         return result
 
@@ -143,19 +143,19 @@ class PgQueueBackend(BaseTaskBackend):
             return []
         keys = [keys for _, keys in encoded] if keyed or job_keys is not None else []
         if job_keys is not None:
-            given = [checked_key(key, f"Key {place}") for place, key in enumerate(job_keys)]
+            given = [validate_key(key, f"Key {place}") for place, key in enumerate(job_keys)]
             if len(given) != len(keys):
                 raise ValueError(f"There are {len(keys)} calls and {len(given)} job_keys.")
             keys = [each._replace(job_key=key) for each, key in zip(keys, given, strict=True)]
         texts = [texts for texts, _ in encoded]
         template = self._new_job(task, "[]", "{}")
-        if not tracing.is_on():
+        if not tracing.is_enabled():
             return self.jobs.enqueue_many(template, texts, keys, self.settings.notify)
         with tracing.enqueueing(task.module_path, task.queue_name) as trace:
             return self.jobs.enqueue_many(template._replace(trace=trace), texts, keys, self.settings.notify)
 
     def _insert(self, job: NewJob) -> Inserted:
-        if not tracing.is_on():
+        if not tracing.is_enabled():
             return insert_job(connections[self.database], job, self.settings.notify)
         with tracing.enqueueing(job.task_path, job.queue_name) as trace:
             return insert_job(connections[self.database], job._replace(trace=trace), self.settings.notify)
@@ -184,7 +184,7 @@ class PgQueueBackend(BaseTaskBackend):
         )
         rows = earlier.order_by("claim_version").values_list("worker", "error_class", "traceback")
         attempts = [EarlierAttempt(*row) for row in rows] if job.attempts else []
-        return results.of_row(job, attempts, created=created)
+        return results.from_row(job, attempts, created=created)
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
         return [*super().check(**kwargs), *check_backend(self, self._others())]
@@ -223,8 +223,10 @@ class PgQueueBackend(BaseTaskBackend):
                 f"Call {place} must be a list or tuple of arguments, or a dictionary of keyword ones, not {call!r:.80}."
             )
         try:
-            stored = serialization.storable_call(task.func, task.takes_context, args, kwargs)
-            return serialization.texts_of(task.func, *stored), keys_of(task, *stored) if has_keys else NO_KEYS
+            stored = serialization.normalize_call(task.func, task.takes_context, args, kwargs)
+            return serialization.dump_arguments(task.func, *stored), resolve_keys(
+                task, *stored
+            ) if has_keys else NO_KEYS
         except (TypeError, ValueError) as error:
             kind = TypeError if isinstance(error, TypeError) else ValueError  # a subclass may need more than a text
             raise kind(f"Call {place}: {error}") from None

@@ -58,8 +58,8 @@ __all__ = [
     "TaskResultMismatch",
     "TaskResultStatus",
     "call_in_handler",
-    "is_heard",
     "load_framework",
+    "should_send",
     "task_backends",
     "task_enqueued",
     "task_finished",
@@ -73,7 +73,7 @@ def _is_received(signal: Signal) -> bool:
     return bool(receivers) and not (len(receivers) == 1 and receivers[0][0][0] in _OWN_RECEIVERS)
 
 
-def is_heard(signal: Signal, level: int) -> bool:
+def should_send(signal: Signal, level: int) -> bool:
     """Whether sending *signal* has any effect: someone receives it, or would see what the framework logs at *level*."""
     return _is_received(signal) or (bool(signal.receivers) and _is_taken(_SIGNALS.logger, level))
 

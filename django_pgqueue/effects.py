@@ -26,11 +26,11 @@ from django.db import OperationalError, connections
 
 from .core import serialization
 from .core.conf import MAX_JOB_KEY_LENGTH, is_job_key
-from .core.errors import chain_of
+from .core.errors import exception_chain
 from .core.outcomes import ErrorRecord
 from .db import effects
 from .db.base import (
-    BEGIN_ROUND_SQL,
+    BEGIN_WITH_SETTINGS_SQL,
     ERRORS,
     IN_TEST,
     Connection,
@@ -41,7 +41,7 @@ from .db.base import (
     require_postgresql,
 )
 from .exceptions import ClaimLost, Fail, Hold, Snooze
-from .execution.attempt import current, is_recording
+from .execution.attempt import current, is_recording_effect
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -87,7 +87,7 @@ def once(
     if effect.has_happened:
         return effect.result
     effect.forbid_writing()
-    return current.get().conclude(partial(function, *args, **kwargs), effect.end)
+    return current.get().call_and_finalize(partial(function, *args, **kwargs), effect.end)
 
 
 async def aonce(
@@ -152,7 +152,7 @@ class _Effect:
         self._nothing_happened = classes
         attempt = current.get()
         self._alias = attempt.database or _default_database()
-        self._beginning = effects.Beginning(key, uuid.uuid4().hex, attempt.claim)
+        self._beginning = effects.Execution(key, uuid.uuid4().hex, attempt.claim)
         self._seen: str | None = None  # the token of a beginning after which this one may begin
         self._pause = 0.05
         self._wait_until = time.monotonic() + WAIT_SECONDS
@@ -185,7 +185,7 @@ class _Effect:
                 return 0.0
             if found.status == "unstored":
                 raise Fail(f"The effect {key!r} has happened, but its result is missing. Enter it in the admin.")
-            if found.is_under_way:
+            if found.is_in_progress:
                 return self._next_pause()
             if self._unknown != "repeat":
                 reason = f": {found.error}" if found.error else ""
@@ -230,7 +230,7 @@ class _Effect:
         if isinstance(error, self._nothing_happened):
             self._end_not_happened()
             raise error
-        if self._read_only and any(map(is_read_only, chain_of(error))):
+        if self._read_only and any(map(is_read_only, exception_chain(error))):
             refusal = Fail(
                 "The function that once() calls cannot write to a database on which a transaction is open, because "
                 "that may be rolled back. Save its result after the call, or call once() outside of the transaction."
@@ -300,7 +300,7 @@ def _committing(alias: str, *, reconnect: bool = False) -> Iterator[Any]:
     )
     session = connection if is_free else _twin(connection)
     try:
-        _run(session, BEGIN_ROUND_SQL)
+        _run(session, BEGIN_WITH_SETTINGS_SQL)
         yield session
         _run(session, "COMMIT")
     except BaseException:
@@ -323,14 +323,14 @@ def _twin(connection: Any) -> Any:
     """Return another connection to the same database, not from Django's pool: the caller may have its last one."""
     twin = connection.copy()
     twin.settings_dict["OPTIONS"].pop("pool", None)
-    before = is_recording.set(True)
+    before = is_recording_effect.set(True)
     try:
         twin.ensure_connection()
     except BaseException:
         twin.close()
         raise
     finally:
-        is_recording.reset(before)
+        is_recording_effect.reset(before)
     return twin
 
 

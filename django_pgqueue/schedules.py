@@ -25,7 +25,7 @@ from .compat import Task
 from .core import serialization
 from .core.conf import MAX_TASK_PATH_LENGTH
 from .core.errors import storable_text
-from .core.keys import keys_of
+from .core.keys import resolve_keys
 from .tasks import InvalidTaskOption
 
 AnyTask = TypeVar("AnyTask", bound=Task)
@@ -325,8 +325,8 @@ def stored_call(
         raise ValueError(f"The name of an argument may have at most {MAX_ARGUMENT_LENGTH} characters.")
     if clash := moment.keys() & kwargs.keys():
         raise ValueError(f"{clash.pop()!r} is given twice: in kwargs, and as the tick's argument.")
-    array, members = serialization.storable_call(task.func, task.takes_context, args, {**kwargs, **moment})
-    serialization.texts_of(task.func, array, members)  # raises if they are too long
+    array, members = serialization.normalize_call(task.func, task.takes_context, args, {**kwargs, **moment})
+    serialization.dump_arguments(task.func, array, members)  # raises if they are too long
     return array, {key: value for key, value in members.items() if key not in moment}
 
 
@@ -341,7 +341,9 @@ def stored_keys(
     if not getattr(task, "has_keys", False):
         return None
     moments = (FIRST_TICK.isoformat(), (FIRST_TICK + timedelta(days=400, hours=1)).isoformat())
-    keys, others = (keys_of(task, args, {**kwargs, tick_argument: at} if tick_argument else kwargs) for at in moments)
+    keys, others = (
+        resolve_keys(task, args, {**kwargs, tick_argument: at} if tick_argument else kwargs) for at in moments
+    )
     if keys != others:
         raise ValueError(f"a key must be the same for each run, so it cannot be made from {tick_argument!r}.")
     return {column: value for column, value in keys.columns.items() if value is not None} or None

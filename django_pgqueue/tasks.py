@@ -31,8 +31,15 @@ from .compat import BaseTaskBackend, InvalidTask, TaskContext, TaskResult, task_
 from .compat import Task as DjangoTask
 from .core import serialization
 from .core.backoff import Backoff, is_backoff, seconds
-from .core.conf import EARLIEST, LATEST, MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, is_attempt_count, is_queue_name
-from .core.keys import CallKey, call_key
+from .core.conf import (
+    MAX_DATETIME,
+    MAX_QUEUE_NAME_LENGTH,
+    MAX_TASK_PATH_LENGTH,
+    MIN_DATETIME,
+    is_attempt_count,
+    is_queue_name,
+)
+from .core.keys import CallKey, compile_key
 from .core.keys import problem as problem_of_keys
 
 DEFAULT = "default"
@@ -99,7 +106,7 @@ class Task(DjangoTask, Generic[P, R]):
         return self.if_exists != "keep" or any(setting is not None for setting in settings)
 
     @property
-    def second_job(self) -> dict[str, Any]:
+    def if_exists_options(self) -> dict[str, Any]:
         """What happens if a live job has the job key, as a `NewJob` says it."""
         if self.delay is None or self.max_delay is None:
             return {"if_exists": self.if_exists}
@@ -360,7 +367,7 @@ def task(
     def decorate(func: Callable[..., Any]) -> Task:
         def key_for(setting: str, key: Key | None) -> Any:
             try:
-                return call_key(setting, key, func, takes_context)
+                return compile_key(setting, key, func, takes_context)
             except ValueError as error:
                 raise InvalidTaskOption(f"{func.__qualname__}: {error}.") from None
 
@@ -417,7 +424,7 @@ def _check_settings(task: Task) -> None:
         raise InvalidTaskOption(f"{name}: run_after must be a datetime, not {task.run_after!r}.")
     if task.run_after is not None and not _is_in_calendar(task.run_after):
         raise InvalidTaskOption(
-            f"{name}: run_after must be from {EARLIEST:%Y-%m-%d} to {LATEST:%Y-%m-%d} UTC, not {task.run_after!r}."
+            f"{name}: run_after must be from {MIN_DATETIME:%Y-%m-%d} to {MAX_DATETIME:%Y-%m-%d} UTC, not {task.run_after!r}."
         )
     if task.max_attempts is not None and not is_attempt_count(task.max_attempts):
         raise InvalidTaskOption(
@@ -439,4 +446,4 @@ def _check_settings(task: Task) -> None:
 
 def _is_in_calendar(moment: datetime) -> bool:
     """Whether *moment* exists in every time zone. Without one it does, since it is always read in the same."""
-    return moment.tzinfo is None or EARLIEST <= moment <= LATEST
+    return moment.tzinfo is None or MIN_DATETIME <= moment <= MAX_DATETIME

@@ -110,12 +110,12 @@ def make_driver():
 @pytest.fixture
 def start_worker(tmp_path):
     """Start real workers with flags and environment; whatever still runs at the end of the test is killed."""
-    from .support.workers import kind_for
+    from .support.workers import worker_class_for
 
     started = []
 
     def start(*flags, kind=None, **environment):
-        worker = (kind or kind_for(environment))(tmp_path / f"worker-{len(started)}.log", *flags, **environment)
+        worker = (kind or worker_class_for(environment))(tmp_path / f"worker-{len(started)}.log", *flags, **environment)
         started.append(worker)
         return worker
 

@@ -36,8 +36,8 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from django_pgqueue.core.queues import worker_of
-from django_pgqueue.core.states import MOMENTS, Status
+from django_pgqueue.core.queues import worker_name_from_owner
+from django_pgqueue.core.states import STATUS_TIME_FIELDS, Status
 from django_pgqueue.monitoring.wait_reasons import deferred_call
 from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS
 
@@ -132,7 +132,7 @@ class JobAdmin(VerbsAdmin):
         """Show only one moment, for want of room: the one that matters in the status that is listed."""
         if request.GET.get("status") == Status.RUNNING:
             return [RUNNING_COLUMNS.get(name, name) for name in self.list_display]
-        moment = MOMENTS.get(request.GET.get("status", ""), "created_at").removesuffix("_at")
+        moment = STATUS_TIME_FIELDS.get(request.GET.get("status", ""), "created_at").removesuffix("_at")
         return [moment if name == "created" else name for name in self.list_display]
 
     def get_paginator(self, request: HttpRequest, queryset: models.QuerySet, *args: Any, **kwargs: Any) -> Any:
@@ -202,7 +202,7 @@ class JobAdmin(VerbsAdmin):
 
     @admin.display(description=_("worker"))
     def worker(self, job: Job) -> str | None:
-        return job.claimed_by and worker_of(job.claimed_by)
+        return job.claimed_by and worker_name_from_owner(job.claimed_by)
 
     @admin.display(description=_("finished at"))
     def finished(self, job: Job) -> str | None:

@@ -20,7 +20,7 @@ class Words(NamedTuple):
 
     name: str
     permission: str
-    takes: tuple[Status, ...]
+    from_statuses: tuple[Status, ...]
     button: Any
     title: Any
     effect: Any
@@ -36,7 +36,7 @@ class Words(NamedTuple):
 REQUEUE = Words(
     name="requeue",
     permission="requeue",
-    takes=actions.REQUEUE.takes,
+    from_statuses=actions.REQUEUE.from_statuses,
     button=_("Requeue"),
     title=_("Requeue jobs"),
     effect=_(
@@ -56,7 +56,7 @@ REQUEUE = Words(
 HOLD = Words(
     name="hold",
     permission="hold",
-    takes=actions.HOLD.takes,
+    from_statuses=actions.HOLD.from_statuses,
     button=_("Hold"),
     title=_("Hold jobs"),
     effect=_("Pending and blocked jobs are set aside: no worker runs them until somebody unholds them."),
@@ -73,7 +73,7 @@ HOLD = Words(
 UNHOLD = Words(
     name="unhold",
     permission="hold",
-    takes=actions.UNHOLD.takes,
+    from_statuses=actions.UNHOLD.from_statuses,
     button=_("Unhold"),
     title=_("Unhold jobs"),
     effect=_("Held jobs become pending again, and run when they are due."),
@@ -88,7 +88,7 @@ UNHOLD = Words(
 CANCEL = Words(
     name="cancel",
     permission="cancel",
-    takes=actions.CANCEL.takes,
+    from_statuses=actions.CANCEL.from_statuses,
     button=_("Cancel job"),
     title=_("Cancel jobs"),
     effect=_(
@@ -114,7 +114,7 @@ CANCEL = Words(
 START_ANYWAY = Words(
     name="start_anyway",
     permission="start",
-    takes=actions.START_ANYWAY.takes,
+    from_statuses=actions.START_ANYWAY.from_statuses,
     button=_("Start now anyway"),
     title=_("Start jobs anyway"),
     effect=_(
@@ -132,7 +132,7 @@ START_ANYWAY = Words(
 DISCARD = Words(
     name="discard",
     permission="discard",
-    takes=actions.DISCARD.takes,
+    from_statuses=actions.DISCARD.from_statuses,
     button=_("Discard"),
     title=_("Discard dead letters"),
     effect=_("Failed jobs are deleted, with their attempts. This cannot be undone."),

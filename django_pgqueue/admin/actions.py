@@ -158,7 +158,7 @@ class VerbsAdmin(ReadOnlyAdmin):
         obj: Any = None,
     ) -> HttpResponse:
         if obj is not None:
-            possible = [verb for verb in VERBS.values() if obj.status in verb.takes and self.may(request, verb)]
+            possible = [verb for verb in VERBS.values() if obj.status in verb.from_statuses and self.may(request, verb)]
             if ACTIONS_ARE_ON_PAGES:
                 _offer_only(context, [verb.name for verb in possible])
             else:
@@ -200,7 +200,7 @@ class VerbsAdmin(ReadOnlyAdmin):
 
     def _parts(self, request: HttpRequest, queryset: JobQuerySet, verb: Words) -> Sequence[models.QuerySet]:
         """Return the jobs that *verb* takes, the oldest first. There may be millions in other statuses."""
-        return list(self._list(request).parts(queryset.filter(status__in=verb.takes)))[::-1]
+        return list(self._list(request).parts(queryset.filter(status__in=verb.from_statuses)))[::-1]
 
     def _change_one(self, request: HttpRequest, job: Job, verb: Words) -> None:
         values = {"id": job.pk, "job_key": job.job_key}
@@ -238,7 +238,9 @@ class VerbsAdmin(ReadOnlyAdmin):
 
     def _confirmation(self, request: HttpRequest, queryset: models.QuerySet, verb: Words) -> HttpResponse:
         listed = self._list(request) if _takes_all(request) else None
-        matching, changing = listed.count(queryset, verb.takes) if listed else count_in([queryset], verb.takes)
+        matching, changing = (
+            listed.count(queryset, verb.from_statuses) if listed else count_in([queryset], verb.from_statuses)
+        )
         context = {
             **self.page_context(request, verb.title),
             "verb": verb,

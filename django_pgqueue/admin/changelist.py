@@ -29,7 +29,7 @@ from django.utils.translation import gettext
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, Connection, execute, fetch
 from django_pgqueue.functions import ClockTimestamp
-from django_pgqueue.models.stats import AtLeast, count_text
+from django_pgqueue.models.stats import AtLeast, format_count
 
 from . import search
 from .filters import with_status
@@ -263,7 +263,7 @@ class JobChangeList(ChangeList):
         """Return how many jobs were *searched*, and the *url* that searches all; ``None`` if no job was left out."""
         if not self._paginator.is_partial:
             return None
-        return {"searched": count_text(search.SLICE_ROWS), "url": self.get_query_string({EVERYWHERE_VAR: "1"})}
+        return {"searched": format_count(search.SLICE_ROWS), "url": self.get_query_string({EVERYWHERE_VAR: "1"})}
 
     def get_results(self, request: HttpRequest) -> None:
         with self._planned():
@@ -337,4 +337,4 @@ def _off_an_index(alias: str) -> Iterator[None]:
 def _number(count: int | None) -> str:
     if count is None or (count == 0 and isinstance(count, AtLeast)):
         return ""
-    return count_text(count)
+    return format_count(count)

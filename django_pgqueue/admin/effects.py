@@ -83,9 +83,11 @@ class EffectAdmin(ReadOnlyAdmin):
         running = Job.objects.using(self.database).filter(
             pk=models.OuterRef("job_id"), claim_version=models.OuterRef("claim_version"), status=Status.RUNNING
         )
-        lone = models.Q(job_id=None, began_at__gt=ClockTimestamp() - timedelta(seconds=effects.LONE_SECONDS))
-        is_under_way = models.Q(status=EffectStatus.BEGUN) & (models.Exists(running) | lone)
-        return super().get_queryset(request).annotate(is_under_way=is_under_way)
+        lone = models.Q(
+            job_id=None, began_at__gt=ClockTimestamp() - timedelta(seconds=effects.STANDALONE_TIMEOUT_SECONDS)
+        )
+        is_in_progress = models.Q(status=EffectStatus.BEGUN) & (models.Exists(running) | lone)
+        return super().get_queryset(request).annotate(is_in_progress=is_in_progress)
 
     def get_search_results(
         self, request: HttpRequest, queryset: models.QuerySet, search_term: str
@@ -99,7 +101,7 @@ class EffectAdmin(ReadOnlyAdmin):
         return super().has_view_permission(request, obj) or self.has_answer_permission(request)
 
     def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        is_open = obj is None or not (obj.status == EffectStatus.HAPPENED or obj.is_under_way)
+        is_open = obj is None or not (obj.status == EffectStatus.HAPPENED or obj.is_in_progress)
         return is_open and self.has_answer_permission(request)
 
     def has_answer_permission(self, request: HttpRequest) -> bool:
@@ -138,7 +140,7 @@ class EffectAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("status"))
     def state(self, effect: Any) -> SafeString:
-        if effect.is_under_way:
+        if effect.is_in_progress:
             return _label("running", pgettext("effect status", "under way"))
         status = EffectStatus.UNKNOWN if effect.status == EffectStatus.BEGUN else EffectStatus(effect.status)
         return _label(STYLES[status], status.label)

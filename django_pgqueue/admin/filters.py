@@ -23,7 +23,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import Connection, fetch
-from django_pgqueue.db.scan import sweep
+from django_pgqueue.db.scan import scan_queues
 
 from .. import registry
 from ..backend import our_backends
@@ -115,8 +115,8 @@ class QueueFilter(ExactFilter):
         for backend in our_backends():
             if backend.uses_database(database):
                 yield from backend.queues
-        for band in sweep(connections[database]):
-            yield band.queue_name
+        for queue_range in scan_queues(connections[database]):
+            yield queue_range.queue_name
 
 
 class TaskFilter(ExactFilter):

@@ -24,11 +24,11 @@ from django.urls import NoReverseMatch, reverse
 from django.utils.functional import cached_property
 from django.utils.translation import gettext
 
-from django_pgqueue.core.queues import worker_of
+from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.models.managers import jobs_database
-from django_pgqueue.models.stats import QueueStats, Stats, TimeStats, count_text
+from django_pgqueue.models.stats import QueueStats, Stats, TimeStats, format_count
 from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS
 
 from .. import registry
@@ -196,14 +196,14 @@ class Overview:
                 blocked_url=self._list(status=Status.BLOCKED, queue=queue.queue_name),
                 failed_url=self._list(status=Status.FAILED, queue=queue.queue_name, since="hour"),
                 pause_url=self._page("django_pgqueue_pause_add", {"queue_name": queue.queue_name}),
-                due=count_text(queue.due),
-                blocked=count_text(queue.blocked),
+                due=format_count(queue.due),
+                blocked=format_count(queue.blocked),
                 oldest="" if queue.oldest_seconds is None else span(queue.oldest_seconds),
                 # A worker also claims jobs that do not have a slot yet.
-                running=count_text(min(queue.running, queue.slots) if queue.slots else queue.running),
-                slots=count_text(queue.slots),
-                done=count_text(queue.done),
-                failed=count_text(queue.failed),
+                running=format_count(min(queue.running, queue.slots) if queue.slots else queue.running),
+                slots=format_count(queue.slots),
+                done=format_count(queue.done),
+                failed=format_count(queue.failed),
                 pauses=[pause for pause in self.figures.pauses if pause.queue_name == queue.queue_name],
             )
 
@@ -231,7 +231,7 @@ class Overview:
     def _with_jobs(self, workers: list[Any], running_jobs: list[Any]) -> Iterator[ShownWorker]:
         running: dict[str, list[Any]] = {}
         for job in running_jobs:
-            running.setdefault(worker_of(job.claimed_by), []).append(job)
+            running.setdefault(worker_name_from_owner(job.claimed_by), []).append(job)
         for worker in workers:
             jobs = running.pop(worker.name, [])
             seconds = worker.silence.total_seconds()

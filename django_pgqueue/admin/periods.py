@@ -14,7 +14,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext
 
 from django_pgqueue.core.counters import Counts
-from django_pgqueue.models.stats import QUARTER, TimeStats, count_text
+from django_pgqueue.models.stats import QUARTER, TimeStats, format_count
 
 from ..models import Job
 from ..problems.problem import local, span
@@ -62,8 +62,8 @@ def _sum(times: Sequence[TimeStats]) -> TimeStats:
 
 def period(title: str, times: Sequence[TimeStats]) -> Period:
     hours = [f"{local(time.at):%H:%M}" for time in times]
-    done = [charts.Bar(time.done, count_text(time.done)) for time in times]
-    failed = [charts.Bar(time.failed, count_text(time.failed)) for time in times]
+    done = [charts.Bar(time.done, format_count(time.done)) for time in times]
+    failed = [charts.Bar(time.failed, format_count(time.failed)) for time in times]
     waited = [
         charts.Bar(0, "") if (mean := time.waited.mean) is None else charts.Bar(mean, span(mean)) for time in times
     ]
@@ -71,9 +71,11 @@ def period(title: str, times: Sequence[TimeStats]) -> Period:
     return Period(
         title=title,
         strips=[
-            Strip(gettext("Done"), count_text(sum(time.done for time in times)), charts.strip("done", hours, done)),
+            Strip(gettext("Done"), format_count(sum(time.done for time in times)), charts.strip("done", hours, done)),
             Strip(
-                gettext("Failed"), count_text(sum(time.failed for time in times)), charts.strip("failed", hours, failed)
+                gettext("Failed"),
+                format_count(sum(time.failed for time in times)),
+                charts.strip("failed", hours, failed),
             ),
             Strip(
                 gettext("Waited on average"),

@@ -23,7 +23,7 @@ LONGEST_DELAY_SECONDS = 3600.0
 JITTER = 0.2
 MAX_DELAY_SECONDS = 366 * 24 * 3600.0
 UNKNOWN_TASK_DELAY_SECONDS = 30.0
-LONGEST_UNKNOWN_TASK_DELAY_SECONDS = 600.0  # health looks no further ahead
+MAX_UNKNOWN_TASK_DELAY_SECONDS = 600.0  # health looks no further ahead
 
 Delay = float | Decimal | timedelta | None
 Backoff = float | Decimal | timedelta | Callable[[BaseException, Any], Delay]
@@ -64,7 +64,7 @@ def is_backoff(value: object) -> bool:
     return not (value < timedelta(0) if isinstance(value, timedelta) else value < 0)  # type: ignore[operator]
 
 
-def delay_after(rule: Backoff | None, attempt: int, error: BaseException, task_result: Any) -> float | None:
+def delay_after_error(rule: Backoff | None, attempt: int, error: BaseException, task_result: Any) -> float | None:
     """
     Return the seconds to wait after *error* ended counted attempt *attempt*; ``None`` means: do not retry.
 
@@ -89,11 +89,11 @@ def delay_after_loss(constant: float | None, attempt: int) -> float:
     return default_delay(attempt) if constant is None else constant
 
 
-def delay_of_unknown_task(releases: int) -> float:
+def unknown_task_delay(releases: int) -> float:
     """Return the seconds until workers look again whether they know the job's task, after so many *releases*."""
-    return min(UNKNOWN_TASK_DELAY_SECONDS * 2 ** min(releases, 10), LONGEST_UNKNOWN_TASK_DELAY_SECONDS)
+    return min(UNKNOWN_TASK_DELAY_SECONDS * 2 ** min(releases, 10), MAX_UNKNOWN_TASK_DELAY_SECONDS)
 
 
-def constant_of(rule: Backoff | None) -> float | None:
+def constant_seconds(rule: Backoff | None) -> float | None:
     """Return *rule* in seconds if it is the same for every attempt, else ``None``."""
     return None if rule is None or callable(rule) else seconds(rule)

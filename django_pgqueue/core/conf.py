@@ -33,7 +33,7 @@ MAX_LANE_LENGTH = MAX_TASK_PATH_LENGTH + 8  # a task's path or a key, and what k
 MAX_BROKER_NAME_BYTES = 255  # of an exchange, a topic or a header in AMQP
 MAX_ATTEMPTS_LIMIT = 2**31 - 2
 # One day inside of Python's calendar, so that these moments exist in every time zone.
-EARLIEST, LATEST = datetime(1, 1, 2, tzinfo=UTC), datetime(9999, 12, 30, tzinfo=UTC)
+MIN_DATETIME, MAX_DATETIME = datetime(1, 1, 2, tzinfo=UTC), datetime(9999, 12, 30, tzinfo=UTC)
 
 # The query parameters with which kombu can connect to an AMQP broker, and a pattern for their values. It passes on most
 # values as strings, so a timeout raises TypeError, and "ssl=0" turns TLS on.
@@ -212,7 +212,7 @@ def uses_time_zones() -> bool:
     return settings.USE_TZ
 
 
-def notify_for_all() -> Notify:
+def shared_notify_mode() -> Notify:
     """
     Return the option NOTIFY for a statement that changes jobs of several backends.
 

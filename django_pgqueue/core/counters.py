@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 # In seconds. Rows name the bounds that they were counted with, so a release may change these.
-BOUNDS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0, 14400.0, float("inf"))
+BUCKET_BOUNDS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0, 14400.0, float("inf"))
 
 LONGEST_SECONDS = 1e9  # a job may have been available since '-infinity', for which JSON has no number
 
@@ -56,12 +56,12 @@ class Histogram:
                 return bound
         return None
 
-    def note(self, *durations: float) -> None:
+    def observe(self, *durations: float) -> None:
         """Count *durations*, in seconds. Many at once take less time for each."""
         ordered = sorted(durations)
         start = 0
         while start < len(ordered):
-            bound = BOUNDS[bisect_left(BOUNDS, ordered[start])]
+            bound = BUCKET_BOUNDS[bisect_left(BUCKET_BOUNDS, ordered[start])]
             end = bisect_right(ordered, bound, start + 1)
             self.counts[bound] = self.counts.get(bound, 0) + end - start
             start = end
@@ -125,7 +125,7 @@ class Counts:
         self.ran.add(other.ran)
 
 
-class Figures:
+class TaskCounters:
     """The `Counts` of each queue and task."""
 
     def __init__(self) -> None:
@@ -142,7 +142,7 @@ class Figures:
         counts = self._counts.get((queue_name, task_path))
         return self._counts.setdefault((queue_name, task_path), Counts()) if counts is None else counts
 
-    def add(self, other: "Figures") -> None:
+    def add(self, other: "TaskCounters") -> None:
         for key, counts in other:
             self.of(*key).add(counts)
 
@@ -177,7 +177,7 @@ class Totals:
             self._add(row, row["seen_at"])
 
     def add_json(self, text: str, at: float) -> None:
-        """Add `Figures` that were written *at* this time."""
+        """Add `TaskCounters` that were written *at* this time."""
         # Known tasks first, so that none of them counts as idle.
         for row in sorted(json.loads(text), key=lambda row: (row["queue_name"], row["task_path"]) not in self.counts):
             self._add(row, at)

@@ -2,7 +2,7 @@
 Exceptions that tasks have raised, in a form that can be logged, sent to receivers of signals, and stored.
 
 An exception is code of the project. Its text, its cause, even the name of its class may raise something else when they
-are read. `presentable` reads all of it once, and what it returns can be read safely. Texts for the database are bounded
+are read. `sanitize_exception` reads all of it once, and what it returns can be read safely. Texts for the database are bounded
 in size, and free of the characters that PostgreSQL refuses.
 """
 
@@ -25,19 +25,19 @@ WRAPPERS = ("django_pgqueue.", "asgiref.", "asyncio.", "concurrent.futures.", "d
 # These read what Python has stored, even if a subclass has replaced the attribute.
 _cause_of = vars(BaseException)["__cause__"].__get__
 _context_of = vars(BaseException)["__context__"].__get__
-traceback_of = vars(BaseException)["__traceback__"].__get__
+get_traceback = vars(BaseException)["__traceback__"].__get__
 _module_of = vars(type)["__module__"].__get__
 _name_of = vars(type)["__qualname__"].__get__
 
 
-def presentable(error: BaseException) -> BaseException:
+def sanitize_exception(error: BaseException) -> BaseException:
     """
     Return *error*, with tracebacks that begin at the task's function, behind the frames of WRAPPERS.
 
     If *error* raises when it is read, return another exception with the same name, text and traceback.
     """
     try:
-        for link in chain_of(error):
+        for link in exception_chain(error):
             if link.__class__ is not type(link):
                 return _stand_in(error)
             link.__traceback__ = _behind_wrappers(link.__traceback__)
@@ -48,7 +48,7 @@ def presentable(error: BaseException) -> BaseException:
     return error
 
 
-def chain_of(error: BaseException) -> Iterator[BaseException]:
+def exception_chain(error: BaseException) -> Iterator[BaseException]:
     """Yield *error*, then the error that it came of, and so on, as Python prints them."""
     seen: set[int] = set()
     link: BaseException | None = error
@@ -58,12 +58,12 @@ def chain_of(error: BaseException) -> Iterator[BaseException]:
         link = _context_of(link) if _cause_of(link) is None else _cause_of(link)
 
 
-def is_from_keyboard(error: BaseException) -> bool:
+def is_keyboard_interrupt(error: BaseException) -> bool:
     """Whether a person has pressed Ctrl+C. Python raises that in the main thread, so elsewhere it is the task's own."""
     return isinstance(error, KeyboardInterrupt) and threading.current_thread() is threading.main_thread()
 
 
-def class_path_of(error_class: type[BaseException]) -> str:
+def get_class_path(error_class: type[BaseException]) -> str:
     """Return the dotted path of *error_class*, as ``TaskError.exception_class`` imports it."""
     return storable_text(f"{error_class.__module__}.{error_class.__qualname__}")[:MAX_CLASS_CHARS]
 
@@ -96,7 +96,7 @@ def traceback_text_of(error: BaseException) -> str:
             _clip(line, MAX_LINE_CHARS) + ("\n" if len(line) > MAX_LINE_CHARS else "") for line in report.format()
         )
     except Exception as broken:
-        text = f"{class_path_of(type(error))}\n<its traceback could not be formatted: {type(broken).__name__}>\n"
+        text = f"{get_class_path(type(error))}\n<its traceback could not be formatted: {type(broken).__name__}>\n"
     return bounded(text, MAX_TRACEBACK_CHARS)
 
 
@@ -110,7 +110,7 @@ def fingerprint_of(error: BaseException) -> str:
     while step is not None and step.tb_next is not None:
         step = step.tb_next
     function = f"{step.tb_frame.f_globals.get('__name__')}:{step.tb_frame.f_code.co_name}" if step else ""
-    return digest(f"{class_path_of(type(error))}@{function}")
+    return digest(f"{get_class_path(type(error))}@{function}")
 
 
 def digest(text: str) -> str:
@@ -148,4 +148,4 @@ def _stand_in(error: BaseException) -> BaseException:
     except Exception:  # a metaclass may have made something else than a text of them
         name, module = "UnreadableError", __name__
     members: dict[str, Any] = {"__module__": module}
-    return type(name, (Exception,), members)(_text_of(error)).with_traceback(_behind_wrappers(traceback_of(error)))
+    return type(name, (Exception,), members)(_text_of(error)).with_traceback(_behind_wrappers(get_traceback(error)))

@@ -5,7 +5,7 @@ On the decorator a key is a template of the call's arguments, ``"customer:{custo
 these arguments and returns the key. `CallKey` is either of them. In ``using()`` a key is the text itself. An argument
 that is ``None`` gives no key, and neither does a function that returns ``None``.
 
-`keys_of` works out all keys of a job, for whoever inserts one.
+`resolve_keys` works out all keys of a job, for whoever inserts one.
 """
 
 import inspect
@@ -46,7 +46,7 @@ class Lane(NamedTuple):
     waits: bool | None = None
 
     @classmethod
-    def of_limits(cls, name: str, limits: Sequence[float | None]) -> "Lane":
+    def from_limits(cls, name: str, limits: Sequence[float | None]) -> "Lane":
         """Return the lane of a claimed job, which has its *limit*, *rate* and *seconds* as floats."""
         limit, rate, seconds = limits
         return cls(name, None if limit is None else int(limit), None if rate is None else int(rate), seconds)
@@ -77,7 +77,7 @@ class Keys(NamedTuple):
         }
 
     @classmethod
-    def of_columns(cls, columns: Mapping[str, Any]) -> "Keys":
+    def from_columns(cls, columns: Mapping[str, Any]) -> "Keys":
         """Undo `columns`; those that are missing are ``None``."""
         job_key, name, *limits = (columns.get(column) for column in NO_KEYS.columns)
         return cls(job_key, None if name is None else Lane(name, *limits))
@@ -103,7 +103,7 @@ class CallKey:
     def of(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
         """Return the key of a call. Raises ``ValueError`` if it is too long, or no text."""
         key = self._fill_in(self.source, args, kwargs) if isinstance(self.source, str) else self.source(*args, **kwargs)
-        return checked_key(key, f"The {self.name} of {self.function.__qualname__}()")
+        return validate_key(key, f"The {self.name} of {self.function.__qualname__}()")
 
     def _fill_in(self, template: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
         arguments = arguments_of(self.function, self.takes_context, args, kwargs)
@@ -111,7 +111,7 @@ class CallKey:
         return None if any(value is None for value in values.values()) else template.format_map(values)
 
 
-def call_key(name: str, key: Any, function: Callable[..., Any], takes_context: bool) -> Any:
+def compile_key(name: str, key: Any, function: Callable[..., Any], takes_context: bool) -> Any:
     """
     Return *key* as given to the decorator: a `CallKey`, or the text itself if it names no argument.
 
@@ -147,7 +147,7 @@ def _plain(value: Any) -> Any:
     return json.dumps(value, ensure_ascii=False, sort_keys=True) if isinstance(value, dict | list | tuple) else value
 
 
-def checked_key(key: Any, what: str) -> str | None:
+def validate_key(key: Any, what: str) -> str | None:
     """Return *key*. Raises ``ValueError``, which begins with *what* it is, unless it can be stored or is ``None``."""
     if key is not None and not is_job_key(key):
         raise ValueError(f"{what} must be text of 1 to {MAX_JOB_KEY_LENGTH} characters, not {key!r:.80}.")
@@ -170,7 +170,7 @@ def problem(task: Any) -> str | None:
     try:
         for name in KEY_NAMES:
             if not isinstance(key := getattr(task, name), CallKey):
-                checked_key(key, name)
+                validate_key(key, name)
         if task.rate_limit is not None:
             rate_of(task.rate_limit)
     except ValueError as error:
@@ -211,7 +211,7 @@ def _problem_of_second(task: Any) -> str | None:
     return None
 
 
-def keys_of(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Keys:
+def resolve_keys(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Keys:
     """
     Return the keys of a job of *task* for this call.
 
@@ -225,7 +225,7 @@ def keys_of(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Keys:
     return Keys(_text(task.job_key, args, kwargs), _lane(task, args, kwargs))
 
 
-def has_lanes(task: Any) -> bool:
+def has_concurrency_group(task: Any) -> bool:
     """Whether jobs of *task*, which may be one of Django's own, wait for each other."""
     return hasattr(task, "order_key") and bool(task.order_key or task.max_running or task.rate_limit)
 
@@ -240,7 +240,7 @@ def current_lane(
     from the arguments that *call* returns.
     """
     kind = stored and stored.kind
-    if not has_lanes(task):
+    if not has_concurrency_group(task):
         return stored._replace(rate=None, seconds=None) if stored and kind == "order" else None
     rate, seconds = _rate(task)
     if stored and kind == "order" and task.max_running is None:

@@ -44,7 +44,7 @@ class Offer(NamedTuple):
 
 
 @dataclass(slots=True)
-class LaneState:
+class GroupState:
     """
     A lane with blocked jobs.
 
@@ -57,7 +57,7 @@ class LaneState:
     candidates: Sequence[Candidate]
     taken: int = 0
     unstarted: int = 0
-    least: float = float("inf")
+    min_limit: float = float("inf")
     starts: int = 0
     recent_starts: Mapping[float, int] = field(default_factory=dict)
     offers: Sequence[Offer] = ()
@@ -77,29 +77,29 @@ class Decision(NamedTuple):
     is_partial: bool
 
 
-def decide(lane: LaneState) -> Decision:
+def decide(lane: GroupState) -> Decision:
     """Return what has to change in *lane*."""
     line = sorted(lane.candidates, key=lambda job: _position(lane, job))
     chosen: list[Candidate] = []
-    least = lane.least
+    min_limit = lane.min_limit
     has_met_blocked = False
     for job in line:
         has_met_blocked = has_met_blocked or not job.is_admitted
         # An admitted job only gives way to a blocked one, and not, for example, to one that was started anyway.
-        if has_met_blocked and not _fits(lane, job, len(chosen), least):
+        if has_met_blocked and not _fits(lane, job, len(chosen), min_limit):
             break
         chosen.append(job)
-        least = min(least, job.limit or 1)
+        min_limit = min(min_limit, job.limit or 1)
     rest = line[len(chosen) :]
     return Decision(
         admit=[job for job in chosen if not job.is_admitted],
         revoke=[job for job in rest if job.is_admitted],
         offer=_new_offers(lane, chosen, rest),
-        is_partial=_is_partial(lane, chosen, rest, least),
+        is_partial=_is_partial(lane, chosen, rest, min_limit),
     )
 
 
-def _position(lane: LaneState, job: Candidate) -> tuple[int, ...]:
+def _position(lane: GroupState, job: Candidate) -> tuple[int, ...]:
     if job.limit is None:
         return not job.is_first, -job.priority, job.place
     is_passed_over = any(offer.age >= OFFER_SECONDS and _covers(offer, job) for offer in lane.offers)
@@ -110,16 +110,16 @@ def _covers(offer: Offer, job: Candidate) -> bool:
     return offer.queue_name == job.queue_name and offer.priority >= job.priority
 
 
-def _fits(lane: LaneState, job: Candidate, ahead: int, least: float) -> bool:
+def _fits(lane: GroupState, job: Candidate, ahead: int, min_limit: float) -> bool:
     """Whether there is room for *job* behind so many chosen jobs, the lowest of whose limits is *least*."""
-    if lane.taken + ahead >= min(least, job.limit or 1):
+    if lane.taken + ahead >= min(min_limit, job.limit or 1):
         return False
     if job.rate is None or job.seconds is None:
         return True
     return lane.recent_starts.get(job.seconds, lane.starts) + lane.unstarted + ahead < job.rate
 
 
-def _new_offers(lane: LaneState, chosen: Sequence[Candidate], rest: Sequence[Candidate]) -> dict[str, int]:
+def _new_offers(lane: GroupState, chosen: Sequence[Candidate], rest: Sequence[Candidate]) -> dict[str, int]:
     """Return the missing offers, if a job waits only for an unclaimed job of another queue."""
     if not chosen or not rest or chosen[0].limit is None:
         return {}
@@ -130,12 +130,12 @@ def _new_offers(lane: LaneState, chosen: Sequence[Candidate], rest: Sequence[Can
     return {job.queue_name: job.priority for job in reversed(uncovered)}
 
 
-def _is_partial(lane: LaneState, chosen: Sequence[Candidate], rest: Sequence[Candidate], least: float) -> bool:
+def _is_partial(lane: GroupState, chosen: Sequence[Candidate], rest: Sequence[Candidate], min_limit: float) -> bool:
     """Whether the job behind the last one that was read of a queue could get a place."""
     waiting = Counter(job.queue_name for job in rest if not job.is_admitted)
     last = {job.queue_name: index for index, job in enumerate(chosen) if not job.is_admitted}
     return any(
-        index < len(chosen) - 1 or _fits(lane, chosen[index], len(chosen), least)
+        index < len(chosen) - 1 or _fits(lane, chosen[index], len(chosen), min_limit)
         for queue_name, index in last.items()
         if queue_name in lane.truncated and not waiting[queue_name]
     )

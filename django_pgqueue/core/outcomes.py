@@ -10,7 +10,7 @@ How the claim of a job ends: the outcomes, when an attempt has which, and what t
     Released    the task was not called, or the worker interrupted it       runs again; the attempt does not count
                 or it raised `Unavailable`
 
-To add an outcome, add its class here, choose it in `after_error`, give it a line in `log`, and write its statement in
+To add an outcome, add its class here, choose it in `outcome_for_error`, give it a line in `log`, and write its statement in
 ``db/finalize.py``.
 """
 
@@ -22,8 +22,8 @@ from typing import Any, NamedTuple
 from django_pgqueue.exceptions import Fail, Hold, Interruption, Snooze, TaskTimeout, Unavailable
 
 from . import errors
-from .backoff import Backoff, default_delay, delay_after, seconds
-from .errors import MAX_MESSAGE_CHARS, MAX_TRACEBACK_CHARS, class_path_of, is_from_keyboard
+from .backoff import Backoff, default_delay, delay_after_error, seconds
+from .errors import MAX_MESSAGE_CHARS, MAX_TRACEBACK_CHARS, get_class_path, is_keyboard_interrupt
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -66,7 +66,7 @@ class Claim(_ClaimFields):
 
 class ClaimedJob(NamedTuple):
     """
-    What an attempt needs of a claimed row. *args* and *kwargs* are JSON texts; moments are as in `Band`.
+    What an attempt needs of a claimed row. *args* and *kwargs* are JSON texts; moments are as in `QueueRange`.
 
     To let attempts know another column, add a field to the end of this and the column to the end of CLAIMED_COLUMNS.
     """
@@ -118,9 +118,9 @@ class ErrorRecord:
     @classmethod
     def of(cls, error: BaseException) -> "ErrorRecord":
         """Describe *error*, however large, deep or hostile it is. Never raises for what it contains."""
-        error = errors.presentable(error)
+        error = errors.sanitize_exception(error)
         return cls(
-            class_path=class_path_of(type(error)),
+            class_path=get_class_path(type(error)),
             message=errors.message_of(error),
             traceback=errors.traceback_text_of(error),
             fingerprint=errors.fingerprint_of(error),
@@ -129,7 +129,7 @@ class ErrorRecord:
     @classmethod
     def plain(cls, error_class: type[BaseException], message: str) -> "ErrorRecord":
         """Describe an error that was never raised, such as the death of a process."""
-        class_path = class_path_of(error_class)
+        class_path = get_class_path(error_class)
         text = errors.bounded(message, MAX_MESSAGE_CHARS)
         return cls(class_path, text, f"{class_path}: {text}\n", errors.digest(class_path))
 
@@ -140,7 +140,7 @@ class ErrorRecord:
         return f"{self.class_path.rpartition('.')[2]}: {message}" if message else self.class_path
 
     @property
-    def is_cut(self) -> bool:
+    def is_truncated(self) -> bool:
         """Whether the exception was too long to be stored in full."""
         return len(self.message) >= MAX_MESSAGE_CHARS or len(self.traceback) >= MAX_TRACEBACK_CHARS
 
@@ -159,7 +159,7 @@ class Retried:
     claim: Claim
     delay_seconds: float
     error: ErrorRecord
-    ending: str = "error"
+    attempt_outcome: str = "error"
 
 
 @dataclass(frozen=True, slots=True)
@@ -189,7 +189,7 @@ class Failed:
 
     claim: Claim
     error: ErrorRecord
-    ending: str = "error"
+    attempt_outcome: str = "error"
     was_called: bool = True
 
 
@@ -220,7 +220,7 @@ def is_unstarted(outcome: Outcome) -> bool:
 
 
 @dataclass(slots=True)
-class Settlement:
+class FinalizeResult:
     """
     What became of the outcomes that were given to `settle`.
 
@@ -230,19 +230,19 @@ class Settlement:
     store, each with its error.
     """
 
-    settled: list[Outcome] = field(default_factory=list)
+    finalized: list[Outcome] = field(default_factory=list)
     busy: list[Outcome] = field(default_factory=list)
     lost: list[Outcome] = field(default_factory=list)
     refused: list[tuple[Outcome, BaseException]] = field(default_factory=list)
 
-    def add(self, other: "Settlement") -> None:
-        self.settled += other.settled
+    def add(self, other: "FinalizeResult") -> None:
+        self.finalized += other.finalized
         self.busy += other.busy
         self.lost += other.lost
         self.refused += other.refused
 
 
-def after_error(
+def outcome_for_error(
     job: ClaimedJob,
     error: BaseException,
     interrupted_for: type[Interruption] | None,
@@ -265,21 +265,21 @@ def after_error(
         return Held(job.claim, record.message, error.effect)
     if isinstance(error, Unavailable):
         return Released(job.claim, UNAVAILABLE_SECONDS, reason=record.message, was_called=True)
-    ending = "error" if interrupted_for is None else "timeout"
+    attempt_outcome = "error" if interrupted_for is None else "timeout"
     if not isinstance(error, Fail | Snooze) and job.attempts < job.max_attempts:
         delay = _retry_seconds(job, error, rule, task_result)
         if delay is not None:
-            return Retried(job.claim, delay, record, ending)
-    return Failed(job.claim, record, ending)
+            return Retried(job.claim, delay, record, attempt_outcome)
+    return Failed(job.claim, record, attempt_outcome)
 
 
 def _retry_seconds(
     job: ClaimedJob, error: BaseException, rule: Backoff | None, task_result: Callable[[], Any]
 ) -> float | None:
     try:
-        return delay_after(rule, job.attempts, error, task_result())
+        return delay_after_error(rule, job.attempts, error, task_result())
     except BaseException as broken:  # the job is retried even if the project's rule fails
-        if is_from_keyboard(broken):
+        if is_keyboard_interrupt(broken):
             raise
         logger.exception("The backoff of %s failed; the default applies.", job.task_path)
         return default_delay(job.attempts)
@@ -324,7 +324,7 @@ def log(job: ClaimedJob, written: Outcome, ran_seconds: float, error: BaseExcept
                 job.attempts,
                 job.max_attempts,
                 record.summary,
-                exc_info=None if record.is_cut else error,
+                exc_info=None if record.is_truncated else error,
                 extra=extra,
             )
         case Snoozed(delay_seconds=delay):
@@ -349,12 +349,12 @@ def log(job: ClaimedJob, written: Outcome, ran_seconds: float, error: BaseExcept
             logger.info("Job %s (%s) was interrupted and goes back to the queue.", job.id, job.task_path, extra=extra)
 
 
-_warned_of: set[str] = set()
+_warned_task_paths: set[str] = set()
 
 
 def _level_for_unknown(task_path: str) -> int:
     """Return WARNING for the first job of an unknown task, and DEBUG for later ones: each returns every ten minutes."""
-    if task_path in _warned_of or len(_warned_of) >= MAX_UNKNOWN_TASKS:
+    if task_path in _warned_task_paths or len(_warned_task_paths) >= MAX_UNKNOWN_TASKS:
         return logging.DEBUG
-    _warned_of.add(task_path)
+    _warned_task_paths.add(task_path)
     return logging.WARNING

@@ -16,7 +16,7 @@ class Queues:
     excluded: tuple[str, ...] = ()
 
     @property
-    def to_sweep(self) -> list[str] | None:
+    def names_to_scan(self) -> list[str] | None:
         """The names of the queues in which to look for jobs, ``None`` for all."""
         return [name for name in self.named if name not in self.excluded] if self.named else None
 
@@ -33,6 +33,6 @@ class Queues:
         return f"{names} except {', '.join(self.excluded)}" if self.excluded else names
 
 
-def worker_of(owner: str) -> str:
+def worker_name_from_owner(owner: str) -> str:
     """Return the name of the worker whose child claims under the name *owner*."""
     return owner.rsplit(":", 2)[0]

@@ -39,11 +39,11 @@ _as_json = json.JSONEncoder(ensure_ascii=False).encode
 def encode_call(
     function: Callable[..., Any], takes_context: bool, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[str, str]:
-    """Return *args* and *kwargs* as JSON texts, an array and an object. Raises what `storable_call` raises."""
-    return texts_of(function, *storable_call(function, takes_context, args, kwargs))
+    """Return *args* and *kwargs* as JSON texts, an array and an object. Raises what `normalize_call` raises."""
+    return dump_arguments(function, *normalize_call(function, takes_context, args, kwargs))
 
 
-def storable_call(
+def normalize_call(
     function: Callable[..., Any], takes_context: bool, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> tuple[list[Any], dict[str, Any]]:
     """
@@ -67,8 +67,8 @@ def storable_call(
     return array, members
 
 
-def texts_of(function: Callable[..., Any], array: list[Any], members: dict[str, Any]) -> tuple[str, str]:
-    """Return the arguments of a `storable_call` as JSON texts; raises ``ValueError`` if they are too long."""
+def dump_arguments(function: Callable[..., Any], array: list[Any], members: dict[str, Any]) -> tuple[str, str]:
+    """Return the arguments of a `normalize_call` as JSON texts; raises ``ValueError`` if they are too long."""
     texts = _array_as_json(array), _as_json(members) if members else "{}"
     if 4 * (len(texts[0]) + len(texts[1])) > MAX_JSON_BYTES:  # only then count, as a character has at most 4 bytes
         size = len(texts[0].encode()) + len(texts[1].encode())
@@ -118,10 +118,10 @@ def decode_call(args: str, kwargs: str) -> tuple[list[Any], dict[str, Any]]:
         raise ValueError("The stored arguments are not a call: they are nested too deeply.") from None
     if len(args) + len(kwargs) < SHORT_CHARS and type(array) is list and type(members) is dict:
         return array, members
-    return checked_call(array, members)
+    return validate_stored_call(array, members)
 
 
-def checked_call(array: Any, members: Any) -> tuple[list[Any], dict[str, Any]]:
+def validate_stored_call(array: Any, members: Any) -> tuple[list[Any], dict[str, Any]]:
     """Return the arguments *array* and *members*, read from a row. Raises ``ValueError`` as `decode_call` does."""
     if not isinstance(array, list) or not isinstance(members, dict):
         raise ValueError(
@@ -191,7 +191,7 @@ _call_of = lru_cache(maxsize=4096)(_Call)
 def arguments_of(
     function: Callable[..., Any], takes_context: bool, args: Sequence[Any], kwargs: Mapping[str, Any]
 ) -> dict[str, Any]:
-    """Return the arguments of a `storable_call` by their names, also those that have their defaults."""
+    """Return the arguments of a `normalize_call` by their names, also those that have their defaults."""
     return _call_of(function, takes_context).arguments(args, kwargs)
 
 

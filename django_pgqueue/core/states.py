@@ -34,7 +34,7 @@ LIVE = (*WAITING, Status.RUNNING)
 FINISHED = (Status.DONE, Status.FAILED, Status.CANCELLED)
 
 # The column that says until when a job waits, since when it runs, or when it finished.
-MOMENTS: dict[str, str] = {
+STATUS_TIME_FIELDS: dict[str, str] = {
     **dict.fromkeys(WAITING, "available_at"),
     Status.RUNNING: "claimed_at",
     **dict.fromkeys(FINISHED, "finished_at"),

@@ -10,17 +10,17 @@ _ESCAPES = {code: f"\\x{code:02x}" if code < 256 else f"\\u{code:04x}" for code 
 _JSON_ESCAPES = {code: f"\\u{code:04x}" for code in _UNSAFE if code >= 32}  # json itself escapes the others
 
 
-def visible(text: str) -> str:
+def escape_line(text: str) -> str:
     """Return *text* as one line, with control characters escaped."""
     return text.translate(_ESCAPES)
 
 
-def visible_lines(text: str) -> str:
-    """Like `visible`, but keep the line breaks, as of a traceback."""
-    return "\n".join(map(visible, text.split("\n")))
+def escape_lines(text: str) -> str:
+    """Like `escape_line`, but keep the line breaks, as of a traceback."""
+    return "\n".join(map(escape_line, text.split("\n")))
 
 
-def visible_json(value: Any, **options: Any) -> str:
+def escaped_json(value: Any, **options: Any) -> str:
     """Return *value* as an indented JSON document without raw control characters."""
     return json.dumps(value, ensure_ascii=False, indent=2, **options).translate(_JSON_ESCAPES)
 
@@ -39,7 +39,7 @@ def manage_command(command: str, *arguments: object, backend: str = "default", *
 
 def _quote(word: str) -> str:
     """Quote *word* for a shell. Control characters, and repeated spaces that a browser would merge, need ``$'…'``."""
-    if visible(word) == word and "  " not in word:
+    if escape_line(word) == word and "  " not in word:
         return shlex.quote(word)
     escaped = (chr(byte) if 32 < byte < 127 and byte not in b"'\\" else f"\\{byte:03o}" for byte in word.encode())
     return f"$'{''.join(escaped)}'"

@@ -14,15 +14,15 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from django_pgqueue import registry
-from django_pgqueue.core.conf import notify_for_all
-from django_pgqueue.core.errors import class_path_of
+from django_pgqueue.core.conf import shared_notify_mode
+from django_pgqueue.core.errors import get_class_path
 from django_pgqueue.core.keys import REPLACING
 from django_pgqueue.core.states import LIVE, Status
 from django_pgqueue.exceptions import TaskCancelled
 
 from .attempts import RECORD_SQL, Record, record_parameters
 from .base import CANCEL_CHANNEL, Connection, fetch
-from .notifications import RING, ring_for
+from .notifications import NOTIFY, notify_queues_sql
 
 CANCELLED_TEXT = "The job was cancelled while this attempt was running."
 
@@ -60,7 +60,7 @@ WITH locked AS MATERIALIZED (
            available_at = clock_timestamp()
      WHERE id = ANY(ARRAY(SELECT id FROM locked))
     RETURNING id, queue_name, available_at
-), rung AS ({ring_for("started", RING)})
+), rung AS ({notify_queues_sql("started", NOTIFY)})
 SELECT id, false AS was_running, (SELECT count(*) FROM rung) FROM started
 """
 
@@ -75,11 +75,11 @@ WITH locked AS MATERIALIZED (
 ), unheld AS (
     UPDATE django_pgqueue_job
        SET status = 'pending',
-           -- Not in the past: claims begin at a floor (see `sweep`), and the job must not appear below it.
+           -- Not in the past: claims begin at a floor (see `scan_queues`), and the job must not appear below it.
            available_at = GREATEST(available_at, clock_timestamp())
      WHERE id = ANY(ARRAY(SELECT id FROM locked))
     RETURNING id, queue_name, available_at
-), rung AS ({ring_for("unheld", RING)})
+), rung AS ({notify_queues_sql("unheld", NOTIFY)})
 SELECT id, false AS was_running, (SELECT count(*) FROM rung) FROM unheld
 """
 
@@ -150,7 +150,7 @@ WITH locked AS MATERIALIZED (
            return_value = NULL
      WHERE id = ANY(ARRAY(SELECT id FROM first))
     RETURNING id, queue_name, available_at
-), rung AS ({ring_for("requeued", RING)})
+), rung AS ({notify_queues_sql("requeued", NOTIFY)})
 SELECT id, false AS was_running, (SELECT count(*) FROM rung) FROM requeued
 """
 
@@ -192,36 +192,36 @@ SELECT count(*) FILTER (WHERE NOT key_is_held),
 
 
 # For each job that was changed, by id: whether a worker was running it.
-Done = dict[int, bool]
+ChangedJobs = dict[int, bool]
 
 
-def hold(connection: Connection, ids: Sequence[int]) -> Done:
+def hold(connection: Connection, ids: Sequence[int]) -> ChangedJobs:
     """Set the pending and blocked jobs among *ids* aside."""
     return _changed(connection, HOLD_SQL, ids)
 
 
-def start_anyway(connection: Connection, ids: Sequence[int]) -> Done:
+def start_anyway(connection: Connection, ids: Sequence[int]) -> ChangedJobs:
     """Let the blocked jobs among *ids* run now, whatever they wait for."""
     return _changed(connection, START_ANYWAY_SQL, ids)
 
 
-def unhold(connection: Connection, ids: Sequence[int]) -> Done:
+def unhold(connection: Connection, ids: Sequence[int]) -> ChangedJobs:
     """Put the held jobs among *ids* back."""
     return _changed(connection, UNHOLD_SQL, ids)
 
 
-def cancel(connection: Connection, ids: Sequence[int]) -> Done:
+def cancel(connection: Connection, ids: Sequence[int]) -> ChangedJobs:
     """
     End the waiting jobs among *ids* without running them, and the claims of the running ones.
 
     The attempt of a running one counts, and is recorded as cancelled.
     """
-    record = Record("cancelled", class_path_of(TaskCancelled), "cancelled", CANCELLED_TEXT)
+    record = Record("cancelled", get_class_path(TaskCancelled), "cancelled", CANCELLED_TEXT)
     parameters = record_parameters(connection, [record])
     return _changed(connection, CANCEL_SQL, ids, cancel_channel=CANCEL_CHANNEL, last_error=CANCELLED_TEXT, **parameters)
 
 
-def requeue(connection: Connection, ids: Sequence[int]) -> Done:
+def requeue(connection: Connection, ids: Sequence[int]) -> ChangedJobs:
     """
     Give the failed and cancelled jobs among *ids* fresh attempts, available now.
 
@@ -250,29 +250,29 @@ def _declared_if_exists(task_path: str) -> str | None:
         return None
 
 
-def lock_dead_letters(connection: Connection, ids: Sequence[int]) -> Done:
+def lock_dead_letters(connection: Connection, ids: Sequence[int]) -> ChangedJobs:
     """Lock the failed jobs among *ids*, to be deleted."""
     return _changed(connection, LOCK_DEAD_LETTERS_SQL, ids)
 
 
-class Verb(NamedTuple):
+class Action(NamedTuple):
     """
     One of the functions above, and the statuses that it *takes*: it changes only jobs in one of these.
 
     If the verb *deletes*, the function only locks the jobs. Their rows can still be read until the caller deletes them.
     """
 
-    change: Callable[[Connection, Sequence[int]], Done]
-    takes: tuple[Status, ...]
+    change: Callable[[Connection, Sequence[int]], ChangedJobs]
+    from_statuses: tuple[Status, ...]
     deletes: bool = False
 
 
-HOLD = Verb(hold, (Status.PENDING, Status.BLOCKED))
-START_ANYWAY = Verb(start_anyway, (Status.BLOCKED,))
-UNHOLD = Verb(unhold, (Status.HELD,))
-CANCEL = Verb(cancel, LIVE)
-REQUEUE = Verb(requeue, (Status.FAILED, Status.CANCELLED))
-DISCARD = Verb(lock_dead_letters, (Status.FAILED,), deletes=True)
+HOLD = Action(hold, (Status.PENDING, Status.BLOCKED))
+START_ANYWAY = Action(start_anyway, (Status.BLOCKED,))
+UNHOLD = Action(unhold, (Status.HELD,))
+CANCEL = Action(cancel, LIVE)
+REQUEUE = Action(requeue, (Status.FAILED, Status.CANCELLED))
+DISCARD = Action(lock_dead_letters, (Status.FAILED,), deletes=True)
 
 
 def lock_one(connection: Connection, job_id: int) -> str | None:
@@ -281,7 +281,7 @@ def lock_one(connection: Connection, job_id: int) -> str | None:
     return rows[0][0] if rows else None
 
 
-def left_out(connection: Connection, ids: Sequence[int], statuses: Sequence[Status]) -> tuple[int, int]:
+def count_unchanged(connection: Connection, ids: Sequence[int], statuses: Sequence[Status]) -> tuple[int, int]:
     """
     Say why a verb has left out jobs: among *ids*, count those that are busy and those whose key is held.
 
@@ -292,6 +292,6 @@ def left_out(connection: Connection, ids: Sequence[int], statuses: Sequence[Stat
     return busy, key_held
 
 
-def _changed(connection: Connection, sql: str, ids: Sequence[int], **parameters: Any) -> Done:
-    rows = fetch(connection, sql, {"ids": list(ids), "notify": notify_for_all(), **parameters})
+def _changed(connection: Connection, sql: str, ids: Sequence[int], **parameters: Any) -> ChangedJobs:
+    rows = fetch(connection, sql, {"ids": list(ids), "notify": shared_notify_mode(), **parameters})
     return {job_id: was_running for job_id, was_running, *_ in rows}

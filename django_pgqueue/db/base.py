@@ -19,7 +19,7 @@ CANCEL_CHANNEL = "django_pgqueue_cancel"  # no payload: some running job was can
 # instead of a row to pass over. Every statement is made for one index. With the stale statistics that a queue has, the
 # planner would sometimes choose a scan of the whole table, so it is not given that choice.
 BEGIN_SQL = "BEGIN ISOLATION LEVEL READ COMMITTED"
-BEGIN_ROUND_SQL = f"""
+BEGIN_WITH_SETTINGS_SQL = f"""
 {BEGIN_SQL};
 SET LOCAL lock_timeout = '500ms';
 SET LOCAL statement_timeout = '10s';
@@ -41,7 +41,7 @@ SET enable_bitmapscan = off;
 SET jit = off
 """
 
-ROUND_LIMIT_SECONDS = 10.0  # the statement_timeout above; twice this and a pause are less than the default lease
+STATEMENT_TIMEOUT_SECONDS = 10.0  # the statement_timeout above; twice this and a pause are less than the default lease
 
 # Only the settings for the planner, for a transaction of Django.
 PLANNER_SETTINGS_SQL = """
@@ -155,7 +155,7 @@ def is_schema_missing(error: BaseException) -> bool:
     return sqlstate_of(error) in _SCHEMA_MISSING
 
 
-def is_right_missing(error: BaseException) -> bool:
+def is_privilege_missing(error: BaseException) -> bool:
     """Whether the role lacks the right to do this."""
     return sqlstate_of(error) == _RIGHT_MISSING
 
@@ -169,7 +169,7 @@ def is_refusal(error: BaseException) -> bool:
     return isinstance(error, psycopg.DataError | django.db.DataError | UnicodeEncodeError)
 
 
-def is_about_rows(error: BaseException) -> bool:
+def is_row_error(error: BaseException) -> bool:
     """
     Whether other rows can perhaps be written: a value was refused, or a function failed that runs for each row.
 

@@ -2,7 +2,7 @@
 Write what can be written when the database refuses some of the rows.
 
 A number may be at its maximum, or a trigger or constraint of the project may raise for one job. Then the statement for
-many jobs fails as a whole. `write_carefully` writes the jobs again in halves, until each refused row is alone and all
+many jobs fails as a whole. `write_isolating_errors` writes the jobs again in halves, until each refused row is alone and all
 others are written. That takes a few statements for each refused row, however many others there are.
 """
 
@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from typing import Any, NamedTuple, TypeVar
 
-from .base import ERRORS, Connection, execute, fetch, is_about_rows
+from .base import ERRORS, Connection, execute, fetch, is_row_error
 
 Item = TypeVar("Item")
 
@@ -25,10 +25,10 @@ class Refused(NamedTuple):
     error: BaseException
 
 
-def write_carefully(
+def write_isolating_errors(
     items: Sequence[Item],
     write: Callable[[Sequence[Item]], Any],
-    is_refusal: Callable[[BaseException], bool] = is_about_rows,
+    is_refusal: Callable[[BaseException], bool] = is_row_error,
 ) -> list[Refused]:
     """
     Write *items* by calling *write*, and return those that the database refuses.
@@ -49,7 +49,9 @@ def write_carefully(
     else:
         return []
     half = len(items) // 2
-    return write_carefully(items[:half], write, is_refusal) + write_carefully(items[half:], write, is_refusal)
+    return write_isolating_errors(items[:half], write, is_refusal) + write_isolating_errors(
+        items[half:], write, is_refusal
+    )
 
 
 @contextmanager

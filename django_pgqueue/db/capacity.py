@@ -33,7 +33,7 @@ SELECT COALESCE(sum(COALESCE(max_connections, concurrency + 4)), 0)
  WHERE seen_at > clock_timestamp() - interval '30 s'
 """
 
-OVERSUBSCRIBED_REMEDY = (
+OVERSUBSCRIBED_HINT = (
     "Tasks will wait for connections, and other clients may be refused. Lower --concurrency, set --max-connections, "
     "or raise the limit."
 )

@@ -3,7 +3,7 @@ Claim jobs that may run now.
 
 `claim` visits the bands that a sweep has found, in the order given. It reads rows off the pending index one by one
 until it has enough, so it locks none beyond its limit, and sorts and joins nothing. A band is the pending jobs of one
-queue and priority, and its floor is where claims begin; `sweep` says more, and why the values stand in subselects.
+queue and priority, and its floor is where claims begin; `scan_queues` says more, and why the values stand in subselects.
 
 A job that had to wait for its lane is admitted as *express*. It joins the end of its band like any other, but some
 claims take such jobs first. Otherwise each job of an order would wait for the whole backlog of its queue.
@@ -17,9 +17,9 @@ from typing import Any, NamedTuple
 from django_pgqueue.core.outcomes import Claim, ClaimedJob
 
 from .base import Connection, fetch
-from .batches import Refused, savepoint, write_carefully
+from .batches import Refused, savepoint, write_isolating_errors
 from .fence import TOKEN
-from .scan import Band, fetch_without, sweep
+from .scan import QueueRange, fetch_without, scan_queues
 
 # The fields of a `ClaimedJob` in their order, but for *claimed_by*, which the caller knows. date_part() computes with
 # floats; EXTRACT would compute with decimals, which takes longer.
@@ -131,7 +131,7 @@ UPDATE django_pgqueue_job {_SET_CLAIMED}
 RETURNING {CLAIMED_COLUMNS}
 """
 
-# For `claim_carefully`, in two steps: lock the jobs that CLAIM_SQL would claim, and claim some of those.
+# For `claim_isolating_errors`, in two steps: lock the jobs that CLAIM_SQL would claim, and claim some of those.
 PICK_SQL = """
 SELECT job.id
   FROM unnest(
@@ -177,24 +177,24 @@ class EarlierAttempt(NamedTuple):
     traceback: str
 
 
-def due(bands: Sequence[Band]) -> list[Band]:
+def due(ranges: Sequence[QueueRange]) -> list[QueueRange]:
     """Return those of *bands* whose first job may run now: highest priority first, then longest waiting."""
     return sorted(
-        (band for band in bands if band.due_in <= 0),
-        key=lambda band: (-band.priority, band.first_available_at, band.first_id),
+        (queue_range for queue_range in ranges if queue_range.due_in <= 0),
+        key=lambda queue_range: (-queue_range.priority, queue_range.first_available_at, queue_range.first_id),
     )
 
 
-def sweep_and_claim(
+def scan_and_claim(
     connection: Connection, queue_names: Sequence[str] | None, owner: str, limit: int, lease_seconds: float
 ) -> list[ClaimedJob]:
     """Claim as `claim` does, from all bands that are due, of all queues or of *queue_names*."""
-    return claim(connection, due(sweep(connection, queue_names)), owner, limit, lease_seconds)
+    return claim(connection, due(scan_queues(connection, queue_names)), owner, limit, lease_seconds)
 
 
 def claim(
     connection: Connection,
-    bands: Sequence[Band],
+    ranges: Sequence[QueueRange],
     owner: str,
     limit: int,
     lease_seconds: float,
@@ -209,37 +209,37 @@ def claim(
     locked at this moment, not that the queue is empty. The jobs come sorted by priority, then availability, then id.
     Jobs whose ids are *left_out* stay where they are. *express_first* applies within each priority.
     """
-    if not bands or limit < 1:
+    if not ranges or limit < 1:
         return []
-    statement = claim_statement(bands, owner, limit, lease_seconds, express_first=express_first)
+    statement = claim_statement(ranges, owner, limit, lease_seconds, express_first=express_first)
     return _claimed(fetch_without(connection, left_out, *statement), owner)
 
 
 def claim_statement(
-    bands: Sequence[Band], owner: str, limit: int, lease_seconds: float, *, express_first: bool = False
+    ranges: Sequence[QueueRange], owner: str, limit: int, lease_seconds: float, *, express_first: bool = False
 ) -> tuple[str, dict[str, Any]]:
     """Return the statement that claims from *bands*, and its parameters."""
     common = {"owner": owner, "limit": limit, "lease_seconds": lease_seconds}
     if express_first:
-        by_priority = [list(group) for _, group in groupby(bands, key=attrgetter("priority"))]
-        twice = [band for group in by_priority for band in group * 2]
+        by_priority = [list(group) for _, group in groupby(ranges, key=attrgetter("priority"))]
+        twice = [queue_range for group in by_priority for queue_range in group * 2]
         are_express = [is_express for group in by_priority for is_express in (True, False) for _ in group]
         return CLAIM_EXPRESS_FIRST_SQL, {**_arrays(twice), "are_express": are_express, "left_out": [], **common}
-    if len(bands) == 1:
-        [band] = bands
+    if len(ranges) == 1:
+        [queue_range] = ranges
         return CLAIM_FROM_ONE_SQL, {
-            "queue_name": band.queue_name,
-            "priority": band.priority,
-            "floor_at": band.floor_at,
-            "floor_id": band.floor_id,
+            "queue_name": queue_range.queue_name,
+            "priority": queue_range.priority,
+            "floor_at": queue_range.cursor_at,
+            "floor_id": queue_range.cursor_id,
             **common,
         }
-    return CLAIM_SQL, {**_arrays(bands), **common}
+    return CLAIM_SQL, {**_arrays(ranges), **common}
 
 
-def claim_carefully(
+def claim_isolating_errors(
     connection: Connection,
-    bands: Sequence[Band],
+    ranges: Sequence[QueueRange],
     owner: str,
     limit: int,
     lease_seconds: float,
@@ -250,9 +250,9 @@ def claim_carefully(
 
     To be called in a transaction, after `claim` has failed.
     """
-    if not bands:
+    if not ranges:
         return [], []
-    picked = fetch_without(connection, left_out, PICK_SQL, {**_arrays(bands), "limit": limit})
+    picked = fetch_without(connection, left_out, PICK_SQL, {**_arrays(ranges), "limit": limit})
     rows: list[tuple] = []
 
     def write(ids: Sequence[int]) -> None:
@@ -261,16 +261,16 @@ def claim_carefully(
             claimed = fetch_without(connection, (), CLAIM_PICKED_SQL, parameters)
         rows.extend(claimed)
 
-    refused = write_carefully([job_id for (job_id,) in picked], write)
+    refused = write_isolating_errors([job_id for (job_id,) in picked], write)
     return _claimed(rows, owner), refused
 
 
-def _arrays(bands: Sequence[Band]) -> dict[str, Any]:
+def _arrays(ranges: Sequence[QueueRange]) -> dict[str, Any]:
     return {
-        "queue_names": [band.queue_name for band in bands],
-        "priorities": [band.priority for band in bands],
-        "floors_at": [band.floor_at for band in bands],
-        "floor_ids": [band.floor_id for band in bands],
+        "queue_names": [queue_range.queue_name for queue_range in ranges],
+        "priorities": [queue_range.priority for queue_range in ranges],
+        "floors_at": [queue_range.cursor_at for queue_range in ranges],
+        "floor_ids": [queue_range.cursor_id for queue_range in ranges],
     }
 
 

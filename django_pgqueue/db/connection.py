@@ -22,10 +22,10 @@ from django.db import DEFAULT_DB_ALIAS, connections
 from psycopg import sql
 
 from .base import (
-    BEGIN_ROUND_SQL,
     BEGIN_SQL,
-    ROUND_LIMIT_SECONDS,
+    BEGIN_WITH_SETTINGS_SQL,
     SESSION_SQL,
+    STATEMENT_TIMEOUT_SECONDS,
     count_hosts,
     execute,
     fetch,
@@ -37,17 +37,17 @@ from .finalize import SUCCEED_ONE_SQL
 from .limits.admission import ADMIT_SQL, TAKE_SQL
 from .limits.state import STATE_SQL
 from .reconnect import LONGEST_JITTER, LONGEST_PAUSE_SECONDS, migrate_command
-from .scan import SWEEP_QUEUES_SQL, SWEEP_SQL
+from .scan import SCAN_QUEUES_SQL, SCAN_SQL
 
-LONGEST_CONNECT_SECONDS = 20  # for all hosts together, because the leases of running jobs go on meanwhile
+MAX_CONNECT_SECONDS = 20  # for all hosts together, because the leases of running jobs go on meanwhile
 SHORTEST_CONNECT_SECONDS = 2  # for one host; libpq itself raises anything less to this
 ADDRESSES_OF_A_HOST = 2  # a name may stand for IPv4 and IPv6, and libpq gives each address the whole time of its host
-ANSWER_FACTOR = 1.5  # an answer may take so much longer than the server's limit for the statement
+RESPONSE_TIMEOUT_FACTOR = 1.5  # an answer may take so much longer than the server's limit for the statement
 SHORTEST_IDLE_LIMIT_SECONDS = 1.0
 # PostgreSQL needs longer to plan these statements than to find one job with them. All others are planned each time with
 # their values: it then makes a hash table of an array of fences, which it would otherwise search for each row.
 PREPARED = frozenset(
-    {CLAIM_SQL, CLAIM_FROM_ONE_SQL, CLAIM_EXPRESS_FIRST_SQL, SWEEP_SQL, SWEEP_QUEUES_SQL, SUCCEED_ONE_SQL}
+    {CLAIM_SQL, CLAIM_FROM_ONE_SQL, CLAIM_EXPRESS_FIRST_SQL, SCAN_SQL, SCAN_QUEUES_SQL, SUCCEED_ONE_SQL}
     | {TAKE_SQL, STATE_SQL, ADMIT_SQL}
 )
 
@@ -79,7 +79,7 @@ class WatchedConnection(psycopg.Connection):
         super().__init__(*args, **options)
         self.cursor_factory = _WatchedCursor
         self.alias = DEFAULT_DB_ALIAS
-        self.answer_within = ROUND_LIMIT_SECONDS * ANSWER_FACTOR
+        self.response_timeout = STATEMENT_TIMEOUT_SECONDS * RESPONSE_TIMEOUT_FACTOR
         self.is_direct = False
         self._asked_at: float | None = None
         self._overdue: float | None = None
@@ -111,14 +111,14 @@ class WatchedConnection(psycopg.Connection):
 
     @contextmanager
     def waiting(self) -> Iterator[None]:
-        """Allow `break_off` while the block runs."""
+        """Allow `abort_if_overdue` while the block runs."""
         self._asked_at = time.monotonic()
         try:
             yield
         except psycopg.OperationalError as error:
             if self._was_broken_off:
                 hint = "" if self.is_direct else "; if there is a pooler in front of it, its pool may be used up"
-                raise psycopg.OperationalError(f"no answer within {self.answer_within:g} s{hint}") from error
+                raise psycopg.OperationalError(f"no answer within {self.response_timeout:g} s{hint}") from error
             raise
         except psycopg.ProgrammingError as error:
             if is_schema_missing(error):  # `describe` does not know which database this was
@@ -128,7 +128,7 @@ class WatchedConnection(psycopg.Connection):
             with self._asking:
                 self._asked_at = None
 
-    def break_off(self, now: float) -> None:
+    def abort_if_overdue(self, now: float) -> None:
         """
         Make a statement fail whose answer is overdue at the monotonic moment *now*. Called by another thread.
 
@@ -137,7 +137,7 @@ class WatchedConnection(psycopg.Connection):
         """
         with self._asking:  # libpq may close the socket, and the system reuse its number, as soon as nobody waits
             asked_at = self._asked_at
-            if asked_at is None or now - asked_at < self.answer_within:
+            if asked_at is None or now - asked_at < self.response_timeout:
                 return
             if self._overdue != asked_at:
                 self._overdue = asked_at
@@ -163,7 +163,7 @@ class _WatchedCursor(psycopg.Cursor):
 
 class Session:
     """
-    One connection at a time, opened when it is needed. For one thread, except `break_off` and `is_waiting`.
+    One connection at a time, opened when it is needed. For one thread, except `abort_if_overdue` and `is_waiting`.
 
     *limit_seconds* is how long connecting and each statement may take, if that is less than ROUND_LIMIT_SECONDS.
     If it *writes*, a read-only server counts as unavailable. *on_connect* is called after each connection
@@ -174,7 +174,7 @@ class Session:
         self,
         alias: str,
         application_name: str,
-        limit_seconds: float = ROUND_LIMIT_SECONDS,
+        limit_seconds: float = STATEMENT_TIMEOUT_SECONDS,
         *,
         writes: bool = True,
         on_connect: Callable[[bool], object] = lambda is_first: None,
@@ -182,7 +182,7 @@ class Session:
         self._writes = writes
         self._on_connect = on_connect
         self._has_connected = False
-        self.limit_seconds = min(limit_seconds, ROUND_LIMIT_SECONDS)
+        self.limit_seconds = min(limit_seconds, STATEMENT_TIMEOUT_SECONDS)
         self._alias = alias
         self._application_name = application_name
         self._connection: WatchedConnection | None = None
@@ -190,7 +190,7 @@ class Session:
 
     @property
     def connection(self) -> WatchedConnection:
-        """The open connection, in autocommit. Raises one of `outages.AWAY` if the database is unavailable."""
+        """The open connection, in autocommit. Raises one of `outages.UNAVAILABLE_ERRORS` if the database is unavailable."""
         if self._connection is None or self._connection.closed:
             self._is_connecting = True
             try:
@@ -209,14 +209,14 @@ class Session:
         connection = self._connection
         return self._is_connecting or (connection is not None and connection.is_waiting)
 
-    def break_off(self, now: float) -> None:
+    def abort_if_overdue(self, now: float) -> None:
         """Make a statement fail whose answer is overdue at the monotonic moment *now*."""
         connection = self._connection
         if connection is not None:
-            connection.break_off(now)
+            connection.abort_if_overdue(now)
 
     @contextmanager
-    def round(self, limit_seconds: float | None = None) -> Iterator[WatchedConnection]:
+    def transaction(self, limit_seconds: float | None = None) -> Iterator[WatchedConnection]:
         """
         Run the block in one short transaction with a worker's settings. Any error rolls it back, and is raised.
 
@@ -224,10 +224,10 @@ class Session:
         """
         connection = self.connection
         limit = self.limit_seconds if limit_seconds is None else min(limit_seconds, self.limit_seconds)
-        connection.answer_within = limit * ANSWER_FACTOR
+        connection.response_timeout = limit * RESPONSE_TIMEOUT_FACTOR
         try:
-            execute(connection, BEGIN_SQL if connection.is_direct else BEGIN_ROUND_SQL)
-            if limit != (self.limit_seconds if connection.is_direct else ROUND_LIMIT_SECONDS):
+            execute(connection, BEGIN_SQL if connection.is_direct else BEGIN_WITH_SETTINGS_SQL)
+            if limit != (self.limit_seconds if connection.is_direct else STATEMENT_TIMEOUT_SECONDS):
                 fetch(connection, LIMIT_SQL, _limits(limit, for_the_round=True))
             yield connection
             execute(connection, "COMMIT")
@@ -240,9 +240,9 @@ class Session:
         """Return a connection for one statement. It is in a transaction only if a pooler makes that necessary."""
         connection = self.connection
         if connection.is_direct:
-            connection.answer_within = self.limit_seconds * ANSWER_FACTOR
+            connection.response_timeout = self.limit_seconds * RESPONSE_TIMEOUT_FACTOR
             return nullcontext(connection)
-        return self.round()
+        return self.transaction()
 
     def close(self) -> None:
         """Close the connection if there is one. The next use opens another."""
@@ -251,7 +251,7 @@ class Session:
                 self._connection.close()
             self._connection = None
 
-    def longest_return_seconds(self, longest_pause: float) -> float:
+    def max_reconnect_seconds(self, longest_pause: float) -> float:
         """
         Return how long a session like this one may take to get an answer once the database can be reached again.
 
@@ -308,6 +308,6 @@ def _limits(seconds: float, *, for_the_round: bool) -> dict[str, Any]:
 
 def _connect_seconds(parameters: dict[str, Any], limit_seconds: float) -> int:
     """Return the time for one host: as DATABASES says, but all hosts together within LONGEST_CONNECT_SECONDS."""
-    share = min(LONGEST_CONNECT_SECONDS / (count_hosts(parameters) * ADDRESSES_OF_A_HOST), limit_seconds)
+    share = min(MAX_CONNECT_SECONDS / (count_hosts(parameters) * ADDRESSES_OF_A_HOST), limit_seconds)
     wanted = int(parameters["connect_timeout"])  # zero means no limit
     return int(max(min(wanted or share, share), SHORTEST_CONNECT_SECONDS))

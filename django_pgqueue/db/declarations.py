@@ -73,7 +73,7 @@ def declare(
     change(connection, DECLARE_SQL, parameters)
 
 
-def forget_declaration(connection: Connection, worker: str) -> None:
+def delete_declaration(connection: Connection, worker: str) -> None:
     """Remove what *worker*, which ends, has declared."""
     change(connection, FORGET_SQL, {"worker": worker})
 

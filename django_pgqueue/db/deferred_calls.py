@@ -8,7 +8,7 @@ an admission check, for which a worker runs `resolve`.
 
 from collections.abc import Sequence
 
-from .base import ERRORS, Connection, change, execute, fetch, is_about_rows, is_lock_conflict
+from .base import ERRORS, Connection, change, execute, fetch, is_lock_conflict, is_row_error
 from .batches import bounded_waits, savepoint
 
 PREFIX = "deferred:"  # in the place of a lane's name, followed by the id of a call
@@ -79,7 +79,7 @@ def resolve(connection: Connection, ids: Sequence[int]) -> dict[int, BaseExcepti
                 _enqueue(connection, task_path, job_key)
             except ERRORS as error:
                 is_taken = is_lock_conflict(error) or "pgqueue_job_key" in str(error)
-                if not is_taken and not is_about_rows(error):
+                if not is_taken and not is_row_error(error):
                     raise
                 again[call_id] = None if is_taken else error
     return again

@@ -119,7 +119,7 @@ class Table(NamedTuple):
     live: int
     dead: int
     size: int
-    vacuumed_for: float | None
+    seconds_since_vacuum: float | None
     has_no_autovacuum: bool | None
     scale_factor: float
 

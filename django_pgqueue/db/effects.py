@@ -16,7 +16,7 @@ from . import actions
 from .base import Connection, change, fetch, text_for
 from .fence import TOKEN
 
-LONE_SECONDS = 300.0  # how long an effect that no job has begun may be under way
+STANDALONE_TIMEOUT_SECONDS = 300.0  # how long an effect that no job has begun may be under way
 KEPT_SECONDS = 30 * 86_400.0  # an effect is deleted so long after it began, but not before its job
 
 # False if the job is gone or was claimed again. After a failover its id may belong to another job, with which the
@@ -167,7 +167,7 @@ SELECT (SELECT count(*) FROM deleted),
 """
 
 
-class Beginning(NamedTuple):
+class Execution(NamedTuple):
     """One beginning of the effect *key*, by the attempt that has *claim*, or outside of a job."""
 
     key: str
@@ -192,10 +192,10 @@ class Found(NamedTuple):
     token: str
     result: str | None
     error: str
-    is_under_way: bool
+    is_in_progress: bool
 
 
-def begin(connection: Connection, beginning: Beginning, seen: str | None) -> bool:
+def begin(connection: Connection, beginning: Execution, seen: str | None) -> bool:
     """
     Record that an effect begins, if its key has no row, or still the one with the token *seen*.
 
@@ -204,36 +204,36 @@ def begin(connection: Connection, beginning: Beginning, seen: str | None) -> boo
     return bool(fetch(connection, BEGIN_EFFECT_SQL, {**beginning._parameters(), "seen": seen}))
 
 
-def is_superseded(connection: Connection, beginning: Beginning) -> bool:
+def is_superseded(connection: Connection, beginning: Execution) -> bool:
     """Whether the job of the attempt is gone or was claimed again, so that `begin` records nothing."""
     return fetch(connection, f"SELECT NOT {_IS_LAST_CLAIM}", beginning._parameters())[0][0]
 
 
 def find(connection: Connection, key: str) -> Found | None:
     """Return what is recorded under *key*."""
-    rows = fetch(connection, FIND_EFFECT_SQL, {"key": key, "lone": LONE_SECONDS})
+    rows = fetch(connection, FIND_EFFECT_SQL, {"key": key, "lone": STANDALONE_TIMEOUT_SECONDS})
     return Found(*rows[0]) if rows else None
 
 
-def happened(connection: Connection, beginning: Beginning, result: str | None) -> bool:
+def happened(connection: Connection, beginning: Execution, result: str | None) -> bool:
     """Record that an effect has happened, unless another has begun it since. Return whether it was recorded."""
     parameters = {**beginning._parameters(), "status": "happened", "result": result, "error": ""}
     return _write_and_unhold(connection, HAPPENED_SQL, parameters)
 
 
-def happened_without_result(connection: Connection, beginning: Beginning, error: str) -> bool:
+def happened_without_result(connection: Connection, beginning: Execution, error: str) -> bool:
     """Record as `happened` does, but that the result could not be stored because of *error*."""
     error = text_for(connection)(error)
     parameters = {**beginning._parameters(), "status": "unstored", "result": None, "error": error}
     return _write_and_unhold(connection, HAPPENED_SQL, parameters)
 
 
-def unknown(connection: Connection, beginning: Beginning, error: str) -> None:
+def unknown(connection: Connection, beginning: Execution, error: str) -> None:
     """Record that an effect has ended with *error*, and may have happened."""
     change(connection, UNKNOWN_SQL, {**beginning._parameters(), "error": text_for(connection)(error)})
 
 
-def hold_for(connection: Connection, beginning: Beginning) -> None:
+def hold_for(connection: Connection, beginning: Execution) -> None:
     """Note that the job of the attempt is held until a person has said whether the effect happened."""
     change(connection, HOLD_FOR_SQL, beginning._parameters())
 

@@ -21,7 +21,7 @@ from django_pgqueue.core.conf import Notify
 from django_pgqueue.core.keys import NO_KEYS, REPLACING, Keys, Lane
 
 from .base import CHANNEL, Connection, execute, fetch, is_in_transaction
-from .notifications import RING, SOMEONE_SLEEPS, ring_for
+from .notifications import NOTIFY, SOMEONE_SLEEPS, notify_queues_sql
 
 # Limits of one statement: how many jobs it inserts, and how long their arguments are together, because PostgreSQL
 # limits the size of a JSON document.
@@ -93,7 +93,7 @@ _PLAIN = Options()
 
 def _columns(options: Options, source: str = "%({})s", clock: str = "clock_timestamp()") -> dict[str, str]:
     """Return the SQL for each column of a new job. *source* is the template of the values that differ in a bulk."""
-    # A *run_after* in the past becomes now: claims begin at a floor (see `sweep`), and no job may appear below it.
+    # A *run_after* in the past becomes now: claims begin at a floor (see `scan_queues`), and no job may appear below it.
     due = "%(run_after)s::timestamptz"
     if options.replaces:
         due = f"GREATEST({due}, {clock} + make_interval(secs => %(delay)s::float8))"
@@ -144,7 +144,7 @@ _SUPERSEDE = """superseded AS (
 @cache
 def insert_sql(options: Options, is_usual: bool = False) -> str:
     """Return the insert of one job. It *is_usual*, and shorter, if the job is due at once and NOTIFY is "asleep"."""
-    columns, ring = _columns(options), RING
+    columns, ring = _columns(options), NOTIFY
     if is_usual:
         columns["available_at"] = "clock_timestamp()"
         ring = f"CASE WHEN {SOMEONE_SLEEPS} THEN pg_notify('{CHANNEL}', queue_name) END"
@@ -180,7 +180,7 @@ WITH inserted AS (
      ORDER BY {order}
     RETURNING id, job_key, queue_name, available_at
 ), rung AS (
-    SELECT {RING} FROM (SELECT queue_name, available_at FROM inserted LIMIT 1) AS any_of_them
+    SELECT {NOTIFY} FROM (SELECT queue_name, available_at FROM inserted LIMIT 1) AS any_of_them
 )
 SELECT {result}, (SELECT count(*) FROM rung) FROM inserted
 """
@@ -218,7 +218,7 @@ WITH kept AS MATERIALIZED (
       FROM kept
      WHERE available_at < clock_timestamp() + interval '{KEPT_SECONDS} s'
 )
-{ring_for("soon", RING)}
+{notify_queues_sql("soon", NOTIFY)}
 """
 
 
@@ -238,7 +238,7 @@ def replace_sql(options: Options) -> str:
         "admission": "NULL",
         "lane_place": "CASE WHEN starts_with(%(lane)s::text, 'order:') THEN (SELECT pgqueue_job_ids(1)) END",
         # A job that is overdue stays so: otherwise one that is replaced all the time would never be first in a busy
-        # queue. In another band it becomes due now, because each band has its floor (see `sweep`).
+        # queue. In another band it becomes due now, because each band has its floor (see `scan_queues`).
         "available_at": """GREATEST(
                CASE WHEN priority = %(priority)s AND queue_name = %(queue_name)s
                     THEN LEAST(available_at, clock_timestamp()) ELSE clock_timestamp() END,
@@ -258,7 +258,7 @@ WITH written AS (
        AND status IN ('pending', 'blocked', 'held', 'running')
        AND started_at IS NULL
     RETURNING id, created_at, queue_name, available_at
-), {_SUPERSEDE}, rung AS ({ring_for("written", RING)})
+), {_SUPERSEDE}, rung AS ({notify_queues_sql("written", NOTIFY)})
 SELECT id, date_part('epoch', created_at), (SELECT count(*) FROM rung) FROM written
 """
 
@@ -278,7 +278,7 @@ WITH holder AS MATERIALIZED (
     INSERT INTO django_pgqueue_deferredcall (job_id, task_path, job_key, columns, max_delay, created_at)
     SELECT (SELECT pgqueue_job_ids(1)), task_path, job_key, to_jsonb(call), %(max_delay)s::float8, call.created_at
       FROM holder, (SELECT {", ".join(f"{value} AS {name}" for name, value in _columns(options).items())}) AS call
-), rung AS ({ring_for("holder", RING)})
+), rung AS ({notify_queues_sql("holder", NOTIFY)})
 SELECT id, date_part('epoch', created_at), (SELECT count(*) FROM rung) FROM holder
 """
 

@@ -24,24 +24,24 @@ from django_pgqueue.core.outcomes import (
     Claim,
     ErrorRecord,
     Failed,
+    FinalizeResult,
     Held,
     Outcome,
     Released,
     Retried,
-    Settlement,
     Snoozed,
     Succeeded,
-    class_path_of,
+    get_class_path,
 )
 from django_pgqueue.exceptions import Interrupted, UnstorableResult
 
 from . import effects
 from .attempts import RECORD_SQL, Record, record_parameters
 from .base import ERRORS, Connection, fetch, is_lock_conflict, is_refusal, text_for
-from .batches import write_carefully
+from .batches import write_isolating_errors
 from .fence import FENCE, FENCE_OF_ONE, TOKEN, fences
-from .limits.refunds import leave, refund_sql
-from .notifications import ring_for
+from .limits.refunds import free_reserved_capacity, refund_sql
+from .notifications import notify_queues_sql
 
 SUCCEED_SQL = f"""
 UPDATE django_pgqueue_job
@@ -78,7 +78,7 @@ WITH ended AS (
        AND {FENCE}
     RETURNING id, claim_version, attempts AS attempt, true AS counted, claimed_by, claimed_at,
               array_position(%(ids)s::bigint[], id) AS place, queue_name, available_at
-), recorded AS ({RECORD_SQL}), rung AS ({ring_for("ended")})
+), recorded AS ({RECORD_SQL}), rung AS ({notify_queues_sql("ended")})
 SELECT id, (SELECT count(*) FROM rung) FROM ended
 """
 
@@ -97,7 +97,7 @@ WITH ended AS (
      WHERE id = ANY(%(ids)s::bigint[])
        AND {FENCE}
     RETURNING id, queue_name, available_at
-), rung AS ({ring_for("ended")})
+), rung AS ({notify_queues_sql("ended")})
 SELECT id, (SELECT count(*) FROM rung) FROM ended
 """
 
@@ -146,7 +146,7 @@ WITH released AS (
        AND {FENCE}
     RETURNING id, queue_name, available_at, claimed_at
 ), refunded AS ({refund_sql("released WHERE NOT %(was_called)s::bool")}
-), rung AS ({ring_for("released")})
+), rung AS ({notify_queues_sql("released")})
 SELECT id, (SELECT count(*) FROM rung) FROM released
 """
 
@@ -187,7 +187,7 @@ WITH ended AS MATERIALIZED (
            lease_until = NULL
      WHERE id = ANY(ARRAY(SELECT id FROM ended WHERE NOT (counted AND is_last)))
     RETURNING id, queue_name, available_at
-), rung AS ({ring_for("released")})
+), rung AS ({notify_queues_sql("released")})
 SELECT id, (SELECT count(*) FROM rung) FROM released
 """
 
@@ -230,14 +230,14 @@ INTERRUPTED = ErrorRecord.plain(Interrupted, Interrupted.text)
 REFUSED_TEXT = "The database refused to store how this attempt ended; the worker's log has the reason."
 
 
-def settle(connection: Connection, outcomes: Outcomes) -> Settlement:
+def finalize(connection: Connection, outcomes: Outcomes) -> FinalizeResult:
     """
     Write *outcomes* in the open transaction.
 
     Raises whatever the database raises. Then the transaction is broken, and nothing is written: roll it back and call
-    `settle_carefully`, which finds the outcomes that cannot be written.
+    `finalize_isolating_errors`, which finds the outcomes that cannot be written.
     """
-    settlement = Settlement()
+    settlement = FinalizeResult()
     for part in _one_for_each_job(outcomes):
         settlement.add(_settle_distinct(connection, part))
     return settlement
@@ -257,17 +257,17 @@ def _one_for_each_job(outcomes: Iterable[Outcome]) -> Iterable[list[Outcome]]:
         rest = later
 
 
-def _settle_distinct(connection: Connection, outcomes: Outcomes) -> Settlement:
+def _settle_distinct(connection: Connection, outcomes: Outcomes) -> FinalizeResult:
     missing = [outcome for write, part in _statements_for(outcomes) for outcome in write(connection, part)]
     if not missing:
-        return Settlement(settled=list(outcomes))
+        return FinalizeResult(finalized=list(outcomes))
     ids = set(_ids(missing))
-    settlement = Settlement(settled=[outcome for outcome in outcomes if outcome.claim.job_id not in ids])
+    settlement = FinalizeResult(finalized=[outcome for outcome in outcomes if outcome.claim.job_id not in ids])
     _classify(connection, missing, settlement)
     return settlement
 
 
-def settle_carefully(connection: Connection, outcomes: Outcomes, transaction: Transaction) -> Settlement:
+def finalize_isolating_errors(connection: Connection, outcomes: Outcomes, transaction: Transaction) -> FinalizeResult:
     """
     Write *outcomes* after `settle` has failed, so that one bad row does not keep the others from being written.
 
@@ -275,7 +275,7 @@ def settle_carefully(connection: Connection, outcomes: Outcomes, transaction: Tr
     database refuses an outcome, the job fails with REFUSED_TEXT instead. Errors that are not about single rows are
     raised, such as a lost connection or a missing table.
     """
-    settlement = Settlement()
+    settlement = FinalizeResult()
 
     def write(part: Outcomes) -> None:
         try:
@@ -284,18 +284,18 @@ def settle_carefully(connection: Connection, outcomes: Outcomes, transaction: Tr
         except ERRORS as error:
             if not is_lock_conflict(error):
                 raise
-            written = Settlement(busy=list(part))
+            written = FinalizeResult(busy=list(part))
         settlement.add(written)
 
-    for outcome, error in write_carefully(outcomes, write, is_refusal):
+    for outcome, error in write_isolating_errors(outcomes, write, is_refusal):
         settlement.add(_replace_refused(connection, outcome, error, transaction))
     return settlement
 
 
-def _settle_free(connection: Connection, outcomes: Outcomes) -> Settlement:
+def _settle_free(connection: Connection, outcomes: Outcomes) -> FinalizeResult:
     """Write those of *outcomes* whose rows nobody has locked."""
     free = {job_id for (job_id,) in fetch(connection, LOCK_SQL, {"ids": _ids(outcomes)})}
-    settlement = settle(connection, [outcome for outcome in outcomes if outcome.claim.job_id in free])
+    settlement = finalize(connection, [outcome for outcome in outcomes if outcome.claim.job_id in free])
     if locked := [outcome for outcome in outcomes if outcome.claim.job_id not in free]:
         _classify(connection, locked, settlement)
     return settlement
@@ -303,17 +303,17 @@ def _settle_free(connection: Connection, outcomes: Outcomes) -> Settlement:
 
 def _replace_refused(
     connection: Connection, outcome: Outcome, error: BaseException, transaction: Transaction
-) -> Settlement:
+) -> FinalizeResult:
     replacement = Failed(outcome.claim, ErrorRecord.plain(UnstorableResult, REFUSED_TEXT))
-    settlement = Settlement(refused=[(outcome, error)])
+    settlement = FinalizeResult(refused=[(outcome, error)])
     if outcome == replacement:  # the database refuses even this, so the job is recovered when its lease has ended
         settlement.lost.append(outcome)
     else:
-        settlement.add(settle_carefully(connection, [replacement], transaction))
+        settlement.add(finalize_isolating_errors(connection, [replacement], transaction))
     return settlement
 
 
-def _classify(connection: Connection, missing: Outcomes, settlement: Settlement) -> None:
+def _classify(connection: Connection, missing: Outcomes, settlement: FinalizeResult) -> None:
     """Read the rows of the *missing* outcomes, which were not written, and sort these into *settlement*."""
     rows = fetch(connection, MISSING_SQL, {"ids": _ids(missing)})
     statuses = {Claim.with_token(*claim): status for *claim, status, _ in rows}
@@ -322,20 +322,20 @@ def _classify(connection: Connection, missing: Outcomes, settlement: Settlement)
         if status == "running":
             settlement.busy.append(outcome)
         elif status in _STANDS_AS_WRITTEN[type(outcome)]:
-            settlement.settled.append(outcome)
+            settlement.finalized.append(outcome)
         elif status == "done":
             # Only the holder of the claim can have written this: an atomic task, whose COMMIT got no answer.
-            settlement.settled.append(Succeeded(outcome.claim))
+            settlement.finalized.append(Succeeded(outcome.claim))
         elif status == "failed" and isinstance(outcome, Released) and outcome.started:
             # It was interrupted too often.
-            settlement.settled.append(
+            settlement.finalized.append(
                 Failed(outcome.claim, ErrorRecord.plain(Interrupted, outcome.reason or Interrupted.text))
             )
         else:
             settlement.lost.append(outcome)
     without_lane = {job_id for job_id, *_, has_no_lane in rows if has_no_lane}
     if lost := [outcome for outcome in settlement.lost if outcome.claim.job_id not in without_lane]:
-        leave(connection, lost)
+        free_reserved_capacity(connection, lost)
 
 
 def _statements_for(outcomes: Outcomes) -> list[tuple[Write, list]]:
@@ -425,7 +425,7 @@ def _interrupt(connection: Connection, outcomes: list[Released]) -> Outcomes:
         "delay": outcomes[0].delay_seconds,
         "refunds": MAX_REFUNDS,
         "message": message,
-        **record_parameters(connection, [Record("released", class_path_of(Interrupted), "", message)]),
+        **record_parameters(connection, [Record("released", get_class_path(Interrupted), "", message)]),
     }
     return _change_each(connection, INTERRUPT_SQL, parameters, outcomes)
 
@@ -455,7 +455,7 @@ def _errors(connection: Connection, outcomes: Sequence[Retried | Failed]) -> dic
 
 def _record(outcome: Retried | Failed) -> Record:
     error = outcome.error
-    return Record(outcome.ending, error.class_path, error.fingerprint, error.message, error.traceback)
+    return Record(outcome.attempt_outcome, error.class_path, error.fingerprint, error.message, error.traceback)
 
 
 def _ids(outcomes: Iterable[Outcome]) -> list[int]:

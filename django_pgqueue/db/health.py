@@ -1,7 +1,7 @@
 """
 What people and monitoring ask: which workers live, whether they work, and what keeps jobs from being done.
 
-How long jobs have waited is answered by `sweep`. Each statement reads a limited number of rows, however many there are.
+How long jobs have waited is answered by `scan_queues`. Each statement reads a limited number of rows, however many there are.
 """
 
 import json
@@ -10,7 +10,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 from .base import Connection, fetch
-from .scan import Band
+from .scan import QueueRange
 
 COUNT_LIMIT = 10_000  # nobody counts on
 SCANNED_ATTEMPTS = 2_000
@@ -85,7 +85,7 @@ WITH latest AS MATERIALIZED ({attempts}), recent AS (
              LIMIT 1
          ) AS job ON true
 )
-SELECT task_path, error_class, count(*), {is_counted_out},
+SELECT task_path, error_class, count(*), {is_truncated},
        count(DISTINCT job_id) FILTER (WHERE status = 'failed'),
        min(ended_at), min(fingerprint), min(fingerprint) = max(fingerprint),
        (SELECT backend FROM django_pgqueue_job WHERE id = max(failure.job_id))
@@ -105,7 +105,7 @@ FAILING_SQL = _FAILING_SQL.format(
      ORDER BY id DESC
      LIMIT %(limit)s
     """,
-    is_counted_out="(SELECT count(*) FROM latest) = %(limit)s",
+    is_truncated="(SELECT count(*) FROM latest) = %(limit)s",
 )
 
 HAS_MORE_FAILURES_SQL = """
@@ -151,7 +151,7 @@ HIDDEN_FAILING_SQL = _FAILING_SQL.format(
              LIMIT %(limit)s
            ))
     """,
-    is_counted_out="count(*) >= %(sample)s",
+    is_truncated="count(*) >= %(sample)s",
 )
 
 # A worker that does not know a job's task puts the job off, by ten minutes at most. So such jobs stand among those that
@@ -262,8 +262,8 @@ class ReportedWorker(NamedTuple):
     backend: str | None
     serves: dict[str, list[str]] | None
     concurrency: int
-    turned_for: float | None
-    seen_for: float
+    seconds_since_loop: float | None
+    seconds_since_seen: float
 
 
 def reported_workers(connection: Connection) -> list[ReportedWorker]:
@@ -279,27 +279,27 @@ def count_running_of(connection: Connection, worker: ReportedWorker) -> int:
     return fetch(connection, RUNNING_OF_SQL, {"name": f"{worker.name}:"})[0][0]
 
 
-def count_due(connection: Connection, bands: Sequence[Band]) -> dict[str, int]:
+def count_due(connection: Connection, ranges: Sequence[QueueRange]) -> dict[str, int]:
     """Return how many jobs of each queue in *bands* could run now, COUNT_LIMIT if there are more."""
     parameters = {
-        "queue_names": [band.queue_name for band in bands],
-        "priorities": [band.priority for band in bands],
+        "queue_names": [queue_range.queue_name for queue_range in ranges],
+        "priorities": [queue_range.priority for queue_range in ranges],
         "limit": COUNT_LIMIT,
     }
-    return dict(fetch(connection, COUNT_DUE_SQL, parameters)) if bands else {}
+    return dict(fetch(connection, COUNT_DUE_SQL, parameters)) if ranges else {}
 
 
 class FailingTask(NamedTuple):
     """
     A task whose attempts have failed with *error_class*, at least *failures* times since the moment *since*.
 
-    *dead_letters* of its jobs have failed for good. *is_counted_out* says that there may be more failures.
+    *dead_letters* of its jobs have failed for good. *is_truncated* says that there may be more failures.
     """
 
     task_path: str
     error_class: str
     failures: int
-    is_counted_out: bool
+    is_truncated: bool
     dead_letters: int
     since: datetime
     fingerprint: str
@@ -351,15 +351,17 @@ class JobOfUnknownTask(NamedTuple):
     reason: str
 
 
-def job_of_unknown_task(connection: Connection, bands: Sequence[Band], older_than: float) -> JobOfUnknownTask | None:
+def job_of_unknown_task(
+    connection: Connection, ranges: Sequence[QueueRange], older_than: float
+) -> JobOfUnknownTask | None:
     """
     Return a job of *bands* that a worker has put off because it does not know the task, if there is one.
 
     Jobs that were enqueued in the last *older_than* seconds do not count: workers may know their tasks soon.
     """
     parameters = {
-        "queue_names": [band.queue_name for band in bands],
-        "priorities": [band.priority for band in bands],
+        "queue_names": [queue_range.queue_name for queue_range in ranges],
+        "priorities": [queue_range.priority for queue_range in ranges],
         "older_than": older_than,
     }
     rows = fetch(connection, UNKNOWN_TASK_SQL, parameters)

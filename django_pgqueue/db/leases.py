@@ -10,7 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from django_pgqueue.core import backoff
-from django_pgqueue.core.outcomes import Claim, class_path_of
+from django_pgqueue.core.outcomes import Claim, get_class_path
 from django_pgqueue.core.states import AttemptOutcome
 from django_pgqueue.exceptions import ClaimExpired
 
@@ -18,7 +18,7 @@ from .attempts import RECORD_SQL, Record, record_parameters
 from .base import Connection, fetch
 from .fence import FENCE, TOKEN, fences
 from .finalize import MAX_LAST_ERROR_CHARS
-from .notifications import ring_for
+from .notifications import notify_queues_sql
 
 EXPIRED_TEXT = "The lease ran out: the worker was killed, stalled, or cut off from the database."
 
@@ -116,7 +116,7 @@ WITH ended AS (
        AND {FENCE}
     RETURNING id, claim_version - 1 AS claim_version, attempts AS attempt, true AS counted, claimed_by, claimed_at,
               1 AS place, status, queue_name, CASE WHEN status = 'pending' THEN available_at END AS available_at
-), recorded AS ({RECORD_SQL}), rung AS ({ring_for("ended")})
+), recorded AS ({RECORD_SQL}), rung AS ({notify_queues_sql("ended")})
 SELECT id, status, (SELECT count(*) FROM rung) FROM ended
 """
 
@@ -151,13 +151,13 @@ def renew(connection: Connection, claims: Sequence[Claim], lease_seconds: float,
     """
     Let the leases of *claims* end *lease_seconds* from now, if they were made under a name that begins with *owner*.
 
-    Return the ids of the jobs that were renewed. The others are locked by someone, or lost: `standing` tells which.
+    Return the ids of the jobs that were renewed. The others are locked by someone, or lost: `still_held` tells which.
     """
     parameters = {**_fenced(claims), "owner": owner, "lease_seconds": lease_seconds}
     return {job_id for (job_id,) in fetch(connection, RENEW_SQL, parameters)}
 
 
-def standing(connection: Connection, claims: Sequence[Claim]) -> set[int]:
+def still_held(connection: Connection, claims: Sequence[Claim]) -> set[int]:
     """Return the ids of the jobs whose *claims* still hold."""
     return {claim.job_id for claim in held_by(connection, claims, "")}
 
@@ -256,4 +256,4 @@ def recover_lost(
     They run again after *constant_delay* seconds, or after the default backoff.
     """
     delays = [backoff.delay_after_loss(constant_delay, job.attempts) for job in jobs]
-    return recover(connection, jobs, delays, AttemptOutcome.LOST, class_path_of(ClaimExpired), EXPIRED_TEXT)
+    return recover(connection, jobs, delays, AttemptOutcome.LOST, get_class_path(ClaimExpired), EXPIRED_TEXT)

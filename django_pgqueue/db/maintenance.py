@@ -87,7 +87,7 @@ INSERT INTO django_pgqueue_worker (
 VALUES (
     %(name)s, %(hostname)s, %(process_id)s, %(backend)s, %(queues)s, %(serves)s::jsonb, %(concurrency)s,
     %(max_connections)s,
-    clock_timestamp(), clock_timestamp(), clock_timestamp() - make_interval(secs => %(turned_for)s::float8)
+    clock_timestamp(), clock_timestamp(), clock_timestamp() - make_interval(secs => %(seconds_since_loop)s::float8)
 )
     ON CONFLICT (name) DO UPDATE SET seen_at = EXCLUDED.seen_at, turned_at = EXCLUDED.turned_at
 RETURNING id
@@ -172,7 +172,7 @@ def delete_finished(
     statuses: Collection[str],
     older_than: float,
     *,
-    spares_lanes: bool = False,
+    keep_blocking: bool = False,
 ) -> int:
     """
     Delete, among *ids*, the jobs in one of *statuses* that finished more than *older_than* seconds ago, with their
@@ -183,7 +183,7 @@ def delete_finished(
         "ids": list(ids),
         "statuses": list(statuses),
         "older_than": older_than,
-        "spares_lanes": spares_lanes,
+        "spares_lanes": keep_blocking,
     }
     return len(fetch(connection, DELETE_FINISHED_SQL, parameters))
 
@@ -202,7 +202,7 @@ class WorkerReport(NamedTuple):
     queues: str
     serves: str
     concurrency: int
-    turned_for: float
+    seconds_since_loop: float
     max_connections: int | None = None
 
 
@@ -223,6 +223,6 @@ def report_refused(connection: Connection, name: str, reasons: Mapping[int, str]
     change(connection, REPORT_REFUSED_SQL, parameters)
 
 
-def forget_worker(connection: Connection, name: str) -> None:
+def delete_worker(connection: Connection, name: str) -> None:
     """Delete the row of worker *name*, which ends."""
     change(connection, FORGET_WORKER_SQL, {"name": name})

@@ -25,7 +25,7 @@ from typing import Any, NamedTuple
 from .base import CHANNEL, Connection, execute, fetch
 
 HANDOVER_CHANNEL = "django_pgqueue_handover"  # says, without a payload, that a worker has let its locks go
-FIRST_LEAD_KEY = 1_000  # the leaders' locks have this key and those above it
+FIRST_LEADER_KEY = 1_000  # the leaders' locks have this key and those above it
 ANY_KEY = 64  # the key for workers that serve all queues, all but some, or many
 
 SOON_SECONDS = 4_500  # the longest POLL_SECONDS with the jitter that workers add to it
@@ -51,13 +51,13 @@ CASE WHEN {notify} <> 'never'
 """
 
 
-RING = _ring("%(notify)s::text")
+NOTIFY = _ring("%(notify)s::text")
 # For statements of workers, which do not know the option. If it is "never", no worker takes a lock, and this notifies
 # nobody.
-RING_IF_ASLEEP = _ring("'asleep'")
+NOTIFY_IF_ASLEEP = _ring("'asleep'")
 
 
-def ring_for(name: str, ring: str = RING_IF_ASLEEP) -> str:
+def notify_queues_sql(name: str, ring: str = NOTIFY_IF_ASLEEP) -> str:
     """Return a query that rings once for each queue in the CTE *name*, not counting rows without *available_at*."""
     return f"""
     SELECT {ring}
@@ -125,7 +125,7 @@ class Tried(NamedTuple):
     in_flight: list[int]
 
 
-def keys_of(connection: Connection, queue_names: Sequence[str]) -> list[int]:
+def resolve_keys(connection: Connection, queue_names: Sequence[str]) -> list[int]:
     """Return the keys of the locks of *queue_names*, ascending."""
     return [key for (key,) in fetch(connection, KEYS_SQL, {"queue_names": list(queue_names)})]
 
@@ -175,6 +175,6 @@ def try_locks(connection: Connection, leads: bool, lead_key: int, keys: Sequence
     )
 
 
-def let_go(connection: Connection, *, hand_over: bool) -> None:
+def release_locks(connection: Connection, *, hand_over: bool) -> None:
     """Let go of all locks of the session. To *hand_over*, also tell the workers that wait for them."""
     fetch(connection, LET_GO_SQL, {"hand_over": hand_over, "channel": HANDOVER_CHANNEL})

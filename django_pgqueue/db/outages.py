@@ -13,7 +13,7 @@ from .paused_queues import BY_OUTAGE, resume
 
 # Between two probes lies a tenth of the time that the outage has lasted, within these limits.
 SHORTEST_PROBE_PAUSE_SECONDS = 1.0
-LONGEST_PROBE_PAUSE_SECONDS = 30.0
+MAX_PROBE_INTERVAL_SECONDS = 30.0
 MAX_REASON_CHARS = 500
 
 REPORT_OUTAGE_SQL = """
@@ -70,5 +70,5 @@ def _parameters(backend: str, queue_name: str) -> dict[str, str | float]:
         "queue_name": queue_name,
         "paused_by": BY_OUTAGE,
         "shortest": SHORTEST_PROBE_PAUSE_SECONDS,
-        "longest": LONGEST_PROBE_PAUSE_SECONDS,
+        "longest": MAX_PROBE_INTERVAL_SECONDS,
     }

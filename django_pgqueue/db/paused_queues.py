@@ -101,6 +101,6 @@ def pauses(connection: Connection, backend: str) -> list[Pause]:
     return [Pause(*row) for row in fetch(connection, PAUSES_SQL, {"backend": backend})]
 
 
-def heed(connection: Connection, backend: str, worker: str) -> None:
+def acknowledge(connection: Connection, backend: str, worker: str) -> None:
     """Note that *worker* has heard of all pauses."""
     change(connection, HEED_SQL, {"backend": backend, "worker": worker})

@@ -10,7 +10,7 @@ from django.db.backends.signals import connection_created
 
 from django_pgqueue.core.text import manage_command
 
-from .base import is_right_missing, is_schema_missing
+from .base import is_privilege_missing, is_schema_missing
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -19,7 +19,7 @@ LONGEST_PAUSE_SECONDS = 5.0
 SHORTEST_JITTER, LONGEST_JITTER = 0.8, 1.2
 
 # The errors while a database cannot be used. A read-only one is a standby, or is about to become the primary.
-AWAY = (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction)
+UNAVAILABLE_ERRORS = (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction)
 
 SCHEMA_HINT = (
     " If a receiver of connection_created chooses their schema, let DATABASES do it: 'OPTIONS': {'options': "
@@ -49,15 +49,15 @@ class Outage:
         """Note that a try has failed with *error*. Return the seconds until the next, twice as long each time."""
         if self._since is None:
             self._since = time.monotonic()
-            is_away = isinstance(error, AWAY)
+            is_away = isinstance(error, UNAVAILABLE_ERRORS)
             self._level = self._lowest_level if is_away else max(self._lowest_level, logging.WARNING)
-            traceback_of = None if isinstance(error, psycopg.Error) else error
-            logger.log(self._level, "%s Trying until it works.", describe(error), exc_info=traceback_of)
+            get_traceback = None if isinstance(error, psycopg.Error) else error
+            logger.log(self._level, "%s Trying until it works.", describe(error), exc_info=get_traceback)
         pause = self._pause * random.uniform(SHORTEST_JITTER, LONGEST_JITTER)
         self._pause = min(self._pause * 2, LONGEST_PAUSE_SECONDS)
         return pause
 
-    def over(self) -> None:
+    def recovered(self) -> None:
         """Note that a try has worked."""
         if self._since is not None:
             logger.log(self._level, "The database answers again, after %.1f s.", time.monotonic() - self._since)
@@ -72,9 +72,9 @@ def describe(error: BaseException) -> str:
         command = getattr(error, "__notes__", ["manage.py migrate"])[0]
         hint = SCHEMA_HINT if connection_created.has_listeners() else ""
         return f"The jobs' tables are not ready ({text}). Run '{command}'.{hint}"
-    if is_right_missing(error):
+    if is_privilege_missing(error):
         return f"The database role lacks a right ({text}). {RIGHTS_HINT}"
-    if isinstance(error, AWAY):
+    if isinstance(error, UNAVAILABLE_ERRORS):
         return f"The database is not available ({text})."
     return f"The database is there, and something fails ({type(error).__name__}: {text})."
 

@@ -25,7 +25,7 @@ from .limits import offers
 PRIORITY_BOUND = 2**15 + 1  # more than the column can hold
 
 
-class Band(NamedTuple):
+class QueueRange(NamedTuple):
     """
     The pending jobs of one queue and priority. The first of them may run in *due_in* seconds.
 
@@ -38,11 +38,11 @@ class Band(NamedTuple):
     first_available_at: float
     first_id: int
     due_in: float
-    floor_at: float = float("-inf")
-    floor_id: int = 0
+    cursor_at: float = float("-inf")
+    cursor_id: int = 0
 
 
-class Part(NamedTuple):
+class ScanWindow(NamedTuple):
     """The part of a known band to look at: jobs that are available from *since* to *until*, both included."""
 
     queue_name: str
@@ -51,16 +51,16 @@ class Part(NamedTuple):
     until: float = float("inf")
 
 
-class Sweep(NamedTuple):
+class ScanResult(NamedTuple):
     """
     The bands that were found, and the database's *clock*. The first job of a known band is that of its part.
 
     *called_at* is when to check a lane, and *offered_at* when the oldest offer was made; see `lanes`. ``inf`` for none.
     """
 
-    bands: list[Band]
+    ranges: list[QueueRange]
     clock: float
-    called_at: float = float("inf")
+    check_due_at: float = float("inf")
     offered_at: float = float("inf")
 
 
@@ -150,7 +150,7 @@ outside AS (
 )
 """
 
-# Three rows have no queue. In the place of the priority they have the position of their value in a `Sweep`.
+# Three rows have no queue. In the place of the priority they have the position of their value in a `ScanResult`.
 _CLOCKS_SQL = f"""
 SELECT NULL, 1, date_part('epoch', clock_timestamp()), NULL
 UNION ALL
@@ -162,7 +162,7 @@ SELECT NULL, 3, date_part('epoch', min(made_at)), NULL FROM ({offers.OLDEST_OFFE
 """
 
 # The sweep of a worker that serves a few queues: it does not walk through the bands of thousands of others.
-SWEEP_QUEUES_SQL = f"""
+SCAN_QUEUES_SQL = f"""
 WITH RECURSIVE {_WITHIN_SQL}
 SELECT queue_name, priority, date_part('epoch', available_at), id
   FROM (
@@ -175,7 +175,7 @@ UNION ALL
 """
 
 # The sweep of a worker that serves all queues, or all but some.
-SWEEP_SQL = f"""
+SCAN_SQL = f"""
 WITH RECURSIVE {_WITHIN_SQL}, {_OUTSIDE_SQL}
 SELECT queue_name, priority, date_part('epoch', available_at), id
   FROM (
@@ -190,9 +190,9 @@ UNION ALL
 """
 
 
-def sweep(connection: Connection, queue_names: Sequence[str] | None = None) -> list[Band]:
+def scan_queues(connection: Connection, queue_names: Sequence[str] | None = None) -> list[QueueRange]:
     """Return every band with a pending job, due or not, of all queues or of *queue_names*. Locks nothing."""
-    return sweep_parts(connection, (), queue_names).bands
+    return scan_windows(connection, (), queue_names).ranges
 
 
 def waiting_queues(connection: Connection) -> set[str]:
@@ -201,31 +201,33 @@ def waiting_queues(connection: Connection) -> set[str]:
     return {name for (name,) in fetch(connection, query, {})}
 
 
-def sweep_parts(
+def scan_windows(
     connection: Connection,
-    known: Sequence[Part],
+    known: Sequence[ScanWindow],
     queue_names: Sequence[str] | None = None,
     excluded: Iterable[str] = (),
     left_out: Collection[int] = (),
-    called_since: float = float("-inf"),
-) -> Sweep:
+    checks_since: float = float("-inf"),
+) -> ScanResult:
     """
     Look at parts of the *known* bands, and find those that are not known. Locks nothing.
 
     Unknown bands are looked for in *queue_names*, or without these in all queues but the *excluded*. Jobs whose ids are
     *left_out* are not seen, nor calls of lanes that were due before *called_since*.
     """
-    sql = SWEEP_SQL if queue_names is None else SWEEP_QUEUES_SQL
+    sql = SCAN_SQL if queue_names is None else SCAN_QUEUES_SQL
     rows = fetch_without(
-        connection, left_out, sql, {**sweep_parameters(known, queue_names, excluded), "called_since": called_since}
+        connection, left_out, sql, {**scan_parameters(known, queue_names, excluded), "called_since": checks_since}
     )
     times = {position: float("inf") if at is None else at for name, position, at, _ in rows if name is None}
-    bands = [Band(name, priority, at, job_id, at - times[1]) for name, priority, at, job_id in rows if name is not None]
-    return Sweep(bands, times[1], times[2], times[3])
+    ranges = [
+        QueueRange(name, priority, at, job_id, at - times[1]) for name, priority, at, job_id in rows if name is not None
+    ]
+    return ScanResult(ranges, times[1], times[2], times[3])
 
 
-def sweep_parameters(
-    known: Sequence[Part], queue_names: Iterable[str] | None = None, excluded: Iterable[str] = ()
+def scan_parameters(
+    known: Sequence[ScanWindow], queue_names: Iterable[str] | None = None, excluded: Iterable[str] = ()
 ) -> dict[str, Any]:
     """Return the parameters of the sweep: the parts of the known bands, and the gaps between these bands."""
     priorities: dict[str, list[int]] = {name: [] for name in queue_names or ()}

@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 from django_pgqueue.core.conf import Notify
 
 from .base import Connection, change, fetch
-from .notifications import RING, ring_for
+from .notifications import NOTIFY, notify_queues_sql
 
 # Runs once a second, so it must be cheap. The first column changes with every definition, the second when a worker
 # starts, ends or declares something else.
@@ -195,7 +195,7 @@ WITH tick AS MATERIALIZED (
               WHERE job_key IS NOT NULL AND status IN ('pending', 'blocked', 'held', 'running')
            DO NOTHING
     RETURNING id, task_path, job_key, queue_name, available_at
-), rung AS ({ring_for("inserted", RING)})
+), rung AS ({notify_queues_sql("inserted", NOTIFY)})
 UPDATE django_pgqueue_scheduleprogress AS progress
    SET next_at = tick.following,
        problem = tick.problem,
@@ -214,18 +214,18 @@ RETURNING tick.name, inserted.id, tick.makes_job, (SELECT count(*) FROM rung)
 """
 
 
-class Look(NamedTuple):
-    """*signs* are other ones when there is something to `standing`. *due_in* is in seconds, ``None`` for never."""
+class Poll(NamedTuple):
+    """*signs* are other ones when there is something to `states`. *due_in* is in seconds, ``None`` for never."""
 
-    signs: tuple[str, str | None]
+    versions: tuple[str, str | None]
     due_in: float | None
 
     @property
     def has_schedules(self) -> bool:
-        return not self.signs[0].startswith("0 ")
+        return not self.versions[0].startswith("0 ")
 
 
-class Standing(NamedTuple):
+class ScheduleState(NamedTuple):
     """
     A schedule as its rows say. *fingerprint* is ``None`` for one that was made in the admin.
 
@@ -293,7 +293,7 @@ class Tick(NamedTuple):
     problem: str = ""
 
 
-class Served(NamedTuple):
+class TickResult(NamedTuple):
     """What came of a tick. One that *makes_job* has none, all the same, if the job of an earlier one is live."""
 
     name: str
@@ -301,16 +301,16 @@ class Served(NamedTuple):
     makes_job: bool
 
 
-def look(connection: Connection, backend: str, ids: Sequence[int], seen_within: float) -> Look:
+def poll(connection: Connection, backend: str, ids: Sequence[int], seen_within: float) -> Poll:
     """Return whether anything has changed, and when the first of the schedules with *ids* is due."""
     parameters = {"backend": backend, "ids": list(ids), "seen_within": seen_within}
     [(schedules, declarations, due_in)] = fetch(connection, LOOK_SQL, parameters)
-    return Look((schedules, declarations), due_in)
+    return Poll((schedules, declarations), due_in)
 
 
-def standing(connection: Connection, backend: str) -> list[Standing]:
+def states(connection: Connection, backend: str) -> list[ScheduleState]:
     """Return all schedules of *backend*."""
-    return [Standing(*map(_in_utc, row)) for row in fetch(connection, STANDING_SQL, {"backend": backend})]
+    return [ScheduleState(*map(_in_utc, row)) for row in fetch(connection, STANDING_SQL, {"backend": backend})]
 
 
 def try_lock(connection: Connection) -> bool:
@@ -356,11 +356,11 @@ def due(connection: Connection, ids: Sequence[int]) -> list[Due]:
     return [Due(*map(_in_utc, row)) for row in fetch(connection, DUE_SQL, {"ids": list(ids)})]
 
 
-def serve(connection: Connection, ticks: Sequence[Tick], notify: Notify) -> list[Served]:
+def enqueue_ticks(connection: Connection, ticks: Sequence[Tick], notify: Notify) -> list[TickResult]:
     """Make the jobs of *ticks*, one at most for each schedule, and write when these tick next."""
     ids = [tick.schedule_id for tick in ticks]
     rows = fetch(connection, SERVE_SQL, {"ids": ids, "ticks": _documents(ticks), "notify": notify})
-    return [Served(name, job_id, makes_job) for name, job_id, makes_job, _ in rows]
+    return [TickResult(name, job_id, makes_job) for name, job_id, makes_job, _ in rows]
 
 
 def _in_utc(value: Any) -> Any:

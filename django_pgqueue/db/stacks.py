@@ -37,7 +37,7 @@ SELECT text FROM answered
 """
 
 
-def ask_for_stack(connection: Connection, job_id: int) -> str | None:
+def request_stack(connection: Connection, job_id: int) -> str | None:
     """
     Return the stack of a running job's task, "" if its worker does not run it any more, ``None`` if nobody answers.
 
@@ -54,7 +54,7 @@ def ask_for_stack(connection: Connection, job_id: int) -> str | None:
     return None
 
 
-def read_question(payload: str) -> tuple[int, str]:
+def parse_request(payload: str) -> tuple[int, str]:
     """Return the job's id and the token of the answer. Raises ``ValueError`` if *payload* is not a question."""
     match json.loads(payload):
         case {"job": int(job_id), "token": str(token)}:

@@ -18,7 +18,7 @@ from collections import defaultdict
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from django_pgqueue.core.counters import Figures, Totals
+from django_pgqueue.core.counters import TaskCounters, Totals
 
 from . import statistics
 from .base import Connection, change, fetch
@@ -129,19 +129,19 @@ SELECT queue_name, task_path, floor(date_part('epoch', finished_at) / %(step)s):
 """
 
 
-def append(connection: Connection, figures: Figures) -> None:
+def append(connection: Connection, figures: TaskCounters) -> None:
     """Append what a worker has counted since its last row."""
     fetch(connection, APPEND_SQL, {"tasks": figures.to_json()})
 
 
-def fold(connection: Connection) -> None:
+def roll_up(connection: Connection) -> None:
     """Add the rows that are old enough to the totals and fold them, in the open transaction."""
     if not (locked := fetch(connection, FOLD_UNTIL_SQL, {})):
         return
     [(until,)] = locked
     statistics.advance(connection, until)
     rows = fetch(connection, FOLDABLE_SQL, {"until": until})
-    folded: dict[tuple[int, int], Figures] = defaultdict(Figures)
+    folded: dict[tuple[int, int], TaskCounters] = defaultdict(TaskCounters)
     for _, at, step, tasks in rows:
         folded[int(at // step) * step, step].add_json(tasks)
     if rows:

@@ -18,7 +18,7 @@ from django.db import connections, transaction
 from django_pgqueue.core.outcomes import Claim, Succeeded
 from django_pgqueue.db import leases
 from django_pgqueue.db.base import execute, fetch
-from django_pgqueue.db.finalize import settle
+from django_pgqueue.db.finalize import finalize
 from django_pgqueue.exceptions import ClaimLost, TransactionEnded
 
 logger = logging.getLogger("django_pgqueue")
@@ -31,7 +31,7 @@ BEFORE_SETTLING_SQL = "SELECT transaction_timestamp(), set_config('lock_timeout'
 
 
 def atomically(
-    database: str, claim: Claim, perform: Callable[[], Succeeded], before_settling: Callable[[], object] = lambda: None
+    database: str, claim: Claim, perform: Callable[[], Succeeded], before_finalize: Callable[[], object] = lambda: None
 ) -> Succeeded:
     """
     Call *perform* in a transaction on *database*, write the outcome that it returns, commit, and return the outcome.
@@ -56,12 +56,12 @@ def atomically(
             transaction.on_commit(note_commit, using=database)  # the first function to be called after the commit
             execute(connection, "SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
             began = fetch(connection, BEGAN_SQL, {})[0][0]
-            _check(claim, leases.standing(connection, [claim]))
+            _check(claim, leases.still_held(connection, [claim]))
             outcome = perform()
-            before_settling()
+            before_finalize()
             if fetch(connection, BEFORE_SETTLING_SQL, {})[0][0] != began:
                 raise TransactionEnded("An atomic task must not end its transaction by itself.")
-            _check(claim, {written.claim.job_id for written in settle(connection, [outcome]).settled})
+            _check(claim, {written.claim.job_id for written in finalize(connection, [outcome]).finalized})
     except Exception:
         if not is_committed:
             raise
@@ -69,6 +69,6 @@ def atomically(
     return outcome
 
 
-def _check(claim: Claim, standing: set[int]) -> None:
-    if claim.job_id not in standing:
+def _check(claim: Claim, still_held: set[int]) -> None:
+    if claim.job_id not in still_held:
         raise ClaimLost

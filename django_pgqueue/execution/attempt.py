@@ -26,15 +26,15 @@ from django_pgqueue.compat import (
     TaskResultDoesNotExist,
     TaskResultStatus,
     call_in_handler,
-    is_heard,
+    should_send,
     task_backends,
     task_finished,
     task_started,
 )
 from django_pgqueue.core import outcomes, serialization
-from django_pgqueue.core.backoff import Backoff, delay_of_unknown_task
-from django_pgqueue.core.errors import chain_of, is_from_keyboard, presentable
-from django_pgqueue.core.keys import has_lanes
+from django_pgqueue.core.backoff import Backoff, unknown_task_delay
+from django_pgqueue.core.errors import exception_chain, is_keyboard_interrupt, sanitize_exception
+from django_pgqueue.core.keys import has_concurrency_group
 from django_pgqueue.core.outcomes import Claim, ClaimedJob, ErrorRecord, Failed, Outcome, Released, Succeeded
 from django_pgqueue.db.claim import EarlierAttempt
 from django_pgqueue.exceptions import DECISIONS, Interruption, TaskTimeout, UnstorableResult
@@ -54,7 +54,7 @@ _INTERRUPTED = (
 )
 
 
-class Surroundings:
+class Executor:
     """
     How a task is called, and what it can ask meanwhile.
 
@@ -63,7 +63,7 @@ class Surroundings:
     """
 
     __slots__ = ()
-    settles = False  # whether `atomically` has written and committed the outcome that it returns
+    finalizes = False  # whether `atomically` has written and committed the outcome that it returns
     database: str | None = None  # the alias that has the job, if it is known
 
     def call(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
@@ -87,7 +87,7 @@ class Surroundings:
         return None
 
 
-def conclude(function: Callable[[], Any], end: Callable[[Any, BaseException | None], Any]) -> Any:
+def call_and_finalize(function: Callable[[], Any], end: Callable[[Any, BaseException | None], Any]) -> Any:
     """Call *function*, then *end* with what it has returned and raised. Return what *end* returns."""
     returned = error = None
     try:
@@ -110,7 +110,9 @@ class Current:
 
     claim: Claim | None = None
     database: str | None = None
-    conclude: Callable[[Callable[[], Any], Callable[[Any, BaseException | None], Any]], Any] = conclude
+    call_and_finalize: Callable[[Callable[[], Any], Callable[[Any, BaseException | None], Any]], Any] = (
+        call_and_finalize
+    )
 
 
 OUTSIDE = Current()
@@ -120,11 +122,11 @@ OUTSIDE = Current()
 current: ContextVar[Current] = ContextVar("django_pgqueue_current", default=OUTSIDE)
 
 # True while `once` opens a second connection for one short transaction. A worker has a reserve for that.
-is_recording: ContextVar[bool] = ContextVar("django_pgqueue_is_recording", default=False)
+is_recording_effect: ContextVar[bool] = ContextVar("django_pgqueue_is_recording", default=False)
 
 
 @dataclass(slots=True)
-class Begun:
+class RunningAttempt:
     """An attempt whose task was found, and may be called with *args* and *kwargs*."""
 
     job: ClaimedJob
@@ -139,22 +141,22 @@ class Begun:
     def result(self) -> TaskResult:
         # Made when it is first asked for, because most tasks succeed without anyone looking at it.
         if self._result is None:
-            self._result = results.of_claim(self.job, self.task, self.earlier)
+            self._result = results.from_claim(self.job, self.task, self.earlier)
         return self._result
 
-    def perform(self, surroundings: Surroundings) -> Succeeded:
+    def perform(self, executor: Executor) -> Succeeded:
         """Call the task and return the outcome. Raises what `failed` takes: the task's error, or one for its result."""
-        before = current.set(Current(self.job.claim, surroundings.database))
+        before = current.set(Current(self.job.claim, executor.database))
         try:
-            returned = surroundings.call(self.task, self.arguments(surroundings), self.kwargs)
+            returned = executor.call(self.task, self.arguments(executor), self.kwargs)
         finally:
             current.reset(before)
         return self.succeeded(returned)
 
-    def arguments(self, surroundings: Surroundings) -> Sequence[Any]:
+    def arguments(self, executor: Executor) -> Sequence[Any]:
         """Return *args*, after the context if the task takes one."""
         if self.task.takes_context:
-            return [Context(task_result=self.result, is_cancelled=surroundings.is_lost), *self.args]
+            return [Context(task_result=self.result, is_cancelled=executor.is_lost), *self.args]
         return self.args
 
     def succeeded(self, returned: Any) -> Succeeded:
@@ -164,7 +166,9 @@ class Begun:
         except Exception as error:
             raise _Unstorable from error
 
-    def failed(self, error: BaseException, reason: type[Interruption] | None, backoff: Backoff | None) -> "Attempted":
+    def failed(
+        self, error: BaseException, reason: type[Interruption] | None, backoff: Backoff | None
+    ) -> "FinishedAttempt":
         """
         Return how the attempt ended after *error* was raised.
 
@@ -172,11 +176,11 @@ class Begun:
         """
         if type(error) is _Unstorable:  # the task would return the same after each retry
             assert error.__cause__ is not None
-            error = presentable(error.__cause__)
+            error = sanitize_exception(error.__cause__)
             record = ErrorRecord.plain(UnstorableResult, ErrorRecord.of(error).message)
             return self.ended(Failed(self.job.claim, record), error)
-        error = presentable(error)
-        if is_from_keyboard(error):
+        error = sanitize_exception(error)
+        if is_keyboard_interrupt(error):
             raise error
         interrupted_for = _interrupted_for(error, reason)
         if interrupted_for is TaskTimeout:
@@ -184,10 +188,14 @@ class Begun:
         rule = getattr(self.task, "backoff", None)
         if rule is None:
             rule = backoff
-        return self.ended(outcomes.after_error(self.job, error, interrupted_for, rule, lambda: self.result), error)
+        return self.ended(
+            outcomes.outcome_for_error(self.job, error, interrupted_for, rule, lambda: self.result), error
+        )
 
-    def ended(self, outcome: Outcome, error: BaseException | None = None, is_settled: bool = False) -> "Attempted":
-        return Attempted(self.job, outcome, self, error, time.monotonic() - self.began, is_settled)
+    def ended(
+        self, outcome: Outcome, error: BaseException | None = None, is_finalized: bool = False
+    ) -> "FinishedAttempt":
+        return FinishedAttempt(self.job, outcome, self, error, time.monotonic() - self.began, is_finalized)
 
     def _timeout_from(self, error: BaseException) -> TaskTimeout:
         """Return a `TaskTimeout` that says how long the task could run, in the place of *error* or caused by it."""
@@ -199,7 +207,7 @@ class Begun:
         return timeout
 
 
-class Attempted(NamedTuple):
+class FinishedAttempt(NamedTuple):
     """
     An attempt that has ended.
 
@@ -209,54 +217,56 @@ class Attempted(NamedTuple):
 
     job: ClaimedJob
     outcome: Outcome
-    begun: Begun | None
+    running: RunningAttempt | None
     error: BaseException | None
     seconds: float
-    is_settled: bool = False
+    is_finalized: bool = False
 
 
 class _Unstorable(Exception):
     """The task has returned something that cannot be stored. The cause says why."""
 
 
-PLAIN = Surroundings()
+PLAIN = Executor()
 
 
 def run(
     job: ClaimedJob,
     backoff: Backoff | None,
     earlier: Sequence[EarlierAttempt] = (),
-    surroundings: Surroundings = PLAIN,
-) -> Attempted:
+    executor: Executor = PLAIN,
+) -> FinishedAttempt:
     """
     Make an attempt of *job*, which is claimed, and return how it ended. Never raises for what the job is or does.
 
     *backoff* is the backend's rule, *earlier* are the counted attempts before this one.
     """
-    if not tracing.is_on():
-        return _run(job, backoff, earlier, surroundings)
+    if not tracing.is_enabled():
+        return _run(job, backoff, earlier, executor)
     with tracing.running(job) as span:
-        attempted = _run(job, backoff, earlier, surroundings)
+        attempted = _run(job, backoff, earlier, executor)
         span.end_with(attempted.outcome, attempted.error)
         return attempted
 
 
 def _run(
-    job: ClaimedJob, backoff: Backoff | None, earlier: Sequence[EarlierAttempt], surroundings: Surroundings
-) -> Attempted:
-    begun = begin(job, earlier, surroundings)
-    if isinstance(begun, Attempted):
-        return begun
+    job: ClaimedJob, backoff: Backoff | None, earlier: Sequence[EarlierAttempt], executor: Executor
+) -> FinishedAttempt:
+    running = begin(job, earlier, executor)
+    if isinstance(running, FinishedAttempt):
+        return running
     try:
-        if getattr(begun.task, "atomic", False):
-            perform = partial(begun.perform, surroundings)
-            return begun.ended(surroundings.atomically(perform), is_settled=surroundings.settles)
-        return begun.ended(begun.perform(surroundings))
+        if getattr(running.task, "atomic", False):
+            perform = partial(running.perform, executor)
+            return running.ended(executor.atomically(perform), is_finalized=executor.finalizes)
+        return running.ended(running.perform(executor))
     except BaseException as error:  # a SystemExit, too, ends only this attempt
-        return begun.failed(error, surroundings.reason(), backoff)
+        return running.failed(error, executor.reason(), backoff)
 
 
-def begin(job: ClaimedJob, earlier: Sequence[EarlierAttempt], surroundings: Surroundings = PLAIN) -> Begun | Attempted:
+def begin(
+    job: ClaimedJob, earlier: Sequence[EarlierAttempt], executor: Executor = PLAIN
+) -> RunningAttempt | FinishedAttempt:
     """
     Find the task of *job*, decode its arguments, and send ``task_started``.
 
@@ -266,23 +276,23 @@ def begin(job: ClaimedJob, earlier: Sequence[EarlierAttempt], surroundings: Surr
         task = registry.find(job.task_path)
     except registry.UnknownTask as error:
         # During a deploy another worker may know the task already, and later this one will.
-        outcome = Released(job.claim, delay_of_unknown_task(job.releases), reason=ErrorRecord.of(error).summary)
-        return Attempted(job, outcome, None, error, 0.0)
+        outcome = Released(job.claim, unknown_task_delay(job.releases), reason=ErrorRecord.of(error).summary)
+        return FinishedAttempt(job, outcome, None, error, 0.0)
     try:
         args, kwargs = serialization.decode_call(job.args, job.kwargs)
     except ValueError as error:
-        return Attempted(job, Failed(job.claim, ErrorRecord.of(error), was_called=False), None, error, 0.0)
-    if involves_lane(job, task) and surroundings.is_outdated(task):
-        return Attempted(job, Released(job.claim), None, None, 0.0)
-    begun = Begun(job, task, args, kwargs, earlier, time.monotonic())
-    if is_heard(task_started, logging.INFO):
-        _send(task_started, "task_started", begun.result)
-    return begun
+        return FinishedAttempt(job, Failed(job.claim, ErrorRecord.of(error), was_called=False), None, error, 0.0)
+    if involves_lane(job, task) and executor.is_outdated(task):
+        return FinishedAttempt(job, Released(job.claim), None, None, 0.0)
+    running = RunningAttempt(job, task, args, kwargs, earlier, time.monotonic())
+    if should_send(task_started, logging.INFO):
+        _send(task_started, "task_started", running.result)
+    return running
 
 
 def involves_lane(job: ClaimedJob, task: Task) -> bool:
     """Whether *job* has a lane, or new jobs of its *task* may have one."""
-    return job.lane is not None or has_lanes(task)
+    return job.lane is not None or has_concurrency_group(task)
 
 
 def _interrupted_for(error: BaseException, reason: type[Interruption] | None) -> type[Interruption] | None:
@@ -292,43 +302,43 @@ def _interrupted_for(error: BaseException, reason: type[Interruption] | None) ->
     if reason is None and isinstance(error, Interruption):
         reason = type(error)  # an atomic task whose claim is lost raises this without being interrupted
     # The interruption may be a cause further down, as when a rollback fails because a statement was cancelled.
-    return reason if any(isinstance(link, _INTERRUPTED) for link in chain_of(error)) else None
+    return reason if any(isinstance(link, _INTERRUPTED) for link in exception_chain(error)) else None
 
 
-def are_successes_heard() -> bool:
-    """Whether `log` or `announce` would do anything for an attempt that succeeded."""
-    return logger.isEnabledFor(logging.DEBUG) or is_heard(task_finished, logging.INFO)
+def should_report_success() -> bool:
+    """Whether `log` or `send_task_finished` would do anything for an attempt that succeeded."""
+    return logger.isEnabledFor(logging.DEBUG) or should_send(task_finished, logging.INFO)
 
 
-def log(attempted: Attempted, written: Outcome) -> None:
+def log(attempted: FinishedAttempt, written: Outcome) -> None:
     """Log how an attempt ended, with the outcome that was *written* and committed."""
     outcomes.log(attempted.job, written, attempted.seconds, attempted.error)
 
 
-def announce(attempted: Attempted, written: Outcome) -> None:
+def send_task_finished(attempted: FinishedAttempt, written: Outcome) -> None:
     """Send ``task_finished`` if the outcome that was *written* and committed is the job's last."""
     if not isinstance(written, Succeeded | Failed):
         return
-    if attempted.begun is None:  # its arguments could not be read
-        announce_dead_letter(attempted.job.id, attempted.job.backend)
+    if attempted.running is None:  # its arguments could not be read
+        send_task_finished_for_dead_letter(attempted.job.id, attempted.job.backend)
         return
-    if not is_heard(task_finished, logging.INFO if isinstance(written, Succeeded) else logging.ERROR):
+    if not should_send(task_finished, logging.INFO if isinstance(written, Succeeded) else logging.ERROR):
         return
-    send = partial(_send, task_finished, "task_finished", attempted.begun.result)
+    send = partial(_send, task_finished, "task_finished", attempted.running.result)
     if isinstance(written, Succeeded):
-        results.finish(attempted.begun.result, None, written.result)
+        results.finish(attempted.running.result, None, written.result)
         send()
         return
-    results.finish(attempted.begun.result, written.error)
-    if attempted.error is not None and not written.error.is_cut:
+    results.finish(attempted.running.result, written.error)
+    if attempted.error is not None and not written.error.is_truncated:
         call_in_handler(attempted.error, send)
     else:
         send()
 
 
-def announce_dead_letter(job_id: int, backend: str) -> None:
+def send_task_finished_for_dead_letter(job_id: int, backend: str) -> None:
     """Send ``task_finished`` for a dead letter of which this process knows only the id, as it is in the database."""
-    if not is_heard(task_finished, logging.ERROR) or backend not in task_backends.settings:
+    if not should_send(task_finished, logging.ERROR) or backend not in task_backends.settings:
         return
     try:
         result = task_backends[backend].get_result(str(job_id))
@@ -345,10 +355,10 @@ def _send(signal: Signal, name: str, result: TaskResult) -> None:
         answers = signal.send_robust(sender=_sender(result.backend), task_result=result)
         errors = [answer for _receiver, answer in answers if isinstance(answer, Exception)]
     except BaseException as broken:  # send_robust() catches no SystemExit, and calls no other receiver after it
-        if is_from_keyboard(broken):
+        if is_keyboard_interrupt(broken):
             raise
         errors = [broken]
-    for error in map(presentable, errors):
+    for error in map(sanitize_exception, errors):
         text = ErrorRecord.of(error).summary
         path = result.task.module_path
         logger.warning("A receiver of %s failed for job %s (%s): %s", name, result.id, path, text, exc_info=error)

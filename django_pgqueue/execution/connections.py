@@ -52,11 +52,11 @@ def _add_wrapper(connection: Any, **signal: Any) -> None:
         wrappers.append(connection)
 
 
-def begin_fresh() -> None:
+def close_obsolete_connections() -> None:
     """
     Close connections that have broken or grown too old since the thread's last job, as Django does before a request.
 
-    Sessions of PostgreSQL are not among them: `leave_clean` has given them back.
+    Sessions of PostgreSQL are not among them: `reset_connections` has given them back.
     """
     for wrapper in thread_wrappers():
         if wrapper.connection is not None:
@@ -66,7 +66,7 @@ def begin_fresh() -> None:
                 _drop(wrapper)
 
 
-def leave_clean(*, may_use: bool = True) -> None:
+def reset_connections(*, may_use: bool = True) -> None:
     """
     Clean up the calling thread's connections after a job, and let other jobs have their sessions.
 
@@ -96,8 +96,8 @@ def leave_clean(*, may_use: bool = True) -> None:
 
 
 def leave_for_good() -> None:
-    """Clean up like `leave_clean`, and close all connections, in a thread that may not run a job again soon."""
-    leave_clean()
+    """Clean up like `reset_connections`, and close all connections, in a thread that may not run a job again soon."""
+    reset_connections()
     connections.close_all()
 
 
@@ -124,7 +124,7 @@ def is_on_read_only_server(aliases: Collection[str]) -> bool:
     return any(answer is not None and answer.get_value(0, 0) == b"t" for answer in answers)
 
 
-def refuse_open_transactions(atomic_database: str | None = None) -> None:
+def check_no_open_transactions(atomic_database: str | None = None) -> None:
     """
     Raise `TransactionLeftOpen` if the task that has just returned has written in a transaction that is still open.
 

@@ -20,26 +20,26 @@ from django_pgqueue.core import serialization
 from django_pgqueue.core.outcomes import ClaimedJob, ErrorRecord
 from django_pgqueue.core.states import RESULT_STATUS, Status
 from django_pgqueue.db.claim import EarlierAttempt
-from django_pgqueue.functions import moment_of
+from django_pgqueue.functions import to_datetime
 from django_pgqueue.tasks import JobResult, rerouted
 
 if TYPE_CHECKING:
     from django_pgqueue.models import Job
 
 
-def of_new_job(
+def from_new_job(
     task: DjangoTask, backend: str, job_id: int, created_at: float, args: list[Any], kwargs: dict[str, Any]
 ) -> JobResult:
     """
     Return the result of a job just enqueued; *created_at* is in seconds since 1970.
 
-    *args* and *kwargs* are as `payload.storable_call` returns them.
+    *args* and *kwargs* are as `payload.normalize_call` returns them.
     """
     return JobResult(
         task=task,
         id=str(job_id),
         status=TaskResultStatus.READY,
-        enqueued_at=moment_of(created_at),
+        enqueued_at=to_datetime(created_at),
         started_at=None,
         last_attempted_at=None,
         finished_at=None,
@@ -51,7 +51,7 @@ def of_new_job(
     )
 
 
-def of_row(job: "Job", earlier: Sequence[EarlierAttempt], *, created: bool = True) -> JobResult:
+def from_row(job: "Job", earlier: Sequence[EarlierAttempt], *, created: bool = True) -> JobResult:
     """
     Return the result of *job* as it is now. *earlier* are all its counted failed attempts, oldest first.
 
@@ -88,7 +88,7 @@ def of_row(job: "Job", earlier: Sequence[EarlierAttempt], *, created: bool = Tru
     return result
 
 
-def of_claim(job: ClaimedJob, task: DjangoTask, earlier: Sequence[EarlierAttempt]) -> JobResult:
+def from_claim(job: ClaimedJob, task: DjangoTask, earlier: Sequence[EarlierAttempt]) -> JobResult:
     """Return the result of a claimed *job* while an attempt is running."""
     args, kwargs = serialization.decode_call(
         job.args, job.kwargs
@@ -98,9 +98,9 @@ def of_claim(job: ClaimedJob, task: DjangoTask, earlier: Sequence[EarlierAttempt
         task=rerouted(task, backend=job.backend, priority=job.priority, queue_name=job.queue_name, run_after=None),
         id=str(job.id),
         status=TaskResultStatus.RUNNING,
-        enqueued_at=moment_of(job.created_at),
-        started_at=moment_of(job.started_at),
-        last_attempted_at=moment_of(job.claimed_at),
+        enqueued_at=to_datetime(job.created_at),
+        started_at=to_datetime(job.started_at),
+        last_attempted_at=to_datetime(job.claimed_at),
         finished_at=None,
         args=args,
         kwargs=kwargs,
@@ -124,7 +124,7 @@ def finish(result: TaskResult, error: ErrorRecord | None, return_value: str | No
 def _readable_call(job: "Job") -> tuple[list[Any], dict[str, Any]]:
     """Return the arguments of *job*, or none if someone has edited them to something that cannot be read."""
     try:
-        return serialization.checked_call(job.args, job.kwargs)
+        return serialization.validate_stored_call(job.args, job.kwargs)
     except ValueError:
         return [], {}
 

@@ -30,7 +30,7 @@ from psycopg.pq import ConnStatus, ExecStatus, PGconn, PipelineStatus, Transacti
 from django_pgqueue.db import capacity
 from django_pgqueue.db.connection import is_pooled
 
-from .attempt import is_recording
+from .attempt import is_recording_effect
 from .connection_limit import Address, ConnectionLimit, Permit, borrower
 
 UNUSED_SECONDS = 3.0  # a session that no job has taken for so long is closed
@@ -94,7 +94,7 @@ def expire_all() -> None:
     _expired_at = time.monotonic()
 
 
-def note_reconnect() -> None:
+def record_reconnect() -> None:
     """Let tasks follow the control loop, which may have moved to a new primary."""
     global _reconnected_at
     _reconnected_at = time.monotonic()
@@ -176,7 +176,7 @@ class _Driver:
         attempt = borrower.get()
         if attempt is None or attempt.has_ended:
             return _reused(parameters) or self._open(parameters)
-        permit = _limit.new_permit(Address.of(parameters), attempt, is_brief=is_recording.get())
+        permit = _limit.new_permit(Address.of(parameters), attempt, is_brief=is_recording_effect.get())
         try:
             _limit.acquire(permit)
             while (connection := _reused(parameters) or self._open_within_limit(parameters, permit)) is None:

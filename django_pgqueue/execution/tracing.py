@@ -14,7 +14,7 @@ from contextlib import contextmanager
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
-from django_pgqueue.core.errors import class_path_of
+from django_pgqueue.core.errors import get_class_path
 from django_pgqueue.core.outcomes import Failed, Outcome, Retried
 
 if TYPE_CHECKING:
@@ -35,7 +35,7 @@ MAX_CONTEXT_CHARS = 2_000  # a project may put anything into its baggage
 
 
 @cache
-def is_on() -> bool:
+def is_enabled() -> bool:
     """Whether the project had an SDK when this was first asked. Only then may spans be made."""
     # Otherwise a span would do nothing, and take as long as the rest of a short job.
     return _is_installed and not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
@@ -50,14 +50,14 @@ def enqueueing(task_path: str, queue_name: str) -> Iterator[str | None]:
             yield _context_to_carry()
         except Exception as error:
             with _logging_errors():
-                span.set_attribute("error.type", class_path_of(type(error)).removeprefix("builtins."))
+                span.set_attribute("error.type", get_class_path(type(error)).removeprefix("builtins."))
             raise
 
 
 def headers() -> dict[str, str]:
     """Return the W3C headers of the current span, if there is one. Baggage is left out: it stays within the project."""
     carrier: dict[str, str] = {}
-    if is_on():
+    if is_enabled():
         with _logging_errors():
             TraceContextTextMapPropagator().inject(carrier)
     return carrier

@@ -7,8 +7,8 @@ from typing import Any
 from django.core.management.base import CommandParser
 
 from django_pgqueue.core.counters import Histogram
-from django_pgqueue.core.text import visible
-from django_pgqueue.models.stats import MAX_HOURS, QueueStats, Stats, TaskStats, count_text
+from django_pgqueue.core.text import escape_line
+from django_pgqueue.models.stats import MAX_HOURS, QueueStats, Stats, TaskStats, format_count
 
 from .durations import duration_text
 
@@ -54,12 +54,12 @@ def _queue_cells(queue: QueueStats) -> list[str]:
     oldest = "" if queue.oldest_seconds is None else duration_text(queue.oldest_seconds)
     return [
         queue.queue_name + (" (paused)" if queue.is_paused else " (outage)" if queue.has_outage else ""),
-        count_text(queue.due),
+        format_count(queue.due),
         oldest,
-        count_text(queue.blocked),
-        count_text(queue.running),
+        format_count(queue.blocked),
+        format_count(queue.running),
         str(queue.slots),
-        count_text(queue.dead_letters),
+        format_count(queue.dead_letters),
         *_ended_cells(queue),
     ]
 
@@ -71,14 +71,14 @@ def _task_cells(task: TaskStats) -> list[str]:
 def _ended_cells(row: QueueStats | TaskStats) -> list[str]:
     durations = (histogram.quantile(SHARE) for histogram in (row.waited, row.ran))
     return [
-        *(count_text(count) for count in (row.done, row.retried, row.failed)),
+        *(format_count(count) for count in (row.done, row.retried, row.failed)),
         *("" if seconds is None else duration_text(seconds) for seconds in durations),
     ]
 
 
 def _table(titles: Sequence[str], rows: Any) -> list[str]:
     """Return the lines of a table. Texts are on the left of their columns, and numbers on the right."""
-    cells = [list(titles), *([*map(visible, row)] for row in rows)]
+    cells = [list(titles), *([*map(escape_line, row)] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
     texts = {place for place, title in enumerate(titles) if title in ("queue", "task")}
     return [

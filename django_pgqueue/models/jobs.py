@@ -5,7 +5,7 @@ The database enforces what it can: see the constraints. A job changes its status
 and the statements beneath them, never by ``save()``.
 
 To add a column: the field here, ``makemigrations``, and the statements in `statements` that write or read it. For an
-attempt to see it, that is ``ClaimedJob`` in `db.claim`; for the task itself, ``of_claim`` in `results`, too.
+attempt to see it, that is ``ClaimedJob`` in `db.claim`; for the task itself, ``from_claim`` in `results`, too.
 Workers of the release before run beside it during a deploy, so a new column is nullable or has a ``db_default``.
 """
 
@@ -21,9 +21,9 @@ from django_pgqueue import registry
 from django_pgqueue.core.conf import MAX_JOB_KEY_LENGTH, MAX_LANE_LENGTH, MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH
 from django_pgqueue.core.states import FINISHED, LIVE, WAITING, AttemptOutcome, Status
 from django_pgqueue.db import actions
-from django_pgqueue.db.stacks import ask_for_stack
+from django_pgqueue.db.stacks import request_stack
 from django_pgqueue.exceptions import NoStack
-from django_pgqueue.functions import ClockTimestamp, nearest_in_calendar
+from django_pgqueue.functions import ClockTimestamp, clamp_timestamp
 
 from .limits import LaneCall
 from .managers import Changed, JobManager, QueueQuerySet, database_of
@@ -255,7 +255,7 @@ class Job(models.Model):
         alias = database_of(self)
         connection = connections[alias].copy()  # outside of the caller's transaction, or nobody would hear the question
         try:
-            text = ask_for_stack(connection, self.pk)
+            text = request_stack(connection, self.pk)
         finally:
             connection.close()
         if text:
@@ -269,7 +269,7 @@ class Job(models.Model):
             )
         raise NoStack(f"The task of job {self.pk} is just beginning or ending. Ask again.")
 
-    def _change(self, verb: actions.Verb) -> Changed:
+    def _change(self, verb: actions.Action) -> Changed:
         # using() would return a queryset, which does not have this method of the manager.
         return type(self).objects.db_manager(database_of(self)).change_one(verb, self.pk)
 
@@ -448,4 +448,4 @@ class ConsumedMessage(models.Model):
 # PostgreSQL knows moments beyond Python's calendar, such as infinity.
 for _field in (*Job._meta.concrete_fields, *Pause._meta.concrete_fields, *LaneCall._meta.concrete_fields):
     if isinstance(_field, models.DateTimeField):
-        _field.select_format = nearest_in_calendar  # type: ignore[method-assign]
+        _field.select_format = clamp_timestamp  # type: ignore[method-assign]

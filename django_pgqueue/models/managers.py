@@ -23,16 +23,16 @@ from django.db.utils import IntegrityError, OperationalError
 
 from django_pgqueue.compat import loadable_backends
 from django_pgqueue.core.conf import Notify, option_values
-from django_pgqueue.core.counters import Figures
+from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.core.keys import Keys
-from django_pgqueue.core.outcomes import Claim, Outcome, Released, Settlement
+from django_pgqueue.core.outcomes import Claim, FinalizeResult, Outcome, Released
 from django_pgqueue.core.states import FINISHED, Status
 from django_pgqueue.db import actions, leases, maintenance
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db.base import ERRORS, PLANNER_SETTINGS_SQL, execute, is_lock_conflict, is_refusal, sqlstate_of
 from django_pgqueue.db.batches import bounded_waits
-from django_pgqueue.db.finalize import settle, settle_carefully
+from django_pgqueue.db.finalize import finalize, finalize_isolating_errors
 from django_pgqueue.db.limits import admission, offers
 from django_pgqueue.exceptions import JobBusy, JobKeyHeld
 
@@ -150,7 +150,7 @@ class JobQuerySet(QueueQuerySet[M]):
         deleted = 0
         for ids in self.using(using)._batches_of_ids(status__in=statuses, finished_at__lt=age):
             with transaction.atomic(using=using, savepoint=False):
-                deleted += maintenance.delete_finished(connections[using], ids, statuses, seconds, spares_lanes=True)
+                deleted += maintenance.delete_finished(connections[using], ids, statuses, seconds, keep_blocking=True)
         return deleted
 
     def _superseded(self) -> set[int]:
@@ -160,10 +160,10 @@ class JobQuerySet(QueueQuerySet[M]):
             jobs = type(self)(self.model, using=self._write_alias).filter(
                 pk__in=list(jobs.values_list("pk", flat=True))
             )
-        keyed = jobs.filter(status__in=actions.REQUEUE.takes, job_key__isnull=False).order_by()
+        keyed = jobs.filter(status__in=actions.REQUEUE.from_statuses, job_key__isnull=False).order_by()
         return actions.superseded(keyed.values_list("pk", "task_path", "job_key", "if_exists"))
 
-    def _change(self, verb: actions.Verb, each_batch: EachBatch | None, superseded: Collection[int] = ()) -> Changed:
+    def _change(self, verb: actions.Action, each_batch: EachBatch | None, superseded: Collection[int] = ()) -> Changed:
         using = self._write_alias
         connection = connections[using]
         changed = busy = key_held = total = running = 0
@@ -175,13 +175,13 @@ class JobQuerySet(QueueQuerySet[M]):
                 until = time.monotonic() + BATCH_PATIENCE_SECONDS
                 done = _change_some(verb, using, ids, until) if _may_write(using) else {}
                 if left := [job_id for job_id in ids if job_id not in done]:
-                    more_busy, more_held = actions.left_out(connection, left, verb.takes)
+                    more_busy, more_held = actions.count_unchanged(connection, left, verb.from_statuses)
                     busy += more_busy
                     key_held += more_held
                 if each_batch is not None and done:
                     each_batch(set(done))
                 if verb.deletes and done:
-                    maintenance.delete_finished(connection, list(done), verb.takes, 0)
+                    maintenance.delete_finished(connection, list(done), verb.from_statuses, 0)
             changed += len(done)
             running += sum(done.values())
         return Changed(changed, busy, total - changed - busy - key_held, key_held, running)
@@ -278,8 +278,8 @@ class JobManager(_JobManagerBase[M]):
             offers.accept(connection, limit, queue_names, older_than=0)
         while True:
             with self._transaction() as connection:  # one for each batch of checks, which lock their lanes
-                if admission.admit(connection).again_in > 0:
-                    return claiming.sweep_and_claim(connection, queue_names, owner, limit, lease_seconds)
+                if admission.admit(connection).next_check_in > 0:
+                    return claiming.scan_and_claim(connection, queue_names, owner, limit, lease_seconds)
 
     @contextmanager
     def _transaction(self) -> Iterator[Any]:
@@ -291,19 +291,19 @@ class JobManager(_JobManagerBase[M]):
                 execute(connection, PLANNER_SETTINGS_SQL)
             yield connection
 
-    def settle(self, outcomes: Sequence[Outcome]) -> Settlement:
+    def settle(self, outcomes: Sequence[Outcome]) -> FinalizeResult:
         """
         Write how claims have ended. An error leaves the caller's transaction usable.
 
-        Jobs whose outcomes the returned `Settlement` lists as lost were not changed: the claims no longer held.
+        Jobs whose outcomes the returned `FinalizeResult` lists as lost were not changed: the claims no longer held.
         """
         try:
             with self._atomic():
-                return settle(self._connection, outcomes)
+                return finalize(self._connection, outcomes)
         except (*ERRORS, UnicodeEncodeError) as error:
             if not is_lock_conflict(error) and not is_refusal(error):
                 raise
-            return settle_carefully(self._connection, outcomes, self._atomic)
+            return finalize_isolating_errors(self._connection, outcomes, self._atomic)
 
     def renew(self, claims: Sequence[Claim], lease_seconds: float = 60) -> set[int]:
         """
@@ -314,7 +314,7 @@ class JobManager(_JobManagerBase[M]):
         """
         return leases.renew(self._connection, claims, lease_seconds)
 
-    def release(self, claims: Sequence[Claim]) -> Settlement:
+    def release(self, claims: Sequence[Claim]) -> FinalizeResult:
         """Give *claims* back whose tasks have not started. The jobs are pending again, with their attempts refunded."""
         return self.settle([Released(claim) for claim in claims])
 
@@ -341,7 +341,7 @@ class JobManager(_JobManagerBase[M]):
         with self._transaction() as connection:
             return stats.read(connection, hours, self._queue_names())
 
-    def counted_today(self) -> Figures:
+    def counted_today(self) -> TaskCounters:
         """Return what workers have counted since midnight, UTC, by the database's clock."""
         return stats.counted_today(self._connection)
 
@@ -349,7 +349,7 @@ class JobManager(_JobManagerBase[M]):
         """Return the queues that TASKS names for this database."""
         return {name for backend in _our_backends() if backend.uses_database(self._alias) for name in backend.queues}
 
-    def change_one(self, verb: actions.Verb, job_id: int) -> Changed:
+    def change_one(self, verb: actions.Action, job_id: int) -> Changed:
         """
         Do *verb* to one job. It is skipped if the verb does not take its status.
 
@@ -360,11 +360,11 @@ class JobManager(_JobManagerBase[M]):
         try:
             # The row is locked with NOWAIT, but that would still wait for a table that is locked, as by a migration.
             with self._atomic(), bounded_waits(self._connection):
-                if actions.lock_one(self._connection, job_id) not in verb.takes:
+                if actions.lock_one(self._connection, job_id) not in verb.from_statuses:
                     return Changed(changed=0, busy=0, skipped=1)
                 if done := verb.change(self._connection, [job_id]):
                     if verb.deletes:
-                        maintenance.delete_finished(self._connection, [job_id], verb.takes, 0)
+                        maintenance.delete_finished(self._connection, [job_id], verb.from_statuses, 0)
                     return Changed(changed=1, busy=0, skipped=0, running=sum(done.values()))
         except OperationalError as error:
             if _is_in_the_way(error):
@@ -428,7 +428,7 @@ def _may_write(using: str) -> bool:
     return True
 
 
-def _change_some(verb: actions.Verb, using: str, ids: Sequence[int], until: float) -> actions.Done:
+def _change_some(verb: actions.Action, using: str, ids: Sequence[int], until: float) -> actions.ChangedJobs:
     """
     Do *verb* to the jobs with *ids*. If another transaction is about to take a key of theirs, leave that job out.
 

@@ -15,7 +15,7 @@ from django.db.models import Q
 from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
-from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, notify_for_all
+from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, shared_notify_mode
 from django_pgqueue.core.keys import Keys
 from django_pgqueue.db.base import fetch
 from django_pgqueue.db.enqueue import Inserted, NewJob, insert_job
@@ -141,7 +141,7 @@ class Schedule(models.Model):
         using = database_of(self)
         now = fetch(connections[using], "SELECT clock_timestamp()", {})[0][0]
         label = self.timing.label(now)
-        keys = Keys.of_columns(self.keys or {})
+        keys = Keys.from_columns(self.keys or {})
         job = NewJob(
             backend=self.backend,
             queue_name=self.queue_name,
@@ -154,7 +154,7 @@ class Schedule(models.Model):
             job_key=keys.job_key or (None if self.overlap else f"schedule {self.pk}"),
             lane=keys.lane,
         )
-        inserted = insert_job(connections[using], job, notify_for_all())
+        inserted = insert_job(connections[using], job, shared_notify_mode())
         if inserted.is_new:
             # Later, since a lock on that row keeps the schedule from running by itself.
             progress = ScheduleProgress.objects.using(using).filter(schedule=self)

@@ -18,11 +18,11 @@ from typing import Any, NamedTuple
 from django.utils.formats import number_format
 from django.utils.translation import get_language
 
-from django_pgqueue.core.counters import Counts, Figures, Histogram, Row
+from django_pgqueue.core.counters import Counts, Histogram, Row, TaskCounters
 from django_pgqueue.db import statistics as statements
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.statistics import COUNT_LIMIT, QueueNow
-from django_pgqueue.functions import moment_of
+from django_pgqueue.functions import to_datetime
 
 MINUTE, QUARTER, HOUR, DAY = 60, 900, 3_600, 86_400
 MAX_HOURS = 28 * 24  # how long figures are kept
@@ -35,7 +35,7 @@ class AtLeast(int):
         return f"{int(self)}+"
 
 
-def count_text(count: int) -> str:
+def format_count(count: int) -> str:
     """Return *count* as people read it, in the active language. One that may be too low ends with a plus."""
     if count < 1_000:  # no language groups so few digits, and a chart has hundreds of such numbers
         return str(count)
@@ -119,20 +119,20 @@ def read(connection: Connection, hours: int, queue_names: Iterable[str] = ()) ->
     ended = _Ended(statements.appended_since(connection, first * step), step)
     ended.compare(statements.failed_since(connection, first * step, step))
     return Stats(
-        moment_of(now),
+        to_datetime(now),
         _queues(connection, ended.by_queue(), queue_names),
         sorted(
             (TaskStats(*key, *_values(counts)) for key, counts in ended.by_task.items()),
             key=lambda task: (-task.failed, -task.ran.seconds, task.queue_name, task.task_path),
         ),
-        [TimeStats(moment_of(number * step), *_values(ended.by_step[number])) for number in range(first, last + 1)],
+        [TimeStats(to_datetime(number * step), *_values(ended.by_step[number])) for number in range(first, last + 1)],
     )
 
 
-def counted_today(connection: Connection) -> Figures:
+def counted_today(connection: Connection) -> TaskCounters:
     """See `JobManager.counted_today`."""
     now = statements.clock(connection)
-    figures = Figures()
+    figures = TaskCounters()
     for key, counts in _Ended(statements.appended_since(connection, now - now % DAY), DAY).by_task.items():
         figures.of(*key).add(counts)
     return figures
@@ -212,7 +212,7 @@ def _present(queue: QueueNow | None) -> tuple[Any, ...]:
         return 0, None, 0, 0, None
     due, running, dead_letters = map(_at_least, (queue.due, queue.running, queue.dead_letters))
     last_at = queue.last_dead_letter_at
-    return due, queue.oldest_seconds, running, dead_letters, None if last_at is None else moment_of(last_at)
+    return due, queue.oldest_seconds, running, dead_letters, None if last_at is None else to_datetime(last_at)
 
 
 def _at_least(count: int) -> int:

@@ -151,7 +151,7 @@ def _tables(tables: list[Table]) -> Iterator[Problem]:
                 f"ALTER TABLE {table.name} SET (autovacuum_vacuum_scale_factor = 0.01)",
             )
         if table.dead > max(MANY_DEAD_ROWS, table.live):
-            when = "never" if table.vacuumed_for is None else f"{span(table.vacuumed_for)} ago"
+            when = "never" if table.seconds_since_vacuum is None else f"{span(table.seconds_since_vacuum)} ago"
             yield Problem(
                 "dead_rows",
                 Severity.WARNING,
@@ -259,7 +259,7 @@ def _pooler(alias: str) -> Iterator[Problem]:
 
 def _connections(connection: Connection) -> Iterator[Problem]:
     if text := capacity.oversubscription(connection):
-        yield Problem("connections", Severity.WARNING, text, capacity.OVERSUBSCRIBED_REMEDY)
+        yield Problem("connections", Severity.WARNING, text, capacity.OVERSUBSCRIBED_HINT)
 
 
 def _unused_slots(connection: Connection, alias: str) -> Iterator[Problem]:
@@ -271,7 +271,7 @@ def _unused_slots(connection: Connection, alias: str) -> Iterator[Problem]:
     }
     for worker in health.reported_workers(connection):
         others = [name for name in waits if not serves(worker, name)]
-        if not others or worker.seen_for > SILENT_AFTER_SECONDS:
+        if not others or worker.seconds_since_seen > SILENT_AFTER_SECONDS:
             continue
         if (free := worker.concurrency - health.count_running_of(connection, worker)) > 0:
             name = max(others, key=waits.__getitem__)

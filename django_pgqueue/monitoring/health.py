@@ -1,7 +1,7 @@
 """
 Health checks: whether jobs are being run, as far as the database tells.
 
-`look` returns the checks below. One that fails says what is wrong and what to do, in the words of `problems`. The
+`run_checks` returns the checks below. One that fails says what is wrong and what to do, in the words of `problems`. The
 answer takes at most ANSWER_SECONDS, also if the database is away or its tables are locked.
 
     database   the database answers, and has the tables
@@ -32,9 +32,9 @@ from django_pgqueue.db.reconnect import describe
 from django_pgqueue.problems import problems_of
 from django_pgqueue.problems.facts import NO_JOBS, JobFacts
 from django_pgqueue.problems.locks import holder_text
-from django_pgqueue.problems.problem import Problem, Severity, count_text
+from django_pgqueue.problems.problem import Problem, Severity, format_count
 from django_pgqueue.problems.scope import MAX_WAIT_SECONDS as MAX_WAIT_SECONDS
-from django_pgqueue.problems.scope import Question as Question
+from django_pgqueue.problems.scope import Scope as Scope
 from django_pgqueue.problems.workers import loop_turns
 
 # Which problems let a check fail.
@@ -65,13 +65,13 @@ class _Facts(NamedTuple):
     locked_by: str = ""
 
 
-def look(question: Question) -> list[Check]:
+def run_checks(scope: Scope) -> list[Check]:
     """Return the checks, within ANSWER_SECONDS. If the database is away, that is the only one."""
     answers: SimpleQueue[_Facts | BaseException] = SimpleQueue()
 
     def answer() -> None:
         try:
-            answers.put(_read(question))
+            answers.put(_read(scope))
         except BaseException as error:  # look() raises it
             answers.put(error)
 
@@ -83,23 +83,23 @@ def look(question: Question) -> list[Check]:
         return [Check("database", False, f"The database has not answered for {ANSWER_SECONDS:.0f} s.")]
     if isinstance(found, BaseException):
         raise found
-    return list(_checks(question, found))  # here, because each thread has its own language
+    return list(_checks(scope, found))  # here, because each thread has its own language
 
 
-def _read(question: Question) -> _Facts:
+def _read(scope: Scope) -> _Facts:
     """Return what the database says. The parts that cannot be read are errors."""
-    with closing(Session(question.database, f"pgqueue health {os.getpid()}", writes=False)) as session:
+    with closing(Session(scope.database, f"pgqueue health {os.getpid()}", writes=False)) as session:
         try:
-            with session.round(STATEMENT_SECONDS) as connection:
-                workers = question.workers_among(health.reported_workers(connection))
+            with session.transaction(STATEMENT_SECONDS) as connection:
+                workers = scope.workers_among(health.reported_workers(connection))
         except psycopg.Error as error:
             return _Facts(error, locked_by=_locked_by(session, error))
-        if question.hostname is not None:
+        if scope.hostname is not None:
             return _Facts(None, workers)
-        held_back = _pauses(question, session)
+        held_back = _pauses(scope, session)
         try:
-            with session.round(STATEMENT_SECONDS) as connection:
-                return _Facts(None, workers, held_back, JobFacts.read(connection, question, held_back, counted={}))
+            with session.transaction(STATEMENT_SECONDS) as connection:
+                return _Facts(None, workers, held_back, JobFacts.read(connection, scope, held_back, counted={}))
         except psycopg.Error as error:
             return _Facts(None, workers, held_back, error, _locked_by(session, error))
 
@@ -109,22 +109,22 @@ def _locked_by(session: Session, error: psycopg.Error) -> str:
     if not is_lock_conflict(error):
         return ""
     try:
-        with session.round(STATEMENT_SECONDS) as connection:
+        with session.transaction(STATEMENT_SECONDS) as connection:
             return ", ".join(map(holder_text, table_lockers(connection)))
     except psycopg.Error:
         return ""
 
 
-def _pauses(question: Question, session: Session) -> list[Pause]:
+def _pauses(scope: Scope, session: Session) -> list[Pause]:
     """Return the pauses that the question is about; none if they cannot be read, as before ``migrate`` has run."""
     try:
-        with session.round(STATEMENT_SECONDS) as connection:
-            return [pause for pause in pauses(connection, question.backend) if question.is_about(pause.queue_name)]
+        with session.transaction(STATEMENT_SECONDS) as connection:
+            return [pause for pause in pauses(connection, scope.backend) if scope.is_about(pause.queue_name)]
     except psycopg.Error:
         return []
 
 
-def _checks(question: Question, facts: _Facts) -> Iterator[Check]:
+def _checks(scope: Scope, facts: _Facts) -> Iterator[Check]:
     if facts.error is not None:
         yield Check("database", False, _reason(facts.error, facts.locked_by))
         return
@@ -133,13 +133,13 @@ def _checks(question: Question, facts: _Facts) -> Iterator[Check]:
         if not pause.is_outage:
             yield Check("paused", True, f"The queue {pause}.")
     jobs = facts.jobs if isinstance(facts.jobs, JobFacts) else NO_JOBS
-    found = list(problems_of(question, facts.workers, jobs))
+    found = list(problems_of(scope, facts.workers, jobs))
     yield _check("workers", found, _live(facts.workers))
-    if turns := loop_turns(question, facts.workers):
+    if turns := loop_turns(scope, facts.workers):
         yield _check("loops", found, f"Each control loop has turned in the last {max(turns)[0]:.0f} s.")
     if isinstance(facts.jobs, psycopg.Error):
         yield Check("jobs", False, f"How long jobs wait cannot be seen. {_reason(facts.jobs, facts.locked_by)}")
-    elif question.hostname is None:
+    elif scope.hostname is None:
         yield _check("jobs", found, _oldest(jobs))
 
 
@@ -159,7 +159,7 @@ def _live(workers: list[ReportedWorker]) -> str:
 def _oldest(jobs: JobFacts) -> str:
     blocked = ""
     if jobs.blocked:
-        count = "1 job waits" if jobs.blocked == 1 else f"{count_text(jobs.blocked)} jobs wait"
+        count = "1 job waits" if jobs.blocked == 1 else f"{format_count(jobs.blocked)} jobs wait"
         blocked = f" {count} for an order or a limit."
     if not jobs.due:
         return f"No job could start now.{blocked}" if blocked else "No job is waiting."

@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
-from django_pgqueue.core.counters import BOUNDS, MAX_TASKS, Counts, Histogram
+from django_pgqueue.core.counters import BUCKET_BOUNDS, MAX_TASKS, Counts, Histogram
 from django_pgqueue.db import statistics
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.models.managers import jobs_database
@@ -109,5 +109,5 @@ def _buckets(histogram: Histogram) -> list[tuple[str, float]]:
             "+Inf" if bound == float("inf") else str(bound),
             sum(count for up_to, count in histogram.counts.items() if up_to <= bound),
         )
-        for bound in BOUNDS
+        for bound in BUCKET_BOUNDS
     ]

@@ -23,7 +23,7 @@ from ..models import Job
 from . import blocked_jobs, jobs, locks, tasks, workers
 from .facts import HUNG_AFTER_SECONDS, JobFacts
 from .problem import Problem, Severity
-from .scope import MAX_WAIT_SECONDS, SILENT_AFTER_SECONDS, Question
+from .scope import MAX_WAIT_SECONDS, SILENT_AFTER_SECONDS, Scope
 
 PATIENCE_SQL = "SET LOCAL lock_timeout = '500ms'; SET LOCAL statement_timeout = '3s'"
 RECENT_SECONDS = 3_600.0  # what happened before is no problem of now
@@ -66,14 +66,14 @@ def _find(connection: Connection, alias: str, counted: Mapping[str, int]) -> lis
     alive = 0
     for backend in our_backends():
         if backend.uses_database(alias) and not conf.problems(backend.options):  # system checks report those
-            question = Question.about(backend)
-            live = question.workers_among(reported)
+            scope = Scope.for_backend(backend)
+            live = scope.workers_among(reported)
             paused = pauses(connection, backend.alias)
             alive += len(live)
-            found += problems_of(question, live, JobFacts.read(connection, question, paused, counted))
+            found += problems_of(scope, live, JobFacts.read(connection, scope, paused, counted))
             found += [jobs.paused_queue(pause, backend.alias) for pause in paused if not pause.is_outage]
     for worker in reported:
-        if SILENT_AFTER_SECONDS < worker.seen_for < RECENT_SECONDS:
+        if SILENT_AFTER_SECONDS < worker.seconds_since_seen < RECENT_SECONDS:
             found.append(workers.gone_worker(worker, health.count_running_of(connection, worker)))
     failing = health.failing_tasks(connection, RECENT_SECONDS)
     found += tasks.failing_tasks(failing)
@@ -89,22 +89,26 @@ def _find(connection: Connection, alias: str, counted: Mapping[str, int]) -> lis
     return found
 
 
-def problems_of(question: Question, live: list[health.ReportedWorker], facts: JobFacts) -> Iterator[Problem]:
+def problems_of(scope: Scope, live: list[health.ReportedWorker], facts: JobFacts) -> Iterator[Problem]:
     """Yield what is wrong with the workers that *live*, and with the jobs that a question is about."""
     if not live:
-        yield workers.without_workers(question)
+        yield workers.without_workers(scope)
     else:
-        yield from workers.unserved_queues(question, live, facts.due, facts.counts)
-    yield from workers.stuck_loops(question, live)
+        yield from workers.unserved_queues(scope, live, facts.due, facts.counts)
+    yield from workers.stuck_loops(scope, live)
     yield from map(jobs.outage, facts.outages)
     yield from jobs.refused(facts.refused)
     yield from locks.blocked_workers(live, facts.running, facts.waits)
-    yield from jobs.busy_workers(question, live, facts)
-    served = [band for band in facts.due if any(workers.serves(worker, band.queue_name) for worker in live)]
-    yield from jobs.late_queues(question, served, facts.counts)
+    yield from jobs.busy_workers(scope, live, facts)
+    served = [
+        queue_range
+        for queue_range in facts.due
+        if any(workers.serves(worker, queue_range.queue_name) for worker in live)
+    ]
+    yield from jobs.late_queues(scope, served, facts.counts)
     if facts.unknown is not None:
-        yield tasks.unknown_task(facts.unknown, question.backend)
-    yield from blocked_jobs.standing_lanes(facts.standing, question.backend)
+        yield tasks.unknown_task(facts.unknown, scope.backend)
+    yield from blocked_jobs.stalled_groups(facts.standing, scope.backend)
 
 
 @contextmanager

@@ -5,12 +5,12 @@ from collections.abc import Iterator, Sequence
 from django.utils.translation import gettext
 
 from django_pgqueue.core.text import manage_command
-from django_pgqueue.db.limits.blocked_jobs import StandingLane
+from django_pgqueue.db.limits.blocked_jobs import StalledGroup
 
 from .problem import Problem, Severity, jobs_page, names, quoted, span
 
 
-def standing_lanes(lanes: Sequence[StandingLane], backend: str = "default") -> Iterator[Problem]:
+def stalled_groups(lanes: Sequence[StalledGroup], backend: str = "default") -> Iterator[Problem]:
     """Yield a problem if some *lanes* stand still: why the first one does, and the names of the others."""
     if not lanes:
         return
@@ -34,7 +34,7 @@ def standing_lanes(lanes: Sequence[StandingLane], backend: str = "default") -> I
     )
 
 
-def _reason(lane: StandingLane) -> str:
+def _reason(lane: StalledGroup) -> str:
     values = {"holder": lane.holder_id, "time": span(lane.seconds or 0)}
     if lane.holder_id is None:
         return gettext(", and nobody keeps it from running")
@@ -47,7 +47,7 @@ def _reason(lane: StandingLane) -> str:
     return gettext(", where job %(holder)s has not started for %(time)s") % values
 
 
-def _remedy(lane: StandingLane, backend: str) -> str:
+def _remedy(lane: StalledGroup, backend: str) -> str:
     if lane.holder_id is None:
         return gettext("Start a worker of this release: %(command)s") % {
             "command": manage_command("runworker", backend=backend)

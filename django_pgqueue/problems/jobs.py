@@ -10,11 +10,11 @@ from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.effects import Unanswered
 from django_pgqueue.db.health import RefusedJob, ReportedWorker, Schedule
 from django_pgqueue.db.paused_queues import Pause
-from django_pgqueue.db.scan import Band
+from django_pgqueue.db.scan import QueueRange
 
 from .facts import HUNG_AFTER_SECONDS, JobFacts
-from .problem import Link, Problem, Severity, count_text, jobs_page, local, names, quoted, span, waiting_jobs
-from .scope import Question, serves
+from .problem import Link, Problem, Severity, format_count, jobs_page, local, names, quoted, span, waiting_jobs
+from .scope import Scope, serves
 
 BUSY_FOR_LONG_SECONDS = 300.0
 
@@ -37,7 +37,7 @@ def refused(jobs: Sequence[RefusedJob]) -> Iterator[Problem]:
     yield Problem("refused_job", Severity.ERROR, text, remedy, jobs_page(q=str(jobs[0].id)))
 
 
-def busy_workers(question: Question, workers: Sequence[ReportedWorker], facts: JobFacts) -> Iterator[Problem]:
+def busy_workers(scope: Scope, workers: Sequence[ReportedWorker], facts: JobFacts) -> Iterator[Problem]:
     """
     Yield a problem for each worker whose slots have all been in the same jobs for minutes while others wait.
 
@@ -45,7 +45,7 @@ def busy_workers(question: Question, workers: Sequence[ReportedWorker], facts: J
     """
     for worker in workers:
         groups = [group for group in facts.running if group.claimed_by.startswith(f"{worker.name}:")]
-        waiting = [band for band in facts.due if serves(worker, band.queue_name)]
+        waiting = [queue_range for queue_range in facts.due if serves(worker, queue_range.queue_name)]
         if not waiting or not groups or sum(group.jobs for group in groups) < worker.concurrency:
             continue
         seconds = min(group.seconds for group in groups)
@@ -65,24 +65,24 @@ def busy_workers(question: Question, workers: Sequence[ReportedWorker], facts: J
         remedy = gettext(
             "See what they are doing: %(command)s. If they hang, restart the worker and give their tasks a timeout; if "
             "they only take long, add workers."
-        ) % {"command": manage_command("pgqueue stack", groups[0].first_id, backend=question.backend)}
-        severity = Severity.ERROR if seconds > max(HUNG_AFTER_SECONDS, question.max_wait) else Severity.WARNING
+        ) % {"command": manage_command("pgqueue stack", groups[0].first_id, backend=scope.backend)}
+        severity = Severity.ERROR if seconds > max(HUNG_AFTER_SECONDS, scope.max_wait) else Severity.WARNING
         yield Problem("busy_worker", severity, text, remedy, jobs_page(status="running"))
 
 
-def late_queues(question: Question, due: Sequence[Band], counts: dict[str, int]) -> Iterator[Problem]:
+def late_queues(scope: Scope, due: Sequence[QueueRange], counts: dict[str, int]) -> Iterator[Problem]:
     """Yield a problem for each queue in *counts* whose jobs have waited for too long, the longest first."""
-    oldest: dict[str, Band] = {}
-    for band in sorted(due, key=lambda band: band.due_in):
-        oldest.setdefault(band.queue_name, band)
-    for name, band in oldest.items():
-        if -band.due_in > question.max_wait and name in counts:
+    oldest: dict[str, QueueRange] = {}
+    for queue_range in sorted(due, key=lambda queue_range: queue_range.due_in):
+        oldest.setdefault(queue_range.queue_name, queue_range)
+    for name, queue_range in oldest.items():
+        if -queue_range.due_in > scope.max_wait and name in counts:
             text = gettext("The queue %(queue)s is behind: %(jobs)s.") % {
                 "queue": quoted(name),
-                "jobs": waiting_jobs(counts[name], -band.due_in),
+                "jobs": waiting_jobs(counts[name], -queue_range.due_in),
             }
             remedy = gettext("Add workers, or look at what keeps them: %(command)s") % {
-                "command": manage_command("pgqueue list", status="running", backend=question.backend)
+                "command": manage_command("pgqueue list", status="running", backend=scope.backend)
             }
             yield Problem("late_queue", Severity.ERROR, text, remedy, jobs_page(status="running"))
 
@@ -123,7 +123,7 @@ def unanswered_effects(effects: Sequence[Unanswered]) -> Iterator[Problem]:
         "%(count)s job is held until somebody says whether this effect has happened: %(effects)s.",
         "%(count)s jobs are held until somebody says whether these effects have happened: %(effects)s.",
         count,
-    ) % {"count": count_text(count), "effects": names([effect.key for effect in effects])}
+    ) % {"count": format_count(count), "effects": names([effect.key for effect in effects])}
     remedy = gettext("See where it would have happened, and answer on its page.")
     query = {"q": effects[0].key} if len(effects) == 1 else {}
     yield Problem("unanswered_effect", Severity.WARNING, text, remedy, Link("django_pgqueue_effect_changelist", query))

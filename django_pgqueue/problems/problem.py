@@ -79,7 +79,7 @@ def span(seconds: float) -> str:
     return gettext("%(count)s days") % {"count": int(seconds // 86_400)}
 
 
-def count_text(count: int) -> str:
+def format_count(count: int) -> str:
     """Return a number of rows as text; COUNT_LIMIT stands for that many and more."""
     text = number_format(count, force_grouping=True)
     return gettext("more than %(count)s") % {"count": text} if count >= COUNT_LIMIT else text
@@ -88,4 +88,4 @@ def count_text(count: int) -> str:
 def waiting_jobs(count: int, seconds: float) -> str:
     """Say how many jobs wait, and for how long the oldest has."""
     text = ngettext("%(count)s job waits, for %(time)s", "%(count)s jobs wait, the oldest for %(time)s", count)
-    return text % {"count": count_text(count), "time": span(seconds)}
+    return text % {"count": format_count(count), "time": span(seconds)}

@@ -12,7 +12,7 @@ SILENT_AFTER_SECONDS = 30.0  # a worker reports itself, and an idle loop turns, 
 
 
 @dataclass(frozen=True)
-class Question:
+class Scope:
     """
     What to look at: *backend*, and those of its queues that are *asked_for*, or all of them if none is.
 
@@ -31,7 +31,7 @@ class Question:
     silent_after: float = SILENT_AFTER_SECONDS
 
     @classmethod
-    def about(
+    def for_backend(
         cls,
         backend: PgQueueBackend,
         queue_names: Iterable[str] = (),
@@ -39,7 +39,7 @@ class Question:
         hostname: str | None = None,
         max_wait: float = MAX_WAIT_SECONDS,
         silent_after: float = SILENT_AFTER_SECONDS,
-    ) -> "Question":
+    ) -> "Scope":
         """Ask about *backend*. Raises ``ImproperlyConfigured`` if its options are wrong."""
         return cls(
             backend=backend.alias,
@@ -60,7 +60,7 @@ class Question:
         return [
             worker
             for worker in workers
-            if worker.seen_for <= self.silent_after
+            if worker.seconds_since_seen <= self.silent_after
             and worker.backend in (None, self.backend)
             and self.hostname in (None, worker.hostname)
         ]

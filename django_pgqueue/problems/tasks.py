@@ -11,7 +11,7 @@ from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.health import FailingTask, JobOfUnknownTask, LongJob
 
 from .. import registry
-from .problem import Link, Problem, Severity, count_text, jobs_page, local, quoted, span
+from .problem import Link, Problem, Severity, format_count, jobs_page, local, quoted, span
 
 
 def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
@@ -24,7 +24,7 @@ def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
             task.failures,
         ) % {
             "task": registry.name_of(task.task_path),
-            "count": gettext("more than %(count)s") % {"count": count} if task.is_counted_out else count,
+            "count": gettext("more than %(count)s") % {"count": count} if task.is_truncated else count,
             "since": _moment(task.since),
             "error": registry.name_of(task.error_class),
         }
@@ -95,6 +95,6 @@ def dead_letters(count: int, last_at: datetime) -> Problem:
         "%(count)s job has failed for good, at %(time)s.",
         "%(count)s jobs have failed for good, the last at %(time)s.",
         count,
-    ) % {"count": count_text(count), "time": _moment(last_at)}
+    ) % {"count": format_count(count), "time": _moment(last_at)}
     remedy = gettext("Requeue those that are still needed, and discard the others.")
     return Problem("dead_letters", Severity.INFO, text, remedy, jobs_page(status="failed"))

@@ -6,10 +6,10 @@ from django.utils.translation import gettext, ngettext
 
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.health import ReportedWorker
-from django_pgqueue.db.scan import Band
+from django_pgqueue.db.scan import QueueRange
 
 from .problem import Link, Problem, Severity, names, quoted, span, waiting_jobs
-from .scope import Question, serves
+from .scope import Scope, serves
 
 WORKERS_PAGE = Link("django_pgqueue_worker_changelist", {})
 
@@ -29,41 +29,44 @@ def all_well(alive: int) -> Problem:
     return Problem("all_well", Severity.SUCCESS, text % {"count": alive})
 
 
-def without_workers(question: Question) -> Problem:
-    if question.hostname is None:
+def without_workers(scope: Scope) -> Problem:
+    if scope.hostname is None:
         text = gettext("There is no live worker, so no job runs.")
     else:
-        text = gettext("There is no live worker on %(host)s.") % {"host": question.hostname}
-    return Problem("no_worker", Severity.ERROR, text, gettext("Start one: %(command)s") % {"command": _start(question)})
+        text = gettext("There is no live worker on %(host)s.") % {"host": scope.hostname}
+    return Problem("no_worker", Severity.ERROR, text, gettext("Start one: %(command)s") % {"command": _start(scope)})
 
 
 def unserved_queues(
-    question: Question, workers: Sequence[ReportedWorker], due: Sequence[Band], counts: dict[str, int]
+    scope: Scope, workers: Sequence[ReportedWorker], due: Sequence[QueueRange], counts: dict[str, int]
 ) -> Iterator[Problem]:
     """Yield a problem for each queue in *counts* that no worker serves, and one for all others."""
-    wanted = question.asked_for
-    if not wanted and question.hostname is None:
-        wanted = question.queues | {band.queue_name for band in due}
+    wanted = scope.asked_for
+    if not wanted and scope.hostname is None:
+        wanted = scope.queues | {queue_range.queue_name for queue_range in due}
     unserved = sorted(name for name in wanted if not any(serves(worker, name) for worker in workers))
-    oldest = {band.queue_name: -band.due_in for band in sorted(due, key=lambda band: -band.due_in)}
+    oldest = {
+        queue_range.queue_name: -queue_range.due_in
+        for queue_range in sorted(due, key=lambda queue_range: -queue_range.due_in)
+    }
     for name in sorted(set(unserved) & set(counts), key=lambda name: -oldest[name]):
         text = gettext("Nobody serves the queue %(queue)s: %(jobs)s.") % {
             "queue": quoted(name),
             "jobs": waiting_jobs(counts[name], oldest[name]),
         }
-        remedy = gettext("Start a worker that does: %(command)s") % {"command": _start(question, name)}
+        remedy = gettext("Start a worker that does: %(command)s") % {"command": _start(scope, name)}
         yield Problem("unserved_queue", Severity.ERROR, text, remedy, WORKERS_PAGE)
     if idle := [name for name in unserved if name not in counts]:
         text = ngettext("Nobody serves the queue %(queues)s.", "Nobody serves the queues %(queues)s.", len(idle))
-        remedy = gettext("Start a worker that does: %(command)s") % {"command": _start(question)}
+        remedy = gettext("Start a worker that does: %(command)s") % {"command": _start(scope)}
         yield Problem("unserved_queue", Severity.ERROR, text % {"queues": names(idle)}, remedy, WORKERS_PAGE)
 
 
-def _start(question: Question, queue_name: str | None = None) -> str:
+def _start(scope: Scope, queue_name: str | None = None) -> str:
     """Return the command that starts a worker. It refuses to name a queue that is not in QUEUES, but serves it."""
-    if queue_name is None or (question.queues and queue_name not in question.queues):
-        return manage_command("runworker", backend=question.backend)
-    return manage_command("runworker", queue=queue_name, backend=question.backend)
+    if queue_name is None or (scope.queues and queue_name not in scope.queues):
+        return manage_command("runworker", backend=scope.backend)
+    return manage_command("runworker", queue=queue_name, backend=scope.backend)
 
 
 def gone_worker(worker: ReportedWorker, running: int) -> Problem:
@@ -72,7 +75,7 @@ def gone_worker(worker: ReportedWorker, running: int) -> Problem:
         "Worker %(worker)s has disappeared: it has not reported for %(time)s, and nobody has stopped it."
     ) % {
         "worker": worker.name,
-        "time": span(worker.seen_for),
+        "time": span(worker.seconds_since_seen),
     }
     if running:
         text += " " + ngettext(
@@ -87,20 +90,20 @@ def gone_worker(worker: ReportedWorker, running: int) -> Problem:
     return Problem("gone_worker", Severity.WARNING, text, remedy, WORKERS_PAGE)
 
 
-def loop_turns(question: Question, workers: Sequence[ReportedWorker]) -> list[tuple[float, str]]:
+def loop_turns(scope: Scope, workers: Sequence[ReportedWorker]) -> list[tuple[float, str]]:
     """Return how many seconds ago the loops of each worker turned that the question is about, and its name."""
-    about = question.asked_for
+    about = scope.asked_for
     return [
-        (worker.turned_for, worker.name)
+        (worker.seconds_since_loop, worker.name)
         for worker in workers
-        if worker.turned_for is not None and (not about or any(serves(worker, name) for name in about))
+        if worker.seconds_since_loop is not None and (not about or any(serves(worker, name) for name in about))
     ]
 
 
-def stuck_loops(question: Question, workers: Sequence[ReportedWorker]) -> Iterator[Problem]:
+def stuck_loops(scope: Scope, workers: Sequence[ReportedWorker]) -> Iterator[Problem]:
     """Yield a problem for the worker whose control loop has been silent for longest, if that is too long."""
-    turns = loop_turns(question, workers)
-    if turns and max(turns)[0] > question.silent_after:
+    turns = loop_turns(scope, workers)
+    if turns and max(turns)[0] > scope.silent_after:
         seconds, name = max(turns)
         text = gettext("A control loop of worker %(worker)s has not turned for %(time)s.") % {
             "worker": name,

@@ -18,11 +18,11 @@ from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import Task, TaskResult, task_backends
 from django_pgqueue.core.outcomes import Claim, ClaimedJob, Succeeded
 from django_pgqueue.db.claim import earlier_attempts
-from django_pgqueue.db.limits.admission import skip_waits
+from django_pgqueue.db.limits.admission import expire_waits
 from django_pgqueue.db.scan import waiting_queues
 from django_pgqueue.execution import attempt
 from django_pgqueue.execution.atomic import atomically
-from django_pgqueue.execution.connections import is_in_transaction, leave_clean, refuse_open_transactions
+from django_pgqueue.execution.connections import check_no_open_transactions, is_in_transaction, reset_connections
 
 from .autocommit import Autocommit, in_autocommit
 
@@ -61,14 +61,14 @@ def run_jobs(
             raise RuntimeError(f"run_jobs() has run {limit} jobs and there are more. Do they enqueue each other?")
         earlier = earlier_attempts(connections[chosen.database], [job]).get(job.id, ())
         with in_autocommit() as pretending:
-            surroundings = _InTest(chosen.database, job.claim, pretending)
-            attempted = attempt.run(job, chosen.settings.backoff, earlier, surroundings)
+            executor = _InTest(chosen.database, job.claim, pretending)
+            attempted = attempt.run(job, chosen.settings.backoff, earlier, executor)
         if not pretending and is_in_transaction():  # the test is in none, so the task has left this one open
-            leave_clean()
-        settled = [attempted.outcome] if attempted.is_settled else chosen.jobs.settle([attempted.outcome]).settled
-        for written in settled:
+            reset_connections()
+        finalized = [attempted.outcome] if attempted.is_finalized else chosen.jobs.settle([attempted.outcome]).finalized
+        for written in finalized:
             attempt.log(attempted, written)
-            attempt.announce(attempted, written)
+            attempt.send_task_finished(attempted, written)
         ran.append(chosen.result_of(job.id))
     return ran
 
@@ -88,7 +88,7 @@ def _next(backend: PgQueueBackend, queue_names: Sequence[str] | None) -> list[Cl
 
     jobs = claim()
     for _ in range(2):  # the end of a rate's window may lead to an offer
-        jobs = jobs or (claim() if skip_waits(connections[backend.database]) else [])
+        jobs = jobs or (claim() if expire_waits(connections[backend.database]) else [])
     return jobs
 
 
@@ -103,10 +103,10 @@ def _names(queue_names: Sequence[str] | None, backend: PgQueueBackend) -> Sequen
     return queue_names
 
 
-class _InTest(attempt.Surroundings):
+class _InTest(attempt.Executor):
     """Calls tasks like a slot of a worker. *connections* are those that pretend to be in autocommit."""
 
-    settles = True
+    finalizes = True
 
     def __init__(self, database: str, claim: Claim, connections: list[Autocommit]) -> None:
         self._database = database
@@ -123,7 +123,7 @@ class _InTest(attempt.Surroundings):
         for connection in self._connections:
             connection.refuse_open_transaction(self._is_atomic and connection.alias == self._database)
         if not self._connections:
-            refuse_open_transactions(self._database if self._is_atomic else None)
+            check_no_open_transactions(self._database if self._is_atomic else None)
         return returned
 
     def atomically(self, perform: Callable[[], Succeeded]) -> Succeeded:

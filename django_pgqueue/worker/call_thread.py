@@ -12,7 +12,7 @@ from contextvars import copy_context
 from queue import Empty, SimpleQueue
 from typing import Any
 
-from django_pgqueue.execution.connections import begin_fresh, leave_clean
+from django_pgqueue.execution.connections import close_obsolete_connections, reset_connections
 
 FAR_BEHIND = 1_000  # waiting calls
 MOST_WAITING = 20_000  # calls; each may keep an exception with all its frames in memory
@@ -102,7 +102,7 @@ class CallThread:
 
     def _make(self, call: Call) -> None:
         try:
-            begin_fresh()
+            close_obsolete_connections()
             copy_context().run(*call)  # a language or time zone that the call activates ends with the copy
         finally:
-            leave_clean()
+            reset_connections()

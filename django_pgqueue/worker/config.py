@@ -10,7 +10,7 @@ MAX_BUFFERED = 4_000  # jobs that wait in a child until a slot is free
 SUPERVISOR_CONNECTIONS = 3
 
 
-def most_claims(slots: int) -> int:
+def max_claims(slots: int) -> int:
     """Return how many jobs a child with *slots* may hold: those that run, wait or are to be settled."""
     return slots + 2 * MAX_BUFFERED
 

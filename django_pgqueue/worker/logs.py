@@ -12,7 +12,7 @@ import select
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 
-from django_pgqueue.core.text import visible, visible_lines
+from django_pgqueue.core.text import escape_line, escape_lines
 
 from .call_thread import Call, CallThread
 
@@ -36,28 +36,30 @@ def configure_logging(level: int) -> None:
 
 class _Formatter(logging.Formatter):
     def formatMessage(self, record: logging.LogRecord) -> str:
-        return visible(super().formatMessage(record))
+        return escape_line(super().formatMessage(record))
 
     def format(self, record: logging.LogRecord) -> str:
         # A traceback is indented, so that a line of an exception's message cannot pass for another record.
-        return visible_lines(super().format(record)).replace("\n", "\n  ")
+        return escape_lines(super().format(record)).replace("\n", "\n  ")
 
 
 def _escape(record: logging.LogRecord) -> None:
     """Escape the control characters in the parts of *record* that hold stored text, for formatters of the project."""
     message = record.getMessage()
-    if visible(message) != message:
+    if escape_line(message) != message:
         if isinstance(record.args, tuple) and record.args:  # the template stays: Sentry groups by it
-            record.args = tuple(arg if visible(str(arg)) == str(arg) else visible(str(arg)) for arg in record.args)
+            record.args = tuple(
+                arg if escape_line(str(arg)) == str(arg) else escape_line(str(arg)) for arg in record.args
+            )
         else:
-            record.msg, record.args = visible_lines(message), ()
+            record.msg, record.args = escape_lines(message), ()
     for name in ("task_path", "queue_name"):
         if isinstance(value := getattr(record, name, None), str):
-            setattr(record, name, visible(value))
+            setattr(record, name, escape_line(value))
     if record.exc_info:
         text = logging.Formatter().formatException(record.exc_info)
-        if visible_lines(text) != text:
-            record.exc_text = visible_lines(text)  # formatters use this instead of formatting it again
+        if escape_lines(text) != text:
+            record.exc_text = escape_lines(text)  # formatters use this instead of formatting it again
 
 
 class LogWriter(logging.Filter):
@@ -170,6 +172,6 @@ def _print(record: logging.LogRecord, remark: str = "") -> None:
     poll = select.poll()
     poll.register(2, select.POLLOUT)
     if poll.poll(0):  # a pipe that is ready has room for PIPE_BUF bytes
-        line = f"{record.levelname} [{record.process}] {visible(message)}{remark}"
+        line = f"{record.levelname} [{record.process}] {escape_line(message)}{remark}"
         with suppress(OSError):
             os.write(2, line.encode(errors="replace")[: select.PIPE_BUF - 1] + b"\n")

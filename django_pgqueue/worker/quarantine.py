@@ -14,7 +14,7 @@ import psycopg
 
 from django_pgqueue.db import maintenance
 from django_pgqueue.db.base import Connection
-from django_pgqueue.db.batches import savepoint, write_carefully
+from django_pgqueue.db.batches import savepoint, write_isolating_errors
 from django_pgqueue.db.connection import Session
 from django_pgqueue.db.leases import Running
 
@@ -26,7 +26,7 @@ FORGET_SECONDS = 3_600.0  # after its pause; another worker has written the job 
 MOST_NAMED = 20  # jobs in one line of the log, and in the worker's row
 
 
-class Refusals:
+class Quarantine:
     """For one thread. *doing* is what the database refuses, as a word for the log such as "claimed"."""
 
     def __init__(self, doing: str) -> None:
@@ -39,7 +39,7 @@ class Refusals:
         return job_id in self._next_at
 
     @property
-    def left_out(self) -> Collection[int]:
+    def excluded_ids(self) -> Collection[int]:
         """The ids of the jobs that a statement must not touch now."""
         if not self._next_at:
             return ()
@@ -55,14 +55,14 @@ class Refusals:
             with savepoint(connection):
                 write(part)
 
-        refused = {job.id: error for job, error in write_carefully(jobs, write_or_undo)}
+        refused = {job.id: error for job, error in write_isolating_errors(jobs, write_or_undo)}
         self.add(refused.items())
         written = [job for job in jobs if job.id not in refused]
         self.written(job.id for job in written)
         return written
 
     def add(self, refused: Iterable[tuple[int, BaseException]]) -> None:
-        """Add *refused* jobs, given by id, each with the database's error. Call `tell` after the transaction."""
+        """Add *refused* jobs, given by id, each with the database's error. Call `report` after the transaction."""
         now = time.monotonic()
         for job_id, error in refused:
             pause = self._pauses.get(job_id, FIRST_PAUSE_SECONDS / 2) * 2
@@ -79,7 +79,7 @@ class Refusals:
                 del self._next_at[job_id], self._pauses[job_id]
             self._next_at = dict.fromkeys(self._next_at, time.monotonic())
 
-    def tell(self, session: Session, worker_name: str) -> None:
+    def report(self, session: Session, worker_name: str) -> None:
         """Name the jobs that were added since the last call in the worker's row, and new ones in the log, too."""
         if not self._untold:
             return

@@ -10,7 +10,7 @@ logger = logging.getLogger("django_pgqueue")
 PAUSE_SECONDS = 1.0
 
 
-class SteadyThread(threading.Thread):
+class RestartingThread(threading.Thread):
     """
     Calls its `work` until that returns. If it raises anything, this is logged, and `work` is called again.
 

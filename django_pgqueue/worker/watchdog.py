@@ -11,13 +11,13 @@ from collections.abc import Callable, Iterable
 
 from django_pgqueue.db.connection import Session
 
-from .threads import SteadyThread
+from .threads import RestartingThread
 
 LONGEST_PAUSE_SECONDS = 1.0
 SHORTEST_PAUSE_SECONDS = 0.05
 
 
-class Watchdog(SteadyThread):
+class Watchdog(RestartingThread):
     """
     Looks at the *sessions* several times within the shortest of their limits, and at least once a second.
 
@@ -41,4 +41,4 @@ class Watchdog(SteadyThread):
         while not self._stopping.wait(self._pause):
             self._each_turn()
             for session in self._sessions:
-                session.break_off(time.monotonic())
+                session.abort_if_overdue(time.monotonic())

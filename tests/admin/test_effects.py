@@ -6,7 +6,7 @@ from django.db import connection
 from django.urls import reverse
 
 from django_pgqueue import once
-from django_pgqueue.db.effects import Beginning, begin
+from django_pgqueue.db.effects import Execution, begin
 from django_pgqueue.models import Effect
 from tests.api.test_effects import Gateway, again, attempt_to
 from tests.support.admin_pages import said, text_of
@@ -87,7 +87,7 @@ def test_an_effect_whose_result_is_missing_takes_only_a_result(admin):
 
 
 def test_what_is_under_way_or_has_happened_is_shown_and_takes_no_answer(admin):
-    begin(connection, Beginning("charge", "a", None), None)
+    begin(connection, Execution("charge", "a", None), None)
     assert "under way" in text_of(admin.get(LIST))
     assert "What happened?" not in text_of(admin.get(page_of()))
 

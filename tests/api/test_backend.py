@@ -69,8 +69,8 @@ def test_a_backend_knows_the_others_on_its_database(settings):
         "immediate": settings.TASKS["immediate"],
     }
 
-    assert [other.alias for other in task_backends["default"].neighbours()] == ["reports"]
-    assert task_backends["elsewhere"].neighbours() == []
+    assert [other.alias for other in task_backends["default"].sibling_backends()] == ["reports"]
+    assert task_backends["elsewhere"].sibling_backends() == []
 
 
 def test_the_backend_supports_everything_that_django_asks_for():

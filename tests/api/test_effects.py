@@ -35,8 +35,8 @@ from tests.support.helpers import (
     sql,
     wait_until,
 )
-from tests.worker.slots.test_event_loop import give as give_async
-from tests.worker.slots.test_slots import ended, give
+from tests.worker.slots.test_event_loop import submit as give_async
+from tests.worker.slots.test_slots import ended, submit
 
 committing = pytest.mark.django_db(transaction=True)
 
@@ -174,7 +174,7 @@ def test_a_job_is_not_held_for_a_question_that_was_answered_a_moment_ago(answer)
     else:
         assert statements.not_happened(connection, "charge", token)
     if answer.endswith("again"):
-        assert statements.begin(connection, statements.Beginning("charge", "another", None), None)
+        assert statements.begin(connection, statements.Execution("charge", "another", None), None)
     Job.objects.settle([outcome])
 
     assert (type(outcome), *row(job_id, "status", "attempts")) == (Held, "pending", 1)
@@ -195,17 +195,17 @@ def test_an_exception_may_prove_that_nothing_happened():
 def test_the_process_died_in_between():
     """Nothing records how it ended. While the lease lasts it is under way, and then nobody knows."""
     job_id, _ = attempt_to(lambda: None)
-    make = statements.Beginning("charge", "a", attempt.Claim(job_id, 1))
+    make = statements.Execution("charge", "a", attempt.Claim(job_id, 1))
     assert statements.begin(connection, make, None)
     here(
         "UPDATE django_pgqueue_job SET status = 'running', finished_at = NULL, lease_until = now() WHERE id = %s",
         [job_id],
     )
-    assert statements.find(connection, "charge").is_under_way
+    assert statements.find(connection, "charge").is_in_progress
 
     Job.objects.filter(pk=job_id).update(claim_version=2)
 
-    assert not statements.find(connection, "charge").is_under_way
+    assert not statements.find(connection, "charge").is_in_progress
     with pytest.raises(Fail, match="Nobody knows"):
         once("charge", Gateway().charge, unknown="fail")
 
@@ -215,7 +215,7 @@ def test_the_process_died_in_between():
 
 @committing
 def test_who_began_it_records_its_end_unless_another_has_begun_since():
-    first, second = (statements.Beginning("charge", token, None) for token in ("first", "second"))
+    first, second = (statements.Execution("charge", token, None) for token in ("first", "second"))
     assert statements.begin(connection, first, None)
     assert not statements.begin(connection, second, None)
     assert statements.begin(connection, second, "first")
@@ -230,7 +230,7 @@ def test_who_began_it_records_its_end_unless_another_has_begun_since():
 
 @committing
 def test_a_late_truth_is_kept_though_a_person_has_said_that_nothing_happened():
-    beginning = statements.Beginning("charge", "first", None)
+    beginning = statements.Execution("charge", "first", None)
     statements.begin(connection, beginning, None)
     assert statements.not_happened(connection, "charge", "first")
 
@@ -294,7 +294,7 @@ def test_of_two_that_meet_one_calls_and_the_other_has_its_result(times):
 @committing
 def test_who_has_waited_in_vain_is_run_later_without_an_attempt(monkeypatch):
     monkeypatch.setattr(effects, "WAIT_SECONDS", -1)
-    statements.begin(connection, statements.Beginning("charge", "first", None), None)
+    statements.begin(connection, statements.Execution("charge", "first", None), None)
     gateway = Gateway()
 
     _, outcome = attempt_to(lambda: once("charge", gateway.charge))
@@ -492,8 +492,8 @@ def test_an_atomic_task_keeps_the_record_when_it_is_rolled_back(make_slots):
         raise LookupError
 
     slots = make_slots(1)
-    first = ended(give(slots, charge_and_fail, tasks.act_atomically))
-    second = ended(give(slots, lambda: once("charge", gateway.charge)["id"], tasks.act_atomically))
+    first = ended(submit(slots, charge_and_fail, tasks.act_atomically))
+    second = ended(submit(slots, lambda: once("charge", gateway.charge)["id"], tasks.act_atomically))
 
     assert type(first.outcome) is Retried
     assert (second.outcome.result, gateway.calls) == ("1", 1)
@@ -540,7 +540,7 @@ def test_an_interruption_that_comes_too_late_is_raised_after_the_end_is_recorded
         return happened(*args, **kwargs)
 
     monkeypatch.setattr(statements, "happened", stop)
-    job = give(make_slots(1), lambda: (once("charge", Gateway().charge), spin()))
+    job = submit(make_slots(1), lambda: (once("charge", Gateway().charge), spin()))
     is_ending.wait(30)
 
     job.code.interrupt(TaskTimeout)
@@ -549,7 +549,7 @@ def test_an_interruption_that_comes_too_late_is_raised_after_the_end_is_recorded
         job.code.interrupt(TaskTimeout)
         threading.Event().wait(0.05)
 
-    assert (job.attempted.outcome.ending, recorded()) == ("timeout", "happened")
+    assert (job.attempted.outcome.attempt_outcome, recorded()) == ("timeout", "happened")
 
 
 def spin():
@@ -560,12 +560,12 @@ def spin():
 @committing
 def test_an_interruption_of_the_function_leaves_the_effect_unknown(make_slots):
     is_inside = threading.Event()
-    job = give(make_slots(1), lambda: once("charge", lambda: (is_inside.set(), spin())))
+    job = submit(make_slots(1), lambda: once("charge", lambda: (is_inside.set(), spin())))
     is_inside.wait(30)
 
     job.code.interrupt(TaskTimeout)
 
-    assert (ended(job).outcome.ending, recorded()) == ("timeout", "unknown")
+    assert (ended(job).outcome.attempt_outcome, recorded()) == ("timeout", "unknown")
 
 
 @committing
@@ -581,7 +581,7 @@ def test_an_async_function_that_is_cancelled_leaves_the_effect_unknown(make_slot
 
     job.code.interrupt(TaskTimeout)
 
-    assert (ended(job).outcome.ending, recorded()) == ("timeout", "unknown")
+    assert (ended(job).outcome.attempt_outcome, recorded()) == ("timeout", "unknown")
 
 
 @committing
@@ -619,7 +619,7 @@ def test_a_cancelled_async_task_records_the_end_first(make_slots, monkeypatch):
     job.code.interrupt(TaskTimeout)
     may_end.set()
 
-    assert (ended(job).outcome.ending, recorded()) == ("timeout", "happened")
+    assert (ended(job).outcome.attempt_outcome, recorded()) == ("timeout", "happened")
 
 
 @committing
@@ -638,7 +638,7 @@ def test_wherever_an_interruption_falls_what_happened_is_recorded(make_slots, sw
             once(f"charge {number}", done.append, 1)
             spin()
 
-        job = give(slots, act)
+        job = submit(slots, act)
         is_near.wait(30)
         threading.Event().wait((number % 20) / 4000)
         while job.attempted is None:

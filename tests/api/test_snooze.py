@@ -18,9 +18,9 @@ def test_a_snoozed_job_waits_for_the_delay_and_keeps_its_attempts(delay, seconds
     job_id = enqueue()
     claim = claim_of(claim_one())
 
-    settled = Job.objects.settle([Snoozed(claim, max(seconds, 0))]).settled
+    finalized = Job.objects.settle([Snoozed(claim, max(seconds, 0))]).finalized
 
-    assert len(settled) == 1
+    assert len(finalized) == 1
     job = Job.objects.get(pk=job_id)
     assert (job.status, job.attempts, job.snoozes, job.lease_until) == ("pending", 0, 1, None)
     waited = (job.available_at - job.claimed_at).total_seconds()

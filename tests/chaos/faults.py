@@ -117,7 +117,7 @@ class Faults:
     def end(self) -> None:
         """Put an end to everything that lasts."""
         self.pass_time(float("inf"))
-        self._proxy.forget_traps()
+        self._proxy.clear_traps()
         self._hear_again()
 
     def pass_time(self, until: float) -> None:
@@ -279,26 +279,30 @@ class Faults:
     # ---- the network
 
     def _go_deaf(self) -> str:
-        self._proxy.go_deaf()
+        self._proxy.blackhole()
         self._after(self._longer_than_a_lease() / 2, "the network delivers again", self._hear_again)
         return "the network swallows everything"
 
     def _forget_connections(self) -> str:
-        self._proxy.go_deaf(new=False)
-        self._after(self._longer_than_a_lease(), "hosts hear that their connections are gone", self._proxy.release_deaf)
+        self._proxy.blackhole(new=False)
+        self._after(
+            self._longer_than_a_lease(), "hosts hear that their connections are gone", self._proxy.reset_blackholed
+        )
         return "the network has forgotten all connections, and tells nobody"
 
     def _cut_upkeep(self) -> str:
         """The connections that renew leases, and no others."""
         if self._random.random() < 0.5:
             return f"the upkeep of {len(self._server.fetch(END_UPKEEP_SQL))} workers has lost its connection"
-        self._proxy.go_deaf(new=False, name="pgqueue upkeep")
-        self._after(self._longer_than_a_lease(), "hosts hear that their connections are gone", self._proxy.release_deaf)
+        self._proxy.blackhole(new=False, name="pgqueue upkeep")
+        self._after(
+            self._longer_than_a_lease(), "hosts hear that their connections are gone", self._proxy.reset_blackholed
+        )
         return "the network has forgotten the connections of all workers' upkeep, and tells nobody"
 
     def _hear_again(self) -> None:
         self._proxy.forward()
-        self._proxy.release_deaf()
+        self._proxy.reset_blackholed()
 
     def _reset_connections(self) -> str:
         self._proxy.reset()
@@ -314,9 +318,9 @@ class Faults:
         silently = self._random.random() < 0.3
         count = self._random.randint(1, 3)
         for _ in range(count):
-            self._proxy.lose_commit_answer(pattern, silently=silently)
+            self._proxy.drop_commit_reply(pattern, silently=silently)
         if silently:
             self._after(
-                self._longer_than_a_lease(), "hosts hear that their connections are gone", self._proxy.release_deaf
+                self._longer_than_a_lease(), "hosts hear that their connections are gone", self._proxy.reset_blackholed
             )
         return f"{count} COMMITs will get no answer{', nor an end' if silently else ''}: {pattern}"

@@ -250,17 +250,17 @@ def lock_table(stage: Stage) -> None:
 
 
 def half_open(stage: Stage) -> None:
-    stage.proxy.go_deaf()
+    stage.proxy.blackhole()
     time.sleep(20)
     stage.proxy.forward()
-    stage.proxy.release_deaf()
+    stage.proxy.reset_blackholed()
 
 
 def forgotten_connections(stage: Stage) -> None:
     """As after the restart of a firewall: new ones work."""
-    stage.proxy.go_deaf(new=False)
+    stage.proxy.blackhole(new=False)
     time.sleep(20)
-    stage.proxy.release_deaf()
+    stage.proxy.reset_blackholed()
 
 
 def lose_answers_of_claims(stage: Stage) -> None:
@@ -273,7 +273,7 @@ def lose_answers_of_endings(stage: Stage) -> None:
 
 def _lose_answers(stage: Stage, pattern: str) -> None:
     for _ in range(5):
-        stage.proxy.lose_commit_answer(pattern).wait(PATIENCE_SECONDS)
+        stage.proxy.drop_commit_reply(pattern).wait(PATIENCE_SECONDS)
         time.sleep(0.3)
 
 

@@ -12,14 +12,14 @@ from django.db import connection
 from django.utils import timezone
 
 from django_pgqueue.db import outages, paused_queues
-from django_pgqueue.db.limits.blocked_jobs import StandingLane
+from django_pgqueue.db.limits.blocked_jobs import StalledGroup
 from django_pgqueue.management.commands import runworker
 from django_pgqueue.models import Job, Pause, ScheduleProgress, Worker
 from django_pgqueue.monitoring.doctor import examine
 from django_pgqueue.problems import find_problems
-from django_pgqueue.problems.blocked_jobs import standing_lanes
+from django_pgqueue.problems.blocked_jobs import stalled_groups
 from django_pgqueue.worker.logs import LogWriter
-from tests.monitoring.test_health import be_a_worker
+from tests.monitoring.test_health import register_fake_worker
 from tests.support.admin_pages import make_attempt, make_job
 from tests.support.app.worker_tasks import fail
 from tests.support.helpers import backend
@@ -69,7 +69,7 @@ def test_every_suggested_command_runs_and_does_what_it_says(settings, monkeypatc
     ScheduleProgress.objects.create(schedule=schedule, planned_for=now, next_at=long_ago)
     follow("no_worker")
     follow("failing_schedule")
-    be_a_worker("w", named=["another"], backend=alias)
+    register_fake_worker("w", named=["another"], backend=alias)
     follow("unserved_queue")
     assert [(each.backend, each.queues.named) for each in started] == [(alias, ()), (alias, ()), (alias, (name,))]
 
@@ -86,7 +86,7 @@ def test_every_suggested_command_runs_and_does_what_it_says(settings, monkeypatc
     make_attempt(job("failed", attempts=1), ended_at=now)
     follow("failing_task")
     for holder, status in ((job("failed").pk, "failed"), (running.pk, "running"), (None, None)):
-        run_remedy(*standing_lanes([StandingLane(name, 1, name, holder, status, name, 1.0)], alias))
+        run_remedy(*stalled_groups([StalledGroup(name, 1, name, holder, status, name, 1.0)], alias))
     assert not Job.objects.filter(status__in=["failed", "running"])
 
     for kind in ("unknown_task", "unfit_job"):
@@ -97,7 +97,7 @@ def test_every_suggested_command_runs_and_does_what_it_says(settings, monkeypatc
 
 def test_suggested_commands_work_in_a_new_project_and_for_a_queue_that_was_removed_from_the_settings(started):
     run_remedy(*find_problems())
-    be_a_worker(named=["default", "email", "slow"])
+    register_fake_worker(named=["default", "email", "slow"])
     make_job(queue_name="removed")
     paused_queues.pause(connection, "default", "removed", "anna")
 
@@ -112,7 +112,7 @@ def test_suggested_commands_work_in_a_new_project_and_for_a_queue_that_was_remov
 def test_no_command_prints_control_characters(capsys, command, flags):
     job = make_job("failed", attempts=1, queue_name=HOSTILE, task_path=HOSTILE, last_error=HOSTILE, args=[HOSTILE])
     make_attempt(job, worker=HOSTILE, error_class=HOSTILE, traceback="a\x1b\r\nb", ended_at=timezone.now())
-    be_a_worker(HOSTILE, turned_for=100)
+    register_fake_worker(HOSTILE, turned_for=100)
     make_schedule(name=HOSTILE)
     paused_queues.pause(connection, "default", "email", HOSTILE, HOSTILE)
     outages.report(connection, "default", HOSTILE, HOSTILE)

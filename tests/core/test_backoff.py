@@ -9,7 +9,7 @@ from django_pgqueue.core.backoff import (
     LONGEST_DELAY_SECONDS,
     MAX_DELAY_SECONDS,
     default_delay,
-    delay_after,
+    delay_after_error,
     is_backoff,
     seconds,
 )
@@ -96,36 +96,36 @@ def test_anything_else_is_no_backoff_rule(rule):
 
 
 def test_without_a_rule_the_default_applies():
-    delay = delay_after(None, 2, ValueError(), None)
+    delay = delay_after_error(None, 2, ValueError(), None)
 
     assert 60 <= delay <= 72
 
 
 def test_a_rule_that_is_a_duration_is_the_same_for_every_attempt():
-    assert [delay_after(7, attempt, ValueError(), None) for attempt in (1, 9)] == [7.0, 7.0]
-    assert delay_after(timedelta(minutes=1), 1, ValueError(), None) == 60.0
+    assert [delay_after_error(7, attempt, ValueError(), None) for attempt in (1, 9)] == [7.0, 7.0]
+    assert delay_after_error(timedelta(minutes=1), 1, ValueError(), None) == 60.0
 
 
 def test_a_decimal_is_a_number_wherever_a_delay_is_given():
     delay = Decimal("2.5")
 
-    assert delay_after(delay, 1, ValueError(), None) == 2.5
-    assert delay_after(lambda error, task_result: delay, 1, ValueError(), None) == 2.5
-    assert delay_after(None, 1, Retry(delay=delay), None) == 2.5
+    assert delay_after_error(delay, 1, ValueError(), None) == 2.5
+    assert delay_after_error(lambda error, task_result: delay, 1, ValueError(), None) == 2.5
+    assert delay_after_error(None, 1, Retry(delay=delay), None) == 2.5
 
 
 def test_a_callable_rule_gets_the_error_and_the_task_result():
     seen = []
     error = ValueError("no")
 
-    delay = delay_after(lambda *given: seen.append(given) or timedelta(seconds=9), 1, error, "the result")
+    delay = delay_after_error(lambda *given: seen.append(given) or timedelta(seconds=9), 1, error, "the result")
 
     assert delay == 9.0
     assert seen == [(error, "the result")]
 
 
 def test_a_callable_rule_that_answers_none_says_do_not_retry():
-    assert delay_after(lambda error, task_result: None, 1, ValueError(), None) is None
+    assert delay_after_error(lambda error, task_result: None, 1, ValueError(), None) is None
 
 
 def test_what_a_callable_rule_raises_is_raised():
@@ -133,4 +133,4 @@ def test_what_a_callable_rule_raises_is_raised():
         raise LookupError("no such error")
 
     with pytest.raises(LookupError):
-        delay_after(broken, 1, ValueError(), None)
+        delay_after_error(broken, 1, ValueError(), None)

@@ -5,8 +5,8 @@ import re
 import pytest
 
 from django_pgqueue.core.outcomes import ErrorRecord, Retried
-from django_pgqueue.worker.slots.interruption import SyncCode
-from django_pgqueue.worker.slots.job import JobInHand
+from django_pgqueue.worker.slots.interruption import SyncCall
+from django_pgqueue.worker.slots.job import InFlightJob
 from tests.support.app import tasks
 from tests.support.errors import ERRORS, caused_by
 from tests.support.helpers import claim_one, wait_until
@@ -17,8 +17,8 @@ pytestmark = pytest.mark.django_db(transaction=True)
 def outcome_in_a_slot(slots, task):
     task.enqueue("raise")
     row = claim_one()
-    job = JobInHand(row, row.claim, (), slots.claim_table.add(row.claim), lease_ends=float("inf"))
-    slots.give([job])
+    job = InFlightJob(row, row.claim, (), slots.claim_table.add(row.claim), lease_expires_at=float("inf"))
+    slots.submit([job])
     wait_until(lambda: job.attempted, "the job to end")
     return job.attempted.outcome
 
@@ -60,7 +60,7 @@ def test_what_an_async_task_raises_is_recorded(name, make_slots):
 
 def test_causes_begin_with_the_projects_frames_as_well():
     try:
-        SyncCode().run(lambda: 1 / 0)
+        SyncCall().run(lambda: 1 / 0)
     except ZeroDivisionError as cause:
         cause.__traceback__ = cause.__traceback__.tb_next  # as without this function
         error = caused_by(cause)

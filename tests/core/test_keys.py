@@ -6,7 +6,7 @@ import pytest
 
 from django_pgqueue import task
 from django_pgqueue.compat import InvalidTask
-from django_pgqueue.core.keys import CallKey, keys_of
+from django_pgqueue.core.keys import CallKey, resolve_keys
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.models import Job
 from tests.db.limits.test_limits import run_next
@@ -25,7 +25,7 @@ def with_context(context, customer_id):
 def key_of(template, *args, takes_context=False, **kwargs):
     function = with_context if takes_context else importing
     made = task(order_key=template, takes_context=takes_context)(function)
-    lane = keys_of(made, args, kwargs).lane
+    lane = resolve_keys(made, args, kwargs).lane
     return lane and lane.name
 
 
@@ -54,14 +54,15 @@ def test_the_context_is_no_argument_of_the_call():
 
 def test_in_using_a_key_is_the_text_itself():
     assert (
-        keys_of(tasks.import_orders.using(order_key="{customer_id}"), (7, "a"), {}).lane.name == "order:{customer_id}"
+        resolve_keys(tasks.import_orders.using(order_key="{customer_id}"), (7, "a"), {}).lane.name
+        == "order:{customer_id}"
     )
 
 
 def test_without_a_limit_key_the_task_is_the_key():
     made = task(max_running=3)(importing)
 
-    lane = keys_of(made, (7,), {}).lane
+    lane = resolve_keys(made, (7,), {}).lane
 
     assert (lane.name, lane.limit) == ("task:tests.core.test_keys.importing", 3)
 
@@ -160,7 +161,7 @@ with_job_key = task(job_key="{customer_id}:{file}")(importing)
 
 
 def key_for(*args, **kwargs):
-    return keys_of(with_job_key, args, kwargs).job_key
+    return resolve_keys(with_job_key, args, kwargs).job_key
 
 
 def test_equal_objects_have_equal_keys_whatever_the_order_of_their_members():

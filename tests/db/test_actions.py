@@ -18,7 +18,7 @@ from django_pgqueue.core.outcomes import (
     Retried,
     Snoozed,
     Succeeded,
-    class_path_of,
+    get_class_path,
 )
 from django_pgqueue.db import actions
 from django_pgqueue.db.base import CANCEL_CHANNEL
@@ -153,7 +153,7 @@ class TestCancellingWhatRuns:
 
         attempt = running.failed_attempts.get(claim_version=2)
         assert (attempt.attempt, attempt.outcome, attempt.counted) == (2, "cancelled", True)
-        assert (attempt.error_class, attempt.message) == (class_path_of(TaskCancelled), actions.CANCELLED_TEXT)
+        assert (attempt.error_class, attempt.message) == (get_class_path(TaskCancelled), actions.CANCELLED_TEXT)
         assert (attempt.worker, attempt.started_at) == ("second", running.claimed_at)
         assert attempt.ended_at >= attempt.started_at
         assert row(running.pk, "attempts") == (2,)

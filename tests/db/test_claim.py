@@ -37,8 +37,8 @@ CLAIMABLE_SQL = "SELECT id FROM django_pgqueue_job WHERE status = 'pending' ORDE
 
 def claim_on(connection, limit=1, owner="worker", queue_names=None):
     """Claim as a worker does, on a connection of its own."""
-    bands = claiming.due(claiming.sweep(connection, queue_names))
-    return claiming.claim(connection, bands, owner, limit, 60)
+    ranges = claiming.due(claiming.scan_queues(connection, queue_names))
+    return claiming.claim(connection, ranges, owner, limit, 60)
 
 
 def ids_of(jobs):
@@ -82,26 +82,26 @@ def test_a_claim_is_empty_while_all_jobs_are_locked():
 # ---- what a claim writes and gives
 
 
-def claim_from_one_band(connection, bands):
-    return claiming.claim(connection, bands, "worker", 1, 60)
+def claim_from_one_band(connection, ranges):
+    return claiming.claim(connection, ranges, "worker", 1, 60)
 
 
-def claim_from_several_bands(connection, bands):
-    return claiming.claim(connection, [*bands, bands[0]._replace(queue_name="empty")], "worker", 1, 60)
+def claim_from_several_bands(connection, ranges):
+    return claiming.claim(connection, [*ranges, ranges[0]._replace(queue_name="empty")], "worker", 1, 60)
 
 
-def claim_carefully(connection, bands):
-    return claiming.claim_carefully(connection, bands, "worker", 1, 60)[0]
+def claim_isolating_errors(connection, ranges):
+    return claiming.claim_isolating_errors(connection, ranges, "worker", 1, 60)[0]
 
 
 @pytest.mark.django_db
-@pytest.mark.parametrize("claim", [claim_from_one_band, claim_from_several_bands, claim_carefully])
+@pytest.mark.parametrize("claim", [claim_from_one_band, claim_from_several_bands, claim_isolating_errors])
 def test_each_field_of_a_claimed_job_is_its_column(claim):
     job_id = enqueue(backend="reports", queue_name="email", args='["a"]', kwargs='{"b": 1}', priority=7, max_attempts=9)
     Job.objects.filter(pk=job_id).update(attempts=3, snoozes=2, claim_version=5)
     Job.objects.filter(pk=job_id).update(started_at=timezone.now() - timedelta(hours=1))
 
-    [job] = claim(connections["default"], claiming.sweep(connections["default"]))
+    [job] = claim(connections["default"], claiming.scan_queues(connections["default"]))
 
     stored = Job.objects.get(pk=job_id)
     assert job.claim == (job_id, 6)
@@ -280,10 +280,10 @@ def test_a_moment_beyond_python_s_calendar_set_by_hand_stops_no_worker(moment):
     forever, due = enqueue(priority=1), enqueue()
     here("UPDATE django_pgqueue_job SET available_at = %s WHERE id = %s", [moment, forever])
 
-    bands = claiming.sweep(connections["default"])
+    ranges = claiming.scan_queues(connections["default"])
     claimed = Job.objects.claim("worker", 10)
 
-    assert min(band.due_in for band in bands if band.due_in > 0) > 1e9
+    assert min(queue_range.due_in for queue_range in ranges if queue_range.due_in > 0) > 1e9
     assert ids_of(claimed) == [due]
 
 
@@ -310,7 +310,7 @@ def test_a_job_that_began_beyond_python_s_calendar_runs_like_others(settings, co
     attempted = attempt.run(claim_one(), None)
 
     assert isinstance(attempted.outcome, Succeeded)
-    shown = {"created_at": attempted.begun.result.enqueued_at, "started_at": attempted.begun.result.started_at}
+    shown = {"created_at": attempted.running.result.enqueued_at, "started_at": attempted.running.result.started_at}
     assert shown[column].year == year
 
 
@@ -328,28 +328,30 @@ def test_a_sweep_names_each_queue_and_priority_once_with_its_first_job():
     enqueue(queue_name="d")
     Job.objects.filter(queue_name="d").update(status="held")
 
-    bands = claiming.sweep(connections["default"])
+    ranges = claiming.scan_queues(connections["default"])
 
-    found = {(band.queue_name, band.priority): band for band in bands}
-    assert {place: band.first_id for place, band in found.items()} == {
+    found = {(queue_range.queue_name, queue_range.priority): queue_range for queue_range in ranges}
+    assert {place: queue_range.first_id for place, queue_range in found.items()} == {
         ("a", 3): first,
         ("a", -3): low,
         ("b", 0): other,
         ("c", 0): future,
     }
-    assert len(bands) == 4
+    assert len(ranges) == 4
     assert found["a", 3].due_in <= 0
     assert 3590 < found["c", 0].due_in < 3600
-    assert [band for band in bands if band.due_in > 0] == [found["c", 0]]
-    assert claiming.sweep(connections["default"], ["a", "a", "c"]) != []
-    assert {band.queue_name for band in claiming.sweep(connections["default"], ["a", "a", "c"])} == {"a", "c"}
-    assert len(claiming.sweep(connections["default"], ["a", "a", "c"])) == 3
+    assert [queue_range for queue_range in ranges if queue_range.due_in > 0] == [found["c", 0]]
+    assert claiming.scan_queues(connections["default"], ["a", "a", "c"]) != []
+    assert {
+        queue_range.queue_name for queue_range in claiming.scan_queues(connections["default"], ["a", "a", "c"])
+    } == {"a", "c"}
+    assert len(claiming.scan_queues(connections["default"], ["a", "a", "c"])) == 3
 
 
 @pytest.mark.django_db
 def test_a_sweep_of_an_empty_table_finds_nothing():
-    assert claiming.sweep(connections["default"]) == []
-    assert claiming.sweep(connections["default"], ["default"]) == []
+    assert claiming.scan_queues(connections["default"]) == []
+    assert claiming.scan_queues(connections["default"], ["default"]) == []
 
 
 @pytest.mark.django_db
@@ -358,10 +360,10 @@ def test_a_sweep_finds_every_one_of_many_bands():
     for queue_name, priority in wanted:
         enqueue(queue_name=queue_name, priority=priority)
 
-    every = claiming.sweep(connections["default"])
-    some = claiming.sweep(connections["default"], [f"q{n:02}" for n in range(0, 40, 2)])
+    every = claiming.scan_queues(connections["default"])
+    some = claiming.scan_queues(connections["default"], [f"q{n:02}" for n in range(0, 40, 2)])
 
-    assert {(band.queue_name, band.priority) for band in every} == wanted
+    assert {(queue_range.queue_name, queue_range.priority) for queue_range in every} == wanted
     assert len(every) == 280
     assert len(some) == 140
 
@@ -441,9 +443,9 @@ def test_a_claim_judges_each_row_again_under_its_lock():
     """What has changed between the claim's snapshot and its lock is not taken, and costs no place."""
     ids = enqueue_jobs(10)
     with pausing() as pause, actor() as a:
-        bands = claiming.due(claiming.sweep(a))
+        ranges = claiming.due(claiming.scan_queues(a))
         pause.stop(a)
-        claiming_thread = InThread(lambda: claiming.claim(a, bands, "A", 4, 60))
+        claiming_thread = InThread(lambda: claiming.claim(a, ranges, "A", 4, 60))
         pause.wait_for_arrival()
         assert claim_jobs(1, owner="B")[0].job_id == ids[0]
         Job.objects.filter(pk=ids[1]).update(available_at=timezone.now() + timedelta(days=1))
@@ -465,9 +467,9 @@ def test_a_claim_raises_the_version_that_the_row_has_under_its_lock():
     """The version rises from what stands in the row, not from what the snapshot saw."""
     job_id = enqueue()
     with pausing() as pause, actor() as a:
-        bands = claiming.due(claiming.sweep(a))
+        ranges = claiming.due(claiming.scan_queues(a))
         pause.stop(a)
-        claiming_thread = InThread(lambda: claiming.claim(a, bands, "A", 1, 60))
+        claiming_thread = InThread(lambda: claiming.claim(a, ranges, "A", 1, 60))
         pause.wait_for_arrival()
         Job.objects.settle([Released(claim_of(claim_one()))])
         Job.objects.filter(pk=job_id).update(available_at=timezone.now() - timedelta(hours=1))  # before the claim began
@@ -501,7 +503,7 @@ def test_a_worker_claims_at_read_committed_whatever_the_default_is(level):
     ids = enqueue_jobs(2)
     with worker_session() as a:
         sql(a.connection, f"SET default_transaction_isolation = '{level}'")
-        with a.round() as connection:
+        with a.transaction() as connection:
             [(actual,)] = sql(connection, "SHOW transaction_isolation")
             Job.objects.claim("B")
             claimed = claim_on(connection, owner="A")
@@ -526,9 +528,9 @@ def test_a_session_of_the_worker_s_own_has_the_settings_of_a_round_from_its_star
     with worker_session() as a:
         with a.single() as connection:
             alone = settings_of(connection)
-        with a.round() as connection:
+        with a.transaction() as connection:
             inside = settings_of(connection)
-        with a.round(2.0) as connection:
+        with a.transaction(2.0) as connection:
             limited = settings_of(connection)
         after = settings_of(a.connection)
 
@@ -544,7 +546,7 @@ def test_behind_a_pooler_the_settings_of_a_round_end_with_it(monkeypatch):
         before = settings_of(a.connection)
         with a.single() as connection:
             alone = settings_of(connection)
-        with a.round() as connection:
+        with a.transaction() as connection:
             inside = settings_of(connection)
         after = settings_of(a.connection)
     own_before = settings_of(connections["default"])
@@ -563,10 +565,10 @@ def test_a_claim_waits_for_an_exclusive_lock_on_the_table_no_longer_than_a_round
         sql(a, "BEGIN")
         sql(a, "LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE")
 
-        with pytest.raises(psycopg.errors.LockNotAvailable), b.round() as connection:
+        with pytest.raises(psycopg.errors.LockNotAvailable), b.transaction() as connection:
             claim_on(connection)
         sql(a, "ROLLBACK")
-        with b.round() as connection:
+        with b.transaction() as connection:
             claimed = claim_on(connection)
 
     assert len(claimed) == 1

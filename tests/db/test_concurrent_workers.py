@@ -10,7 +10,7 @@ from django_pgqueue.core.states import AttemptOutcome
 from django_pgqueue.db import actions, leases, maintenance
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
-from django_pgqueue.db.finalize import settle
+from django_pgqueue.db.finalize import finalize
 from django_pgqueue.models import Job, JobAttempt
 from tests.support.helpers import (
     InThread,
@@ -35,8 +35,8 @@ ERROR = ErrorRecord.plain(ValueError, "no")
 
 
 def claim_on(connection, limit, owner):
-    bands = claiming.due(claiming.sweep(connection))
-    return claiming.claim(connection, bands, owner, limit, 60)
+    ranges = claiming.due(claiming.scan_queues(connection))
+    return claiming.claim(connection, ranges, owner, limit, 60)
 
 
 # ---- many workers
@@ -53,8 +53,8 @@ def test_many_workers_run_every_job_exactly_once(level):
         with worker_session() as session:
             session.connection.execute(f"SET default_transaction_isolation = '{level}'")
             while True:
-                with session.round() as connection:
-                    settlement = settle(connection, outcomes)
+                with session.transaction() as connection:
+                    settlement = finalize(connection, outcomes)
                     jobs = claim_on(connection, 7, owner)
                 lost += settlement.lost + settlement.busy
                 if not jobs and not outcomes and Job.objects.filter(status="done").count() == len(ids):
@@ -99,7 +99,7 @@ def test_all_verbs_at_once_never_deadlock_and_lose_no_job():
                     Released(claim, started=True),
                 ][kind]
             )
-        settle(connection, outcomes)
+        finalize(connection, outcomes)
 
     def renew(connection, turn):
         leases.renew(connection, list(claims_held), 60)
@@ -142,7 +142,7 @@ def test_a_claim_whose_commit_was_not_answered_is_renewed_by_nobody():
     """A renewal names claims, not owners; so that lease runs out and the job is taken back."""
     enqueue_jobs(2)
     with worker_session() as child, worker_session() as supervisor:
-        with child.round() as connection:
+        with child.transaction() as connection:
             [known] = claim_on(connection, 1, "child/1")
         sql(child.connection, "BEGIN")
         [unknown] = claim_on(child.connection, 1, "child/1")
@@ -153,7 +153,7 @@ def test_a_claim_whose_commit_was_not_answered_is_renewed_by_nobody():
         for job in (known, unknown):
             expire_lease(job.id)
 
-        with supervisor.round() as connection:
+        with supervisor.transaction() as connection:
             renewed = leases.renew(connection, [claim_of(known)], 60)
         recovered = Job.objects.recover()
 
@@ -168,11 +168,11 @@ def test_a_worker_killed_between_its_settle_and_its_commit_has_settled_nothing()
     claim = claim_of(claim_one())
     with actor() as dead:
         sql(dead, "BEGIN")
-        settle(dead, [Succeeded(claim)])
+        finalize(dead, [Succeeded(claim)])
         backend = pid_of(dead)
         here("SELECT pg_terminate_backend(%s)", [backend])
         with pytest.raises(psycopg.OperationalError):
             sql(dead, "COMMIT")
 
     assert row(claim.job_id, "status", "claim_version") == ("running", 1)
-    assert Job.objects.settle([Succeeded(claim)]).settled == [Succeeded(claim)]
+    assert Job.objects.settle([Succeeded(claim)]).finalized == [Succeeded(claim)]

@@ -12,11 +12,11 @@ from django.db import connections
 from django_pgqueue.core.outcomes import Succeeded
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import connection as connection_module
-from django_pgqueue.db import scan as sweeping
+from django_pgqueue.db import scan as scan
 from django_pgqueue.db.connection import ADDRESSES_OF_A_HOST, Session, _connect_seconds, _WatchedCursor
-from django_pgqueue.db.finalize import settle
+from django_pgqueue.db.finalize import finalize
 from django_pgqueue.db.reconnect import Outage
-from django_pgqueue.worker.maintenance.loop import Upkeep
+from django_pgqueue.worker.maintenance.loop import MaintenanceThread
 from django_pgqueue.worker.watchdog import Watchdog
 from tests.support.helpers import (
     PATIENCE_SECONDS,
@@ -64,14 +64,14 @@ def session(proxy):
 
 
 def ask(session, statement="SELECT 1"):
-    with session.round() as connection:
+    with session.transaction() as connection:
         return sql(connection, statement)
 
 
 class TestWithoutAnAnswer:
     def test_a_statement_fails_and_the_next_round_has_a_new_connection(self, proxy, session):
         assert ask(session) == [(1,)]
-        proxy.go_deaf(new=False)
+        proxy.blackhole(new=False)
 
         with pytest.raises(psycopg.OperationalError, match=r"no answer within 0\.75 s"):
             ask(session)
@@ -80,7 +80,7 @@ class TestWithoutAnAnswer:
 
     def test_a_commit_fails_too_although_it_has_happened(self, proxy, session):
         job_id = enqueue()
-        lost = proxy.lose_commit_answer("priority = 7", silently=True)
+        lost = proxy.drop_commit_reply("priority = 7", silently=True)
 
         with pytest.raises(psycopg.OperationalError, match="no answer"):
             ask(session, "UPDATE django_pgqueue_job SET priority = 7 RETURNING id")
@@ -91,9 +91,9 @@ class TestWithoutAnAnswer:
     def test_the_rows_of_half_a_transaction_are_free_when_the_server_gives_it_up(self, proxy, session):
         job_id = enqueue()
 
-        with pytest.raises(psycopg.OperationalError, match="no answer"), session.round() as connection:
+        with pytest.raises(psycopg.OperationalError, match="no answer"), session.transaction() as connection:
             sql(connection, "SELECT 1 FROM django_pgqueue_job FOR UPDATE")
-            proxy.go_deaf(new=False)
+            proxy.blackhole(new=False)
             sql(connection, "SELECT 2")
 
         here("UPDATE django_pgqueue_job SET priority = 7")  # waits, if need be
@@ -101,7 +101,7 @@ class TestWithoutAnAnswer:
 
     def test_connecting_takes_no_longer_than_it_may(self, proxy):
         with proxy.alias("impatient", connect_timeout=2) as alias:
-            proxy.go_deaf()
+            proxy.blackhole()
 
             with pytest.raises(psycopg.errors.ConnectionTimeout):
                 ask(Session(alias, "test impatient"))
@@ -113,14 +113,14 @@ class TestWithoutAnAnswer:
 
         with proxy.alias(connect_timeout=PATIENCE_SECONDS) as alias, worker_session(alias) as session:
             assert not session.is_waiting
-            proxy.go_deaf()
+            proxy.blackhole()
             looking = InThread(lambda: end_once_it_waits(proxy.reset))
             with pytest.raises(psycopg.OperationalError):
                 ask(session)
             looking.result()
             proxy.forward()
 
-            with session.round():
+            with session.transaction():
                 assert not session.is_waiting
             wait_patiently(session.connection)
             with barrier(51) as lock:
@@ -139,7 +139,7 @@ class TestBreakingOff:
             asking = InThread(lambda: ask(session, "SELECT 'answered' FROM pg_advisory_xact_lock_shared(52)"))
             wait_for_lock_wait(connections["default"], session._connection.info.backend_pid)
             for _ in range(times):
-                session.break_off(time.monotonic() + 1_000)
+                session.abort_if_overdue(time.monotonic() + 1_000)
             if times < 2:
                 lock.release()
             return asking.result()
@@ -157,7 +157,7 @@ class TestBreakingOff:
             backend = session.connection.info.backend_pid
 
             for _ in range(3):
-                session.break_off(time.monotonic() + 1_000)
+                session.abort_if_overdue(time.monotonic() + 1_000)
 
             assert ask(session, "SELECT pg_backend_pid()") == [(backend,)]
 
@@ -167,10 +167,10 @@ class TestPrepared:
 
     def run_some(self, session):
         for _ in range(3):
-            with session.round() as connection:
-                bands = claiming.due(claiming.sweep(connection, ["default"]))
-                jobs = claiming.claim(connection, bands, "worker/1", 1, 60)
-                settle(connection, [Succeeded(job.claim) for job in jobs])
+            with session.transaction() as connection:
+                ranges = claiming.due(claiming.scan_queues(connection, ["default"]))
+                jobs = claiming.claim(connection, ranges, "worker/1", 1, 60)
+                finalize(connection, [Succeeded(job.claim) for job in jobs])
         return {statement for (statement,) in sql(session.connection, "SELECT statement FROM pg_prepared_statements")}
 
     def test_claims_looks_and_the_ending_of_one_job_are_prepared_in_a_session_of_the_worker_s_own(self):
@@ -190,8 +190,8 @@ class TestPrepared:
 
         with worker_session() as session:
             for _ in range(20):
-                known = [sweeping.Part("default", priority) for priority in range(count)]
-                sweeping.sweep_parts(session.connection, known, names)
+                known = [scan.ScanWindow("default", priority) for priority in range(count)]
+                scan.scan_windows(session.connection, known, names)
             plans = sql(session.connection, "SELECT custom_plans, generic_plans FROM pg_prepared_statements")
 
         assert plans == [(5, 15)]
@@ -206,9 +206,11 @@ class TestPrepared:
         here("ANALYZE django_pgqueue_job")
 
         with worker_session() as session:
-            bands = [band._replace(floor_at=floor) for band in claiming.sweep(session.connection, names)]
+            ranges = [
+                queue_range._replace(cursor_at=floor) for queue_range in claiming.scan_queues(session.connection, names)
+            ]
             for limit in (1, 10, 2, 5) * 5:
-                found = claiming.claim(session.connection, bands, "worker/1", limit, 60)
+                found = claiming.claim(session.connection, ranges, "worker/1", limit, 60)
                 assert len(found) == (limit if floor < 0 else 0)
             plans = sql(
                 session.connection,
@@ -255,7 +257,7 @@ class TestLimits:
     def test_the_shortest_limit_counts(self, session_limit, round_limit, expected):
         session = Session("default", "test", session_limit)
 
-        with session.round(round_limit) as connection:
+        with session.transaction(round_limit) as connection:
             assert sql(connection, _SHOW_LIMITS) == [(expected, "500ms", expected)]
 
         session.close()
@@ -287,11 +289,11 @@ class TestLimits:
         longest_pause = max(outage.failed(psycopg.OperationalError()) for _ in range(20))
 
         with database_alias("several", host=",".join(["host"] * hosts)):
-            upkeep = Upkeep(config, "test", children=list)
+            upkeep = MaintenanceThread(config, "test", children=list)
             connecting = upkeep.session._parameters()["connect_timeout"] * hosts * ADDRESSES_OF_A_HOST
 
         renewing = min(longest_pause, config.renewal_interval) + upkeep.session.limit_seconds
-        assert upkeep.session.return_seconds >= connecting + renewing
+        assert upkeep.session.reconnect_seconds >= connecting + renewing
 
 
 _SHOW_LIMITS = """

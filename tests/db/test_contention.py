@@ -27,7 +27,7 @@ from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db import finalize as settling
 from django_pgqueue.db.base import is_lock_conflict, is_refusal
-from django_pgqueue.db.finalize import settle, settle_carefully
+from django_pgqueue.db.finalize import finalize, finalize_isolating_errors
 from django_pgqueue.models import Job
 from django_pgqueue.models.managers import Changed
 from tests.support.helpers import (
@@ -55,7 +55,7 @@ ERROR = ErrorRecord.plain(ValueError, "no")
 # ---- the verbs
 
 
-class Verb(NamedTuple):
+class Action(NamedTuple):
     """*change* takes jobs in one of *statuses*, and returns the ids of those that it changed."""
 
     statuses: tuple[str, ...]
@@ -65,35 +65,35 @@ class Verb(NamedTuple):
 
 def ending(outcome_of):
     def change(connection, claims):
-        settlement = settle(connection, [outcome_of(claim) for claim in claims])
-        return {outcome.claim.job_id for outcome in settlement.settled}
+        settlement = finalize(connection, [outcome_of(claim) for claim in claims])
+        return {outcome.claim.job_id for outcome in settlement.finalized}
 
-    return Verb(("running",), change, outcome_of)
+    return Action(("running",), change, outcome_of)
 
 
 def by_person(verb):
-    statuses = tuple(status.value for status in verb.takes)
-    return Verb(statuses, lambda connection, claims: set(verb.change(connection, ids_of(claims))))
+    statuses = tuple(status.value for status in verb.from_statuses)
+    return Action(statuses, lambda connection, claims: set(verb.change(connection, ids_of(claims))))
 
 
 def claim_due(connection, claims):
-    bands = claiming.due(claiming.sweep(connection))
-    return {job.id for job in claiming.claim(connection, bands, "worker/2", len(claims), 60)}
+    ranges = claiming.due(claiming.scan_queues(connection))
+    return {job.id for job in claiming.claim(connection, ranges, "worker/2", len(claims), 60)}
 
 
 def claim_due_of_many_bands(connection, claims):
-    bands = [*claiming.due(claiming.sweep(connection)), claiming.Band("nothing", 0, 0.0, 0, 0.0)]
-    return {job.id for job in claiming.claim(connection, bands, "worker/2", len(claims), 60)}
+    ranges = [*claiming.due(claiming.scan_queues(connection)), claiming.QueueRange("nothing", 0, 0.0, 0, 0.0)]
+    return {job.id for job in claiming.claim(connection, ranges, "worker/2", len(claims), 60)}
 
 
 def claim_express_first(connection, claims):
-    bands = claiming.due(claiming.sweep(connection))
-    return {job.id for job in claiming.claim(connection, bands, "worker/2", len(claims), 60, express_first=True)}
+    ranges = claiming.due(claiming.scan_queues(connection))
+    return {job.id for job in claiming.claim(connection, ranges, "worker/2", len(claims), 60, express_first=True)}
 
 
-def claim_carefully(connection, claims):
-    bands = claiming.due(claiming.sweep(connection))
-    jobs, refused = claiming.claim_carefully(connection, bands, "worker/2", len(claims), 60)
+def claim_isolating_errors(connection, claims):
+    ranges = claiming.due(claiming.scan_queues(connection))
+    jobs, refused = claiming.claim_isolating_errors(connection, ranges, "worker/2", len(claims), 60)
     assert refused == []
     return {job.id for job in jobs}
 
@@ -107,10 +107,10 @@ def bury(connection, claims):
 
 
 VERBS = {
-    "claim": Verb(("pending",), claim_due),
-    "claim from many bands": Verb(("pending",), claim_due_of_many_bands),
-    "claim express jobs first": Verb(("pending",), claim_express_first),
-    "claim carefully": Verb(("pending",), claim_carefully),
+    "claim": Action(("pending",), claim_due),
+    "claim from many bands": Action(("pending",), claim_due_of_many_bands),
+    "claim express jobs first": Action(("pending",), claim_express_first),
+    "claim carefully": Action(("pending",), claim_isolating_errors),
     "succeed": ending(Succeeded),
     "succeed with a result": ending(lambda claim: Succeeded(claim, "1")),
     "retry": ending(lambda claim: Retried(claim, 0, ERROR)),
@@ -119,17 +119,19 @@ VERBS = {
     "fail": ending(lambda claim: Failed(claim, ERROR)),
     "release": ending(Released),
     "interrupt": ending(lambda claim: Released(claim, started=True)),
-    "renew": Verb(("running",), lambda connection, claims: leases.renew(connection, claims, 60)),
-    "recover": Verb(("running",), recover),
-    "bury": Verb(("running",), bury),
+    "renew": Action(("running",), lambda connection, claims: leases.renew(connection, claims, 60)),
+    "recover": Action(("running",), recover),
+    "bury": Action(("running",), bury),
     "hold": by_person(actions.HOLD),
     "unhold": by_person(actions.UNHOLD),
     "start anyway": by_person(actions.START_ANYWAY),
     "cancel": by_person(actions.CANCEL),
     "requeue": by_person(actions.REQUEUE),
     "discard": by_person(actions.DISCARD),
-    "prune": Verb(("done",), lambda connection, claims: set(range(maintenance.prune(connection, 0, 0.0, 100).deleted))),
-    "delete finished": Verb(
+    "prune": Action(
+        ("done",), lambda connection, claims: set(range(maintenance.prune(connection, 0, 0.0, 100).deleted))
+    ),
+    "delete finished": Action(
         ("done",),
         lambda connection, claims: set(range(maintenance.delete_finished(connection, ids_of(claims), ["done"], 0.0))),
     ),
@@ -163,20 +165,22 @@ def jobs_in(status, count):
 def as_a_worker(session, verb, claims):
     """Do *verb* in a round; what a settle could not write at once is settled carefully, as in a child."""
     try:
-        with session.round() as connection:
+        with session.transaction() as connection:
             return verb.change(connection, claims)
     except psycopg.Error as error:
         if verb.outcome_of is None or not is_lock_conflict(error):
             raise
-    settlement = settle_carefully(session.connection, [verb.outcome_of(claim) for claim in claims], session.round)
+    settlement = finalize_isolating_errors(
+        session.connection, [verb.outcome_of(claim) for claim in claims], session.transaction
+    )
     assert settlement.lost == []
-    return {outcome.claim.job_id for outcome in settlement.settled}
+    return {outcome.claim.job_id for outcome in settlement.finalized}
 
 
 @contextmanager
 def short_patience(session):
     """Let the rounds of *session* wait for a lock no longer than 20 ms, and look for a deadlock at once."""
-    usual = session.round
+    usual = session.transaction
 
     @contextmanager
     def round_():
@@ -184,7 +188,7 @@ def short_patience(session):
             sql(connection, "SET LOCAL lock_timeout = '20ms'; SET LOCAL deadlock_timeout = '1ms'")
             yield connection
 
-    session.round = round_
+    session.transaction = round_
     yield
 
 
@@ -243,9 +247,9 @@ def test_no_statement_that_locks_or_changes_jobs_is_missing_here():
     with worker_session() as worker:
         worker.connection.cursor_factory = NotingCursor
         for verb, count in product(VERBS.values(), (1, 2)):
-            with worker.round() as connection:
+            with worker.transaction() as connection:
                 verb.change(connection, jobs_in(verb.statuses[0], count))
-        settle_carefully(worker.connection, [Succeeded(Claim(0, 0))], worker.round)
+        finalize_isolating_errors(worker.connection, [Succeeded(Claim(0, 0))], worker.transaction)
         actions.lock_one(worker.connection, 0)
 
     assert [name for name, text in texts.items() if text not in used] == []
@@ -273,12 +277,12 @@ def test_a_settle_that_is_the_victim_of_a_deadlock_settles_what_it_can():
         def work():
             outcomes = [Succeeded(claim) for claim in (first, second, third)]
             try:
-                with worker.round() as connection:
+                with worker.transaction() as connection:
                     sql(connection, "SET LOCAL lock_timeout = '60s'; SET LOCAL statement_timeout = '60s'")
-                    return settle(connection, outcomes)
+                    return finalize(connection, outcomes)
             except psycopg.Error as error:
                 errors.append(error)
-                return settle_carefully(worker.connection, outcomes, worker.round)
+                return finalize_isolating_errors(worker.connection, outcomes, worker.transaction)
 
         working = InThread(work)
         wait_for_waiter(pid_of(gate))  # the round has the first row
@@ -292,7 +296,7 @@ def test_a_settle_that_is_the_victim_of_a_deadlock_settles_what_it_can():
 
     assert [type(error) for error in errors] == [psycopg.errors.DeadlockDetected]
     assert is_lock_conflict(errors[0]) and not is_refusal(errors[0])
-    assert Succeeded(third) in settlement.settled and Succeeded(second) in settlement.busy
+    assert Succeeded(third) in settlement.finalized and Succeeded(second) in settlement.busy
     assert (settlement.lost, afterwards.lost, afterwards.busy) == ([], [], [])
     assert {row(claim.job_id, "status", "last_error") for claim in (first, second)} == {("done", "seen")}
 
@@ -331,18 +335,20 @@ def test_workers_go_on_beside_people_who_lock_many_rows_in_any_order():
             held, outcomes = set(), []
             while not failed.is_set() and Job.objects.exclude(status="done").exists():
                 try:
-                    with session.round() as connection:
-                        settlement = settle(connection, outcomes)
-                        jobs = claiming.claim(connection, claiming.due(claiming.sweep(connection)), f"w{seed}", 5, 60)
+                    with session.transaction() as connection:
+                        settlement = finalize(connection, outcomes)
+                        jobs = claiming.claim(
+                            connection, claiming.due(claiming.scan_queues(connection)), f"w{seed}", 5, 60
+                        )
                 except psycopg.Error as error:
                     assert is_lock_conflict(error), error
-                    settlement, jobs = settle_carefully(session.connection, outcomes, session.round), []
+                    settlement, jobs = finalize_isolating_errors(session.connection, outcomes, session.transaction), []
                 assert settlement.lost == []
-                held -= {outcome.claim for outcome in settlement.settled}
+                held -= {outcome.claim for outcome in settlement.finalized}
                 held |= {Claim(job.id, job.claim_version) for job in jobs}
-                with session.round() as connection:
+                with session.transaction() as connection:
                     leases.renew(connection, list(held), 60)
-                    assert leases.standing(connection, list(held)) == set(ids_of(held))
+                    assert leases.still_held(connection, list(held)) == set(ids_of(held))
                 endings = [Succeeded, lambda claim: Snoozed(claim, 0), Released]
                 outcomes = settlement.busy + [
                     choose(endings)(claim) for claim in sorted(held - {one.claim for one in settlement.busy})
@@ -359,18 +365,18 @@ def test_workers_go_on_beside_people_who_lock_many_rows_in_any_order():
 
 
 READERS = {
-    "sweep": lambda connection: claiming.sweep(connection),
-    "sweep of queues": lambda connection: claiming.sweep(connection, ["default"]),
+    "sweep": lambda connection: claiming.scan_queues(connection),
+    "sweep of queues": lambda connection: claiming.scan_queues(connection, ["default"]),
     "earlier attempts": lambda connection: claiming.earlier_attempts(connection, [SimpleNamespace(id=1, attempts=2)]),
-    "standing": lambda connection: leases.standing(connection, [Claim(1, 1)]),
+    "standing": lambda connection: leases.still_held(connection, [Claim(1, 1)]),
     "cancelled": lambda connection: leases.cancelled(connection, [Claim(1, 1)]),
     "left of an owner": lambda connection: leases.count_owned(connection, "worker"),
-    "left out": lambda connection: actions.left_out(connection, [1], actions.HOLD.takes),
+    "left out": lambda connection: actions.left_out(connection, [1], actions.HOLD.from_statuses),
     "lock one": lambda connection: actions.lock_one(connection, 1),
     "report worker": lambda connection: maintenance.report_worker(
         connection, maintenance.WorkerReport("w", "host", 1, "default", "*", "{}", 1, 0.0)
     ),
-    "forget worker": lambda connection: maintenance.forget_worker(connection, "w"),
+    "forget worker": lambda connection: maintenance.delete_worker(connection, "w"),
     "enqueue": lambda connection: enqueueing.insert_job(connection, new_job()),
 }
 
@@ -386,7 +392,7 @@ def test_nothing_waits_for_a_locked_table_longer_than_a_round_may_and_all_works_
 
     def in_a_round(read):
         def call(session):
-            with session.round() as connection:
+            with session.transaction() as connection:
                 return read(connection)
 
         return call

@@ -7,7 +7,7 @@ from django.db import connection, transaction
 from django.utils import timezone
 
 from django_pgqueue.core.outcomes import Claim, Failed, Released, Retried, Succeeded
-from django_pgqueue.db.finalize import settle
+from django_pgqueue.db.finalize import finalize
 from django_pgqueue.db.limits import admission
 from django_pgqueue.models import DeferredCall, Job, managers
 from django_pgqueue.testing import run_jobs
@@ -178,7 +178,7 @@ def test_a_job_renews_and_ends_while_the_caller_has_not_committed(running):
         price.enqueue(2)
 
         assert Job.objects.db_manager("worker").renew([running]) == {running.job_id}
-        assert Job.objects.db_manager("worker").settle([Succeeded(running)]).settled
+        assert Job.objects.db_manager("worker").settle([Succeeded(running)]).finalized
 
     assert ran() == [2]
 
@@ -212,7 +212,7 @@ def test_a_call_is_not_lost_if_the_end_of_the_job_commits_after_it(running):
         with transaction.atomic():
             price.enqueue(2)
             sql(ender, "BEGIN")
-            settle(ender, [Succeeded(running)])
+            finalize(ender, [Succeeded(running)])
         admit()
         sql(ender, "COMMIT")
 
@@ -230,7 +230,7 @@ def test_a_worker_does_not_wait_for_a_caller_that_is_taking_the_key(running):
             assert price.enqueue(3).created
 
             with transaction.atomic(using="worker"):
-                assert admission.admit(worker).again_in == admission.LOCKED_JOB_SECONDS
+                assert admission.admit(worker).next_check_in == admission.LOCKED_JOB_SECONDS
 
     call_all()
     assert ran() == [3]

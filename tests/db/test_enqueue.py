@@ -11,7 +11,7 @@ from django.utils import timezone
 
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import BaseTaskBackend, InvalidTask, TaskResultStatus, task_enqueued
-from django_pgqueue.core.conf import LATEST
+from django_pgqueue.core.conf import MAX_DATETIME
 from django_pgqueue.db.base import CHANNEL
 from django_pgqueue.db.enqueue import BULK_ROWS
 from django_pgqueue.models import Job
@@ -479,9 +479,9 @@ def test_a_moment_in_the_past_is_now(db, past):
 def test_the_last_moment_can_be_read_again_in_every_time_zone(admin, settings, time_zone):
     settings.TIME_ZONE = time_zone
 
-    result = tasks.add.using(run_after=LATEST).enqueue(1, 2)
+    result = tasks.add.using(run_after=MAX_DATETIME).enqueue(1, 2)
 
-    assert tasks.add.get_result(result.id).task.run_after == LATEST
+    assert tasks.add.get_result(result.id).task.run_after == MAX_DATETIME
     assert admin.get("/admin/django_pgqueue/job/?status=pending").status_code == 200
     assert admin.get(f"/admin/django_pgqueue/job/{result.id}/change/").status_code == 200
 

@@ -14,8 +14,8 @@ from django_pgqueue.execution.atomic import atomically
 from django_pgqueue.models import Effect, Job
 from django_pgqueue.worker.ipc.claim_table import ClaimState
 from django_pgqueue.worker.maintenance import pruner
-from django_pgqueue.worker.maintenance.heartbeat import Renewals
-from django_pgqueue.worker.maintenance.session import UpkeepSession
+from django_pgqueue.worker.maintenance.heartbeat import Heartbeat
+from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import claim_jobs, claim_one, enqueue, enqueue_jobs, here, row, worker_config
@@ -52,7 +52,7 @@ def claim_twice(count=1):
 
 @pytest.fixture
 def session():
-    session = UpkeepSession(worker_config())
+    session = MaintenanceSession(worker_config())
     yield session
     session.close()
 
@@ -64,7 +64,7 @@ def test_an_old_claim_does_not_finalize_the_new_job(name, count):
     stale = [*map(OUTCOMES[name], old)]
 
     assert Job.objects.settle(stale).lost == stale
-    assert len(Job.objects.settle([*map(OUTCOMES[name], new)]).settled) == count
+    assert len(Job.objects.settle([*map(OUTCOMES[name], new)]).finalized) == count
     assert Job.objects.settle(stale).lost == stale  # it is not mistaken for a commit whose answer was lost
 
 
@@ -100,7 +100,7 @@ def test_an_old_claim_does_not_link_the_new_job_with_an_effect():
     [old], _ = claim_twice()
     Effect.objects.create(key="charge", status="unknown")
 
-    effects.hold_for(connection, effects.Beginning("charge", "a", old))
+    effects.hold_for(connection, effects.Execution("charge", "a", old))
 
     assert Effect.objects.get().held_jobs == []
 
@@ -108,8 +108,8 @@ def test_an_old_claim_does_not_link_the_new_job_with_an_effect():
 def renew_for(session, owner, claims):
     """Renew as the supervisor of a child that holds *claims*. Return those that it reports as lost."""
     child = Mock(owner=owner, held=lambda: [ClaimState(claim, True) for claim in claims], is_stopped=lambda: False)
-    Renewals(worker_config(), session, lambda: [child]).renew()
-    return [claim for call in child.tell_lost.call_args_list for claim in call.args[0]]
+    Heartbeat(worker_config(), session, lambda: [child]).renew()
+    return [claim for call in child.notify_lost.call_args_list for claim in call.args[0]]
 
 
 def test_a_supervisor_does_not_renew_the_claim_of_another_child(session):
@@ -136,16 +136,16 @@ def test_the_database_decides_which_of_two_claims_of_one_id_is_lost(session, los
 def test_a_child_that_claims_an_id_and_version_again_keeps_both_apart(make_driver, is_reported):
     job_id = enqueue()
     driver = make_driver(poll=0.01, burst=True)
-    driver.turn_until(lambda: driver.in_hand)
+    driver.run_until(lambda: driver.claims_in_flight)
     reissue()
-    driver.turn_until(lambda: len(driver.in_hand) == 2)
+    driver.run_until(lambda: len(driver.claims_in_flight) == 2)
     if is_reported:
         driver.lose(Claim(job_id, 1))
-        driver.turn()
+        driver.run_once()
 
     driver.finish(1, lambda claim: Succeeded(claim, '"old"'))
     driver.finish(1, lambda claim: Succeeded(claim, '"new"'))
-    driver.turn_until(lambda: not driver.in_hand)
+    driver.run_until(lambda: not driver.claims_in_flight)
 
     assert row(job_id, "status", "return_value") == ("done", "new")
     assert not driver.published
@@ -154,9 +154,9 @@ def test_a_child_that_claims_an_id_and_version_again_keeps_both_apart(make_drive
 def test_a_job_that_reappears_behind_the_scan_cursor_is_claimed(make_driver):
     first, *_ = enqueue_jobs(3)
     driver = make_driver()
-    driver.turn_until(lambda: len(driver.in_hand) == 3)
+    driver.run_until(lambda: len(driver.claims_in_flight) == 3)
     driver.finish_all()
-    driver.turn_until(lambda: not driver.in_hand)
+    driver.run_until(lambda: not driver.claims_in_flight)
 
     here(
         "UPDATE django_pgqueue_job SET status = 'pending', finished_at = NULL, claim_version = 0,"
@@ -165,7 +165,7 @@ def test_a_job_that_reappears_behind_the_scan_cursor_is_claimed(make_driver):
     )
     driver.wake()
 
-    assert driver.turn_until(lambda: driver.ids_in_hand) == {first}
+    assert driver.run_until(lambda: driver.ids_in_flight) == {first}
 
 
 def test_a_pruner_whose_cursor_is_past_the_last_id_starts_over(session, monkeypatch):

@@ -19,10 +19,16 @@ from django_pgqueue.core.outcomes import (
     Retried,
     Snoozed,
     Succeeded,
-    class_path_of,
+    get_class_path,
 )
 from django_pgqueue.db import finalize as settling
-from django_pgqueue.db.finalize import MAX_LAST_ERROR_CHARS, MAX_REFUNDS, REFUSED_TEXT, settle, settle_carefully
+from django_pgqueue.db.finalize import (
+    MAX_LAST_ERROR_CHARS,
+    MAX_REFUNDS,
+    REFUSED_TEXT,
+    finalize,
+    finalize_isolating_errors,
+)
 from django_pgqueue.exceptions import Interrupted, UnstorableResult
 from django_pgqueue.models import Job, JobAttempt
 from tests.support.helpers import (
@@ -68,15 +74,15 @@ def attempts_of(job_id):
 
 def settle_as_a_worker(session, outcomes):
     """A worker's round: all at once, and carefully after an error."""
-    return _settle_at_once_or_carefully(session.connection, outcomes, session.round)
+    return _settle_at_once_or_carefully(session.connection, outcomes, session.transaction)
 
 
 def _settle_at_once_or_carefully(connection, outcomes, transaction):
     try:
         with transaction():
-            return settle(connection, outcomes)
+            return finalize(connection, outcomes)
     except (psycopg.Error, UnicodeEncodeError):
-        return settle_carefully(connection, outcomes, transaction)
+        return finalize_isolating_errors(connection, outcomes, transaction)
 
 
 class ServerBound:
@@ -106,7 +112,7 @@ def test_a_success_ends_the_job(settle_somehow):
 
     settlement = settle_somehow([Succeeded(claim)])
 
-    assert settlement.settled == [Succeeded(claim)]
+    assert settlement.finalized == [Succeeded(claim)]
     assert (settlement.busy, settlement.lost, settlement.refused) == ([], [], [])
     job = Job.objects.get(pk=claim.job_id)
     assert (job.status, job.claim_version, job.attempts, job.lease_until) == ("done", 1, 1, None)
@@ -122,7 +128,7 @@ def test_a_result_comes_back_as_it_was(settle_somehow, value):
 
     settlement = settle_somehow([Succeeded(claim, json.dumps(value))])
 
-    assert settlement.settled == [Succeeded(claim, json.dumps(value))]
+    assert settlement.finalized == [Succeeded(claim, json.dumps(value))]
     [(stored,)] = here("SELECT return_value::text FROM django_pgqueue_job")
     assert json.loads(stored) == value
 
@@ -134,7 +140,7 @@ def test_a_retry_puts_the_job_back_after_its_delay_and_records_the_attempt(settl
 
     settlement = settle_somehow([Retried(claim, 600, ERROR)])
 
-    assert settlement.settled == [Retried(claim, 600, ERROR)]
+    assert settlement.finalized == [Retried(claim, 600, ERROR)]
     job = Job.objects.get(pk=claim.job_id)
     assert (job.status, job.attempts, job.claim_version, job.lease_until) == ("pending", 1, 1, None)
     assert (job.finished_at, job.last_error) == (None, "ValueError: no such order")
@@ -152,9 +158,9 @@ def test_a_held_job_waits_for_a_person_and_can_run_afterwards(settle_somehow):
 
     settlement = settle_somehow([Held(claim, "Has it happened?")])
 
-    assert settlement.settled == [Held(claim, "Has it happened?")]
+    assert settlement.finalized == [Held(claim, "Has it happened?")]
     assert row(claim.job_id, "status", "attempts", "last_error") == ("held", 0, "Has it happened?")
-    assert settle_somehow([Held(claim, "Has it happened?")]).settled, "as after a lost answer"
+    assert settle_somehow([Held(claim, "Has it happened?")]).finalized, "as after a lost answer"
     Job.objects.get(pk=claim.job_id).unhold()
     assert claim_one().id == claim.job_id
 
@@ -166,7 +172,7 @@ def test_a_snooze_puts_the_job_back_after_its_delay_and_uses_no_attempt(settle_s
 
     settlement = settle_somehow([Snoozed(claim, 600)])
 
-    assert settlement.settled == [Snoozed(claim, 600)]
+    assert settlement.finalized == [Snoozed(claim, 600)]
     job = Job.objects.get(pk=claim.job_id)
     assert (job.status, job.attempts, job.snoozes, job.claim_version) == ("pending", 0, 1, 1)
     assert (job.lease_until, job.finished_at, job.last_error) == (None, None, None)
@@ -179,7 +185,7 @@ def test_a_failure_is_a_dead_letter_whatever_attempts_are_left(settle_somehow):
 
     settlement = settle_somehow([Failed(claim, ERROR)])
 
-    assert settlement.settled == [Failed(claim, ERROR)]
+    assert settlement.finalized == [Failed(claim, ERROR)]
     job = Job.objects.get(pk=claim.job_id)
     assert (job.status, job.attempts, job.claim_version, job.lease_until) == ("failed", 1, 1, None)
     assert (job.claimed_at <= job.finished_at, job.last_error) == (True, "ValueError: no such order")
@@ -196,7 +202,7 @@ def test_a_release_refunds_the_attempt_and_leaves_no_trace_but_the_version(settl
 
     settlement = settle_somehow([Released(claim)])
 
-    assert settlement.settled == [Released(claim)]
+    assert settlement.finalized == [Released(claim)]
     job = Job.objects.get(pk=claim.job_id)
     assert (job.status, job.attempts, job.claim_version, job.lease_until) == ("pending", 0, 2, None)
     assert (job.started_at, job.finished_at, job.last_error) == (None, None, None)
@@ -221,7 +227,7 @@ def test_a_release_may_say_why_the_job_waits_and_otherwise_leaves_what_was_said_
 
     settlement = settle_somehow([Released(claim, 30.0, reason=why) for claim, why in zip(claims, reasons, strict=True)])
 
-    assert len(settlement.settled) == 4
+    assert len(settlement.finalized) == 4
     said = [row(claim.job_id, "last_error")[0] for claim in claims]
     assert said == ["before", "not deployed here", "renamed", "before"]
     assert not JobAttempt.objects.exists()
@@ -243,14 +249,14 @@ def test_an_interruption_is_recorded_and_refunded(settle_somehow):
 
     settlement = settle_somehow([Released(claim, started=True)])
 
-    assert settlement.settled == [Released(claim, started=True)]
+    assert settlement.finalized == [Released(claim, started=True)]
     job = Job.objects.get(pk=claim.job_id)
     assert (job.status, job.attempts, job.claim_version, job.lease_until) == ("pending", 0, 2, None)
     assert (job.started_at, job.finished_at, job.last_error) == (job.claimed_at, None, Interrupted.text)
     attempt = JobAttempt.objects.get()
     assert (attempt.job_id, attempt.claim_version, attempt.attempt) == (claim.job_id, 1, 1)
     assert (attempt.outcome, attempt.counted, attempt.worker) == ("released", False, "host:7")
-    assert (attempt.error_class, attempt.message) == (class_path_of(Interrupted), Interrupted.text)
+    assert (attempt.error_class, attempt.message) == (get_class_path(Interrupted), Interrupted.text)
     assert (attempt.started_at, attempt.started_at <= attempt.ended_at) == (job.claimed_at, True)
 
 
@@ -307,7 +313,7 @@ def test_an_interruption_that_fails_the_job_is_settled_as_a_failure_also_when_it
     settlements = [Job.objects.settle([Released(claim, started=True)]) for _ in range(2)]
 
     failed = Failed(claim, ErrorRecord.plain(Interrupted, Interrupted.text))
-    assert [settlement.settled for settlement in settlements] == [[failed], [failed]]
+    assert [settlement.finalized for settlement in settlements] == [[failed], [failed]]
 
 
 @pytest.mark.django_db
@@ -324,7 +330,7 @@ def test_refunds_are_counted_for_each_job_alone():
 
     settlement = Job.objects.settle([Released(claim, started=True) for claim in claims])
 
-    assert {outcome.claim for outcome in settlement.settled} == set(claims)
+    assert {outcome.claim for outcome in settlement.finalized} == set(claims)
     assert row(worn, "status", "attempts") == ("failed", 1)
     assert row(fresh, "status", "attempts") == ("pending", 0)
     assert JobAttempt.objects.filter(job=fresh).latest("id").counted is False
@@ -432,8 +438,8 @@ def test_each_of_many_jobs_gets_its_own_ending(settle_somehow, count):
 
     settlement = settle_somehow(outcomes_of_all_kinds(claims))
 
-    assert {outcome.claim for outcome in settlement.settled} == set(claims)
-    assert (len(settlement.settled), settlement.busy, settlement.lost) == (count, [], [])
+    assert {outcome.claim for outcome in settlement.finalized} == set(claims)
+    assert (len(settlement.finalized), settlement.busy, settlement.lost) == (count, [], [])
     jobs, attempts = Job.objects.in_bulk(), {attempt.job_id: attempt for attempt in JobAttempt.objects.all()}
     for n, claim in enumerate(claims):
         job, attempt = jobs[claim.job_id], attempts.get(claim.job_id)
@@ -461,7 +467,7 @@ def test_many_endings_of_one_kind_are_all_written(kind, count):
 
     settlement = Job.objects.settle([every_kind(claim)[kind] for claim in claims])
 
-    assert len(settlement.settled) == count
+    assert len(settlement.finalized) == count
     status = {"plain": "done", "result": "done", "fail": "failed", "hold": "held"}.get(KINDS[kind], "pending")
     assert Job.objects.filter(status=status).count() == count
     assert JobAttempt.objects.count() == (count if KINDS[kind] in ("retry", "fail", "interrupt") else 0)
@@ -483,12 +489,12 @@ def test_a_stale_completion_changes_no_row(settle_somehow):
 
     for stale in every_kind(a):
         settlement = settle_somehow([stale])
-        assert (settlement.settled, settlement.busy, settlement.lost) == ([], [], [stale])
+        assert (settlement.finalized, settlement.busy, settlement.lost) == ([], [], [stale])
     assert snapshot(b.job_id) == before
 
     settlement = settle_somehow([Succeeded(b, "2")])
 
-    assert (settlement.settled, settlement.lost) == ([Succeeded(b, "2")], [])
+    assert (settlement.finalized, settlement.lost) == ([Succeeded(b, "2")], [])
     assert row(b.job_id, "status", "claimed_by", "return_value") == ("done", "B", 2)
 
 
@@ -518,7 +524,7 @@ def test_an_ending_of_a_lost_claim_writes_nothing_and_is_called_lost(settle_some
     for kind, stale in enumerate(every_kind(lost)):
         around = [Succeeded(first), Succeeded(last)] if kind == len(KINDS) - 1 else []
         settlement = settle_somehow([*around[:1], stale, *around[1:]])
-        assert (settlement.settled, settlement.busy, settlement.lost) == (around, [], [stale])
+        assert (settlement.finalized, settlement.busy, settlement.lost) == (around, [], [stale])
 
     assert snapshot(lost.job_id) == before
     assert row(first.job_id, "status") == row(last.job_id, "status") == ("done",)
@@ -530,7 +536,7 @@ def test_a_claim_that_never_was_is_lost():
 
     settlement = Job.objects.settle([Succeeded(Claim(job_id, 0)), Failed(Claim(2**62, 1), ERROR)])
 
-    assert (settlement.settled, len(settlement.lost)) == ([], 2)
+    assert (settlement.finalized, len(settlement.lost)) == ([], 2)
     assert row(job_id, "status") == ("pending",)
 
 
@@ -549,7 +555,7 @@ def test_an_old_and_a_new_claim_of_one_job_are_told_apart_in_one_batch(settle_so
     settlement = settle_somehow([stale, Succeeded(other), fresh])
 
     assert settlement.lost == [stale]
-    assert sorted(settlement.settled, key=lambda outcome: outcome.claim) == [fresh, Succeeded(other)]
+    assert sorted(settlement.finalized, key=lambda outcome: outcome.claim) == [fresh, Succeeded(other)]
     assert row(new.job_id, "status", "return_value") == ("done", "new" if with_values else None)
 
 
@@ -558,7 +564,7 @@ def test_of_two_endings_of_one_claim_the_first_is_written(settle_somehow):
 
     settlement = settle_somehow([Failed(claim, ERROR), Succeeded(claim, "1")])
 
-    assert (settlement.settled, settlement.lost) == ([Failed(claim, ERROR)], [Succeeded(claim, "1")])
+    assert (settlement.finalized, settlement.lost) == ([Failed(claim, ERROR)], [Succeeded(claim, "1")])
     assert row(claim.job_id, "status", "return_value") == ("failed", None)
 
 
@@ -574,7 +580,7 @@ def test_a_success_that_is_settled_again_is_settled(settle_somehow, make):
 
     settlement = settle_somehow([make(claim)])
 
-    assert (settlement.settled, settlement.busy, settlement.lost) == ([make(claim)], [], [])
+    assert (settlement.finalized, settlement.busy, settlement.lost) == ([make(claim)], [], [])
     assert snapshot(claim.job_id) == before
 
 
@@ -590,7 +596,7 @@ def test_an_ending_that_is_settled_again_is_settled_and_recorded_once(settle_som
 
     settlement = settle_somehow([make(claim)])
 
-    assert (settlement.settled, settlement.busy, settlement.lost) == ([make(claim)], [], [])
+    assert (settlement.finalized, settlement.busy, settlement.lost) == ([make(claim)], [], [])
     assert snapshot(claim.job_id) == before
     assert len(attempts_of(claim.job_id)) == (0 if isinstance(make(claim), Snoozed) else 1)
 
@@ -605,7 +611,7 @@ def test_a_delay_stands_as_written_when_a_person_has_set_the_job_aside_since(mak
 
     settlement = Job.objects.settle([make(claim)])
 
-    assert (settlement.settled, settlement.lost) == ([make(claim)], [])
+    assert (settlement.finalized, settlement.lost) == ([make(claim)], [])
 
 
 @pytest.mark.django_db
@@ -617,7 +623,7 @@ def test_an_outcome_is_lost_if_another_one_was_written_before():
 
     settlement = Job.objects.settle(wrong)
 
-    assert (settlement.settled, settlement.lost) == ([], wrong)
+    assert (settlement.finalized, settlement.lost) == ([], wrong)
 
 
 @two_connections
@@ -626,7 +632,7 @@ def test_a_result_survives_the_loss_of_its_answer():
     claim = a_claim()
     with worker_session() as lost, worker_session() as again:
         sql(lost.connection, "BEGIN")
-        settle(lost.connection, [Succeeded(claim, "42")])
+        finalize(lost.connection, [Succeeded(claim, "42")])
         lost.connection.pgconn.send_query(b"COMMIT")
         lost.connection.pgconn.flush()
         lost.connection.pgconn.finish()
@@ -634,11 +640,11 @@ def test_a_result_survives_the_loss_of_its_answer():
         def settle_again():
             settlement = settle_as_a_worker(again, [Succeeded(claim, "42")])
             assert settlement.lost == []
-            return settlement.settled
+            return settlement.finalized
 
-        settled = wait_until(settle_again)
+        finalized = wait_until(settle_again)
 
-    assert settled == [Succeeded(claim, "42")]
+    assert finalized == [Succeeded(claim, "42")]
     assert row(claim.job_id, "status", "return_value", "attempts") == ("done", 42, 1)
     assert Job.objects.claim("worker") == []
 
@@ -659,7 +665,7 @@ def test_a_result_whose_commit_is_still_going_on_is_busy_and_then_settled():
     ):
         sql(barrier, "SELECT pg_advisory_lock(99)")
         sql(lost, "BEGIN")
-        settle(lost, [Succeeded(claim)])
+        finalize(lost, [Succeeded(claim)])
         lost.pgconn.send_query(b"COMMIT")
         lost.pgconn.flush()
         wait_for_waiter(pid_of(barrier))
@@ -670,8 +676,8 @@ def test_a_result_whose_commit_is_still_going_on_is_busy_and_then_settled():
         wait_until(lambda: row(claim.job_id, "status") == ("done",))
         afterwards = settle_as_a_worker(again, [Succeeded(claim)])
 
-    assert (meanwhile.settled, meanwhile.busy, meanwhile.lost) == ([], [Succeeded(claim)], [])
-    assert (afterwards.settled, afterwards.busy, afterwards.lost) == ([Succeeded(claim)], [], [])
+    assert (meanwhile.finalized, meanwhile.busy, meanwhile.lost) == ([], [Succeeded(claim)], [])
+    assert (afterwards.finalized, afterwards.busy, afterwards.lost) == ([Succeeded(claim)], [], [])
 
 
 # ---- busy
@@ -693,8 +699,8 @@ def test_a_locked_row_is_busy_and_the_others_are_settled(lock):
         afterwards = settle_as_a_worker(session, meanwhile.busy)
 
     assert [outcome.claim for outcome in meanwhile.busy] == [claims[2]]
-    assert {outcome.claim for outcome in meanwhile.settled} == {*claims} - {claims[2]}
-    assert afterwards.settled == meanwhile.busy
+    assert {outcome.claim for outcome in meanwhile.finalized} == {*claims} - {claims[2]}
+    assert afterwards.finalized == meanwhile.busy
     assert (meanwhile.lost, afterwards.lost, afterwards.busy) == ([], [], [])
 
 
@@ -707,9 +713,9 @@ def test_a_row_that_is_locked_by_a_foreign_key_alone_is_not_busy():
         sql(other, "SELECT 1 FROM django_pgqueue_job FOR KEY SHARE")
         sql(connection, "SET lock_timeout = '1ms'")
 
-        settlement = settle(connection, [every_kind(claim)[n] for n, claim in enumerate(claims)])
+        settlement = finalize(connection, [every_kind(claim)[n] for n, claim in enumerate(claims)])
 
-    assert len(settlement.settled) == len(KINDS)
+    assert len(settlement.finalized) == len(KINDS)
 
 
 @two_connections
@@ -723,7 +729,7 @@ def test_a_lost_claim_is_lost_even_while_its_row_is_locked():
 
         settlement = settle_as_a_worker(session, [Succeeded(claim), Succeeded(other)])
 
-    assert (settlement.settled, settlement.busy, settlement.lost) == ([], [Succeeded(other)], [Succeeded(claim)])
+    assert (settlement.finalized, settlement.busy, settlement.lost) == ([], [Succeeded(other)], [Succeeded(claim)])
 
 
 @two_connections
@@ -738,7 +744,7 @@ def test_the_manager_waits_for_a_held_row_as_any_update_would_and_reports_a_lock
         settlement = Job.objects.settle([Succeeded(claim), Succeeded(other)])
 
         assert here("SELECT 1") == [(1,)]
-    assert (settlement.settled, settlement.busy, settlement.lost) == ([Succeeded(other)], [Succeeded(claim)], [])
+    assert (settlement.finalized, settlement.busy, settlement.lost) == ([Succeeded(other)], [Succeeded(claim)], [])
     assert row(other.job_id, "status") == ("done",)
 
 
@@ -760,13 +766,13 @@ def test_a_claim_lost_while_its_ending_waits_for_the_row_stays_untouched(kind, c
             "UPDATE django_pgqueue_job SET claim_version = claim_version + 1, claimed_by = 'B' WHERE id = %s",
             [lost.job_id],
         )
-        ending = InThread(lambda: settle(connection, [every_kind(claim)[kind] for claim in claims]))
+        ending = InThread(lambda: finalize(connection, [every_kind(claim)[kind] for claim in claims]))
         wait_for_waiter(pid_of(thief))
         sql(thief, "COMMIT")
         settlement = ending.result()
 
     assert settlement.lost == [every_kind(lost)[kind]]
-    assert (len(settlement.settled), settlement.busy) == (count - 1, [])
+    assert (len(settlement.finalized), settlement.busy) == (count - 1, [])
     assert row(lost.job_id, "status", "claim_version", "claimed_by") == ("running", 2, "B")
     assert attempts_of(lost.job_id) == []
 
@@ -782,7 +788,7 @@ def test_a_job_cancelled_by_hand_without_a_new_version_is_not_brought_back(kind)
             admin,
             "UPDATE django_pgqueue_job SET status = 'cancelled', lease_until = NULL, finished_at = clock_timestamp()",
         )
-        ending = InThread(lambda: settle(connection, [every_kind(claim)[kind]]))
+        ending = InThread(lambda: finalize(connection, [every_kind(claim)[kind]]))
         wait_for_waiter(pid_of(admin))
         sql(admin, "COMMIT")
         ending.result()
@@ -799,12 +805,12 @@ def test_a_renewal_that_an_ending_waits_for_is_no_loss(kind):
     with actor() as renewer, actor() as connection:
         sql(renewer, "BEGIN")
         sql(renewer, "UPDATE django_pgqueue_job SET lease_until = lease_until + interval '1 min'")
-        ending = InThread(lambda: settle(connection, [every_kind(claim)[kind]]))
+        ending = InThread(lambda: finalize(connection, [every_kind(claim)[kind]]))
         wait_for_waiter(pid_of(renewer))
         sql(renewer, "COMMIT")
         settlement = ending.result()
 
-    assert settlement.settled == [every_kind(claim)[kind]]
+    assert settlement.finalized == [every_kind(claim)[kind]]
     assert len(attempts_of(claim.job_id)) == (1 if kind in (2, 3, 5) else 0)
     assert row(claim.job_id, "lease_until") == (None,)
 
@@ -817,7 +823,7 @@ def test_a_claim_lost_after_the_snapshot_of_its_ending_stays_untouched(kind):
     mine, lost = claim_jobs(2, "A")
     with pausing() as pause, actor() as connection:
         pause.stop(connection)
-        ending = InThread(lambda: settle(connection, [every_kind(mine)[kind], every_kind(lost)[kind]]))
+        ending = InThread(lambda: finalize(connection, [every_kind(mine)[kind], every_kind(lost)[kind]]))
         pause.wait_for_arrival()
         expire_lease(lost.job_id)
         Job.objects.recover()
@@ -827,7 +833,7 @@ def test_a_claim_lost_after_the_snapshot_of_its_ending_stays_untouched(kind):
         pause.go_on()
         settlement = ending.result()
 
-    assert (settlement.settled, settlement.lost) == ([every_kind(mine)[kind]], [every_kind(lost)[kind]])
+    assert (settlement.finalized, settlement.lost) == ([every_kind(mine)[kind]], [every_kind(lost)[kind]])
     assert snapshot(lost.job_id) == before
 
 
@@ -859,11 +865,11 @@ def test_a_settle_that_deadlocks_with_someone_gives_way_and_settles_the_others()
         sql(admin, "COMMIT")
         settlement = round_.result()
 
-    settled = {outcome.claim for outcome in settlement.settled}
+    finalized = {outcome.claim for outcome in settlement.finalized}
     others = {outcome.claim for outcome in (*settlement.lost, *settlement.busy)}
     # Job 1 is free between the round's rollback and the administrator's awakening: either may have it.
-    assert claims[2] in settled and claims[1] in others and settled | others == set(claims)
-    assert row(claims[0].job_id, "status") == ("done" if claims[0] in settled else "cancelled",)
+    assert claims[2] in finalized and claims[1] in others and finalized | others == set(claims)
+    assert row(claims[0].job_id, "status") == ("done" if claims[0] in finalized else "cancelled",)
     assert row(claims[1].job_id, "status") == ("cancelled",)
     assert row(claims[2].job_id, "status") == ("done",)
 
@@ -904,12 +910,12 @@ def test_an_ending_that_the_database_refuses_fails_its_job_alone(settle_somehow,
     replacement = Failed(bad.claim, ErrorRecord.plain(UnstorableResult, REFUSED_TEXT))
     assert [outcome for outcome, _ in settlement.refused] == [bad]
     assert "not this one" in str(settlement.refused[0][1])
-    assert replacement in settlement.settled
-    assert [o for o in settlement.settled if o != replacement] == [o for o in outcomes if o != bad]
+    assert replacement in settlement.finalized
+    assert [o for o in settlement.finalized if o != replacement] == [o for o in outcomes if o != bad]
     assert (settlement.busy, settlement.lost) == ([], [])
     assert row(bad.claim.job_id, "status", "last_error") == ("failed", f"UnstorableResult: {REFUSED_TEXT}")
     assert Job.objects.filter(status="running").count() == 0
-    assert JobAttempt.objects.get(job=bad.claim.job_id).error_class == class_path_of(UnstorableResult)
+    assert JobAttempt.objects.get(job=bad.claim.job_id).error_class == get_class_path(UnstorableResult)
 
 
 RAW = {
@@ -943,7 +949,7 @@ def test_a_value_that_cannot_be_stored_costs_its_own_job_only(settle_somehow, wh
     settlement = settle_somehow(outcomes)
 
     assert [outcome for outcome, _ in settlement.refused] == [bad]
-    assert len(settlement.settled) == 4
+    assert len(settlement.finalized) == 4
     assert (settlement.busy, settlement.lost) == ([], [])
     statuses = [row(claim.job_id, "status")[0] for claim in claims]
     assert statuses == ["done", "failed", "pending", "failed"]
@@ -982,7 +988,7 @@ def test_a_job_that_cannot_even_be_failed_is_left_to_recovery(settle_somehow):
     with job_trigger(raises_for(bad.job_id)):
         settlement = settle_somehow([Succeeded(claim), Succeeded(bad)])
 
-    assert settlement.settled == [Succeeded(claim)]
+    assert settlement.finalized == [Succeeded(claim)]
     assert [outcome.claim for outcome in settlement.lost] == [bad]
     assert [outcome.claim for outcome, _ in settlement.refused] == [bad, bad]
     assert row(bad.job_id, "status", "claim_version") == ("running", 1)
@@ -1046,8 +1052,8 @@ def test_a_deadlock_or_a_timeout_in_a_trigger_makes_an_ending_busy(settle_someho
     for errcode in ("40P01", "55P03", "57014"):
         with job_trigger(raises_for(claim.job_id, errcode)):
             settlement = settle_somehow([Succeeded(claim)])
-        assert (settlement.settled, settlement.busy, settlement.lost) == ([], [Succeeded(claim)], [])
-    assert settle_somehow([Succeeded(claim)]).settled == [Succeeded(claim)]
+        assert (settlement.finalized, settlement.busy, settlement.lost) == ([], [Succeeded(claim)], [])
+    assert settle_somehow([Succeeded(claim)]).finalized == [Succeeded(claim)]
 
 
 @pytest.mark.django_db
@@ -1061,6 +1067,6 @@ def test_large_results_are_written_in_several_statements_of_one_transaction(monk
     with CaptureQueriesContext(connections["default"]) as queries:
         settlement = Job.objects.settle([Succeeded(*pair) for pair in zip(claims, results, strict=True)])
 
-    assert len(settlement.settled) == 5
+    assert len(settlement.finalized) == 5
     assert sum("return_value" in query["sql"] for query in queries) == 3
     assert [f'"{value}"' for value in Job.objects.order_by("pk").values_list("return_value", flat=True)] == results

@@ -7,10 +7,10 @@ from django.db import connections, transaction
 from django.utils import timezone
 
 from django_pgqueue.core import backoff
-from django_pgqueue.core.outcomes import Claim, Succeeded, class_path_of
+from django_pgqueue.core.outcomes import Claim, Succeeded, get_class_path
 from django_pgqueue.core.states import AttemptOutcome
 from django_pgqueue.db import leases
-from django_pgqueue.db.finalize import settle
+from django_pgqueue.db.finalize import finalize
 from django_pgqueue.exceptions import ClaimExpired, WorkerCrashed
 from django_pgqueue.models import Job, JobAttempt
 from tests.support.helpers import (
@@ -99,8 +99,8 @@ def test_only_the_exact_version_of_a_claim_is_renewed():
 
     assert renewed == set()
     assert lease_of(new) == lease
-    assert leases.standing(connections["default"], others) == set()
-    assert leases.standing(connections["default"], [new]) == {new.job_id}
+    assert leases.still_held(connections["default"], others) == set()
+    assert leases.still_held(connections["default"], [new]) == {new.job_id}
     assert Job.objects.renew([new]) == {new.job_id}
 
 
@@ -138,10 +138,10 @@ def test_a_renewal_passes_over_a_locked_row_and_renews_the_others():
         sql(worker, "SET lock_timeout = '1ms'")
 
         renewed = leases.renew(worker, claims, 600)
-        standing = leases.standing(worker, claims)
+        still_held = leases.still_held(worker, claims)
 
     assert renewed == {claim.job_id for claim in claims} - {locked.job_id}
-    assert standing == {claim.job_id for claim in claims}
+    assert still_held == {claim.job_id for claim in claims}
     assert lease_of(locked) == lease
 
 
@@ -155,11 +155,11 @@ def test_what_a_renewal_missed_is_told_apart_into_standing_and_lost():
         sql(admin, "BEGIN")
         sql(admin, "SELECT 1 FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked.job_id])
 
-        with session.round() as connection:
+        with session.transaction() as connection:
             renewed = leases.renew(connection, [locked, lost, done], 60)
-            standing = leases.standing(connection, [locked, lost, done])
+            still_held = leases.still_held(connection, [locked, lost, done])
 
-    assert (renewed, standing) == (set(), {locked.job_id})
+    assert (renewed, still_held) == (set(), {locked.job_id})
 
 
 @two_connections
@@ -168,17 +168,17 @@ def test_a_renewal_and_a_settle_never_wait_for_each_other_in_a_circle():
     first, second = running_jobs(2)
     with actor() as settler, actor() as renewer:
         sql(settler, "BEGIN")
-        settle(settler, [Succeeded(second)])
+        finalize(settler, [Succeeded(second)])
         sql(renewer, "BEGIN")
         renewed = leases.renew(renewer, [first, second], 60)
-        settling = InThread(lambda: settle(settler, [Succeeded(first)]))
+        settling = InThread(lambda: finalize(settler, [Succeeded(first)]))
         wait_for_waiter(pid_of(renewer))
         sql(renewer, "COMMIT")
         settlement = settling.result()
         sql(settler, "COMMIT")
 
     assert renewed == {first.job_id}
-    assert settlement.settled == [Succeeded(first)]
+    assert settlement.finalized == [Succeeded(first)]
     assert row(first.job_id, "status") == row(second.job_id, "status") == ("done",)
 
 
@@ -220,7 +220,7 @@ def test_an_expired_job_goes_back_after_the_default_backoff_and_its_attempt_coun
     attempt = JobAttempt.objects.get()
     assert (attempt.job_id, attempt.claim_version, attempt.attempt) == (claim.job_id, claim.version, 1)
     assert (attempt.outcome, attempt.counted, attempt.worker) == ("lost", True, "host:9")
-    assert (attempt.error_class, attempt.message) == (class_path_of(ClaimExpired), leases.EXPIRED_TEXT)
+    assert (attempt.error_class, attempt.message) == (get_class_path(ClaimExpired), leases.EXPIRED_TEXT)
     assert (attempt.started_at, attempt.started_at <= attempt.ended_at) == (claimed_at, True)
 
 
@@ -316,13 +316,13 @@ def test_the_cause_that_ended_the_attempts_is_recorded():
     jobs = leases.lock_owned(connection, "host:1:x", [])
 
     ended = leases.recover(
-        connection, jobs, [5.0] * 2, AttemptOutcome.CRASHED, class_path_of(WorkerCrashed), "SIGKILL " * 100
+        connection, jobs, [5.0] * 2, AttemptOutcome.CRASHED, get_class_path(WorkerCrashed), "SIGKILL " * 100
     )
 
     assert dict(ended) == {claim.job_id: "pending", last.job_id: "failed"}
     for attempt in JobAttempt.objects.all():
         assert (attempt.outcome, attempt.counted) == ("crashed", True)
-        assert (attempt.error_class, attempt.message) == (class_path_of(WorkerCrashed), "SIGKILL " * 100)
+        assert (attempt.error_class, attempt.message) == (get_class_path(WorkerCrashed), "SIGKILL " * 100)
     assert len(row(last.job_id, "last_error")[0]) == 500
 
 
@@ -413,10 +413,10 @@ def test_a_recovery_that_holds_the_row_first_wins_over_a_renewal():
         sql(recoverer, "BEGIN")
         recovered = leases.recover_lost(recoverer, leases.lock_expired(recoverer, 500))
         during = leases.renew(renewer, [claim], 60)
-        standing_during = leases.standing(renewer, [claim])
+        standing_during = leases.still_held(renewer, [claim])
         sql(recoverer, "COMMIT")
         after = leases.renew(renewer, [claim], 60)
-        standing_after = leases.standing(renewer, [claim])
+        standing_after = leases.still_held(renewer, [claim])
 
     assert recovered == [(claim.job_id, "pending")]
     assert (during, standing_during) == (set(), {claim.job_id})
@@ -520,7 +520,7 @@ def test_a_backend_of_a_dead_process_still_holds_its_rows_until_it_is_gone():
     [claim] = running_jobs(1, "dead")
     with actor() as dead, actor() as undertaker:
         sql(dead, "BEGIN")
-        settle(dead, [Succeeded(claim)])
+        finalize(dead, [Succeeded(claim)])
         during = leases.lock_owned(undertaker, "dead", [])
         dead.close()
         after = wait_until(lambda: leases.lock_owned(undertaker, "dead", []))

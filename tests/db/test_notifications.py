@@ -115,7 +115,7 @@ def test_claims_renewals_and_endings_wake_nobody_and_retries_who_sleeps(asleep, 
         recovered = Job.objects.recover()
         recovery = heard()
 
-    assert (len(settlement.settled), len(recovered), deleted, len(lost), any(requeued)) == (3, 1, 2, 2, False)
+    assert (len(settlement.finalized), len(recovered), deleted, len(lost), any(requeued)) == (3, 1, 2, 2, False)
     assert endings == []
     assert (enqueued, retried, snoozed, recovery) == (told, told, told, told)
 

@@ -11,7 +11,7 @@ from django_pgqueue.monitoring import health
 from django_pgqueue.worker.child import in_flight
 from tests.support.app.models import Mark
 from tests.support.helpers import enqueue, enqueue_jobs, here, new_job, wait_until
-from tests.support.workers import JobInHand
+from tests.support.workers import PipeControlledJob
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -55,7 +55,7 @@ def test_no_job_of_a_paused_queue_starts_until_it_is_resumed(start_worker):
 
 def test_what_runs_goes_on_and_what_has_not_started_goes_back(start_worker, tmp_path):
     start_worker("--concurrency", "1").wait_ready()
-    running = JobInHand(tmp_path)
+    running = PipeControlledJob(tmp_path)
     waiting = [enqueue() for _ in range(20)]
 
     pause("default")
@@ -63,7 +63,7 @@ def test_what_runs_goes_on_and_what_has_not_started_goes_back(start_worker, tmp_
     running.finish()
 
     wait_until(lambda: Job.objects.get(pk=running.id).status == "done", "the running job to end")
-    running.must_have_run_once()
+    running.assert_ran_once()
     assert set(Job.objects.filter(pk__in=waiting).values_list("status", "attempts")) == {("pending", 0)}
 
 
@@ -72,12 +72,12 @@ def test_what_a_child_has_claimed_and_not_started_goes_back_at_once(make_driver,
     driver = make_driver()
     driver.expect_short_jobs()
     enqueue_jobs(20)
-    driver.turn_until(lambda: len(driver.in_hand) == 20)
+    driver.run_until(lambda: len(driver.claims_in_flight) == 20)
     running = {driver.begin_task(interrupt=lambda reason: None) for _ in range(4)}
 
     pause("default")
-    driver.loop._look_up_pauses()
-    driver.turn_until(lambda: driver.in_hand == running)
+    driver.loop._request_pause_refresh()
+    driver.run_until(lambda: driver.claims_in_flight == running)
 
     assert Job.objects.filter(status="pending", attempts=0).count() == 16
 
@@ -195,11 +195,11 @@ def test_a_paused_queue_raises_no_alarm():
     )
     enqueue(queue_name="email")
     here("UPDATE django_pgqueue_job SET available_at = now() - interval '1 day'")
-    question = health.Question.about(task_backends["default"])
-    assert not all(check.ok for check in health.look(question))
+    scope = health.Scope.for_backend(task_backends["default"])
+    assert not all(check.ok for check in health.run_checks(scope))
 
     pause(note="provider is down")
 
-    checks = {check.name: check for check in health.look(question)}
+    checks = {check.name: check for check in health.run_checks(scope)}
     assert all(check.ok for check in checks.values())
     assert "'email' has been paused by anna" in checks["paused"].message

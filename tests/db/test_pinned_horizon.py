@@ -39,10 +39,12 @@ def pinned_table(django_db_setup, django_db_blocker):
 def test_a_claim_at_its_floor_touches_nothing_that_has_ended_while_vacuum_is_kept_from_working(pinned_table, count):
     session, floor = pinned_table
 
-    def pages(floor_at, floor_id):
-        bands = [claiming.Band("queue 0", priority, 0.0, 0, 0.0, floor_at, floor_id) for priority in range(count)]
-        statement, parameters = claiming.claim_statement(bands, "host:1:a/1", 10, 60)
-        with session.round() as connection:
+    def pages(cursor_at, cursor_id):
+        ranges = [
+            claiming.QueueRange("queue 0", priority, 0.0, 0, 0.0, cursor_at, cursor_id) for priority in range(count)
+        ]
+        statement, parameters = claiming.claim_statement(ranges, "host:1:a/1", 10, 60)
+        with session.transaction() as connection:
             plan = Plan(sql(connection, EXPLAIN + statement, parameters)[0][0])
             sql(connection, "ROLLBACK")
         return plan.buffers

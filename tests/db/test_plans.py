@@ -17,7 +17,7 @@ from django_pgqueue.db import actions, effects, health, leases, maintenance
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db import finalize as settling
-from django_pgqueue.db import scan as sweeping
+from django_pgqueue.db import scan as scan
 from django_pgqueue.db.base import CANCEL_CHANNEL
 from django_pgqueue.db.limits import admission, blocked_jobs, repair
 from django_pgqueue.db.limits import state as lane_state
@@ -197,10 +197,10 @@ class Table:
 
     def plans(self, statement, parameters):
         """Yield the statement's plans under a round's settings: with its values, and without."""
-        with self._session.round() as connection:
+        with self._session.transaction() as connection:
             yield Plan(sql(connection, EXPLAIN + statement, parameters)[0][0])
             sql(connection, "ROLLBACK")
-        with self._session.round() as connection:
+        with self._session.transaction() as connection:
             sql(connection, "SET LOCAL plan_cache_mode = force_generic_plan")
             names = list(dict.fromkeys(re.findall(r"%\((\w+)\)s", statement)))
             numbered = re.sub(r"%\((\w+)\)s", lambda match: f"${names.index(match[1]) + 1}", statement)
@@ -300,19 +300,19 @@ ALL_BANDS = [(f"queue {queue}", priority) for priority in (1, 0) for queue in ra
 
 KNOWN = {
     "no band is known": [],
-    "all are known": [sweeping.Part(*band) for band in ALL_BANDS],
-    "a part of each": [sweeping.Part(*band, 0.0, 2e9) for band in ALL_BANDS],
-    "one is not": [sweeping.Part(*band) for band in ALL_BANDS[1:]],
+    "all are known": [scan.ScanWindow(*queue_range) for queue_range in ALL_BANDS],
+    "a part of each": [scan.ScanWindow(*queue_range, 0.0, 2e9) for queue_range in ALL_BANDS],
+    "one is not": [scan.ScanWindow(*queue_range) for queue_range in ALL_BANDS[1:]],
 }
 
 
 @pytest.mark.parametrize("known", KNOWN.values(), ids=KNOWN)
 def test_a_sweep_skips_through_the_pending_index(table, known):
     """A few pages for each band and gap, however many jobs there are; it sorts a few rows at a time."""
-    every = sweeping.sweep_parameters(known)
-    check(table, sweeping.SWEEP_SQL, every, job=[PENDING], buffers=120, sort=True, join=True)
-    named = sweeping.sweep_parameters(known, ["queue 0", "queue 1", "queue 2", "queue 9"])
-    check(table, sweeping.SWEEP_QUEUES_SQL, named, job=[PENDING], buffers=100, join=True)
+    every = scan.scan_parameters(known)
+    check(table, scan.SCAN_SQL, every, job=[PENDING], buffers=120, sort=True, join=True)
+    named = scan.scan_parameters(known, ["queue 0", "queue 1", "queue 2", "queue 9"])
+    check(table, scan.SCAN_QUEUES_SQL, named, job=[PENDING], buffers=100, join=True)
 
 
 def test_jobs_of_unknown_tasks_are_looked_for_in_a_range_of_each_band(table):
@@ -329,23 +329,26 @@ FLOORS = [(float("-inf"), 0), (0.0, 1), (1e9, 2)] * 2
 @pytest.mark.parametrize("limit", [1, 10, 500])
 def test_a_claim_reads_each_band_off_the_pending_index_without_sorting(table, limit, count):
     """Whatever is done or not due yet; the rows are then found by the primary key."""
-    bands = [claiming.Band(*band, 0.0, 0, 0.0, *floor) for band, floor in zip(ALL_BANDS, FLOORS, strict=True)]
-    statement, parameters = claiming.claim_statement(bands[:count], "host:1:a/1", limit, 60)
+    ranges = [
+        claiming.QueueRange(*queue_range, 0.0, 0, 0.0, *floor)
+        for queue_range, floor in zip(ALL_BANDS, FLOORS, strict=True)
+    ]
+    statement, parameters = claiming.claim_statement(ranges[:count], "host:1:a/1", limit, 60)
     check(table, statement, parameters, job=[PENDING, PRIMARY_KEY], buffers=40 + 24 * limit, join=count > 1)
     for plan in table.plans(statement, parameters):
-        [band] = [node for node in plan.nodes if node.get("Index Name") == PENDING]
+        [queue_range] = [node for node in plan.nodes if node.get("Index Name") == PENDING]
         for column in ("queue_name", "priority", "available_at <=", "ROW(available_at, id) >="):
-            assert column in band["Index Cond"], plan
+            assert column in queue_range["Index Cond"], plan
         # Asked again under the row's lock; the index holds nothing else anyway.
-        assert band["Filter"] == "((status)::text = 'pending'::text)", plan
+        assert queue_range["Filter"] == "((status)::text = 'pending'::text)", plan
         assert [n["Index Name"] for n in plan.nodes if "Index Cond" in n] == [PENDING, PRIMARY_KEY], plan
         assert plan.types & JOINS <= {"Nested Loop"}, plan
 
 
 def test_express_jobs_are_read_off_their_own_index(table):
     """Otherwise a claim would search the whole backlog for them."""
-    bands = [claiming.Band(*band, 0.0, 0, 0.0) for band in ALL_BANDS]
-    statement, parameters = claiming.claim_statement(bands, "host:1:a/1", 10, 60, express_first=True)
+    ranges = [claiming.QueueRange(*queue_range, 0.0, 0, 0.0) for queue_range in ALL_BANDS]
+    statement, parameters = claiming.claim_statement(ranges, "host:1:a/1", 10, 60, express_first=True)
     check(table, statement, parameters, job=[EXPRESS, PENDING, PRIMARY_KEY], buffers=300, join=True)
     for plan in table.plans(statement, parameters):
         assert [node["Index Name"] for node in plan.nodes if "Index Cond" in node] == [EXPRESS, PENDING, PRIMARY_KEY]
@@ -471,11 +474,11 @@ def test_what_a_job_waits_for_is_read_off_the_index_of_its_lane(lines):
     """Neither the page of a job nor a health check reads all jobs that wait."""
     place = {"lane": "order:3", "priority": 0, "id": 2**62, "limit": blocked_jobs.COUNTED_JOBS}
     check(lines, blocked_jobs.AHEAD_SQL, place, job=[LANE], buffers=700)
-    standing = {"longer_than": 3_600.0, "lanes": 5, "limit": 5}
+    still_held = {"longer_than": 3_600.0, "lanes": 5, "limit": 5}
     allowed = {LANE, PRIMARY_KEY, "pgqueue_job_key"}
     for statement, parameters in (
         (blocked_jobs.HOLDER_SQL, {"lane": "order:3"}),
-        (blocked_jobs.STANDING_SQL, standing),
+        (blocked_jobs.STANDING_SQL, still_held),
     ):
         for plan in lines.plans(statement, parameters):
             assert {index for _, index in plan.scans_of("django_pgqueue_job")} <= allowed, plan
@@ -572,7 +575,7 @@ def test_pruning_walks_the_primary_key(table, limit):
 
 
 def test_the_jobs_of_effects_are_found_by_the_primary_key(table):
-    parameters = {"key": "charge", "lone": effects.LONE_SECONDS}
+    parameters = {"key": "charge", "lone": effects.STANDALONE_TIMEOUT_SECONDS}
     check(table, effects.FIND_EFFECT_SQL, parameters, job=[PRIMARY_KEY], buffers=20)
     parameters = {"after": 0, "limit": 1_000, "older_than": effects.KEPT_SECONDS}
     check(table, effects.PRUNE_EFFECTS_SQL, parameters, job=[PRIMARY_KEY], buffers=40)

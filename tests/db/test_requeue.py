@@ -34,7 +34,7 @@ def dead_letters(count, **changes):
     """Fail *count* new jobs and return their ids."""
     enqueue_jobs(count, **changes)
     claims = claim_jobs(count)
-    assert len(Job.objects.settle([Failed(claim, ERROR) for claim in claims]).settled) == count
+    assert len(Job.objects.settle([Failed(claim, ERROR) for claim in claims]).finalized) == count
     return [claim.job_id for claim in claims]
 
 

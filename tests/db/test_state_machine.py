@@ -124,59 +124,59 @@ class Worker:
         return self.session.connection
 
     @contextmanager
-    def round(self):
-        with self.session.round() as connection:
+    def transaction(self):
+        with self.session.transaction() as connection:
             sql(connection, "SET LOCAL lock_timeout = '5ms'")
             yield connection
 
     def enqueue(self, job):
-        with self.round() as connection:
+        with self.transaction() as connection:
             return enqueueing.insert_job(connection, job)
 
     def claim(self, owner, limit, queues, lease):
-        with self.round() as connection:
-            bands = claiming.due(claiming.sweep(connection, queues))
-            return claiming.claim(connection, bands, owner, limit, lease)
+        with self.transaction() as connection:
+            ranges = claiming.due(claiming.scan_queues(connection, queues))
+            return claiming.claim(connection, ranges, owner, limit, lease)
 
     def renew(self, claims, lease):
-        with self.round() as connection:
+        with self.transaction() as connection:
             return leases.renew(connection, claims, lease)
 
     def settle(self, outcomes):
         """As a child's round does."""
         try:
-            with self.round() as connection:
-                return settling.settle(connection, outcomes)
+            with self.transaction() as connection:
+                return settling.finalize(connection, outcomes)
         except psycopg.Error as error:
             assert is_lock_conflict(error) or is_refusal(error), error
-            return settling.settle_carefully(self.connection, outcomes, self.round)
+            return settling.finalize_isolating_errors(self.connection, outcomes, self.transaction)
 
     def recover(self, limit):
-        with self.round() as connection:
+        with self.transaction() as connection:
             return leases.recover_lost(connection, leases.lock_expired(connection, limit), 10.0)
 
-    def bury(self, owner, held, started, was_told_to_stop):
+    def bury(self, owner, held, started, stop_requested):
         """As the burial of a dead child does; return the ids of what had not started, and of what had."""
-        with self.round() as connection:
+        with self.transaction() as connection:
             jobs = leases.lock_owned(connection, owner, held)
             begun = [job for job in jobs if job.id in started]
             given_back = [Released(job.claim) for job in jobs if job.id not in started]
-            if was_told_to_stop:
+            if stop_requested:
                 given_back += [Released(job.claim, started=True) for job in begun]
             else:
                 crashed = leases.AttemptOutcome.CRASHED
                 ended = leases.recover(connection, begun, [10.0] * len(begun), crashed, "a.B", "m")
                 assert {job.id for job in ended} == {job.id for job in begun}
-            settled = settling.settle(connection, given_back).settled
-            assert {outcome.claim for outcome in settled} == {outcome.claim for outcome in given_back}
+            finalized = settling.finalize(connection, given_back).finalized
+            assert {outcome.claim for outcome in finalized} == {outcome.claim for outcome in given_back}
         return {job.id for job in jobs if job not in begun}, {job.id for job in begun}
 
     def change(self, verb, ids):
-        with self.round() as connection:
+        with self.transaction() as connection:
             return VERBS[verb].change(connection, ids)
 
     def prune(self, older_than):
-        with self.round() as connection:
+        with self.transaction() as connection:
             return maintenance.prune(connection, 0, older_than, 1_000).deleted
 
 
@@ -334,11 +334,11 @@ class QueueMachine(RuleBasedStateMachine):
     def renew(self, actor, chosen, late, lease):
         side = self.side(actor)
         claims = (late and self.late_claims()) or self.claims_at(chosen)
-        standing = leases.standing(self.world.actors[actor].connection, claims)
+        still_held = leases.still_held(self.world.actors[actor].connection, claims)
 
         renewed = self.world.actors[actor].renew(claims, lease)
 
-        assert standing == side.standing(claims)
+        assert still_held == side.still_held(claims)
         assert renewed == side.renew(claims, lease)
 
     @has("running")
@@ -402,18 +402,18 @@ class QueueMachine(RuleBasedStateMachine):
         owner=st.sampled_from(["y", "x/2", "x"]),
         held=st.lists(jobs, max_size=1),
         started=st.lists(jobs, max_size=3),
-        was_told_to_stop=st.booleans(),
+        stop_requested=st.booleans(),
     )
-    def bury(self, owner, held, started, was_told_to_stop):
+    def bury(self, owner, held, started, stop_requested):
         side = self.side("worker")
         expected = {row.id for row in side.owned(owner, held)}
 
-        unstarted, begun = self.world.worker.bury(owner, held, started, was_told_to_stop)
+        unstarted, begun = self.world.worker.bury(owner, held, started, stop_requested)
 
         assert (unstarted, begun) == (expected - {*started}, expected & {*started})
         side.settle([Released(side.get(job_id).claim) for job_id in unstarted])
         for job_id in begun:
-            if was_told_to_stop:
+            if stop_requested:
                 side.settle([Released(side.get(job_id).claim, started=True)])
             else:
                 side.recover(job_id, "crashed", side.now + 10)
@@ -438,7 +438,7 @@ class QueueMachine(RuleBasedStateMachine):
         row = side.get(job_id)
         if row is not None and not side.is_free(job_id):
             expected = JobBusy
-        elif row is None or row.status not in VERBS[verb].takes:
+        elif row is None or row.status not in VERBS[verb].from_statuses:
             expected = Changed(changed=0, busy=0, skipped=1)
         else:
             changed, counts = side.change(VERBS[verb], [job_id])
@@ -603,7 +603,7 @@ class QueueMachine(RuleBasedStateMachine):
 
         settlement = self.world.actors[actor].settle(outcomes)
 
-        assert sorted(settlement.settled, key=repr) == sorted(expected["settled"], key=repr)
+        assert sorted(settlement.finalized, key=repr) == sorted(expected["settled"], key=repr)
         assert sorted(settlement.busy, key=repr) == sorted(expected["busy"], key=repr)
         assert sorted(settlement.lost, key=repr) == sorted(expected["lost"], key=repr)
 

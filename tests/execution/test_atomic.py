@@ -40,8 +40,8 @@ def run_one(action, **changes):
 
 
 def run(job, database="default"):
-    as_in_a_slot = Surrounded(settles=True, atomically=partial(atomically, database, job.claim))
-    return attempt.run(job, 0, surroundings=as_in_a_slot)
+    as_in_a_slot = Surrounded(finalizes=True, atomically=partial(atomically, database, job.claim))
+    return attempt.run(job, 0, executor=as_in_a_slot)
 
 
 def mark(note="effect"):
@@ -76,7 +76,7 @@ def test_effects_and_end_are_committed_together():
     ran = run_one(look_from_outside)
 
     assert seen == [(0, "running")]
-    assert (ran.outcome, ran.is_settled) == (Succeeded(ran.outcome.claim, '{"sum": 3}'), True)
+    assert (ran.outcome, ran.is_finalized) == (Succeeded(ran.outcome.claim, '{"sum": 3}'), True)
     assert Job.objects.values_list("status", "attempts", "return_value").get() == ("done", 1, {"sum": 3})
     assert count_marks() == 1
 
@@ -89,7 +89,7 @@ def test_whatever_a_task_raises_undoes_its_effects(error):
 
     ran = run_one(act)
 
-    assert not ran.is_settled
+    assert not ran.is_finalized
     assert count_marks() == 0
     assert Job.objects.get().status == "running", "it is settled by the control loop, as every other"
     assert not connection.in_atomic_block
@@ -102,7 +102,7 @@ def test_a_result_that_cannot_be_stored_undoes_its_effects():
 
     ran = run_one(act)
 
-    assert isinstance(ran.outcome, Failed) and not ran.is_settled
+    assert isinstance(ran.outcome, Failed) and not ran.is_finalized
     assert count_marks() == 0
 
 
@@ -146,7 +146,7 @@ def test_a_claim_lost_while_the_task_runs_undoes_its_effects(change):
     ran = run_one(lose)
 
     assert isinstance(ran.error, ClaimLost)
-    assert isinstance(ran.outcome, Released) and not ran.is_settled
+    assert isinstance(ran.outcome, Released) and not ran.is_finalized
     assert Job.objects.settle([ran.outcome]).lost == [ran.outcome]
     assert count_marks() == 0
     assert {name: getattr(Job.objects.get(), name) for name in change} == change
@@ -162,7 +162,7 @@ def test_a_lease_renewed_meanwhile_does_no_harm_whatever_the_projects_isolation(
     with level(isolation):
         ran = run_one(be_renewed)
 
-    assert ran.is_settled
+    assert ran.is_finalized
     assert Job.objects.get().status == "done"
 
 
@@ -206,7 +206,7 @@ def test_an_error_in_a_hook_of_the_commit_is_only_logged(caplog):
 
     ran = run_one(act)
 
-    assert ran.is_settled and ran.error is None
+    assert ran.is_finalized and ran.error is None
     assert Job.objects.values_list("status", "return_value").get() == ("done", 5)
     assert count_marks() == 1
     assert "on_commit() failed; the job is done" in caplog.text
@@ -236,7 +236,7 @@ def test_a_task_may_nest_transactions_and_undo_a_part():
             mark("undone")
             transaction.set_rollback(True)
 
-    assert run_one(act).is_settled
+    assert run_one(act).is_finalized
     assert list(Mark.objects.values_list("note", flat=True)) == ["kept"]
 
 
@@ -264,7 +264,7 @@ def test_a_task_that_ends_its_transaction_by_itself_has_failed(and_then):
     ran = run_one(act)
 
     assert isinstance(ran.error, TransactionEnded)
-    assert not ran.is_settled
+    assert not ran.is_finalized
     assert Job.objects.get().status == "running"
 
 
@@ -276,7 +276,7 @@ def test_a_task_that_closes_its_connection_has_failed(close):
 
     ran = run_one(act)
 
-    assert isinstance(ran.outcome, Retried) and not ran.is_settled
+    assert isinstance(ran.outcome, Retried) and not ran.is_finalized
     assert count_marks() == 0
     assert Job.objects.get().status == "running"
 
@@ -290,7 +290,7 @@ def test_a_project_without_autocommit_has_its_atomic_tasks_committed():
 
         ran = run(job, "manual")
 
-    assert ran.is_settled
+    assert ran.is_finalized
     assert Job.objects.get().status == "done"
     assert count_marks() == 1
 
@@ -307,7 +307,7 @@ def test_a_row_that_someone_has_locked_is_waited_for():
 
         cursor.execute("ROLLBACK")
 
-        assert running.result().is_settled
+        assert running.result().is_finalized
     assert Job.objects.get().status == "done"
 
 
@@ -325,14 +325,14 @@ class TestUnknownCommit:
         job = claim_one()
         with Proxy.to_database() as proxy, proxy.alias() as alias:
             tasks.ACTS["atomic"] = lambda: Mark.objects.using(alias).create(note="effect") and None
-            lost = proxy.lose_commit_answer("'done'")
+            lost = proxy.drop_commit_reply("'done'")
             ran = run(job, alias)
             connections[alias].close()
-        assert lost.happened and not ran.is_settled and isinstance(ran.outcome, Retried)
+        assert lost.happened and not ran.is_finalized and isinstance(ran.outcome, Retried)
 
         settlement = Job.objects.settle([ran.outcome])
 
-        assert settlement.settled == [Succeeded(claim_of(job))]
+        assert settlement.finalized == [Succeeded(claim_of(job))]
         assert Job.objects.get().status == "done"
         assert count_marks() == 1
 
@@ -345,7 +345,7 @@ class TestUnknownCommit:
 
         settlement = Job.objects.settle([uncertain])
 
-        assert settlement.settled == [Succeeded(claim)] and not settlement.lost
+        assert settlement.finalized == [Succeeded(claim)] and not settlement.lost
         assert Job.objects.values_list("status", "return_value").get() == ("done", 5)
         assert not JobAttempt.objects.exists()
 
@@ -354,7 +354,7 @@ class TestUnknownCommit:
 
         settlement = Job.objects.settle([ran.outcome])
 
-        assert settlement.settled == [ran.outcome]
+        assert settlement.finalized == [ran.outcome]
         assert Job.objects.get().status == "pending"
 
     def test_someone_elses_done_is_not_ours(self):
@@ -399,4 +399,4 @@ def test_connections_of_other_databases_have_transactions_of_their_own():
         assert connections["default"].in_atomic_block
         assert not connections["other"].in_atomic_block
 
-    assert run_one(act).is_settled
+    assert run_one(act).is_finalized

@@ -513,7 +513,7 @@ def test_a_task_that_its_worker_cancels_is_released():
     tasks.act.enqueue("cancelled")
     job = claim_one()
 
-    attempted = attempt.run(job, None, surroundings=Surrounded(reason=lambda: Interrupted))
+    attempted = attempt.run(job, None, executor=Surrounded(reason=lambda: Interrupted))
 
     assert attempted.outcome == Released(claim_of(job), started=True)
 
@@ -522,16 +522,16 @@ def test_a_connection_that_was_shut_for_a_timeout_is_no_error_of_the_task():
     tasks.ACTS["shut"] = raising(psycopg.OperationalError("server closed the connection unexpectedly"))
     tasks.act.enqueue("shut")
 
-    outcome = attempt.run(claim_one(), None, surroundings=Surrounded(reason=lambda: TaskTimeout)).outcome
+    outcome = attempt.run(claim_one(), None, executor=Surrounded(reason=lambda: TaskTimeout)).outcome
 
-    assert (type(outcome), outcome.ending) == (Retried, "timeout")
+    assert (type(outcome), outcome.attempt_outcome) == (Retried, "timeout")
 
 
 def test_an_error_while_the_worker_stops_is_still_an_error():
     tasks.ACTS["broken"] = raising(ValueError("own"))
     tasks.act.enqueue("broken")
 
-    attempted = attempt.run(claim_one(), None, surroundings=Surrounded(reason=lambda: Interrupted))
+    attempted = attempt.run(claim_one(), None, executor=Surrounded(reason=lambda: Interrupted))
 
     assert isinstance(attempted.outcome, Retried)
 
@@ -548,11 +548,11 @@ def test_a_task_that_is_interrupted_may_decide_how_its_attempt_ends(reason, deci
     tasks.ACTS["interrupted"] = act
     tasks.act.enqueue("interrupted")
 
-    outcome = attempt.run(claim_one(), None, surroundings=Surrounded(reason=lambda: reason)).outcome
+    outcome = attempt.run(claim_one(), None, executor=Surrounded(reason=lambda: reason)).outcome
 
     assert type(outcome) is {Retry: Retried, Fail: Failed, Snooze: Snoozed}[type(decision)]
     assert getattr(outcome, "delay_seconds", 60) == 60
-    assert getattr(outcome, "ending", "error") == "error"
+    assert getattr(outcome, "attempt_outcome", "error") == "error"
 
 
 # ---- the context
@@ -583,7 +583,7 @@ def test_the_context_counts_attempts_from_one():
 def test_the_context_tells_that_the_claim_was_lost():
     tasks.tell_context.enqueue()
 
-    attempted = attempt.run(claim_one(), None, surroundings=Surrounded(is_lost=lambda: True))
+    attempted = attempt.run(claim_one(), None, executor=Surrounded(is_lost=lambda: True))
 
     assert '"cancelled": true' in attempted.outcome.result
 
@@ -627,7 +627,7 @@ UNKNOWN_PATHS = {
 
 @pytest.fixture
 def _nothing_was_warned_of(monkeypatch):
-    monkeypatch.setattr(outcomes, "_warned_of", set())
+    monkeypatch.setattr(outcomes, "_warned_task_paths", set())
 
 
 @pytest.mark.usefixtures("_nothing_was_warned_of")
@@ -669,7 +669,7 @@ def test_there_are_warnings_of_the_first_hundred_unknown_tasks_only(caplog):
 
     run_jobs()
 
-    assert caplog.text.count("cannot be run here") == len(outcomes._warned_of) == outcomes.MAX_UNKNOWN_TASKS
+    assert caplog.text.count("cannot be run here") == len(outcomes._warned_task_paths) == outcomes.MAX_UNKNOWN_TASKS
 
 
 def test_a_job_of_an_unknown_task_waits_longer_each_time_up_to_ten_minutes():
@@ -765,7 +765,7 @@ def test_the_job_of_a_backend_that_is_gone_runs_all_the_same():
     attempted = attempt.run(claim_one(), None)
     compat.task_finished.connect(note)
     try:
-        attempt.announce(attempted, attempted.outcome)
+        attempt.send_task_finished(attempted, attempted.outcome)
     finally:
         compat.task_finished.disconnect(note)
 
@@ -796,15 +796,15 @@ def test_what_a_task_does_to_its_arguments_is_not_in_its_result(caplog):
 
 def test_no_task_result_is_made_that_nobody_looks_at(monkeypatch, caplog):
     """To make one takes longer than many tasks run."""
-    monkeypatch.setattr(results, "of_claim", None)
+    monkeypatch.setattr(results, "from_claim", None)
     caplog.set_level(logging.WARNING, compat._SIGNALS.logger.name)
     enqueue()
 
     attempted = attempt.run(claim_one(), None)
-    attempt.announce(attempted, attempted.outcome)
+    attempt.send_task_finished(attempted, attempted.outcome)
 
     assert attempted.outcome.result == "3"
-    assert not attempt.are_successes_heard()
+    assert not attempt.should_report_success()
 
 
 @pytest.mark.parametrize("level", [logging.INFO, logging.ERROR])
@@ -813,22 +813,24 @@ def test_a_signal_is_heard_by_any_receiver_and_by_the_frameworks_own_if_it_logs(
         """Of the project."""
 
     caplog.set_level(level, compat._SIGNALS.logger.name)
-    is_logged = compat.is_heard(compat.task_started, level)
+    is_logged = compat.should_send(compat.task_started, level)
     caplog.set_level(level + 1, compat._SIGNALS.logger.name)
-    is_below = compat.is_heard(compat.task_started, level)
+    is_below = compat.should_send(compat.task_started, level)
     compat.task_started.connect(receiver)
-    is_received = compat.is_heard(compat.task_started, level)
+    is_received = compat.should_send(compat.task_started, level)
     compat.task_started.disconnect(receiver)
 
     assert (is_logged, is_below, is_received) == (True, False, True)
-    assert not compat.is_heard(Signal(), level)
+    assert not compat.should_send(Signal(), level)
 
 
 @pytest.mark.parametrize(
-    ("debug", "level", "is_heard"),
+    ("debug", "level", "should_send"),
     [(False, logging.INFO, False), (True, logging.INFO, True), (False, logging.ERROR, True)],
 )
-def test_with_djangos_default_logging_a_start_is_heard_with_debug_only(monkeypatch, settings, debug, level, is_heard):
+def test_with_djangos_default_logging_a_start_is_heard_with_debug_only(
+    monkeypatch, settings, debug, level, should_send
+):
     """Otherwise a record would be made for the start and the end of each task that no handler takes."""
     settings.DEBUG = debug
     framework, django = logging.Logger("django.tasks"), logging.Logger("django", "INFO")
@@ -841,7 +843,7 @@ def test_with_djangos_default_logging_a_start_is_heard_with_debug_only(monkeypat
     django.handlers = [console, mail]
     monkeypatch.setattr(compat._SIGNALS, "logger", framework)
 
-    assert compat.is_heard(compat.task_started, level) is is_heard
+    assert compat.should_send(compat.task_started, level) is should_send
 
 
 # ---- log lines

@@ -16,7 +16,7 @@ from django_pgqueue.exceptions import TaskCancelled
 from django_pgqueue.execution import connection_limit, session_pool
 from django_pgqueue.models import Job, JobAttempt, Worker
 from django_pgqueue.monitoring.doctor import examine
-from tests.monitoring.test_health import be_a_worker
+from tests.monitoring.test_health import register_fake_worker
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import mark_and_wait_for
@@ -31,7 +31,7 @@ from tests.support.helpers import (
     wait_until,
 )
 from tests.support.workers import barrier, wait_for_mark
-from tests.worker.slots.test_slots import ended, give
+from tests.worker.slots.test_slots import ended, submit
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 
@@ -81,10 +81,10 @@ def assert_succeed(*jobs):
 
 def test_tasks_share_the_allowed_connections_and_others_do_not_wait(make_slots, holders):
     slots = make_slots(8, max_connections=2)
-    jobs = [give(slots, holders.hold) for _ in range(6)]
+    jobs = [submit(slots, holders.hold) for _ in range(6)]
     holders.wait_for(connected=2, waiting=4)
 
-    assert_succeed(give(slots, int))
+    assert_succeed(submit(slots, int))
     holders.go.set()
 
     assert_succeed(*jobs)
@@ -96,7 +96,7 @@ def test_by_default_tasks_leave_a_tenth_free_and_take_what_becomes_free(limited_
     with ExitStack() as site:
         for _ in range(4):
             site.enter_context(limited_role())
-        jobs = [give(slots, holders.hold) for _ in range(12)]
+        jobs = [submit(slots, holders.hold) for _ in range(12)]
         holders.wait_for(connected=5, waiting=7)
 
     holders.wait_for(connected=9, waiting=3)
@@ -109,7 +109,7 @@ def test_by_default_tasks_leave_a_tenth_free_and_take_what_becomes_free(limited_
 def test_a_task_waits_while_the_server_refuses_connections(limited_role, make_slots, holders, maximum):
     with ExitStack() as site:
         *_, last = (site.enter_context(limited_role()) for _ in range(10))
-        job = give(make_slots(1, max_connections=maximum), holders.hold)
+        job = submit(make_slots(1, max_connections=maximum), holders.hold)
         holders.wait_for(connected=0, waiting=1)
 
         last.close()
@@ -141,7 +141,7 @@ def test_tasks_that_hold_every_connection_get_a_second_one(make_slots, second):
 
     slots = make_slots(3, max_connections=3)
 
-    assert_succeed(*[give(slots, work) for _ in range(3)])
+    assert_succeed(*[submit(slots, work) for _ in range(3)])
 
 
 def test_an_async_task_gets_connections_in_other_threads(make_slots):
@@ -151,7 +151,7 @@ def test_an_async_task_gets_connections_in_other_threads(make_slots):
 
     slots = make_slots(3, max_connections=1)
 
-    assert_succeed(*[give(slots, work, tasks.act_async) for _ in range(3)])
+    assert_succeed(*[submit(slots, work, tasks.act_async) for _ in range(3)])
 
 
 @pytest.mark.parametrize("close", [lambda: connection.close(), lambda: connection.connection.close()])
@@ -165,18 +165,18 @@ def test_a_connection_that_a_task_closes_is_free_for_others(make_slots, close):
 
     slots = make_slots(2, max_connections=1)
 
-    assert_succeed(give(slots, work), give(slots, work))
+    assert_succeed(submit(slots, work), submit(slots, work))
 
 
 def test_an_idle_session_makes_room_for_another_alias(make_slots):
     slots = make_slots(1, max_connections=1)
-    pid = int(ended(give(slots, lambda: pid_of(connection))).outcome.result)
+    pid = int(ended(submit(slots, lambda: pid_of(connection))).outcome.result)
 
     def work():
         with database_alias("reports", application_name="reports") as reports:
             pid_of(reports)
 
-    assert_succeed(give(slots, work))
+    assert_succeed(submit(slots, work))
 
     assert wait_until(lambda: not here("SELECT 1 FROM pg_stat_activity WHERE pid = %s", [pid]))
 
@@ -186,10 +186,10 @@ def test_a_role_that_is_full_holds_up_no_other(limited_role, make_slots, holders
     with ExitStack() as site:
         for _ in range(10):
             site.enter_context(limited_role())
-        give(slots, holders.hold)
+        submit(slots, holders.hold)
         holders.wait_for(connected=0, waiting=1)
 
-        assert_succeed(give(slots, lambda: pid_of(connections["other"])))
+        assert_succeed(submit(slots, lambda: pid_of(connections["other"])))
 
 
 def test_a_job_does_not_wait_for_its_own_connections(make_slots, monkeypatch):
@@ -200,15 +200,15 @@ def test_a_job_does_not_wait_for_its_own_connections(make_slots, monkeypatch):
             for _ in range(7):
                 stack.enter_context(second_connection())
 
-    assert_succeed(give(make_slots(1, max_connections=1), work))
+    assert_succeed(submit(make_slots(1, max_connections=1), work))
 
 
 def test_a_cancelled_async_task_does_not_use_the_connection_that_it_waited_for(make_slots, holders, monkeypatch):
     monkeypatch.setattr(connection_limit, "POLL_SECONDS", PATIENCE_SECONDS)
     slots = make_slots(2, max_connections=1)
-    give(slots, holders.hold)
+    submit(slots, holders.hold)
     holders.wait_for(connected=1)
-    job = give(slots, lambda: Mark.objects.acreate(note="late"), tasks.act_async)
+    job = submit(slots, lambda: Mark.objects.acreate(note="late"), tasks.act_async)
     holders.wait_for(connected=1, waiting=1)
 
     job.code.interrupt(TaskCancelled)
@@ -227,11 +227,11 @@ async def count_in_a_group():
 @pytest.mark.parametrize("task", [tasks.act, tasks.act_atomically, tasks.act_async], ids=["plain", "atomic", "group"])
 def test_a_wait_that_times_out_is_recorded_and_costs_no_attempt(make_slots, holders, monkeypatch, task):
     slots = make_slots(2, max_connections=1)
-    give(slots, holders.hold)
+    submit(slots, holders.hold)
     holders.wait_for(connected=1)
     monkeypatch.setattr(connection_limit, "WAIT_SECONDS", 0.05)
 
-    job = give(slots, count_in_a_group if task is tasks.act_async else holders.hold, task)
+    job = submit(slots, count_in_a_group if task is tasks.act_async else holders.hold, task)
     Job.objects.settle([ended(job).outcome])
 
     assert row(job.row.id, "status", "attempts") == ("pending", 0)
@@ -240,7 +240,7 @@ def test_a_wait_that_times_out_is_recorded_and_costs_no_attempt(make_slots, hold
 
 def test_the_timeout_of_a_task_stops_while_it_waits(make_slots, holders):
     slots = make_slots(2, max_connections=1)
-    give(slots, holders.hold)
+    submit(slots, holders.hold)
     holders.wait_for(connected=1)
     deadline, seen = time.monotonic() + 1_000, []
 
@@ -250,7 +250,7 @@ def test_the_timeout_of_a_task_stops_while_it_waits(make_slots, holders):
         pid_of(connection)
         seen.extend([own.deadline - deadline, time.monotonic() - began])
 
-    job = give(slots, work)
+    job = submit(slots, work)
     wait_until(lambda: deadline < job.deadline < float("inf"))
     holders.go.set()
 
@@ -262,16 +262,16 @@ def test_the_timeout_of_a_task_stops_while_it_waits(make_slots, holders):
 @pytest.mark.parametrize("is_async", [False, True])
 def test_a_waiting_task_can_be_cancelled(make_slots, holders, is_async):
     slots = make_slots(2, max_connections=1)
-    give(slots, holders.hold)
+    submit(slots, holders.hold)
     holders.wait_for(connected=1)
-    job = give(slots, Mark.objects.acount, tasks.act_async) if is_async else give(slots, Mark.objects.count)
+    job = submit(slots, Mark.objects.acount, tasks.act_async) if is_async else submit(slots, Mark.objects.count)
     holders.wait_for(connected=1, waiting=1)
 
     job.code.interrupt(TaskCancelled)
 
     assert (ended(job).outcome.started, job.attempted.outcome.reason) == (True, "")
     holders.go.set()
-    assert_succeed(give(slots, Mark.objects.count))
+    assert_succeed(submit(slots, Mark.objects.count))
 
 
 def test_a_write_in_a_session_that_the_task_made_read_only_is_its_own_failure(make_slots):
@@ -279,15 +279,15 @@ def test_a_write_in_a_session_that_the_task_made_read_only_is_its_own_failure(ma
         here("SET default_transaction_read_only = on")
         Mark.objects.create(note="refused")
 
-    assert isinstance(ended(give(make_slots(1), work)).outcome, Retried)
+    assert isinstance(ended(submit(make_slots(1), work)).outcome, Retried)
 
 
 @pytest.mark.parametrize(("reuses", "value"), [(True, '""'), (False, None)])
 def test_a_custom_setting_is_null_again_only_without_reuse(make_slots, reuses, value):
     slots = make_slots(1, reuses_connections=reuses)
-    give(slots, lambda: here("SELECT set_config('app.tenant', '7', true)"))
+    submit(slots, lambda: here("SELECT set_config('app.tenant', '7', true)"))
 
-    job = give(slots, lambda: sql(connection, "SELECT current_setting('app.tenant', true)")[0][0])
+    job = submit(slots, lambda: sql(connection, "SELECT current_setting('app.tenant', true)")[0][0])
 
     assert ended(job).outcome.result == value
 
@@ -306,7 +306,7 @@ def test_a_worker_obeys_the_flag_and_logs_that_tasks_wait(start_worker):
 
 
 def test_start_up_and_doctor_warn_if_the_workers_can_exceed_the_server(start_worker):
-    be_a_worker()
+    register_fake_worker()
     allowed = capacity.limits(connection)[0].allowed
     Worker.objects.update(max_connections=allowed - 1)
     assert "connections" not in [problem.kind for problem in examine("default")]

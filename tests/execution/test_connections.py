@@ -5,7 +5,7 @@ from django.db import connections
 from django.db.backends.postgresql.base import DatabaseWrapper
 
 from django_pgqueue.execution import connections as task_connections
-from django_pgqueue.execution.connections import leave_clean, thread_wrappers
+from django_pgqueue.execution.connections import reset_connections, thread_wrappers
 from tests.support.helpers import InThread
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -34,7 +34,7 @@ def test_a_wrapper_that_a_task_has_added_is_found_when_it_connects_and_closed_af
         del connections["default"]
         connections["default"].ensure_connection()
         found = seen_by_others[-1]
-        leave_clean()
+        reset_connections()
         return found is connections["default"], found.connection, replaced.connection, thread_wrappers()
 
     is_found, raw, replaced_raw, afterwards = in_a_thread(scenario)
@@ -48,7 +48,7 @@ def test_a_wrapper_that_is_dropped_is_replaced():
     def scenario():
         dropped = connections["default"]
         dropped.ensure_connection()
-        leave_clean(may_use=False)
+        reset_connections(may_use=False)
         return dropped in thread_wrappers(), connections["default"] in thread_wrappers()
 
     assert in_a_thread(scenario) == (False, True)
@@ -63,7 +63,7 @@ def test_a_wrapper_of_another_package_is_replaced_even_if_the_task_has_not_conne
         remembering = TenantWrapper(connections["default"].settings_dict, "default")
         connections["default"] = remembering
         task_connections._forget_wrappers()
-        leave_clean()
+        reset_connections()
         return connections["default"] is remembering
 
     assert in_a_thread(scenario) is False

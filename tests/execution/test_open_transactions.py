@@ -4,7 +4,7 @@ import pytest
 from django.db import connections
 
 from django_pgqueue.core.outcomes import Failed, Succeeded
-from django_pgqueue.worker.slots.job import JobInHand
+from django_pgqueue.worker.slots.job import InFlightJob
 from tests.support.app import transaction_tasks as tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import claim_one, wait_until
@@ -22,8 +22,8 @@ def run(make_slots):
     def run_in_a_slot(task, *args):
         task.enqueue(*args)
         job = claim_one()
-        held = JobInHand(job, job.claim, (), slots.claim_table.add(job.claim), lease_ends=float("inf"))
-        slots.give([held])
+        held = InFlightJob(job, job.claim, (), slots.claim_table.add(job.claim), lease_expires_at=float("inf"))
+        slots.submit([held])
         wait_until(lambda: held.attempted is not None, "the attempt to end")
         return held.attempted.outcome
 

@@ -16,7 +16,7 @@ from psycopg.types.numeric import FloatLoader
 
 from django_pgqueue.execution import connections as task_connections
 from django_pgqueue.execution import session_pool
-from django_pgqueue.execution.connections import leave_clean
+from django_pgqueue.execution.connections import reset_connections
 from tests.support.helpers import InThread, actor, enqueue, pid_of, sql, wait_until
 from tests.support.pooler import pgbouncer
 from tests.worker.slots.test_interruption import libpq as libpq
@@ -41,7 +41,7 @@ def run_jobs_of_a_slot(*tasks):
         answers = []
         for task in tasks:
             answers.append(task())
-            leave_clean()
+            reset_connections()
         return answers
 
     return InThread(run).result()
@@ -187,7 +187,7 @@ def test_a_session_that_the_server_has_ended_is_not_given_to_a_job():
 
     def run():
         first = backend()
-        leave_clean()
+        reset_connections()
         end_session(first)
         return first, backend()
 
@@ -205,7 +205,7 @@ def test_a_task_that_does_not_use_the_database_has_no_session():
 def test_unused_sessions_are_closed_while_the_slot_is_busy():
     def run():
         used, unused = backend(), on_other()()
-        leave_clean()
+        reset_connections()
         before = backend()  # the next job, which needs only one
         session_pool.close_unused(0.0)
         wait_until(lambda: not sql(connection, "SELECT 1 FROM pg_stat_activity WHERE pid = %s", [unused]), "its end")
@@ -279,7 +279,7 @@ def test_a_copy_that_a_task_has_left_in_the_middle_ends_with_its_session():
 def test_the_session_of_an_interrupted_task_is_not_given_to_another():
     def run():
         first = backend()
-        leave_clean(may_use=False)
+        reset_connections(may_use=False)
         return first, backend()
 
     first, second = InThread(run).result()
@@ -311,7 +311,7 @@ def test_a_statement_that_an_interrupted_task_has_just_sent_is_cancelled(libpq):
         with actor() as onlooker:  # PostgreSQL ignores a cancel that overtakes its statement
             asleep = "SELECT 1 FROM pg_stat_activity WHERE pid = %s AND wait_event = 'PgSleep'"
             wait_until(lambda: sql(onlooker, asleep, [process_id]), "the statement to begin")
-        leave_clean(may_use=False)
+        reset_connections(may_use=False)
         return process_id
 
     interrupted = InThread(run).result()
@@ -332,7 +332,7 @@ def test_a_wrapper_of_another_package_is_new_for_each_job_and_its_session_is_not
             task_connections._forget_wrappers()
             wrapper.tenant = "first"
             answers.append(backend())
-            leave_clean()
+            reset_connections()
             answers.append(connections["default"] is wrapper)
         return answers
 
@@ -458,6 +458,6 @@ def test_sessions_are_not_reused_after_the_control_loop_has_reconnected(make_dri
 
     driver.end_connection()
     enqueue()
-    driver.turn_until(lambda: driver.in_hand)
+    driver.run_until(lambda: driver.claims_in_flight)
 
     assert run_jobs_of_a_slot(backend) != [before]

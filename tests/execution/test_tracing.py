@@ -37,7 +37,7 @@ class Tracer:
 def project(monkeypatch):
     project = Tracer()
     monkeypatch.setattr(tracing, "_tracer", project.tracer)
-    monkeypatch.setattr(tracing, "is_on", lambda: True)
+    monkeypatch.setattr(tracing, "is_enabled", lambda: True)
     return project
 
 
@@ -197,5 +197,5 @@ def test_the_statements_of_the_worker_itself_are_not_instrumented(project, monke
 
     monkeypatch.setattr(psycopg.Connection, "connect", classmethod(instrumented))
 
-    with worker_session() as session, session.round():
+    with worker_session() as session, session.transaction():
         assert project.spans == {}

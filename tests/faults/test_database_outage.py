@@ -19,7 +19,7 @@ from tests.support.app.worker_tasks import leave_mark
 from tests.support.helpers import database_alias, here, new_job, row, second_connection, sql, wait_until
 from tests.support.proxy import Proxy
 from tests.support.servers import servers
-from tests.support.workers import JobInHand
+from tests.support.workers import PipeControlledJob
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -59,7 +59,7 @@ class TestSettings:
 
     def test_a_database_that_is_read_only_for_a_while(self, start_worker, tmp_path, proxy):
         watched = Watched(start_worker(DATABASE_URL=proxy.url, **QUICK).wait_ready())
-        in_hand = JobInHand(tmp_path)
+        in_hand = PipeControlledJob(tmp_path)
         with database_setting("default_transaction_read_only", "on"):
             end_backends("pgqueue%")
             in_hand.finish()
@@ -68,13 +68,13 @@ class TestSettings:
 
         wait_done(job_id)
         wait_done(in_hand.id)
-        in_hand.must_have_run_once()
+        in_hand.assert_ran_once()
         watched.must_be_the_same()
 
     def test_no_connection_left_for_a_while(self, start_worker, tmp_path, proxy, worker_role):
         proxy.user = worker_role.name
         watched = Watched(start_worker(DATABASE_URL=proxy.url, **QUICK).wait_ready())
-        in_hand = JobInHand(tmp_path)
+        in_hand = PipeControlledJob(tmp_path)
         worker_role.alter("CONNECTION LIMIT 0")
         end_backends("pgqueue%")
         in_hand.finish()
@@ -85,13 +85,13 @@ class TestSettings:
 
         wait_done(job_id)
         wait_done(in_hand.id)
-        in_hand.must_have_run_once()
+        in_hand.assert_ran_once()
         watched.must_be_the_same()
 
     def test_a_worker_that_cannot_renew_claims_nothing_until_it_can(self, start_worker, tmp_path, worker_role):
         """Its upkeep alone has lost its connection: what it claimed would be another worker's after a lease."""
         worker = start_worker(DATABASE_URL=worker_role.url, LEASE_SECONDS="2").wait_ready()
-        in_hand = JobInHand(tmp_path)
+        in_hand = PipeControlledJob(tmp_path)
         worker_role.alter("CONNECTION LIMIT 0")
         end_backends("pgqueue upkeep%", at_least=1)
         wait_until(lambda: ended_for(in_hand.id, 0.5), "the end of the lease")
@@ -104,7 +104,7 @@ class TestSettings:
         wait_done(job_id)
         in_hand.finish()
         wait_done(in_hand.id)
-        in_hand.must_have_run_once()
+        in_hand.assert_ran_once()
         assert worker.stop() == 0
 
     def test_limits_and_isolation_of_a_role_do_not_reach_the_workers_own_statements(
@@ -116,7 +116,7 @@ class TestSettings:
         worker_role.alter("SET default_transaction_isolation = 'serializable'")
         workers = [start_worker(DATABASE_URL=worker_role.url, **QUICK).wait_ready() for _ in range(2)]
         children = [worker.child_pid for worker in workers]
-        in_hand = JobInHand(tmp_path)
+        in_hand = PipeControlledJob(tmp_path)
         jobs = [enqueue_mark(f"{number}") for number in range(200)]
         with second_connection() as other:
             sql(other, "BEGIN")
@@ -128,7 +128,7 @@ class TestSettings:
             sql(other, "COMMIT")
 
         wait_until(lambda: not Job.objects.exclude(status="done").exists(), "all jobs")
-        in_hand.must_have_run_once()
+        in_hand.assert_ran_once()
         assert [worker.child_pid for worker in workers] == children
         assert [worker.stop() for worker in workers] == [0, 0]
         assert Job.objects.filter(pk__in=jobs, attempts=1).count() == 200
@@ -143,7 +143,7 @@ class TestServers:
         watched = Watched(start_worker(DATABASE_URL=server.url, TEST_DATABASE="postgres", **QUICK).wait_ready())
         with reached(server) as using:
             for outages, mode in enumerate(("fast", "immediate"), start=1):
-                in_hand = JobInHand(tmp_path, using)
+                in_hand = PipeControlledJob(tmp_path, using)
                 connections[using].close()
                 server.stop(mode)
                 in_hand.finish()
@@ -154,7 +154,7 @@ class TestServers:
 
                 wait_done(enqueue_mark(f"after {mode}", using), using)
                 wait_done(in_hand.id, using)
-                in_hand.must_have_run_once()
+                in_hand.assert_ran_once()
                 watched.worker.wait_for_log(rf"(answers again[\s\S]*){{{outages}}}")
         watched.must_be_the_same(outages=2)
 

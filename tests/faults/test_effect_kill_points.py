@@ -16,7 +16,7 @@ from tests.api.test_effects import again, attempt_to, recorded
 from tests.support.app import effect_tasks
 from tests.support.app.effect_tasks import ask, pay
 from tests.support.helpers import PATIENCE_SECONDS, here, row, wait_until
-from tests.support.workers import a_place_to_wait_at
+from tests.support.workers import trigger_barrier
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 
@@ -78,7 +78,7 @@ def server():
 @contextmanager
 def standing_before_the_confirmation():
     """The statement that records what has happened waits, for the keys that begin with ``confirm``."""
-    with a_place_to_wait_at(72) as lock:
+    with trigger_barrier(72) as lock:
         here(
             "CREATE FUNCTION pgqueue_test_confirm() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN"
             " WHILE NEW.status = 'happened' AND pgqueue_test_is_held() LOOP PERFORM pg_sleep(0.01); END LOOP;"

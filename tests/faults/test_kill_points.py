@@ -12,9 +12,9 @@ from tests.support.helpers import here, job_trigger, row, wait_until
 from tests.support.workers import (
     CLAIM,
     SUCCESS,
-    a_child_is_in,
-    a_place_to_wait_at,
     barrier,
+    child_is_blocked_in,
+    trigger_barrier,
     wait_for_mark,
     wait_for_status,
 )
@@ -38,10 +38,10 @@ def count_effects(note):
 
 def test_killed_while_its_claim_is_under_way(start_worker):
     """The server finishes the claim, which is one statement. So nobody has the job until its lease ends."""
-    with a_place_to_wait_at(71) as lock, job_trigger(wait_while_becoming("running")):
+    with trigger_barrier(71) as lock, job_trigger(wait_while_becoming("running")):
         job = leave_mark.enqueue("effect")
         killed = start_worker(**SHORT).wait_ready()
-        wait_until(lambda: a_child_is_in(CLAIM), "the claim to be under way")
+        wait_until(lambda: child_is_blocked_in(CLAIM), "the claim to be under way")
 
         killed.kill_all()
         lock.release()
@@ -54,10 +54,10 @@ def test_killed_while_its_claim_is_under_way(start_worker):
 
 def test_a_child_killed_while_its_claim_is_under_way_costs_the_job_no_attempt(start_worker):
     """Its supervisor waits for the end of its session, and knows that the child had not started the job."""
-    with a_place_to_wait_at(71) as lock, job_trigger(wait_while_becoming("running")):
+    with trigger_barrier(71) as lock, job_trigger(wait_while_becoming("running")):
         job = leave_mark.enqueue("effect")
         worker = start_worker(LEASE_SECONDS="600").wait_ready()
-        wait_until(lambda: a_child_is_in(CLAIM), "the claim to be under way")
+        wait_until(lambda: child_is_blocked_in(CLAIM), "the claim to be under way")
 
         worker.signal_child(signal.SIGKILL)
         worker.wait_for_log(r"Child \d+ died \(SIGKILL\)")
@@ -70,7 +70,7 @@ def test_a_child_killed_while_its_claim_is_under_way_costs_the_job_no_attempt(st
 
 def test_killed_before_the_claim_of_a_round_commits(start_worker):
     """The round is rolled back. The next worker runs its new job for the first time, and its finished job again."""
-    with a_place_to_wait_at(71) as lock, job_trigger(wait_while_becoming("running")), barrier(78) as holding:
+    with trigger_barrier(71) as lock, job_trigger(wait_while_becoming("running")), barrier(78) as holding:
         lock.release()
         leave_mark.enqueue("before")  # after two claims that found all they asked for, it does not look before a third
         first = mark_and_wait_for.enqueue("first", 78)
@@ -79,7 +79,7 @@ def test_killed_before_the_claim_of_a_round_commits(start_worker):
         here("SELECT pg_advisory_lock(71)")
         job = leave_mark.enqueue("effect")
         holding.release()  # its end and the claim of the next are one round
-        wait_until(lambda: a_child_is_in(CLAIM), "the claim to be under way")
+        wait_until(lambda: child_is_blocked_in(CLAIM), "the claim to be under way")
 
         killed.kill_all()
         here("SELECT pg_advisory_unlock(71)")
@@ -138,12 +138,12 @@ def test_killed_after_the_effect_of_an_atomic_task_and_before_its_commit(start_w
 
 def test_a_child_killed_while_the_end_of_a_task_is_written_has_it_written(start_worker):
     """The server finishes the one statement that writes it, so nothing runs again."""
-    with a_place_to_wait_at(77) as lock, job_trigger(wait_while_becoming("done")):
+    with trigger_barrier(77) as lock, job_trigger(wait_while_becoming("done")):
         # A child that has had its only job claims no more, so it writes the end alone.
         worker = start_worker("--max-jobs", "1", LEASE_SECONDS="600").wait_ready()
         child = worker.child_pid
         job = leave_mark.enqueue("effect")
-        wait_until(lambda: a_child_is_in(SUCCESS), "the end to be written")
+        wait_until(lambda: child_is_blocked_in(SUCCESS), "the end to be written")
 
         os.kill(child, signal.SIGKILL)
         worker.wait_for_log(r"Child \d+ has ended \(SIGKILL\)")
@@ -157,7 +157,7 @@ def test_a_child_killed_while_the_end_of_a_task_is_written_has_it_written(start_
 @pytest.mark.parametrize("is_atomic", [False, True], ids=["by the control loop", "with the effects of an atomic task"])
 def test_killed_after_the_end_is_written_and_before_the_answer(start_worker, is_atomic):
     """What the server has committed counts, even if nobody has read its answer. Nothing runs again."""
-    with a_place_to_wait_at(75) as lock, job_trigger(wait_while_becoming("done"), at_commit=True):
+    with trigger_barrier(75) as lock, job_trigger(wait_while_becoming("done"), at_commit=True):
         job = atomic_mark_and_wait_for.enqueue("effect", 76) if is_atomic else leave_mark.enqueue("effect")
         killed = start_worker(**SHORT).wait_ready()
         wait_until(lambda: count_commits() == 1, "the end to be written, and not committed")

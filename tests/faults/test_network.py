@@ -9,7 +9,7 @@ from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import fail_once_and_wait, leave_mark, mark_and_wait_for
 from tests.support.helpers import PATIENCE_SECONDS, here, row, wait_until
 from tests.support.proxy import Proxy
-from tests.support.workers import JobInHand, barrier, listener
+from tests.support.workers import PipeControlledJob, barrier, listener
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -40,7 +40,7 @@ class TestUnknownOutcomes:
     def test_a_claim_goes_back_and_its_attempt_does_not_count(self, proxy, start_behind):
         worker = start_behind()
         child = worker.child_pid
-        lost = proxy.lose_commit_answer(CLAIM)
+        lost = proxy.drop_commit_reply(CLAIM)
 
         job_id = int(leave_mark.enqueue("claimed in doubt").id)
 
@@ -58,7 +58,7 @@ class TestUnknownOutcomes:
             job_id = int(mark_and_wait_for.enqueue("settled in doubt", 61).id)
             worker = start_behind()
             wait_until(Mark.objects.exists, "the task")
-            lost = proxy.lose_commit_answer("'done'")
+            lost = proxy.drop_commit_reply("'done'")
 
             lock.release()
             lost.wait(PATIENCE_SECONDS)
@@ -73,7 +73,7 @@ class TestUnknownOutcomes:
     def test_a_retry_is_written_once(self, proxy, start_behind):
         """One that waits: were it due at once, the same transaction might claim it again."""
         worker = start_behind()
-        lost = proxy.lose_commit_answer("INSERT INTO django_pgqueue_jobattempt")
+        lost = proxy.drop_commit_reply("INSERT INTO django_pgqueue_jobattempt")
 
         job_id = int(fail_once_and_wait.enqueue("retried in doubt").id)
 
@@ -92,7 +92,7 @@ class TestUnknownOutcomes:
             wait_until(Mark.objects.exists, "the task")
 
             for _ in range(3):
-                proxy.lose_commit_answer(RENEWAL).wait(PATIENCE_SECONDS)
+                proxy.drop_commit_reply(RENEWAL).wait(PATIENCE_SECONDS)
             renewed = row(job_id, "lease_until")
             wait_until(lambda: row(job_id, "lease_until") > renewed, "the next renewal")
             lock.release()
@@ -109,7 +109,7 @@ class TestCut:
     ):
         worker = start_behind(LEASE_SECONDS="6")
         child = worker.child_pid
-        in_hand = JobInHand(tmp_path)
+        in_hand = PipeControlledJob(tmp_path)
 
         proxy.refuse()
         in_hand.finish()
@@ -118,7 +118,7 @@ class TestCut:
 
         leave_mark.enqueue("after")
         wait_until(lambda: Job.objects.filter(status="done").count() == 2, "both jobs")
-        in_hand.must_have_run_once()
+        in_hand.assert_ran_once()
         assert worker.child_pid == child
         assert worker.stop() == 0
         assert worker.log.count("is not available") == 1
@@ -130,7 +130,7 @@ class TestCut:
         """The worker that is back first leaves the others a moment."""
         with Proxy.to_database() as its_network, Proxy.to_database() as network_of_another:
             worker = start_worker(DATABASE_URL=its_network.url, LEASE_SECONDS="6").wait_ready()
-            in_hand = JobInHand(tmp_path)
+            in_hand = PipeControlledJob(tmp_path)
             other = start_worker(DATABASE_URL=network_of_another.url, LEASE_SECONDS="6").wait_ready()
             its_network.refuse()
             network_of_another.refuse()
@@ -144,7 +144,7 @@ class TestCut:
 
             in_hand.finish()
             wait_for_status(in_hand.id, "done")
-            in_hand.must_have_run_once()
+            in_hand.assert_ran_once()
             assert worker.stop() == other.stop() == 0
         assert "Recovered" not in worker.log + other.log
 
@@ -156,7 +156,7 @@ class TestHalfOpen:
     def test_a_claim_that_was_never_answered_goes_back(self, proxy, start_behind):
         worker = start_behind()
         child = worker.child_pid
-        lost = proxy.lose_commit_answer(CLAIM, silently=True)
+        lost = proxy.drop_commit_reply(CLAIM, silently=True)
 
         job_id = int(leave_mark.enqueue("swallowed").id)
 
@@ -170,17 +170,17 @@ class TestHalfOpen:
     def test_a_worker_with_a_job_in_hand_comes_back(self, proxy, start_behind, tmp_path):
         worker = start_behind(LEASE_SECONDS="12", POLL_SECONDS="600")
         child = worker.child_pid
-        in_hand = JobInHand(tmp_path)
+        in_hand = PipeControlledJob(tmp_path)
         [deaf, *_] = wait_until(listener, "a listener")
 
-        proxy.go_deaf()
+        proxy.blackhole()
         in_hand.finish()
         leave_mark.enqueue("unheard")
         worker.wait_for_log("The database is not available")
         proxy.forward()
 
         wait_until(lambda: Job.objects.filter(status="done").count() == 2, "both jobs")
-        in_hand.must_have_run_once()
+        in_hand.assert_ran_once()
         # The listener, too, has a connection that works: nothing else would wake anybody for ten minutes.
         wait_until(lambda: (listener() or (deaf,))[0] != deaf, "the new listener")
         leave_mark.enqueue("heard")

@@ -13,7 +13,7 @@ from django.db import OperationalError, connection, transaction
 from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Released, Retried, Snoozed, Succeeded
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import leases
-from django_pgqueue.db.finalize import settle
+from django_pgqueue.db.finalize import finalize
 from django_pgqueue.models import Job, JobAttempt
 from tests.support.app.tasks import nothing
 from tests.support.helpers import (
@@ -95,19 +95,19 @@ def test_an_ending_that_meets_its_own_unanswered_commit_waits_for_it_and_is_sett
     with gate_at_commit(status) as gate, actor() as lost, actor() as again:
         lost_pid = pid_of(lost)
         sql(lost, "BEGIN")
-        settle(lost, [outcome_of(claim)])
+        finalize(lost, [outcome_of(claim)])
         send_commit(lost)
         gate.wait_for_arrival()
         lost.pgconn.finish()
 
         plain_look = row(claim.job_id, "status")
-        settling = InThread(lambda: settle(again, [outcome_of(claim)]))
+        settling = InThread(lambda: finalize(again, [outcome_of(claim)]))
         wait_for_waiter(lost_pid)
         gate.open()
         settlement = settling.result()
 
     assert plain_look == ("running",)
-    assert (settlement.settled, settlement.busy, settlement.lost) == ([outcome_of(claim)], [], [])
+    assert (settlement.finalized, settlement.busy, settlement.lost) == ([outcome_of(claim)], [], [])
     assert row(claim.job_id, "status", "claim_version") == (status, 1)
     assert JobAttempt.objects.count() == isinstance(outcome_of(claim), Failed | Retried)
 
@@ -119,11 +119,11 @@ def test_a_release_that_meets_its_own_unanswered_commit_takes_nothing_from_the_n
     with gate_at_commit("pending") as gate, actor() as lost, actor() as again:
         lost_pid = pid_of(lost)
         sql(lost, "BEGIN")
-        settle(lost, [Released(claim)])
+        finalize(lost, [Released(claim)])
         send_commit(lost)
         gate.wait_for_arrival()
         lost.pgconn.finish()
-        releasing = InThread(lambda: settle(again, [Released(claim)]))
+        releasing = InThread(lambda: finalize(again, [Released(claim)]))
         wait_for_waiter(lost_pid)
         gate.open()
         settlement = releasing.result()
@@ -139,18 +139,20 @@ def test_a_claim_whose_commit_is_still_going_on_is_found_by_its_old_name_only_af
     enqueue()
     with gate_at_commit("running") as gate, actor() as lost, worker_session() as again:
         sql(lost, "BEGIN")
-        claiming.claim(lost, claiming.due(claiming.sweep(lost)), "child/1", 1, 60)
+        claiming.claim(lost, claiming.due(claiming.scan_queues(lost)), "child/1", 1, 60)
         send_commit(lost)
         gate.wait_for_arrival()
         lost.pgconn.finish()
 
         def look():
-            with again.round() as connection:
+            with again.transaction() as connection:
                 return leases.lock_owned(connection, "child/1", [])
 
         meanwhile = look()
-        with again.round() as connection:
-            claimed_meanwhile = claiming.claim(connection, claiming.due(claiming.sweep(connection)), "child/2", 1, 60)
+        with again.transaction() as connection:
+            claimed_meanwhile = claiming.claim(
+                connection, claiming.due(claiming.scan_queues(connection)), "child/2", 1, 60
+            )
         gate.open()
         [found] = wait_until(look)
 
@@ -184,13 +186,13 @@ def test_a_row_that_was_renewed_since_a_round_began_is_no_error_at_any_default_i
     ended, renewed, released = claim_jobs(3)
     with worker_session() as session:
         sql(session.connection, f"SET default_transaction_isolation = '{level}'")
-        with session.round() as connection:
+        with session.transaction() as connection:
             sql(connection, "SELECT count(*) FROM django_pgqueue_job")
             assert len(Job.objects.renew([ended, renewed, released])) == 3
-            settlement = settle(connection, [Succeeded(ended), Released(released)])
+            settlement = finalize(connection, [Succeeded(ended), Released(released)])
             kept = leases.renew(connection, [renewed], 60)
 
-    assert settlement.settled == [Succeeded(ended), Released(released)]
+    assert settlement.finalized == [Succeeded(ended), Released(released)]
     assert kept == {renewed.job_id}
 
 

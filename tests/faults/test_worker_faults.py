@@ -9,7 +9,7 @@ import pytest
 from django.db import connections
 
 from django_pgqueue.core.outcomes import Claim, Succeeded
-from django_pgqueue.execution.connections import leave_clean
+from django_pgqueue.execution.connections import reset_connections
 from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.worker.ipc.process import ChildProcess
 from django_pgqueue.worker.supervisor.supervisor import MAX_EARLY_DEATHS, Supervisor
@@ -61,18 +61,18 @@ def child(monkeypatch):
     """A child without a supervisor's threads; killed in the end."""
     monkeypatch.setenv("TEST_DATABASE", connections["default"].settings_dict["NAME"])
     child = ChildProcess(config(), "worker")
-    wait_until(lambda: child.said().has_started, "the child to start")
+    wait_until(lambda: child.read_status().has_started, "the child to start")
     yield child
     if child.exit_code() is None:
         child.kill()
         child.wait(30)
-    child.forget()
+    child.close()
 
 
 def fill_both_pipes(child):
     for _ in range(70_000):
         child.wake()
-    child.tell_lost([Claim(2**62 + number, 2**62) for number in range(5_000)])
+    child.notify_lost([Claim(2**62 + number, 2**62) for number in range(5_000)])
 
 
 class TestThePipe:
@@ -103,7 +103,7 @@ class TestThePipe:
         for _ in range(5):
             child = ChildProcess(config(), "worker")
             assert child.wait(30) == 1
-            child.forget()
+            child.close()
 
         assert len(list(Path("/dev/fd").iterdir())) == before
 
@@ -191,7 +191,7 @@ class TestTasksThatMisbehave:
             assert worker.stop() == 0
 
     @pytest.mark.slow
-    @pytest.mark.parametrize("step", ["leave_clean", "finish"])
+    @pytest.mark.parametrize("step", ["reset_connections", "finish"])
     def test_a_slot_that_fails_by_itself_has_its_child_replaced_and_its_job_given_back(self, start_worker, step):
         worker = start_worker("--concurrency", "1", "--grace", "0", LEASE_SECONDS="600").wait_ready()
         first = worker.child_pid
@@ -210,7 +210,7 @@ class TestTasksThatMisbehave:
             connection.ensure_connection()
             connection.in_atomic_block = True
             connection.close = _raise
-            leave_clean()
+            reset_connections()
             return connections["default"] is connection
 
         assert InThread(leave_the_worst).result() is False
@@ -304,11 +304,11 @@ class TestConnections:
     def test_a_round_works_where_statements_are_prepared_at_once(self):
         with database_alias("preparing", prepare_threshold=0), worker_session("preparing") as session:
             for _ in range(3):
-                with session.round() as connection:
+                with session.transaction() as connection:
                     assert sql(connection, "SELECT 1") == [(1,)]
 
     def test_a_round_keeps_to_a_limit_of_its_own(self):
-        with worker_session() as session, session.round(0.25) as connection:
+        with worker_session() as session, session.transaction(0.25) as connection:
             assert sql(connection, "SHOW statement_timeout") == [("250ms",)]
 
 

@@ -13,12 +13,12 @@ from django.db.backends.signals import connection_created
 from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Held, Released, Retried, Succeeded
 from django_pgqueue.db import effects, notifications
 from django_pgqueue.db.connection import Session
-from django_pgqueue.db.finalize import settle
+from django_pgqueue.db.finalize import finalize
 from django_pgqueue.db.reconnect import describe
 from django_pgqueue.models import Effect, Job, JobAttempt, Worker
 from django_pgqueue.worker.maintenance.recovery import DeadChild, DeadChildren
-from django_pgqueue.worker.maintenance.session import UpkeepSession
-from django_pgqueue.worker.quarantine import Refusals
+from django_pgqueue.worker.maintenance.session import MaintenanceSession
+from django_pgqueue.worker.quarantine import Quarantine
 from django_pgqueue.worker.watchdog import Watchdog
 from tests.faults.test_database_outage import worker_role as worker_role
 from tests.support.app import tasks
@@ -179,9 +179,9 @@ class TestLatin1:
         ends += [Succeeded(claims[3], '"é"'), Held(claims[4], reason=self.TEXT)]
 
         with session_of("latin") as session:
-            settlement = settle(session.connection if who == "worker" else latin, ends)
+            settlement = finalize(session.connection if who == "worker" else latin, ends)
 
-        assert len(settlement.settled) == 5
+        assert len(settlement.finalized) == 5
         attempts = JobAttempt.objects.using("latin")
         assert set(attempts.values_list("message", flat=True)) == {self.STORED}
         errors = [text for text in jobs.values_list("last_error", flat=True) if text]
@@ -189,7 +189,7 @@ class TestLatin1:
 
     def test_so_it_is_in_the_error_of_an_effect(self, latin):
         for end in (effects.unknown, effects.happened_without_result):
-            beginning = effects.Beginning(end.__name__, uuid4().hex, None)
+            beginning = effects.Execution(end.__name__, uuid4().hex, None)
             effects.begin(latin, beginning, None)
 
             end(latin, beginning, self.TEXT)
@@ -218,13 +218,13 @@ class TestThroughPgBouncer:
             address = urlsplit(url)
             pooled.settings_dict.update(HOST=address.hostname, PORT=address.port)
             config = worker_config(database="pooled")
-            with closing(UpkeepSession(config)) as upkeep:
+            with closing(MaintenanceSession(config)) as upkeep:
                 # PgBouncer hands out the session that was given back last, which is then upkeep's.
-                with upkeep.round(), closing(Session("pooled", child.application_name)) as session:
+                with upkeep.transaction(), closing(Session("pooled", child.application_name)) as session:
                     sql(session.connection, "SELECT 1")
-                dead_children = DeadChildren(config, upkeep, Refusals("taken back"), lambda jobs: None)
+                dead_children = DeadChildren(config, upkeep, Quarantine("taken back"), lambda jobs: None)
 
-                wait_until(lambda: dead_children.take_back(child), "upkeep to be done with the child")
+                wait_until(lambda: dead_children.recover(child), "upkeep to be done with the child")
 
             assert here("SELECT 1 FROM pg_stat_activity WHERE application_name = %s", [child.application_name])
 
@@ -236,7 +236,7 @@ class TestThroughPgBouncer:
                 sql(session.connection, "SELECT 1")
                 sql(other, "BEGIN")
                 sql(other, "SELECT 1")
-                session.connection.answer_within = 0.1
+                session.connection.response_timeout = 0.1
 
                 watchdog = Watchdog([session])
                 watchdog.start()

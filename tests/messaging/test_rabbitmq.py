@@ -213,7 +213,7 @@ def test_ten_thousand_messages_arrive_in_order_whatever_happens_to_broker_and_wo
     attempts = JobAttempt.objects.count()
     probes = pass_an_hour()
     wait_for_status(leave_mark.enqueue("another queue").id, "done")
-    checks = {check.name: check for check in health.look(health.Question.about(task_backends["default"]))}
+    checks = {check.name: check for check in health.run_checks(health.Scope.for_backend(task_backends["default"]))}
     assert JobAttempt.objects.count() == attempts
     rabbit.start()
     here("UPDATE django_pgqueue_pause SET probe_at = now()")

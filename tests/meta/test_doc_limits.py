@@ -8,7 +8,7 @@ from django_pgqueue import effects
 from django_pgqueue.core import backoff, conf, errors, keys, outcomes, serialization
 from django_pgqueue.db import base, connection, consumed_messages, finalize, reconnect
 from django_pgqueue.db import effects as recorded_effects
-from django_pgqueue.db.outages import LONGEST_PROBE_PAUSE_SECONDS
+from django_pgqueue.db.outages import MAX_PROBE_INTERVAL_SECONDS
 from django_pgqueue.execution import connection_limit, query_cancel
 from django_pgqueue.messaging import broker, publishing
 from django_pgqueue.worker import quarantine
@@ -29,7 +29,7 @@ def server_limit(name: str) -> float:
 
 def recovery_patience() -> float:
     session = connection.Session("default", "upkeep", LEASE_SECONDS / 6)
-    return session.longest_return_seconds(LEASE_SECONDS / 3)
+    return session.max_reconnect_seconds(LEASE_SECONDS / 3)
 
 
 OF_A_JOB = {
@@ -53,7 +53,7 @@ OF_A_CLAIM = {
     "a claimed job that finds no free slot, before it goes back": [in_flight.STALE_SECONDS],
     "before a job is tried again whose task the worker does not know": [
         backoff.UNKNOWN_TASK_DELAY_SECONDS,
-        backoff.LONGEST_UNKNOWN_TASK_DELAY_SECONDS,
+        backoff.MAX_UNKNOWN_TASK_DELAY_SECONDS,
     ],
     "before a job is tried again whose row the database refuses to write": [
         quarantine.FIRST_PAUSE_SECONDS,
@@ -65,7 +65,7 @@ OF_A_CLAIM = {
 }
 OF_AN_EFFECT = {
     "waiting for one that is under way elsewhere": [effects.WAIT_SECONDS],
-    "being under way, if no job has begun it": [recorded_effects.LONE_SECONDS],
+    "being under way, if no job has begun it": [recorded_effects.STANDALONE_TIMEOUT_SECONDS],
     "trying to record how it has ended, while the database is away": [effects.RECORD_SECONDS],
     "being kept": [recorded_effects.KEPT_SECONDS],
 }
@@ -75,15 +75,17 @@ OF_A_MESSAGE = {
     "its headers": [publishing.MAX_HEADERS, publishing.MAX_HEADERS_BYTES],
     "connecting to one node of the broker": [broker.CONNECT_SECONDS],
     "waiting for the broker's confirmation": [broker.CONFIRM_SECONDS],
-    "between two probes in an outage": [LONGEST_PROBE_PAUSE_SECONDS],
+    "between two probes in an outage": [MAX_PROBE_INTERVAL_SECONDS],
     "keeping the record that it was consumed": [consumed_messages.KEPT_SECONDS / 86_400],
 }
 OF_CONNECTIONS = {
     "a statement, on the server": [server_limit("statement_timeout")],
     "waiting for a lock, on the server": [server_limit("lock_timeout")],
     "an idle transaction, on the server": [server_limit("idle_in_transaction_session_timeout")],
-    "an answer, before the connection is given up": [base.ROUND_LIMIT_SECONDS * connection.ANSWER_FACTOR],
-    "connecting, to all hosts together": [connection.LONGEST_CONNECT_SECONDS],
+    "an answer, before the connection is given up": [
+        base.STATEMENT_TIMEOUT_SECONDS * connection.RESPONSE_TIMEOUT_FACTOR
+    ],
+    "connecting, to all hosts together": [connection.MAX_CONNECT_SECONDS],
     "between two attempts to connect": [reconnect.FIRST_PAUSE_SECONDS, reconnect.LONGEST_PAUSE_SECONDS],
     "before a silent connection that listens is tested": [listener.CHECK_SECONDS],
 }
@@ -93,12 +95,12 @@ OF_A_TASK_THAT_HAS_TO_END = {
     "before a task that swallowed its interruption gets another": [interrupter.REPEAT_SECONDS],
     "going on after its `timeout`, before its process is replaced": [GRACE_SECONDS],
     "running after SIGTERM, before it is interrupted": [GRACE_SECONDS],
-    "ending, once it is interrupted by a stop": [loop.LAST_WORDS_SECONDS],
+    "ending, once it is interrupted by a stop": [loop.INTERRUPT_GRACE_SECONDS],
     "before a process that has outlasted all this is killed": [hangs.KILL_AFTER_SECONDS],
-    "recording what became of its jobs": [supervisor.UPKEEP_PATIENCE_SECONDS],
+    "recording what became of its jobs": [supervisor.MAINTENANCE_STOP_SECONDS],
 }
 OF_A_CHILD = {
-    "its control loop does not turn, though Python runs": [hangs.WEDGED_SECONDS],
+    "its control loop does not turn, though Python runs": [hangs.LOOP_STALLED_SECONDS],
     "no sign of life at all, as when C code keeps the interpreter": [hangs.UNRESPONSIVE_SECONDS],
     "going on without its supervisor": [LEASE_SECONDS / 3],
     "before a dead child is replaced": [restarts.FIRST_RESTART_PAUSE_SECONDS, restarts.LONGEST_RESTART_PAUSE_SECONDS],

@@ -41,7 +41,7 @@ def test_it_forwards(client):
 def test_a_deaf_connection_answers_nothing_and_stays_deaf(proxy, client):
     backend = client.execute("SELECT pg_backend_pid()").fetchone()[0]
 
-    proxy.go_deaf(new=False)
+    proxy.blackhole(new=False)
     asking = InThread(lambda: client.execute("SELECT 1"))
     with psycopg.connect(proxy.url, autocommit=True) as another:
         assert another.execute("SELECT 1").fetchone() == (1,)
@@ -49,14 +49,14 @@ def test_a_deaf_connection_answers_nothing_and_stays_deaf(proxy, client):
 
     assert asking.is_running
     assert here("SELECT state FROM pg_stat_activity WHERE pid = %s", [backend]) == [("idle",)]
-    proxy.release_deaf()
+    proxy.reset_blackholed()
     with pytest.raises(psycopg.OperationalError):
         asking.result()
     wait_until(lambda: not here("SELECT 1 FROM pg_stat_activity WHERE pid = %s", [backend]), "the backend's end")
 
 
 def test_a_new_connection_to_a_deaf_server_gets_no_answer_in_time(proxy):
-    proxy.go_deaf()
+    proxy.blackhole()
 
     with pytest.raises(psycopg.errors.ConnectionTimeout):
         psycopg.connect(proxy.url, connect_timeout=2)
@@ -79,7 +79,7 @@ def test_cut_connections_are_noticed_and_refused_ones_are_not_made(proxy, client
 @pytest.mark.parametrize("new", [True, False])
 def test_a_proxy_that_refuses_and_goes_deaf_can_forward_again(proxy, new):
     proxy.refuse()
-    proxy.go_deaf(new=new)
+    proxy.blackhole(new=new)
     with pytest.raises(psycopg.OperationalError, match="refused"):
         psycopg.connect(proxy.url)
 
@@ -90,7 +90,7 @@ def test_a_proxy_that_refuses_and_goes_deaf_can_forward_again(proxy, new):
 
 
 def test_a_commit_whose_answer_is_lost_has_happened(proxy, client):
-    lost = proxy.lose_commit_answer("INSERT INTO app_mark")
+    lost = proxy.drop_commit_reply("INSERT INTO app_mark")
     client.execute("BEGIN")
     client.execute("SELECT 1")
     client.execute("COMMIT")
@@ -106,7 +106,7 @@ def test_a_commit_whose_answer_is_lost_has_happened(proxy, client):
 
 
 def test_the_answer_of_a_commit_that_was_refused_is_not_lost(proxy, client):
-    lost = proxy.lose_commit_answer("INSERT INTO app_mark")
+    lost = proxy.drop_commit_reply("INSERT INTO app_mark")
     client.execute("BEGIN")
     with pytest.raises(psycopg.errors.DivisionByZero):
         client.execute("INSERT INTO app_mark (note, made_by) SELECT (1/0)::text, ''")

@@ -10,7 +10,7 @@ from tests.support.app.tasks import nothing
 from tests.support.app.worker_tasks import fail
 from tests.support.helpers import claim_one, here
 
-MOMENTS = {"infinity": 9999, "294276-12-31": 9999, "-infinity": 1, "4713-01-01 BC": 1}
+STATUS_TIME_FIELDS = {"infinity": 9999, "294276-12-31": 9999, "-infinity": 1, "4713-01-01 BC": 1}
 WHILE_RUNNING = ("started_at", "claimed_at", "lease_until")
 
 pytestmark = pytest.mark.django_db
@@ -21,7 +21,7 @@ def column(request):
     return request.param
 
 
-@pytest.fixture(params=MOMENTS)
+@pytest.fixture(params=STATUS_TIME_FIELDS)
 def spoilt(request, column):
     """A job with such a moment."""
     result = fail.enqueue("x") if column == "finished_at" else nothing.enqueue()
@@ -30,7 +30,7 @@ def spoilt(request, column):
     if column in WHILE_RUNNING:
         claim_one()
     here(f"UPDATE django_pgqueue_job SET {column} = %s", [request.param])
-    return result, MOMENTS[request.param]
+    return result, STATUS_TIME_FIELDS[request.param]
 
 
 def test_everything_that_people_look_at_shows_the_nearest_moment(spoilt, column, admin, capsys):
@@ -47,7 +47,7 @@ def test_everything_that_people_look_at_shows_the_nearest_moment(spoilt, column,
         assert result.id in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("moment", MOMENTS)
+@pytest.mark.parametrize("moment", STATUS_TIME_FIELDS)
 def test_a_time_zone_needs_no_day_beyond_the_calendar(moment, settings, admin):
     settings.TIME_ZONE = "Pacific/Kiritimati" if moment[0] in "i2" else "Pacific/Niue"
     nothing.enqueue()

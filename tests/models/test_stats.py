@@ -7,21 +7,21 @@ import pytest
 from django.core.management import call_command
 from django.db import connections
 
-from django_pgqueue.core.counters import MAX_TASKS, OTHERS, Figures, Histogram
+from django_pgqueue.core.counters import MAX_TASKS, OTHERS, Histogram, TaskCounters
 from django_pgqueue.db import paused_queues
 from django_pgqueue.db import statistics as statements
 from django_pgqueue.models import Figures as FiguresRow
 from django_pgqueue.models import Job, Worker
-from django_pgqueue.models.stats import AtLeast, count_text
-from django_pgqueue.worker.ipc.stats_pipe import FiguresReader, FiguresSender
-from django_pgqueue.worker.maintenance.session import UpkeepSession
-from django_pgqueue.worker.maintenance.stats_writer import FiguresWriter
+from django_pgqueue.models.stats import AtLeast, format_count
+from django_pgqueue.worker.ipc.stats_pipe import StatsReader, StatsSender
+from django_pgqueue.worker.maintenance.session import MaintenanceSession
+from django_pgqueue.worker.maintenance.stats_writer import StatsWriter
 from tests.support.helpers import claim_one, enqueue, enqueue_jobs, here, worker_config
 
 
 def append(minutes_ago=0, queue_name="default", task_path="shop.tasks.send_receipt", **counts):
     """Append a row as a worker does."""
-    figures = Figures()
+    figures = TaskCounters()
     for name, count in counts.items():
         setattr(figures.of(queue_name, task_path), name, count)
     row = FiguresRow.objects.create(tasks=json.loads(figures.to_json()))
@@ -129,14 +129,14 @@ def test_counts_stop_and_say_so(db):
 
     due = queue().due
 
-    assert (due, isinstance(due, AtLeast), count_text(due), count_text(7)) == (10_000, True, "10,000+", "7")
+    assert (due, isinstance(due, AtLeast), format_count(due), format_count(7)) == (10_000, True, "10,000+", "7")
 
 
 def test_rows_are_deleted_after_four_weeks_by_those_who_append(db):
     append(minutes_ago=29 * 24 * 60)
     append(minutes_ago=27 * 24 * 60)
 
-    statements.append(connections["default"], Figures())
+    statements.append(connections["default"], TaskCounters())
 
     assert FiguresRow.objects.count() == 2
 
@@ -150,8 +150,8 @@ def test_rows_are_folded_and_their_sums_stay(db):
     append(done=1)
     before = [Job.objects.stats(hours) for hours in (1, 48)]
 
-    statements.fold(connections["default"])
-    statements.fold(connections["default"])  # finds nothing more to do
+    statements.roll_up(connections["default"])
+    statements.roll_up(connections["default"])  # finds nothing more to do
 
     assert sorted(FiguresRow.objects.values_list("step", flat=True)) == [0, 60, 60, 900]
     after = [Job.objects.stats(hours) for hours in (1, 48)]
@@ -161,7 +161,7 @@ def test_rows_are_folded_and_their_sums_stay(db):
 def test_a_histogram_knows_its_mean_and_a_bound_for_most():
     histogram = Histogram()
     for seconds in (0.002, 0.02, 0.02, 0.2, 20_000.0):
-        histogram.note(seconds)
+        histogram.observe(seconds)
 
     assert (histogram.count, histogram.quantile(0.5), histogram.quantile(0.8), histogram.quantile(1)) == (
         5,
@@ -169,17 +169,17 @@ def test_a_histogram_knows_its_mean_and_a_bound_for_most():
         0.3,
         float("inf"),
     )
-    histogram.note(float("inf"))  # a job that has been available since '-infinity'
+    histogram.observe(float("inf"))  # a job that has been available since '-infinity'
     assert json.loads(json.dumps(histogram.seconds, allow_nan=False)) > 0
     assert (Histogram().mean, Histogram().quantile(0.5)) == (None, None)
 
 
 def test_figures_have_a_limited_number_of_tasks():
-    figures = Figures()
+    figures = TaskCounters()
     for number in range(MAX_TASKS + 5):
         figures.of(f"customer {number}", "shop.tasks.send_receipt").done += 1
 
-    read = Figures()
+    read = TaskCounters()
     read.add_json(figures.to_json())
 
     assert len(dict(read)) == MAX_TASKS + 1
@@ -203,9 +203,9 @@ def test_the_command_prints_the_same_as_tables_and_as_json(db, capsys):
 
 @pytest.mark.django_db(transaction=True)
 def test_what_a_worker_counts_before_migrate_has_run_is_written_afterwards():
-    session = UpkeepSession(worker_config())
-    writer = FiguresWriter(session)
-    figures = Figures()
+    session = MaintenanceSession(worker_config())
+    writer = StatsWriter(session)
+    figures = TaskCounters()
     figures.of("default", "shop.tasks.send_receipt").done = 2
     writer.add(figures)
     here("ALTER TABLE django_pgqueue_figures RENAME TO not_there_yet")
@@ -225,12 +225,12 @@ def test_nothing_is_lost_while_the_supervisor_does_not_read():
     read_from, write_to = os.pipe()
     for descriptor in (read_from, write_to):
         os.set_blocking(descriptor, False)
-    sender, reader = FiguresSender(write_to), FiguresReader(read_from)
+    sender, reader = StatsSender(write_to), StatsReader(read_from)
     for _ in range(1_000):  # the pipe takes a few hundred
         sender.figures.of("default", "shop.tasks.send_receipt").done += 1
         sender.send()
 
-    total = Figures()
+    total = TaskCounters()
     while figures := reader.read():
         total.add(figures)
         sender.send()
@@ -245,7 +245,7 @@ def test_what_a_caller_does_to_its_stats_changes_no_later_ones():
     append(5, done=3)
     stats = Job.objects.stats()
     for part in (*stats.times, *stats.tasks):
-        part.waited.note(1.0)
+        part.waited.observe(1.0)
     counted = [sum(part.waited.count - 1 for part in parts) for parts in (stats.times, stats.tasks)]
 
     later = Job.objects.stats()

@@ -13,7 +13,7 @@ from tests.db.limits.test_limits import ORDER, RATE, TWO, admit
 from tests.support.admin_pages import text_of
 from tests.support.helpers import claim_one, expire_lease, here
 
-from .test_health import be_a_worker
+from .test_health import register_fake_worker
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 
@@ -67,7 +67,7 @@ def test_counting_stops():
 
 def test_views_metrics_commands_problems_and_the_overview_say_the_same(admin, capsys):
     enqueue_in([TWO] * 5, queue_name="email")
-    be_a_worker(named=["default"])
+    register_fake_worker(named=["default"])
 
     call_command("pgqueue", "stats")
 

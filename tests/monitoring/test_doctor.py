@@ -11,7 +11,7 @@ from django_pgqueue.db.diagnostics import Settings, Table
 from django_pgqueue.monitoring import doctor
 from tests.support.helpers import claim_one, enqueue, here, pid_of, second_connection, sql
 
-from .test_health import be_a_worker, wait_for
+from .test_health import register_fake_worker, wait_for
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -35,15 +35,15 @@ def answer(capsys):
 
 
 def test_a_healthy_queue_has_nothing(answer):
-    be_a_worker()
+    register_fake_worker()
     enqueue()
 
     assert answer() == (0, "Nothing is wrong.\n")
 
 
 def test_free_slots_are_named_while_jobs_wait_in_a_queue_that_their_worker_does_not_serve():
-    be_a_worker("mailer", named=["email"])
-    be_a_worker("others", excluded=["email"])
+    register_fake_worker("mailer", named=["email"])
+    register_fake_worker("others", excluded=["email"])
     enqueue(queue_name="email")
     claim_one("mailer:1")
     waiting = enqueue(queue_name="slow")
@@ -72,7 +72,7 @@ def test_jobs_that_this_release_cannot_run_are_named_before_a_deploy(answer):
 
 
 def test_who_holds_vacuum_back_is_named_only_if_it_matters(monkeypatch):
-    be_a_worker()
+    register_fake_worker()
     enqueue()
     monkeypatch.setattr(doctor, "OLD_SNAPSHOT_SECONDS", 0)
     with second_connection() as someone:
@@ -93,7 +93,7 @@ def test_who_holds_vacuum_back_is_named_only_if_it_matters(monkeypatch):
 
 
 def test_indexes_that_cost_and_do_not_serve_are_named():
-    be_a_worker()
+    register_fake_worker()
     enqueue()
     here("CREATE INDEX somebodys ON django_pgqueue_job (created_at)")
     here("ALTER INDEX pgqueue_job_dead RENAME TO pgqueue_job_dead_old")
@@ -108,7 +108,7 @@ def test_indexes_that_cost_and_do_not_serve_are_named():
 
 
 def test_an_index_whose_making_failed_is_invalid():
-    be_a_worker()
+    register_fake_worker()
     enqueue()
     enqueue()
     with pytest.raises(Exception, match="duplicated"):
@@ -122,7 +122,7 @@ def test_an_index_whose_making_failed_is_invalid():
 
 
 def test_settings_of_autovacuum_that_are_not_in_force():
-    be_a_worker()
+    register_fake_worker()
     enqueue()
     here("ALTER TABLE django_pgqueue_job SET (autovacuum_enabled = false, autovacuum_vacuum_scale_factor = 0.2)")
     try:
@@ -153,7 +153,7 @@ def test_what_statistics_and_settings_can_say():
 
 @pytest.mark.parametrize("is_pooled", [True, False])
 def test_a_pooler_is_good_to_know(monkeypatch, is_pooled):
-    be_a_worker()
+    register_fake_worker()
     enqueue()
     monkeypatch.setattr(doctor, "is_pooled", lambda session: is_pooled)
 
@@ -177,7 +177,7 @@ def test_missing_migrations_are_all_that_is_said():
 
 def test_an_ordinary_role_may_ask_and_sees_less():
     """As on a managed database: it owns nothing, and may only read and write the tables."""
-    be_a_worker()
+    register_fake_worker()
     enqueue()
     here("CREATE ROLE plain")
     here("GRANT SELECT ON ALL TABLES IN SCHEMA public TO plain")

@@ -37,17 +37,19 @@ pytestmark = pytest.mark.django_db(transaction=True)
 DUE = "UPDATE django_pgqueue_job SET available_at = clock_timestamp() - make_interval(secs => %s) WHERE id = %s"
 
 
-def look(alias="default", queue_names=(), **options):
+def run_checks(alias="default", queue_names=(), **options):
     """The checks by their names."""
-    question = health.Question.about(task_backends[alias], queue_names, **options)
-    return {check.name: check for check in health.look(question)}
+    scope = health.Scope.for_backend(task_backends[alias], queue_names, **options)
+    return {check.name: check for check in health.run_checks(scope)}
 
 
 def verdicts(*arguments, **options):
-    return {name: check.ok for name, check in look(*arguments, **options).items()}
+    return {name: check.ok for name, check in run_checks(*arguments, **options).items()}
 
 
-def be_a_worker(name="w", *, named=(), excluded=(), backend="default", hostname="h", turned_for=0.0, seen_for=0.0):
+def register_fake_worker(
+    name="w", *, named=(), excluded=(), backend="default", hostname="h", turned_for=0.0, seen_for=0.0
+):
     """Leave the row that a worker would have written *seen_for* seconds ago."""
     with actor() as connection:
         serves = json.dumps({"named": named, "excluded": excluded})
@@ -80,55 +82,55 @@ def answer(capsys):
 
 class TestWorkers:
     def test_all_is_well_where_a_worker_serves_every_queue(self):
-        be_a_worker()
+        register_fake_worker()
 
         assert verdicts() == {"database": True, "workers": True, "loops": True, "jobs": True}
 
     def test_nobody_lives(self):
-        be_a_worker(seen_for=31)
+        register_fake_worker(seen_for=31)
 
-        checks = look()
+        checks = run_checks()
 
         assert {name: check.ok for name, check in checks.items()} == {"database": True, "workers": False, "jobs": True}
         assert "no live worker" in checks["workers"].message
 
     def test_those_that_were_killed_are_forgotten_a_day_later_by_the_next_that_reports(self):
-        be_a_worker("killed long ago", seen_for=25 * 3_600)
-        be_a_worker("killed today", seen_for=23 * 3_600)
+        register_fake_worker("killed long ago", seen_for=25 * 3_600)
+        register_fake_worker("killed today", seen_for=23 * 3_600)
 
-        be_a_worker("alive")
+        register_fake_worker("alive")
 
         assert set(Worker.objects.values_list("name", flat=True)) == {"killed today", "alive"}
 
     def test_each_queue_of_the_settings_needs_one(self):
-        be_a_worker("a", named=["default"])
-        be_a_worker("b", excluded=["slow", "default"])
+        register_fake_worker("a", named=["default"])
+        register_fake_worker("b", excluded=["slow", "default"])
 
-        workers = look()["workers"]
+        workers = run_checks()["workers"]
 
         assert not workers.ok
         assert "'slow'" in workers.message and "email" not in workers.message and "default" not in workers.message
 
     def test_so_does_a_queue_that_only_has_jobs(self):
-        be_a_worker(named=["default", "email", "slow"])
+        register_fake_worker(named=["default", "email", "slow"])
         job_id = enqueue(queue_name="removed")
 
-        assert "'removed'" in look()["workers"].message
+        assert "'removed'" in run_checks()["workers"].message
 
         here("UPDATE django_pgqueue_job SET available_at = clock_timestamp() + interval '1 h' WHERE id = %s", [job_id])
-        assert look()["workers"].ok
+        assert run_checks()["workers"].ok
 
     def test_one_may_ask_for_some_queues_only(self):
-        be_a_worker(named=["default"], turned_for=99)
-        be_a_worker("b", named=["email"])
+        register_fake_worker(named=["default"], turned_for=99)
+        register_fake_worker("b", named=["email"])
 
         assert verdicts(queue_names=["email"]) == {"database": True, "workers": True, "loops": True, "jobs": True}
-        assert not look(queue_names=["email", "slow"])["workers"].ok
+        assert not run_checks(queue_names=["email", "slow"])["workers"].ok
 
     def test_workers_and_queues_of_other_backends_are_their_own_affair(self, settings):
         settings.TASKS = {"default": backend("default"), "letters": backend("letters")}
-        be_a_worker("a", backend="default", excluded=["letters"])
-        be_a_worker("b", backend="letters", named=["letters"], turned_for=99)
+        register_fake_worker("a", backend="default", excluded=["letters"])
+        register_fake_worker("b", backend="letters", named=["letters"], turned_for=99)
         wait_for(enqueue(queue_name="letters", backend="letters"), 999)
 
         assert all(verdicts().values())
@@ -140,8 +142,8 @@ class TestWorkers:
         assert verdicts() == {"database": True, "workers": True, "jobs": True}
 
     def test_a_host_answers_for_its_own_workers_alone(self):
-        be_a_worker("a", hostname="here", named=["default"])
-        be_a_worker("b", hostname="there", turned_for=99)
+        register_fake_worker("a", hostname="here", named=["default"])
+        register_fake_worker("b", hostname="there", turned_for=99)
         wait_for(enqueue(queue_name="email"), 999)
 
         assert verdicts(hostname="here") == {"database": True, "workers": True, "loops": True}
@@ -151,10 +153,10 @@ class TestWorkers:
 
 class TestLoops:
     def test_the_slowest_counts(self):
-        be_a_worker("quick", turned_for=1)
-        be_a_worker("stuck", turned_for=31)
+        register_fake_worker("quick", turned_for=1)
+        register_fake_worker("stuck", turned_for=31)
 
-        loops = look()["loops"]
+        loops = run_checks()["loops"]
 
         assert not loops.ok
         assert "stuck" in loops.message and "quick" not in loops.message
@@ -168,7 +170,7 @@ class TestLoops:
             sql(someone, "BEGIN")
             sql(someone, "LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE")
             locked = wait_until(
-                lambda: (checks := look(silent_after=5)).get("loops") and not checks["loops"].ok and checks,
+                lambda: (checks := run_checks(silent_after=5)).get("loops") and not checks["loops"].ok and checks,
                 "the loops to be missed",
             )
 
@@ -183,21 +185,21 @@ class TestLoops:
 
 class TestJobs:
     def test_the_oldest_available_job_counts_whatever_its_queue_and_priority(self):
-        be_a_worker()
+        register_fake_worker()
         wait_for(enqueue(priority=5), 10)
         oldest = enqueue(priority=-5, queue_name="email")
         wait_for(oldest, 301)
 
-        jobs = look()["jobs"]
+        jobs = run_checks()["jobs"]
 
         assert not jobs.ok
         assert "The queue 'email' is behind: 1 job waits, for 5 min." in jobs.message
-        assert look(max_wait=1_000)["jobs"].ok
-        assert look(queue_names=["default"])["jobs"].ok
+        assert run_checks(max_wait=1_000)["jobs"].ok
+        assert run_checks(queue_names=["default"])["jobs"].ok
 
     @pytest.mark.parametrize("status", ["held", "running", "done", "future"])
     def test_no_other_job_waits(self, status):
-        be_a_worker()
+        register_fake_worker()
         job_id = enqueue()
         wait_for(job_id, 999)
         changes = {
@@ -208,14 +210,14 @@ class TestJobs:
         }
         here(f"UPDATE django_pgqueue_job SET {changes[status]} WHERE id = %s", [job_id])
 
-        assert "No job is waiting" in look()["jobs"].message
+        assert "No job is waiting" in run_checks()["jobs"].message
 
 
 class TestHangingTasks:
     @pytest.fixture
     def all_slots(self):
         """Let all four slots of a worker have been in the same jobs for two hours; return the jobs."""
-        be_a_worker("host:1:a")
+        register_fake_worker("host:1:a")
         claims = [claim_one(f"host:1:a:{child}:b/1") for child in (2, 2, 3, 3) if enqueue()]
         here("UPDATE django_pgqueue_job SET claimed_at = claimed_at - interval '2 h'")
         return [claim.id for claim in claims]
@@ -223,26 +225,26 @@ class TestHangingTasks:
     def test_a_worker_whose_slots_hang_while_others_wait_is_told_at_once(self, all_slots):
         waiting = enqueue()
 
-        jobs = look()["jobs"]
+        jobs = run_checks()["jobs"]
 
         assert not jobs.ok
         assert "worker host:1:a" in jobs.message and f"job {all_slots[0]}," in jobs.message
         assert f"job {waiting} " in jobs.message
 
     def test_it_is_well_while_nobody_waits(self, all_slots):
-        assert look()["jobs"].ok
+        assert run_checks()["jobs"].ok
 
     def test_it_is_well_while_one_slot_takes_new_jobs(self, all_slots):
         enqueue()
         here("UPDATE django_pgqueue_job SET claimed_at = now() WHERE id = %s", [all_slots[2]])
 
-        assert look()["jobs"].ok
+        assert run_checks()["jobs"].ok
 
     def test_slots_of_another_worker_do_not_count(self, all_slots):
         enqueue()
         here("UPDATE django_pgqueue_job SET claimed_by = 'host:1:ab:2:b/1' WHERE id = %s", [all_slots[2]])
 
-        assert look()["jobs"].ok
+        assert run_checks()["jobs"].ok
 
 
 class TestUnknownTasks:
@@ -250,7 +252,7 @@ class TestUnknownTasks:
 
     @pytest.fixture(autouse=True)
     def _a_worker_is_there(self):
-        be_a_worker()
+        register_fake_worker()
 
     def leave(self, created_for=999, **changes):
         """Let a worker meet a job whose task it does not know, and which was enqueued so many seconds ago."""
@@ -267,25 +269,25 @@ class TestUnknownTasks:
             enqueue(run_after=timezone.now() + timedelta(seconds=20))
         job_id = self.leave(priority=7)
 
-        jobs = look()["jobs"]
+        jobs = run_checks()["jobs"]
 
         assert not jobs.ok
         assert f"job {job_id} in 'default' (UnknownTask: 'tests.support.app.tasks.deleted' is not" in jobs.message
         assert "manage.py pgqueue cancel --task tests.support.app.tasks.deleted" in jobs.message
-        assert look(queue_names=["email"])["jobs"].ok
+        assert run_checks(queue_names=["email"])["jobs"].ok
 
     def test_a_new_one_may_wait_for_the_rest_of_a_deploy(self):
         self.leave(created_for=200)
 
-        assert look()["jobs"].ok
-        assert not look(max_wait=100)["jobs"].ok
+        assert run_checks()["jobs"].ok
+        assert not run_checks(max_wait=100)["jobs"].ok
 
     def test_one_that_a_worker_knew_afterwards_is_well(self):
         job_id = self.leave()
         make_due(job_id)
         Job.objects.settle([Snoozed(claim_of(claim_one()), 60)])
 
-        assert look()["jobs"].ok
+        assert run_checks()["jobs"].ok
 
 
 class TestDatabase:
@@ -311,7 +313,7 @@ class TestDatabase:
         ):
             settings.TASKS = {"default": backend(DATABASE=alias)}
 
-            checks = look()
+            checks = run_checks()
 
         assert [name for name, check in checks.items() if not check.ok] == ["database"]
         assert "has not answered" in checks["database"].message
@@ -321,7 +323,7 @@ class TestDatabase:
         with another_database(OPTIONS={**options, "options": "-c search_path=pg_catalog"}) as alias:
             settings.TASKS = {"default": backend(DATABASE=alias)}
 
-            checks = look()
+            checks = run_checks()
 
         assert "Run 'manage.py migrate --database another'." in checks["database"].message
 
@@ -330,7 +332,7 @@ class TestDatabase:
             sql(someone, "BEGIN")
             sql(someone, "LOCK TABLE django_pgqueue_worker IN ACCESS EXCLUSIVE MODE")
 
-            checks = look()
+            checks = run_checks()
 
         assert "Someone locks the tables" in checks["database"].message
 
@@ -338,7 +340,7 @@ class TestDatabase:
 class TestCommand:
     def test_it_says_each_check_in_a_line_and_its_exit_code_sums_them_up(self, answer):
         unwell = answer()
-        be_a_worker()
+        register_fake_worker()
         well = answer()
 
         assert (unwell[0], well[0]) == (1, 0)
@@ -351,7 +353,7 @@ class TestCommand:
         ]
 
     def test_it_prints_json(self, answer):
-        be_a_worker(named=["default"])
+        register_fake_worker(named=["default"])
 
         code, printed = answer("--json", "--queue", "default", "--max-wait", "10")
 
@@ -360,7 +362,7 @@ class TestCommand:
         assert [set(check) for check in document["checks"]] == [{"name", "ok", "message"}] * 4
 
     def test_this_host_is_the_one_that_a_worker_reports(self, answer):
-        be_a_worker(hostname=socket.gethostname())
+        register_fake_worker(hostname=socket.gethostname())
 
         assert answer("--this-host")[0] == 0
         Worker.objects.update(hostname=f"not {socket.gethostname()}")
@@ -373,13 +375,13 @@ class TestCommand:
 
     def test_a_queue_that_the_backend_does_not_have_is_refused(self):
         """A probe with a typo would be well for ever where a worker serves any queue."""
-        be_a_worker()
+        register_fake_worker()
 
         with pytest.raises(CommandError, match="has no 'emial'; it has: default, email"):
             call_command("pgqueue_health", queues=["email", "emial"])
 
     def test_it_leaves_nothing_behind(self):
-        look()
+        run_checks()
 
         name = f"pgqueue health {os.getpid()}"
         ours = "SELECT count(*) FROM pg_stat_activity WHERE application_name = %s"

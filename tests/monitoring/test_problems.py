@@ -13,10 +13,10 @@ from django.utils import timezone
 from django_pgqueue import registry, views
 from django_pgqueue.db import health, locks
 from django_pgqueue.db.base import execute
-from django_pgqueue.db.limits.blocked_jobs import StandingLane
+from django_pgqueue.db.limits.blocked_jobs import StalledGroup
 from django_pgqueue.models import Effect, Job, Schedule, ScheduleProgress
 from django_pgqueue.problems import facts, find_problems, locked_tables
-from django_pgqueue.problems.blocked_jobs import standing_lanes
+from django_pgqueue.problems.blocked_jobs import stalled_groups
 from django_pgqueue.testing import run_jobs
 from tests.support.admin_pages import make_attempt, make_job, text_of
 from tests.support.app.worker_tasks import mark_and_wait_for
@@ -34,7 +34,7 @@ from tests.support.helpers import (
     wait_until,
 )
 
-from .test_health import be_a_worker, look, wait_for
+from .test_health import register_fake_worker, run_checks, wait_for
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -46,7 +46,7 @@ def problems(kind=None):
 
 def test_a_queue_that_nobody_serves_is_named_with_its_jobs(settings):
     settings.TASKS = {"default": backend()}
-    be_a_worker(named=["default", "email", "slow"])
+    register_fake_worker(named=["default", "email", "slow"])
     for _ in range(3):
         wait_for(enqueue(queue_name="reports"), 750)
 
@@ -57,7 +57,7 @@ def test_a_queue_that_nobody_serves_is_named_with_its_jobs(settings):
 
 
 def test_the_jobs_of_a_queue_are_counted_however_many_priorities_they_have():
-    be_a_worker(named=["default", "email", "slow"])
+    register_fake_worker(named=["default", "email", "slow"])
     for priority in range(12):
         wait_for(enqueue(queue_name="reports", priority=priority), 750)
     enqueue(queue_name="exports")
@@ -69,7 +69,7 @@ def test_the_jobs_of_a_queue_are_counted_however_many_priorities_they_have():
 
 
 def test_all_is_well_is_a_sentence_too():
-    be_a_worker()
+    register_fake_worker()
     enqueue()
 
     assert [(problem.kind, problem.text) for problem in problems()] == [
@@ -79,7 +79,7 @@ def test_all_is_well_is_a_sentence_too():
 
 
 def test_a_task_that_fails_again_and_again_is_named_with_its_exception():
-    be_a_worker()
+    register_fake_worker()
     for _ in range(3):
         enqueue(max_attempts=1, task_path="tests.support.app.tasks.refuse_order", args="[1]")
     run_jobs()
@@ -92,7 +92,7 @@ def test_a_task_that_fails_again_and_again_is_named_with_its_exception():
 
 
 def test_failures_count_for_dead_letters_and_jobs_that_go_on_trying_but_not_for_those_that_are_over():
-    be_a_worker()
+    register_fake_worker()
     for status, attempts in [("failed", 1), ("pending", 1), ("pending", 0), ("done", 2), ("cancelled", 1)]:
         make_attempt(make_job(status, attempts=attempts), ended_at=timezone.now())
     make_job("failed")  # nothing says how
@@ -140,7 +140,7 @@ def test_failures_from_before_a_requeue_do_not_count():
 )
 def test_a_job_that_runs_for_hours_is_named_unless_its_timeout_allows_that(monkeypatch, minutes, timeout, is_named):
     monkeypatch.setitem(registry._found, "shop.tasks.export", SimpleNamespace(timeout=timeout))
-    be_a_worker()
+    register_fake_worker()
     first, _ = (enqueue(task_path="shop.tasks.export") for _ in range(2))
     claim_jobs(2)
     Job.objects.update(claimed_at=timezone.now() - timedelta(minutes=minutes))
@@ -148,7 +148,7 @@ def test_a_job_that_runs_for_hours_is_named_unless_its_timeout_allows_that(monke
     said = [problem.text for problem in problems("long_job")]
 
     assert said == ([f"Job {first} (export) has been running for 2 h."] if is_named else [])
-    assert look()["jobs"].ok
+    assert run_checks()["jobs"].ok
 
 
 def test_a_long_job_is_named_without_its_task_but_not_without_its_worker():
@@ -189,8 +189,8 @@ def test_a_lock_that_fills_the_slots_of_a_worker_is_named_with_who_holds_it(star
 
 
 def test_a_worker_that_was_killed_is_named_with_the_jobs_that_it_had():
-    be_a_worker()
-    be_a_worker("host:1:a", seen_for=65)
+    register_fake_worker()
+    register_fake_worker("host:1:a", seen_for=65)
     enqueue()
     claim_one("host:1:a:2:b/1")
 
@@ -203,7 +203,7 @@ def test_a_worker_that_was_killed_is_named_with_the_jobs_that_it_had():
 
 
 def test_a_schedule_that_does_not_run_says_why():
-    be_a_worker()
+    register_fake_worker()
     schedule = Schedule.objects.create(
         backend="default", name="nightly", task_path="t", queue_name="default", expression="@daily"
     )
@@ -221,7 +221,7 @@ def test_a_schedule_that_does_not_run_says_why():
 
 
 def test_dead_letters_of_earlier_days_are_good_to_know_and_no_problem():
-    be_a_worker()
+    register_fake_worker()
     enqueue(max_attempts=1, task_path="tests.support.app.tasks.refuse_order", args="[1]")
     run_jobs()
     here("UPDATE django_pgqueue_jobattempt SET ended_at = ended_at - interval '2 h'")
@@ -237,7 +237,7 @@ def test_an_empty_project_is_told_what_to_do_first():
 
 
 def test_workers_that_are_all_busy_are_named_while_others_wait():
-    be_a_worker("host:1:a")
+    register_fake_worker("host:1:a")
     for _ in range(5):
         enqueue()
     for _ in range(4):
@@ -261,7 +261,7 @@ def lock():
 
 
 def test_an_effect_that_waits_for_a_person_is_named():
-    be_a_worker()
+    register_fake_worker()
     job = Job.objects.get(pk=enqueue())
     job.hold()
     Effect.objects.create(key="charge:order-102", status="unknown", held_jobs=[job.pk])
@@ -275,11 +275,11 @@ def test_an_effect_that_waits_for_a_person_is_named():
 
 
 def test_a_lane_that_stands_still_is_named_with_the_job_that_blocks_it():
-    failed = StandingLane("order-1", 7, "default", 5, "failed", "default", 7_300.0)
+    failed = StalledGroup("order-1", 7, "default", 5, "failed", "default", 7_300.0)
     running = failed._replace(name="order-2", holder_status="running")
 
-    [problem] = standing_lanes([failed, running])
-    [other] = standing_lanes([running])
+    [problem] = stalled_groups([failed, running])
+    [other] = stalled_groups([running])
 
     assert problem.text == (
         "Job 7 in 'default' waits for its turn in 'order-1' until somebody requeues or discards job 5. "
@@ -337,12 +337,12 @@ def test_who_holds_a_lock_and_waits_for_another_is_not_to_blame():
 
 @pytest.mark.usefixtures("in_english")
 def test_pages_answer_while_the_jobs_are_locked(admin, lock):
-    be_a_worker("host:1:a")
+    register_fake_worker("host:1:a")
 
     page = text_of(admin.get("/admin/django_pgqueue/"))
     request = RequestFactory().get("/metrics/", headers={"Authorization": "Bearer secret"})
     metrics = views.metrics(request, token="secret")
-    health = {name: check for name, check in look().items() if not check.ok}
+    health = {name: check for name, check in run_checks().items() if not check.ok}
 
     assert f"locked by session {lock} " in page
     assert "host:1:a" in page

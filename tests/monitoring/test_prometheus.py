@@ -149,14 +149,14 @@ def test_no_counter_falls_whatever_is_appended_folded_or_deleted(monkeypatch):
         for _ in range(chance.randint(1, 6)):
             counts = counted.of(chance.choice("ab"), chance.choice("tuvwx"))
             counts.done += 1
-            counts.ran.note(chance.random())
-            counts.waited.note(chance.random())
+            counts.ran.observe(chance.random())
+            counts.waited.observe(chance.random())
         statements.append(connection, counted)
         after = counters()
         assert {key for key in after if after[key] < before.get(key, 0)} == set()
 
         let_minutes_pass(chance.choice([0, 1, 5, 24 * 60, 30 * 24 * 60]))
-        statements.fold(connection)
+        statements.roll_up(connection)
 
         assert (before := counters()) == after
         labels |= {key for key in after if "done" in key}
@@ -171,7 +171,7 @@ def test_the_counter_of_a_nightly_task_begins_at_zero_and_outlasts_midnight():
     for _ in range(2):
         append(task_path="nightly", failed=50)
         let_minutes_pass(24 * 60)
-        statements.fold(connection)
+        statements.roll_up(connection)
         seen.append(samples()[key])
 
     assert seen == [0, 50, 100]

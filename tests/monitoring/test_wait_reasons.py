@@ -14,7 +14,7 @@ from django_pgqueue.monitoring.wait_reasons import line_before, what_keeps
 from tests.db.limits.test_limits import ERROR, ORDER, RATE, TWO, admit, end
 from tests.support.helpers import claim_jobs, claim_one, enqueue, here, row
 
-from .test_health import be_a_worker, look
+from .test_health import register_fake_worker, run_checks
 
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 
@@ -166,22 +166,22 @@ def test_to_start_a_job_anyway_takes_a_right_of_its_own(make_staff):
 
 def stand_still(*job_ids):
     """Return what the health check says once all have waited for two hours."""
-    be_a_worker()
+    register_fake_worker()
     age(*job_ids, minutes=120)
-    return look()["jobs"].message
+    return run_checks()["jobs"].message
 
 
 def test_health_names_the_job_that_others_wait_for():
     holder, waiting = enqueue(lane=ORDER), enqueue(lane=ORDER)
     claim_one()
-    be_a_worker()
-    assert look()["jobs"].ok
+    register_fake_worker()
+    assert run_checks()["jobs"].ok
 
     said = stand_still(holder)
 
     assert f"Job {waiting} in 'default' waits for its turn in 'order:customer:7', where job {holder} has " in said
     assert f"manage.py pgqueue cancel {holder}" in said
-    assert look(queue_names=["email"])["jobs"].ok
+    assert run_checks(queue_names=["email"])["jobs"].ok
 
 
 def test_health_names_a_dead_letter_that_others_wait_for():
@@ -220,7 +220,7 @@ def test_health_says_if_nobody_looks_at_a_lane():
 
     LaneCall.objects.all().delete()
 
-    assert "and nobody keeps it from running. Start a worker of this release" in look()["jobs"].message
+    assert "and nobody keeps it from running. Start a worker of this release" in run_checks()["jobs"].message
 
 
 def test_a_lane_that_waits_for_its_rate_does_not_stand_still():
@@ -241,7 +241,7 @@ def test_a_lane_moves_if_any_of_its_jobs_has_started_lately(slow):
 
     assert stand_still(ids[slow]) == "No job could start now. 1 job waits for an order or a limit."
     age(*ids[:2], minutes=120)
-    assert "waits for its turn" in look()["jobs"].message
+    assert "waits for its turn" in run_checks()["jobs"].message
 
 
 def test_a_job_that_has_just_joined_a_lane_does_not_make_it_move():
@@ -250,4 +250,4 @@ def test_a_job_that_has_just_joined_a_lane_does_not_make_it_move():
     enqueue(lane=ORDER)
     LaneCall.objects.all().delete()
 
-    assert f"Job {first} in 'default' waits for its turn" in look()["jobs"].message
+    assert f"Job {first} in 'default' waits for its turn" in run_checks()["jobs"].message

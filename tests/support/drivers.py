@@ -13,15 +13,15 @@ import psycopg
 from django_pgqueue.core.outcomes import Claim, Outcome, Succeeded
 from django_pgqueue.db.connection import Session
 from django_pgqueue.exceptions import ClaimLost, Interruption
-from django_pgqueue.execution.attempt import Attempted, run
+from django_pgqueue.execution.attempt import FinishedAttempt, run
 from django_pgqueue.worker.child.limit_updater import LimitUpdater
 from django_pgqueue.worker.child.loop import ControlLoop
 from django_pgqueue.worker.claiming.claimer import Claimer
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
-from django_pgqueue.worker.config import most_claims
+from django_pgqueue.worker.config import max_claims
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.protocol import WAKE
-from django_pgqueue.worker.slots.job import JobInHand
+from django_pgqueue.worker.slots.job import InFlightJob
 
 from .helpers import here, wait_until, worker_config
 
@@ -34,7 +34,7 @@ class LoopDriver:
     """
 
     def __init__(self, **changes: Any) -> None:
-        self.claim_table = ClaimTable.create(most_claims(4))
+        self.claim_table = ClaimTable.create(max_claims(4))
         reader, self._wake_pipe = os.pipe()
         os.set_blocking(reader, False)
         self.loop = ControlLoop(
@@ -63,16 +63,16 @@ class LoopDriver:
     def wake(self) -> None:
         self.say(WAKE)
 
-    def turn(self) -> float:
+    def run_once(self) -> float:
         """Let the loop turn once. Return the seconds that it would sleep then."""
         self.loop.sleep(0.0)
-        return self.loop.turn()
+        return self.loop.run_once()
 
-    def turn_until(self, condition: Callable[[], Any], what: str = "the loop's turns") -> Any:
+    def run_until(self, condition: Callable[[], Any], what: str = "the loop's turns") -> Any:
         """Let the loop turn as often as it wants to: looks for new bands have pauses, of milliseconds."""
 
         def turned() -> Any:
-            self.turn()
+            self.run_once()
             return condition()
 
         return wait_until(turned, what)
@@ -85,13 +85,13 @@ class LoopDriver:
     # ---- jobs
 
     @property
-    def in_hand(self) -> set[Claim]:
+    def claims_in_flight(self) -> set[Claim]:
         """The claims whose end is not written yet."""
         return set(self.loop._jobs.claims)
 
     @property
-    def ids_in_hand(self) -> set[int]:
-        return {claim.job_id for claim in self.in_hand}
+    def ids_in_flight(self) -> set[int]:
+        return {claim.job_id for claim in self.claims_in_flight}
 
     @property
     def published(self) -> set[Claim]:
@@ -114,13 +114,13 @@ class LoopDriver:
         while self.loop._slots.has_waiting:
             self.finish(1)
 
-    def _take(self) -> JobInHand:
+    def _take(self) -> InFlightJob:
         job = self.loop._slots._waiting.get_nowait()
         assert job is not None, "no job waits for a slot"
         return job
 
-    def _end(self, job: JobInHand, outcome: Callable[[Claim], Outcome] = Succeeded) -> None:
-        job.attempted = Attempted(job.row, outcome(job.claim), None, None, 0.0)
+    def _end(self, job: InFlightJob, outcome: Callable[[Claim], Outcome] = Succeeded) -> None:
+        job.attempted = FinishedAttempt(job.row, outcome(job.claim), None, None, 0.0)
         self.loop._slots.finished.append(job)
 
     def begin_task(self, interrupt: Callable[[type[Interruption]], None]) -> Claim:
@@ -170,14 +170,14 @@ class ClaimerDriver:
 
     def __init__(self, session: Session, **changes: Any) -> None:
         self.claimer = Claimer(worker_config(**changes))
-        self.floors = self.claimer._floors
-        self.pauses = self.claimer._pauses
+        self.floors = self.claimer._cursors
+        self.pauses = self.claimer._throttle
         self._session = session
         self._names = OwnerNames("worker", 60.0)
 
     def claim(self, wanted: int = 10) -> list[int]:
         """Claim now, whether the time has come or not, and return the ids of the jobs."""
-        with self._session.round() as connection:
+        with self._session.transaction() as connection:
             return [job.id for job in self.claimer.claim(connection, self._names, wanted)]
 
     def claim_all(self, count: int, wanted: int = 10) -> list[int]:
@@ -193,7 +193,7 @@ class ClaimerDriver:
 
     def claim_and_roll_back(self, wanted: int) -> None:
         """Claim in a transaction that fails."""
-        with suppress(_GivenUpError), self._session.round() as connection:
+        with suppress(_GivenUpError), self._session.transaction() as connection:
             self.claimer.claim(connection, self._names, wanted)
             raise _GivenUpError
         self.claimer.failed()
@@ -212,21 +212,24 @@ class ClaimerDriver:
 
     def positions(self) -> dict[tuple[str, int], tuple[float, int]]:
         """Where a claim would begin, by queue and priority."""
-        return {(band.queue_name, band.priority): (band.floor_at, band.floor_id) for band in self.floors.bands()}
+        return {
+            (queue_range.queue_name, queue_range.priority): (queue_range.cursor_at, queue_range.cursor_id)
+            for queue_range in self.floors.ranges()
+        }
 
     def forbid_looks(self, monkeypatch: Any) -> None:
         """Let a look fail the test."""
-        monkeypatch.setattr(self.claimer._looks, "look", None)
+        monkeypatch.setattr(self.claimer._scanner, "scan", None)
 
     # ---- how far looks reach
 
     @property
     def reach_seconds(self) -> float:
-        return self.claimer._looks._reach.seconds
+        return self.claimer._scanner._lookback.seconds
 
     @reach_seconds.setter
     def reach_seconds(self, seconds: float) -> None:
-        self.claimer._looks._reach.seconds = seconds
+        self.claimer._scanner._lookback.seconds = seconds
 
     def limit_reach(self) -> None:
         """Claim until looks reach back a second only. To be called where every look is dear."""
@@ -234,7 +237,7 @@ class ClaimerDriver:
 
     def look_behind_next(self) -> None:
         """Let it be time to look at what looks do not reach."""
-        self.claimer._looks._reach._next_piece_at = 0.0
+        self.claimer._scanner._lookback._next_slice_at = 0.0
 
 
 class _GivenUpError(Exception):

@@ -18,7 +18,7 @@ from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, execute
 from django_pgqueue.db.connection import Session
 from django_pgqueue.db.enqueue import NewJob
 from django_pgqueue.db.notifications import ANY_KEY, TABLE
-from django_pgqueue.execution.attempt import Surroundings
+from django_pgqueue.execution.attempt import Executor
 from django_pgqueue.models import Job
 from django_pgqueue.worker.config import WorkerConfig
 
@@ -63,7 +63,7 @@ def claim_one(owner: str = "worker", **options: Any) -> ClaimedJob:
     return job
 
 
-class Surrounded(Surroundings):
+class Surrounded(Executor):
     """An attempt's surroundings that answer as the test says."""
 
     def __init__(self, **answers: Any) -> None:

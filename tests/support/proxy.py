@@ -16,7 +16,7 @@ A network that fails on demand: a TCP proxy between workers and PostgreSQL, in t
 
 While it is deaf, the proxy reads what it is sent, so that the kernels acknowledge it: neither ``tcp_user_timeout``
 nor keepalives notice. The server is not told either when a client gives such a connection up, and keeps its
-session and its locks until a limit of its own, `release_deaf`, or the proxy's end.
+session and its locks until a limit of its own, `reset_blackholed`, or the proxy's end.
 
 It answers requests for encryption with no, for it reads the statements that pass.
 """
@@ -128,7 +128,7 @@ class Proxy:
                 self._listening = self._listen(self.port)
                 self._start(self._accept, "proxy-accept")
 
-    def go_deaf(self, *, new: bool = True, name: str = "") -> None:
+    def blackhole(self, *, new: bool = True, name: str = "") -> None:
         """
         Swallow, in both directions, whatever open connections are sent; those opened from now on, too, if *new*.
 
@@ -141,7 +141,7 @@ class Proxy:
                 if link.application_name.startswith(name):
                     link.is_deaf = True
 
-    def release_deaf(self) -> None:
+    def reset_blackholed(self) -> None:
         """Reset the deaf connections at both ends, as hosts do that hear from each other again."""
         self._cut([link for link in self._links if link.is_deaf])
 
@@ -158,7 +158,7 @@ class Proxy:
             self._listening.close()
         self.reset()
 
-    def lose_commit_answer(self, pattern: str, *, silently: bool = False) -> Lost:
+    def drop_commit_reply(self, pattern: str, *, silently: bool = False) -> Lost:
         """
         Let the next COMMIT of a transaction with a statement that matches *pattern* (a regular expression) reach the
         server, and its answer nobody; or that statement, if it is a transaction of its own. Then the connection is
@@ -169,7 +169,7 @@ class Proxy:
             self._traps.append(lost)
         return lost
 
-    def forget_traps(self) -> None:
+    def clear_traps(self) -> None:
         """Lose no answers but those of COMMITs that have passed already."""
         with self._lock:
             self._traps.clear()

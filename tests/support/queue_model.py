@@ -167,14 +167,16 @@ class Side:
 
     def claim(self, owner: str, limit: int, queues: Sequence[str] | None, lease: int) -> list[Row]:
         """The claimed rows in the order in which they are handed over."""
-        bands: dict[tuple[str, int], list[Row]] = {}
+        ranges: dict[tuple[str, int], list[Row]] = {}
         for row in self.rows().values():
             if row.status == "pending" and (queues is None or row.queue in queues):
-                bands.setdefault((row.queue, row.priority), []).append(row)
-        waiting = [sorted(band, key=_by_moment) for band in bands.values()]
-        waiting = [band for band in waiting if band[0].available <= self.now]
-        waiting.sort(key=lambda band: (-band[0].priority, *_by_moment(band[0])))
-        due = [row for band in waiting for row in band if row.available <= self.now and self.is_free(row.id)]
+                ranges.setdefault((row.queue, row.priority), []).append(row)
+        waiting = [sorted(queue_range, key=_by_moment) for queue_range in ranges.values()]
+        waiting = [queue_range for queue_range in waiting if queue_range[0].available <= self.now]
+        waiting.sort(key=lambda queue_range: (-queue_range[0].priority, *_by_moment(queue_range[0])))
+        due = [
+            row for queue_range in waiting for row in queue_range if row.available <= self.now and self.is_free(row.id)
+        ]
         claimed = [
             replace(
                 row,
@@ -192,12 +194,12 @@ class Side:
             self.write(row.id, row)
         return sorted(claimed, key=lambda row: (-row.priority, *_by_moment(row)))
 
-    def standing(self, claims: Iterable[Claim]) -> set[int]:
+    def still_held(self, claims: Iterable[Claim]) -> set[int]:
         rows = self.rows()
         return {claim.job_id for claim in claims if _holds(rows.get(claim.job_id), claim)}
 
     def renew(self, claims: Iterable[Claim], lease: int) -> set[int]:
-        renewed = {job_id for job_id in self.standing(claims) if self.is_free(job_id)}
+        renewed = {job_id for job_id in self.still_held(claims) if self.is_free(job_id)}
         for job_id in renewed:
             self.write(job_id, replace(self.rows()[job_id], lease=self.now + lease))
         return renewed
@@ -287,16 +289,16 @@ class Side:
 
     # ---- people
 
-    def change(self, verb: actions.Verb, ids: Collection[int]) -> tuple[dict[int, bool], Changed]:
+    def change(self, verb: actions.Action, ids: Collection[int]) -> tuple[dict[int, bool], Changed]:
         """Do *verb* to many jobs; return those that it changed, by id and whether they ran, and its counts."""
         rows = [row for job_id, row in self.rows().items() if job_id in ids]
-        changing = self._some(ids, verb.takes)
+        changing = self._some(ids, verb.from_statuses)
         if verb is actions.REQUEUE:
             changing = self._first_of_each_key(row for row in changing if not self._holders(row.key))
         for row in changing:
             self.write(row.id, CHANGES[verb](self, row))
         changed = {row.id: row.status == "running" for row in changing}
-        left = [row for row in rows if row.id not in changed and row.status in verb.takes]
+        left = [row for row in rows if row.id not in changed and row.status in verb.from_statuses]
         key_held = sum(bool([holder for holder in self._holders(row.key) if holder.id != row.id]) for row in left)
         skipped = len(rows) - len(changed) - len(left)
         return changed, Changed(len(changed), len(left) - key_held, skipped, key_held, sum(changed.values()))
@@ -343,7 +345,7 @@ class Side:
         return deleted
 
 
-CHANGES: dict[actions.Verb, Callable[[Side, Row], Row]] = {
+CHANGES: dict[actions.Action, Callable[[Side, Row], Row]] = {
     actions.HOLD: Side.hold,
     actions.UNHOLD: Side.unhold,
     actions.CANCEL: Side.cancel,

@@ -5,7 +5,7 @@ from datetime import timedelta
 
 from django_pgqueue import schedule
 from django_pgqueue.db.declarations import declare
-from django_pgqueue.db.maintenance import WorkerReport, forget_worker, report_worker
+from django_pgqueue.db.maintenance import WorkerReport, delete_worker, report_worker
 from django_pgqueue.models import Job, Schedule, ScheduleProgress
 from django_pgqueue.schedules import declared
 from django_pgqueue.worker.maintenance.scheduler import Scheduler
@@ -58,7 +58,7 @@ class SchedulingWorker:
     def leave(self):
         """Say goodbye, as a worker that stops does."""
         self.scheduler.end()
-        forget_worker(self.session.connection, self.name)
+        delete_worker(self.session.connection, self.name)
 
     def fall_silent(self):
         """Be killed, or stand still, for longer than others wait."""

@@ -13,7 +13,7 @@ from typing import Any
 
 from django.db import connections
 
-from django_pgqueue.db.notifications import ANY_KEY, FIRST_LEAD_KEY
+from django_pgqueue.db.notifications import ANY_KEY, FIRST_LEADER_KEY
 from django_pgqueue.models import Job
 from tests.settings import database_url
 
@@ -151,7 +151,7 @@ class FirstProcess(FreshWorker):
         return pid
 
 
-def kind_for(environment: dict[str, str]) -> type[RunningWorker]:
+def worker_class_for(environment: dict[str, str]) -> type[RunningWorker]:
     """What an interpreter reads only when it starts needs one of the worker's own."""
     return (
         FreshWorker if any(name.startswith(("LC_", "PYTHON", "STAND_STILL")) for name in environment) else RunningWorker
@@ -227,12 +227,12 @@ def listener() -> tuple[int, str, bool] | None:
         "SELECT pid, state, backend_xmin IS NULL FROM pg_stat_activity JOIN pg_locks USING (pid)"
         " WHERE datname = current_database() AND application_name LIKE 'pgqueue listener%%'"
         " AND locktype = 'advisory' AND granted AND objid >= %s",
-        [FIRST_LEAD_KEY],
+        [FIRST_LEADER_KEY],
     )
     return found[0] if found else None
 
 
-class JobInHand:
+class PipeControlledJob:
     """A job, in the database *using*, that runs now and needs no database until it is told to finish."""
 
     def __init__(self, folder: Path, using: str = "default") -> None:
@@ -253,7 +253,7 @@ class JobInHand:
         os.write(self._writer, b"done")
         os.close(self._writer)
 
-    def must_have_run_once(self) -> None:
+    def assert_ran_once(self) -> None:
         assert self._effects.read_text() == "done\n"
         job = self._row()
         assert (job.status, job.attempts, job.claim_version) == ("done", 1, 1)
@@ -268,7 +268,7 @@ class JobInHand:
 
 
 @contextmanager
-def a_place_to_wait_at(key: int) -> Iterator[_Barrier]:
+def trigger_barrier(key: int) -> Iterator[_Barrier]:
     """`pgqueue_test_is_held()` answers, without waiting itself, whether the advisory lock *key* is held."""
     here(
         "CREATE FUNCTION pgqueue_test_is_held() RETURNS bool LANGUAGE sql VOLATILE AS"
@@ -284,8 +284,8 @@ def a_place_to_wait_at(key: int) -> Iterator[_Barrier]:
 CLAIM, SUCCESS = "SET status = 'running'", "SET status = 'done'"  # how the statements are told apart
 
 
-def a_child_is_in(statement: str) -> bool:
-    """Whether a *statement* of a child's control loop waits in a trigger, at `a_place_to_wait_at`."""
+def child_is_blocked_in(statement: str) -> bool:
+    """Whether a *statement* of a child's control loop waits in a trigger, at `trigger_barrier`."""
     return bool(
         here(
             "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"

@@ -12,7 +12,7 @@ from django.core.management import call_command
 from django.db import IntegrityError, ProgrammingError, connection, transaction
 from django.db.migrations.executor import MigrationExecutor
 
-from django_pgqueue.core.counters import Figures
+from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.core.keys import Keys, Lane
 from django_pgqueue.core.outcomes import Succeeded
 from django_pgqueue.core.states import FINISHED, LIVE, Status
@@ -184,8 +184,8 @@ class OldWorker:
         return self.ask("enqueue", **values, **others)[0][0]
 
     def claim(self):
-        band = {"queue_name": "default", "priority": 0, "floor_at": 0.0, "floor_id": 0}
-        [claimed] = self.ask("claim", **band, owner="old:1:a:2:b/1", lease_seconds=60, limit=1)
+        queue_range = {"queue_name": "default", "priority": 0, "floor_at": 0.0, "floor_id": 0}
+        [claimed] = self.ask("claim", **queue_range, owner="old:1:a:2:b/1", lease_seconds=60, limit=1)
         return claimed[:2]
 
     def admit(self):
@@ -280,7 +280,7 @@ def test_claims_counters_and_privileges_of_the_second_format_outlast_the_upgrade
     old = OldWorker(empty_schema)
     old.enqueue()
     claim = old.claim()
-    counted = Figures()
+    counted = TaskCounters()
     counted.of("default", "task").done = 7
     for age in ("2 days", "-1 hour"):  # the second is of today, even if midnight comes during the test
         insert = "INSERT INTO django_pgqueue_figures (at, tasks) VALUES (now() - %s::interval, %s)"
@@ -292,7 +292,7 @@ def test_claims_counters_and_privileges_of_the_second_format_outlast_the_upgrade
     sql(empty_schema, f"SET ROLE {role}")
     old.report()
     old.go_on_with(*claim)
-    statistics.fold(empty_schema)
+    statistics.roll_up(empty_schema)
     assert Job.objects.using("migrating").get().status == "done"
     assert totals.read(empty_schema).counts["default", "task"].done == 7
 
@@ -375,7 +375,7 @@ def test_only_roles_that_may_enqueue_can_use_the_security_definer_functions(empt
 
     here(f"GRANT SELECT, INSERT, UPDATE ON migrating.django_pgqueue_job TO {role}")
 
-    keys = Keys.of_columns({"job_key": "once", "lane": "order:7"})
+    keys = Keys.from_columns({"job_key": "once", "lane": "order:7"})
     Job.objects.db_manager("migrating").enqueue_many(new_job(lane=keys.lane), [("[]", "{}")], [keys])
     assert here("SELECT lane FROM migrating.django_pgqueue_lanecall") == [("order:7",)]
 

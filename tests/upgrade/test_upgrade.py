@@ -18,7 +18,15 @@ import pytest
 
 import django_pgqueue
 from django_pgqueue.core.outcomes import Claim
-from django_pgqueue.worker.ipc.protocol import CLAIMS_IN_A_LINE, Beginning, Lose, Retire, Stop, read_order, write_order
+from django_pgqueue.worker.ipc.protocol import (
+    MAX_CLAIMS_PER_LINE,
+    ClaimsLost,
+    Retire,
+    StartMessage,
+    Stop,
+    decode_command,
+    encode_command,
+)
 from tests.support.documents import ROOT
 from tests.support.helpers import database_alias, sql, wait_until, worker_config
 from tests.support.projects import Project, new_database
@@ -141,26 +149,28 @@ def test_a_child_knows_what_the_first_release_did_not_say():
         **{"holdings": 3, "voice": 4, "wake_pipe": 5, "python_path": None},
     }
 
-    beginning = Beginning.from_line(json.dumps(first_release))
+    beginning = StartMessage.from_line(json.dumps(first_release))
 
-    assert beginning == Beginning(worker_config(), "web-1:17:a", "pgqueue child 17", 3, 4, 5, None, vital_signs=8)
+    assert beginning == StartMessage(worker_config(), "web-1:17:a", "pgqueue child 17", 3, 4, 5, None, vital_signs=8)
 
 
 def test_a_child_passes_over_what_a_later_release_says():
     config = {**asdict(worker_config()), "mood": "good"}
-    beginning = Beginning(worker_config(), "web-1:17:a", "pgqueue child 17", 3, 4, 5, None, vital_signs=12)
+    beginning = StartMessage(worker_config(), "web-1:17:a", "pgqueue child 17", 3, 4, 5, None, vital_signs=12)
     line = {**json.loads(beginning.to_line()), "config": json.dumps(config), "weather": "fine"}
 
-    assert Beginning.from_line(json.dumps(line)) == beginning
-    assert read_order('{"word": "sing", "song": "a merry one"}\n') is None
+    assert StartMessage.from_line(json.dumps(line)) == beginning
+    assert decode_command('{"word": "sing", "song": "a merry one"}\n') is None
 
 
-@pytest.mark.parametrize("order", [Stop(2.5), Retire(), Lose([Claim(1, 2)]), Lose([Claim(1, 2)], are_cancelled=True)])
+@pytest.mark.parametrize(
+    "order", [Stop(2.5), Retire(), ClaimsLost([Claim(1, 2)]), ClaimsLost([Claim(1, 2)], are_cancelled=True)]
+)
 def test_an_order_is_read_as_it_was_written(order):
-    assert read_order(write_order(order).decode()) == order
+    assert decode_command(encode_command(order).decode()) == order
 
 
 def test_a_line_with_the_largest_claims_fits_into_a_pipe_at_once():
-    claims = [Claim(2**63 - 1, 2**63 - 1)] * CLAIMS_IN_A_LINE
+    claims = [Claim(2**63 - 1, 2**63 - 1)] * MAX_CLAIMS_PER_LINE
 
-    assert len(write_order(Lose(claims, are_cancelled=True))) <= select.PIPE_BUF
+    assert len(encode_command(ClaimsLost(claims, are_cancelled=True))) <= select.PIPE_BUF

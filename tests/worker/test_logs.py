@@ -9,17 +9,17 @@ import threading
 import pytest
 
 from django_pgqueue.worker import call_thread, threads
-from django_pgqueue.worker.child.schedule_sync import Declarer
+from django_pgqueue.worker.child.schedule_sync import ScheduleSync
 from django_pgqueue.worker.child.supervisor_link import Orders
 from django_pgqueue.worker.logs import LogWriter
-from django_pgqueue.worker.maintenance.loop import Upkeep
+from django_pgqueue.worker.maintenance.loop import MaintenanceThread
 from django_pgqueue.worker.slots.interrupter import Interrupter
 from django_pgqueue.worker.supervisor.listener import Listener
-from django_pgqueue.worker.threads import SteadyThread
+from django_pgqueue.worker.threads import RestartingThread
 from django_pgqueue.worker.watchdog import Watchdog
 from tests.support.app.worker_tasks import fail, fail_with_a_broken_backoff, leave_mark
 from tests.support.helpers import PATIENCE_SECONDS, here, row, wait_until
-from tests.support.workers import JobInHand, wait_for_mark, wait_for_status
+from tests.support.workers import PipeControlledJob, wait_for_mark, wait_for_status
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -145,7 +145,7 @@ def test_a_thread_of_the_worker_that_fails_begins_again(monkeypatch, caplog):
     monkeypatch.setattr(threads, "PAUSE_SECONDS", 0.0)
     failures = [SystemExit(), MemoryError(), ValueError()]
 
-    class Failing(SteadyThread):
+    class Failing(RestartingThread):
         def work(self):
             if failures:
                 raise failures.pop()
@@ -158,9 +158,9 @@ def test_a_thread_of_the_worker_that_fails_begins_again(monkeypatch, caplog):
     assert [record.getMessage() for record in caplog.records] == ["The thread test has failed, and begins again."] * 3
 
 
-@pytest.mark.parametrize("kind", [Declarer, Interrupter, Listener, Orders, Upkeep, Watchdog])
+@pytest.mark.parametrize("kind", [ScheduleSync, Interrupter, Listener, Orders, MaintenanceThread, Watchdog])
 def test_so_does_each_that_a_worker_cannot_do_without(kind):
-    assert kind.run is SteadyThread.run
+    assert kind.run is RestartingThread.run
 
 
 class TestWorkers:
@@ -170,7 +170,7 @@ class TestWorkers:
 
     def test_a_handler_that_raises_ends_no_thread(self, start_worker, tmp_path):
         worker = start_worker("--grace", "60", LOG_HANDLER="Refusing", LEASE_SECONDS="3").wait_ready()
-        job = JobInHand(tmp_path)
+        job = PipeControlledJob(tmp_path)
 
         end_upkeep_session()
         wait_for_renewals(job.id)
@@ -181,7 +181,7 @@ class TestWorkers:
 
         job.finish()
         wait_for_status(job.id, "done")
-        job.must_have_run_once()
+        job.assert_ran_once()
         worker.signal_child(signal.SIGKILL)
         worker.wait_for_log(r"died \(SIGKILL\)")
         leave_mark.enqueue("another child")
@@ -204,7 +204,7 @@ class TestWorkers:
         path.touch()
         worker = start_worker("--grace", "60", LOG_HANDLER="Waiting", LOG_LOCK=str(path), LEASE_SECONDS="3")
         worker.wait_ready()
-        job = JobInHand(tmp_path)
+        job = PipeControlledJob(tmp_path)
         with path.open() as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
 
@@ -219,7 +219,7 @@ class TestWorkers:
         worker.wait_for_log("failed for good")
         job.finish()
         wait_for_status(job.id, "done")
-        job.must_have_run_once()
+        job.assert_ran_once()
         assert worker.stop() == 0
 
     def test_a_handler_that_blocks_does_not_keep_a_worker_from_ending(self, start_worker, tmp_path):

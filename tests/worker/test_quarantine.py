@@ -16,7 +16,7 @@ from django_pgqueue.worker.child.rounds import Rounds
 from django_pgqueue.worker.claiming.claimer import CAREFUL_JOBS, Claimer
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
 from django_pgqueue.worker.ipc.claim_table import ClaimState
-from django_pgqueue.worker.maintenance.loop import Duty, Upkeep
+from django_pgqueue.worker.maintenance.loop import MaintenanceThread, Routine
 from django_pgqueue.worker.maintenance.pruner import Pruner
 from django_pgqueue.worker.maintenance.recovery import DeadChild
 from tests.support.app.worker_tasks import leave_mark
@@ -90,7 +90,7 @@ def claim(rounds, wanted=10, times=10):
     """The ids of the jobs that so many rounds have claimed, which want *wanted* each."""
     claimed = []
     for _ in range(times):
-        rounds._claimer.call()
+        rounds._claimer.wake()
         rounds._claimer.next_at = 0.0
         claimed += [job.id for job in rounds.do(wanted, ()).claimed]
     return claimed
@@ -98,7 +98,7 @@ def claim(rounds, wanted=10, times=10):
 
 @pytest.fixture
 def upkeep(server_is_old):
-    upkeep = Upkeep(worker_config(), WORKER, lambda: upkeep.test_children)
+    upkeep = MaintenanceThread(worker_config(), WORKER, lambda: upkeep.test_children)
     upkeep.test_children = []
     do(upkeep, upkeep._report_worker)
     yield upkeep
@@ -106,9 +106,9 @@ def upkeep(server_is_old):
 
 
 def do(upkeep, duty):
-    duty = Duty(duty)
+    duty = Routine(duty)
     upkeep._do(duty)
-    assert duty.trouble._since is None, "it has failed"
+    assert duty.errors._since is None, "it has failed"
 
 
 class Held:
@@ -126,10 +126,10 @@ class Held:
     def is_stopped(self):
         return False
 
-    def tell_lost(self, claims, *, by_cancellation=False):
+    def notify_lost(self, claims, *, by_cancellation=False):
         self.lost += claims
 
-    def note(self, leased_until=0.0, **others):
+    def set_vitals(self, leased_until=0.0, **others):
         self.renewed_until = leased_until or self.renewed_until
 
 
@@ -197,7 +197,7 @@ class TestClaiming:
 
         for _ in range(3):
             claim(rounds, times=2)
-            claimer.call()
+            claimer.wake()
             pauses.append(claimer.next_at - time.monotonic())
 
         assert pauses == sorted(pauses)
@@ -250,7 +250,7 @@ class TestClaiming:
         ids = enqueue_jobs(3)
         claim(rounds, times=1)
         rounds._names.claiming()
-        rounds._names.lost_touch()
+        rounds._names.connection_lost()
         a_trigger(ids[1])
 
         claim(rounds)
@@ -267,7 +267,7 @@ class TestRenewing:
         before = dict(Job.objects.values_list("id", "lease_until"))
         refuse(claims[3].job_id)
 
-        do(upkeep, upkeep._renewals.renew)
+        do(upkeep, upkeep._heartbeat.renew)
 
         after = dict(Job.objects.values_list("id", "lease_until"))
         assert {job_id for job_id in after if after[job_id] == before[job_id]} == {claims[3].job_id}
@@ -278,11 +278,11 @@ class TestRenewing:
     def test_it_costs_no_statement_that_fails_until_its_pause_is_over(self, upkeep, statements_that_fail):
         upkeep.test_children = [Held(claim_jobs(len(enqueue_jobs(4))))]
         a_trigger(upkeep.test_children[0].claims[0].job_id)
-        do(upkeep, upkeep._renewals.renew)
+        do(upkeep, upkeep._heartbeat.renew)
         before = statements_that_fail()
 
         for _ in range(5):
-            do(upkeep, upkeep._renewals.renew)
+            do(upkeep, upkeep._heartbeat.renew)
 
         assert statements_that_fail() == before > 0
 
@@ -296,7 +296,7 @@ class TestRecovering:
             expire_lease(job_id)
         refuse(ids[3])
 
-        do(upkeep, upkeep._dead_workers.take_back)
+        do(upkeep, upkeep._dead_workers.recover)
 
         assert set(Job.objects.filter(status="running").values_list("id", flat=True)) == {ids[3]}
         assert JobAttempt.objects.filter(outcome="lost").count() == 9
@@ -311,7 +311,7 @@ class TestRecovering:
         a_trigger(",".join(map(str, ids[:10])))
 
         for _ in range(4):
-            do(upkeep, upkeep._dead_workers.take_back)
+            do(upkeep, upkeep._dead_workers.recover)
 
         assert set(Job.objects.filter(status="pending").values_list("id", flat=True)) == {*ids[10:]}
 
@@ -323,7 +323,7 @@ class TestRecovering:
         held = [ClaimState(claim, **states[number % 3]) for number, claim in enumerate(claims)]
         refuse(",".join(map(str, ids[:3])))
 
-        is_done = upkeep._dead_children.take_back(
+        is_done = upkeep._dead_children.recover(
             DeadChild(f"{WORKER}:2:b", "nobody", held, "SIGKILL", time.monotonic(), True)
         )
 
@@ -375,7 +375,7 @@ class TestHealth:
         pending = enqueue_jobs(1)[0]
         a_trigger(f"{running},{pending}")
 
-        do(upkeep, upkeep._renewals.renew)
+        do(upkeep, upkeep._heartbeat.renew)
         claim(make_rounds())
 
         assert set(Worker.objects.get().refused) == {str(running), str(pending)}
@@ -383,7 +383,7 @@ class TestHealth:
 
 
 def jobs_check():
-    checks = health.look(health.Question.about(task_backends["default"]))
+    checks = health.run_checks(health.Scope.for_backend(task_backends["default"]))
     return next(check for check in checks if check.name == "jobs")
 
 
@@ -409,4 +409,4 @@ def statements_that_fail(monkeypatch):
 @pytest.fixture
 def server_is_old(monkeypatch):
     """Recovery waits after a start of the server."""
-    monkeypatch.setattr(Session, "longest_return_seconds", lambda self, longest_pause: 0.0)
+    monkeypatch.setattr(Session, "max_reconnect_seconds", lambda self, longest_pause: 0.0)

@@ -22,9 +22,9 @@ from typing import Any, NamedTuple
 from django_pgqueue.core.limits import Decision, decide
 from django_pgqueue.db import deferred_calls
 from django_pgqueue.db.base import Connection, change, fetch
-from django_pgqueue.db.batches import savepoint, write_carefully
-from django_pgqueue.db.notifications import RING_IF_ASLEEP
-from django_pgqueue.db.scan import Band
+from django_pgqueue.db.batches import savepoint, write_isolating_errors
+from django_pgqueue.db.notifications import NOTIFY_IF_ASLEEP
+from django_pgqueue.db.scan import QueueRange
 
 from . import offers as lane_offers
 from . import state
@@ -184,7 +184,7 @@ SELECT name, first.rank, first.id
 """
 
 RING_SQL = f"""
-SELECT {RING_IF_ASLEEP}
+SELECT {NOTIFY_IF_ASLEEP}
   FROM (SELECT DISTINCT queue_name, clock_timestamp() AS available_at FROM unnest(%(queue_names)s::text[]) AS queue_name
        ) AS changed
 """
@@ -198,7 +198,7 @@ UPDATE django_pgqueue_lanecall
 
 
 class Admitted(NamedTuple):
-    """A job that its lane has just admitted. *available_at* is as in `Band`."""
+    """A job that its lane has just admitted. *available_at* is as in `QueueRange`."""
 
     queue_name: str
     priority: int
@@ -208,9 +208,9 @@ class Admitted(NamedTuple):
     is_express: bool
 
     @property
-    def band(self) -> Band:
+    def queue_range(self) -> QueueRange:
         """The band that the job is in now."""
-        return Band(self.queue_name, self.priority, self.available_at, self.id, 0.0)
+        return QueueRange(self.queue_name, self.priority, self.available_at, self.id, 0.0)
 
 
 @dataclass(slots=True)
@@ -224,7 +224,7 @@ class Admission:
 
     jobs: list[Admitted] = field(default_factory=list)
     refused: dict[int, BaseException] = field(default_factory=dict)
-    again_in: float = float("inf")
+    next_check_in: float = float("inf")
     backlog_since: float | None = None
     has_offered: bool = False
     scan_seconds: float = 0.0  # to find the checks
@@ -244,9 +244,9 @@ def admit(connection: Connection, since: float = float("-inf"), *, carefully: bo
     admission = checker.run()
     admission.scan_seconds = scan_seconds
     if not all(is_ours for _, is_ours, _, _ in taken):
-        admission.again_in = min(admission.again_in, LOCKED_LANE_SECONDS)
+        admission.next_check_in = min(admission.next_check_in, LOCKED_LANE_SECONDS)
     if taken and (backlog_since := taken[0][-1]) is not None:
-        admission.backlog_since, admission.again_in = backlog_since, 0.0
+        admission.backlog_since, admission.next_check_in = backlog_since, 0.0
     return admission
 
 
@@ -311,7 +311,7 @@ class _Checker:
 
         lanes = [lane for lane, each in decisions.items() if each.revoke]
         if lanes:
-            self._admission.again_in = 0.0  # the trigger requests a check
+            self._admission.next_check_in = 0.0  # the trigger requests a check
         return {job_id for (job_id,) in self._write(REVOKE_SQL, lanes, parameters)}
 
     def _admit(self, decisions: dict[str, Decision]) -> list[str]:
@@ -351,7 +351,7 @@ class _Checker:
                 written = fetch(self._connection, sql, parameters(list(part)))
             rows.extend(written)
 
-        for lane, error in write_carefully(lanes, write):
+        for lane, error in write_isolating_errors(lanes, write):
             self._delays[lane] = REFUSED_SECONDS
             if decisions:
                 self._admission.refused[decisions[lane].admit[0].id] = error
@@ -364,7 +364,7 @@ class _Checker:
         if checks:
             columns = zip(("lanes", "delays", "times", "rooms"), map(list, zip(*checks, strict=True)), strict=True)
             change(self._connection, CHECK_AGAIN_SQL, dict(columns))
-            self._admission.again_in = min([self._admission.again_in, *self._delays.values()])
+            self._admission.next_check_in = min([self._admission.next_check_in, *self._delays.values()])
 
 
 def set_floors(connection: Connection, lanes: Sequence[str]) -> None:
@@ -372,11 +372,11 @@ def set_floors(connection: Connection, lanes: Sequence[str]) -> None:
     change(connection, SET_FLOOR_SQL, {"lanes": list(lanes)})
 
 
-def ring(connection: Connection, jobs: Sequence[Admitted]) -> None:
+def notify_workers(connection: Connection, jobs: Sequence[Admitted]) -> None:
     """Notify sleeping workers of the admitted *jobs*."""
     fetch(connection, RING_SQL, {"queue_names": sorted({job.queue_name for job in jobs})})
 
 
-def skip_waits(connection: Connection) -> bool:
+def expire_waits(connection: Connection) -> bool:
     """Expire all rate-limit windows and offers, for tests. Return whether there were any."""
     return (change(connection, EXPIRE_STARTS_SQL, {}) > 0) | lane_offers.expire(connection)

@@ -3,7 +3,7 @@
 from typing import NamedTuple
 
 from django_pgqueue.db.base import Connection, fetch
-from django_pgqueue.db.scan import Band
+from django_pgqueue.db.scan import QueueRange
 
 COUNTED_JOBS = 1_000  # a longer line is not counted to its end
 LOOKED_AT_LANES = 10_000  # for those that stand still, so that a health check stays quick
@@ -140,7 +140,7 @@ SELECT queue_name, priority, date_part('epoch', ready_since), first_ready_id,
 class Blocked(NamedTuple):
     """The blocked jobs of a *band* that are due. *ready* ones could start; *waiting* ones wait for their lane."""
 
-    band: Band
+    queue_range: QueueRange
     ready: int
     waiting: int
 
@@ -160,7 +160,7 @@ class Holder(NamedTuple):
     holders: int
 
 
-class StandingLane(NamedTuple):
+class StalledGroup(NamedTuple):
     """
     A lane in which job *waiting_id* waits.
 
@@ -181,7 +181,10 @@ class StandingLane(NamedTuple):
 
 def blocked(connection: Connection) -> list[Blocked]:
     """Return the blocked jobs that are due. A band's first job is the first that is ready, if any is."""
-    return [Blocked(Band(*band), ready, waiting) for *band, ready, waiting in fetch(connection, BLOCKED_SQL, {})]
+    return [
+        Blocked(QueueRange(*queue_range), ready, waiting)
+        for *queue_range, ready, waiting in fetch(connection, BLOCKED_SQL, {})
+    ]
 
 
 def holder_of(connection: Connection, lane: str) -> Holder | None:
@@ -201,7 +204,7 @@ def count_ahead(connection: Connection, lane: str, priority: int, place: int) ->
     return fetch(connection, AHEAD_SQL, parameters)[0][0]
 
 
-def standing_lanes(connection: Connection, longer_than: float) -> list[StandingLane]:
+def stalled_groups(connection: Connection, longer_than: float) -> list[StalledGroup]:
     """Return up to NAMED_LANES lanes in which a job waits and none has started for *longer_than* seconds."""
     parameters = {"longer_than": longer_than, "lanes": LOOKED_AT_LANES, "limit": NAMED_LANES}
-    return sorted(StandingLane(*row) for row in fetch(connection, STANDING_SQL, parameters))
+    return sorted(StalledGroup(*row) for row in fetch(connection, STANDING_SQL, parameters))

@@ -5,7 +5,7 @@ from typing import Any
 
 from django_pgqueue.core.limits import OFFER_SECONDS
 from django_pgqueue.db.base import Connection, change, fetch
-from django_pgqueue.db.notifications import ring_for
+from django_pgqueue.db.notifications import notify_queues_sql
 
 # A worker accepts no younger offer. Otherwise it would accept the same one over and over while another queue has time.
 ACCEPT_AFTER_SECONDS = OFFER_SECONDS / 2
@@ -16,7 +16,7 @@ WITH made AS (
     SELECT *, clock_timestamp() FROM unnest(%(lanes)s::text[], %(queue_names)s::text[], %(priorities)s::smallint[])
     RETURNING queue_name, made_at AS available_at
 )
-{ring_for("made")}
+{notify_queues_sql("made")}
 """
 
 # The time of the oldest offer in each queue that the caller serves. It skips from queue to queue, because the offers of

@@ -38,7 +38,7 @@ WITH vacated AS (
 """
 
 
-def leave(connection: Connection, outcomes: Sequence[Outcome]) -> None:
+def free_reserved_capacity(connection: Connection, outcomes: Sequence[Outcome]) -> None:
     """Free the places that were kept for the lost claims of *outcomes*, whose tasks have ended or never started."""
     claims = {f"{outcome.claim.job_id}:{outcome.claim.version}": outcome for outcome in outcomes}
     parameters = {

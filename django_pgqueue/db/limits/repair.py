@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from django_pgqueue.core.limits import decide
 from django_pgqueue.db.base import Connection, change, fetch
-from django_pgqueue.db.notifications import ring_for
+from django_pgqueue.db.notifications import notify_queues_sql
 
 from . import state
 
@@ -128,7 +128,7 @@ WITH unblocked AS (
            ))
        AND COALESCE(lane, '') COLLATE "C" = ''
     RETURNING id, queue_name, available_at
-), rung AS ({ring_for("unblocked")})
+), rung AS ({notify_queues_sql("unblocked")})
 SELECT id, (SELECT count(*) FROM rung) FROM unblocked
 """
 

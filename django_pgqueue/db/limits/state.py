@@ -4,7 +4,7 @@ import json
 from collections.abc import Collection, Sequence
 from typing import Any, NamedTuple
 
-from django_pgqueue.core.limits import Candidate, LaneState, Offer
+from django_pgqueue.core.limits import Candidate, GroupState, Offer
 from django_pgqueue.db.base import Connection, fetch
 
 MOST_JOBS = 500  # of one lane and queue, to admit at a time
@@ -182,7 +182,7 @@ class Snapshot(NamedTuple):
     After its period was shortened, a start stops counting at *recheck_at*, for which there is no check yet.
     """
 
-    state: LaneState
+    state: GroupState
     has_due_scheduled: bool
     has_check: bool
     recheck_at: float | None
@@ -204,7 +204,7 @@ def _snapshot(
     name: str, has_due: bool, has_check: bool, groups: Any, kept: int, starts: int, jobs: Any, windows: Any, offers: Any
 ) -> Snapshot:
     candidates: list[Candidate] = []
-    state = LaneState(name, candidates, taken=kept, starts=starts, offers=[Offer(*offer) for offer in offers or ()])
+    state = GroupState(name, candidates, taken=kept, starts=starts, offers=[Offer(*offer) for offer in offers or ()])
     for status, count, revocable, place, queue_name, priority, limit, rate, seconds, is_first in groups or ():
         for job_id in revocable or ():
             job = Candidate(job_id, "", queue_name, priority, place, limit, rate, seconds, is_first, is_admitted=True)
@@ -212,7 +212,7 @@ def _snapshot(
         if others := count - len(revocable or ()):
             state.taken += others
             state.unstarted += others if status == "pending" else 0
-            state.least = min(state.least, limit or 1)
+            state.min_limit = min(state.min_limit, limit or 1)
     unread: dict[str, int] = {}
     for *columns, wanted in jobs or ():
         candidates.append(job := Candidate._make([*columns, False]))

@@ -6,7 +6,7 @@ from typing import Any, NamedTuple
 
 from django_pgqueue.core.keys import Keys, Lane
 from django_pgqueue.db.base import Connection, fetch
-from django_pgqueue.db.notifications import ring_for
+from django_pgqueue.db.notifications import notify_queues_sql
 
 # Which queues the live workers serve that started after this one. Only releases with max_connections update limits.
 NEWER_WORKERS_SQL = """
@@ -123,7 +123,7 @@ WITH updated AS (
                FOR NO KEY UPDATE SKIP LOCKED
            ))
     RETURNING id, queue_name, available_at
-), rung AS ({ring_for("updated")})
+), rung AS ({notify_queues_sql("updated")})
 SELECT id, (SELECT count(*) FROM rung) FROM updated
 """
 
@@ -154,7 +154,7 @@ def rate_limited(connection: Connection, after: str, limit: int) -> tuple[list[L
     return jobs, rows[-1][0] if rows and rows[-1][1] == limit else None
 
 
-def alike(connection: Connection, job: LiveJob) -> list[int]:
+def with_same_limits(connection: Connection, job: LiveJob) -> list[int]:
     """Return the ids of the live jobs that have the task and the limits of *job*."""
     parameters = {"task_path": job.task_path, **Keys(lane=job.lane).columns}
     return [job_id for (job_id,) in fetch(connection, ALIKE_SQL, parameters)]

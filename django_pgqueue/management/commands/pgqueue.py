@@ -10,8 +10,8 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.core.serializers.json import DjangoJSONEncoder
 from django.db import Error
 
-from django_pgqueue.core.states import FINISHED, MOMENTS, Status
-from django_pgqueue.core.text import visible, visible_json, visible_lines
+from django_pgqueue.core.states import FINISHED, STATUS_TIME_FIELDS, Status
+from django_pgqueue.core.text import escape_line, escape_lines, escaped_json
 from django_pgqueue.db import actions
 from django_pgqueue.db.reconnect import describe, migrate_command
 from django_pgqueue.models.managers import Changed, JobManager, JobQuerySet
@@ -30,19 +30,21 @@ from ..durations import seconds
 class Verb(NamedTuple):
     """What a subcommand changes: jobs in one of the statuses that it *takes*, by the queryset's method of its name."""
 
-    takes: tuple[Status, ...]
+    from_statuses: tuple[Status, ...]
     meaning: str
     participle: str
 
 
 VERBS = {
-    "requeue": Verb(actions.REQUEUE.takes, "give failed and cancelled jobs fresh attempts", "requeued"),
-    "hold": Verb(actions.HOLD.takes, "set pending and blocked jobs aside", "held"),
-    "unhold": Verb(actions.UNHOLD.takes, "put held jobs back", "unheld"),
+    "requeue": Verb(actions.REQUEUE.from_statuses, "give failed and cancelled jobs fresh attempts", "requeued"),
+    "hold": Verb(actions.HOLD.from_statuses, "set pending and blocked jobs aside", "held"),
+    "unhold": Verb(actions.UNHOLD.from_statuses, "put held jobs back", "unheld"),
     "start-anyway": Verb(
-        actions.START_ANYWAY.takes, "let blocked jobs run now, whatever they wait for", "no longer waiting"
+        actions.START_ANYWAY.from_statuses, "let blocked jobs run now, whatever they wait for", "no longer waiting"
     ),
-    "cancel": Verb(actions.CANCEL.takes, "end jobs that wait without running them, and stop running ones", "cancelled"),
+    "cancel": Verb(
+        actions.CANCEL.from_statuses, "end jobs that wait without running them, and stop running ones", "cancelled"
+    ),
 }
 MOMENT_WORDS = {"available_at": "due", "claimed_at": "since", "finished_at": "at"}
 LISTED = (
@@ -141,14 +143,14 @@ class Command(BaseCommand):
                 case verb:
                     self._act(verb, jobs, options)
         except CommandError as error:
-            error.args = (visible(str(error)),)  # it may quote stored text
+            error.args = (escape_line(str(error)),)  # it may quote stored text
             raise
         except Error as error:
             cause = error.__cause__
             if not isinstance(cause, psycopg.Error):
-                raise CommandError(visible(str(error))) from error
+                raise CommandError(escape_line(str(error))) from error
             cause.add_note(migrate_command(backend.database))
-            raise CommandError(visible(describe(cause))) from error
+            raise CommandError(escape_line(describe(cause))) from error
 
     def _list(self, jobs: JobQuerySet, options: dict[str, Any]) -> None:
         rows = list(_filtered(jobs, options).order_by("-pk").values(*LISTED)[: options["limit"]])
@@ -160,7 +162,7 @@ class Command(BaseCommand):
             attempts = f"attempt {row['attempts']} of {row['max_attempts']}"
             error = f": {row['last_error']}" if row["last_error"] and row["status"] != Status.DONE else ""
             line = f"{row['id']:>10}  {row['status']:<9} {_moment(row):<30}  {task}, {attempts}{error}"
-            self.stdout.write(visible(line))
+            self.stdout.write(escape_line(line))
         if not rows:
             self.stderr.write("There are no such jobs.")
         elif len(rows) == options["limit"]:
@@ -196,24 +198,24 @@ class Command(BaseCommand):
             return
         for name, value in values.items():
             shown = json.dumps(value, ensure_ascii=False) if name in BIG_COLUMNS else value
-            self.stdout.write(visible(f"{name:>14}  {'' if value is None else shown}"))
+            self.stdout.write(escape_line(f"{name:>14}  {'' if value is None else shown}"))
         for sentence in filter(None, (what_keeps(job), line_before(job), deferred_call(job))):
-            self.stdout.write(f"\n{visible(str(sentence))}")
+            self.stdout.write(f"\n{escape_line(str(sentence))}")
         for attempt in attempts:
             counted = "counted" if attempt["counted"] else "refunded"
             title = (
                 f"Attempt {attempt['attempt']} ({attempt['outcome']}, {counted}) by {attempt['worker']}, "
                 f"{attempt['started_at']} to {attempt['ended_at']}:"
             )
-            self.stdout.write(f"\n{visible(title)}")
-            self.stdout.write(visible_lines(attempt["traceback"] or attempt["message"]))
+            self.stdout.write(f"\n{escape_line(title)}")
+            self.stdout.write(escape_lines(attempt["traceback"] or attempt["message"]))
 
     def _act(self, verb: str, jobs: JobQuerySet, options: dict[str, Any]) -> None:
         chosen = _filtered(jobs, options)
         if options["ids"]:
             chosen = chosen.filter(pk__in=options["ids"])  # in any status, so that the summary counts the skipped ones
         elif options["all"] or options["status"] or options["queue"] or options["task"]:
-            chosen = chosen.filter(status__in=VERBS[verb].takes)  # there may be millions in other statuses
+            chosen = chosen.filter(status__in=VERBS[verb].from_statuses)  # there may be millions in other statuses
         else:
             raise CommandError(f"Which jobs? Give ids, --status, --queue, --task, or --all: pgqueue {verb} --help")
         changed: Changed = getattr(chosen, verb.replace("-", "_"))()
@@ -244,7 +246,7 @@ class Command(BaseCommand):
         found = doctor.examine_tasks(database) if options["tasks"] else doctor.examine(database)
         rows = [
             {
-                "text": f"{problem.severity.upper():<8} {visible(problem.text)}\n         {visible(problem.remedy)}",
+                "text": f"{problem.severity.upper():<8} {escape_line(problem.text)}\n         {escape_line(problem.remedy)}",
                 "kind": problem.kind,
                 "severity": problem.severity,
                 "problem": problem.text,
@@ -263,11 +265,11 @@ class Command(BaseCommand):
         if options["json"]:
             self._print_json(rows)
         else:
-            escape = visible_lines if has_lines else visible
+            escape = escape_lines if has_lines else escape_line
             self.stdout.write("\n".join(escape(row["text"]) for row in rows) or nothing)
 
     def _print_json(self, value: Any) -> None:
-        self.stdout.write(visible_json(value, cls=DjangoJSONEncoder))
+        self.stdout.write(escaped_json(value, cls=DjangoJSONEncoder))
 
 
 def _add_filters(parser: CommandParser) -> None:
@@ -283,7 +285,7 @@ def _filtered(jobs: JobQuerySet, options: dict[str, Any]) -> JobQuerySet:
 
 def _moment(row: dict[str, Any]) -> str:
     """Return the moment that matters in the job's status: when it is due, was claimed or has finished."""
-    column = MOMENTS[row["status"]]
+    column = STATUS_TIME_FIELDS[row["status"]]
     return f"{MOMENT_WORDS[column]:<5} {row[column]:%Y-%m-%d %H:%M:%S%z}"
 
 

@@ -6,7 +6,7 @@ from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser, no_translations
 
-from django_pgqueue.core.text import visible, visible_json
+from django_pgqueue.core.text import escape_line, escaped_json
 from django_pgqueue.monitoring import health
 
 from ..backends import backend_named, check_queues
@@ -47,20 +47,20 @@ class Command(BaseCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         backend = backend_named(options["backend"])
         check_queues(backend, set(options["queues"]))
-        question = health.Question.about(
+        scope = health.Scope.for_backend(
             backend,
             options["queues"],
             hostname=socket.gethostname() if options["this_host"] else None,
             max_wait=options["max_wait"],
         )
-        checks = health.look(question)
+        checks = health.run_checks(scope)
         is_well = all(check.ok for check in checks)
         if options["json"]:
             answer = {"ok": is_well, "checks": [check._asdict() for check in checks]}
-            self.stdout.write(visible_json(answer))
+            self.stdout.write(escaped_json(answer))
         else:
             for check in checks:
-                self.stdout.write(f"{'ok' if check.ok else 'FAILED':<7} {check.name:<9} {visible(check.message)}")
+                self.stdout.write(f"{'ok' if check.ok else 'FAILED':<7} {check.name:<9} {escape_line(check.message)}")
         if not is_well:
             raise SystemExit(1)
 

@@ -8,12 +8,12 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connections
 
-from django_pgqueue.core.backoff import constant_of
+from django_pgqueue.core.backoff import constant_seconds
 from django_pgqueue.core.conf import has_settings_module
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.scan import waiting_queues
 from django_pgqueue.worker.config import WorkerConfig
-from django_pgqueue.worker.supervisor.os_signals import Signals
+from django_pgqueue.worker.supervisor.os_signals import ShutdownSignals
 
 from ...backend import PgQueueBackend
 from ...testing import run_jobs
@@ -42,7 +42,7 @@ class Command(BaseCommand):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        self._signals = Signals()
+        self._signals = ShutdownSignals()
 
     def run_from_argv(self, argv: list[str]) -> None:
         self._signals.watch()  # already during Django's system checks, which may take long
@@ -179,9 +179,9 @@ def _worker_config(flags: dict[str, Any]) -> WorkerConfig:
         lease=options.lease_seconds,
         poll=options.poll_seconds,
         retention=options.retention_seconds,
-        constant_delay=constant_of(options.backoff),
+        constant_delay=constant_seconds(options.backoff),
         notify=options.notify,
-        foreign_backends=tuple(other.alias for other in backend.neighbours()),
+        foreign_backends=tuple(other.alias for other in backend.sibling_backends()),
         log_level=LOG_LEVELS.get(flags["verbosity"], logging.DEBUG),
         database_names={alias: str(settings["NAME"]) for alias, settings in connections.settings.items()},
     )

@@ -15,15 +15,15 @@ from collections.abc import Iterable, Sequence
 
 import psycopg
 
-from django_pgqueue.core.outcomes import Claim, Failed, Outcome, Released, Retried, Settlement, Snoozed, Succeeded
+from django_pgqueue.core.outcomes import Claim, Failed, FinalizeResult, Outcome, Released, Retried, Snoozed, Succeeded
 from django_pgqueue.db.connection import Session
-from django_pgqueue.db.finalize import settle, settle_carefully
+from django_pgqueue.db.finalize import finalize, finalize_isolating_errors
 from django_pgqueue.exceptions import ClaimLost
 from django_pgqueue.execution import attempt
-from django_pgqueue.execution.attempt import Attempted
+from django_pgqueue.execution.attempt import FinishedAttempt
 from django_pgqueue.worker.claiming.claimer import Claimer
-from django_pgqueue.worker.ipc.stats_pipe import FiguresSender
-from django_pgqueue.worker.slots.job import JobInHand, log_lost
+from django_pgqueue.worker.ipc.stats_pipe import StatsSender
+from django_pgqueue.worker.slots.job import InFlightJob, log_lost
 
 from .in_flight import JobsInHand
 from .task_signals import Announcer, Ending
@@ -73,12 +73,12 @@ class Settler:
         if was_empty and self._ready:
             self.since = time.monotonic()
 
-    def write(self, connection: psycopg.Connection) -> Settlement:
+    def write(self, connection: psycopg.Connection) -> FinalizeResult:
         """Write what is ready in the open transaction. Call `done` once it is committed, and `failed` if it is not."""
         self._writing, self._ready = self._ready, []
-        return settle(connection, self._writing) if self._writing else Settlement()
+        return finalize(connection, self._writing) if self._writing else FinalizeResult()
 
-    def done(self, settlement: Settlement) -> None:
+    def done(self, settlement: FinalizeResult) -> None:
         """Forget what `write` has written, since it is committed, but for what *settlement* says is busy."""
         self._writing = []
         self._set_apart(settlement.busy)
@@ -88,9 +88,9 @@ class Settler:
         self._ready = self._writing + self._ready
         self._writing = []
 
-    def write_carefully(self) -> Settlement:
+    def write_isolating_errors(self) -> FinalizeResult:
         """Write what is ready in transactions of its own, so that no outcome keeps the others from being written."""
-        settlement = settle_carefully(self._session.connection, self._ready, self._session.round)
+        settlement = finalize_isolating_errors(self._session.connection, self._ready, self._session.transaction)
         self._ready = []
         self._set_apart(settlement.busy)
         return settlement
@@ -100,9 +100,9 @@ class Settler:
         """Whether it is time to call `try_busy`."""
         return bool(self._busy) and time.monotonic() >= self._busy_at
 
-    def try_busy(self) -> Settlement:
+    def try_busy(self) -> FinalizeResult:
         """Write the endings that were set apart, if their rows are free by now."""
-        settlement = settle_carefully(self._session.connection, self._busy, self._session.round)
+        settlement = finalize_isolating_errors(self._session.connection, self._busy, self._session.transaction)
         self._busy = []
         self._set_apart(settlement.busy)
         return settlement
@@ -126,7 +126,7 @@ class Endings:
         settler: Settler,
         claimer: Claimer,
         announcer: Announcer,
-        figures: FiguresSender,
+        figures: StatsSender,
         *,
         is_burst: bool,
     ) -> None:
@@ -137,14 +137,14 @@ class Endings:
         self._figures = figures
         self._is_burst = is_burst
 
-    def collect(self, finished: Sequence[JobInHand]) -> None:
+    def collect(self, finished: Sequence[InFlightJob]) -> None:
         """Have the outcomes of *finished* jobs written, unless a task has written its own or its claim is lost."""
         to_write: list[Outcome] = []
         for job in finished:
             assert job.attempted is not None
             if job.row.lane is not None:
-                self._claimer.look_at_lanes()
-            if job.attempted.is_settled:
+                self._claimer.request_admission_check()
+            if job.attempted.is_finalized:
                 self._end([job.attempted.outcome])
             elif job.is_lost and job.row.lane is None:  # with a lane, the write frees its place
                 self._end_lost(job.claim)
@@ -152,13 +152,13 @@ class Endings:
                 to_write.append(job.attempted.outcome)
         self._settler.add(to_write)
 
-    def accept(self, settlement: Settlement) -> None:
+    def accept(self, settlement: FinalizeResult) -> None:
         """Go on with what the database has answered."""
         for refused, error in settlement.refused:
             reason = " ".join(str(error).split())
             logger.error("The database refused how job %s ended: %s", refused.claim.job_id, reason)
-        if settlement.settled:
-            self._end(settlement.settled)
+        if settlement.finalized:
+            self._end(settlement.finalized)
         for lost in settlement.lost:
             job = self._end_lost(lost.claim)
             if not (job and job.is_lost) and (not isinstance(lost, Released) or lost.started):
@@ -167,15 +167,15 @@ class Endings:
     def _end(self, outcomes: Sequence[Outcome]) -> None:
         """Let go of the jobs whose *outcomes* are written and committed, and announce them."""
         self._expect_more()
-        are_successes_heard = attempt.are_successes_heard()
+        should_report_success = attempt.should_report_success()
         endings: list[Ending] = []
-        alike: dict[tuple[str, str, type[Outcome]], list[Attempted]] = defaultdict(list)
+        alike: dict[tuple[str, str, type[Outcome]], list[FinishedAttempt]] = defaultdict(list)
         for outcome in outcomes:
             job = self._jobs.remove(outcome.claim)
             if job is None or job.attempted is None:
                 continue
             alike[job.row.queue_name, job.row.task_path, type(outcome)].append(job.attempted)
-            if isinstance(outcome, Succeeded) and not are_successes_heard:
+            if isinstance(outcome, Succeeded) and not should_report_success:
                 continue
             endings.append((job.attempted, outcome))
             if isinstance(outcome, (Retried, Snoozed)):
@@ -183,9 +183,9 @@ class Endings:
         for key, attempts in alike.items():
             self._count(*key, attempts)
         if endings:
-            self._announcer.announce(endings)
+            self._announcer.send_task_finished(endings)
 
-    def _count(self, queue_name: str, task_path: str, kind: type[Outcome], attempts: list[Attempted]) -> None:
+    def _count(self, queue_name: str, task_path: str, kind: type[Outcome], attempts: list[FinishedAttempt]) -> None:
         if kind not in (Succeeded, Retried, Failed):  # the attempts do not count
             return
         counts = self._figures.figures.of(queue_name, task_path)
@@ -195,13 +195,13 @@ class Endings:
             counts.retried += len(attempts)
         else:
             counts.failed += len(attempts)
-        counts.waited.note(*[attempted.job.claimed_at - attempted.job.available_at for attempted in attempts])
-        counts.ran.note(*[attempted.seconds for attempted in attempts])
+        counts.waited.observe(*[attempted.job.claimed_at - attempted.job.available_at for attempted in attempts])
+        counts.ran.observe(*[attempted.seconds for attempted in attempts])
 
-    def _end_lost(self, claim: Claim) -> JobInHand | None:
+    def _end_lost(self, claim: Claim) -> InFlightJob | None:
         self._expect_more()
         return self._jobs.remove(claim)
 
     def _expect_more(self) -> None:
         if self._is_burst:
-            self._claimer.call()
+            self._claimer.wake()

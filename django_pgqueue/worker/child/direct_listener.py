@@ -35,7 +35,7 @@ class Notifications:
 
     def listen_if_leading(self) -> None:
         """Start or stop to listen as the claim table says. Call this before a look for jobs. Raises database errors."""
-        should = self._is_only_child and self._claim_table.vitals().leads_since > 0
+        should = self._is_only_child and self._claim_table.vitals().leader_since > 0
         if not should and self._listening is None:
             return
         connection = self._session.connection
@@ -53,7 +53,7 @@ class Notifications:
 
     def _listens_on(self, connection: WatchedConnection | None) -> None:
         self._listening = connection
-        self._claim_table.note(hears_since=0.0 if connection is None else time.monotonic())
+        self._claim_table.set_vitals(listening_since=0.0 if connection is None else time.monotonic())
 
     @property
     def descriptors(self) -> list[int]:

@@ -13,7 +13,7 @@ from django_pgqueue.core.outcomes import Claim, ClaimedJob
 from django_pgqueue.db.claim import EarlierAttempt
 from django_pgqueue.exceptions import Interruption
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
-from django_pgqueue.worker.slots.job import JobInHand, log_lost
+from django_pgqueue.worker.slots.job import InFlightJob, log_lost
 from django_pgqueue.worker.slots.slots import Slots
 
 STALE_SECONDS = 0.2  # after this, jobs that found no slot go back
@@ -25,28 +25,28 @@ class JobsInHand:
     def __init__(self, slots: Slots, claim_table: ClaimTable) -> None:
         self._slots = slots
         self._claim_table = claim_table
-        self._jobs: dict[Claim, JobInHand] = {}
+        self._jobs: dict[Claim, InFlightJob] = {}
         self._moved_at: float | None = None  # when a slot last finished a job, or got some; None: none waits since
         self._said_lost: SimpleQueue[tuple[Claim, type[Interruption]]] = SimpleQueue()
 
     def __len__(self) -> int:
         return len(self._jobs)
 
-    def __iter__(self) -> Iterator[JobInHand]:
+    def __iter__(self) -> Iterator[InFlightJob]:
         return iter(self._jobs.values())
 
     @property
     def claims(self) -> KeysView[Claim]:
         return self._jobs.keys()
 
-    def unfinished(self) -> list[JobInHand]:
+    def unfinished(self) -> list[InFlightJob]:
         """Return the jobs that run or wait for a slot. From any thread."""
         return [job for job in list(self._jobs.values()) if job.attempted is None]
 
     # ---- from the claim to its end
 
     def start(
-        self, claimed: Sequence[ClaimedJob], earlier: Mapping[int, Sequence[EarlierAttempt]], lease_ends: float
+        self, claimed: Sequence[ClaimedJob], earlier: Mapping[int, Sequence[EarlierAttempt]], lease_expires_at: float
     ) -> None:
         """
         Publish the jobs that were *claimed*, and give them to the slots.
@@ -54,27 +54,27 @@ class JobsInHand:
         *earlier* has their attempts before this one, by id. *lease_ends* is monotonic.
         """
         jobs = [
-            JobInHand(job, job.claim, earlier.get(job.id, ()), self._claim_table.add(job.claim), lease_ends)
+            InFlightJob(job, job.claim, earlier.get(job.id, ()), self._claim_table.add(job.claim), lease_expires_at)
             for job in claimed
         ]
         self._jobs.update((job.claim, job) for job in jobs)
-        self._slots.give(jobs)
+        self._slots.submit(jobs)
         self._moved_at = time.monotonic()
 
-    def collect_finished(self) -> list[JobInHand]:
+    def collect_finished(self) -> list[InFlightJob]:
         """Return the jobs whose attempt has ended since the last call. They stay in hand until they are removed."""
-        finished: list[JobInHand] = []
+        finished: list[InFlightJob] = []
         while self._slots.finished:
             finished.append(self._slots.finished.popleft())
         if finished:
             self._moved_at = time.monotonic()
         return finished
 
-    def remove(self, claim: Claim) -> JobInHand | None:
+    def remove(self, claim: Claim) -> InFlightJob | None:
         """Let go of a job whose end is written, or whose claim is lost. Return it, if it was in hand."""
         job = self._jobs.pop(claim, None)
         if job is not None:
-            self._claim_table.remove(job.place)
+            self._claim_table.remove(job.table_index)
         return job
 
     # ---- jobs that no slot has begun
@@ -90,10 +90,10 @@ class JobsInHand:
             return float("inf")
         return self._moved_at + STALE_SECONDS
 
-    def take_back_unstarted(self) -> list[JobInHand]:
+    def take_back_unstarted(self) -> list[InFlightJob]:
         """Take back the jobs that no slot has begun, and return those that have to be released."""
         self._moved_at = None
-        unstarted = self._slots.take_back()
+        unstarted = self._slots.withdraw_waiting()
         for job in unstarted:
             if job.is_lost and job.row.lane is None:  # with a lane, the release frees its place
                 self.remove(job.claim)
@@ -116,13 +116,13 @@ class JobsInHand:
         while not self._said_lost.empty():
             claim, reason = self._said_lost.get()
             job = oldest.get(tuple(claim))
-            if job is None or job.attempted is not None or job.is_settling:
+            if job is None or job.attempted is not None or job.is_finalizing:
                 continue
             has_marked = True
             if not job.is_lost:
-                job.lost_for = reason
+                job.lost_reason = reason
                 job.deadline = min(job.deadline, time.monotonic() + job.seconds_to_notice)
                 # Only this thread gives places to claims, so the place is still that of this one.
-                self._claim_table.set_deadline(job.place, job.deadline)
+                self._claim_table.set_deadline(job.table_index, job.deadline)
                 log_lost(claim, reason)
         return has_marked

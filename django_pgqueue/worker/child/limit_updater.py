@@ -62,7 +62,7 @@ class LimitUpdater:
 
     def is_outdated(self, claimed: ClaimedJob, task: Task) -> bool:
         """Whether *claimed* must be released, because its limits are not those of *task*. For a slot; it may wait."""
-        lane = None if claimed.lane is None else Lane.of_limits(claimed.lane, claimed.limits or ())
+        lane = None if claimed.lane is None else Lane.from_limits(claimed.lane, claimed.limits or ())
         job = LiveJob(claimed.id, claimed.task_path, claimed.queue_name, claimed.args, claimed.kwargs, lane)
         if lane_for(job, task) == lane:
             return False
@@ -114,9 +114,9 @@ class LimitUpdater:
             kind = (job.task_path, job.lane and job.lane._replace(name=job.lane.kind))
             if (began := time.monotonic()) < self._may_search_at.get(kind, 0.0):
                 continue
-            with session.round() as connection:
+            with session.transaction() as connection:
                 execute(connection, "SET LOCAL statement_timeout = '10min'")
-                ids = updates.alike(connection, job)
+                ids = updates.with_same_limits(connection, job)
             searched = time.monotonic() - began
             count = 0
             for start in range(0, len(ids), BATCH):

@@ -16,23 +16,23 @@ import psycopg
 
 from django_pgqueue.core.conf import Options
 from django_pgqueue.core.outcomes import Claim, ClaimedJob, Released
-from django_pgqueue.core.queues import worker_of
+from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.db.connection import Session
 from django_pgqueue.execution import session_pool
 from django_pgqueue.worker.claiming.claimer import Claimer
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
-from django_pgqueue.worker.claiming.prefetch import Pacing
+from django_pgqueue.worker.claiming.prefetch import Prefetch
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
-from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED, LOOK, MORE, RETIRES, SUSPECT, WAKE
+from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED, MORE, RETIRING, SCAN, SUSPECT, WAKE
 from django_pgqueue.worker.ipc.stack_file import StackFile
-from django_pgqueue.worker.ipc.stats_pipe import FiguresSender
-from django_pgqueue.worker.ipc.wakeup import Alarm
-from django_pgqueue.worker.slots.job import JobInHand, stack_of
+from django_pgqueue.worker.ipc.stats_pipe import StatsSender
+from django_pgqueue.worker.ipc.wakeup import Wakeup
+from django_pgqueue.worker.slots.job import InFlightJob, format_job_stack
 
 from ...compat import task_backends
 from ...exceptions import Interrupted, Interruption
 from ..config import WorkerConfig
-from ..slots.deadlock import DeadlockWatch
+from ..slots.deadlock import DeadlockDetector
 from ..slots.interrupter import Interrupter
 from ..slots.slots import Slots
 from ..watchdog import Watchdog
@@ -51,7 +51,7 @@ logger = logging.getLogger("django_pgqueue")
 GATHER_SECONDS = 0.02
 PAUSE_SECONDS = 0.1  # after something has kept the child from claiming, until it looks whether that is over
 LONGEST_SLEEP_SECONDS = 10.0  # the supervisor wants to see that the loop turns
-LAST_WORDS_SECONDS = 2.0  # after the grace period, for interrupted tasks to end and be written
+INTERRUPT_GRACE_SECONDS = 2.0  # after the grace period, for interrupted tasks to end and be written
 
 
 class ControlLoop:
@@ -68,7 +68,7 @@ class ControlLoop:
         application_name: str,
         claim_table: ClaimTable,
         orders: TextIO,
-        voice: int | None = None,
+        status_pipe: int | None = None,
         wake_pipe: int | None = None,
         figures: int | None = None,
         stack_file: StackFile | None = None,
@@ -80,7 +80,7 @@ class ControlLoop:
         self._on_connect = on_connect
         self._session = Session(config.database, application_name, on_connect=self._connected)
         self._watchdog = Watchdog([self._session], each_turn=self._look_around)
-        self._limits = LimitUpdater(config, worker_of(owner), self._note_limits_updated)
+        self._limits = LimitUpdater(config, worker_name_from_owner(owner), self._note_limits_updated)
         self._slots = Slots(
             config.concurrency,
             claim_table,
@@ -93,24 +93,24 @@ class ControlLoop:
             reuses_connections=options.reuse_connections,
         )
         self._interrupter = Interrupter(self._slots.running)
-        self._deadlock = DeadlockWatch(config.grace)
+        self._deadlock = DeadlockDetector(config.grace)
         self._jobs = JobsInHand(self._slots, claim_table)
         self._names = OwnerNames(owner, config.lease)
         self._settler = Settler(self._session)
         self._claimer = Claimer(config)
         self._rounds = Rounds(self._session, self._settler, self._claimer, self._names)
-        self._pacing = Pacing(config.concurrency)
+        self._pacing = Prefetch(config.concurrency)
         self._retirement = Retirement(config)
         self._announcer = Announcer(config.backend)
-        self._figures = FiguresSender(figures)
+        self._figures = StatsSender(figures)
         self._endings = Endings(
             self._jobs, self._settler, self._claimer, self._announcer, self._figures, is_burst=config.burst
         )
 
-        self._alarm = Alarm()
+        self._alarm = Wakeup()
         self._wake_pipe = WakePipe(wake_pipe)
         self._notifications = Notifications(config, self._session, claim_table)
-        self._reports = Reports(voice, claim_table)
+        self._reports = Reports(status_pipe, claim_table)
         self._stack_file = stack_file
         self._orders = Orders(
             config,
@@ -118,7 +118,7 @@ class ControlLoop:
             self.stop,
             self._lose,
             self._retirement.retire,
-            self._look_up_pauses,
+            self._request_pause_refresh,
             self._announcer.announce_dead_letters,
             self._show_stack,
         )
@@ -143,7 +143,7 @@ class ControlLoop:
         for part in (self._watchdog, self._slots, self._interrupter, self._announcer, self._orders):
             part.start()
         while True:
-            pause = self.turn()
+            pause = self.run_once()
             if self.is_finished():
                 break
             self.sleep(pause)
@@ -154,17 +154,21 @@ class ControlLoop:
         self._announcer.stop(self._may_wait)
         self._session.close()
         self._watchdog.stop()
-        return EXIT_RETIRED if (self._retirement.retires or self._deadlock.is_found) and not self._is_stopping else 0
+        return (
+            EXIT_RETIRED
+            if (self._retirement.is_retiring or self._deadlock.is_deadlocked) and not self._is_stopping
+            else 0
+        )
 
     def _may_wait(self) -> bool:
         """Whether there is time at the end for the project's code: receivers of signals, and handlers of the log."""
-        self._claim_table.note(looped=time.monotonic())
+        self._claim_table.set_vitals(loop_alive_at=time.monotonic())
         return self._stop_by is None or time.monotonic() < self._stop_by
 
     def _connected(self, is_first: bool) -> None:
         """After a failover, even the first connection can reach another server than the child's start-up did."""
         if not is_first:
-            session_pool.note_reconnect()
+            session_pool.record_reconnect()
         self._on_connect()
 
     # ---- called by other threads
@@ -173,55 +177,55 @@ class ControlLoop:
         """Claim no more, give back what has not started, and end within *grace* seconds."""
         by = time.monotonic() + grace
         self._stop_by = by if self._stop_by is None else min(self._stop_by, by)
-        self._alarm.ring()
+        self._alarm.wake()
 
     def _lose(self, claims: Sequence[Claim], reason: type[Interruption]) -> None:
         self._jobs.lose(claims, reason)
-        self._alarm.ring()
+        self._alarm.wake()
 
-    def _look_up_pauses(self) -> None:
+    def _request_pause_refresh(self) -> None:
         self._has_to_look_up_pauses = True
-        self._alarm.ring()
+        self._alarm.wake()
 
     def _note_limits_updated(self) -> None:
         self._are_limits_updated = True
-        self._alarm.ring()
+        self._alarm.wake()
 
     def _show_stack(self, job_id: int) -> None:
         if self._stack_file is not None:
-            self._stack_file.show(job_id, stack_of(job_id, self._slots.running()))
+            self._stack_file.show(job_id, format_job_stack(job_id, self._slots.running()))
 
     def _note_finished(self) -> None:
         """A slot has finished a job. While the loop is awake, it sees that by itself before it sleeps."""
         if self._is_asleep or (self._is_gathering and not self._slots.has_waiting):
-            self._alarm.ring()
+            self._alarm.wake()
 
     def _look_around(self) -> None:
         """Do what has to be done about once a second whatever the loop does: the watchdog's thread calls this."""
         now = time.monotonic()
-        self._claim_table.note(breathed=now)
+        self._claim_table.set_vitals(interpreter_alive_at=now)
         session_pool.close_unused()
         if self._session.is_waiting:
-            self._claim_table.note(looped=now)  # the loop waits for the database, and that has a limit
+            self._claim_table.set_vitals(loop_alive_at=now)  # the loop waits for the database, and that has a limit
         if self._deadlock.look(self._jobs.unfinished()):
-            self._alarm.ring()
+            self._alarm.wake()
 
     # ---- one turn
 
-    def turn(self) -> float:
+    def run_once(self) -> float:
         """Do what there is to do. Return the seconds to sleep afterwards."""
         pause = self._act()
-        if self._claimer.lanes.are_in_use and not self._is_stopping:
+        if self._claimer.admission_checker.are_in_use and not self._is_stopping:
             self._limits.scan_soon()
-        self._claim_table.note(looped=time.monotonic())
-        takes_jobs = not self._is_stopping and not self._retirement.retires
-        self._reports.tell_rest(self._claimer.rests_since if takes_jobs else 0.0)
+        self._claim_table.set_vitals(loop_alive_at=time.monotonic())
+        takes_jobs = not self._is_stopping and not self._retirement.is_retiring
+        self._reports.tell_rest(self._claimer.idle_since if takes_jobs else 0.0)
         self._reports.send_due()
         self._figures.send_due()
         # In a burst no other child begins before this one has ended. It would find nothing and end the burst, while the
         # last jobs of this one may enqueue more.
         if not self._is_stopping and self._retirement.begins(self._unfinished_count) and not self._config.burst:
-            self._reports.say(RETIRES)
+            self._reports.say(RETIRING)
         return pause
 
     def sleep(self, seconds: float) -> None:
@@ -233,9 +237,9 @@ class ControlLoop:
         self._is_asleep = self._is_gathering = False
         words = self._wake_pipe.read() if is_told else b""
         if self._notifications.receive() or WAKE in words:
-            self._claimer.call()
-        if MORE in words or LOOK in words:
-            self._claimer.ask_for_look()
+            self._claimer.wake()
+        if MORE in words or SCAN in words:
+            self._claimer.request_scan()
 
     def _act(self) -> float:
         """Collect what has ended, give back what nobody starts, then make a round if there is something for one."""
@@ -254,19 +258,19 @@ class ControlLoop:
             self._pacing.stalled()
         if now < self._retry_at:
             return self._seconds_to_sleep()
-        if self._has_to_look_up_pauses or now >= self._claimer.probes.look_at:
+        if self._has_to_look_up_pauses or now >= self._claimer.circuit_breaker.poll_at:
             if not self._heed_pauses():
                 return self._seconds_to_sleep()
             now = time.monotonic()  # it may have had to connect
         has_checks = self._heed_lanes()
         wanted = self._wanted(now)
-        if self._settler.ready and self._claimer.is_checking:
+        if self._settler.ready and self._claimer.will_scan:
             wanted = 0  # first the endings, which alone are one statement; the look can wait a turn
         if not wanted and self._may_gather():
             self._is_gathering = True
             return max(self._settler.since + GATHER_SECONDS - now, 0.0)
         if not wanted and now < self._settler.next_at and not self._names.has_old and not has_checks:
-            self._claim_table.note(worked=now)  # nothing was asked of the database, so nothing has failed
+            self._claim_table.set_vitals(database_ok_at=now)  # nothing was asked of the database, so nothing has failed
             return self._seconds_to_sleep()
         return self._make_round(wanted)
 
@@ -276,27 +280,27 @@ class ControlLoop:
             return False
         if self._are_limits_updated:
             self._are_limits_updated = False
-            self._claimer.ask_for_look()
-        if is_due := self._claimer.lanes.is_due():
-            self._claimer.call()
+            self._claimer.request_scan()
+        if is_due := self._claimer.admission_checker.is_due():
+            self._claimer.wake()
         return is_due
 
     def _heed_pauses(self) -> bool:
         """Look up which queues are paused, and start no more of their jobs. Return whether the database answered."""
         self._has_to_look_up_pauses = False  # first: it may be said again meanwhile
-        self._claimer.probes.report(self._session)
+        self._claimer.circuit_breaker.report(self._session)
         try:
             pauses = self._rounds.pauses(self._config.backend)
         except psycopg.Error as error:
             self._has_to_look_up_pauses = True
             self._retry_at = time.monotonic() + self._rounds.recover_from(error)
             return False
-        if self._claimer.pass_over(pauses):
+        if self._claimer.set_pauses(pauses):
             self._release_unstarted()  # those of other queues are claimed again
         return True
 
-    def _learn_from(self, finished: Sequence[JobInHand]) -> None:
-        self._claimer.probes.collect(finished)
+    def _learn_from(self, finished: Sequence[InFlightJob]) -> None:
+        self._claimer.circuit_breaker.collect(finished)
         self._retirement.note_run(len(finished))
         self._pacing.finished(len(finished), sum(job.attempted.seconds for job in finished if job.attempted))
 
@@ -309,20 +313,20 @@ class ControlLoop:
     def _release(self, jobs: Sequence[ClaimedJob]) -> None:
         self._settler.add(Released(job.claim) for job in jobs)
         if any(job.lane is not None for job in jobs):
-            self._claimer.lanes.call()
+            self._claimer.admission_checker.wake()
 
     def _make_round(self, wanted: int) -> float:
         """Write what has ended and claim up to *wanted* jobs. Return the seconds to sleep afterwards."""
         try:
             self._notifications.listen_if_leading()
             if self._settler.is_busy_due:
-                self._claimer.lanes.call()
+                self._claimer.admission_checker.wake()
                 self._endings.accept(self._settler.try_busy())
             done = self._rounds.do(wanted, self._jobs.claims)
         except psycopg.Error as error:
             self._retry_at = time.monotonic() + self._rounds.recover_from(error)
             return 0.0
-        self._claim_table.note(worked=time.monotonic())
+        self._claim_table.set_vitals(database_ok_at=time.monotonic())
         self._endings.accept(done.settlement)
         if done.claimed:
             self._pacing.claimed(len(done.claimed), sum(len(job.args) + len(job.kwargs) for job in done.claimed))
@@ -333,11 +337,11 @@ class ControlLoop:
         return self._seconds_to_sleep()
 
     def _start(self, done: Round) -> None:
-        if self._is_stopping or time.monotonic() > done.lease_ends:
+        if self._is_stopping or time.monotonic() > done.lease_expires_at:
             # It was told to stop meanwhile, or the round took so long that other workers may have the jobs.
             self._release(done.claimed)
         else:
-            self._jobs.start(done.claimed, done.earlier, done.lease_ends)
+            self._jobs.start(done.claimed, done.earlier, done.lease_expires_at)
 
     # ---- how many jobs to claim, and when
 
@@ -367,7 +371,7 @@ class ControlLoop:
             and time.monotonic() - self._settler.since < GATHER_SECONDS
             and not self._is_stopping
             and not self._names.has_old
-            and not self._claimer.lanes.is_due()
+            and not self._claimer.admission_checker.is_due()
         )
 
     def _seconds_to_sleep(self) -> float:
@@ -375,7 +379,7 @@ class ControlLoop:
         moments = [
             now + LONGEST_SLEEP_SECONDS,
             max(self._settler.next_at, self._retry_at),
-            max(self._claimer.probes.look_at, self._retry_at),
+            max(self._claimer.circuit_breaker.poll_at, self._retry_at),
             self._reports.next_at,
             self._jobs.stale_at,
         ]
@@ -385,7 +389,7 @@ class ControlLoop:
             moments.append(self._stop_by)
         else:
             claim_at = self._claimer.next_at if self._room() else float("inf")
-            moments.append(max(min(claim_at, self._claimer.lanes.next_at), self._retry_at))
+            moments.append(max(min(claim_at, self._claimer.admission_checker.next_at), self._retry_at))
         if self._names.has_old:
             moments.append(now + 1.0)
         return max(min(moments) - now, 0.0)
@@ -404,8 +408,8 @@ class ControlLoop:
             are_overdue = all(job.deadline < overdue_at for job in self._jobs)
             return (not self._settler and are_overdue) or self._has_outlasted_grace()
         is_updating = self._limits.is_busy or self._are_limits_updated
-        is_done = self._retirement.retires or (self._config.burst and self._claimer.is_drained and not is_updating)
-        return not self._settler and (self._deadlock.is_found or (is_done and not self._jobs))
+        is_done = self._retirement.is_retiring or (self._config.burst and self._claimer.is_drained and not is_updating)
+        return not self._settler and (self._deadlock.is_deadlocked or (is_done and not self._jobs))
 
     def _has_outlasted_grace(self) -> bool:
         """Whether the time is up. The first time, interrupt what still runs, and allow it a moment to end."""
@@ -417,5 +421,5 @@ class ControlLoop:
         logger.info("The grace period is over with %d jobs unfinished.", len(self._jobs))
         self._has_interrupted = True
         self._interrupter.interrupt_all(Interrupted)
-        self._stop_by = time.monotonic() + LAST_WORDS_SECONDS
+        self._stop_by = time.monotonic() + INTERRUPT_GRACE_SECONDS
         return False

@@ -20,17 +20,17 @@ from importlib.util import find_spec
 from io import TextIOWrapper
 from typing import Any, TextIO
 
-from django_pgqueue.core.queues import worker_of
+from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.db.base import may_reach_standby
 from django_pgqueue.db.locks import TASK_SESSION
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
-from django_pgqueue.worker.ipc.protocol import STARTED, STOP_SIGNALS, Beginning
+from django_pgqueue.worker.ipc.protocol import STARTED, STOP_SIGNALS, StartMessage
 from django_pgqueue.worker.ipc.stack_file import StackFile
 
 from ..config import WorkerConfig
 from ..logs import configure_logging
 from .loop import ControlLoop
-from .schedule_sync import Declarer
+from .schedule_sync import ScheduleSync
 
 # While slots run short jobs, the control loop waits this long for the interpreter after each answer of the database.
 # Python's default is 5 ms.
@@ -69,10 +69,10 @@ def _take_over_stdin() -> TextIO:
 
 def _serve(orders: TextIO) -> int:
     """Run a control loop as the first line of *orders* says. Return the exit code."""
-    told = Beginning.from_line(orders.readline())
+    told = StartMessage.from_line(orders.readline())
     config = told.config
     _restore_python_path(told.python_path)
-    pipes = [told.voice, told.wake_pipe]
+    pipes = [told.status_pipe, told.wake_pipe]
     if told.figures is not None:
         pipes.append(told.figures)
     for descriptor in pipes:
@@ -93,7 +93,7 @@ def _serve(orders: TextIO) -> int:
     _set_up_django()
     _adapt_databases(config, told.owner)
     configure_logging(config.log_level)
-    declarer = Declarer(config, worker_of(told.owner))
+    declarer = ScheduleSync(config, worker_name_from_owner(told.owner))
     if not config.burst:
         declarer.start()
         declarer.wait_for_imports()
@@ -104,19 +104,19 @@ def _serve(orders: TextIO) -> int:
         told.application_name,
         claim_table,
         orders,
-        told.voice,
+        told.status_pipe,
         told.wake_pipe,
         told.figures,
         stack_file,
         on_connect=declarer.repeat,
     )
     if stack_file is not None:
-        stack_file.receive_dumps()
+        stack_file.enable_dumps()
     loops.append(loop)
     # The modules that are imported now will stay. So the garbage collector need not look through them again and again.
     gc.collect()
     gc.freeze()
-    os.write(told.voice, STARTED)
+    os.write(told.status_pipe, STARTED)
     code = loop.run()
     declarer.stop()
     return code

@@ -37,7 +37,7 @@ class Retirement:
     """
 
     def __init__(self, config: WorkerConfig) -> None:
-        self.retires = False
+        self.is_retiring = False
         self._jobs_left = float("inf") if config.max_jobs is None else config.max_jobs
         self._max_megabytes = config.max_memory
         self._slots = config.concurrency
@@ -46,7 +46,7 @@ class Retirement:
 
     def retire(self) -> None:
         """Retire for a reason that the supervisor has. From any thread."""
-        self.retires = True
+        self.is_retiring = True
 
     def note_run(self, jobs: int) -> None:
         """Count so many *jobs* that have run."""
@@ -55,17 +55,17 @@ class Retirement:
 
     def room(self, unfinished: int) -> float:
         """Return how many jobs may be claimed while so many are *unfinished*."""
-        return 0 if self.retires else self._jobs_left - unfinished
+        return 0 if self.is_retiring else self._jobs_left - unfinished
 
     def begins(self, unfinished: int) -> bool:
         """Retire if a limit is reached while so many jobs are *unfinished*. Return whether that has just happened."""
-        if self.retires:
+        if self.is_retiring:
             return False
         # Only jobs that slots run count here. The others may go back, and then the child can run more.
         has_begun_all = self._jobs_left <= min(unfinished, self._slots)
         # A child that is too large before it has run anything would be followed by one that is as large.
-        self.retires = has_begun_all or (self._has_run_any and self._uses_too_much())
-        return self.retires
+        self.is_retiring = has_begun_all or (self._has_run_any and self._uses_too_much())
+        return self.is_retiring
 
     def _uses_too_much(self) -> bool:
         """Return whether the process has grown too large, and log it. Between two looks at the memory it has not."""

@@ -12,14 +12,14 @@ from typing import NamedTuple
 
 import psycopg
 
-from django_pgqueue.core.outcomes import Claim, Released, Settlement
+from django_pgqueue.core.outcomes import Claim, FinalizeResult, Released
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import leases
-from django_pgqueue.db.base import is_about_rows, is_lock_conflict, is_refusal, is_right_missing, is_schema_missing
-from django_pgqueue.db.batches import savepoint, write_carefully
+from django_pgqueue.db.base import is_lock_conflict, is_privilege_missing, is_refusal, is_row_error, is_schema_missing
+from django_pgqueue.db.batches import savepoint, write_isolating_errors
 from django_pgqueue.db.connection import Session
-from django_pgqueue.db.finalize import settle
-from django_pgqueue.db.limits.admission import Admitted, ring
+from django_pgqueue.db.finalize import finalize
+from django_pgqueue.db.limits.admission import Admitted, notify_workers
 from django_pgqueue.db.paused_queues import Pause, pauses
 from django_pgqueue.db.reconnect import Outage
 from django_pgqueue.worker.claiming.claimer import Claimer
@@ -37,10 +37,10 @@ class Round(NamedTuple):
     The leases of the *claimed* jobs end at *lease_ends*, by the monotonic clock, if nobody renews them.
     """
 
-    settlement: Settlement
+    settlement: FinalizeResult
     claimed: Sequence[claiming.ClaimedJob] = ()
     earlier: dict[int, list[claiming.EarlierAttempt]] = {}  # their attempts before this one, by the job's id
-    lease_ends: float = 0.0
+    lease_expires_at: float = 0.0
 
 
 class Rounds:
@@ -63,16 +63,16 @@ class Rounds:
         committed or not.
         """
         done = self._do(wanted, in_hand)
-        self._outage.over()
-        self._names.answered()
-        self._claimer.refusals.tell(self._session, self._names.worker)
+        self._outage.recovered()
+        self._names.confirmed()
+        self._claimer.refusals.report(self._session, self._names.worker)
         return done
 
     def _do(self, wanted: int, in_hand: Collection[Claim]) -> Round:
         settler, claimer, names = self._settler, self._claimer, self._names
         has_endings = settler.ready > 0
-        lanes = claimer.lanes
-        looks_at_lanes = lanes.is_due(wanted)
+        admission_checker = claimer.admission_checker
+        looks_at_lanes = admission_checker.is_due(wanted)
         is_one_statement = (
             settler.is_one_statement
             and not (has_endings and wanted)
@@ -82,14 +82,14 @@ class Rounds:
         claimed: list[claiming.ClaimedJob] = []
         earlier: dict[int, list[claiming.EarlierAttempt]] = {}
         try:
-            with self._session.single() if is_one_statement else self._session.round() as connection:
+            with self._session.single() if is_one_statement else self._session.transaction() as connection:
                 if names.has_old:
                     self._release_old(connection, in_hand)
                 if looks_at_lanes:
-                    lanes.begin(connection)
+                    admission_checker.begin(connection)
                 settlement = settler.write(connection)
                 if looks_at_lanes:
-                    admission = lanes.look(connection, wanted)
+                    admission = admission_checker.check(connection, wanted)
                     admitted = admission.jobs
                     claimer.admitted(admitted)
                     claimer.refusals.add(admission.refused.items())
@@ -97,38 +97,38 @@ class Rounds:
                     claimed = claimer.claim(connection, names, wanted)
                     earlier = claiming.earlier_attempts(connection, claimed)
                 if left := {job.id for job in admitted} - {job.id for job in claimed}:
-                    ring(connection, [job for job in admitted if job.id in left])
+                    notify_workers(connection, [job for job in admitted if job.id in left])
         except (psycopg.Error, UnicodeEncodeError) as error:
             settler.failed()
             claimer.failed()
             if looks_at_lanes:
-                lanes.failed(is_refused=is_about_rows(error))
+                admission_checker.failed(is_refused=is_row_error(error))
             if is_one_statement:
                 # The claim is committed, and what followed it has failed. A new name lets its jobs go back.
-                names.lost_touch()
-            is_claim_refused = is_about_rows(error) and wanted > 0 and not claimer.is_careful
+                names.connection_lost()
+            is_claim_refused = is_row_error(error) and wanted > 0 and not claimer.is_careful
             is_about_endings = has_endings and (is_lock_conflict(error) or is_refusal(error))
             if not is_claim_refused and not is_about_endings:
                 raise
             # One row must not keep the others from being written. The next turn claims.
             if is_claim_refused:
                 claimer.refused()
-            return Round(settler.write_carefully() if has_endings else Settlement())
+            return Round(settler.write_isolating_errors() if has_endings else FinalizeResult())
         settler.done(settlement)
         if looks_at_lanes:
-            lanes.done()
-        return Round(settlement, claimed, earlier, claimer.lease_ends)
+            admission_checker.done()
+        return Round(settlement, claimed, earlier, claimer.lease_expires_at)
 
     def _release_old(self, connection: psycopg.Connection, in_hand: Collection[Claim]) -> None:
         """Give back the jobs that were claimed under old names, if the child does not know of them."""
-        held = leases.standing(connection, list(in_hand)) if in_hand else ()  # a lost claim's id may be another job's
+        held = leases.still_held(connection, list(in_hand)) if in_hand else ()  # a lost claim's id may be another job's
         for name in self._names.old():
             # This finds also names that begin with this one, as worker/10 begins with worker/1.
             jobs = [job for job in leases.lock_owned(connection, name, held) if job.claimed_by == name]
             if jobs:
                 # A job whose row the database refuses to write stays until its lease has ended, and is recovered then.
-                refused = write_carefully(jobs, partial(_release, connection))
-                self._claimer.look_at_lanes()
+                refused = write_isolating_errors(jobs, partial(_release, connection))
+                self._claimer.request_admission_check()
                 logger.info("Released %d jobs whose claim was never confirmed.", len(jobs) - len(refused))
 
     def pauses(self, backend: str) -> list[Pause]:
@@ -137,7 +137,7 @@ class Rounds:
             with self._session.single() as connection:
                 return pauses(connection, backend)
         except psycopg.Error as error:
-            if is_schema_missing(error) or is_right_missing(error):
+            if is_schema_missing(error) or is_privilege_missing(error):
                 return []
             raise
 
@@ -145,13 +145,13 @@ class Rounds:
         """Get ready for another try after *error*. Return the seconds to pause."""
         self._claimer.failed()
         if is_lock_conflict(error):
-            self._names.answered()  # the round is rolled back, for certain
+            self._names.confirmed()  # the round is rolled back, for certain
             return BUSY_PAUSE_SECONDS * random.uniform(0.8, 1.2)
-        self._names.lost_touch()
+        self._names.connection_lost()
         self._session.close()
         return self._outage.failed(error)
 
 
 def _release(connection: psycopg.Connection, jobs: Sequence[leases.Running]) -> None:
     with savepoint(connection):
-        settle(connection, [Released(job.claim) for job in jobs])
+        finalize(connection, [Released(job.claim) for job in jobs])

@@ -23,7 +23,7 @@ from django_pgqueue.db.declarations import declare, named_after_tasks
 from django_pgqueue.registry import dormant_schedule_modules, import_task_modules
 from django_pgqueue.schedules import declared
 from django_pgqueue.worker.config import WorkerConfig
-from django_pgqueue.worker.threads import SteadyThread
+from django_pgqueue.worker.threads import RestartingThread
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -31,7 +31,7 @@ IMPORT_SECONDS = 10.0
 TRY_AGAIN_SECONDS = 30.0  # the tables may not be there yet
 
 
-class Declarer(SteadyThread):
+class ScheduleSync(RestartingThread):
     """*worker* is the name of the worker under which its supervisor looks for the declaration."""
 
     def __init__(self, config: WorkerConfig, worker: str) -> None:
@@ -77,7 +77,7 @@ class Declarer(SteadyThread):
                 with session.single() as connection:
                     existing = named_after_tasks(connection, self._config.backend)
                 add_former_names(definitions, existing)
-                with session.round() as connection:
+                with session.transaction() as connection:
                     # A repetition must not replace what a newer child has declared.
                     declare(connection, self._worker, definitions, is_complete=is_complete, replace=not has_declared)
                 has_declared, pause = True, None

@@ -23,22 +23,22 @@ from django_pgqueue.exceptions import ClaimLost, Interruption, TaskCancelled
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.protocol import (
+    IDLE,
     MORE_JOBS,
-    RESTS,
-    Announce,
-    LookUpPauses,
-    Lose,
+    ClaimsLost,
+    RefreshPauses,
     Retire,
+    SendTaskFinished,
     ShowStack,
     Stop,
-    read_order,
+    decode_command,
 )
-from django_pgqueue.worker.threads import SteadyThread
+from django_pgqueue.worker.threads import RestartingThread
 
 logger = logging.getLogger("django_pgqueue")
 
 
-class Orders(SteadyThread):
+class Orders(RestartingThread):
     """
     Reads *lines*, and calls a function for each order.
 
@@ -53,8 +53,8 @@ class Orders(SteadyThread):
         stop: Callable[[float], None],
         lose: Callable[[list[Claim], type[Interruption]], None],
         retire: Callable[[], None],
-        look_up_pauses: Callable[[], None],
-        announce: Callable[[list[int]], None],
+        refresh_pauses: Callable[[], None],
+        send_task_finished: Callable[[list[int]], None],
         show_stack: Callable[[int], None],
     ) -> None:
         super().__init__("pgqueue-supervisor-pipe")
@@ -63,25 +63,25 @@ class Orders(SteadyThread):
         self._stop_child = stop
         self._lose = lose
         self._retire = retire
-        self._look_up_pauses = look_up_pauses
-        self._announce = announce
+        self._look_up_pauses = refresh_pauses
+        self._announce = send_task_finished
         self._show_stack = show_stack
 
     def work(self) -> None:
         for line in self._lines:
-            match read_order(line):
+            match decode_command(line):
                 case Stop(grace):
                     self._stop_child(grace)
                     logger.debug("Told to stop within %g s.", grace)
                 case Retire():
                     self._retire()
-                case LookUpPauses():
+                case RefreshPauses():
                     self._look_up_pauses()
-                case Announce(job_ids):
+                case SendTaskFinished(job_ids):
                     self._announce(job_ids)
                 case ShowStack(job_id):
                     self._show_stack(job_id)
-                case Lose(claims, are_cancelled):
+                case ClaimsLost(claims, are_cancelled):
                     self._lose(claims, TaskCancelled if are_cancelled else ClaimLost)
         logger.warning("The supervisor is gone; stopping.")
         self._stop_child(min(self._config.grace, self._config.lease / 3))
@@ -114,13 +114,13 @@ class Reports:
             self._may_say_more_at = now + MORE_JOBS_PAUSE_SECONDS
             self.say(MORE_JOBS)
 
-    def tell_rest(self, rests_since: float) -> None:
+    def tell_rest(self, idle_since: float) -> None:
         """Tell since when the child has a free slot and no job for it, zero if it has none."""
-        before, self._told_rest = self._told_rest, rests_since
-        if rests_since != before:
-            self._claim_table.note(rests_since=rests_since)
-            if rests_since and not before:
-                self.say(RESTS)
+        before, self._told_rest = self._told_rest, idle_since
+        if idle_since != before:
+            self._claim_table.set_vitals(idle_since=idle_since)
+            if idle_since and not before:
+                self.say(IDLE)
 
     def say(self, word: bytes) -> None:
         if self._descriptor is not None:

@@ -13,18 +13,18 @@ from collections.abc import Callable, Sequence
 
 from django_pgqueue.core.outcomes import Outcome
 from django_pgqueue.execution import attempt
-from django_pgqueue.execution.attempt import Attempted
+from django_pgqueue.execution.attempt import FinishedAttempt
 from django_pgqueue.worker import call_thread
 from django_pgqueue.worker.call_thread import Call, CallThread
 from django_pgqueue.worker.logs import LogWriter
 
 logger = logging.getLogger("django_pgqueue")
 
-Ending = tuple[Attempted, Outcome]
+Ending = tuple[FinishedAttempt, Outcome]
 
 
 class Announcer:
-    """Call `start`, then `announce` from one thread, then `stop`, all of it inside of ``log.writing()``."""
+    """Call `start`, then `send_task_finished` from one thread, then `stop`, all of it inside of ``log.writing()``."""
 
     def __init__(self, backend: str) -> None:
         self._backend = backend
@@ -40,7 +40,7 @@ class Announcer:
     def start(self) -> None:
         self._receivers.start()
 
-    def announce(self, endings: Sequence[Ending]) -> None:
+    def send_task_finished(self, endings: Sequence[Ending]) -> None:
         """Announce attempts, each with its outcome as it is committed."""
         if self._receivers.hangs and not self._has_warned:
             self._has_warned = True
@@ -50,11 +50,11 @@ class Announcer:
                 call_thread.HANGS_AFTER_SECONDS,
             )
         self.log.call((attempt.log, *ending) for ending in endings)
-        self._receivers.add((attempt.announce, *ending) for ending in endings)
+        self._receivers.add((attempt.send_task_finished, *ending) for ending in endings)
 
     def announce_dead_letters(self, job_ids: Sequence[int]) -> None:
         """Announce jobs whose last attempt ended with its process, which the supervisor has logged. From any thread."""
-        self._receivers.add((attempt.announce_dead_letter, job_id, self._backend) for job_id in job_ids)
+        self._receivers.add((attempt.send_task_finished_for_dead_letter, job_id, self._backend) for job_id in job_ids)
 
     def stop(self, may_wait: Callable[[], bool]) -> None:
         """End after the last call, or once *may_wait*, which is asked once a second, returns false."""
@@ -64,5 +64,5 @@ class Announcer:
 
 def _log_error(error: BaseException, call: Call) -> None:
     about = call[1]
-    job_id = about.job.id if isinstance(about, Attempted) else about
+    job_id = about.job.id if isinstance(about, FinishedAttempt) else about
     logger.exception("Announcing the end of job %s failed.", job_id)

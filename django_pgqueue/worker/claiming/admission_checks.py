@@ -16,7 +16,7 @@ from django_pgqueue.db.connection import WatchedConnection
 from django_pgqueue.db.limits import admission as lanes
 from django_pgqueue.db.limits import offers
 from django_pgqueue.db.limits.offers import ACCEPT_AFTER_SECONDS
-from django_pgqueue.db.scan import Sweep
+from django_pgqueue.db.scan import ScanResult
 
 from .cursors import DatabaseClock
 
@@ -59,19 +59,19 @@ class Lanes:
         """Where a poll begins to search for checks, by the database's clock."""
         return self._cursor if self._is_expensive and time.monotonic() < self._full_scan_at else -INFINITY
 
-    def learn(self, seen: Sweep) -> None:
+    def learn(self, seen: ScanResult) -> None:
         """Note the first check and the first offer that a poll has *seen*."""
         offset = time.monotonic() - seen.clock
-        self.are_in_use = seen.called_at < INFINITY
-        self.next_at = max(seen.called_at + offset, self._refused_until)
+        self.are_in_use = seen.check_due_at < INFINITY
+        self.next_at = max(seen.check_due_at + offset, self._refused_until)
         self.accept_at = seen.offered_at + ACCEPT_AFTER_SECONDS + offset
-        self._cursor = min(self._cursor, seen.called_at - 0.001)  # a float has no exact microseconds
+        self._cursor = min(self._cursor, seen.check_due_at - 0.001)  # a float has no exact microseconds
 
     def is_due(self, wanted: int = 0) -> bool:
         """Whether a round that claims *wanted* jobs should check lanes."""
         return time.monotonic() >= min(self.next_at, self.accept_at if wanted else INFINITY)
 
-    def call(self) -> None:
+    def wake(self) -> None:
         """Check in the next round: the claim of a job with a lane has ended."""
         self.next_at = 0.0
 
@@ -85,10 +85,10 @@ class Lanes:
             execute(connection, lanes.SESSION_LOOKS_SQL)
         self._telling = connection
 
-    def look(self, connection: WatchedConnection, wanted: int) -> lanes.Admission:
+    def check(self, connection: WatchedConnection, wanted: int) -> lanes.Admission:
         """Admit the jobs for which there is room by now. If jobs are *wanted*, accept as many offers."""
         if wanted and time.monotonic() >= self.accept_at:
-            accepted = offers.accept(connection, wanted, self.queues.to_sweep, self.queues.excluded)
+            accepted = offers.accept(connection, wanted, self.queues.names_to_scan, self.queues.excluded)
             self.accept_at = 0.0 if accepted == wanted else INFINITY
         began, now = time.monotonic(), self._clock.now()
         is_full_scan = began >= self._full_scan_at
@@ -99,7 +99,7 @@ class Lanes:
             self._full_scan_at = began + min(PAUSE_FACTOR * admission.scan_seconds, LONGEST_PAUSE_SECONDS)
         self._cursor = now - OVERLAP_SECONDS if admission.backlog_since is None else admission.backlog_since - 0.001
         self._raise_floors(connection, admission.jobs)
-        self.next_at = time.monotonic() + admission.again_in
+        self.next_at = time.monotonic() + admission.next_check_in
         if admission.has_offered:
             self.accept_at = min(self.accept_at, time.monotonic() + ACCEPT_AFTER_SECONDS)
         return admission

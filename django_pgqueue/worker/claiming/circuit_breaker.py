@@ -20,10 +20,10 @@ from django_pgqueue.db.claim import claim, due
 from django_pgqueue.db.connection import Session
 from django_pgqueue.db.paused_queues import Pause
 from django_pgqueue.db.reconnect import describe
-from django_pgqueue.db.scan import sweep
+from django_pgqueue.db.scan import scan_queues
 from django_pgqueue.exceptions import Unavailable
 from django_pgqueue.worker.config import WorkerConfig
-from django_pgqueue.worker.slots.job import JobInHand
+from django_pgqueue.worker.slots.job import InFlightJob
 
 from .owner_names import OwnerNames
 
@@ -43,13 +43,13 @@ class Probes:
     """
 
     def __init__(self, config: WorkerConfig) -> None:
-        self.look_at = INFINITY  # monotonic
+        self.poll_at = INFINITY  # monotonic
         self.to_probe: set[str] = set()
         self._config = config
         self._probes: dict[Claim, str] = {}  # with their queues; a slow one still runs when the next begins
         self._news: dict[str, str | None] = {}  # by queue: the reason of its outage, or None if that is over
 
-    def collect(self, finished: Sequence[JobInHand]) -> None:
+    def collect(self, finished: Sequence[InFlightJob]) -> None:
         """Learn from *finished* jobs which outages have begun, go on, or are over."""
         for job in finished:
             assert job.attempted is not None
@@ -83,16 +83,16 @@ class Probes:
         }
         self._probes = {probe: queue_name for probe, queue_name in self._probes.items() if queue_name in away}
         self.to_probe = away - {pause.queue_name for pause in pauses if not pause.is_outage}
-        self.look_at = time.monotonic() + min(self._config.poll, LOOK_SECONDS) if away else INFINITY
+        self.poll_at = time.monotonic() + min(self._config.poll, LOOK_SECONDS) if away else INFINITY
 
     def claim(self, connection: Connection, names: OwnerNames, left_out: Collection[int]) -> list[ClaimedJob]:
         """Claim a probe, if it is time for one and no other child was first. Jobs that are *left_out* stay."""
         while self.to_probe:
             queue_name = self.to_probe.pop()
-            bands = sweep(connection, [queue_name])
+            ranges = scan_queues(connection, [queue_name])
             # Priority is ignored, so that jobs take turns: one that always fails must not be every probe.
-            due_bands = sorted(due(bands), key=attrgetter("first_available_at"))
-            if not due_bands and any(band.due_in <= LONGEST_DELAY_SECONDS for band in bands):
+            due_bands = sorted(due(ranges), key=attrgetter("first_available_at"))
+            if not due_bands and any(queue_range.due_in <= LONGEST_DELAY_SECONDS for queue_range in ranges):
                 continue  # a job that met the outage will be due again soon
             if not outages.take_probe(connection, self._config.backend, queue_name):
                 continue
@@ -102,12 +102,12 @@ class Probes:
                 return jobs
             # No job waits, so nobody could ever find out. A burst would be over before its next `report`.
             outages.end(connection, self._config.backend, queue_name)
-            self.look_at = 0.0
+            self.poll_at = 0.0
         return []
 
     def _note(self, queue_name: str, reason: str | None) -> None:
         self._news[queue_name] = reason
-        self.look_at = 0.0
+        self.poll_at = 0.0
 
 
 def _delay(job: ClaimedJob) -> float:

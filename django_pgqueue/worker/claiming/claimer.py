@@ -23,7 +23,7 @@ from django_pgqueue.db import claim as claiming
 from django_pgqueue.db.limits.admission import Admitted
 from django_pgqueue.db.paused_queues import Pause
 from django_pgqueue.worker.config import WorkerConfig
-from django_pgqueue.worker.quarantine import Refusals
+from django_pgqueue.worker.quarantine import Quarantine
 
 from .circuit_breaker import Probes
 from .owner_names import OwnerNames
@@ -67,7 +67,7 @@ class Claimer:
     Whatever it has got, BUSY follows if a look at old positions has found a job (`Looks.look_behind`). The claim of a
     probe (`Probes`) leaves the mode as it is.
 
-    `call` leads from RESTING to CALLED and from CHECKING to BUSY, `ask_for_look` from RESTING to CHECKING. CAREFUL
+    `wake` leads from RESTING to CALLED and from CHECKING to BUSY, `request_scan` from RESTING to CHECKING. CAREFUL
     ends with CALLED, after a claim of which no job was refused.
 
     *refusals* are the jobs that the database refuses to write.
@@ -75,42 +75,42 @@ class Claimer:
 
     def __init__(self, config: WorkerConfig) -> None:
         self.next_at = 0.0  # monotonic, as all moments here
-        self.rests_since = 0.0  # the moment before the last look that saw no job; zero after a claim got all it wanted
-        self.lease_ends = 0.0  # of the jobs that were claimed last, unless they are renewed
-        self.refusals = Refusals("claimed")
-        self.probes = Probes(config)
+        self.idle_since = 0.0  # the moment before the last look that saw no job; zero after a claim got all it wanted
+        self.lease_expires_at = 0.0  # of the jobs that were claimed last, unless they are renewed
+        self.refusals = Quarantine("claimed")
+        self.circuit_breaker = Probes(config)
         self._mode = Mode.CALLED
         self._config = config
-        self._looks = Looks(config.queues, config.processes, lambda: self.refusals.left_out)
-        self._floors = self._looks.floors
-        self._pauses = self._looks.pauses
-        self.lanes = self._looks.lanes
+        self._scanner = Looks(config.queues, config.processes, lambda: self.refusals.excluded_ids)
+        self._cursors = self._scanner.floors
+        self._throttle = self._scanner.pauses
+        self.admission_checker = self._scanner.admission_checker
         self._express = ExpressShare()
         self._refused_pause = 0.0
         self._paused: frozenset[str] = frozenset()
 
     # ---- what others say
 
-    def call(self) -> None:
+    def wake(self) -> None:
         """Claim at once: there are jobs, as far as the caller knows."""
         if self._mode is not Mode.CAREFUL:
             self._go_on(Mode.BUSY if self._mode in (Mode.BUSY, Mode.CHECKING) else Mode.CALLED)
 
-    def ask_for_look(self) -> None:
+    def request_scan(self) -> None:
         """Look at once whether there are jobs. Where a claim comes next, a look will follow anyway."""
         if self._mode in (Mode.RESTING, Mode.CHECKING):
             self._go_on(Mode.CHECKING)
 
-    def pass_over(self, pauses: Sequence[Pause]) -> bool:
+    def set_pauses(self, pauses: Sequence[Pause]) -> bool:
         """Claim only probes from the queues that have *pauses*. Return whether one of them was not paused before."""
-        self.probes.learn(pauses)
-        if self.probes.to_probe:
-            self.ask_for_look()
+        self.circuit_breaker.learn(pauses)
+        if self.circuit_breaker.to_probe:
+            self.request_scan()
         paused = frozenset(pause.queue_name for pause in pauses)
         is_new = bool(paused - self._paused)
         if paused != self._paused:
             self._paused = paused
-            self._looks.pass_over(paused)
+            self._scanner.set_pauses(paused)
             self.failed()  # other jobs may be the first now
         return is_new
 
@@ -119,16 +119,16 @@ class Claimer:
         if self._mode is not Mode.CAREFUL:
             self.next_at = min(self.next_at, at)
 
-    def look_at_lanes(self) -> None:
+    def request_admission_check(self) -> None:
         """Look at lanes in the next round, and claim: perhaps a job with a lane has ended."""
-        self.lanes.call()
-        self.call()
+        self.admission_checker.wake()
+        self.wake()
 
     def admitted(self, jobs: Sequence[Admitted]) -> None:
         """Let the next claim find *jobs*, which a lane has just admitted."""
         for job in jobs:
             if self._config.queues.serves(job.queue_name) and job.queue_name not in self._paused:
-                self._floors.lower(job.band)
+                self._cursors.lower(job.queue_range)
                 if job.is_express:
                     self._express.expect()
 
@@ -148,9 +148,9 @@ class Claimer:
     # ---- what comes next
 
     @property
-    def is_checking(self) -> bool:
+    def will_scan(self) -> bool:
         """Whether a look comes next. It need not hurry, since nobody has said that there are jobs."""
-        return self._mode is Mode.CHECKING and self._pauses.may_look()
+        return self._mode is Mode.CHECKING and self._throttle.may_look()
 
     @property
     def is_careful(self) -> bool:
@@ -159,38 +159,40 @@ class Claimer:
     @property
     def is_drained(self) -> bool:
         """Whether there is no job that may run now. Those that others have locked count as jobs."""
-        are_lanes_idle = self.lanes.next_at > time.monotonic() + 0.1 and self.lanes.accept_at == float("inf")
-        return self._mode is Mode.RESTING and not self._floors.any_due() and are_lanes_idle
+        are_lanes_idle = (
+            self.admission_checker.next_at > time.monotonic() + 0.1 and self.admission_checker.accept_at == float("inf")
+        )
+        return self._mode is Mode.RESTING and not self._cursors.any_due() and are_lanes_idle
 
     def claim(self, connection: psycopg.Connection, names: OwnerNames, wanted: int) -> list[claiming.ClaimedJob]:
         """Claim up to *wanted* jobs under the current one of *names*, unless a look shows that there are none."""
         began = time.monotonic()
-        self.lease_ends = began + self._config.lease
+        self.lease_expires_at = began + self._config.lease
         if self._mode is Mode.CAREFUL:
             return self._claim_carefully(connection, names, min(wanted, CAREFUL_JOBS))
-        if probe := self.probes.claim(connection, names, self.refusals.left_out):
+        if probe := self.circuit_breaker.claim(connection, names, self.refusals.excluded_ids):
             return probe
-        has_looked = self.is_checking or (self._mode is Mode.BUSY and self._pauses.must_look())
+        has_looked = self.will_scan or (self._mode is Mode.BUSY and self._throttle.must_look())
         jobs = self._look_and_claim(connection, names, wanted) if has_looked else self._claim(connection, names, wanted)
-        if not jobs and not has_looked and self._pauses.may_look():
+        if not jobs and not has_looked and self._throttle.may_look():
             has_looked = True
             jobs = self._look_and_claim(connection, names, wanted)
         is_filled = len(jobs) == wanted
         if is_filled:
-            self.rests_since = 0.0
+            self.idle_since = 0.0
 
-        has_found_behind = self._looks.look_behind(connection)
+        has_found_behind = self._scanner.look_behind(connection)
         is_backlog = is_filled and self._mode in (Mode.BUSY, Mode.CHECKING)
         if has_found_behind or is_backlog:
             self._go_on(Mode.BUSY)
         elif is_filled:
             # Perhaps there were just as many.
-            self._go_on(Mode.CHECKING, self._pauses.soon_at)
+            self._go_on(Mode.CHECKING, self._throttle.soon_at)
         elif jobs or not has_looked:
             # These jobs begin, and perhaps end, before it looks for more.
-            self._go_on(Mode.CHECKING, self._pauses.later_at)
+            self._go_on(Mode.CHECKING, self._throttle.later_at)
         else:
-            self.rests_since = began
+            self.idle_since = began
             self._go_on(Mode.RESTING, time.monotonic() + self._longest_rest())
         return jobs
 
@@ -201,15 +203,15 @@ class Claimer:
     def _longest_rest(self) -> float:
         """Return the seconds until it goes on by itself."""
         unasked = self._config.poll
-        if not self._config.burst and not self._floors.any_due():
+        if not self._config.burst and not self._cursors.any_due():
             unasked = max(unasked, LOOK_UNASKED_SECONDS)
-        called_in = max(min(self.lanes.next_at, self.lanes.accept_at) - time.monotonic(), 0.0)
-        return min(unasked * random.uniform(0.8, 1.2), self._floors.next_due_in(), called_in)
+        called_in = max(min(self.admission_checker.next_at, self.admission_checker.accept_at) - time.monotonic(), 0.0)
+        return min(unasked * random.uniform(0.8, 1.2), self._cursors.next_due_in(), called_in)
 
     def _look_and_claim(
         self, connection: psycopg.Connection, names: OwnerNames, wanted: int
     ) -> list[claiming.ClaimedJob]:
-        has_seen_any = self._looks.look(connection, everywhere=self._config.burst)
+        has_seen_any = self._scanner.scan(connection, everywhere=self._config.burst)
         if self._mode is Mode.BUSY:
             self._express.expect()  # another worker may have admitted one behind this backlog
         return self._claim(connection, names, wanted) if has_seen_any else []
@@ -219,15 +221,15 @@ class Claimer:
         names.claiming()
         jobs = claiming.claim(
             connection,
-            self._floors.bands(),
+            self._cursors.ranges(),
             names.current,
             wanted,
             self._config.lease,
-            self.refusals.left_out,
+            self.refusals.excluded_ids,
             express_first=self._express.is_next,
         )
         in_order = self._express.claimed(jobs, wanted)  # the others must not raise a floor
-        self._looks.claimed(in_order, wanted - len(jobs) + len(in_order), time.monotonic() - began)
+        self._scanner.claimed(in_order, wanted - len(jobs) + len(in_order), time.monotonic() - began)
         self.refusals.written(job.id for job in jobs)
         return jobs
 
@@ -236,11 +238,11 @@ class Claimer:
     ) -> list[claiming.ClaimedJob]:
         began = time.monotonic()
         names.claiming()
-        jobs, refused = claiming.claim_carefully(
-            connection, self._floors.bands(), names.current, wanted, self._config.lease, self.refusals.left_out
+        jobs, refused = claiming.claim_isolating_errors(
+            connection, self._cursors.ranges(), names.current, wanted, self._config.lease, self.refusals.excluded_ids
         )
         self.refusals.add(refused)
-        self._looks.claimed(jobs, len(jobs), time.monotonic() - began)
+        self._scanner.claimed(jobs, len(jobs), time.monotonic() - began)
         if refused and not jobs:
             # A trigger that is broken refuses every job.
             self._refused_pause = min(self._refused_pause * 2 or 0.1, LONGEST_REFUSED_PAUSE_SECONDS)

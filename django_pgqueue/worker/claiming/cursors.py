@@ -14,7 +14,7 @@ from bisect import bisect_left, insort
 from collections.abc import Collection, Sequence
 
 from django_pgqueue.core.outcomes import ClaimedJob
-from django_pgqueue.db.scan import Band, Sweep
+from django_pgqueue.db.scan import QueueRange, ScanResult
 
 # A claim begins this many of the child's own jobs below the floor, or as many as were available in the last second
 # before the newest, if these are fewer.
@@ -53,28 +53,31 @@ class Floors:
         self.clock = DatabaseClock()
         self.oldest = INFINITY  # the lowest floor that there ever was, by the database's clock
         self._overlap_jobs = max(OVERLAP_JOBS // share, 1)
-        self._bands: dict[Key, Band] = {}
+        self._bands: dict[Key, QueueRange] = {}
         self._before_look: dict[Key, Position] = {}  # the floors that a look has lowered since the last claim
         self._claimed: dict[Key, list[Position]] = {}  # the newest jobs that this child has claimed, in their order
         self._seen_at: dict[Key, float] = {}  # when a look last saw a job in the band; monotonic
         self._looked_at = -INFINITY  # by the database's clock
 
     @property
-    def known(self) -> Collection[Band]:
+    def known(self) -> Collection[QueueRange]:
         return self._bands.values()
 
     # ---- claims
 
-    def bands(self) -> list[Band]:
+    def ranges(self) -> list[QueueRange]:
         """Return the bands as a claim serves them: highest priority first, then longest waiting."""
-        ordered = sorted(self._bands.values(), key=lambda band: (-band.priority, band.floor_at, band.floor_id))
-        return [self._with_overlap(band) for band in ordered]
+        ordered = sorted(
+            self._bands.values(),
+            key=lambda queue_range: (-queue_range.priority, queue_range.cursor_at, queue_range.cursor_id),
+        )
+        return [self._with_overlap(queue_range) for queue_range in ordered]
 
-    def _with_overlap(self, band: Band) -> Band:
-        claimed = self._claimed.get((band.queue_name, band.priority))
-        if not claimed or claimed[0] >= (band.floor_at, band.floor_id):
-            return band
-        return band._replace(floor_at=claimed[0][0], floor_id=claimed[0][1])
+    def _with_overlap(self, queue_range: QueueRange) -> QueueRange:
+        claimed = self._claimed.get((queue_range.queue_name, queue_range.priority))
+        if not claimed or claimed[0] >= (queue_range.cursor_at, queue_range.cursor_id):
+            return queue_range
+        return queue_range._replace(cursor_at=claimed[0][0], cursor_id=claimed[0][1])
 
     @property
     def are_lowered(self) -> bool:
@@ -90,11 +93,11 @@ class Floors:
             # perhaps for hours, so the floor returns to where it was.
             for key, before in self._before_look.items():
                 last[key] = max(before, last.get(key, before))
-        for key, (floor_at, floor_id) in last.items():
+        for key, (cursor_at, cursor_id) in last.items():
             self._before_look.pop(key, None)
-            band = self._bands.get(key)
-            if band is not None and (floor_at, floor_id) > (band.floor_at, band.floor_id):
-                self._bands[key] = band._replace(floor_at=floor_at, floor_id=floor_id)
+            queue_range = self._bands.get(key)
+            if queue_range is not None and (cursor_at, cursor_id) > (queue_range.cursor_at, queue_range.cursor_id):
+                self._bands[key] = queue_range._replace(cursor_at=cursor_at, cursor_id=cursor_id)
         self._remember(jobs)
 
     def _remember(self, jobs: Sequence[ClaimedJob]) -> None:
@@ -111,16 +114,16 @@ class Floors:
     def any_due(self) -> bool:
         """Whether the last look saw a job that may run by now."""
         now = self.clock.now()
-        return any(band.first_available_at <= now for band in self._bands.values())
+        return any(queue_range.first_available_at <= now for queue_range in self._bands.values())
 
     def next_due_in(self) -> float:
         """Return the seconds until a job may run that the last look saw and that was not due then; ``inf`` if none."""
         # Compared with the time of the look, not with now: the job may have become due since, and nobody has tried it.
-        firsts = (band.first_available_at for band in self._bands.values())
+        firsts = (queue_range.first_available_at for queue_range in self._bands.values())
         first = min((first for first in firsts if first > self._looked_at), default=INFINITY)
         return max(first - self.clock.now(), 0.0)
 
-    def learn(self, seen: Sweep, *, are_entries_dear: bool, forget_after: float) -> None:
+    def learn(self, seen: ScanResult, *, are_entries_dear: bool, forget_after: float) -> None:
         """
         Take over what a look has *seen*: the first job of each band.
 
@@ -130,7 +133,7 @@ class Floors:
         """
         self._looked_at = seen.clock
         recent = seen.clock - SHORT_TRANSACTION_SECONDS
-        firsts = {(band.queue_name, band.priority): band for band in seen.bands}
+        firsts = {(queue_range.queue_name, queue_range.priority): queue_range for queue_range in seen.ranges}
         now = time.monotonic()
         for key, first in firsts.items():
             self._seen_at[key] = now
@@ -142,28 +145,28 @@ class Floors:
             else:
                 self._raise(key, recent if are_entries_dear else -INFINITY, INFINITY)
 
-    def lower(self, found: Band) -> bool:
+    def lower(self, found: QueueRange) -> bool:
         """Lower a band's floor to its first job, as *found*. Return whether the job was below, or the band is new."""
         key = (found.queue_name, found.priority)
-        band = self._bands.get(key)
+        queue_range = self._bands.get(key)
         first = (found.first_available_at, found.first_id)
-        if band is not None and first >= (band.floor_at, band.floor_id):
+        if queue_range is not None and first >= (queue_range.cursor_at, queue_range.cursor_id):
             return False
         # A floor is never in the future, or a job of next year would hide those that come before it.
-        floor_at, floor_id = min(first, (self.clock.now(), 0))
-        self._bands[key] = found._replace(floor_at=floor_at, floor_id=floor_id)
-        if band is not None:
-            self._before_look.setdefault(key, (band.floor_at, band.floor_id))
+        cursor_at, cursor_id = min(first, (self.clock.now(), 0))
+        self._bands[key] = found._replace(cursor_at=cursor_at, cursor_id=cursor_id)
+        if queue_range is not None:
+            self._before_look.setdefault(key, (queue_range.cursor_at, queue_range.cursor_id))
         self._seen_at.setdefault(key, time.monotonic())
-        if floor_at > -INFINITY:
-            self.oldest = min(self.oldest, floor_at)
+        if cursor_at > -INFINITY:
+            self.oldest = min(self.oldest, cursor_at)
         return True
 
-    def _raise(self, key: Key, floor_at: float, first_available_at: float) -> None:
-        band = self._bands[key]._replace(first_available_at=first_available_at)
-        if floor_at > band.floor_at:
-            band = band._replace(floor_at=floor_at, floor_id=0)
-        self._bands[key] = band
+    def _raise(self, key: Key, cursor_at: float, first_available_at: float) -> None:
+        queue_range = self._bands[key]._replace(first_available_at=first_available_at)
+        if cursor_at > queue_range.cursor_at:
+            queue_range = queue_range._replace(cursor_at=cursor_at, cursor_id=0)
+        self._bands[key] = queue_range
 
     def forget_queues(self, names: Collection[str]) -> None:
         """Forget the bands of the queues *names*, so that claims pass over them."""

@@ -7,7 +7,7 @@ new name from then on. Once the database answers again, all jobs that are claime
 
 import time
 
-from django_pgqueue.core.queues import worker_of
+from django_pgqueue.core.queues import worker_name_from_owner
 
 
 class OwnerNames:
@@ -23,7 +23,7 @@ class OwnerNames:
     @property
     def worker(self) -> str:
         """The name of the worker. Names of its children begin with it, see `ChildProcess`."""
-        return worker_of(self._base)
+        return worker_name_from_owner(self._base)
 
     @property
     def current(self) -> str:
@@ -33,11 +33,11 @@ class OwnerNames:
         """Note that a claim is about to be sent under the current name."""
         self._is_claiming = True
 
-    def answered(self) -> None:
+    def confirmed(self) -> None:
         """Note that the claim that was sent is committed or rolled back, for certain."""
         self._is_claiming = False
 
-    def lost_touch(self) -> None:
+    def connection_lost(self) -> None:
         """Change the name if a claim was sent. The connection is lost, so the claim may be committed, or may be yet."""
         if self._is_claiming:
             self._old[self.current] = 0.0

@@ -13,7 +13,7 @@ MAX_BUFFERED_CHARS = 16_000_000  # of arguments
 WEIGHT = 0.05  # of the newest job in an average
 
 
-class Pacing:
+class Prefetch:
     def __init__(self, slots: int) -> None:
         self._slots = slots
         self._average_seconds = BUFFERED_SECONDS  # of a job; with this value there is no buffer

@@ -22,7 +22,7 @@ from dataclasses import replace
 from django_pgqueue.core.outcomes import ClaimedJob
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.base import Connection
-from django_pgqueue.db.scan import Part, Sweep, sweep_parts
+from django_pgqueue.db.scan import ScanResult, ScanWindow, scan_windows
 
 from .admission_checks import Lanes
 from .cursors import Floors
@@ -45,18 +45,18 @@ class Looks:
 
     def __init__(self, queues: Queues, share: int = 1, left_out: Callable[[], Collection[int]] = tuple) -> None:
         self.floors = Floors(share)
-        self.lanes = Lanes(self.floors.clock, queues)
+        self.admission_checker = Lanes(self.floors.clock, queues)
         self.pauses = LookPauses(share)
-        self._reach = Reach(share)
+        self._lookback = Reach(share)
         self._queues = self._served = queues
         self._left_out = left_out
         self._fixed_seconds = 0.0  # what a look takes that walks over nothing
         self._measure_at = 0.0  # monotonic; when that may be measured again
 
-    def pass_over(self, paused: Collection[str]) -> None:
+    def set_pauses(self, paused: Collection[str]) -> None:
         """Find no jobs of the queues *paused*, and know nothing of them; of all others that are served find them."""
         self._queues = replace(self._served, excluded=(*self._served.excluded, *paused))
-        self.lanes.queues = self._queues
+        self.admission_checker.queues = self._queues
         self.floors.forget_queues(paused)
 
     def claimed(self, jobs: Sequence[ClaimedJob], wanted: int, took: float) -> None:
@@ -66,7 +66,7 @@ class Looks:
             self.pauses.lengthen(took)
         self.floors.claimed(jobs, wanted)
 
-    def look(self, connection: Connection, *, everywhere: bool = False) -> bool:
+    def scan(self, connection: Connection, *, everywhere: bool = False) -> bool:
         """
         Look for new bands, and for the first job of each: below all floors if *everywhere*, else as far as is cheap.
 
@@ -74,19 +74,23 @@ class Looks:
         """
         floors = self.floors
         began = time.monotonic()
-        since = -INFINITY if everywhere else floors.clock.now() - self._reach.seconds
+        since = -INFINITY if everywhere else floors.clock.now() - self._lookback.seconds
         seen = self._sweep(
-            connection, [Part(band.queue_name, band.priority, min(since, band.floor_at)) for band in floors.known]
+            connection,
+            [
+                ScanWindow(queue_range.queue_name, queue_range.priority, min(since, queue_range.cursor_at))
+                for queue_range in floors.known
+            ],
         )
         took = time.monotonic() - began
         floors.clock.set(seen.clock)
-        self.lanes.learn(seen)
+        self.admission_checker.learn(seen)
         walking_seconds = self._walking_seconds(connection, took)
         are_dear = is_dear(walking_seconds)
-        forget_after = FORGET_DEAR_SECONDS if are_dear or self._reach.is_limited else FORGET_SECONDS
+        forget_after = FORGET_DEAR_SECONDS if are_dear or self._lookback.is_limited else FORGET_SECONDS
         floors.learn(seen, are_entries_dear=are_dear, forget_after=forget_after)
         if not everywhere:
-            self._reach.looked(walking_seconds, floors.clock.now() - floors.oldest)
+            self._lookback.looked(walking_seconds, floors.clock.now() - floors.oldest)
         self.pauses.looked(took)
         return floors.any_due()
 
@@ -96,21 +100,29 @@ class Looks:
 
         Return whether a job was found that no claim would have met.
         """
-        if not self._reach.is_piece_due():
+        if not self._lookback.is_piece_due():
             return False
         floors = self.floors
         began = time.monotonic()
-        since, until = self._reach.next_piece(floors.clock.now(), floors.oldest)
-        seen = self._sweep(connection, [Part(band.queue_name, band.priority, since, until) for band in floors.known])
-        are_below = [floors.lower(found) for found in seen.bands]
+        since, until = self._lookback.next_piece(floors.clock.now(), floors.oldest)
+        seen = self._sweep(
+            connection,
+            [ScanWindow(queue_range.queue_name, queue_range.priority, since, until) for queue_range in floors.known],
+        )
+        are_below = [floors.lower(found) for found in seen.ranges]
         took = time.monotonic() - began
-        self._reach.looked_at_piece(since, took, self._walking_seconds(connection, took))
+        self._lookback.looked_at_piece(since, took, self._walking_seconds(connection, took))
         return any(are_below)
 
-    def _sweep(self, connection: Connection, parts: Sequence[Part]) -> Sweep:
+    def _sweep(self, connection: Connection, parts: Sequence[ScanWindow]) -> ScanResult:
         queues = self._queues
-        return sweep_parts(
-            connection, parts, queues.to_sweep, queues.excluded, self._left_out(), called_since=self.lanes.since
+        return scan_windows(
+            connection,
+            parts,
+            queues.names_to_scan,
+            queues.excluded,
+            self._left_out(),
+            checks_since=self.admission_checker.since,
         )
 
     def _walking_seconds(self, connection: Connection, took: float) -> float:
@@ -124,7 +136,10 @@ class Looks:
         now = time.monotonic()
         if is_dear(took - self._fixed_seconds) and now >= self._measure_at:
             self._measure_at = now + MEASURE_AGAIN_SECONDS
-            nothing = [Part(band.queue_name, band.priority, since=INFINITY) for band in self.floors.known]
+            nothing = [
+                ScanWindow(queue_range.queue_name, queue_range.priority, since=INFINITY)
+                for queue_range in self.floors.known
+            ]
             self._sweep(connection, nothing)
             self._fixed_seconds = min(time.monotonic() - now, took)
         return took - self._fixed_seconds
@@ -214,7 +229,7 @@ class Reach:
         self._may_grow_at = 0.0  # monotonic
         self._piece_until: float | None = None  # by the database's clock; None for a piece that begins at the reach
         self._piece_width = SHORTEST_REACH_SECONDS
-        self._next_piece_at = 0.0  # monotonic
+        self._next_slice_at = 0.0  # monotonic
 
     @property
     def is_limited(self) -> bool:
@@ -242,7 +257,7 @@ class Reach:
 
     def is_piece_due(self) -> bool:
         """Whether there is something that looks do not reach, and it is time to look at the next piece of it."""
-        return self.is_limited and time.monotonic() >= self._next_piece_at
+        return self.is_limited and time.monotonic() >= self._next_slice_at
 
     def next_piece(self, now: float, oldest: float) -> tuple[float, float]:
         """Return where the next piece begins and ends. These and the arguments are moments of the database's clock."""
@@ -255,4 +270,4 @@ class Reach:
         self._piece_until = None if since == -INFINITY else since
         self._piece_width *= max(min(PIECE_SECONDS / max(walking_seconds, 1e-6), GROWTH), 1 / GROWTH)
         pause = max(SHORTEST_BUSY_PAUSE_SECONDS, BUSY_FACTOR / 2 * took)
-        self._next_piece_at = time.monotonic() + self._share * pause
+        self._next_slice_at = time.monotonic() + self._share * pause

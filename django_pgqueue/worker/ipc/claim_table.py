@@ -58,14 +58,14 @@ class Vitals(NamedTuple):
     *claims_until*: a lease will have passed since a renewal was last possible, so the child must claim no more.
     """
 
-    looped: float = 0.0
-    worked: float = 0.0
-    breathed: float = 0.0
+    loop_alive_at: float = 0.0
+    database_ok_at: float = 0.0
+    interpreter_alive_at: float = 0.0
     leased_until: float = 0.0
-    rests_since: float = 0.0
+    idle_since: float = 0.0
     found_at: float = 0.0
-    leads_since: float = 0.0
-    hears_since: float = 0.0
+    leader_since: float = 0.0
+    listening_since: float = 0.0
     claims_until: float = 0.0
 
 
@@ -102,29 +102,29 @@ class ClaimTable:
 
     def add(self, claim: Claim) -> int:
         """Publish *claim* as buffered and return its place."""
-        place = self._free.pop()
-        self._words[place + _ID], self._words[place + _VERSION] = claim
-        self._moments[place + _DEADLINE] = 0.0
+        table_index = self._free.pop()
+        self._words[table_index + _ID], self._words[table_index + _VERSION] = claim
+        self._moments[table_index + _DEADLINE] = 0.0
         self._write_count()  # before the state, because a table that counts no claims is not read
-        self._write_state(place, _BUFFERED)
-        return place
+        self._write_state(table_index, _BUFFERED)
+        return table_index
 
-    def start(self, place: int) -> None:
+    def start(self, table_index: int) -> None:
         """Say that the task of the claim at *place* may begin at any moment from now on."""
-        self._write_state(place, _STARTED)
+        self._write_state(table_index, _STARTED)
 
-    def set_deadline(self, place: int, deadline: float) -> None:
+    def set_deadline(self, table_index: int, deadline: float) -> None:
         """Say that the task of the claim at *place* must have ended at the moment *deadline*."""
-        self._moments[place + _DEADLINE] = deadline
+        self._moments[table_index + _DEADLINE] = deadline
 
-    def finish(self, place: int) -> None:
+    def finish(self, table_index: int) -> None:
         """Say that the task of the claim at *place* is over, and not to blame if this process dies."""
-        self._write_state(place, _FINISHED)
+        self._write_state(table_index, _FINISHED)
 
-    def remove(self, place: int) -> None:
+    def remove(self, table_index: int) -> None:
         """Forget the claim at *place*."""
-        self._write_state(place, _FREE)
-        self._free.append(place)
+        self._write_state(table_index, _FREE)
+        self._free.append(table_index)
         self._write_count()
 
     def read(self) -> list[ClaimState]:
@@ -141,7 +141,7 @@ class ClaimTable:
         """Return how many claims are held at this moment, without reading them."""
         return self._words[self._count_at]
 
-    def note(self, **moments: float) -> None:
+    def set_vitals(self, **moments: float) -> None:
         """Write vital signs by name. Each has one thread that writes it."""
         for name, moment in moments.items():
             index = Vitals._fields.index(name)
@@ -161,8 +161,8 @@ class ClaimTable:
     def _write_count(self) -> None:
         self._words[self._count_at] = self.capacity - len(self._free)
 
-    def _write_state(self, place: int, state: int) -> None:
-        self._words[place] = state
+    def _write_state(self, table_index: int, state: int) -> None:
+        self._words[table_index] = state
 
 
 def file_without_name() -> int:

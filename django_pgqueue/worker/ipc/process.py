@@ -17,34 +17,34 @@ from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
-from django_pgqueue.core.counters import Figures
+from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.core.outcomes import Claim
-from django_pgqueue.worker.config import WorkerConfig, most_claims
+from django_pgqueue.worker.config import WorkerConfig, max_claims
 
 from . import protocol
 from .claim_table import ClaimState, ClaimTable, Vitals
 from .protocol import (
-    CLAIMS_IN_A_LINE,
-    Announce,
-    Beginning,
-    LookUpPauses,
-    Lose,
-    Order,
+    MAX_CLAIMS_PER_LINE,
+    ClaimsLost,
+    Command,
+    RefreshPauses,
     Retire,
+    SendTaskFinished,
     ShowStack,
+    StartMessage,
     Stop,
-    write_order,
+    encode_command,
 )
 from .stack_file import DUMP_SIGNAL, StackFile
-from .stats_pipe import FiguresReader
+from .stats_pipe import StatsReader
 
 
-class Said(NamedTuple):
+class ChildStatus(NamedTuple):
     """What a child has said since it was asked last, of the messages STARTED, MORE_JOBS and RESTS."""
 
     has_started: bool = False
     has_more_jobs: bool = False
-    rests: bool = False
+    is_idle: bool = False
 
 
 class ChildProcess:
@@ -58,42 +58,42 @@ class ChildProcess:
     def __init__(self, config: WorkerConfig, name: str) -> None:
         token = secrets.token_hex(4)
         self.application_name = f"pgqueue child {os.getpid()} {token}"
-        self.was_told_to_stop = False
-        self.retires = False
+        self.stop_requested = False
+        self.is_retiring = False
         self.is_suspect = False
         self._lock = threading.Lock()  # the threads of upkeep and of the listener speak to it, too
         self._is_forgotten = False
-        self._claim_table = ClaimTable.create(most_claims(config.concurrency))
+        self._claim_table = ClaimTable.create(max_claims(config.concurrency))
         self.stack_file = StackFile.create()
-        self.voice, voice = os.pipe()
+        self.status_pipe, status_pipe = os.pipe()
         wake_pipe, self._wake_pipe = os.pipe()
         figures_from, figures_to = os.pipe()
-        self._figures = FiguresReader(figures_from)
-        os.set_blocking(self.voice, False)
+        self._figures = StatsReader(figures_from)
+        os.set_blocking(self.status_pipe, False)
         os.set_blocking(self._wake_pipe, False)
         os.set_blocking(figures_from, False)
         try:
-            self._process = self._start(voice, wake_pipe, figures_to)
+            self._process = self._start(status_pipe, wake_pipe, figures_to)
         except OSError:
-            os.close(self.voice)
+            os.close(self.status_pipe)
             os.close(self._wake_pipe)
             self._figures.close()
             self._claim_table.close()
             self.stack_file.close()
             raise
         finally:
-            os.close(voice)
+            os.close(status_pipe)
             os.close(wake_pipe)
             os.close(figures_to)
         self.owner = f"{name}:{self._process.pid}:{token}"  # never the beginning of another: tokens are equally long
-        beginning = Beginning(
+        beginning = StartMessage(
             config=config,
             owner=self.owner,
             application_name=self.application_name,
             claim_table=self._claim_table.descriptor,
             vital_signs=self._claim_table.vital_signs,
             stack_file=self.stack_file.descriptor,
-            voice=voice,
+            status_pipe=status_pipe,
             wake_pipe=wake_pipe,
             python_path=os.environ.get("PYTHONPATH"),
             figures=figures_to,
@@ -118,18 +118,18 @@ class ChildProcess:
     @property
     def takes_jobs(self) -> bool:
         """Whether it may claim jobs."""
-        return not (self.was_told_to_stop or self.retires)
+        return not (self.stop_requested or self.is_retiring)
 
-    def said(self) -> Said:
+    def read_status(self) -> ChildStatus:
         """Return what it has said since the last call."""
         with suppress(BlockingIOError):
-            words = os.read(self.voice, 4096)
-            self.retires = self.retires or protocol.RETIRES in words
+            words = os.read(self.status_pipe, 4096)
+            self.is_retiring = self.is_retiring or protocol.RETIRING in words
             self.is_suspect = self.is_suspect or protocol.SUSPECT in words
-            return Said(protocol.STARTED in words, protocol.MORE_JOBS in words, protocol.RESTS in words)
-        return Said()
+            return ChildStatus(protocol.STARTED in words, protocol.MORE_JOBS in words, protocol.IDLE in words)
+        return ChildStatus()
 
-    def counted(self) -> Figures:
+    def read_stats(self) -> TaskCounters:
         """Return what it has counted and sent since the last call."""
         return self._figures.read()
 
@@ -158,21 +158,21 @@ class ChildProcess:
 
     def stop(self, grace: float) -> None:
         """Tell it to finish what runs, within *grace* seconds."""
-        self.was_told_to_stop = True
+        self.stop_requested = True
         if not self._order(Stop(grace)):
             self.terminate()  # the pipe is full; a signal waits until the process runs again
 
     def retire(self) -> None:
         """Tell it to claim no more jobs, and to end after its last one."""
-        self.retires = self._order(Retire())
+        self.is_retiring = self._order(Retire())
 
-    def look_up_pauses(self) -> bool:
+    def refresh_pauses(self) -> bool:
         """Tell it that a queue was paused or resumed. Return whether the pipe had room for that."""
-        return self._order(LookUpPauses())
+        return self._order(RefreshPauses())
 
-    def announce(self, job_ids: list[int]) -> bool:
+    def send_task_finished(self, job_ids: list[int]) -> bool:
         """Tell it that these jobs are dead letters now. Return whether the pipe had room for that."""
-        return self._order(Announce(job_ids))
+        return self._order(SendTaskFinished(job_ids))
 
     def show_stack(self, job_id: int) -> None:
         """Tell it to write into its `stack_file` what the task of a job is doing."""
@@ -190,14 +190,14 @@ class ChildProcess:
         """Tell it that there are jobs."""
         self._ring(protocol.WAKE)
 
-    def look(self) -> None:
+    def request_scan(self) -> None:
         """Tell it that there may be jobs."""
-        self._ring(protocol.LOOK)
+        self._ring(protocol.SCAN)
 
-    def tell_lost(self, claims: list[Claim], *, by_cancellation: bool = False) -> None:
+    def notify_lost(self, claims: list[Claim], *, by_cancellation: bool = False) -> None:
         """Tell it to end the tasks of *claims*, which it has lost."""
-        for start in range(0, len(claims), CLAIMS_IN_A_LINE):
-            self._order(Lose(claims[start : start + CLAIMS_IN_A_LINE], are_cancelled=by_cancellation))
+        for start in range(0, len(claims), MAX_CLAIMS_PER_LINE):
+            self._order(ClaimsLost(claims[start : start + MAX_CLAIMS_PER_LINE], are_cancelled=by_cancellation))
 
     def is_stopped(self) -> bool:
         """Whether a signal or a debugger has stopped it. Only Linux can tell; elsewhere the answer is no."""
@@ -212,20 +212,20 @@ class ChildProcess:
         with self._lock:
             return Vitals() if self._is_forgotten else self._claim_table.vitals()
 
-    def note(self, **moments: float) -> None:
+    def set_vitals(self, **moments: float) -> None:
         """Let it know one of the moments that the supervisor writes: see `Vitals`."""
         with self._lock:
             if not self._is_forgotten:
-                self._claim_table.note(**moments)
+                self._claim_table.set_vitals(**moments)
 
-    def forget(self) -> None:
+    def close(self) -> None:
         """After its death, close the pipes and the table."""
         assert self._process.stdin is not None
         with self._lock:
             self._is_forgotten = True
             with suppress(OSError):
                 self._process.stdin.close()
-            os.close(self.voice)
+            os.close(self.status_pipe)
             os.close(self._wake_pipe)
             self._figures.close()
             self._claim_table.close()
@@ -236,9 +236,9 @@ class ChildProcess:
             if not self._is_forgotten:
                 os.write(self._wake_pipe, word)
 
-    def _order(self, order: Order) -> bool:
+    def _order(self, order: Command) -> bool:
         """Return whether the child will read *order*, unless it dies before."""
-        return self._write(write_order(order))
+        return self._write(encode_command(order))
 
     def _write(self, line: bytes) -> bool:
         """Write *line* to the child's standard input. Return whether the pipe had room for it."""

@@ -1,7 +1,7 @@
 """
 Every word between a supervisor and its child. The memory that they share is in `claim_table`.
 
-The child's standard input brings a line that says what to do, a `Beginning`, and then orders. Single bytes in a second
+The child's standard input brings a line that says what to do, a `StartMessage`, and then orders. Single bytes in a second
 pipe wake the child, since its control loop can wait for a byte but not for a line. The child answers with single bytes
 in a third pipe, and with its exit code.
 
@@ -20,14 +20,14 @@ from django_pgqueue.worker.config import WorkerConfig
 
 # Bytes that a supervisor sends.
 WAKE = b"w"  # there are jobs
-LOOK = b"l"  # there may be jobs
+SCAN = b"l"  # there may be jobs
 MORE = b"m"  # the same, said by supervisors of the first release when another child had more than it could take
 
 # Bytes that a child sends.
 STARTED = b"s"  # it is ready
 MORE_JOBS = b"m"  # there are more jobs than it could take
-RESTS = b"r"  # it has a free slot, and found no job for it
-RETIRES = b"e"  # it claims no more jobs, and ends after those that it has
+IDLE = b"r"  # it has a free slot, and found no job for it
+RETIRING = b"e"  # it claims no more jobs, and ends after those that it has
 SUSPECT = b"d"  # a task was interrupted in it and may have kept a lock: replace it as soon as possible
 
 EXIT_RETIRED = 10  # the exit code of a child that retired
@@ -35,10 +35,10 @@ EXIT_RETIRED = 10  # the exit code of a child that retired
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
 # The supervisor's pipe does not block, and takes a line of at most PIPE_BUF bytes either whole or not at all.
-CLAIMS_IN_A_LINE = max(select.PIPE_BUF // 64, 1)
+MAX_CLAIMS_PER_LINE = max(select.PIPE_BUF // 64, 1)
 
 
-class Beginning(NamedTuple):
+class StartMessage(NamedTuple):
     """
     What a child is told first.
 
@@ -52,7 +52,7 @@ class Beginning(NamedTuple):
     owner: str
     application_name: str
     claim_table: int
-    voice: int
+    status_pipe: int
     wake_pipe: int
     python_path: str | None
     vital_signs: int = 8  # as many as the first release had, which does not say so
@@ -63,13 +63,15 @@ class Beginning(NamedTuple):
         values = self._asdict()
         values["config"] = self.config.to_json()
         values["holdings"] = values.pop("claim_table")  # its name in the first release
+        values["voice"] = values.pop("status_pipe")
         return _line(**values)
 
     @classmethod
-    def from_line(cls, line: str) -> "Beginning":
+    def from_line(cls, line: str) -> "StartMessage":
         values = json.loads(line)
         values["config"] = WorkerConfig.from_json(values["config"])
         values["claim_table"] = values.pop("holdings")
+        values["status_pipe"] = values.pop("voice")
         return cls(**{name: value for name, value in values.items() if name in cls._fields})
 
 
@@ -83,18 +85,18 @@ class Retire(NamedTuple):
     """Claim no more jobs, and end after those that are in hand."""
 
 
-class Lose(NamedTuple):
+class ClaimsLost(NamedTuple):
     """End the tasks of *claims*, which other workers have taken or, if *are_cancelled*, people have cancelled."""
 
     claims: list[Claim]  # at most CLAIMS_IN_A_LINE
     are_cancelled: bool = False
 
 
-class LookUpPauses(NamedTuple):
+class RefreshPauses(NamedTuple):
     """Look up which queues are paused, start none of their jobs, and give back those that have not started."""
 
 
-class Announce(NamedTuple):
+class SendTaskFinished(NamedTuple):
     """Send ``task_finished`` for jobs that became dead letters when their process died."""
 
     job_ids: list[int]  # at most CLAIMS_IN_A_LINE
@@ -106,26 +108,26 @@ class ShowStack(NamedTuple):
     job_id: int
 
 
-Order = Stop | Retire | Lose | LookUpPauses | Announce | ShowStack
+Command = Stop | Retire | ClaimsLost | RefreshPauses | SendTaskFinished | ShowStack
 
 
-def write_order(order: Order) -> bytes:
+def encode_command(order: Command) -> bytes:
     match order:
         case Stop(grace):
             return _line(word="stop", grace=grace)
         case Retire():
             return _line(word="retire")
-        case LookUpPauses():
+        case RefreshPauses():
             return _line(word="pauses")
-        case Announce(job_ids):
+        case SendTaskFinished(job_ids):
             return _line(word="announce", job_ids=job_ids)
         case ShowStack(job_id):
             return _line(word="stack", job_id=job_id)
-        case Lose(claims, are_cancelled):
+        case ClaimsLost(claims, are_cancelled):
             return _line(word="cancelled" if are_cancelled else "lost", claims=claims)
 
 
-def read_order(line: str) -> Order | None:
+def decode_command(line: str) -> Command | None:
     """Return the order that *line* contains, or ``None`` for one that this release does not know."""
     match json.loads(line):
         case {"word": "stop", "grace": grace}:
@@ -133,13 +135,13 @@ def read_order(line: str) -> Order | None:
         case {"word": "retire"}:
             return Retire()
         case {"word": "pauses"}:
-            return LookUpPauses()
+            return RefreshPauses()
         case {"word": "announce", "job_ids": job_ids}:
-            return Announce(job_ids)
+            return SendTaskFinished(job_ids)
         case {"word": "stack", "job_id": job_id}:
             return ShowStack(job_id)
         case {"word": "lost" | "cancelled" as word, "claims": claims}:
-            return Lose([Claim(*claim) for claim in claims], are_cancelled=word == "cancelled")
+            return ClaimsLost([Claim(*claim) for claim in claims], are_cancelled=word == "cancelled")
     return None
 
 

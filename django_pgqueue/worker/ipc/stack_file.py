@@ -43,7 +43,7 @@ class StackFile:
 
     # ---- for the child
 
-    def receive_dumps(self) -> None:
+    def enable_dumps(self) -> None:
         """From now on write the stacks of all threads when DUMP_SIGNAL arrives."""
         faulthandler.register(DUMP_SIGNAL, self.descriptor)
 
@@ -85,5 +85,5 @@ def stack_text(frames: Iterable[traceback.FrameSummary]) -> str:
 
 
 def _of_task(frames: Sequence[traceback.FrameSummary]) -> Iterator[traceback.FrameSummary]:
-    ours = [place for place, frame in enumerate(frames) if frame.filename == CALLER]
+    ours = [table_index for table_index, frame in enumerate(frames) if frame.filename == CALLER]
     yield from frames[ours[-1] + 1 if ours else 0 :]

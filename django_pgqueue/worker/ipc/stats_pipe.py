@@ -9,12 +9,12 @@ import os
 import time
 from contextlib import suppress
 
-from django_pgqueue.core.counters import Figures
+from django_pgqueue.core.counters import TaskCounters
 
 SEND_SECONDS = 1.0
 
 
-class FiguresSender:
+class StatsSender:
     """
     For the control loop, which counts in *figures*.
 
@@ -22,7 +22,7 @@ class FiguresSender:
     """
 
     def __init__(self, descriptor: int | None) -> None:
-        self.figures = Figures()
+        self.figures = TaskCounters()
         self._descriptor = descriptor
         self._unsent = b""  # what is left of the last line
         self._next_at = 0.0  # monotonic
@@ -37,7 +37,7 @@ class FiguresSender:
         """Send what was counted, as far as the pipe has room."""
         if self.figures and not self._unsent:
             self._unsent = self.figures.to_json().encode() + b"\n"
-            self.figures = Figures()
+            self.figures = TaskCounters()
         if self._descriptor is None:
             self._unsent = b""
         elif self._unsent:
@@ -45,20 +45,20 @@ class FiguresSender:
                 self._unsent = self._unsent[os.write(self._descriptor, self._unsent) :]
 
 
-class FiguresReader:
+class StatsReader:
     """For the supervisor. *descriptor* must not block."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
         self._begun = b""  # a line whose end has not arrived
 
-    def read(self) -> Figures:
+    def read(self) -> TaskCounters:
         """Return what the child has sent since the last call."""
         with suppress(BlockingIOError):
             while chunk := os.read(self._descriptor, 65_536):
                 self._begun += chunk
         *lines, self._begun = self._begun.split(b"\n")
-        figures = Figures()
+        figures = TaskCounters()
         for line in lines:
             figures.add_json(line.decode())
         return figures

@@ -15,7 +15,7 @@ def readable(descriptors: Iterable[int], seconds: float) -> list[int]:
     return [descriptor for descriptor, _ in poll.poll(seconds * 1_000)]
 
 
-class Alarm:
+class Wakeup:
     """
     Ends a thread's wait, from any other thread and from signal handlers.
 
@@ -29,7 +29,7 @@ class Alarm:
         os.set_blocking(self.writer, False)
         self.close = weakref.finalize(self, _close, self._reader, self.writer)
 
-    def ring(self) -> None:
+    def wake(self) -> None:
         with suppress(BlockingIOError):  # a pipe that is full ends the wait, too
             os.write(self.writer, b"!")
 

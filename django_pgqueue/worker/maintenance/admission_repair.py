@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from django_pgqueue.db.limits import repair as lane_repair
 
-from .session import UpkeepSession
+from .session import MaintenanceSession
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -18,7 +18,7 @@ NAMED = 5
 class LaneRepair:
     """For the upkeep thread of the worker *name*."""
 
-    def __init__(self, name: str, session: UpkeepSession) -> None:
+    def __init__(self, name: str, session: MaintenanceSession) -> None:
         self._name = name
         self._session = session
         self._before: str | None = None  # the lane before which the pass continues
@@ -34,7 +34,7 @@ class LaneRepair:
                     return PAUSE_SECONDS
             if self._repair_rows() == BATCH:
                 return time.monotonic() - began
-        with self._session.round() as connection:
+        with self._session.transaction() as connection:
             repaired, last = lane_repair.repair_lanes(connection, self._before, BATCH)
         self._before = last
         _log("Released blocked jobs for which no admission check was pending, in %s.", repaired)
@@ -43,7 +43,7 @@ class LaneRepair:
 
     def _repair_rows(self) -> int:
         """Repair what a scan of the lanes does not find. Return how many jobs without a lane were blocked."""
-        with self._session.round() as connection:
+        with self._session.transaction() as connection:
             restarted = lane_repair.restart_lanes(connection)
             deferred = lane_repair.repair_deferred(connection)
             unblocked = lane_repair.unblock_without_lane(connection, BATCH)

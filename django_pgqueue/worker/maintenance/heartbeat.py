@@ -13,21 +13,21 @@ from collections.abc import Callable, Sequence
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.db import leases
 from django_pgqueue.db.base import Connection
-from django_pgqueue.db.batches import write_carefully
+from django_pgqueue.db.batches import write_isolating_errors
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess
-from django_pgqueue.worker.quarantine import Refusals
+from django_pgqueue.worker.quarantine import Quarantine
 
-from .session import UpkeepSession
+from .session import MaintenanceSession
 
 
-class Renewals:
+class Heartbeat:
     """*children* returns those that live now. *refusals* has the jobs that the database does not let it renew."""
 
     def __init__(
-        self, config: WorkerConfig, session: UpkeepSession, children: Callable[[], list[ChildProcess]]
+        self, config: WorkerConfig, session: MaintenanceSession, children: Callable[[], list[ChildProcess]]
     ) -> None:
-        self.refusals = Refusals("renewed")
+        self.refusals = Quarantine("renewed")
         self.renewed_at = time.monotonic()
         self._config = config
         self._session = session
@@ -50,12 +50,12 @@ class Renewals:
         """Look for claims that are lost, without writing anything. Every worker does so when jobs are cancelled."""
         for child in self._children():
             if claims := [held.claim for held in child.held()]:
-                with self._session.round() as connection:
+                with self._session.transaction() as connection:
                     self._tell_lost(connection, child, claims)
 
     def _tell_how_long_to_claim(self) -> None:
         for child in self._children():
-            child.note(claims_until=self._children_claim_until)
+            child.set_vitals(claims_until=self._children_claim_until)
 
     def _renew_leases_of(self, child: ChildProcess) -> None:
         claims = [held.claim for held in child.held()]
@@ -68,24 +68,24 @@ class Renewals:
         counts = Counter(claim.job_id for claim in claims)
         still_held: set[int] = set()
         if doubtful := [claim for claim in claims if claim.job_id not in renewed or counts[claim.job_id] > 1]:
-            with self._session.round() as connection:
+            with self._session.transaction() as connection:
                 still_held = self._tell_lost(connection, child, doubtful) - renewed
         # A claim whose row is locked was not renewed, so the child cannot count on *until*. But a claim that the
         # database refuses to renew says nothing about the others.
         if all(job_id in self.refusals for job_id in still_held):
-            child.note(leased_until=until)
+            child.set_vitals(leased_until=until)
 
     def _renew_claims(self, claims: Sequence[Claim], owner: str) -> set[int]:
         """Renew the leases of *claims* where that is possible. Return the ids of these jobs."""
-        left_out = {*self.refusals.left_out}
+        excluded_ids = {*self.refusals.excluded_ids}
         renewed: set[int] = set()
 
         def renew(part: Sequence[Claim]) -> None:
-            with self._session.round() as connection:
+            with self._session.transaction() as connection:
                 done = leases.renew(connection, part, self._config.lease, owner)
             renewed.update(done)
 
-        refused = write_carefully([claim for claim in claims if claim.job_id not in left_out], renew)
+        refused = write_isolating_errors([claim for claim in claims if claim.job_id not in excluded_ids], renew)
         self.refusals.add((claim.job_id, error) for claim, error in refused)
         self.refusals.written(renewed)
         return renewed
@@ -96,6 +96,6 @@ class Renewals:
         # Jobs that were settled since the claims were read are missing, too. The child ignores what it does not hold.
         if lost := [claim for claim in claims if claim not in still_held]:
             cancelled = leases.cancelled(connection, lost)
-            child.tell_lost([claim for claim in lost if claim.job_id not in cancelled])
-            child.tell_lost([claim for claim in lost if claim.job_id in cancelled], by_cancellation=True)
+            child.notify_lost([claim for claim in lost if claim.job_id not in cancelled])
+            child.notify_lost([claim for claim in lost if claim.job_id in cancelled], by_cancellation=True)
         return {claim.job_id for claim in still_held}

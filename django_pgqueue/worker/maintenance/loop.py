@@ -27,20 +27,20 @@ import psycopg
 from django_pgqueue.db import maintenance
 from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.db.leases import Running
-from django_pgqueue.db.reconnect import AWAY, Outage
+from django_pgqueue.db.reconnect import UNAVAILABLE_ERRORS, Outage
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess
-from django_pgqueue.worker.quarantine import Refusals
-from django_pgqueue.worker.threads import SteadyThread
+from django_pgqueue.worker.quarantine import Quarantine
+from django_pgqueue.worker.threads import RestartingThread
 
 from .admission_repair import LaneRepair
-from .heartbeat import Renewals
+from .heartbeat import Heartbeat
 from .pause_watcher import PausedQueues
 from .pruner import EffectPruner, Pruner
 from .recovery import DeadChild, DeadChildren, DeadLetters, DeadWorkers
 from .scheduler import Scheduler
-from .session import UpkeepSession
-from .stats_writer import FiguresWriter
+from .session import MaintenanceSession
+from .stats_writer import StatsWriter
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -50,21 +50,21 @@ REPORT_SECONDS = 10.0  # `health` expects a report at least as often
 NEVER = float("inf")
 
 
-class Duty:
+class Routine:
     """Something to do again and again. *do* returns the seconds until it is due next."""
 
     def __init__(self, do: Callable[[], float]) -> None:
         self.do = do
         self.next_at = 0.0
-        self.trouble = Outage(logging.WARNING)  # while it fails, although the database is there
+        self.errors = Outage(logging.WARNING)  # while it fails, although the database is there
 
 
-class Upkeep(SteadyThread):
+class MaintenanceThread(RestartingThread):
     """For the worker *name*. *children* returns those of its children that live now."""
 
     def __init__(self, config: WorkerConfig, name: str, children: Callable[[], list[ChildProcess]]) -> None:
         super().__init__("pgqueue-upkeep")
-        self.session = UpkeepSession(config)
+        self.session = MaintenanceSession(config)
         self._config = config
         self._worker_name = name
         self._children = children
@@ -75,32 +75,37 @@ class Upkeep(SteadyThread):
         self._checked_at = 0.0
         self._turned_at = time.monotonic()
 
-        self.figures = FiguresWriter(self.session)
+        self.stats_writer = StatsWriter(self.session)
         self._dead_letters = DeadLetters(children)
-        self._renewals = Renewals(config, self.session, children)
-        not_taken_back = Refusals("taken back")
+        self._heartbeat = Heartbeat(config, self.session, children)
+        not_taken_back = Quarantine("taken back")
         self._dead_children = DeadChildren(config, self.session, not_taken_back, self._note_failures)
-        self._dead_workers = DeadWorkers(config, self.session, self._renewals, not_taken_back, self._note_failures)
+        self._dead_workers = DeadWorkers(config, self.session, self._heartbeat, not_taken_back, self._note_failures)
         pruner = Pruner(config, self.session)
-        self._refusals = (self._renewals.refusals, not_taken_back, pruner.refusals)
+        self._refusals = (self._heartbeat.refusals, not_taken_back, pruner.refusals)
 
-        self._renewing = Duty(self._renewals.renew)
-        self._checking = Duty(self._check_claims)
-        self._taking_back = Duty(self._dead_children.take_back_next)
+        self._renewing = Routine(self._heartbeat.renew)
+        self._checking = Routine(self._check_claims)
+        self._taking_back = Routine(self._dead_children.take_back_next)
         self._scheduler = Scheduler(config, name, self.session)
         paused_queues = PausedQueues(config, name, self.session, children)
         others = (
             paused_queues.look,
-            self._dead_workers.take_back,
+            self._dead_workers.recover,
             self._report_worker,
             self._dead_letters.tell,
             pruner.prune,
             EffectPruner(self.session).prune,
             LaneRepair(name, self.session).repair,
-            self.figures.append_due,
+            self.stats_writer.append_due,
             self._scheduler.turn,  # the last, because it makes no pause while ticks are due
         )
-        self._duties = [self._renewing, self._checking, self._taking_back, *map(Duty, others)]  # the most urgent first
+        self._duties = [
+            self._renewing,
+            self._checking,
+            self._taking_back,
+            *map(Routine, others),
+        ]  # the most urgent first
 
     # ---- for other threads
 
@@ -146,21 +151,21 @@ class Upkeep(SteadyThread):
             self._was_told_to_check = False
             self._checking.next_at = min(self._checking.next_at, self._checked_at + CHECK_PAUSE_SECONDS)
 
-    def _do(self, duty: Duty) -> None:
+    def _do(self, duty: Routine) -> None:
         was_away = self.session.is_away
         try:
             pause = duty.do()
-            duty.trouble.over()
+            duty.errors.recovered()
             for refusals in self._refusals:
-                refusals.tell(self.session, self._worker_name)
-        except AWAY as error:
+                refusals.report(self.session, self._worker_name)
+        except UNAVAILABLE_ERRORS as error:
             if not is_lock_conflict(error):  # no other duty can be done, either
                 self._sleep(min(self.session.failed(error), self._config.renewal_interval))
                 return
             pause = min(LOCK_CONFLICT_PAUSE_SECONDS, self._config.renewal_interval / 2)
         except Exception as error:  # a thread begins here; the other duties are done all the same
             self.session.close()
-            pause = duty.trouble.failed(error)
+            pause = duty.errors.failed(error)
         if was_away and not self.session.is_away:
             self._renewing.next_at = 0.0  # until then the children may claim nothing
         duty.next_at = time.monotonic() + pause
@@ -173,12 +178,12 @@ class Upkeep(SteadyThread):
 
     def _check_claims(self) -> float:
         self._checked_at = time.monotonic()
-        self._renewals.check()
+        self._heartbeat.check()
         return NEVER  # but when told to
 
     def _note_failures(self, jobs: Sequence[Running]) -> None:
         """Count the attempts of *jobs*, which failed with their process, and have the dead letters announced."""
-        self.figures.add_lost(jobs)
+        self.stats_writer.add_lost(jobs)
         self._dead_letters.add(jobs)
 
     def _report_worker(self) -> float:
@@ -191,7 +196,7 @@ class Upkeep(SteadyThread):
             queues=str(config.queues),
             serves=json.dumps(asdict(config.queues)),
             concurrency=config.slots,
-            turned_for=time.monotonic() - self._last_turn(),
+            seconds_since_loop=time.monotonic() - self._last_turn(),
             max_connections=config.connections,
         )
         with self.session.single() as connection:
@@ -204,15 +209,15 @@ class Upkeep(SteadyThread):
 
         That moment stands still while a child is missing or has not turned yet.
         """
-        turns = [child.vitals().worked for child in self._children()]
+        turns = [child.vitals().database_ok_at for child in self._children()]
         if len(turns) >= (1 if self._config.burst else self._config.processes):
             self._turned_at = max(self._turned_at, min(turns))
         return self._turned_at
 
     def _say_goodbye(self) -> None:
         try:
-            self.figures.append()
-            with self.session.round() as connection:
-                maintenance.forget_worker(connection, self._worker_name)
+            self.stats_writer.append()
+            with self.session.transaction() as connection:
+                maintenance.delete_worker(connection, self._worker_name)
         except psycopg.Error as error:
             logger.debug("The worker's last figures are lost, or its row stays: %s", error)

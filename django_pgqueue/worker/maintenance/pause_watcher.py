@@ -6,7 +6,7 @@ from collections.abc import Callable
 import psycopg
 
 from django_pgqueue.db import paused_queues
-from django_pgqueue.db.base import is_right_missing, is_schema_missing
+from django_pgqueue.db.base import is_privilege_missing, is_schema_missing
 from django_pgqueue.db.connection import Session
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess
@@ -41,7 +41,7 @@ class PausedQueues:
             with self._session.single() as connection:
                 pauses = paused_queues.pauses(connection, self._config.backend)
         except psycopg.Error as error:
-            if is_schema_missing(error) or is_right_missing(error):  # which the scheduler has said
+            if is_schema_missing(error) or is_privilege_missing(error):  # which the scheduler has said
                 return NOT_READY_PAUSE_SECONDS
             raise
         if pauses != self._pauses:
@@ -50,10 +50,10 @@ class PausedQueues:
             self._untold = self._children()
             self._is_heeded = False
         living = self._children()
-        self._untold = [child for child in self._untold if child in living and not child.look_up_pauses()]
+        self._untold = [child for child in self._untold if child in living and not child.refresh_pauses()]
         if not self._is_heeded and not self._untold:
             with self._session.single() as connection:
-                paused_queues.heed(connection, self._config.backend, self._name)
+                paused_queues.acknowledge(connection, self._config.backend, self._name)
             self._is_heeded = True
         return LOOK_SECONDS
 

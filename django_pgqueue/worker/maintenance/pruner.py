@@ -15,11 +15,11 @@ import time
 import psycopg
 
 from django_pgqueue.db import effects, maintenance
-from django_pgqueue.db.base import is_about_rows, is_right_missing, is_schema_missing
+from django_pgqueue.db.base import is_privilege_missing, is_row_error, is_schema_missing
 from django_pgqueue.worker.config import WorkerConfig
-from django_pgqueue.worker.quarantine import Refusals
+from django_pgqueue.worker.quarantine import Quarantine
 
-from .session import UpkeepSession
+from .session import MaintenanceSession
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -57,8 +57,8 @@ class _Scan:
 class Pruner:
     """For upkeep's thread. *refusals* has the jobs that the database does not let it delete."""
 
-    def __init__(self, config: WorkerConfig, session: UpkeepSession) -> None:
-        self.refusals = Refusals("deleted")
+    def __init__(self, config: WorkerConfig, session: MaintenanceSession) -> None:
+        self.refusals = Quarantine("deleted")
         self._config = config
         self._session = session
         self._scan = _Scan()
@@ -73,7 +73,7 @@ class Pruner:
         try:
             pruned = self._prune_slice(self._config.retention)
         except psycopg.Error as error:
-            if not is_about_rows(error):
+            if not is_row_error(error):
                 raise
             if self._has_references or not isinstance(error, psycopg.errors.ForeignKeyViolation):
                 return self._narrow_down(error)
@@ -91,7 +91,7 @@ class Pruner:
         return self._scan.advance(pruned, time.monotonic() - began)
 
     def _prune_slice(self, older_than: float) -> maintenance.Pruned:
-        kept = [*self.refusals.left_out]
+        kept = [*self.refusals.excluded_ids]
         if self._has_references:
             with self._session.single() as connection:
                 kept += maintenance.referred_to(connection, self._scan.after, self._rows)
@@ -116,7 +116,7 @@ class Pruner:
 class EffectPruner:
     """For upkeep's thread. Effects have a time of their own, whatever RETENTION_SECONDS says."""
 
-    def __init__(self, session: UpkeepSession) -> None:
+    def __init__(self, session: MaintenanceSession) -> None:
         self._session = session
         self._scan = _Scan()
 
@@ -127,7 +127,7 @@ class EffectPruner:
             with self._session.single() as connection:
                 pruned = effects.prune(connection, self._scan.after, PRUNE_ROWS)
         except psycopg.Error as error:
-            if is_schema_missing(error) or is_right_missing(error):  # which the scheduler has said
+            if is_schema_missing(error) or is_privilege_missing(error):  # which the scheduler has said
                 return PRUNE_PAUSE_SECONDS
             raise
         if pruned.deleted:

@@ -30,17 +30,17 @@ from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Released
 from django_pgqueue.core.states import AttemptOutcome
 from django_pgqueue.db import leases
 from django_pgqueue.db.base import Connection
-from django_pgqueue.db.finalize import INTERRUPTED, settle
+from django_pgqueue.db.finalize import INTERRUPTED, finalize
 from django_pgqueue.db.leases import Running
 from django_pgqueue.exceptions import ClaimExpired, TaskTimeout, WorkerCrashed
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.claim_table import ClaimState
 from django_pgqueue.worker.ipc.process import ChildProcess
-from django_pgqueue.worker.ipc.protocol import CLAIMS_IN_A_LINE
-from django_pgqueue.worker.quarantine import Refusals
+from django_pgqueue.worker.ipc.protocol import MAX_CLAIMS_PER_LINE
+from django_pgqueue.worker.quarantine import Quarantine
 
-from .heartbeat import Renewals
-from .session import UpkeepSession
+from .heartbeat import Heartbeat
+from .session import MaintenanceSession
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -119,7 +119,7 @@ class DeadChildren:
     """
 
     def __init__(
-        self, config: WorkerConfig, session: UpkeepSession, refusals: Refusals, note_failures: NoteFailures
+        self, config: WorkerConfig, session: MaintenanceSession, refusals: Quarantine, note_failures: NoteFailures
     ) -> None:
         self._config = config
         self._session = session
@@ -144,21 +144,21 @@ class DeadChildren:
         if case.next_at <= now:
             case.next_at = now + case.pause  # set before anything can fail, so that the others have their turn
             case.pause = min(case.pause * 2, LONGEST_PAUSE_SECONDS)
-            if self.take_back(case.child):
+            if self.recover(case.child):
                 self._cases.remove(case)
         return max(min((case.next_at for case in self._cases), default=now) - time.monotonic(), 0.0)
 
-    def take_back(self, child: DeadChild) -> bool:
+    def recover(self, child: DeadChild) -> bool:
         """End all claims of *child* that there are at this moment. Return whether there can be no others."""
-        with self._session.round() as connection:
+        with self._session.transaction() as connection:
             # Counted first: what a session has committed before it ended is seen by the statements that follow.
             sessions_left = leases.count_backends(
                 connection, child.application_name, are_pooled=not connection.is_direct
             )
-            jobs = leases.lock_owned(connection, child.owner, self._refusals.left_out)
+            jobs = leases.lock_owned(connection, child.owner, self._refusals.excluded_ids)
             failures = self._end_claims(connection, child, jobs)
             # Jobs that the database refuses to change are taken back when their leases have ended.
-            claims_left = leases.count_owned(connection, child.owner, self._refusals.left_out)
+            claims_left = leases.count_owned(connection, child.owner, self._refusals.excluded_ids)
         if jobs:
             running = {held.claim for held in child.held if held.started}
             logger.info(
@@ -201,13 +201,13 @@ class DeadChildren:
 
 
 def _release(connection: Connection, jobs: Sequence[leases.Running]) -> None:
-    settle(connection, [Released(job.claim) for job in jobs])
+    finalize(connection, [Released(job.claim) for job in jobs])
 
 
 def _interrupt(connection: Connection, out_of_refunds: set[Claim], jobs: Sequence[leases.Running]) -> None:
     """Release *jobs* that had started. Those that fail, after too many refunds, are added to *out_of_refunds*."""
-    settlement = settle(connection, [Released(job.claim, started=True) for job in jobs])
-    out_of_refunds.update(outcome.claim for outcome in settlement.settled if isinstance(outcome, Failed))
+    settlement = finalize(connection, [Released(job.claim, started=True) for job in jobs])
+    out_of_refunds.update(outcome.claim for outcome in settlement.finalized if isinstance(outcome, Failed))
 
 
 class DeadWorkers:
@@ -220,19 +220,19 @@ class DeadWorkers:
     def __init__(
         self,
         config: WorkerConfig,
-        session: UpkeepSession,
-        renewals: Renewals,
-        refusals: Refusals,
+        session: MaintenanceSession,
+        renewals: Heartbeat,
+        refusals: Quarantine,
         note_failures: NoteFailures,
     ) -> None:
         self._config = config
         self._session = session
-        self._renewals = renewals
+        self._heartbeat = renewals
         self._refusals = refusals
         self._note_failures = note_failures
         self._looked_at = self._looked_at_all_at = float("-inf")  # monotonic
 
-    def take_back(self) -> float:
+    def recover(self) -> float:
         """Take back jobs whose leases have ended. Return the seconds until the next look."""
         if wait := self._seconds_to_wait():
             return wait
@@ -263,21 +263,21 @@ class DeadWorkers:
         After an outage many leases have ended, and their workers live. This worker renews its own leases first, and
         gives the others the time that they may need to come back.
         """
-        if time.monotonic() - self._renewals.renewed_at > self._config.renewal_interval * 1.5:
+        if time.monotonic() - self._heartbeat.renewed_at > self._config.renewal_interval * 1.5:
             return RECOVERY_PAUSE_SECONDS
         if self._session.is_away:
-            with self._session.round():  # asks for nothing but whether the outage is over
+            with self._session.transaction():  # asks for nothing but whether the outage is over
                 pass
-        return max(self._session.back_at + self._session.return_seconds - time.monotonic(), 0.0)
+        return max(self._session.back_at + self._session.reconnect_seconds - time.monotonic(), 0.0)
 
     def _recover(self, reach: float | None) -> tuple[list[leases.Running], list[leases.Running]]:
         """Return jobs whose leases have ended, RECOVERY_ROWS at most, and those of them that could be taken back."""
-        patience, left_out = self._session.return_seconds, self._refusals.left_out
+        patience, excluded_ids = self._session.reconnect_seconds, self._refusals.excluded_ids
         with self._session.single() as connection:  # most of the time there are none, and no transaction is needed
-            if not leases.lock_expired(connection, 1, patience, reach, left_out):
+            if not leases.lock_expired(connection, 1, patience, reach, excluded_ids):
                 return [], []
-        with self._session.round() as connection:
-            expired = leases.lock_expired(connection, RECOVERY_ROWS, patience, reach, left_out)
+        with self._session.transaction() as connection:
+            expired = leases.lock_expired(connection, RECOVERY_ROWS, patience, reach, excluded_ids)
             recover = partial(leases.recover_lost, connection, constant_delay=self._config.constant_delay)
             return expired, self._refusals.write(connection, expired, recover)
 
@@ -303,7 +303,7 @@ def log_failures(jobs: Sequence[leases.Running], error: ErrorRecord) -> None:
         )
 
 
-def cause_of(exit_code: int) -> str:
+def describe_exit(exit_code: int) -> str:
     """Say how a process ended: its exit code, or the signal by name."""
     if exit_code >= 0:
         return f"exit code {exit_code}"
@@ -332,8 +332,8 @@ class DeadLetters:
         """Tell a child, if one takes orders. Return the seconds until the next time."""
         for child in self._children():
             while self._waiting and child.takes_jobs:
-                job_ids = [*self._waiting][:CLAIMS_IN_A_LINE]
-                if not child.announce(job_ids):
+                job_ids = [*self._waiting][:MAX_CLAIMS_PER_LINE]
+                if not child.send_task_finished(job_ids):
                     break
                 for _ in job_ids:
                     self._waiting.popleft()

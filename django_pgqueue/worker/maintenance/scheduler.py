@@ -25,12 +25,12 @@ from typing import NamedTuple
 import psycopg
 
 from django_pgqueue.db import schedules
-from django_pgqueue.db.base import Connection, is_lock_conflict, is_right_missing, is_schema_missing
-from django_pgqueue.db.batches import Refused, savepoint, write_carefully
+from django_pgqueue.db.base import Connection, is_lock_conflict, is_privilege_missing, is_schema_missing
+from django_pgqueue.db.batches import Refused, savepoint, write_isolating_errors
 from django_pgqueue.db.connection import Session
-from django_pgqueue.db.declarations import Declarations, forget_declaration, read_declarations
+from django_pgqueue.db.declarations import Declarations, delete_declaration, read_declarations
 from django_pgqueue.db.reconnect import describe
-from django_pgqueue.db.schedules import Adopted, Due, Look, Plan, Served, Standing, Tick
+from django_pgqueue.db.schedules import Adopted, Due, Plan, Poll, ScheduleState, Tick, TickResult
 from django_pgqueue.schedules import Missed, Timing, first_tick_of_successor
 from django_pgqueue.worker.config import WorkerConfig
 
@@ -54,9 +54,9 @@ class Changes(NamedTuple):
     """
 
     adopted: list[str]
-    retired: list[Standing]
-    planned: list[Standing]
-    predecessors: dict[str, Standing]
+    retired: list[ScheduleState]
+    planned: list[ScheduleState]
+    predecessors: dict[str, ScheduleState]
 
     def __bool__(self) -> bool:
         return any(self)
@@ -86,7 +86,7 @@ class Scheduler:
         try:
             return self._turn()
         except psycopg.Error as error:
-            if not (is_schema_missing(error) or is_right_missing(error)):
+            if not (is_schema_missing(error) or is_privilege_missing(error)):
                 raise
             if not self._has_warned:
                 self._has_warned = True
@@ -96,8 +96,8 @@ class Scheduler:
     def end(self) -> None:
         """Remove the worker's declaration, because the worker ends."""
         try:
-            with self._session.round() as connection:
-                forget_declaration(connection, self._name)
+            with self._session.transaction() as connection:
+                delete_declaration(connection, self._name)
         except psycopg.Error as error:
             logger.debug("What the worker has declared could not be removed: %s", error)
 
@@ -105,64 +105,64 @@ class Scheduler:
         if self._backlog:  # a poll reads every schedule, so there is none between batches
             return self._serve_backlog()
         with self._session.single() as connection:
-            look = schedules.look(connection, self._config.backend, self._served, LIVE_WITHIN_SECONDS)
+            poll = schedules.poll(connection, self._config.backend, self._served, LIVE_WITHIN_SECONDS)
         if self._has_warned:
             self._has_warned = False
             logger.info("Schedules run now.")
-        if look.signs != self._signs:
-            return self._reconcile(look)
-        if look.due_in is not None and look.due_in <= 0:
+        if poll.versions != self._signs:
+            return self._reconcile(poll)
+        if poll.due_in is not None and poll.due_in <= 0:
             now = time.monotonic()
             ids = [schedule_id for schedule_id in self._served if self._busy_until.get(schedule_id, 0.0) <= now]
             with self._session.single() as connection:
                 self._backlog = schedules.backlog(connection, ids)
             return self._serve_backlog()
-        pause = IDLE_LOOK_SECONDS if self._has_declared and not look.has_schedules else LOOK_SECONDS
-        return pause if look.due_in is None else min(look.due_in, pause)
+        pause = IDLE_LOOK_SECONDS if self._has_declared and not poll.has_schedules else LOOK_SECONDS
+        return pause if poll.due_in is None else min(poll.due_in, pause)
 
     # ---- which definitions are in force
 
-    def _reconcile(self, look: Look) -> float:
+    def _reconcile(self, poll: Poll) -> float:
         """
         Write the changes that are due. If there are none, remember which schedules this worker serves.
 
         Return the seconds until the next turn.
         """
-        with self._session.round() as connection:
-            standing, declarations = self._state(connection)
-            if not changes_to(standing, declarations):
+        with self._session.transaction() as connection:
+            states, declarations = self._state(connection)
+            if not changes_to(states, declarations):
                 self._has_declared = declarations.own is not None
                 self._declared = declarations.own or {}
-                self._served = [each.id for each in standing if self._serves(each.name, each.fingerprint)]
-                self._signs = look.signs
+                self._served = [each.id for each in states if self._serves(each.name, each.fingerprint)]
+                self._signs = poll.versions
                 return 0.0
             if not schedules.try_lock(connection):
                 return BUSY_PAUSE_SECONDS
             # A worker that was silent for long may come back at this moment and serve a definition that is replaced
             # here.
-            schedules.lock_progress(connection, [each.id for each in standing])
-            standing, declarations = self._state(connection)
-            self._write(connection, standing, changes_to(standing, declarations))
+            schedules.lock_progress(connection, [each.id for each in states])
+            states, declarations = self._state(connection)
+            self._write(connection, states, changes_to(states, declarations))
         return BUSY_PAUSE_SECONDS
 
-    def _state(self, connection: Connection) -> tuple[list[Standing], Declarations]:
+    def _state(self, connection: Connection) -> tuple[list[ScheduleState], Declarations]:
         backend = self._config.backend
         declarations = read_declarations(connection, backend, self._name, LIVE_WITHIN_SECONDS)
-        standing = schedules.standing(connection, backend)
-        for each in standing:
+        states = schedules.states(connection, backend)
+        for each in states:
             if each.fingerprint is None and each.name in (declarations.own or {}) and each.name not in self._namesakes:
                 self._namesakes.add(each.name)
                 logger.error(
                     "The schedule %r of the code does not run: someone has made one of that name in the admin.",
                     each.name,
                 )
-        return standing, declarations
+        return states, declarations
 
     def _serves(self, name: str, fingerprint: str | None) -> bool:
         return fingerprint is None or self._declared.get(name) == fingerprint
 
-    def _write(self, connection: Connection, standing: list[Standing], changes: Changes) -> None:
-        before = {each.name: each for each in standing} | changes.predecessors
+    def _write(self, connection: Connection, states: list[ScheduleState], changes: Changes) -> None:
+        before = {each.name: each for each in states} | changes.predecessors
         former_names = {name: each.name for name, each in changes.predecessors.items()}
         schedules.retire(
             connection, [each.id for each in changes.retired], {old: new for new, old in former_names.items()}
@@ -189,24 +189,24 @@ class Scheduler:
 
     def _serve(self, ids: list[int]) -> bool:
         """Serve the ticks of the schedules *ids*. Return whether there were any that no other worker is serving."""
-        served: list[Served] = []
-        with self._session.round() as connection:
+        served: list[TickResult] = []
+        with self._session.transaction() as connection:
             locked = schedules.lock_due(connection, ids, self._serve_at_once)
             due = [each for each in schedules.due(connection, locked) if self._serves(each.name, each.fingerprint)]
 
-            def serve(ticks: Sequence[Tick]) -> None:
+            def enqueue_ticks(ticks: Sequence[Tick]) -> None:
                 with savepoint(connection):
-                    served.extend(schedules.serve(connection, ticks, self._config.notify))
+                    served.extend(schedules.enqueue_ticks(connection, ticks, self._config.notify))
 
             try:
-                refused = write_carefully([tick_of(each) for each in due], serve)
+                refused = write_isolating_errors([tick_of(each) for each in due], enqueue_ticks)
             except psycopg.OperationalError as error:
                 if not is_lock_conflict(error):
                     raise
                 self._meet_lock(locked)
                 return False
             if refused:
-                serve([tick._replace(makes_job=False, problem=_text(error)) for tick, error in refused])
+                enqueue_ticks([tick._replace(makes_job=False, problem=_text(error)) for tick, error in refused])
         self._serve_at_once = SERVED_AT_ONCE if not due else self._serve_at_once
         _log(served, refused)
         return bool(due)
@@ -221,10 +221,10 @@ class Scheduler:
         self._serve_at_once = 1
 
 
-def changes_to(standing: Iterable[Standing], declarations: Declarations) -> Changes:
+def changes_to(states: Iterable[ScheduleState], declarations: Declarations) -> Changes:
     """Return what a worker has to change so that the schedules are as live workers declare them."""
     own = declarations.own or {}
-    existing = {each.name: each for each in standing}
+    existing = {each.name: each for each in states}
     names_of_all = {name for name, _ in declarations.all}
     adopted = {name for name, fingerprint in own.items() if _is_free(existing.get(name), fingerprint, declarations)}
     predecessors = _predecessors(existing, declarations)
@@ -242,7 +242,7 @@ def changes_to(standing: Iterable[Standing], declarations: Declarations) -> Chan
     return Changes(sorted(adopted), retired, planned, predecessors)
 
 
-def _predecessors(existing: dict[str, Standing], declarations: Declarations) -> dict[str, Standing]:
+def _predecessors(existing: dict[str, ScheduleState], declarations: Declarations) -> dict[str, ScheduleState]:
     """Return, for each schedule that is not in force, the one that it continues after a rename or its rollback."""
     rollbacks = {(each.successor, each.name) for each in existing.values() if each.successor}
     pairs = [
@@ -254,22 +254,22 @@ def _predecessors(existing: dict[str, Standing], declarations: Declarations) -> 
     return dict(sorted(pairs, key=lambda pair: (not pair[1].is_retired, pair[1].changed_at)))  # the last one wins
 
 
-def _is_free(standing: Standing | None, fingerprint: str, declarations: Declarations) -> bool:
+def _is_free(states: ScheduleState | None, fingerprint: str, declarations: Declarations) -> bool:
     """Whether the definition with *fingerprint* should take the place of the *standing* one, if there is any."""
-    if standing is None:
+    if states is None:
         return True
-    if standing.fingerprint is None:
+    if states.fingerprint is None:
         return False
-    if standing.fingerprint == fingerprint:
-        return standing.is_retired
-    return (standing.name, standing.fingerprint) not in declarations.all
+    if states.fingerprint == fingerprint:
+        return states.is_retired
+    return (states.name, states.fingerprint) not in declarations.all
 
 
-def _timing(row: Standing | Adopted | Due) -> Timing:
+def _timing(row: ScheduleState | Adopted | Due) -> Timing:
     return Timing(row.expression, row.every_seconds, row.time_zone)
 
 
-def _plan(row: Standing | Adopted, find: Callable[[], datetime]) -> Plan:
+def _plan(row: ScheduleState | Adopted, find: Callable[[], datetime]) -> Plan:
     """Plan the next tick, as *find* returns it, for a schedule that is on."""
     if not row.is_on:
         return Plan(row.id, row.changed_at, None)
@@ -279,7 +279,7 @@ def _plan(row: Standing | Adopted, find: Callable[[], datetime]) -> Plan:
         return Plan(row.id, row.changed_at, None, str(error))
 
 
-def _first_tick(adopted: Adopted, before: Standing | None) -> datetime:
+def _first_tick(adopted: Adopted, before: ScheduleState | None) -> datetime:
     """Return when the *adopted* definition ticks first: what is new makes up for nothing."""
     new = _timing(adopted)
     if before is None or before.is_retired or before.next_at is None or before.planned_for != before.changed_at:
@@ -306,7 +306,7 @@ def _text(error: BaseException) -> str:
     return " ".join(str(error).split())
 
 
-def _log(served: list[Served], refused: list[Refused]) -> None:
+def _log(served: list[TickResult], refused: list[Refused]) -> None:
     for tick in served:
         if tick.job_id is not None:
             logger.debug("Schedule %r has made job %d.", tick.name, tick.job_id)

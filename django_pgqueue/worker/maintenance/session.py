@@ -11,7 +11,7 @@ from django_pgqueue.db.reconnect import Outage
 from django_pgqueue.worker.config import WorkerConfig
 
 
-class UpkeepSession(Session):
+class MaintenanceSession(Session):
     """
     A `Session` that knows whether the database *is_away*, and at which monotonic moment it was *back_at* last.
 
@@ -23,12 +23,12 @@ class UpkeepSession(Session):
         super().__init__(config.database, f"pgqueue upkeep {os.getpid()}", config.renewal_interval / 2)
         self.is_away = False
         self.back_at = float("-inf")
-        self.return_seconds = self.longest_return_seconds(config.renewal_interval)
+        self.reconnect_seconds = self.max_reconnect_seconds(config.renewal_interval)
         self._outage = Outage(logging.WARNING)
 
     @contextmanager
-    def round(self, limit_seconds: float | None = None) -> Iterator[WatchedConnection]:
-        with super().round(limit_seconds) as connection:
+    def transaction(self, limit_seconds: float | None = None) -> Iterator[WatchedConnection]:
+        with super().transaction(limit_seconds) as connection:
             yield connection
         self._has_answered()
 
@@ -45,7 +45,7 @@ class UpkeepSession(Session):
         return self._outage.failed(error)
 
     def _has_answered(self) -> None:
-        self._outage.over()
+        self._outage.recovered()
         if self.is_away:
             self.is_away = False
             self.back_at = time.monotonic()

@@ -6,26 +6,26 @@ from queue import Empty, SimpleQueue
 
 import psycopg
 
-from django_pgqueue.core.counters import Figures
+from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.db import statistics as statements
-from django_pgqueue.db.base import is_right_missing, is_schema_missing
+from django_pgqueue.db.base import is_privilege_missing, is_schema_missing
 from django_pgqueue.db.leases import Running
 
-from .session import UpkeepSession
+from .session import MaintenanceSession
 
 APPEND_SECONDS = 60.0
 
 
-class FiguresWriter:
+class StatsWriter:
     """For upkeep's thread. Other threads may call `add`."""
 
-    def __init__(self, session: UpkeepSession) -> None:
+    def __init__(self, session: MaintenanceSession) -> None:
         self._session = session
-        self._counted: SimpleQueue[Figures] = SimpleQueue()
-        self._figures = Figures()  # what is not written yet
+        self._counted: SimpleQueue[TaskCounters] = SimpleQueue()
+        self._figures = TaskCounters()  # what is not written yet
         self._is_first = True
 
-    def add(self, figures: Figures) -> None:
+    def add(self, figures: TaskCounters) -> None:
         """Add what a child has counted."""
         if figures:
             self._counted.put(figures)
@@ -60,9 +60,9 @@ class FiguresWriter:
             with self._session.single() as connection:
                 statements.append(connection, self._figures)
         except psycopg.Error as error:
-            if not is_schema_missing(error) and not is_right_missing(error):  # which the scheduler has said
+            if not is_schema_missing(error) and not is_privilege_missing(error):  # which the scheduler has said
                 raise
             return
-        self._figures = Figures()
-        with self._session.round() as connection:
-            statements.fold(connection)
+        self._figures = TaskCounters()
+        with self._session.transaction() as connection:
+            statements.roll_up(connection)

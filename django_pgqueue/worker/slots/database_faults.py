@@ -12,17 +12,17 @@ from contextlib import contextmanager
 import psycopg
 from django.db import DEFAULT_DB_ALIAS
 
-from django_pgqueue.core.backoff import Backoff, constant_of, delay_after_loss
-from django_pgqueue.core.errors import chain_of
+from django_pgqueue.core.backoff import Backoff, constant_seconds, delay_after_loss
+from django_pgqueue.core.errors import exception_chain
 from django_pgqueue.core.outcomes import Failed, Released, Retried
 from django_pgqueue.db.base import is_read_only
 from django_pgqueue.execution import session_pool
-from django_pgqueue.execution.attempt import Attempted
+from django_pgqueue.execution.attempt import FinishedAttempt
 from django_pgqueue.execution.connection_limit import NoConnection, Permit
 from django_pgqueue.execution.connections import is_on_read_only_server
 
 from ...exceptions import Fail
-from .job import JobInHand
+from .job import InFlightJob
 
 FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS = 15.0, 600.0  # before a job that got no connection runs again
 
@@ -36,9 +36,9 @@ class JobBorrower:
 
     __slots__ = ("_job", "_postpone", "_waits", "permits")
 
-    def __init__(self, job: JobInHand, postpone: Callable[[JobInHand, float], None]) -> None:
+    def __init__(self, job: InFlightJob, postpone: Callable[[InFlightJob, float], None]) -> None:
         self.permits: list[Permit] = []
-        self._job: JobInHand | None = job
+        self._job: InFlightJob | None = job
         self._postpone = postpone
         self._waits = False
 
@@ -75,14 +75,16 @@ class JobBorrower:
             self._postpone(job, seconds)
 
 
-def refund_if_due(job: JobInHand, attempted: Attempted, database: str, backoff: Backoff | None) -> Attempted:
+def refund_if_due(
+    job: InFlightJob, attempted: FinishedAttempt, database: str, backoff: Backoff | None
+) -> FinishedAttempt:
     """Return *attempted*, as a release if the database was at fault. Call it before the connections are cleaned."""
     error = attempted.error
     if error is None or isinstance(error, Fail) or not isinstance(attempted.outcome, Retried | Failed):
         return attempted
     if not (reason := _fault(error, database, began=time.monotonic() - attempted.seconds)):
         return attempted
-    delay = delay_after_loss(constant_of(backoff), job.row.attempts)
+    delay = delay_after_loss(constant_seconds(backoff), job.row.attempts)
     if reason != READ_ONLY_TEXT:  # long jobs have the connections, so the refunds have to last for hours
         delay = min(FIRST_DELAY_SECONDS * 2 ** min(job.row.releases, 10), LONGEST_DELAY_SECONDS)
     return attempted._replace(outcome=Released(job.claim, delay, started=True, reason=reason))
@@ -106,7 +108,7 @@ def _fault(error: BaseException, database: str, began: float) -> str | None:
 
 def _causes(error: BaseException, depth: int = 3) -> Iterator[BaseException]:
     """Yield *error* and its causes. A ``TaskGroup`` fails because of the first member of its exception group."""
-    for link in chain_of(error):
+    for link in exception_chain(error):
         yield link
         if isinstance(link, BaseExceptionGroup) and depth:
             yield from _causes(link.exceptions[0], depth - 1)

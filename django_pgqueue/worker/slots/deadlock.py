@@ -15,8 +15,8 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
-from .interruption import AsyncCode
-from .job import JobInHand
+from .interruption import AsyncCall
+from .job import InFlightJob
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -26,11 +26,11 @@ LONGEST_LOOK_SECONDS = 2.0
 _THREADS = Path("/proc/self/task")
 
 
-class DeadlockWatch:
+class DeadlockDetector:
     """Gives the jobs of a suspect child up when they have only waited for locks for *grace* seconds."""
 
     def __init__(self, grace: float) -> None:
-        self.is_found = False  # a deadlock, so that no job of the child will end
+        self.is_deadlocked = False  # a deadlock, so that no job of the child will end
         self._grace = grace
         self._has_begun = False
         self._may_claim_at = 0.0
@@ -55,31 +55,31 @@ class DeadlockWatch:
         """
         return now >= self._may_claim_at
 
-    def look(self, unfinished: Sequence[JobInHand]) -> bool:
+    def look(self, unfinished: Sequence[InFlightJob]) -> bool:
         """
         Look what the *unfinished* jobs wait for. Return whether a deadlock was found just now: none of them will end.
 
         Call this about once a second.
         """
-        if not self._has_begun or not unfinished or self.is_found:
+        if not self._has_begun or not unfinished or self.is_deadlocked:
             return False
         now = time.monotonic()
-        waits = _waits_for_locks(with_event_loop=any(isinstance(job.code, AsyncCode) for job in unfinished))
+        waits = _waits_for_locks(with_event_loop=any(isinstance(job.code, AsyncCall) for job in unfinished))
         if waits is not None and waits == self._waits:
             # The process may have been stopped since the last look, so a look counts for no more than this.
             self._waited_seconds += min(now - self._looked_at, LONGEST_LOOK_SECONDS)
         else:
             self._waited_seconds = 0.0
         self._looked_at, self._waits = now, waits
-        self.is_found = self._waited_seconds > self._grace
-        if self.is_found:
+        self.is_deadlocked = self._waited_seconds > self._grace
+        if self.is_deadlocked:
             logger.error(
                 "All that runs here has waited for locks for %.0f s. A task was interrupted here before, and may have "
                 "kept one. This process ends, and these jobs go back: %s.",
                 self._waited_seconds,
                 ", ".join(f"{job.row.id} ({job.row.task_path})" for job in unfinished),
             )
-        return self.is_found
+        return self.is_deadlocked
 
 
 def _waits_for_locks(*, with_event_loop: bool) -> dict[str, str] | None:

@@ -21,7 +21,7 @@ from typing import Any
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 
-from django_pgqueue.execution.connections import leave_for_good, refuse_open_transactions
+from django_pgqueue.execution.connections import check_no_open_transactions, leave_for_good
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -172,7 +172,7 @@ def _and_leave_clean(part: Callable[[], Any]) -> Any:
     """Return what *part* returns. Raise `TransactionLeftOpen` if what it wrote would be rolled back."""
     try:
         returned = part()
-        refuse_open_transactions()
+        check_no_open_transactions()
         return returned
     finally:
         leave_for_good()

@@ -2,7 +2,7 @@
 End a running task from another thread, by raising an `Interruption` in it.
 
 Python can raise an exception in another thread, but it arrives wherever that thread happens to be: after the task has
-returned, in the code that runs the next job, or while psycopg sends a statement. `SyncCode` has four rules against
+returned, in the code that runs the next job, or while psycopg sends a statement. `SyncCall` has four rules against
 that:
 
 - Only user code is interrupted. A flag says whether the thread is in user code, and an exception is sent only while the
@@ -15,7 +15,7 @@ that:
 
 A task may have been interrupted anywhere, even inside a library. So its thread and its connections are not used again.
 
-An async task is simply cancelled, by `AsyncCode`.
+An async task is simply cancelled, by `AsyncCall`.
 """
 
 import asyncio
@@ -35,9 +35,9 @@ from typing import Any
 from django.db.backends.signals import connection_created
 from django.dispatch import receiver
 
-from django_pgqueue.core.errors import chain_of, traceback_of
+from django_pgqueue.core.errors import exception_chain, get_traceback
 from django_pgqueue.execution import session_pool
-from django_pgqueue.execution.attempt import conclude
+from django_pgqueue.execution.attempt import call_and_finalize
 from django_pgqueue.execution.connections import thread_wrappers
 from django_pgqueue.execution.query_cancel import cancel_statement
 
@@ -50,8 +50,8 @@ SENDS = 2  # the first may be lost: a task can catch it, and Python ignores it w
 _raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
 
 
-class SyncCode:
-    """The user code of one attempt. Create it in the thread that calls `run`, once; `conclude` calls that again."""
+class SyncCall:
+    """The user code of one attempt. Create it in the thread that calls `run`, once; `call_and_finalize` calls that again."""
 
     __slots__ = ("_is_inside", "_lock", "_sent", "_thread", "_wrappers", "reason")
 
@@ -99,9 +99,9 @@ class SyncCode:
             return returned[None]
         assert error is not None
         if self.reason is not None:
-            for link in chain_of(error):
+            for link in exception_chain(error):
                 # A frame that was interrupted while it opened a connection would keep that open.
-                traceback.clear_frames(traceback_of(link))
+                traceback.clear_frames(get_traceback(link))
         try:
             raise error
         finally:
@@ -111,7 +111,7 @@ class SyncCode:
         """Yield the frames in which the function is now, with their lines, the innermost first. From any thread."""
         return traceback.walk_stack(sys._current_frames().get(self._thread))
 
-    def conclude(self, function: Callable[[], Any], end: Callable[[Any, BaseException | None], Any]) -> Any:
+    def call_and_finalize(self, function: Callable[[], Any], end: Callable[[Any, BaseException | None], Any]) -> Any:
         """
         For the code that `run` has called: call *function*, then *end* with what it has returned and raised.
 
@@ -119,7 +119,7 @@ class SyncCode:
         One that came too late for *function* is raised then.
         """
         if self._thread != threading.get_ident():  # the task has called this in another, where no interruption arrives
-            return conclude(function, end)
+            return call_and_finalize(function, end)
         before = self.reason, self._sent
         returned = error = None
         try:
@@ -174,7 +174,7 @@ class SyncCode:
 
 
 class _Replacement(BaseException):
-    """Takes the place of an interruption that has not arrived yet. It never leaves `SyncCode._leave`."""
+    """Takes the place of an interruption that has not arrived yet. It never leaves `SyncCall._leave`."""
 
 
 # PyThreadState_SetAsyncExc also takes NULL, to remove a pending exception. But then Python 3.11 and 3.12 look for an
@@ -182,7 +182,7 @@ class _Replacement(BaseException):
 _REPLACEMENT = ctypes.py_object(_Replacement)
 
 
-class AsyncCode:
+class AsyncCall:
     """
     The user code of one attempt in the event loop *loop*. `run` may be called once, in that loop.
 

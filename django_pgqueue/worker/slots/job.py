@@ -12,10 +12,10 @@ from dataclasses import dataclass
 from django_pgqueue.core.outcomes import Claim, ClaimedJob
 from django_pgqueue.db.claim import EarlierAttempt
 from django_pgqueue.exceptions import Interruption, TaskCancelled
-from django_pgqueue.execution.attempt import Attempted
+from django_pgqueue.execution.attempt import FinishedAttempt
 from django_pgqueue.worker.ipc.stack_file import stack_text
 
-from .interruption import AsyncCode, SyncCode
+from .interruption import AsyncCall, SyncCall
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -23,7 +23,7 @@ NOTICE_SECONDS = 5.0  # a task that takes the context has this long to ask it wh
 
 
 @dataclass(slots=True, eq=False)
-class JobInHand:
+class InFlightJob:
     """
     One claimed job. Its slot writes all fields from *code* on, and the control loop writes *lost_for*.
 
@@ -33,18 +33,18 @@ class JobInHand:
     row: ClaimedJob
     claim: Claim
     earlier: Sequence[EarlierAttempt]
-    place: int
-    lease_ends: float  # monotonic, if nobody renews the lease
-    lost_for: type[Interruption] | None = None  # why the claim has ended before the attempt, if it has
-    code: SyncCode | AsyncCode | None = None  # from when the task is called
+    table_index: int
+    lease_expires_at: float  # monotonic, if nobody renews the lease
+    lost_reason: type[Interruption] | None = None  # why the claim has ended before the attempt, if it has
+    code: SyncCall | AsyncCall | None = None  # from when the task is called
     takes_context: bool = False
     deadline: float = float("inf")  # monotonic; when the task has to have ended
-    is_settling: bool = False  # an atomic task has returned, and its transaction is about to commit
-    attempted: Attempted | None = None  # when all is over
+    is_finalizing: bool = False  # an atomic task has returned, and its transaction is about to commit
+    attempted: FinishedAttempt | None = None  # when all is over
 
     @property
     def is_lost(self) -> bool:
-        return self.lost_for is not None
+        return self.lost_reason is not None
 
     @property
     def seconds_to_notice(self) -> float:
@@ -66,7 +66,7 @@ def log_lost(claim: Claim, reason: type[Interruption]) -> None:
         )
 
 
-def stack_of(job_id: int, running: Iterable[JobInHand]) -> str:
+def format_job_stack(job_id: int, running: Iterable[InFlightJob]) -> str:
     """Return the Python stack of a job's task, the innermost call last, or "" if it is not among those *running*."""
     for job in running:
         if job.claim.job_id == job_id and job.code is not None:

@@ -14,27 +14,27 @@ from typing import Any, NamedTuple
 
 from django_pgqueue import registry
 from django_pgqueue.execution import attempt, tracing
-from django_pgqueue.execution.attempt import Attempted, Begun
+from django_pgqueue.execution.attempt import FinishedAttempt, RunningAttempt
 
-from ...compat import is_heard, task_started
+from ...compat import should_send, task_started
 from .event_loop import EventLoop
-from .job import JobInHand
+from .job import InFlightJob
 
 is_async = cache(iscoroutinefunction)  # to find this out takes a tenth of the time that an empty job takes
 
 
-def suits_series(job: JobInHand) -> bool:
+def suits_series(job: InFlightJob) -> bool:
     """Whether the task of *job* is async, and no code of the project has to run before it."""
     task = registry.found(job.row.task_path)
     if task is None or not is_async(task.func) or attempt.involves_lane(job.row, task):
         return False
-    return not (job.is_lost or tracing.is_on() or is_heard(task_started, logging.INFO))
+    return not (job.is_lost or tracing.is_enabled() or should_send(task_started, logging.INFO))
 
 
 class Called(NamedTuple):
     """An attempt whose task has *returned* something, or raised *error*."""
 
-    begun: Begun
+    running: RunningAttempt
     returned: Any
     error: BaseException | None
 
@@ -48,16 +48,16 @@ class Series:
     def __init__(
         self,
         event_loop: EventLoop,
-        call: Callable[[JobInHand, Begun], Any],
-        advance: Callable[[JobInHand, Attempted], JobInHand | None],
+        call: Callable[[InFlightJob, RunningAttempt], Any],
+        advance: Callable[[InFlightJob, FinishedAttempt], InFlightJob | None],
     ) -> None:
         self._event_loop = event_loop
         self._call = call
         self._advance = advance
-        self._job: JobInHand | None = None
-        self._begun: Begun | None = None
+        self._job: InFlightJob | None = None
+        self._begun: RunningAttempt | None = None
 
-    def run(self, first: JobInHand) -> tuple[JobInHand | None, Called | None]:
+    def run(self, first: InFlightJob) -> tuple[InFlightJob | None, Called | None]:
         """
         Run jobs from the *first* on, in the slot's thread.
 
@@ -66,14 +66,18 @@ class Series:
         if not self._begin(first):
             return first, None
         end = self._event_loop.run(self._call_task, again=self._go_on)
-        job, begun, self._job, self._begun = self._job, self._begun, None, None
-        return job, None if begun is None else Called(begun, *end)
+        job, running, self._job, self._begun = self._job, self._begun, None, None
+        return job, None if running is None else Called(running, *end)
 
-    def _begin(self, job: JobInHand | None) -> bool:
+    def _begin(self, job: InFlightJob | None) -> bool:
         """Make *job* the one in hand. Return whether its task can be called next."""
         self._job, self._begun = job, None
-        if job is not None and suits_series(job) and isinstance(begun := attempt.begin(job.row, job.earlier), Begun):
-            self._begun = begun
+        if (
+            job is not None
+            and suits_series(job)
+            and isinstance(running := attempt.begin(job.row, job.earlier), RunningAttempt)
+        ):
+            self._begun = running
         return self._begun is not None
 
     def _call_task(self) -> Any:

@@ -27,17 +27,22 @@ from django_pgqueue.core.backoff import Backoff
 from django_pgqueue.core.outcomes import ClaimedJob, ErrorRecord, Failed, Released, Succeeded
 from django_pgqueue.execution import attempt, session_pool
 from django_pgqueue.execution.atomic import atomically
-from django_pgqueue.execution.attempt import Attempted, Begun, Current, current
+from django_pgqueue.execution.attempt import Current, FinishedAttempt, RunningAttempt, current
 from django_pgqueue.execution.connection_limit import borrower
-from django_pgqueue.execution.connections import begin_fresh, leave_clean, refuse_open_transactions, thread_wrappers
+from django_pgqueue.execution.connections import (
+    check_no_open_transactions,
+    close_obsolete_connections,
+    reset_connections,
+    thread_wrappers,
+)
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 
 from ...compat import Task
 from ...exceptions import Interruption
 from .database_faults import JobBorrower, refund_if_due
 from .event_loop import EventLoop
-from .interruption import AsyncCode, SyncCode
-from .job import JobInHand
+from .interruption import AsyncCall, SyncCall
+from .job import InFlightJob
 from .series import Called, Series, is_async, suits_series
 
 logger = logging.getLogger("django_pgqueue")
@@ -50,7 +55,7 @@ class Slots:
 
     Jobs that have ended are added to `finished`, in no particular order. After each, *on_finish* is called in the
     slot's thread or the event loop. *on_deadline* is called when a task that has a timeout begins.
-    *is_outdated* is asked before a job with keys starts; see `attempt.Surroundings`.
+    *is_outdated* is asked before a job with keys starts; see `attempt.Executor`.
     """
 
     count: int
@@ -62,12 +67,12 @@ class Slots:
     is_outdated: Callable[[ClaimedJob, Task], bool] = lambda job, task: False
     max_connections: int | None = None
     reuses_connections: bool = True
-    finished: deque[JobInHand] = field(default_factory=deque)
+    finished: deque[InFlightJob] = field(default_factory=deque)
     is_suspect: bool = False  # a task was interrupted and may have left a lock behind, or a slot has failed
-    _running: dict[int, JobInHand] = field(default_factory=dict)  # by the slot's number
-    _waiting: SimpleQueue[JobInHand | None] = field(default_factory=SimpleQueue)  # None ends the slot that takes it
+    _running: dict[int, InFlightJob] = field(default_factory=dict)  # by the slot's number
+    _waiting: SimpleQueue[InFlightJob | None] = field(default_factory=SimpleQueue)  # None ends the slot that takes it
     _threads: dict[int, threading.Thread] = field(default_factory=dict)
-    _borrowers: dict[JobInHand, JobBorrower] = field(default_factory=dict)
+    _borrowers: dict[InFlightJob, JobBorrower] = field(default_factory=dict)
     event_loop: EventLoop = field(init=False)
 
     def __post_init__(self) -> None:
@@ -78,7 +83,7 @@ class Slots:
         for number in range(1, self.count + 1):
             self._start(number)
 
-    def give(self, jobs: Iterable[JobInHand]) -> None:
+    def submit(self, jobs: Iterable[InFlightJob]) -> None:
         """Have *jobs* run in this order, each by the next slot that is free."""
         for job in jobs:
             self._waiting.put(job)
@@ -88,16 +93,16 @@ class Slots:
         """Whether there are jobs that no slot has taken."""
         return not self._waiting.empty()
 
-    def take_back(self) -> list[JobInHand]:
+    def withdraw_waiting(self) -> list[InFlightJob]:
         """Remove and return the jobs that no slot has taken."""
-        jobs: list[JobInHand] = []
+        jobs: list[InFlightJob] = []
         with suppress(Empty):
             while True:
                 if (job := self._waiting.get_nowait()) is not None:
                     jobs.append(job)
         return jobs
 
-    def running(self) -> list[JobInHand]:
+    def running(self) -> list[InFlightJob]:
         """Return the jobs that slots have taken and not finished. From any thread."""
         return list(self._running.copy().values())
 
@@ -133,7 +138,7 @@ class Slots:
         is_replaced = False
         while not is_replaced and (job := self._waiting.get()) is not None:
             self._begin(number, job)
-            begin_fresh()
+            close_obsolete_connections()
             job, called = series.run(job) if suits_series(job) else (job, None)
             if job is not None:
                 attempted = self._attempt(job, called)
@@ -145,33 +150,33 @@ class Slots:
                 del attempted
             del job, called  # frees them, while this waits for the next
 
-    def _begin(self, number: int, job: JobInHand) -> None:
-        self.claim_table.start(job.place)
+    def _begin(self, number: int, job: InFlightJob) -> None:
+        self.claim_table.start(job.table_index)
         self._running[number] = job
         self._borrowers[job] = JobBorrower(job, self._postpone)
 
-    def _postpone(self, job: JobInHand, seconds: float) -> None:
+    def _postpone(self, job: InFlightJob, seconds: float) -> None:
         if job.deadline < inf:
             self.set_deadline(job, job.deadline + seconds)
 
-    def set_deadline(self, job: JobInHand, deadline: float) -> None:
+    def set_deadline(self, job: InFlightJob, deadline: float) -> None:
         """Have the task of *job* interrupted at the monotonic time *deadline*."""
         job.deadline = deadline
-        self.claim_table.set_deadline(job.place, deadline)
+        self.claim_table.set_deadline(job.table_index, deadline)
         self.on_deadline()
 
-    def _end(self, number: int, job: JobInHand) -> None:
+    def _end(self, number: int, job: InFlightJob) -> None:
         del self._running[number]
         self._borrowers.pop(job).end()
         job.deadline = inf  # however long the ending waits for the database
-        self.claim_table.finish(job.place)
+        self.claim_table.finish(job.table_index)
 
-    def _hand_back(self, job: JobInHand, attempted: Attempted) -> None:
+    def _hand_back(self, job: InFlightJob, attempted: FinishedAttempt) -> None:
         job.attempted = attempted  # only now: if the slot fails before, the job has to count as unfinished
         self.finished.append(job)
         self.on_finish()
 
-    def _advance(self, number: int, job: JobInHand, attempted: Attempted) -> JobInHand | None:
+    def _advance(self, number: int, job: InFlightJob, attempted: FinishedAttempt) -> InFlightJob | None:
         """Let go of *job*, and return the next one for the slot *number* if any waits. In the event loop."""
         self._end(number, job)
         self._hand_back(job, attempted)
@@ -185,11 +190,13 @@ class Slots:
             self._begin(number, following)
         return following
 
-    def _call_in_series(self, job: JobInHand, begun: Begun) -> Coroutine[Any, Any, Any]:
+    def _call_in_series(self, job: InFlightJob, running: RunningAttempt) -> Coroutine[Any, Any, Any]:
         in_slot = _InSlot(self, job)
         current.set(Current(job.claim, self.database))
         borrower.set(self._borrowers[job])
-        return in_slot.call_async(AsyncCode(self.event_loop.loop()), begun.task, begun.arguments(in_slot), begun.kwargs)
+        return in_slot.call_async(
+            AsyncCall(self.event_loop.loop()), running.task, running.arguments(in_slot), running.kwargs
+        )
 
     def _replace(self, number: int) -> bool:
         """Start another thread for the slot *number*. Return ``False`` if that is impossible: then this one goes on."""
@@ -201,7 +208,7 @@ class Slots:
             return False
         return True
 
-    def _attempt(self, job: JobInHand, called: Called | None) -> Attempted:
+    def _attempt(self, job: InFlightJob, called: Called | None) -> FinishedAttempt:
         """Make the attempt of *job*, or what is left of it if a series has *called* the task."""
         try:
             # A language, a time zone or anything else that the task activates ends with this copy of the context.
@@ -210,30 +217,30 @@ class Slots:
             if called is not None:
                 attempted = context.run(_InSlot(self, job).end, called)
             elif job.is_lost:
-                return Attempted(job.row, Released(job.claim), None, None, 0.0)
+                return FinishedAttempt(job.row, Released(job.claim), None, None, 0.0)
             else:
                 attempted = context.run(attempt.run, job.row, self.backoff, job.earlier, _InSlot(self, job))
             return attempted if _was_interrupted(job) else refund_if_due(job, attempted, self.database, self.backoff)
         except BaseException as error:  # the thread goes on, whatever this was
             return _failed_around(job, error)
         finally:
-            leave_clean(may_use=not _was_interrupted(job))
+            reset_connections(may_use=not _was_interrupted(job))
 
 
-class _InSlot(attempt.Surroundings):
+class _InSlot(attempt.Executor):
     """How a slot calls the task of *job*: so that it can be interrupted, and has its connections to itself."""
 
     __slots__ = ("_atomic_database", "_job", "_slots")
-    settles = True
+    finalizes = True
 
-    def __init__(self, slots: Slots, job: JobInHand) -> None:
+    def __init__(self, slots: Slots, job: InFlightJob) -> None:
         self._slots = slots
         self._job = job
         self._atomic_database: str | None = None
 
     def call(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         if is_async(task.func):
-            code = AsyncCode(self._slots.event_loop.loop(), thread_wrappers())
+            code = AsyncCall(self._slots.event_loop.loop(), thread_wrappers())
             returned, error = self._slots.event_loop.run(partial(self.call_async, code, task, args, kwargs))
             if error is not None:
                 try:
@@ -241,30 +248,30 @@ class _InSlot(attempt.Surroundings):
                 finally:
                     del error  # its traceback refers to this frame, and this frame to it
         else:
-            sync_code = SyncCode()
-            current.get().conclude = sync_code.conclude
+            sync_code = SyncCall()
+            current.get().call_and_finalize = sync_code.call_and_finalize
             self._enter(sync_code, task)
             # Not task.call(), because an interruption could arrive there after the function has returned.
             returned = sync_code.run(partial(task.func, **kwargs) if kwargs else task.func, args)
-        refuse_open_transactions(self._atomic_database)
+        check_no_open_transactions(self._atomic_database)
         return returned
 
     def call_async(
-        self, code: AsyncCode, task: Task, args: Sequence[Any], kwargs: dict[str, Any]
+        self, code: AsyncCall, task: Task, args: Sequence[Any], kwargs: dict[str, Any]
     ) -> Coroutine[Any, Any, Any]:
         """Return the coroutine that runs *task* as *code*. In the event loop."""
         self._enter(code, task)
         return code.run(task.func(*args, **kwargs))
 
-    def end(self, called: Called) -> Attempted:
+    def end(self, called: Called) -> FinishedAttempt:
         """Return how an attempt ends whose task a series has *called*."""
         if called.error is not None:
-            return called.begun.failed(called.error, self.reason(), self._slots.backoff)
+            return called.running.failed(called.error, self.reason(), self._slots.backoff)
         try:
-            refuse_open_transactions()
-            return called.begun.ended(called.begun.succeeded(called.returned))
+            check_no_open_transactions()
+            return called.running.ended(called.running.succeeded(called.returned))
         except Exception as error:
-            return called.begun.failed(error, None, self._slots.backoff)
+            return called.running.failed(error, None, self._slots.backoff)
 
     @property
     def database(self) -> str:  # type: ignore[override]
@@ -272,10 +279,10 @@ class _InSlot(attempt.Surroundings):
 
     def atomically(self, perform: Callable[[], Succeeded]) -> Succeeded:
         def note() -> None:
-            self._job.is_settling = True
+            self._job.is_finalizing = True
 
         self._atomic_database = self._slots.database
-        return atomically(self._slots.database, self._job.claim, perform, before_settling=note)
+        return atomically(self._slots.database, self._job.claim, perform, before_finalize=note)
 
     def is_outdated(self, task: Task) -> bool:
         return self._slots.is_outdated(self._job.row, task)
@@ -283,12 +290,12 @@ class _InSlot(attempt.Surroundings):
     def is_lost(self) -> bool:
         """Whether the claim is lost, or may be, because it could not be renewed for as long as a lease."""
         job, vitals = self._job, self._slots.claim_table.vitals()
-        return job.is_lost or time.monotonic() > max(job.lease_ends, vitals.leased_until)
+        return job.is_lost or time.monotonic() > max(job.lease_expires_at, vitals.leased_until)
 
     def reason(self) -> type[Interruption] | None:
         return None if self._job.code is None else self._job.code.reason
 
-    def _enter(self, code: SyncCode | AsyncCode, task: Task) -> None:
+    def _enter(self, code: SyncCall | AsyncCall, task: Task) -> None:
         """Let the interrupter end *code*, which is about to call the function of *task*."""
         job = self._job
         job.takes_context = task.takes_context
@@ -297,11 +304,11 @@ class _InSlot(attempt.Surroundings):
             self._slots.set_deadline(job, time.monotonic() + timeout)
 
 
-def _failed_around(job: JobInHand, error: BaseException) -> Attempted:
+def _failed_around(job: InFlightJob, error: BaseException) -> FinishedAttempt:
     logger.exception("A slot failed around job %s.", job.row.id)
-    return Attempted(job.row, Failed(job.claim, ErrorRecord.of(error)), None, error, 0.0)
+    return FinishedAttempt(job.row, Failed(job.claim, ErrorRecord.of(error)), None, error, 0.0)
 
 
-def _was_interrupted(job: JobInHand) -> bool:
+def _was_interrupted(job: InFlightJob) -> bool:
     """Whether an exception was raised in the slot's thread from outside. Async tasks are only cancelled."""
-    return isinstance(job.code, SyncCode) and job.code.reason is not None
+    return isinstance(job.code, SyncCall) and job.code.reason is not None

@@ -92,11 +92,11 @@ class Doorbell:
 
     def rang(self) -> None:
         """A job was enqueued in a queue that the worker serves."""
-        if self.locks.leads_since:
+        if self.locks.leader_since:
             self._rings.add(time.monotonic())
         elif not self.is_retired:
             return
-        if not any(child.vitals().hears_since for child in self._children() if child.takes_jobs):
+        if not any(child.vitals().listening_since for child in self._children() if child.takes_jobs):
             self._wake()
 
     def handed_over(self) -> None:
@@ -113,22 +113,22 @@ class Doorbell:
 
     # ---- what is to be done
 
-    def turn(self) -> float:
+    def run_once(self) -> float:
         """Do what there is to do now. Return the seconds until the next turn, unless something happens before."""
         now = time.monotonic()
         if self.locks.hear():
             self._look_once_more()
         if self._has_more_jobs:
             self._has_more_jobs = False
-            if self.locks.leads_since:
+            if self.locks.leader_since:
                 self._rings.add(now)
         self._tell_children()
-        resting = [vitals for child in self._children() if child.takes_jobs and (vitals := child.vitals()).rests_since]
-        self._rings.answer(max((vitals.worked for vitals in resting), default=0.0))
-        if self._rings.seconds(now) >= HAND_OVER_SECONDS and any(vitals.hears_since for vitals in resting):
+        resting = [vitals for child in self._children() if child.takes_jobs and (vitals := child.vitals()).idle_since]
+        self._rings.answer(max((vitals.database_ok_at for vitals in resting), default=0.0))
+        if self._rings.seconds(now) >= HAND_OVER_SECONDS and any(vitals.listening_since for vitals in resting):
             self._look()  # it hears notifications itself, and may have answered this one before it came here
-        if self.locks.leads_since and self._has_to_hand_over(now, is_resting=bool(resting)):
-            self.locks.let_go()
+        if self.locks.leader_since and self._has_to_hand_over(now, is_resting=bool(resting)):
+            self.locks.release_locks()
             self._rings.clear()
             self._tell_children()
             if resting:  # a child that does not react would only be rung again
@@ -164,9 +164,9 @@ class Doorbell:
     def _tell_children(self) -> None:
         """Let the children know whether this worker leads. A child that is alone then hears notifications itself."""
         for child in self._children():
-            since = self.locks.leads_since if child.takes_jobs else 0.0
-            if child.vitals().leads_since != since:
-                child.note(leads_since=since)
+            since = self.locks.leader_since if child.takes_jobs else 0.0
+            if child.vitals().leader_since != since:
+                child.set_vitals(leader_since=since)
 
     def _pause(self, now: float, *, wants_locks: bool) -> float:
         """Return the seconds until there is something to do that was not due at the beginning of this turn, *now*."""

@@ -25,7 +25,7 @@ from django_pgqueue.worker.ipc.process import ChildProcess
 logger = logging.getLogger("django_pgqueue")
 
 LONGEST_LOOK_SECONDS = 2.0
-WEDGED_SECONDS = 30.0
+LOOP_STALLED_SECONDS = 30.0
 BREATHLESS_SECONDS = 10.0  # without a sign of its interpreter a child would not read what it is told, either
 UNRESPONSIVE_SECONDS = 600.0
 LOOK_PAUSE_SECONDS = 0.5  # to read thousands of claims takes milliseconds, and a busy child often wakes its supervisor
@@ -58,11 +58,11 @@ class HangDetector:
     def judge(self, vitals: Vitals, held: Sequence[ClaimState], *, is_stopped: bool) -> Verdict | None:
         """Return why the child must end, or ``None`` if it may live."""
         now = time.monotonic()
-        has_begun = vitals.breathed > 0.0  # to import a large project takes as long as it takes
+        has_begun = vitals.interpreter_alive_at > 0.0  # to import a large project takes as long as it takes
         passed = min(now - self._looked_at, LONGEST_LOOK_SECONDS) if has_begun and not is_stopped else 0.0
         self._looked_at = now
-        loop_is_silent = vitals.looped == self._vitals.looped
-        interpreter_is_silent = vitals.breathed == self._vitals.breathed
+        loop_is_silent = vitals.loop_alive_at == self._vitals.loop_alive_at
+        interpreter_is_silent = vitals.interpreter_alive_at == self._vitals.interpreter_alive_at
         self._vitals = vitals
         self._loop_silent_for = self._loop_silent_for + passed if loop_is_silent else 0.0
         self._interpreter_silent_for = self._interpreter_silent_for + passed if interpreter_is_silent else 0.0
@@ -80,7 +80,7 @@ class HangDetector:
         for claim, seconds in self._late_for.items():
             if seconds > self._grace:
                 return Verdict(f"the task of job {claim.job_id} goes on {seconds:.0f} s after its time", can_hear)
-        if can_hear and self._loop_silent_for > WEDGED_SECONDS:
+        if can_hear and self._loop_silent_for > LOOP_STALLED_SECONDS:
             return Verdict(f"its control loop has not turned for {self._loop_silent_for:.0f} s")
         if self._interpreter_silent_for > UNRESPONSIVE_SECONDS:
             why = f"it has given no sign of life for {self._interpreter_silent_for:.0f} s"

@@ -25,8 +25,8 @@ from django_pgqueue.db.notifications import HANDOVER_CHANNEL
 from django_pgqueue.db.reconnect import Outage
 from django_pgqueue.db.stacks import STACK_CHANNEL
 from django_pgqueue.worker.ipc.process import ChildProcess
-from django_pgqueue.worker.ipc.wakeup import Alarm
-from django_pgqueue.worker.threads import SteadyThread
+from django_pgqueue.worker.ipc.wakeup import Wakeup
+from django_pgqueue.worker.threads import RestartingThread
 
 from ..config import WorkerConfig
 from .dispatcher import Doorbell
@@ -38,7 +38,7 @@ PROBE_SECONDS = 5.0  # for our own notification to arrive
 PROBE_AGAIN_SECONDS = 600.0
 
 
-class Listener(SteadyThread):
+class Listener(RestartingThread):
     """
     Calls *wake* to have a child claim jobs, *look* to have one look for jobs, and *check_claims* when running jobs were
     cancelled. *show_stack* is called with the payload of each question for a stack. *children* returns those that live
@@ -64,7 +64,7 @@ class Listener(SteadyThread):
         self._waiter = Session(config.database, f"pgqueue bell {os.getpid()}")
         self._doorbell = Doorbell(config, children, wake, look, self._waiter)
         self._heard: list[psycopg.Notify] = []
-        self._alarm = Alarm()
+        self._alarm = Wakeup()
         self._outage = Outage(logging.DEBUG)
         self._has_warned = False
         self._stopping = threading.Event()
@@ -77,18 +77,18 @@ class Listener(SteadyThread):
     def stop(self) -> None:
         """Have the thread end. It may wait for the database meanwhile, so do not wait for its end."""
         self._stopping.set()
-        self._alarm.ring()
+        self._alarm.wake()
 
     def retire(self) -> None:
         """This worker claims no more jobs, so let another be woken for them."""
         self._doorbell.retire()
-        self._alarm.ring()
+        self._alarm.wake()
 
     def something_happened(self, *, more_jobs: bool = False) -> None:
         """A child has found no more jobs, has died, or has found *more_jobs* than it can take."""
         if more_jobs:
             self._doorbell.more_jobs()
-        self._alarm.ring()
+        self._alarm.wake()
 
     def work(self) -> None:
         while not self._stopping.is_set():
@@ -106,7 +106,7 @@ class Listener(SteadyThread):
     def _listen(self) -> None:
         connection = self._session.connection
         if not connection.is_direct and not self._can_hear(connection):
-            self._outage.over()
+            self._outage.recovered()
             self._do_without()
             return
         connection.add_notify_handler(self._heard.append)  # for those that come with the answer to a statement
@@ -115,7 +115,7 @@ class Listener(SteadyThread):
             connection, f"LISTEN {CHANNEL}; LISTEN {CANCEL_CHANNEL}; LISTEN {HANDOVER_CHANNEL}; LISTEN {STACK_CHANNEL}"
         )
         self._doorbell.open(connection)
-        self._outage.over()
+        self._outage.recovered()
         if self._has_warned:
             self._has_warned = False
             logger.info("Notifications arrive now.")
@@ -124,7 +124,7 @@ class Listener(SteadyThread):
         while not self._stopping.is_set():
             connection.check_writable()  # after a switchover, notifications are sent on another server
             self._heed(connection.info.backend_pid)
-            pause = self._doorbell.turn()
+            pause = self._doorbell.run_once()
             if not self._heard:
                 self._wait(connection, min(pause, max(check_at - time.monotonic(), 0.0)))
             if time.monotonic() > check_at:

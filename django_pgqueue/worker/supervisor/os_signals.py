@@ -15,12 +15,12 @@ from contextlib import contextmanager
 from types import FrameType
 
 from django_pgqueue.worker.ipc.protocol import STOP_SIGNALS
-from django_pgqueue.worker.ipc.wakeup import Alarm
+from django_pgqueue.worker.ipc.wakeup import Wakeup
 
 EXIT_FORCED = 3
 
 
-class Signals:
+class ShutdownSignals:
     """
     For the main thread. *count* is how often the worker was asked to stop.
 
@@ -30,13 +30,13 @@ class Signals:
     def __init__(self) -> None:
         self.count = 0
         self.are_heeded = False
-        self._alarm: Alarm | None = None
+        self._alarm: Wakeup | None = None
 
     def watch(self) -> None:
         """Install the handlers, if they are not installed yet."""
         if self._alarm is not None:
             return
-        self._alarm = Alarm()
+        self._alarm = Wakeup()
         signal.set_wakeup_fd(self._alarm.writer, warn_on_full_buffer=False)  # Python writes a byte for each signal
         for number in STOP_SIGNALS:
             signal.signal(number, self._on_signal)

@@ -10,10 +10,10 @@ import logging
 import time
 from collections.abc import Callable
 
-from django_pgqueue.core.counters import Figures
-from django_pgqueue.worker.ipc.process import ChildProcess, Said
+from django_pgqueue.core.counters import TaskCounters
+from django_pgqueue.worker.ipc.process import ChildProcess, ChildStatus
 from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED
-from django_pgqueue.worker.maintenance.recovery import DeadChild, cause_of
+from django_pgqueue.worker.maintenance.recovery import DeadChild, describe_exit
 
 from ..config import WorkerConfig
 from .hangs import ChildWatch
@@ -42,7 +42,7 @@ class ChildKeeper:
         config: WorkerConfig,
         name: str,
         report: Callable[[DeadChild], None],
-        count: Callable[[Figures], None],
+        count: Callable[[TaskCounters], None],
     ) -> None:
         self.child: ChildProcess | None = None
         self.restart_at = 0.0
@@ -74,11 +74,11 @@ class ChildKeeper:
         """Whether a child is about to be started, or is not ready yet."""
         return not (self._is_ready or self.is_over)
 
-    def tend(self) -> Said:
+    def tend(self) -> ChildStatus:
         """Replace, watch or start the child, as it is time to. Return what it has said since the last time."""
-        said = Said()
+        read_status = ChildStatus()
         if self.child is not None:
-            said = self._listen(self.child)
+            read_status = self._listen(self.child)
             exit_code = self.child.exit_code()
             if exit_code is not None:
                 self._handle_end(self.child, exit_code)
@@ -86,7 +86,7 @@ class ChildKeeper:
                 self._watch.look()
         if self.child is None and not self.is_over and time.monotonic() >= self.restart_at:
             self._start()
-        return said
+        return read_status
 
     def hand_over(self) -> bool:
         """
@@ -97,7 +97,7 @@ class ChildKeeper:
         """
         if self.child is None or self.has_successor:
             return False
-        if self.child.is_suspect and not self.child.retires:
+        if self.child.is_suspect and not self.child.is_retiring:
             self.child.retire()
         if self.child.takes_jobs or self._config.burst or self._is_stopping:
             return False
@@ -134,14 +134,14 @@ class ChildKeeper:
         else:
             self._watch = ChildWatch(self.child, self._config.grace)
 
-    def _listen(self, child: ChildProcess) -> Said:
-        self._count(child.counted())
-        said = child.said()
-        if said.has_started and not self._is_ready:
+    def _listen(self, child: ChildProcess) -> ChildStatus:
+        self._count(child.read_stats())
+        read_status = child.read_status()
+        if read_status.has_started and not self._is_ready:
             self._is_ready = True
             self._early_deaths = 0
             logger.info("Child %s is ready.", child.pid)
-        return said
+        return read_status
 
     def _handle_end(self, child: ChildProcess, exit_code: int) -> None:
         """Report the death of *child*, log it, and decide when another is started."""
@@ -150,19 +150,19 @@ class ChildKeeper:
         verdict = self._watch.verdict if self._watch is not None else None
         # A burst is over when a child has ended and holds nothing. With jobs in its hands, a task has ended the
         # process.
-        was_to_end = child.was_told_to_stop or (self._config.burst and not held)
+        was_to_end = child.stop_requested or (self._config.burst and not held)
         has_ended_well = exit_code == 0 and was_to_end and verdict is None
         has_retired = exit_code == EXIT_RETIRED and not held
         # Its last jobs waited for locks that an interrupted task had not given back.
         has_left_jobs = exit_code == EXIT_RETIRED and child.is_suspect
-        if not self._is_ready and not child.was_told_to_stop:
+        if not self._is_ready and not child.stop_requested:
             self._early_deaths += 1
 
-        cause = cause_of(exit_code) if verdict is None else verdict.why
-        blames_tasks = not child.was_told_to_stop and not has_left_jobs and (verdict is None or verdict.blames_tasks)
+        cause = describe_exit(exit_code) if verdict is None else verdict.why
+        blames_tasks = not child.stop_requested and not has_left_jobs and (verdict is None or verdict.blames_tasks)
         self._report(DeadChild(child.owner, child.application_name, held, cause, time.monotonic(), blames_tasks))
-        self._count(child.counted())
-        child.forget()
+        self._count(child.read_stats())
+        child.close()
 
         if has_ended_well:
             self._burst_is_over = self._config.burst

@@ -45,7 +45,7 @@ class SleepLocks:
     """
 
     def __init__(self, queues: Queues, waiter: Session) -> None:
-        self.leads_since = self.waits_since = self.try_at = 0.0
+        self.leader_since = self.waits_since = self.try_at = 0.0
         self._queues = queues
         self._lead_key = _lead_key(queues)
         self._listening: WatchedConnection | None = None
@@ -60,7 +60,7 @@ class SleepLocks:
     @property
     def are_complete(self) -> bool:
         """Whether the worker is the leader and has all locks that it wants."""
-        return self.leads_since > 0 and len(self._held) == len(self._keys)
+        return self.leader_since > 0 and len(self._held) == len(self._keys)
 
     @property
     def descriptors(self) -> list[int]:
@@ -76,13 +76,13 @@ class SleepLocks:
             self._lost_sessions.pop()
         self._lost_sessions.append(notifications.prepare(connection))
         self._table = notifications.table_of(connection)
-        names = self._queues.to_sweep
+        names = self._queues.names_to_scan
         are_few = names is not None and len(names) <= MAX_NAMED_QUEUES
-        self._keys = notifications.keys_of(connection, names or []) if are_few else [notifications.ANY_KEY]
+        self._keys = notifications.resolve_keys(connection, names or []) if are_few else [notifications.ANY_KEY]
 
     def close(self) -> None:
         """Close the second connection. The locks of a session end with it."""
-        self.leads_since = self.waits_since = self.try_at = 0.0
+        self.leader_since = self.waits_since = self.try_at = 0.0
         self._held.clear()
         self._listening = self._waiting = None
         self._waiter.close()
@@ -98,26 +98,26 @@ class SleepLocks:
     def try_missing(self) -> bool:
         """Take what is free, and begin to wait for a lock that enqueues have. Return whether any lock was taken."""
         assert self._listening is not None
-        had = len(self._held) + (self.leads_since > 0)
+        had = len(self._held) + (self.leader_since > 0)
         missing = [key for key in self._keys if key not in self._held]
-        tried = notifications.try_locks(self._listening, self.leads_since > 0, self._lead_key, missing)
+        tried = notifications.try_locks(self._listening, self.leader_since > 0, self._lead_key, missing)
         now = time.monotonic()
-        self.leads_since = (self.leads_since or now) if tried.leads else 0.0
+        self.leader_since = (self.leader_since or now) if tried.leads else 0.0
         self._held |= tried.ours
         self.try_at = now + TRY_AGAIN_SECONDS * random.uniform(0.9, 1.1)
         if tried.in_flight:
             self._begin_to_wait(tried.in_flight[0])
-        return len(self._held) + (self.leads_since > 0) > had
+        return len(self._held) + (self.leader_since > 0) > had
 
-    def let_go(self) -> None:
+    def release_locks(self) -> None:
         """Let all locks go, and tell other workers that they can have them."""
         assert self._listening is not None
         if self._waiting is not None:
             if self.waits_since:  # to enqueues a worker that waits for a lock looks like one that has it
                 self._give_up_wait()
-            notifications.let_go(self._waiting, hand_over=False)
-        notifications.let_go(self._listening, hand_over=True)
-        self.leads_since = self.try_at = 0.0
+            notifications.release_locks(self._waiting, hand_over=False)
+        notifications.release_locks(self._listening, hand_over=True)
+        self.leader_since = self.try_at = 0.0
         self._held.clear()
 
     # ---- waiting for enqueues in flight
@@ -189,8 +189,8 @@ def _is_granted(connection: WatchedConnection) -> bool:
 def _lead_key(queues: Queues) -> int:
     """Return the key of the leader's lock, which is the same for all workers that serve the same queues."""
     served = [
-        sorted(queues.to_sweep or []),
-        queues.to_sweep is None,
+        sorted(queues.names_to_scan or []),
+        queues.names_to_scan is None,
         sorted(queues.excluded) if not queues.named else [],
     ]
-    return notifications.FIRST_LEAD_KEY + crc32(json.dumps(served).encode()) % 2_000_000_000
+    return notifications.FIRST_LEADER_KEY + crc32(json.dumps(served).encode()) % 2_000_000_000

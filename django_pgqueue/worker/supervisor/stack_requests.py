@@ -10,7 +10,7 @@ from queue import Empty, SimpleQueue
 
 from django_pgqueue.db.base import text_for
 from django_pgqueue.db.connection import Session
-from django_pgqueue.db.stacks import answer, read_question
+from django_pgqueue.db.stacks import answer, parse_request
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess
 
@@ -40,7 +40,7 @@ class Stacks:
     def ask(self, payload: str) -> None:
         """Answer the question in a notification, if a child of this worker runs the job. Does not wait."""
         try:
-            job_id, token = read_question(payload)
+            job_id, token = parse_request(payload)
         except ValueError:
             logger.debug("A question for a stack cannot be read: %r", payload)
             return

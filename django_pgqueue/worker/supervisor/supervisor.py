@@ -2,7 +2,7 @@
 The process that ``runworker`` starts. It keeps children running, and runs no task itself.
 
 The main thread sleeps until a signal arrives, or until a child says something or ends. It does not use the database
-while there are children, so a database that does not answer delays no signal. That is for `Upkeep` and `Listener`.
+while there are children, so a database that does not answer delays no signal. That is for `MaintenanceThread` and `Listener`.
 """
 
 import logging
@@ -18,24 +18,26 @@ from django_pgqueue.db import capacity
 from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.db.connection import Session
 from django_pgqueue.db.reconnect import Outage
-from django_pgqueue.db.scan import sweep
+from django_pgqueue.db.scan import scan_queues
 from django_pgqueue.worker.ipc.process import ChildProcess
-from django_pgqueue.worker.maintenance.loop import Upkeep
+from django_pgqueue.worker.maintenance.loop import MaintenanceThread
 
 from ..config import WorkerConfig
 from ..logs import LogWriter
 from ..watchdog import Watchdog
 from .hangs import KILL_AFTER_SECONDS
 from .listener import Listener
-from .os_signals import EXIT_FORCED, Signals, reap_orphans
+from .os_signals import EXIT_FORCED, ShutdownSignals, reap_orphans
 from .restarts import MAX_EARLY_DEATHS, ChildKeeper
 from .stack_requests import Stacks
 
 logger = logging.getLogger("django_pgqueue")
 
 LOOK_SECONDS = 1.0
-UPKEEP_PATIENCE_SECONDS = 5.0  # at the end, to take back the jobs of dead children
-FEWEST_SUSPECTS = 3  # children that may finish their last jobs at the same time, since a task was interrupted in them
+MAINTENANCE_STOP_SECONDS = 5.0  # at the end, to take back the jobs of dead children
+MIN_DRAINING_SUSPECTS = (
+    3  # children that may finish their last jobs at the same time, since a task was interrupted in them
+)
 
 EXIT_OK = 0
 EXIT_CHILD_CANNOT_START = 1
@@ -44,12 +46,12 @@ EXIT_CHILD_CANNOT_START = 1
 class Supervisor:
     """Runs one worker, in the main thread. *signals* may be watched already."""
 
-    def __init__(self, config: WorkerConfig, signals: Signals | None = None) -> None:
+    def __init__(self, config: WorkerConfig, signals: ShutdownSignals | None = None) -> None:
         self._config = config
         self._name = f"{socket.gethostname()[:180]}:{os.getpid()}:{secrets.token_hex(4)}"
-        self._signals = signals or Signals()
+        self._signals = signals or ShutdownSignals()
         self._stop_by: float | None = None
-        self._upkeep = Upkeep(config, self._name, self._children)
+        self._upkeep = MaintenanceThread(config, self._name, self._children)
         self._listener = Listener(
             config,
             self._children,
@@ -88,7 +90,7 @@ class Supervisor:
                 code = self._supervise()
             finally:
                 self._listener.stop()
-                self._upkeep.stop(UPKEEP_PATIENCE_SECONDS)
+                self._upkeep.stop(MAINTENANCE_STOP_SECONDS)
         finally:
             self._watchdog.stop()
         logger.info("Worker %s ends.", os.getpid())
@@ -122,7 +124,7 @@ class Supervisor:
             self._sleep(self._pause())
 
     def _new_keeper(self) -> ChildKeeper:
-        return ChildKeeper(self._config, self._name, self._upkeep.report, self._upkeep.figures.add)
+        return ChildKeeper(self._config, self._name, self._upkeep.report, self._upkeep.stats_writer.add)
 
     def _tend(self, keeper: ChildKeeper) -> None:
         child = keeper.child
@@ -133,7 +135,7 @@ class Supervisor:
             self._wake_one(but_not=keeper.child)
         elif said.has_more_jobs:
             self._wake_one(but_not=keeper.child, is_sure=False)
-        if said.has_more_jobs or said.rests or has_died:
+        if said.has_more_jobs or said.is_idle or has_died:
             self._listener.something_happened(more_jobs=said.has_more_jobs or has_died)
 
     def _replace_retired(self) -> None:
@@ -154,7 +156,7 @@ class Supervisor:
             most = self._config.processes
             if keeper.child is not None and keeper.child.is_suspect:
                 is_one_starting = any(other.is_starting for other in self._keepers)
-                most = 0 if is_one_starting else max(most, FEWEST_SUSPECTS)
+                most = 0 if is_one_starting else max(most, MIN_DRAINING_SUSPECTS)
             if finishing < most and keeper.hand_over():
                 finishing += 1
                 self._keepers.append(self._new_keeper())
@@ -181,7 +183,7 @@ class Supervisor:
             keeper.kill()
 
     def _sleep(self, seconds: float) -> None:
-        self._signals.sleep(seconds, [child.voice for child in self._children()])
+        self._signals.sleep(seconds, [child.status_pipe for child in self._children()])
 
     def _children(self) -> list[ChildProcess]:
         return [child for keeper in self._keepers if (child := keeper.child) is not None]
@@ -197,17 +199,17 @@ class Supervisor:
         if len(children) > 1:
             free = {child: self._config.concurrency - child.held_count() for child in children}
             # Among equals the child whose last look was the longest ago, because each may look only so often.
-            idlest = max(children, key=lambda child: (free[child], -child.vitals().rests_since))
+            idlest = max(children, key=lambda child: (free[child], -child.vitals().idle_since))
             children = [idlest] if free[idlest] > 0 else children
         for child in children:
             if is_sure:
                 child.wake()
             else:
-                child.look()
+                child.request_scan()
 
     def _wake_one_resting(self) -> None:
         """Wake the child whose last look for jobs was the latest. Called by the listener's thread."""
-        resting = {child: child.vitals().rests_since for child in self._children() if child.takes_jobs}
+        resting = {child: child.vitals().idle_since for child in self._children() if child.takes_jobs}
         latest = max(resting, key=resting.__getitem__, default=None)
         if latest is not None and resting[latest]:
             latest.wake()
@@ -222,7 +224,7 @@ class Supervisor:
             self._keepers.append(self._keepers.pop(0))
             child = self._keepers[-1].child
             if child is not None and child.takes_jobs and child.held_count() < self._config.concurrency:
-                child.look()
+                child.request_scan()
                 return
 
     # ---- before the first child
@@ -232,9 +234,9 @@ class Supervisor:
         outage = Outage(logging.WARNING)
         while not self._signals.count:
             try:
-                with self._session.round() as connection:
-                    sweep(connection, [])
-                outage.over()
+                with self._session.transaction() as connection:
+                    scan_queues(connection, [])
+                outage.recovered()
                 self._check_capacity()
                 self._session.close()
                 return True
@@ -248,6 +250,6 @@ class Supervisor:
         try:
             with self._session.single() as connection:
                 if connection.is_direct and (text := capacity.oversubscription(connection, self._config.connections)):
-                    logger.warning("%s %s", text, capacity.OVERSUBSCRIBED_REMEDY)
+                    logger.warning("%s %s", text, capacity.OVERSUBSCRIBED_HINT)
         except psycopg.Error as error:  # upkeep reports missing migrations and privileges
             logger.debug("Could not read the connection limits: %s", error)

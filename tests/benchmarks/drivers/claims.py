@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 from statistics import median
 
-from django_pgqueue.db.claim import claim, due, sweep
+from django_pgqueue.db.claim import claim, due, scan_queues
 from django_pgqueue.db.connection import Session
 
 
@@ -21,11 +21,11 @@ def time_claims(count: int, limits: Iterable[int]) -> dict[str, float]:
     for limit in limits:
         claims: list[float] = []
         for _ in range(count):
-            with suppress(_NotForGood), session.round() as connection:
+            with suppress(_NotForGood), session.transaction() as connection:
                 began = time.perf_counter()
-                bands = due(sweep(connection))
+                ranges = due(scan_queues(connection))
                 swept = time.perf_counter()
-                claimed = claim(connection, bands, "benchmark", limit, 60.0)
+                claimed = claim(connection, ranges, "benchmark", limit, 60.0)
                 claims.append((time.perf_counter() - swept) * 1_000)
                 sweeps.append((swept - began) * 1_000)
                 assert len(claimed) == limit, f"{len(claimed)} jobs were claimed, not {limit}"

@@ -10,7 +10,7 @@ from django.utils import timezone
 from django_pgqueue import Unavailable
 from django_pgqueue.core.keys import Keys, Lane
 from django_pgqueue.core.limits import OFFER_SECONDS
-from django_pgqueue.core.outcomes import Held, Released, after_error
+from django_pgqueue.core.outcomes import Held, Released, outcome_for_error
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db import paused_queues
 from django_pgqueue.db.limits import admission as lanes
@@ -64,10 +64,10 @@ def test_a_job_that_was_prefetched_and_released_can_start_again(make_driver):
     driver = make_driver()
     driver.expect_short_jobs()
     ids = enqueue_in([DAILY._replace(name=f"limit:{number}") for number in range(12)])
-    driver.turn_until(lambda: len(driver.in_hand) == 12)
+    driver.run_until(lambda: len(driver.claims_in_flight) == 12)
 
     driver.loop.stop(60)
-    driver.turn_until(lambda: not driver.in_hand)
+    driver.run_until(lambda: not driver.claims_in_flight)
 
     assert starts() == 0
     assert [claim.job_id for claim in claim_jobs(12)] == ids
@@ -78,14 +78,14 @@ def test_a_job_that_was_prefetched_and_released_can_start_again(make_driver):
 def test_a_prefetched_job_that_is_cancelled_gives_back_its_start_and_its_place(make_driver, verb, is_told):
     first, second = (enqueue(lane=DAILY._replace(limit=1)) for _ in range(2))
     driver = make_driver()
-    [claim] = driver.turn_until(lambda: driver.in_hand)
+    [claim] = driver.run_until(lambda: driver.claims_in_flight)
     getattr(Job.objects.filter(pk=first), verb)()
     if is_told:
         driver.lose(claim)
-        driver.turn()
+        driver.run_once()
 
     driver.loop.stop(60)
-    driver.turn_until(lambda: not driver.in_hand)
+    driver.run_until(lambda: not driver.claims_in_flight)
 
     assert claim_one().id == second
 
@@ -95,18 +95,20 @@ def test_a_job_whose_task_cannot_be_called_does_not_use_the_rate(make_driver, ch
     enqueue(lane=DAILY, **change)
     second = enqueue(lane=DAILY)
     driver = make_driver()
-    driver.turn_until(lambda: driver.in_hand)
+    driver.run_until(lambda: driver.claims_in_flight)
 
     driver.run_next()
 
-    driver.turn_until(lambda: driver.ids_in_hand == {second})
+    driver.run_until(lambda: driver.ids_in_flight == {second})
 
 
 def test_a_task_that_meets_an_outage_or_is_interrupted_has_used_the_rate():
     enqueue_in([DAILY._replace(rate=2)] * 3)
     first, second = Job.objects.claim("worker", 2)
 
-    Job.objects.settle([after_error(first, Unavailable(), None, None, list), Released(second.claim, started=True)])
+    Job.objects.settle(
+        [outcome_for_error(first, Unavailable(), None, None, list), Released(second.claim, started=True)]
+    )
 
     assert (starts(), admit()) == (2, [])
 
@@ -276,12 +278,12 @@ def test_run_jobs_does_not_wait_for_another_queue():
 def test_a_saturated_worker_leaves_its_share_to_another(make_driver):
     busy, idle = make_driver(queues=Queues(("slow",)), concurrency=1), make_driver(queues=Queues(("default",)))
     enqueue(queue_name="slow")
-    busy.turn_until(lambda: busy.in_hand)
+    busy.run_until(lambda: busy.claims_in_flight)
     enqueue(lane=ONE, queue_name="slow")
     other = enqueue(lane=ONE)
     began = timezone.now()
 
-    idle.turn_until(lambda: busy.turn() is not None and idle.ids_in_hand == {other})
+    idle.run_until(lambda: busy.run_once() is not None and idle.ids_in_flight == {other})
 
     assert row(other, "claimed_at")[0] - began >= timedelta(seconds=OFFER_SECONDS)
 
@@ -307,11 +309,11 @@ def run_in_order(driver, count):
     ran = {}
 
     def has_run_all():
-        ran.update(dict.fromkeys(driver.ids_in_hand))
+        ran.update(dict.fromkeys(driver.ids_in_flight))
         driver.finish_all()
         return len(ran) >= count
 
-    driver.turn_until(has_run_all)
+    driver.run_until(has_run_all)
     return list(ran)
 
 
@@ -345,7 +347,7 @@ def test_a_worker_finds_the_next_job_of_an_order_that_another_has_admitted(make_
     admit()
     driver = make_driver(concurrency=1)
 
-    driver.turn_until(lambda: driver.finish_all() or row(second, "status") == ("done",))
+    driver.run_until(lambda: driver.finish_all() or row(second, "status") == ("done",))
 
     assert Job.objects.filter(status="pending").exists()
 
@@ -354,7 +356,7 @@ def test_a_worker_without_a_free_slot_admits_a_whole_backlog_of_keys(make_driver
     enqueue_in(distinct(1_000))
     driver = make_driver(concurrency=1)
 
-    driver.turn_until(lambda: not Job.objects.filter(status="blocked").exists())
+    driver.run_until(lambda: not Job.objects.filter(status="blocked").exists())
 
 
 def test_the_newest_check_does_not_wait_for_a_backlog_of_checks():
@@ -404,4 +406,4 @@ def test_jobs_without_keys_cause_no_statement_about_lanes(make_driver, monkeypat
     driver = make_driver()
     monkeypatch.setattr(driver.limits, "scan_soon", None)
 
-    driver.turn_until(lambda: driver.finish_all() or Job.objects.filter(status="done").count() == 20)
+    driver.run_until(lambda: driver.finish_all() or Job.objects.filter(status="done").count() == 20)

@@ -205,10 +205,10 @@ def test_an_old_call_is_found_by_a_child_that_looks_at_new_ones_only_after_its_j
     monkeypatch.setattr("django_pgqueue.worker.claiming.admission_checks.CHEAP_SECONDS", 600)
     driver = make_driver()
     enqueue(lane=ORDER)
-    driver.turn_until(lambda: driver.in_hand)
+    driver.run_until(lambda: driver.claims_in_flight)
     late = enqueue(lane=TWO)
     here("UPDATE django_pgqueue_lanecall SET due_at = due_at - interval '1 hour'")
 
     driver.finish(1)
 
-    driver.turn_until(lambda: driver.ids_in_hand == {late})
+    driver.run_until(lambda: driver.ids_in_flight == {late})

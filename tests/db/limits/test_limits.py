@@ -331,7 +331,7 @@ def test_only_one_worker_at_a_time_looks_at_a_lane():
 
         with transaction.atomic():
             admission = lanes.admit(connection)
-        assert (admission.jobs, admission.again_in) == ([], lanes.LOCKED_LANE_SECONDS)
+        assert (admission.jobs, admission.next_check_in) == ([], lanes.LOCKED_LANE_SECONDS)
 
         sql(other, "COMMIT")
     call_all()

@@ -10,8 +10,8 @@ from django_pgqueue.core.outcomes import Failed
 from django_pgqueue.db.limits import offers
 from django_pgqueue.models import Job, LaneCall, LaneFloor, LaneOffer, Worker
 from django_pgqueue.worker.maintenance import admission_repair
-from django_pgqueue.worker.maintenance.session import UpkeepSession
-from tests.monitoring.test_health import be_a_worker
+from django_pgqueue.worker.maintenance.session import MaintenanceSession
+from tests.monitoring.test_health import register_fake_worker
 from tests.support.app.model_tasks import price
 from tests.support.app.worker_tasks import leave_mark
 from tests.support.helpers import claim_jobs, claim_one, enqueue, here, worker_config
@@ -39,7 +39,7 @@ def repair(caplog, monkeypatch):
 
     def make_pass():
         caplog.clear()
-        with closing(UpkeepSession(worker_config())) as session:
+        with closing(MaintenanceSession(worker_config())) as session:
             routine = admission_repair.LaneRepair("this", session)
             while routine.repair() < 1e5:
                 pass
@@ -137,8 +137,8 @@ def test_nothing_is_logged_about_jobs_that_have_to_wait(repair):
 
 @pytest.mark.parametrize(("seen_for", "is_mine"), [(0, False), (20, True)])
 def test_it_is_left_to_the_newest_live_worker(repair, seen_for, is_mine):
-    be_a_worker("this")
-    be_a_worker("newer", seen_for=seen_for)
+    register_fake_worker("this")
+    register_fake_worker("newer", seen_for=seen_for)
     Worker.objects.update(max_connections=8)
     with without_triggers():
         enqueue(lane=ORDER)

@@ -35,7 +35,7 @@ from django_pgqueue.core.outcomes import (
     Retried,
     Snoozed,
     Succeeded,
-    after_error,
+    outcome_for_error,
 )
 from django_pgqueue.db import outages, paused_queues
 from django_pgqueue.exceptions import Unavailable
@@ -244,12 +244,14 @@ class KeysMachine(RuleBasedStateMachine):
                 outcome = Released(claim, delay)
                 model.run_again(job, delay, is_released=True)
             case "outage":
-                outcome = replace(after_error(row, Unavailable(), None, None, list), claim=claim, delay_seconds=delay)
+                outcome = replace(
+                    outcome_for_error(row, Unavailable(), None, None, list), claim=claim, delay_seconds=delay
+                )
                 model.run_again(job, delay, is_released=True)
                 outages.report(self.connection, "default", job.queue, "unavailable")
                 self.pauses.add((job.queue, paused_queues.BY_OUTAGE))
 
-        assert self.jobs.settle([outcome]).settled == [outcome]
+        assert self.jobs.settle([outcome]).finalized == [outcome]
 
     @precondition(lambda self: self.model.kept)
     @rule(has_started=st.booleans())

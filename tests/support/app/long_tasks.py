@@ -101,7 +101,7 @@ def wedge_the_control_loop(note):
     if Mark.objects.filter(note=note).count() == 1:
         from django_pgqueue.worker.child.loop import ControlLoop
 
-        ControlLoop.turn = lambda self: threading.Event().wait()
+        ControlLoop.run_once = lambda self: threading.Event().wait()
         threading.Event().wait()
 
 

@@ -276,7 +276,7 @@ def break_control_loop():
     """Whatever a defect in ours may do: the next turn of the child's loop raises."""
     from django_pgqueue.worker.child.loop import ControlLoop
 
-    ControlLoop.turn = None
+    ControlLoop.run_once = None
 
 
 @task(max_attempts=1)

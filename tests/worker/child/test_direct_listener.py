@@ -9,7 +9,7 @@ from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.base import CHANNEL
 from django_pgqueue.worker.child.direct_listener import Notifications
 from django_pgqueue.worker.child.loop import ControlLoop
-from django_pgqueue.worker.config import most_claims
+from django_pgqueue.worker.config import max_claims
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from tests.support.app.worker_tasks import leave_mark
 from tests.support.helpers import PATIENCE_SECONDS, InThread, here, wait_until, worker_config, worker_session
@@ -21,8 +21,8 @@ pytestmark = pytest.mark.django_db(transaction=True)
 @pytest.fixture
 def claim_table():
     """Of a child whose worker leads."""
-    claim_table = ClaimTable.create(most_claims(4))
-    claim_table.note(leads_since=1.0)
+    claim_table = ClaimTable.create(max_claims(4))
+    claim_table.set_vitals(leader_since=1.0)
     yield claim_table
     claim_table.close()
 
@@ -57,15 +57,15 @@ def channels(session):
 
 def test_a_child_that_is_alone_listens_while_its_worker_leads(session, claim_table):
     child = listening(session, claim_table)
-    assert claim_table.vitals().hears_since
+    assert claim_table.vitals().listening_since
     notify()
     assert hears(child)
 
-    claim_table.note(leads_since=0.0)
+    claim_table.set_vitals(leader_since=0.0)
     child.listen_if_leading()
-    assert (claim_table.vitals().hears_since, child.descriptors, channels(session)) == (0, [], [])
+    assert (claim_table.vitals().listening_since, child.descriptors, channels(session)) == (0, [], [])
 
-    claim_table.note(leads_since=2.0)
+    claim_table.set_vitals(leader_since=2.0)
     child.listen_if_leading()
     child.receive()
     notify()
@@ -77,7 +77,7 @@ def test_of_several_children_none_does(session, claim_table):
 
     child.listen_if_leading()
 
-    assert (claim_table.vitals().hears_since, child.descriptors, channels(session)) == (0, [], [])
+    assert (claim_table.vitals().listening_since, child.descriptors, channels(session)) == (0, [], [])
 
 
 def test_jobs_of_other_queues_are_not_heard(session, claim_table):
@@ -117,7 +117,7 @@ def test_behind_a_pooler_it_leaves_that_to_the_supervisor(session, claim_table):
 
     child.listen_if_leading()
 
-    assert (claim_table.vitals().hears_since, child.descriptors, channels(session)) == (0, [], [])
+    assert (claim_table.vitals().listening_since, child.descriptors, channels(session)) == (0, [], [])
 
 
 def test_a_child_runs_what_it_has_heard_of_though_nobody_wakes_it(claim_table):
@@ -128,7 +128,7 @@ def test_a_child_runs_what_it_has_heard_of_though_nobody_wakes_it(claim_table):
         loop = InThread(child.run)
         try:
             wait_until(
-                lambda: claim_table.vitals().hears_since and claim_table.vitals().rests_since, "the child to rest"
+                lambda: claim_table.vitals().listening_since and claim_table.vitals().idle_since, "the child to rest"
             )
 
             leave_mark.enqueue("heard")

@@ -12,8 +12,8 @@ from django_pgqueue.models import Job
 from django_pgqueue.worker import call_thread
 from django_pgqueue.worker.child import in_flight
 from django_pgqueue.worker.claiming.prefetch import MAX_BUFFERED
-from django_pgqueue.worker.config import most_claims
-from django_pgqueue.worker.ipc.protocol import LOOK, MORE, MORE_JOBS, WAKE
+from django_pgqueue.worker.config import max_claims
+from django_pgqueue.worker.ipc.protocol import MORE, MORE_JOBS, SCAN, WAKE
 from tests.support.helpers import actor, enqueue, enqueue_jobs, here, row, sql, wait_until
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -39,20 +39,20 @@ def _commit_and_lose_the_connection(connection, jobs):
 def test_a_wake_up_in_the_middle_of_a_round_is_not_lost(make_driver, monkeypatch):
     """The round has not seen the job, and would sleep until the next poll, in ten minutes."""
     driver = make_driver()
-    look = driver.claimer._looks.look
+    scan = driver.claimer._scanner.scan
 
     def look_and_be_woken(*args, **options):
-        has_seen_any = look(*args, **options)
+        has_seen_any = scan(*args, **options)
         enqueue()
         driver.wake()
         return has_seen_any
 
     with monkeypatch.context() as patch:
-        patch.setattr(driver.claimer._looks, "look", look_and_be_woken)
-        driver.turn()
-    assert not driver.in_hand
+        patch.setattr(driver.claimer._scanner, "scan", look_and_be_woken)
+        driver.run_once()
+    assert not driver.claims_in_flight
 
-    driver.turn_until(lambda: len(driver.in_hand) == 1)
+    driver.run_until(lambda: len(driver.claims_in_flight) == 1)
 
 
 def test_a_child_holds_what_it_has_published_and_never_more_than_fits(make_driver, monkeypatch):
@@ -62,10 +62,10 @@ def test_a_child_holds_what_it_has_published_and_never_more_than_fits(make_drive
     enqueue_jobs(2 * MAX_BUFFERED)
 
     for _ in range(4):
-        driver.turn()
-        assert driver.published == driver.in_hand
+        driver.run_once()
+        assert driver.published == driver.claims_in_flight
 
-    assert len(driver.in_hand) == 4 + MAX_BUFFERED
+    assert len(driver.claims_in_flight) == 4 + MAX_BUFFERED
 
 
 def test_jobs_that_find_no_slot_go_back_soon(make_driver, monkeypatch):
@@ -74,11 +74,11 @@ def test_jobs_that_find_no_slot_go_back_soon(make_driver, monkeypatch):
     driver = make_driver()
     driver.expect_short_jobs()
     enqueue_jobs(20)
-    driver.turn()
-    assert len(driver.in_hand) == 20
+    driver.run_once()
+    assert len(driver.claims_in_flight) == 20
     running = {driver.begin_task(interrupt=lambda reason: None) for _ in range(4)}
 
-    driver.turn_until(lambda: driver.in_hand == running)
+    driver.run_until(lambda: driver.claims_in_flight == running)
 
     assert Job.objects.filter(status="pending", attempts=0).count() == 16
 
@@ -90,12 +90,12 @@ def test_a_child_asks_for_company_when_its_claims_are_published(make_driver, mon
     monkeypatch.setattr(driver.loop._reports, "say", lambda word: said.append((word, len(driver.published))))
     enqueue_jobs(9)
 
-    driver.turn()
+    driver.run_once()
 
     assert said == [(MORE_JOBS, 4)]
 
 
-@pytest.mark.parametrize("word", [b"", WAKE, LOOK, MORE])
+@pytest.mark.parametrize("word", [b"", WAKE, SCAN, MORE])
 def test_nothing_is_claimed_while_receivers_are_far_behind_whoever_calls(make_driver, monkeypatch, word):
     """What they have not been told yet is kept in memory."""
     driver = make_driver()
@@ -104,11 +104,11 @@ def test_nothing_is_claimed_while_receivers_are_far_behind_whoever_calls(make_dr
 
     driver.say(word)
     for _ in range(3):
-        assert 0 < driver.turn() <= 1
-    assert not driver.in_hand
+        assert 0 < driver.run_once() <= 1
+    assert not driver.claims_in_flight
 
     monkeypatch.setattr(call_thread, "FAR_BEHIND", 1)
-    driver.turn_until(lambda: len(driver.in_hand) == 1)
+    driver.run_until(lambda: len(driver.claims_in_flight) == 1)
 
 
 @pytest.mark.parametrize("happens", ["it is told to stop", "the leases may have ended"])
@@ -118,20 +118,20 @@ def test_jobs_that_a_round_has_claimed_go_back_unstarted_if_meanwhile(make_drive
     job_id = enqueue()
     do = driver.loop._rounds.do
 
-    def do_and_be_late(wanted, in_hand):
-        done = do(wanted, in_hand)
+    def do_and_be_late(wanted, claims_in_flight):
+        done = do(wanted, claims_in_flight)
         if happens == "it is told to stop":
             driver.loop.stop(10.0)
             return done
-        return done._replace(lease_ends=time.monotonic() - 1)
+        return done._replace(lease_expires_at=time.monotonic() - 1)
 
     with monkeypatch.context() as patch:
         patch.setattr(driver.loop._rounds, "do", do_and_be_late)
-        driver.turn_until(lambda: row(job_id, "claim_version") == (1,))
-    assert not driver.in_hand
+        driver.run_until(lambda: row(job_id, "claim_version") == (1,))
+    assert not driver.claims_in_flight
     driver.claimer.postpone(float("inf"))
 
-    driver.turn_until(lambda: row(job_id, "status", "attempts") == ("pending", 0))
+    driver.run_until(lambda: row(job_id, "status", "attempts") == ("pending", 0))
 
 
 # ---- settling
@@ -141,15 +141,15 @@ def test_what_has_ended_is_written_before_the_child_looks_for_more(make_driver):
     """Nobody has said that there is more, and an ending by itself is one statement."""
     driver = make_driver(concurrency=1)
     job_id = enqueue()
-    driver.turn_until(lambda: driver.in_hand)
+    driver.run_until(lambda: driver.claims_in_flight)
     driver.finish_all()
-    wait_until(lambda: driver.claimer.is_checking, "the next look")
+    wait_until(lambda: driver.claimer.will_scan, "the next look")
 
-    driver.turn()
+    driver.run_once()
 
     assert row(job_id, "status") == ("done",)
-    assert driver.claimer.is_checking
-    driver.turn_until(lambda: driver.claimer.rests_since)
+    assert driver.claimer.will_scan
+    driver.run_until(lambda: driver.claimer.idle_since)
 
 
 def test_what_a_child_collects_at_once_is_one_lesson_for_its_pacing(make_driver, monkeypatch):
@@ -157,12 +157,12 @@ def test_what_a_child_collects_at_once_is_one_lesson_for_its_pacing(make_driver,
     driver = make_driver(concurrency=1)
     driver.expect_short_jobs()
     enqueue_jobs(100)
-    driver.turn()
+    driver.run_once()
     lessons = []
     monkeypatch.setattr(driver.pacing, "finished", lambda jobs, seconds: lessons.append(jobs))
 
     driver.finish(100)
-    driver.turn()
+    driver.run_once()
 
     assert lessons == [100]
 
@@ -175,47 +175,47 @@ def test_what_cannot_be_settled_takes_the_place_of_other_jobs_in_the_end(make_dr
     with actor() as other:
         sql(other, "BEGIN")
         for _ in range(5):
-            driver.turn()
+            driver.run_once()
             driver.finish_all()
             sql(other, "SELECT 1 FROM django_pgqueue_job WHERE status = 'running' FOR UPDATE")
             driver.skip_pause()
 
-        assert len(driver.in_hand) == most_claims(4)
+        assert len(driver.claims_in_flight) == max_claims(4)
         sql(other, "ROLLBACK")
 
-    driver.turn_until(lambda: Job.objects.filter(status="done").count() == most_claims(4))
+    driver.run_until(lambda: Job.objects.filter(status="done").count() == max_claims(4))
 
 
 def test_an_ending_whose_row_someone_holds_keeps_no_other_job_from_being_claimed(make_driver):
     """A person may hold it for an hour."""
     driver = make_driver()
     locked = enqueue()
-    driver.turn_until(lambda: driver.in_hand)
+    driver.run_until(lambda: driver.claims_in_flight)
     driver.finish_all()
     with actor() as other:
         sql(other, "BEGIN")
         sql(other, "SELECT 1 FROM django_pgqueue_job FOR UPDATE")
-        driver.turn_until(lambda: not driver.loop._settler.ready)
+        driver.run_until(lambda: not driver.loop._settler.ready)
         next_job = enqueue()
         driver.wake()
 
-        driver.turn_until(lambda: next_job in driver.ids_in_hand)
+        driver.run_until(lambda: next_job in driver.ids_in_flight)
         assert row(locked, "status") == ("running",)
         sql(other, "ROLLBACK")
 
-    driver.turn_until(lambda: row(locked, "status") == ("done",))
+    driver.run_until(lambda: row(locked, "status") == ("done",))
 
 
 def test_a_child_wakes_up_for_a_job_that_is_retried(make_driver):
     """No look has seen that job, and the next poll is in ten minutes."""
     driver = make_driver()
     enqueue()
-    driver.turn_until(lambda: driver.in_hand and driver.claimer.rests_since)
+    driver.run_until(lambda: driver.claims_in_flight and driver.claimer.idle_since)
     driver.finish(1, lambda claim: Retried(claim, 5.0, ErrorRecord.plain(ValueError, "no")))
 
-    driver.turn_until(lambda: not driver.in_hand)
+    driver.run_until(lambda: not driver.claims_in_flight)
 
-    assert driver.turn() <= 5.0
+    assert driver.run_once() <= 5.0
 
 
 # ---- when the database fails
@@ -227,11 +227,11 @@ def test_jobs_of_a_claim_that_needs_no_transaction_go_back_when_what_follows_it_
     job_id = enqueue()
     with monkeypatch.context() as patch:
         patch.setattr(claiming, "earlier_attempts", _refuse_for_a_lock)
-        driver.turn_until(lambda: row(job_id, "status") == ("running",))
-    assert not driver.in_hand
+        driver.run_until(lambda: row(job_id, "status") == ("running",))
+    assert not driver.claims_in_flight
     driver.skip_pause()
 
-    driver.turn_until(lambda: driver.ids_in_hand == {job_id})
+    driver.run_until(lambda: driver.ids_in_flight == {job_id})
 
     assert row(job_id, "attempts") == (1,)
 
@@ -240,14 +240,14 @@ def test_jobs_of_a_claim_that_was_rolled_back_are_not_run(make_driver, monkeypat
     """What has ended is written all the same, one by one."""
     driver = make_driver(concurrency=2)
     ended, following = enqueue_jobs(2, priority=1), enqueue_jobs(2)
-    driver.turn_until(lambda: len(driver.in_hand) == 2)
+    driver.run_until(lambda: len(driver.claims_in_flight) == 2)
     driver.finish_all()
     driver.wake()
     with monkeypatch.context() as patch:
         patch.setattr(claiming, "earlier_attempts", _refuse_for_a_lock)
-        driver.turn()
+        driver.run_once()
 
-    assert not driver.in_hand
+    assert not driver.claims_in_flight
     assert {row(job_id, "status") for job_id in ended} == {("done",)}
     assert {row(job_id, "status", "attempts") for job_id in following} == {("pending", 0)}
 
@@ -255,27 +255,27 @@ def test_jobs_of_a_claim_that_was_rolled_back_are_not_run(make_driver, monkeypat
 def test_after_a_look_that_failed_a_child_claims_at_once(make_driver):
     """Nobody asks for that look a second time."""
     driver = make_driver()
-    driver.turn_until(lambda: driver.claimer.rests_since)
+    driver.run_until(lambda: driver.claimer.idle_since)
     job_id = enqueue()
     driver.end_connection()
-    driver.say(LOOK)
-    driver.turn()
-    assert not driver.in_hand
+    driver.say(SCAN)
+    driver.run_once()
+    assert not driver.claims_in_flight
 
-    driver.turn_until(lambda: driver.ids_in_hand == {job_id})
+    driver.run_until(lambda: driver.ids_in_flight == {job_id})
 
 
 def test_an_outage_without_a_claim_in_doubt_leaves_no_names_to_look_after(make_driver, monkeypatch):
     driver = make_driver()
     enqueue()
-    driver.turn_until(lambda: driver.in_hand)
+    driver.run_until(lambda: driver.claims_in_flight)
     driver.session.close()
 
     driver.refuse_connections(monkeypatch)
     for _ in range(50):
         driver.skip_pause()
         driver.wake()
-        driver.turn()
+        driver.run_once()
 
     assert not driver.names.has_old
 
@@ -287,19 +287,19 @@ def test_a_claim_whose_commit_was_not_answered_goes_back_also_after_an_outage_lo
     job_id = enqueue()
     with monkeypatch.context() as patch:
         patch.setattr(claiming, "earlier_attempts", _commit_and_lose_the_connection)
-        driver.turn()
+        driver.run_once()
     assert row(job_id, "status", "claimed_by") == ("running", "test/1")
     clock = time.monotonic
     monkeypatch.setattr(time, "monotonic", lambda: clock() + 30)  # the database is away for that long
     with monkeypatch.context() as patch:
         driver.refuse_connections(patch)
-        driver.turn()
+        driver.run_once()
     driver.skip_pause()
 
-    driver.turn()
+    driver.run_once()
 
     # Released, its attempt refunded, and claimed once more in the same round.
-    assert driver.in_hand == {Claim(job_id, 3)}
+    assert driver.claims_in_flight == {Claim(job_id, 3)}
     assert row(job_id, "attempts", "claimed_by") == (1, "test/2")
 
 
@@ -308,9 +308,9 @@ def test_a_name_that_another_begins_with_gives_nothing_of_that_back(make_driver)
     driver = make_driver()
     for _ in range(9):
         driver.names.claiming()
-        driver.names.lost_touch()
+        driver.names.connection_lost()
     job_id = enqueue()
-    driver.turn_until(lambda: driver.in_hand)
+    driver.run_until(lambda: driver.claims_in_flight)
 
     driver.loop._rounds.do(0, ())
 
@@ -327,7 +327,7 @@ def test_an_error_that_only_a_claim_meets_is_told_at_once_as_a_warning(make_driv
         with caplog.at_level(logging.WARNING, "django_pgqueue"):
             for _ in range(3):
                 driver.skip_pause()
-                driver.turn()
+                driver.run_once()
     finally:
         here("ALTER TABLE elsewhere RENAME TO django_pgqueue_jobattempt")
 
@@ -340,13 +340,13 @@ def test_a_round_that_failed_after_its_claim_neither_ends_a_burst_nor_waits_for_
     enqueue()
     with monkeypatch.context() as patch:
         patch.setattr(claiming, "earlier_attempts", _lose_the_connection)
-        driver.turn()
+        driver.run_once()
 
     assert not driver.is_finished
     driver.skip_pause()
-    driver.turn()
+    driver.run_once()
 
-    assert len(driver.in_hand) == 1
+    assert len(driver.claims_in_flight) == 1
 
 
 def test_schedules_are_declared_again_after_every_connection_including_the_first(make_driver):
@@ -355,9 +355,9 @@ def test_schedules_are_declared_again_after_every_connection_including_the_first
     calls = []
     driver.loop._on_connect = lambda: calls.append("declare")
 
-    driver.turn()
+    driver.run_once()
     driver.session.close()
     driver.wake()
-    driver.turn()
+    driver.run_once()
 
     assert calls == ["declare", "declare"]

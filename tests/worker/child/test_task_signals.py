@@ -84,7 +84,7 @@ def stuck(monkeypatch):
         received.append(outcome)
         may_return.wait(PATIENCE_SECONDS)
 
-    monkeypatch.setattr(attempt, "announce", receive)
+    monkeypatch.setattr(attempt, "send_task_finished", receive)
     monkeypatch.setattr(attempt, "log", lambda attempted, outcome: written.append(outcome))
     announcer = Announcer("default")
     with announcer.log.writing(always):
@@ -95,8 +95,8 @@ def stuck(monkeypatch):
 
 
 def test_a_receiver_that_does_not_return_keeps_no_line_from_the_log(stuck):
-    stuck.announcer.announce([(None, 1), (None, 2)])
-    stuck.announcer.announce([(None, 3)])
+    stuck.announcer.send_task_finished([(None, 1), (None, 2)])
+    stuck.announcer.send_task_finished([(None, 3)])
 
     wait_until(lambda: stuck.written == [1, 2, 3], "all lines")
 
@@ -104,15 +104,15 @@ def test_a_receiver_that_does_not_return_keeps_no_line_from_the_log(stuck):
 def test_a_receiver_that_does_not_return_is_waited_for_only_so_long(stuck, monkeypatch, caplog):
     """A mail server that accepts connections and is silent would stop the queue, or fill the memory."""
     monkeypatch.setattr(call_thread, "FAR_BEHIND", 3)
-    stuck.announcer.announce([(None, number) for number in range(4)])
+    stuck.announcer.send_task_finished([(None, number) for number in range(4)])
     wait_until(lambda: stuck.received == [0], "the first call")
     assert stuck.announcer.is_far_behind
     wait_until(lambda: len(stuck.written) == 4, "the first lines")
 
     monkeypatch.setattr(call_thread, "HANGS_AFTER_SECONDS", 0.0)
     with caplog.at_level(logging.WARNING, "django_pgqueue"):
-        stuck.announcer.announce([(None, 4)])
-        stuck.announcer.announce([(None, 5)])
+        stuck.announcer.send_task_finished([(None, 4)])
+        stuck.announcer.send_task_finished([(None, 5)])
         wait_until(lambda: len(stuck.written) == 6, "all lines")
 
     assert not stuck.announcer.is_far_behind

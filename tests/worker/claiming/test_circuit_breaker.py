@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("
 @pytest.fixture(autouse=True)
 def _no_probe_by_itself(monkeypatch):
     monkeypatch.setattr(outages, "SHORTEST_PROBE_PAUSE_SECONDS", 600.0)
-    monkeypatch.setattr(outages, "LONGEST_PROBE_PAUSE_SECONDS", 1_200.0)
+    monkeypatch.setattr(outages, "MAX_PROBE_INTERVAL_SECONDS", 1_200.0)
 
 
 @pytest.fixture
@@ -41,20 +41,20 @@ def let_a_probe_be_due():
     here("UPDATE django_pgqueue_pause SET probe_at = now()")
 
 
-def look(driver):
+def run_checks(driver):
     """Let a loop look up the pauses, and claim what it then wants to."""
-    driver.claimer.probes.look_at = 0.0
-    driver.turn()
-    driver.turn()
+    driver.claimer.circuit_breaker.poll_at = 0.0
+    driver.run_once()
+    driver.run_once()
 
 
 def test_the_first_job_that_meets_it_stops_its_queue_and_no_other(make_driver, mails):
     driver = make_driver()
-    driver.turn_until(lambda: driver.in_hand)
+    driver.run_until(lambda: driver.claims_in_flight)
     other = enqueue()
 
     driver.run_next()
-    driver.turn_until(lambda: driver.ids_in_hand == {other})
+    driver.run_until(lambda: driver.ids_in_flight == {other})
 
     assert set(Job.objects.filter(pk__in=mails).values_list("status", "attempts", "snoozes")) == {("pending", 0, 0)}
     assert not JobAttempt.objects.exists()
@@ -67,23 +67,23 @@ def test_a_job_whose_key_admits_it_meanwhile_waits_too(make_driver, paused_by):
     job = tasks.add.using(queue_name="email", order_key="order:7").enqueue(1, 2)
     driver = make_driver()
 
-    driver.turn_until(lambda: row(job.id, "status") != ("blocked",))
-    look(driver)
+    driver.run_until(lambda: row(job.id, "status") != ("blocked",))
+    run_checks(driver)
 
-    assert not driver.in_hand
+    assert not driver.claims_in_flight
 
 
 def test_of_all_children_one_claims_one_probe(make_driver, mails):
     begin_outage()
     drivers = [make_driver() for _ in range(3)]
-    look(drivers[0])
-    assert not drivers[0].in_hand
+    run_checks(drivers[0])
+    assert not drivers[0].claims_in_flight
 
     let_a_probe_be_due()
     for driver in drivers * 2:
-        look(driver)
+        run_checks(driver)
 
-    assert [driver.ids_in_hand for driver in drivers] == [{mails[0]}, set(), set()]
+    assert [driver.ids_in_flight for driver in drivers] == [{mails[0]}, set(), set()]
 
 
 def test_a_probe_that_is_being_taken_is_neither_taken_again_nor_waited_for():
@@ -99,16 +99,16 @@ def test_after_a_probe_has_failed_the_next_job_is_tried(make_driver, mails):
     begin_outage()
     since = Pause.objects.get().paused_at
     driver = make_driver()
-    probes = []
+    circuit_breaker = []
 
     for _ in range(3):
         let_a_probe_be_due()
-        look(driver)
-        probes += driver.ids_in_hand
+        run_checks(driver)
+        circuit_breaker += driver.ids_in_flight
         driver.run_next()
-        driver.turn_until(lambda: not driver.in_hand)
+        driver.run_until(lambda: not driver.claims_in_flight)
 
-    assert probes == mails[:3]
+    assert circuit_breaker == mails[:3]
     assert Pause.objects.get().paused_at == since
 
 
@@ -117,14 +117,14 @@ def test_a_probe_that_gets_through_ends_it_for_all_children(make_driver, mails, 
     begin_outage()
     let_a_probe_be_due()
     prober, other = make_driver(), make_driver(poll=0.01)
-    look(prober)
-    other.turn()
+    run_checks(prober)
+    other.run_once()
     tasks.ACTS["send"] = send
 
     prober.run_next()
 
-    prober.turn_until(lambda: len(prober.in_hand) == 4)
-    other.turn_until(lambda: len(other.in_hand) == 4)
+    prober.run_until(lambda: len(prober.claims_in_flight) == 4)
+    other.run_until(lambda: len(other.claims_in_flight) == 4)
     assert not Pause.objects.exists()
 
 
@@ -133,11 +133,11 @@ def test_a_probe_ends_it_that_takes_so_long_that_the_next_has_begun(make_driver,
     driver = make_driver()
     for _ in range(2):
         let_a_probe_be_due()
-        look(driver)
-    assert driver.ids_in_hand == set(mails[:2])
+        run_checks(driver)
+    assert driver.ids_in_flight == set(mails[:2])
 
     driver.finish(1)
-    driver.turn_until(lambda: mails[0] not in driver.ids_in_hand)
+    driver.run_until(lambda: mails[0] not in driver.ids_in_flight)
 
     assert not Pause.objects.exists()
 
@@ -145,11 +145,11 @@ def test_a_probe_ends_it_that_takes_so_long_that_the_next_has_begun(make_driver,
 def test_a_job_that_began_before_it_does_not_end_it(make_driver):
     enqueue_jobs(1, queue_name="email")
     driver = make_driver()
-    driver.turn_until(lambda: driver.in_hand)
+    driver.run_until(lambda: driver.claims_in_flight)
     begin_outage()
 
     driver.finish(1)
-    driver.turn_until(lambda: not driver.in_hand)
+    driver.run_until(lambda: not driver.claims_in_flight)
 
     assert Pause.objects.exists()
 
@@ -160,16 +160,16 @@ def test_a_queue_that_a_person_has_paused_is_not_probed(make_driver, mails):
     let_a_probe_be_due()
     driver = make_driver()
 
-    look(driver)
+    run_checks(driver)
 
-    assert not driver.in_hand
+    assert not driver.claims_in_flight
 
 
 def test_it_ends_when_no_job_is_left_that_could_probe(make_driver):
     begin_outage()
     let_a_probe_be_due()
 
-    make_driver().turn_until(lambda: not Pause.objects.exists())
+    make_driver().run_until(lambda: not Pause.objects.exists())
 
 
 def test_a_burst_that_finds_no_job_ends_it_too(make_driver):
@@ -177,7 +177,7 @@ def test_a_burst_that_finds_no_job_ends_it_too(make_driver):
     let_a_probe_be_due()
     driver = make_driver(burst=True)
 
-    driver.turn_until(lambda: driver.is_finished)
+    driver.run_until(lambda: driver.is_finished)
 
     assert not Pause.objects.exists()
 
@@ -194,12 +194,12 @@ def test_probes_become_rarer_up_to_a_limit(lasted, minutes):
 
 def test_a_row_that_cannot_be_written_holds_up_no_ending(make_driver, mails, caplog):
     driver = make_driver(concurrency=1)
-    driver.turn_until(lambda: driver.in_hand)
+    driver.run_until(lambda: driver.claims_in_flight)
     with actor() as other, other.transaction():
         outages.report(other, "default", "email", "not committed")
 
         driver.run_next()
-        driver.turn_until(lambda: driver.ids_in_hand == {mails[1]})
+        driver.run_until(lambda: driver.ids_in_flight == {mails[1]})
 
     assert row(mails[0], "status", "attempts") == ("pending", 0)
     assert "The outage of the queue 'email' cannot be written" in caplog.text
@@ -208,7 +208,7 @@ def test_a_row_that_cannot_be_written_holds_up_no_ending(make_driver, mails, cap
 def test_the_health_check_the_overview_and_the_stats_say_so(mails):
     begin_outage()
 
-    checks = {check.name: check for check in health.look(health.Question.about(task_backends["default"]))}
+    checks = {check.name: check for check in health.run_checks(health.Scope.for_backend(task_backends["default"]))}
     problems = {problem.kind: problem for problem in find_problems()}
     [queue] = [queue for queue in Job.objects.stats().queues if queue.has_outage]
 
@@ -225,18 +225,18 @@ def test_jobs_take_turns_as_the_probe_whatever_their_priority(make_driver):
     let_a_probe_be_due()
     driver = make_driver()
 
-    look(driver)
+    run_checks(driver)
 
-    assert driver.ids_in_hand == {healthy}
+    assert driver.ids_in_flight == {healthy}
 
 
 def test_a_job_that_begins_one_outage_after_another_leaves_time_for_the_others(make_driver, mails):
     Job.objects.filter(pk=mails[0]).update(claim_version=8)  # released four times
     driver = make_driver()
-    driver.turn_until(lambda: driver.in_hand)
+    driver.run_until(lambda: driver.claims_in_flight)
 
     driver.run_next()
-    driver.turn_until(lambda: not driver.in_hand)
+    driver.run_until(lambda: not driver.claims_in_flight)
 
     available_at, claimed_at = row(mails[0], "available_at", "claimed_at")
     assert (available_at - claimed_at).total_seconds() >= 16

@@ -49,7 +49,7 @@ def test_a_claimer_that_is_called_claims_without_a_look(resting, monkeypatch):
     resting.forbid_looks(monkeypatch)
     [job_id] = enqueue_jobs(1)
 
-    resting.claimer.call()
+    resting.claimer.wake()
 
     assert resting.is_due
     assert resting.claim() == [job_id]
@@ -59,7 +59,7 @@ def test_what_was_claimed_is_not_kept_waiting_for_a_look(resting, monkeypatch):
     """It begins first, though more may be there."""
     resting.forbid_looks(monkeypatch)
     [job_id] = enqueue_jobs(1)
-    resting.claimer.call()
+    resting.claimer.wake()
     before = time.monotonic()
 
     assert resting.claim() == [job_id]
@@ -70,39 +70,39 @@ def test_a_claim_that_was_filled_is_followed_by_a_look_and_a_second_one_by_a_thi
     """With one slot all are filled, and most of the time nothing is left; a backlog needs no looks."""
     claimer = resting.claimer
     ids = enqueue_jobs(5)
-    claimer.call()
+    claimer.wake()
 
     assert resting.claim(1) == ids[:1]
     assert resting.is_due
-    assert claimer.is_checking
+    assert claimer.will_scan
     assert resting.claim(1) == ids[1:2]
     assert resting.is_due
-    assert not claimer.is_checking
+    assert not claimer.will_scan
     assert resting.claim(3) == ids[2:]
 
 
 def test_where_nothing_is_left_behind_a_filled_claim_the_look_is_all(resting):
     claimer = resting.claimer
     [job_id] = enqueue_jobs(1)
-    claimer.call()
+    claimer.wake()
     assert resting.claim(1) == [job_id]
-    assert not claimer.rests_since
+    assert not claimer.idle_since
 
     assert resting.claim(1) == []
 
     assert resting.is_resting
-    assert claimer.rests_since
+    assert claimer.idle_since
 
 
 def test_looks_that_are_dear_keep_no_claim_waiting(resting):
     """Where one was filled there may be more, and whether there is has its price."""
     ids = enqueue_jobs(2)
     resting.pauses.lengthen(50.0)
-    resting.claimer.call()
+    resting.claimer.wake()
 
     assert resting.claim(1) == ids[:1]
     assert resting.claimer.next_at < time.monotonic() + 1
-    assert not resting.claimer.is_checking
+    assert not resting.claimer.will_scan
     assert resting.claim(1) == ids[1:]
     assert resting.is_due
 
@@ -119,7 +119,7 @@ def test_a_steady_stream_of_jobs_does_not_keep_a_child_from_looking_for_late_one
     def claims_late_one_beside_others():
         wait_until(driver.pauses.must_look, "the next look that cannot wait")
         enqueue()
-        driver.claimer.call()
+        driver.claimer.wake()
         return late_id in driver.claim()
 
     assert [claims_late_one_beside_others() for _ in range(2)].count(True) == 1
@@ -143,15 +143,15 @@ def test_a_busy_child_finds_new_bands_too(driver):
 
 
 def test_a_claimer_that_is_asked_for_a_look_claims_only_what_it_sees(resting):
-    resting.claimer.ask_for_look()
+    resting.claimer.request_scan()
     assert resting.is_due
-    assert resting.claimer.is_checking
+    assert resting.claimer.will_scan
     assert resting.claim() == []
     assert resting.is_resting
 
     [job_id] = enqueue_jobs(1)
     wait_until(resting.pauses.may_look, "the next look")
-    resting.claimer.ask_for_look()
+    resting.claimer.request_scan()
 
     assert resting.claim() == [job_id]
 
@@ -173,7 +173,7 @@ def test_a_job_that_someone_has_locked_does_not_keep_a_claimer_awake(resting):
     with actor() as holder:
         sql(holder, "BEGIN")
         sql(holder, "SELECT 1 FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [job_id])
-        resting.claimer.ask_for_look()
+        resting.claimer.request_scan()
 
         assert resting.claim() == []
 
@@ -193,7 +193,7 @@ def test_a_look_at_new_jobs_is_made_whatever_lies_behind(driver, monkeypatch):
     wait_until(driver.pauses.may_look, "the next look")
     driver.look_behind_next()
 
-    driver.claimer.ask_for_look()
+    driver.claimer.request_scan()
 
     assert driver.claim() == [job_id]
 
@@ -213,7 +213,7 @@ def test_nobody_shortens_the_pause_after_a_claim_of_which_every_job_was_refused(
     claimer.refused()
     claimer.postpone(time.monotonic() + 100)
 
-    claimer.call(), claimer.ask_for_look(), claimer.expect_job(0.0), claimer.failed()
+    claimer.wake(), claimer.request_scan(), claimer.expect_job(0.0), claimer.failed()
 
     assert claimer.is_careful
     assert claimer.next_at > time.monotonic() + 90

@@ -10,7 +10,7 @@ from django.utils import timezone
 
 from django_pgqueue.core.outcomes import Claim, ErrorRecord, Retried, Snoozed
 from django_pgqueue.db import claim as claiming
-from django_pgqueue.db import scan as sweeping
+from django_pgqueue.db import scan as scan
 from django_pgqueue.models import Job
 from django_pgqueue.worker.claiming import cursors as floors_module
 from django_pgqueue.worker.claiming import scanner
@@ -138,9 +138,9 @@ def test_a_job_that_becomes_due_right_after_the_look_that_saw_it_is_not_slept_ov
     monkeypatch.setattr(floors_module, "time", clock)
     floors = Floors()
     floors.clock.set(5_000.0)
-    band = sweeping.Band("default", 0, first_available_at=5_000.001, first_id=1, due_in=0.001)
-    locked = sweeping.Band("default", 1, first_available_at=4_000.0, first_id=2, due_in=-1_000.0)
-    floors.learn(sweeping.Sweep([band, locked], 5_000.0), are_entries_dear=False, forget_after=2.0)
+    queue_range = scan.QueueRange("default", 0, first_available_at=5_000.001, first_id=1, due_in=0.001)
+    locked = scan.QueueRange("default", 1, first_available_at=4_000.0, first_id=2, due_in=-1_000.0)
+    floors.learn(scan.ScanResult([queue_range, locked], 5_000.0), are_entries_dear=False, forget_after=2.0)
     assert floors.next_due_in() == pytest.approx(0.001)
 
     clock.now += 0.002
@@ -167,7 +167,7 @@ def test_a_job_that_commits_behind_later_ones_is_claimed_without_a_look(below_th
 
     assert driver.claim(1) == [late_id]
     [floor] = driver.floors.known
-    assert floor.floor_id == later[-1], "the floor does not fall behind"
+    assert floor.cursor_id == later[-1], "the floor does not fall behind"
 
 
 @pytest.mark.parametrize("share", [1, 4])
@@ -175,7 +175,7 @@ def test_a_job_that_commits_behind_later_ones_is_claimed_without_a_look(below_th
 def test_a_claim_walks_over_a_limited_number_of_ended_jobs(below_the_floor, share, size):
     """Of a second and of its child's own, whatever the size of its claims; children of a worker share them."""
     floors = Floors(share)
-    floors.lower(sweeping.Band("default", 0, 0.0, 0, 0.0))
+    floors.lower(scan.QueueRange("default", 0, 0.0, 0, 0.0))
     ids = itertools.count(1)
 
     def claim_jobs(count, available_at):
@@ -185,8 +185,8 @@ def test_a_claim_walks_over_a_limited_number_of_ended_jobs(below_the_floor, shar
                 for _ in range(size)
             ]
             floors.claimed(jobs, size)
-        [band] = floors.bands()
-        return jobs[-1].id + 1 - band.floor_id
+        [queue_range] = floors.ranges()
+        return jobs[-1].id + 1 - queue_range.cursor_id
 
     assert claim_jobs(1_500, 10.0) == OVERLAP_JOBS // share
     assert claim_jobs(size, 11.5) == min(size, OVERLAP_JOBS // share)
@@ -213,7 +213,7 @@ def test_a_claim_that_was_rolled_back_beside_the_floor_is_found_again(driver):
     ids = enqueue_jobs(5)
     with actor() as other:
         sql(other, "BEGIN")
-        theirs = claiming.claim(other, claiming.due(sweeping.sweep(other)), "other/1", 2, 60)
+        theirs = claiming.claim(other, claiming.due(scan.scan_queues(other)), "other/1", 2, 60)
         assert [job.id for job in theirs] == ids[:2]
         assert driver.claim_all(3) == ids[2:]
         sql(other, "ROLLBACK")

@@ -9,14 +9,14 @@ from django_pgqueue.worker.claiming.prefetch import (
     LARGE_CLAIM,
     MAX_BUFFERED,
     MAX_BUFFERED_CHARS,
-    Pacing,
+    Prefetch,
 )
-from django_pgqueue.worker.config import most_claims
+from django_pgqueue.worker.config import max_claims
 
 
 def after(slots, seconds, jobs=500):
     """A pacing that has seen *jobs* jobs of so many *seconds* each."""
-    pacing = Pacing(slots)
+    pacing = Prefetch(slots)
     pacing.finished(jobs, jobs * seconds)
     return pacing
 
@@ -24,13 +24,13 @@ def after(slots, seconds, jobs=500):
 @pytest.mark.parametrize("slots", [1, 4, 32, 1_000])
 def test_a_child_never_holds_more_than_the_capacity_and_never_wants_less_than_nothing(slots):
     dice = random.Random(slots)
-    pacing = Pacing(slots)
+    pacing = Prefetch(slots)
     held = 0
     for _ in range(5_000):
         wanted = pacing.wanted(held)
         assert wanted >= 0
         held += wanted
-        assert held <= most_claims(slots)
+        assert held <= max_claims(slots)
         if wanted:
             pacing.claimed(wanted, wanted * dice.choice([2, 200, 2_000_000]))
         while held and dice.random() < 0.8:
@@ -46,7 +46,7 @@ def test_more_in_hand_than_slots_and_buffer_want_nothing():
 
 
 def test_before_anything_is_known_a_child_claims_as_many_jobs_as_it_has_slots():
-    assert [Pacing(4).wanted(held) for held in range(6)] == [4, 3, 2, 1, 0, 0]
+    assert [Prefetch(4).wanted(held) for held in range(6)] == [4, 3, 2, 1, 0, 0]
 
 
 def test_long_jobs_are_never_hoarded():
@@ -61,7 +61,7 @@ def test_short_jobs_come_in_batches_of_what_the_slots_finish_in_a_tenth_of_a_sec
 
 
 def test_jobs_that_are_alike_teach_the_same_together_and_one_by_one():
-    pacing = Pacing(4)
+    pacing = Prefetch(4)
     for _ in range(7):
         pacing.finished(1, 0.02)
 

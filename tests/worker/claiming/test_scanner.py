@@ -8,7 +8,7 @@ import psycopg
 import pytest
 
 from django_pgqueue.core.queues import Queues
-from django_pgqueue.db import scan as sweeping
+from django_pgqueue.db import scan as scan
 from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.claiming import scanner as looks
 from django_pgqueue.worker.claiming import scanner as reach
@@ -76,10 +76,10 @@ def test_a_look_is_paid_for_with_a_pause(clock):
 def test_what_a_look_lets_a_claim_walk_over_is_paid_for_like_the_look():
     looks = Looks(Queues())
     looks.floors.clock.set(time.time())
-    looks.floors.lower(sweeping.Band("default", 0, time.time(), 5, 0.0))
+    looks.floors.lower(scan.QueueRange("default", 0, time.time(), 5, 0.0))
     looks.claimed([], 10, took=50.0)
     assert looks.pauses.may_look()
-    looks.floors.lower(sweeping.Band("default", 0, time.time() - 60, 3, -60.0))
+    looks.floors.lower(scan.QueueRange("default", 0, time.time() - 60, 3, -60.0))
 
     looks.claimed([], 10, took=50.0)
 
@@ -94,7 +94,7 @@ def test_a_look_that_fails_is_not_paid_for(session):
         sql(other, "LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE")
         session.connection.execute("SET lock_timeout = '50ms'")
         with pytest.raises(psycopg.errors.LockNotAvailable):
-            looks.look(session.connection)
+            looks.scan(session.connection)
 
     assert looks.pauses.may_look()
 
@@ -118,15 +118,15 @@ def test_once_looks_are_dear_they_reach_back_a_second_and_the_rest_is_looked_at_
 def test_what_is_behind_the_reach_is_looked_at_in_pieces_from_new_to_old(clock, monkeypatch):
     pieces = []
 
-    def sweep(connection, parts, *others, **options):
+    def scan_queues(connection, parts, *others, **options):
         pieces.extend((part.since, part.until) for part in parts)
-        return sweeping.Sweep([sweeping.Band("q", 0, clock.now + 60, 1, 60.0)], clock.now)
+        return scan.ScanResult([scan.QueueRange("q", 0, clock.now + 60, 1, 60.0)], clock.now)
 
-    monkeypatch.setattr(looks, "sweep_parts", sweep)
+    monkeypatch.setattr(looks, "scan_windows", scan_queues)
     child_looks = Looks(Queues())
-    child_looks.look(None)
+    child_looks.scan(None)
     child_looks.floors.oldest = clock.now - 600
-    child_looks._reach.seconds = 1.0
+    child_looks._lookback.seconds = 1.0
     pieces.clear()
 
     for _ in range(20):
@@ -149,23 +149,23 @@ def test_what_a_look_takes_in_any_case_does_not_shorten_its_reach(clock, monkeyp
     """
     since = []
 
-    def sweep(connection, parts, *others, **options):
+    def scan_queues(connection, parts, *others, **options):
         for part in parts:
             since.append(part.since)
             seconds = min(part.until, clock.now) - max(part.since, clock.now - 3_600)
             clock.now += max(seconds, 0.0) * entry_seconds
         clock.now += 0.06
-        return sweeping.Sweep([sweeping.Band("q", 0, clock.now + 60, 1, 60.0)], clock.now)
+        return scan.ScanResult([scan.QueueRange("q", 0, clock.now + 60, 1, 60.0)], clock.now)
 
-    monkeypatch.setattr(looks, "sweep_parts", sweep)
+    monkeypatch.setattr(looks, "scan_windows", scan_queues)
     child_looks = Looks(Queues())
     child_looks.floors.oldest = clock.now - 3_600
     for _ in range(200):
         clock.now += 5
-        child_looks.look(None)
+        child_looks.scan(None)
         child_looks.look_behind(None)
 
-    assert child_looks._reach.is_limited == (entry_seconds > 0)
+    assert child_looks._lookback.is_limited == (entry_seconds > 0)
     assert since.count(float("-inf")) > 1, "everything was looked at, again and again"
 
 
@@ -174,7 +174,7 @@ def test_an_empty_band_s_floor_follows_the_clock_when_others_empty_it(driver, de
     enqueue_jobs(3)
     driver.claim_all(3)
     here("UPDATE django_pgqueue_job SET available_at = now() - interval '1 hour'")
-    driver.floors.lower(sweeping.Band("default", 0, 0.0, 0, 0.0))
+    driver.floors.lower(scan.QueueRange("default", 0, 0.0, 0, 0.0))
     wait_until(driver.pauses.may_look, "the next look")
 
     driver.claim()
@@ -219,10 +219,10 @@ def test_a_look_finds_the_bands_of_the_queues_that_are_served_whatever_is_known(
         child_looks = Looks(queues)
         known = random.Random(seed).sample(places, seed % (len(places) + 1))
         for name, priority in known:
-            child_looks.floors.lower(sweeping.Band(name, priority, 0.0, 0, 0.0))
+            child_looks.floors.lower(scan.QueueRange(name, priority, 0.0, 0, 0.0))
 
-        assert child_looks.look(session.connection)
-        assert {(band.queue_name, band.priority) for band in child_looks.floors.bands()} == wanted
+        assert child_looks.scan(session.connection)
+        assert {(queue_range.queue_name, queue_range.priority) for queue_range in child_looks.floors.ranges()} == wanted
 
 
 def test_the_order_of_queue_names_is_the_database_s(session):
@@ -232,6 +232,6 @@ def test_the_order_of_queue_names_is_the_database_s(session):
         enqueue(queue_name=name)
 
     for seed in range(20):
-        known = [sweeping.Part(name, 0) for name in random.Random(seed).sample(names, seed % len(names))]
-        found = sweeping.sweep_parts(session.connection, known).bands
-        assert sorted(band.queue_name for band in found) == sorted(names)
+        known = [scan.ScanWindow(name, 0) for name in random.Random(seed).sample(names, seed % len(names))]
+        found = scan.scan_windows(session.connection, known).ranges
+        assert sorted(queue_range.queue_name for queue_range in found) == sorted(names)

@@ -22,11 +22,11 @@ def table():
 
 def test_a_claim_is_read_as_buffered_then_as_started_then_not_at_all(table):
     assert table.read() == []
-    place = table.add(Claim(LARGEST, LARGEST - 1))
+    table_index = table.add(Claim(LARGEST, LARGEST - 1))
     assert table.read() == [ClaimState(Claim(LARGEST, LARGEST - 1), started=False)]
-    table.start(place)
+    table.start(table_index)
     assert table.read() == [ClaimState(Claim(LARGEST, LARGEST - 1), started=True)]
-    table.remove(place)
+    table.remove(table_index)
     assert table.read() == []
 
 
@@ -74,8 +74,8 @@ def test_how_many_claims_there_are_is_read_without_reading_them(table):
     for number in range(3):
         places.append(table.add(Claim(number, 1)))
         counts.append(reader.count())
-    for place in places:
-        table.remove(place)
+    for table_index in places:
+        table.remove(table_index)
         counts.append(reader.count())
     reader.close()
 
@@ -87,22 +87,22 @@ def test_a_claim_is_counted_before_it_is_published_and_until_it_is_forgotten(tab
     counts = []
     write_state = table._write_state
 
-    def note(place, state):
+    def set_vitals(table_index, state):
         counts.append(table.count())
-        write_state(place, state)
+        write_state(table_index, state)
 
-    monkeypatch.setattr(table, "_write_state", note)
-    place = table.add(Claim(1, 1))
-    table.remove(place)
+    monkeypatch.setattr(table, "_write_state", set_vitals)
+    table_index = table.add(Claim(1, 1))
+    table.remove(table_index)
 
     assert counts == [1, 1]
 
 
 def test_an_entry_that_is_only_half_written_is_not_read(table, monkeypatch):
     """A child may die between any two writes: what is not whole is not a claim yet, or not any more."""
-    place = table.add(Claim(1, 1))
-    table.remove(place)
-    monkeypatch.setattr(table, "_write_state", lambda place, state: None)  # death comes before the last write
+    table_index = table.add(Claim(1, 1))
+    table.remove(table_index)
+    monkeypatch.setattr(table, "_write_state", lambda table_index, state: None)  # death comes before the last write
 
     table.add(Claim(2, 2))
 
@@ -111,9 +111,9 @@ def test_an_entry_that_is_only_half_written_is_not_read(table, monkeypatch):
 
 def test_a_half_read_entry_names_no_claim_that_others_may_hold(table):
     """An id and a version that were never together fit no row, because versions only rise: see `settle`."""
-    place = table.add(Claim(1, 9))
+    table_index = table.add(Claim(1, 9))
     before = bytes(table._map)
-    table.remove(place)
+    table.remove(table_index)
     table.add(Claim(2, 3))
 
     id_ends_at = table._entries.start + 8
@@ -125,21 +125,21 @@ def test_a_half_read_entry_names_no_claim_that_others_may_hold(table):
 
 
 def test_a_deadline_is_its_claims_and_not_the_next_ones(table):
-    place = table.add(Claim(1, 1))
-    table.start(place)
-    table.set_deadline(place, 1234.5)
+    table_index = table.add(Claim(1, 1))
+    table.start(table_index)
+    table.set_deadline(table_index, 1234.5)
 
     assert table.read() == [ClaimState(Claim(1, 1), started=True, deadline=1234.5)]
 
-    table.remove(place)
+    table.remove(table_index)
     table.add(Claim(2, 1))
     assert table.read() == [ClaimState(Claim(2, 1), started=False)]
 
 
 def test_a_finished_task_is_neither_running_nor_buffered(table):
-    place = table.add(Claim(1, 1))
-    table.start(place)
-    table.finish(place)
+    table_index = table.add(Claim(1, 1))
+    table.start(table_index)
+    table.finish(table_index)
 
     assert table.read() == [ClaimState(Claim(1, 1), started=False, finished=True)]
 
@@ -148,10 +148,10 @@ def test_vital_signs_are_written_by_name_and_none_touches_another_or_a_claim(tab
     table.add(Claim(1, 1))
     assert table.vitals() == Vitals()
 
-    table.note(breathed=3.5)
-    table.note(looped=1.5, leased_until=9.0)
+    table.set_vitals(interpreter_alive_at=3.5)
+    table.set_vitals(loop_alive_at=1.5, leased_until=9.0)
 
-    assert table.vitals() == Vitals(looped=1.5, worked=0, breathed=3.5, leased_until=9.0)
+    assert table.vitals() == Vitals(loop_alive_at=1.5, database_ok_at=0, interpreter_alive_at=3.5, leased_until=9.0)
     assert table.read() == [ClaimState(Claim(1, 1), started=False)]
 
 
@@ -164,10 +164,10 @@ def test_a_table_of_another_release_has_its_claims_where_that_one_expects_them(v
 
     for job_id in range(1, table.capacity + 1):
         table.add(Claim(job_id, 7))
-    table.note(looped=1.5, claims_until=2.5)
+    table.set_vitals(loop_alive_at=1.5, claims_until=2.5)
 
     words = list(struct.unpack("q" * (len(table._map) // 8), table._map))
-    assert table.vitals() == Vitals(looped=1.5, claims_until=2.5 if vital_signs >= len(Vitals._fields) else 0.0)
+    assert table.vitals() == Vitals(loop_alive_at=1.5, claims_until=2.5 if vital_signs >= len(Vitals._fields) else 0.0)
     assert words[vital_signs:] == [3, *(1, 7, 0, 1), *(2, 7, 0, 1), *(3, 7, 0, 1)]
     table.close()
 

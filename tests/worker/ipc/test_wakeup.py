@@ -9,8 +9,8 @@ from contextlib import suppress
 import pytest
 
 from django_pgqueue.worker.child.supervisor_link import WakePipe
-from django_pgqueue.worker.ipc.protocol import LOOK, WAKE
-from django_pgqueue.worker.ipc.wakeup import Alarm
+from django_pgqueue.worker.ipc.protocol import SCAN, WAKE
+from django_pgqueue.worker.ipc.wakeup import Wakeup
 
 
 @pytest.fixture
@@ -37,18 +37,18 @@ def waiting(alarm, *descriptors):
 
 def test_a_ring_that_comes_before_the_wait_is_not_lost():
     """The loop has decided to sleep, and has not begun to."""
-    alarm = Alarm()
+    alarm = Wakeup()
     for _ in range(100_000):  # more than a pipe holds
-        alarm.ring()
+        alarm.wake()
 
     assert waiting(alarm).wait(30)
 
 
 def test_what_can_be_read_ends_the_wait_and_is_left_there(pipe):
     reader, writer = pipe
-    alarm = Alarm()
+    alarm = Wakeup()
     os.write(writer, WAKE)
-    alarm.ring()
+    alarm.wake()
 
     assert alarm.wait(60, [reader]) == [reader]
     assert alarm.wait(60, [reader]) == [reader]
@@ -65,7 +65,7 @@ def test_a_descriptor_may_have_any_number(pipe):
     try:
         os.write(writer, WAKE)
 
-        assert Alarm().wait(60, [beyond_select]) == [beyond_select]
+        assert Wakeup().wait(60, [beyond_select]) == [beyond_select]
     finally:
         os.close(beyond_select)
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
@@ -74,9 +74,9 @@ def test_a_descriptor_may_have_any_number(pipe):
 def test_the_supervisor_s_words_are_heard_once(pipe):
     reader, writer = pipe
     wake_pipe = WakePipe(reader)
-    os.write(writer, WAKE + LOOK)
+    os.write(writer, WAKE + SCAN)
 
-    assert wake_pipe.read() == WAKE + LOOK
+    assert wake_pipe.read() == WAKE + SCAN
     assert wake_pipe.read() == b""
 
 
@@ -85,7 +85,7 @@ def test_a_supervisor_that_is_dead_does_not_keep_the_loop_awake(pipe):
     reader, writer = pipe
     wake_pipe = WakePipe(reader)
     os.close(writer)
-    assert Alarm().wait(60, wake_pipe.descriptors) == [reader]
+    assert Wakeup().wait(60, wake_pipe.descriptors) == [reader]
 
     wake_pipe.read()
 

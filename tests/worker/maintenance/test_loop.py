@@ -9,19 +9,19 @@ import pytest
 
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.db import claim as claiming
-from django_pgqueue.db import scan as sweeping
+from django_pgqueue.db import scan as scan
 from django_pgqueue.db.base import execute
 from django_pgqueue.db.connection import Session
 from django_pgqueue.models import Job
 from django_pgqueue.worker.ipc.claim_table import ClaimState
 from django_pgqueue.worker.maintenance import pruner, recovery
-from django_pgqueue.worker.maintenance.heartbeat import Renewals
-from django_pgqueue.worker.maintenance.loop import Duty, Upkeep
+from django_pgqueue.worker.maintenance.heartbeat import Heartbeat
+from django_pgqueue.worker.maintenance.loop import MaintenanceThread, Routine
 from django_pgqueue.worker.maintenance.pruner import Pruner
 from django_pgqueue.worker.maintenance.recovery import DeadChild, DeadChildren, DeadWorkers, JobFate
 from django_pgqueue.worker.maintenance.scheduler import Scheduler
-from django_pgqueue.worker.maintenance.session import UpkeepSession
-from django_pgqueue.worker.quarantine import Refusals
+from django_pgqueue.worker.maintenance.session import MaintenanceSession
+from django_pgqueue.worker.quarantine import Quarantine
 from tests.support.helpers import claim_one, enqueue, enqueue_jobs, expire_lease, here, row, wait_until, worker_config
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -30,29 +30,29 @@ pytestmark = pytest.mark.django_db(transaction=True)
 @pytest.fixture
 def server_is_old(monkeypatch):
     """After a start of the server, as of the one for the tests, workers are given time to come back."""
-    monkeypatch.setattr(Session, "longest_return_seconds", lambda self, longest_pause: 0.1)
+    monkeypatch.setattr(Session, "max_reconnect_seconds", lambda self, longest_pause: 0.1)
 
 
 @pytest.fixture
 def session(server_is_old):
-    session = UpkeepSession(worker_config())
+    session = MaintenanceSession(worker_config())
     yield session
     session.close()
 
 
 @pytest.fixture
 def renewals(session):
-    return Renewals(worker_config(), session, children=list)
+    return Heartbeat(worker_config(), session, children=list)
 
 
 @pytest.fixture
 def dead_workers(session, renewals):
-    return DeadWorkers(worker_config(), session, renewals, Refusals("taken back"), lambda jobs: None)
+    return DeadWorkers(worker_config(), session, renewals, Quarantine("taken back"), lambda jobs: None)
 
 
 @pytest.fixture
 def dead_children(session):
-    return DeadChildren(worker_config(), session, Refusals("taken back"), lambda jobs: None)
+    return DeadChildren(worker_config(), session, Quarantine("taken back"), lambda jobs: None)
 
 
 def dead_child(held=(), *, blames_tasks=True):
@@ -67,8 +67,8 @@ def refuse_connection(*args):
 
 
 def test_the_end_of_an_outage_is_told_only_when_the_database_has_answered(monkeypatch, caplog):
-    upkeep = Upkeep(worker_config(), "test", children=list)
-    upkeep._renewals.renewed_at -= 1_000  # so that recovery waits for a renewal, and there is nothing to renew
+    upkeep = MaintenanceThread(worker_config(), "test", children=list)
+    upkeep._heartbeat.renewed_at -= 1_000  # so that recovery waits for a renewal, and there is nothing to renew
     monkeypatch.setattr(upkeep, "_sleep", lambda seconds: None)
     with monkeypatch.context() as patch, caplog.at_level(logging.INFO, "django_pgqueue"):
         patch.setattr(upkeep.session, "_connect", refuse_connection)
@@ -86,28 +86,28 @@ def test_the_end_of_an_outage_is_told_only_when_the_database_has_answered(monkey
 
 def test_the_pause_between_two_tries_to_connect_leaves_room_for_a_renewal(monkeypatch):
     """Also where leases are short: the others wait no longer than a lease."""
-    upkeep = Upkeep(worker_config(lease=3.0), "test", children=list)
+    upkeep = MaintenanceThread(worker_config(lease=3.0), "test", children=list)
     pauses = []
     monkeypatch.setattr(upkeep, "_sleep", pauses.append)
     monkeypatch.setattr(upkeep.session, "_connect", refuse_connection)
 
     for _ in range(20):
-        upkeep._do(Duty(upkeep._report_worker))
+        upkeep._do(Routine(upkeep._report_worker))
 
     assert max(pauses) == 1.0
 
 
 def test_leases_are_renewed_as_soon_as_the_database_is_back(monkeypatch):
     """Until then the children may claim nothing."""
-    upkeep = Upkeep(worker_config(), "test", children=list)
+    upkeep = MaintenanceThread(worker_config(), "test", children=list)
     monkeypatch.setattr(upkeep, "_sleep", lambda seconds: None)
     upkeep._do(upkeep._renewing)
     with monkeypatch.context() as patch:
         patch.setattr(upkeep.session, "_connect", refuse_connection)
-        upkeep._do(Duty(upkeep._report_worker))
+        upkeep._do(Routine(upkeep._report_worker))
     assert upkeep._renewing.next_at > time.monotonic()
 
-    upkeep._do(Duty(upkeep._report_worker))
+    upkeep._do(Routine(upkeep._report_worker))
 
     assert upkeep._renewing.next_at <= time.monotonic()
     upkeep.session.close()
@@ -115,8 +115,8 @@ def test_leases_are_renewed_as_soon_as_the_database_is_back(monkeypatch):
 
 def test_a_child_without_jobs_may_claim_no_longer_for_a_renewal_that_has_not_asked_the_database(session):
     told = []
-    idle = SimpleNamespace(held=list, note=lambda claims_until: told.append(claims_until))
-    renewals = Renewals(worker_config(), session, children=lambda: [idle])
+    idle = SimpleNamespace(held=list, set_vitals=lambda claims_until: told.append(claims_until))
+    renewals = Heartbeat(worker_config(), session, children=lambda: [idle])
     renewals.renew()
     before = told[-1]
     session.failed(psycopg.OperationalError("connection refused"))
@@ -129,7 +129,7 @@ def test_a_child_without_jobs_may_claim_no_longer_for_a_renewal_that_has_not_ask
 def test_while_ticks_are_due_the_other_duties_are_done(monkeypatch):
     """Otherwise the worker would seem dead while it makes up for a day of missed="all"."""
     monkeypatch.setattr(Scheduler, "turn", lambda self: 0.0)
-    upkeep = Upkeep(worker_config(), "test", children=list)
+    upkeep = MaintenanceThread(worker_config(), "test", children=list)
     upkeep.start()
     try:
         wait_until(lambda: here("SELECT name FROM django_pgqueue_worker WHERE name = 'test'"))
@@ -154,15 +154,15 @@ def test_recovery_looks_back_a_lease_before_its_last_look_and_once_a_minute_at_a
     """Dead entries of leases are walked once; what was locked at the last look is met again."""
     recent, old = enqueue_jobs(2)
     claim_one(), claim_one()
-    dead_workers.take_back()
+    dead_workers.recover()
 
     expire(recent, 59)
     expire(old, 3_600)
-    dead_workers.take_back()
+    dead_workers.recover()
     assert [row(job_id, "status") for job_id in (recent, old)] == [("pending",), ("running",)]
 
     monkeypatch.setattr(recovery, "ALL_LEASES_SECONDS", 0.0)
-    dead_workers.take_back()
+    dead_workers.recover()
     assert row(old, "status") == ("pending",)
 
 
@@ -170,21 +170,21 @@ def test_recovery_looks_at_all_leases_after_an_outage(dead_workers, session):
     """Nobody knows what has happened while nobody could look."""
     [job_id] = enqueue_jobs(1)
     claim_one()
-    dead_workers.take_back()
+    dead_workers.recover()
     expire(job_id, 3_600)
 
     session.failed(psycopg.OperationalError("connection refused"))
-    assert dead_workers.take_back() > 0
+    assert dead_workers.recover() > 0
     assert row(job_id, "status") == ("running",), "other workers had no time to come back"
 
-    wait_until(lambda: dead_workers.take_back() and row(job_id, "status") == ("pending",))
+    wait_until(lambda: dead_workers.recover() and row(job_id, "status") == ("pending",))
 
 
 def test_after_an_outage_recovery_waits_for_as_long_as_others_may_need_to_come_back(dead_workers, session):
-    session.return_seconds = 7_200.0
+    session.reconnect_seconds = 7_200.0
     session.failed(psycopg.OperationalError("connection refused"))
 
-    assert dead_workers.take_back() > 3_600
+    assert dead_workers.recover() > 3_600
 
 
 def test_recovery_that_stops_at_its_number_of_rows_goes_on_from_there(dead_workers, monkeypatch):
@@ -196,8 +196,8 @@ def test_recovery_that_stops_at_its_number_of_rows_goes_on_from_there(dead_worke
     for job_id in ids:
         expire(job_id, 3_600)
 
-    dead_workers.take_back()
-    dead_workers.take_back()
+    dead_workers.recover()
+    dead_workers.recover()
 
     assert set(Job.objects.values_list("status", flat=True)) == {"pending"}
 
@@ -209,10 +209,10 @@ def test_expired_leases_are_not_recovered_before_our_own_were_renewed(dead_worke
     expire_lease(job.id)
     renewals.renewed_at -= 1_000
 
-    dead_workers.take_back()
+    dead_workers.recover()
     assert row(job.id, "status") == ("running",)
     renewals.renew()
-    dead_workers.take_back()
+    dead_workers.recover()
 
     assert row(job.id, "status") == ("pending",)
 
@@ -223,15 +223,15 @@ def test_a_worker_that_has_just_started_leaves_others_a_moment_to_come_back(monk
     job = claim_one()
     expire_lease(job.id)
     pauses = []
-    take_back = DeadWorkers.take_back
-    monkeypatch.setattr(DeadWorkers, "take_back", lambda self: pauses.append(take_back(self)) or pauses[-1])
-    upkeep = Upkeep(worker_config(lease=6.0), "test", children=list)
+    recover = DeadWorkers.recover
+    monkeypatch.setattr(DeadWorkers, "recover", lambda self: pauses.append(recover(self)) or pauses[-1])
+    upkeep = MaintenanceThread(worker_config(lease=6.0), "test", children=list)
 
     upkeep.start()
     wait_until(lambda: pauses, "the first look")
     upkeep.stop(10.0)
 
-    assert 0 < pauses[0] <= upkeep.session.return_seconds
+    assert 0 < pauses[0] <= upkeep.session.reconnect_seconds
     assert row(job.id, "status") == ("running",)
 
 
@@ -261,15 +261,15 @@ def test_what_a_dead_childs_last_statement_commits_after_all_is_put_in_order(dea
     job_id = enqueue()
     backend = Session("default", child.application_name)
     execute(backend.connection, "BEGIN")
-    bands = claiming.due(sweeping.sweep(backend.connection, None))
-    assert claiming.claim(backend.connection, bands, f"{child.owner}/1", 1, 60.0)
+    ranges = claiming.due(scan.scan_queues(backend.connection, None))
+    assert claiming.claim(backend.connection, ranges, f"{child.owner}/1", 1, 60.0)
 
-    is_over = [dead_children.take_back(child)]
+    is_over = [dead_children.recover(child)]
     execute(backend.connection, "COMMIT")
-    is_over.append(dead_children.take_back(child))
+    is_over.append(dead_children.recover(child))
     status_and_attempts = row(job_id, "status", "attempts")
     backend.close()
-    wait_until(lambda: dead_children.take_back(child), "the backend to end")
+    wait_until(lambda: dead_children.recover(child), "the backend to end")
 
     assert is_over == [False, False]
     assert status_and_attempts == ("pending", 0)
@@ -289,9 +289,9 @@ def test_each_dead_letter_that_no_child_can_tell_of_is_an_error_in_the_log(
     with caplog.at_level(logging.WARNING, "django_pgqueue"):
         if how == "lease":
             expire_lease(last), expire_lease(other)
-            dead_workers.take_back()
+            dead_workers.recover()
         else:
-            dead_children.take_back(dead_child(held))
+            dead_children.recover(dead_child(held))
 
     assert [row(job_id, "status") for job_id in (last, other)] == [("failed",), ("pending",)]
     [error] = [record for record in caplog.records if record.levelname == "ERROR"]
@@ -311,7 +311,7 @@ def test_so_is_one_that_a_child_was_killed_with_once_too_often(dead_children, ca
 
     for _ in range(2):
         held = [ClaimState(claim_one("host:1:abc/1").claim, started=True)]
-        dead_children.take_back(dead_child(held, blames_tasks=False))
+        dead_children.recover(dead_child(held, blames_tasks=False))
 
     assert row(job_id, "status") == ("failed",)
     [error] = [record for record in caplog.records if record.levelname == "ERROR"]

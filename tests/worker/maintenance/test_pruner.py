@@ -304,7 +304,7 @@ def test_many_pruners_at_once_delete_every_job_once():
         deleted, after = 0, 0
         with worker_session() as session:
             while True:
-                with session.round() as connection:
+                with session.transaction() as connection:
                     pruned = maintenance.prune(connection, after, WEEK, 7)
                 deleted += pruned.deleted
                 if pruned.finished:
@@ -328,7 +328,7 @@ def test_a_large_table_is_pruned_in_steps_none_of_which_takes_long():
     with worker_session() as session:
         deleted, after = 0, 0
         while True:
-            with session.round() as connection:
+            with session.transaction() as connection:
                 connection.execute("SET LOCAL statement_timeout = '2s'")
                 pruned = maintenance.prune(connection, after, WEEK, 1_000)
             deleted += pruned.deleted

@@ -587,7 +587,7 @@ def test_a_child_waits_for_hanging_imports_a_while_and_then_runs_jobs(monkeypatc
     goes_on = threading.Event()
     monkeypatch.setattr(schedule_sync, "import_task_modules", lambda: goes_on.wait())
     monkeypatch.setattr(schedule_sync, "IMPORT_SECONDS", 0.01)
-    hanging = schedule_sync.Declarer(worker_config(), "a")
+    hanging = schedule_sync.ScheduleSync(worker_config(), "a")
     hanging.start()
 
     hanging.wait_for_imports()

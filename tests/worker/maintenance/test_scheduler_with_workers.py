@@ -13,7 +13,7 @@ from django_pgqueue.models import Declaration, Job, Schedule
 from tests.support.helpers import here, wait_until
 from tests.support.schedules import jobs
 from tests.support.servers import servers
-from tests.support.workers import JobInHand, a_place_to_wait_at
+from tests.support.workers import PipeControlledJob, trigger_barrier
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -52,7 +52,7 @@ def assert_each_second_once(found):
 
 def test_a_tick_is_served_while_every_slot_is_busy(start_release, tmp_path):
     start_release("only", RELEASE.format(release="only"), "--concurrency", "1")
-    busy = JobInHand(tmp_path)
+    busy = PipeControlledJob(tmp_path)
 
     wait_until(lambda: Job.objects.filter(status="pending", args=["only"]).count() >= 3, "three ticks")
 
@@ -87,7 +87,7 @@ def test_a_broken_module_is_reported_and_stops_nobody(start_release):
 
 def test_who_is_killed_between_lock_and_commit_leaves_the_tick_to_others(start_release):
     with (
-        a_place_to_wait_at(4711) as lock,
+        trigger_barrier(4711) as lock,
         progress_trigger("WHILE pgqueue_test_is_held() LOOP PERFORM pg_sleep(0.01); END LOOP;"),
     ):
         for _ in range(2):

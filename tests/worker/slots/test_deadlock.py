@@ -14,7 +14,7 @@ import pytest
 from asgiref.sync import async_to_sync
 
 from django_pgqueue.worker.slots import deadlock
-from django_pgqueue.worker.slots.deadlock import DeadlockWatch
+from django_pgqueue.worker.slots.deadlock import DeadlockDetector
 from tests.support.helpers import PATIENCE_SECONDS, wait_until
 
 pytestmark = pytest.mark.skipif(not Path("/proc/self/task").exists(), reason="only Linux says what a thread waits for")
@@ -90,7 +90,7 @@ def watch(monkeypatch):
     """A watch in a suspect child, on a clock that moves a second with each look."""
     moments = iter(range(1_000_000))
     monkeypatch.setattr(deadlock, "time", SimpleNamespace(monotonic=lambda: float(next(moments))))
-    watch = DeadlockWatch(GRACE)
+    watch = DeadlockDetector(GRACE)
     assert watch.begin(is_suspect=True)
     return watch
 
@@ -135,7 +135,7 @@ def test_a_job_that_waits_for_anything_else_may_take_as_long_as_it_needs(watch, 
 
 def test_a_child_that_is_not_suspect_is_not_watched():
     job = wait_for_lock()
-    watch = DeadlockWatch(0.0)
+    watch = DeadlockDetector(0.0)
 
     assert not watch.begin(is_suspect=False)
     assert not any(watch.look([JOB]) for _ in range(10))

@@ -15,9 +15,9 @@ from django_pgqueue.core.outcomes import Failed, Released, Retried, Succeeded
 from django_pgqueue.exceptions import ClaimLost, TaskTimeout
 from django_pgqueue.execution import query_cancel, session_pool
 from django_pgqueue.execution.attempt import current
-from django_pgqueue.execution.connections import leave_clean
+from django_pgqueue.execution.connections import reset_connections
 from django_pgqueue.worker.slots import slots as slots_module
-from django_pgqueue.worker.slots.job import JobInHand
+from django_pgqueue.worker.slots.job import InFlightJob
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import (
@@ -49,13 +49,13 @@ def job_in_hand(slots, action, task=tasks.act_async):
     tasks.ACTS[name] = action
     task.enqueue(name)
     row = claim_one()
-    return JobInHand(row, row.claim, (), slots.claim_table.add(row.claim), lease_ends=float("inf"))
+    return InFlightJob(row, row.claim, (), slots.claim_table.add(row.claim), lease_expires_at=float("inf"))
 
 
-def give(slots, *actions, task=tasks.act_async):
+def submit(slots, *actions, task=tasks.act_async):
     """Give jobs that do *actions*, at once."""
     given = [job_in_hand(slots, action, task) for action in actions]
-    slots.give(given)
+    slots.submit(given)
     return given
 
 
@@ -94,7 +94,7 @@ def test_async_and_sync_jobs_together_are_never_more_than_there_are_slots(make_s
         is_sync = number % 5 == 0
         make, task = (sync, tasks.act) if is_sync else (asynchronous, tasks.act_async)
         mixed.append(job_in_hand(slots, make(number), task))
-    slots.give(mixed)
+    slots.submit(mixed)
 
     assert [type(outcome) for outcome in outcomes_of(mixed)] == [Succeeded] * 30
     assert most[0] == 3
@@ -110,19 +110,19 @@ def test_async_jobs_run_beside_each_other_in_all_slots_and_in_one_thread(make_sl
         while len(together) < 4:
             await asyncio.sleep(0.001)
 
-    assert [type(outcome) for outcome in outcomes_of(give(slots, *[meet] * 4))] == [Succeeded] * 4
+    assert [type(outcome) for outcome in outcomes_of(submit(slots, *[meet] * 4))] == [Succeeded] * 4
     assert threads == {"pgqueue-async"}
 
 
 def test_a_sync_job_does_not_wait_behind_async_ones_that_last_while_a_slot_is_free(make_slots):
     slots = make_slots(2)
     may_end, ran = asyncio.Event(), threading.Event()
-    [long] = give(slots, may_end.wait)
+    [long] = submit(slots, may_end.wait)
     wait_until(lambda: long.code is not None, "the async task to run")
 
     for _ in range(3):
         ran.clear()
-        give(slots, ran.set, task=tasks.act)
+        submit(slots, ran.set, task=tasks.act)
         assert ran.wait(PATIENCE_SECONDS)
 
     slots.event_loop.loop().call_soon_threadsafe(may_end.set)
@@ -137,7 +137,7 @@ def test_nothing_of_an_async_jobs_context_reaches_the_next_one(make_slots):
         seen.append(local.get())
         local.set("the last one's")
 
-    outcomes_of(give(slots, *[look_and_set] * 5))
+    outcomes_of(submit(slots, *[look_and_set] * 5))
 
     assert seen == ["nobody's"] * 5
 
@@ -154,7 +154,7 @@ def test_an_async_job_that_fails_ends_as_others_do_and_the_loop_goes_on(make_slo
     async def work():
         return 1
 
-    outcomes = outcomes_of(give(slots, work, fail, work))
+    outcomes = outcomes_of(submit(slots, work, fail, work))
 
     assert [type(outcome) for outcome in outcomes] == [Succeeded, ending, Succeeded]
 
@@ -163,7 +163,7 @@ def test_an_async_result_that_cannot_be_stored_fails_the_job(make_slots):
     async def work():
         return {1}
 
-    [outcome] = outcomes_of(give(make_slots(1), work))
+    [outcome] = outcomes_of(submit(make_slots(1), work))
 
     assert isinstance(outcome, Failed) and "set" in outcome.error.message
 
@@ -174,7 +174,7 @@ def test_synchronous_parts_have_a_thread_of_their_own_and_leave_no_connection_op
     async def work():
         await Mark.objects.acreate(note="async")
 
-    given = give(slots, *[work] * 3)
+    given = submit(slots, *[work] * 3)
 
     assert [type(outcome) for outcome in outcomes_of(given)] == [Succeeded] * 3
     assert Mark.objects.filter(note="async").count() == 3
@@ -192,8 +192,8 @@ def test_attempts_at_the_same_time_have_threads_of_their_own_and_later_ones_the_
     async def work():
         return await sync_to_async(threading.get_ident)()
 
-    pairs = [{outcome.result for outcome in outcomes_of(give(slots, meet, meet))} for _ in range(3)]
-    later = {outcomes_of(give(slots, work))[0].result for _ in range(5)}
+    pairs = [{outcome.result for outcome in outcomes_of(submit(slots, meet, meet))} for _ in range(3)]
+    later = {outcomes_of(submit(slots, work))[0].result for _ in range(5)}
 
     assert [len(pair) for pair in pairs] == [2, 2, 2]
     assert len(set().union(later, *pairs)) == 2
@@ -211,10 +211,10 @@ def test_an_attempt_that_is_cancelled_ends_when_its_synchronous_part_has(make_sl
     async def work():
         await sync_to_async(part)()
 
-    [job] = give(slots, work)
+    [job] = submit(slots, work)
     has_begun.wait(PATIENCE_SECONDS)
     job.code.interrupt(TaskTimeout)
-    [other] = give(slots, work)
+    [other] = submit(slots, work)
     assert job.attempted is None
     may_end.set()
 
@@ -243,10 +243,10 @@ def test_receivers_of_task_started_may_use_the_database(make_slots):
     async def work():
         return 1
 
-    outcomes_of(give(slots, work))
+    outcomes_of(submit(slots, work))
     task_started.connect(note)
     try:
-        [job] = give(slots, work)
+        [job] = submit(slots, work)
         outcomes_of([job])
     finally:
         task_started.disconnect(note)
@@ -262,7 +262,7 @@ def test_a_backoff_of_an_async_task_may_use_the_database(make_slots, monkeypatch
     async def fail():
         raise ValueError
 
-    [first, second] = outcomes_of(give(slots, fail, fail))
+    [first, second] = outcomes_of(submit(slots, fail, fail))
 
     assert (first.delay_seconds, second.delay_seconds) == (40, 40)
     wait_until(are_all_given_back)
@@ -293,7 +293,7 @@ def test_cancelling_reaches_no_statement_of_the_job_that_comes_next(make_slots, 
     monkeypatch.setattr(query_cancel, "_cancel", cancel_and_dawdle)
     with second_connection("other") as holder:
         sql(holder, "SELECT pg_advisory_lock(77)")
-        given = give(slots, first, following)
+        given = submit(slots, first, following)
         wait_until(lambda: here("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"), "the first job")
         interrupting = InThread(lambda: given[0].code.interrupt(TaskTimeout))
         wait_for_waiter(pid_of(holder))
@@ -327,7 +327,7 @@ def test_parts_in_any_thread_leave_nothing_in_its_connection(make_slots, in_thre
         return work
 
     parts = [look, leave_a_setting, look, end_the_session, look]
-    outcomes = [outcomes_of(give(slots, job(part)))[0] for part in parts]
+    outcomes = [outcomes_of(submit(slots, job(part)))[0] for part in parts]
 
     assert [type(outcome) for outcome in outcomes] == [Succeeded] * 5, outcomes
     assert outcomes[0].result == outcomes[2].result == outcomes[4].result
@@ -341,7 +341,7 @@ def test_a_transaction_that_a_part_in_any_thread_leaves_open_fails_the_job(make_
     async def work():
         await asyncio.to_thread(write_and_forget)
 
-    [outcome] = outcomes_of(give(make_slots(1), work))
+    [outcome] = outcomes_of(submit(make_slots(1), work))
 
     assert "not committed" in outcome.error.message
 
@@ -356,8 +356,8 @@ def test_a_sync_job_that_calls_async_code_has_a_loop_of_its_own_also_after_an_as
     async def name_thread():
         return threading.current_thread().name
 
-    outcomes_of(give(slots, use_a_part))
-    [outcome] = outcomes_of(give(slots, async_to_sync(name_thread), task=tasks.act))
+    outcomes_of(submit(slots, use_a_part))
+    [outcome] = outcomes_of(submit(slots, async_to_sync(name_thread), task=tasks.act))
 
     assert outcome.result != '"pgqueue-async"'
 
@@ -373,7 +373,7 @@ def test_a_statement_is_cancelled_also_on_a_connection_that_a_receiver_has_opene
 
     task_started.connect(connect)
     try:
-        [job] = give(slots, work)
+        [job] = submit(slots, work)
         [(pid,)] = wait_until(lambda: here("SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep'"))
         job.code.interrupt(TaskTimeout)
         try:
@@ -401,7 +401,7 @@ def test_an_async_job_that_is_cancelled_before_it_begins_ends(make_slots):
     async def work():
         return 1
 
-    [first] = give(slots, cancel_all_others)
+    [first] = submit(slots, cancel_all_others)
     has_begun.wait(PATIENCE_SECONDS)
     loop = slots.event_loop.loop()
     send = loop.call_soon_threadsafe
@@ -411,7 +411,7 @@ def test_an_async_job_that_is_cancelled_before_it_begins_ends(make_slots):
         is_other_sent.set()
 
     loop.call_soon_threadsafe = send_and_note
-    outcomes = outcomes_of([first, *give(slots, work)])
+    outcomes = outcomes_of([first, *submit(slots, work)])
 
     assert [type(outcome) for outcome in outcomes] == [Succeeded, Retried]
 
@@ -420,7 +420,7 @@ def test_jobs_that_follow_each_other_in_the_loop_each_have_their_own_ending(make
     """The slot's thread is needed for those that fail, use the database, or are not async."""
     slots = make_slots(1)
     cleaned = []
-    monkeypatch.setattr(slots_module, "leave_clean", lambda **how: cleaned.append(leave_clean(**how)))
+    monkeypatch.setattr(slots_module, "reset_connections", lambda **how: cleaned.append(reset_connections(**how)))
 
     async def tell_id():
         return current.get().claim.job_id
@@ -436,11 +436,11 @@ def test_jobs_that_follow_each_other_in_the_loop_each_have_their_own_ending(make
 
     others = [job_in_hand(slots, action) for action in (fail, query, query_lazily, tell_id, tell_id)]
     others[3].row = others[3].row._replace(args="7")
-    others[4].lost_for = ClaimLost
+    others[4].lost_reason = ClaimLost
     others.append(job_in_hand(slots, lambda: "sync", tasks.act))
     plain = [job_in_hand(slots, tell_id) for _ in range(12)]
 
-    slots.give([job for three in zip(plain[::2], plain[1::2], others, strict=True) for job in three])
+    slots.submit([job for three in zip(plain[::2], plain[1::2], others, strict=True) for job in three])
 
     assert outcomes_of(plain) == [Succeeded(job.claim, str(job.claim.job_id)) for job in plain]
     endings = [getattr(outcome, "result", type(outcome)) for outcome in outcomes_of(others)]

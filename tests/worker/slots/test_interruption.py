@@ -12,7 +12,7 @@ import pytest
 from django.db import OperationalError, connection, connections
 
 from django_pgqueue.exceptions import Interruption, TaskCancelled, TaskTimeout
-from django_pgqueue.worker.slots.interruption import SENDS, AsyncCode, SyncCode
+from django_pgqueue.worker.slots.interruption import SENDS, AsyncCall, SyncCall
 from tests.support.helpers import PATIENCE_SECONDS, here, wait_until
 from tests.support.proxy import Proxy
 
@@ -37,7 +37,7 @@ class Running:
         self.is_ready.wait()
 
     def _work(self):
-        self.code = SyncCode()
+        self.code = SyncCall()
         self.is_ready.set()
         try:
             try:
@@ -212,7 +212,7 @@ def test_a_statement_is_given_up_while_the_network_is_away():
         running = Running(wait_for_the_server)
         is_connected.wait()
         wait_until(lambda: count_sleepers() == 1)
-        proxy.go_deaf()
+        proxy.blackhole()
         running.code.interrupt(TaskTimeout)
 
         assert isinstance(running.result(), TaskTimeout | OperationalError)
@@ -233,7 +233,7 @@ def test_a_function_that_returns_while_its_statement_is_being_cancelled_is_left_
             has_returned.wait()
 
     def work():
-        codes.append(SyncCode())
+        codes.append(SyncCall())
         codes[0]._wrappers = [Wrapper()]
         is_ready.set()
         codes[0].run(may_return.wait)
@@ -271,14 +271,14 @@ def test_of_2000_interruptions_at_any_moment_none_arrives_after_user_code(switch
     returned or was interrupted, and nothing comes behind: not in the thread's next code, and not in its own.
     """
     rounds = 2_000
-    codes: SimpleQueue[tuple[SyncCode, float]] = SimpleQueue()
+    codes: SimpleQueue[tuple[SyncCall, float]] = SimpleQueue()
     met = Counter()
     came_behind = []
 
     def work():
         for number in range(rounds):
             try:
-                code = SyncCode()
+                code = SyncCall()
                 ends_at = time.monotonic() + 0.0005
                 ended = end_at(code, ends_at, codes)
                 for _ in range(200):
@@ -321,7 +321,7 @@ def end_at(code, ends_at, codes):
 
 def test_a_coroutine_is_cancelled_and_one_that_has_ended_is_not():
     async def scenario():
-        code = AsyncCode(asyncio.get_running_loop())
+        code = AsyncCall(asyncio.get_running_loop())
         is_inside = asyncio.Event()
 
         async def sleep():
@@ -339,7 +339,7 @@ def test_a_coroutine_is_cancelled_and_one_that_has_ended_is_not():
         await asyncio.to_thread(code.interrupt, TaskTimeout)
         assert await running is asyncio.CancelledError
 
-        over = AsyncCode(asyncio.get_running_loop())
+        over = AsyncCall(asyncio.get_running_loop())
         assert await over.run(asyncio.sleep(0, "value")) == "value"
         await asyncio.to_thread(over.interrupt, TaskTimeout)
         await asyncio.sleep(0)

@@ -12,9 +12,9 @@ from django.db import connection, connections, transaction
 
 from django_pgqueue.core.outcomes import Retried, Succeeded
 from django_pgqueue.exceptions import ClaimLost, Interrupted, Interruption, TaskCancelled, TaskTimeout
-from django_pgqueue.execution.attempt import Attempted, Begun
+from django_pgqueue.execution.attempt import FinishedAttempt, RunningAttempt
 from django_pgqueue.worker.slots.interrupter import Interrupter
-from django_pgqueue.worker.slots.job import JobInHand
+from django_pgqueue.worker.slots.job import InFlightJob
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import claim_one, wait_until
@@ -26,14 +26,14 @@ pytestmark = [
 ]
 
 
-def give(slots, action, task=tasks.act):
+def submit(slots, action, task=tasks.act):
     """Hand a job that does *action* to a slot."""
     name = f"act {random.random()}"
     tasks.ACTS[name] = action
     task.enqueue(name)
     row = claim_one()
-    job = JobInHand(row, row.claim, (), slots.claim_table.add(row.claim), lease_ends=float("inf"))
-    slots.give([job])
+    job = InFlightJob(row, row.claim, (), slots.claim_table.add(row.claim), lease_expires_at=float("inf"))
+    slots.submit([job])
     return job
 
 
@@ -79,7 +79,7 @@ def test_interruptions_in_the_middle_of_queries_cost_no_slot_and_no_connection(m
     slots = make_slots(2)
     interrupted = 0
     for number in range(times):
-        job = give(slots, query_for_ever)
+        job = submit(slots, query_for_ever)
         wait_until(lambda job=job: job.code is not None, "the task to run")
         threading.Event().wait(random.random() * 0.02)  # any moment will do
         while job.attempted is None:
@@ -88,10 +88,10 @@ def test_interruptions_in_the_middle_of_queries_cost_no_slot_and_no_connection(m
             if job.code._sent == 2 and job.attempted is None:
                 job.code._sent = 1  # a destructor swallowed it; the product would replace the process
         attempted = ended(job)
-        assert isinstance(attempted.outcome, Retried) and attempted.outcome.ending == "timeout", attempted
+        assert isinstance(attempted.outcome, Retried) and attempted.outcome.attempt_outcome == "timeout", attempted
         interrupted += 1
         if number % 10 == 0:
-            probes = [give(slots, lambda: Mark.objects.filter(note="interrupted").count() * 0) for _ in range(2)]
+            probes = [submit(slots, lambda: Mark.objects.filter(note="interrupted").count() * 0) for _ in range(2)]
             assert [ended(probe).outcome for probe in probes] == [Succeeded(probe.claim, "0") for probe in probes]
 
     assert interrupted == times
@@ -108,13 +108,13 @@ def test_a_thread_whose_task_was_interrupted_runs_no_other(make_slots, reason):
     """The task may also have kept a lock of the process, so that is suspect."""
     slots = make_slots(1)
     before = threads_by_ident(slots)
-    job = give(slots, query_for_ever)
+    job = submit(slots, query_for_ever)
     wait_until(lambda: job.code is not None, "the task to run")
     while job.attempted is None:
         job.code.interrupt(reason)
         threading.Event().wait(0.05)
 
-    after = ended(give(slots, threading.get_ident)).outcome
+    after = ended(submit(slots, threading.get_ident)).outcome
 
     assert after.result not in before
     assert slots.is_suspect
@@ -123,7 +123,7 @@ def test_a_thread_whose_task_was_interrupted_runs_no_other(make_slots, reason):
 def test_where_no_thread_can_be_started_that_of_an_interrupted_task_goes_on(make_slots, monkeypatch):
     """Otherwise the slot would be gone."""
     slots = make_slots(1)
-    job = give(slots, spin)
+    job = submit(slots, spin)
     wait_until(lambda: job.code is not None, "the task to run")
 
     def refuse(thread):
@@ -136,7 +136,7 @@ def test_where_no_thread_can_be_started_that_of_an_interrupted_task_goes_on(make
             threading.Event().wait(0.05)
         wait_until(lambda: slots.finished, "the job to be settled")
 
-    assert ended(give(slots, lambda: 5)).outcome.result == "5"
+    assert ended(submit(slots, lambda: 5)).outcome.result == "5"
 
 
 def threads_by_ident(slots):
@@ -151,11 +151,11 @@ def test_a_job_whose_claim_is_lost_before_it_begins_is_not_run(make_slots):
         is_running.set()
         may_end.wait()
 
-    first = give(slots, wait)
+    first = submit(slots, wait)
     is_running.wait()
     ran = []
-    second = give(slots, lambda: ran.append(1))
-    second.lost_for = Interruption
+    second = submit(slots, lambda: ran.append(1))
+    second.lost_reason = Interruption
     may_end.set()
 
     ended(first), ended(second)
@@ -174,9 +174,9 @@ def test_a_task_that_asks_its_context_hears_that_its_claim_is_lost(make_slots):
         may_end.wait()
         return [before, context.cancelled]
 
-    job = give(slots, ask, task=tasks.act_with_context)
+    job = submit(slots, ask, task=tasks.act_with_context)
     is_running.wait()
-    job.lost_for = ClaimLost
+    job.lost_reason = ClaimLost
     may_end.set()
 
     assert json.loads(ended(job).outcome.result) == [False, True]
@@ -190,16 +190,20 @@ def test_what_a_job_was_made_of_is_freed_when_it_has_ended_without_the_garbage_c
         """An async task."""
 
     def left():
-        things = [thing for thing in gc.get_objects() if isinstance(thing, JobInHand | Attempted | Begun)]
-        return [type(thing) for thing in things if (thing.row if isinstance(thing, JobInHand) else thing.job).id in ids]
+        things = [
+            thing for thing in gc.get_objects() if isinstance(thing, InFlightJob | FinishedAttempt | RunningAttempt)
+        ]
+        return [
+            type(thing) for thing in things if (thing.row if isinstance(thing, InFlightJob) else thing.job).id in ids
+        ]
 
     gc.collect()
     gc.disable()
     try:
         ids = [
-            give(slots, None, task=tasks.send_receipt).row.id,
-            give(slots, lambda: 1).row.id,
-            give(slots, work, task=tasks.act_async).row.id,
+            submit(slots, None, task=tasks.send_receipt).row.id,
+            submit(slots, lambda: 1).row.id,
+            submit(slots, work, task=tasks.act_async).row.id,
         ]
         wait_until(lambda: len(slots.finished) == 3, "all to be handed back")
         slots.finished.clear()
@@ -213,7 +217,7 @@ def test_a_task_that_has_ended_does_not_run_while_it_waits_to_be_settled(make_sl
     """The database may be away for long. If the task seemed to go on, its process would be replaced."""
     slots = make_slots(1)
 
-    job = give(slots, None, task=tasks.send_receipt)
+    job = submit(slots, None, task=tasks.send_receipt)
     wait_until(lambda: slots.finished, "the attempt to end")
 
     [entry] = slots.claim_table.read()
@@ -225,7 +229,7 @@ def test_the_interrupter_sleeps_until_there_is_something_to_do(make_slots):
     slots = make_slots(1)
     interrupter = Interrupter(slots.running)
     may_end = threading.Event()
-    job = give(slots, may_end.wait)
+    job = submit(slots, may_end.wait)
     wait_until(lambda: job.code is not None, "the task to run")
 
     assert interrupter._interrupt_due() is None
@@ -242,13 +246,13 @@ def test_the_interrupter_leaves_tasks_alone_that_are_committing_or_have_not_been
     slots = make_slots(1)
     interrupter = Interrupter(slots.running)
     may_end = threading.Event()
-    job = give(slots, may_end.wait)
+    job = submit(slots, may_end.wait)
     wait_until(lambda: job.code is not None, "the task to run")
     job.deadline = 0.0
 
-    job.is_settling = True
+    job.is_finalizing = True
     while_it_settles = interrupter._interrupt_due()
-    job.is_settling = False
+    job.is_finalizing = False
     job.code, code = None, job.code
     before_it_is_called = interrupter._interrupt_due()
 
@@ -263,7 +267,7 @@ def test_connections_belong_to_the_thread_that_opened_them(make_slots):
     """Only the interrupter reads them from another thread."""
     slots = make_slots(1)
 
-    attempted = ended(give(slots, lambda: connections["default"]._thread_ident == threading.get_ident()))
+    attempted = ended(submit(slots, lambda: connections["default"]._thread_ident == threading.get_ident()))
 
     assert attempted.outcome.result == "true"
 
@@ -271,6 +275,6 @@ def test_connections_belong_to_the_thread_that_opened_them(make_slots):
 def test_every_slot_can_wait_in_a_thread_at_the_same_time(make_slots):
     slots, all_waiting = make_slots(40), threading.Barrier(40)
 
-    jobs = [give(slots, lambda: asyncio.to_thread(all_waiting.wait, 60), tasks.act_async) for _ in range(40)]
+    jobs = [submit(slots, lambda: asyncio.to_thread(all_waiting.wait, 60), tasks.act_async) for _ in range(40)]
 
     assert [ended(job).error for job in jobs] == [None] * 40

@@ -8,7 +8,7 @@ import pytest
 
 from django_pgqueue.exceptions import TaskCancelled, TaskTimeout
 from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.worker.supervisor.supervisor import FEWEST_SUSPECTS
+from django_pgqueue.worker.supervisor.supervisor import MIN_DRAINING_SUSPECTS
 from tests.support.app import long_tasks as tasks
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import (
@@ -197,7 +197,7 @@ class TestLocks:
     @pytest.mark.slow
     def test_many_timeouts_at_once_make_no_storm_of_processes(self, start_worker):
         """A long job keeps each child alive. The last one gets no successor, and so it goes on claiming."""
-        most = FEWEST_SUSPECTS + 1
+        most = MIN_DRAINING_SUSPECTS + 1
         worker = start_worker("--concurrency", "9")
         with barrier(64):
             for wave in range(1, most + 1):

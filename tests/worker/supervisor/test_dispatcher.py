@@ -90,31 +90,31 @@ class Worker:
     def vitals(self):
         return self._vitals
 
-    def note(self, **moments):
+    def set_vitals(self, **moments):
         self._vitals = self._vitals._replace(**moments)
 
     def hears(self):
         """The child is alone, and listens by itself."""
-        self._vitals = self._vitals._replace(hears_since=NOW())
+        self._vitals = self._vitals._replace(listening_since=NOW())
 
     def rests(self):
         """The child has looked, and has a free slot and nothing for it."""
-        self._vitals = self._vitals._replace(rests_since=NOW(), worked=NOW())
+        self._vitals = self._vitals._replace(idle_since=NOW(), database_ok_at=NOW())
         return self
 
     def finds(self, *, all_it_wanted=False):
         """The child has found a job, and perhaps as many as it has slots."""
         moment = NOW()
-        self._vitals = self._vitals._replace(worked=moment, rests_since=NEVER if all_it_wanted else moment)
+        self._vitals = self._vitals._replace(database_ok_at=moment, idle_since=NEVER if all_it_wanted else moment)
         return self
 
     def looked(self, began, *, has_found):
         """The child has looked, at the moment *began*, for one job."""
-        self._vitals = self._vitals._replace(worked=NOW(), rests_since=NEVER if has_found else began)
+        self._vitals = self._vitals._replace(database_ok_at=NOW(), idle_since=NEVER if has_found else began)
 
     # ---- the doorbell
 
-    def turn(self):
+    def run_once(self):
         """What the child was told since the last turn: after whatever was heard, and the turn."""
         self.connection.execute("SELECT 1")
         heard, self._heard[:] = list(self._heard), []
@@ -123,26 +123,26 @@ class Worker:
         self.rings_heard = sum(notification.channel == CHANNEL for notification in heard)
         if self.rings_heard:
             self.bell.rang()
-        self.bell.turn()
+        self.bell.run_once()
         said, self.said = self.said, []
         return said
 
-    def turn_until(self, said):
+    def run_until(self, said):
         """Turn until the child is told *said*."""
-        wait_until(lambda: said in self.turn(), f"the child to be told to {said}")
+        wait_until(lambda: said in self.run_once(), f"the child to be told to {said}")
 
     def turn_until_it_sleeps(self):
         """Turn, with a child that looks and rests, until all locks are there."""
-        wait_until(lambda: self.rests().turn() is not None and self.sleeps(), "it to sleep")
+        wait_until(lambda: self.rests().run_once() is not None and self.sleeps(), "it to sleep")
 
     def sleeps(self):
         """Whether this worker holds all locks that it needs."""
         return self.bell.locks.are_complete
 
     def fall_asleep(self):
-        assert self.rests().turn() == ["look"]
+        assert self.rests().run_once() == ["look"]
         assert self.sleeps()
-        self.rests().turn()
+        self.rests().run_once()
         return self
 
 
@@ -183,39 +183,39 @@ class TestFallingAsleep:
     def test_a_worker_that_rests_looks_once_more_when_enqueues_can_see_that_it_sleeps(self, worker):
         sleeper = worker()
 
-        assert sleeper.turn() == []
-        assert sleeper.rests().turn() == ["look"]
-        assert sleeper.rests().turn() == []
+        assert sleeper.run_once() == []
+        assert sleeper.rests().run_once() == ["look"]
+        assert sleeper.rests().run_once() == []
 
         enqueue()
-        assert sleeper.turn() == ["claim"]
+        assert sleeper.run_once() == ["claim"]
 
     def test_while_nobody_sleeps_an_enqueue_notifies_nobody(self, worker):
         awake = worker().finds(all_it_wanted=True)
-        awake.turn()
+        awake.run_once()
 
         enqueue()
 
-        assert awake.turn() == []
+        assert awake.run_once() == []
         assert advisory_locks() == 0
 
     def test_an_enqueue_in_flight_is_waited_for_and_found_by_the_look_that_follows(self, worker, monkeypatch):
         monkeypatch.setattr(sleep_locks, "WAIT_SECONDS", PATIENCE_SECONDS)
         sleeper = worker().rests()
         with in_flight():
-            assert "look" in sleeper.turn()  # for others that were in flight before, now and then
+            assert "look" in sleeper.run_once()  # for others that were in flight before, now and then
             assert not sleeper.sleeps()
             wait_for_lock_wait(connections["default"], sleeper.bell.locks._waiting.info.backend_pid)
 
             enqueue()  # a queued waiter is as good as one who sleeps
-            assert "claim" in sleeper.turn()
+            assert "claim" in sleeper.run_once()
 
-        wait_until(lambda: "look" in sleeper.turn() and sleeper.sleeps(), "the lock")
-        sleeper.turn()
+        wait_until(lambda: "look" in sleeper.run_once() and sleeper.sleeps(), "the lock")
+        sleeper.run_once()
         sleeper.rests()
-        sleeper.turn()
+        sleeper.run_once()
         enqueue()
-        assert sleeper.turn() == ["claim"]
+        assert sleeper.run_once() == ["claim"]
 
     def test_a_wait_that_takes_long_ends_begins_again_and_looks_meanwhile(self, worker, monkeypatch):
         monkeypatch.setattr(sleep_locks, "WAIT_SECONDS", 0.05)
@@ -224,7 +224,7 @@ class TestFallingAsleep:
             waits = set()
 
             def has_waited_often():
-                sleeper.turn()
+                sleeper.run_once()
                 waits.add(sleeper.bell.locks.waits_since)
                 return len(waits) > 4
 
@@ -240,7 +240,7 @@ class TestFallingAsleep:
             with transaction.atomic():
                 enqueue()
                 transaction.set_rollback(True)
-            sleeper.turn()
+            sleeper.run_once()
             assert not sleeper.sleeps()
 
         sleeper.turn_until_it_sleeps()
@@ -251,9 +251,9 @@ class TestFallingAsleep:
         moments = here("SELECT clock_timestamp() + interval '72 min', clock_timestamp() + interval '76 min'")[0]
 
         enqueue(run_after=moments[1])
-        assert sleeper.turn() == []
+        assert sleeper.run_once() == []
         enqueue(run_after=moments[0])
-        assert sleeper.turn() == ["claim"]
+        assert sleeper.run_once() == ["claim"]
 
 
 def test_a_look_answers_the_rings_before_it_and_no_later_one():
@@ -274,90 +274,90 @@ class TestLeaving:
 
         for _ in range(20):
             enqueue()
-            assert sleeper.turn() == ["claim"]
-            sleeper.finds().turn()
+            assert sleeper.run_once() == ["claim"]
+            sleeper.finds().run_once()
 
         assert sleeper.sleeps()
 
     def test_a_child_that_listens_by_itself_is_not_woken_for_what_it_has_heard(self, worker, monkeypatch):
         monkeypatch.setattr(doorbells, "HAND_OVER_SECONDS", 1000.0)
         sleeper = worker().fall_asleep()
-        assert sleeper.vitals().leads_since
+        assert sleeper.vitals().leader_since
         enqueue()
-        assert sleeper.turn() == ["claim"]
+        assert sleeper.run_once() == ["claim"]
 
         sleeper.hears()
         enqueue()
 
-        assert sleeper.turn() == []
+        assert sleeper.run_once() == []
 
     def test_a_child_that_has_heard_and_looked_before_its_supervisor_knew_is_not_taken_for_dead(self, worker):
         sleeper = worker().fall_asleep()
         sleeper.hears()
-        leads_since = sleeper.vitals().leads_since
+        leader_since = sleeper.vitals().leader_since
         enqueue()
         sleeper.finds()
 
-        assert sleeper.turn() == []
-        sleeper.turn_until("look")
-        sleeper.rests().turn()
+        assert sleeper.run_once() == []
+        sleeper.run_until("look")
+        sleeper.rests().run_once()
 
-        assert sleeper.vitals().leads_since == leads_since
+        assert sleeper.vitals().leader_since == leader_since
         assert sleeper.bell._rings.since is None
 
     def test_one_that_is_rung_and_has_no_free_slot_hands_over(self, worker):
         leader, other = worker().fall_asleep(), worker().rests()
-        assert other.turn() == []  # another one is the leader, and one of them is enough
-        leader.finds(all_it_wanted=True).turn()
+        assert other.run_once() == []  # another one is the leader, and one of them is enough
+        leader.finds(all_it_wanted=True).run_once()
         assert leader.sleeps()
 
         enqueue()
-        assert other.turn() == []
-        wait_until(lambda: (leader.turn() and False) or not leader.bell.locks.leads_since, "it to leave")
+        assert other.run_once() == []
+        wait_until(lambda: (leader.run_once() and False) or not leader.bell.locks.leader_since, "it to leave")
 
-        assert other.turn() == ["look"]
+        assert other.run_once() == ["look"]
         assert other.sleeps()
 
     def test_one_that_finds_more_than_it_can_take_hands_over(self, worker):
         leader, other = worker().fall_asleep(), worker().rests()
-        other.turn()
+        other.run_once()
         leader.finds(all_it_wanted=True)
 
         leader.bell.more_jobs()
-        wait_until(lambda: leader.turn() or not leader.bell.locks.leads_since, "it to leave")
+        wait_until(lambda: leader.run_once() or not leader.bell.locks.leader_since, "it to leave")
 
-        assert other.turn() == ["look"]
+        assert other.run_once() == ["look"]
 
     def test_one_whose_children_do_not_answer_hands_over(self, worker, monkeypatch):
         monkeypatch.setattr(doorbells, "NO_ANSWER_SECONDS", 0.05)
         leader, other = worker().fall_asleep(), worker().rests()
-        other.turn()
+        other.run_once()
 
         enqueue()
-        assert leader.turn() == ["claim"]
-        wait_until(lambda: leader.turn() or not leader.bell.locks.leads_since, "it to leave")
+        assert leader.run_once() == ["claim"]
+        wait_until(lambda: leader.run_once() or not leader.bell.locks.leader_since, "it to leave")
 
-        assert other.turn() == ["look"]
-        assert leader.turn() == []  # it does not take back what it has just given away
+        assert other.run_once() == ["look"]
+        assert leader.run_once() == []  # it does not take back what it has just given away
 
     def test_one_that_stops_hands_over_and_sleeps_no_more(self, worker):
         leader, other = worker().fall_asleep(), worker().rests()
-        other.turn()
+        other.run_once()
 
         leader.bell.retire()
-        leader.turn()
+        leader.run_once()
 
-        assert other.turn() == ["look"]
-        leader.rests().turn()
-        assert not leader.bell.locks.leads_since
+        assert other.run_once() == ["look"]
+        leader.rests().run_once()
+        assert not leader.bell.locks.leader_since
 
     def test_one_that_waits_for_an_enqueue_in_flight_hands_over_too(self, worker, monkeypatch, libpq):
         monkeypatch.setattr(sleep_locks, "WAIT_SECONDS", 0.2)
         leader = worker().rests()
         with in_flight():
-            wait_until(lambda: leader.turn() is not None and leader.bell.locks.waits_since, "it to wait")
+            wait_until(lambda: leader.run_once() is not None and leader.bell.locks.waits_since, "it to wait")
 
-            leader.bell.locks.let_go()
+            leader.bell.locks.release_locks()
 
         assert not leader.bell.locks.waits_since
         assert advisory_locks() == 0
@@ -367,22 +367,22 @@ class TestSeveralWorkers:
     def test_of_those_with_the_same_queues_one_alone_is_woken(self, worker):
         sleepers = [worker(excluded=["a", "b"]) for _ in range(3)]
         for sleeper in sleepers:
-            sleeper.rests().turn()
-            sleeper.rests().turn()
+            sleeper.rests().run_once()
+            sleeper.rests().run_once()
 
         enqueue(queue_name="c")
 
-        assert [sleeper.turn() for sleeper in sleepers] == [["claim"], [], []]
+        assert [sleeper.run_once() for sleeper in sleepers] == [["claim"], [], []]
 
     def test_those_with_other_queues_hear_the_bell_whoever_has_the_lock(self, worker):
         """The lock of "any queue" is one, and who has it need not serve the queue."""
         first, second = worker(excluded=["b"]).fall_asleep(), worker()
-        assert second.rests().turn() == ["look"] or second.bell.locks.leads_since
-        second.rests().turn()
+        assert second.rests().run_once() == ["look"] or second.bell.locks.leader_since
+        second.rests().run_once()
 
         enqueue(queue_name="b")
 
-        assert second.turn() == ["claim"]
+        assert second.run_once() == ["claim"]
         assert first.bell.locks._held == {ANY_KEY}
         assert second.bell.locks._held == set()
 
@@ -390,29 +390,29 @@ class TestSeveralWorkers:
         mail, slow = worker("email").fall_asleep(), worker("slow", "slower").fall_asleep()
 
         enqueue(queue_name="default")
-        assert (mail.turn(), slow.turn()) == ([], [])
+        assert (mail.run_once(), slow.run_once()) == ([], [])
         enqueue_jobs(5, queue_name="email")
-        assert "claim" in mail.turn()
+        assert "claim" in mail.run_once()
         enqueue(queue_name="slower")
-        assert "claim" in slow.turn()
+        assert "claim" in slow.run_once()
 
     def test_a_worker_of_many_queues_sleeps_on_the_lock_of_any(self, worker):
         many = worker(*(f"queue {n}" for n in range(50))).fall_asleep()
 
         enqueue(queue_name="queue 49")
 
-        assert many.turn() == ["claim"]
+        assert many.run_once() == ["claim"]
         assert advisory_locks() == 2
 
     def test_the_next_one_is_woken_after_the_death_of_the_first(self, worker, monkeypatch):
         monkeypatch.setattr(sleep_locks, "TRY_AGAIN_SECONDS", 0.05)
         leader, other = worker().fall_asleep(), worker().rests()
-        other.turn()
+        other.run_once()
 
         here("SELECT pg_terminate_backend(%s)", [leader.connection.info.backend_pid])
         enqueue()  # unheard by both
 
-        wait_until(lambda: "look" in other.rests().turn(), "the other to look")
+        wait_until(lambda: "look" in other.rests().run_once(), "the other to look")
         assert other.sleeps()
 
     def test_a_scheduled_job_that_a_second_enqueue_has_found_does_not_ring(self, worker):
@@ -424,7 +424,7 @@ class TestSeveralWorkers:
         with transaction.atomic():
             tasks.add.using(job_key="k", run_after=later).enqueue(1, 2)
 
-        assert sleeper.turn() == []
+        assert sleeper.run_once() == []
 
     def test_a_pending_job_that_a_second_enqueue_has_found_rings_at_the_commit(self, worker):
         """Until then claims pass over it."""
@@ -433,9 +433,9 @@ class TestSeveralWorkers:
 
         with transaction.atomic():
             tasks.add.using(job_key="k").enqueue(1, 2)
-            assert sleeper.turn() == []
+            assert sleeper.run_once() == []
 
-        assert sleeper.turn() == ["claim"]
+        assert sleeper.run_once() == ["claim"]
 
     @pytest.mark.parametrize("names", [(), ("default",)], ids=["all queues", "one queue"])
     def test_jobs_that_are_given_back_ring_once(self, worker, names):
@@ -445,7 +445,7 @@ class TestSeveralWorkers:
 
         Job.objects.release(claims)
 
-        assert sleeper.turn() == ["claim"]
+        assert sleeper.run_once() == ["claim"]
         assert sleeper.rings_heard == 1
 
 
@@ -454,11 +454,11 @@ class TestLostConnections:
         monkeypatch.setattr(sleep_locks, "ANSWER_SECONDS", 10_000.0)
         sleeper = worker().rests()
         with in_flight():
-            sleeper.turn()
+            sleeper.run_once()
             here("SELECT pg_terminate_backend(%s)", [sleeper.bell.locks._waiting.info.backend_pid])
 
             with pytest.raises(psycopg.OperationalError):
-                wait_until(lambda: sleeper.rests().turn() and False, "the end of the connection")
+                wait_until(lambda: sleeper.rests().run_once() and False, "the end of the connection")
 
     def test_a_table_that_was_made_anew_has_other_locks(self, worker):
         """As after pg_restore --clean: enqueues would see nobody asleep, and each job wait for a poll."""
@@ -477,14 +477,14 @@ class TestLostConnections:
     def test_a_lock_that_was_waited_for_is_minded(self, worker):
         sleeper = worker().rests()
         with in_flight():
-            sleeper.turn()
+            sleeper.run_once()
         sleeper.turn_until_it_sleeps()
 
         here("SELECT pg_terminate_backend(%s)", [sleeper.bell.locks._waiting.info.backend_pid])
 
         assert sleeper.bell.locks.descriptors
         with pytest.raises(psycopg.OperationalError):
-            wait_until(lambda: sleeper.rests().turn() and False, "the end of the connection")
+            wait_until(lambda: sleeper.rests().run_once() and False, "the end of the connection")
 
     def test_the_locks_of_a_session_that_only_the_server_still_has_go_with_it(self, worker):
         """As when the network has swallowed a connection: the server might keep it for hours."""
@@ -495,7 +495,7 @@ class TestLostConnections:
 
         sleeper.connect()
 
-        assert sleeper.rests().turn() == ["look"]
+        assert sleeper.rests().run_once() == ["look"]
         assert sleeper.sleeps()
         lost.close()
 
@@ -518,7 +518,7 @@ class TestOption:
     def test_a_worker_told_never_to_notify_does_not_sleep(self, worker):
         poller = worker(notify="never")
 
-        assert poller.rests().turn() == []
+        assert poller.rests().run_once() == []
         assert advisory_locks() == 0
 
     def test_told_never_to_notify_an_enqueue_does_not_even_if_somebody_sleeps(self, settings, worker):
@@ -529,7 +529,7 @@ class TestOption:
         tasks.add.using(job_key="key").enqueue(1, 2)
         tasks.add.enqueue_many([[1, 2]] * 3)
 
-        assert sleeper.turn() == []
+        assert sleeper.run_once() == []
 
     @pytest.mark.parametrize(("notify", "can_prepare"), [("asleep", False), ("never", True)])
     def test_only_a_transaction_that_did_not_notify_can_be_prepared(self, settings, notify, can_prepare):
@@ -694,7 +694,7 @@ def serve(over, rng):
                 is_told = bool(Job.objects.claim("worker"))
                 me.looked(began, has_found=is_told)
                 time.sleep(rng.choice((0, 0.001, 0.02)) * is_told)
-            is_told = bool(me.turn()) or is_told
+            is_told = bool(me.run_once()) or is_told
             time.sleep(0.001)
     finally:
         me.close()

@@ -5,7 +5,7 @@ import pytest
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.worker.ipc.claim_table import ClaimState, Vitals
 from django_pgqueue.worker.supervisor import hangs
-from django_pgqueue.worker.supervisor.hangs import UNRESPONSIVE_SECONDS, WEDGED_SECONDS, HangDetector
+from django_pgqueue.worker.supervisor.hangs import LOOP_STALLED_SECONDS, UNRESPONSIVE_SECONDS, HangDetector
 
 GRACE = 25.0
 
@@ -28,7 +28,7 @@ class Watched:
             self.now += step
             self._looped = self.now if self.loops else self._looped
             self._breathed = self.now if self.breathes else self._breathed
-            vitals = Vitals(looped=self._looped, breathed=self._breathed)
+            vitals = Vitals(loop_alive_at=self._looped, interpreter_alive_at=self._breathed)
             if verdict := self._detector.judge(vitals, self.held, is_stopped=self.is_stopped):
                 return verdict, passed * step
         return None
@@ -54,7 +54,7 @@ def test_a_loop_that_does_not_turn_while_the_child_breathes_is_wedged(child):
 
     verdict, after = child.pass_seconds(1000)
 
-    assert WEDGED_SECONDS < after <= WEDGED_SECONDS + 2
+    assert LOOP_STALLED_SECONDS < after <= LOOP_STALLED_SECONDS + 2
     assert not verdict.can_hear and not verdict.blames_tasks
 
 
@@ -151,9 +151,9 @@ def test_a_loop_is_not_blamed_for_the_time_in_which_it_could_not_run(child, is_s
     if is_starting:
         child._looped = child._breathed = 0.0
     child.loops = child.breathes = False
-    assert child.pass_seconds(WEDGED_SECONDS * 2) is None
+    assert child.pass_seconds(LOOP_STALLED_SECONDS * 2) is None
 
     child.breathes = True
 
-    _, seconds = child.pass_seconds(WEDGED_SECONDS * 2)
-    assert seconds > WEDGED_SECONDS
+    _, seconds = child.pass_seconds(LOOP_STALLED_SECONDS * 2)
+    assert seconds > LOOP_STALLED_SECONDS

@@ -88,7 +88,7 @@ class Resting:
 
     def vitals(self):
         now = time.monotonic()
-        return Vitals(looped=now, worked=now, breathed=now, rests_since=now)
+        return Vitals(loop_alive_at=now, database_ok_at=now, interpreter_alive_at=now, idle_since=now)
 
     def note(self, **moments):
         pass
@@ -154,7 +154,7 @@ class TestHalfOpen:
 
     @pytest.fixture
     def listen(self, proxy, monkeypatch):
-        monkeypatch.setattr(connection_module, "ROUND_LIMIT_SECONDS", 0.2)
+        monkeypatch.setattr(connection_module, "STATEMENT_TIMEOUT_SECONDS", 0.2)
         monkeypatch.setattr(listener_module, "CHECK_SECONDS", 0.1)
         monkeypatch.setattr(listener_module, "PROBE_SECONDS", 0.2)
         monkeypatch.setattr(sleep_locks, "WAIT_SECONDS", 0.1)
@@ -183,7 +183,7 @@ class TestHalfOpen:
         ],
     )
     def test_when_a_statement_is_not_answered(self, proxy, listen, statement):
-        lost = proxy.lose_commit_answer(statement, silently=True)
+        lost = proxy.drop_commit_reply(statement, silently=True)
 
         listening = listen()
         lost.wait(PATIENCE_SECONDS)
@@ -194,14 +194,14 @@ class TestHalfOpen:
         listening = listen()
         listening.must_hear()
 
-        proxy.lose_commit_answer("^SELECT 'django_pgqueue_job'", silently=True).wait(PATIENCE_SECONDS)
+        proxy.drop_commit_reply("^SELECT 'django_pgqueue_job'", silently=True).wait(PATIENCE_SECONDS)
 
         listening.must_hear()
 
     @pytest.mark.parametrize("statement", ["LISTEN .*_probe_", "NOTIFY .*_probe_", "UNLISTEN"])
     def test_while_it_tries_out_whether_notifications_arrive(self, proxy, listen, monkeypatch, statement):
         monkeypatch.setattr(connection_module, "is_pooled", lambda connection: True)
-        lost = proxy.lose_commit_answer(statement, silently=True)
+        lost = proxy.drop_commit_reply(statement, silently=True)
 
         listening = listen()
         lost.wait(PATIENCE_SECONDS)
@@ -211,7 +211,7 @@ class TestHalfOpen:
     def test_when_the_end_of_a_lost_session_is_not_answered(self, proxy, listen):
         listening = listen()
         wait_until(listener, "it to lead")
-        lost = proxy.lose_commit_answer("pg_terminate_backend", silently=True)
+        lost = proxy.drop_commit_reply("pg_terminate_backend", silently=True)
 
         proxy.reset()
         lost.wait(PATIENCE_SECONDS)
@@ -221,7 +221,7 @@ class TestHalfOpen:
     @pytest.mark.parametrize("statement", ["SET lock_timeout = '0", r"pg_advisory_lock\("])
     def test_while_it_waits_for_enqueues_in_flight(self, proxy, listen, statement):
         with in_flight():
-            lost = proxy.lose_commit_answer(statement, silently=True)
+            lost = proxy.drop_commit_reply(statement, silently=True)
             listening = listen()
             wait_until(lambda: lost.happened or waits_for_a_lock(), "it to wait")
         lost.wait(PATIENCE_SECONDS)
@@ -235,7 +235,7 @@ class TestHalfOpen:
         wait_until(lambda: listening.sleeps, "it to sleep")
         before = newest_listener()
 
-        proxy.go_deaf(new=False, name="pgqueue bell")
+        proxy.blackhole(new=False, name="pgqueue bell")
         wait_until(lambda: newest_listener() not in (None, before), "it to notice")
 
         listening.must_hear()
@@ -245,7 +245,7 @@ class TestHalfOpen:
         wait_until(listener, "it to lead")
         before = proxy.accepted
 
-        proxy.go_deaf()
+        proxy.blackhole()
         wait_until(lambda: proxy.accepted > before, "another try")
         proxy.forward()
 

@@ -4,10 +4,10 @@ import logging
 
 import pytest
 
-from django_pgqueue.core.counters import Figures
+from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.worker.ipc.claim_table import ClaimState, Vitals
-from django_pgqueue.worker.ipc.process import Said
+from django_pgqueue.worker.ipc.process import ChildStatus
 from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED
 from django_pgqueue.worker.supervisor import hangs, restarts
 from django_pgqueue.worker.supervisor.hangs import Verdict
@@ -20,23 +20,23 @@ class FakeChild:
     """A child that ends when the test says so."""
 
     application_name = "child"
-    voice = -1
+    status_pipe = -1
 
     def __init__(self, config, name):
         self.pid = self.owner = f"child {id(self)}"
-        self.was_told_to_stop = False
+        self.stop_requested = False
         self.was_killed = False
-        self.retires = False
+        self.is_retiring = False
         self.is_suspect = False
         self.code = None
         self.holds = []
         self.looks = 0
 
-    def said(self):
-        return Said(has_started=True)
+    def read_status(self):
+        return ChildStatus(has_started=True)
 
-    def counted(self):
-        return Figures()
+    def read_stats(self):
+        return TaskCounters()
 
     def exit_code(self):
         return self.code
@@ -52,19 +52,19 @@ class FakeChild:
 
     @property
     def takes_jobs(self):
-        return not (self.retires or self.was_told_to_stop)
+        return not (self.is_retiring or self.stop_requested)
 
     def retire(self):
-        self.retires = True
+        self.is_retiring = True
 
-    def look(self):
+    def request_scan(self):
         self.looks += 1
 
     def is_stopped(self):
         return False
 
     def stop(self, grace):
-        self.was_told_to_stop = True
+        self.stop_requested = True
 
     def kill(self):
         self.was_killed = True
@@ -72,7 +72,7 @@ class FakeChild:
     def wait(self, seconds):
         return self.code
 
-    def forget(self):
+    def close(self):
         pass
 
 
@@ -105,7 +105,7 @@ def test_a_child_that_was_replaced_does_not_end_a_burst(make_keeper, held):
     keeper = make_keeper(burst=True)
     first = keeper.child
     give_verdict(keeper)
-    assert first.was_told_to_stop
+    assert first.stop_requested
 
     first.holds, first.code = held, 0
     keeper.tend()
@@ -223,7 +223,7 @@ def tend_all(supervisor):
 def test_a_child_that_claims_no_more_is_not_asked_to_look_for_jobs(supervisor):
     """Where no notification arrives, every second look would find nothing."""
     retired, other = supervisor._children()
-    retired.retires = True
+    retired.is_retiring = True
 
     for _ in range(4):
         supervisor._let_one_poll()
@@ -235,7 +235,7 @@ def test_no_more_children_are_left_to_their_last_jobs_than_there_are_processes(s
     """Each may have a job of hours, and a thousand others a minute would start a thousand processes."""
     for _ in range(5):
         for child in supervisor._children():
-            child.retires = True
+            child.is_retiring = True
         tend_all(supervisor)
     assert len(supervisor._children()) == 4
 
@@ -245,7 +245,7 @@ def test_no_more_children_are_left_to_their_last_jobs_than_there_are_processes(s
     tend_all(supervisor)
     assert len(supervisor._children()) == 4
     assert first not in supervisor._children()
-    assert sum(child.retires for child in supervisor._children()) == 3
+    assert sum(child.is_retiring for child in supervisor._children()) == 3
 
 
 def test_many_timeouts_at_once_start_one_child_after_the_other_and_somebody_claims(supervisor):
@@ -266,18 +266,18 @@ def test_many_timeouts_at_once_start_one_child_after_the_other_and_somebody_clai
 def test_a_suspect_child_is_replaced_when_the_last_successor_has_started(supervisor, monkeypatch):
     tend_all(supervisor)
     first, second = supervisor._children()
-    monkeypatch.setattr(FakeChild, "said", lambda child: Said())
+    monkeypatch.setattr(FakeChild, "read_status", lambda child: ChildStatus())
     first.is_suspect = second.is_suspect = True
 
     tend_all(supervisor)
     tend_all(supervisor)
-    assert (first.retires, second.retires) == (True, False)
+    assert (first.is_retiring, second.is_retiring) == (True, False)
 
     monkeypatch.undo()
     for keeper in supervisor._keepers:
         keeper._is_ready = True
     supervisor._replace_retired()
-    assert second.retires
+    assert second.is_retiring
 
 
 def test_what_a_child_leaves_that_waited_for_a_lost_lock_goes_back(make_keeper, caplog):
@@ -300,5 +300,5 @@ def test_a_child_with_a_task_that_does_not_end_is_replaced_before_it_has_ended(s
     tend_all(supervisor)
     tend_all(supervisor)
 
-    assert stuck.was_told_to_stop
+    assert stuck.stop_requested
     assert sum(child.takes_jobs for child in supervisor._children()) == 2

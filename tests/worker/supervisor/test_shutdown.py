@@ -11,7 +11,15 @@ from django_pgqueue.models import Job, JobAttempt, Worker
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import be_stuck, leave_mark, leave_orphans, mark_and_wait_for
 from tests.support.helpers import job_trigger, row, wait_until
-from tests.support.workers import CLAIM, FirstProcess, FreshWorker, a_child_is_in, a_place_to_wait_at, barrier, is_alive
+from tests.support.workers import (
+    CLAIM,
+    FirstProcess,
+    FreshWorker,
+    barrier,
+    child_is_blocked_in,
+    is_alive,
+    trigger_barrier,
+)
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -114,10 +122,10 @@ class TestClaiming:
     def test_what_is_claimed_while_the_signal_arrives_goes_back_unstarted(self, start_worker):
         """The claim, a statement of its own, is committing when the worker is told to stop."""
         wait = "WHILE NEW.status = 'running' AND pgqueue_test_is_held() LOOP PERFORM pg_sleep(0.01); END LOOP;"
-        with a_place_to_wait_at(21) as lock, job_trigger(wait, at_commit=True):
+        with trigger_barrier(21) as lock, job_trigger(wait, at_commit=True):
             jobs = leave_mark.enqueue_many([[f"{number}"] for number in range(3)])
             worker = start_worker("-v", "2").wait_ready()
-            wait_until(lambda: a_child_is_in(CLAIM), "the claim to be committing")
+            wait_until(lambda: child_is_blocked_in(CLAIM), "the claim to be committing")
 
             worker.signal(signal.SIGTERM)
             worker.wait_for_log("Told to stop")
