@@ -12,7 +12,7 @@ from django_pgqueue.models import Job, JobAttempt, Worker
 from django_pgqueue.monitoring import health
 from django_pgqueue.worker import quarantine as refusals_module
 from django_pgqueue.worker.child.completion import Settler
-from django_pgqueue.worker.child.rounds import Rounds
+from django_pgqueue.worker.child.transaction import Rounds
 from django_pgqueue.worker.claiming.claimer import CAREFUL_JOBS, Claimer
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
 from django_pgqueue.worker.ipc.claim_table import ClaimState

@@ -41,9 +41,9 @@ from .direct_listener import Notifications
 from .in_flight import JobsInHand
 from .limit_updater import LimitUpdater
 from .recycling import Retirement
-from .rounds import Round, Rounds
 from .supervisor_link import Orders, Reports, WakePipe
 from .task_signals import Announcer
+from .transaction import Round, Rounds
 
 logger = logging.getLogger("django_pgqueue")
 

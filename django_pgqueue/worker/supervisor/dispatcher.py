@@ -19,7 +19,7 @@ from django_pgqueue.db.connection import Session, WatchedConnection
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess
 
-from .sleep_locks import TRY_AGAIN_SECONDS, SleepLocks
+from .idle_locks import TRY_AGAIN_SECONDS, SleepLocks
 
 HAND_OVER_SECONDS = 0.02  # while no child rests; a job may end in this time, and its slot take the job that rang
 NO_ANSWER_SECONDS = 0.5  # while a child rests, which should have looked by then

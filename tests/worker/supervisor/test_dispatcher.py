@@ -27,7 +27,7 @@ from django_pgqueue.db.notifications import ANY_KEY, HANDOVER_CHANNEL
 from django_pgqueue.models import Job
 from django_pgqueue.worker.ipc.claim_table import Vitals
 from django_pgqueue.worker.supervisor import dispatcher as doorbells
-from django_pgqueue.worker.supervisor import sleep_locks
+from django_pgqueue.worker.supervisor import idle_locks
 from django_pgqueue.worker.supervisor.dispatcher import Doorbell, UnansweredRings
 from tests.support.app import tasks
 from tests.support.app.worker_tasks import leave_mark, mark_and_wait_for
@@ -200,7 +200,7 @@ class TestFallingAsleep:
         assert advisory_locks() == 0
 
     def test_an_enqueue_in_flight_is_waited_for_and_found_by_the_look_that_follows(self, worker, monkeypatch):
-        monkeypatch.setattr(sleep_locks, "WAIT_SECONDS", PATIENCE_SECONDS)
+        monkeypatch.setattr(idle_locks, "WAIT_SECONDS", PATIENCE_SECONDS)
         sleeper = worker().rests()
         with in_flight():
             assert "look" in sleeper.run_once()  # for others that were in flight before, now and then
@@ -218,7 +218,7 @@ class TestFallingAsleep:
         assert sleeper.run_once() == ["claim"]
 
     def test_a_wait_that_takes_long_ends_begins_again_and_looks_meanwhile(self, worker, monkeypatch):
-        monkeypatch.setattr(sleep_locks, "WAIT_SECONDS", 0.05)
+        monkeypatch.setattr(idle_locks, "WAIT_SECONDS", 0.05)
         sleeper = worker().rests()
         with in_flight():
             waits = set()
@@ -352,7 +352,7 @@ class TestLeaving:
         assert not leader.bell.locks.leader_since
 
     def test_one_that_waits_for_an_enqueue_in_flight_hands_over_too(self, worker, monkeypatch, libpq):
-        monkeypatch.setattr(sleep_locks, "WAIT_SECONDS", 0.2)
+        monkeypatch.setattr(idle_locks, "WAIT_SECONDS", 0.2)
         leader = worker().rests()
         with in_flight():
             wait_until(lambda: leader.run_once() is not None and leader.bell.locks.waits_since, "it to wait")
@@ -405,7 +405,7 @@ class TestSeveralWorkers:
         assert advisory_locks() == 2
 
     def test_the_next_one_is_woken_after_the_death_of_the_first(self, worker, monkeypatch):
-        monkeypatch.setattr(sleep_locks, "TRY_AGAIN_SECONDS", 0.05)
+        monkeypatch.setattr(idle_locks, "TRY_AGAIN_SECONDS", 0.05)
         leader, other = worker().fall_asleep(), worker().rests()
         other.run_once()
 
@@ -451,7 +451,7 @@ class TestSeveralWorkers:
 
 class TestLostConnections:
     def test_a_wait_whose_connection_is_lost_is_an_error(self, worker, monkeypatch):
-        monkeypatch.setattr(sleep_locks, "ANSWER_SECONDS", 10_000.0)
+        monkeypatch.setattr(idle_locks, "ANSWER_SECONDS", 10_000.0)
         sleeper = worker().rests()
         with in_flight():
             sleeper.run_once()
@@ -655,8 +655,8 @@ class TestTogether:
         Workers and enqueues at random, in short and long transactions. No worker looks, or tries the locks again,
         unless it is told to: each job is run because someone was rung, or looked when he fell asleep.
         """
-        monkeypatch.setattr(sleep_locks, "WAIT_SECONDS", 0.1)
-        monkeypatch.setattr(sleep_locks, "TRY_AGAIN_SECONDS", 10_000.0)
+        monkeypatch.setattr(idle_locks, "WAIT_SECONDS", 0.1)
+        monkeypatch.setattr(idle_locks, "TRY_AGAIN_SECONDS", 10_000.0)
         seed = random.randrange(2**32)
         producers = [InThread(lambda n=n: produce(random.Random(seed + n))) for n in range(3)]
         over = threading.Event()

@@ -10,8 +10,8 @@ from django_pgqueue.db import connection as connection_module
 from django_pgqueue.db.base import CANCEL_CHANNEL
 from django_pgqueue.models import Job
 from django_pgqueue.worker.ipc.claim_table import Vitals
+from django_pgqueue.worker.supervisor import idle_locks
 from django_pgqueue.worker.supervisor import listener as listener_module
-from django_pgqueue.worker.supervisor import sleep_locks
 from django_pgqueue.worker.supervisor.listener import Listener
 from django_pgqueue.worker.watchdog import Watchdog
 from tests.support.app.models import Mark
@@ -157,8 +157,8 @@ class TestHalfOpen:
         monkeypatch.setattr(connection_module, "STATEMENT_TIMEOUT_SECONDS", 0.2)
         monkeypatch.setattr(listener_module, "CHECK_SECONDS", 0.1)
         monkeypatch.setattr(listener_module, "PROBE_SECONDS", 0.2)
-        monkeypatch.setattr(sleep_locks, "WAIT_SECONDS", 0.1)
-        monkeypatch.setattr(sleep_locks, "ANSWER_SECONDS", 0.2)
+        monkeypatch.setattr(idle_locks, "WAIT_SECONDS", 0.1)
+        monkeypatch.setattr(idle_locks, "ANSWER_SECONDS", 0.2)
         started = []
 
         def listen():
