@@ -117,8 +117,8 @@ class WatchedConnection(psycopg.Connection):
             yield
         except psycopg.OperationalError as error:
             if self._was_broken_off:
-                hint = "" if self.is_direct else "; if there is a pooler in front of it, its pool may be used up"
-                raise psycopg.OperationalError(f"no answer within {self.response_timeout:g} s{hint}") from error
+                hint = "" if self.is_direct else "; if a connection pooler is in use, its pool may be exhausted"
+                raise psycopg.OperationalError(f"no response within {self.response_timeout:g} s{hint}") from error
             raise
         except psycopg.ProgrammingError as error:
             if is_schema_missing(error):  # `describe` does not know which database this was

@@ -227,7 +227,7 @@ _STANDS_AS_WRITTEN = {
 }
 
 INTERRUPTED = ErrorRecord.plain(Interrupted, Interrupted.text)
-REFUSED_TEXT = "The database refused to store how this attempt ended; the worker's log has the reason."
+REFUSED_TEXT = "The database refused to store the outcome of this attempt. See the worker's log for the reason."
 
 
 def finalize(connection: Connection, outcomes: Outcomes) -> FinalizeResult:

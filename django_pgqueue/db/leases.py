@@ -20,7 +20,7 @@ from .fence import FENCE, TOKEN, fences
 from .finalize import MAX_LAST_ERROR_CHARS
 from .notifications import notify_queues_sql
 
-EXPIRED_TEXT = "The lease ran out: the worker was killed, stalled, or cut off from the database."
+EXPIRED_TEXT = "The lease expired: the worker was killed, stalled, or lost its database connection."
 
 RENEW_SQL = f"""
 WITH held AS MATERIALIZED (

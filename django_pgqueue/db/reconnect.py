@@ -22,12 +22,12 @@ SHORTEST_JITTER, LONGEST_JITTER = 0.8, 1.2
 UNAVAILABLE_ERRORS = (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction)
 
 SCHEMA_HINT = (
-    " If a receiver of connection_created chooses their schema, let DATABASES do it: 'OPTIONS': {'options': "
-    "'-c search_path=...'}. A worker's own sessions send no signal."
+    " If a connection_created receiver sets the schema, set it in DATABASES instead: 'OPTIONS': {'options': "
+    "'-c search_path=...'}. A worker's own connections do not send that signal."
 )
 RIGHTS_HINT = (
     "A worker needs SELECT, INSERT, UPDATE and DELETE on all tables whose names begin with django_pgqueue_, and USAGE "
-    "on their schema: GRANT them."
+    "on their schema. GRANT these privileges to the role."
 )
 
 
@@ -52,7 +52,7 @@ class Outage:
             is_away = isinstance(error, UNAVAILABLE_ERRORS)
             self._level = self._lowest_level if is_away else max(self._lowest_level, logging.WARNING)
             get_traceback = None if isinstance(error, psycopg.Error) else error
-            logger.log(self._level, "%s Trying until it works.", describe(error), exc_info=get_traceback)
+            logger.log(self._level, "%s Retrying.", describe(error), exc_info=get_traceback)
         pause = self._pause * random.uniform(SHORTEST_JITTER, LONGEST_JITTER)
         self._pause = min(self._pause * 2, LONGEST_PAUSE_SECONDS)
         return pause
@@ -60,7 +60,7 @@ class Outage:
     def recovered(self) -> None:
         """Note that a try has worked."""
         if self._since is not None:
-            logger.log(self._level, "The database answers again, after %.1f s.", time.monotonic() - self._since)
+            logger.log(self._level, "The database is available again after %.1f s.", time.monotonic() - self._since)
             self._since = None
             self._pause = FIRST_PAUSE_SECONDS
 
@@ -71,12 +71,12 @@ def describe(error: BaseException) -> str:
     if is_schema_missing(error):
         command = getattr(error, "__notes__", ["manage.py migrate"])[0]
         hint = SCHEMA_HINT if connection_created.has_listeners() else ""
-        return f"The jobs' tables are not ready ({text}). Run '{command}'.{hint}"
+        return f"The job tables are not ready ({text}). Run '{command}'.{hint}"
     if is_privilege_missing(error):
-        return f"The database role lacks a right ({text}). {RIGHTS_HINT}"
+        return f"The database role is missing a privilege ({text}). {RIGHTS_HINT}"
     if isinstance(error, UNAVAILABLE_ERRORS):
         return f"The database is not available ({text})."
-    return f"The database is there, and something fails ({type(error).__name__}: {text})."
+    return f"Unexpected error during a database operation ({type(error).__name__}: {text})."
 
 
 def migrate_command(alias: str) -> str:

@@ -59,7 +59,7 @@ def parse_request(payload: str) -> tuple[int, str]:
     match json.loads(payload):
         case {"job": int(job_id), "token": str(token)}:
             return job_id, token
-    raise ValueError(f"not a question: {payload!r}")
+    raise ValueError(f"Invalid stack request: {payload!r}")
 
 
 def answer(connection: Connection, worker: str, token: str, text: str) -> None:

@@ -73,7 +73,7 @@ class TestWithoutAnAnswer:
         assert ask(session) == [(1,)]
         proxy.blackhole(new=False)
 
-        with pytest.raises(psycopg.OperationalError, match=r"no answer within 0\.75 s"):
+        with pytest.raises(psycopg.OperationalError, match=r"no response within 0\.75 s"):
             ask(session)
 
         assert ask(session) == [(1,)]
@@ -148,7 +148,7 @@ class TestBreakingOff:
         assert self.wait(times=1) == [("answered",)]
 
     def test_twice_ends_the_wait(self):
-        with pytest.raises(psycopg.OperationalError, match="no answer within 15 s"):
+        with pytest.raises(psycopg.OperationalError, match="no response within 15 s"):
             self.wait(times=2)
 
     def test_an_idle_connection_is_left_alone(self):
