@@ -14,9 +14,9 @@ from typing import Any
 
 from django_pgqueue.execution.connections import close_obsolete_connections, reset_connections
 
-FAR_BEHIND = 1_000  # waiting calls
-MOST_WAITING = 20_000  # calls; each may keep an exception with all its frames in memory
-HANGS_AFTER_SECONDS = 60.0
+BACKLOG_THRESHOLD = 1_000  # waiting calls
+MAX_QUEUED_CALLS = 20_000  # calls; each may keep an exception with all its frames in memory
+HUNG_AFTER_SECONDS = 60.0
 FINISH_SECONDS = 1.0
 
 Call = tuple[Any, ...]  # a function, and its arguments
@@ -33,19 +33,19 @@ class CallThread:
         self.dropped = 0
         self._on_error = on_error
         self._calls: SimpleQueue[Call | None] = SimpleQueue()
-        self._call_began: float | None = None  # monotonic; None between two calls
+        self._call_started_at: float | None = None  # monotonic; None between two calls
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
 
     @property
-    def is_far_behind(self) -> bool:
+    def is_backlogged(self) -> bool:
         """Whether at least FAR_BEHIND calls are waiting."""
-        return self._calls.qsize() >= FAR_BEHIND
+        return self._calls.qsize() >= BACKLOG_THRESHOLD
 
     @property
-    def hangs(self) -> bool:
+    def is_hung(self) -> bool:
         """Whether the present call has taken longer than HANGS_AFTER_SECONDS."""
-        began = self._call_began
-        return began is not None and time.monotonic() - began > HANGS_AFTER_SECONDS
+        started_at = self._call_started_at
+        return started_at is not None and time.monotonic() - started_at > HUNG_AFTER_SECONDS
 
     @property
     def is_current(self) -> bool:
@@ -63,7 +63,7 @@ class CallThread:
         hangs. This takes no lock, because a task may log something at the moment at which it is interrupted.
         """
         for call in calls:
-            if self._calls.qsize() >= MOST_WAITING or (self.is_far_behind and self.hangs):
+            if self._calls.qsize() >= MAX_QUEUED_CALLS or (self.is_backlogged and self.is_hung):
                 self.dropped += 1
             else:
                 self._calls.put(call)
@@ -77,11 +77,11 @@ class CallThread:
         """
         self._calls.put(None)
         self._thread.join(FINISH_SECONDS)
-        while self._thread.is_alive() and not self.hangs and may_wait():
+        while self._thread.is_alive() and not self.is_hung and may_wait():
             self._thread.join(1.0)
         return not self._thread.is_alive()
 
-    def take_waiting(self) -> Iterator[Call]:
+    def drain(self) -> Iterator[Call]:
         """Take the waiting calls away from a thread that hangs, and yield them."""
         with suppress(Empty):
             while True:
@@ -91,16 +91,16 @@ class CallThread:
 
     def _work(self) -> None:
         while (call := self._calls.get()) is not None:
-            self._call_began = time.monotonic()
+            self._call_started_at = time.monotonic()
             try:
-                self._make(call)
+                self._invoke(call)
             except BaseException as error:  # the thread goes on, because other calls are waiting
                 with suppress(BaseException):
                     self._on_error(error, call)
-            self._call_began = None
+            self._call_started_at = None
             del call  # frees its arguments, while this waits for the next
 
-    def _make(self, call: Call) -> None:
+    def _invoke(self, call: Call) -> None:
         try:
             close_obsolete_connections()
             copy_context().run(*call)  # a language or time zone that the call activates ends with the copy

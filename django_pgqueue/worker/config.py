@@ -68,8 +68,8 @@ class WorkerConfig:
     @property
     def connections(self) -> int:
         """How many connections the worker has when every running task has one."""
-        of_tasks = min(self.max_connections or self.concurrency, self.concurrency)
-        return SUPERVISOR_CONNECTIONS + self.processes * (1 + of_tasks)
+        task_connections = min(self.max_connections or self.concurrency, self.concurrency)
+        return SUPERVISOR_CONNECTIONS + self.processes * (1 + task_connections)
 
     @property
     def renewal_interval(self) -> float:

@@ -73,14 +73,14 @@ class LogWriter(logging.Filter):
     def __init__(self) -> None:
         super().__init__()
         self._thread = CallThread("pgqueue-log", _log_failed_call)
-        self._process = os.getpid()
-        self._in_handlers: logging.LogRecord | None = None  # the line that handlers are writing now
-        self._has_given_up = False
+        self._pid = os.getpid()
+        self._current_record: logging.LogRecord | None = None  # the line that handlers are writing now
+        self._bypasses_handlers = False
 
     @property
-    def is_far_behind(self) -> bool:
+    def is_backlogged(self) -> bool:
         """Whether so many lines wait to be written that the child should claim no more jobs."""
-        return self._thread.is_far_behind and not self._thread.hangs
+        return self._thread.is_backlogged and not self._thread.is_hung
 
     @contextmanager
     def writing(self, may_wait: Callable[[], bool] = lambda: False) -> Iterator[None]:
@@ -105,7 +105,7 @@ class LogWriter(logging.Filter):
 
     def _stop(self, may_wait: Callable[[], bool]) -> None:
         if not self._thread.finish(may_wait):
-            self._give_up()
+            self._bypass_handlers()
         for name in LOGGERS:
             logging.getLogger(name).removeFilter(self)
 
@@ -115,36 +115,36 @@ class LogWriter(logging.Filter):
 
     def filter(self, record: logging.LogRecord) -> bool:
         # A process that a task has forked has no copy of the thread, and so calls its handlers itself.
-        if record is self._in_handlers or os.getpid() != self._process:
+        if record is self._current_record or os.getpid() != self._pid:
             return True
-        if self._thread.is_current or self._has_given_up:
+        if self._thread.is_current or self._bypasses_handlers:
             self._write(record)
         else:
             self._thread.add([(self._write, record)])
         return False
 
     def _write(self, record: logging.LogRecord) -> None:
-        if self._has_given_up:
-            _print(record)
+        if self._bypasses_handlers:
+            _write_to_stderr(record)
             return
-        self._in_handlers = record
+        self._current_record = record
         try:
             with suppress(Exception):  # an argument cannot be formatted, which the handler reports
                 _escape(record)
             logging.getLogger(record.name).handle(record)
         except BaseException as error:  # Python did not call the handlers after the one that raised
-            _print(record, f"  (a log handler failed: {type(error).__name__})")
-        self._in_handlers = None
-        if self._thread.dropped and not self._thread.is_far_behind:
+            _write_to_stderr(record, f"  (a log handler failed: {type(error).__name__})")
+        self._current_record = None
+        if self._thread.dropped and not self._thread.is_backlogged:
             dropped, self._thread.dropped = self._thread.dropped, 0
             logger.warning("%d log lines were dropped, because a handler took too long.", dropped)
 
-    def _give_up(self) -> None:
+    def _bypass_handlers(self) -> None:
         """Write the remaining lines without the handlers, because one of them does not return."""
-        self._has_given_up = True
-        if (record := self._in_handlers) is not None:
-            _print(record, "  (a log handler does not return)")
-        for function, *arguments in self._thread.take_waiting():
+        self._bypasses_handlers = True
+        if (record := self._current_record) is not None:
+            _write_to_stderr(record, "  (a log handler does not return)")
+        for function, *arguments in self._thread.drain():
             with suppress(BaseException):
                 function(*arguments)
         for handler in _handlers():
@@ -153,17 +153,17 @@ class LogWriter(logging.Filter):
 
 def _handlers() -> Iterator[logging.Handler]:
     for name in LOGGERS:
-        link: logging.Logger | None = logging.getLogger(name)
-        while link is not None:
-            yield from link.handlers
-            link = link.parent if link.propagate else None
+        current: logging.Logger | None = logging.getLogger(name)
+        while current is not None:
+            yield from current.handlers
+            current = current.parent if current.propagate else None
 
 
 def _log_failed_call(error: BaseException, call: Call) -> None:
     logger.exception("A log line could not be made.")
 
 
-def _print(record: logging.LogRecord, remark: str = "") -> None:
+def _write_to_stderr(record: logging.LogRecord, suffix: str = "") -> None:
     """Write *record* and *remark* to standard error as one line, or drop it if that would block."""
     try:
         message = record.getMessage()
@@ -172,6 +172,6 @@ def _print(record: logging.LogRecord, remark: str = "") -> None:
     poll = select.poll()
     poll.register(2, select.POLLOUT)
     if poll.poll(0):  # a pipe that is ready has room for PIPE_BUF bytes
-        line = f"{record.levelname} [{record.process}] {escape_line(message)}{remark}"
+        line = f"{record.levelname} [{record.process}] {escape_line(message)}{suffix}"
         with suppress(OSError):
             os.write(2, line.encode(errors="replace")[: select.PIPE_BUF - 1] + b"\n")

@@ -23,17 +23,17 @@ logger = logging.getLogger("django_pgqueue")
 FIRST_PAUSE_SECONDS = 10.0
 LONGEST_PAUSE_SECONDS = 600.0
 FORGET_SECONDS = 3_600.0  # after its pause; another worker has written the job meanwhile, or it was deleted
-MOST_NAMED = 20  # jobs in one line of the log, and in the worker's row
+MAX_LISTED_JOBS = 20  # jobs in one line of the log, and in the worker's row
 
 
 class Quarantine:
     """For one thread. *doing* is what the database refuses, as a word for the log such as "claimed"."""
 
-    def __init__(self, doing: str) -> None:
-        self._doing = doing
+    def __init__(self, action: str) -> None:
+        self._action = action
         self._next_at: dict[int, float] = {}  # by the job's id; monotonic
         self._pauses: dict[int, float] = {}
-        self._untold: dict[int, str] = {}
+        self._unreported: dict[int, str] = {}
 
     def __contains__(self, job_id: int) -> bool:
         return job_id in self._next_at
@@ -51,11 +51,11 @@ class Quarantine:
     ) -> list[Running]:
         """Call *write* for *jobs* in the open transaction. Return those that the database did not refuse."""
 
-        def write_or_undo(part: Sequence[Running]) -> None:
+        def write_in_savepoint(part: Sequence[Running]) -> None:
             with savepoint(connection):
                 write(part)
 
-        refused = {job.id: error for job, error in write_isolating_errors(jobs, write_or_undo)}
+        refused = {job.id: error for job, error in write_isolating_errors(jobs, write_in_savepoint)}
         self.add(refused.items())
         written = [job for job in jobs if job.id not in refused]
         self.written(job.id for job in written)
@@ -68,41 +68,41 @@ class Quarantine:
             pause = self._pauses.get(job_id, FIRST_PAUSE_SECONDS / 2) * 2
             self._pauses[job_id] = min(pause, LONGEST_PAUSE_SECONDS)
             self._next_at[job_id] = now + self._pauses[job_id]
-            self._untold[job_id] = " ".join(str(error).split())
+            self._unreported[job_id] = " ".join(str(error).split())
         for job_id in [job_id for job_id, next_at in self._next_at.items() if next_at < now - FORGET_SECONDS]:
             del self._next_at[job_id], self._pauses[job_id]
 
     def written(self, ids: Iterable[int]) -> None:
         """Note that the jobs with *ids* were written. If one of them had been refused, try all others again, too."""
-        if self._next_at and (healed := self._next_at.keys() & set(ids)):
-            for job_id in healed:
+        if self._next_at and (recovered := self._next_at.keys() & set(ids)):
+            for job_id in recovered:
                 del self._next_at[job_id], self._pauses[job_id]
             self._next_at = dict.fromkeys(self._next_at, time.monotonic())
 
     def report(self, session: Session, worker_name: str) -> None:
         """Name the jobs that were added since the last call in the worker's row, and new ones in the log, too."""
-        if not self._untold:
+        if not self._unreported:
             return
-        untold, self._untold = self._untold, {}
-        news = [job_id for job_id in untold if self._pauses.get(job_id) == FIRST_PAUSE_SECONDS]
-        if news:
+        unreported, self._unreported = self._unreported, {}
+        new_ids = [job_id for job_id in unreported if self._pauses.get(job_id) == FIRST_PAUSE_SECONDS]
+        if new_ids:
             logger.error(
                 "The database refuses to let %s be %s: %s. Others go on, and this is tried again now and then. Mend "
                 "what refuses it: a trigger or a constraint of table django_pgqueue_job, or a number at its maximum.",
-                _named(news),
-                self._doing,
-                untold[news[0]].rstrip("."),
+                _format_ids(new_ids),
+                self._action,
+                unreported[new_ids[0]].rstrip("."),
             )
-        named = dict(list(untold.items())[:MOST_NAMED])
+        listed = dict(list(unreported.items())[:MAX_LISTED_JOBS])
         try:
             with session.single() as connection:
-                maintenance.report_refused(connection, worker_name, named, MOST_NAMED)
+                maintenance.report_refused(connection, worker_name, listed, MAX_LISTED_JOBS)
         except psycopg.Error as error:
             logger.debug("What the database refuses could not be written to the worker's row: %s", error)
 
 
-def _named(ids: Sequence[int]) -> str:
+def _format_ids(ids: Sequence[int]) -> str:
     if len(ids) == 1:
         return f"job {ids[0]}"
-    more = f" and {len(ids) - MOST_NAMED} others" if len(ids) > MOST_NAMED else ""
-    return f"jobs {', '.join(map(str, ids[:MOST_NAMED]))}{more}"
+    more = f" and {len(ids) - MAX_LISTED_JOBS} others" if len(ids) > MAX_LISTED_JOBS else ""
+    return f"jobs {', '.join(map(str, ids[:MAX_LISTED_JOBS]))}{more}"

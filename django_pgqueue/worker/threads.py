@@ -7,7 +7,7 @@ from contextlib import suppress
 
 logger = logging.getLogger("django_pgqueue")
 
-PAUSE_SECONDS = 1.0
+RESTART_DELAY_SECONDS = 1.0
 
 
 class RestartingThread(threading.Thread):
@@ -30,4 +30,4 @@ class RestartingThread(threading.Thread):
             except BaseException:
                 with suppress(BaseException):
                     logger.exception("The thread %s has failed, and begins again.", self.name)
-            time.sleep(PAUSE_SECONDS)
+            time.sleep(RESTART_DELAY_SECONDS)

@@ -13,8 +13,8 @@ from django_pgqueue.db.connection import Session
 
 from .threads import RestartingThread
 
-LONGEST_PAUSE_SECONDS = 1.0
-SHORTEST_PAUSE_SECONDS = 0.05
+MAX_INTERVAL_SECONDS = 1.0
+MIN_INTERVAL_SECONDS = 0.05
 
 
 class Watchdog(RestartingThread):
@@ -24,12 +24,12 @@ class Watchdog(RestartingThread):
     *each_turn* is called each time, too. A child gives a sign of life by it.
     """
 
-    def __init__(self, sessions: Iterable[Session], each_turn: Callable[[], object] = lambda: None) -> None:
+    def __init__(self, sessions: Iterable[Session], on_tick: Callable[[], object] = lambda: None) -> None:
         super().__init__("pgqueue-watchdog")
         self._sessions = list(sessions)
-        self._each_turn = each_turn
+        self._on_tick = on_tick
         shortest = min(session.limit_seconds for session in self._sessions)
-        self._pause = max(min(shortest / 4, LONGEST_PAUSE_SECONDS), SHORTEST_PAUSE_SECONDS)
+        self._interval = max(min(shortest / 4, MAX_INTERVAL_SECONDS), MIN_INTERVAL_SECONDS)
         self._stopping = threading.Event()
 
     def stop(self) -> None:
@@ -38,7 +38,7 @@ class Watchdog(RestartingThread):
         self.join()
 
     def work(self) -> None:
-        while not self._stopping.wait(self._pause):
-            self._each_turn()
+        while not self._stopping.wait(self._interval):
+            self._on_tick()
             for session in self._sessions:
                 session.abort_if_overdue(time.monotonic())

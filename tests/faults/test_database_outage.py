@@ -33,7 +33,7 @@ class Watched:
         self.worker = worker
         self.child = worker.child_pid
 
-    def must_be_the_same(self, outages=1):
+    def assert_survived(self, outages=1):
         assert self.worker.child_pid == self.child
         assert self.worker.stop() == 0
         log = self.worker.log
@@ -59,52 +59,52 @@ class TestSettings:
 
     def test_a_database_that_is_read_only_for_a_while(self, start_worker, tmp_path, proxy):
         watched = Watched(start_worker(DATABASE_URL=proxy.url, **QUICK).wait_ready())
-        in_hand = PipeControlledJob(tmp_path)
+        running = PipeControlledJob(tmp_path)
         with database_setting("default_transaction_read_only", "on"):
             end_backends("pgqueue%")
-            in_hand.finish()
+            running.finish()
             job_id = enqueue_mark("meanwhile")  # this session is older than the setting
             wait_for_tries(proxy)
 
         wait_done(job_id)
-        wait_done(in_hand.id)
-        in_hand.assert_ran_once()
-        watched.must_be_the_same()
+        wait_done(running.id)
+        running.assert_ran_once()
+        watched.assert_survived()
 
     def test_no_connection_left_for_a_while(self, start_worker, tmp_path, proxy, worker_role):
         proxy.user = worker_role.name
         watched = Watched(start_worker(DATABASE_URL=proxy.url, **QUICK).wait_ready())
-        in_hand = PipeControlledJob(tmp_path)
+        running = PipeControlledJob(tmp_path)
         worker_role.alter("CONNECTION LIMIT 0")
         end_backends("pgqueue%")
-        in_hand.finish()
+        running.finish()
         job_id = enqueue_mark("meanwhile")
         wait_for_tries(proxy)
 
         worker_role.alter("CONNECTION LIMIT -1")
 
         wait_done(job_id)
-        wait_done(in_hand.id)
-        in_hand.assert_ran_once()
-        watched.must_be_the_same()
+        wait_done(running.id)
+        running.assert_ran_once()
+        watched.assert_survived()
 
     def test_a_worker_that_cannot_renew_claims_nothing_until_it_can(self, start_worker, tmp_path, worker_role):
         """Its upkeep alone has lost its connection: what it claimed would be another worker's after a lease."""
         worker = start_worker(DATABASE_URL=worker_role.url, LEASE_SECONDS="2").wait_ready()
-        in_hand = PipeControlledJob(tmp_path)
+        running = PipeControlledJob(tmp_path)
         worker_role.alter("CONNECTION LIMIT 0")
         end_backends("pgqueue upkeep%", at_least=1)
-        wait_until(lambda: ended_for(in_hand.id, 0.5), "the end of the lease")
+        wait_until(lambda: ended_for(running.id, 0.5), "the end of the lease")
 
         job_id = enqueue_mark("meanwhile")
-        wait_until(lambda: ended_for(in_hand.id, 2.5), "time in which it would have been claimed")
+        wait_until(lambda: ended_for(running.id, 2.5), "time in which it would have been claimed")
         assert row(job_id, "status", "claim_version") == ("pending", 0)
 
         worker_role.alter("CONNECTION LIMIT -1")
         wait_done(job_id)
-        in_hand.finish()
-        wait_done(in_hand.id)
-        in_hand.assert_ran_once()
+        running.finish()
+        wait_done(running.id)
+        running.assert_ran_once()
         assert worker.stop() == 0
 
     def test_limits_and_isolation_of_a_role_do_not_reach_the_workers_own_statements(
@@ -116,19 +116,19 @@ class TestSettings:
         worker_role.alter("SET default_transaction_isolation = 'serializable'")
         workers = [start_worker(DATABASE_URL=worker_role.url, **QUICK).wait_ready() for _ in range(2)]
         children = [worker.child_pid for worker in workers]
-        in_hand = PipeControlledJob(tmp_path)
+        running = PipeControlledJob(tmp_path)
         jobs = [enqueue_mark(f"{number}") for number in range(200)]
         with second_connection() as other:
             sql(other, "BEGIN")
             sql(other, "LOCK TABLE django_pgqueue_job IN EXCLUSIVE MODE")
-            in_hand.finish()
+            running.finish()
             # Each round of the worker gives up after half a second, and is tried again.
             seen = set()
             wait_until(lambda: seen.add(waiting_since()) or len(seen - {None}) >= 4, "four tries")
             sql(other, "COMMIT")
 
         wait_until(lambda: not Job.objects.exclude(status="done").exists(), "all jobs")
-        in_hand.assert_ran_once()
+        running.assert_ran_once()
         assert [worker.child_pid for worker in workers] == children
         assert [worker.stop() for worker in workers] == [0, 0]
         assert Job.objects.filter(pk__in=jobs, attempts=1).count() == 200
@@ -143,20 +143,20 @@ class TestServers:
         watched = Watched(start_worker(DATABASE_URL=server.url, TEST_DATABASE="postgres", **QUICK).wait_ready())
         with reached(server) as using:
             for outages, mode in enumerate(("fast", "immediate"), start=1):
-                in_hand = PipeControlledJob(tmp_path, using)
+                running = PipeControlledJob(tmp_path, using)
                 connections[using].close()
                 server.stop(mode)
-                in_hand.finish()
+                running.finish()
                 watched.worker.wait_for_log(rf"(is not available[\s\S]*){{{outages}}}")
                 if mode == "fast":
                     assert cpu_share(watched) < 0.1
                 server.start()
 
                 wait_done(enqueue_mark(f"after {mode}", using), using)
-                wait_done(in_hand.id, using)
-                in_hand.assert_ran_once()
+                wait_done(running.id, using)
+                running.assert_ran_once()
                 watched.worker.wait_for_log(rf"(answers again[\s\S]*){{{outages}}}")
-        watched.must_be_the_same(outages=2)
+        watched.assert_survived(outages=2)
 
     def test_two_servers_that_change_roles(self, start_worker, tmp_path, two_servers):
         """The worker writes where writing is allowed."""
@@ -176,7 +176,7 @@ class TestServers:
 
             wait_done(enqueue_mark("on the first", one), one)
             watched.worker.wait_for_log("answers again")
-        watched.must_be_the_same()
+        watched.assert_survived()
 
 
 @pytest.fixture

@@ -35,7 +35,7 @@ class PaymentServer(ThreadingHTTPServer):
     def __init__(self):
         super().__init__(("127.0.0.1", 0), _Handler)
         self.payments = Counter()
-        self.standing = set()
+        self.waiting = set()
         self.may_end = threading.Event()
         self.both = threading.Barrier(2)  # for the keys that begin with ``meet``
         self.url = f"http://127.0.0.1:{self.server_port}"
@@ -51,8 +51,8 @@ class _Handler(BaseHTTPRequestHandler):
             self.server.payments[key] += 1
         if what == "before" and key.startswith("meet"):
             self.server.both.wait(PATIENCE_SECONDS)
-        if key.startswith(f"{what}:") and key not in self.server.standing:
-            self.server.standing.add(key)
+        if key.startswith(f"{what}:") and key not in self.server.waiting:
+            self.server.waiting.add(key)
             self.server.may_end.wait()
             return
         self.send_response(200)
@@ -76,7 +76,7 @@ def server():
 
 
 @contextmanager
-def standing_before_the_confirmation():
+def blocked_before_confirmation():
     """The statement that records what has happened waits, for the keys that begin with ``confirm``."""
     with trigger_barrier(72) as lock:
         here(
@@ -105,14 +105,14 @@ def shown(admin, key):
 
 def test_a_process_is_killed_at_each_point(start_worker, server, admin):
     points = ("before", "begun", "pay", "confirm", "after")
-    with standing_before_the_confirmation() as lock:
+    with blocked_before_confirmation() as lock:
         jobs = {
             (point, unknown): int(pay.enqueue(server.url, f"{point}:{unknown}", unknown).id)
             for point in points
             for unknown in POLICIES
         }
         worker = start_worker("--concurrency", str(len(jobs)), BACKOFF="0").wait_ready()
-        wait_until(lambda: len(server.standing) == 12 and count_confirmations() == 3, "all to stand at their points")
+        wait_until(lambda: len(server.waiting) == 12 and count_confirmations() == 3, "all to stand at their points")
 
         worker.signal_child(SIGKILL)
         lock.release()

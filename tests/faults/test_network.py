@@ -109,16 +109,16 @@ class TestCut:
     ):
         worker = start_behind(LEASE_SECONDS="6")
         child = worker.child_pid
-        in_hand = PipeControlledJob(tmp_path)
+        running = PipeControlledJob(tmp_path)
 
         proxy.refuse()
-        in_hand.finish()
+        running.finish()
         worker.wait_for_log("The database is not available")
         proxy.forward()
 
         leave_mark.enqueue("after")
         wait_until(lambda: Job.objects.filter(status="done").count() == 2, "both jobs")
-        in_hand.assert_ran_once()
+        running.assert_ran_once()
         assert worker.child_pid == child
         assert worker.stop() == 0
         assert worker.log.count("is not available") == 1
@@ -128,23 +128,23 @@ class TestCut:
     @pytest.mark.slow
     def test_a_job_whose_lease_ended_while_nobody_could_renew_it_is_not_run_a_second_time(self, start_worker, tmp_path):
         """The worker that is back first leaves the others a moment."""
-        with Proxy.to_database() as its_network, Proxy.to_database() as network_of_another:
-            worker = start_worker(DATABASE_URL=its_network.url, LEASE_SECONDS="6").wait_ready()
-            in_hand = PipeControlledJob(tmp_path)
-            other = start_worker(DATABASE_URL=network_of_another.url, LEASE_SECONDS="6").wait_ready()
-            its_network.refuse()
-            network_of_another.refuse()
+        with Proxy.to_database() as network, Proxy.to_database() as other_network:
+            worker = start_worker(DATABASE_URL=network.url, LEASE_SECONDS="6").wait_ready()
+            running = PipeControlledJob(tmp_path)
+            other = start_worker(DATABASE_URL=other_network.url, LEASE_SECONDS="6").wait_ready()
+            network.refuse()
+            other_network.refuse()
             wait_until(lambda: here(ENDED_LEASES) == [(1,)], "the lease to end")
 
-            network_of_another.forward()
+            other_network.forward()
             other.wait_for_log("The database answers again")
-            its_network.forward()
+            network.forward()
             wait_until(lambda: here(ENDED_LEASES) == [(0,)], "the lease to be renewed")
-            assert row(in_hand.id, "status", "claim_version") == ("running", 1)
+            assert row(running.id, "status", "claim_version") == ("running", 1)
 
-            in_hand.finish()
-            wait_for_status(in_hand.id, "done")
-            in_hand.assert_ran_once()
+            running.finish()
+            wait_for_status(running.id, "done")
+            running.assert_ran_once()
             assert worker.stop() == other.stop() == 0
         assert "Recovered" not in worker.log + other.log
 
@@ -170,19 +170,19 @@ class TestHalfOpen:
     def test_a_worker_with_a_job_in_hand_comes_back(self, proxy, start_behind, tmp_path):
         worker = start_behind(LEASE_SECONDS="12", POLL_SECONDS="600")
         child = worker.child_pid
-        in_hand = PipeControlledJob(tmp_path)
-        [deaf, *_] = wait_until(listener, "a listener")
+        running = PipeControlledJob(tmp_path)
+        [old_pid, *_] = wait_until(listener, "a listener")
 
         proxy.blackhole()
-        in_hand.finish()
+        running.finish()
         leave_mark.enqueue("unheard")
         worker.wait_for_log("The database is not available")
         proxy.forward()
 
         wait_until(lambda: Job.objects.filter(status="done").count() == 2, "both jobs")
-        in_hand.assert_ran_once()
+        running.assert_ran_once()
         # The listener, too, has a connection that works: nothing else would wake anybody for ten minutes.
-        wait_until(lambda: (listener() or (deaf,))[0] != deaf, "the new listener")
+        wait_until(lambda: (listener() or (old_pid,))[0] != old_pid, "the new listener")
         leave_mark.enqueue("heard")
         wait_until(lambda: Job.objects.filter(status="done").count() == 3, "the job that was announced")
         assert worker.child_pid == child

@@ -100,14 +100,14 @@ def test_an_ending_that_meets_its_own_unanswered_commit_waits_for_it_and_is_sett
         gate.wait_for_arrival()
         lost.pgconn.finish()
 
-        plain_look = row(claim.job_id, "status")
-        settling = InThread(lambda: finalize(again, [outcome_of(claim)]))
+        plain_read = row(claim.job_id, "status")
+        finalizing = InThread(lambda: finalize(again, [outcome_of(claim)]))
         wait_for_waiter(lost_pid)
         gate.open()
-        settlement = settling.result()
+        result = finalizing.result()
 
-    assert plain_look == ("running",)
-    assert (settlement.finalized, settlement.busy, settlement.lost) == ([outcome_of(claim)], [], [])
+    assert plain_read == ("running",)
+    assert (result.finalized, result.busy, result.lost) == ([outcome_of(claim)], [], [])
     assert row(claim.job_id, "status", "claim_version") == (status, 1)
     assert JobAttempt.objects.count() == isinstance(outcome_of(claim), Failed | Retried)
 
@@ -126,10 +126,10 @@ def test_a_release_that_meets_its_own_unanswered_commit_takes_nothing_from_the_n
         releasing = InThread(lambda: finalize(again, [Released(claim)]))
         wait_for_waiter(lost_pid)
         gate.open()
-        settlement = releasing.result()
+        result = releasing.result()
     new = claim_one("B")
 
-    assert settlement.lost == [Released(claim)]
+    assert result.lost == [Released(claim)]
     assert Job.objects.settle([Released(claim)]).lost == [Released(claim)]
     assert row(new.id, "status", "claim_version", "attempts", "claimed_by") == ("running", 3, 1, "B")
 
@@ -144,17 +144,17 @@ def test_a_claim_whose_commit_is_still_going_on_is_found_by_its_old_name_only_af
         gate.wait_for_arrival()
         lost.pgconn.finish()
 
-        def look():
+        def find_owned():
             with again.transaction() as connection:
                 return leases.lock_owned(connection, "child/1", [])
 
-        meanwhile = look()
+        meanwhile = find_owned()
         with again.transaction() as connection:
             claimed_meanwhile = claiming.claim(
                 connection, claiming.due(claiming.scan_queues(connection)), "child/2", 1, 60
             )
         gate.open()
-        [found] = wait_until(look)
+        [found] = wait_until(find_owned)
 
     assert (meanwhile, claimed_meanwhile) == ([], [])
     assert (found.claim_version, found.attempts) == (1, 1)
@@ -189,10 +189,10 @@ def test_a_row_that_was_renewed_since_a_round_began_is_no_error_at_any_default_i
         with session.transaction() as connection:
             sql(connection, "SELECT count(*) FROM django_pgqueue_job")
             assert len(Job.objects.renew([ended, renewed, released])) == 3
-            settlement = finalize(connection, [Succeeded(ended), Released(released)])
+            result = finalize(connection, [Succeeded(ended), Released(released)])
             kept = leases.renew(connection, [renewed], 60)
 
-    assert settlement.finalized == [Succeeded(ended), Released(released)]
+    assert result.finalized == [Succeeded(ended), Released(released)]
     assert kept == {renewed.job_id}
 
 

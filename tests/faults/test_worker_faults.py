@@ -75,7 +75,7 @@ def fill_both_pipes(child):
     child.notify_lost([Claim(2**62 + number, 2**62) for number in range(5_000)])
 
 
-class TestThePipe:
+class TestPipes:
     """What a supervisor says to a child that does not read at the moment."""
 
     def test_a_word_that_does_not_fit_spoils_no_other(self, child):
@@ -126,7 +126,7 @@ class TestThePipe:
 
         monkeypatch.setattr("django_pgqueue.worker.supervisor.restarts.ChildProcess", fail_to_fork)
         supervisor = Supervisor(config())
-        supervisor._sleep = lambda seconds: setattr(supervisor._keepers[0], "restart_at", 0.0)
+        supervisor._sleep = lambda seconds: setattr(supervisor._managers[0], "restart_at", 0.0)
 
         assert supervisor._supervise() == 1
 
@@ -134,7 +134,7 @@ class TestThePipe:
         assert "giving up" in caplog.text
 
 
-class TestTasksThatMisbehave:
+class TestMisbehavingTasks:
     @pytest.mark.parametrize("given", [{}, {"PYTHONPATH": "/of/the/project"}], ids=["none", "a PYTHONPATH"])
     def test_processes_that_a_task_starts_have_nothing_of_the_workers(self, start_worker, monkeypatch, given):
         """Neither its standard input, with the supervisor's words, nor its library path, nor its signal handlers."""
@@ -221,7 +221,7 @@ SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wai
 """
 
 
-class TestUpkeep:
+class TestMaintenance:
     def test_leases_are_renewed_in_time_while_pruning_takes_longer_than_it_may(self, start_worker):
         old = enqueue()
         Job.objects.settle([Succeeded(claim_of(claim_one()))])

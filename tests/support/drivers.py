@@ -42,7 +42,7 @@ class LoopDriver:
         )
         self._reader = reader
         self.claimer = self.loop._claimer
-        self.pacing = self.loop._pacing
+        self.prefetch = self.loop._prefetch
         self.session = self.loop._session
         self.names = self.loop._names
         self.limits = self.loop._limits
@@ -56,12 +56,12 @@ class LoopDriver:
 
     # ---- turns
 
-    def say(self, word: bytes) -> None:
+    def send(self, message: bytes) -> None:
         """Say a word of the supervisor, which the loop hears before its next turn."""
-        os.write(self._wake_pipe, word)
+        os.write(self._wake_pipe, message)
 
     def wake(self) -> None:
-        self.say(WAKE)
+        self.send(WAKE)
 
     def run_once(self) -> float:
         """Let the loop turn once. Return the seconds that it would sleep then."""
@@ -71,11 +71,11 @@ class LoopDriver:
     def run_until(self, condition: Callable[[], Any], what: str = "the loop's turns") -> Any:
         """Let the loop turn as often as it wants to: looks for new bands have pauses, of milliseconds."""
 
-        def turned() -> Any:
+        def step() -> Any:
             self.run_once()
             return condition()
 
-        return wait_until(turned, what)
+        return wait_until(step, what)
 
     @property
     def is_finished(self) -> bool:
@@ -140,11 +140,11 @@ class LoopDriver:
 
     def expect_short_jobs(self) -> None:
         """Let the loop believe that jobs take no time, so that it claims as many as it ever does."""
-        self.pacing.finished(500, 0.0)
+        self.prefetch.finished(500, 0.0)
 
     def lose(self, claim: Claim) -> None:
         """Say what the supervisor says when a claim has ended before its task."""
-        self.loop._lose([claim], ClaimLost)
+        self.loop._on_claims_lost([claim], ClaimLost)
 
     # ---- the database
 

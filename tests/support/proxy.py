@@ -40,7 +40,7 @@ _CANCEL = 80877102
 _RESET = struct.pack("ii", 1, 0)  # SO_LINGER: close() sends RST
 
 
-class Lost:
+class DroppedReply:
     """One COMMIT answer that is to be lost; `wait` for it."""
 
     def __init__(self, pattern: str, silently: bool) -> None:
@@ -67,7 +67,7 @@ class Proxy:
         self._links: list[_Link] = []
         self._threads: list[threading.Thread] = []
         self._mode = "forward"
-        self._traps: list[Lost] = []
+        self._traps: list[DroppedReply] = []
         self._is_closed = False
         self._records: list[list[tuple[str, str]]] = []
         self.accepted = 0  # connections, so far
@@ -105,7 +105,7 @@ class Proxy:
     @property
     def open_connections(self) -> int:
         with self._lock:
-            return sum(not link.is_over for link in self._links)
+            return sum(not link.is_closed for link in self._links)
 
     @contextmanager
     def recording(self) -> Iterator[list[tuple[str, str]]]:
@@ -136,14 +136,14 @@ class Proxy:
         """
         with self._lock:
             if self._mode != "refuse":  # which lasts until forward(): nobody listens
-                self._mode = "deaf" if new else "forward"
+                self._mode = "blackhole" if new else "forward"
             for link in self._links:
                 if link.application_name.startswith(name):
-                    link.is_deaf = True
+                    link.is_blackholed = True
 
     def reset_blackholed(self) -> None:
         """Reset the deaf connections at both ends, as hosts do that hear from each other again."""
-        self._cut([link for link in self._links if link.is_deaf])
+        self._cut([link for link in self._links if link.is_blackholed])
 
     def reset(self) -> None:
         """Cut all open connections by RST."""
@@ -158,13 +158,13 @@ class Proxy:
             self._listening.close()
         self.reset()
 
-    def drop_commit_reply(self, pattern: str, *, silently: bool = False) -> Lost:
+    def drop_commit_reply(self, pattern: str, *, silently: bool = False) -> DroppedReply:
         """
         Let the next COMMIT of a transaction with a statement that matches *pattern* (a regular expression) reach the
         server, and its answer nobody; or that statement, if it is a transaction of its own. Then the connection is
         cut, or goes deaf if *silently*.
         """
-        lost = Lost(pattern, silently)
+        lost = DroppedReply(pattern, silently)
         with self._lock:
             self._traps.append(lost)
         return lost
@@ -208,8 +208,8 @@ class Proxy:
                     _close(client)
                     return
                 link = _Link(client, self)
-                link.is_deaf = self._mode == "deaf"
-                self._links = [*(link for link in self._links if not link.is_over), link]
+                link.is_blackholed = self._mode == "blackhole"
+                self._links = [*(link for link in self._links if not link.is_closed), link]
                 self._start(link.run, "proxy-link")
 
     def _connect(self) -> socket.socket:
@@ -225,7 +225,7 @@ class Proxy:
         for record in self._records:
             record.append((application_name, statement))
 
-    def _take_trap(self, statement: str) -> Lost | None:
+    def _take_trap(self, statement: str) -> DroppedReply | None:
         with self._lock:
             for trap in self._traps:
                 if trap.pattern.search(statement):
@@ -233,7 +233,7 @@ class Proxy:
                     return trap
         return None
 
-    def _give_back(self, trap: Lost) -> None:
+    def _restore_trap(self, trap: DroppedReply) -> None:
         with self._lock:
             self._traps.append(trap)
 
@@ -246,18 +246,18 @@ class _Link:
     """One client's connection, in one thread. The server is asked for when the client has said who it is."""
 
     def __init__(self, client: socket.socket, proxy: Proxy) -> None:
-        self.is_deaf = False
-        self.is_over = False
+        self.is_blackholed = False
+        self.is_closed = False
         self._client = client
         self._proxy = proxy
         self._server: socket.socket | None = None
         self._from_client = b""
-        self._answer = b""  # to a COMMIT that is to be lost
+        self._reply = b""  # to a COMMIT that is to be lost
         self._is_started = False
         self.application_name = ""
         self._prepared: dict[str, str] = {}  # statements by their names
         self._is_in_transaction = False
-        self._trap: Lost | None = None  # of the open transaction
+        self._trap: DroppedReply | None = None  # of the open transaction
         self._is_committing = False
         self._wake_reader, self._wake_writer = socket.socketpair()
 
@@ -274,18 +274,18 @@ class _Link:
         except OSError:
             pass  # one side has gone; so goes the other
         finally:
-            self.is_over = True
+            self.is_closed = True
             if self._trap is not None and not self._trap.happened:
-                self._proxy._give_back(self._trap)
+                self._proxy._restore_trap(self._trap)
             for side in (self._client, self._server, self._wake_reader, self._wake_writer):
                 if side is not None:
                     _close(side)
 
     def _pump(self) -> None:
-        is_client_there = True
+        is_client_connected = True
         while True:
             sides = [self._wake_reader]
-            if is_client_there:
+            if is_client_connected:
                 sides.append(self._client)
             if self._server is not None:
                 sides.append(self._server)
@@ -295,28 +295,28 @@ class _Link:
             if self._client in readable:
                 data = self._client.recv(65536)
                 if not data:
-                    if not self.is_deaf:
+                    if not self.is_blackholed:
                         return
-                    is_client_there = False  # what the server will not hear
-                elif not self.is_deaf:
+                    is_client_connected = False  # what the server will not hear
+                elif not self.is_blackholed:
                     self._from_client += data
                     self._forward_messages()
             if self._server is not None and self._server in readable:
                 data = self._server.recv(65536)
                 if not data:
-                    if not self.is_deaf:
+                    if not self.is_blackholed:
                         return
                     _close(self._server)
                     self._server = None
-                elif not self.is_deaf:
-                    self._hear_server(data)
-            if self.is_over:
+                elif not self.is_blackholed:
+                    self._forward_reply(data)
+            if self.is_closed:
                 return
 
     # ---- from the client, message by message
 
     def _forward_messages(self) -> None:
-        while not self.is_over and not self.is_deaf:
+        while not self.is_closed and not self.is_blackholed:
             header = 5 if self._is_started else 4
             if len(self._from_client) < header:
                 return
@@ -368,7 +368,7 @@ class _Link:
         elif words.startswith("ROLLBACK"):
             self._is_in_transaction = False
             if self._trap is not None:
-                self._proxy._give_back(self._trap)
+                self._proxy._restore_trap(self._trap)
                 self._trap = None
         elif self._trap is None:
             self._trap = self._proxy._take_trap(statement)
@@ -377,34 +377,34 @@ class _Link:
 
     # ---- from the server
 
-    def _hear_server(self, data: bytes) -> None:
+    def _forward_reply(self, data: bytes) -> None:
         if not self._is_committing:
             self._client.sendall(data)
             return
-        self._answer += data
-        if self._answer[-6:-1] != b"Z\0\0\0\5":  # not yet ready for another query
+        self._reply += data
+        if self._reply[-6:-1] != b"Z\0\0\0\5":  # not yet ready for another query
             return
-        answer, self._answer = self._answer, b""
+        reply, self._reply = self._reply, b""
         self._is_committing = False
         trap, self._trap = self._trap, None
         assert trap is not None
-        if _is_refusal(answer):
-            self._proxy._give_back(trap)
-            self._client.sendall(answer)
+        if _is_failed_commit(reply):
+            self._proxy._restore_trap(trap)
+            self._client.sendall(reply)
             return
         if trap.silently:
-            self.is_deaf = True
+            self.is_blackholed = True
         else:
-            self.is_over = True
+            self.is_closed = True
         trap._happened.set()
 
 
-def _is_refusal(answer: bytes) -> bool:
+def _is_failed_commit(reply: bytes) -> bool:
     """Whether there is an error among the server's messages, or the end of a transaction that is none."""
     start = 0
-    while start < len(answer):
-        (length,) = struct.unpack_from("!i", answer, start + 1)
-        if answer[start : start + 1] == b"E" or answer[start : start + 13] == b"C\0\0\0\rROLLBACK":
+    while start < len(reply):
+        (length,) = struct.unpack_from("!i", reply, start + 1)
+        if reply[start : start + 1] == b"E" or reply[start : start + 13] == b"C\0\0\0\rROLLBACK":
             return True
         start += 1 + length
     return False

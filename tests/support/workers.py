@@ -65,11 +65,11 @@ class RunningWorker:
         return self
 
     def wait_for_log(self, pattern: str) -> re.Match[str]:
-        def look() -> re.Match[str] | None:
+        def search() -> re.Match[str] | None:
             assert self.process.poll() is None or re.search(pattern, self.log), f"the worker ended:\n{self.log}"
             return re.search(pattern, self.log)
 
-        return wait_until(look, f"the log to say {pattern!r}")
+        return wait_until(search, f"the log to say {pattern!r}")
 
     @property
     def child_pid(self) -> int:
@@ -188,7 +188,7 @@ class _Barrier:
         self._cursor.execute("SELECT pg_advisory_unlock_all()")
 
 
-def who_sleeps():
+def sleeping_supervisors():
     """The process ids of the supervisors that sleep, on the lock of any queue."""
     found = here(
         "SELECT application_name FROM pg_stat_activity JOIN pg_locks USING (pid) WHERE locktype = 'advisory'"

@@ -10,7 +10,7 @@ import pytest
 
 from django_pgqueue.worker import call_thread, threads
 from django_pgqueue.worker.child.schedule_sync import ScheduleSync
-from django_pgqueue.worker.child.supervisor_link import Orders
+from django_pgqueue.worker.child.supervisor_link import CommandReader
 from django_pgqueue.worker.logs import LogWriter
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread
 from django_pgqueue.worker.slots.interrupter import Interrupter
@@ -114,7 +114,7 @@ def test_a_handler_that_blocks_does_not_delay_the_end(add, capfd):
 
 
 def test_lines_that_are_dropped_are_counted(add, monkeypatch):
-    monkeypatch.setattr(call_thread, "MOST_WAITING", 3)
+    monkeypatch.setattr(call_thread, "MAX_QUEUED_CALLS", 3)
     may_return = threading.Event()
     handler = add(Handler(lambda record: may_return.wait(PATIENCE_SECONDS)))
     with LogWriter().writing(lambda: True):
@@ -142,7 +142,7 @@ def test_a_process_that_a_task_forks_writes_its_lines_by_itself(add, capfd):
 
 
 def test_a_thread_of_the_worker_that_fails_begins_again(monkeypatch, caplog):
-    monkeypatch.setattr(threads, "PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr(threads, "RESTART_DELAY_SECONDS", 0.0)
     failures = [SystemExit(), MemoryError(), ValueError()]
 
     class Failing(RestartingThread):
@@ -158,7 +158,7 @@ def test_a_thread_of_the_worker_that_fails_begins_again(monkeypatch, caplog):
     assert [record.getMessage() for record in caplog.records] == ["The thread test has failed, and begins again."] * 3
 
 
-@pytest.mark.parametrize("kind", [ScheduleSync, Interrupter, Listener, Orders, MaintenanceThread, Watchdog])
+@pytest.mark.parametrize("kind", [ScheduleSync, Interrupter, Listener, CommandReader, MaintenanceThread, Watchdog])
 def test_so_does_each_that_a_worker_cannot_do_without(kind):
     assert kind.run is RestartingThread.run
 
@@ -172,7 +172,7 @@ class TestWorkers:
         worker = start_worker("--grace", "60", LOG_HANDLER="Refusing", LEASE_SECONDS="3").wait_ready()
         job = PipeControlledJob(tmp_path)
 
-        end_upkeep_session()
+        end_maintenance_session()
         wait_for_renewals(job.id)
         fail.enqueue("for good")
         worker.wait_for_log("failed for good")
@@ -208,7 +208,7 @@ class TestWorkers:
         with path.open() as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
 
-            end_upkeep_session()
+            end_maintenance_session()
             failed = fail.enqueue("for good")
             wait_for_status(failed.id, "failed")
             wait_for_renewals(job.id)
@@ -236,7 +236,7 @@ class TestWorkers:
         assert "failed for good" in worker.log, "at standard error, past the handler"
 
 
-def end_upkeep_session():
+def end_maintenance_session():
     """End the session that renews leases, so that the thread which uses it logs something."""
     here("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'pgqueue upkeep%%'")
 

@@ -10,9 +10,9 @@ from django_pgqueue.core.outcomes import Claim, Succeeded
 from django_pgqueue.db.connection import Session
 from django_pgqueue.models import Job, JobAttempt, Worker
 from django_pgqueue.monitoring import health
-from django_pgqueue.worker import quarantine as refusals_module
-from django_pgqueue.worker.child.completion import Settler
-from django_pgqueue.worker.child.transaction import Rounds
+from django_pgqueue.worker import quarantine
+from django_pgqueue.worker.child.completion import OutcomeBuffer
+from django_pgqueue.worker.child.transaction import LoopTransaction
 from django_pgqueue.worker.claiming.claimer import CAREFUL_JOBS, Claimer
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
 from django_pgqueue.worker.ipc.claim_table import ClaimState
@@ -33,26 +33,26 @@ CREATE {kind} TRIGGER pgqueue_test_refuse {when} {to} ON django_pgqueue_job {def
 """
 
 
-def a_trigger(ids, does="RAISE 'not this one'", to="UPDATE"):
+def refuse_by_trigger(ids, does="RAISE 'not this one'", to="UPDATE"):
     row = "OLD" if to == "DELETE" else "NEW"
     here(TRIGGER.format(does=does, ids=ids, to=to, row=row, kind="", when="BEFORE", deferred=""))
 
 
-def a_trigger_that_is_broken(ids):
-    a_trigger(ids, "PERFORM 1 FROM a_table_that_is_gone")
+def refuse_by_broken_trigger(ids):
+    refuse_by_trigger(ids, "PERFORM 1 FROM a_table_that_is_gone")
 
 
-def a_trigger_at_the_commit(ids):
+def refuse_at_commit(ids):
     deferred = "DEFERRABLE INITIALLY DEFERRED"
     kind = {"kind": "CONSTRAINT", "when": "AFTER", "deferred": deferred}
     here(TRIGGER.format(does="RAISE 'not this one'", ids=ids, to="UPDATE", row="NEW", **kind))
 
 
-def a_constraint(ids):
+def refuse_by_constraint(ids):
     here(f"ALTER TABLE django_pgqueue_job ADD CONSTRAINT pgqueue_test CHECK (id <> ALL('{{{ids}}}')) NOT VALID")
 
 
-def a_counter_at_its_maximum(ids):
+def refuse_by_overflow(ids):
     here(f"UPDATE django_pgqueue_job SET claim_version = 9223372036854775807 WHERE id = ANY('{{{ids}}}')")
 
 
@@ -61,57 +61,59 @@ def undo():
     here("SET client_min_messages = warning; DROP FUNCTION IF EXISTS pgqueue_test_refuse() CASCADE")
 
 
-TRIGGERS = [a_trigger, a_trigger_that_is_broken, a_trigger_at_the_commit, a_constraint]
+TRIGGERS = [refuse_by_trigger, refuse_by_broken_trigger, refuse_at_commit, refuse_by_constraint]
 each_way = pytest.mark.parametrize("refuse", TRIGGERS, ids=lambda refuse: refuse.__name__)
 
 
 @pytest.fixture(autouse=True)
-def _nothing_refuses_afterwards():
+def _undo_afterwards():
     yield
     undo()
 
 
 @pytest.fixture
-def make_rounds():
+def make_transaction():
     """Rounds as a child makes them, for jobs that nobody runs."""
     sessions = []
 
     def make(name=f"{WORKER}:2:b", **changes):
         session = Session("default", "test child")
         sessions.append(session)
-        return Rounds(session, Settler(session), Claimer(worker_config(**changes)), OwnerNames(name, 60.0))
+        return LoopTransaction(
+            session, OutcomeBuffer(session), Claimer(worker_config(**changes)), OwnerNames(name, 60.0)
+        )
 
     yield make
     for session in sessions:
         session.close()
 
 
-def claim(rounds, wanted=10, times=10):
+def claim(transaction, wanted=10, times=10):
     """The ids of the jobs that so many rounds have claimed, which want *wanted* each."""
     claimed = []
     for _ in range(times):
-        rounds._claimer.wake()
-        rounds._claimer.next_at = 0.0
-        claimed += [job.id for job in rounds.do(wanted, ()).claimed]
+        transaction._claimer.wake()
+        transaction._claimer.next_at = 0.0
+        claimed += [job.id for job in transaction.run(wanted, ()).claimed]
     return claimed
 
 
 @pytest.fixture
-def upkeep(server_is_old):
-    upkeep = MaintenanceThread(worker_config(), WORKER, lambda: upkeep.test_children)
-    upkeep.test_children = []
-    do(upkeep, upkeep._report_worker)
-    yield upkeep
-    upkeep.session.close()
+def maintenance(server_is_old):
+    maintenance = MaintenanceThread(worker_config(), WORKER, lambda: maintenance.test_children)
+    maintenance.test_children = []
+    run_routine(maintenance, maintenance._report_worker)
+    yield maintenance
+    maintenance.session.close()
 
 
-def do(upkeep, duty):
-    duty = Routine(duty)
-    upkeep._do(duty)
-    assert duty.errors._since is None, "it has failed"
+def run_routine(maintenance, routine):
+    routine = Routine(routine)
+    maintenance._do(routine)
+    assert routine.errors._since is None, "it has failed"
 
 
-class Held:
+class FakeChild:
     """A child as upkeep sees it, which holds *claims*."""
 
     def __init__(self, claims):
@@ -138,192 +140,192 @@ def errors(caplog):
 
 
 class TestClaiming:
-    @pytest.mark.parametrize("refuse", [*TRIGGERS, a_counter_at_its_maximum], ids=lambda refuse: refuse.__name__)
-    def test_a_job_that_cannot_be_claimed_keeps_no_other(self, make_rounds, caplog, refuse):
+    @pytest.mark.parametrize("refuse", [*TRIGGERS, refuse_by_overflow], ids=lambda refuse: refuse.__name__)
+    def test_a_job_that_cannot_be_claimed_keeps_no_other(self, make_transaction, caplog, refuse):
         ids = enqueue_jobs(10)
         refuse(ids[3])
 
-        claimed = claim(make_rounds())
+        claimed = claim(make_transaction())
 
         assert sorted(claimed) == ids[:3] + ids[4:]
         assert row(ids[3], "status", "attempts") == ("pending", 0)
-        [said] = errors(caplog)
-        assert f"job {ids[3]} " in said
-        assert "Mend what refuses it" in said
+        [message] = errors(caplog)
+        assert f"job {ids[3]} " in message
+        assert "Mend what refuses it" in message
 
     @each_way
-    def test_a_job_that_its_lane_cannot_admit_keeps_no_other_lane(self, make_rounds, caplog, refuse):
+    def test_a_job_that_its_lane_cannot_admit_keeps_no_other_lane(self, make_transaction, caplog, refuse):
         ids = [enqueue(lane=Lane(f"order:{number}")) for number in range(10)]
         refuse(ids[3])
 
-        claimed = claim(make_rounds())
+        claimed = claim(make_transaction())
 
         assert sorted(claimed) == ids[:3] + ids[4:]
         assert row(ids[3], "status") == ("blocked",)
-        [said] = errors(caplog)
-        assert f"job {ids[3]} " in said
+        [message] = errors(caplog)
+        assert f"job {ids[3]} " in message
 
-    def test_what_was_settled_in_the_same_round_is_written(self, make_rounds):
-        rounds = make_rounds()
+    def test_what_was_settled_in_the_same_round_is_written(self, make_transaction):
+        transaction = make_transaction()
         ended, refused, other = enqueue_jobs(3)
-        [first] = claim(rounds, wanted=1, times=1)
-        a_trigger(refused)
-        rounds._settler.add([Succeeded(Claim(first, 1))])
+        [first] = claim(transaction, wanted=1, times=1)
+        refuse_by_trigger(refused)
+        transaction._outcome_buffer.add([Succeeded(Claim(first, 1))])
 
-        claimed = claim(rounds)
+        claimed = claim(transaction)
 
         assert first == ended
         assert row(ended, "status") == ("done",)
         assert claimed == [other]
 
-    def test_it_costs_no_statement_that_fails_until_its_pause_is_over(self, make_rounds, statements_that_fail):
+    def test_it_costs_no_statement_that_fails_until_its_pause_is_over(self, make_transaction, statements_that_fail):
         ids = enqueue_jobs(3)
-        a_trigger(ids[0])
-        rounds = make_rounds()
-        claim(rounds)
+        refuse_by_trigger(ids[0])
+        transaction = make_transaction()
+        claim(transaction)
         before = statements_that_fail()
 
         enqueue_jobs(3)
-        claimed = claim(rounds, times=20)
+        claimed = claim(transaction, times=20)
 
         assert len(claimed) == 3
         assert statements_that_fail() == before > 0
 
-    def test_where_every_job_is_refused_it_pauses_longer_and_longer(self, make_rounds):
-        a_trigger(",".join(map(str, enqueue_jobs(CAREFUL_JOBS * 3))))
-        rounds = make_rounds()
-        claimer = rounds._claimer
+    def test_where_every_job_is_refused_it_pauses_longer_and_longer(self, make_transaction):
+        refuse_by_trigger(",".join(map(str, enqueue_jobs(CAREFUL_JOBS * 3))))
+        transaction = make_transaction()
+        claimer = transaction._claimer
         pauses = []
 
         for _ in range(3):
-            claim(rounds, times=2)
+            claim(transaction, times=2)
             claimer.wake()
             pauses.append(claimer.next_at - time.monotonic())
 
         assert pauses == sorted(pauses)
         assert pauses[0] > 0
 
-    def test_it_runs_once_nothing_refuses_it_any_more(self, make_rounds, monkeypatch):
-        monkeypatch.setattr(refusals_module, "FIRST_PAUSE_SECONDS", 0.0)
+    def test_it_runs_once_nothing_refuses_it_any_more(self, make_transaction, monkeypatch):
+        monkeypatch.setattr(quarantine, "FIRST_PAUSE_SECONDS", 0.0)
         [job_id] = enqueue_jobs(1)
-        a_trigger(job_id)
-        rounds = make_rounds(burst=True)
-        assert claim(rounds) == []
+        refuse_by_trigger(job_id)
+        transaction = make_transaction(burst=True)
+        assert claim(transaction) == []
 
         undo()
 
-        assert wait_until(lambda: claim(rounds, times=1)) == [job_id]
+        assert wait_until(lambda: claim(transaction, times=1)) == [job_id]
 
-    def test_the_first_that_heals_has_all_others_tried_again(self, make_rounds, monkeypatch):
+    def test_the_first_that_heals_has_all_others_tried_again(self, make_transaction, monkeypatch):
         ids = enqueue_jobs(5)
-        a_trigger(",".join(map(str, ids)))
-        rounds = make_rounds(burst=True)
-        assert claim(rounds) == []
+        refuse_by_trigger(",".join(map(str, ids)))
+        transaction = make_transaction(burst=True)
+        assert claim(transaction) == []
         undo()
-        assert claim(rounds) == []
+        assert claim(transaction) == []
 
-        rounds._claimer.refusals._next_at[ids[2]] = 0.0
+        transaction._claimer.refusals._next_at[ids[2]] = 0.0
 
         claimed = []
-        wait_until(lambda: claimed.extend(claim(rounds, times=1)) or sorted(claimed) == ids, "a look")
+        wait_until(lambda: claimed.extend(claim(transaction, times=1)) or sorted(claimed) == ids, "a look")
 
-    def test_a_burst_ends_without_it(self, make_rounds):
+    def test_a_burst_ends_without_it(self, make_transaction):
         [job_id] = enqueue_jobs(1)
-        a_trigger(job_id)
-        rounds = make_rounds(burst=True)
+        refuse_by_trigger(job_id)
+        transaction = make_transaction(burst=True)
 
-        wait_until(lambda: not claim(rounds, times=1) and rounds._claimer.is_drained, "the burst to end")
+        wait_until(lambda: not claim(transaction, times=1) and transaction._claimer.is_drained, "the burst to end")
 
-    def test_hundreds_of_them_keep_no_other_and_are_one_line_for_each_careful_claim(self, make_rounds, caplog):
+    def test_hundreds_of_them_keep_no_other_and_are_one_line_for_each_careful_claim(self, make_transaction, caplog):
         ids = enqueue_jobs(900)
         bad = ids[:150] + ids[150::5]
-        a_trigger(",".join(map(str, bad)))
-        rounds = make_rounds()
+        refuse_by_trigger(",".join(map(str, bad)))
+        transaction = make_transaction()
 
-        claimed = claim(rounds, wanted=500, times=len(ids) // CAREFUL_JOBS * 3)
+        claimed = claim(transaction, wanted=500, times=len(ids) // CAREFUL_JOBS * 3)
 
         assert sorted(claimed) == sorted({*ids} - {*bad})
         assert len(errors(caplog)) <= len(ids) / CAREFUL_JOBS + 1
 
-    def test_a_claim_in_doubt_that_cannot_be_released_keeps_no_other(self, make_rounds):
-        rounds = make_rounds()
+    def test_a_claim_in_doubt_that_cannot_be_released_keeps_no_other(self, make_transaction):
+        transaction = make_transaction()
         ids = enqueue_jobs(3)
-        claim(rounds, times=1)
-        rounds._names.claiming()
-        rounds._names.connection_lost()
-        a_trigger(ids[1])
+        claim(transaction, times=1)
+        transaction._names.claiming()
+        transaction._names.connection_lost()
+        refuse_by_trigger(ids[1])
 
-        claim(rounds)
+        claim(transaction)
 
         assert {job.id: job.claim_version for job in Job.objects.all()} == {ids[0]: 3, ids[1]: 1, ids[2]: 3}
 
 
 class TestRenewing:
     @each_way
-    def test_a_lease_that_cannot_be_renewed_keeps_no_other(self, upkeep, caplog, refuse):
+    def test_a_lease_that_cannot_be_renewed_keeps_no_other(self, maintenance, caplog, refuse):
         claims = claim_jobs(len(enqueue_jobs(10)), lease_seconds=5)
-        child = Held(claims)
-        upkeep.test_children = [child]
+        child = FakeChild(claims)
+        maintenance.test_children = [child]
         before = dict(Job.objects.values_list("id", "lease_until"))
         refuse(claims[3].job_id)
 
-        do(upkeep, upkeep._heartbeat.renew)
+        run_routine(maintenance, maintenance._heartbeat.renew)
 
         after = dict(Job.objects.values_list("id", "lease_until"))
         assert {job_id for job_id in after if after[job_id] == before[job_id]} == {claims[3].job_id}
         assert child.lost == []
         assert child.renewed_until > 0
-        assert [f"job {claims[3].job_id} be renewed" in said for said in errors(caplog)] == [True]
+        assert [f"job {claims[3].job_id} be renewed" in message for message in errors(caplog)] == [True]
 
-    def test_it_costs_no_statement_that_fails_until_its_pause_is_over(self, upkeep, statements_that_fail):
-        upkeep.test_children = [Held(claim_jobs(len(enqueue_jobs(4))))]
-        a_trigger(upkeep.test_children[0].claims[0].job_id)
-        do(upkeep, upkeep._heartbeat.renew)
+    def test_it_costs_no_statement_that_fails_until_its_pause_is_over(self, maintenance, statements_that_fail):
+        maintenance.test_children = [FakeChild(claim_jobs(len(enqueue_jobs(4))))]
+        refuse_by_trigger(maintenance.test_children[0].claims[0].job_id)
+        run_routine(maintenance, maintenance._heartbeat.renew)
         before = statements_that_fail()
 
         for _ in range(5):
-            do(upkeep, upkeep._heartbeat.renew)
+            run_routine(maintenance, maintenance._heartbeat.renew)
 
         assert statements_that_fail() == before > 0
 
 
 class TestRecovering:
-    @pytest.mark.parametrize("refuse", [*TRIGGERS, a_counter_at_its_maximum], ids=lambda refuse: refuse.__name__)
-    def test_a_job_that_cannot_be_taken_back_keeps_no_other(self, upkeep, caplog, refuse):
+    @pytest.mark.parametrize("refuse", [*TRIGGERS, refuse_by_overflow], ids=lambda refuse: refuse.__name__)
+    def test_a_job_that_cannot_be_taken_back_keeps_no_other(self, maintenance, caplog, refuse):
         ids = enqueue_jobs(10)
         claim_jobs(10)
         for job_id in ids:
             expire_lease(job_id)
         refuse(ids[3])
 
-        do(upkeep, upkeep._dead_workers.recover)
+        run_routine(maintenance, maintenance._dead_workers.recover)
 
         assert set(Job.objects.filter(status="running").values_list("id", flat=True)) == {ids[3]}
         assert JobAttempt.objects.filter(outcome="lost").count() == 9
-        assert [f"job {ids[3]} be taken back" in said for said in errors(caplog)] == [True]
+        assert [f"job {ids[3]} be taken back" in message for message in errors(caplog)] == [True]
 
-    def test_many_of_them_starve_nobody(self, upkeep, monkeypatch):
+    def test_many_of_them_starve_nobody(self, maintenance, monkeypatch):
         monkeypatch.setattr("django_pgqueue.worker.maintenance.recovery.RECOVERY_ROWS", 5)
         ids = enqueue_jobs(12)
         claim_jobs(12)
         for job_id in ids:
             expire_lease(job_id)
-        a_trigger(",".join(map(str, ids[:10])))
+        refuse_by_trigger(",".join(map(str, ids[:10])))
 
         for _ in range(4):
-            do(upkeep, upkeep._dead_workers.recover)
+            run_routine(maintenance, maintenance._dead_workers.recover)
 
         assert set(Job.objects.filter(status="pending").values_list("id", flat=True)) == {*ids[10:]}
 
-    @pytest.mark.parametrize("refuse", [*TRIGGERS, a_counter_at_its_maximum], ids=lambda refuse: refuse.__name__)
-    def test_so_it_is_with_those_of_a_child_that_died(self, upkeep, refuse):
+    @pytest.mark.parametrize("refuse", [*TRIGGERS, refuse_by_overflow], ids=lambda refuse: refuse.__name__)
+    def test_so_it_is_with_those_of_a_child_that_died(self, maintenance, refuse):
         ids = enqueue_jobs(8)
         claims = claim_jobs(8, owner=f"{WORKER}:2:b/1")
         states = [{"started": True}, {"started": False, "finished": True}, {"started": False}]
         held = [ClaimState(claim, **states[number % 3]) for number, claim in enumerate(claims)]
         refuse(",".join(map(str, ids[:3])))
 
-        is_done = upkeep._dead_children.recover(
+        is_done = maintenance._dead_children.recover(
             DeadChild(f"{WORKER}:2:b", "nobody", held, "SIGKILL", time.monotonic(), True)
         )
 
@@ -332,26 +334,28 @@ class TestRecovering:
 
 
 class TestPruning:
-    def test_a_job_that_cannot_be_deleted_keeps_no_other(self, upkeep, caplog):
+    def test_a_job_that_cannot_be_deleted_keeps_no_other(self, maintenance, caplog):
         ids = enqueue_jobs(1_100)
         long_ago = "now() - interval '8 days'"
         here(f"UPDATE django_pgqueue_job SET status = 'done', created_at = {long_ago}, finished_at = {long_ago}")
-        a_trigger(f"{ids[3]},{ids[1_050]}", to="DELETE")
-        pruner = Pruner(worker_config(retention=7 * 24 * 3_600.0), upkeep.session)
-        upkeep._refusals = [pruner.refusals]
+        refuse_by_trigger(f"{ids[3]},{ids[1_050]}", to="DELETE")
+        pruner = Pruner(worker_config(retention=7 * 24 * 3_600.0), maintenance.session)
+        maintenance._refusals = [pruner.refusals]
 
-        wait_until(lambda: do(upkeep, pruner.prune) or Job.objects.count() == 2, "all others to be deleted")
+        wait_until(
+            lambda: run_routine(maintenance, pruner.prune) or Job.objects.count() == 2, "all others to be deleted"
+        )
 
         assert {*Job.objects.values_list("id", flat=True)} == {ids[3], ids[1_050]}
         assert [job_id for job_id in (ids[3], ids[1_050]) if f"job {job_id} be deleted" in "".join(errors(caplog))]
 
 
 class TestHealth:
-    def test_it_says_so_at_once_and_until_the_row_is_written(self, make_rounds, upkeep):
+    def test_it_says_so_at_once_and_until_the_row_is_written(self, make_transaction, maintenance):
         ids = enqueue_jobs(3)
-        a_trigger(ids[1])
+        refuse_by_trigger(ids[1])
 
-        claim(make_rounds())
+        claim(make_transaction())
 
         assert f"job {ids[1]} in 'default' (not this one" in jobs_check().message
         assert not jobs_check().ok
@@ -361,7 +365,7 @@ class TestHealth:
 
     def test_so_it_does_with_a_real_worker(self, start_worker):
         refused, *others = leave_mark.enqueue_many([["refused"], ["a"], ["b"]])
-        a_trigger(refused)
+        refuse_by_trigger(refused)
 
         worker = start_worker()
 
@@ -369,14 +373,14 @@ class TestHealth:
         wait_until(lambda: f"job {refused} in 'default'" in jobs_check().message, "health to know")
         assert worker.log.count(f"refuses to let job {refused} be claimed") == 1
 
-    def test_what_several_processes_of_a_worker_say_stands_side_by_side(self, make_rounds, upkeep):
+    def test_what_several_processes_of_a_worker_say_stands_side_by_side(self, make_transaction, maintenance):
         running = enqueue_jobs(1)[0]
-        upkeep.test_children = [Held(claim_jobs(1))]
+        maintenance.test_children = [FakeChild(claim_jobs(1))]
         pending = enqueue_jobs(1)[0]
-        a_trigger(f"{running},{pending}")
+        refuse_by_trigger(f"{running},{pending}")
 
-        do(upkeep, upkeep._heartbeat.renew)
-        claim(make_rounds())
+        run_routine(maintenance, maintenance._heartbeat.renew)
+        claim(make_transaction())
 
         assert set(Worker.objects.get().refused) == {str(running), str(pending)}
         assert "and 1 others" in jobs_check().message

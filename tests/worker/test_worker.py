@@ -250,7 +250,7 @@ class TestStopping:
         assert worker.log.count("was interrupted and goes back") == 2
 
 
-class TestDying:
+class TestCrashes:
     def test_a_task_that_kills_its_process_is_counted_as_crashed(self, start_worker):
         """A poison job ends as a dead letter, and the jobs beside it keep their attempts."""
         poison = kill_own_process.enqueue("poison")
@@ -428,7 +428,7 @@ class TestDatabase:
         assert worker.stop() == 0
 
 
-class TestStartingOtherwise:
+class TestAlternativeSettings:
     def test_with_django_configurations(self, start_worker):
         leave_mark.enqueue("configured")
         names = {"DJANGO_SETTINGS_MODULE": "tests.support.configured", "DJANGO_CONFIGURATION": "Tests"}
@@ -438,7 +438,7 @@ class TestStartingOtherwise:
         assert Mark.objects.get().note == "configured"
 
 
-class TestStartingWrongly:
+class TestInvalidFlags:
     @pytest.mark.parametrize(
         ("flags", "message"),
         [

@@ -25,15 +25,15 @@ from django_pgqueue.worker.claiming.claimer import Claimer
 from django_pgqueue.worker.ipc.stats_pipe import StatsSender
 from django_pgqueue.worker.slots.job import InFlightJob, log_lost
 
-from .in_flight import JobsInHand
-from .task_signals import Announcer, Ending
+from .in_flight import InFlightJobs
+from .task_signals import Completion, OutcomeReporter
 
 logger = logging.getLogger("django_pgqueue")
-FEW = 100  # outcomes; for more of them the cost of a transaction does not matter
-BUSY_PAUSE_SECONDS = 0.2  # before an ending is tried again whose row is locked
+MAX_SINGLE_STATEMENT_OUTCOMES = 100  # outcomes; for more of them the cost of a transaction does not matter
+BUSY_RETRY_SECONDS = 0.2  # before an ending is tried again whose row is locked
 
 
-class Settler:
+class OutcomeBuffer:
     """For the control loop, on its *session*. An outcome is ready, then being written, and perhaps busy afterwards."""
 
     def __init__(self, session: Session) -> None:
@@ -42,7 +42,7 @@ class Settler:
         self._writing: list[Outcome] = []  # in a transaction that is not committed
         self._busy: list[Outcome] = []  # their rows are locked
         self._busy_at = 0.0  # when to try those again, monotonic
-        self.since = 0.0  # when the first of the ready ones arrived, monotonic
+        self.ready_since = 0.0  # when the first of the ready ones arrived, monotonic
 
     def __len__(self) -> int:
         return len(self._ready) + len(self._writing) + len(self._busy)
@@ -57,7 +57,8 @@ class Settler:
         """Whether `write` surely sends one statement: for one outcome, or for a few successes without results."""
         ready = self._ready
         return len(ready) < 2 or (
-            len(ready) <= FEW and all(isinstance(outcome, Succeeded) and outcome.result is None for outcome in ready)
+            len(ready) <= MAX_SINGLE_STATEMENT_OUTCOMES
+            and all(isinstance(outcome, Succeeded) and outcome.result is None for outcome in ready)
         )
 
     @property
@@ -71,17 +72,17 @@ class Settler:
         was_empty = not self._ready
         self._ready += outcomes
         if was_empty and self._ready:
-            self.since = time.monotonic()
+            self.ready_since = time.monotonic()
 
     def write(self, connection: psycopg.Connection) -> FinalizeResult:
         """Write what is ready in the open transaction. Call `done` once it is committed, and `failed` if it is not."""
         self._writing, self._ready = self._ready, []
         return finalize(connection, self._writing) if self._writing else FinalizeResult()
 
-    def done(self, settlement: FinalizeResult) -> None:
+    def committed(self, result: FinalizeResult) -> None:
         """Forget what `write` has written, since it is committed, but for what *settlement* says is busy."""
         self._writing = []
-        self._set_apart(settlement.busy)
+        self._defer(result.busy)
 
     def failed(self) -> None:
         """Have written again what `write` has written, since it was rolled back or nobody knows."""
@@ -90,30 +91,30 @@ class Settler:
 
     def write_isolating_errors(self) -> FinalizeResult:
         """Write what is ready in transactions of its own, so that no outcome keeps the others from being written."""
-        settlement = finalize_isolating_errors(self._session.connection, self._ready, self._session.transaction)
+        result = finalize_isolating_errors(self._session.connection, self._ready, self._session.transaction)
         self._ready = []
-        self._set_apart(settlement.busy)
-        return settlement
+        self._defer(result.busy)
+        return result
 
     @property
     def is_busy_due(self) -> bool:
-        """Whether it is time to call `try_busy`."""
+        """Whether it is time to call `retry_busy`."""
         return bool(self._busy) and time.monotonic() >= self._busy_at
 
-    def try_busy(self) -> FinalizeResult:
+    def retry_busy(self) -> FinalizeResult:
         """Write the endings that were set apart, if their rows are free by now."""
-        settlement = finalize_isolating_errors(self._session.connection, self._busy, self._session.transaction)
+        result = finalize_isolating_errors(self._session.connection, self._busy, self._session.transaction)
         self._busy = []
-        self._set_apart(settlement.busy)
-        return settlement
+        self._defer(result.busy)
+        return result
 
-    def _set_apart(self, busy: list[Outcome]) -> None:
+    def _defer(self, busy: list[Outcome]) -> None:
         if busy:
             self._busy += busy
-            self._busy_at = time.monotonic() + BUSY_PAUSE_SECONDS
+            self._busy_at = time.monotonic() + BUSY_RETRY_SECONDS
 
 
-class Endings:
+class CompletionHandler:
     """
     For the control loop.
 
@@ -122,19 +123,19 @@ class Endings:
 
     def __init__(
         self,
-        jobs: JobsInHand,
-        settler: Settler,
+        jobs: InFlightJobs,
+        outcome_buffer: OutcomeBuffer,
         claimer: Claimer,
-        announcer: Announcer,
+        reporter: OutcomeReporter,
         figures: StatsSender,
         *,
         is_burst: bool,
     ) -> None:
         self._jobs = jobs
-        self._settler = settler
+        self._outcome_buffer = outcome_buffer
         self._claimer = claimer
-        self._announcer = announcer
-        self._figures = figures
+        self._reporter = reporter
+        self._stats = figures
         self._is_burst = is_burst
 
     def collect(self, finished: Sequence[InFlightJob]) -> None:
@@ -145,50 +146,50 @@ class Endings:
             if job.row.lane is not None:
                 self._claimer.request_admission_check()
             if job.attempted.is_finalized:
-                self._end([job.attempted.outcome])
+                self._complete([job.attempted.outcome])
             elif job.is_lost and job.row.lane is None:  # with a lane, the write frees its place
-                self._end_lost(job.claim)
+                self._drop_lost(job.claim)
             else:
                 to_write.append(job.attempted.outcome)
-        self._settler.add(to_write)
+        self._outcome_buffer.add(to_write)
 
-    def accept(self, settlement: FinalizeResult) -> None:
+    def handle_result(self, result: FinalizeResult) -> None:
         """Go on with what the database has answered."""
-        for refused, error in settlement.refused:
+        for refused, error in result.refused:
             reason = " ".join(str(error).split())
             logger.error("The database refused how job %s ended: %s", refused.claim.job_id, reason)
-        if settlement.finalized:
-            self._end(settlement.finalized)
-        for lost in settlement.lost:
-            job = self._end_lost(lost.claim)
+        if result.finalized:
+            self._complete(result.finalized)
+        for lost in result.lost:
+            job = self._drop_lost(lost.claim)
             if not (job and job.is_lost) and (not isinstance(lost, Released) or lost.started):
                 log_lost(lost.claim, ClaimLost)
 
-    def _end(self, outcomes: Sequence[Outcome]) -> None:
+    def _complete(self, outcomes: Sequence[Outcome]) -> None:
         """Let go of the jobs whose *outcomes* are written and committed, and announce them."""
-        self._expect_more()
+        self._wake_if_burst()
         should_report_success = attempt.should_report_success()
-        endings: list[Ending] = []
-        alike: dict[tuple[str, str, type[Outcome]], list[FinishedAttempt]] = defaultdict(list)
+        completions: list[Completion] = []
+        grouped: dict[tuple[str, str, type[Outcome]], list[FinishedAttempt]] = defaultdict(list)
         for outcome in outcomes:
             job = self._jobs.remove(outcome.claim)
             if job is None or job.attempted is None:
                 continue
-            alike[job.row.queue_name, job.row.task_path, type(outcome)].append(job.attempted)
+            grouped[job.row.queue_name, job.row.task_path, type(outcome)].append(job.attempted)
             if isinstance(outcome, Succeeded) and not should_report_success:
                 continue
-            endings.append((job.attempted, outcome))
+            completions.append((job.attempted, outcome))
             if isinstance(outcome, (Retried, Snoozed)):
                 self._claimer.expect_job(time.monotonic() + outcome.delay_seconds)
-        for key, attempts in alike.items():
+        for key, attempts in grouped.items():
             self._count(*key, attempts)
-        if endings:
-            self._announcer.send_task_finished(endings)
+        if completions:
+            self._reporter.report(completions)
 
     def _count(self, queue_name: str, task_path: str, kind: type[Outcome], attempts: list[FinishedAttempt]) -> None:
         if kind not in (Succeeded, Retried, Failed):  # the attempts do not count
             return
-        counts = self._figures.figures.of(queue_name, task_path)
+        counts = self._stats.figures.of(queue_name, task_path)
         if kind is Succeeded:
             counts.done += len(attempts)
         elif kind is Retried:
@@ -198,10 +199,10 @@ class Endings:
         counts.waited.observe(*[attempted.job.claimed_at - attempted.job.available_at for attempted in attempts])
         counts.ran.observe(*[attempted.seconds for attempted in attempts])
 
-    def _end_lost(self, claim: Claim) -> InFlightJob | None:
-        self._expect_more()
+    def _drop_lost(self, claim: Claim) -> InFlightJob | None:
+        self._wake_if_burst()
         return self._jobs.remove(claim)
 
-    def _expect_more(self) -> None:
+    def _wake_if_burst(self) -> None:
         if self._is_burst:
             self._claimer.wake()

@@ -18,7 +18,7 @@ from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 
 
-class Notifications:
+class DirectListener:
     """
     For the control loop, on its *session*.
 
@@ -26,32 +26,32 @@ class Notifications:
     """
 
     def __init__(self, config: WorkerConfig, session: Session, claim_table: ClaimTable) -> None:
-        self.have_arrived = False  # since the last `receive`
+        self.is_notified = False  # since the last `receive`
         self._is_only_child = config.processes == 1
         self._queues = config.queues
         self._session = session
         self._claim_table = claim_table
         self._listening: WatchedConnection | None = None
 
-    def listen_if_leading(self) -> None:
+    def listen_if_leader(self) -> None:
         """Start or stop to listen as the claim table says. Call this before a look for jobs. Raises database errors."""
-        should = self._is_only_child and self._claim_table.vitals().leader_since > 0
-        if not should and self._listening is None:
+        should_listen = self._is_only_child and self._claim_table.vitals().leader_since > 0
+        if not should_listen and self._listening is None:
             return
         connection = self._session.connection
         if connection is self._listening:
-            if should:
+            if should_listen:
                 return
             execute(connection, f"UNLISTEN {CHANNEL}")
-            connection.remove_notify_handler(self._note)
-        self._listens_on(None)  # a connection that was opened since does not listen yet
-        if should and connection.is_direct:
-            connection.add_notify_handler(self._note)
+            connection.remove_notify_handler(self._on_notification)
+        self._set_listening(None)  # a connection that was opened since does not listen yet
+        if should_listen and connection.is_direct:
+            connection.add_notify_handler(self._on_notification)
             execute(connection, f"LISTEN {CHANNEL}")
-            self._listens_on(connection)
-            self.have_arrived = True  # a job may have come just before, and this round does not always look for jobs
+            self._set_listening(connection)
+            self.is_notified = True  # a job may have come just before, and this round does not always look for jobs
 
-    def _listens_on(self, connection: WatchedConnection | None) -> None:
+    def _set_listening(self, connection: WatchedConnection | None) -> None:
         self._listening = connection
         self._claim_table.set_vitals(listening_since=0.0 if connection is None else time.monotonic())
 
@@ -67,18 +67,18 @@ class Notifications:
                 self._read(self._listening)
             except psycopg.OperationalError:
                 self._session.close()
-                self.have_arrived = True
-        have_arrived, self.have_arrived = self.have_arrived, False
-        return have_arrived
+                self.is_notified = True
+        is_notified, self.is_notified = self.is_notified, False
+        return is_notified
 
     def _read(self, connection: WatchedConnection) -> None:
         connection.pgconn.consume_input()
         while (notification := connection.pgconn.notifies()) is not None:
-            self._take(notification.extra.decode(connection.info.encoding))
+            self._record(notification.extra.decode(connection.info.encoding))
 
-    def _note(self, notification: psycopg.Notify) -> None:
+    def _on_notification(self, notification: psycopg.Notify) -> None:
         """Take a notification that came with the answer to a statement."""
-        self._take(notification.payload)
+        self._record(notification.payload)
 
-    def _take(self, queue_name: str) -> None:
-        self.have_arrived = self.have_arrived or self._queues.serves(queue_name)
+    def _record(self, queue_name: str) -> None:
+        self.is_notified = self.is_notified or self._queues.serves(queue_name)

@@ -19,15 +19,15 @@ from django_pgqueue.worker.slots.slots import Slots
 STALE_SECONDS = 0.2  # after this, jobs that found no slot go back
 
 
-class JobsInHand:
+class InFlightJobs:
     """For the control loop, which gives the jobs to its *slots*."""
 
     def __init__(self, slots: Slots, claim_table: ClaimTable) -> None:
         self._slots = slots
         self._claim_table = claim_table
         self._jobs: dict[Claim, InFlightJob] = {}
-        self._moved_at: float | None = None  # when a slot last finished a job, or got some; None: none waits since
-        self._said_lost: SimpleQueue[tuple[Claim, type[Interruption]]] = SimpleQueue()
+        self._progressed_at: float | None = None  # when a slot last finished a job, or got some; None: none waits since
+        self._lost_claims: SimpleQueue[tuple[Claim, type[Interruption]]] = SimpleQueue()
 
     def __len__(self) -> int:
         return len(self._jobs)
@@ -59,7 +59,7 @@ class JobsInHand:
         ]
         self._jobs.update((job.claim, job) for job in jobs)
         self._slots.submit(jobs)
-        self._moved_at = time.monotonic()
+        self._progressed_at = time.monotonic()
 
     def collect_finished(self) -> list[InFlightJob]:
         """Return the jobs whose attempt has ended since the last call. They stay in hand until they are removed."""
@@ -67,7 +67,7 @@ class JobsInHand:
         while self._slots.finished:
             finished.append(self._slots.finished.popleft())
         if finished:
-            self._moved_at = time.monotonic()
+            self._progressed_at = time.monotonic()
         return finished
 
     def remove(self, claim: Claim) -> InFlightJob | None:
@@ -86,13 +86,13 @@ class JobsInHand:
 
         A slot of another child may be free.
         """
-        if self._moved_at is None or len(self._jobs) <= self._slots.count:
+        if self._progressed_at is None or len(self._jobs) <= self._slots.count:
             return float("inf")
-        return self._moved_at + STALE_SECONDS
+        return self._progressed_at + STALE_SECONDS
 
-    def take_back_unstarted(self) -> list[InFlightJob]:
+    def withdraw_unstarted(self) -> list[InFlightJob]:
         """Take back the jobs that no slot has begun, and return those that have to be released."""
-        self._moved_at = None
+        self._progressed_at = None
         unstarted = self._slots.withdraw_waiting()
         for job in unstarted:
             if job.is_lost and job.row.lane is None:  # with a lane, the release frees its place
@@ -101,20 +101,20 @@ class JobsInHand:
 
     # ---- claims that are lost
 
-    def lose(self, claims: Sequence[Claim], reason: type[Interruption]) -> None:
+    def add_lost(self, claims: Sequence[Claim], reason: type[Interruption]) -> None:
         """Note that *claims* have ended before their tasks, for *reason*. From any thread."""
         for claim in claims:
-            self._said_lost.put((claim, reason))
+            self._lost_claims.put((claim, reason))
 
     def mark_lost(self) -> bool:
         """Give the tasks of lost claims a deadline. Return whether there are any for the interrupter to end."""
-        if self._said_lost.empty():
+        if self._lost_claims.empty():
             return False
         # The supervisor names claims without their tokens. Of two with one id and version, the older one is lost.
         oldest = {tuple(claim): job for claim, job in reversed(self._jobs.items())}
         has_marked = False
-        while not self._said_lost.empty():
-            claim, reason = self._said_lost.get()
+        while not self._lost_claims.empty():
+            claim, reason = self._lost_claims.get()
             job = oldest.get(tuple(claim))
             if job is None or job.attempted is not None or job.is_finalizing:
                 continue

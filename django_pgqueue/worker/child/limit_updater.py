@@ -35,10 +35,10 @@ from ...compat import Task
 logger = logging.getLogger("django_pgqueue")
 
 SCAN_SECONDS = 15.0
-BATCH = 500
-PATIENCE_SECONDS = 2.0  # of a slot, for its job to be updated
+BATCH_SIZE = 500
+UPDATE_WAIT_SECONDS = 2.0  # of a slot, for its job to be updated
 NEWER_WORKERS_SECONDS = 5.0  # how long a slot relies on the last answer
-PAUSE_FACTOR = 10  # the backlog is searched for one kind of job during a tenth of the time at most
+SEARCH_PAUSE_FACTOR = 10  # the backlog is searched for one kind of job during a tenth of the time at most
 
 
 class LimitUpdater:
@@ -53,7 +53,7 @@ class LimitUpdater:
         self._requests: SimpleQueue[tuple[LiveJob, threading.Event]] = SimpleQueue()
         self._is_scan_due = False
         self._newer: list[Queues] = []
-        self._asked_at = self._scanned_at = float("-inf")  # monotonic, like the next
+        self._newer_checked_at = self._scanned_at = float("-inf")  # monotonic, like the next
         self._may_search_at: dict[tuple, float] = {}
 
     @property
@@ -66,11 +66,11 @@ class LimitUpdater:
         job = LiveJob(claimed.id, claimed.task_path, claimed.queue_name, claimed.args, claimed.kwargs, lane)
         if lane_for(job, task) == lane:
             return False
-        if time.monotonic() - self._asked_at > NEWER_WORKERS_SECONDS or self._decides(job):
+        if time.monotonic() - self._newer_checked_at > NEWER_WORKERS_SECONDS or self._is_authoritative(job):
             self._requests.put((job, is_done := threading.Event()))
             self._start()
-            is_done.wait(PATIENCE_SECONDS)
-        return self._decides(job)
+            is_done.wait(UPDATE_WAIT_SECONDS)
+        return self._is_authoritative(job)
 
     def scan_soon(self) -> None:
         """Search the lanes with a rate limit for outdated jobs, unless that was done lately."""
@@ -79,7 +79,7 @@ class LimitUpdater:
             self._is_scan_due = True
             self._start()
 
-    def _decides(self, job: LiveJob) -> bool:
+    def _is_authoritative(self, job: LiveJob) -> bool:
         return self._config.queues.serves(job.queue_name) and not any(q.serves(job.queue_name) for q in self._newer)
 
     def _start(self) -> None:
@@ -95,7 +95,7 @@ class LimitUpdater:
                     self._update_all(session)
             except BaseException as error:  # a thread begins here; jobs that are still outdated will be noticed again
                 logger.warning("The limits of waiting jobs could not be updated. %s", describe(error))
-                time.sleep(PATIENCE_SECONDS)
+                time.sleep(UPDATE_WAIT_SECONDS)
                 self._take_requests()
                 self._is_scan_due = False
             with self._lock:
@@ -112,17 +112,17 @@ class LimitUpdater:
         while outdated:
             job = outdated.pop()
             kind = (job.task_path, job.lane and job.lane._replace(name=job.lane.kind))
-            if (began := time.monotonic()) < self._may_search_at.get(kind, 0.0):
+            if (started_at := time.monotonic()) < self._may_search_at.get(kind, 0.0):
                 continue
             with session.transaction() as connection:
                 execute(connection, "SET LOCAL statement_timeout = '10min'")
                 ids = updates.with_same_limits(connection, job)
-            searched = time.monotonic() - began
+            search_seconds = time.monotonic() - started_at
             count = 0
-            for start in range(0, len(ids), BATCH):
-                count += self._update(session, ids[start : start + BATCH])
+            for start in range(0, len(ids), BATCH_SIZE):
+                count += self._update(session, ids[start : start + BATCH_SIZE])
                 outdated += self._serve_requests(session) if not self._requests.empty() else ()
-            self._may_search_at[kind] = time.monotonic() + PAUSE_FACTOR * searched
+            self._may_search_at[kind] = time.monotonic() + SEARCH_PAUSE_FACTOR * search_seconds
             if count:
                 logger.info("Applied the current limits of %s to its backlog of %d jobs.", job.task_path, count)
 
@@ -134,8 +134,8 @@ class LimitUpdater:
         requests = self._take_requests()
         with session.single() as connection:
             self._newer = [*map(Queues.of, updates.newer_workers(connection, self._config.backend, self._name))]
-        self._asked_at = time.monotonic()
-        if jobs := [job for job, _ in requests if self._decides(job)]:
+        self._newer_checked_at = time.monotonic()
+        if jobs := [job for job, _ in requests if self._is_authoritative(job)]:
             with session.single() as connection:  # all at once, or a later job could be the first in a new order
                 ids = updates.running(connection, jobs)
             self._update(session, ids)
@@ -148,7 +148,7 @@ class LimitUpdater:
         after: str | None = None if self._config.queues in self._newer else ""
         while after is not None:
             with session.single() as connection:
-                jobs, after = updates.rate_limited(connection, after, BATCH)
+                jobs, after = updates.rate_limited(connection, after, BATCH_SIZE)
             changed = {job.id for job in self._changed(jobs)}
             outdated += [job for job in jobs if job.id in changed]
         return outdated
@@ -171,7 +171,7 @@ class LimitUpdater:
     def _changed(self, jobs: Sequence[LiveJob]) -> list[LiveJob]:
         """Return the outdated ones of *jobs*, each with its new lane."""
         changed = []
-        for job in filter(self._decides, jobs):
+        for job in filter(self._is_authoritative, jobs):
             with suppress(registry.UnknownTask):
                 if (lane := lane_for(job, registry.find(job.task_path))) != job.lane:
                     changed.append(job._replace(lane=lane))

@@ -36,21 +36,21 @@ from ..slots.deadlock import DeadlockDetector
 from ..slots.interrupter import Interrupter
 from ..slots.slots import Slots
 from ..watchdog import Watchdog
-from .completion import Endings, Settler
-from .direct_listener import Notifications
-from .in_flight import JobsInHand
+from .completion import CompletionHandler, OutcomeBuffer
+from .direct_listener import DirectListener
+from .in_flight import InFlightJobs
 from .limit_updater import LimitUpdater
-from .recycling import Retirement
-from .supervisor_link import Orders, Reports, WakePipe
-from .task_signals import Announcer
-from .transaction import Round, Rounds
+from .recycling import RecyclingPolicy
+from .supervisor_link import CommandReader, StatusReporter, WakePipe
+from .task_signals import OutcomeReporter
+from .transaction import LoopTransaction, TransactionResult
 
 logger = logging.getLogger("django_pgqueue")
 
 # While the slots have enough to do, an ending waits this long for others. A small round costs no less than a large one.
-GATHER_SECONDS = 0.02
-PAUSE_SECONDS = 0.1  # after something has kept the child from claiming, until it looks whether that is over
-LONGEST_SLEEP_SECONDS = 10.0  # the supervisor wants to see that the loop turns
+BATCH_WAIT_SECONDS = 0.02
+RECHECK_SECONDS = 0.1  # after something has kept the child from claiming, until it looks whether that is over
+MAX_SLEEP_SECONDS = 10.0  # the supervisor wants to see that the loop turns
 INTERRUPT_GRACE_SECONDS = 2.0  # after the grace period, for interrupted tasks to end and be written
 
 
@@ -67,10 +67,10 @@ class ControlLoop:
         owner: str,
         application_name: str,
         claim_table: ClaimTable,
-        orders: TextIO,
+        commands: TextIO,
         status_pipe: int | None = None,
         wake_pipe: int | None = None,
-        figures: int | None = None,
+        stats_pipe: int | None = None,
         stack_file: StackFile | None = None,
         on_connect: Callable[[], object] = lambda: None,
     ) -> None:
@@ -79,14 +79,14 @@ class ControlLoop:
         self._claim_table = claim_table
         self._on_connect = on_connect
         self._session = Session(config.database, application_name, on_connect=self._connected)
-        self._watchdog = Watchdog([self._session], each_turn=self._look_around)
-        self._limits = LimitUpdater(config, worker_name_from_owner(owner), self._note_limits_updated)
+        self._watchdog = Watchdog([self._session], on_tick=self._on_watchdog_tick)
+        self._limits = LimitUpdater(config, worker_name_from_owner(owner), self._on_limits_updated)
         self._slots = Slots(
             config.concurrency,
             claim_table,
             options.backoff,
             config.database,
-            on_finish=self._note_finished,
+            on_finish=self._on_job_finished,
             on_deadline=lambda: self._interrupter.wake(),
             is_outdated=self._limits.is_outdated,
             max_connections=config.max_connections,
@@ -94,32 +94,32 @@ class ControlLoop:
         )
         self._interrupter = Interrupter(self._slots.running)
         self._deadlock = DeadlockDetector(config.grace)
-        self._jobs = JobsInHand(self._slots, claim_table)
+        self._jobs = InFlightJobs(self._slots, claim_table)
         self._names = OwnerNames(owner, config.lease)
-        self._settler = Settler(self._session)
+        self._outcome_buffer = OutcomeBuffer(self._session)
         self._claimer = Claimer(config)
-        self._rounds = Rounds(self._session, self._settler, self._claimer, self._names)
-        self._pacing = Prefetch(config.concurrency)
-        self._retirement = Retirement(config)
-        self._announcer = Announcer(config.backend)
-        self._figures = StatsSender(figures)
-        self._endings = Endings(
-            self._jobs, self._settler, self._claimer, self._announcer, self._figures, is_burst=config.burst
+        self._transaction = LoopTransaction(self._session, self._outcome_buffer, self._claimer, self._names)
+        self._prefetch = Prefetch(config.concurrency)
+        self._recycling = RecyclingPolicy(config)
+        self._reporter = OutcomeReporter(config.backend)
+        self._stats = StatsSender(stats_pipe)
+        self._completion = CompletionHandler(
+            self._jobs, self._outcome_buffer, self._claimer, self._reporter, self._stats, is_burst=config.burst
         )
 
-        self._alarm = Wakeup()
+        self._wakeup = Wakeup()
         self._wake_pipe = WakePipe(wake_pipe)
-        self._notifications = Notifications(config, self._session, claim_table)
-        self._reports = Reports(status_pipe, claim_table)
+        self._listener = DirectListener(config, self._session, claim_table)
+        self._status = StatusReporter(status_pipe, claim_table)
         self._stack_file = stack_file
-        self._orders = Orders(
+        self._commands = CommandReader(
             config,
-            orders,
+            commands,
             self.stop,
-            self._lose,
-            self._retirement.retire,
+            self._on_claims_lost,
+            self._recycling.retire,
             self._request_pause_refresh,
-            self._announcer.announce_dead_letters,
+            self._reporter.report_dead_letters,
             self._show_stack,
         )
 
@@ -127,36 +127,36 @@ class ControlLoop:
         self._retry_at = 0.0  # when to use the database again after a failure
         self._stop_by: float | None = None  # the end of the grace period, once the child is told to stop
 
-        self._has_to_look_up_pauses = True
+        self._must_refresh_pauses = True
         self._are_limits_updated = False
         self._is_asleep = False  # a job that finishes rings the alarm
-        self._is_gathering = False  # it sleeps to let endings gather
+        self._is_batching = False  # it sleeps to let endings gather
         self._has_interrupted = False  # what still ran at the end of the grace period
 
     def run(self) -> int:
         """Work until told to stop, or in burst mode until nothing is left. Return the exit code."""
-        with self._announcer.log.writing(self._may_wait):
+        with self._reporter.log.writing(self._may_wait):
             return self._work()
 
     def _work(self) -> int:
-        self._look_around()
-        for part in (self._watchdog, self._slots, self._interrupter, self._announcer, self._orders):
-            part.start()
+        self._on_watchdog_tick()
+        for component in (self._watchdog, self._slots, self._interrupter, self._reporter, self._commands):
+            component.start()
         while True:
             pause = self.run_once()
             if self.is_finished():
                 break
             self.sleep(pause)
-        self._figures.send()
+        self._stats.send()
         self._interrupter.stop()
         if not self._jobs:  # otherwise a task has outlasted the grace period
             self._slots.stop()
-        self._announcer.stop(self._may_wait)
+        self._reporter.stop(self._may_wait)
         self._session.close()
         self._watchdog.stop()
         return (
             EXIT_RETIRED
-            if (self._retirement.is_retiring or self._deadlock.is_deadlocked) and not self._is_stopping
+            if (self._recycling.is_retiring or self._deadlock.is_deadlocked) and not self._is_stopping
             else 0
         )
 
@@ -175,32 +175,32 @@ class ControlLoop:
 
     def stop(self, grace: float) -> None:
         """Claim no more, give back what has not started, and end within *grace* seconds."""
-        by = time.monotonic() + grace
-        self._stop_by = by if self._stop_by is None else min(self._stop_by, by)
-        self._alarm.wake()
+        deadline = time.monotonic() + grace
+        self._stop_by = deadline if self._stop_by is None else min(self._stop_by, deadline)
+        self._wakeup.wake()
 
-    def _lose(self, claims: Sequence[Claim], reason: type[Interruption]) -> None:
-        self._jobs.lose(claims, reason)
-        self._alarm.wake()
+    def _on_claims_lost(self, claims: Sequence[Claim], reason: type[Interruption]) -> None:
+        self._jobs.add_lost(claims, reason)
+        self._wakeup.wake()
 
     def _request_pause_refresh(self) -> None:
-        self._has_to_look_up_pauses = True
-        self._alarm.wake()
+        self._must_refresh_pauses = True
+        self._wakeup.wake()
 
-    def _note_limits_updated(self) -> None:
+    def _on_limits_updated(self) -> None:
         self._are_limits_updated = True
-        self._alarm.wake()
+        self._wakeup.wake()
 
     def _show_stack(self, job_id: int) -> None:
         if self._stack_file is not None:
             self._stack_file.show(job_id, format_job_stack(job_id, self._slots.running()))
 
-    def _note_finished(self) -> None:
+    def _on_job_finished(self) -> None:
         """A slot has finished a job. While the loop is awake, it sees that by itself before it sleeps."""
-        if self._is_asleep or (self._is_gathering and not self._slots.has_waiting):
-            self._alarm.wake()
+        if self._is_asleep or (self._is_batching and not self._slots.has_waiting):
+            self._wakeup.wake()
 
-    def _look_around(self) -> None:
+    def _on_watchdog_tick(self) -> None:
         """Do what has to be done about once a second whatever the loop does: the watchdog's thread calls this."""
         now = time.monotonic()
         self._claim_table.set_vitals(interpreter_alive_at=now)
@@ -208,73 +208,73 @@ class ControlLoop:
         if self._session.is_waiting:
             self._claim_table.set_vitals(loop_alive_at=now)  # the loop waits for the database, and that has a limit
         if self._deadlock.look(self._jobs.unfinished()):
-            self._alarm.wake()
+            self._wakeup.wake()
 
     # ---- one turn
 
     def run_once(self) -> float:
         """Do what there is to do. Return the seconds to sleep afterwards."""
-        pause = self._act()
+        pause = self._step()
         if self._claimer.admission_checker.are_in_use and not self._is_stopping:
             self._limits.scan_soon()
         self._claim_table.set_vitals(loop_alive_at=time.monotonic())
-        takes_jobs = not self._is_stopping and not self._retirement.is_retiring
-        self._reports.tell_rest(self._claimer.idle_since if takes_jobs else 0.0)
-        self._reports.send_due()
-        self._figures.send_due()
+        takes_jobs = not self._is_stopping and not self._recycling.is_retiring
+        self._status.set_idle_since(self._claimer.idle_since if takes_jobs else 0.0)
+        self._status.send_due()
+        self._stats.send_due()
         # In a burst no other child begins before this one has ended. It would find nothing and end the burst, while the
         # last jobs of this one may enqueue more.
-        if not self._is_stopping and self._retirement.begins(self._unfinished_count) and not self._config.burst:
-            self._reports.say(RETIRING)
+        if not self._is_stopping and self._recycling.check_limits(self._unfinished_count) and not self._config.burst:
+            self._status.send(RETIRING)
         return pause
 
     def sleep(self, seconds: float) -> None:
         """Sleep until something calls for another turn, up to *seconds*. Take note of who says that there are jobs."""
-        self._is_asleep = not self._is_gathering
-        if self._notifications.have_arrived or (self._slots.finished and not self._is_gathering):
+        self._is_asleep = not self._is_batching
+        if self._listener.is_notified or (self._slots.finished and not self._is_batching):
             seconds = 0.0
-        is_told = self._alarm.wait(seconds, [*self._wake_pipe.descriptors, *self._notifications.descriptors])
-        self._is_asleep = self._is_gathering = False
-        words = self._wake_pipe.read() if is_told else b""
-        if self._notifications.receive() or WAKE in words:
+        is_readable = self._wakeup.wait(seconds, [*self._wake_pipe.descriptors, *self._listener.descriptors])
+        self._is_asleep = self._is_batching = False
+        messages = self._wake_pipe.read() if is_readable else b""
+        if self._listener.receive() or WAKE in messages:
             self._claimer.wake()
-        if MORE in words or SCAN in words:
+        if MORE in messages or SCAN in messages:
             self._claimer.request_scan()
 
-    def _act(self) -> float:
+    def _step(self) -> float:
         """Collect what has ended, give back what nobody starts, then make a round if there is something for one."""
         if finished := self._jobs.collect_finished():
-            self._learn_from(finished)
-            self._endings.collect(finished)
+            self._record_finished(finished)
+            self._completion.collect(finished)
         if self._deadlock.begin(self._slots.is_suspect):
             self._release_unstarted()
-            self._reports.say(SUSPECT)
+            self._status.send(SUSPECT)
         if self._jobs.mark_lost():
             self._interrupter.wake()
         now = time.monotonic()
         if self._is_stopping:
             self._release_unstarted()
         elif now > self._jobs.stale_at and self._release_unstarted():
-            self._pacing.stalled()
+            self._prefetch.stalled()
         if now < self._retry_at:
             return self._seconds_to_sleep()
-        if self._has_to_look_up_pauses or now >= self._claimer.circuit_breaker.poll_at:
-            if not self._heed_pauses():
+        if self._must_refresh_pauses or now >= self._claimer.circuit_breaker.poll_at:
+            if not self._refresh_pauses():
                 return self._seconds_to_sleep()
             now = time.monotonic()  # it may have had to connect
-        has_checks = self._heed_lanes()
+        has_checks = self._schedule_admission_checks()
         wanted = self._wanted(now)
-        if self._settler.ready and self._claimer.will_scan:
+        if self._outcome_buffer.ready and self._claimer.will_scan:
             wanted = 0  # first the endings, which alone are one statement; the look can wait a turn
-        if not wanted and self._may_gather():
-            self._is_gathering = True
-            return max(self._settler.since + GATHER_SECONDS - now, 0.0)
-        if not wanted and now < self._settler.next_at and not self._names.has_old and not has_checks:
+        if not wanted and self._may_batch():
+            self._is_batching = True
+            return max(self._outcome_buffer.ready_since + BATCH_WAIT_SECONDS - now, 0.0)
+        if not wanted and now < self._outcome_buffer.next_at and not self._names.has_old and not has_checks:
             self._claim_table.set_vitals(database_ok_at=now)  # nothing was asked of the database, so nothing has failed
             return self._seconds_to_sleep()
-        return self._make_round(wanted)
+        return self._finalize_and_claim(wanted)
 
-    def _heed_lanes(self) -> bool:
+    def _schedule_admission_checks(self) -> bool:
         """Return whether checks are due. These do not wait for a free slot, because they may admit an urgent job."""
         if self._is_stopping:
             return False
@@ -285,90 +285,90 @@ class ControlLoop:
             self._claimer.wake()
         return is_due
 
-    def _heed_pauses(self) -> bool:
+    def _refresh_pauses(self) -> bool:
         """Look up which queues are paused, and start no more of their jobs. Return whether the database answered."""
-        self._has_to_look_up_pauses = False  # first: it may be said again meanwhile
+        self._must_refresh_pauses = False  # first: it may be said again meanwhile
         self._claimer.circuit_breaker.report(self._session)
         try:
-            pauses = self._rounds.pauses(self._config.backend)
+            pauses = self._transaction.read_pauses(self._config.backend)
         except psycopg.Error as error:
-            self._has_to_look_up_pauses = True
-            self._retry_at = time.monotonic() + self._rounds.recover_from(error)
+            self._must_refresh_pauses = True
+            self._retry_at = time.monotonic() + self._transaction.recover_from(error)
             return False
         if self._claimer.set_pauses(pauses):
             self._release_unstarted()  # those of other queues are claimed again
         return True
 
-    def _learn_from(self, finished: Sequence[InFlightJob]) -> None:
+    def _record_finished(self, finished: Sequence[InFlightJob]) -> None:
         self._claimer.circuit_breaker.collect(finished)
-        self._retirement.note_run(len(finished))
-        self._pacing.finished(len(finished), sum(job.attempted.seconds for job in finished if job.attempted))
+        self._recycling.record_finished(len(finished))
+        self._prefetch.finished(len(finished), sum(job.attempted.seconds for job in finished if job.attempted))
 
     def _release_unstarted(self) -> bool:
         """Give back the jobs that no slot has begun. Return whether there were any."""
-        jobs = self._jobs.take_back_unstarted()
+        jobs = self._jobs.withdraw_unstarted()
         self._release([job.row for job in jobs])
         return bool(jobs)
 
     def _release(self, jobs: Sequence[ClaimedJob]) -> None:
-        self._settler.add(Released(job.claim) for job in jobs)
+        self._outcome_buffer.add(Released(job.claim) for job in jobs)
         if any(job.lane is not None for job in jobs):
             self._claimer.admission_checker.wake()
 
-    def _make_round(self, wanted: int) -> float:
+    def _finalize_and_claim(self, wanted: int) -> float:
         """Write what has ended and claim up to *wanted* jobs. Return the seconds to sleep afterwards."""
         try:
-            self._notifications.listen_if_leading()
-            if self._settler.is_busy_due:
+            self._listener.listen_if_leader()
+            if self._outcome_buffer.is_busy_due:
                 self._claimer.admission_checker.wake()
-                self._endings.accept(self._settler.try_busy())
-            done = self._rounds.do(wanted, self._jobs.claims)
+                self._completion.handle_result(self._outcome_buffer.retry_busy())
+            result = self._transaction.run(wanted, self._jobs.claims)
         except psycopg.Error as error:
-            self._retry_at = time.monotonic() + self._rounds.recover_from(error)
+            self._retry_at = time.monotonic() + self._transaction.recover_from(error)
             return 0.0
         self._claim_table.set_vitals(database_ok_at=time.monotonic())
-        self._endings.accept(done.settlement)
-        if done.claimed:
-            self._pacing.claimed(len(done.claimed), sum(len(job.args) + len(job.kwargs) for job in done.claimed))
-            self._start(done)
+        self._completion.handle_result(result.finalize_result)
+        if result.claimed:
+            self._prefetch.claimed(len(result.claimed), sum(len(job.args) + len(job.kwargs) for job in result.claimed))
+            self._start(result)
         if wanted:
             # After the claims are published. Before that this child looks idle, and would be woken for the others.
-            self._reports.claimed(has_all=len(done.claimed) == wanted)
+            self._status.claimed(is_full=len(result.claimed) == wanted)
         return self._seconds_to_sleep()
 
-    def _start(self, done: Round) -> None:
-        if self._is_stopping or time.monotonic() > done.lease_expires_at:
+    def _start(self, result: TransactionResult) -> None:
+        if self._is_stopping or time.monotonic() > result.lease_expires_at:
             # It was told to stop meanwhile, or the round took so long that other workers may have the jobs.
-            self._release(done.claimed)
+            self._release(result.claimed)
         else:
-            self._jobs.start(done.claimed, done.earlier, done.lease_expires_at)
+            self._jobs.start(result.claimed, result.earlier, result.lease_expires_at)
 
     # ---- how many jobs to claim, and when
 
     def _wanted(self, now: float) -> int:
         claims_until = self._claim_table.vitals().claims_until or float("inf")
-        if self._announcer.is_far_behind or now >= claims_until or not self._deadlock.may_claim(now):
-            self._claimer.postpone(now + PAUSE_SECONDS)
+        if self._reporter.is_backlogged or now >= claims_until or not self._deadlock.may_claim(now):
+            self._claimer.postpone(now + RECHECK_SECONDS)
             return 0
-        return 0 if now < self._claimer.next_at or self._is_stopping else self._room()
+        return 0 if now < self._claimer.next_at or self._is_stopping else self._claimable_count()
 
-    def _room(self) -> int:
+    def _claimable_count(self) -> int:
         """Return how many jobs could be claimed. What has ended makes room, since a round writes it first."""
         unfinished = self._unfinished_count
-        places = self._claim_table.capacity - len(self._jobs)
-        return int(max(min(self._pacing.wanted(unfinished), self._retirement.room(unfinished), places), 0))
+        free_entries = self._claim_table.capacity - len(self._jobs)
+        return int(max(min(self._prefetch.wanted(unfinished), self._recycling.remaining(unfinished), free_entries), 0))
 
     @property
     def _unfinished_count(self) -> int:
         """How many of the jobs in hand run, or wait for a slot."""
-        return len(self._jobs) - len(self._settler)
+        return len(self._jobs) - len(self._outcome_buffer)
 
-    def _may_gather(self) -> bool:
+    def _may_batch(self) -> bool:
         """Whether what has ended can wait for more: the slots have enough to do, and nobody waits for it."""
         return (
             self._unfinished_count > self._config.concurrency
-            and self._settler.ready > 0
-            and time.monotonic() - self._settler.since < GATHER_SECONDS
+            and self._outcome_buffer.ready > 0
+            and time.monotonic() - self._outcome_buffer.ready_since < BATCH_WAIT_SECONDS
             and not self._is_stopping
             and not self._names.has_old
             and not self._claimer.admission_checker.is_due()
@@ -376,23 +376,23 @@ class ControlLoop:
 
     def _seconds_to_sleep(self) -> float:
         now = time.monotonic()
-        moments = [
-            now + LONGEST_SLEEP_SECONDS,
-            max(self._settler.next_at, self._retry_at),
+        wake_times = [
+            now + MAX_SLEEP_SECONDS,
+            max(self._outcome_buffer.next_at, self._retry_at),
             max(self._claimer.circuit_breaker.poll_at, self._retry_at),
-            self._reports.next_at,
+            self._status.next_at,
             self._jobs.stale_at,
         ]
         if self._slots.finished:
-            moments.append(self._retry_at)
+            wake_times.append(self._retry_at)
         if self._stop_by is not None:
-            moments.append(self._stop_by)
+            wake_times.append(self._stop_by)
         else:
-            claim_at = self._claimer.next_at if self._room() else float("inf")
-            moments.append(max(min(claim_at, self._claimer.admission_checker.next_at), self._retry_at))
+            claim_at = self._claimer.next_at if self._claimable_count() else float("inf")
+            wake_times.append(max(min(claim_at, self._claimer.admission_checker.next_at), self._retry_at))
         if self._names.has_old:
-            moments.append(now + 1.0)
-        return max(min(moments) - now, 0.0)
+            wake_times.append(now + 1.0)
+        return max(min(wake_times) - now, 0.0)
 
     # ---- the end of the child
 
@@ -406,10 +406,10 @@ class ControlLoop:
             # Only the end of this process ends a task that has ignored its deadline.
             overdue_at = time.monotonic() - self._config.grace
             are_overdue = all(job.deadline < overdue_at for job in self._jobs)
-            return (not self._settler and are_overdue) or self._has_outlasted_grace()
+            return (not self._outcome_buffer and are_overdue) or self._has_outlasted_grace()
         is_updating = self._limits.is_busy or self._are_limits_updated
-        is_done = self._retirement.is_retiring or (self._config.burst and self._claimer.is_drained and not is_updating)
-        return not self._settler and (self._deadlock.is_deadlocked or (is_done and not self._jobs))
+        is_done = self._recycling.is_retiring or (self._config.burst and self._claimer.is_drained and not is_updating)
+        return not self._outcome_buffer and (self._deadlock.is_deadlocked or (is_done and not self._jobs))
 
     def _has_outlasted_grace(self) -> bool:
         """Whether the time is up. The first time, interrupt what still runs, and allow it a moment to end."""

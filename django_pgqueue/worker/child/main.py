@@ -34,11 +34,11 @@ from .schedule_sync import ScheduleSync
 
 # While slots run short jobs, the control loop waits this long for the interpreter after each answer of the database.
 # Python's default is 5 ms.
-SWITCH_SECONDS = 0.0005
+SWITCH_INTERVAL_SECONDS = 0.0005
 # With more slots than this the time is longer, up to Python's default, because more threads would ask for it.
-SWITCHING_SLOTS = 8
+SWITCH_INTERVAL_SLOTS = 8
 
-EXIT_SECONDS = 2.0  # for the functions that the project has registered with atexit
+ATEXIT_SECONDS = 2.0  # for the functions that the project has registered with atexit
 
 
 def main() -> None:
@@ -60,27 +60,27 @@ def main() -> None:
 
 def _take_over_stdin() -> TextIO:
     """Return standard input, and leave an empty one: otherwise the subprocesses of tasks could read the orders."""
-    orders = os.fdopen(os.dup(0), encoding="ascii")  # a duplicate is not inherited
-    nothing = os.open(os.devnull, os.O_RDONLY)
-    os.dup2(nothing, 0)
-    os.close(nothing)
-    return orders
+    commands = os.fdopen(os.dup(0), encoding="ascii")  # a duplicate is not inherited
+    devnull = os.open(os.devnull, os.O_RDONLY)
+    os.dup2(devnull, 0)
+    os.close(devnull)
+    return commands
 
 
-def _serve(orders: TextIO) -> int:
+def _serve(commands: TextIO) -> int:
     """Run a control loop as the first line of *orders* says. Return the exit code."""
-    told = StartMessage.from_line(orders.readline())
-    config = told.config
-    _restore_python_path(told.python_path)
-    pipes = [told.status_pipe, told.wake_pipe]
-    if told.figures is not None:
-        pipes.append(told.figures)
+    start = StartMessage.from_line(commands.readline())
+    config = start.config
+    _restore_python_path(start.python_path)
+    pipes = [start.status_pipe, start.wake_pipe]
+    if start.figures is not None:
+        pipes.append(start.figures)
     for descriptor in pipes:
         os.set_blocking(descriptor, False)
-    stack_file = None if told.stack_file is None else StackFile(told.stack_file)
-    for own in (*pipes, told.claim_table, told.stack_file):
-        if own is not None:
-            os.set_inheritable(own, False)
+    stack_file = None if start.stack_file is None else StackFile(start.stack_file)
+    for inherited in (*pipes, start.claim_table, start.stack_file):
+        if inherited is not None:
+            os.set_inheritable(inherited, False)
     loops: list[ControlLoop] = []  # empty until there is one
 
     def stop(signum: int, frame: Any) -> None:
@@ -89,26 +89,28 @@ def _serve(orders: TextIO) -> int:
         loops[0].stop(config.grace)
 
     _handle_signals(stop)
-    sys.setswitchinterval(min(SWITCH_SECONDS * max(config.concurrency / SWITCHING_SLOTS, 1), sys.getswitchinterval()))
+    sys.setswitchinterval(
+        min(SWITCH_INTERVAL_SECONDS * max(config.concurrency / SWITCH_INTERVAL_SLOTS, 1), sys.getswitchinterval())
+    )
     _set_up_django()
-    _adapt_databases(config, told.owner)
+    _adapt_databases(config, start.owner)
     configure_logging(config.log_level)
-    declarer = ScheduleSync(config, worker_name_from_owner(told.owner))
+    schedule_sync = ScheduleSync(config, worker_name_from_owner(start.owner))
     if not config.burst:
-        declarer.start()
-        declarer.wait_for_imports()
-    claim_table = ClaimTable(told.claim_table, told.vital_signs)
+        schedule_sync.start()
+        schedule_sync.wait_for_imports()
+    claim_table = ClaimTable(start.claim_table, start.vital_signs)
     loop = ControlLoop(
         config,
-        told.owner,
-        told.application_name,
+        start.owner,
+        start.application_name,
         claim_table,
-        orders,
-        told.status_pipe,
-        told.wake_pipe,
-        told.figures,
+        commands,
+        start.status_pipe,
+        start.wake_pipe,
+        start.figures,
         stack_file,
-        on_connect=declarer.repeat,
+        on_connect=schedule_sync.repeat,
     )
     if stack_file is not None:
         stack_file.enable_dumps()
@@ -116,9 +118,9 @@ def _serve(orders: TextIO) -> int:
     # The modules that are imported now will stay. So the garbage collector need not look through them again and again.
     gc.collect()
     gc.freeze()
-    os.write(told.status_pipe, STARTED)
+    os.write(start.status_pipe, STARTED)
     code = loop.run()
-    declarer.stop()
+    schedule_sync.stop()
     return code
 
 
@@ -187,4 +189,4 @@ def _run_exit_functions() -> None:
     """Call what is registered with atexit, for up to EXIT_SECONDS. It writes buffered log lines, and sends traces."""
     thread = threading.Thread(target=atexit._run_exitfuncs, name="pgqueue-exit", daemon=True)
     thread.start()
-    thread.join(EXIT_SECONDS)
+    thread.join(ATEXIT_SECONDS)

@@ -10,7 +10,7 @@ from django_pgqueue.worker.config import WorkerConfig
 
 logger = logging.getLogger("django_pgqueue")
 
-WEIGH_SECONDS = 1.0  # between two looks at the memory in use
+MEMORY_CHECK_SECONDS = 1.0  # between two looks at the memory in use
 
 _STATM = Path("/proc/self/statm")
 
@@ -29,7 +29,7 @@ def resident_megabytes() -> float:
     return pages * resource.getpagesize() / 1_048_576
 
 
-class Retirement:
+class RecyclingPolicy:
     """
     Whether a child *retires*: it claims no more jobs, and ends when those in hand are done.
 
@@ -42,36 +42,36 @@ class Retirement:
         self._max_megabytes = config.max_memory
         self._slots = config.concurrency
         self._has_run_any = False
-        self._weigh_at = 0.0  # monotonic
+        self._memory_check_at = 0.0  # monotonic
 
     def retire(self) -> None:
         """Retire for a reason that the supervisor has. From any thread."""
         self.is_retiring = True
 
-    def note_run(self, jobs: int) -> None:
+    def record_finished(self, jobs: int) -> None:
         """Count so many *jobs* that have run."""
         self._jobs_left -= jobs
         self._has_run_any = True
 
-    def room(self, unfinished: int) -> float:
+    def remaining(self, unfinished: int) -> float:
         """Return how many jobs may be claimed while so many are *unfinished*."""
         return 0 if self.is_retiring else self._jobs_left - unfinished
 
-    def begins(self, unfinished: int) -> bool:
+    def check_limits(self, unfinished: int) -> bool:
         """Retire if a limit is reached while so many jobs are *unfinished*. Return whether that has just happened."""
         if self.is_retiring:
             return False
         # Only jobs that slots run count here. The others may go back, and then the child can run more.
-        has_begun_all = self._jobs_left <= min(unfinished, self._slots)
+        has_started_all = self._jobs_left <= min(unfinished, self._slots)
         # A child that is too large before it has run anything would be followed by one that is as large.
-        self.is_retiring = has_begun_all or (self._has_run_any and self._uses_too_much())
+        self.is_retiring = has_started_all or (self._has_run_any and self._exceeds_memory_limit())
         return self.is_retiring
 
-    def _uses_too_much(self) -> bool:
+    def _exceeds_memory_limit(self) -> bool:
         """Return whether the process has grown too large, and log it. Between two looks at the memory it has not."""
-        if self._max_megabytes is None or time.monotonic() < self._weigh_at:
+        if self._max_megabytes is None or time.monotonic() < self._memory_check_at:
             return False
-        self._weigh_at = time.monotonic() + WEIGH_SECONDS
+        self._memory_check_at = time.monotonic() + MEMORY_CHECK_SECONDS
         if (used := resident_megabytes()) > self._max_megabytes:
             logger.info("Uses %d MB, more than --max-memory allows; no more jobs are claimed here.", used)
             return True

@@ -28,7 +28,7 @@ from django_pgqueue.worker.threads import RestartingThread
 logger = logging.getLogger("django_pgqueue")
 
 IMPORT_SECONDS = 10.0
-TRY_AGAIN_SECONDS = 30.0  # the tables may not be there yet
+RETRY_SECONDS = 30.0  # the tables may not be there yet
 
 
 class ScheduleSync(RestartingThread):
@@ -64,15 +64,15 @@ class ScheduleSync(RestartingThread):
         is_complete = import_task_modules()
         try:  # before any job runs, which may import a dormant module
             definitions = definitions_of(self._config.backend)
-            for name, advice in dormant_schedule_modules(are_imported=True).items() if is_complete else ():
-                logger.warning("The schedules in %s do not run: workers do not import it. %s", name, advice)
+            for name, hint in dormant_schedule_modules(are_imported=True).items() if is_complete else ():
+                logger.warning("The schedules in %s do not run: workers do not import it. %s", name, hint)
         finally:
             self._has_imported.set()
         session = Session(self._config.database, f"pgqueue declarer {os.getpid()}")
         has_declared = False
         while True:
             self._is_due.clear()
-            pause: float | None = TRY_AGAIN_SECONDS
+            pause: float | None = RETRY_SECONDS
             try:
                 with session.single() as connection:
                     existing = named_after_tasks(connection, self._config.backend)
@@ -95,15 +95,15 @@ def definitions_of(backend: str) -> dict[str, dict[str, Any]]:
     """Return the schedules that the imported modules have declared for *backend*, by name, as their rows have them."""
     max_attempts = Options.parse(backend, task_backends[backend].options).max_attempts
     definitions = {}
-    for each in declared.values():
-        if each.task.backend != backend:
+    for schedule in declared.values():
+        if schedule.task.backend != backend:
             continue
         try:
-            registry.check_reachable(each.task)
+            registry.check_reachable(schedule.task)
         except InvalidTask as error:
-            logger.error("The schedule %r does not run. %s", each.name, error)
+            logger.error("The schedule %r does not run. %s", schedule.name, error)
         else:
-            definitions[each.name] = each.definition(max_attempts)
+            definitions[schedule.name] = schedule.definition(max_attempts)
     return definitions
 
 

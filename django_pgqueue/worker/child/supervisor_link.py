@@ -38,7 +38,7 @@ from django_pgqueue.worker.threads import RestartingThread
 logger = logging.getLogger("django_pgqueue")
 
 
-class Orders(RestartingThread):
+class CommandReader(RestartingThread):
     """
     Reads *lines*, and calls a function for each order.
 
@@ -51,7 +51,7 @@ class Orders(RestartingThread):
         config: WorkerConfig,
         lines: TextIO,
         stop: Callable[[float], None],
-        lose: Callable[[list[Claim], type[Interruption]], None],
+        on_claims_lost: Callable[[list[Claim], type[Interruption]], None],
         retire: Callable[[], None],
         refresh_pauses: Callable[[], None],
         send_task_finished: Callable[[list[int]], None],
@@ -61,10 +61,10 @@ class Orders(RestartingThread):
         self._config = config
         self._lines = lines
         self._stop_child = stop
-        self._lose = lose
+        self._on_claims_lost = on_claims_lost
         self._retire = retire
-        self._look_up_pauses = refresh_pauses
-        self._announce = send_task_finished
+        self._refresh_pauses = refresh_pauses
+        self._send_task_finished = send_task_finished
         self._show_stack = show_stack
 
     def work(self) -> None:
@@ -76,34 +76,34 @@ class Orders(RestartingThread):
                 case Retire():
                     self._retire()
                 case RefreshPauses():
-                    self._look_up_pauses()
+                    self._refresh_pauses()
                 case SendTaskFinished(job_ids):
-                    self._announce(job_ids)
+                    self._send_task_finished(job_ids)
                 case ShowStack(job_id):
                     self._show_stack(job_id)
                 case ClaimsLost(claims, are_cancelled):
-                    self._lose(claims, TaskCancelled if are_cancelled else ClaimLost)
+                    self._on_claims_lost(claims, TaskCancelled if are_cancelled else ClaimLost)
         logger.warning("The supervisor is gone; stopping.")
         self._stop_child(min(self._config.grace, self._config.lease / 3))
 
 
 # A busy child would say after each claim that there are more jobs, and each time the supervisor would have to wake up.
-MORE_JOBS_PAUSE_SECONDS = 0.02
+MORE_JOBS_INTERVAL_SECONDS = 0.02
 
 
-class Reports:
+class StatusReporter:
     """For the control loop. *descriptor* is that of the pipe; ``None`` for a child without a supervisor."""
 
     def __init__(self, descriptor: int | None, claim_table: ClaimTable) -> None:
         self._descriptor = descriptor
         self._claim_table = claim_table
-        self._told_rest = 0.0
-        self._may_say_more_at = 0.0  # monotonic
+        self._reported_idle_since = 0.0
+        self._more_jobs_allowed_at = 0.0  # monotonic
         self.next_at = float("inf")  # when `send_due` has something to say, monotonic
 
-    def claimed(self, *, has_all: bool) -> None:
+    def claimed(self, *, is_full: bool) -> None:
         """Say, not too often, that there may be more jobs. *has_all* is whether a claim got all that it wanted."""
-        self.next_at = max(time.monotonic(), self._may_say_more_at) if has_all else float("inf")
+        self.next_at = max(time.monotonic(), self._more_jobs_allowed_at) if is_full else float("inf")
         self.send_due()
 
     def send_due(self) -> None:
@@ -111,21 +111,21 @@ class Reports:
         now = time.monotonic()
         if now >= self.next_at:
             self.next_at = float("inf")
-            self._may_say_more_at = now + MORE_JOBS_PAUSE_SECONDS
-            self.say(MORE_JOBS)
+            self._more_jobs_allowed_at = now + MORE_JOBS_INTERVAL_SECONDS
+            self.send(MORE_JOBS)
 
-    def tell_rest(self, idle_since: float) -> None:
+    def set_idle_since(self, idle_since: float) -> None:
         """Tell since when the child has a free slot and no job for it, zero if it has none."""
-        before, self._told_rest = self._told_rest, idle_since
+        before, self._reported_idle_since = self._reported_idle_since, idle_since
         if idle_since != before:
             self._claim_table.set_vitals(idle_since=idle_since)
             if idle_since and not before:
-                self.say(IDLE)
+                self.send(IDLE)
 
-    def say(self, word: bytes) -> None:
+    def send(self, message: bytes) -> None:
         if self._descriptor is not None:
             with suppress(OSError):  # a pipe that is full wakes the supervisor, too
-                os.write(self._descriptor, word)
+                os.write(self._descriptor, message)
 
 
 class WakePipe:
@@ -144,10 +144,10 @@ class WakePipe:
         if self._descriptor is None:
             return b""
         try:
-            words = os.read(self._descriptor, 4096)
+            messages = os.read(self._descriptor, 4096)
         except BlockingIOError:
             return b""
-        if not words:
-            # The supervisor is dead. `Orders` sees that, too, and this pipe could be read without an end.
+        if not messages:
+            # The supervisor is dead. `CommandReader` sees that, too, and this pipe could be read without an end.
             self._descriptor = None
-        return words
+        return messages

@@ -20,10 +20,10 @@ from django_pgqueue.worker.logs import LogWriter
 
 logger = logging.getLogger("django_pgqueue")
 
-Ending = tuple[FinishedAttempt, Outcome]
+Completion = tuple[FinishedAttempt, Outcome]
 
 
-class Announcer:
+class OutcomeReporter:
     """Call `start`, then `send_task_finished` from one thread, then `stop`, all of it inside of ``log.writing()``."""
 
     def __init__(self, backend: str) -> None:
@@ -33,26 +33,26 @@ class Announcer:
         self._has_warned = False
 
     @property
-    def is_far_behind(self) -> bool:
+    def is_backlogged(self) -> bool:
         """Whether so much is still to be announced that the child should claim no more jobs."""
-        return self.log.is_far_behind or (self._receivers.is_far_behind and not self._receivers.hangs)
+        return self.log.is_backlogged or (self._receivers.is_backlogged and not self._receivers.is_hung)
 
     def start(self) -> None:
         self._receivers.start()
 
-    def send_task_finished(self, endings: Sequence[Ending]) -> None:
+    def report(self, completions: Sequence[Completion]) -> None:
         """Announce attempts, each with its outcome as it is committed."""
-        if self._receivers.hangs and not self._has_warned:
+        if self._receivers.is_hung and not self._has_warned:
             self._has_warned = True
             logger.warning(
                 "A receiver of task_finished has not returned for %.0f s. One of them is Django's, which logs failed "
                 "tasks, perhaps by mail. Until it returns others may not be called.",
-                call_thread.HANGS_AFTER_SECONDS,
+                call_thread.HUNG_AFTER_SECONDS,
             )
-        self.log.call((attempt.log, *ending) for ending in endings)
-        self._receivers.add((attempt.send_task_finished, *ending) for ending in endings)
+        self.log.call((attempt.log, *completion) for completion in completions)
+        self._receivers.add((attempt.send_task_finished, *completion) for completion in completions)
 
-    def announce_dead_letters(self, job_ids: Sequence[int]) -> None:
+    def report_dead_letters(self, job_ids: Sequence[int]) -> None:
         """Announce jobs whose last attempt ended with its process, which the supervisor has logged. From any thread."""
         self._receivers.add((attempt.send_task_finished_for_dead_letter, job_id, self._backend) for job_id in job_ids)
 
@@ -63,6 +63,6 @@ class Announcer:
 
 
 def _log_error(error: BaseException, call: Call) -> None:
-    about = call[1]
-    job_id = about.job.id if isinstance(about, FinishedAttempt) else about
+    subject = call[1]
+    job_id = subject.job.id if isinstance(subject, FinishedAttempt) else subject
     logger.exception("Announcing the end of job %s failed.", job_id)

@@ -25,35 +25,35 @@ from django_pgqueue.db.reconnect import Outage
 from django_pgqueue.worker.claiming.claimer import Claimer
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
 
-from .completion import BUSY_PAUSE_SECONDS, Settler
+from .completion import BUSY_RETRY_SECONDS, OutcomeBuffer
 
 logger = logging.getLogger("django_pgqueue")
 
 
-class Round(NamedTuple):
+class TransactionResult(NamedTuple):
     """
     What a round has done, committed.
 
     The leases of the *claimed* jobs end at *lease_ends*, by the monotonic clock, if nobody renews them.
     """
 
-    settlement: FinalizeResult
+    finalize_result: FinalizeResult
     claimed: Sequence[claiming.ClaimedJob] = ()
     earlier: dict[int, list[claiming.EarlierAttempt]] = {}  # their attempts before this one, by the job's id
     lease_expires_at: float = 0.0
 
 
-class Rounds:
+class LoopTransaction:
     """For the control loop, on its *session*."""
 
-    def __init__(self, session: Session, settler: Settler, claimer: Claimer, names: OwnerNames) -> None:
+    def __init__(self, session: Session, outcome_buffer: OutcomeBuffer, claimer: Claimer, names: OwnerNames) -> None:
         self._session = session
-        self._settler = settler
+        self._outcome_buffer = outcome_buffer
         self._claimer = claimer
         self._names = names
         self._outage = Outage(logging.DEBUG)
 
-    def do(self, wanted: int, in_hand: Collection[Claim]) -> Round:
+    def run(self, wanted: int, in_flight: Collection[Claim]) -> TransactionResult:
         """
         Write what has ended, and claim up to *wanted* jobs: in one transaction, or in none if it is one statement.
 
@@ -62,21 +62,21 @@ class Rounds:
         Raises what the database raises. Then `recover_from` must be next, and nothing is lost, whether the round was
         committed or not.
         """
-        done = self._do(wanted, in_hand)
+        done = self._run(wanted, in_flight)
         self._outage.recovered()
         self._names.confirmed()
         self._claimer.refusals.report(self._session, self._names.worker)
         return done
 
-    def _do(self, wanted: int, in_hand: Collection[Claim]) -> Round:
-        settler, claimer, names = self._settler, self._claimer, self._names
-        has_endings = settler.ready > 0
+    def _run(self, wanted: int, in_flight: Collection[Claim]) -> TransactionResult:
+        outcome_buffer, claimer, names = self._outcome_buffer, self._claimer, self._names
+        has_outcomes = outcome_buffer.ready > 0
         admission_checker = claimer.admission_checker
-        looks_at_lanes = admission_checker.is_due(wanted)
+        checks_admission = admission_checker.is_due(wanted)
         is_one_statement = (
-            settler.is_one_statement
-            and not (has_endings and wanted)
-            and not (names.has_old or claimer.is_careful or looks_at_lanes)
+            outcome_buffer.is_one_statement
+            and not (has_outcomes and wanted)
+            and not (names.has_old or claimer.is_careful or checks_admission)
         )
         admitted: Sequence[Admitted] = ()
         claimed: list[claiming.ClaimedJob] = []
@@ -84,11 +84,11 @@ class Rounds:
         try:
             with self._session.single() if is_one_statement else self._session.transaction() as connection:
                 if names.has_old:
-                    self._release_old(connection, in_hand)
-                if looks_at_lanes:
+                    self._release_unconfirmed(connection, in_flight)
+                if checks_admission:
                     admission_checker.begin(connection)
-                settlement = settler.write(connection)
-                if looks_at_lanes:
+                finalize_result = outcome_buffer.write(connection)
+                if checks_admission:
                     admission = admission_checker.check(connection, wanted)
                     admitted = admission.jobs
                     claimer.admitted(admitted)
@@ -96,32 +96,34 @@ class Rounds:
                 if wanted:
                     claimed = claimer.claim(connection, names, wanted)
                     earlier = claiming.earlier_attempts(connection, claimed)
-                if left := {job.id for job in admitted} - {job.id for job in claimed}:
-                    notify_workers(connection, [job for job in admitted if job.id in left])
+                if unclaimed := {job.id for job in admitted} - {job.id for job in claimed}:
+                    notify_workers(connection, [job for job in admitted if job.id in unclaimed])
         except (psycopg.Error, UnicodeEncodeError) as error:
-            settler.failed()
+            outcome_buffer.failed()
             claimer.failed()
-            if looks_at_lanes:
+            if checks_admission:
                 admission_checker.failed(is_refused=is_row_error(error))
             if is_one_statement:
                 # The claim is committed, and what followed it has failed. A new name lets its jobs go back.
                 names.connection_lost()
             is_claim_refused = is_row_error(error) and wanted > 0 and not claimer.is_careful
-            is_about_endings = has_endings and (is_lock_conflict(error) or is_refusal(error))
-            if not is_claim_refused and not is_about_endings:
+            is_outcome_error = has_outcomes and (is_lock_conflict(error) or is_refusal(error))
+            if not is_claim_refused and not is_outcome_error:
                 raise
             # One row must not keep the others from being written. The next turn claims.
             if is_claim_refused:
                 claimer.refused()
-            return Round(settler.write_isolating_errors() if has_endings else FinalizeResult())
-        settler.done(settlement)
-        if looks_at_lanes:
+            return TransactionResult(outcome_buffer.write_isolating_errors() if has_outcomes else FinalizeResult())
+        outcome_buffer.committed(finalize_result)
+        if checks_admission:
             admission_checker.done()
-        return Round(settlement, claimed, earlier, claimer.lease_expires_at)
+        return TransactionResult(finalize_result, claimed, earlier, claimer.lease_expires_at)
 
-    def _release_old(self, connection: psycopg.Connection, in_hand: Collection[Claim]) -> None:
+    def _release_unconfirmed(self, connection: psycopg.Connection, in_flight: Collection[Claim]) -> None:
         """Give back the jobs that were claimed under old names, if the child does not know of them."""
-        held = leases.still_held(connection, list(in_hand)) if in_hand else ()  # a lost claim's id may be another job's
+        held = (
+            leases.still_held(connection, list(in_flight)) if in_flight else ()
+        )  # a lost claim's id may be another job's
         for name in self._names.old():
             # This finds also names that begin with this one, as worker/10 begins with worker/1.
             jobs = [job for job in leases.lock_owned(connection, name, held) if job.claimed_by == name]
@@ -131,7 +133,7 @@ class Rounds:
                 self._claimer.request_admission_check()
                 logger.info("Released %d jobs whose claim was never confirmed.", len(jobs) - len(refused))
 
-    def pauses(self, backend: str) -> list[Pause]:
+    def read_pauses(self, backend: str) -> list[Pause]:
         """Return the pauses of the queues of *backend*; none if this database does not know pauses yet."""
         try:
             with self._session.single() as connection:
@@ -146,7 +148,7 @@ class Rounds:
         self._claimer.failed()
         if is_lock_conflict(error):
             self._names.confirmed()  # the round is rolled back, for certain
-            return BUSY_PAUSE_SECONDS * random.uniform(0.8, 1.2)
+            return BUSY_RETRY_SECONDS * random.uniform(0.8, 1.2)
         self._names.connection_lost()
         self._session.close()
         return self._outage.failed(error)

@@ -1,7 +1,7 @@
 """
 When this worker sleeps, and which child is woken when a job is enqueued.
 
-Enqueues notify only while a worker sleeps, and they know that by its locks (`SleepLocks`). A child *rests* while it has
+Enqueues notify only while a worker sleeps, and they know that by its locks (`IdleLocks`). A child *rests* while it has
 a free slot and no job for it. As soon as a child rests, the worker takes the locks, and has a child look once more.
 Jobs that were enqueued before are found by that look; later ones ring.
 
@@ -19,42 +19,42 @@ from django_pgqueue.db.connection import Session, WatchedConnection
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess
 
-from .idle_locks import TRY_AGAIN_SECONDS, SleepLocks
+from .idle_locks import RETRY_SECONDS, IdleLocks
 
 HAND_OVER_SECONDS = 0.02  # while no child rests; a job may end in this time, and its slot take the job that rang
-NO_ANSWER_SECONDS = 0.5  # while a child rests, which should have looked by then
-FIRST_LOOK_SECONDS = 0.005  # between the first two looks during a wait for a lock
+NO_RESPONSE_SECONDS = 0.5  # while a child rests, which should have looked by then
+FIRST_SCAN_SECONDS = 0.005  # between the first two looks during a wait for a lock
 
 NEVER = float("inf")
 
 
-class UnansweredRings:
+class PendingNotifications:
     """Rings that no look for jobs has answered yet. All moments are monotonic."""
 
     def __init__(self) -> None:
         self.since: float | None = None
         self._latest = 0.0
 
-    def add(self, moment: float) -> None:
+    def add(self, timestamp: float) -> None:
         """A child must look after *moment*."""
-        self._latest = moment
+        self._latest = timestamp
         if self.since is None:
-            self.since = moment
+            self.since = timestamp
 
-    def answer(self, moment: float) -> None:
+    def acknowledge(self, timestamp: float) -> None:
         """A child has looked at *moment*, or later, and still has a free slot."""
-        if self.since is not None and moment >= self.since:
-            self.since = None if moment >= self._latest else moment
+        if self.since is not None and timestamp >= self.since:
+            self.since = None if timestamp >= self._latest else timestamp
 
     def clear(self) -> None:
         self.since = None
 
-    def seconds(self, now: float) -> float:
+    def age(self, now: float) -> float:
         """Return for how long the oldest ring has not been answered, zero if there is none."""
         return 0.0 if self.since is None else now - self.since
 
 
-class Doorbell:
+class Dispatcher:
     """
     For the listener's thread, except `more_jobs` and `retire`.
 
@@ -67,17 +67,17 @@ class Doorbell:
         config: WorkerConfig,
         children: Callable[[], list[ChildProcess]],
         wake: Callable[[], None],
-        look: Callable[[], None],
+        scan: Callable[[], None],
         waiter: Session,
     ) -> None:
         self.is_retired = config.burst or config.notify == "never"
-        self.locks = SleepLocks(config.queues, waiter)
+        self.locks = IdleLocks(config.queues, waiter)
         self._children = children
         self._wake = wake
-        self._look = look
-        self._rings = UnansweredRings()
+        self._scan = scan
+        self._pending = PendingNotifications()
         self._has_more_jobs = False
-        self._looked_at = 0.0  # monotonic; the last look during a wait for a lock
+        self._scanned_at = 0.0  # monotonic; the last look during a wait for a lock
 
     # ---- what happens
 
@@ -88,12 +88,12 @@ class Doorbell:
     def close(self) -> None:
         """A connection is lost, or the worker ends."""
         self.locks.close()
-        self._rings.clear()
+        self._pending.clear()
 
-    def rang(self) -> None:
+    def job_enqueued(self) -> None:
         """A job was enqueued in a queue that the worker serves."""
         if self.locks.leader_since:
-            self._rings.add(time.monotonic())
+            self._pending.add(time.monotonic())
         elif not self.is_retired:
             return
         if not any(child.vitals().listening_since for child in self._children() if child.takes_jobs):
@@ -101,7 +101,7 @@ class Doorbell:
 
     def handed_over(self) -> None:
         """Another worker has let its locks go."""
-        self.locks.try_at = 0.0
+        self.locks.retry_at = 0.0
 
     def more_jobs(self) -> None:
         """A child has found more jobs than it can take. From any thread."""
@@ -116,66 +116,66 @@ class Doorbell:
     def run_once(self) -> float:
         """Do what there is to do now. Return the seconds until the next turn, unless something happens before."""
         now = time.monotonic()
-        if self.locks.hear():
-            self._look_once_more()
+        if self.locks.poll_wait():
+            self._scan_after_locking()
         if self._has_more_jobs:
             self._has_more_jobs = False
             if self.locks.leader_since:
-                self._rings.add(now)
-        self._tell_children()
-        resting = [vitals for child in self._children() if child.takes_jobs and (vitals := child.vitals()).idle_since]
-        self._rings.answer(max((vitals.database_ok_at for vitals in resting), default=0.0))
-        if self._rings.seconds(now) >= HAND_OVER_SECONDS and any(vitals.listening_since for vitals in resting):
-            self._look()  # it hears notifications itself, and may have answered this one before it came here
-        if self.locks.leader_since and self._has_to_hand_over(now, is_resting=bool(resting)):
+                self._pending.add(now)
+        self._publish_leadership()
+        idle = [vitals for child in self._children() if child.takes_jobs and (vitals := child.vitals()).idle_since]
+        self._pending.acknowledge(max((vitals.database_ok_at for vitals in idle), default=0.0))
+        if self._pending.age(now) >= HAND_OVER_SECONDS and any(vitals.listening_since for vitals in idle):
+            self._scan()  # it hears notifications itself, and may have answered this one before it came here
+        if self.locks.leader_since and self._should_hand_over(now, is_idle=bool(idle)):
             self.locks.release_locks()
-            self._rings.clear()
-            self._tell_children()
-            if resting:  # a child that does not react would only be rung again
-                self.locks.try_at = now + TRY_AGAIN_SECONDS
-        if resting and not self.is_retired:
-            self._fall_asleep(now)
-        return self._pause(now, wants_locks=bool(resting) and not self.is_retired)
+            self._pending.clear()
+            self._publish_leadership()
+            if idle:  # a child that does not react would only be rung again
+                self.locks.retry_at = now + RETRY_SECONDS
+        if idle and not self.is_retired:
+            self._acquire_locks(now)
+        return self._seconds_to_sleep(now, wants_locks=bool(idle) and not self.is_retired)
 
-    def _has_to_hand_over(self, now: float, *, is_resting: bool) -> bool:
-        return self.is_retired or self._rings.seconds(now) >= (NO_ANSWER_SECONDS if is_resting else HAND_OVER_SECONDS)
+    def _should_hand_over(self, now: float, *, is_idle: bool) -> bool:
+        return self.is_retired or self._pending.age(now) >= (NO_RESPONSE_SECONDS if is_idle else HAND_OVER_SECONDS)
 
-    def _fall_asleep(self, now: float) -> None:
+    def _acquire_locks(self, now: float) -> None:
         """Take the locks that are missing. During a wait for one, have a child look now and then."""
         locks = self.locks
-        if not locks.are_complete and not locks.waits_since and now >= locks.try_at and locks.try_missing():
-            self._tell_children()
-            self._look_once_more()
-        if locks.waits_since and now >= self._next_look_at:
-            self._looked_at = time.monotonic()
-            self._look()
+        if not locks.are_complete and not locks.waiting_since and now >= locks.retry_at and locks.acquire_missing():
+            self._publish_leadership()
+            self._scan_after_locking()
+        if locks.waiting_since and now >= self._next_scan_at:
+            self._scanned_at = time.monotonic()
+            self._scan()
 
-    def _look_once_more(self) -> None:
+    def _scan_after_locking(self) -> None:
         """Have a child look for jobs that were enqueued before the lock was taken, and so did not ring."""
-        self._rings.add(time.monotonic())
-        self._look()
+        self._pending.add(time.monotonic())
+        self._scan()
 
     @property
-    def _next_look_at(self) -> float:
+    def _next_scan_at(self) -> float:
         """At once when a wait for a lock begins, and then each time after a pause twice as long."""
-        waited = self._looked_at - self.locks.waits_since
-        return self._looked_at + max(waited, FIRST_LOOK_SECONDS) if waited >= 0 else 0.0
+        waited = self._scanned_at - self.locks.waiting_since
+        return self._scanned_at + max(waited, FIRST_SCAN_SECONDS) if waited >= 0 else 0.0
 
-    def _tell_children(self) -> None:
+    def _publish_leadership(self) -> None:
         """Let the children know whether this worker leads. A child that is alone then hears notifications itself."""
         for child in self._children():
             since = self.locks.leader_since if child.takes_jobs else 0.0
             if child.vitals().leader_since != since:
                 child.set_vitals(leader_since=since)
 
-    def _pause(self, now: float, *, wants_locks: bool) -> float:
+    def _seconds_to_sleep(self, now: float, *, wants_locks: bool) -> float:
         """Return the seconds until there is something to do that was not due at the beginning of this turn, *now*."""
         locks = self.locks
-        moments = [NEVER]
-        if locks.waits_since:
-            moments += [locks.wait_ends_by, self._next_look_at]
+        wake_times = [NEVER]
+        if locks.waiting_since:
+            wake_times += [locks.wait_deadline, self._next_scan_at]
         elif wants_locks and not locks.are_complete:
-            moments.append(locks.try_at)
-        if self._rings.since is not None:
-            moments += [self._rings.since + HAND_OVER_SECONDS, self._rings.since + NO_ANSWER_SECONDS]
-        return max(min(moment for moment in moments if moment > now) - time.monotonic(), 0.0)
+            wake_times.append(locks.retry_at)
+        if self._pending.since is not None:
+            wake_times += [self._pending.since + HAND_OVER_SECONDS, self._pending.since + NO_RESPONSE_SECONDS]
+        return max(min(timestamp for timestamp in wake_times if timestamp > now) - time.monotonic(), 0.0)

@@ -24,23 +24,25 @@ from django_pgqueue.worker.ipc.process import ChildProcess
 
 logger = logging.getLogger("django_pgqueue")
 
-LONGEST_LOOK_SECONDS = 2.0
+MAX_COUNTED_GAP_SECONDS = 2.0
 LOOP_STALLED_SECONDS = 30.0
-BREATHLESS_SECONDS = 10.0  # without a sign of its interpreter a child would not read what it is told, either
+INTERPRETER_SILENT_SECONDS = 10.0  # without a sign of its interpreter a child would not read what it is told, either
 UNRESPONSIVE_SECONDS = 600.0
-LOOK_PAUSE_SECONDS = 0.5  # to read thousands of claims takes milliseconds, and a busy child often wakes its supervisor
+CHECK_INTERVAL_SECONDS = (
+    0.5  # to read thousands of claims takes milliseconds, and a busy child often wakes its supervisor
+)
 KILL_AFTER_SECONDS = 5.0  # after the grace period
 
 
-class Verdict(NamedTuple):
+class Hang(NamedTuple):
     """
     *why* a child must end. If it *can_hear*, it is told so, and first finishes its other jobs.
 
     *blames_tasks*: any task that was running may have caused this, so each counts as a crash.
     """
 
-    why: str
-    can_hear: bool = False
+    reason: str
+    is_responsive: bool = False
     blames_tasks: bool = False
 
 
@@ -50,78 +52,80 @@ class HangDetector:
     def __init__(self, grace: float) -> None:
         self._grace = grace
         self._vitals = Vitals()
-        self._looked_at = time.monotonic()
+        self._checked_at = time.monotonic()
         self._loop_silent_for = 0.0
         self._interpreter_silent_for = 0.0
-        self._late_for: dict[Claim, float] = {}
+        self._overdue_for: dict[Claim, float] = {}
 
-    def judge(self, vitals: Vitals, held: Sequence[ClaimState], *, is_stopped: bool) -> Verdict | None:
+    def check(self, vitals: Vitals, held: Sequence[ClaimState], *, is_stopped: bool) -> Hang | None:
         """Return why the child must end, or ``None`` if it may live."""
         now = time.monotonic()
-        has_begun = vitals.interpreter_alive_at > 0.0  # to import a large project takes as long as it takes
-        passed = min(now - self._looked_at, LONGEST_LOOK_SECONDS) if has_begun and not is_stopped else 0.0
-        self._looked_at = now
+        has_started = vitals.interpreter_alive_at > 0.0  # to import a large project takes as long as it takes
+        elapsed = min(now - self._checked_at, MAX_COUNTED_GAP_SECONDS) if has_started and not is_stopped else 0.0
+        self._checked_at = now
         loop_is_silent = vitals.loop_alive_at == self._vitals.loop_alive_at
         interpreter_is_silent = vitals.interpreter_alive_at == self._vitals.interpreter_alive_at
         self._vitals = vitals
-        self._loop_silent_for = self._loop_silent_for + passed if loop_is_silent else 0.0
-        self._interpreter_silent_for = self._interpreter_silent_for + passed if interpreter_is_silent else 0.0
-        if self._interpreter_silent_for >= BREATHLESS_SECONDS:  # the loop could not run, and may not be the first to
+        self._loop_silent_for = self._loop_silent_for + elapsed if loop_is_silent else 0.0
+        self._interpreter_silent_for = self._interpreter_silent_for + elapsed if interpreter_is_silent else 0.0
+        if (
+            self._interpreter_silent_for >= INTERPRETER_SILENT_SECONDS
+        ):  # the loop could not run, and may not be the first to
             self._loop_silent_for = 0.0
-        self._late_for = {
-            task.claim: self._late_for.get(task.claim, 0.0) + min(passed, now - task.deadline)
+        self._overdue_for = {
+            task.claim: self._overdue_for.get(task.claim, 0.0) + min(elapsed, now - task.deadline)
             for task in held
             if task.started and 0.0 < task.deadline < now
         }
-        return self._verdict() if has_begun and not is_stopped else None
+        return self._diagnose() if has_started and not is_stopped else None
 
-    def _verdict(self) -> Verdict | None:
-        can_hear = self._interpreter_silent_for < BREATHLESS_SECONDS
-        for claim, seconds in self._late_for.items():
+    def _diagnose(self) -> Hang | None:
+        is_responsive = self._interpreter_silent_for < INTERPRETER_SILENT_SECONDS
+        for claim, seconds in self._overdue_for.items():
             if seconds > self._grace:
-                return Verdict(f"the task of job {claim.job_id} goes on {seconds:.0f} s after its time", can_hear)
-        if can_hear and self._loop_silent_for > LOOP_STALLED_SECONDS:
-            return Verdict(f"its control loop has not turned for {self._loop_silent_for:.0f} s")
+                return Hang(f"the task of job {claim.job_id} goes on {seconds:.0f} s after its time", is_responsive)
+        if is_responsive and self._loop_silent_for > LOOP_STALLED_SECONDS:
+            return Hang(f"its control loop has not turned for {self._loop_silent_for:.0f} s")
         if self._interpreter_silent_for > UNRESPONSIVE_SECONDS:
-            why = f"it has given no sign of life for {self._interpreter_silent_for:.0f} s"
-            return Verdict(why, blames_tasks=True)
+            reason = f"it has given no sign of life for {self._interpreter_silent_for:.0f} s"
+            return Hang(reason, blames_tasks=True)
         return None
 
 
-class ChildWatch:
+class ChildMonitor:
     """Watches *child*, and ends it when it hangs. *verdict* says why, from then on."""
 
     def __init__(self, child: ChildProcess, grace: float) -> None:
-        self.verdict: Verdict | None = None
+        self.hang: Hang | None = None
         self._child = child
         self._grace = grace
         self._detector = HangDetector(grace)
-        self._look_at = 0.0
+        self._check_at = 0.0
         self._kill_at = float("inf")
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Do what it is time to do."""
         now = time.monotonic()
         if now > self._kill_at:
             self._child.kill()
-        elif self.verdict is None and now >= self._look_at:
-            self._look_at = now + LOOK_PAUSE_SECONDS
+        elif self.hang is None and now >= self._check_at:
+            self._check_at = now + CHECK_INTERVAL_SECONDS
             child = self._child
-            self.verdict = self._detector.judge(child.vitals(), child.held(), is_stopped=child.is_stopped())
-            if self.verdict is not None:
-                self._end(self.verdict)
+            self.hang = self._detector.check(child.vitals(), child.held(), is_stopped=child.is_stopped())
+            if self.hang is not None:
+                self._terminate(self.hang)
 
-    def _end(self, verdict: Verdict) -> None:
+    def _terminate(self, hang: Hang) -> None:
         child = self._child
-        if verdict.can_hear:
+        if hang.is_responsive:
             logger.error(
                 "Child %s is replaced: %s. Its other jobs have %g s to finish; it claims no more.",
                 child.pid,
-                verdict.why,
+                hang.reason,
                 self._grace,
             )
             child.stop(self._grace)
             self._kill_at = time.monotonic() + self._grace + KILL_AFTER_SECONDS
         else:
-            logger.error("Child %s is killed: %s.", child.pid, verdict.why)
+            logger.error("Child %s is killed: %s.", child.pid, hang.reason)
             child.kill()

@@ -31,11 +31,11 @@ from django_pgqueue.worker.ipc.wakeup import readable
 
 MAX_NAMED_QUEUES = 8  # a worker of more queues takes the lock for all
 WAIT_SECONDS = 1.0  # for a lock, at a time; the snapshot of a longer wait would keep vacuum from its work
-ANSWER_SECONDS = 10.0  # more, for the server to say that the wait is over
-TRY_AGAIN_SECONDS = 2.2
+RESPONSE_SECONDS = 10.0  # more, for the server to say that the wait is over
+RETRY_SECONDS = 2.2
 
 
-class SleepLocks:
+class IdleLocks:
     """
     The locks of a worker that serves *queues*, for the listener's thread. *waiter* is the second connection.
 
@@ -45,9 +45,9 @@ class SleepLocks:
     """
 
     def __init__(self, queues: Queues, waiter: Session) -> None:
-        self.leader_since = self.waits_since = self.try_at = 0.0
+        self.leader_since = self.waiting_since = self.retry_at = 0.0
         self._queues = queues
-        self._lead_key = _lead_key(queues)
+        self._leader_key = _leader_key(queues)
         self._listening: WatchedConnection | None = None
         self._waiter = waiter
         self._waiting: WatchedConnection | None = None  # while *waiter* is connected
@@ -82,7 +82,7 @@ class SleepLocks:
 
     def close(self) -> None:
         """Close the second connection. The locks of a session end with it."""
-        self.leader_since = self.waits_since = self.try_at = 0.0
+        self.leader_since = self.waiting_since = self.retry_at = 0.0
         self._held.clear()
         self._listening = self._waiting = None
         self._waiter.close()
@@ -92,55 +92,55 @@ class SleepLocks:
         assert self._listening is not None
         if notifications.table_of(self._listening) != self._table:  # restored from a dump, or migrated to zero and back
             raise psycopg.OperationalError("The jobs' table has been made anew.")
-        if self._waiting is not None and not self.waits_since:
+        if self._waiting is not None and not self.waiting_since:
             self._waiting.execute("SELECT 1")
 
-    def try_missing(self) -> bool:
+    def acquire_missing(self) -> bool:
         """Take what is free, and begin to wait for a lock that enqueues have. Return whether any lock was taken."""
         assert self._listening is not None
-        had = len(self._held) + (self.leader_since > 0)
+        held_before = len(self._held) + (self.leader_since > 0)
         missing = [key for key in self._keys if key not in self._held]
-        tried = notifications.try_locks(self._listening, self.leader_since > 0, self._lead_key, missing)
+        tried = notifications.try_locks(self._listening, self.leader_since > 0, self._leader_key, missing)
         now = time.monotonic()
         self.leader_since = (self.leader_since or now) if tried.leads else 0.0
         self._held |= tried.ours
-        self.try_at = now + TRY_AGAIN_SECONDS * random.uniform(0.9, 1.1)
+        self.retry_at = now + RETRY_SECONDS * random.uniform(0.9, 1.1)
         if tried.in_flight:
-            self._begin_to_wait(tried.in_flight[0])
-        return len(self._held) + (self.leader_since > 0) > had
+            self._start_wait(tried.in_flight[0])
+        return len(self._held) + (self.leader_since > 0) > held_before
 
     def release_locks(self) -> None:
         """Let all locks go, and tell other workers that they can have them."""
         assert self._listening is not None
         if self._waiting is not None:
-            if self.waits_since:  # to enqueues a worker that waits for a lock looks like one that has it
-                self._give_up_wait()
+            if self.waiting_since:  # to enqueues a worker that waits for a lock looks like one that has it
+                self._cancel_wait()
             notifications.release_locks(self._waiting, hand_over=False)
         notifications.release_locks(self._listening, hand_over=True)
-        self.leader_since = self.try_at = 0.0
+        self.leader_since = self.retry_at = 0.0
         self._held.clear()
 
     # ---- waiting for enqueues in flight
 
     @property
-    def wait_ends_by(self) -> float:
+    def wait_deadline(self) -> float:
         """When the server must have said that the wait is over."""
-        return self.waits_since + WAIT_SECONDS + ANSWER_SECONDS
+        return self.waiting_since + WAIT_SECONDS + RESPONSE_SECONDS
 
-    def hear(self) -> bool:
+    def poll_wait(self) -> bool:
         """Return whether the lock that was waited for has just been taken. Raises if the connection is lost."""
         if self._waiting is None:
             return False
         self._waiting.pgconn.consume_input()
-        if not self.waits_since:
+        if not self.waiting_since:
             return False
         if not self._waiting.pgconn.is_busy():
             return self._end_wait()
-        if time.monotonic() > self.wait_ends_by:
+        if time.monotonic() > self.wait_deadline:
             raise psycopg.OperationalError("no answer to the wait for a lock")
         return False
 
-    def _begin_to_wait(self, key: int) -> None:
+    def _start_wait(self, key: int) -> None:
         if self._waiting is None:
             self._waiting = self._waiter.connection
             self._lost_sessions.append(notifications.prepare(self._waiting))
@@ -148,24 +148,24 @@ class SleepLocks:
         self._waiting.pgconn.send_query(notifications.WAIT_SQL.format(key=key).encode())
         self._waiting.pgconn.flush()
         self._awaited_key = key
-        self.waits_since = time.monotonic()
+        self.waiting_since = time.monotonic()
 
-    def _give_up_wait(self) -> None:
+    def _cancel_wait(self) -> None:
         assert self._waiting is not None
         # Before libpq 17, cancelling has no time limit and stops all threads, also the one that renews. There the
         # server ends the wait, after WAIT_SECONDS.
         if psycopg.capabilities.has_cancel_safe():
-            self._waiting.cancel_safe(timeout=ANSWER_SECONDS)
-        while self.waits_since:
-            readable(self.descriptors, max(self.wait_ends_by - time.monotonic(), 0.0))
-            self.hear()
+            self._waiting.cancel_safe(timeout=RESPONSE_SECONDS)
+        while self.waiting_since:
+            readable(self.descriptors, max(self.wait_deadline - time.monotonic(), 0.0))
+            self.poll_wait()
 
     def _end_wait(self) -> bool:
         """Read the answer. Return whether the lock is ours."""
         assert self._waiting is not None
         with self._waiting.waiting():
             is_granted = _is_granted(self._waiting)
-        self.waits_since = self.try_at = 0.0
+        self.waiting_since = self.retry_at = 0.0
         if is_granted:
             self._held.add(self._awaited_key)
         return is_granted
@@ -186,7 +186,7 @@ def _is_granted(connection: WatchedConnection) -> bool:
     return is_granted
 
 
-def _lead_key(queues: Queues) -> int:
+def _leader_key(queues: Queues) -> int:
     """Return the key of the leader's lock, which is the same for all workers that serve the same queues."""
     served = [
         sorted(queues.names_to_scan or []),

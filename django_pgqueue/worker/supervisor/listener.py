@@ -2,7 +2,7 @@
 The supervisor's thread that waits for notifications.
 
 They say that jobs were enqueued, that running jobs were cancelled, that another worker has handed over, or that
-somebody asks what a task is doing. What follows from the first and the third is for the `Doorbell` to decide.
+somebody asks what a task is doing. What follows from the first and the third is for the `Dispatcher` to decide.
 
 A notification is only a hint, because children also look for jobs after each poll interval. So it does no harm to miss
 one. Behind a pooler in transaction mode none arrives, as each transaction gets another session. A pooler does not say
@@ -29,7 +29,7 @@ from django_pgqueue.worker.ipc.wakeup import Wakeup
 from django_pgqueue.worker.threads import RestartingThread
 
 from ..config import WorkerConfig
-from .dispatcher import Doorbell
+from .dispatcher import Dispatcher
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -50,7 +50,7 @@ class Listener(RestartingThread):
         config: WorkerConfig,
         children: Callable[[], list[ChildProcess]],
         wake: Callable[[], None],
-        look: Callable[[], None],
+        scan: Callable[[], None],
         check_claims: Callable[[], None],
         show_stack: Callable[[str], None] = lambda payload: None,
     ) -> None:
@@ -60,11 +60,11 @@ class Listener(RestartingThread):
         self._check_claims = check_claims
         self._show_stack = show_stack
         self._session = Session(config.database, f"pgqueue listener {os.getpid()}")
-        self._probing = Session(config.database, f"pgqueue probe {os.getpid()}")
+        self._probe_session = Session(config.database, f"pgqueue probe {os.getpid()}")
         self._waiter = Session(config.database, f"pgqueue bell {os.getpid()}")
-        self._doorbell = Doorbell(config, children, wake, look, self._waiter)
-        self._heard: list[psycopg.Notify] = []
-        self._alarm = Wakeup()
+        self._dispatcher = Dispatcher(config, children, wake, scan, self._waiter)
+        self._received: list[psycopg.Notify] = []
+        self._wakeup = Wakeup()
         self._outage = Outage(logging.DEBUG)
         self._has_warned = False
         self._stopping = threading.Event()
@@ -72,23 +72,23 @@ class Listener(RestartingThread):
     @property
     def sessions(self) -> list[Session]:
         """For the watchdog."""
-        return [self._session, self._probing, self._waiter]
+        return [self._session, self._probe_session, self._waiter]
 
     def stop(self) -> None:
         """Have the thread end. It may wait for the database meanwhile, so do not wait for its end."""
         self._stopping.set()
-        self._alarm.wake()
+        self._wakeup.wake()
 
     def retire(self) -> None:
         """This worker claims no more jobs, so let another be woken for them."""
-        self._doorbell.retire()
-        self._alarm.wake()
+        self._dispatcher.retire()
+        self._wakeup.wake()
 
-    def something_happened(self, *, more_jobs: bool = False) -> None:
+    def child_status_changed(self, *, more_jobs: bool = False) -> None:
         """A child has found no more jobs, has died, or has found *more_jobs* than it can take."""
         if more_jobs:
-            self._doorbell.more_jobs()
-        self._alarm.wake()
+            self._dispatcher.more_jobs()
+        self._wakeup.wake()
 
     def work(self) -> None:
         while not self._stopping.is_set():
@@ -105,16 +105,16 @@ class Listener(RestartingThread):
 
     def _listen(self) -> None:
         connection = self._session.connection
-        if not connection.is_direct and not self._can_hear(connection):
+        if not connection.is_direct and not self._receives_notifications(connection):
             self._outage.recovered()
-            self._do_without()
+            self._fall_back_to_polling()
             return
-        connection.add_notify_handler(self._heard.append)  # for those that come with the answer to a statement
+        connection.add_notify_handler(self._received.append)  # for those that come with the answer to a statement
         # Committed before any lock is tried: an enqueue that finds a lock taken relies on somebody to hear it.
         execute(
             connection, f"LISTEN {CHANNEL}; LISTEN {CANCEL_CHANNEL}; LISTEN {HANDOVER_CHANNEL}; LISTEN {STACK_CHANNEL}"
         )
-        self._doorbell.open(connection)
+        self._dispatcher.open(connection)
         self._outage.recovered()
         if self._has_warned:
             self._has_warned = False
@@ -123,37 +123,37 @@ class Listener(RestartingThread):
         check_at = time.monotonic() + CHECK_SECONDS
         while not self._stopping.is_set():
             connection.check_writable()  # after a switchover, notifications are sent on another server
-            self._heed(connection.info.backend_pid)
-            pause = self._doorbell.run_once()
-            if not self._heard:
+            self._dispatch(connection.info.backend_pid)
+            pause = self._dispatcher.run_once()
+            if not self._received:
                 self._wait(connection, min(pause, max(check_at - time.monotonic(), 0.0)))
             if time.monotonic() > check_at:
-                self._doorbell.locks.check()
+                self._dispatcher.locks.check()
                 check_at = time.monotonic() + CHECK_SECONDS
 
     def _wait(self, connection: WatchedConnection, seconds: float) -> None:
         """Wait until something is heard or happens, up to *seconds*."""
-        self._alarm.wait(seconds, [connection.fileno(), *self._doorbell.locks.descriptors])
+        self._wakeup.wait(seconds, [connection.fileno(), *self._dispatcher.locks.descriptors])
         connection.pgconn.consume_input()  # raises if the connection is lost
         while (notification := connection.pgconn.notifies()) is not None:
             channel, payload = (text.decode(connection.info.encoding) for text in notification[::2])
-            self._heard.append(psycopg.Notify(channel, payload, notification.be_pid))
+            self._received.append(psycopg.Notify(channel, payload, notification.be_pid))
 
-    def _heed(self, own_pid: int) -> None:
+    def _dispatch(self, own_pid: int) -> None:
         """Do what the notifications call for that have arrived. Any number of new jobs wakes one child."""
-        heard, self._heard[:] = list(self._heard), []
-        if any(notification.channel == CANCEL_CHANNEL for notification in heard):
+        received, self._received[:] = list(self._received), []
+        if any(notification.channel == CANCEL_CHANNEL for notification in received):
             self._check_claims()
-        for notification in heard:
+        for notification in received:
             if notification.channel == STACK_CHANNEL:
                 self._show_stack(notification.payload)
-        if any(notification.channel == HANDOVER_CHANNEL and notification.pid != own_pid for notification in heard):
-            self._doorbell.handed_over()
+        if any(notification.channel == HANDOVER_CHANNEL and notification.pid != own_pid for notification in received):
+            self._dispatcher.handed_over()
         serves = self._config.queues.serves
-        if any(notification.channel == CHANNEL and serves(notification.payload) for notification in heard):
-            self._doorbell.rang()
+        if any(notification.channel == CHANNEL and serves(notification.payload) for notification in received):
+            self._dispatcher.job_enqueued()
 
-    def _can_hear(self, connection: WatchedConnection) -> bool:
+    def _receives_notifications(self, connection: WatchedConnection) -> bool:
         """
         Whether a notification reaches *connection* while it asks nothing.
 
@@ -162,13 +162,13 @@ class Listener(RestartingThread):
         """
         channel = f"{CHANNEL}_probe_{secrets.token_hex(8)}"
         connection.execute(f"LISTEN {channel}")
-        self._probing.connection.execute(f"NOTIFY {channel}")
-        self._probing.close()
-        heard = list(connection.notifies(timeout=PROBE_SECONDS, stop_after=1))
+        self._probe_session.connection.execute(f"NOTIFY {channel}")
+        self._probe_session.close()
+        received = list(connection.notifies(timeout=PROBE_SECONDS, stop_after=1))
         connection.execute(f"UNLISTEN {channel}")
-        return bool(heard)
+        return bool(received)
 
-    def _do_without(self) -> None:
+    def _fall_back_to_polling(self) -> None:
         """Say that notifications do not arrive, and wait until it is time to try again."""
         self._close()
         if not self._has_warned:
@@ -183,7 +183,7 @@ class Listener(RestartingThread):
         self._stopping.wait(PROBE_AGAIN_SECONDS * random.uniform(0.8, 1.2))
 
     def _close(self) -> None:
-        self._doorbell.close()
-        self._heard.clear()
+        self._dispatcher.close()
+        self._received.clear()
         for session in self.sessions:
             session.close()

@@ -29,15 +29,15 @@ class ShutdownSignals:
 
     def __init__(self) -> None:
         self.count = 0
-        self.are_heeded = False
-        self._alarm: Wakeup | None = None
+        self.is_supervised = False
+        self._wakeup: Wakeup | None = None
 
     def watch(self) -> None:
         """Install the handlers, if they are not installed yet."""
-        if self._alarm is not None:
+        if self._wakeup is not None:
             return
-        self._alarm = Wakeup()
-        signal.set_wakeup_fd(self._alarm.writer, warn_on_full_buffer=False)  # Python writes a byte for each signal
+        self._wakeup = Wakeup()
+        signal.set_wakeup_fd(self._wakeup.writer, warn_on_full_buffer=False)  # Python writes a byte for each signal
         for number in STOP_SIGNALS:
             signal.signal(number, self._on_signal)
         signal.signal(signal.SIGCHLD, lambda number, frame: None)  # without a handler no byte is written
@@ -45,7 +45,7 @@ class ShutdownSignals:
     @contextmanager
     def watched(self) -> Iterator[None]:
         """Watch the signals in this block. Afterwards restore the handlers of the code that called the command."""
-        if self._alarm is not None:  # installed by `watch`, for as long as the process lives
+        if self._wakeup is not None:  # installed by `watch`, for as long as the process lives
             yield
             return
         before = {number: signal.getsignal(number) for number in (*STOP_SIGNALS, signal.SIGCHLD)}
@@ -57,18 +57,18 @@ class ShutdownSignals:
             signal.set_wakeup_fd(wakeup_before)
             for number, handler in before.items():
                 signal.signal(number, signal.SIG_DFL if handler is None else handler)  # None: it was not Python's
-            assert self._alarm is not None
-            self._alarm.close()
-            self._alarm = None
+            assert self._wakeup is not None
+            self._wakeup.close()
+            self._wakeup = None
 
-    def sleep(self, seconds: float, voices: Sequence[int]) -> None:
+    def sleep(self, seconds: float, descriptors: Sequence[int]) -> None:
         """Sleep until a signal arrives or one of the descriptors *voices* is readable, up to *seconds*."""
-        assert self._alarm is not None
-        self._alarm.wait(seconds, voices)
+        assert self._wakeup is not None
+        self._wakeup.wait(seconds, descriptors)
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         self.count += 1
-        if self.count > 1 and not self.are_heeded:
+        if self.count > 1 and not self.is_supervised:
             os._exit(EXIT_FORCED)  # nothing is claimed yet
 
 
@@ -85,6 +85,6 @@ def reap_orphans(children: Collection[int]) -> None:
             dead = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         except ChildProcessError:
             return
-        if dead is None or dead.si_pid in children:  # its `ChildKeeper` reaps it, and the next call goes on
+        if dead is None or dead.si_pid in children:  # its `ChildManager` reaps it, and the next call goes on
             return
         os.waitpid(dead.si_pid, 0)

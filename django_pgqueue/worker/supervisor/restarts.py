@@ -16,7 +16,7 @@ from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED
 from django_pgqueue.worker.maintenance.recovery import DeadChild, describe_exit
 
 from ..config import WorkerConfig
-from .hangs import ChildWatch
+from .hangs import ChildMonitor
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -24,10 +24,10 @@ FIRST_RESTART_PAUSE_SECONDS = 0.1
 LONGEST_RESTART_PAUSE_SECONDS = 5.0
 HEALTHY_SECONDS = 60.0  # the death of a child that has lived for longer is followed by the first pause again
 MAX_EARLY_DEATHS = 6  # in a row, of children that were not ready yet
-KILL_PATIENCE_SECONDS = 5.0
+KILL_WAIT_SECONDS = 5.0
 
 
-class ChildKeeper:
+class ChildManager:
     """
     Keeps one child of the worker *name* running, for the supervisor's main thread. *report* is called with each death,
     *count* with what the child has counted.
@@ -42,7 +42,7 @@ class ChildKeeper:
         config: WorkerConfig,
         name: str,
         report: Callable[[DeadChild], None],
-        count: Callable[[TaskCounters], None],
+        add_stats: Callable[[TaskCounters], None],
     ) -> None:
         self.child: ChildProcess | None = None
         self.restart_at = 0.0
@@ -50,13 +50,13 @@ class ChildKeeper:
         self._config = config
         self._name = name
         self._report = report
-        self._count = count
+        self._add_stats = add_stats
         self._is_stopping = False
         self._burst_is_over = False
         self._early_deaths = 0
         self._restart_pause = FIRST_RESTART_PAUSE_SECONDS
         # Of the child that is here, or was the last.
-        self._watch: ChildWatch | None = None
+        self._monitor: ChildMonitor | None = None
         self._started_at = 0.0
         self._is_ready = False
 
@@ -65,28 +65,28 @@ class ChildKeeper:
         return self._early_deaths >= MAX_EARLY_DEATHS
 
     @property
-    def is_over(self) -> bool:
+    def is_finished(self) -> bool:
         """Whether there is no child, and none will follow."""
         return self.child is None and (self.has_successor or self._is_stopping or self._burst_is_over or self.gave_up)
 
     @property
     def is_starting(self) -> bool:
         """Whether a child is about to be started, or is not ready yet."""
-        return not (self._is_ready or self.is_over)
+        return not (self._is_ready or self.is_finished)
 
-    def tend(self) -> ChildStatus:
+    def poll(self) -> ChildStatus:
         """Replace, watch or start the child, as it is time to. Return what it has said since the last time."""
-        read_status = ChildStatus()
+        status = ChildStatus()
         if self.child is not None:
-            read_status = self._listen(self.child)
+            status = self._read_pipes(self.child)
             exit_code = self.child.exit_code()
             if exit_code is not None:
-                self._handle_end(self.child, exit_code)
-            elif not self._is_stopping and self._watch is not None:
-                self._watch.look()
-        if self.child is None and not self.is_over and time.monotonic() >= self.restart_at:
+                self._handle_exit(self.child, exit_code)
+            elif not self._is_stopping and self._monitor is not None:
+                self._monitor.check()
+        if self.child is None and not self.is_finished and time.monotonic() >= self.restart_at:
             self._start()
-        return read_status
+        return status
 
     def hand_over(self) -> bool:
         """
@@ -102,8 +102,8 @@ class ChildKeeper:
         if self.child.takes_jobs or self._config.burst or self._is_stopping:
             return False
         self.has_successor = True
-        why = "a task was interrupted in it" if self.child.is_suspect else "it has reached its limit"
-        logger.info("Child %s claims no more, since %s; another starts beside it.", self.child.pid, why)
+        reason = "a task was interrupted in it" if self.child.is_suspect else "it has reached its limit"
+        logger.info("Child %s claims no more, since %s; another starts beside it.", self.child.pid, reason)
         return True
 
     def stop(self, grace: float) -> None:
@@ -119,8 +119,8 @@ class ChildKeeper:
         self._is_stopping = True
         if self.child is not None:
             self.child.kill()
-            self.child.wait(KILL_PATIENCE_SECONDS)
-            self.tend()
+            self.child.wait(KILL_WAIT_SECONDS)
+            self.poll()
 
     def _start(self) -> None:
         self._is_ready = False
@@ -129,53 +129,53 @@ class ChildKeeper:
             self.child = ChildProcess(self._config, self._name)
         except OSError as error:  # there is no memory for it, or there are too many processes or files
             self._early_deaths += 1
-            self._plan_restart()
+            self._schedule_restart()
             logger.error("A child could not be started (%s).", error)
         else:
-            self._watch = ChildWatch(self.child, self._config.grace)
+            self._monitor = ChildMonitor(self.child, self._config.grace)
 
-    def _listen(self, child: ChildProcess) -> ChildStatus:
-        self._count(child.read_stats())
-        read_status = child.read_status()
-        if read_status.has_started and not self._is_ready:
+    def _read_pipes(self, child: ChildProcess) -> ChildStatus:
+        self._add_stats(child.read_stats())
+        status = child.read_status()
+        if status.has_started and not self._is_ready:
             self._is_ready = True
             self._early_deaths = 0
             logger.info("Child %s is ready.", child.pid)
-        return read_status
+        return status
 
-    def _handle_end(self, child: ChildProcess, exit_code: int) -> None:
+    def _handle_exit(self, child: ChildProcess, exit_code: int) -> None:
         """Report the death of *child*, log it, and decide when another is started."""
         self.child = None
         held = child.held()
-        verdict = self._watch.verdict if self._watch is not None else None
+        hang = self._monitor.hang if self._monitor is not None else None
         # A burst is over when a child has ended and holds nothing. With jobs in its hands, a task has ended the
         # process.
-        was_to_end = child.stop_requested or (self._config.burst and not held)
-        has_ended_well = exit_code == 0 and was_to_end and verdict is None
+        was_expected = child.stop_requested or (self._config.burst and not held)
+        is_clean_exit = exit_code == 0 and was_expected and hang is None
         has_retired = exit_code == EXIT_RETIRED and not held
         # Its last jobs waited for locks that an interrupted task had not given back.
         has_left_jobs = exit_code == EXIT_RETIRED and child.is_suspect
         if not self._is_ready and not child.stop_requested:
             self._early_deaths += 1
 
-        cause = describe_exit(exit_code) if verdict is None else verdict.why
-        blames_tasks = not child.stop_requested and not has_left_jobs and (verdict is None or verdict.blames_tasks)
+        cause = describe_exit(exit_code) if hang is None else hang.reason
+        blames_tasks = not child.stop_requested and not has_left_jobs and (hang is None or hang.blames_tasks)
         self._report(DeadChild(child.owner, child.application_name, held, cause, time.monotonic(), blames_tasks))
-        self._count(child.read_stats())
+        self._add_stats(child.read_stats())
         child.close()
 
-        if has_ended_well:
+        if is_clean_exit:
             self._burst_is_over = self._config.burst
         elif self.has_successor:
             logger.log(logging.INFO if has_retired else logging.ERROR, "Child %s has ended (%s).", child.pid, cause)
-        elif has_retired or has_left_jobs or verdict is not None:
+        elif has_retired or has_left_jobs or hang is not None:
             logger.info("Child %s has ended and is replaced.", child.pid)
         elif not self._is_stopping:
-            self._plan_restart()
+            self._schedule_restart()
             pause = max(self.restart_at - time.monotonic(), 0.0)
             logger.error("Child %s died (%s); another starts in %.1f s.", child.pid, cause, pause)
 
-    def _plan_restart(self) -> None:
+    def _schedule_restart(self) -> None:
         if time.monotonic() - self._started_at > HEALTHY_SECONDS:
             self._restart_pause = FIRST_RESTART_PAUSE_SECONDS
         self.restart_at = time.monotonic() + self._restart_pause

@@ -16,28 +16,28 @@ from django_pgqueue.worker.ipc.process import ChildProcess
 
 logger = logging.getLogger("django_pgqueue")
 
-ORDER_SECONDS = 1.0  # for the child to answer, before C code is taken to hold its interpreter
+COMMAND_SECONDS = 1.0  # for the child to answer, before C code is taken to hold its interpreter
 DUMP_SECONDS = 0.5
-LOOK_SECONDS = 0.02
+POLL_SECONDS = 0.02
 
 BUSY_NOTE = (
     "C code has held Python's interpreter for more than a second, and no other code of this process can run meanwhile. "
 )
-BUSY_ALONE = BUSY_NOTE + "This is the task:\n"
-BUSY_AMONG_OTHERS = BUSY_NOTE + "These are the tasks that run in it:\n"
+BUSY_ONE_TASK = BUSY_NOTE + "This is the task:\n"
+BUSY_SEVERAL_TASKS = BUSY_NOTE + "These are the tasks that run in it:\n"
 
 
-class Stacks:
+class StackRequests:
     """For the worker *name*. *children* returns those that live now. A thread runs only while there are questions."""
 
     def __init__(self, config: WorkerConfig, name: str, children: Callable[[], list[ChildProcess]]) -> None:
         self._config = config
         self._name = name
         self._children = children
-        self._questions: SimpleQueue[tuple[int, str]] = SimpleQueue()
+        self._requests: SimpleQueue[tuple[int, str]] = SimpleQueue()
         self._lock = threading.Lock()  # one thread at a time reads the children's files
 
-    def ask(self, payload: str) -> None:
+    def handle(self, payload: str) -> None:
         """Answer the question in a notification, if a child of this worker runs the job. Does not wait."""
         try:
             job_id, token = parse_request(payload)
@@ -45,13 +45,13 @@ class Stacks:
             logger.debug("A question for a stack cannot be read: %r", payload)
             return
         if self._child_with(job_id) is not None:
-            self._questions.put((job_id, token))
+            self._requests.put((job_id, token))
             threading.Thread(target=self._answer_next, name="pgqueue-stacks", daemon=True).start()
 
     def _answer_next(self) -> None:
         with self._lock, closing(Session(self._config.database, f"pgqueue stacks {os.getpid()}")) as session:
             try:
-                job_id, token = self._questions.get_nowait()
+                job_id, token = self._requests.get_nowait()
                 child = self._child_with(job_id)
                 text = "" if child is None else stack_in(child, job_id)
                 with session.single() as connection:
@@ -73,21 +73,21 @@ def stack_in(child: ChildProcess, job_id: int) -> str:
     file = child.stack_file
     file.clear()
     child.show_stack(job_id)
-    _wait_until(lambda: file.answer(job_id) is not None, ORDER_SECONDS)
+    _wait_until(lambda: file.answer(job_id) is not None, COMMAND_SECONDS)
     if (shown := file.answer(job_id)) is not None:
         return shown
     file.clear()
     child.dump_stacks()
     _wait_until(file.dumped, DUMP_SECONDS)
-    time.sleep(LOOK_SECONDS)  # for the rest of it
+    time.sleep(POLL_SECONDS)  # for the rest of it
     stacks = file.dumped()
     if not stacks:
         return ""
-    return (BUSY_ALONE if len(stacks) == 1 else BUSY_AMONG_OTHERS) + "\n".join(stacks)
+    return (BUSY_ONE_TASK if len(stacks) == 1 else BUSY_SEVERAL_TASKS) + "\n".join(stacks)
 
 
 def _wait_until(condition: Callable[[], object], seconds: float) -> None:
     """Return once *condition* is true, or after so many *seconds*."""
-    until = time.monotonic() + seconds
-    while not condition() and time.monotonic() < until:
-        time.sleep(LOOK_SECONDS)
+    deadline = time.monotonic() + seconds
+    while not condition() and time.monotonic() < deadline:
+        time.sleep(POLL_SECONDS)

@@ -28,12 +28,12 @@ from ..watchdog import Watchdog
 from .hangs import KILL_AFTER_SECONDS
 from .listener import Listener
 from .os_signals import EXIT_FORCED, ShutdownSignals, reap_orphans
-from .restarts import MAX_EARLY_DEATHS, ChildKeeper
-from .stack_requests import Stacks
+from .restarts import MAX_EARLY_DEATHS, ChildManager
+from .stack_requests import StackRequests
 
 logger = logging.getLogger("django_pgqueue")
 
-LOOK_SECONDS = 1.0
+CHECK_SECONDS = 1.0
 MAINTENANCE_STOP_SECONDS = 5.0  # at the end, to take back the jobs of dead children
 MIN_DRAINING_SUSPECTS = (
     3  # children that may finish their last jobs at the same time, since a task was interrupted in them
@@ -51,19 +51,19 @@ class Supervisor:
         self._name = f"{socket.gethostname()[:180]}:{os.getpid()}:{secrets.token_hex(4)}"
         self._signals = signals or ShutdownSignals()
         self._stop_by: float | None = None
-        self._upkeep = MaintenanceThread(config, self._name, self._children)
+        self._maintenance = MaintenanceThread(config, self._name, self._children)
         self._listener = Listener(
             config,
             self._children,
             self._wake_one,
-            self._wake_one_resting,
-            self._upkeep.check_claims,
-            Stacks(config, self._name, self._children).ask,
+            self._wake_one_idle,
+            self._maintenance.check_claims,
+            StackRequests(config, self._name, self._children).handle,
         )
         self._session = Session(config.database, f"pgqueue start {os.getpid()}")
-        self._watchdog = Watchdog([self._session, self._upkeep.session, *self._listener.sessions])
+        self._watchdog = Watchdog([self._session, self._maintenance.session, *self._listener.sessions])
         self._poll_at = 0.0  # monotonic; when to have the next child look for jobs
-        self._keepers = [self._new_keeper() for _ in range(config.processes)]
+        self._managers = [self._new_manager() for _ in range(config.processes)]
 
     def run(self) -> int:
         """Work until told to stop, or in burst mode until nothing is left; return the process's exit code."""
@@ -84,13 +84,13 @@ class Supervisor:
         try:
             if not self._wait_for_database():
                 return EXIT_OK
-            self._upkeep.start()
+            self._maintenance.start()
             self._listener.start()
             try:
                 code = self._supervise()
             finally:
                 self._listener.stop()
-                self._upkeep.stop(MAINTENANCE_STOP_SECONDS)
+                self._maintenance.stop(MAINTENANCE_STOP_SECONDS)
         finally:
             self._watchdog.stop()
         logger.info("Worker %s ends.", os.getpid())
@@ -99,44 +99,44 @@ class Supervisor:
     # ---- the children
 
     def _supervise(self) -> int:
-        self._signals.are_heeded = True
+        self._signals.is_supervised = True
         while True:
             if self._signals.count and self._stop_by is None:
                 self._begin_stop("Stopping: no more jobs are claimed, running ones have %g s.", self._config.grace)
             if self._signals.count > 1:
-                return self._force()
-            for keeper in self._keepers:
-                self._tend(keeper)
+                return self._force_stop()
+            for manager in self._managers:
+                self._poll_child(manager)
             self._replace_retired()
             if time.monotonic() >= self._poll_at:
                 self._poll_at = time.monotonic() + self._config.poll * random.uniform(0.8, 1.2)
-                self._let_one_poll()
+                self._request_poll()
             reap_orphans([child.pid for child in self._children()])
-            has_given_up = any(keeper.gave_up for keeper in self._keepers)
+            has_given_up = any(manager.gave_up for manager in self._managers)
             if self._stop_by is None and has_given_up:
                 self._begin_stop("A child died %d times before it could start; giving up.", MAX_EARLY_DEATHS)
-            if all(keeper.is_over for keeper in self._keepers):
+            if all(manager.is_finished for manager in self._managers):
                 return EXIT_CHILD_CANNOT_START if has_given_up else EXIT_OK
             if self._stop_by is not None and time.monotonic() > self._stop_by + KILL_AFTER_SECONDS:
                 logger.warning("A child has not ended in its grace period and is killed.")
                 self._kill_all()
                 continue
-            self._sleep(self._pause())
+            self._sleep(self._seconds_to_sleep())
 
-    def _new_keeper(self) -> ChildKeeper:
-        return ChildKeeper(self._config, self._name, self._upkeep.report, self._upkeep.stats_writer.add)
+    def _new_manager(self) -> ChildManager:
+        return ChildManager(self._config, self._name, self._maintenance.report, self._maintenance.stats_writer.add)
 
-    def _tend(self, keeper: ChildKeeper) -> None:
-        child = keeper.child
-        said = keeper.tend()
-        has_died = child is not None and keeper.child is not child
+    def _poll_child(self, manager: ChildManager) -> None:
+        child = manager.child
+        status = manager.poll()
+        has_died = child is not None and manager.child is not child
         # A dead child may have been told of jobs, and not have looked for them.
         if has_died:
-            self._wake_one(but_not=keeper.child)
-        elif said.has_more_jobs:
-            self._wake_one(but_not=keeper.child, is_sure=False)
-        if said.has_more_jobs or said.is_idle or has_died:
-            self._listener.something_happened(more_jobs=said.has_more_jobs or has_died)
+            self._wake_one(exclude=manager.child)
+        elif status.has_more_jobs:
+            self._wake_one(exclude=manager.child, claim_at_once=False)
+        if status.has_more_jobs or status.is_idle or has_died:
+            self._listener.child_status_changed(more_jobs=status.has_more_jobs or has_died)
 
     def _replace_retired(self) -> None:
         """
@@ -148,81 +148,83 @@ class Supervisor:
         A suspect child claims on until it is replaced. One is replaced after the other, and only when the last
         successor is ready, so that some child claims even if many tasks are interrupted at once.
         """
-        self._keepers = [keeper for keeper in self._keepers if not (keeper.has_successor and keeper.is_over)]
-        finishing = sum(keeper.has_successor for keeper in self._keepers)
-        for keeper in [*self._keepers]:
+        self._managers = [manager for manager in self._managers if not (manager.has_successor and manager.is_finished)]
+        draining = sum(manager.has_successor for manager in self._managers)
+        for manager in [*self._managers]:
             if self._stop_by is not None:
                 return
-            most = self._config.processes
-            if keeper.child is not None and keeper.child.is_suspect:
-                is_one_starting = any(other.is_starting for other in self._keepers)
-                most = 0 if is_one_starting else max(most, MIN_DRAINING_SUSPECTS)
-            if finishing < most and keeper.hand_over():
-                finishing += 1
-                self._keepers.append(self._new_keeper())
+            limit = self._config.processes
+            if manager.child is not None and manager.child.is_suspect:
+                is_one_starting = any(other.is_starting for other in self._managers)
+                limit = 0 if is_one_starting else max(limit, MIN_DRAINING_SUSPECTS)
+            if draining < limit and manager.hand_over():
+                draining += 1
+                self._managers.append(self._new_manager())
 
-    def _pause(self) -> float:
-        restarts = [keeper.restart_at for keeper in self._keepers if keeper.child is None and not keeper.is_over]
-        return min(LOOK_SECONDS, max(min([*restarts, self._poll_at]) - time.monotonic(), 0.0))
+    def _seconds_to_sleep(self) -> float:
+        restarts = [
+            manager.restart_at for manager in self._managers if manager.child is None and not manager.is_finished
+        ]
+        return min(CHECK_SECONDS, max(min([*restarts, self._poll_at]) - time.monotonic(), 0.0))
 
     def _begin_stop(self, reason: str, *values: float) -> None:
         logger.log(logging.INFO if self._signals.count else logging.ERROR, reason, *values)
         self._stop_by = time.monotonic() + self._config.grace
         self._listener.retire()
-        for keeper in self._keepers:
-            keeper.stop(self._config.grace)
+        for manager in self._managers:
+            manager.stop(self._config.grace)
 
-    def _force(self) -> int:
+    def _force_stop(self) -> int:
         """End at once, after a second signal. The jobs that were running go back."""
         logger.warning("Stopping at once.")
         self._kill_all()
         return EXIT_FORCED
 
     def _kill_all(self) -> None:
-        for keeper in self._keepers:
-            keeper.kill()
+        for manager in self._managers:
+            manager.kill()
 
     def _sleep(self, seconds: float) -> None:
         self._signals.sleep(seconds, [child.status_pipe for child in self._children()])
 
     def _children(self) -> list[ChildProcess]:
-        return [child for keeper in self._keepers if (child := keeper.child) is not None]
+        return [child for manager in self._managers if (child := manager.child) is not None]
 
-    def _wake_one(self, but_not: ChildProcess | None = None, *, is_sure: bool = True) -> None:
+    def _wake_one(self, exclude: ChildProcess | None = None, *, claim_at_once: bool = True) -> None:
         """
         Wake the child with the most free slots. It claims at once if *is_sure*, and otherwise first looks for a job.
 
         If it finds more jobs than it can take, it says so, and the next child is woken. When no child has a free slot,
         all are woken, so that each looks as soon as it has one. Also called by the listener's thread.
         """
-        children = [child for child in self._children() if child is not but_not and child.takes_jobs]
+        children = [child for child in self._children() if child is not exclude and child.takes_jobs]
         if len(children) > 1:
             free = {child: self._config.concurrency - child.held_count() for child in children}
             # Among equals the child whose last look was the longest ago, because each may look only so often.
             idlest = max(children, key=lambda child: (free[child], -child.vitals().idle_since))
             children = [idlest] if free[idlest] > 0 else children
         for child in children:
-            if is_sure:
+            if claim_at_once:
                 child.wake()
             else:
                 child.request_scan()
 
-    def _wake_one_resting(self) -> None:
+    def _wake_one_idle(self) -> None:
         """Wake the child whose last look for jobs was the latest. Called by the listener's thread."""
-        resting = {child: child.vitals().idle_since for child in self._children() if child.takes_jobs}
-        latest = max(resting, key=resting.__getitem__, default=None)
-        if latest is not None and resting[latest]:
+        idle_since = {child: child.vitals().idle_since for child in self._children() if child.takes_jobs}
+        latest = max(idle_since, key=idle_since.__getitem__, default=None)
+        if latest is not None and idle_since[latest]:
             latest.wake()
 
-    def _let_one_poll(self) -> None:
+    def _request_poll(self) -> None:
         """
         Have one child with a free slot look for jobs, since a notification may have been lost.
 
         The children take turns, because one that hangs may have the most free slots.
         """
-        for _ in self._keepers:
-            self._keepers.append(self._keepers.pop(0))
-            child = self._keepers[-1].child
+        for _ in self._managers:
+            self._managers.append(self._managers.pop(0))
+            child = self._managers[-1].child
             if child is not None and child.takes_jobs and child.held_count() < self._config.concurrency:
                 child.request_scan()
                 return
@@ -242,7 +244,7 @@ class Supervisor:
                 return True
             except psycopg.Error as error:
                 self._session.close()
-                self._sleep(LOOK_SECONDS if is_lock_conflict(error) else outage.failed(error))
+                self._sleep(CHECK_SECONDS if is_lock_conflict(error) else outage.failed(error))
         return False
 
     def _check_capacity(self) -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Snoozed, Succeeded
 from django_pgqueue.db.finalize import _statements_for
-from django_pgqueue.worker.child.completion import FEW, Settler
+from django_pgqueue.worker.child.completion import MAX_SINGLE_STATEMENT_OUTCOMES, OutcomeBuffer
 
 ERROR = ErrorRecord.plain(ValueError, "no")
 
@@ -14,7 +14,7 @@ ERROR = ErrorRecord.plain(ValueError, "no")
     [
         ([], True),
         ([Failed(Claim(1, 1), ERROR)], True),
-        ([Succeeded(Claim(number, 1)) for number in range(FEW)], True),
+        ([Succeeded(Claim(number, 1)) for number in range(MAX_SINGLE_STATEMENT_OUTCOMES)], True),
         ([Succeeded(Claim(1, 1)), Succeeded(Claim(2, 1), '"perhaps millions of characters"')], False),
         ([Succeeded(Claim(1, 1)), Snoozed(Claim(2, 1), 1.0)], False),
     ],
@@ -22,8 +22,8 @@ ERROR = ErrorRecord.plain(ValueError, "no")
 )
 def test_it_knows_when_one_statement_writes_all(outcomes, expected):
     """Then a round needs no transaction."""
-    settler = Settler(None)
-    settler.add(outcomes)
+    outcome_buffer = OutcomeBuffer(None)
+    outcome_buffer.add(outcomes)
 
-    assert settler.is_one_statement is expected
+    assert outcome_buffer.is_one_statement is expected
     assert not expected or len(_statements_for(outcomes)) <= 1

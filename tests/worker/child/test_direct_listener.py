@@ -7,7 +7,7 @@ import pytest
 
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.base import CHANNEL
-from django_pgqueue.worker.child.direct_listener import Notifications
+from django_pgqueue.worker.child.direct_listener import DirectListener
 from django_pgqueue.worker.child.loop import ControlLoop
 from django_pgqueue.worker.config import max_claims
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
@@ -37,7 +37,7 @@ def notify(queue_name="default"):
     here(f"NOTIFY {CHANNEL}, '{queue_name}'")
 
 
-def hears(child):
+def is_notified(child):
     """Whether notifications arrive within a moment that is long for one."""
     select.select(child.descriptors, [], [], 1)
     return child.receive()
@@ -45,8 +45,8 @@ def hears(child):
 
 def listening(session, claim_table, **changes):
     """Begin to listen. What was notified until then is for the child to look for."""
-    child = Notifications(worker_config(**changes), session, claim_table)
-    child.listen_if_leading()
+    child = DirectListener(worker_config(**changes), session, claim_table)
+    child.listen_if_leader()
     assert child.receive()
     return child
 
@@ -59,23 +59,23 @@ def test_a_child_that_is_alone_listens_while_its_worker_leads(session, claim_tab
     child = listening(session, claim_table)
     assert claim_table.vitals().listening_since
     notify()
-    assert hears(child)
+    assert is_notified(child)
 
     claim_table.set_vitals(leader_since=0.0)
-    child.listen_if_leading()
+    child.listen_if_leader()
     assert (claim_table.vitals().listening_since, child.descriptors, channels(session)) == (0, [], [])
 
     claim_table.set_vitals(leader_since=2.0)
-    child.listen_if_leading()
+    child.listen_if_leader()
     child.receive()
     notify()
-    assert hears(child)
+    assert is_notified(child)
 
 
 def test_of_several_children_none_does(session, claim_table):
-    child = Notifications(worker_config(processes=2), session, claim_table)
+    child = DirectListener(worker_config(processes=2), session, claim_table)
 
-    child.listen_if_leading()
+    child.listen_if_leader()
 
     assert (claim_table.vitals().listening_since, child.descriptors, channels(session)) == (0, [], [])
 
@@ -84,29 +84,29 @@ def test_jobs_of_other_queues_are_not_heard(session, claim_table):
     child = listening(session, claim_table, queues=Queues(named=("email",)))
 
     notify("reports")
-    assert not hears(child)
+    assert not is_notified(child)
     notify("email")
-    assert hears(child)
+    assert is_notified(child)
 
 
 def test_what_comes_with_the_answer_to_a_statement_is_heard(session, claim_table):
     child = listening(session, claim_table)
 
     notify()
-    wait_until(lambda: session.connection.execute("SELECT 1") and child.have_arrived, "the notification")
+    wait_until(lambda: session.connection.execute("SELECT 1") and child.is_notified, "the notification")
 
 
 def test_a_connection_that_is_lost_counts_as_a_notification_and_the_next_one_listens(session, claim_table):
     child = listening(session, claim_table)
 
     here("SELECT pg_terminate_backend(%s, 10000)", [session.connection.info.backend_pid])
-    wait_until(lambda: hears(child), "its end, after the server's last words")
+    wait_until(lambda: is_notified(child), "its end, after the server's last words")
     assert child.descriptors == []
 
-    child.listen_if_leading()
+    child.listen_if_leader()
     child.receive()
     notify()
-    assert hears(child)
+    assert is_notified(child)
 
 
 def test_behind_a_pooler_it_leaves_that_to_the_supervisor(session, claim_table):
@@ -115,7 +115,7 @@ def test_behind_a_pooler_it_leaves_that_to_the_supervisor(session, claim_table):
     session.close()
     session.connection.is_direct = False
 
-    child.listen_if_leading()
+    child.listen_if_leader()
 
     assert (claim_table.vitals().listening_since, child.descriptors, channels(session)) == (0, [], [])
 
@@ -123,8 +123,8 @@ def test_behind_a_pooler_it_leaves_that_to_the_supervisor(session, claim_table):
 def test_a_child_runs_what_it_has_heard_of_though_nobody_wakes_it(claim_table):
     """It polls every ten minutes here."""
     reader, writer = os.pipe()
-    with os.fdopen(reader) as words, os.fdopen(writer, "w"):  # no word comes from the supervisor, and it lives
-        child = ControlLoop(worker_config(), "test", "test child", claim_table, words)
+    with os.fdopen(reader) as commands, os.fdopen(writer, "w"):  # no word comes from the supervisor, and it lives
+        child = ControlLoop(worker_config(), "test", "test child", claim_table, commands)
         loop = InThread(child.run)
         try:
             wait_until(

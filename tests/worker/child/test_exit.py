@@ -78,7 +78,7 @@ def test_the_end_of_the_grace_period_is_not_slept_over_while_the_database_is_awa
     driver.finish_all()
     driver.session.close()
     driver.refuse_connections(monkeypatch)
-    monkeypatch.setattr(driver.loop._rounds, "recover_from", lambda error: 100.0)
+    monkeypatch.setattr(driver.loop._transaction, "recover_from", lambda error: 100.0)
 
     driver.loop.stop(grace=0.5)
 
@@ -120,14 +120,14 @@ def test_a_child_whose_number_of_jobs_is_only_buffered_does_not_retire(make_driv
 
     driver.run_until(lambda: len(driver.claims_in_flight) == 50)
 
-    assert not driver.loop._retirement.is_retiring
+    assert not driver.loop._recycling.is_retiring
 
 
 def test_a_child_that_waits_for_receivers_at_its_end_shows_that_it_has_not_hung(make_driver):
     """Else it would be killed after half a minute, and what they have not been told yet would never be said."""
     driver = make_driver(burst=True)
     may_end = threading.Event()
-    driver.loop._announcer._receivers._thread = threading.Thread(target=may_end.wait, daemon=True)
+    driver.loop._reporter._receivers._thread = threading.Thread(target=may_end.wait, daemon=True)
 
     running = InThread(driver.loop.run)
     interrupter = driver.loop._interrupter

@@ -19,7 +19,7 @@ from tests.support.helpers import actor, enqueue, enqueue_jobs, here, row, sql, 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def _refuse_for_a_lock(*args):
+def _raise_lock_timeout(*args):
     raise psycopg.errors.LockNotAvailable("canceling statement due to lock timeout")
 
 
@@ -41,14 +41,14 @@ def test_a_wake_up_in_the_middle_of_a_round_is_not_lost(make_driver, monkeypatch
     driver = make_driver()
     scan = driver.claimer._scanner.scan
 
-    def look_and_be_woken(*args, **options):
+    def scan_then_wake(*args, **options):
         has_seen_any = scan(*args, **options)
         enqueue()
         driver.wake()
         return has_seen_any
 
     with monkeypatch.context() as patch:
-        patch.setattr(driver.claimer._scanner, "scan", look_and_be_woken)
+        patch.setattr(driver.claimer._scanner, "scan", scan_then_wake)
         driver.run_once()
     assert not driver.claims_in_flight
 
@@ -86,47 +86,47 @@ def test_jobs_that_find_no_slot_go_back_soon(make_driver, monkeypatch):
 def test_a_child_asks_for_company_when_its_claims_are_published(make_driver, monkeypatch):
     """Before that it would look idle, and be the one that is woken."""
     driver = make_driver()
-    said = []
-    monkeypatch.setattr(driver.loop._reports, "say", lambda word: said.append((word, len(driver.published))))
+    sent = []
+    monkeypatch.setattr(driver.loop._status, "send", lambda message: sent.append((message, len(driver.published))))
     enqueue_jobs(9)
 
     driver.run_once()
 
-    assert said == [(MORE_JOBS, 4)]
+    assert sent == [(MORE_JOBS, 4)]
 
 
-@pytest.mark.parametrize("word", [b"", WAKE, SCAN, MORE])
-def test_nothing_is_claimed_while_receivers_are_far_behind_whoever_calls(make_driver, monkeypatch, word):
+@pytest.mark.parametrize("message", [b"", WAKE, SCAN, MORE])
+def test_nothing_is_claimed_while_receivers_are_far_behind_whoever_calls(make_driver, monkeypatch, message):
     """What they have not been told yet is kept in memory."""
     driver = make_driver()
     enqueue()
-    monkeypatch.setattr(call_thread, "FAR_BEHIND", 0)
+    monkeypatch.setattr(call_thread, "BACKLOG_THRESHOLD", 0)
 
-    driver.say(word)
+    driver.send(message)
     for _ in range(3):
         assert 0 < driver.run_once() <= 1
     assert not driver.claims_in_flight
 
-    monkeypatch.setattr(call_thread, "FAR_BEHIND", 1)
+    monkeypatch.setattr(call_thread, "BACKLOG_THRESHOLD", 1)
     driver.run_until(lambda: len(driver.claims_in_flight) == 1)
 
 
-@pytest.mark.parametrize("happens", ["it is told to stop", "the leases may have ended"])
-def test_jobs_that_a_round_has_claimed_go_back_unstarted_if_meanwhile(make_driver, monkeypatch, happens):
+@pytest.mark.parametrize("event", ["it is told to stop", "the leases may have ended"])
+def test_jobs_that_a_round_has_claimed_go_back_unstarted_if_meanwhile(make_driver, monkeypatch, event):
     """Nobody renews claims that are not published yet, so another worker may have recovered them."""
     driver = make_driver()
     job_id = enqueue()
-    do = driver.loop._rounds.do
+    run = driver.loop._transaction.run
 
-    def do_and_be_late(wanted, claims_in_flight):
-        done = do(wanted, claims_in_flight)
-        if happens == "it is told to stop":
+    def run_late(wanted, claims_in_flight):
+        result = run(wanted, claims_in_flight)
+        if event == "it is told to stop":
             driver.loop.stop(10.0)
-            return done
-        return done._replace(lease_expires_at=time.monotonic() - 1)
+            return result
+        return result._replace(lease_expires_at=time.monotonic() - 1)
 
     with monkeypatch.context() as patch:
-        patch.setattr(driver.loop._rounds, "do", do_and_be_late)
+        patch.setattr(driver.loop._transaction, "run", run_late)
         driver.run_until(lambda: row(job_id, "claim_version") == (1,))
     assert not driver.claims_in_flight
     driver.claimer.postpone(float("inf"))
@@ -158,13 +158,13 @@ def test_what_a_child_collects_at_once_is_one_lesson_for_its_pacing(make_driver,
     driver.expect_short_jobs()
     enqueue_jobs(100)
     driver.run_once()
-    lessons = []
-    monkeypatch.setattr(driver.pacing, "finished", lambda jobs, seconds: lessons.append(jobs))
+    samples = []
+    monkeypatch.setattr(driver.prefetch, "finished", lambda jobs, seconds: samples.append(jobs))
 
     driver.finish(100)
     driver.run_once()
 
-    assert lessons == [100]
+    assert samples == [100]
 
 
 def test_what_cannot_be_settled_takes_the_place_of_other_jobs_in_the_end(make_driver):
@@ -195,7 +195,7 @@ def test_an_ending_whose_row_someone_holds_keeps_no_other_job_from_being_claimed
     with actor() as other:
         sql(other, "BEGIN")
         sql(other, "SELECT 1 FROM django_pgqueue_job FOR UPDATE")
-        driver.run_until(lambda: not driver.loop._settler.ready)
+        driver.run_until(lambda: not driver.loop._outcome_buffer.ready)
         next_job = enqueue()
         driver.wake()
 
@@ -226,7 +226,7 @@ def test_jobs_of_a_claim_that_needs_no_transaction_go_back_when_what_follows_it_
     driver = make_driver()
     job_id = enqueue()
     with monkeypatch.context() as patch:
-        patch.setattr(claiming, "earlier_attempts", _refuse_for_a_lock)
+        patch.setattr(claiming, "earlier_attempts", _raise_lock_timeout)
         driver.run_until(lambda: row(job_id, "status") == ("running",))
     assert not driver.claims_in_flight
     driver.skip_pause()
@@ -244,7 +244,7 @@ def test_jobs_of_a_claim_that_was_rolled_back_are_not_run(make_driver, monkeypat
     driver.finish_all()
     driver.wake()
     with monkeypatch.context() as patch:
-        patch.setattr(claiming, "earlier_attempts", _refuse_for_a_lock)
+        patch.setattr(claiming, "earlier_attempts", _raise_lock_timeout)
         driver.run_once()
 
     assert not driver.claims_in_flight
@@ -258,7 +258,7 @@ def test_after_a_look_that_failed_a_child_claims_at_once(make_driver):
     driver.run_until(lambda: driver.claimer.idle_since)
     job_id = enqueue()
     driver.end_connection()
-    driver.say(SCAN)
+    driver.send(SCAN)
     driver.run_once()
     assert not driver.claims_in_flight
 
@@ -312,7 +312,7 @@ def test_a_name_that_another_begins_with_gives_nothing_of_that_back(make_driver)
     job_id = enqueue()
     driver.run_until(lambda: driver.claims_in_flight)
 
-    driver.loop._rounds.do(0, ())
+    driver.loop._transaction.run(0, ())
 
     assert driver.names.has_old
     assert row(job_id, "status", "claim_version", "claimed_by") == ("running", 1, "test/10")

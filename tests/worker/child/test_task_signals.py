@@ -10,7 +10,7 @@ from django.utils import translation
 from django_pgqueue.execution import attempt
 from django_pgqueue.worker import call_thread
 from django_pgqueue.worker.call_thread import CallThread
-from django_pgqueue.worker.child.task_signals import Announcer
+from django_pgqueue.worker.child.task_signals import OutcomeReporter
 from tests.support.helpers import PATIENCE_SECONDS, wait_until
 
 
@@ -27,7 +27,7 @@ def running():
     assert started.finish(always)
 
 
-def tell(running, receiver):
+def call_and_wait(running, receiver):
     """Have *receiver* called, and return once it was."""
     called = threading.Event()
 
@@ -46,32 +46,32 @@ def test_a_receiver_that_raises_whatever_it_is_does_not_silence_those_after_it(r
     def broken():
         raise error
 
-    heard = []
-    tell(running, broken)
-    tell(running, lambda: heard.append("still here"))
+    received = []
+    call_and_wait(running, broken)
+    call_and_wait(running, lambda: received.append("still here"))
 
-    assert heard == ["still here"]
+    assert received == ["still here"]
 
 
 def test_a_language_that_a_receiver_activates_does_not_reach_the_next_one(running):
     languages = []
-    tell(running, lambda: translation.activate("de"))
-    tell(running, lambda: languages.append(translation.get_language()))
+    call_and_wait(running, lambda: translation.activate("de"))
+    call_and_wait(running, lambda: languages.append(translation.get_language()))
 
     assert languages == ["en-us"]
 
 
 def test_it_says_when_it_is_far_behind(running, monkeypatch):
-    monkeypatch.setattr(call_thread, "FAR_BEHIND", 3)
-    may_go_on = threading.Event()
-    tell(running, lambda: None)
-    assert not running.is_far_behind
+    monkeypatch.setattr(call_thread, "BACKLOG_THRESHOLD", 3)
+    may_continue = threading.Event()
+    call_and_wait(running, lambda: None)
+    assert not running.is_backlogged
 
     for _ in range(4):
-        running.add([(may_go_on.wait,)])
+        running.add([(may_continue.wait,)])
 
-    assert running.is_far_behind
-    may_go_on.set()
+    assert running.is_backlogged
+    may_continue.set()
 
 
 @pytest.fixture
@@ -86,37 +86,37 @@ def stuck(monkeypatch):
 
     monkeypatch.setattr(attempt, "send_task_finished", receive)
     monkeypatch.setattr(attempt, "log", lambda attempted, outcome: written.append(outcome))
-    announcer = Announcer("default")
-    with announcer.log.writing(always):
-        announcer.start()
-        yield SimpleNamespace(announcer=announcer, written=written, received=received)
+    reporter = OutcomeReporter("default")
+    with reporter.log.writing(always):
+        reporter.start()
+        yield SimpleNamespace(reporter=reporter, written=written, received=received)
         may_return.set()
-        announcer.stop(always)
+        reporter.stop(always)
 
 
 def test_a_receiver_that_does_not_return_keeps_no_line_from_the_log(stuck):
-    stuck.announcer.send_task_finished([(None, 1), (None, 2)])
-    stuck.announcer.send_task_finished([(None, 3)])
+    stuck.reporter.report([(None, 1), (None, 2)])
+    stuck.reporter.report([(None, 3)])
 
     wait_until(lambda: stuck.written == [1, 2, 3], "all lines")
 
 
 def test_a_receiver_that_does_not_return_is_waited_for_only_so_long(stuck, monkeypatch, caplog):
     """A mail server that accepts connections and is silent would stop the queue, or fill the memory."""
-    monkeypatch.setattr(call_thread, "FAR_BEHIND", 3)
-    stuck.announcer.send_task_finished([(None, number) for number in range(4)])
+    monkeypatch.setattr(call_thread, "BACKLOG_THRESHOLD", 3)
+    stuck.reporter.report([(None, number) for number in range(4)])
     wait_until(lambda: stuck.received == [0], "the first call")
-    assert stuck.announcer.is_far_behind
+    assert stuck.reporter.is_backlogged
     wait_until(lambda: len(stuck.written) == 4, "the first lines")
 
-    monkeypatch.setattr(call_thread, "HANGS_AFTER_SECONDS", 0.0)
+    monkeypatch.setattr(call_thread, "HUNG_AFTER_SECONDS", 0.0)
     with caplog.at_level(logging.WARNING, "django_pgqueue"):
-        stuck.announcer.send_task_finished([(None, 4)])
-        stuck.announcer.send_task_finished([(None, 5)])
+        stuck.reporter.report([(None, 4)])
+        stuck.reporter.report([(None, 5)])
         wait_until(lambda: len(stuck.written) == 6, "all lines")
 
-    assert not stuck.announcer.is_far_behind
-    assert stuck.announcer._receivers.dropped == 2
+    assert not stuck.reporter.is_backlogged
+    assert stuck.reporter._receivers.dropped == 2
     assert [record.message for record in caplog.records] == [
         "A receiver of task_finished has not returned for 0 s. One of them is Django's, which logs failed tasks, "
         "perhaps by mail. Until it returns others may not be called."

@@ -26,9 +26,9 @@ from django_pgqueue.db.enqueue import insert_job
 from django_pgqueue.db.notifications import ANY_KEY, HANDOVER_CHANNEL
 from django_pgqueue.models import Job
 from django_pgqueue.worker.ipc.claim_table import Vitals
-from django_pgqueue.worker.supervisor import dispatcher as doorbells
+from django_pgqueue.worker.supervisor import dispatcher as dispatcher_module
 from django_pgqueue.worker.supervisor import idle_locks
-from django_pgqueue.worker.supervisor.dispatcher import Doorbell, UnansweredRings
+from django_pgqueue.worker.supervisor.dispatcher import Dispatcher, PendingNotifications
 from tests.support.app import tasks
 from tests.support.app.worker_tasks import leave_mark, mark_and_wait_for
 from tests.support.helpers import (
@@ -48,7 +48,7 @@ from tests.support.helpers import (
     worker_config,
 )
 from tests.support.proxy import Proxy
-from tests.support.workers import barrier, wait_for_mark, wait_for_status, who_sleeps
+from tests.support.workers import barrier, sleeping_supervisors, wait_for_mark, wait_for_status
 from tests.worker.slots.test_interruption import libpq as libpq
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -65,24 +65,24 @@ class Worker:
         self.takes_jobs = True
         self._vitals = Vitals()
         self._session = Session("default", "test listener")
-        self.bell = Doorbell(
+        self.dispatcher = Dispatcher(
             worker_config(queues=queues, **changes),
             children=lambda: [self],
             wake=lambda: self.said.append("claim"),
-            look=lambda: self.said.append("look"),
+            scan=lambda: self.said.append("scan"),
             waiter=Session("default", "test bell"),
         )
         self.connect()
 
     def connect(self):
         self.connection = self._session.connection
-        self._heard = []
-        self.connection.add_notify_handler(self._heard.append)
+        self._received = []
+        self.connection.add_notify_handler(self._received.append)
         self.connection.execute(f"LISTEN {CHANNEL}; LISTEN {HANDOVER_CHANNEL}")
-        self.bell.open(self.connection)
+        self.dispatcher.open(self.connection)
 
     def close(self):
-        self.bell.close()
+        self.dispatcher.close()
         self._session.close()
 
     # ---- the child
@@ -90,10 +90,10 @@ class Worker:
     def vitals(self):
         return self._vitals
 
-    def set_vitals(self, **moments):
-        self._vitals = self._vitals._replace(**moments)
+    def set_vitals(self, **times):
+        self._vitals = self._vitals._replace(**times)
 
-    def hears(self):
+    def listens(self):
         """The child is alone, and listens by itself."""
         self._vitals = self._vitals._replace(listening_since=NOW())
 
@@ -104,26 +104,26 @@ class Worker:
 
     def finds(self, *, all_it_wanted=False):
         """The child has found a job, and perhaps as many as it has slots."""
-        moment = NOW()
-        self._vitals = self._vitals._replace(database_ok_at=moment, idle_since=NEVER if all_it_wanted else moment)
+        now = NOW()
+        self._vitals = self._vitals._replace(database_ok_at=now, idle_since=NEVER if all_it_wanted else now)
         return self
 
-    def looked(self, began, *, has_found):
+    def scanned(self, started_at, *, has_found):
         """The child has looked, at the moment *began*, for one job."""
-        self._vitals = self._vitals._replace(database_ok_at=NOW(), idle_since=NEVER if has_found else began)
+        self._vitals = self._vitals._replace(database_ok_at=NOW(), idle_since=NEVER if has_found else started_at)
 
     # ---- the doorbell
 
     def run_once(self):
         """What the child was told since the last turn: after whatever was heard, and the turn."""
         self.connection.execute("SELECT 1")
-        heard, self._heard[:] = list(self._heard), []
-        if any(notification.channel == HANDOVER_CHANNEL for notification in heard):
-            self.bell.handed_over()
-        self.rings_heard = sum(notification.channel == CHANNEL for notification in heard)
-        if self.rings_heard:
-            self.bell.rang()
-        self.bell.run_once()
+        received, self._received[:] = list(self._received), []
+        if any(notification.channel == HANDOVER_CHANNEL for notification in received):
+            self.dispatcher.handed_over()
+        self.notification_count = sum(notification.channel == CHANNEL for notification in received)
+        if self.notification_count:
+            self.dispatcher.job_enqueued()
+        self.dispatcher.run_once()
         said, self.said = self.said, []
         return said
 
@@ -131,16 +131,16 @@ class Worker:
         """Turn until the child is told *said*."""
         wait_until(lambda: said in self.run_once(), f"the child to be told to {said}")
 
-    def turn_until_it_sleeps(self):
+    def run_until_asleep(self):
         """Turn, with a child that looks and rests, until all locks are there."""
         wait_until(lambda: self.rests().run_once() is not None and self.sleeps(), "it to sleep")
 
     def sleeps(self):
         """Whether this worker holds all locks that it needs."""
-        return self.bell.locks.are_complete
+        return self.dispatcher.locks.are_complete
 
     def fall_asleep(self):
-        assert self.rests().run_once() == ["look"]
+        assert self.rests().run_once() == ["scan"]
         assert self.sleeps()
         self.rests().run_once()
         return self
@@ -148,7 +148,7 @@ class Worker:
 
 @pytest.fixture
 def worker(monkeypatch):
-    monkeypatch.setattr(doorbells, "NO_ANSWER_SECONDS", 1000.0)  # however slow the machine is
+    monkeypatch.setattr(dispatcher_module, "NO_RESPONSE_SECONDS", 1000.0)  # however slow the machine is
     wait_until(lambda: advisory_locks() == 0, "the server to notice that workers of earlier tests are gone")
     made = []
 
@@ -179,12 +179,12 @@ def in_flight(**changes):
         sql(connection, "COMMIT")
 
 
-class TestFallingAsleep:
+class TestAcquiringLocks:
     def test_a_worker_that_rests_looks_once_more_when_enqueues_can_see_that_it_sleeps(self, worker):
         sleeper = worker()
 
         assert sleeper.run_once() == []
-        assert sleeper.rests().run_once() == ["look"]
+        assert sleeper.rests().run_once() == ["scan"]
         assert sleeper.rests().run_once() == []
 
         enqueue()
@@ -203,14 +203,14 @@ class TestFallingAsleep:
         monkeypatch.setattr(idle_locks, "WAIT_SECONDS", PATIENCE_SECONDS)
         sleeper = worker().rests()
         with in_flight():
-            assert "look" in sleeper.run_once()  # for others that were in flight before, now and then
+            assert "scan" in sleeper.run_once()  # for others that were in flight before, now and then
             assert not sleeper.sleeps()
-            wait_for_lock_wait(connections["default"], sleeper.bell.locks._waiting.info.backend_pid)
+            wait_for_lock_wait(connections["default"], sleeper.dispatcher.locks._waiting.info.backend_pid)
 
             enqueue()  # a queued waiter is as good as one who sleeps
             assert "claim" in sleeper.run_once()
 
-        wait_until(lambda: "look" in sleeper.run_once() and sleeper.sleeps(), "the lock")
+        wait_until(lambda: "scan" in sleeper.run_once() and sleeper.sleeps(), "the lock")
         sleeper.run_once()
         sleeper.rests()
         sleeper.run_once()
@@ -225,13 +225,13 @@ class TestFallingAsleep:
 
             def has_waited_often():
                 sleeper.run_once()
-                waits.add(sleeper.bell.locks.waits_since)
+                waits.add(sleeper.dispatcher.locks.waiting_since)
                 return len(waits) > 4
 
             wait_until(has_waited_often)
             assert not sleeper.sleeps()
 
-        sleeper.turn_until_it_sleeps()
+        sleeper.run_until_asleep()
 
     def test_a_savepoint_that_is_rolled_back_does_not_let_the_others_job_be_missed(self, worker):
         sleeper = worker().rests()
@@ -243,32 +243,32 @@ class TestFallingAsleep:
             sleeper.run_once()
             assert not sleeper.sleeps()
 
-        sleeper.turn_until_it_sleeps()
+        sleeper.run_until_asleep()
 
     def test_jobs_of_the_future_ring_when_they_are_due_before_it_may_look_by_itself(self, worker):
         """With POLL_SECONDS of an hour, and chance: such a job would wait for the next look."""
         sleeper = worker().fall_asleep()
-        moments = here("SELECT clock_timestamp() + interval '72 min', clock_timestamp() + interval '76 min'")[0]
+        times = here("SELECT clock_timestamp() + interval '72 min', clock_timestamp() + interval '76 min'")[0]
 
-        enqueue(run_after=moments[1])
+        enqueue(run_after=times[1])
         assert sleeper.run_once() == []
-        enqueue(run_after=moments[0])
+        enqueue(run_after=times[0])
         assert sleeper.run_once() == ["claim"]
 
 
 def test_a_look_answers_the_rings_before_it_and_no_later_one():
-    rings = UnansweredRings()
-    rings.add(1.0)
-    rings.add(3.0)
+    pending = PendingNotifications()
+    pending.add(1.0)
+    pending.add(3.0)
 
-    rings.answer(2.0)
-    assert rings.seconds(now=10.0) == 8.0
+    pending.acknowledge(2.0)
+    assert pending.age(now=10.0) == 8.0
 
-    rings.answer(3.0)
-    assert rings.seconds(now=10.0) == 0.0
+    pending.acknowledge(3.0)
+    assert pending.age(now=10.0) == 0.0
 
 
-class TestLeaving:
+class TestHandover:
     def test_single_jobs_wake_it_again_and_again_and_it_sleeps_on(self, worker):
         sleeper = worker().fall_asleep()
 
@@ -280,30 +280,30 @@ class TestLeaving:
         assert sleeper.sleeps()
 
     def test_a_child_that_listens_by_itself_is_not_woken_for_what_it_has_heard(self, worker, monkeypatch):
-        monkeypatch.setattr(doorbells, "HAND_OVER_SECONDS", 1000.0)
+        monkeypatch.setattr(dispatcher_module, "HAND_OVER_SECONDS", 1000.0)
         sleeper = worker().fall_asleep()
         assert sleeper.vitals().leader_since
         enqueue()
         assert sleeper.run_once() == ["claim"]
 
-        sleeper.hears()
+        sleeper.listens()
         enqueue()
 
         assert sleeper.run_once() == []
 
     def test_a_child_that_has_heard_and_looked_before_its_supervisor_knew_is_not_taken_for_dead(self, worker):
         sleeper = worker().fall_asleep()
-        sleeper.hears()
+        sleeper.listens()
         leader_since = sleeper.vitals().leader_since
         enqueue()
         sleeper.finds()
 
         assert sleeper.run_once() == []
-        sleeper.run_until("look")
+        sleeper.run_until("scan")
         sleeper.rests().run_once()
 
         assert sleeper.vitals().leader_since == leader_since
-        assert sleeper.bell._rings.since is None
+        assert sleeper.dispatcher._pending.since is None
 
     def test_one_that_is_rung_and_has_no_free_slot_hands_over(self, worker):
         leader, other = worker().fall_asleep(), worker().rests()
@@ -313,9 +313,9 @@ class TestLeaving:
 
         enqueue()
         assert other.run_once() == []
-        wait_until(lambda: (leader.run_once() and False) or not leader.bell.locks.leader_since, "it to leave")
+        wait_until(lambda: (leader.run_once() and False) or not leader.dispatcher.locks.leader_since, "it to leave")
 
-        assert other.run_once() == ["look"]
+        assert other.run_once() == ["scan"]
         assert other.sleeps()
 
     def test_one_that_finds_more_than_it_can_take_hands_over(self, worker):
@@ -323,43 +323,43 @@ class TestLeaving:
         other.run_once()
         leader.finds(all_it_wanted=True)
 
-        leader.bell.more_jobs()
-        wait_until(lambda: leader.run_once() or not leader.bell.locks.leader_since, "it to leave")
+        leader.dispatcher.more_jobs()
+        wait_until(lambda: leader.run_once() or not leader.dispatcher.locks.leader_since, "it to leave")
 
-        assert other.run_once() == ["look"]
+        assert other.run_once() == ["scan"]
 
     def test_one_whose_children_do_not_answer_hands_over(self, worker, monkeypatch):
-        monkeypatch.setattr(doorbells, "NO_ANSWER_SECONDS", 0.05)
+        monkeypatch.setattr(dispatcher_module, "NO_RESPONSE_SECONDS", 0.05)
         leader, other = worker().fall_asleep(), worker().rests()
         other.run_once()
 
         enqueue()
         assert leader.run_once() == ["claim"]
-        wait_until(lambda: leader.run_once() or not leader.bell.locks.leader_since, "it to leave")
+        wait_until(lambda: leader.run_once() or not leader.dispatcher.locks.leader_since, "it to leave")
 
-        assert other.run_once() == ["look"]
+        assert other.run_once() == ["scan"]
         assert leader.run_once() == []  # it does not take back what it has just given away
 
     def test_one_that_stops_hands_over_and_sleeps_no_more(self, worker):
         leader, other = worker().fall_asleep(), worker().rests()
         other.run_once()
 
-        leader.bell.retire()
+        leader.dispatcher.retire()
         leader.run_once()
 
-        assert other.run_once() == ["look"]
+        assert other.run_once() == ["scan"]
         leader.rests().run_once()
-        assert not leader.bell.locks.leader_since
+        assert not leader.dispatcher.locks.leader_since
 
     def test_one_that_waits_for_an_enqueue_in_flight_hands_over_too(self, worker, monkeypatch, libpq):
         monkeypatch.setattr(idle_locks, "WAIT_SECONDS", 0.2)
         leader = worker().rests()
         with in_flight():
-            wait_until(lambda: leader.run_once() is not None and leader.bell.locks.waits_since, "it to wait")
+            wait_until(lambda: leader.run_once() is not None and leader.dispatcher.locks.waiting_since, "it to wait")
 
-            leader.bell.locks.release_locks()
+            leader.dispatcher.locks.release_locks()
 
-        assert not leader.bell.locks.waits_since
+        assert not leader.dispatcher.locks.waiting_since
         assert advisory_locks() == 0
 
 
@@ -377,14 +377,14 @@ class TestSeveralWorkers:
     def test_those_with_other_queues_hear_the_bell_whoever_has_the_lock(self, worker):
         """The lock of "any queue" is one, and who has it need not serve the queue."""
         first, second = worker(excluded=["b"]).fall_asleep(), worker()
-        assert second.rests().run_once() == ["look"] or second.bell.locks.leader_since
+        assert second.rests().run_once() == ["scan"] or second.dispatcher.locks.leader_since
         second.rests().run_once()
 
         enqueue(queue_name="b")
 
         assert second.run_once() == ["claim"]
-        assert first.bell.locks._held == {ANY_KEY}
-        assert second.bell.locks._held == set()
+        assert first.dispatcher.locks._held == {ANY_KEY}
+        assert second.dispatcher.locks._held == set()
 
     def test_a_named_queue_has_a_lock_of_its_own(self, worker):
         mail, slow = worker("email").fall_asleep(), worker("slow", "slower").fall_asleep()
@@ -405,14 +405,14 @@ class TestSeveralWorkers:
         assert advisory_locks() == 2
 
     def test_the_next_one_is_woken_after_the_death_of_the_first(self, worker, monkeypatch):
-        monkeypatch.setattr(idle_locks, "TRY_AGAIN_SECONDS", 0.05)
+        monkeypatch.setattr(idle_locks, "RETRY_SECONDS", 0.05)
         leader, other = worker().fall_asleep(), worker().rests()
         other.run_once()
 
         here("SELECT pg_terminate_backend(%s)", [leader.connection.info.backend_pid])
         enqueue()  # unheard by both
 
-        wait_until(lambda: "look" in other.rests().run_once(), "the other to look")
+        wait_until(lambda: "scan" in other.rests().run_once(), "the other to look")
         assert other.sleeps()
 
     def test_a_scheduled_job_that_a_second_enqueue_has_found_does_not_ring(self, worker):
@@ -446,16 +446,16 @@ class TestSeveralWorkers:
         Job.objects.release(claims)
 
         assert sleeper.run_once() == ["claim"]
-        assert sleeper.rings_heard == 1
+        assert sleeper.notification_count == 1
 
 
 class TestLostConnections:
     def test_a_wait_whose_connection_is_lost_is_an_error(self, worker, monkeypatch):
-        monkeypatch.setattr(idle_locks, "ANSWER_SECONDS", 10_000.0)
+        monkeypatch.setattr(idle_locks, "RESPONSE_SECONDS", 10_000.0)
         sleeper = worker().rests()
         with in_flight():
             sleeper.run_once()
-            here("SELECT pg_terminate_backend(%s)", [sleeper.bell.locks._waiting.info.backend_pid])
+            here("SELECT pg_terminate_backend(%s)", [sleeper.dispatcher.locks._waiting.info.backend_pid])
 
             with pytest.raises(psycopg.OperationalError):
                 wait_until(lambda: sleeper.rests().run_once() and False, "the end of the connection")
@@ -463,13 +463,13 @@ class TestLostConnections:
     def test_a_table_that_was_made_anew_has_other_locks(self, worker):
         """As after pg_restore --clean: enqueues would see nobody asleep, and each job wait for a poll."""
         sleeper = worker().fall_asleep()
-        sleeper.bell.locks.check()
+        sleeper.dispatcher.locks.check()
 
         here("ALTER TABLE django_pgqueue_job RENAME TO job_of_before")
         here("CREATE TABLE django_pgqueue_job (LIKE job_of_before)")
         try:
             with pytest.raises(psycopg.OperationalError, match="made anew"):
-                sleeper.bell.locks.check()
+                sleeper.dispatcher.locks.check()
         finally:
             here("DROP TABLE django_pgqueue_job")
             here("ALTER TABLE job_of_before RENAME TO django_pgqueue_job")
@@ -478,11 +478,11 @@ class TestLostConnections:
         sleeper = worker().rests()
         with in_flight():
             sleeper.run_once()
-        sleeper.turn_until_it_sleeps()
+        sleeper.run_until_asleep()
 
-        here("SELECT pg_terminate_backend(%s)", [sleeper.bell.locks._waiting.info.backend_pid])
+        here("SELECT pg_terminate_backend(%s)", [sleeper.dispatcher.locks._waiting.info.backend_pid])
 
-        assert sleeper.bell.locks.descriptors
+        assert sleeper.dispatcher.locks.descriptors
         with pytest.raises(psycopg.OperationalError):
             wait_until(lambda: sleeper.rests().run_once() and False, "the end of the connection")
 
@@ -490,30 +490,30 @@ class TestLostConnections:
         """As when the network has swallowed a connection: the server might keep it for hours."""
         sleeper = worker().fall_asleep()
         lost = sleeper.connection  # is not closed
-        sleeper.bell.close()
+        sleeper.dispatcher.close()
         sleeper._session = Session("default", "test listener")
 
         sleeper.connect()
 
-        assert sleeper.rests().run_once() == ["look"]
+        assert sleeper.rests().run_once() == ["scan"]
         assert sleeper.sleeps()
         lost.close()
 
 
 class TestOption:
-    @pytest.mark.parametrize(("notify", "heard"), [("asleep", 0), ("always", 1), ("never", 0)])
-    def test_while_nobody_sleeps(self, settings, notify, heard):
+    @pytest.mark.parametrize(("notify", "received"), [("asleep", 0), ("always", 1), ("never", 0)])
+    def test_while_nobody_sleeps(self, settings, notify, received):
         settings.TASKS = {"default": backend(NOTIFY=notify)}
         with second_connection() as listener:
-            rings = []
+            pending = []
             sql(listener, f"LISTEN {CHANNEL}")
-            listener.connection.add_notify_handler(rings.append)
+            listener.connection.add_notify_handler(pending.append)
 
             tasks.add.enqueue(1, 2)
             tasks.add.enqueue_many([[1, 2]] * 3)
             sql(listener, "SELECT 1")  # with whose answer comes what was committed before
 
-        assert len(rings) == 2 * heard
+        assert len(pending) == 2 * received
 
     def test_a_worker_told_never_to_notify_does_not_sleep(self, worker):
         poller = worker(notify="never")
@@ -549,17 +549,17 @@ class TestOption:
 
         assert Job.objects.count() == can_prepare
 
-    @pytest.mark.parametrize("verb", ["cancel", "requeue", "unhold"])
-    def test_what_people_do_to_jobs_can_be_prepared_then(self, settings, verb):
+    @pytest.mark.parametrize("action", ["cancel", "requeue", "unhold"])
+    def test_what_people_do_to_jobs_can_be_prepared_then(self, settings, action):
         settings.TASKS = {"default": backend(NOTIFY="never")}
         with second_connection() as sleeper:
             fall_asleep(sleeper)
             job_id = Job.objects.enqueue(new_job(), "never").id
             before = {"cancel": lambda: claim_jobs(1), "requeue": Job.objects.cancel, "unhold": Job.objects.hold}
-            before[verb]()
+            before[action]()
 
             here("BEGIN")
-            changed = getattr(actions, verb)(connections["default"], [job_id])
+            changed = getattr(actions, action)(connections["default"], [job_id])
             here("PREPARE TRANSACTION 'second phase'")
             here("ROLLBACK PREPARED 'second phase'")
 
@@ -572,7 +572,7 @@ class TestProcesses:
 
     def start_two(self, start_worker):
         workers = [start_worker("--concurrency", "1", POLL_SECONDS="600").wait_ready() for _ in range(2)]
-        wait_until(who_sleeps, "one of them to sleep")
+        wait_until(sleeping_supervisors, "one of them to sleep")
         return workers
 
     def test_a_worker_hands_over_when_its_slots_are_taken_and_when_it_stops(self, start_worker):
@@ -586,7 +586,7 @@ class TestProcesses:
             leave_mark.enqueue("third")
             wait_for_mark("third")
 
-        [supervisor] = wait_until(who_sleeps, "one of them to sleep")
+        [supervisor] = wait_until(sleeping_supervisors, "one of them to sleep")
         [first] = [worker for worker in workers if worker.pid == supervisor]
         [second] = [worker for worker in workers if worker is not first]
         with barrier(72) as lock:
@@ -602,7 +602,7 @@ class TestProcesses:
 
     def test_when_the_one_that_sleeps_is_killed_another_takes_its_place(self, start_worker):
         workers = self.start_two(start_worker)
-        [supervisor] = who_sleeps()
+        [supervisor] = sleeping_supervisors()
         [killed] = [worker for worker in workers if worker.pid == supervisor]
         [other] = [worker for worker in workers if worker is not killed]
 
@@ -610,7 +610,7 @@ class TestProcesses:
         leave_mark.enqueue("unheard")
 
         wait_for_mark("unheard")
-        wait_until(lambda: who_sleeps() == [other.pid], "the other to sleep")
+        wait_until(lambda: sleeping_supervisors() == [other.pid], "the other to sleep")
         leave_mark.enqueue("heard")
         wait_for_mark("heard")
         assert other.stop() == 0
@@ -618,7 +618,7 @@ class TestProcesses:
     def test_a_child_that_is_killed_leaves_no_job_behind(self, start_worker):
         worker = start_worker("--processes", "2", "--concurrency", "1", POLL_SECONDS="600")
         wait_until(lambda: worker.log.count("is ready") == 2, "two children")
-        wait_until(who_sleeps, "it to sleep")
+        wait_until(sleeping_supervisors, "it to sleep")
 
         for number in range(4):
             children = wait_until(lambda: worker.children()[1:] and worker.children(), "two children")
@@ -636,7 +636,7 @@ class TestProcesses:
         with Proxy.to_database() as proxy:
             worker = start_worker("--processes", f"{children}", DATABASE_URL=proxy.url, POLL_SECONDS="600")
             wait_until(lambda: worker.log.count("is ready") == children, "all children")
-            wait_until(who_sleeps, "it to sleep")
+            wait_until(sleeping_supervisors, "it to sleep")
 
             with proxy.recording() as statements:
                 for number in range(jobs):
@@ -649,24 +649,24 @@ class TestProcesses:
         assert jobs <= searches <= 3 * jobs < children * jobs
 
 
-class TestTogether:
+class TestRandomized:
     def test_no_wake_up_is_missed(self, worker, monkeypatch):
         """
         Workers and enqueues at random, in short and long transactions. No worker looks, or tries the locks again,
         unless it is told to: each job is run because someone was rung, or looked when he fell asleep.
         """
         monkeypatch.setattr(idle_locks, "WAIT_SECONDS", 0.1)
-        monkeypatch.setattr(idle_locks, "TRY_AGAIN_SECONDS", 10_000.0)
+        monkeypatch.setattr(idle_locks, "RETRY_SECONDS", 10_000.0)
         seed = random.randrange(2**32)
         producers = [InThread(lambda n=n: produce(random.Random(seed + n))) for n in range(3)]
-        over = threading.Event()
-        workers = [InThread(lambda n=n: serve(over, random.Random(seed - n - 1))) for n in range(3)]
+        stop = threading.Event()
+        workers = [InThread(lambda n=n: serve(stop, random.Random(seed - n - 1))) for n in range(3)]
         try:
             for producer in producers:
                 producer.result()
             wait_until(lambda: not Job.objects.filter(status="pending").exists(), f"all jobs, seed {seed}")
         finally:
-            over.set()
+            stop.set()
             for each in workers:
                 each.result()
 
@@ -683,18 +683,18 @@ def produce(rng, jobs=40):
             transaction.set_rollback(rng.random() < 0.1)
 
 
-def serve(over, rng):
+def serve(stop, rng):
     """A worker of one slot. It claims when it was told to, and when it has run a job."""
-    me = Worker()
+    worker = Worker()
     try:
-        is_told = True
-        while not over.is_set():
-            if is_told:
-                began = NOW()
-                is_told = bool(Job.objects.claim("worker"))
-                me.looked(began, has_found=is_told)
-                time.sleep(rng.choice((0, 0.001, 0.02)) * is_told)
-            is_told = bool(me.run_once()) or is_told
+        is_woken = True
+        while not stop.is_set():
+            if is_woken:
+                started_at = NOW()
+                is_woken = bool(Job.objects.claim("worker"))
+                worker.scanned(started_at, has_found=is_woken)
+                time.sleep(rng.choice((0, 0.001, 0.02)) * is_woken)
+            is_woken = bool(worker.run_once()) or is_woken
             time.sleep(0.001)
     finally:
-        me.close()
+        worker.close()

@@ -10,33 +10,33 @@ from django_pgqueue.worker.supervisor.hangs import LOOP_STALLED_SECONDS, UNRESPO
 GRACE = 25.0
 
 
-class Watched:
+class FakeChild:
     """A child whose vital signs are set by hand, looked at once a second."""
 
     def __init__(self, monkeypatch):
         self.now = 1000.0
         self.held = []
         self.is_stopped = False
-        self.loops = self.breathes = True
-        self._looped = self._breathed = self.now
+        self.is_loop_alive = self.is_interpreter_alive = True
+        self._loop_alive_at = self._interpreter_alive_at = self.now
         monkeypatch.setattr(hangs.time, "monotonic", lambda: self.now)
         self._detector = HangDetector(GRACE)
 
-    def pass_seconds(self, seconds, step=1.0):
+    def advance(self, seconds, step=1.0):
         """Return the first verdict, and after how many seconds."""
         for passed in range(1, int(seconds / step) + 1):
             self.now += step
-            self._looped = self.now if self.loops else self._looped
-            self._breathed = self.now if self.breathes else self._breathed
-            vitals = Vitals(loop_alive_at=self._looped, interpreter_alive_at=self._breathed)
-            if verdict := self._detector.judge(vitals, self.held, is_stopped=self.is_stopped):
-                return verdict, passed * step
+            self._loop_alive_at = self.now if self.is_loop_alive else self._loop_alive_at
+            self._interpreter_alive_at = self.now if self.is_interpreter_alive else self._interpreter_alive_at
+            vitals = Vitals(loop_alive_at=self._loop_alive_at, interpreter_alive_at=self._interpreter_alive_at)
+            if hang := self._detector.check(vitals, self.held, is_stopped=self.is_stopped):
+                return hang, passed * step
         return None
 
 
 @pytest.fixture
 def child(monkeypatch):
-    return Watched(monkeypatch)
+    return FakeChild(monkeypatch)
 
 
 def holding(deadline, job_id=1, started=True):
@@ -46,96 +46,96 @@ def holding(deadline, job_id=1, started=True):
 def test_a_healthy_child_is_left_alone_however_long_its_tasks_run(child):
     child.held = [holding(0.0)]
 
-    assert child.pass_seconds(100_000) is None
+    assert child.advance(100_000) is None
 
 
 def test_a_loop_that_does_not_turn_while_the_child_breathes_is_wedged(child):
-    child.loops = False
+    child.is_loop_alive = False
 
-    verdict, after = child.pass_seconds(1000)
+    hang, after = child.advance(1000)
 
     assert LOOP_STALLED_SECONDS < after <= LOOP_STALLED_SECONDS + 2
-    assert not verdict.can_hear and not verdict.blames_tasks
+    assert not hang.is_responsive and not hang.blames_tasks
 
 
 def test_a_child_that_does_not_breathe_works_hard_and_has_a_long_time(child):
-    child.loops = child.breathes = False
+    child.is_loop_alive = child.is_interpreter_alive = False
 
-    verdict, after = child.pass_seconds(10_000)
+    hang, after = child.advance(10_000)
 
     assert UNRESPONSIVE_SECONDS < after <= UNRESPONSIVE_SECONDS + 2
-    assert not verdict.can_hear and verdict.blames_tasks
+    assert not hang.is_responsive and hang.blames_tasks
 
 
 def test_a_child_that_breathes_now_and_then_is_never_unresponsive(child):
-    child.loops = child.breathes = False
+    child.is_loop_alive = child.is_interpreter_alive = False
     for _ in range(10):
-        assert child.pass_seconds(UNRESPONSIVE_SECONDS - 10) is None
-        child.loops = child.breathes = True
-        assert child.pass_seconds(1) is None
-        child.loops = child.breathes = False
+        assert child.advance(UNRESPONSIVE_SECONDS - 10) is None
+        child.is_loop_alive = child.is_interpreter_alive = True
+        assert child.advance(1) is None
+        child.is_loop_alive = child.is_interpreter_alive = False
 
 
 def test_a_task_over_its_deadline_has_the_grace_period_and_the_child_hears_of_it(child):
     child.held = [holding(child.now + 10)]
 
-    verdict, after = child.pass_seconds(1000)
+    hang, after = child.advance(1000)
 
     assert 10 + GRACE < after <= 10 + GRACE + 2
-    assert verdict.can_hear
-    assert "job 1" in verdict.why
+    assert hang.is_responsive
+    assert "job 1" in hang.reason
 
 
 def test_the_grace_period_begins_at_the_deadline_and_not_at_the_look_before_it(child):
     """Else the child, which counts for itself, would wait for the task a second time."""
     child.held = [holding(child.now + 10)]
 
-    _, after = child.pass_seconds(1000, step=1.001)
+    _, after = child.advance(1000, step=1.001)
 
     assert 10 + GRACE < after <= 10 + GRACE + 2
 
 
 def test_a_child_that_neither_breathes_nor_ends_its_task_in_time_cannot_hear(child):
     child.held = [holding(child.now + 10)]
-    child.loops = child.breathes = False
+    child.is_loop_alive = child.is_interpreter_alive = False
 
-    verdict, after = child.pass_seconds(1000)
+    hang, after = child.advance(1000)
 
     assert 10 + GRACE < after <= 10 + GRACE + 2
-    assert not verdict.can_hear
+    assert not hang.is_responsive
 
 
 def test_tasks_that_end_in_their_grace_period_are_not_added_up(child):
     for job_id in range(100):
         child.held = [holding(child.now - 1, job_id)]
-        assert child.pass_seconds(GRACE - 5) is None
+        assert child.advance(GRACE - 5) is None
 
 
 def test_a_deadline_of_a_job_that_has_not_started_is_none(child):
     child.held = [holding(child.now - 1, started=False)]
 
-    assert child.pass_seconds(1000) is None
+    assert child.advance(1000) is None
 
 
 def test_a_stopped_child_is_left_alone(child):
     child.held = [holding(child.now + 1)]
-    child.loops = child.breathes = False
+    child.is_loop_alive = child.is_interpreter_alive = False
     child.is_stopped = True
 
-    assert child.pass_seconds(10_000) is None
+    assert child.advance(10_000) is None
 
 
 def test_a_child_that_was_asleep_with_everybody_has_kept_no_one_waiting(child):
     """A suspended machine, a frozen container: hours pass between two looks, and it has not yet got a turn."""
     child.held = [holding(child.now + 1)]
-    child.pass_seconds(1)
-    child.loops = child.breathes = False
+    child.advance(1)
+    child.is_loop_alive = child.is_interpreter_alive = False
 
-    assert child.pass_seconds(36_000, step=36_000) is None
-    assert child.pass_seconds(5) is None
-    child.loops = child.breathes = True
+    assert child.advance(36_000, step=36_000) is None
+    assert child.advance(5) is None
+    child.is_loop_alive = child.is_interpreter_alive = True
     child.held = []
-    assert child.pass_seconds(1000) is None
+    assert child.advance(1000) is None
 
 
 def test_a_child_that_has_not_begun_is_not_judged(child):
@@ -143,17 +143,17 @@ def test_a_child_that_has_not_begun_is_not_judged(child):
     nothing = Vitals()
     for _ in range(1000):
         child.now += 1
-        assert child._detector.judge(nothing, [], is_stopped=False) is None
+        assert child._detector.check(nothing, [], is_stopped=False) is None
 
 
 @pytest.mark.parametrize("is_starting", [True, False], ids=["slow imports", "C code that holds the interpreter"])
 def test_a_loop_is_not_blamed_for_the_time_in_which_it_could_not_run(child, is_starting):
     if is_starting:
-        child._looped = child._breathed = 0.0
-    child.loops = child.breathes = False
-    assert child.pass_seconds(LOOP_STALLED_SECONDS * 2) is None
+        child._loop_alive_at = child._interpreter_alive_at = 0.0
+    child.is_loop_alive = child.is_interpreter_alive = False
+    assert child.advance(LOOP_STALLED_SECONDS * 2) is None
 
-    child.breathes = True
+    child.is_interpreter_alive = True
 
-    _, seconds = child.pass_seconds(LOOP_STALLED_SECONDS * 2)
+    _, seconds = child.advance(LOOP_STALLED_SECONDS * 2)
     assert seconds > LOOP_STALLED_SECONDS

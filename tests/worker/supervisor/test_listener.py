@@ -35,7 +35,7 @@ from .test_dispatcher import in_flight
 pytestmark = pytest.mark.django_db(transaction=True)
 
 WARNING = "Notifications do not arrive"
-DEAF = {"POLL_SECONDS": "600"}  # so that nothing but a notification finds a job in the time of a test
+NO_POLLING = {"POLL_SECONDS": "600"}  # so that nothing but a notification finds a job in the time of a test
 
 
 def run_by_notification(*notes):
@@ -48,7 +48,7 @@ def run_by_notification(*notes):
 class TestDirectly:
     def test_a_listener_whose_backend_was_ended_hears_again(self, start_worker):
         """Without it the worker would be deaf for ever."""
-        worker = start_worker(**DEAF).wait_ready()
+        worker = start_worker(**NO_POLLING).wait_ready()
         for number in range(3):
             pid, _, _ = wait_until(listener, "a listener")
             here("SELECT pg_terminate_backend(%s)", [pid])
@@ -60,7 +60,7 @@ class TestDirectly:
         assert WARNING not in worker.log
 
     def test_a_listener_is_idle_and_keeps_no_notification_from_being_forgotten(self, start_worker):
-        worker = start_worker(**DEAF).wait_ready()
+        worker = start_worker(**NO_POLLING).wait_ready()
         wait_until(listener, "a listener")
         with second_connection() as other:
             for _ in range(20):
@@ -72,7 +72,7 @@ class TestDirectly:
         assert worker.stop() == 0
 
     def test_djangos_pool_is_no_pooler_to_a_worker(self, start_worker):
-        worker = start_worker(POOL="1", **DEAF).wait_ready()
+        worker = start_worker(POOL="1", **NO_POLLING).wait_ready()
         wait_until(listener, "a listener")
 
         run_by_notification("first", "second")
@@ -81,7 +81,7 @@ class TestDirectly:
         assert WARNING not in worker.log
 
 
-class Resting:
+class IdleChild:
     """A child that has always just looked, and has a free slot still."""
 
     takes_jobs = True
@@ -90,7 +90,7 @@ class Resting:
         now = time.monotonic()
         return Vitals(loop_alive_at=now, database_ok_at=now, interpreter_alive_at=now, idle_since=now)
 
-    def note(self, **moments):
+    def set_vitals(self, **vitals):
         pass
 
 
@@ -100,13 +100,13 @@ class Listening(Listener):
     def __init__(self, proxy):
         self._proxy = proxy
         self.woken = threading.Event()
-        self._told_to_check = threading.Event()
+        self._check_requested = threading.Event()
         super().__init__(
             worker_config(database="proxied"),
-            children=lambda: [Resting()],
+            children=lambda: [IdleChild()],
             wake=self.woken.set,
-            look=list,
-            check_claims=self._told_to_check.set,
+            scan=list,
+            check_claims=self._check_requested.set,
         )
         self._watchdog = Watchdog(self.sessions)
         self._watchdog.start()
@@ -124,11 +124,13 @@ class Listening(Listener):
     @property
     def sleeps(self):
         """Whether it has all locks that it needs."""
-        return self._doorbell.locks.are_complete
+        return self._dispatcher.locks.are_complete
 
-    def must_hear(self):
+    def assert_receives(self):
         """It hears, by a connection that leads, whatever others the server still has."""
-        wait_until(lambda: here(f"NOTIFY {CANCEL_CHANNEL}") or self._told_to_check.is_set(), "a cancellation to arrive")
+        wait_until(
+            lambda: here(f"NOTIFY {CANCEL_CHANNEL}") or self._check_requested.is_set(), "a cancellation to arrive"
+        )
         wait_until(lambda: (listener() or (0,))[0] == newest_listener(), "it to lead")
         wait_until(lambda: self.sleeps, "it to sleep")
         self.woken.clear()
@@ -158,7 +160,7 @@ class TestHalfOpen:
         monkeypatch.setattr(listener_module, "CHECK_SECONDS", 0.1)
         monkeypatch.setattr(listener_module, "PROBE_SECONDS", 0.2)
         monkeypatch.setattr(idle_locks, "WAIT_SECONDS", 0.1)
-        monkeypatch.setattr(idle_locks, "ANSWER_SECONDS", 0.2)
+        monkeypatch.setattr(idle_locks, "RESPONSE_SECONDS", 0.2)
         started = []
 
         def listen():
@@ -188,15 +190,15 @@ class TestHalfOpen:
         listening = listen()
         lost.wait(PATIENCE_SECONDS)
 
-        listening.must_hear()
+        listening.assert_receives()
 
     def test_when_the_check_of_an_idle_connection_is_not_answered(self, proxy, listen):
         listening = listen()
-        listening.must_hear()
+        listening.assert_receives()
 
         proxy.drop_commit_reply("^SELECT 'django_pgqueue_job'", silently=True).wait(PATIENCE_SECONDS)
 
-        listening.must_hear()
+        listening.assert_receives()
 
     @pytest.mark.parametrize("statement", ["LISTEN .*_probe_", "NOTIFY .*_probe_", "UNLISTEN"])
     def test_while_it_tries_out_whether_notifications_arrive(self, proxy, listen, monkeypatch, statement):
@@ -206,7 +208,7 @@ class TestHalfOpen:
         listening = listen()
         lost.wait(PATIENCE_SECONDS)
 
-        listening.must_hear()
+        listening.assert_receives()
 
     def test_when_the_end_of_a_lost_session_is_not_answered(self, proxy, listen):
         listening = listen()
@@ -216,7 +218,7 @@ class TestHalfOpen:
         proxy.reset()
         lost.wait(PATIENCE_SECONDS)
 
-        listening.must_hear()
+        listening.assert_receives()
 
     @pytest.mark.parametrize("statement", ["SET lock_timeout = '0", r"pg_advisory_lock\("])
     def test_while_it_waits_for_enqueues_in_flight(self, proxy, listen, statement):
@@ -226,7 +228,7 @@ class TestHalfOpen:
             wait_until(lambda: lost.happened or waits_for_a_lock(), "it to wait")
         lost.wait(PATIENCE_SECONDS)
 
-        listening.must_hear()
+        listening.assert_receives()
 
     def test_while_a_lock_is_held_that_was_waited_for(self, proxy, listen):
         with in_flight():
@@ -238,7 +240,7 @@ class TestHalfOpen:
         proxy.blackhole(new=False, name="pgqueue bell")
         wait_until(lambda: newest_listener() not in (None, before), "it to notice")
 
-        listening.must_hear()
+        listening.assert_receives()
 
     def test_while_nothing_is_asked_and_nobody_can_connect(self, proxy, listen):
         listening = listen()
@@ -249,7 +251,7 @@ class TestHalfOpen:
         wait_until(lambda: proxy.accepted > before, "another try")
         proxy.forward()
 
-        listening.must_hear()
+        listening.assert_receives()
 
 
 def waits_for_a_lock():
@@ -263,7 +265,7 @@ def waits_for_a_lock():
 class TestThroughPgBouncer:
     def test_in_session_mode_notifications_arrive(self, start_worker):
         with pgbouncer("session") as url:
-            worker = start_worker(DATABASE_URL=url, **DEAF).wait_ready()
+            worker = start_worker(DATABASE_URL=url, **NO_POLLING).wait_ready()
             wait_until(listener, "a listener")
 
             run_by_notification("first", "second")
@@ -296,7 +298,7 @@ class TestThroughPgBouncer:
         tries = []
 
         def try_three_times(connection):
-            tries.append(can_hear(connection))
+            tries.append(receives_notifications(connection))
             if len(tries) == 3:
                 listener.stop()
             return tries[-1]
@@ -307,10 +309,10 @@ class TestThroughPgBouncer:
             address = urlsplit(url)
             pooled.settings_dict.update(HOST=address.hostname, PORT=address.port)
             listener = Listener(
-                worker_config(database="pooled"), children=list, wake=list, look=list, check_claims=list
+                worker_config(database="pooled"), children=list, wake=list, scan=list, check_claims=list
             )
-            can_hear = listener._can_hear
-            listener._can_hear = try_three_times
+            receives_notifications = listener._receives_notifications
+            listener._receives_notifications = try_three_times
             listener.run()
 
         assert tries == [False] * 3

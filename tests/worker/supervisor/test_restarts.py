@@ -10,8 +10,8 @@ from django_pgqueue.worker.ipc.claim_table import ClaimState, Vitals
 from django_pgqueue.worker.ipc.process import ChildStatus
 from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED
 from django_pgqueue.worker.supervisor import hangs, restarts
-from django_pgqueue.worker.supervisor.hangs import Verdict
-from django_pgqueue.worker.supervisor.restarts import ChildKeeper
+from django_pgqueue.worker.supervisor.hangs import Hang
+from django_pgqueue.worker.supervisor.restarts import ChildManager
 from django_pgqueue.worker.supervisor.supervisor import Supervisor
 from tests.support.helpers import worker_config as config
 
@@ -30,7 +30,7 @@ class FakeChild:
         self.is_suspect = False
         self.code = None
         self.holds = []
-        self.looks = 0
+        self.scans = 0
 
     def read_status(self):
         return ChildStatus(has_started=True)
@@ -58,7 +58,7 @@ class FakeChild:
         self.is_retiring = True
 
     def request_scan(self):
-        self.looks += 1
+        self.scans += 1
 
     def is_stopped(self):
         return False
@@ -77,132 +77,132 @@ class FakeChild:
 
 
 @pytest.fixture
-def make_keeper(monkeypatch):
+def make_manager(monkeypatch):
     monkeypatch.setattr(restarts, "ChildProcess", FakeChild)
 
     def make(**changes):
         deaths = []
-        keeper = ChildKeeper(config(**changes), "worker", deaths.append, lambda figures: None)
-        keeper.deaths = deaths
-        keeper.tend()
-        return keeper
+        manager = ChildManager(config(**changes), "worker", deaths.append, lambda figures: None)
+        manager.deaths = deaths
+        manager.poll()
+        return manager
 
     return make
 
 
-def give_verdict(keeper, *, can_hear=True, blames_tasks=False):
+def report_hang(manager, *, is_responsive=True, blames_tasks=False):
     """Let the child be found to hang."""
-    keeper._watch._detector.judge = lambda *args, **options: Verdict("it hangs", can_hear, blames_tasks)
-    keeper.tend()
+    manager._monitor._detector.check = lambda *args, **options: Hang("it hangs", is_responsive, blames_tasks)
+    manager.poll()
 
 
 HELD = [ClaimState(Claim(1, 1), True)]
 
 
 @pytest.mark.parametrize("held", [[], HELD], ids=["all ended", "one goes on"])
-def test_a_child_that_was_replaced_does_not_end_a_burst(make_keeper, held):
+def test_a_child_that_was_replaced_does_not_end_a_burst(make_manager, held):
     """It was told to stop, and has left jobs to others."""
-    keeper = make_keeper(burst=True)
-    first = keeper.child
-    give_verdict(keeper)
+    manager = make_manager(burst=True)
+    first = manager.child
+    report_hang(manager)
     assert first.stop_requested
 
     first.holds, first.code = held, 0
-    keeper.tend()
+    manager.poll()
 
-    assert not keeper.is_over
-    assert keeper.child not in (None, first)
-
-
-def test_a_burst_is_over_when_a_child_has_nothing_left(make_keeper):
-    keeper = make_keeper(burst=True)
-
-    keeper.child.code = 0
-    keeper.tend()
-
-    assert keeper.is_over
+    assert not manager.is_finished
+    assert manager.child not in (None, first)
 
 
-def test_a_stop_during_a_replacement_starts_no_other_child(make_keeper):
-    keeper = make_keeper()
-    first = keeper.child
-    give_verdict(keeper)
+def test_a_burst_is_over_when_a_child_has_nothing_left(make_manager):
+    manager = make_manager(burst=True)
 
-    keeper.stop(5.0)
+    manager.child.code = 0
+    manager.poll()
+
+    assert manager.is_finished
+
+
+def test_a_stop_during_a_replacement_starts_no_other_child(make_manager):
+    manager = make_manager()
+    first = manager.child
+    report_hang(manager)
+
+    manager.stop(5.0)
     first.code = 0
-    keeper.tend()
+    manager.poll()
 
-    assert keeper.is_over
-    assert len(keeper.deaths) == 1
+    assert manager.is_finished
+    assert len(manager.deaths) == 1
 
 
-def test_a_second_signal_during_a_replacement_kills_and_reports_once(make_keeper):
-    keeper = make_keeper()
-    first = keeper.child
-    give_verdict(keeper)
-    keeper.stop(5.0)
+def test_a_second_signal_during_a_replacement_kills_and_reports_once(make_manager):
+    manager = make_manager()
+    first = manager.child
+    report_hang(manager)
+    manager.stop(5.0)
 
     first.code = -9
-    keeper.kill()
-    keeper.tend()
+    manager.kill()
+    manager.poll()
 
-    assert keeper.is_over and first.was_killed
-    assert [death.blames_tasks for death in keeper.deaths] == [False]
-
-
-def test_a_child_that_does_not_end_in_its_time_is_killed(make_keeper, monkeypatch):
-    keeper = make_keeper(grace=0.0)
-    give_verdict(keeper)
-    assert not keeper.child.was_killed
-
-    monkeypatch.setattr(hangs.time, "monotonic", lambda: keeper._watch._kill_at + 1)
-    keeper.tend()
-
-    assert keeper.child.was_killed
+    assert manager.is_finished and first.was_killed
+    assert [death.blames_tasks for death in manager.deaths] == [False]
 
 
-def test_a_child_that_speaks_often_is_not_watched_each_time(make_keeper, monkeypatch):
+def test_a_child_that_does_not_end_in_its_time_is_killed(make_manager, monkeypatch):
+    manager = make_manager(grace=0.0)
+    report_hang(manager)
+    assert not manager.child.was_killed
+
+    monkeypatch.setattr(hangs.time, "monotonic", lambda: manager._monitor._kill_at + 1)
+    manager.poll()
+
+    assert manager.child.was_killed
+
+
+def test_a_child_that_speaks_often_is_not_watched_each_time(make_manager, monkeypatch):
     """What it holds is a table of thousands; and what is the matter with it takes seconds to tell."""
-    keeper = make_keeper()
-    moments = [100 + 0.02 * turn for turn in range(100)]
-    looks = []
-    keeper._watch._detector.judge = lambda *args, **options: looks.append(hangs.time.monotonic())
+    manager = make_manager()
+    times = [100 + 0.02 * turn for turn in range(100)]
+    scans = []
+    manager._monitor._detector.check = lambda *args, **options: scans.append(hangs.time.monotonic())
 
-    for moment in moments:
-        monkeypatch.setattr(hangs.time, "monotonic", lambda moment=moment: moment)
-        keeper.tend()
+    for now in times:
+        monkeypatch.setattr(hangs.time, "monotonic", lambda now=now: now)
+        manager.poll()
 
-    assert looks == pytest.approx([100, 100.5, 101, 101.5], abs=0.03)
+    assert scans == pytest.approx([100, 100.5, 101, 101.5], abs=0.03)
 
 
 @pytest.mark.parametrize("blames_tasks", [True, False])
-def test_tasks_are_blamed_for_a_child_that_gave_no_sign_of_life_only(make_keeper, blames_tasks):
-    keeper = make_keeper()
-    first = keeper.child
-    give_verdict(keeper, can_hear=False, blames_tasks=blames_tasks)
+def test_tasks_are_blamed_for_a_child_that_gave_no_sign_of_life_only(make_manager, blames_tasks):
+    manager = make_manager()
+    first = manager.child
+    report_hang(manager, is_responsive=False, blames_tasks=blames_tasks)
     assert first.was_killed
 
     first.holds, first.code = HELD, -9
-    keeper.tend()
+    manager.poll()
 
-    [death] = keeper.deaths
+    [death] = manager.deaths
     assert (death.blames_tasks, death.cause, death.held) == (blames_tasks, "it hangs", HELD)
 
 
-def test_a_recycled_child_is_replaced_at_once_and_one_that_died_after_a_pause(make_keeper, caplog):
+def test_a_recycled_child_is_replaced_at_once_and_one_that_died_after_a_pause(make_manager, caplog):
     caplog.set_level(logging.INFO, "django_pgqueue")
-    keeper = make_keeper()
-    first = keeper.child
+    manager = make_manager()
+    first = manager.child
 
     first.code = EXIT_RETIRED
-    keeper.tend()
-    second = keeper.child
+    manager.poll()
+    second = manager.child
     assert second not in (None, first)
     second.code = EXIT_RETIRED
     second.holds = HELD  # a task has ended the process with this code
-    keeper.tend()
+    manager.poll()
 
-    assert keeper.child is None and keeper.restart_at > 0
+    assert manager.child is None and manager.restart_at > 0
     assert "died (exit code 10)" in caplog.text
 
 
@@ -210,13 +210,13 @@ def test_a_recycled_child_is_replaced_at_once_and_one_that_died_after_a_pause(ma
 def supervisor(monkeypatch):
     monkeypatch.setattr(restarts, "ChildProcess", FakeChild)
     supervisor = Supervisor(config(processes=2))
-    tend_all(supervisor)
+    poll_all(supervisor)
     return supervisor
 
 
-def tend_all(supervisor):
-    for keeper in supervisor._keepers:
-        keeper.tend()
+def poll_all(supervisor):
+    for manager in supervisor._managers:
+        manager.poll()
     supervisor._replace_retired()
 
 
@@ -226,9 +226,9 @@ def test_a_child_that_claims_no_more_is_not_asked_to_look_for_jobs(supervisor):
     retired.is_retiring = True
 
     for _ in range(4):
-        supervisor._let_one_poll()
+        supervisor._request_poll()
 
-    assert (retired.looks, other.looks) == (0, 4)
+    assert (retired.scans, other.scans) == (0, 4)
 
 
 def test_no_more_children_are_left_to_their_last_jobs_than_there_are_processes(supervisor):
@@ -236,13 +236,13 @@ def test_no_more_children_are_left_to_their_last_jobs_than_there_are_processes(s
     for _ in range(5):
         for child in supervisor._children():
             child.is_retiring = True
-        tend_all(supervisor)
+        poll_all(supervisor)
     assert len(supervisor._children()) == 4
 
     first = supervisor._children()[0]
     first.code = EXIT_RETIRED
-    tend_all(supervisor)
-    tend_all(supervisor)
+    poll_all(supervisor)
+    poll_all(supervisor)
     assert len(supervisor._children()) == 4
     assert first not in supervisor._children()
     assert sum(child.is_retiring for child in supervisor._children()) == 3
@@ -254,8 +254,8 @@ def test_many_timeouts_at_once_start_one_child_after_the_other_and_somebody_clai
         for child in supervisor._children():
             child.is_suspect = True
         started_before = set(supervisor._children())
-        tend_all(supervisor)
-        tend_all(supervisor)
+        poll_all(supervisor)
+        poll_all(supervisor)
 
         assert len(set(supervisor._children()) - started_before) <= 2
         assert any(child.takes_jobs for child in supervisor._children())
@@ -264,41 +264,41 @@ def test_many_timeouts_at_once_start_one_child_after_the_other_and_somebody_clai
 
 
 def test_a_suspect_child_is_replaced_when_the_last_successor_has_started(supervisor, monkeypatch):
-    tend_all(supervisor)
+    poll_all(supervisor)
     first, second = supervisor._children()
     monkeypatch.setattr(FakeChild, "read_status", lambda child: ChildStatus())
     first.is_suspect = second.is_suspect = True
 
-    tend_all(supervisor)
-    tend_all(supervisor)
+    poll_all(supervisor)
+    poll_all(supervisor)
     assert (first.is_retiring, second.is_retiring) == (True, False)
 
     monkeypatch.undo()
-    for keeper in supervisor._keepers:
-        keeper._is_ready = True
+    for manager in supervisor._managers:
+        manager._is_ready = True
     supervisor._replace_retired()
     assert second.is_retiring
 
 
-def test_what_a_child_leaves_that_waited_for_a_lost_lock_goes_back(make_keeper, caplog):
-    keeper = make_keeper()
-    keeper.child.is_suspect = True
-    keeper.child.holds = HELD
-    keeper.child.code = EXIT_RETIRED
+def test_what_a_child_leaves_that_waited_for_a_lost_lock_goes_back(make_manager, caplog):
+    manager = make_manager()
+    manager.child.is_suspect = True
+    manager.child.holds = HELD
+    manager.child.code = EXIT_RETIRED
 
-    keeper.tend()
+    manager.poll()
 
-    [death] = keeper.deaths
+    [death] = manager.deaths
     assert not death.blames_tasks
 
 
 def test_a_child_with_a_task_that_does_not_end_is_replaced_before_it_has_ended(supervisor):
     """Its other jobs have the grace period, in which nobody would claim."""
     stuck = supervisor._children()[0]
-    give_verdict(supervisor._keepers[0])
+    report_hang(supervisor._managers[0])
 
-    tend_all(supervisor)
-    tend_all(supervisor)
+    poll_all(supervisor)
+    poll_all(supervisor)
 
     assert stuck.stop_requested
     assert sum(child.takes_jobs for child in supervisor._children()) == 2

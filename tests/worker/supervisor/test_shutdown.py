@@ -48,43 +48,45 @@ def _skip_without_namespaces():
 
 class TestStarting:
     @pytest.fixture
-    def stands_still(self, tmp_path):
+    def paused_startup(self, tmp_path):
         """The file that is there while a start stands still, and what to start a worker with for that."""
-        place = tmp_path / "stands-still"
-        return place, {"STAND_STILL": str(place)}
+        marker = tmp_path / "stands-still"
+        return marker, {"STAND_STILL": str(marker)}
 
     @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=lambda number: number.name)
     def test_a_signal_before_the_first_child_ends_the_worker_and_nothing_is_claimed(
-        self, start_worker, stands_still, kind, number
+        self, start_worker, paused_startup, kind, number
     ):
         """As PID 1 it would not even be delivered, did nobody handle it yet."""
-        place, environment = stands_still
+        marker, environment = paused_startup
         leave_mark.enqueue_many([[f"{number}"] for number in range(5)])
         worker = start_worker("--burst", kind=kind, STAND_STILL_IN_CHECKS="1", **environment)
-        wait_until(place.exists, "the worker to stand still")
+        wait_until(marker.exists, "the worker to stand still")
 
         worker.signal(number)
-        place.unlink()
+        marker.unlink()
 
         assert worker.wait() == 0
         assert nothing_was_claimed()
         assert "Traceback" not in worker.log
 
-    def test_a_second_signal_ends_a_worker_that_does_not_even_get_to_its_first_child(self, start_worker, stands_still):
-        place, environment = stands_still
+    def test_a_second_signal_ends_a_worker_that_does_not_even_get_to_its_first_child(
+        self, start_worker, paused_startup
+    ):
+        marker, environment = paused_startup
         worker = start_worker(STAND_STILL_IN_CHECKS="1", **environment)
-        wait_until(place.exists, "the worker to stand still")
+        wait_until(marker.exists, "the worker to stand still")
 
         worker.signal(signal.SIGTERM)
         worker.signal(signal.SIGINT)
 
         assert worker.wait() == 3
 
-    def test_a_child_that_is_still_starting_is_not_waited_for(self, start_worker, stands_still):
-        place, environment = stands_still
+    def test_a_child_that_is_still_starting_is_not_waited_for(self, start_worker, paused_startup):
+        marker, environment = paused_startup
         leave_mark.enqueue_many([[f"{number}"] for number in range(5)])
         worker = start_worker("--grace", "86400", **environment)
-        wait_until(place.exists, "the child to stand still")
+        wait_until(marker.exists, "the child to stand still")
         [child] = worker.children()
 
         worker.signal(signal.SIGTERM)
