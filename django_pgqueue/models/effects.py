@@ -14,7 +14,7 @@ from .managers import QueueQuerySet
 class EffectStatus(models.TextChoices):
     """What is known about an effect. One that has begun and is not under way any more is unknown, too."""
 
-    BEGUN = "begun", pgettext_lazy("effect status", "begun")
+    BEGUN = "begun", pgettext_lazy("effect status", "started")
     UNKNOWN = "unknown", pgettext_lazy("effect status", "unknown")
     HAPPENED = "happened", pgettext_lazy("effect status", "happened")
     UNSTORED = "unstored", pgettext_lazy("effect status", "happened, result not stored")
@@ -33,7 +33,7 @@ class Effect(models.Model):
     result = models.JSONField(_("result"), null=True, blank=True)
     error = models.TextField(_("error"), blank=True)
     held_jobs = models.JSONField(_("held jobs"), default=list)  # the ids of those that wait for a person's answer
-    began_at = models.DateTimeField(_("began at"), db_default=ClockTimestamp())
+    began_at = models.DateTimeField(_("started at"), db_default=ClockTimestamp())
     ended_at = models.DateTimeField(_("ended at"), null=True, blank=True)
 
     objects = QueueQuerySet.as_manager()

@@ -36,54 +36,54 @@ class Job(models.Model):
     backend = models.CharField(_("backend"), max_length=128, help_text=_("The alias in TASKS that enqueued the job."))
     queue_name = models.CharField(_("queue"), max_length=MAX_QUEUE_NAME_LENGTH)
     task_path = models.CharField(
-        _("task"), max_length=MAX_TASK_PATH_LENGTH, help_text=_("The function that runs, as a dotted path.")
+        _("task"), max_length=MAX_TASK_PATH_LENGTH, help_text=_("The dotted path of the task function.")
     )
     args = models.JSONField(_("positional arguments"), default=list)
     kwargs = models.JSONField(_("keyword arguments"), default=dict)
     status = models.CharField(_("status"), max_length=16, choices=Status, default=Status.PENDING)
     priority = models.SmallIntegerField(_("priority"), default=0, help_text=_("From -100 to 100; higher runs first."))
     available_at = models.DateTimeField(
-        _("available at"), db_default=ClockTimestamp(), help_text=_("The job does not run before.")
+        _("available at"), db_default=ClockTimestamp(), help_text=_("The job does not run before this time.")
     )
     created_at = models.DateTimeField(_("created at"), db_default=ClockTimestamp())
     attempts = models.IntegerField(
         _("attempts"),
         default=0,
         validators=[MinValueValidator(0)],
-        help_text=_("Attempts begun since the job was enqueued or requeued."),
+        help_text=_("Attempts started since the job was enqueued or requeued."),
     )
     max_attempts = models.IntegerField(
         _("max attempts"),
         default=5,
         validators=[MinValueValidator(1)],
-        help_text=_("When these are used up, the job is failed."),
+        help_text=_("The job fails permanently after this many attempts."),
     )
     snoozes = models.IntegerField(
-        _("snoozes"), db_default=0, help_text=_("How often the task asked to be run later without an attempt.")
+        _("snoozes"), db_default=0, help_text=_("How many times the task postponed itself without using an attempt.")
     )
     claim_version = models.BigIntegerField(
         _("claim version"),
         default=0,
-        help_text=_("Only rises. A worker that holds an older version can no longer change the job."),
+        help_text=_("Increases with each claim. A worker with an older version can no longer change the job."),
     )
     claimed_by = models.CharField(_("claimed by"), max_length=255, null=True, blank=True)  # noqa: DJ001 (never claimed)
     claimed_at = models.DateTimeField(_("claimed at"), null=True, blank=True)
     lease_until = models.DateTimeField(
-        _("lease until"),
+        _("lease expires at"),
         null=True,
         blank=True,
-        help_text=_("Unless the worker renews its claim until then, the job goes back."),
+        help_text=_("The job is recovered unless its worker renews the lease before this time."),
     )
     # NULL for most jobs; see `db.limits.admission`. Without a limit the lane's jobs run one at a time, in order.
-    lane = models.CharField(_("lane"), max_length=MAX_LANE_LENGTH, null=True, blank=True)  # noqa: DJ001
-    lane_limit = models.SmallIntegerField(_("limit of the lane"), null=True, blank=True)
-    lane_rate = models.IntegerField(_("starts in a period"), null=True, blank=True)
+    lane = models.CharField(_("concurrency group"), max_length=MAX_LANE_LENGTH, null=True, blank=True)  # noqa: DJ001
+    lane_limit = models.SmallIntegerField(_("concurrency limit"), null=True, blank=True)
+    lane_rate = models.IntegerField(_("starts per period"), null=True, blank=True)
     lane_seconds = models.FloatField(_("period in seconds"), null=True, blank=True)
-    lane_waits = models.BooleanField(_("keeps its lane when it fails"), null=True, blank=True)
+    lane_waits = models.BooleanField(_("blocks its group on failure"), null=True, blank=True)
     # Why a blocked job is not simply in the lane's line: it is "scheduled" and joins when it is due, or comes "first".
-    lane_state = models.CharField(_("state in the lane"), max_length=16, null=True, blank=True)  # noqa: DJ001
+    lane_state = models.CharField(_("state in the group"), max_length=16, null=True, blank=True)  # noqa: DJ001
     # Its place in an order instead of its id, if a later call has replaced it. From the sequence of ids.
-    lane_place = models.BigIntegerField(_("place in the lane"), null=True, blank=True)
+    lane_place = models.BigIntegerField(_("position in the group"), null=True, blank=True)
     # "express" after waiting for other jobs, "forced" by start_anyway(), or "none" if it got its lane while running.
     admission = models.CharField(_("admission"), max_length=16, null=True, blank=True)  # noqa: DJ001
     if_exists = models.CharField(_("if the key exists"), max_length=16, null=True, blank=True)  # noqa: DJ001
@@ -93,7 +93,7 @@ class Job(models.Model):
     trace = models.TextField(_("trace"), null=True, blank=True, editable=False)  # noqa: DJ001 (most have none)
     return_value = models.JSONField(_("return value"), null=True, blank=True)
     started_at = models.DateTimeField(
-        _("started at"), null=True, blank=True, help_text=_("When the first attempt began.")
+        _("started at"), null=True, blank=True, help_text=_("When the first attempt started.")
     )
     finished_at = models.DateTimeField(_("finished at"), null=True, blank=True)
 
@@ -281,14 +281,16 @@ class JobAttempt(models.Model):
     # The unique constraint below is the index that this key needs.
     job = models.ForeignKey(Job, models.CASCADE, db_index=False, related_name="failed_attempts", verbose_name=_("job"))
     claim_version = models.BigIntegerField(_("claim version"))
-    attempt = models.IntegerField(_("attempt"), help_text=_("Its number since the job was enqueued or requeued."))
+    attempt = models.IntegerField(
+        _("attempt"), help_text=_("The attempt number since the job was enqueued or requeued.")
+    )
     outcome = models.CharField(_("outcome"), max_length=16, choices=AttemptOutcome)
     counted = models.BooleanField(
-        _("counted"), help_text=_("Whether it counts towards the job's max attempts; otherwise it was refunded.")
+        _("counted"), help_text=_("Whether this attempt counts toward the job's max attempts.")
     )
     error_class = models.CharField(_("error class"), max_length=255)
     fingerprint = models.CharField(
-        _("fingerprint"), max_length=32, help_text=_("Equal for errors that probably have one cause.")
+        _("fingerprint"), max_length=32, help_text=_("Groups errors that probably have the same cause.")
     )
     message = models.TextField(_("message"))
     traceback = models.TextField(_("traceback"))
@@ -320,16 +322,18 @@ class Worker(models.Model):
     backend = models.CharField(_("backend"), max_length=128, null=True, blank=True)  # noqa: DJ001
     queues = models.TextField(_("queues"))
     serves = models.JSONField(_("served queues"), null=True, blank=True)
-    concurrency = models.IntegerField(_("concurrency"), help_text=_("How many jobs it runs at the same time."))
+    concurrency = models.IntegerField(
+        _("concurrency"), help_text=_("How many jobs the worker can run at the same time.")
+    )
     # How many connections it can need for itself and its tasks. NULL for an earlier release.
     max_connections = models.IntegerField(_("max connections"), null=True, blank=True)
     started_at = models.DateTimeField(_("started at"), db_default=ClockTimestamp())
     seen_at = models.DateTimeField(_("last seen at"), db_default=ClockTimestamp())
     turned_at = models.DateTimeField(
-        _("last turn at"),
+        _("last loop iteration at"),
         null=True,
         blank=True,
-        help_text=_("When the slowest of its control loops last did its work with the database."),
+        help_text=_("When the worker's slowest control loop last completed its database work."),
     )
     # The reason by the job's id, NULL while there are none. See `report_refused`.
     refused = models.JSONField(_("refused jobs"), null=True, blank=True)
@@ -405,7 +409,7 @@ class Pause(models.Model):
     paused_at = models.DateTimeField(_("paused at"), db_default=ClockTimestamp())
     until = models.DateTimeField(_("until"), null=True, blank=True)
     # The names of the workers that have heard of it; those of earlier releases never do.
-    heeded_by = models.JSONField(_("heeded by"), default=list)
+    heeded_by = models.JSONField(_("acknowledged by"), default=list)
     # NULL unless the pause is an outage; see `db.outages`.
     probe_at = models.DateTimeField(_("next probe at"), null=True, blank=True)
 

@@ -15,7 +15,7 @@ class LaneCall(models.Model):
     """An admission check: a request to check a lane from *due_at* on. The worker that does so deletes the row."""
 
     id = models.UUIDField(_("id"), primary_key=True, db_default=RandomUUID())
-    lane = models.CharField(_("lane"), max_length=MAX_LANE_LENGTH)
+    lane = models.CharField(_("concurrency group"), max_length=MAX_LANE_LENGTH)
     due_at = models.DateTimeField(_("due at"))
     # Two kinds of checks also count against the lane until they are due. One records a start, for the rate limit.
     is_start = models.BooleanField(_("start"), db_default=False)
@@ -56,7 +56,7 @@ class LaneCall(models.Model):
 class LaneFloor(models.Model):
     """The scan cursor of a busy lane: no live job has an earlier position."""
 
-    lane = models.CharField(_("lane"), max_length=MAX_LANE_LENGTH, primary_key=True)
+    lane = models.CharField(_("concurrency group"), max_length=MAX_LANE_LENGTH, primary_key=True)
     rank = models.IntegerField(_("rank"))
     job_id = models.BigIntegerField(_("job"))
 
@@ -76,7 +76,7 @@ class LaneOffer(models.Model):
     """Asks the workers of a queue whether they have a free slot, because several queues compete for a lane's limit."""
 
     id = models.UUIDField(_("id"), primary_key=True, db_default=RandomUUID())
-    lane = models.CharField(_("lane"), max_length=MAX_LANE_LENGTH)
+    lane = models.CharField(_("concurrency group"), max_length=MAX_LANE_LENGTH)
     queue_name = models.CharField(_("queue"), max_length=MAX_QUEUE_NAME_LENGTH)
     priority = models.SmallIntegerField(_("priority"))
     made_at = models.DateTimeField(_("created at"), db_default=ClockTimestamp())

@@ -38,7 +38,7 @@ class Schedule(models.Model):
     # Of the definition in the code; NULL for a schedule that a person has made.
     fingerprint = models.CharField(_("fingerprint"), max_length=32, null=True, editable=False)  # noqa: DJ001
     task_path = models.CharField(
-        _("task"), max_length=MAX_TASK_PATH_LENGTH, help_text=_("The function that runs, as a dotted path.")
+        _("task"), max_length=MAX_TASK_PATH_LENGTH, help_text=_("The dotted path of the task function.")
     )
     args = models.JSONField(_("positional arguments"), default=list, blank=True)
     kwargs = models.JSONField(_("keyword arguments"), default=dict, blank=True)
@@ -49,25 +49,27 @@ class Schedule(models.Model):
         _("cron expression"),
         max_length=MAX_EXPRESSION_LENGTH,
         blank=True,
-        help_text=_("Minute, hour, day, month, day of week: “30 2 * * mon-fri”. Or @daily and its like."),
+        help_text=_("Minute, hour, day, month and day of week, such as “30 2 * * mon-fri”, or an alias like @daily."),
     )
     every_seconds = models.IntegerField(
-        _("interval in seconds"), null=True, blank=True, help_text=_("Instead of a cron expression.")
+        _("interval in seconds"), null=True, blank=True, help_text=_("An alternative to a cron expression.")
     )
-    time_zone = models.CharField(_("time zone"), max_length=64, default="UTC", help_text=_("Of the cron expression."))
+    time_zone = models.CharField(
+        _("time zone"), max_length=64, default="UTC", help_text=_("The time zone of the cron expression.")
+    )
     tick_argument = models.CharField(
-        _("argument for the moment"),
+        _("scheduled time argument"),
         max_length=MAX_ARGUMENT_LENGTH,
         blank=True,
-        help_text=_("The name of a keyword argument that tells the task for which moment it runs."),
+        help_text=_("The name of a keyword argument that receives the scheduled time of the run."),
     )
     missed = models.CharField(_("missed runs"), max_length=16, choices=Missed, default=Missed.LATEST)
     overlap = models.BooleanField(
-        _("may overlap"), default=False, help_text=_("Whether to make a job while an earlier one has not finished.")
+        _("may overlap"), default=False, help_text=_("Whether to enqueue a job while an earlier one is unfinished.")
     )
     # The columns of `Keys`, for each of its jobs; NULL without any.
     keys = models.JSONField(_("keys"), null=True, blank=True, editable=False)
-    is_enabled = models.BooleanField(_("on"), default=True)
+    is_enabled = models.BooleanField(_("enabled"), default=True)
     changed_at = models.DateTimeField(_("changed at"), db_default=ClockTimestamp(), editable=False)
     # Since then no worker has it in its code.
     retired_at = models.DateTimeField(_("retired at"), null=True, editable=False)
@@ -169,12 +171,12 @@ class ScheduleProgress(models.Model):
     schedule = models.OneToOneField(
         Schedule, models.CASCADE, related_name="progress", verbose_name=_("schedule"), db_constraint=False
     )
-    planned_for = models.DateTimeField(_("planned for the change at"))
+    planned_for = models.DateTimeField(_("planned for the change made at"))
     next_at = models.DateTimeField(_("next run"), null=True)
-    last_at = models.DateTimeField(_("last run for"), null=True)
+    last_at = models.DateTimeField(_("last scheduled time"), null=True)
     last_job_id = models.BigIntegerField(_("last job"), null=True)
     skipped_at = models.DateTimeField(_("skipped"), null=True)
-    skipped_for = models.CharField(_("skipped for"), max_length=16, choices=Skipped, db_default="", blank=True)
+    skipped_for = models.CharField(_("skip reason"), max_length=16, choices=Skipped, db_default="", blank=True)
     problem = models.TextField(_("problem"), db_default="", blank=True)
 
     objects = QueueQuerySet.as_manager()
