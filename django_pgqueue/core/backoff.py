@@ -1,10 +1,18 @@
 """
-How long a job waits before its next attempt.
+The retry delay: how long a job waits before its next attempt.
 
-After a failure that is, in this order: the delay of the `Retry` that the task raised, the task's ``backoff``, the
-``BACKOFF`` option, or the default. The default is 15 seconds, times four for each retry already made, at most one hour,
-and 0 to 20 % on top so that jobs that failed together do not come back together. Whatever a rule returns ends up
-between zero and MAX_DELAY_SECONDS.
+After a failed attempt, the first of these that is set decides:
+
+    1. the delay of the `Retry` that the task raised
+    2. the task's ``backoff``
+    3. the backend's ``BACKOFF`` option
+    4. the default: 15 seconds, multiplied by four for each further attempt and capped at one hour
+
+The default adds 0 to 20% of jitter, so that jobs that failed together are not retried together. Every delay is clamped
+to the range from zero to MAX_DELAY_SECONDS.
+
+This module only computes delays. `core.outcomes` decides whether a job is retried, and `db.finalize` stores the delay
+as the job's ``available_at``.
 """
 
 import random
@@ -18,29 +26,29 @@ from typing import Any
 from django_pgqueue.exceptions import Retry
 
 FIRST_DELAY_SECONDS = 15.0
-GROWTH = 4
+MULTIPLIER = 4
 LONGEST_DELAY_SECONDS = 3600.0
 JITTER = 0.2
 MAX_DELAY_SECONDS = 366 * 24 * 3600.0
 UNKNOWN_TASK_DELAY_SECONDS = 30.0
-MAX_UNKNOWN_TASK_DELAY_SECONDS = 600.0  # health looks no further ahead
+MAX_UNKNOWN_TASK_DELAY_SECONDS = 600.0  # also how far ahead the health check searches for these jobs
 
 Delay = float | Decimal | timedelta | None
 Backoff = float | Decimal | timedelta | Callable[[BaseException, Any], Delay]
 
 
 def default_delay(attempt: int) -> float:
-    """Return the seconds to wait after the failure of counted attempt number *attempt* (1, 2, …)."""
-    steps = min(max(attempt - 1, 0), 20)  # enough to pass the cap, too few to overflow
-    delay = min(FIRST_DELAY_SECONDS * GROWTH**steps, LONGEST_DELAY_SECONDS)
+    """Return the default delay in seconds after failed attempt number *attempt*, counted from 1."""
+    steps = min(max(attempt - 1, 0), 20)  # reaches the cap without overflowing a float
+    delay = min(FIRST_DELAY_SECONDS * MULTIPLIER**steps, LONGEST_DELAY_SECONDS)
     return delay * (1 + random.uniform(0, JITTER))
 
 
 def seconds(delay: float | Decimal | timedelta) -> float:
     """
-    Return *delay* as seconds between 0 and MAX_DELAY_SECONDS.
+    Convert *delay* to seconds, clamped to the range from 0 to MAX_DELAY_SECONDS.
 
-    Raises ``TypeError`` for anything that is not a number or a ``timedelta``, ``ValueError`` for NaN.
+    Raises ``TypeError`` unless it is a number or a ``timedelta``, and ``ValueError`` for NaN.
     """
     if isinstance(delay, timedelta):
         delay = delay.total_seconds()
@@ -54,7 +62,7 @@ def seconds(delay: float | Decimal | timedelta) -> float:
 
 
 def is_backoff(value: object) -> bool:
-    """Whether *value* can serve as a backoff rule: seconds, a ``timedelta`` or a callable that is not async."""
+    """Return whether *value* is a valid backoff: non-negative seconds or ``timedelta``, or a synchronous callable."""
     if callable(value):
         return not iscoroutinefunction(value)
     try:
@@ -66,11 +74,11 @@ def is_backoff(value: object) -> bool:
 
 def delay_after_error(rule: Backoff | None, attempt: int, error: BaseException, task_result: Any) -> float | None:
     """
-    Return the seconds to wait after *error* ended counted attempt *attempt*; ``None`` means: do not retry.
+    Return the delay in seconds after *error* failed attempt number *attempt*, or ``None`` if the job is not retried.
 
-    *rule* is the task's or the option's, or ``None`` for the default. If it is a callable, it gets *error* and
-    *task_result*, and returns seconds, a ``timedelta`` or ``None``. What it raises is raised here.
-    Source of the callable's shape: the proposal for retries in Django's Tasks framework.
+    *rule* is the backoff of the task or the backend, or ``None`` for the default. A callable is called as ``rule(error,
+    task_result)`` and returns seconds, a ``timedelta`` or ``None``. Its exceptions propagate. The signature follows the
+    proposal for retries in Django's Tasks framework.
     """
     if isinstance(error, Retry) and error.delay is not None:
         return seconds(error.delay)
@@ -82,18 +90,18 @@ def delay_after_error(rule: Backoff | None, attempt: int, error: BaseException, 
 
 def delay_after_loss(constant: float | None, attempt: int) -> float:
     """
-    Return the seconds to wait after counted attempt *attempt* was lost with its process: *constant*, or the default.
+    Return the delay in seconds after attempt number *attempt* was lost with its process: *constant*, or the default.
 
-    A callable rule is not asked, because there is no exception to ask it about.
+    A callable backoff does not apply, because there is no exception to pass to it.
     """
     return default_delay(attempt) if constant is None else constant
 
 
 def unknown_task_delay(releases: int) -> float:
-    """Return the seconds until workers look again whether they know the job's task, after so many *releases*."""
+    """Return the delay in seconds for a job whose task is unknown. It doubles with each of the job's *releases*."""
     return min(UNKNOWN_TASK_DELAY_SECONDS * 2 ** min(releases, 10), MAX_UNKNOWN_TASK_DELAY_SECONDS)
 
 
 def constant_seconds(rule: Backoff | None) -> float | None:
-    """Return *rule* in seconds if it is the same for every attempt, else ``None``."""
+    """Return *rule* in seconds if it is a constant delay, otherwise ``None``."""
     return None if rule is None or callable(rule) else seconds(rule)

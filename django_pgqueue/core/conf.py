@@ -1,10 +1,10 @@
 """
-The options of a backend: ``TASKS[alias]["OPTIONS"]``.
+Parse and validate a backend's ``TASKS[alias]["OPTIONS"]``.
 
-An option is for what web processes and workers must agree on. What may differ between workers is a flag of
-``runworker``. No other module reads settings, and this one reads none while it is imported.
+Options hold what web processes and workers must agree on. Anything that may differ between workers is a flag of
+``runworker``. Only this module reads settings, and never at import time.
 
-To add an option: a field of `Options`, with its meaning in the docstring, and a case in `_problem`.
+To add an option, add a documented field to `Options` and a case to `_option_error`.
 """
 
 import re
@@ -28,15 +28,15 @@ Notify = Literal["asleep", "always", "never"]  # when an enqueue notifies worker
 
 MAX_QUEUE_NAME_LENGTH = 128
 MAX_TASK_PATH_LENGTH = 512
-MAX_JOB_KEY_LENGTH = 255  # also of the other keys
-MAX_LANE_LENGTH = MAX_TASK_PATH_LENGTH + 8  # a task's path or a key, and what kind of key it is
-MAX_BROKER_NAME_BYTES = 255  # of an exchange, a topic or a header in AMQP
+MAX_JOB_KEY_LENGTH = 255  # also applies to order, limit and effect keys
+MAX_LANE_LENGTH = MAX_TASK_PATH_LENGTH + 8  # a task path or a key, plus a prefix such as "order:"
+MAX_BROKER_NAME_BYTES = 255  # AMQP's limit for exchange names, routing keys and header names
 MAX_ATTEMPTS_LIMIT = 2**31 - 2
-# One day inside of Python's calendar, so that these moments exist in every time zone.
+# One day inside the range of datetime, so that both can be converted to any time zone.
 MIN_DATETIME, MAX_DATETIME = datetime(1, 1, 2, tzinfo=UTC), datetime(9999, 12, 30, tzinfo=UTC)
 
-# The query parameters with which kombu can connect to an AMQP broker, and a pattern for their values. It passes on most
-# values as strings, so a timeout raises TypeError, and "ssl=0" turns TLS on.
+# The query parameters of an AMQP URL that work with kombu, and a pattern for their values. kombu forwards most values
+# as strings, so a timeout would raise TypeError and "ssl=0" would enable TLS.
 AMQP_PARAMETERS = {
     "heartbeat": r"\d+(\.\d+)?",
     "login_method": "AMQPLAIN|EXTERNAL|GSSAPI|PLAIN",
@@ -51,15 +51,15 @@ AMQP_PARAMETERS = {
 @dataclass(frozen=True, slots=True)
 class Options:
     """
-    One backend's options, checked.
+    The validated options of one backend.
 
-    *database* is the alias that holds the jobs, ``None`` to ask the database router. *backoff* is ``None`` for the
-    default rule. *retention_seconds* is how long done jobs are kept, ``None`` for ever; failed and cancelled ones
-    stay. *notify* says when an enqueue notifies workers: only if one sleeps, always, or never. Without
-    *reuse_connections*, every job opens a new database session.
-
-    The jobs of messages wait in the queue *message_queue*, and send them to *broker_exchange* at *broker_url*.
-    *broker_password* replaces that of the URL. Django's error reports hide it because of its name.
+    - *database*: the alias that stores the jobs, or ``None`` to ask the database router.
+    - *backoff*: the retry delay, or ``None`` for the default. See `core.backoff`.
+    - *retention_seconds*: how long done jobs are kept; ``None`` keeps them. Failed and cancelled jobs are always kept.
+    - *notify*: whether an enqueue notifies workers only if one is asleep, always, or never.
+    - *reuse_connections*: if false, every job opens a new database session.
+    - *message_queue*: the queue of the jobs that send messages to *broker_exchange* at *broker_url*.
+    - *broker_password*: overrides the password in the URL. Its name makes Django's error reports hide it.
     """
 
     database: str | None = None
@@ -69,7 +69,7 @@ class Options:
     poll_seconds: float = 1.0
     retention_seconds: float | None = 7 * 24 * 3600.0
     notify: Notify = "asleep"
-    broker_url: str | None = field(default=None, repr=False)  # it may have a password
+    broker_url: str | None = field(default=None, repr=False)  # may contain a password
     broker_password: str | None = field(default=None, repr=False)
     broker_exchange: str = "amq.topic"
     message_queue: str = "messages"
@@ -77,9 +77,9 @@ class Options:
 
     @classmethod
     def parse(cls, alias: str, options: Mapping[str, Any]) -> "Options":
-        """Return the options of backend *alias*. Raises ``ImproperlyConfigured``, which names every mistake."""
-        if mistakes := problems(options):
-            raise ImproperlyConfigured(f"TASKS[{alias!r}]['OPTIONS']: {' '.join(mistakes)}")
+        """Return the options of backend *alias*, or raise ``ImproperlyConfigured`` with every error in them."""
+        if errors := problems(options):
+            raise ImproperlyConfigured(f"TASKS[{alias!r}]['OPTIONS']: {' '.join(errors)}")
         values = {name.lower(): value for name, value in options.items()}
         if isinstance(values.get("backoff"), str):
             values["backoff"] = import_string(values["backoff"])
@@ -87,29 +87,29 @@ class Options:
 
 
 def problems(options: Mapping[str, Any]) -> list[str]:
-    """Return a sentence for each mistake in *options*."""
+    """Return an error message for each unknown or invalid entry of *options*."""
     if not isinstance(options, Mapping):
         return [f"The options must be a dictionary, not {options!r}."]
     known = [option.name.upper() for option in fields(Options)]
-    found = []
+    errors = []
     for name, value in options.items():
         if name not in known:
-            close = get_close_matches(str(name).upper(), known, n=1)
-            hint = f"Did you mean {close[0]!r}?" if close else f"The options are {', '.join(known)}."
-            found.append(f"Unknown option {name!r}. {hint}")
-        elif sentence := _problem(name, value):
-            found.append(sentence)
-    return found
+            matches = get_close_matches(str(name).upper(), known, n=1)
+            hint = f"Did you mean {matches[0]!r}?" if matches else f"The options are {', '.join(known)}."
+            errors.append(f"Unknown option {name!r}. {hint}")
+        elif error := _option_error(name, value):
+            errors.append(error)
+    return errors
 
 
-def _problem(name: str, value: Any) -> str | None:
+def _option_error(name: str, value: Any) -> str | None:
     match name:
         case "DATABASE" if value is not None and (not isinstance(value, str) or not value):
             return f"'DATABASE' must be an alias of DATABASES, not {value!r}."
         case "MAX_ATTEMPTS" if not is_attempt_count(value):
             return f"'MAX_ATTEMPTS' must be a whole number of at least 1, not {value!r}."
         case "BACKOFF":
-            return _backoff_problem(value)
+            return _backoff_error(value)
         case "LEASE_SECONDS" if not _is_number(value) or not 1 <= value <= 86_400:
             return f"'LEASE_SECONDS' must be a number from 1 to 86400, not {value!r}."
         case "POLL_SECONDS" if not _is_number(value) or not 0.01 <= value <= 3_600:
@@ -121,7 +121,7 @@ def _problem(name: str, value: Any) -> str | None:
         case "REUSE_CONNECTIONS" if not isinstance(value, bool):
             return f"'REUSE_CONNECTIONS' must be True or False, not {value!r}."
         case "BROKER_URL" if value is not None:
-            return _broker_problem(value if isinstance(value, str) else "")
+            return _broker_url_error(value if isinstance(value, str) else "")
         case "BROKER_PASSWORD" if not isinstance(value, str | None):
             return f"'BROKER_PASSWORD' must be text, not {type(value).__name__}."
         case "BROKER_EXCHANGE" if not is_broker_name(value):
@@ -131,19 +131,19 @@ def _problem(name: str, value: Any) -> str | None:
     return None
 
 
-def _broker_problem(url: str) -> str | None:
-    """Return what is wrong with *url*, without repeating it: it has a password."""
+def _broker_url_error(url: str) -> str | None:
+    """Validate *url*. The message must not quote it, because it may contain a password."""
     if not all(map(_is_url, url.split(";"))):
         return (
             "'BROKER_URL' must be a URL such as 'amqp://user:password@host:5672/vhost'. "
             "Write special characters of the password as urllib.parse.quote(password, safe='') does."
         )
-    if "kombu" not in sys.modules and find_spec("kombu") is None:  # once imported, it has no spec to be found
+    if "kombu" not in sys.modules and find_spec("kombu") is None:  # an imported kombu has no __spec__
         return "'BROKER_URL' needs kombu. Install this package with its extra [messages]."
-    return next(filter(None, map(_query_problem, url.split(";"))), None)
+    return next(filter(None, map(_broker_query_error, url.split(";"))), None)
 
 
-def _query_problem(url: str) -> str | None:
+def _broker_query_error(url: str) -> str | None:
     parts = urlsplit(url)
     query = dict(parse_qsl(parts.query)) if parts.scheme in ("amqp", "amqps", "pyamqp") else {}
     for name, value in query.items():
@@ -165,12 +165,12 @@ def _is_url(text: str) -> bool:
         return False
 
 
-def _backoff_problem(value: Any) -> str | None:
+def _backoff_error(value: Any) -> str | None:
     rule = value
     if isinstance(value, str):
         try:
             rule = import_string(value)
-        except Exception as error:  # the module may raise whatever it likes
+        except Exception as error:  # importing a module can raise anything
             return f"'BACKOFF' names {value!r}, which cannot be imported: {error}."
     if rule is not None and not is_backoff(rule):
         return f"'BACKOFF' must be seconds, a timedelta, a callable that is not async, or its path, not {value!r}."
@@ -178,15 +178,15 @@ def _backoff_problem(value: Any) -> str | None:
 
 
 def is_attempt_count(value: object) -> bool:
-    """Whether *value* can be a number of attempts: a whole number of at least 1."""
+    """Return whether *value* is a valid ``max_attempts``: a positive integer that fits the column."""
     return isinstance(value, int) and not isinstance(value, bool) and 1 <= value <= MAX_ATTEMPTS_LIMIT
 
 
 def is_queue_name(value: object) -> bool:
     """
-    Whether *value* can be a queue's name: text of 1 to MAX_QUEUE_NAME_LENGTH characters that can be stored.
+    Return whether *value* is a string of 1 to MAX_QUEUE_NAME_LENGTH characters that PostgreSQL can store.
 
-    ``*`` cannot, because to ``runworker`` it means all queues.
+    ``*`` is not a valid name, because ``runworker`` uses it for all queues.
     """
     if not isinstance(value, str) or value == "*":
         return False
@@ -194,12 +194,12 @@ def is_queue_name(value: object) -> bool:
 
 
 def is_job_key(value: object) -> bool:
-    """Whether *value* can be a job's key: text of 1 to MAX_JOB_KEY_LENGTH characters that can be stored."""
+    """Return whether *value* is a string of 1 to MAX_JOB_KEY_LENGTH characters that PostgreSQL can store."""
     return isinstance(value, str) and 1 <= len(value) <= MAX_JOB_KEY_LENGTH and storable_text(value) == value
 
 
 def is_broker_name(value: object) -> bool:
-    """Whether *value* can name an exchange, a topic or a header: text of up to MAX_BROKER_NAME_BYTES."""
+    """Return whether *value* is a valid name for an exchange, a topic or a header."""
     return isinstance(value, str) and storable_text(value) == value and len(value.encode()) <= MAX_BROKER_NAME_BYTES
 
 
@@ -208,34 +208,34 @@ def _is_number(value: object) -> bool:
 
 
 def uses_time_zones() -> bool:
-    """Whether datetimes of this project carry a time zone."""
+    """Return whether the project uses aware datetimes."""
     return settings.USE_TZ
 
 
 def shared_notify_mode() -> Notify:
     """
-    Return the option NOTIFY for a statement that changes jobs of several backends.
+    Return the ``NOTIFY`` mode for a statement that may change jobs of several backends.
 
-    It is "never" if any backend in TASKS says so, because a transaction that notifies cannot take part in a two-phase
-    commit.
+    It is ``"never"`` if any backend is configured that way, because a transaction that notifies cannot take part in a
+    two-phase commit.
     """
     return "never" if "never" in option_values("NOTIFY") else "asleep"
 
 
 def option_values(name: str) -> list[Any]:
-    """Return the option *name* of every backend in TASKS, unchecked."""
+    """Return the unvalidated value of the option *name* for every backend in ``TASKS``."""
     options = [backend.get("OPTIONS") for backend in getattr(settings, "TASKS", {}).values()]
     return [values.get(name) for values in options if isinstance(values, Mapping)]
 
 
 def has_settings_module() -> bool:
-    """Whether other processes can have the same settings. They cannot after ``settings.configure()``."""
+    """Return whether another process can load the same settings, which it cannot after ``settings.configure()``."""
     return bool(getattr(settings, "SETTINGS_MODULE", None))
 
 
 def tenant_apps() -> list[str]:
-    """Return the apps whose tables are in the schemas of tenants, in a project with django-tenants."""
+    """Return the apps that django-tenants installs in tenant schemas."""
     public = getattr(settings, "PUBLIC_SCHEMA_NAME", "public")
-    kinds = getattr(settings, "TENANT_TYPES", {})
-    of_kinds = [name for kind, parts in kinds.items() if kind != public for name in parts.get("APPS", ())]
-    return [*getattr(settings, "TENANT_APPS", ()), *of_kinds]
+    tenant_types = getattr(settings, "TENANT_TYPES", {})
+    type_apps = [app for name, config in tenant_types.items() if name != public for app in config.get("APPS", ())]
+    return [*getattr(settings, "TENANT_APPS", ()), *type_apps]

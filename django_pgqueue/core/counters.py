@@ -1,34 +1,36 @@
 """
-What workers count: how many attempts of each task have ended, how, and how long they had waited and run.
+Per-task counters: attempts by outcome, and histograms of their wait and run times.
 
-Figures can be added up. A child counts and sends what it has to its supervisor; a supervisor adds up those of its
-children, and appends them to a table once a minute; whoever reads adds up the rows.
+Counters are additive. Each child process sends its counters to the supervisor, which sums them and appends a row to the
+statistics table once a minute. Readers sum the rows.
 """
 
 import json
 from bisect import bisect_left, bisect_right
+from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
 
-# In seconds. Rows name the bounds that they were counted with, so a release may change these.
+# Upper bounds of the histogram buckets, in seconds. Each row stores its own bounds, so a release may change them.
 BUCKET_BOUNDS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0, 14400.0, float("inf"))
 
-LONGEST_SECONDS = 1e9  # a job may have been available since '-infinity', for which JSON has no number
+MAX_SECONDS = 1e9  # clamps the sum: available_at may be '-infinity', and JSON cannot represent infinity
 
-MAX_TASKS = 200  # in a row, each in one queue; a project may have a queue for each of its customers
-OTHERS = "(others)"  # the queue and the task of what does not fit
-IDLE_SECONDS = 8 * 86_400  # after this a task may lose its place in the totals; a weekly one keeps it
+MAX_TASKS = 200  # (queue, task) pairs per row; a project may have one queue per customer
+OTHERS = "(others)"  # queue name and task path of the entry that collects the overflow
+IDLE_SECONDS = 8 * 86_400  # an idle task may then be evicted from the totals; weekly tasks are not
 
-Row = dict[str, Any]  # the counts of one task in one queue, as JSON has them
+Row = dict[str, Any]  # the serialized counts of one task in one queue
 
 
 @dataclass(slots=True)
 class Histogram:
     """
-    Durations. *counts* has, by its upper bound in seconds, how many fall between that bound and the next lower one.
+    A histogram of durations.
 
-    *seconds* is the sum of all.
+    *counts* maps the upper bound of each bucket, in seconds, to its size; buckets are not cumulative. *seconds* is the
+    sum of all durations.
     """
 
     counts: dict[float, int] = field(default_factory=dict)
@@ -40,24 +42,24 @@ class Histogram:
 
     @property
     def mean(self) -> float | None:
-        """The mean in seconds, ``None`` if there is nothing."""
+        """The mean in seconds, or ``None`` if the histogram is empty."""
         return self.seconds / count if (count := self.count) else None
 
     def quantile(self, share: float) -> float | None:
         """
-        Return a bound in seconds which *share* of the durations do not exceed, ``None`` if there are none.
+        Return the upper bound of the bucket that contains the quantile *share*, or ``None`` if there is no data.
 
-        It is ``inf`` if they are longer than the last bound.
+        The bound of the last bucket is ``inf``.
         """
-        wanted = self.count * share
+        remaining = self.count * share
         for bound in sorted(self.counts):
-            wanted -= self.counts[bound]
-            if wanted <= 0:
+            remaining -= self.counts[bound]
+            if remaining <= 0:
                 return bound
         return None
 
     def observe(self, *durations: float) -> None:
-        """Count *durations*, in seconds. Many at once take less time for each."""
+        """Record *durations*, in seconds. Recording a batch is cheaper than recording them one by one."""
         ordered = sorted(durations)
         start = 0
         while start < len(ordered):
@@ -65,24 +67,24 @@ class Histogram:
             end = bisect_right(ordered, bound, start + 1)
             self.counts[bound] = self.counts.get(bound, 0) + end - start
             start = end
-        usual = bisect_left(ordered, LONGEST_SECONDS)
-        self.seconds += sum(ordered[:usual]) + (len(ordered) - usual) * LONGEST_SECONDS
+        unclamped = bisect_left(ordered, MAX_SECONDS)
+        self.seconds += sum(ordered[:unclamped]) + (len(ordered) - unclamped) * MAX_SECONDS
 
     def add(self, other: "Histogram") -> None:
         for bound, count in other.counts.items():
             self.counts[bound] = self.counts.get(bound, 0) + count
         self.seconds += other.seconds
 
-    def written(self) -> dict[str, int]:
-        """Return *counts* as JSON can have them."""
+    def serialize(self) -> dict[str, int]:
+        """Return *counts* with string keys, for JSON."""
         return {f"{bound:g}": count for bound, count in self.counts.items()}
 
     @classmethod
-    def of(cls, written: Iterable[dict[str, int]], seconds: float) -> "Histogram":
-        """Return the sum of what was *written*."""
+    def from_serialized(cls, histograms: Iterable[dict[str, int]], seconds: float) -> "Histogram":
+        """Return the sum of several results of `serialize`."""
         counts: dict[str, int] = {}
-        for each in written:
-            for bound, count in each.items():
+        for histogram in histograms:
+            for bound, count in histogram.items():
                 counts[bound] = counts.get(bound, 0) + count
         return cls({float(bound): count for bound, count in counts.items()}, seconds)
 
@@ -90,10 +92,10 @@ class Histogram:
 @dataclass(slots=True)
 class Counts:
     """
-    Attempts that have ended: *done* with success, *retried* later, or *failed* for good, which makes a dead letter.
+    Finished attempts by outcome: *done*, *retried*, or *failed* permanently.
 
-    *waited* is how long they had been available when they were claimed, *ran* how long their tasks took. Both lack
-    attempts that ended with their process.
+    *waited* is the time from when a job became available until its claim, and *ran* is the run time of its task.
+    Neither includes attempts whose process died.
     """
 
     done: int = 0
@@ -109,8 +111,10 @@ class Counts:
             done=sum([row["done"] for row in rows]),
             retried=sum([row["retried"] for row in rows]),
             failed=sum([row["failed"] for row in rows]),
-            waited=Histogram.of([row["waited"] for row in rows], sum([row["waited_seconds"] for row in rows])),
-            ran=Histogram.of([row["ran"] for row in rows], sum([row["ran_seconds"] for row in rows])),
+            waited=Histogram.from_serialized(
+                [row["waited"] for row in rows], sum([row["waited_seconds"] for row in rows])
+            ),
+            ran=Histogram.from_serialized([row["ran"] for row in rows], sum([row["ran_seconds"] for row in rows])),
         )
 
     @property
@@ -129,7 +133,7 @@ class TaskCounters:
     """The `Counts` of each queue and task."""
 
     def __init__(self) -> None:
-        self._counts: dict[tuple[str, str], Counts] = {}
+        self._counts: defaultdict[tuple[str, str], Counts] = defaultdict(Counts)
 
     def __bool__(self) -> bool:
         return bool(self._counts)
@@ -138,47 +142,48 @@ class TaskCounters:
         return iter(self._counts.items())
 
     def of(self, queue_name: str, task_path: str) -> Counts:
-        """Return the counts of a task in a queue, to read or to change."""
-        counts = self._counts.get((queue_name, task_path))
-        return self._counts.setdefault((queue_name, task_path), Counts()) if counts is None else counts
+        """Return the mutable counts of a task in a queue, creating them if necessary."""
+        return self._counts[queue_name, task_path]
 
     def add(self, other: "TaskCounters") -> None:
         for key, counts in other:
             self.of(*key).add(counts)
 
     def to_json(self) -> str:
-        """Return a JSON array with an object for each queue and task. Of more than MAX_TASKS, the rarest share one."""
-        counted = [*self]
-        if len(counted) > MAX_TASKS:
-            counted.sort(key=lambda item: item[1].attempts, reverse=True)
+        """
+        Return a JSON array with an object per queue and task. Beyond MAX_TASKS, the rarest are merged into OTHERS.
+        """
+        entries = [*self]
+        if len(entries) > MAX_TASKS:
+            entries.sort(key=lambda item: item[1].attempts, reverse=True)
             others = Counts()
-            for _, counts in counted[MAX_TASKS:]:
+            for _, counts in entries[MAX_TASKS:]:
                 others.add(counts)
-            counted[MAX_TASKS:] = [((OTHERS, OTHERS), others)]
-        return json.dumps([_as_row(key, counts) for key, counts in counted], separators=(",", ":"))
+            entries[MAX_TASKS:] = [((OTHERS, OTHERS), others)]
+        return json.dumps([_as_row(key, counts) for key, counts in entries], separators=(",", ":"))
 
     def add_json(self, text: str) -> None:
-        """Add what `to_json` has written."""
+        """Add counters that were serialized with `to_json`."""
         for row in json.loads(text):
             self.of(row["queue_name"], row["task_path"]).add(Counts.of([row]))
 
 
 class Totals:
     """
-    Counts that only rise, of up to MAX_TASKS tasks and of OTHERS. *text* is what `to_json` has written.
+    Monotonic counts for up to MAX_TASKS tasks, plus OTHERS. *text* is the result of an earlier `to_json`.
 
-    Which task has its own entry depends only on the order and the times of the figures that were added.
+    Which tasks have their own entry depends only on the order and the timestamps of the added counters.
     """
 
     def __init__(self, text: str = "[]") -> None:
         self.counts: dict[tuple[str, str], Counts] = {}
-        self._seen_at: dict[tuple[str, str], float] = {}  # the longest idle first; without OTHERS
+        self._seen_at: dict[tuple[str, str], float] = {}  # least recently seen first; excludes OTHERS
         for row in json.loads(text):
             self._add(row, row["seen_at"])
 
     def add_json(self, text: str, at: float) -> None:
-        """Add `TaskCounters` that were written *at* this time."""
-        # Known tasks first, so that none of them counts as idle.
+        """Add serialized `TaskCounters` that were recorded *at* this Unix time."""
+        # Add known tasks first, so that a new task cannot evict one of them as idle.
         for row in sorted(json.loads(text), key=lambda row: (row["queue_name"], row["task_path"]) not in self.counts):
             self._add(row, at)
 
@@ -188,14 +193,14 @@ class Totals:
 
     def _add(self, row: Row, at: float) -> None:
         key = row["queue_name"], row["task_path"]
-        if key in self._seen_at or (key != (OTHERS, OTHERS) and self._make_room(key, at)):
+        if key in self._seen_at or (key != (OTHERS, OTHERS) and self._reserve_entry(key, at)):
             self._seen_at.pop(key, None)
             self._seen_at[key] = at
         else:
             key = OTHERS, OTHERS
         self.counts.setdefault(key, Counts()).add(Counts.of([row]))
 
-    def _make_room(self, new: tuple[str, str], at: float) -> bool:
+    def _reserve_entry(self, new: tuple[str, str], at: float) -> bool:
         if len(self._seen_at) < MAX_TASKS:
             return True
         idle = next(iter(self._seen_at))
@@ -203,9 +208,9 @@ class Totals:
             return False
         del self._seen_at[idle]
         waited = self.counts.pop(idle).waited
-        # Waiting times are reported as one sum for each queue, which must not fall.
-        if heir := next((key for key in (*self._seen_at, new) if key[0] == idle[0]), None):
-            self.counts.setdefault(heir, Counts()).waited.add(waited)
+        # Wait times are exported as one sum per queue, which must not decrease.
+        if successor := next((key for key in (*self._seen_at, new) if key[0] == idle[0]), None):
+            self.counts.setdefault(successor, Counts()).waited.add(waited)
         return True
 
 
@@ -216,8 +221,8 @@ def _as_row(key: tuple[str, str], counts: Counts) -> Row:
         "done": counts.done,
         "retried": counts.retried,
         "failed": counts.failed,
-        "waited": counts.waited.written(),
+        "waited": counts.waited.serialize(),
         "waited_seconds": round(counts.waited.seconds, 3),
-        "ran": counts.ran.written(),
+        "ran": counts.ran.serialize(),
         "ran_seconds": round(counts.ran.seconds, 3),
     }

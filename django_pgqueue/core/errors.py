@@ -1,9 +1,9 @@
 """
-Exceptions that tasks have raised, in a form that can be logged, sent to receivers of signals, and stored.
+Make the exceptions that tasks raise safe to log, to send with signals, and to store.
 
-An exception is code of the project. Its text, its cause, even the name of its class may raise something else when they
-are read. `sanitize_exception` reads all of it once, and what it returns can be read safely. Texts for the database are bounded
-in size, and free of the characters that PostgreSQL refuses.
+An exception class is project code: reading its message, its cause or even its name may raise another exception.
+`sanitize_exception` reads all of these once and returns an exception that is safe to read. Strings for the database are
+truncated and contain no characters that PostgreSQL rejects.
 """
 
 import threading
@@ -19,69 +19,69 @@ MAX_FRAMES = 60
 MAX_LINE_CHARS = 4_000
 MAX_CLASS_CHARS = 255
 
-# The frames between a worker and the function of a task belong to these packages.
-WRAPPERS = ("django_pgqueue.", "asgiref.", "asyncio.", "concurrent.futures.", "django.tasks.", "django_tasks.")
+# The frames between the worker and a task function belong to these packages.
+WRAPPER_PACKAGES = ("django_pgqueue.", "asgiref.", "asyncio.", "concurrent.futures.", "django.tasks.", "django_tasks.")
 
-# These read what Python has stored, even if a subclass has replaced the attribute.
-_cause_of = vars(BaseException)["__cause__"].__get__
-_context_of = vars(BaseException)["__context__"].__get__
+# These descriptors read the value that Python stored, even if a subclass overrides the attribute.
+_get_cause = vars(BaseException)["__cause__"].__get__
+_get_context = vars(BaseException)["__context__"].__get__
 get_traceback = vars(BaseException)["__traceback__"].__get__
-_module_of = vars(type)["__module__"].__get__
-_name_of = vars(type)["__qualname__"].__get__
+_get_module = vars(type)["__module__"].__get__
+_get_qualname = vars(type)["__qualname__"].__get__
 
 
 def sanitize_exception(error: BaseException) -> BaseException:
     """
-    Return *error*, with tracebacks that begin at the task's function, behind the frames of WRAPPERS.
+    Return *error* with the leading frames of WRAPPER_PACKAGES removed, so that tracebacks start at the task function.
 
-    If *error* raises when it is read, return another exception with the same name, text and traceback.
+    If reading *error* raises, return a substitute with the same name, message and traceback.
     """
     try:
-        for link in exception_chain(error):
-            if link.__class__ is not type(link):
-                return _stand_in(error)
-            link.__traceback__ = _behind_wrappers(link.__traceback__)
+        for current in exception_chain(error):
+            if current.__class__ is not type(current):
+                return _substitute(error)
+            current.__traceback__ = _skip_wrapper_frames(current.__traceback__)
         for _line in traceback.TracebackException(type(error), error, error.__traceback__, limit=1).format():
             pass
     except BaseException:
-        return _stand_in(error)
+        return _substitute(error)
     return error
 
 
 def exception_chain(error: BaseException) -> Iterator[BaseException]:
-    """Yield *error*, then the error that it came of, and so on, as Python prints them."""
+    """Yield *error*, then its cause or context, and so on."""
     seen: set[int] = set()
-    link: BaseException | None = error
-    while link is not None and id(link) not in seen:
-        seen.add(id(link))
-        yield link
-        link = _context_of(link) if _cause_of(link) is None else _cause_of(link)
+    current: BaseException | None = error
+    while current is not None and id(current) not in seen:
+        seen.add(id(current))
+        yield current
+        current = _get_context(current) if _get_cause(current) is None else _get_cause(current)
 
 
 def is_keyboard_interrupt(error: BaseException) -> bool:
-    """Whether a person has pressed Ctrl+C. Python raises that in the main thread, so elsewhere it is the task's own."""
+    """Return whether *error* is a real Ctrl+C. Python raises those only in the main thread."""
     return isinstance(error, KeyboardInterrupt) and threading.current_thread() is threading.main_thread()
 
 
 def get_class_path(error_class: type[BaseException]) -> str:
-    """Return the dotted path of *error_class*, as ``TaskError.exception_class`` imports it."""
+    """Return the dotted path from which ``TaskError.exception_class`` imports *error_class*."""
     return storable_text(f"{error_class.__module__}.{error_class.__qualname__}")[:MAX_CLASS_CHARS]
 
 
-def message_of(error: BaseException) -> str:
-    """Return what ``str(error)`` returns, or which error it raises; at most MAX_MESSAGE_CHARS."""
-    return bounded(_text_of(error), MAX_MESSAGE_CHARS)
+def format_message(error: BaseException) -> str:
+    """Return ``str(error)``, or a placeholder if that raises, truncated to MAX_MESSAGE_CHARS."""
+    return truncate(_safe_str(error), MAX_MESSAGE_CHARS)
 
 
-def _text_of(error: BaseException) -> str:
+def _safe_str(error: BaseException) -> str:
     try:
         return str.__str__(str(error))
-    except BaseException as broken:
-        return f"<str() of this error raised {_name_of(type(broken))}>"
+    except BaseException as exc:
+        return f"<str() of this error raised {_get_qualname(type(exc))}>"
 
 
-def traceback_text_of(error: BaseException) -> str:
-    """Return the traceback of *error* as Python prints it, causes first; at most MAX_TRACEBACK_CHARS."""
+def format_traceback(error: BaseException) -> str:
+    """Return the traceback of *error* as Python prints it, causes first, truncated to MAX_TRACEBACK_CHARS."""
     try:
         report = traceback.TracebackException(
             type(error),
@@ -95,21 +95,21 @@ def traceback_text_of(error: BaseException) -> str:
         text = "".join(
             _clip(line, MAX_LINE_CHARS) + ("\n" if len(line) > MAX_LINE_CHARS else "") for line in report.format()
         )
-    except Exception as broken:
-        text = f"{get_class_path(type(error))}\n<its traceback could not be formatted: {type(broken).__name__}>\n"
-    return bounded(text, MAX_TRACEBACK_CHARS)
+    except Exception as exc:
+        text = f"{get_class_path(type(error))}\n<its traceback could not be formatted: {type(exc).__name__}>\n"
+    return truncate(text, MAX_TRACEBACK_CHARS)
 
 
-def fingerprint_of(error: BaseException) -> str:
+def fingerprint(error: BaseException) -> str:
     """
-    Return a digest that is equal for errors which probably have one cause.
+    Return a digest that groups errors which probably have the same cause.
 
-    It is made of the class and the innermost function. Line numbers are left out, because they move with every edit.
+    It covers the class and the innermost function, but not line numbers, which change with every edit.
     """
-    step = error.__traceback__
-    while step is not None and step.tb_next is not None:
-        step = step.tb_next
-    function = f"{step.tb_frame.f_globals.get('__name__')}:{step.tb_frame.f_code.co_name}" if step else ""
+    tb = error.__traceback__
+    while tb is not None and tb.tb_next is not None:
+        tb = tb.tb_next
+    function = f"{tb.tb_frame.f_globals.get('__name__')}:{tb.tb_frame.f_code.co_name}" if tb else ""
     return digest(f"{get_class_path(type(error))}@{function}")
 
 
@@ -118,34 +118,36 @@ def digest(text: str) -> str:
 
 
 def storable_text(text: str) -> str:
-    r"""Return *text* with NUL as ``\x00`` and lone surrogates as ``\udcff``, which PostgreSQL would refuse."""
-    # str.encode, because *text* may be of a subclass whose own encode() does something else.
+    r"""Escape what PostgreSQL rejects in *text*: NUL as ``\x00``, and lone surrogates as in ``\udcff``."""
+    # Use str.encode because a subclass of str may override encode().
     return str.encode(text, "utf-8", "backslashreplace").decode("utf-8").replace("\x00", "\\x00")
 
 
-def bounded(text: str, limit: int) -> str:
-    """Return *text* as `storable_text` makes it, with its middle left out if it is longer than *limit*."""
-    return _clip(storable_text(_clip(text, limit)), limit)  # clipped first, because escaping a huge text takes long
+def truncate(text: str, limit: int) -> str:
+    """Return *text* escaped by `storable_text`, with its middle omitted if it is longer than *limit*."""
+    return _clip(storable_text(_clip(text, limit)), limit)  # clip first: escaping a huge string is slow
 
 
 def _clip(text: str, limit: int) -> str:
     if len(text) <= limit:
         return text
-    note = f"\n[… {len(text) - limit} characters left out …]\n"
-    head = limit // 4  # more is kept of the end, where a traceback says what was raised
-    return text[:head] + note + text[len(text) - (limit - head - len(note)) :]
+    marker = f"\n[… {len(text) - limit} characters left out …]\n"
+    head = limit // 4  # keep more of the end, where a traceback names the exception
+    return text[:head] + marker + text[len(text) - (limit - head - len(marker)) :]
 
 
-def _behind_wrappers(step: TracebackType | None) -> TracebackType | None:
-    while step is not None and f"{step.tb_frame.f_globals.get('__name__')}.".startswith(WRAPPERS):
-        step = step.tb_next
-    return step
+def _skip_wrapper_frames(tb: TracebackType | None) -> TracebackType | None:
+    while tb is not None and f"{tb.tb_frame.f_globals.get('__name__')}.".startswith(WRAPPER_PACKAGES):
+        tb = tb.tb_next
+    return tb
 
 
-def _stand_in(error: BaseException) -> BaseException:
+def _substitute(error: BaseException) -> BaseException:
     try:
-        name, module = str.__str__(_name_of(type(error))), str.__str__(_module_of(type(error)))
-    except Exception:  # a metaclass may have made something else than a text of them
+        name, module = str.__str__(_get_qualname(type(error))), str.__str__(_get_module(type(error)))
+    except Exception:  # a metaclass may have replaced them with other types
         name, module = "UnreadableError", __name__
-    members: dict[str, Any] = {"__module__": module}
-    return type(name, (Exception,), members)(_text_of(error)).with_traceback(_behind_wrappers(get_traceback(error)))
+    namespace: dict[str, Any] = {"__module__": module}
+    return type(name, (Exception,), namespace)(_safe_str(error)).with_traceback(
+        _skip_wrapper_frames(get_traceback(error))
+    )

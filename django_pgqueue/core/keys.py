@@ -1,11 +1,11 @@
 """
-The keys of jobs: which second one is dropped, and which wait for each other.
+Job keys, order keys and limit keys: validate them on a task and compute them for a call.
 
-On the decorator a key is a template of the call's arguments, ``"customer:{customer_id}"``, or a function that gets
-these arguments and returns the key. `CallKey` is either of them. In ``using()`` a key is the text itself. An argument
-that is ``None`` gives no key, and neither does a function that returns ``None``.
+A *job key* deduplicates jobs. An *order key* or a *limit key* puts a job into a concurrency group; see `core.limits`.
 
-`resolve_keys` works out all keys of a job, for whoever inserts one.
+On the decorator, a key is a template over the call's arguments, such as ``"customer:{customer_id}"``, or a function
+that takes those arguments and returns the key. `CallKey` represents both. In ``using()``, a key is a literal string. A
+job has no key if a template argument is ``None`` or the function returns ``None``.
 """
 
 import inspect
@@ -14,29 +14,36 @@ import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from string import Formatter
-from typing import Any, NamedTuple
+from typing import Any, Literal, NamedTuple, get_args
 
 from . import backoff
 from .conf import MAX_JOB_KEY_LENGTH, is_job_key
-from .serialization import arguments_of
+from .serialization import bind_arguments
 
-UNLIMITED = 32_767  # as the limit of a lane that has only a rate
-MAX_RATE = 10_000  # each start leaves a row for as long as it counts
+IfExists = Literal["keep", "replace", "debounce", "error"]
+OnFailure = Literal["continue", "wait"]
+
+UNLIMITED = 32_767  # the concurrency limit of a group that only has a rate limit
+MAX_RATE = 10_000  # each start keeps a row until its period ends
 PERIODS = {"s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
-IF_EXISTS = ("keep", "replace", "debounce", "error")
-REPLACING = ("replace", "debounce")  # with these, the last call counts
-ON_FAILURE = ("continue", "wait")
+IF_EXISTS: tuple[IfExists, ...] = get_args(IfExists)
+REPLACING = ("replace", "debounce")  # the modes in which the latest call wins
+ON_FAILURE: tuple[OnFailure, ...] = get_args(OnFailure)
 KEY_NAMES = ("order_key", "limit_key", "job_key")
 
-_NAMED = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY, inspect.Parameter.POSITIONAL_ONLY)
+_NAMED_KINDS = (
+    inspect.Parameter.POSITIONAL_OR_KEYWORD,
+    inspect.Parameter.KEYWORD_ONLY,
+    inspect.Parameter.POSITIONAL_ONLY,
+)
 
 
 class Lane(NamedTuple):
     """
-    The lane of a job, see `db.limits.admission`. Up to *limit* jobs run at once; ``None`` means in order.
+    The concurrency group of a job, with its limits. See `core.limits`.
 
-    With a *rate*, so many jobs of the lane start in any period of so many *seconds*. If it *waits*, no other job runs
-    when one has failed for good, until somebody requeues or discards that.
+    Up to *limit* jobs run concurrently; ``None`` means one at a time, in order. At most *rate* jobs start in any period
+    of *seconds*. If the group *waits*, a dead letter blocks it until an operator requeues or discards that job.
     """
 
     name: str
@@ -47,7 +54,7 @@ class Lane(NamedTuple):
 
     @classmethod
     def from_limits(cls, name: str, limits: Sequence[float | None]) -> "Lane":
-        """Return the lane of a claimed job, which has its *limit*, *rate* and *seconds* as floats."""
+        """Build the group of a claimed job, whose *limits* are its limit, rate and seconds as floats."""
         limit, rate, seconds = limits
         return cls(name, None if limit is None else int(limit), None if rate is None else int(rate), seconds)
 
@@ -58,14 +65,14 @@ class Lane(NamedTuple):
 
 
 class Keys(NamedTuple):
-    """The keys of one job. While it is live, no other job of its task has the *job_key*."""
+    """The keys of one job. While the job is live, no other job of its task has the same *job_key*."""
 
     job_key: str | None = None
     lane: Lane | None = None
 
     @property
     def columns(self) -> dict[str, Any]:
-        """The columns of its row."""
+        """The keys as values of the job table's columns."""
         name, limit, rate, seconds, waits = self.lane or (None,) * 5
         return {
             "job_key": self.job_key,
@@ -78,7 +85,7 @@ class Keys(NamedTuple):
 
     @classmethod
     def from_columns(cls, columns: Mapping[str, Any]) -> "Keys":
-        """Undo `columns`; those that are missing are ``None``."""
+        """The inverse of `columns`. Missing columns are ``None``."""
         job_key, name, *limits = (columns.get(column) for column in NO_KEYS.columns)
         return cls(job_key, None if name is None else Lane(name, *limits))
 
@@ -89,9 +96,9 @@ NO_KEYS = Keys()
 @dataclass(frozen=True)
 class CallKey:
     """
-    A key that is worked out for each call.
+    A key that is computed for each call.
 
-    *source* is the template or the function, as it was written. *fields* are the arguments that a template names.
+    *source* is the template or the function given to the decorator. *fields* are the arguments that a template uses.
     """
 
     name: str
@@ -101,23 +108,23 @@ class CallKey:
     fields: tuple[str, ...] = ()
 
     def of(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
-        """Return the key of a call. Raises ``ValueError`` if it is too long, or no text."""
-        key = self._fill_in(self.source, args, kwargs) if isinstance(self.source, str) else self.source(*args, **kwargs)
+        """Return the key for a call. Raises ``ValueError`` if it is too long or not a string."""
+        key = self._render(self.source, args, kwargs) if isinstance(self.source, str) else self.source(*args, **kwargs)
         return validate_key(key, f"The {self.name} of {self.function.__qualname__}()")
 
-    def _fill_in(self, template: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
-        arguments = arguments_of(self.function, self.takes_context, args, kwargs)
-        values = {name: _plain(arguments[name]) for name in self.fields}
+    def _render(self, template: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+        arguments = bind_arguments(self.function, self.takes_context, args, kwargs)
+        values = {name: _template_value(arguments[name]) for name in self.fields}
         return None if any(value is None for value in values.values()) else template.format_map(values)
 
 
 def compile_key(name: str, key: Any, function: Callable[..., Any], takes_context: bool) -> Any:
     """
-    Return *key* as given to the decorator: a `CallKey`, or the text itself if it names no argument.
+    Convert the decorator option *name* to a `CallKey`, or to a string if the template uses no arguments.
 
-    Raises ``ValueError`` if it is neither a template of the arguments of *function* nor a function.
+    Raises ``ValueError`` unless *key* is a synchronous function or a template over the arguments of *function*.
     """
-    if key is None or not callable(function):  # what is no function is refused elsewhere
+    if key is None or not callable(function):  # task validation rejects a non-callable
         return key
     if callable(key):
         if inspect.iscoroutinefunction(key):
@@ -126,11 +133,11 @@ def compile_key(name: str, key: Any, function: Callable[..., Any], takes_context
     if not isinstance(key, str):
         raise ValueError(f"{name} must be a template of the arguments, or a function, not {key!r:.80}")
     try:
-        fields = _fields(key)
+        fields = _template_fields(key)
     except ValueError as error:
         raise ValueError(f"{name} is no template: {error}. Write a brace that is meant as text twice") from None
     parameters = [*inspect.signature(function, follow_wrapped=False).parameters.values()][bool(takes_context) :]
-    known = [parameter.name for parameter in parameters if parameter.kind in _NAMED]
+    known = [parameter.name for parameter in parameters if parameter.kind in _NAMED_KINDS]
     for field in fields:
         if field not in known:
             arguments = ", ".join(known) or "none"
@@ -138,24 +145,24 @@ def compile_key(name: str, key: Any, function: Callable[..., Any], takes_context
     return CallKey(name, key, function, takes_context, tuple(fields)) if fields else key.format()
 
 
-def _fields(template: str) -> list[str]:
+def _template_fields(template: str) -> list[str]:
     return [field for _, field, _, _ in Formatter().parse(template) if field is not None]
 
 
-def _plain(value: Any) -> Any:
-    """Return lists and objects as JSON. Equal objects have equal keys, whatever the order of their members."""
+def _template_value(value: Any) -> Any:
+    """Render lists and dictionaries as JSON, sorted so that equal dictionaries produce equal keys."""
     return json.dumps(value, ensure_ascii=False, sort_keys=True) if isinstance(value, dict | list | tuple) else value
 
 
-def validate_key(key: Any, what: str) -> str | None:
-    """Return *key*. Raises ``ValueError``, which begins with *what* it is, unless it can be stored or is ``None``."""
+def validate_key(key: Any, label: str) -> str | None:
+    """Return *key* if it is valid or ``None``. Otherwise raise a ``ValueError`` whose message starts with *label*."""
     if key is not None and not is_job_key(key):
-        raise ValueError(f"{what} must be text of 1 to {MAX_JOB_KEY_LENGTH} characters, not {key!r:.80}.")
+        raise ValueError(f"{label} must be text of 1 to {MAX_JOB_KEY_LENGTH} characters, not {key!r:.80}.")
     return key
 
 
-def rate_of(text: str) -> tuple[int, float]:
-    """Return how many starts *text* allows, such as ``"10/s"``, and in how many seconds. Raises ``ValueError``."""
+def parse_rate(text: str) -> tuple[int, float]:
+    """Parse a rate limit such as ``"10/s"`` into starts and seconds. Raises ``ValueError`` if it is invalid."""
     match = re.fullmatch(r"([1-9][0-9]{0,4})/([smhd])", text) if isinstance(text, str) else None
     if match is None or int(match[1]) > MAX_RATE:
         raise ValueError(
@@ -166,18 +173,20 @@ def rate_of(text: str) -> tuple[int, float]:
 
 
 def problem(task: Any) -> str | None:
-    """Return what is wrong with the keys and limits of *task*, ``None`` if they can work."""
+    """Return an error message if the keys and limits of *task* are invalid, otherwise ``None``."""
     try:
         for name in KEY_NAMES:
             if not isinstance(key := getattr(task, name), CallKey):
                 validate_key(key, name)
         if task.rate_limit is not None:
-            rate_of(task.rate_limit)
+            parse_rate(task.rate_limit)
     except ValueError as error:
         return str(error).rstrip(".")
-    most = task.max_running
-    if most is not None and (isinstance(most, bool) or not isinstance(most, int) or not 1 <= most < UNLIMITED):
-        return f"max_running must be a whole number from 1 to {UNLIMITED - 1}, not {most!r}"
+    max_running = task.max_running
+    if max_running is not None and (
+        isinstance(max_running, bool) or not isinstance(max_running, int) or not 1 <= max_running < UNLIMITED
+    ):
+        return f"max_running must be a whole number from 1 to {UNLIMITED - 1}, not {max_running!r}"
     if task.on_failure not in ON_FAILURE:
         return f"on_failure must be {' or '.join(map(repr, ON_FAILURE))}, not {task.on_failure!r}"
     if task.on_failure == "wait" and task.order_key is None:
@@ -188,11 +197,11 @@ def problem(task: Any) -> str | None:
         return "limit_key is the key of max_running or rate_limit; beside order_key, a rate_limit is for each order_key"
     if task.limit_key is not None and task.max_running is None and task.rate_limit is None:
         return "limit_key does nothing without max_running or rate_limit"
-    return _problem_of_second(task)
+    return _if_exists_problem(task)
 
 
-def _problem_of_second(task: Any) -> str | None:
-    """Return what is wrong with what happens to a second job that has the job key of a live one."""
+def _if_exists_problem(task: Any) -> str | None:
+    """Validate ``if_exists`` and the debounce options."""
     if task.if_exists not in IF_EXISTS:
         return f"if_exists must be {', '.join(map(repr, IF_EXISTS))}, not {task.if_exists!r}"
     delays = (task.delay, task.max_delay)
@@ -213,20 +222,20 @@ def _problem_of_second(task: Any) -> str | None:
 
 def resolve_keys(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Keys:
     """
-    Return the keys of a job of *task* for this call.
+    Return the keys for a job that calls *task* with these arguments.
 
-    Raises ``ValueError`` if one of them is too long or no text, or if *if_exists* has no job key to look for; and
-    whatever a function raises that makes a key.
+    Raises ``ValueError`` if a key is too long or not a string, or if ``if_exists`` is set without a job key. Exceptions
+    from key functions propagate.
     """
     if task.job_key is None and task.if_exists != "keep":
         raise ValueError(
             f"{task.module_path}: if_exists={task.if_exists!r} needs a job_key, on the decorator or in using()."
         )
-    return Keys(_text(task.job_key, args, kwargs), _lane(task, args, kwargs))
+    return Keys(_resolve_key(task.job_key, args, kwargs), _resolve_lane(task, args, kwargs))
 
 
 def has_concurrency_group(task: Any) -> bool:
-    """Whether jobs of *task*, which may be one of Django's own, wait for each other."""
+    """Return whether *task*, which may be a plain Django task, has an order key or a limit."""
     return hasattr(task, "order_key") and bool(task.order_key or task.max_running or task.rate_limit)
 
 
@@ -234,10 +243,10 @@ def current_lane(
     task: Any, stored: Lane | None, call: Callable[[], tuple[Sequence[Any], Mapping[str, Any]]]
 ) -> Lane | None:
     """
-    Return the lane of a job that was enqueued in the lane *stored*, with the limits that *task* has now.
+    Return the group of a job that was enqueued in *stored*, updated to the current limits of *task*.
 
-    A stored key may come from ``using()``, so it stays if the task can have such a key. Otherwise the key is computed
-    from the arguments that *call* returns.
+    A stored key may come from ``using()``, so it is kept if the task still supports that kind of key. Otherwise the key
+    is computed from the arguments that *call* returns.
     """
     kind = stored and stored.kind
     if not has_concurrency_group(task):
@@ -247,26 +256,26 @@ def current_lane(
         return stored._replace(rate=rate, seconds=seconds)
     if stored and kind == "limit" and task.order_key is None:
         return stored._replace(limit=task.max_running or UNLIMITED, rate=rate, seconds=seconds)
-    return _lane(task, *call()) if task.order_key or task.limit_key else _lane(task, (), {})
+    return _resolve_lane(task, *call()) if task.order_key or task.limit_key else _resolve_lane(task, (), {})
 
 
 def _rate(task: Any) -> tuple[int, float] | tuple[None, None]:
-    return (None, None) if task.rate_limit is None else rate_of(task.rate_limit)
+    return (None, None) if task.rate_limit is None else parse_rate(task.rate_limit)
 
 
-def _lane(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Lane | None:
+def _resolve_lane(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Lane | None:
     rate, seconds = _rate(task)
     if task.order_key is not None:
-        key = _text(task.order_key, args, kwargs)
+        key = _resolve_key(task.order_key, args, kwargs)
         return None if key is None else Lane(f"order:{key}", None, rate, seconds, task.on_failure == "wait" or None)
     if task.max_running is None and rate is None:
         return None
     limit = task.max_running or UNLIMITED
     if task.limit_key is None:
         return Lane(f"task:{task.module_path}", limit, rate, seconds)
-    key = _text(task.limit_key, args, kwargs)
+    key = _resolve_key(task.limit_key, args, kwargs)
     return None if key is None else Lane(f"limit:{key}", limit, rate, seconds)
 
 
-def _text(key: str | CallKey | None, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
+def _resolve_key(key: str | CallKey | None, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
     return key.of(args, kwargs) if isinstance(key, CallKey) else key

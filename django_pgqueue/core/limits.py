@@ -1,11 +1,21 @@
 """
-Decide which jobs of a lane may be claimed. `db.limits.admission` reads the state and writes the decision.
+How concurrency limits, rate limits and ordering are enforced: decide which jobs of a concurrency group may run.
 
-The room that running jobs leave goes to the first waiting jobs. It makes no difference whether these were admitted
-earlier: until a job is claimed, a more urgent one can take its place.
+A job with ``order_key``, ``max_running`` or ``rate_limit`` belongs to a concurrency group (the ``lane`` column). It is
+inserted as ``blocked``, which claims ignore. Whenever the group changes, a worker locks it, reads its state, calls
+`decide`, and *admits* the chosen jobs by making them ``pending``. `db.limits.admission` does the reading and writing;
+this module is the pure decision. A job is admitted if both of these hold:
 
-Queues that share a limit also get an *offer*, which their workers accept when they have a free slot. A queue that
-leaves it unanswered is paused, unserved or saturated, and its jobs then come after those of the other queues.
+- Concurrency: the admitted and running jobs are fewer than the limit. An ordered group has a limit of one.
+- Rate: the starts in the last period plus the admitted jobs that have not started are fewer than the rate. This is a
+  sliding window. Each start leaves a row that is due when its period ends, which triggers the next admission check.
+
+Free capacity goes to the waiting jobs by priority and position, whether or not they were admitted earlier. Until a job
+is claimed, a more urgent job can displace it.
+
+When several queues share a limit, each also gets an *offer*, which its workers accept when they have a free slot. A
+queue that does not accept in time is paused, unserved or saturated, so its jobs then rank after those of the other
+queues.
 """
 
 from collections import Counter
@@ -18,9 +28,10 @@ OFFER_SECONDS = 1.0  # how long a queue has to accept an offer
 
 class Candidate(NamedTuple):
     """
-    A job that is blocked and due, or that *is_admitted* and may lose its place. *limit* is ``None`` in an order.
+    A job that is blocked and due, or that *is_admitted* but can still be displaced.
 
-    *version* identifies the row as it was read. *is_first* is true for a job that had stopped its order.
+    *limit* is ``None`` in an ordered group. *place* is the job's position among jobs of equal priority. *version*
+    identifies the row version that was read. *is_first* marks a job whose failure had stopped its ordered group.
     """
 
     id: int
@@ -36,7 +47,7 @@ class Candidate(NamedTuple):
 
 
 class Offer(NamedTuple):
-    """An unanswered offer, for jobs of up to this *priority*. *age* is in seconds."""
+    """An offer that has not been accepted, for jobs of up to *priority*. *age* is in seconds."""
 
     queue_name: str
     priority: int
@@ -46,11 +57,14 @@ class Offer(NamedTuple):
 @dataclass(slots=True)
 class GroupState:
     """
-    A lane with blocked jobs.
+    A snapshot of a concurrency group that has blocked jobs.
 
-    Other jobs than the *candidates* hold so many places (*taken*). Some of these are *unstarted*, and the lowest of
-    their limits is *least*. *starts* count for the rate; *recent_starts* has their number by period, for periods that
-    are shorter than the one they were made with. In the *truncated* queues more jobs may wait than were read.
+    - *taken*: how many jobs other than the *candidates* count against the limit.
+    - *unstarted*: how many of those have not started yet.
+    - *min_limit*: the lowest limit among those jobs.
+    - *starts*: how many starts count against the rate.
+    - *recent_starts*: the same count by period, for periods shorter than the one that a start was recorded with.
+    - *truncated*: the queues that may have more waiting jobs than were read.
     """
 
     name: str
@@ -66,9 +80,9 @@ class GroupState:
 
 class Decision(NamedTuple):
     """
-    The jobs to *admit*, the admitted ones to *revoke*, and the priority of each *offer* to make, by queue.
+    The jobs to *admit*, the admitted jobs to *revoke*, and the priority of each new *offer* by queue.
 
-    If it *is_partial*, jobs that were not read may be admitted, too.
+    If the decision *is_partial*, there may also be room for jobs that were not read.
     """
 
     admit: list[Candidate]
@@ -77,65 +91,65 @@ class Decision(NamedTuple):
     is_partial: bool
 
 
-def decide(lane: GroupState) -> Decision:
-    """Return what has to change in *lane*."""
-    line = sorted(lane.candidates, key=lambda job: _position(lane, job))
+def decide(group: GroupState) -> Decision:
+    """Return the changes that admit as many jobs of *group* as its limits allow."""
+    ranked = sorted(group.candidates, key=lambda job: _sort_key(group, job))
     chosen: list[Candidate] = []
-    min_limit = lane.min_limit
-    has_met_blocked = False
-    for job in line:
-        has_met_blocked = has_met_blocked or not job.is_admitted
-        # An admitted job only gives way to a blocked one, and not, for example, to one that was started anyway.
-        if has_met_blocked and not _fits(lane, job, len(chosen), min_limit):
+    min_limit = group.min_limit
+    has_seen_blocked = False
+    for job in ranked:
+        has_seen_blocked = has_seen_blocked or not job.is_admitted
+        # Only a blocked job can displace an admitted one. A job forced by start_anyway(), for example, cannot.
+        if has_seen_blocked and not _fits(group, job, len(chosen), min_limit):
             break
         chosen.append(job)
         min_limit = min(min_limit, job.limit or 1)
-    rest = line[len(chosen) :]
+    rest = ranked[len(chosen) :]
     return Decision(
         admit=[job for job in chosen if not job.is_admitted],
         revoke=[job for job in rest if job.is_admitted],
-        offer=_new_offers(lane, chosen, rest),
-        is_partial=_is_partial(lane, chosen, rest, min_limit),
+        offer=_new_offers(group, chosen, rest),
+        is_partial=_is_partial(group, chosen, rest, min_limit),
     )
 
 
-def _position(lane: GroupState, job: Candidate) -> tuple[int, ...]:
+def _sort_key(group: GroupState, job: Candidate) -> tuple[int, ...]:
     if job.limit is None:
         return not job.is_first, -job.priority, job.place
-    is_passed_over = any(offer.age >= OFFER_SECONDS and _covers(offer, job) for offer in lane.offers)
-    return is_passed_over, -job.priority, not job.is_admitted, job.place
+    has_ignored_offer = any(offer.age >= OFFER_SECONDS and _covers(offer, job) for offer in group.offers)
+    return has_ignored_offer, -job.priority, not job.is_admitted, job.place
 
 
 def _covers(offer: Offer, job: Candidate) -> bool:
     return offer.queue_name == job.queue_name and offer.priority >= job.priority
 
 
-def _fits(lane: GroupState, job: Candidate, ahead: int, min_limit: float) -> bool:
-    """Whether there is room for *job* behind so many chosen jobs, the lowest of whose limits is *least*."""
-    if lane.taken + ahead >= min(min_limit, job.limit or 1):
+def _fits(group: GroupState, job: Candidate, ahead: int, min_limit: float) -> bool:
+    """Return whether *job* fits behind *ahead* chosen jobs whose lowest limit is *min_limit*."""
+    if group.taken + ahead >= min(min_limit, job.limit or 1):
         return False
     if job.rate is None or job.seconds is None:
         return True
-    return lane.recent_starts.get(job.seconds, lane.starts) + lane.unstarted + ahead < job.rate
+    return group.recent_starts.get(job.seconds, group.starts) + group.unstarted + ahead < job.rate
 
 
-def _new_offers(lane: GroupState, chosen: Sequence[Candidate], rest: Sequence[Candidate]) -> dict[str, int]:
+def _new_offers(group: GroupState, chosen: Sequence[Candidate], rest: Sequence[Candidate]) -> dict[str, int]:
     """Return the missing offers, if a job waits only for an unclaimed job of another queue."""
     if not chosen or not rest or chosen[0].limit is None:
         return {}
-    line = [*chosen, *rest]
-    if len({job.queue_name for job in line}) == 1:
+    ranked = [*chosen, *rest]
+    if len({job.queue_name for job in ranked}) == 1:
         return {}
-    uncovered = [job for job in line if not any(_covers(offer, job) for offer in lane.offers)]
+    uncovered = [job for job in ranked if not any(_covers(offer, job) for offer in group.offers)]
     return {job.queue_name: job.priority for job in reversed(uncovered)}
 
 
-def _is_partial(lane: GroupState, chosen: Sequence[Candidate], rest: Sequence[Candidate], min_limit: float) -> bool:
-    """Whether the job behind the last one that was read of a queue could get a place."""
+def _is_partial(group: GroupState, chosen: Sequence[Candidate], rest: Sequence[Candidate], min_limit: float) -> bool:
+    """Return whether the first unread job of a truncated queue could be admitted."""
     waiting = Counter(job.queue_name for job in rest if not job.is_admitted)
     last = {job.queue_name: index for index, job in enumerate(chosen) if not job.is_admitted}
     return any(
-        index < len(chosen) - 1 or _fits(lane, chosen[index], len(chosen), min_limit)
+        index < len(chosen) - 1 or _fits(group, chosen[index], len(chosen), min_limit)
         for queue_name, index in last.items()
-        if queue_name in lane.truncated and not waiting[queue_name]
+        if queue_name in group.truncated and not waiting[queue_name]
     )

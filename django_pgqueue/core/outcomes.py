@@ -1,17 +1,17 @@
 """
-How the claim of a job ends: the outcomes, when an attempt has which, and what the log says.
+Claims and their outcomes: which outcome an attempt has, and how it is logged.
 
-    outcome     when                                                        the job then
-    Succeeded   the task returned                                           is done, and has its result
-    Retried     the task raised or timed out, and there are attempts left   runs again after a delay, see `backoff`
-    Snoozed     the task raised `Snooze`                                    runs again after the delay it asked for
-    Held        the task raised `Hold`                                      waits until a person unholds it
-    Failed      the same in its last attempt, or no retry can help          is a dead letter
-    Released    the task was not called, or the worker interrupted it       runs again; the attempt does not count
-                or it raised `Unavailable`
+    Outcome     Cause                                               Effect on the job
+    Succeeded   the task returned                                   done, with its result
+    Retried     the task raised or timed out, with attempts left    runs again after a delay; see `core.backoff`
+    Failed      the same in the last attempt, or a permanent error  becomes a dead letter
+    Snoozed     the task raised `Snooze`                            runs again after the requested delay
+    Held        the task raised `Hold`                              waits until an operator unholds it
+    Released    the task was not called, was interrupted by the     runs again; the attempt does not count
+                worker, or raised `Unavailable`
 
-To add an outcome, add its class here, choose it in `outcome_for_error`, give it a line in `log`, and write its statement in
-``db/finalize.py``.
+To add an outcome, define its class here, return it from `outcome_for_error`, handle it in `log`, and add its statement
+to `db.finalize`.
 """
 
 import logging
@@ -27,9 +27,9 @@ from .errors import MAX_MESSAGE_CHARS, MAX_TRACEBACK_CHARS, get_class_path, is_k
 
 logger = logging.getLogger("django_pgqueue")
 
-MAX_SNOOZES = 1_000  # of one job since it was enqueued or requeued
-UNAVAILABLE_SECONDS = 1.0  # a job that has met an outage waits at least so long
-MAX_UNKNOWN_TASKS = 100  # this process warns of so many tasks, once each
+MAX_SNOOZES = 1_000  # per job, since it was enqueued or requeued
+UNAVAILABLE_SECONDS = 1.0  # the minimum delay after a task raised Unavailable
+MAX_UNKNOWN_TASKS = 100  # how many unknown tasks a process warns about, once each
 
 
 class _ClaimFields(NamedTuple):
@@ -39,11 +39,11 @@ class _ClaimFields(NamedTuple):
 
 class Claim(_ClaimFields):
     """
-    The right to run one job. *version* is the row's ``claim_version`` since the claim.
+    The exclusive right to run one job. *version* is the ``claim_version`` that the claim gave the row.
 
-    *token* distinguishes claims whose id and version were issued twice; see `db.fence`. It is not part of the
-    tuple, which supervisors and children of different releases exchange. A claim without a token matches any claim with
-    its id and version, so whoever uses one must lock the row or check its owner.
+    *token* distinguishes claims whose id and version were issued twice; see `db.fence`. It is not part of the tuple,
+    because supervisors and children of different releases exchange that. A claim without a token matches any claim with
+    the same id and version, so its user must lock the row or check the owner.
     """
 
     token: int | None = None
@@ -66,9 +66,9 @@ class Claim(_ClaimFields):
 
 class ClaimedJob(NamedTuple):
     """
-    What an attempt needs of a claimed row. *args* and *kwargs* are JSON texts; moments are as in `QueueRange`.
+    The columns of a claimed job that an attempt needs. *args* and *kwargs* are JSON; timestamps are Unix times.
 
-    To let attempts know another column, add a field to the end of this and the column to the end of CLAIMED_COLUMNS.
+    To add a column, append a field here and the column to CLAIMED_COLUMNS in `db.claim`.
     """
 
     claim: Claim
@@ -88,7 +88,7 @@ class ClaimedJob(NamedTuple):
     claimed_at: float
     lane: str | None
     trace: str | None
-    limits: list[float | None] | None = None  # those of its `Lane`: limit, rate and seconds
+    limits: list[float | None] | None = None  # the limit, rate and seconds of its `Lane`
     is_express: bool | None = None
 
     @property
@@ -101,14 +101,14 @@ class ClaimedJob(NamedTuple):
 
     @property
     def releases(self) -> int:
-        """How often the job was released. For a job that was requeued this is too many."""
-        # A claim raises the version by one, and so does a release. All other claims were attempts or snoozes.
+        """How many times the job was released. An overestimate if the job was requeued."""
+        # A claim and its release each increment the version. All other claims were attempts or snoozes.
         return (self.claim_version - self.attempts - self.snoozes) // 2
 
 
 @dataclass(frozen=True, slots=True)
 class ErrorRecord:
-    """What is stored of an exception. *fingerprint* is equal for errors that probably have one cause."""
+    """The stored form of an exception. *fingerprint* groups errors that probably have the same cause."""
 
     class_path: str
     message: str
@@ -117,25 +117,25 @@ class ErrorRecord:
 
     @classmethod
     def of(cls, error: BaseException) -> "ErrorRecord":
-        """Describe *error*, however large, deep or hostile it is. Never raises for what it contains."""
+        """Describe *error*. This never raises, however large, deeply nested or broken the exception is."""
         error = errors.sanitize_exception(error)
         return cls(
             class_path=get_class_path(type(error)),
-            message=errors.message_of(error),
-            traceback=errors.traceback_text_of(error),
-            fingerprint=errors.fingerprint_of(error),
+            message=errors.format_message(error),
+            traceback=errors.format_traceback(error),
+            fingerprint=errors.fingerprint(error),
         )
 
     @classmethod
     def plain(cls, error_class: type[BaseException], message: str) -> "ErrorRecord":
         """Describe an error that was never raised, such as the death of a process."""
         class_path = get_class_path(error_class)
-        text = errors.bounded(message, MAX_MESSAGE_CHARS)
+        text = errors.truncate(message, MAX_MESSAGE_CHARS)
         return cls(class_path, text, f"{class_path}: {text}\n", errors.digest(class_path))
 
     @property
     def summary(self) -> str:
-        """One line: the class's name and the message."""
+        """The class name and the message, on one line."""
         message = " ".join(self.message.split())
         return f"{self.class_path.rpartition('.')[2]}: {message}" if message else self.class_path
 
@@ -145,8 +145,8 @@ class ErrorRecord:
         return len(self.message) >= MAX_MESSAGE_CHARS or len(self.traceback) >= MAX_TRACEBACK_CHARS
 
 
-class Succeeded(NamedTuple):  # not a dataclass, because it takes less time to make, and most outcomes are of this kind
-    """*result* is JSON, or ``None`` if the task returned ``None``."""
+class Succeeded(NamedTuple):  # the most common outcome; a tuple is faster to create than a frozen dataclass
+    """The task returned. *result* is JSON, or ``None`` if the task returned ``None``."""
 
     claim: Claim
     result: str | None = None
@@ -154,7 +154,7 @@ class Succeeded(NamedTuple):  # not a dataclass, because it takes less time to m
 
 @dataclass(frozen=True, slots=True)
 class Retried:
-    """*ending* is recorded as the `AttemptOutcome` of the attempt: ``error`` or ``timeout``."""
+    """The attempt failed and the job runs again. *attempt_outcome* is ``error`` or ``timeout``."""
 
     claim: Claim
     delay_seconds: float
@@ -164,7 +164,7 @@ class Retried:
 
 @dataclass(frozen=True, slots=True)
 class Snoozed:
-    """The attempt does not count, but a job can be snoozed MAX_SNOOZES times only."""
+    """The task postponed itself. The attempt does not count, but a job can snooze at most MAX_SNOOZES times."""
 
     claim: Claim
     delay_seconds: float
@@ -173,9 +173,9 @@ class Snoozed:
 @dataclass(frozen=True, slots=True)
 class Held:
     """
-    The attempt does not count. *reason* becomes the job's last error.
+    The job waits for an operator. The attempt does not count, and *reason* becomes the job's last error.
 
-    *effect* is the key of the one that a person is asked about. If that is answered already, the job is not held.
+    *effect* is the key of an effect with an unknown outcome. If that has been resolved meanwhile, the job is not held.
     """
 
     claim: Claim
@@ -185,7 +185,7 @@ class Held:
 
 @dataclass(frozen=True, slots=True)
 class Failed:
-    """*ending* is recorded as the `AttemptOutcome` of the attempt: ``error`` or ``timeout``."""
+    """The job failed permanently. *attempt_outcome* is ``error`` or ``timeout``."""
 
     claim: Claim
     error: ErrorRecord
@@ -196,10 +196,11 @@ class Failed:
 @dataclass(frozen=True, slots=True)
 class Released:
     """
-    *started* says whether the task was interrupted after it had begun. That is recorded, and after too many
-    interruptions the attempt counts.
+    The job returns to the queue, and the attempt does not count.
 
-    *reason*, if it is not empty, becomes the job's last error. A task that *was_called* has raised `Unavailable`.
+    *started* means that the task was interrupted while it ran. Interruptions are recorded, and after too many of them
+    the attempt counts. *was_called* means that the task raised `Unavailable`. A non-empty *reason* becomes the job's
+    last error.
     """
 
     claim: Claim
@@ -213,7 +214,7 @@ Outcome = Succeeded | Retried | Snoozed | Held | Failed | Released
 
 
 def is_unstarted(outcome: Outcome) -> bool:
-    """Whether the claim has ended without the task being called. Then it does not count for a rate limit."""
+    """Return whether the claim ended without calling the task. Such a claim does not count against a rate limit."""
     if isinstance(outcome, Released):
         return not (outcome.started or outcome.was_called)
     return isinstance(outcome, Failed) and not outcome.was_called
@@ -222,12 +223,12 @@ def is_unstarted(outcome: Outcome) -> bool:
 @dataclass(slots=True)
 class FinalizeResult:
     """
-    What became of the outcomes that were given to `settle`.
+    The result of writing a batch of outcomes.
 
-    *settled* were written. If an outcome was refused, or the job was interrupted too often, the `Failed` that was
-    written in its place stands here. *busy* were not written, because someone has locked their rows: try them again.
-    *lost* were not written, because their claims are not ours any more. *refused* are those that the database does not
-    store, each with its error.
+    - *finalized* were written. For a rejected outcome or too many interruptions, this has the `Failed` written instead.
+    - *busy* were not written because another transaction has locked their rows. Retry them.
+    - *lost* were not written because their claims are no longer valid.
+    - *refused* were rejected by the database; each is paired with its error.
     """
 
     finalized: list[Outcome] = field(default_factory=list)
@@ -250,13 +251,13 @@ def outcome_for_error(
     task_result: Callable[[], Any],
 ) -> Outcome:
     """
-    Return how the attempt ends in which the task of *job* has raised *error*.
+    Return the outcome of an attempt in which the task of *job* raised *error*.
 
-    *interrupted_for* is why the worker has interrupted the task, if *error* came of that. *rule* is the backoff, which
-    may ask for the *task_result*.
+    *interrupted_for* is the reason for the interruption, if the worker caused *error* by interrupting the task. *rule*
+    is the backoff, and *task_result* returns the ``TaskResult`` to pass to it.
     """
     if interrupted_for not in (None, TaskTimeout):
-        # The worker stops. (After a lost claim or a cancellation, this is never written.)
+        # The worker is shutting down. After a lost claim or a cancellation, the fence rejects this outcome.
         return Released(job.claim, started=True)
     if isinstance(error, Snooze) and job.snoozes < MAX_SNOOZES:
         return Snoozed(job.claim, _snooze_seconds(job, error))
@@ -278,8 +279,8 @@ def _retry_seconds(
 ) -> float | None:
     try:
         return delay_after_error(rule, job.attempts, error, task_result())
-    except BaseException as broken:  # the job is retried even if the project's rule fails
-        if is_keyboard_interrupt(broken):
+    except BaseException as exc:  # retry the job even if the project's backoff function fails
+        if is_keyboard_interrupt(exc):
             raise
         logger.exception("The backoff of %s failed; the default applies.", job.task_path)
         return default_delay(job.attempts)
@@ -295,14 +296,10 @@ def _snooze_seconds(job: ClaimedJob, snooze: Snooze) -> float:
         return default_delay(1)
 
 
-def log(job: ClaimedJob, written: Outcome, ran_seconds: float, error: BaseException | None) -> None:
-    """
-    Log how an attempt of *job* ended: with *written*, the outcome that was written and committed.
-
-    *error* is what the task or the worker has raised, if anything.
-    """
+def log(job: ClaimedJob, outcome: Outcome, ran_seconds: float, error: BaseException | None) -> None:
+    """Log the committed *outcome* of an attempt of *job*. *error* is the exception that ended the attempt, if any."""
     extra = {"job_id": job.id, "task_path": job.task_path, "queue_name": job.queue_name, "attempt": job.attempts}
-    match written:
+    match outcome:
         case Succeeded():
             logger.debug("Job %s (%s) done in %.3f s.", job.id, job.task_path, ran_seconds, extra=extra)
         case Retried(error=record, delay_seconds=delay):
@@ -331,11 +328,11 @@ def log(job: ClaimedJob, written: Outcome, ran_seconds: float, error: BaseExcept
             logger.info("Job %s (%s) is snoozed for %.1f s.", job.id, job.task_path, delay, extra=extra)
         case Held(reason=reason):
             logger.warning("Job %s (%s) is held: %s", job.id, job.task_path, reason, extra=extra)
-        case Released(reason=reason) if isinstance(error, Unavailable):  # the supervisor warns once of the outage
+        case Released(reason=reason) if isinstance(error, Unavailable):  # the supervisor logs one warning per outage
             logger.debug("Job %s (%s) waits for the end of an outage: %s", job.id, job.task_path, reason, extra=extra)
         case Released(started=False, delay_seconds=delay) if error is not None:
             logger.log(
-                _level_for_unknown(job.task_path),
+                _unknown_task_log_level(job.task_path),
                 "Job %s (%s) cannot be run here and waits %.0f s for a worker that can: %s",
                 job.id,
                 job.task_path,
@@ -352,8 +349,8 @@ def log(job: ClaimedJob, written: Outcome, ran_seconds: float, error: BaseExcept
 _warned_task_paths: set[str] = set()
 
 
-def _level_for_unknown(task_path: str) -> int:
-    """Return WARNING for the first job of an unknown task, and DEBUG for later ones: each returns every ten minutes."""
+def _unknown_task_log_level(task_path: str) -> int:
+    """Return WARNING for an unknown task's first job, then DEBUG: each such job is retried every ten minutes."""
     if task_path in _warned_task_paths or len(_warned_task_paths) >= MAX_UNKNOWN_TASKS:
         return logging.DEBUG
     _warned_task_paths.add(task_path)

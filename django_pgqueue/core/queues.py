@@ -1,4 +1,4 @@
-"""The queues that a worker serves, and the worker that a claim belongs to."""
+"""Which queues a worker serves, and which worker owns a claim."""
 
 from dataclasses import dataclass
 
@@ -6,10 +6,10 @@ from dataclasses import dataclass
 @dataclass(frozen=True, slots=True)
 class Queues:
     """
-    The queues that a worker serves: those *named*, or all if none is named, but never those *excluded*.
+    The queues that a worker serves: those *named*, or all if none is named, except those *excluded*.
 
-    "All" means every queue that has jobs, also one that was removed from the settings. The queues of other backends on
-    the same database are *excluded*.
+    "All" means every queue that has jobs, including queues that were removed from the settings. The queues of other
+    backends on the same database are *excluded*.
     """
 
     named: tuple[str, ...] = ()
@@ -17,7 +17,7 @@ class Queues:
 
     @property
     def names_to_scan(self) -> list[str] | None:
-        """The names of the queues in which to look for jobs, ``None`` for all."""
+        """The names of the queues to scan for jobs, or ``None`` for all."""
         return [name for name in self.named if name not in self.excluded] if self.named else None
 
     def serves(self, queue_name: str) -> bool:
@@ -25,7 +25,7 @@ class Queues:
 
     @classmethod
     def of(cls, values: dict[str, list[str]]) -> "Queues":
-        """Make it of what ``asdict`` returned, also after a way through JSON."""
+        """Rebuild an instance from the result of ``asdict()``, which may have been serialized as JSON."""
         return cls(tuple(values["named"]), tuple(values["excluded"]))
 
     def __str__(self) -> str:
@@ -34,5 +34,5 @@ class Queues:
 
 
 def worker_name_from_owner(owner: str) -> str:
-    """Return the name of the worker whose child claims under the name *owner*."""
+    """Return the name of the worker whose child process claims jobs as *owner*."""
     return owner.rsplit(":", 2)[0]

@@ -1,4 +1,4 @@
-"""The states of a job, how an attempt can end, and what Django's Tasks framework calls them."""
+"""Job statuses, attempt outcomes, and their mapping to the statuses of Django's Tasks framework."""
 
 from django.db import models
 from django.utils.translation import pgettext_lazy
@@ -7,7 +7,7 @@ from django_pgqueue.compat import TaskResultStatus
 
 
 class Status(models.TextChoices):
-    """The status of a job. *Live* jobs are running or will run. The others are finished, and run only if requeued."""
+    """The status of a job. *Live* jobs are running or waiting to run. *Finished* jobs run again only if requeued."""
 
     PENDING = "pending", pgettext_lazy("job status", "pending")
     BLOCKED = "blocked", pgettext_lazy("job status", "blocked")
@@ -19,13 +19,13 @@ class Status(models.TextChoices):
 
 
 class AttemptOutcome(models.TextChoices):
-    """How an attempt that did not succeed has ended."""
+    """The outcome of an unsuccessful attempt."""
 
-    ERROR = "error", pgettext_lazy("attempt outcome", "error")  # the task raised, or its result was refused
+    ERROR = "error", pgettext_lazy("attempt outcome", "error")  # the task raised, or its result was rejected
     TIMEOUT = "timeout", pgettext_lazy("attempt outcome", "timeout")
     CRASHED = "crashed", pgettext_lazy("attempt outcome", "crashed")  # its process died
-    LOST = "lost", pgettext_lazy("attempt outcome", "lost")  # its lease ran out
-    RELEASED = "released", pgettext_lazy("attempt outcome", "released")  # handed back by a worker that stopped
+    LOST = "lost", pgettext_lazy("attempt outcome", "lost")  # its lease expired
+    RELEASED = "released", pgettext_lazy("attempt outcome", "released")  # by a worker that shut down
     CANCELLED = "cancelled", pgettext_lazy("attempt outcome", "cancelled")
 
 
@@ -33,7 +33,7 @@ WAITING = (Status.PENDING, Status.BLOCKED, Status.HELD)
 LIVE = (*WAITING, Status.RUNNING)
 FINISHED = (Status.DONE, Status.FAILED, Status.CANCELLED)
 
-# The column that says until when a job waits, since when it runs, or when it finished.
+# The most relevant timestamp for each status: when the job is due, when it was claimed, or when it finished.
 STATUS_TIME_FIELDS: dict[str, str] = {
     **dict.fromkeys(WAITING, "available_at"),
     Status.RUNNING: "claimed_at",

@@ -1,10 +1,11 @@
-"""Put stored text into terminals, logs and shell commands so that it stays text."""
+"""Escape stored strings for terminals, logs and shell commands."""
 
 import json
 import shlex
 from typing import Any
 
-# Control characters could fake another line or move a terminal's cursor. The others end or reverse a line.
+# Control characters can forge a log line or move a terminal's cursor. The other ranges are Unicode line separators and
+# bidirectional overrides.
 _UNSAFE = (*range(32), *range(127, 160), *range(0x2028, 0x202F), *range(0x2066, 0x206A))
 _ESCAPES = {code: f"\\x{code:02x}" if code < 256 else f"\\u{code:04x}" for code in _UNSAFE}
 _JSON_ESCAPES = {code: f"\\u{code:04x}" for code in _UNSAFE if code >= 32}  # json itself escapes the others
@@ -16,7 +17,7 @@ def escape_line(text: str) -> str:
 
 
 def escape_lines(text: str) -> str:
-    """Like `escape_line`, but keep the line breaks, as of a traceback."""
+    """Like `escape_line`, but keep line breaks, for example in a traceback."""
     return "\n".join(map(escape_line, text.split("\n")))
 
 
@@ -29,7 +30,7 @@ def manage_command(command: str, *arguments: object, backend: str = "default", *
     """Return the shell command that runs ``manage.py`` *command* with exactly these *arguments* and *options*."""
     if backend != "default":
         options["backend"] = backend
-    # argparse takes a separate word that begins with a hyphen for an option.
+    # argparse would parse a separate value that starts with a hyphen as an option.
     flags = [f"--{name}{'=' if value.startswith('-') else ' '}{_quote(value)}" for name, value in options.items()]
     words = [_quote(str(argument)) for argument in arguments]
     if any(str(argument).startswith("-") for argument in arguments):

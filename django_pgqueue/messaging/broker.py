@@ -1,11 +1,11 @@
 """
-The connections of this process to brokers, through kombu.
+This process's connections to message brokers. This is the only module that imports kombu.
 
-A connection carries one message at a time, and waits until the broker has confirmed it. So an answer is always about
-the message in hand. Between messages it is kept for whichever slot comes next. After an error it is dropped, because a
-late confirmation would be taken for that of the next message.
+A connection sends one message at a time and waits for the publisher confirm, so every reply refers to the current
+message. Idle connections are pooled and shared between slots. A connection is discarded after an error, because a late
+confirm would be mistaken for that of the next message.
 
-There are no heartbeats, since nobody would send them on a connection that is kept. Every wait has a limit instead.
+AMQP heartbeats are disabled, because no thread would send them on an idle connection. Every wait has a timeout instead.
 """
 
 import atexit
@@ -19,8 +19,7 @@ import kombu
 from amqp.exceptions import Blocked, ChannelError, MessageNacked
 
 from django_pgqueue.core.outcomes import ErrorRecord
-
-from ..exceptions import MessageRefused, Unavailable, Unroutable
+from django_pgqueue.exceptions import MessageRefused, Unavailable, Unroutable
 
 CONNECT_SECONDS = 5.0
 CONFIRM_SECONDS = 10.0
@@ -29,14 +28,14 @@ _AMQP_OPTIONS = {
     "confirm_publish": True,
     "client_properties": {"connection_name": "django_pgqueue"},
 }
-if hasattr(socket, "TCP_USER_TIMEOUT"):  # py-amqp would give up a connection whose packet is a second late
+if hasattr(socket, "TCP_USER_TIMEOUT"):  # py-amqp's default drops the connection if a packet is a second late
     _AMQP_OPTIONS["socket_settings"] = {socket.TCP_USER_TIMEOUT: int(CONFIRM_SECONDS * 1_000)}
 
-_kept: defaultdict[str, list["_Publisher"]] = defaultdict(list)  # by BROKER_URL
+_idle: defaultdict[str, list["_Publisher"]] = defaultdict(list)  # by BROKER_URL
 
 
 class Message(NamedTuple):
-    """*body* is JSON in UTF-8, and *timestamp* is in seconds since 1970."""
+    """A message to send. *body* is UTF-8 JSON, and *timestamp* is a Unix time."""
 
     id: str
     exchange: str
@@ -47,48 +46,48 @@ class Message(NamedTuple):
 
 
 class _ConnectionLost(Unavailable):
-    """The connection has ended. Another one may work."""
+    """The connection was closed. A new one may work."""
 
 
 def send(url: str, message: Message) -> None:
     """
-    Return when the broker at *url* has confirmed *message*. From any thread.
+    Send *message* to the broker at *url* and wait for its confirm. Thread-safe.
 
-    Raises `Unroutable` if no queue of the broker takes it, `MessageRefused` if the broker refuses this message, and
-    `Unavailable` if it takes none now. In the last two cases the message may have arrived all the same.
+    Raises `Unroutable` if no queue is bound for the topic, `MessageRefused` if the broker rejects this message, and
+    `Unavailable` if it accepts no messages at present. In the last two cases the message may still have been delivered.
     """
-    while (publisher := _take(url)) is not None:
-        with suppress(_ConnectionLost):  # it may have ended long ago, in a restart of the broker
-            return _send_and_keep(url, publisher, message)
-    return _send_and_keep(url, _connect(url), message)
+    while (publisher := _take_idle(url)) is not None:
+        with suppress(_ConnectionLost):  # an idle connection may have been closed by a broker restart
+            return _send_and_release(url, publisher, message)
+    return _send_and_release(url, _connect(url), message)
 
 
 @atexit.register
 def close_all() -> None:
-    """Say goodbye on the connections that are kept. Otherwise the broker logs a warning for each."""
-    for url in list(_kept):
-        while (publisher := _take(url)) is not None:
+    """Close the idle connections cleanly. Otherwise the broker logs a warning for each."""
+    for url in list(_idle):
+        while (publisher := _take_idle(url)) is not None:
             publisher.close()
 
 
-def _take(url: str) -> "_Publisher | None":
+def _take_idle(url: str) -> "_Publisher | None":
     with suppress(IndexError):
-        return _kept[url].pop()
+        return _idle[url].pop()
     return None
 
 
-def _send_and_keep(url: str, publisher: "_Publisher", message: Message) -> None:
+def _send_and_release(url: str, publisher: "_Publisher", message: Message) -> None:
     try:
         publisher.send(message)
     finally:
-        if publisher.may_be_kept:
-            _kept[url].append(publisher)
+        if publisher.is_reusable:
+            _idle[url].append(publisher)
         else:
-            publisher.drop()
+            publisher.discard()
 
 
 def _connect(url: str) -> "_Publisher":
-    """Connect to the first node that answers. As in kombu, *url* may name several, with semicolons between them."""
+    """Connect to the first reachable node. As in kombu, *url* may list several, separated by semicolons."""
     *others, last = url.split(";")
     for node in others:
         with suppress(Unavailable):
@@ -97,13 +96,13 @@ def _connect(url: str) -> "_Publisher":
 
 
 class _Publisher:
-    """A connection to the broker at *url*, for one thread at a time. Raises `Unavailable` if none can be made."""
+    """A connection to the broker at *url*, used by one thread at a time. Raises `Unavailable` if connecting fails."""
 
     def __init__(self, url: str) -> None:
-        self.may_be_kept = False
+        self.is_reusable = False
         self._is_blocked = False
         self._is_returned = False
-        self._name = "The broker"  # for people, and so without the password
+        self._name = "The broker"  # for error messages, so without the password
         try:
             self._connection = kombu.Connection(url, connect_timeout=CONNECT_SECONDS)
             self._name = f"The broker at {self._connection.as_uri().partition('?')[0]}"
@@ -111,29 +110,29 @@ class _Publisher:
             if self._is_amqp:
                 self._prepare_amqp()
             self._connection.ensure_connection(max_retries=0, reraise_as_library_errors=False)
-            if self._is_amqp:  # this limits every wait, and py-amqp need not set it for each message
+            if self._is_amqp:  # bounds every wait, and saves py-amqp from setting it for each message
                 self._connection.connection.sock.settimeout(CONFIRM_SECONDS)
             # Without a handler py-amqp raises for a returned message, and leaves its confirmation unread.
-            on_return = self._note_return if self._is_amqp else None
+            on_return = self._on_return if self._is_amqp else None
             self._producer = kombu.Producer(self._connection.channel(), on_return=on_return)
-        except Exception as error:  # each transport has errors of its own, and none of these is about a message
-            self.drop()
+        except Exception as error:  # each transport has its own exceptions; none concerns a message
+            self.discard()
             raise Unavailable(f"{self._name} cannot be reached: {_summary(error)}") from error
 
     def send(self, message: Message) -> None:
-        """See `send` above."""
-        self.may_be_kept = self._is_returned = False
+        """See the module's `send`."""
+        self.is_reusable = self._is_returned = False
         try:
             if self._is_blocked:
-                self._look_for_end_of_block()
+                self._check_unblocked()
             self._publish(message)
         except Blocked as error:
-            # The broker reads nothing from this connection, not even its end. If each probe left such a connection
-            # behind, a broker that is short of memory would get thousands of them.
-            self.may_be_kept = self._is_blocked = True
+            # The broker does not read from a blocked connection, so it would not notice a close. Keep the connection:
+            # otherwise each probe would leak one to a broker that is already low on memory.
+            self.is_reusable = self._is_blocked = True
             raise Unavailable(f"{self._name} takes no messages: it is short of memory or disk space") from error
         except MessageNacked:
-            self.may_be_kept = True
+            self.is_reusable = True
             raise MessageRefused(f"{self._name} has not taken the message. Is one of its queues full?") from None
         except ChannelError as error:
             raise MessageRefused(f"{self._name} has refused the message: {error}") from None
@@ -141,7 +140,7 @@ class _Publisher:
             raise Unavailable(f"{self._name} has not answered for {CONFIRM_SECONDS:g} s") from error
         except (OSError, *self._connection.connection_errors) as error:
             raise _ConnectionLost(f"{self._name} has ended the connection: {_summary(error)}") from error
-        self.may_be_kept = True
+        self.is_reusable = True
         if self._is_returned:
             raise Unroutable(
                 f"No queue of the broker takes the topic {message.topic!r} from the exchange {message.exchange!r}. "
@@ -150,33 +149,33 @@ class _Publisher:
 
     def close(self) -> None:
         if not self._is_blocked:
-            with suppress(Exception):  # the broker is gone
+            with suppress(Exception):  # the broker is unreachable
                 self._connection.release()
-        self.drop()
+        self.discard()
 
-    def drop(self) -> None:
-        """End the connection without a goodbye. Only TLS waits for the broker, up to CONFIRM_SECONDS."""
-        with suppress(Exception):  # there is none, or it has ended
+    def discard(self) -> None:
+        """Drop the connection without the closing handshake. Only TLS waits for the broker, up to CONFIRM_SECONDS."""
+        with suppress(Exception):  # never opened, or already closed
             self._connection.collect()
 
     def _prepare_amqp(self) -> None:
         connection = self._connection
         connection.transport_options = {**_AMQP_OPTIONS, "on_blocked": _raise_blocked}
         if connection.ssl:
-            # Without the host's name, py-amqp accepts a certificate that was made for any other host.
-            given = connection.ssl if isinstance(connection.ssl, dict) else {}
+            # Without server_hostname, py-amqp accepts a certificate issued for any host.
+            options = connection.ssl if isinstance(connection.ssl, dict) else {}
             connection.ssl = {
                 "server_hostname": connection.hostname,
-                **{name.removeprefix("ssl_"): value for name, value in given.items()},
+                **{name.removeprefix("ssl_"): value for name, value in options.items()},
             }
 
-    def _look_for_end_of_block(self) -> None:
-        """Raise `Blocked` while the broker is silent. Afterwards give up the connection, which awaits an old answer."""
+    def _check_unblocked(self) -> None:
+        """Raise `Blocked` while the broker is silent. Then abandon the connection, which has a stale reply pending."""
         try:
             self._connection.drain_events(timeout=0.01)
         except TimeoutError:
             raise Blocked from None
-        except ChannelError:  # about the message that met the block
+        except ChannelError:  # refers to the message that was blocked
             pass
         raise _ConnectionLost
 
@@ -185,7 +184,7 @@ class _Publisher:
             message.body,
             exchange=message.exchange,
             routing_key=message.topic,
-            # Other transports have no exchanges. kombu routes for them, and has to be told how.
+            # Other transports have no exchanges. kombu emulates one, and needs its type.
             declare=[] if self._is_amqp else [kombu.Exchange(message.exchange, "topic")],
             mandatory=True,
             delivery_mode="persistent",
@@ -197,7 +196,7 @@ class _Publisher:
             timeout=CONFIRM_SECONDS,
         )
 
-    def _note_return(self, *returned: Any) -> None:
+    def _on_return(self, *returned: Any) -> None:
         self._is_returned = True
 
 
@@ -209,4 +208,4 @@ def _summary(error: BaseException) -> str:
     return ErrorRecord.of(error).summary
 
 
-os.register_at_fork(after_in_child=_kept.clear)  # a process that a task has forked opens its own
+os.register_at_fork(after_in_child=_idle.clear)  # a forked process must open its own connections

@@ -1,8 +1,8 @@
 """
-Let a consumer act once on a message that may arrive several times.
+An idempotent consumer: process a message once although it may be delivered several times.
 
-The record of the message is inserted in the transaction of what the consumer does, so both are committed or neither is.
-A project that only consumes has no worker. So consumers themselves delete old records, now and then, after a commit.
+The message id is recorded in the same transaction as the consumer's work, so both commit or neither does. A project
+that only consumes runs no worker, so consumers occasionally prune old records themselves, after a commit.
 """
 
 from collections.abc import Callable, Iterator
@@ -19,7 +19,7 @@ from psycopg.pq import TransactionStatus
 from django_pgqueue.core.conf import MAX_JOB_KEY_LENGTH, is_job_key
 from django_pgqueue.db import consumed_messages
 
-PRUNE_CHANCE = 0.01  # after a message; each time deletes up to ten times as many records as have come since the last
+PRUNE_CHANCE = 0.01  # per message; on average, a prune can delete ten times the records added since the last one
 
 MessageId = str | int | UUID
 Arguments = ParamSpec("Arguments")
@@ -28,28 +28,36 @@ Result = TypeVar("Result")
 
 def consume_once(
     message_id: MessageId | Callable[..., MessageId], *, consumer: str | None = None, using: str = DEFAULT_DB_ALIAS
-) -> "_Consumption":
+) -> "_ConsumeOnce":
     """
-    Run a block or a function in one transaction with the record that *consumer* has dealt with a message.
+    Run a block or a function atomically with the record that *consumer* has processed a message.
 
-    ``with consume_once(message_id) as is_new`` says whether the message comes for the first time. Python cannot skip a
-    block, so for a repeat it runs and is rolled back.
+    As a decorator, it takes a function that returns the message id from the call's arguments. For a duplicate, the
+    decorated function is not called and the call returns ``None``::
 
-    As a decorator it takes a function that returns the id from the arguments of a call. For a repeat the decorated
-    function is not called, and the call returns ``None``.
+        @consume_once(lambda message: message.message_id)
+        def ship(message): ...
 
-    Each *consumer* deals with a message once. The default is the path of a decorated function, and one name for all
-    blocks. *using* is the database, as for ``transaction.atomic()``. While another transaction deals with the same
-    message, this waits for its end. After an exception nothing is recorded. Records are kept for 30 days.
+    As a context manager, it yields whether the message is new. Python cannot skip a block, so for a duplicate the block
+    runs and is rolled back::
+
+        with consume_once(message.message_id) as is_new:
+            if is_new:
+                ...
+
+    Each *consumer* processes a message once. It defaults to the dotted path of a decorated function; all blocks share
+    one default name. *using* is the database alias, as for ``transaction.atomic()``. If another transaction is
+    processing the same message, this waits for it to end. Nothing is recorded after an exception. Records are kept for
+    30 days.
 
     Raises ``ValueError``, before any SQL, if the id is missing or too long.
     """
     if consumer is not None and not is_job_key(consumer):
         raise ValueError(f"consumer must be text of 1 to {MAX_JOB_KEY_LENGTH} characters, not {consumer!r:.80}.")
-    return _Consumption(message_id, consumer, using)
+    return _ConsumeOnce(message_id, consumer, using)
 
 
-class _Consumption:
+class _ConsumeOnce:
     def __init__(self, message_id: MessageId | Callable[..., MessageId], consumer: str | None, using: str) -> None:
         self._message_id = message_id
         self._consumer = consumer
@@ -57,13 +65,13 @@ class _Consumption:
         self._blocks: list[AbstractContextManager[bool]] = []
 
     def __enter__(self) -> bool:
-        block = _consuming(self._message_id, self._consumer or "", self._using)
+        block = _consume(self._message_id, self._consumer or "", self._using)
         is_new = block.__enter__()
         self._blocks.append(block)
         return is_new
 
-    def __exit__(self, *raised: Any) -> None:
-        self._blocks.pop().__exit__(*raised)
+    def __exit__(self, *exc_info: Any) -> None:
+        self._blocks.pop().__exit__(*exc_info)
 
     def __call__(self, function: Callable[Arguments, Result]) -> Callable[Arguments, Result | None]:
         if not callable(function):
@@ -78,14 +86,14 @@ class _Consumption:
         @wraps(function)
         def consume(*args: Arguments.args, **kwargs: Arguments.kwargs) -> Result | None:
             message_id = self._message_id(*args, **kwargs) if callable(self._message_id) else self._message_id
-            with _consuming(message_id, consumer, self._using) as is_new:
+            with _consume(message_id, consumer, self._using) as is_new:
                 return function(*args, **kwargs) if is_new else None
 
         return consume
 
 
 @contextmanager
-def _consuming(message_id: object, consumer: str, using: str) -> Iterator[bool]:
+def _consume(message_id: object, consumer: str, using: str) -> Iterator[bool]:
     if not isinstance(message_id, MessageId) or isinstance(message_id, bool) or not is_job_key(str(message_id)):
         raise ValueError(
             f"A message's id must be a UUID, a whole number, or text of 1 to {MAX_JOB_KEY_LENGTH} characters, "
@@ -97,7 +105,7 @@ def _consuming(message_id: object, consumer: str, using: str) -> Iterator[bool]:
         if not is_new:
             transaction.set_rollback(True, using)
         elif connections[using].connection.info.transaction_status == TransactionStatus.INERROR:
-            # Django would roll back in silence, and the consumer acknowledge the message.
+            # Django would roll back silently, and the consumer would acknowledge the message.
             raise transaction.TransactionManagementError(
                 f"A database error was caught while message {message_id} was consumed, so nothing can be committed. "
                 "Put the statement that may fail into a transaction.atomic() of its own."

@@ -1,8 +1,8 @@
 """
-Enqueue the job of a message.
+Validate a message and enqueue the job that sends it.
 
-What AMQP cannot carry is refused here, before any SQL. A broker would close the connection over it, and that looks like
-an outage.
+Values that AMQP cannot carry are rejected here, before any SQL. A broker would respond to them by closing the
+connection, which looks like an outage.
 """
 
 from collections.abc import Mapping
@@ -12,17 +12,17 @@ from uuid import uuid4
 from asgiref.sync import sync_to_async
 
 from django_pgqueue.core.conf import MAX_BROKER_NAME_BYTES, MAX_JOB_KEY_LENGTH, is_broker_name, is_job_key
-from django_pgqueue.core.keys import ON_FAILURE
+from django_pgqueue.core.keys import ON_FAILURE, OnFailure
 from django_pgqueue.execution import tracing
+from django_pgqueue.tasks import rerouted
 
-from ..tasks import rerouted
-from .sending import options_of, send_message
+from .sending import get_broker_options, send_message
 
-# With this in front, no other job waits behind a message because its order_key is the same text.
+# Keeps message keys in a separate namespace from the order keys of other jobs.
 KEY_PREFIX = "message:"
 MAX_KEY_LENGTH = MAX_JOB_KEY_LENGTH - len(KEY_PREFIX)
 MAX_HEADERS = 100
-MAX_HEADERS_BYTES = 65_536  # they must fit into one frame, of 128 KiB in RabbitMQ
+MAX_HEADERS_BYTES = 65_536  # headers must fit into one frame, which is 128 KiB in RabbitMQ
 
 
 def publish(
@@ -31,20 +31,24 @@ def publish(
     *,
     key: str | None = None,
     headers: Mapping[str, str] | None = None,
-    on_failure: str = "continue",
+    on_failure: OnFailure = "continue",
     backend: str = "default",
 ) -> str:
     """
-    Have a message sent to the broker if the transaction commits that is open now. Return its id, a UUID as text.
+    Send a message to the broker if the current transaction commits. Return the message id, a UUID string::
 
-    The message arrives at least once, and every repeat has the same id. *topic* is its routing key, and *body* anything
-    that can be the argument of a task. Messages with one *key* are sent one at a time, in order. *on_failure* says what
-    follows when one of them has become a dead letter: ``"continue"`` with the next, or ``"wait"`` for a person.
+        with transaction.atomic():
+            order.save()
+            publish("orders.paid", {"order": order.pk}, key=f"order:{order.pk}")
 
-    Raises ``TypeError`` or ``ValueError`` for what cannot be sent, and ``ImproperlyConfigured`` if the *backend* has no
-    broker; each before any SQL.
+    Delivery is at least once, and duplicates have the same id. *topic* is the routing key, and *body* is any value that
+    is valid as a task argument. Messages with the same *key* are sent one at a time, in order. If one of them becomes a
+    dead letter, *on_failure* decides whether to ``"continue"`` with the next or ``"wait"`` for an operator.
+
+    Raises ``TypeError`` or ``ValueError`` for an invalid message, and ``ImproperlyConfigured`` if the *backend* has no
+    broker. These checks run before any SQL.
     """
-    options = options_of(backend)
+    options = get_broker_options(backend)
     if not topic or not is_broker_name(topic):
         raise ValueError(f"A topic must be text of 1 to {MAX_BROKER_NAME_BYTES} bytes, not {topic!r:.80}.")
     _check_order(key, on_failure)
@@ -67,10 +71,10 @@ async def apublish(
     *,
     key: str | None = None,
     headers: Mapping[str, str] | None = None,
-    on_failure: str = "continue",
+    on_failure: OnFailure = "continue",
     backend: str = "default",
 ) -> str:
-    """See publish()."""
+    """Asynchronous version of `publish`."""
     return await sync_to_async(publish)(topic, body, key=key, headers=headers, on_failure=on_failure, backend=backend)
 
 

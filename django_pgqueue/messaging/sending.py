@@ -1,8 +1,8 @@
 """
-The task that hands a message to the broker.
+The task that sends a message to the broker.
 
-Rows name it by its path and its arguments by their names, so these stay as they are. The broker's address is in no row:
-a worker takes it from its own settings.
+Jobs store the path of `send_message` and the names of its arguments, so neither may change. The broker URL is never
+stored: each worker reads it from its own settings.
 """
 
 import json
@@ -16,19 +16,18 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 from django.dispatch import receiver
 
+from django_pgqueue.compat import task_backends
 from django_pgqueue.core.conf import Options
+from django_pgqueue.exceptions import Unavailable
 from django_pgqueue.execution import tracing
-
-from ..compat import task_backends
-from ..exceptions import Unavailable
-from ..tasks import Context, Task
+from django_pgqueue.tasks import Context, Task
 
 
 class _UnboundTask(Task):
-    """A task that is defined before there are settings. It gets its backend and its queue when it is enqueued."""
+    """A task that is defined before settings are loaded. `publish` sets its backend and queue."""
 
     def __post_init__(self) -> None:
-        """Leave the checks to the backend that enqueues it."""
+        """Skip validation, which the backend performs on enqueue."""
 
     @classmethod
     def of(cls, function: Callable[..., Any]) -> Task:
@@ -36,19 +35,19 @@ class _UnboundTask(Task):
 
 
 class _SecretUrl(str):
-    """A URL with its password. Reports of a dead letter, such as Sentry's, show the variables of each frame."""
+    """A URL whose ``repr()`` hides its password, because error reports such as Sentry's show local variables."""
 
     def __repr__(self) -> str:
         return "<BROKER_URL>"
 
     @classmethod
     def of(cls, url: str, password: str | None) -> str:
-        """Return *url*, with the *password* for each node that names a user."""
+        """Return *url* with *password* inserted for each node that has a username."""
         nodes = url.split(";")
-        for place, node in enumerate(map(urlsplit, nodes)):
+        for index, node in enumerate(map(urlsplit, nodes)):
             if password is not None and node.username:
                 login = f"{node.username}:{quote(password, safe='')}"
-                nodes[place] = node._replace(netloc=f"{login}@{node.netloc.rpartition('@')[2]}").geturl()
+                nodes[index] = node._replace(netloc=f"{login}@{node.netloc.rpartition('@')[2]}").geturl()
         return cls(";".join(nodes))
 
 
@@ -56,31 +55,35 @@ class _SecretUrl(str):
 def send_message(
     context: Context, *, topic: str, body: Any, message_id: str, key: str | None, headers: dict[str, str]
 ) -> None:
-    """Return when the broker has the message. Raises what `broker.send` raises."""
+    """Send a message and wait for the broker to confirm it. Raises the exceptions of `broker.send`."""
     job = context.task_result
     try:
-        options = options_of(job.backend)
-    except ImproperlyConfigured as error:  # a mistake in a deploy must not make a dead letter of every message
+        options = get_broker_options(job.backend)
+    except ImproperlyConfigured as error:  # a misconfigured deployment must not turn messages into dead letters
         raise Unavailable(str(error)) from None
-    from . import broker  # only a project that sends messages has kombu
+    from . import broker  # kombu is an optional dependency
 
     assert options.broker_url is not None and job.enqueued_at is not None
     published_at = job.enqueued_at.astimezone(UTC)
-    ours = {**tracing.headers(), "published_at": published_at.isoformat(), **({} if key is None else {"key": key})}
+    default_headers = {
+        **tracing.headers(),
+        "published_at": published_at.isoformat(),
+        **({} if key is None else {"key": key}),
+    }
     message = broker.Message(
         id=message_id,
         exchange=options.broker_exchange,
         topic=topic,
         body=json.dumps(body, ensure_ascii=False).encode(),
-        headers={**ours, **headers},
+        headers={**default_headers, **headers},
         timestamp=int(published_at.timestamp()),
     )
     broker.send(_SecretUrl.of(options.broker_url, options.broker_password), message)
 
 
-@cache  # Django would make a new backend for each job
-def options_of(backend: str) -> Options:
-    """Return the options of the backend with this alias. Raises ``ImproperlyConfigured`` if they name no broker."""
+@cache  # Django would create a new backend instance for each job
+def get_broker_options(backend: str) -> Options:
+    """Return the options of the backend with this alias. Raises ``ImproperlyConfigured`` if it has no broker."""
     options = Options.parse(backend, task_backends[backend].options)
     if options.broker_url is None:
         raise ImproperlyConfigured(
@@ -91,6 +94,6 @@ def options_of(backend: str) -> Options:
 
 
 @receiver(setting_changed)
-def _forget(*, setting: str, **kwargs: object) -> None:
+def _clear_options_cache(*, setting: str, **kwargs: object) -> None:
     if setting == "TASKS":
-        options_of.cache_clear()
+        get_broker_options.cache_clear()

@@ -1,4 +1,4 @@
-"""The rows of outside effects. What they mean is in `db.effects`, how they come about in `effects`."""
+"""The record of external effects. `once` writes these rows, and `db.effects` describes their states."""
 
 from django.db import models
 from django.db.models import Q
@@ -12,7 +12,7 @@ from .managers import QueueQuerySet
 
 
 class EffectStatus(models.TextChoices):
-    """What is known about an effect. One that has begun and is not under way any more is unknown, too."""
+    """What is known about an effect. A ``begun`` effect that is no longer in progress also counts as unknown."""
 
     BEGUN = "begun", pgettext_lazy("effect status", "started")
     UNKNOWN = "unknown", pgettext_lazy("effect status", "unknown")
@@ -21,18 +21,18 @@ class EffectStatus(models.TextChoices):
 
 
 class Effect(models.Model):
-    """Something outside of the database that `once` lets happen once, such as a payment."""
+    """An action outside the database, such as a payment, that `once` performs at most once."""
 
     id = models.BigAutoField(_("id"), primary_key=True)
     key = models.CharField(_("key"), max_length=MAX_JOB_KEY_LENGTH)
     status = models.CharField(_("status"), max_length=16, choices=EffectStatus)
-    token = models.CharField(_("token"), max_length=32)  # another one for each beginning
-    # No foreign key, because the effect stays longer than its job.
+    token = models.CharField(_("token"), max_length=32)  # regenerated each time the effect begins
+    # No foreign key, because the effect outlives its job.
     job_id = models.BigIntegerField(_("job"), null=True, blank=True)
     claim_version = models.BigIntegerField(_("claim version"), null=True, blank=True)
     result = models.JSONField(_("result"), null=True, blank=True)
     error = models.TextField(_("error"), blank=True)
-    held_jobs = models.JSONField(_("held jobs"), default=list)  # the ids of those that wait for a person's answer
+    held_jobs = models.JSONField(_("held jobs"), default=list)  # ids of the jobs that wait for an operator
     began_at = models.DateTimeField(_("started at"), db_default=ClockTimestamp())
     ended_at = models.DateTimeField(_("ended at"), null=True, blank=True)
 

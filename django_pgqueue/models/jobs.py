@@ -1,12 +1,12 @@
 """
-The rows: a Job, the attempts of it that did not succeed, the workers for people to look at, and schedules.
+Jobs and their failed attempts.
 
-The database enforces what it can: see the constraints. A job changes its status only through the verbs of `managers`
-and the statements beneath them, never by ``save()``.
+Constraints enforce what the database can check. A job changes status only through the queryset actions in `managers`
+and the statements in `db`, never through ``save()``.
 
-To add a column: the field here, ``makemigrations``, and the statements in `statements` that write or read it. For an
-attempt to see it, that is ``ClaimedJob`` in `db.claim`; for the task itself, ``from_claim`` in `results`, too.
-Workers of the release before run beside it during a deploy, so a new column is nullable or has a ``db_default``.
+To add a column, add the field, run ``makemigrations``, and update the statements in `db` that read or write it.
+Attempts see the columns of `core.outcomes.ClaimedJob`, and tasks see those that `execution.results` copies. Workers of
+the previous release keep running during a deployment, so a new column must be nullable or have a ``db_default``.
 """
 
 from typing import ClassVar, Self
@@ -74,22 +74,22 @@ class Job(models.Model):
         blank=True,
         help_text=_("The job is recovered unless its worker renews the lease before this time."),
     )
-    # NULL for most jobs; see `db.limits.admission`. Without a limit the lane's jobs run one at a time, in order.
+    # The concurrency group, NULL for most jobs; see `core.limits`. Without a limit, its jobs run one by one, in order.
     lane = models.CharField(_("concurrency group"), max_length=MAX_LANE_LENGTH, null=True, blank=True)  # noqa: DJ001
     lane_limit = models.SmallIntegerField(_("concurrency limit"), null=True, blank=True)
     lane_rate = models.IntegerField(_("starts per period"), null=True, blank=True)
     lane_seconds = models.FloatField(_("period in seconds"), null=True, blank=True)
     lane_waits = models.BooleanField(_("blocks its group on failure"), null=True, blank=True)
-    # Why a blocked job is not simply in the lane's line: it is "scheduled" and joins when it is due, or comes "first".
+    # Set if a blocked job does not wait in the normal order: "scheduled" until it is due, or "first" in its group.
     lane_state = models.CharField(_("state in the group"), max_length=16, null=True, blank=True)  # noqa: DJ001
-    # Its place in an order instead of its id, if a later call has replaced it. From the sequence of ids.
+    # Overrides the id as the position in an ordered group once a later call has replaced the job. From the id sequence.
     lane_place = models.BigIntegerField(_("position in the group"), null=True, blank=True)
-    # "express" after waiting for other jobs, "forced" by start_anyway(), or "none" if it got its lane while running.
+    # "express" after waiting for other jobs, "forced" by start_anyway(), or "none" if it joined while running.
     admission = models.CharField(_("admission"), max_length=16, null=True, blank=True)  # noqa: DJ001
     if_exists = models.CharField(_("if the key exists"), max_length=16, null=True, blank=True)  # noqa: DJ001
     job_key = models.CharField(_("job key"), max_length=MAX_JOB_KEY_LENGTH, null=True, blank=True)  # noqa: DJ001 (most have none)
     last_error = models.TextField(_("last error"), null=True, blank=True)  # noqa: DJ001 (no error yet)
-    # Of the enqueue: see `tracing`.
+    # The trace context of the enqueue; see `execution.tracing`.
     trace = models.TextField(_("trace"), null=True, blank=True, editable=False)  # noqa: DJ001 (most have none)
     return_value = models.JSONField(_("return value"), null=True, blank=True)
     started_at = models.DateTimeField(
@@ -112,8 +112,8 @@ class Job(models.Model):
             ("discard_job", "Can discard job"),
         ]
         constraints = [
-            # One rule for everything that a status requires: PostgreSQL parses and plans the rules anew for every
-            # statement that writes, and five rules took a fifth of the time of an enqueue.
+            # One constraint covers all statuses. PostgreSQL parses and plans check constraints for every write, and
+            # five separate ones cost a fifth of the time of an enqueue.
             models.CheckConstraint(
                 name="pgqueue_job_status",
                 condition=Q(
@@ -135,7 +135,7 @@ class Job(models.Model):
             ),
         ]
         indexes = [
-            # Each index serves one statement. Done jobs are in none of them, so that they cost nothing.
+            # Each index serves one statement. None of them contains done jobs, so those add no index cost.
             models.Index(
                 "queue_name",
                 F("priority").desc(),
@@ -145,20 +145,20 @@ class Job(models.Model):
                 condition=Q(status=Status.PENDING),
             ),
             models.Index(fields=["lease_until"], name="pgqueue_job_running", condition=Q(status=Status.RUNNING)),
-            # Dead letters lie far apart in the table. They are counted by queue and task without reading it.
+            # Dead letters are scattered over the table. An index-only scan counts them by queue and task.
             models.Index(
                 fields=["-finished_at", "-id"],
                 include=["queue_name", "task_path"],
                 name="pgqueue_job_dead",
                 condition=Q(status=Status.FAILED),
             ),
-            # People look for these few jobs among millions. Jobs that nobody holds or cancels are never in it.
+            # Lets operators find the few held and cancelled jobs among millions. Other jobs never enter it.
             models.Index(
                 fields=["status", "id"],
                 name="pgqueue_job_aside",
                 condition=Q(status__in=(Status.HELD, Status.CANCELLED)),
             ),
-            # The order of a lane. Both columns ascend, so that a look can begin at any place.
+            # The order within a group. Both sort keys ascend, so that a scan can start at any position.
             models.Index(
                 "lane",
                 "status",
@@ -167,7 +167,7 @@ class Job(models.Model):
                 name="pgqueue_job_lane",
                 condition=Q(lane__isnull=False, status__in=(Status.PENDING, Status.BLOCKED, Status.RUNNING)),
             ),
-            # Blocked jobs, apart from those that are not due. The COALESCE keeps the planner off the index above.
+            # Blocked jobs that are due. The COALESCE keeps the planner off the index above.
             models.Index(
                 Coalesce("lane", Value("")),
                 "queue_name",
@@ -196,64 +196,64 @@ class Job(models.Model):
 
     @staticmethod
     def title(job_id: int, task_path: str) -> str:
-        """Return a short name for a job: that of its function, and its id."""
+        """Return a short label for a job: its function's name and its id."""
         return f"{registry.name_of(task_path)} {job_id}"
 
     @property
     def task_name(self) -> str:
-        """The function's name alone."""
+        """The name of the task function, without its module."""
         return registry.name_of(self.task_path)
 
     def hold(self) -> Changed:
-        """
-        Set this pending or blocked job aside, so that it does not run until `unhold`.
-
-        Returns and raises as `requeue` does.
-        """
+        """Keep this pending or blocked job from running until `unhold`. See `requeue` for the result and exceptions."""
         return self._change(actions.HOLD)
 
     def start_anyway(self) -> Changed:
-        """Let this blocked job run now, whatever it waits for. Returns and raises as `requeue` does."""
+        """Let this blocked job run now, ignoring its order and limits. See `requeue` for the result and exceptions."""
         return self._change(actions.START_ANYWAY)
 
     def unhold(self) -> Changed:
-        """Put this held job back, to run when it is due. Returns and raises as `requeue` does."""
+        """Let this held job run when it is due. See `requeue` for the result and exceptions."""
         return self._change(actions.UNHOLD)
 
     def cancel(self) -> Changed:
         """
-        End this waiting job without running it, or stop it if it is running.
+        Cancel this job, and interrupt its task if it is running.
 
-        Returns and raises as `requeue` does. In the result, *running* is 1 if a worker was running the job: its task is
-        being stopped.
+        In that case *running* is 1 in the result. See `requeue` for the rest of the result and for exceptions.
         """
         return self._change(actions.CANCEL)
 
     def requeue(self) -> Changed:
         """
-        Give this failed or cancelled job fresh attempts, available now.
+        Reset the attempts of this failed or cancelled job and make it available now::
 
-        The result is true if the job was changed, and false if its status is not one that can be changed so.
+            if job.requeue():
+                job.refresh_from_db()
 
-        Raises `JobBusy` at once if another transaction has locked the row, or after half a second if one is about to
-        take the job's key. Raises `JobKeyHeld` if a live job has that key. The caller's transaction stays usable. This
-        object is not refreshed.
+        The result is true if the job was changed, and false if the action does not apply to its status. The instance is
+        not refreshed.
+
+        Raises `JobBusy` immediately if another transaction has locked the row, or after half a second if one is
+        inserting the same job key. Raises `JobKeyHeld` if a live job has that key. The caller's transaction remains
+        usable.
         """
         return self._change(actions.REQUEUE)
 
     def discard(self) -> Changed:
-        """Delete this dead letter. See `requeue`. Raises ``IntegrityError`` if another table refers to it."""
+        """Delete this dead letter. Raises ``IntegrityError`` if another table references it. See also `requeue`."""
         return self._change(actions.DISCARD)
 
     def stack(self) -> str:
         """
-        Return what the task of this running job is doing now: its Python stack, the innermost call last.
+        Return the current Python stack of this running job's task, most recent call last.
 
-        Asks the job's worker, on a connection of its own, and waits for up to 5 s. Raises `NoStack` if the job does not
-        run, or if nobody answers. The text has file names, functions and lines of code, but no values.
+        This asks the job's worker over a separate connection and waits for up to five seconds. The stack shows file
+        names, functions and source lines, but no values. Raises `NoStack` if the job is not running or the worker does
+        not respond.
         """
         alias = database_of(self)
-        connection = connections[alias].copy()  # outside of the caller's transaction, or nobody would hear the question
+        connection = connections[alias].copy()  # a NOTIFY in the caller's transaction would wait for its commit
         try:
             text = request_stack(connection, self.pk)
         finally:
@@ -269,16 +269,16 @@ class Job(models.Model):
             )
         raise NoStack(f"The task of job {self.pk} is just beginning or ending. Ask again.")
 
-    def _change(self, verb: actions.Action) -> Changed:
+    def _change(self, action: actions.Action) -> Changed:
         # using() would return a queryset, which does not have this method of the manager.
-        return type(self).objects.db_manager(database_of(self)).change_one(verb, self.pk)
+        return type(self).objects.db_manager(database_of(self)).change_one(action, self.pk)
 
 
 class JobAttempt(models.Model):
-    """An attempt that did not succeed. A row is never changed. An attempt that succeeds leaves none."""
+    """An unsuccessful attempt of a job. Rows are never updated, and successful attempts are not recorded."""
 
     id = models.BigAutoField(_("id"), primary_key=True)
-    # The unique constraint below is the index that this key needs.
+    # The unique constraint below provides the index for this foreign key.
     job = models.ForeignKey(Job, models.CASCADE, db_index=False, related_name="failed_attempts", verbose_name=_("job"))
     claim_version = models.BigIntegerField(_("claim version"))
     attempt = models.IntegerField(
@@ -312,20 +312,20 @@ class JobAttempt(models.Model):
 
 
 class Worker(models.Model):
-    """A worker as it last reported itself, for people and monitoring. No job depends on these rows."""
+    """The latest heartbeat of a worker, for operators and monitoring. No job depends on these rows."""
 
     id = models.BigAutoField(_("id"), primary_key=True)
     name = models.CharField(_("name"), max_length=255)
     hostname = models.CharField(_("host"), max_length=255)
     process_id = models.IntegerField(_("process id"))
-    # NULL if the worker is of an earlier release, which did not report this.
+    # NULL for workers of earlier releases, which did not report it.
     backend = models.CharField(_("backend"), max_length=128, null=True, blank=True)  # noqa: DJ001
     queues = models.TextField(_("queues"))
     serves = models.JSONField(_("served queues"), null=True, blank=True)
     concurrency = models.IntegerField(
         _("concurrency"), help_text=_("How many jobs the worker can run at the same time.")
     )
-    # How many connections it can need for itself and its tasks. NULL for an earlier release.
+    # The most connections that the worker and its tasks may open. NULL for earlier releases.
     max_connections = models.IntegerField(_("max connections"), null=True, blank=True)
     started_at = models.DateTimeField(_("started at"), db_default=ClockTimestamp())
     seen_at = models.DateTimeField(_("last seen at"), db_default=ClockTimestamp())
@@ -335,10 +335,9 @@ class Worker(models.Model):
         blank=True,
         help_text=_("When the worker's slowest control loop last completed its database work."),
     )
-    # The reason by the job's id, NULL while there are none. See `report_refused`.
+    # Maps the id of each job that the database refuses to write to the reason, or NULL. See `worker.quarantine`.
     refused = models.JSONField(_("refused jobs"), null=True, blank=True)
-
-    # What somebody has asked for, until they have read it. See `db.stacks`.
+    # The reply to a stack request, until the requester has read it. See `db.stacks`.
     stack = models.JSONField(_("stack"), null=True, blank=True)
 
     objects = QueueQuerySet.as_manager()
@@ -356,9 +355,10 @@ class Worker(models.Model):
 
 class Figures(models.Model):
     """
-    What a worker has counted in about a minute, as `figures` writes it. `stats` adds up the rows.
+    About one minute of a worker's `core.counters.TaskCounters`. `models.stats` sums these rows.
 
-    Later the rows of all workers are folded into one for a minute, a quarter or an hour: of *step* seconds.
+    The rows of all workers are later merged into one row per minute, quarter of an hour, or hour; *step* is that
+    interval in seconds.
     """
 
     id = models.BigAutoField(_("id"), primary_key=True)
@@ -380,7 +380,7 @@ class Figures(models.Model):
 
 
 class Totals(models.Model):
-    """One row: the sum of all `Figures` before *until*. See `db.statistics`."""
+    """A single row with the sum of all `Figures` before *until*. See `db.statistics`."""
 
     id = models.BigAutoField(_("id"), primary_key=True)
     until = models.DateTimeField(_("until"))
@@ -399,7 +399,7 @@ class Totals(models.Model):
 
 
 class Pause(models.Model):
-    """Somebody has paused a queue: no job of it starts until all who did so have resumed it, or their time is over."""
+    """One request to pause a queue. The queue starts no jobs until all of its pauses are resumed or have expired."""
 
     id = models.BigAutoField(_("id"), primary_key=True)
     backend = models.CharField(_("backend"), max_length=128)
@@ -408,7 +408,7 @@ class Pause(models.Model):
     note = models.TextField(_("note"), blank=True)
     paused_at = models.DateTimeField(_("paused at"), db_default=ClockTimestamp())
     until = models.DateTimeField(_("until"), null=True, blank=True)
-    # The names of the workers that have heard of it; those of earlier releases never do.
+    # The names of the workers that have acknowledged the pause. Workers of earlier releases never do.
     heeded_by = models.JSONField(_("acknowledged by"), default=list)
     # NULL unless the pause is an outage; see `db.outages`.
     probe_at = models.DateTimeField(_("next probe at"), null=True, blank=True)
@@ -430,7 +430,7 @@ class Pause(models.Model):
 
 
 class ConsumedMessage(models.Model):
-    """A consumer has dealt with a message: see `consume_once`. The row is in the database of what the consumer did."""
+    """Records that a consumer has processed a message, in the database that it writes to. See `consume_once`."""
 
     id = models.BigAutoField(_("id"), primary_key=True)
     consumer = models.CharField(_("consumer"), max_length=MAX_JOB_KEY_LENGTH, blank=True)
@@ -449,7 +449,7 @@ class ConsumedMessage(models.Model):
         return self.message_id
 
 
-# PostgreSQL knows moments beyond Python's calendar, such as infinity.
+# PostgreSQL supports timestamps outside the range of datetime, such as infinity.
 for _field in (*Job._meta.concrete_fields, *Pause._meta.concrete_fields, *LaneCall._meta.concrete_fields):
     if isinstance(_field, models.DateTimeField):
         _field.select_format = clamp_timestamp  # type: ignore[method-assign]

@@ -1,4 +1,4 @@
-"""Internal tables for jobs with keys. See `db.limits.admission` and `db.deferred_calls`."""
+"""Internal tables for concurrency groups and job keys. See `db.limits.admission` and `db.deferred_calls`."""
 
 from django.db import models
 from django.utils.translation import gettext_lazy as _
@@ -8,23 +8,23 @@ from django_pgqueue.functions import ClockTimestamp, RandomUUID
 
 from .managers import QueueQuerySet
 
-END_OF_LINE = 32_768  # no job's priority is so low
+LAST_RANK = 32_768  # a rank is a negated priority, and this one sorts after every job
 
 
 class LaneCall(models.Model):
-    """An admission check: a request to check a lane from *due_at* on. The worker that does so deletes the row."""
+    """A request for an admission check of a group at *due_at*. The worker that runs the check deletes the row."""
 
     id = models.UUIDField(_("id"), primary_key=True, db_default=RandomUUID())
     lane = models.CharField(_("concurrency group"), max_length=MAX_LANE_LENGTH)
     due_at = models.DateTimeField(_("due at"))
-    # Two kinds of checks also count against the lane until they are due. One records a start, for the rate limit.
+    # Two kinds of checks also count against the group until they are due. One records a start for the rate limit.
     is_start = models.BooleanField(_("start"), db_default=False)
     started_at = models.DateTimeField(_("started at"), null=True, blank=True)
-    # The other keeps a job's place: until the lease ends if it was cancelled or deleted while running, and indefinitely
-    # if it stops its lane (on_failure="wait").
+    # The other reserves a job's capacity: until its lease expires if it was cancelled or deleted while running, and
+    # indefinitely if its failure blocks the group (on_failure="wait").
     claim_version = models.IntegerField(_("claim version"), null=True, blank=True)
-    # The position of a job that has joined the lane. Other checks sort after all jobs.
-    rank = models.IntegerField(_("rank"), db_default=END_OF_LINE)
+    # The position of a job that has joined the group. Other checks sort after all jobs.
+    rank = models.IntegerField(_("rank"), db_default=LAST_RANK)
     job_id = models.BigIntegerField(_("job"), db_default=0)
 
     objects = QueueQuerySet.as_manager()
@@ -54,7 +54,7 @@ class LaneCall(models.Model):
 
 
 class LaneFloor(models.Model):
-    """The scan cursor of a busy lane: no live job has an earlier position."""
+    """The scan cursor of a busy group: no live job has an earlier position."""
 
     lane = models.CharField(_("concurrency group"), max_length=MAX_LANE_LENGTH, primary_key=True)
     rank = models.IntegerField(_("rank"))
@@ -73,7 +73,7 @@ class LaneFloor(models.Model):
 
 
 class LaneOffer(models.Model):
-    """Asks the workers of a queue whether they have a free slot, because several queues compete for a lane's limit."""
+    """Asks a queue's workers whether they have a free slot, when several queues compete for a group's limit."""
 
     id = models.UUIDField(_("id"), primary_key=True, db_default=RandomUUID())
     lane = models.CharField(_("concurrency group"), max_length=MAX_LANE_LENGTH)
@@ -98,7 +98,7 @@ class LaneOffer(models.Model):
 
 
 class DeferredCall(models.Model):
-    """A call with ``if_exists="replace"`` or ``"debounce"`` that waits for a started job to free its key."""
+    """A call with ``if_exists="replace"`` or ``"debounce"`` that waits for a started job to release its key."""
 
     id = models.BigAutoField(_("id"), primary_key=True)
     job_id = models.BigIntegerField(_("job"))  # reserved for the job that it becomes

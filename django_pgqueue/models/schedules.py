@@ -1,8 +1,8 @@
 """
-The rows of schedules: their definitions, how far each has come, and what workers declare.
+Schedules: their definitions, their progress, and the definitions that each worker declares.
 
-A schedule's definition is written by people and deploys, and its progress by workers only. A form shows what was true
-when it was opened, so it must not have the moment of the next run among its columns.
+Operators and deployments write the definition, and workers write the progress. The two are separate tables because an
+admin form saves the values that it was opened with, and would overwrite the time of the next run with a stale one.
 """
 
 import json
@@ -27,15 +27,15 @@ from .managers import QueueQuerySet, database_of
 
 class Schedule(models.Model):
     """
-    When to enqueue which task: the definition that is in force, from the code or made by a person.
+    The effective definition of a periodic task, declared in code or created in the admin.
 
-    When it runs next is in its `ScheduleProgress`, which only workers write. They notice a change by *changed_at*.
+    The time of the next run is in its `ScheduleProgress`. Workers detect a changed definition by *changed_at*.
     """
 
     id = models.BigAutoField(_("id"), primary_key=True)
     backend = models.CharField(_("backend"), max_length=128)
     name = models.CharField(_("name"), max_length=MAX_TASK_PATH_LENGTH)
-    # Of the definition in the code; NULL for a schedule that a person has made.
+    # A digest of the definition in code; NULL for a schedule created in the admin.
     fingerprint = models.CharField(_("fingerprint"), max_length=32, null=True, editable=False)  # noqa: DJ001
     task_path = models.CharField(
         _("task"), max_length=MAX_TASK_PATH_LENGTH, help_text=_("The dotted path of the task function.")
@@ -67,11 +67,11 @@ class Schedule(models.Model):
     overlap = models.BooleanField(
         _("may overlap"), default=False, help_text=_("Whether to enqueue a job while an earlier one is unfinished.")
     )
-    # The columns of `Keys`, for each of its jobs; NULL without any.
+    # `Keys.columns` for its jobs; NULL if they have no keys.
     keys = models.JSONField(_("keys"), null=True, blank=True, editable=False)
     is_enabled = models.BooleanField(_("enabled"), default=True)
     changed_at = models.DateTimeField(_("changed at"), db_default=ClockTimestamp(), editable=False)
-    # Since then no worker has it in its code.
+    # Set when no worker declares the schedule any more.
     retired_at = models.DateTimeField(_("retired at"), null=True, editable=False)
 
     objects = QueueQuerySet.as_manager()
@@ -105,28 +105,30 @@ class Schedule(models.Model):
 
     @property
     def known_progress(self) -> "ScheduleProgress | None":
-        """How far it has come; ``None`` until a worker has seen it."""
+        """The schedule's progress, or ``None`` until a worker has seen the schedule."""
         return getattr(self, "progress", None)
 
     def next_runs(self, count: int) -> list[datetime]:
-        """Return when it runs next, *count* moments or none, also before a worker has seen it."""
+        """
+        Return the next *count* run times, or none if it will not run. This also works before a worker has seen it.
+        """
         progress = self.known_progress
         if not self.is_enabled or self.retired_at is not None or (progress is not None and progress.problem):
             return []
         try:
             if progress is None or progress.planned_for != self.changed_at or progress.next_at is None:
                 return self.timing.upcoming(datetime.now(UTC), count)
-            first = _aware(progress.next_at)
+            first = _make_aware(progress.next_at)
             return [first, *self.timing.upcoming(first, count - 1)]
         except ValueError:
             return []
 
     def switch(self, *, on: bool) -> None:
-        """Switch this schedule on or off. One that is switched on makes up for nothing."""
+        """Enable or disable this schedule. Enabling it does not backfill missed runs."""
         self.write(is_enabled=on)
 
     def write(self, **values: Any) -> None:
-        """Write *values*, and nothing else, so that what others have changed stays; workers plan the next run anew."""
+        """Save only *values*, which preserves concurrent changes to other fields. Workers then replan the next run."""
         for name, value in values.items():
             setattr(self, name, value)
         self.changed_at = ClockTimestamp()
@@ -135,10 +137,10 @@ class Schedule(models.Model):
 
     def run_now(self) -> Inserted:
         """
-        Enqueue a job now, beside those that come by themselves.
+        Enqueue a job now, in addition to the scheduled runs.
 
-        If another job with its key is live, nothing is inserted, and that one is returned. Without *overlap* that is
-        each job of this schedule.
+        If a live job has the same job key, return that job instead of inserting one. Without *overlap*, all jobs of
+        this schedule share a key.
         """
         using = database_of(self)
         now = fetch(connections[using], "SELECT clock_timestamp()", {})[0][0]
@@ -158,14 +160,14 @@ class Schedule(models.Model):
         )
         inserted = insert_job(connections[using], job, shared_notify_mode())
         if inserted.is_new:
-            # Later, since a lock on that row keeps the schedule from running by itself.
+            # Update after the commit, because a lock on that row would keep the scheduler from running the schedule.
             progress = ScheduleProgress.objects.using(using).filter(schedule=self)
             transaction.on_commit(lambda: progress.update(last_job_id=inserted.id), using=using, robust=True)
         return inserted
 
 
 class ScheduleProgress(models.Model):
-    """How far a schedule has come. Only workers write these rows, and no form: what it shows may be an hour old."""
+    """The last and next run of a schedule. No form writes these rows, because its values may be stale."""
 
     id = models.BigAutoField(_("id"), primary_key=True)
     schedule = models.OneToOneField(
@@ -192,7 +194,7 @@ class ScheduleProgress(models.Model):
 
 
 class Declaration(models.Model):
-    """The schedules that one worker has in its code, by name. It serves these and no others."""
+    """The schedules defined in one worker's code, by name. The worker runs only these."""
 
     id = models.BigAutoField(_("id"), primary_key=True)
     worker = models.CharField(_("worker"), max_length=255)
@@ -213,6 +215,6 @@ class Declaration(models.Model):
         return self.worker
 
 
-def _aware(moment: datetime) -> datetime:
-    """The ORM reads moments without a time zone if USE_TZ is off."""
-    return timezone.make_aware(moment, timezone.get_default_timezone()) if timezone.is_naive(moment) else moment
+def _make_aware(value: datetime) -> datetime:
+    """Attach the default time zone to the naive datetimes that the ORM returns when ``USE_TZ`` is false."""
+    return timezone.make_aware(value, timezone.get_default_timezone()) if timezone.is_naive(value) else value

@@ -24,7 +24,7 @@ from django_pgqueue.execution import attempt
 from django_pgqueue.execution.atomic import atomically
 from django_pgqueue.execution.connections import check_no_open_transactions, is_in_transaction, reset_connections
 
-from .autocommit import Autocommit, in_autocommit
+from .autocommit import AutocommitEmulator, emulate_autocommit
 
 OWNER = "run_jobs"
 
@@ -34,84 +34,83 @@ def run_jobs(
     *, queue_names: Sequence[str] | None = None, backend: str = "default", limit: int = 1_000
 ) -> list[TaskResult]:
     """
-    Run the jobs that are due, one by one, until none is left, and return the result of each attempt.
+    Run due jobs one at a time until none is left, and return a ``TaskResult`` for each attempt.
 
-    Like a worker, this runs the highest priority first, and also jobs that were enqueued by jobs. A job that failed
-    waits for its backoff, and runs again if that is 0. *queue_names* limits this to some queues. An exception in a task
-    is recorded, not raised: look at ``status`` and ``errors``. Jobs with keys run one after the other as they would in
-    a worker, and wait for no rate limit.
+    Like a worker, this runs the highest priority first and includes jobs that other jobs enqueue. *queue_names*
+    restricts it to those queues. An exception in a task is recorded, not raised: check ``status`` and ``errors``. A
+    failed job is retried in the same call only if its backoff is 0. Order keys and concurrency limits apply, but rate
+    limits cause no waiting.
 
-    Everything happens on the caller's connection, so it works inside ``TestCase`` and is rolled back with the test. The
-    task finds the connection in autocommit, as in a worker: an error that it catches undoes one statement, and its
-    first ``transaction.atomic()`` is the outermost.
+    Everything runs on the caller's connection, so this works inside ``TestCase`` and is rolled back with the test. The
+    task sees the connection in autocommit mode, as in a worker: a database error that it catches rolls back one
+    statement, and its first ``transaction.atomic()`` is the outermost block.
 
-    To run jobs that are not due yet, call
-    ``Job.objects.filter(status__in=["pending", "blocked"]).update(available_at=Now())`` before.
+    To run jobs that are not due yet, make them due first::
 
-    Raises ``RuntimeError`` after *limit* attempts, because jobs may enqueue each other for ever.
+        Job.objects.filter(status__in=["pending", "blocked"]).update(available_at=Now())
+
+    Raises ``RuntimeError`` if jobs remain after *limit* attempts, because jobs may enqueue each other endlessly.
     """
-    chosen = task_backends[backend]
-    if not isinstance(chosen, PgQueueBackend):
-        raise TypeError(f"run_jobs() needs a PgQueueBackend; TASKS[{backend!r}] is {type(chosen).__name__}.")
-    ran: list[TaskResult] = []
-    while jobs := _next(chosen, queue_names):
+    task_backend = task_backends[backend]
+    if not isinstance(task_backend, PgQueueBackend):
+        raise TypeError(f"run_jobs() needs a PgQueueBackend; TASKS[{backend!r}] is {type(task_backend).__name__}.")
+    results: list[TaskResult] = []
+    while jobs := _claim_next(task_backend, queue_names):
         [job] = jobs
-        if len(ran) == limit:
-            chosen.jobs.release([job.claim])
+        if len(results) == limit:
+            task_backend.jobs.release([job.claim])
             raise RuntimeError(f"run_jobs() has run {limit} jobs and there are more. Do they enqueue each other?")
-        earlier = earlier_attempts(connections[chosen.database], [job]).get(job.id, ())
-        with in_autocommit() as pretending:
-            executor = _InTest(chosen.database, job.claim, pretending)
-            attempted = attempt.run(job, chosen.settings.backoff, earlier, executor)
-        if not pretending and is_in_transaction():  # the test is in none, so the task has left this one open
+        earlier = earlier_attempts(connections[task_backend.database], [job]).get(job.id, ())
+        with emulate_autocommit() as emulators:
+            executor = _TestExecutor(task_backend.database, job.claim, emulators)
+            attempted = attempt.run(job, task_backend.settings.backoff, earlier, executor)
+        if not emulators and is_in_transaction():  # the test has no transaction, so the task left one open
             reset_connections()
-        finalized = [attempted.outcome] if attempted.is_finalized else chosen.jobs.settle([attempted.outcome]).finalized
-        for written in finalized:
-            attempt.log(attempted, written)
-            attempt.send_task_finished(attempted, written)
-        ran.append(chosen.result_of(job.id))
-    return ran
+        finalized = (
+            [attempted.outcome] if attempted.is_finalized else task_backend.jobs.settle([attempted.outcome]).finalized
+        )
+        for outcome in finalized:
+            attempt.log(attempted, outcome)
+            attempt.send_task_finished(attempted, outcome)
+        results.append(task_backend.result_of(job.id))
+    return results
 
 
 async def arun_jobs(
     *, queue_names: Sequence[str] | None = None, backend: str = "default", limit: int = 1_000
 ) -> list[TaskResult]:
-    """Do what `run_jobs` does, in an async test."""
+    """Asynchronous version of `run_jobs`."""
     return await sync_to_async(run_jobs)(queue_names=queue_names, backend=backend, limit=limit)
 
 
-def _next(backend: PgQueueBackend, queue_names: Sequence[str] | None) -> list[ClaimedJob]:
-    """Claim the next job, if there is one. No job waits for a rate limit, because a test would depend on the time."""
+def _claim_next(backend: PgQueueBackend, queue_names: Sequence[str] | None) -> list[ClaimedJob]:
+    """Claim the next job, if any. Rate-limit windows are skipped, so that tests do not depend on the clock."""
 
     def claim() -> list[ClaimedJob]:
-        return backend.jobs.claim(OWNER, 1, queue_names=_names(queue_names, backend), lease_seconds=3_600)
+        return backend.jobs.claim(OWNER, 1, queue_names=_queues_to_run(queue_names, backend), lease_seconds=3_600)
 
     jobs = claim()
-    for _ in range(2):  # the end of a rate's window may lead to an offer
+    for _ in range(2):  # expiring a rate-limit window may create an offer, which has to expire too
         jobs = jobs or (claim() if expire_waits(connections[backend.database]) else [])
     return jobs
 
 
-def _names(queue_names: Sequence[str] | None, backend: PgQueueBackend) -> Sequence[str] | None:
-    """
-    Return the queues to run, or ``None`` for all.
-
-    Unless they are named, these are all queues with waiting jobs, but for those that belong to other backends.
-    """
+def _queues_to_run(queue_names: Sequence[str] | None, backend: PgQueueBackend) -> Sequence[str] | None:
+    """Return the queues to run, or ``None`` for all. By default, exclude the queues of other backends."""
     if queue_names is None and (foreign := backend.foreign_queues()):
         return sorted(waiting_queues(connections[backend.database]) - foreign)
     return queue_names
 
 
-class _InTest(attempt.Executor):
-    """Calls tasks like a slot of a worker. *connections* are those that pretend to be in autocommit."""
+class _TestExecutor(attempt.Executor):
+    """Calls tasks as a worker's slot does, on the connections of the test."""
 
     finalizes = True
 
-    def __init__(self, database: str, claim: Claim, connections: list[Autocommit]) -> None:
+    def __init__(self, database: str, claim: Claim, emulators: list[AutocommitEmulator]) -> None:
         self._database = database
         self._claim = claim
-        self._connections = connections
+        self._emulators = emulators
         self._is_atomic = False
 
     @property
@@ -119,12 +118,12 @@ class _InTest(attempt.Executor):
         return self._database
 
     def call(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        returned = super().call(task, args, kwargs)
-        for connection in self._connections:
-            connection.refuse_open_transaction(self._is_atomic and connection.alias == self._database)
-        if not self._connections:
+        result = super().call(task, args, kwargs)
+        for emulator in self._emulators:
+            emulator.check_no_open_transaction(self._is_atomic and emulator.alias == self._database)
+        if not self._emulators:
             check_no_open_transactions(self._database if self._is_atomic else None)
-        return returned
+        return result
 
     def atomically(self, perform: Callable[[], Succeeded]) -> Succeeded:
         self._is_atomic = True
