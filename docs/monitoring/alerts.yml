@@ -1,4 +1,4 @@
-# Rules for Prometheus about the metrics of django_pgqueue: see docs/monitoring.md.
+# Prometheus alert rules for django_pgqueue. See docs/operations/monitoring.md.
 groups:
   - name: django_pgqueue
     rules:
@@ -7,8 +7,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A job in the queue {{ $labels.queue }} has failed for good"
-          description: "Look at Dead letters by cause in the admin. Fix the cause, then requeue."
+          summary: "A job in queue {{ $labels.queue }} failed permanently"
+          description: "Check the dead letters in the admin, fix the cause and requeue them."
 
       - alert: QueueNotServed
         expr: pgqueue_due_jobs > 0 and on (instance, job, queue) pgqueue_slots == 0
@@ -16,8 +16,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "Nobody serves the queue {{ $labels.queue }}: {{ $value }} jobs wait"
-          description: "Start a worker that does. manage.py pgqueue doctor prints the command."
+          summary: "No worker serves queue {{ $labels.queue }}, and {{ $value }} jobs are due"
+          description: "Start a worker for it. manage.py pgqueue doctor prints the command."
 
       - alert: Outage
         expr: pgqueue_outage == 1
@@ -25,8 +25,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The queue {{ $labels.queue }} waits for something that is away, such as its broker"
-          description: "manage.py pgqueue_health says what it is. The queue goes on by itself when that is back."
+          summary: "Queue {{ $labels.queue }} is waiting for an unavailable service"
+          description: "manage.py pgqueue_health shows the cause. The queue resumes automatically."
 
       - alert: JobsWaitTooLong
         expr: pgqueue_oldest_due_job_age_seconds > 300 and on (instance, job, queue) pgqueue_paused == 0
@@ -34,8 +34,8 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "A job in the queue {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}"
-          description: "manage.py pgqueue_health says why. If the workers are only busy, start more."
+          summary: "A job in queue {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}"
+          description: "manage.py pgqueue_health shows the cause. If the workers are busy, start more."
 
       - alert: JobsStayBlocked
         expr: pgqueue_blocked_jobs > 0
@@ -43,8 +43,8 @@ groups:
         labels:
           severity: info
         annotations:
-          summary: "Jobs in the queue {{ $labels.queue }} have been waiting for an order or a limit for an hour"
-          description: "More workers would not help. manage.py pgqueue doctor names the keys in which nothing starts."
+          summary: "Queue {{ $labels.queue }} has had blocked jobs for an hour"
+          description: "More workers will not help. manage.py pgqueue doctor lists the stalled keys."
 
       - alert: ManyAttemptsFail
         expr: >
@@ -54,7 +54,7 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: "More than a fifth of the attempts of {{ $labels.task }} fail"
+          summary: "Over 20% of the attempts of {{ $labels.task }} are failing"
 
       - alert: NoMetricsOfJobs
         expr: absent(pgqueue_slots)
@@ -62,4 +62,4 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "The site does not tell how its jobs are"
+          summary: "No job metrics are being scraped"
