@@ -1,11 +1,18 @@
 """The app's models. Import them from here."""
 
-from django_pgqueue.core.states import AttemptOutcome, Status
+from django.db.models import DateTimeField
 
+from django_pgqueue.core.states import AttemptOutcome, Status
+from django_pgqueue.functions import clamp_timestamp
+
+from .counters import Figures, Totals
 from .effects import Effect
-from .jobs import ConsumedMessage, Figures, Job, JobAttempt, Pause, Totals, Worker
+from .jobs import Job, JobAttempt
 from .limits import DeferredCall, LaneCall, LaneFloor, LaneOffer
+from .messages import ConsumedMessage
+from .pauses import Pause
 from .schedules import Declaration, Schedule, ScheduleProgress
+from .workers import Worker
 
 __all__ = [
     "AttemptOutcome",
@@ -26,3 +33,8 @@ __all__ = [
     "Totals",
     "Worker",
 ]
+
+# PostgreSQL supports timestamps outside the range of datetime, such as infinity.
+for _field in (*Job._meta.concrete_fields, *Pause._meta.concrete_fields, *LaneCall._meta.concrete_fields):
+    if isinstance(_field, DateTimeField):
+        _field.select_format = clamp_timestamp  # type: ignore[method-assign]
