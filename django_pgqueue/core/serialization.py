@@ -25,13 +25,8 @@ MAX_INTEGER_BITS = 10_000  # Python refuses to print more than 4,300 digits
 
 _CONTEXT = object()  # placeholder for the context argument when a call is bound
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
-SHORT_CHARS = 200  # a shorter text cannot be too deep, nor hold too large a number
 
-_decode = json.JSONDecoder().raw_decode
-# The common types come first, because isinstance() takes longer for an abstract class.
-_MAPPINGS = (dict, Mapping)
-_SEQUENCES = (list, tuple, Sequence)
-
+# Given an option, json.dumps() creates an encoder for each call, which would slow enqueue_many() by about a fifth.
 _encode = json.JSONEncoder(ensure_ascii=False).encode
 
 
@@ -59,34 +54,22 @@ def normalize_call(
         value if _is_simple(value) else _normalize(value, f"Argument {signature.describe_argument(index)} of {name}()")
         for index, value in enumerate(args)
     ]
-    members = {
-        _normalize_string(key, f"The name of an argument of {name}()"): _normalize(
-            value, f"Argument {key!r} of {name}()"
-        )
-        for key, value in kwargs.items()
-    }
+    members = {}
+    for key, value in kwargs.items():
+        plain_key = _normalize_string(key, f"The name of an argument of {name}()")
+        members[plain_key] = _normalize(value, f"Argument {key!r} of {name}()")
     return array, members
 
 
 def dump_arguments(function: Callable[..., Any], array: list[Any], members: dict[str, Any]) -> tuple[str, str]:
     """Serialize the result of `normalize_call`. Raises ``ValueError`` if it exceeds MAX_JSON_BYTES."""
-    texts = _array_as_json(array), _encode(members) if members else "{}"
-    if 4 * (len(texts[0]) + len(texts[1])) > MAX_JSON_BYTES:  # only then count, as a character has at most 4 bytes
-        size = len(texts[0].encode()) + len(texts[1].encode())
-        if size > MAX_JSON_BYTES:
-            raise ValueError(
-                f"The arguments of {function.__qualname__}() take {size:,} bytes as JSON, more than the "
-                f"{MAX_JSON_BYTES:,} that a job may carry. Store the data elsewhere and pass its key."
-            )
-    return texts
-
-
-def _array_as_json(array: list[Any]) -> str:
-    """Most arguments are ids. Python prints a list of integers as JSON does, without setting up an encoder."""
-    for value in array:
-        if type(value) is not int:
-            return _encode(array)
-    return repr(array)
+    args, kwargs = _encode(array), _encode(members) if members else "{}"
+    if (size := len(args.encode()) + len(kwargs.encode())) > MAX_JSON_BYTES:
+        raise ValueError(
+            f"The arguments of {function.__qualname__}() take {size:,} bytes as JSON, more than the "
+            f"{MAX_JSON_BYTES:,} that a job may carry. Store the data elsewhere and pass its key."
+        )
+    return args, kwargs
 
 
 def encode_result(value: Any) -> str | None:
@@ -98,8 +81,7 @@ def encode_result(value: Any) -> str | None:
     if value is None:
         return None
     text = _encode(_normalize(value, "The return value"))
-    # A character has at most 4 bytes.
-    if 4 * len(text) > MAX_JSON_BYTES and (size := len(text.encode())) > MAX_JSON_BYTES:
+    if (size := len(text.encode())) > MAX_JSON_BYTES:
         raise ValueError(
             f"The return value takes {size:,} bytes as JSON, more than the {MAX_JSON_BYTES:,} that a job may keep."
         )
@@ -113,12 +95,9 @@ def decode_call(args: str, kwargs: str) -> tuple[list[Any], dict[str, Any]]:
     Raises ``ValueError`` if the row was edited to contain something that could not have been enqueued.
     """
     try:
-        array = _from_json(args)
-        members = _from_json(kwargs) if kwargs != "{}" else {}  # most jobs have none
+        array, members = json.loads(args), json.loads(kwargs)
     except RecursionError:
         raise ValueError("The stored arguments are not a call: they are nested too deeply.") from None
-    if len(args) + len(kwargs) < SHORT_CHARS and type(array) is list and type(members) is dict:
-        return array, members
     return validate_stored_call(array, members)
 
 
@@ -130,9 +109,8 @@ def validate_stored_call(array: Any, members: Any) -> tuple[list[Any], dict[str,
             f"not {type(array).__name__} and {type(members).__name__}."
         )
     name = "A stored argument"
-    return [_normalize(value, name) for value in array], {
-        key: _normalize(value, name) for key, value in members.items()
-    }
+    args = [_normalize(value, name) for value in array]
+    return args, {key: _normalize(value, name) for key, value in members.items()}
 
 
 def check_call(
@@ -140,14 +118,6 @@ def check_call(
 ) -> None:
     """Raise ``TypeError`` unless the arguments match the signature of *function*. Their values are ignored."""
     _get_signature(function, takes_context).check(args, kwargs)
-
-
-def _from_json(text: str) -> Any:
-    if text[:1] in ("[", "{"):  # this skips the search for space around the value, which PostgreSQL does not print
-        value, end = _decode(text)
-        if end == len(text):
-            return value
-    return json.loads(text)
 
 
 class _Signature:
@@ -228,9 +198,9 @@ def _normalize(value: Any, name: str, depth: int = 0) -> Any:
             return _normalize_string(value.decode("utf-8"), name)
         except UnicodeDecodeError:
             raise ValueError(f"{name} holds bytes that are not UTF-8 text.") from None
-    if isinstance(value, _MAPPINGS):
+    if isinstance(value, Mapping):
         return {_normalize_key(key, name): _normalize(item, name, depth + 1) for key, item in value.items()}
-    if isinstance(value, _SEQUENCES):
+    if isinstance(value, Sequence):
         return [_normalize(item, name, depth + 1) for item in value]
     if isinstance(value, Promise):
         return _normalize_string(str(value), name)
