@@ -236,6 +236,11 @@ class FinalizeResult:
     lost: list[Outcome] = field(default_factory=list)
     refused: list[tuple[Outcome, BaseException]] = field(default_factory=list)
 
+    @property
+    def settled(self) -> list[Outcome]:
+        """An alias of *finalized* for callers of ``Job.objects.settle()``."""
+        return self.finalized
+
     def add(self, other: "FinalizeResult") -> None:
         self.finalized += other.finalized
         self.busy += other.busy
