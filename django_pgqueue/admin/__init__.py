@@ -75,8 +75,7 @@ class JobAdmin(VerbsAdmin):
     paginator = CappedPaginator
     search_fields = ("=id", "=task_path", "=job_key")  # Django needs them; get_search_results() does the search
     search_help_text = _(
-        "The id of a job, the whole path of a task (shop.tasks.send_receipt), or a job key (key:123 if it looks like "
-        "an id)."
+        "Search by job ID, full task path (shop.tasks.send_receipt) or job key. Prefix a numeric key with “key:”."
     )
     sortable_by = ()
     fieldsets = (
@@ -246,7 +245,7 @@ class JobAdmin(VerbsAdmin):
             for title, options in fieldsets
         ]
 
-    @admin.display(description=_("why"))
+    @admin.display(description=_("blocked because"))
     def waits_for(self, job: Job) -> SafeString:
         site = self.admin_site.name
         page_url = reverse(self.url_name("change"), args=[0], current_app=site)
@@ -277,7 +276,7 @@ class JobAdmin(VerbsAdmin):
         if not self.has_view_permission(request):
             raise PermissionDenied
         job = get_object_or_404(self.get_queryset(request), pk=job_id)
-        context = {**self.page_context(request, gettext("What %(job)s is doing") % {"job": job}), "job": job}
+        context = {**self.page_context(request, gettext("Current stack of %(job)s") % {"job": job}), "job": job}
         try:
             context["stack"] = tracebacks.parts(job.stack())
         except NoStack as error:
@@ -334,10 +333,10 @@ class WorkerAdmin(ReadOnlyAdmin):
     def started(self, worker: Worker) -> str:
         return job_detail.time_text(worker.started_at)
 
-    @admin.display(description=_("last seen at"), ordering="seen_at")
+    @admin.display(description=_("last heartbeat at"), ordering="seen_at")
     def seen(self, worker: Worker) -> str:
         return job_detail.time_text(worker.seen_at)
 
-    @admin.display(description=_("last turn at"), ordering="turned_at")
+    @admin.display(description=_("last loop iteration at"), ordering="turned_at")
     def turned(self, worker: Worker) -> str | None:
         return None if worker.turned_at is None else job_detail.time_text(worker.turned_at)

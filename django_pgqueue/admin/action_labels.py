@@ -40,17 +40,17 @@ REQUEUE = Words(
     button=_("Requeue"),
     title=_("Requeue jobs"),
     effect=_(
-        "Failed and cancelled jobs become pending again: with fresh attempts, available at once, in their old queue. "
-        "What their tasks have already done is done again."
+        "Failed and cancelled jobs return to their queue immediately, with their attempt count reset. Their tasks "
+        "run again from the beginning."
     ),
     done=ngettext_lazy("%(count)d job was requeued.", "%(count)d jobs were requeued.", "count"),
     done_one=_("Job %(id)d was requeued."),
     left=ngettext_lazy(
-        "%(count)d job was left as it is: neither failed nor cancelled.",
-        "%(count)d jobs were left as they are: neither failed nor cancelled.",
+        "%(count)d job was skipped because it is neither failed nor cancelled.",
+        "%(count)d jobs were skipped because they are neither failed nor cancelled.",
         "count",
     ),
-    left_one=_("Job %(id)d was left as it is: neither failed nor cancelled."),
+    left_one=_("Job %(id)d was skipped because it is neither failed nor cancelled."),
     history=_("Requeued."),
 )
 HOLD = Words(
@@ -59,15 +59,15 @@ HOLD = Words(
     from_statuses=actions.HOLD.from_statuses,
     button=_("Hold"),
     title=_("Hold jobs"),
-    effect=_("Pending and blocked jobs are set aside: no worker runs them until somebody unholds them."),
+    effect=_("Pending and blocked jobs are put on hold. Workers do not run them until you unhold them."),
     done=ngettext_lazy("%(count)d job is held.", "%(count)d jobs are held.", "count"),
     done_one=_("Job %(id)d is held."),
     left=ngettext_lazy(
-        "%(count)d job was left as it is: neither pending nor blocked.",
-        "%(count)d jobs were left as they are: neither pending nor blocked.",
+        "%(count)d job was skipped because it is neither pending nor blocked.",
+        "%(count)d jobs were skipped because they are neither pending nor blocked.",
         "count",
     ),
-    left_one=_("Job %(id)d was left as it is: neither pending nor blocked."),
+    left_one=_("Job %(id)d was skipped because it is neither pending nor blocked."),
     history=_("Held."),
 )
 UNHOLD = Words(
@@ -80,9 +80,11 @@ UNHOLD = Words(
     done=ngettext_lazy("%(count)d job is no longer held.", "%(count)d jobs are no longer held.", "count"),
     done_one=_("Job %(id)d is no longer held."),
     left=ngettext_lazy(
-        "%(count)d job was left as it is: not held.", "%(count)d jobs were left as they are: not held.", "count"
+        "%(count)d job was skipped because it is not held.",
+        "%(count)d jobs were skipped because they are not held.",
+        "count",
     ),
-    left_one=_("Job %(id)d was left as it is: not held."),
+    left_one=_("Job %(id)d was skipped because it is not held."),
     history=_("Unheld."),
 )
 CANCEL = Words(
@@ -92,17 +94,17 @@ CANCEL = Words(
     button=_("Cancel job"),
     title=_("Cancel jobs"),
     effect=_(
-        "Jobs that wait end without running. Running ones are stopped: what their tasks have done by then is "
-        "not undone, unless they are atomic. A cancelled job can be requeued."
+        "Waiting jobs will not run, and running jobs are interrupted. Changes that a task has already made are "
+        "rolled back only if it is atomic. Cancelled jobs can be requeued."
     ),
     done=ngettext_lazy("%(count)d job was cancelled.", "%(count)d jobs were cancelled.", "count"),
     done_one=_("Job %(id)d was cancelled."),
     left=ngettext_lazy(
-        "%(count)d job was left as it is: it has finished.",
-        "%(count)d jobs were left as they are: they have finished.",
+        "%(count)d job was skipped because it has already finished.",
+        "%(count)d jobs were skipped because they have already finished.",
         "count",
     ),
-    left_one=_("Job %(id)d was left as it is: it has finished."),
+    left_one=_("Job %(id)d was skipped because it has already finished."),
     history=_("Cancelled."),
     running=ngettext_lazy(
         "%(count)d of them was running; its task is being stopped.",
@@ -118,15 +120,16 @@ START_ANYWAY = Words(
     button=_("Start now anyway"),
     title=_("Start jobs anyway"),
     effect=_(
-        "Blocked jobs become pending at once. They run beside or before the jobs that they wait for: out of order, or "
-        "beyond a limit."
+        "Blocked jobs become pending immediately. They may run out of order or exceed their concurrency or rate limit."
     ),
-    done=ngettext_lazy("%(count)d job no longer waits.", "%(count)d jobs no longer wait.", "count"),
-    done_one=_("Job %(id)d no longer waits for others."),
+    done=ngettext_lazy("%(count)d job was unblocked.", "%(count)d jobs were unblocked.", "count"),
+    done_one=_("Job %(id)d was unblocked."),
     left=ngettext_lazy(
-        "%(count)d job was left as it is: not blocked.", "%(count)d jobs were left as they are: not blocked.", "count"
+        "%(count)d job was skipped because it is not blocked.",
+        "%(count)d jobs were skipped because they are not blocked.",
+        "count",
     ),
-    left_one=_("Job %(id)d was left as it is: not blocked."),
+    left_one=_("Job %(id)d was skipped because it is not blocked."),
     history=_("Started anyway."),
 )
 DISCARD = Words(
@@ -139,26 +142,28 @@ DISCARD = Words(
     done=ngettext_lazy("%(count)d job was discarded.", "%(count)d jobs were discarded.", "count"),
     done_one=_("Job %(id)d was discarded."),
     left=ngettext_lazy(
-        "%(count)d job was left as it is: not failed.", "%(count)d jobs were left as they are: not failed.", "count"
+        "%(count)d job was skipped because it has not failed.",
+        "%(count)d jobs were skipped because they have not failed.",
+        "count",
     ),
-    left_one=_("Job %(id)d was left as it is: not failed."),
+    left_one=_("Job %(id)d was skipped because it has not failed."),
     history=_("Discarded."),
 )
 VERBS = {verb.name: verb for verb in (REQUEUE, HOLD, UNHOLD, START_ANYWAY, CANCEL, DISCARD)}
 
-BUSY_ONE = _("Job %(id)d is busy: locked by another transaction at this moment. Try again.")
+BUSY_ONE = _("Job %(id)d is locked by another transaction. Try again.")
 BUSY = ngettext_lazy(
-    "%(count)d job is busy: locked by another transaction at this moment. Try again.",
-    "%(count)d jobs are busy: locked by other transactions at this moment. Try again.",
+    "%(count)d job is locked by another transaction. Try again.",
+    "%(count)d jobs are locked by other transactions. Try again.",
     "count",
 )
-REFERRED_TO = _("Nothing was discarded: another table refers to these jobs.")
+REFERRED_TO = _("The jobs could not be discarded because another table references them.")
 KEY_HELD_ONE = _(
-    "Job %(id)d was left as it is: another job with its key “%(job_key)s” has not finished yet. "
-    "Let that one finish, or cancel it, and try again."
+    "Job %(id)d was skipped because an unfinished job has the same key, “%(job_key)s”. Wait for that job to finish "
+    "or cancel it, then try again."
 )
 KEY_HELD = ngettext_lazy(
-    "%(count)d job was left as it is: another job with its key has not finished yet, or was requeued just now.",
-    "%(count)d jobs were left as they are: others with their keys have not finished yet, or were requeued just now.",
+    "%(count)d job was skipped because an unfinished or just requeued job has the same key.",
+    "%(count)d jobs were skipped because unfinished or just requeued jobs have the same keys.",
     "count",
 )

@@ -37,17 +37,17 @@ class AnswerForm(forms.ModelForm):
     """*seen* is the token of the beginning that the page has shown."""
 
     answer = forms.ChoiceField(
-        label=_("What happened?"),
+        label=_("Did the effect happen?"),
         widget=forms.RadioSelect,
         choices=[(HAPPENED, _("It happened")), (NOT_HAPPENED, _("It did not happen"))],
-        help_text=_("Look it up where it would have happened. If it did not, the next attempt does it."),
+        help_text=_("Check the external system. If the effect did not happen, the next attempt performs it."),
     )
     seen = forms.CharField(widget=forms.HiddenInput)
 
     class Meta:
         model = Effect
         fields = ("result",)
-        help_texts = {"result": _("If it happened: what the function would have returned, as JSON.")}
+        help_texts = {"result": _("If the effect happened, enter the return value of its function as JSON.")}
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
@@ -71,7 +71,7 @@ class EffectAdmin(ReadOnlyAdmin):
     ordering = ("-id",)
     paginator = CappedPaginator
     search_fields = ("=key",)  # Django needs them; get_search_results() does the search
-    search_help_text = _("The whole key of an effect. Without one, the list has those that may not have happened.")
+    search_help_text = _("Search by the full key of an effect. By default, only unconfirmed effects are listed.")
     sortable_by = ()
     shown = (("state", "job"), ("began", "ended"), "error")
     readonly_fields = ("state", "job", "began", "ended", "error", "shown_result")
@@ -111,7 +111,7 @@ class EffectAdmin(ReadOnlyAdmin):
 
     def get_fieldsets(self, request: HttpRequest, obj: Effect | None = None) -> Any:
         if self.has_change_permission(request, obj):
-            return [(None, {"fields": self.shown}), (_("Your answer"), {"fields": ("answer", "result", "seen")})]
+            return [(None, {"fields": self.shown}), (_("Outcome"), {"fields": ("answer", "result", "seen")})]
         return [(None, {"fields": (*self.shown, "shown_result")})]
 
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
@@ -130,9 +130,16 @@ class EffectAdmin(ReadOnlyAdmin):
 
     def response_change(self, request: HttpRequest, obj: Any) -> HttpResponse:
         if obj.is_answered:
-            self.message_user(request, _("The answer was recorded. Jobs that waited for it go on."), messages.SUCCESS)
+            self.message_user(
+                request,
+                _("The outcome was recorded. Jobs that were held for this effect will resume."),
+                messages.SUCCESS,
+            )
         else:
-            text = _("Nothing was recorded, because the effect has begun again or ended meanwhile. Look again.")
+            text = _(
+                "The outcome was not recorded because the effect has restarted or finished in the meantime. Check it "
+                "again."
+            )
             self.message_user(request, text, messages.WARNING)
         return self.response_post_save_change(request, obj)
 
@@ -141,7 +148,7 @@ class EffectAdmin(ReadOnlyAdmin):
     @admin.display(description=_("status"))
     def state(self, effect: Any) -> SafeString:
         if effect.is_in_progress:
-            return _label("running", pgettext("effect status", "under way"))
+            return _label("running", pgettext("effect status", "in progress"))
         status = EffectStatus.UNKNOWN if effect.status == EffectStatus.BEGUN else EffectStatus(effect.status)
         return _label(STYLES[status], status.label)
 
@@ -152,7 +159,7 @@ class EffectAdmin(ReadOnlyAdmin):
         url = reverse("admin:django_pgqueue_job_change", args=[effect.job_id], current_app=self.admin_site.name)
         return format_html('<a href="{}">{}</a>', url, gettext("job %(id)d") % {"id": effect.job_id})
 
-    @admin.display(description=_("began at"))
+    @admin.display(description=_("started at"))
     def began(self, effect: Effect) -> SafeString:
         return time_text(effect.began_at)
 

@@ -58,7 +58,7 @@ def timeline(job: Job) -> list[TimelineEvent]:
     # By the moment alone: of events at the same moment, sorted() keeps the order above.
     events = sorted(((moment, label) for moment, label in happened if moment is not None), key=lambda pair: pair[0])
     if job.lease_until is not None:
-        events.append((job.lease_until, gettext("Lease ends, unless renewed")))
+        events.append((job.lease_until, gettext("Lease expires unless renewed")))
     return [TimelineEvent(label, time_text(moment)) for moment, label in events]
 
 
@@ -115,7 +115,7 @@ def json_text(value: Any) -> SafeString:
     shown = format_html('<pre class="pgqueue-text" tabindex="0">{}</pre>', text[:SHOWN_CHARS])
     if len(text) <= SHOWN_CHARS:
         return shown
-    note = gettext("Shown are the first %(shown)s of %(all)s characters.") % {
+    note = gettext("Showing the first %(shown)s of %(all)s characters.") % {
         "shown": number_format(SHOWN_CHARS, force_grouping=True),
         "all": number_format(len(text), force_grouping=True),
     }

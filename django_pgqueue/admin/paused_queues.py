@@ -35,7 +35,7 @@ class PauseForm(forms.ModelForm):
         label=_("Hours"),
         min_value=0,
         required=False,
-        help_text=_("After that it runs again. Empty: until it is resumed."),
+        help_text=_("The queue resumes automatically after this time. Leave blank to pause it indefinitely."),
     )
 
     class Meta:
@@ -97,7 +97,7 @@ class PauseAdmin(ReadOnlyAdmin):
         for pause in queryset:
             self.log_change(request, pause, str(_("Resumed.")))
             count += paused_queues.resume(connections[self.database], pause.backend, pause.queue_name, pause.paused_by)
-        text = ngettext("%(count)d pause was ended.", "%(count)d pauses were ended.", count)
+        text = ngettext("%(count)d pause was removed.", "%(count)d pauses were removed.", count)
         self.message_user(request, text % {"count": count}, messages.SUCCESS)
         if "to_overview" in request.POST:
             overview = reverse("admin:app_list", args=[self.opts.app_label], current_app=self.admin_site.name)
@@ -112,7 +112,7 @@ class PauseAdmin(ReadOnlyAdmin):
     def end(self, pause: Pause) -> SafeString | None:
         return None if pause.until is None else time_text(pause.until)
 
-    @admin.display(description=_("still run by"))
+    @admin.display(description=_("not yet acknowledged by"))
     def not_heeded_by(self, pause: Pause) -> str | None:
         """The workers that run the queue all the same: for two seconds, or because their release knows no pauses."""
         seen = ClockTimestamp() - timedelta(seconds=SILENT_AFTER_SECONDS)

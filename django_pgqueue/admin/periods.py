@@ -78,7 +78,7 @@ def period(title: str, times: Sequence[TimeStats]) -> Period:
                 charts.strip("failed", hours, failed),
             ),
             Strip(
-                gettext("Waited on average"),
+                gettext("Average wait"),
                 gettext("up to %(time)s") % {"time": longest.text} if longest.value else "",
                 charts.strip("waited", hours, waited),
             ),

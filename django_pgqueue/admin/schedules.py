@@ -49,7 +49,7 @@ class Verb(NamedTuple):
 
 def _switch(schedule: Schedule, *, on: bool) -> tuple[str, int]:
     schedule.switch(on=on)
-    text = gettext("%(name)s is on.") if on else gettext("%(name)s is off.")
+    text = gettext("The schedule “%(name)s” was enabled.") if on else gettext("The schedule “%(name)s” was disabled.")
     return text % {"name": schedule}, messages.SUCCESS
 
 
@@ -57,16 +57,18 @@ def _run_now(schedule: Schedule) -> tuple[str, int]:
     job = schedule.run_now()
     values = {"name": schedule, "id": job.id}
     if job.is_new:
-        return gettext("%(name)s runs now, as job %(id)d.") % values, messages.SUCCESS
-    return gettext("%(name)s was not run: its job %(id)d has not finished yet.") % values, messages.WARNING
+        return gettext("The schedule “%(name)s” enqueued job %(id)d.") % values, messages.SUCCESS
+    return gettext(
+        "The schedule “%(name)s” was not run because job %(id)d has not finished yet."
+    ) % values, messages.WARNING
 
 
 VERBS = {
     verb.name: verb
     for verb in (
-        Verb("switch_on", "switch", _("Switch on"), _("Switched on."), lambda schedule: _switch(schedule, on=True)),
-        Verb("switch_off", "switch", _("Switch off"), _("Switched off."), lambda schedule: _switch(schedule, on=False)),
-        Verb("run_now", "run", _("Run now"), _("Run by hand."), _run_now),
+        Verb("switch_on", "switch", _("Enable"), _("Enabled."), lambda schedule: _switch(schedule, on=True)),
+        Verb("switch_off", "switch", _("Disable"), _("Disabled."), lambda schedule: _switch(schedule, on=False)),
+        Verb("run_now", "run", _("Run now"), _("Run manually."), _run_now),
     )
 }
 
@@ -105,7 +107,7 @@ class ScheduleForm(forms.ModelForm):
         if not self.fields:  # the page is only looked at
             return
         self.fields["name"].required = False
-        self.fields["name"].help_text = _("What it is called; the path of its task if this is empty.")
+        self.fields["name"].help_text = _("Defaults to the task path.")
         self.fields["time_zone"].initial = timezone.get_default_timezone_name()
 
     def clean(self) -> dict[str, Any]:
@@ -136,19 +138,21 @@ class ScheduleForm(forms.ModelForm):
             return
         backend = next((each for each in our_backends() if each.alias == task.backend), None)
         if backend is None:
-            self.add_error("task_path", _("Jobs of this task are not kept by PgQueueBackend."))
+            self.add_error("task_path", _("This task does not use PgQueueBackend."))
             return
         keys = None
         try:
             if not isinstance(values["args"], list) or not isinstance(values["kwargs"], dict):
-                raise TypeError(gettext("Arguments are a list in brackets, and keyword arguments an object in braces."))
+                raise TypeError(
+                    gettext("Positional arguments must be a JSON array, and keyword arguments a JSON object.")
+                )
             call = stored_call(task, values["args"], values["kwargs"], values["tick_argument"])
             keys = stored_keys(task, *call, values["tick_argument"])
         except (TypeError, ValueError) as error:
             self.add_error("args", str(error))
         namesakes = Schedule.objects.filter(backend=backend.alias, name=values["name"]).exclude(pk=self.instance.pk)
         if namesakes.exists():
-            self.add_error("name", _("There is a schedule of this name already."))
+            self.add_error("name", _("A schedule with this name already exists."))
         self.routing = {
             "backend": backend.alias,
             "queue_name": task.queue_name,
@@ -216,11 +220,11 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
     # What people do
 
-    @admin.action(permissions=["switch"], description=_("Switch selected %(verbose_name_plural)s on"))
+    @admin.action(permissions=["switch"], description=_("Enable selected %(verbose_name_plural)s"))
     def switch_on(self, request: HttpRequest, queryset: models.QuerySet) -> None:
         self._act(request, queryset, VERBS["switch_on"])
 
-    @admin.action(permissions=["switch"], description=_("Switch selected %(verbose_name_plural)s off"))
+    @admin.action(permissions=["switch"], description=_("Disable selected %(verbose_name_plural)s"))
     def switch_off(self, request: HttpRequest, queryset: models.QuerySet) -> None:
         self._act(request, queryset, VERBS["switch_off"])
 
@@ -299,13 +303,13 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def state(self, schedule: Schedule) -> SafeString:
         progress = schedule.known_progress
         if schedule.retired_at is not None:
-            style, text = "cancelled", gettext("no longer in the code")
+            style, text = "cancelled", gettext("removed from code")
         elif not schedule.is_enabled:
-            style, text = "held", gettext("off")
+            style, text = "held", gettext("disabled")
         elif progress is not None and progress.problem:
             style, text = "failed", progress.problem
         else:
-            style, text = "done", gettext("on")
+            style, text = "done", gettext("enabled")
         return format_html('<span class="pgqueue-state {}">{}</span>', style, text)
 
     @admin.display(description=_("next run"))
@@ -325,7 +329,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
             return None
         moment = "" if progress.last_at is None else time_text(progress.last_at)
         if schedule.last_status is None:
-            return format_html("{} {}", moment, gettext("(its job was deleted since)"))
+            return format_html("{} {}", moment, gettext("(job deleted)"))
         status = Status(schedule.last_status)
         url = reverse("admin:django_pgqueue_job_change", args=[progress.last_job_id], current_app=self.admin_site.name)
         return format_html(
@@ -333,16 +337,16 @@ class ScheduleAdmin(ReadOnlyAdmin):
             *(moment, url, gettext("job %(id)d") % {"id": progress.last_job_id}, status.value, status.label),
         )
 
-    @admin.display(description=_("last run that was left out"))
+    @admin.display(description=_("last skipped run"))
     def skipped(self, schedule: Schedule) -> SafeString | None:
         progress = schedule.known_progress
         if progress is None or progress.skipped_at is None:
             return None
         return format_html("{}: {}", time_text(progress.skipped_at), progress.get_skipped_for_display())
 
-    @admin.display(description=_("made"))
+    @admin.display(description=_("defined in"))
     def source(self, schedule: Schedule) -> str:
-        return gettext("here") if schedule.fingerprint is None else gettext("in the code, by @schedule")
+        return gettext("the admin") if schedule.fingerprint is None else gettext("code, with @schedule")
 
     @admin.display(description=_("positional arguments"))
     def shown_args(self, schedule: Schedule) -> SafeString:

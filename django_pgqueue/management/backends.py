@@ -13,7 +13,7 @@ from ..compat import task_backends
 def backend_named(alias: str) -> PgQueueBackend:
     """Return our backend *alias*. Raises ``CommandError`` if there is none, or if options in TASKS are wrong."""
     if alias not in task_backends:
-        raise CommandError(f"There is no backend {alias!r} in TASKS; there are: {', '.join(sorted(task_backends))}.")
+        raise CommandError(f"There is no backend {alias!r} in TASKS. Choices are: {', '.join(sorted(task_backends))}.")
     backend = task_backends[alias]
     if not isinstance(backend, PgQueueBackend):
         raise CommandError(f"TASKS[{alias!r}] is {type(backend).__name__}; this command needs PgQueueBackend.")

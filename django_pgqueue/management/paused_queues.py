@@ -15,15 +15,15 @@ from .durations import seconds
 
 def add_arguments(verbs: Any) -> list[CommandParser]:
     """Add the verbs to the subparsers *verbs*; return their parsers."""
-    pausing = verbs.add_parser("pause", help="start no more jobs of a queue; without a name, list paused queues")
+    pausing = verbs.add_parser("pause", help="pause a queue; without a name, list paused queues")
     pausing.add_argument("queue_name", nargs="?", metavar="QUEUE")
-    pausing.add_argument("--for", dest="seconds", type=seconds, metavar="TIME", help="how long, such as 30m, 2h or 1d")
-    pausing.add_argument("--note", metavar="TEXT", help="why, for others to read")
-    resuming = verbs.add_parser("resume", help="let jobs of a queue start again")
+    pausing.add_argument("--for", dest="seconds", type=seconds, metavar="TIME", help="duration, such as 30m, 2h or 1d")
+    pausing.add_argument("--note", metavar="TEXT", help="reason for the pause")
+    resuming = verbs.add_parser("resume", help="resume a paused queue")
     resuming.add_argument("queue_name", metavar="QUEUE")
-    resuming.add_argument("--everybody", action="store_true", help="also end what others have paused")
+    resuming.add_argument("--everybody", action="store_true", help="also remove pauses created by other users")
     for each in (pausing, resuming):
-        each.add_argument("--by", metavar="NAME", help="who pauses or resumes (default: the user of this machine)")
+        each.add_argument("--by", metavar="NAME", help="name of the operator (default: the current system user)")
     return [pausing, resuming]
 
 
@@ -36,7 +36,7 @@ def act(backend: PgQueueBackend, options: dict[str, Any]) -> list[dict[str, Any]
         if not ended:
             check_queues(backend, {name})  # only now: a paused queue may have been removed from QUEUES
             others = [pause for pause in paused_queues.pauses(connection, backend.alias) if pause.queue_name == name]
-            hint = f" {others[0]}. End that, too: --everybody" if others else ""
+            hint = f" {others[0]}. Use --everybody to remove that pause." if others else ""
             raise CommandError(f"{by} has not paused {name!r}.{hint}")
     elif name is not None:
         check_queues(backend, {name})

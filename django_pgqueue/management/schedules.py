@@ -20,16 +20,30 @@ SWITCHES = {"on": True, "off": False}
 
 def add_arguments(verbs: Any) -> list[CommandParser]:
     """Add the verbs to the subparsers *verbs*; return their parsers."""
-    listing = verbs.add_parser("schedules", help="list schedules; switch them on or off, or run them now")
-    for flag, text in (("on", "switch this schedule on"), ("off", "switch it off"), ("run", "run it now")):
+    listing = verbs.add_parser("schedules", help="list, enable, disable or run schedules")
+    for flag, text in (
+        ("on", "enable this schedule"),
+        ("off", "disable this schedule"),
+        ("run", "run this schedule now"),
+    ):
         listing.add_argument(f"--{flag}", action="append", default=[], metavar="NAME", help=f"{text}; may be repeated")
-    enqueuing = verbs.add_parser("enqueue", help="enqueue one job of a task")
-    enqueuing.add_argument("task", metavar="TASK", help="its dotted path, such as shop.tasks.sync_stock")
+    enqueuing = verbs.add_parser("enqueue", help="enqueue a job")
+    enqueuing.add_argument("task", metavar="TASK", help="dotted path of the task, such as shop.tasks.sync_stock")
     enqueuing.add_argument(
-        "--args", dest="call_args", type=_json(list), default="[]", metavar="JSON", help="arguments, a list"
+        "--args",
+        dest="call_args",
+        type=_json(list),
+        default="[]",
+        metavar="JSON",
+        help="positional arguments, as a JSON array",
     )
     enqueuing.add_argument(
-        "--kwargs", dest="call_kwargs", type=_json(dict), default="{}", metavar="JSON", help="named ones, an object"
+        "--kwargs",
+        dest="call_kwargs",
+        type=_json(dict),
+        default="{}",
+        metavar="JSON",
+        help="keyword arguments, as a JSON object",
     )
     return [listing, enqueuing]
 
@@ -42,11 +56,11 @@ def act(backend: PgQueueBackend, options: dict[str, Any]) -> list[dict[str, Any]
             schedule = schedules.filter(name=name).first()
             if schedule is None:
                 command = manage_command("pgqueue schedules", backend=backend.alias)
-                raise CommandError(f"There is no schedule {name!r}. They are listed by: {command}")
+                raise CommandError(f"There is no schedule {name!r}. To list schedules, run: {command}")
             if flag in SWITCHES:
                 schedule.switch(on=SWITCHES[flag])
             elif not (job := schedule.run_now()).is_new:
-                raise CommandError(f"{name} was not run: its job {job.id} has not finished yet.")
+                raise CommandError(f"Schedule {name!r} was not run because job {job.id} has not finished yet.")
     return [_row(schedule) for schedule in schedules.order_by("name")]
 
 
@@ -60,7 +74,7 @@ def enqueue(options: dict[str, Any]) -> dict[str, Any]:
     text = (
         f"Job {result.id}."
         if is_new
-        else f"Job {result.id} has the same key and has not finished yet: no other was made."
+        else f"Job {result.id} has the same key and has not finished yet. No new job was enqueued."
     )
     return {"id": result.id, "task": options["task"], "text": text}
 

@@ -21,9 +21,9 @@ _ENDED = ("done", "retried", "failed", "waited", "ran")
 
 def add_arguments(verbs: Any) -> list[CommandParser]:
     """Add the verb to the subparsers *verbs*; return its parser."""
-    parser = verbs.add_parser("stats", help="what is in the queues now, and what has ended lately")
+    parser = verbs.add_parser("stats", help="show queue sizes and recent job statistics")
     parser.add_argument("--hours", type=int, default=1, metavar="N", help=f"1 to {MAX_HOURS} hours (default: 1)")
-    parser.add_argument("--watch", action="store_true", help="again every two seconds, until Ctrl-C")
+    parser.add_argument("--watch", action="store_true", help="refresh every two seconds until interrupted")
     return [parser]
 
 
@@ -39,7 +39,7 @@ def as_text(stats: Stats, hours: int) -> str:
     period = "the last hour" if hours == 1 else f"the last {hours} hours"
     lines = [
         f"{stats.at:%Y-%m-%d %H:%M:%S %Z}; done, retried and failed in {period}.",
-        f"{SHARE:.0%} of the attempts have waited and run no longer than this.",
+        f"The waited and ran columns are upper bounds for {SHARE:.0%} of attempts.",
         "",
         *_table(
             ("queue", "due", "oldest", "blocked", "running", "slots", "dead", *_ENDED), map(_queue_cells, stats.queues)

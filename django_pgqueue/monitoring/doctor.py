@@ -81,7 +81,7 @@ def _unfit(call: Call, reason: str) -> Problem:
         "unfit_job",
         Severity.ERROR,
         f"This release cannot run {count} of {call.task_path}, such as job {call.job_id}: {reason}",
-        "Let the task stay, or take the old arguments, until these jobs are done. If nobody needs them: "
+        "Keep the task and its old signature until these jobs have finished. If they are not needed, cancel them: "
         + manage_command("pgqueue cancel", task=call.task_path, backend=call.backend),
     )
 
@@ -89,12 +89,14 @@ def _unfit(call: Call, reason: str) -> Problem:
 def _migrations(alias: str) -> Iterator[Problem]:
     if schema.may_read_migrations(connections[alias]) and (plan := schema.unapplied_migrations(connections[alias])):
         command = migrate_command(alias)
-        yield Problem("migrations", Severity.ERROR, f"Migrations are missing: {', '.join(plan)}.", f"Run {command}")
+        yield Problem(
+            "migrations", Severity.ERROR, f"There are unapplied migrations: {', '.join(plan)}.", f"Run {command}"
+        )
 
 
 def _missing_sql(alias: str) -> Iterator[Problem]:
     if missing := schema.missing(connections[alias]):
-        text = f"Jobs with keys or monitoring cannot work, because the database lacks: {', '.join(missing)}."
+        text = f"Database objects that concurrency groups or monitoring require are missing: {', '.join(missing)}."
         yield Problem("missing_trigger", Severity.ERROR, text, f"Run {migrate_command(alias)}")
 
 
@@ -109,16 +111,16 @@ def _settings(settings: Settings) -> Iterator[Problem]:
         yield Problem(
             "autovacuum",
             Severity.ERROR,
-            "Autovacuum is off, so dead rows stay for ever, and each claim takes longer.",
-            "Switch on autovacuum and track_counts in the server's settings.",
+            "Autovacuum is disabled, so dead rows accumulate and claiming jobs gets slower.",
+            "Enable autovacuum and track_counts in the server configuration.",
         )
     if settings.isolation_level not in ("read committed", "read uncommitted"):
         yield Problem(
             "isolation_level",
             Severity.WARNING,
-            f"Transactions are {settings.isolation_level} by default.",
-            "Workers use Read Committed all the same. Your own calls, such as requeue(), may fail with SQLSTATE 40001: "
-            "be ready to repeat them.",
+            f"The default isolation level is {settings.isolation_level}.",
+            "Workers always use read committed, but your own calls, such as requeue(), may fail with a serialization "
+            "error (SQLSTATE 40001). Be prepared to retry them.",
         )
 
 
@@ -129,8 +131,8 @@ def _clock(clock: float, before: float, after: float) -> Iterator[Problem]:
         yield Problem(
             "clock",
             Severity.WARNING,
-            f"The database's clock is {span(skew)} {side} that of this machine. Jobs run by the database's clock.",
-            "Have both set by NTP. A run_after that this machine has computed is wrong by as much.",
+            f"The database clock is {span(skew)} {side} this host's clock. Jobs are scheduled by the database clock.",
+            "Synchronize both clocks with NTP. A run_after value computed on this host is off by the same amount.",
         )
 
 
@@ -140,14 +142,14 @@ def _tables(tables: list[Table]) -> Iterator[Problem]:
             yield Problem(
                 "autovacuum",
                 Severity.ERROR,
-                f"Autovacuum is off for {table.name}.",
+                f"Autovacuum is disabled for {table.name}.",
                 f"ALTER TABLE {table.name} RESET (autovacuum_enabled)",
             )
         if table.name == Job._meta.db_table and table.scale_factor > 0.05:
             yield Problem(
                 "autovacuum",
                 Severity.WARNING,
-                f"Autovacuum waits until {table.scale_factor:.0%} of {table.name} are dead rows.",
+                f"Autovacuum does not run until {table.scale_factor:.0%} of the rows in {table.name} are dead.",
                 f"ALTER TABLE {table.name} SET (autovacuum_vacuum_scale_factor = 0.01)",
             )
         if table.dead > max(MANY_DEAD_ROWS, table.live):
@@ -156,16 +158,16 @@ def _tables(tables: list[Table]) -> Iterator[Problem]:
                 "dead_rows",
                 Severity.WARNING,
                 f"{table.name} has {table.dead:,} dead rows and {table.live:,} live ones; it was last vacuumed {when}.",
-                "See whether something holds vacuum back, which is said here if so. If not, autovacuum is too slow: "
-                "lower autovacuum_vacuum_cost_delay, or raise autovacuum_max_workers.",
+                "If this report names no session, slot or standby that is blocking vacuum, autovacuum is too slow. "
+                "Lower autovacuum_vacuum_cost_delay or raise autovacuum_max_workers.",
             )
         elif table.size > BIG_BYTES and table.size > BLOATED_ROW_BYTES * (table.live + table.dead):
             yield Problem(
                 "bloat",
                 Severity.WARNING,
-                f"{table.name} takes {table.size / 1024**2:,.0f} MB for {table.live:,} rows. "
-                "The rest is free, and is used again.",
-                "To have the space back, use pg_repack; or VACUUM FULL, during which no job can be enqueued.",
+                f"{table.name} uses {table.size / 1024**2:,.0f} MB for {table.live:,} rows. PostgreSQL will reuse "
+                "the free space.",
+                "To return the space to the operating system, use pg_repack, or VACUUM FULL, which blocks enqueuing.",
             )
 
 
@@ -189,22 +191,22 @@ def _holder(holder: Holder) -> tuple[str, str]:
             session = Session(holder.pid, holder.name, holder.state, holder.seconds)
             return (
                 f"{holder_text(session)} may still see them.",
-                f"If nobody needs what it does, end it: SELECT pg_terminate_backend({holder.pid}). To prevent it, set "
-                "idle_in_transaction_session_timeout.",
+                f"If the session is not needed, terminate it: SELECT pg_terminate_backend({holder.pid}). To prevent "
+                "this, set idle_in_transaction_session_timeout.",
             )
         case "slot":
             return (
-                f"the replication slot {quoted(holder.name)} ({holder.state}) keeps them.",
-                "If no replica uses it any more, SELECT pg_drop_replication_slot(…) removes it.",
+                f"the replication slot {quoted(holder.name)} ({holder.state}) retains them.",
+                "If no replica uses the slot, drop it with pg_drop_replication_slot().",
             )
         case "prepared":
             return (
                 f"the prepared transaction {quoted(holder.name)} may still see them.",
-                "COMMIT PREPARED or ROLLBACK PREPARED ends it.",
+                "End it with COMMIT PREPARED or ROLLBACK PREPARED.",
             )
     return (
         f"a query on the standby {quoted(holder.name)} may still see them.",
-        "End long queries there, or switch off its hot_standby_feedback.",
+        "Cancel long-running queries on the standby, or disable hot_standby_feedback there.",
     )
 
 
@@ -217,8 +219,9 @@ def _indexes(connection: Connection) -> Iterator[Problem]:
         yield Problem(
             "missing_index",
             Severity.ERROR,
-            f"The index {name} is missing, so that a statement reads the whole table.",
-            "`manage.py sqlmigrate django_pgqueue 0001`, 0008, 0014 or 0019 shows its SQL. Create it CONCURRENTLY.",
+            f"The index {name} is missing, so some queries scan the whole table.",
+            "Find its SQL with `manage.py sqlmigrate django_pgqueue 0001` (or 0008, 0014, 0019), and create it "
+            "CONCURRENTLY.",
         )
     for index in indexes:
         name = index.name.rpartition(".")[2]
@@ -226,21 +229,22 @@ def _indexes(connection: Connection) -> Iterator[Problem]:
             yield Problem(
                 "invalid_index",
                 Severity.ERROR,
-                f"The index {index.name} is invalid: it is written, and never read.",
+                f"The index {index.name} is invalid. PostgreSQL maintains it but cannot use it.",
                 f"REINDEX INDEX CONCURRENTLY {index.name}",
             )
         elif name not in ours and not name.endswith("_pkey") and not index.scans:
             yield Problem(
                 "unused_index",
                 Severity.INFO,
-                f"The index {index.name} is not ours, and no query has used it. Each job pays for it.",
+                f"The index {index.name} was not created by django_pgqueue and has never been used. It slows down "
+                "every job.",
                 f"DROP INDEX CONCURRENTLY {index.name}",
             )
         elif index.size > BIG_BYTES and index.size > BLOATED_ENTRY_BYTES * index.entries:
             yield Problem(
                 "bloat",
                 Severity.WARNING,
-                f"The index {index.name} takes {index.size / 1024**2:,.0f} MB for {index.entries:,.0f} entries.",
+                f"The index {index.name} uses {index.size / 1024**2:,.0f} MB for {index.entries:,.0f} entries.",
                 f"REINDEX INDEX CONCURRENTLY {index.name}",
             )
 
@@ -251,8 +255,8 @@ def _pooler(alias: str) -> Iterator[Problem]:
         yield Problem(
             "pooler",
             Severity.INFO,
-            "There is a pooler between this machine and the database.",
-            "Web processes may use any. If workers use one, it must be in session mode: otherwise they hear no "
+            "This host connects to the database through a connection pooler.",
+            "Web processes can use any pooling mode. Workers need session mode; otherwise they receive no "
             "notifications, and jobs start up to POLL_SECONDS later.",
         )
 
@@ -278,8 +282,8 @@ def _unused_slots(connection: Connection, alias: str) -> Iterator[Problem]:
             yield Problem(
                 "unused_slots",
                 Severity.INFO,
-                f"Worker {worker.name} has {free} of {worker.concurrency} slots free, and does not serve the queue "
-                f"{quoted(name)}, where a job has waited for {span(waits[name])}.",
-                "Unless they are meant as a reserve, change its --queue or --exclude-queue, or move slots to a worker "
-                "of that queue.",
+                f"Worker {worker.name} has {free} of {worker.concurrency} slots free but does not serve queue "
+                f"{quoted(name)}, where a job has been waiting for {span(waits[name])}.",
+                "Unless the slots are intended as spare capacity, change the worker's --queue or --exclude-queue, or "
+                "move them to a worker that serves that queue.",
             )

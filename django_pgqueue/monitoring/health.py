@@ -80,7 +80,7 @@ def run_checks(scope: Scope) -> list[Check]:
     try:
         found = answers.get(timeout=ANSWER_SECONDS)
     except Empty:
-        return [Check("database", False, f"The database has not answered for {ANSWER_SECONDS:.0f} s.")]
+        return [Check("database", False, f"The database did not respond within {ANSWER_SECONDS:.0f} s.")]
     if isinstance(found, BaseException):
         raise found
     return list(_checks(scope, found))  # here, because each thread has its own language
@@ -128,7 +128,7 @@ def _checks(scope: Scope, facts: _Facts) -> Iterator[Check]:
     if facts.error is not None:
         yield Check("database", False, _reason(facts.error, facts.locked_by))
         return
-    yield Check("database", True, "The database answers.")
+    yield Check("database", True, "The database is reachable.")
     for pause in facts.pauses:
         if not pause.is_outage:
             yield Check("paused", True, f"The queue {pause}.")
@@ -136,9 +136,9 @@ def _checks(scope: Scope, facts: _Facts) -> Iterator[Check]:
     found = list(problems_of(scope, facts.workers, jobs))
     yield _check("workers", found, _live(facts.workers))
     if turns := loop_turns(scope, facts.workers):
-        yield _check("loops", found, f"Each control loop has turned in the last {max(turns)[0]:.0f} s.")
+        yield _check("loops", found, f"Every control loop ran within the last {max(turns)[0]:.0f} s.")
     if isinstance(facts.jobs, psycopg.Error):
-        yield Check("jobs", False, f"How long jobs wait cannot be seen. {_reason(facts.jobs, facts.locked_by)}")
+        yield Check("jobs", False, f"Could not check the waiting jobs. {_reason(facts.jobs, facts.locked_by)}")
     elif scope.hostname is None:
         yield _check("jobs", found, _oldest(jobs))
 
@@ -159,21 +159,21 @@ def _live(workers: list[ReportedWorker]) -> str:
 def _oldest(jobs: JobFacts) -> str:
     blocked = ""
     if jobs.blocked:
-        count = "1 job waits" if jobs.blocked == 1 else f"{format_count(jobs.blocked)} jobs wait"
-        blocked = f" {count} for an order or a limit."
+        count = "1 job is" if jobs.blocked == 1 else f"{format_count(jobs.blocked)} jobs are"
+        blocked = f" {count} blocked by an order key or a limit."
     if not jobs.due:
-        return f"No job could start now.{blocked}" if blocked else "No job is waiting."
+        return f"No jobs are ready to run.{blocked}" if blocked else "No jobs are waiting."
     oldest = min(jobs.due, key=attrgetter("due_in"))
     return (
-        f"Job {oldest.first_id} in {oldest.queue_name!r} has been available for {-oldest.due_in:.0f} s; none has "
-        f"waited longer.{blocked}"
+        f"The oldest due job, {oldest.first_id} in queue {oldest.queue_name!r}, has been waiting for "
+        f"{-oldest.due_in:.0f} s.{blocked}"
     )
 
 
 def _reason(error: psycopg.Error, locked_by: str) -> str:
     if locked_by:
-        return f"Someone locks the tables: {locked_by}."
+        return f"The job tables are locked by {locked_by}."
     if is_lock_conflict(error):
         text = " ".join(str(error).split())
-        return f"Someone locks the tables, or the database is too slow ({text})."
+        return f"The job tables are locked, or the database is overloaded ({text})."
     return describe(error)

@@ -22,17 +22,20 @@ MAX_QUEUES = 200
 
 # What a queue has: the metric, its help, and how it is read.
 GAUGES = {
-    "pgqueue_due_jobs": ("Jobs that could run now and wait; counted up to 10000.", lambda queue: queue.due),
-    "pgqueue_blocked_jobs": ("Due jobs that wait for their order or limit; counted up to 10000.", lambda q: q.blocked),
+    "pgqueue_due_jobs": ("Jobs that are ready to run, capped at 10000.", lambda queue: queue.due),
+    "pgqueue_blocked_jobs": ("Due jobs blocked by an order key or a limit, capped at 10000.", lambda q: q.blocked),
     "pgqueue_oldest_due_job_age_seconds": (
-        "How long the first of the jobs that wait could have run; 0 if none waits.",
+        "Time the oldest due job has been waiting, or 0 if there is none.",
         lambda queue: queue.oldest_seconds or 0,
     ),
-    "pgqueue_running_jobs": ("Jobs that run; counted up to 10000.", lambda queue: queue.running),
-    "pgqueue_slots": ("How many jobs of the queue the live workers can run at a time.", lambda queue: queue.slots),
-    "pgqueue_paused": ("1 if people have paused the queue, else 0.", lambda queue: int(queue.is_paused)),
-    "pgqueue_outage": ("1 while the queue waits for something that is away.", lambda queue: int(queue.has_outage)),
-    "pgqueue_dead_letters": ("Dead letters that nobody has dealt with; the newest 10000.", lambda q: q.dead_letters),
+    "pgqueue_running_jobs": ("Running jobs, capped at 10000.", lambda queue: queue.running),
+    "pgqueue_slots": ("Total slots of the live workers that serve the queue.", lambda queue: queue.slots),
+    "pgqueue_paused": ("1 if an operator has paused the queue, otherwise 0.", lambda queue: int(queue.is_paused)),
+    "pgqueue_outage": ("1 if the queue is suspended by an outage, otherwise 0.", lambda queue: int(queue.has_outage)),
+    "pgqueue_dead_letters": (
+        "Failed jobs that have not been requeued or discarded, among the newest 10000.",
+        lambda q: q.dead_letters,
+    ),
 }
 
 
@@ -71,7 +74,7 @@ def _gauges(queues: Iterable[QueueStats]) -> Iterator[Metric]:
         yield gauge
     last = GaugeMetricFamily(
         "pgqueue_last_dead_letter_timestamp_seconds",
-        "When the last of these dead letters was made.",
+        "Time at which the newest dead letter failed.",
         labels=["queue"],
     )
     for queue in queues:
@@ -83,12 +86,12 @@ def _gauges(queues: Iterable[QueueStats]) -> Iterator[Metric]:
 def _counted(counted: dict[tuple[str, str], Counts]) -> Iterator[Metric]:
     attempts = CounterMetricFamily(
         "pgqueue_attempts",
-        "Attempts that have ended: done, retried later, or failed for good.",
+        "Finished attempts by outcome: done, retried or failed.",
         labels=["queue", "task", "outcome"],
     )
-    ran = HistogramMetricFamily("pgqueue_attempt_duration_seconds", "How long tasks ran.", labels=["queue", "task"])
+    ran = HistogramMetricFamily("pgqueue_attempt_duration_seconds", "Run time of attempts.", labels=["queue", "task"])
     waited = HistogramMetricFamily(
-        "pgqueue_wait_duration_seconds", "How long jobs could have run before an attempt began.", labels=["queue"]
+        "pgqueue_wait_duration_seconds", "Time between a job becoming due and its attempt starting.", labels=["queue"]
     )
     by_queue: dict[str, Histogram] = defaultdict(Histogram)
     # Sums are rounded as they are stored. Otherwise their last digit could fall, which Prometheus takes for a reset.

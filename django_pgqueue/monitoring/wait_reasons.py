@@ -29,14 +29,14 @@ def what_keeps(job: Job) -> Sentence | None:
         return None
     key = job.lane.partition(":")[2]
     if (due_in := (job.available_at - timezone.now()).total_seconds()) > 0:
-        return Sentence(gettext("Is due in {time}."), {"time": _length(due_in)})
+        return Sentence(gettext("Due in {time}."), {"time": _length(due_in)})
     connection = connections[job._state.db or "default"]
     holder = blocked_jobs.holder_of(connection, job.lane)
     if holder is not None and holder.status == Status.FAILED:
-        text = gettext("Waits until somebody requeues or discards job {job} of “{key}”, which has failed.")
+        text = gettext("Waiting for failed job {job} of “{key}” to be requeued or discarded.")
         return Sentence(text, {"job": holder.id, "key": key})
     if holder is not None and holder.status == Status.HELD:
-        text = gettext("Waits for job {job} of “{key}”, which is held until somebody says whether its effect happened.")
+        text = gettext("Waiting for job {job} of “{key}”, which is held until its effect is resolved.")
         return Sentence(text, {"job": holder.id, "key": key})
     if holder is not None and holder.holders >= (job.lane_limit or 1):
         return _behind(holder, key)
@@ -44,12 +44,12 @@ def what_keeps(job: Job) -> Sentence | None:
     if job.lane_rate is not None:
         starts, seconds = blocked_jobs.starts_in(connection, job.lane, job.lane_seconds)
         if seconds is not None and starts >= job.lane_rate:
-            text = gettext("Waits for the rate limit of “{key}”: the next job may start in {time}.")
+            text = gettext("Waiting for the rate limit of “{key}”. The next job can start in {time}.")
             return Sentence(text, {"key": key, "time": _length(seconds)})
         room = min(room, job.lane_rate - starts)
     if _count_ahead(job) < min(room, blocked_jobs.COUNTED_JOBS):
-        return Sentence(gettext("Waits only for a worker: “{key}” has room for it."), {"key": key})
-    return Sentence(gettext("Waits for its turn in “{key}”."), {"key": key})
+        return Sentence(gettext("Waiting for a worker; “{key}” has free capacity."), {"key": key})
+    return Sentence(gettext("Waiting for earlier jobs of “{key}”."), {"key": key})
 
 
 def line_before(job: Job) -> Sentence | None:
@@ -58,8 +58,8 @@ def line_before(job: Job) -> Sentence | None:
         return None
     count = _count_ahead(job)
     if count == blocked_jobs.COUNTED_JOBS:
-        return Sentence(gettext("At least {count} jobs are in line before it."), {"count": count})
-    text = ngettext("{count} job is in line before it.", "{count} jobs are in line before it.", count)
+        return Sentence(gettext("At least {count} jobs are ahead of it."), {"count": count})
+    text = ngettext("{count} job is ahead of it.", "{count} jobs are ahead of it.", count)
     return Sentence(text, {"count": count}) if count else None
 
 
@@ -68,7 +68,7 @@ def deferred_call(job: Job) -> Sentence | None:
     calls = DeferredCall.objects.using(job._state.db).filter(task_path=job.task_path, job_key=job.job_key)
     if job.job_key is None or job.finished_at is not None or not calls.exists():
         return None
-    return Sentence(gettext("A later call becomes a new job when this one ends or is cancelled."), {})
+    return Sentence(gettext("A deferred call will be enqueued when this job finishes or is cancelled."), {})
 
 
 def _count_ahead(job: Job) -> int:
@@ -81,22 +81,24 @@ def _count_ahead(job: Job) -> int:
 
 def _behind(holder: blocked_jobs.Holder, key: str) -> Sentence:
     if holder.status == Status.RUNNING and holder.holders > 1:
-        text = gettext("Waits for one of the {count} jobs of “{key}” that run, such as {job}, which began {time} ago.")
+        text = gettext(
+            "Waiting for one of {count} running jobs of “{key}”, such as job {job}, which started {time} ago."
+        )
         return Sentence(text, {"count": holder.holders, "key": key, "job": holder.id, "time": _length(holder.since)})
     if holder.status == Status.RUNNING:
-        text = gettext("Waits for job {job} of “{key}”, which has been running for {time}.")
+        text = gettext("Waiting for job {job} of “{key}”, which has been running for {time}.")
         seconds = holder.since
     elif holder.status == Status.CANCELLED:
-        text = gettext("Waits for job {job} of “{key}”, which was cancelled: its task may still run for {time}.")
+        text = gettext("Waiting for job {job} of “{key}”, which was cancelled but may keep running for up to {time}.")
         seconds = holder.more
     elif holder.more > 0 and holder.since is None:
-        text = gettext("Waits for job {job} of “{key}”, which is due in {time}.")
+        text = gettext("Waiting for job {job} of “{key}”, which is due in {time}.")
         seconds = holder.more
     elif holder.more > 0:
-        text = gettext("Waits for job {job} of “{key}”, which runs again in {time}.")
+        text = gettext("Waiting for job {job} of “{key}”, which runs again in {time}.")
         seconds = holder.more
     else:
-        text = gettext("Waits for job {job} of “{key}”, which no worker has started yet.")
+        text = gettext("Waiting for job {job} of “{key}”, which has not started yet.")
         seconds = None
     return Sentence(text, {"job": holder.id, "key": key, "time": _length(seconds)})
 

@@ -24,15 +24,15 @@ def refused(jobs: Sequence[RefusedJob]) -> Iterator[Problem]:
     if not jobs:
         return
     others = gettext(" and %(count)s others") % {"count": len(jobs) - 1} if len(jobs) > 1 else ""
-    text = gettext("The database refuses what workers write to job %(job)s in %(queue)s%(others)s (%(reason)s).") % {
+    text = gettext("The database rejects updates to job %(job)s in queue %(queue)s%(others)s (%(reason)s).") % {
         "job": jobs[0].id,
         "queue": quoted(jobs[0].queue_name),
         "others": others,
         "reason": jobs[0].reason.rstrip("."),
     }
     remedy = gettext(
-        "Mend what refuses it: a trigger or a constraint of table django_pgqueue_job, or a number at its maximum. "
-        "Workers try again within ten minutes."
+        "Check for a trigger or constraint on django_pgqueue_job, or an integer column at its maximum. Workers retry "
+        "within ten minutes."
     )
     yield Problem("refused_job", Severity.ERROR, text, remedy, jobs_page(q=str(jobs[0].id)))
 
@@ -52,8 +52,8 @@ def busy_workers(scope: Scope, workers: Sequence[ReportedWorker], facts: JobFact
         if seconds < BUSY_FOR_LONG_SECONDS:
             continue
         text = gettext(
-            "All %(slots)s slots of worker %(worker)s have been in the same jobs for %(time)s, such as job %(job)s, "
-            "while job %(other)s in %(queue)s waits."
+            "All %(slots)s slots of worker %(worker)s have been running the same jobs for %(time)s, including job "
+            "%(job)s, while job %(other)s is waiting in queue %(queue)s."
         ) % {
             "slots": worker.concurrency,
             "worker": worker.name,
@@ -63,8 +63,8 @@ def busy_workers(scope: Scope, workers: Sequence[ReportedWorker], facts: JobFact
             "queue": quoted(waiting[0].queue_name),
         }
         remedy = gettext(
-            "See what they are doing: %(command)s. If they hang, restart the worker and give their tasks a timeout; if "
-            "they only take long, add workers."
+            "Inspect the stack: %(command)s. If the jobs are stuck, restart the worker and set a timeout on their "
+            "tasks. If they are just slow, add workers."
         ) % {"command": manage_command("pgqueue stack", groups[0].first_id, backend=scope.backend)}
         severity = Severity.ERROR if seconds > max(HUNG_AFTER_SECONDS, scope.max_wait) else Severity.WARNING
         yield Problem("busy_worker", severity, text, remedy, jobs_page(status="running"))
@@ -77,34 +77,36 @@ def late_queues(scope: Scope, due: Sequence[QueueRange], counts: dict[str, int])
         oldest.setdefault(queue_range.queue_name, queue_range)
     for name, queue_range in oldest.items():
         if -queue_range.due_in > scope.max_wait and name in counts:
-            text = gettext("The queue %(queue)s is behind: %(jobs)s.") % {
+            text = gettext("Queue %(queue)s has a backlog: %(jobs)s.") % {
                 "queue": quoted(name),
                 "jobs": waiting_jobs(counts[name], -queue_range.due_in),
             }
-            remedy = gettext("Add workers, or look at what keeps them: %(command)s") % {
+            remedy = gettext("Add workers, or check what the current ones are running: %(command)s") % {
                 "command": manage_command("pgqueue list", status="running", backend=scope.backend)
             }
             yield Problem("late_queue", Severity.ERROR, text, remedy, jobs_page(status="running"))
 
 
 def outage(pause: Pause) -> Problem:
-    text = gettext("The queue %(queue)s has been waiting since %(since)s: %(reason)s.") % {
+    text = gettext("Queue %(queue)s has been suspended by an outage since %(since)s: %(reason)s.") % {
         "queue": quoted(pause.queue_name),
         "since": _moment_text(pause.paused_at),
         "reason": " ".join(pause.note.split()).rstrip("."),
     }
-    remedy = gettext("Mend that, and the queue goes on by itself. Until then its jobs use up no attempts.")
+    remedy = gettext(
+        "The queue resumes automatically when the outage ends. Its jobs do not use up attempts in the meantime."
+    )
     return Problem("outage", Severity.ERROR, text, remedy, jobs_page(status="pending", queue=pause.queue_name))
 
 
 def paused_queue(pause: Pause, backend: str) -> Problem:
-    text = gettext("The queue %(queue)s has been paused by %(name)s since %(since)s%(note)s.") % {
+    text = gettext("Queue %(queue)s was paused by %(name)s on %(since)s%(note)s.") % {
         "queue": quoted(pause.queue_name),
         "name": pause.paused_by,
         "since": _moment_text(pause.paused_at),
         "note": f" ({' '.join(pause.note.split())})" if pause.note else "",
     }
-    remedy = gettext("Let its jobs start again: %(command)s") % {
+    remedy = gettext("To resume it, run: %(command)s") % {
         "command": manage_command("pgqueue resume", pause.queue_name, by=pause.paused_by, backend=backend)
     }
     return Problem("paused_queue", Severity.INFO, text, remedy, Link("django_pgqueue_pause_changelist", {}))
@@ -120,11 +122,11 @@ def unanswered_effects(effects: Sequence[Unanswered]) -> Iterator[Problem]:
         return
     count = sum(effect.jobs for effect in effects)
     text = ngettext(
-        "%(count)s job is held until somebody says whether this effect has happened: %(effects)s.",
-        "%(count)s jobs are held until somebody says whether these effects have happened: %(effects)s.",
+        "%(count)s job is held until the outcome of this effect is recorded: %(effects)s.",
+        "%(count)s jobs are held until the outcomes of these effects are recorded: %(effects)s.",
         count,
     ) % {"count": format_count(count), "effects": names([effect.key for effect in effects])}
-    remedy = gettext("See where it would have happened, and answer on its page.")
+    remedy = gettext("Check the external system, then record the outcome in the admin.")
     query = {"q": effects[0].key} if len(effects) == 1 else {}
     yield Problem("unanswered_effect", Severity.WARNING, text, remedy, Link("django_pgqueue_effect_changelist", query))
 
@@ -132,16 +134,16 @@ def unanswered_effects(effects: Sequence[Unanswered]) -> Iterator[Problem]:
 def failing_schedule(schedule: Schedule) -> Problem:
     page = Link("django_pgqueue_schedule_changelist", {})
     if schedule.problem:
-        text = gettext("The schedule %(schedule)s does not run: %(problem)s") % {
+        text = gettext("Schedule %(schedule)s cannot run: %(problem)s") % {
             "schedule": quoted(schedule.name),
             "problem": schedule.problem,
         }
-        return Problem("failing_schedule", Severity.ERROR, text, gettext("Mend it, or switch it off."), page)
-    text = gettext("The schedule %(schedule)s should have run %(time)s ago.") % {
+        return Problem("failing_schedule", Severity.ERROR, text, gettext("Fix or disable the schedule."), page)
+    text = gettext("Schedule %(schedule)s is overdue by %(time)s.") % {
         "schedule": quoted(schedule.name),
         "time": span(schedule.late or 0),
     }
-    remedy = gettext("Start a worker that has it in its code: %(command)s") % {
+    remedy = gettext("Start a worker whose code defines this schedule: %(command)s") % {
         "command": manage_command("runworker", backend=schedule.backend)
     }
     return Problem("failing_schedule", Severity.ERROR, text, remedy, page)

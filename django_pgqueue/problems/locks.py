@@ -25,8 +25,8 @@ def blocked_workers(
                 yield _blocked_worker(worker, groups, count, wait)
         if others:
             text = ngettext(
-                "%(count)s session has waited for %(time)s for a lock that %(holder)s holds.",
-                "%(count)s sessions have waited for up to %(time)s for a lock that %(holder)s holds.",
+                "%(count)s session has been waiting %(time)s for a lock held by %(holder)s.",
+                "%(count)s sessions have been waiting up to %(time)s for a lock held by %(holder)s.",
                 others,
             ) % {"count": others, "time": span(wait.seconds), "holder": holder_text(wait.holder)}
             yield Problem("blocked_session", Severity.WARNING, text, _remedy(wait.holder))
@@ -44,14 +44,14 @@ def _blocked_worker(worker: ReportedWorker, groups: Sequence[LongRunning], count
         values["time"] = span(min(group.seconds for group in groups))
         severity = Severity.ERROR
         text = gettext(
-            "All %(slots)s slots of worker %(worker)s have been busy for %(time)s; %(count)s of them wait for a lock "
-            "that %(holder)s holds."
+            "All %(slots)s slots of worker %(worker)s have been busy for %(time)s; %(count)s of them are waiting for "
+            "a lock held by %(holder)s."
         )
     else:
         severity = Severity.WARNING
         text = gettext(
-            "%(count)s of the %(slots)s slots of worker %(worker)s have waited for %(time)s for a lock that %(holder)s "
-            "holds."
+            "%(count)s of the %(slots)s slots of worker %(worker)s have been waiting %(time)s for a lock held by "
+            "%(holder)s."
         )
     return Problem("blocked_worker", severity, text % values, _remedy(wait.holder), jobs_page(status="running"))
 
@@ -62,11 +62,11 @@ def locked_tables(holders: Sequence[Session]) -> Problem:
         return Problem(
             "locked_tables",
             Severity.ERROR,
-            gettext("The tables of jobs do not answer: they are locked, or the database is too slow."),
-            gettext("Look again in a moment."),
+            gettext("A query on the job tables timed out. The tables are locked, or the database is overloaded."),
+            gettext("Try again shortly."),
         )
-    text = gettext("The tables of jobs cannot be read: they are locked by %(holder)s.")
-    remedy = gettext("If that is a migration, wait until it is done; jobs then go on by themselves.")
+    text = gettext("The job tables are locked by %(holder)s.")
+    remedy = gettext("If a migration is running, wait for it to finish; jobs resume automatically.")
     return Problem(
         "locked_tables",
         Severity.ERROR,
@@ -85,7 +85,7 @@ def holder_text(session: Session) -> str:
     if not session.pid:
         return gettext("a prepared transaction")
     if session.state is None:
-        state = gettext("this role may not see its state")
+        state = gettext("state not visible to this role")
     elif session.seconds is None:
         state = session.state
     else:
@@ -100,6 +100,6 @@ def holder_text(session: Session) -> str:
 def _remedy(session: Session) -> str:
     if not session.pid:
         return gettext("Find it in pg_prepared_xacts, and commit it or roll it back.")
-    return gettext("If nobody needs what it does, end it: %(command)s") % {
+    return gettext("If the session is not needed, terminate it: %(command)s") % {
         "command": f"SELECT pg_terminate_backend({session.pid})"
     }

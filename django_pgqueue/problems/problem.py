@@ -87,5 +87,7 @@ def format_count(count: int) -> str:
 
 def waiting_jobs(count: int, seconds: float) -> str:
     """Say how many jobs wait, and for how long the oldest has."""
-    text = ngettext("%(count)s job waits, for %(time)s", "%(count)s jobs wait, the oldest for %(time)s", count)
+    text = ngettext(
+        "%(count)s job has been waiting for %(time)s", "%(count)s jobs are waiting, the oldest for %(time)s", count
+    )
     return text % {"count": format_count(count), "time": span(seconds)}

@@ -29,11 +29,11 @@ def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
             "error": registry.name_of(task.error_class),
         }
         if task.dead_letters:
-            remedy = gettext("Read the traceback, mend the cause, and requeue the jobs: %(command)s") % {
+            remedy = gettext("Read the traceback, fix the cause, and requeue the jobs: %(command)s") % {
                 "command": manage_command("pgqueue requeue", status="failed", task=task.task_path, backend=task.backend)
             }
         else:
-            remedy = gettext("It is tried again by itself. Read the traceback, and mend the cause.")
+            remedy = gettext("The jobs will be retried automatically. Read the traceback and fix the cause.")
         yield Problem("failing_task", Severity.ERROR, text, remedy, _page(task))
 
 
@@ -63,8 +63,8 @@ def long_jobs(jobs: Sequence[LongJob]) -> Iterator[Problem]:
             "time": span(job.seconds),
         }
         remedy = gettext(
-            "See what it is doing: %(command)s. If it hangs, cancel it; if it may take so long, "
-            "give its task a timeout."
+            "Inspect the stack: %(command)s. If the job is stuck, cancel it. If this duration is expected, set a "
+            "longer timeout on the task."
         ) % {"command": manage_command("pgqueue stack", job.id, backend=job.backend)}
         yield Problem("long_job", Severity.WARNING, text, remedy, jobs_page(status="running", task=job.task_path))
 
@@ -77,14 +77,14 @@ def _timeout_of(task_path: str) -> int:
 
 
 def unknown_task(job: JobOfUnknownTask, backend: str) -> Problem:
-    text = gettext("No worker could run job %(job)s in %(queue)s (%(reason)s).") % {
+    text = gettext("No worker could run job %(job)s in queue %(queue)s (%(reason)s).") % {
         "job": job.id,
         "queue": quoted(job.queue_name),
         "reason": job.reason.rstrip("."),
     }
     remedy = gettext(
-        "Mend that and restart the workers: its jobs then run within ten minutes. Only if the task is gone for good, "
-        "cancel what is left of it: %(command)s"
+        "Fix the error and restart the workers; the jobs then run within ten minutes. If the task was removed "
+        "permanently, cancel its remaining jobs: %(command)s"
     ) % {"command": manage_command("pgqueue cancel", task=job.task_path, backend=backend)}
     return Problem("unknown_task", Severity.ERROR, text, remedy, jobs_page(task=job.task_path))
 
@@ -92,9 +92,9 @@ def unknown_task(job: JobOfUnknownTask, backend: str) -> Problem:
 def dead_letters(count: int, last_at: datetime) -> Problem:
     """Say that jobs have failed for good, and that nobody has done anything about them."""
     text = ngettext(
-        "%(count)s job has failed for good, at %(time)s.",
-        "%(count)s jobs have failed for good, the last at %(time)s.",
+        "%(count)s job failed permanently at %(time)s.",
+        "%(count)s jobs failed permanently, most recently at %(time)s.",
         count,
     ) % {"count": format_count(count), "time": _moment(last_at)}
-    remedy = gettext("Requeue those that are still needed, and discard the others.")
+    remedy = gettext("Requeue the jobs that are still needed, and discard the rest.")
     return Problem("dead_letters", Severity.INFO, text, remedy, jobs_page(status="failed"))

@@ -15,15 +15,15 @@ WORKERS_PAGE = Link("django_pgqueue_worker_changelist", {})
 
 
 def first_steps() -> Problem:
-    text = gettext("No job has been enqueued yet.")
-    remedy = gettext("Enqueue one from your code, as in my_task.enqueue(), and start a worker: %(command)s")
+    text = gettext("No jobs have been enqueued yet.")
+    remedy = gettext("Enqueue one with my_task.enqueue(), then start a worker: %(command)s")
     return Problem("first_steps", Severity.INFO, text, remedy % {"command": manage_command("runworker")})
 
 
 def all_well(alive: int) -> Problem:
     text = ngettext(
-        "All is well: %(count)s worker runs, and no job waits for long.",
-        "All is well: %(count)s workers run, and no job waits for long.",
+        "No problems found. %(count)s worker is running, and there is no backlog.",
+        "No problems found. %(count)s workers are running, and there is no backlog.",
         alive,
     )
     return Problem("all_well", Severity.SUCCESS, text % {"count": alive})
@@ -31,10 +31,12 @@ def all_well(alive: int) -> Problem:
 
 def without_workers(scope: Scope) -> Problem:
     if scope.hostname is None:
-        text = gettext("There is no live worker, so no job runs.")
+        text = gettext("No workers are running, so jobs are not being processed.")
     else:
-        text = gettext("There is no live worker on %(host)s.") % {"host": scope.hostname}
-    return Problem("no_worker", Severity.ERROR, text, gettext("Start one: %(command)s") % {"command": _start(scope)})
+        text = gettext("No workers are running on %(host)s.") % {"host": scope.hostname}
+    return Problem(
+        "no_worker", Severity.ERROR, text, gettext("Start a worker: %(command)s") % {"command": _start(scope)}
+    )
 
 
 def unserved_queues(
@@ -50,15 +52,15 @@ def unserved_queues(
         for queue_range in sorted(due, key=lambda queue_range: -queue_range.due_in)
     }
     for name in sorted(set(unserved) & set(counts), key=lambda name: -oldest[name]):
-        text = gettext("Nobody serves the queue %(queue)s: %(jobs)s.") % {
+        text = gettext("No worker serves queue %(queue)s: %(jobs)s.") % {
             "queue": quoted(name),
             "jobs": waiting_jobs(counts[name], oldest[name]),
         }
-        remedy = gettext("Start a worker that does: %(command)s") % {"command": _start(scope, name)}
+        remedy = gettext("Start a worker: %(command)s") % {"command": _start(scope, name)}
         yield Problem("unserved_queue", Severity.ERROR, text, remedy, WORKERS_PAGE)
     if idle := [name for name in unserved if name not in counts]:
-        text = ngettext("Nobody serves the queue %(queues)s.", "Nobody serves the queues %(queues)s.", len(idle))
-        remedy = gettext("Start a worker that does: %(command)s") % {"command": _start(scope)}
+        text = ngettext("No worker serves queue %(queues)s.", "No worker serves queues %(queues)s.", len(idle))
+        remedy = gettext("Start a worker: %(command)s") % {"command": _start(scope)}
         yield Problem("unserved_queue", Severity.ERROR, text % {"queues": names(idle)}, remedy, WORKERS_PAGE)
 
 
@@ -71,21 +73,19 @@ def _start(scope: Scope, queue_name: str | None = None) -> str:
 
 def gone_worker(worker: ReportedWorker, running: int) -> Problem:
     """Say that *worker* has disappeared. So many jobs are still marked as *running* there."""
-    text = gettext(
-        "Worker %(worker)s has disappeared: it has not reported for %(time)s, and nobody has stopped it."
-    ) % {
+    text = gettext("Worker %(worker)s has not sent a heartbeat for %(time)s and did not shut down cleanly.") % {
         "worker": worker.name,
         "time": span(worker.seconds_since_seen),
     }
     if running:
         text += " " + ngettext(
-            "%(count)s job that it ran has not gone back yet.",
-            "%(count)s jobs that it ran have not gone back yet.",
+            "%(count)s of its jobs has not been recovered yet.",
+            "%(count)s of its jobs have not been recovered yet.",
             running,
         ) % {"count": running}
     remedy = gettext(
-        "Other workers take its jobs back by themselves. Look for the reason in the log of its machine: often there "
-        "was no memory left."
+        "Other workers recover its jobs automatically. Check the system log of its host; a common cause is running "
+        "out of memory."
     )
     return Problem("gone_worker", Severity.WARNING, text, remedy, WORKERS_PAGE)
 
@@ -105,12 +105,12 @@ def stuck_loops(scope: Scope, workers: Sequence[ReportedWorker]) -> Iterator[Pro
     turns = loop_turns(scope, workers)
     if turns and max(turns)[0] > scope.silent_after:
         seconds, name = max(turns)
-        text = gettext("A control loop of worker %(worker)s has not turned for %(time)s.") % {
+        text = gettext("A control loop of worker %(worker)s has been stalled for %(time)s.") % {
             "worker": name,
             "time": span(seconds),
         }
         remedy = gettext(
-            "Its log may say why: the database refuses what it asks, someone locks the jobs' table, or its process "
-            "does not run."
+            "Check the worker log. The database may be rejecting its queries, the job table may be locked, or the "
+            "process may be suspended."
         )
         yield Problem("stuck_loop", Severity.ERROR, text, remedy, WORKERS_PAGE)

@@ -38,10 +38,10 @@ VERBS = {
     "cancel": ("pending", "cancelled", "was cancelled", "were cancelled", "Cancelled."),
 }
 REFUSALS = {
-    "requeue": "neither failed nor cancelled",
-    "hold": "neither pending nor blocked",
-    "unhold": "not held",
-    "cancel": "it has finished",
+    "requeue": "it is neither failed nor cancelled",
+    "hold": "it is neither pending nor blocked",
+    "unhold": "it is not held",
+    "cancel": "it has already finished",
 }
 PERMISSIONS = {"requeue": "requeue_job", "hold": "hold_job", "unhold": "hold_job", "cancel": "cancel_job"}
 
@@ -84,7 +84,7 @@ def test_a_job_in_another_status_is_left_as_it_is(admin, verb, status):
 
     response = admin.post(f"{LIST}{job.pk}/{verb}/", follow=True)
 
-    assert said(response) == [("warning", f"Job {job.pk} was left as it is: {REFUSALS[verb]}.")]
+    assert said(response) == [("warning", f"Job {job.pk} was skipped because {REFUSALS[verb]}.")]
     assert Job.objects.get().status == status
     assert history() == []
 
@@ -132,7 +132,7 @@ def test_of_many_cancelled_jobs_those_that_were_running_are_counted(admin):
     assert said(response) == [
         ("success", "4 jobs were cancelled."),
         ("success", "2 of them were running; their tasks are being stopped."),
-        ("warning", f"1 job was left as it is: {REFUSALS['cancel']}."),
+        ("warning", f"1 job was skipped because {REFUSALS['cancel']}."),
     ]
     assert Job.objects.filter(status="cancelled").count() == len(history()) == 4
 
@@ -160,7 +160,7 @@ def test_a_job_that_another_transaction_holds_is_busy_at_once(admin, verb):
         took = time.monotonic() - began
 
     assert [said(response) for response in responses] == [
-        [("warning", f"Job {job.pk} is busy: locked by another transaction at this moment. Try again.")]
+        [("warning", f"Job {job.pk} is locked by another transaction. Try again.")]
     ] * 2
     assert took < 5
     assert Job.objects.get().status == before
@@ -176,8 +176,8 @@ def test_a_job_whose_key_is_held_is_not_requeued_and_the_reason_is_given(admin):
     assert said(response) == [
         (
             "warning",
-            f"Job {job.pk} was left as it is: another job with its key “order-1” has not finished yet. "
-            "Let that one finish, or cancel it, and try again.",
+            f"Job {job.pk} was skipped because an unfinished job has the same key, “order-1”. "
+            "Wait for that job to finish or cancel it, then try again.",
         )
     ]
     assert Job.objects.get(pk=job.pk).status == "failed"
@@ -202,8 +202,8 @@ def test_of_many_jobs_the_busy_ones_and_those_of_another_status_are_counted_and_
 
     assert said(response) == [
         ("success", f"3 jobs {done}."),
-        ("warning", "2 jobs are busy: locked by other transactions at this moment. Try again."),
-        ("warning", f"1 job was left as it is: {REFUSALS[verb]}."),
+        ("warning", "2 jobs are locked by other transactions. Try again."),
+        ("warning", f"1 job was skipped because {REFUSALS[verb]}."),
     ]
     assert took < 5
     assert set(Job.objects.filter(status=after)) == set(free)
@@ -222,7 +222,7 @@ def test_of_many_jobs_those_whose_key_is_held_are_counted_and_left(admin):
         ("success", "15 jobs were requeued."),
         (
             "warning",
-            "5 jobs were left as they are: others with their keys have not finished yet, or were requeued just now.",
+            "5 jobs were skipped because unfinished or just requeued jobs have the same keys.",
         ),
     ]
     assert {Job.objects.get(pk=job.pk).status for job in keyed} == {"failed"}
@@ -262,7 +262,7 @@ def test_before_all_that_match_the_filter_are_changed_their_number_is_shown(admi
     assert said(response) == []
     assert "<p> 3 jobs will be changed. " in page
     assert '<th scope="row">Queue</th> <td>default</td>' in page
-    assert '<th scope="row">Jobs that match</th> <td>5</td>' in page
+    assert '<th scope="row">Matching jobs</th> <td>5</td>' in page
     assert '<th scope="row">Jobs that will be changed</th> <td>3</td>' in page
     assert Job.objects.filter(status=before).count() == 4
     assert history() == []

@@ -337,7 +337,8 @@ def test_a_range_of_an_index_is_counted_and_paged_up_to_the_limit(admin, monkeyp
 
 def test_the_list_asks_few_statements_whatever_it_is_filtered_by(admin):
     make_attempt(make_job("failed"))
-    query = "?status=failed&since=week&queue=default&task=tests.support.app.tasks.add&error=builtins.OSError&q=tests.support.app.tasks.add"
+    path = "tests.support.app.tasks.add"
+    query = f"?status=failed&since=week&queue=default&task={path}&error=builtins.OSError&q={path}"
     admin.get(LIST + query)
 
     with CaptureQueriesContext(connection) as statements:

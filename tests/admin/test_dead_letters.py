@@ -49,7 +49,7 @@ def test_dead_letters_of_one_task_and_one_fingerprint_stand_in_one_row(admin):
         rows = rows_of(text_of(admin.get(PAGE)), "pgqueue-groups")
 
     assert [row[:6] for row in rows] == [
-        ["Task", "Error", "Message of the newest", "Jobs", "Newest", "Oldest"],
+        ["Task", "Error", "Latest message", "Jobs", "Newest", "Oldest"],
         ["add", "shop.Declined", "card 1", "3 jobs", "03/01/2026 12:02:30 UTC", "03/01/2026 12:00:30 UTC"],
         ["add", "OSError", "unplugged", "2 jobs", "03/01/2026 12:01:30 UTC", "03/01/2026 12:00:30 UTC"],
         ["nothing", "shop.Declined", "card 2", "1 job", "03/01/2026 12:00:30 UTC", "03/01/2026 12:00:30 UTC"],
@@ -129,7 +129,7 @@ def test_the_page_looks_at_the_newest_dead_letters_only_and_says_so(admin, monke
     page = text_of(admin.get(PAGE))
 
     assert "There are 5 dead letters." in all_of_them
-    assert "There are very many dead letters. Shown are the newest 2 of them." in page
+    assert "Only the newest 2 dead letters are included." in page
     assert [row[3] for row in rows_of(page, "pgqueue-groups")] == ["Jobs", "2 jobs"]
 
 
@@ -141,7 +141,7 @@ def test_the_page_shows_the_largest_groups_and_says_that_there_are_more(admin, m
     page = text_of(admin.get(PAGE))
 
     assert [row[3] for row in rows_of(page, "pgqueue-groups")] == ["Jobs", "4 jobs", "3 jobs"]
-    assert "There are more groups, which are not shown." in page
+    assert "Less frequent causes are not shown." in page
 
 
 def test_the_page_asks_one_statement_of_our_tables_however_many_groups_there_are(admin):

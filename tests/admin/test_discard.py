@@ -37,7 +37,7 @@ def test_of_selected_jobs_only_dead_letters_are_discarded(admin):
 
     assert said(response) == [
         ("success", "1 job was discarded."),
-        ("warning", "1 job was left as it is: not failed."),
+        ("warning", "1 job was skipped because it has not failed."),
     ]
     assert [job.pk for job in Job.objects.all()] == [done.pk]
     assert [entry[:2] for entry in history()] == [(dead.pk, f"add {dead.pk}")]

@@ -40,7 +40,7 @@ def test_a_person_says_that_it_happened_and_the_job_goes_on_with_the_result(admi
 
     response = answer(admin, "happened", '{"id": 102}')
 
-    assert said(response) == [("success", "The answer was recorded. Jobs that waited for it go on.")]
+    assert said(response) == [("success", "The outcome was recorded. Jobs that were held for this effect will resume.")]
     assert again(job_id).result == "102"
     assert gateway.calls == 1
     assert LogEntry.objects.get().get_change_message() == "It happened"
@@ -71,7 +71,7 @@ def test_an_answer_to_what_has_changed_since_is_not_recorded(admin):
 
     response = answer(admin, "happened", "1", seen="another")
 
-    assert "Nothing was recorded" in said(response)[0][1]
+    assert "The outcome was not recorded" in said(response)[0][1]
     assert (Effect.objects.get().status, LogEntry.objects.count()) == ("unknown", 0)
 
 
@@ -88,8 +88,8 @@ def test_an_effect_whose_result_is_missing_takes_only_a_result(admin):
 
 def test_what_is_under_way_or_has_happened_is_shown_and_takes_no_answer(admin):
     begin(connection, Execution("charge", "a", None), None)
-    assert "under way" in text_of(admin.get(LIST))
-    assert "What happened?" not in text_of(admin.get(page_of()))
+    assert "in progress" in text_of(admin.get(LIST))
+    assert "Did the effect happen?" not in text_of(admin.get(page_of()))
 
     once("done", Gateway().charge)
 

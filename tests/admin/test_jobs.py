@@ -264,7 +264,7 @@ def test_the_page_clips_huge_values_and_says_so(admin):
     page = text_of(admin.get(page_of(job)))
 
     assert len(page) < 100_000
-    assert page.count("Shown are the first 20,000 of 300,0") == 2
+    assert page.count("Showing the first 20,000 of 300,0") == 2
 
 
 def test_the_page_tells_what_happened_and_when_in_the_zone_it_names(admin):
@@ -286,7 +286,7 @@ def test_the_page_tells_what_happened_and_when_in_the_zone_it_names(admin):
         ["Available", "03/01/2026 17:30:31 IST"],
         ["First attempt started", "03/01/2026 17:30:32 IST"],
         ["Last claimed", "03/01/2026 17:30:33 IST"],
-        ["Lease ends, unless renewed", "03/01/2026 17:31:33 IST"],
+        ["Lease expires unless renewed", "03/01/2026 17:31:33 IST"],
     ]
     assert '<time datetime="2026-03-01T17:30:30+05:30"' in page
 
@@ -320,7 +320,7 @@ def test_the_page_of_a_job_with_very_many_attempts_shows_the_newest_and_says_so(
         page = text_of(admin.get(page_of(job)))
 
     assert [number for number in range(1, 41) if f"Traceback of attempt {number}<" in page] == list(range(16, 41))
-    assert "There are older attempts, which are not shown." in page
+    assert "Older attempts are not shown." in page
     assert len(statements) <= 10
 
 

@@ -51,7 +51,7 @@ def test_all_well_is_a_sentence_too(admin):
     page = text_of(admin.get(OVERVIEW))
 
     assert "<title>Background jobs |" in page
-    assert "All is well" in page
+    assert "No problems found" in page
 
 
 def test_a_queue_has_its_figures(admin):
@@ -62,8 +62,8 @@ def test_a_queue_has_its_figures(admin):
 
     rows = {row[0]: row[1:] for row in rows_of(text_of(admin.get(OVERVIEW)), "pgqueue-cards pgqueue-queues")}
 
-    assert rows["email"] == ["1", "12 min", "0", "1 of 4", "0", "0", "served Pause"]
-    assert rows["slow"] == ["0", "\N{EN DASH}", "0", "0 of 0", "0", "0", "not served Pause"]
+    assert rows["email"] == ["1", "12 min", "0", "1 of 4", "0", "0", "active Pause"]
+    assert rows["slow"] == ["0", "\N{EN DASH}", "0", "0 of 0", "0", "0", "no workers Pause"]
 
 
 def test_a_worker_says_what_it_runs_and_one_that_is_gone_is_marked(admin):
@@ -78,7 +78,7 @@ def test_a_worker_says_what_it_runs_and_one_that_is_gone_is_marked(admin):
     rows = {row[0]: row[1:] for row in rows_of(text_of(admin.get(OVERVIEW)), "pgqueue-cards pgqueue-workers")}
 
     assert rows["web-1"] == ["*", "4 of 4", f"add {jobs[1].pk} 5 min add {jobs[2].pk} 4 min add {jobs[3].pk} 3 min"]
-    assert rows["web-2 gone for 5 min"] == ["*", "0 of 4", "nothing"]
+    assert rows["web-2 no heartbeat for 5 min"] == ["*", "0 of 4", "none"]
 
 
 @pytest.mark.parametrize(
@@ -216,5 +216,5 @@ def test_due_jobs_are_counted_once_for_the_sentence_and_the_table(admin):
     with CaptureQueriesContext(connection) as statements:
         page = text_of(admin.get(OVERVIEW))
 
-    assert "7 jobs wait" in page
+    assert "7 jobs are waiting" in page
     assert not any("due.jobs" in statement["sql"] for statement in statements)

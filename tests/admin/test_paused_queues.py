@@ -24,7 +24,7 @@ def test_a_paused_queue_is_named_on_the_page_of_jobs(admin):
         pytest.approx(7_200, abs=1),
     )
     page = text_of(admin.get(JOBS))
-    assert "The queue <strong>email</strong> has been paused since" in page and "provider is down" in page
+    assert "The queue <strong>email</strong> was paused by admin on" in page and "provider is down" in page
 
 
 def test_it_is_resumed_by_an_action(admin):
@@ -32,9 +32,9 @@ def test_it_is_resumed_by_an_action(admin):
 
     response = admin.post(LIST, {"action": "resume", "_selected_action": [Pause.objects.get().pk]}, follow=True)
 
-    assert said(response)[-1] == ("success", "1 pause was ended.")
+    assert said(response)[-1] == ("success", "1 pause was removed.")
     assert not Pause.objects.exists()
-    assert "has been paused" not in text_of(admin.get(JOBS))
+    assert "was paused by" not in text_of(admin.get(JOBS))
 
 
 def test_workers_that_do_not_heed_a_pause_are_named_beside_it(admin):

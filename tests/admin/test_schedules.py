@@ -67,13 +67,13 @@ def test_a_page_shows_the_next_ten_runs_before_a_worker_has_seen_the_schedule(ad
 
 @pytest.mark.parametrize(
     ("columns", "state"),
-    [({}, "on"), ({"is_enabled": False}, "off"), ({"retired_at": "2026-01-01T00:00Z"}, "no longer in the code")],
+    [({}, "enabled"), ({"is_enabled": False}, "disabled"), ({"retired_at": "2026-01-01T00:00Z"}, "removed from code")],
 )
 def test_it_says_whether_a_schedule_is_on(admin, columns, state):
     page = text_of(admin.get(page_of(of_the_code(**columns))))
 
     assert f">{state}</span>" in page
-    assert ("<time " in page) == (state == "on")
+    assert ("<time " in page) == (state == "enabled")
 
 
 def test_a_list_of_many_asks_as_often_as_one_of_few(admin, django_assert_max_num_queries):
@@ -94,7 +94,7 @@ def test_a_schedule_is_switched_on_its_page(admin, verb, before, after):
     response = admin.post(f"{LIST}{schedule.pk}/{verb}/", follow=True)
 
     assert Schedule.objects.get().is_enabled == after
-    assert said(response) == [("success", f"nightly is {'on' if after else 'off'}.")]
+    assert said(response) == [("success", f"The schedule “nightly” was {'enabled' if after else 'disabled'}.")]
     assert [entry[1] for entry in history()] == ["nightly"]
 
 
@@ -105,8 +105,10 @@ def test_run_now_makes_a_job_and_no_second_one(admin):
     second = admin.post(f"{LIST}{schedule.pk}/run_now/", follow=True)
 
     job = Job.objects.get()
-    assert said(first) == [("success", f"nightly runs now, as job {job.pk}.")]
-    assert said(second) == [("warning", f"nightly was not run: its job {job.pk} has not finished yet.")]
+    assert said(first) == [("success", f"The schedule “nightly” enqueued job {job.pk}.")]
+    assert said(second) == [
+        ("warning", f"The schedule “nightly” was not run because job {job.pk} has not finished yet.")
+    ]
 
 
 def test_selected_schedules_are_switched_by_an_action(admin):
@@ -186,13 +188,13 @@ def test_a_schedule_is_made_of_a_known_task(admin):
         ({"task_path": "tests.support.app.tasks.missing"}, "task_path", "is not a task there"),
         ({"task_path": "os.system"}, "task_path", "is not in a module of an installed app"),
         ({"args": "[1]"}, "args", "cannot be called like this"),
-        ({"args": '{"a": 1}'}, "args", "Arguments are a list"),
+        ({"args": '{"a": 1}'}, "args", "must be a JSON array"),
         ({"expression": "0 0 30 2 *"}, "expression", "never happens"),
         ({"time_zone": "Mars/Base"}, "expression", "There is no time zone"),
         ({"every_seconds": "60"}, "__all__", "and not both"),
         ({"expression": ""}, "__all__", "and not both"),
         ({"expression": "", "every_seconds": "0"}, "every_seconds", "from 1 second"),
-        ({"name": "taken"}, "name", "of this name already"),
+        ({"name": "taken"}, "name", "with this name already exists"),
     ],
 )
 def test_what_could_not_work_is_refused(admin, changes, field, sentence):

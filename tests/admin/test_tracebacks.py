@@ -115,7 +115,7 @@ def test_the_page_marks_the_projects_frames_by_an_element_and_says_so(admin):
         "/srv/shop/tasks.py",
         "/srv/shop/tasks.py",
     ]
-    assert "Bold, and marked at the margin" in page
+    assert "are shown in bold" in page
 
 
 @pytest.mark.django_db

@@ -76,7 +76,7 @@ def visit(open_page, live_server, django_user_model):
 
     def visit(*codenames, **options):
         number = django_user_model.objects.count()
-        user = django_user_model.objects.create_user(f"somebody {number}", is_staff=True, is_superuser=not codenames)
+        user = django_user_model.objects.create_user(f"operator {number}", is_staff=True, is_superuser=not codenames)
         user.user_permissions.set(Permission.objects.filter(codename__in=codenames))
         client = Client()
         client.force_login(user)

@@ -67,7 +67,7 @@ def test_the_tabs_lead_through_the_list(visit):
         ("requeue", "failed", "Requeue", "pending", "was requeued."),
         ("hold", "pending", "Hold", "held", "is held."),
         ("unhold", "held", "Unhold", "pending", "is no longer held."),
-        ("start_anyway", "blocked", "Start now anyway", "pending", "no longer waits for others."),
+        ("start_anyway", "blocked", "Start now anyway", "pending", "was unblocked."),
         ("cancel", "pending", "Cancel", "cancelled", "was cancelled."),
     ],
 )
@@ -91,7 +91,7 @@ def test_a_blocked_job_leads_to_the_one_that_it_waits_for(visit, width):
 
     page.goto(f"{LIST}{third}/change/")
     assert violations(page) == []
-    page.get_by_role("link", name="1 job is in line before it.").click()
+    page.get_by_role("link", name="1 job is ahead of it.").click()
     page.get_by_role("link", name=str(second), exact=True).click()
     page.get_by_role("link", name=str(first), exact=True).click()
 
@@ -105,7 +105,7 @@ def test_a_job_that_another_transaction_holds_is_said_to_be_busy(visit):
     page.goto(page_of(job))
     with locked_elsewhere(job):
         press(page, "requeue", "Requeue")
-        expect(page.locator(".messagelist")).to_have_text(re.compile(f"Job {job.pk} is busy"))
+        expect(page.locator(".messagelist")).to_have_text(re.compile(f"Job {job.pk} is locked"))
 
     assert Job.objects.get().status == "failed"
 

@@ -30,5 +30,5 @@ def test_an_answer_lets_the_job_go_on(visit, take, width, color_scheme):
     page.get_by_label("Result").fill('{"id": 102}')
     page.get_by_role("button", name="Save", exact=True).click()
 
-    page.get_by_text("The answer was recorded.").wait_for()
+    page.get_by_text("The outcome was recorded.").wait_for()
     assert (again(job_id).result, gateway.calls) == ("102", 1)

@@ -71,14 +71,14 @@ def test_the_first_page_says_what_is_wrong_and_whoever_follows_it_mends_it(visit
     def problem(text):
         return problems.filter(has_text=re.compile(text))
 
-    unserved = problem(r"Nobody serves the queue 'slow': 140 jobs wait, the oldest for 12 min")
-    locked = problem(rf"wait for a lock that session {night.info.backend_pid} \(idle in transaction.*'shell'\) holds")
+    unserved = problem(r"No worker serves queue 'slow': 140 jobs are waiting, the oldest for 12 min")
+    locked = problem(rf"waiting .*for a lock held by session {night.info.backend_pid} \(idle in transaction.*'shell'\)")
     failing = [
         problem("send_receipt has failed 412 times since .*ConnectionRefusedError"),
         problem("charge_card has failed 321 times since .*PermissionError"),
         problem("update_index has failed 277 times since .*TimeoutError"),
     ]
-    gone = problem("Worker .* has disappeared")
+    gone = problem("Worker .* has not sent a heartbeat")
     stuck = problem(r"\(sum_up_stock\) has been running for 2 h")
     for each in (unserved, locked, *failing, gone, stuck):
         expect(each).to_be_visible(timeout=WITHIN)
@@ -97,7 +97,7 @@ def test_the_first_page_says_what_is_wrong_and_whoever_follows_it_mends_it(visit
     # Look at what hangs, and cancel it
     stuck.get_by_role("link", name="Show").click()
     page.locator("#result_list").get_by_role("link", name="sum_up_stock").click()
-    page.get_by_role("link", name="What is it doing now?").click()
+    page.get_by_role("link", name="Current stack").click()
     expect(page.locator("pre")).to_have_text(re.compile("night_tasks.py.*sum_up_stock", re.DOTALL))
     page.get_by_role("link", name="Back to the job").click()
     press(page, "cancel", "Cancel job")
@@ -117,7 +117,7 @@ def test_the_first_page_says_what_is_wrong_and_whoever_follows_it_mends_it(visit
     wait_until(lambda: not Job.objects.filter(status__in=["pending", "running", "failed"]).exists(), "all jobs")
 
     page.goto(OVERVIEW)
-    expect(problems.filter(has_not_text="disappeared")).to_have_count(0, timeout=WITHIN)
+    expect(problems.filter(has_not_text="heartbeat")).to_have_count(0, timeout=WITHIN)
 
 
 def take_pictures(page, take):

@@ -34,7 +34,7 @@ def test_what_somebody_is_doing_stays_when_the_page_is_refreshed(visit):
     make_job(queue_name="slow")
     page = visit()
     page.goto(OVERVIEW)
-    page.get_by_text("As a table").first.click()
+    page.get_by_text("Show as table").first.click()
     page.locator("#pgqueue-queue-slow").get_by_role("link", name="Pause").focus()
     page.evaluate("scrollTo(0, 100)")
 
@@ -57,12 +57,12 @@ def test_refreshing_can_be_stopped(visit):
     page.goto(OVERVIEW)
 
     page.get_by_role("button", name="Stop refreshing").click()
-    expect(page.get_by_text("Not refreshed.")).to_be_visible()
+    expect(page.get_by_text("Automatic refresh is off.")).to_be_visible()
     make_job(queue_name="new")
-    page.get_by_role("button", name="Refresh again").click()
+    page.get_by_role("button", name="Resume refreshing").click()
 
     expect(page.get_by_role("rowheader", name="new")).to_be_visible()
-    expect(page.get_by_text("Not refreshed.")).to_be_hidden()
+    expect(page.get_by_text("Automatic refresh is off.")).to_be_hidden()
 
 
 @pytest.mark.usefixtures("_fast")
@@ -77,9 +77,9 @@ def test_old_figures_are_said_to_be_old_until_the_site_answers_again(visit):
             window.fetch = () => Promise.reject(new TypeError("The site is away."));
         }"""
     )
-    expect(page.get_by_text("These figures are old")).to_be_visible()
+    expect(page.get_by_text("This page is out of date")).to_be_visible()
     page.evaluate("answerAgain()")
-    expect(page.get_by_text("These figures are old")).to_be_hidden()
+    expect(page.get_by_text("This page is out of date")).to_be_hidden()
 
 
 def test_the_page_says_the_same_without_javascript(visit):
@@ -103,7 +103,7 @@ def test_a_queue_is_paused_and_resumed(visit):
     page.locator("#pgqueue-queue-email").get_by_role("button", name="Resume").click()
 
     expect(page).to_have_url(re.compile(f"{OVERVIEW}$"))
-    expect(page.locator(".messagelist")).to_have_text(re.compile("1 pause was ended."))
+    expect(page.locator(".messagelist")).to_have_text(re.compile("1 pause was removed."))
     assert not Pause.objects.exists()
 
 

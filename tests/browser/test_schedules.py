@@ -36,9 +36,9 @@ def test_a_schedule_is_made_run_and_switched_off(visit):
     expect(page.locator(".field-next_runs time")).to_have_count(10)
     assert django.VERSION < (6, 1) or violations(page) == []
     page.get_by_role("button", name="Run now").click()
-    expect(page.locator(".messagelist")).to_have_text(re.compile(r"runs now, as job \d+"))
-    page.get_by_role("button", name="Switch off").click()
-    expect(page.locator(".messagelist")).to_have_text(re.compile("is off"))
+    expect(page.locator(".messagelist")).to_have_text(re.compile(r"enqueued job \d+"))
+    page.get_by_role("button", name="Disable").click()
+    expect(page.locator(".messagelist")).to_have_text(re.compile("was disabled"))
 
     assert Job.objects.get().args == [1, 2]
     assert not Schedule.objects.get().is_enabled
@@ -55,6 +55,6 @@ def test_a_paused_queue_is_named_on_the_page_of_jobs(visit):
     page.goto("/admin/django_pgqueue/job/")
 
     notice = page.locator(".pgqueue-paused")
-    expect(notice).to_have_text(re.compile(r"The queue email has been paused since .* by somebody 0\."))
+    expect(notice).to_have_text(re.compile(r"The queue email was paused by operator 0 on .*\."))
     expect(notice).to_contain_text("The provider is down.")
     assert django.VERSION < (6, 1) or violations(page) == []

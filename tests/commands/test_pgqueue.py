@@ -69,11 +69,11 @@ def test_a_list_that_is_cut_off_or_empty_says_so(capsys):
     enqueue()
 
     call_command("pgqueue", "list", "--limit", "1")
-    assert "newest 1; --limit" in capsys.readouterr().err
+    assert "newest 1. Use --limit" in capsys.readouterr().err
     call_command("pgqueue", "list", "--limit", "3")
     assert capsys.readouterr().err == ""
     call_command("pgqueue", "list", "--status", "failed")
-    assert "no such jobs" in capsys.readouterr().err
+    assert "No matching jobs" in capsys.readouterr().err
 
 
 def test_one_job_is_shown_with_its_arguments_and_failed_attempts(pgqueue):
@@ -161,7 +161,7 @@ def test_cancelling_says_how_many_were_running(pgqueue):
 def test_a_verb_without_jobs_asks_which(pgqueue):
     enqueue()
 
-    with pytest.raises(CommandError, match="Which jobs"):
+    with pytest.raises(CommandError, match="Specify job IDs"):
         pgqueue("cancel")
 
     assert Job.objects.get().status == "pending"
@@ -185,7 +185,7 @@ def test_jobs_that_are_not_there_are_told_from_those_that_were_left(capsys):
     assert capsys.readouterr().out.strip() == "0 requeued, 1 skipped (in another status), 2 not found"
 
     call_command("pgqueue", "requeue", "--queue", "nope")
-    assert capsys.readouterr().out.startswith("None was requeued")
+    assert capsys.readouterr().out.startswith("No jobs were requeued")
 
 
 def test_tables_that_are_missing_are_named_without_a_traceback(pgqueue):

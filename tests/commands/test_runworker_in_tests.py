@@ -89,7 +89,7 @@ def test_in_a_test_it_serves_the_queues_that_it_would_serve(settings, flags, ser
 
 @pytest.mark.django_db
 def test_in_a_test_it_does_not_wait_for_jobs():
-    with pytest.raises(CommandError, match=r"needs --burst.* Or call run_jobs\(\)"):
+    with pytest.raises(CommandError, match=r"requires --burst.*run_jobs\(\)"):
         call_command("runworker")
 
 
@@ -138,8 +138,8 @@ def test_a_script_starts_a_worker_on_its_own_databases_and_has_its_signals_back(
 @pytest.mark.parametrize(
     ("surroundings", "message"),
     [
-        ("override_settings(USE_TZ=True)", "override_settings() do not reach its child"),
-        ("transaction.atomic()", "does not see what this transaction has enqueued"),
+        ("override_settings(USE_TZ=True)", "do not inherit settings from"),
+        ("transaction.atomic()", "would not see uncommitted jobs"),
     ],
 )
 def test_a_script_is_told_what_a_worker_cannot_know(surroundings, message):

@@ -76,6 +76,6 @@ def test_views_metrics_commands_problems_and_the_overview_say_the_same(admin, ca
     assert (gauges["pgqueue_due_jobs"], gauges["pgqueue_blocked_jobs"]) == (2, 3)
     [line] = [line.split() for line in capsys.readouterr().out.splitlines() if line.startswith("email")]
     assert (line[1], line[4]) == ("2", "3")
-    assert any("Nobody serves the queue 'email': 2 jobs wait" in problem.text for problem in find_problems())
+    assert any("No worker serves queue 'email': 2 jobs are waiting" in problem.text for problem in find_problems())
     rows = {row[0]: row[1:] for row in rows_of(text_of(admin.get(OVERVIEW)), "pgqueue-cards pgqueue-queues")}
     assert (rows["email"][0], rows["email"][2]) == ("2", "3")

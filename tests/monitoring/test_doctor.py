@@ -38,7 +38,7 @@ def test_a_healthy_queue_has_nothing(answer):
     register_fake_worker()
     enqueue()
 
-    assert answer() == (0, "Nothing is wrong.\n")
+    assert answer() == (0, "No problems found.\n")
 
 
 def test_free_slots_are_named_while_jobs_wait_in_a_queue_that_their_worker_does_not_serve():
@@ -52,7 +52,7 @@ def test_free_slots_are_named_while_jobs_wait_in_a_queue_that_their_worker_does_
     wait_for(waiting, 600)
 
     assert findings()["unused_slots"].text == (
-        "Worker mailer has 3 of 4 slots free, and does not serve the queue 'slow', where a job has waited for 10 min."
+        "Worker mailer has 3 of 4 slots free but does not serve queue 'slow', where a job has been waiting for 10 min."
     )
 
 
@@ -132,8 +132,8 @@ def test_settings_of_autovacuum_that_are_not_in_force():
         here("ALTER TABLE django_pgqueue_job SET (autovacuum_vacuum_scale_factor = 0.01)")
 
     assert found == [
-        "Autovacuum is off for django_pgqueue_job.",
-        "Autovacuum waits until 20% of django_pgqueue_job are dead rows.",
+        "Autovacuum is disabled for django_pgqueue_job.",
+        "Autovacuum does not run until 20% of the rows in django_pgqueue_job are dead.",
     ]
 
 
@@ -171,7 +171,7 @@ def test_missing_migrations_are_all_that_is_said():
     finally:
         here("INSERT INTO django_migrations (app, name, applied) VALUES (%s, %s, clock_timestamp())", [app, latest])
 
-    assert problem.text == f"Migrations are missing: {latest}."
+    assert problem.text == f"There are unapplied migrations: {latest}."
     assert problem.remedy == "Run manage.py migrate"
 
 

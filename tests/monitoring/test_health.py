@@ -92,7 +92,7 @@ class TestWorkers:
         checks = run_checks()
 
         assert {name: check.ok for name, check in checks.items()} == {"database": True, "workers": False, "jobs": True}
-        assert "no live worker" in checks["workers"].message
+        assert "No workers are running" in checks["workers"].message
 
     def test_those_that_were_killed_are_forgotten_a_day_later_by_the_next_that_reports(self):
         register_fake_worker("killed long ago", seen_for=25 * 3_600)
@@ -175,7 +175,7 @@ class TestLoops:
             )
 
         assert locked["workers"].ok
-        assert "locks the tables" in locked["jobs"].message
+        assert "tables are locked" in locked["jobs"].message
         wait_until(lambda: all(verdicts(silent_after=5).values()), "all to be well")
         leave_mark.enqueue("probe")
         wait_until(lambda: row(Job.objects.get().pk, "status") == ("done",), "the probe to be done")
@@ -193,7 +193,7 @@ class TestJobs:
         jobs = run_checks()["jobs"]
 
         assert not jobs.ok
-        assert "The queue 'email' is behind: 1 job waits, for 5 min." in jobs.message
+        assert "Queue 'email' has a backlog: 1 job has been waiting for 5 min." in jobs.message
         assert run_checks(max_wait=1_000)["jobs"].ok
         assert run_checks(queue_names=["default"])["jobs"].ok
 
@@ -210,7 +210,7 @@ class TestJobs:
         }
         here(f"UPDATE django_pgqueue_job SET {changes[status]} WHERE id = %s", [job_id])
 
-        assert "No job is waiting" in run_checks()["jobs"].message
+        assert "No jobs are waiting" in run_checks()["jobs"].message
 
 
 class TestHangingTasks:
@@ -272,7 +272,7 @@ class TestUnknownTasks:
         jobs = run_checks()["jobs"]
 
         assert not jobs.ok
-        assert f"job {job_id} in 'default' (UnknownTask: 'tests.support.app.tasks.deleted' is not" in jobs.message
+        assert f"job {job_id} in queue 'default' (UnknownTask: 'tests.support.app.tasks.deleted' is not" in jobs.message
         assert "manage.py pgqueue cancel --task tests.support.app.tasks.deleted" in jobs.message
         assert run_checks(queue_names=["email"])["jobs"].ok
 
@@ -316,7 +316,7 @@ class TestDatabase:
             checks = run_checks()
 
         assert [name for name, check in checks.items() if not check.ok] == ["database"]
-        assert "has not answered" in checks["database"].message
+        assert "did not respond" in checks["database"].message
 
     def test_tables_that_are_missing_are_named(self, settings):
         options = connections["default"].settings_dict["OPTIONS"]
@@ -334,7 +334,7 @@ class TestDatabase:
 
             checks = run_checks()
 
-        assert "Someone locks the tables" in checks["database"].message
+        assert "The job tables are locked" in checks["database"].message
 
 
 class TestCommand:
@@ -344,7 +344,7 @@ class TestCommand:
         well = answer()
 
         assert (unwell[0], well[0]) == (1, 0)
-        assert "FAILED  workers   There is no live worker" in unwell[1]
+        assert "FAILED  workers   No workers are running" in unwell[1]
         assert [line.split()[:2] for line in well[1].splitlines()] == [
             ["ok", "database"],
             ["ok", "workers"],

@@ -52,8 +52,8 @@ def test_a_queue_that_nobody_serves_is_named_with_its_jobs(settings):
 
     [problem] = problems("unserved_queue")
 
-    assert problem.text == "Nobody serves the queue 'reports': 3 jobs wait, the oldest for 12 min."
-    assert problem.remedy == "Start a worker that does: manage.py runworker --queue reports"
+    assert problem.text == "No worker serves queue 'reports': 3 jobs are waiting, the oldest for 12 min."
+    assert problem.remedy == "Start a worker: manage.py runworker --queue reports"
 
 
 def test_the_jobs_of_a_queue_are_counted_however_many_priorities_they_have():
@@ -64,8 +64,8 @@ def test_the_jobs_of_a_queue_are_counted_however_many_priorities_they_have():
 
     reports, exports = problems("unserved_queue")
 
-    assert "'reports': 12 jobs wait" in reports.text
-    assert "'exports': 1 job waits" in exports.text
+    assert "'reports': 12 jobs are waiting" in reports.text
+    assert "'exports': 1 job has been waiting" in exports.text
 
 
 def test_all_is_well_is_a_sentence_too():
@@ -73,7 +73,7 @@ def test_all_is_well_is_a_sentence_too():
     enqueue()
 
     assert [(problem.kind, problem.text) for problem in problems()] == [
-        ("all_well", "All is well: 1 worker runs, and no job waits for long.")
+        ("all_well", "No problems found. 1 worker is running, and there is no backlog.")
     ]
     assert here("SHOW enable_seqscan") == [("on",)]
 
@@ -181,11 +181,11 @@ def test_a_lock_that_fills_the_slots_of_a_worker_is_named_with_who_holds_it(star
 
     assert both.severity == "error"
     assert re.fullmatch(
-        r"All 2 slots of worker \S+ have been busy for [\d.]+ s; 2 of them wait for a lock that session "
-        rf"{pid} \(idle in transaction for [\d.]+ s, application 'shell'\) holds\.",
+        r"All 2 slots of worker \S+ have been busy for [\d.]+ s; 2 of them are waiting for a lock held by session "
+        rf"{pid} \(idle in transaction for [\d.]+ s, application 'shell'\)\.",
         both.text,
     )
-    assert both.remedy == f"If nobody needs what it does, end it: SELECT pg_terminate_backend({pid})"
+    assert both.remedy == f"If the session is not needed, terminate it: SELECT pg_terminate_backend({pid})"
 
 
 def test_a_worker_that_was_killed_is_named_with_the_jobs_that_it_had():
@@ -197,8 +197,8 @@ def test_a_worker_that_was_killed_is_named_with_the_jobs_that_it_had():
     [problem] = problems("gone_worker")
 
     assert problem.text == (
-        "Worker host:1:a has disappeared: it has not reported for 65 s, and nobody has stopped it. "
-        "1 job that it ran has not gone back yet."
+        "Worker host:1:a has not sent a heartbeat for 65 s and did not shut down cleanly. "
+        "1 of its jobs has not been recovered yet."
     )
 
 
@@ -215,8 +215,8 @@ def test_a_schedule_that_does_not_run_says_why():
     late = problems("failing_schedule")
 
     assert [problem.text for problem in broken + late] == [
-        "The schedule 'nightly' does not run: No such task.",
-        "The schedule 'nightly' should have run 12 min ago.",
+        "Schedule 'nightly' cannot run: No such task.",
+        "Schedule 'nightly' is overdue by 12 min.",
     ]
 
 
@@ -247,7 +247,7 @@ def test_workers_that_are_all_busy_are_named_while_others_wait():
     [problem] = problems("busy_worker")
 
     assert problem.severity == "warning"
-    assert "All 4 slots of worker host:1:a have been in the same jobs for 10 min" in problem.text
+    assert "All 4 slots of worker host:1:a have been running the same jobs for 10 min" in problem.text
 
 
 @pytest.fixture
@@ -269,7 +269,7 @@ def test_an_effect_that_waits_for_a_person_is_named():
     [problem] = problems("unanswered_effect")
     job.cancel()
 
-    assert problem.text == "1 job is held until somebody says whether this effect has happened: 'charge:order-102'."
+    assert problem.text == "1 job is held until the outcome of this effect is recorded: 'charge:order-102'."
     assert problem.link == ("django_pgqueue_effect_changelist", {"q": "charge:order-102"})
     assert not problems("unanswered_effect")
 
@@ -282,18 +282,18 @@ def test_a_lane_that_stands_still_is_named_with_the_job_that_blocks_it():
     [other] = stalled_groups([running])
 
     assert problem.text == (
-        "Job 7 in 'default' waits for its turn in 'order-1' until somebody requeues or discards job 5. "
-        "Nothing starts either in 'order-2'."
+        "Job 7 in queue 'default' is blocked in concurrency group 'order-1' "
+        "until failed job 5 is requeued or discarded. Other stalled groups: 'order-2'."
     )
     assert problem.remedy == "manage.py pgqueue requeue 5"
-    assert other.text.endswith("in 'order-2', where job 5 has been running for 2 h.")
+    assert other.text.endswith("group 'order-2', where job 5 has been running for 2 h.")
 
 
 def test_who_locks_the_jobs_is_all_that_can_be_said(lock):
     [problem] = problems()
 
     assert (problem.kind, problem.severity) == ("locked_tables", "error")
-    assert f"they are locked by session {lock} (idle in transaction for " in problem.text
+    assert f"tables are locked by session {lock} (idle in transaction for " in problem.text
     assert problem.remedy.endswith(f"SELECT pg_terminate_backend({lock})")
 
 
@@ -307,7 +307,7 @@ def test_an_ordinary_role_sees_who_holds_a_lock_and_not_what_it_does(lock):
         here("RESET ROLE")
         here("DROP ROLE plain")
 
-    assert f"session {lock} (this role may not see its state, application 'migrate')" in problem.text
+    assert f"session {lock} (state not visible to this role, application 'migrate')" in problem.text
 
 
 def test_a_migration_that_waits_for_a_reader_is_not_to_blame():
@@ -347,4 +347,4 @@ def test_pages_answer_while_the_jobs_are_locked(admin, lock):
     assert f"locked by session {lock} " in page
     assert "host:1:a" in page
     assert (metrics.status_code, f"locked by session {lock} " in metrics.content.decode()) == (503, True)
-    assert f"Someone locks the tables: session {lock} " in health["jobs"].message
+    assert f"The job tables are locked by session {lock} " in health["jobs"].message

@@ -37,15 +37,15 @@ def age(*job_ids, minutes):
 def test_a_job_waits_for_the_one_that_runs():
     first, second = enqueue(lane=ORDER), enqueue(lane=ORDER)
     admit()
-    assert told(second) == f"Waits for job {first} of “customer:7”, which no worker has started yet."
+    assert told(second) == f"Waiting for job {first} of “customer:7”, which has not started yet."
 
     claim = Claim(*claim_one().claim)  # without its token, which depends on claimed_at
     age(first, minutes=4)
-    assert told(second) == f"Waits for job {first} of “customer:7”, which has been running for 4\xa0minutes."
+    assert told(second) == f"Waiting for job {first} of “customer:7”, which has been running for 4\xa0minutes."
 
     end(claim, Retried, 3_600.0, ERROR)
     assert re.fullmatch(
-        rf"Waits for job {first} of “customer:7”, which runs again in (1\xa0hour|59\xa0minutes).", told(second)
+        rf"Waiting for job {first} of “customer:7”, which runs again in (1\xa0hour|59\xa0minutes).", told(second)
     )
 
 
@@ -54,7 +54,7 @@ def test_a_job_waits_for_the_task_of_a_cancelled_one():
     claim_one(lease_seconds=600)
     Job.objects.filter(pk=first).cancel()
 
-    assert "which was cancelled: its task may still run for " in told(second)
+    assert "which was cancelled but may keep running for up to " in told(second)
 
 
 def test_a_job_waits_until_somebody_has_seen_to_a_dead_letter():
@@ -62,7 +62,7 @@ def test_a_job_waits_until_somebody_has_seen_to_a_dead_letter():
     end(claim_one().claim, Failed, ERROR)
     admit()
 
-    assert told(second) == f"Waits until somebody requeues or discards job {first} of “customer:7”, which has failed."
+    assert told(second) == f"Waiting for failed job {first} of “customer:7” to be requeued or discarded."
 
 
 def test_a_job_waits_for_one_of_several():
@@ -72,7 +72,7 @@ def test_a_job_waits_for_one_of_several():
     age(first, minutes=4)
 
     assert told(third) == (
-        f"Waits for one of the 2 jobs of “account:7” that run, such as {first}, which began 4\xa0minutes ago."
+        f"Waiting for one of 2 running jobs of “account:7”, such as job {first}, which started 4\xa0minutes ago."
     )
 
 
@@ -84,7 +84,7 @@ def test_a_job_waits_for_a_rate():
     admit()
 
     assert re.fullmatch(
-        r"Waits for the rate limit of “webhooks”: the next job may start in (1\xa0minute|\d+ seconds).", told(ids[-1])
+        r"Waiting for the rate limit of “webhooks”. The next job can start in (1\xa0minute|\d+ seconds).", told(ids[-1])
     )
 
 
@@ -93,9 +93,9 @@ def test_a_job_says_if_it_waits_only_for_a_worker_or_for_its_time():
     Job.objects.filter(pk=ids[3]).update(available_at=timezone.now() + timedelta(minutes=90))
 
     assert [told(job_id) for job_id in ids[1:]] == [
-        "Waits only for a worker: “account:7” has room for it.",
-        "Waits for its turn in “account:7”.",
-        "Is due in 1\xa0hour.",
+        "Waiting for a worker; “account:7” has free capacity.",
+        "Waiting for earlier jobs of “account:7”.",
+        "Due in 1\xa0hour.",
     ]
 
 
@@ -103,13 +103,13 @@ def test_the_page_and_the_shell_mention_a_deferred_call(admin, capsys):
     job_id = enqueue(job_key="k", if_exists="replace")
     claim_one()
     page = f"/admin/django_pgqueue/job/{job_id}/change/"
-    assert "A later call" not in admin.get(page).text
+    assert "A deferred call" not in admin.get(page).text
 
     enqueue(job_key="k", if_exists="replace")
 
     call_command("pgqueue", "show", job_id)
-    assert "A later call becomes a new job" in capsys.readouterr().out
-    assert "A later call becomes a new job" in admin.get(page).text
+    assert "A deferred call will be enqueued" in capsys.readouterr().out
+    assert "A deferred call will be enqueued" in admin.get(page).text
 
 
 def test_texts_of_users_stay_texts(admin):
@@ -130,11 +130,11 @@ def test_the_page_of_a_blocked_job_links_to_the_other_and_to_the_line(admin):
 
     page = admin.get(f"/admin/django_pgqueue/job/{third}/change/").content.decode()
 
-    assert re.search(rf'Waits for job <a href="[^"]*/{first}/change/">{first}</a> of “customer:7”', page)
-    [line] = re.findall(r'<a href="([^"]*)">1 job is in line before it.</a>', page)
+    assert re.search(rf'Waiting for job <a href="[^"]*/{first}/change/">{first}</a> of “customer:7”', page)
+    [line] = re.findall(r'<a href="([^"]*)">1 job is ahead of it.</a>', page)
     listed = admin.get(line.replace("&amp;", "&")).context["cl"].result_list
     assert {job.pk for job in listed} == {second, third}
-    assert "Waits for" not in admin.get(f"/admin/django_pgqueue/job/{first}/change/").content.decode()
+    assert "Waiting for" not in admin.get(f"/admin/django_pgqueue/job/{first}/change/").content.decode()
 
 
 def test_the_shell_shows_it_and_starts_a_job_anyway(capsys):
@@ -145,7 +145,7 @@ def test_the_shell_shows_it_and_starts_a_job_anyway(capsys):
     assert f"{told(third)}\n\n{line_before(Job.objects.get(pk=third))}" in capsys.readouterr().out
     call_command("pgqueue", "start-anyway", third)
 
-    assert "1 no longer waiting" in capsys.readouterr().out
+    assert "1 unblocked" in capsys.readouterr().out
     assert [row(job_id, "status")[0] for job_id in (first, second, third)] == ["running", "blocked", "pending"]
 
 
@@ -179,7 +179,8 @@ def test_health_names_the_job_that_others_wait_for():
 
     said = stand_still(holder)
 
-    assert f"Job {waiting} in 'default' waits for its turn in 'order:customer:7', where job {holder} has " in said
+    assert f"Job {waiting} in queue 'default' is blocked in concurrency group 'order:customer:7', " in said
+    assert f"where job {holder} has been running" in said
     assert f"manage.py pgqueue cancel {holder}" in said
     assert run_checks(queue_names=["email"])["jobs"].ok
 
@@ -192,8 +193,8 @@ def test_health_names_a_dead_letter_that_others_wait_for():
 
     said = stand_still()
 
-    assert "until somebody requeues or discards job" in said
-    assert "Nothing starts either in 'order:customer:8'." in said
+    assert "is requeued or discarded" in said
+    assert "Other stalled groups: 'order:customer:8'." in said
     assert "manage.py pgqueue requeue" in said
 
 
@@ -202,7 +203,7 @@ def test_health_does_not_suggest_requeueing_a_dead_letter_whose_job_key_is_held(
     end(claim_one().claim, Failed, ERROR)
     newer = enqueue(lane=ORDER._replace(waits=True), job_key="k")
 
-    assert f"Job {newer} has its job key now, so it cannot be requeued. Discard it" in stand_still()
+    assert f"cannot be requeued because job {newer} now has its key. Discard it" in stand_still()
 
 
 def test_the_page_and_health_name_a_job_that_is_held_for_an_effect():
@@ -210,17 +211,17 @@ def test_the_page_and_health_name_a_job_that_is_held_for_an_effect():
     end(claim_one().claim, Held, "unknown")
     admit()
 
-    assert told(waiting).startswith(f"Waits for job {held} of “customer:7”, which is held until somebody says")
-    assert f"until somebody says whether the effect of job {held} happened" in stand_still()
+    assert told(waiting).startswith(f"Waiting for job {held} of “customer:7”, which is held until its effect")
+    assert f"until the effect of job {held} is resolved" in stand_still()
 
 
 def test_health_says_if_nobody_looks_at_a_lane():
     enqueue(lane=ORDER)
-    assert stand_still().startswith("The queue 'default' is behind: 1 job waits, for 2 h.")
+    assert stand_still().startswith("Queue 'default' has a backlog: 1 job has been waiting for 2 h.")
 
     LaneCall.objects.all().delete()
 
-    assert "and nobody keeps it from running. Start a worker of this release" in run_checks()["jobs"].message
+    assert "no other job is blocking it. Start a worker that runs the current release" in run_checks()["jobs"].message
 
 
 def test_a_lane_that_waits_for_its_rate_does_not_stand_still():
@@ -231,7 +232,7 @@ def test_a_lane_that_waits_for_its_rate_does_not_stand_still():
         end(claim)
     assert LaneCall.objects.filter(is_start=True).count() == 3
 
-    assert stand_still() == "No job could start now. 1 job waits for an order or a limit."
+    assert stand_still() == "No jobs are ready to run. 1 job is blocked by an order key or a limit."
 
 
 @pytest.mark.parametrize("slow", [0, 1])
@@ -239,9 +240,9 @@ def test_a_lane_moves_if_any_of_its_jobs_has_started_lately(slow):
     ids = [enqueue(lane=TWO) for _ in range(3)]
     claim_jobs(2)
 
-    assert stand_still(ids[slow]) == "No job could start now. 1 job waits for an order or a limit."
+    assert stand_still(ids[slow]) == "No jobs are ready to run. 1 job is blocked by an order key or a limit."
     age(*ids[:2], minutes=120)
-    assert "waits for its turn" in run_checks()["jobs"].message
+    assert "is blocked in concurrency group" in run_checks()["jobs"].message
 
 
 def test_a_job_that_has_just_joined_a_lane_does_not_make_it_move():
@@ -250,4 +251,4 @@ def test_a_job_that_has_just_joined_a_lane_does_not_make_it_move():
     enqueue(lane=ORDER)
     LaneCall.objects.all().delete()
 
-    assert f"Job {first} in 'default' waits for its turn" in run_checks()["jobs"].message
+    assert f"Job {first} in queue 'default' is blocked" in run_checks()["jobs"].message

@@ -36,15 +36,15 @@ class Verb(NamedTuple):
 
 
 VERBS = {
-    "requeue": Verb(actions.REQUEUE.from_statuses, "give failed and cancelled jobs fresh attempts", "requeued"),
-    "hold": Verb(actions.HOLD.from_statuses, "set pending and blocked jobs aside", "held"),
-    "unhold": Verb(actions.UNHOLD.from_statuses, "put held jobs back", "unheld"),
+    "requeue": Verb(
+        actions.REQUEUE.from_statuses, "requeue failed and cancelled jobs, resetting their attempt count", "requeued"
+    ),
+    "hold": Verb(actions.HOLD.from_statuses, "put pending and blocked jobs on hold", "held"),
+    "unhold": Verb(actions.UNHOLD.from_statuses, "make held jobs pending again", "unheld"),
     "start-anyway": Verb(
-        actions.START_ANYWAY.from_statuses, "let blocked jobs run now, whatever they wait for", "no longer waiting"
+        actions.START_ANYWAY.from_statuses, "unblock blocked jobs, ignoring their order key and limits", "unblocked"
     ),
-    "cancel": Verb(
-        actions.CANCEL.from_statuses, "end jobs that wait without running them, and stop running ones", "cancelled"
-    ),
+    "cancel": Verb(actions.CANCEL.from_statuses, "cancel waiting jobs and interrupt running ones", "cancelled"),
 }
 MOMENT_WORDS = {"available_at": "due", "claimed_at": "since", "finished_at": "at"}
 LISTED = (
@@ -65,24 +65,26 @@ BIG_COLUMNS = ("args", "kwargs", "return_value")
 
 
 class Command(BaseCommand):
-    help = "Look at jobs, schedules and queues, and act on them. Every verb has a --help of its own."
+    help = "Inspect and manage jobs, schedules and queues. Use --help with a subcommand for its options."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        verbs = parser.add_subparsers(dest="verb", required=True, metavar="VERB")
-        listing = verbs.add_parser("list", help="list jobs, the newest first")
+        verbs = parser.add_subparsers(dest="verb", required=True, metavar="SUBCOMMAND")
+        listing = verbs.add_parser("list", help="list jobs, newest first")
         _add_filters(listing)
-        listing.add_argument("--limit", type=int, default=20, metavar="N", help="how many at most (default: 20)")
+        listing.add_argument("--limit", type=int, default=20, metavar="N", help="maximum number of jobs (default: 20)")
         showing = verbs.add_parser("show", help="show one job and its failed attempts")
         showing.add_argument("id", type=int)
         for name, verb in VERBS.items():
             acting = verbs.add_parser(
                 name,
                 help=verb.meaning,
-                description=f"{verb.meaning.capitalize()}. Exit code 1 if a job given by id was not changed.",
+                description=f"{verb.meaning.capitalize()}. Exits with status 1 if a job given by ID was not changed.",
             )
-            acting.add_argument("ids", type=int, nargs="*", metavar="ID", help="the jobs")
+            acting.add_argument("ids", type=int, nargs="*", metavar="ID", help="job IDs")
             _add_filters(acting)
-            acting.add_argument("--all", action="store_true", help="all that the verb takes, if nothing else is given")
+            acting.add_argument(
+                "--all", action="store_true", help="all applicable jobs; required if no IDs or filters are given"
+            )
         pruning = verbs.add_parser("prune", help="delete finished jobs")
         _add_filters(pruning)
         pruning.add_argument(
@@ -90,17 +92,17 @@ class Command(BaseCommand):
             type=seconds,
             required=True,
             metavar="TIME",
-            help="that finished more than this ago, such as 12h or 30d",
+            help="only jobs that finished longer ago than this, such as 12h or 30d",
         )
-        asking = verbs.add_parser("stack", help="show what the task of a running job is doing now")
+        asking = verbs.add_parser("stack", help="show the current stack of a running job")
         asking.add_argument("id", type=int)
         examining = verbs.add_parser(
             "doctor",
-            help="look for what is wrong, or will be, and say what to do",
-            description="Look at jobs, workers and the database. Exit code 1 if there is an error or a warning.",
+            help="diagnose current and potential problems",
+            description="Check jobs, workers and the database. Exits with status 1 on any error or warning.",
         )
         examining.add_argument(
-            "--tasks", action="store_true", help="only look for jobs that this release of the project cannot run"
+            "--tasks", action="store_true", help="only check for jobs that the current code cannot run"
         )
         others = [
             pruning,
@@ -114,7 +116,7 @@ class Command(BaseCommand):
             each.add_argument(
                 "--backend", default="default", metavar="ALIAS", help="backend in TASKS (default: default)"
             )
-            each.add_argument("--json", action="store_true", help="print one JSON document")
+            each.add_argument("--json", action="store_true", help="output JSON")
 
     @no_translations  # as in the log, so that people find the words in the docs
     def handle(self, *args: Any, **options: Any) -> None:
@@ -164,13 +166,13 @@ class Command(BaseCommand):
             line = f"{row['id']:>10}  {row['status']:<9} {_moment(row):<30}  {task}, {attempts}{error}"
             self.stdout.write(escape_line(line))
         if not rows:
-            self.stderr.write("There are no such jobs.")
+            self.stderr.write("No matching jobs.")
         elif len(rows) == options["limit"]:
-            self.stderr.write(f"These are the newest {len(rows)}; --limit shows more.")
+            self.stderr.write(f"Showing the newest {len(rows)}. Use --limit to show more.")
 
     def _stats(self, jobs: JobManager, options: dict[str, Any]) -> None:
         if not 1 <= options["hours"] <= MAX_HOURS:
-            raise CommandError(f"--hours must be from 1 to {MAX_HOURS}: figures are kept for so long.")
+            raise CommandError(f"--hours must be between 1 and {MAX_HOURS}, the retention period of statistics.")
         with suppress(KeyboardInterrupt):
             self._print_stats(jobs, options)
             while options["watch"]:
@@ -217,7 +219,7 @@ class Command(BaseCommand):
         elif options["all"] or options["status"] or options["queue"] or options["task"]:
             chosen = chosen.filter(status__in=VERBS[verb].from_statuses)  # there may be millions in other statuses
         else:
-            raise CommandError(f"Which jobs? Give ids, --status, --queue, --task, or --all: pgqueue {verb} --help")
+            raise CommandError("Specify job IDs, --status, --queue, --task or --all.")
         changed: Changed = getattr(chosen, verb.replace("-", "_"))()
         if options["json"]:
             self._print_json({"verb": verb, **changed._asdict()})
@@ -229,7 +231,7 @@ class Command(BaseCommand):
     def _prune(self, jobs: JobQuerySet, options: dict[str, Any]) -> None:
         status = options["status"] or Status.DONE
         if status not in FINISHED:
-            raise CommandError(f"Only finished jobs are pruned: {', '.join(FINISHED)}; not {status}.")
+            raise CommandError(f"Cannot prune {status} jobs. --status must be one of: {', '.join(FINISHED)}.")
         deleted = _filtered(jobs, options).prune(options["older_than"], statuses=[status])
         self._print([{"text": f"{deleted} {status} jobs deleted.", "deleted": deleted}], options)
 
@@ -254,7 +256,7 @@ class Command(BaseCommand):
             }
             for problem in found
         ]
-        self._print(rows, options, "Nothing is wrong.", has_lines=True)
+        self._print(rows, options, "No problems found.", has_lines=True)
         if any(problem.severity in (Severity.ERROR, Severity.WARNING) for problem in found):
             raise SystemExit(1)
 
@@ -294,7 +296,7 @@ def _summary(verb: str, changed: Changed, asked_for: int) -> str:
     participle = VERBS[verb].participle
     met = changed.changed + changed.busy + changed.skipped + changed.key_held
     if not met and not asked_for:
-        return f"None was {participle}: there are no such jobs in a status that the verb takes."
+        return f"No jobs were {participle} because none matched in an applicable status."
     parts = [f"{changed.changed} {participle}"]
     if changed.running:
         parts[0] += f" ({changed.running} of them running, being stopped)"
@@ -303,7 +305,7 @@ def _summary(verb: str, changed: Changed, asked_for: int) -> str:
     if changed.skipped:
         parts.append(f"{changed.skipped} skipped (in another status)")
     if changed.key_held:
-        parts.append(f"{changed.key_held} left out (a live job has the key)")
+        parts.append(f"{changed.key_held} skipped (an unfinished job has the same key)")
     if asked_for > met:
         parts.append(f"{asked_for - met} not found")
     return ", ".join(parts)

@@ -14,8 +14,8 @@ from ..backends import backend_named, check_queues
 
 class Command(BaseCommand):
     help = (
-        "Say whether the database answers, every queue has a live worker, control loops turn, and no job has waited "
-        "for too long. Exit code 0 if all is well, 1 if not; the answer takes at most 15 s."
+        "Check that the database is reachable, every queue has a live worker, control loops are running, and no job "
+        "has waited too long. Exits within 15 seconds, with status 0 if all checks pass and 1 otherwise."
     )
     requires_system_checks = ()  # which take time, and say nothing about workers
 
@@ -27,21 +27,21 @@ class Command(BaseCommand):
             dest="queues",
             default=[],
             metavar="NAME",
-            help="look only at this queue; may be repeated (default: all)",
+            help="check only this queue; may be repeated (default: all)",
         )
         parser.add_argument(
             "--max-wait",
             type=_seconds,
             default=health.MAX_WAIT_SECONDS,
             metavar="SECONDS",
-            help="how long an available job may have waited (default: 300)",
+            help="maximum time a due job may wait (default: 300)",
         )
         parser.add_argument(
             "--this-host",
             action="store_true",
-            help="look only at the workers of this host, and at no jobs",
+            help="check only the workers on this host, and skip the job checks",
         )
-        parser.add_argument("--json", action="store_true", help="print one JSON document")
+        parser.add_argument("--json", action="store_true", help="output JSON")
 
     @no_translations
     def handle(self, *args: Any, **options: Any) -> None:

@@ -27,17 +27,18 @@ examples:
   manage.py runworker --queue email --concurrency 16   only the queue "email", 16 at a time
   manage.py runworker --processes 4                    4 child processes with 4 slots each
   manage.py runworker --exclude-queue slow             all queues but one
-  manage.py runworker --burst                          run what is due now, then end
+  manage.py runworker --burst                          run the jobs that are due, then exit
 
-SIGTERM or Ctrl-C: claim no more, finish what runs within --grace seconds, hand the rest back. A second
-one: end at once. Exit code 0 after an orderly end, 1 if the worker could not start, 3 if it was forced.
+On SIGTERM or Ctrl-C, the worker stops claiming jobs, waits up to --grace seconds for running jobs, and
+releases the rest. A second signal stops it immediately. The exit status is 0 after a graceful shutdown,
+1 if the worker could not start, and 3 after a forced shutdown.
 """
 
 LOG_LEVELS = {0: logging.WARNING, 1: logging.INFO}
 
 
 class Command(BaseCommand):
-    help = "Run background jobs until told to stop."
+    help = "Start a worker that runs background jobs."
     requires_migrations_checks = False  # a worker waits for missing tables
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
@@ -59,7 +60,7 @@ class Command(BaseCommand):
             "--backend",
             default="default",
             metavar="ALIAS",
-            help="The backend in TASKS whose jobs run (default: default).",
+            help="Alias of the backend in TASKS (default: default).",
         )
         parser.add_argument(
             "--queue",
@@ -74,28 +75,28 @@ class Command(BaseCommand):
             dest="excluded",
             default=[],
             metavar="NAME",
-            help="Leave this queue to other workers; may be repeated.",
+            help="Do not run the jobs of this queue; may be repeated.",
         )
         parser.add_argument(
             "--concurrency",
             type=_at_least_one,
             default=4,
             metavar="N",
-            help="How many jobs each child process runs at the same time (default: 4).",
+            help="Number of jobs that each child process runs concurrently (default: 4).",
         )
         parser.add_argument(
             "--processes",
             type=_at_least_one,
             default=1,
             metavar="N",
-            help="How many child processes run jobs, each with --concurrency slots (default: 1).",
+            help="Number of child processes, each with --concurrency slots (default: 1).",
         )
         parser.add_argument(
             "--max-connections",
             type=_positive,
             metavar="N",
-            help="How many connections the tasks of each child process may have to each database; further tasks "
-            "wait (default: as many as leave a tenth of the server's connections free).",
+            help="Maximum number of task connections per child process and database; further tasks wait (default: a "
+            "limit that leaves 10%% of the server's connections free).",
         )
         parser.add_argument(
             "--max-jobs",
@@ -109,13 +110,13 @@ class Command(BaseCommand):
             metavar="MB",
             help="Replace a child process when it uses more than this many megabytes (default: never).",
         )
-        parser.add_argument("--burst", action="store_true", help="End when no job is due any more.")
+        parser.add_argument("--burst", action="store_true", help="Exit when no jobs are due.")
         parser.add_argument(
             "--grace",
             type=_seconds,
             default=25.0,
             metavar="SECONDS",
-            help="How long running jobs may take to finish after SIGTERM (default: 25).",
+            help="Time that running jobs get to finish after SIGTERM (default: 25).",
         )
 
     def handle(self, *args: Any, **options: Any) -> None:
@@ -125,11 +126,11 @@ class Command(BaseCommand):
             return
         if not has_settings_module():
             raise CommandError(
-                "A worker needs the settings of DJANGO_SETTINGS_MODULE: those of settings.configure() and "
-                "override_settings() do not reach its child."
+                "The worker requires DJANGO_SETTINGS_MODULE. Its child processes do not inherit settings from "
+                "settings.configure() or override_settings()."
             )
         if connections[config.database].in_atomic_block:
-            raise CommandError("A worker does not see what this transaction has enqueued. Start it outside.")
+            raise CommandError("Cannot start a worker inside an atomic block: it would not see uncommitted jobs.")
         configure_logging(config.log_level)
         connections.close_all()  # which the system checks have opened, and a worker does not use
         with self._signals.watched():
@@ -152,8 +153,8 @@ def _run_in_this_process(config: WorkerConfig) -> None:
     """
     if not config.burst:
         raise CommandError(
-            "In a test a worker needs --burst, and runs the jobs in the test's own process. Or call run_jobs() of "
-            "django_pgqueue.testing, which returns the results."
+            "In tests, runworker requires --burst and runs jobs in the test process. Alternatively, call "
+            "django_pgqueue.testing.run_jobs(), which returns the results."
         )
     ran: list[Any] = [None]
     while ran:
