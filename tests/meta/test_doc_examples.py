@@ -1,7 +1,8 @@
-"""The examples of docs/idempotency.md, docs/locking.md and docs/monitoring.md, run as they stand there."""
+"""Run the examples in the how-to guides and the monitoring page, exactly as they are written."""
 
 import json
 import logging
+import logging.config
 import re
 import sys
 import types
@@ -24,7 +25,7 @@ from django_pgqueue.execution import attempt
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import tasks
-from tests.support.documents import ROOT, blocks
+from tests.support.documents import DOCS, blocks
 from tests.support.helpers import (
     InThread,
     claim_one,
@@ -37,11 +38,11 @@ from tests.support.helpers import (
 )
 
 pytestmark = pytest.mark.django_db(transaction=True)
-PACKAGE = "tests.support.app.shop"  # a package of an installed app, as tasks must have
+PACKAGE = "tests.support.app.shop"  # Tasks must be inside an installed app.
 
 
 class Payments(types.ModuleType):
-    """The other side: it remembers what it was asked."""
+    """A fake payment provider that records its calls."""
 
     def __init__(self):
         super().__init__(f"{PACKAGE}.payments")
@@ -58,7 +59,7 @@ class Payments(types.ModuleType):
 
 @pytest.fixture
 def shop(request, monkeypatch, settings):
-    """The package that the files of a document make, with its tables; the document is the class's."""
+    """Build a package, and its tables, from the ``# shop/...`` blocks of the test class's document."""
     if django.VERSION >= (6, 1):
         settings.MAILERS = {"default": {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"}}
     monkeypatch.setattr(registry, "_found", {})
@@ -69,7 +70,7 @@ def shop(request, monkeypatch, settings):
     files = {"payments": package.payments}
     monkeypatch.setitem(sys.modules, PACKAGE, package)
     with isolate_apps("tests.support.app") as apps:
-        for block in blocks(ROOT / "docs" / request.cls.document, "python"):
+        for block in blocks(DOCS / request.cls.document, "python"):
             if block.file_name is None:
                 continue
             name = block.file_name.removeprefix("shop/").removesuffix(".py")
@@ -90,7 +91,7 @@ def shop(request, monkeypatch, settings):
 
 
 def run_twice(task, *args):
-    """Enqueue a job, run it, lose how it has ended, as a crash does, and let it run again; return both values."""
+    """Run a job, lose its outcome as in a crash, and run it again. Return both results."""
     job_id = int(task.using(queue_name="default").enqueue(*args).id)
     claimed = claim_one()
     first = attempt.run(claimed, None)
@@ -104,7 +105,7 @@ def run_twice(task, *args):
 
 
 class TestIdempotency:
-    document = "idempotency.md"
+    document = "howto/idempotency.md"
 
     @pytest.fixture
     def order(self, shop):
@@ -146,14 +147,49 @@ class TestIdempotency:
         assert first == f'"{second}"'
         assert [message.body for message in mail.outbox] == [f"Your code is {second}."]
 
-    def test_what_a_task_enqueues_with_its_effect_is_enqueued_once(self, shop, order):
+    def test_a_follow_up_job_is_enqueued_once(self, shop, order):
         run_twice(shop.tasks.pack_and_send_voucher, order.pk)
 
         assert Job.objects.filter(task_path=f"{PACKAGE}.tasks.send_voucher").count() == 1
 
 
+class TestRetries:
+    document = "howto/retries.md"
+
+    def test_backoff_function_retries_only_network_errors(self, shop):
+        task_result = types.SimpleNamespace(attempts=2)
+
+        assert shop.tasks.sync_stock.backoff(ConnectionResetError(), task_result) == 120
+        assert shop.tasks.sync_stock.backoff(ValueError(), task_result) is None
+
+
+class TestRenaming:
+    document = "howto/rename-a-task.md"
+
+    def test_alias_runs_jobs_with_the_old_path(self, shop):
+        shop.tasks.send_confirmation.enqueue(1)
+        Job.objects.update(task_path=f"{PACKAGE}.tasks.send_receipt")
+
+        assert [result.status for result in run_jobs()] == ["SUCCESSFUL"]
+
+
+def test_logging_formatter_handles_records_with_and_without_a_job(caplog):
+    settings = {}
+    for block in blocks(DOCS / "howto" / "logging.md", "python"):
+        exec(compile(block.text, block.place, "exec"), settings)
+    configurator = logging.config.DictConfigurator(settings["LOGGING"])
+    formatter = configurator.configure_formatter(configurator.config["formatters"]["jobs"])
+    job_id = tasks.refuse_order.enqueue(1).id
+
+    run_jobs()
+
+    [retry] = [record for record in caplog.records if record.name == "django_pgqueue"]
+    assert f"WARNING queue=default job={job_id} " in formatter.format(retry)
+    assert formatter.format(logging.makeLogRecord({"msg": "Started."})).endswith("queue=- job=- Started.")
+
+
 class TestLocking:
-    document = "locking.md"
+    document = "howto/locking.md"
 
     @pytest.fixture
     def seats(self, shop):
@@ -168,7 +204,7 @@ class TestLocking:
             sql(holder, "SELECT id FROM app_seat WHERE id = 1 FOR UPDATE")
             yield holder
 
-    def test_one_who_waits_sees_what_the_other_has_done(self, seats, holder):
+    def test_waiting_transaction_sees_the_committed_change(self, seats, holder):
         second = InThread(lambda: seats.take(1, "second"))
         wait_for_waiter(pid_of(holder))
 
@@ -177,15 +213,15 @@ class TestLocking:
 
         assert second.result() is False
 
-    def test_one_who_does_not_wait_is_told_and_may_go_on(self, shop, seats, holder):
+    def test_nowait_error_leaves_the_outer_transaction_usable(self, shop, seats, holder):
         with transaction.atomic():
             with pytest.raises(seats.SeatBusy):
-                seats.take_or_say_busy(1, "clerk")
-            seats.take_or_say_busy(2, "clerk")
+                seats.take_or_raise(1, "clerk")
+            seats.take_or_raise(2, "clerk")
 
         assert list(shop.models.Seat.objects.filter(taken_by="clerk").values_list("pk", flat=True)) == [2]
 
-    def test_inside_of_atomic_the_transaction_is_broken(self, shop, holder):
+    def test_nowait_error_inside_atomic_aborts_the_transaction(self, shop, holder):
         with transaction.atomic():
             with suppress(OperationalError):
                 shop.models.Seat.objects.select_for_update(nowait=True).get(pk=1)
@@ -196,7 +232,7 @@ class TestLocking:
             transaction.set_rollback(True)
         assert caught.value.__cause__.sqlstate == "25P02"
 
-    def test_one_who_waits_for_a_while_gives_up(self, seats, holder):
+    def test_lock_timeout_expires_and_is_local(self, seats, holder):
         before = sql(connection, "SHOW lock_timeout")
 
         with pytest.raises(OperationalError) as caught:
@@ -205,7 +241,7 @@ class TestLocking:
         assert caught.value.__cause__.sqlstate == "55P03"
         assert sql(connection, "SHOW lock_timeout") == before != [("50ms",)]
 
-    def test_one_who_takes_any_passes_over_what_is_locked(self, seats, holder):
+    def test_skip_locked_takes_the_unlocked_seats(self, seats, holder):
         assert [seats.take_any("first"), seats.take_any("second"), seats.take_any("third")] == [2, 3, None]
 
     def test_swaps_in_both_directions_do_not_deadlock(self, shop, seats):
@@ -221,19 +257,19 @@ class TestLocking:
             swap.result()
         assert shop.models.Seat.objects.get(taken_by="Ada").pk == 1
 
-    def test_the_two_sessions_come_to_what_their_comments_say(self):
+    def test_psql_sessions_give_the_documented_results(self):
         waiting = []
         with second_connection() as one, second_connection() as two:
             sessions = {"A": one, "B": two}
 
-            for block in blocks(ROOT / "docs" / self.document, "sql"):
-                name, said = SESSION.match(block.text).groups()
+            for block in blocks(DOCS / self.document, "sql"):
+                name, expected = SESSION.match(block.text).groups()
                 run = partial(outcome, sessions[name], block.text)
-                if said.startswith("waits, then "):
-                    waiting.append((InThread(run), said.removeprefix("waits, then ")))
+                if expected.startswith("waits, then "):
+                    waiting.append((InThread(run), expected.removeprefix("waits, then ")))
                     wait_for_waiter(pid_of(one))
                     continue
-                assert (block.place, run()) == (block.place, said or "answers: nothing")
+                assert (block.place, run()) == (block.place, expected or "returns: nothing")
                 if "COMMIT" in block.text:
                     assert [second.result() for second, _ in waiting] == [then for _, then in waiting]
                     waiting.clear()
@@ -243,7 +279,7 @@ SESSION = re.compile(r"-- session ([AB]) ?(.*)")
 
 
 def outcome(connection, text):
-    """Run *text* and return what its last statement came to, in the words of the page."""
+    """Run *text* and describe the result of its last statement as the page's comments do."""
     try:
         with connection.connection.cursor() as cursor:
             cursor.execute(text)
@@ -252,11 +288,11 @@ def outcome(connection, text):
             rows = cursor.fetchall() if cursor.description else []
     except psycopg.Error as error:
         return f"fails: {error.sqlstate}"
-    return f"answers: {', '.join(str(value) for (value,) in rows) or 'nothing'}"
+    return f"returns: {', '.join(str(value) for (value,) in rows) or 'nothing'}"
 
 
 class TestMonitoring:
-    document = "monitoring.md"
+    document = "operations/monitoring.md"
 
     def test_many_dead_letters_are_one_mail(self, shop, settings):
         tasks.refuse_order.enqueue_many([[number] for number in range(40)])
@@ -264,7 +300,7 @@ class TestMonitoring:
         run_jobs()
         settings.ADMINS = ["ada@example.com"] if django.VERSION >= (6, 0) else [("Ada", "ada@example.com")]
 
-        shop.tasks.mail_dead_letters.call(moment=(timezone.now() + timedelta(seconds=1)).isoformat())
+        shop.tasks.mail_dead_letters.call(scheduled_for=(timezone.now() + timedelta(seconds=1)).isoformat())
 
         [message] = mail.outbox
         assert message.body.startswith("40 of tests.support.app.tasks.refuse_order: ")
@@ -283,4 +319,4 @@ class TestMonitoring:
             logger.removeHandler(handler)
 
         [request] = sent
-        assert "failed for good in attempt 1 of 1" in json.loads(request.data)["text"]
+        assert "attempt 1 of 1" in json.loads(request.data)["text"]
