@@ -6,24 +6,25 @@ VENV = .venv
 PIP = $(VENV)/bin/python -m pip --disable-pip-version-check -qq
 MANAGE = $(VENV)/bin/python example_project/manage.py
 MINUTES = 1
-# Each has a PostgreSQL of its own. One that DATABASE_URL names serves one process.
+# Each test process starts its own PostgreSQL. With DATABASE_URL, the tests run in a single process.
 TEST_PROCESSES = $(if $(DATABASE_URL),0,5)
-# Without it each of the hundreds of workers that tests start would compile everything again.
+# Tests start hundreds of workers, which would each recompile the package without cached bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 
 BENCHMARKS = drain enqueue latency idle
 PEERS = graphile-worker,pgqueuer,django-tasks-db
 
-.PHONY: help demo run test test-all chaos bench lint screenshots
+.PHONY: help demo run test test-all chaos bench lint docs screenshots
 
 help:
 	@echo "make demo      place orders, run a worker, deliver mails, check them all"
 	@echo "make run       the example shop with one worker, on http://127.0.0.1:8000/"
 	@echo "make test      the tests that need nothing but Python"
 	@echo "make test-all  every test; some need PgBouncer, RabbitMQ, Chromium, PyPI or time"
-	@echo "make chaos     a minute in which everything goes wrong; MINUTES=20 for more"
-	@echo "make bench     the queue beside three others, in about ten minutes; see docs/benchmarks.md"
+	@echo "make chaos     one minute of random faults; MINUTES=20 for longer"
+	@echo "make bench     compare with three other queues, in about ten minutes; see docs/topics/performance.md"
 	@echo "make lint      ruff and mypy"
+	@echo "make docs      the documentation site, in _site/; fails on broken links"
 	@echo "make screenshots  the pictures in docs/images; needs Chromium"
 
 demo: $(VENV)/.demo
@@ -54,6 +55,12 @@ lint: $(VENV)/.lint
 	@$(VENV)/bin/python -m ruff format --check
 	@$(VENV)/bin/python -m mypy
 
+# Always a full build: an incremental one would miss broken links in unchanged pages.
+docs: $(VENV)/.docs
+	@rm -rf _site
+	@$(VENV)/bin/python -m sphinx --quiet --fail-on-warning --conf-dir docs . _site
+	@echo "Open _site/index.html"
+
 screenshots: $(VENV)/.browser
 	@SCREENSHOTS=docs/images $(VENV)/bin/python -m pytest -q -m browser tests/browser/test_screenshots.py tests/browser/test_night.py
 
@@ -72,12 +79,17 @@ $(VENV)/.browser: pyproject.toml $(VENV)/.created
 	@$(PIP) install --editable ".[browser]"
 	@touch $@
 
+$(VENV)/.docs: pyproject.toml $(VENV)/.created
+	@echo "Installing the packages that the documentation needs into $(VENV)/"
+	@$(PIP) install --editable ".[docs]"
+	@touch $@
+
 $(VENV)/.lint: pyproject.toml $(VENV)/.created
 	@$(PIP) install --editable ".[test,lint]"
 	@touch $@
 
 $(VENV)/.created:
 	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || { \
-		echo "Python 3.11 or newer is needed. Say which one: make PYTHON=python3.13 ..."; exit 1; }
+		echo "Python 3.11 or newer is needed. Choose one: make PYTHON=python3.13 ..."; exit 1; }
 	@$(PYTHON) -m venv --clear $(VENV)
 	@touch $@
