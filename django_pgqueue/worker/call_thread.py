@@ -1,7 +1,7 @@
 """
-A thread that calls the project's code on behalf of other threads: log handlers, and receivers of signals.
+A background thread for calling project code: log handlers and signal receivers.
 
-Such code may raise, be slow, or never return. In a thread of its own it delays only the calls that wait behind it.
+Such code may raise, be slow or never return. On its own thread it delays only the calls queued behind it.
 """
 
 import threading
@@ -14,42 +14,42 @@ from typing import Any
 
 from django_pgqueue.execution.connections import close_obsolete_connections, reset_connections
 
-BACKLOG_THRESHOLD = 1_000  # waiting calls
-MAX_QUEUED_CALLS = 20_000  # calls; each may keep an exception with all its frames in memory
+BACKLOG_THRESHOLD = 1_000  # queued calls
+MAX_QUEUED_CALLS = 20_000  # each may keep an exception and all its frames in memory
 HUNG_AFTER_SECONDS = 60.0
 FINISH_SECONDS = 1.0
 
-Call = tuple[Any, ...]  # a function, and its arguments
+Call = tuple[Any, ...]  # a function followed by its arguments
 
 
 class CallThread:
     """
-    A thread called *name* that makes calls one after the other.
+    A daemon thread that runs queued calls in order.
 
-    When a call raises, *on_error* is called with the exception and the call.
+    If a call raises, *on_error* receives the exception and the call.
     """
 
     def __init__(self, name: str, on_error: Callable[[BaseException, Call], None]) -> None:
         self.dropped = 0
         self._on_error = on_error
         self._calls: SimpleQueue[Call | None] = SimpleQueue()
-        self._call_started_at: float | None = None  # monotonic; None between two calls
+        self._call_started_at: float | None = None  # monotonic; None between calls
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
 
     @property
     def is_backlogged(self) -> bool:
-        """Whether at least FAR_BEHIND calls are waiting."""
+        """Whether at least BACKLOG_THRESHOLD calls are queued."""
         return self._calls.qsize() >= BACKLOG_THRESHOLD
 
     @property
     def is_hung(self) -> bool:
-        """Whether the present call has taken longer than HANGS_AFTER_SECONDS."""
+        """Whether the current call has been running for more than HUNG_AFTER_SECONDS."""
         started_at = self._call_started_at
         return started_at is not None and time.monotonic() - started_at > HUNG_AFTER_SECONDS
 
     @property
     def is_current(self) -> bool:
-        """Whether the calling thread is this one."""
+        """Whether the caller is running on this thread."""
         return threading.current_thread() is self._thread
 
     def start(self) -> None:
@@ -57,10 +57,10 @@ class CallThread:
 
     def add(self, calls: Iterable[Call]) -> None:
         """
-        Have *calls* made; return at once. From any thread.
+        Queue *calls* without blocking. Thread-safe.
 
-        Calls are dropped, and counted in `dropped`, while MOST_WAITING are waiting, or FAR_BEHIND behind one that
-        hangs. This takes no lock, because a task may log something at the moment at which it is interrupted.
+        Calls are dropped, and counted in `dropped`, while the queue is full or is backlogged behind a hung call. This
+        must not take a lock, because a task can be interrupted while it is logging.
         """
         for call in calls:
             if self._calls.qsize() >= MAX_QUEUED_CALLS or (self.is_backlogged and self.is_hung):
@@ -70,10 +70,10 @@ class CallThread:
 
     def finish(self, may_wait: Callable[[], bool]) -> bool:
         """
-        Make the waiting calls and end the thread; return whether it has ended.
+        Run the queued calls and stop the thread. Return whether it has stopped.
 
-        This waits for FINISH_SECONDS. After that it goes on waiting while no call hangs and *may_wait*, asked once a
-        second, returns true.
+        Wait for FINISH_SECONDS, then keep waiting as long as no call is hung and *may_wait*, called once a second,
+        returns true.
         """
         self._calls.put(None)
         self._thread.join(FINISH_SECONDS)
@@ -82,7 +82,7 @@ class CallThread:
         return not self._thread.is_alive()
 
     def drain(self) -> Iterator[Call]:
-        """Take the waiting calls away from a thread that hangs, and yield them."""
+        """Remove and yield the calls that are queued behind a hung one."""
         with suppress(Empty):
             while True:
                 if (call := self._calls.get_nowait()) is not None:
@@ -94,15 +94,15 @@ class CallThread:
             self._call_started_at = time.monotonic()
             try:
                 self._invoke(call)
-            except BaseException as error:  # the thread goes on, because other calls are waiting
+            except BaseException as error:  # the remaining calls must still run
                 with suppress(BaseException):
                     self._on_error(error, call)
             self._call_started_at = None
-            del call  # frees its arguments, while this waits for the next
+            del call  # free its arguments while waiting for the next call
 
     def _invoke(self, call: Call) -> None:
         try:
             close_obsolete_connections()
-            copy_context().run(*call)  # a language or time zone that the call activates ends with the copy
+            copy_context().run(*call)  # the copy confines any language or time zone that the call activates
         finally:
             reset_connections()

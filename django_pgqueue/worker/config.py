@@ -1,4 +1,4 @@
-"""What a worker is told to do, by the flags of ``runworker`` and the options of its backend."""
+"""A worker's configuration, built from the ``runworker`` flags and the backend's options."""
 
 import json
 from dataclasses import asdict, dataclass, field, fields
@@ -6,12 +6,12 @@ from dataclasses import asdict, dataclass, field, fields
 from django_pgqueue.core.conf import Notify
 from django_pgqueue.core.queues import Queues
 
-MAX_BUFFERED = 4_000  # jobs that wait in a child until a slot is free
+MAX_BUFFERED = 4_000  # prefetched jobs that wait in a child for a free slot
 SUPERVISOR_CONNECTIONS = 3
 
 
 def max_claims(slots: int) -> int:
-    """Return how many jobs a child with *slots* may hold: those that run, wait or are to be settled."""
+    """Return how many claims a child with *slots* may hold: running, prefetched and awaiting finalization."""
     return slots + 2 * MAX_BUFFERED
 
 
@@ -20,10 +20,11 @@ class WorkerConfig:
     """
     A worker runs *processes* children, each with *concurrency* slots. All durations are in seconds.
 
-    A child is replaced once it has run *max_jobs*, or uses more than *max_memory* megabytes. A job whose process died
-    runs again after *constant_delay*, or after the default delay if that is ``None``.
+    A child is recycled once it has run *max_jobs* or uses more than *max_memory* megabytes. A job whose process died is
+    retried after *constant_delay*, or after the default delay if that is ``None``.
 
-    A new field needs a default, since the supervisor that starts a child may be of an older release (see `messages`).
+    The field names are JSON keys in the pipe protocol, and the supervisor may be from an older release than its child
+    (see `ipc.protocol`). Never rename a field, and give every new one a default.
     """
 
     backend: str
@@ -42,18 +43,15 @@ class WorkerConfig:
     log_level: int
     notify: Notify = "asleep"
     foreign_backends: tuple[str, ...] = ()  # other backends on the same database, which prune their own jobs
-    database_names: dict[str, str] = field(default_factory=dict)  # of the databases that tasks may use, by alias
-    max_connections: int | None = None  # of the tasks in each child, to each database; None follows the server
+    database_names: dict[str, str] = field(default_factory=dict)  # the databases that tasks may use, by alias
+    max_connections: int | None = None  # for tasks, per child and database; None derives it from the server's limit
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))
 
     @classmethod
     def from_json(cls, text: str) -> "WorkerConfig":
-        """
-        Read what `to_json` has written, perhaps in another release: unknown fields are ignored, and missing ones have
-        their default.
-        """
+        """Parse the output of any release's `to_json`, ignoring unknown fields and defaulting missing ones."""
         values = json.loads(text)
         values["queues"] = Queues.of(values["queues"])
         values["foreign_backends"] = tuple(values["foreign_backends"])
@@ -62,16 +60,16 @@ class WorkerConfig:
 
     @property
     def slots(self) -> int:
-        """How many jobs the worker runs at the same time."""
+        """How many jobs the worker runs concurrently."""
         return self.concurrency * self.processes
 
     @property
     def connections(self) -> int:
-        """How many connections the worker has when every running task has one."""
+        """How many connections the worker uses when every running task has one."""
         task_connections = min(self.max_connections or self.concurrency, self.concurrency)
         return SUPERVISOR_CONNECTIONS + self.processes * (1 + task_connections)
 
     @property
     def renewal_interval(self) -> float:
-        """A third of a lease, so that one renewal may fail and another be late."""
+        """A third of the lease, so that one renewal can fail and the next can be late."""
         return self.lease / 3

@@ -1,7 +1,7 @@
 """
-``python -m django_pgqueue.worker.entry`` is a child of a worker, which its supervisor starts.
+The entry point of a child process: ``python -m django_pgqueue.worker.entry``.
 
-The supervisor may be of an older release than these files (see `messages`), so this command must stay what it is.
+Supervisors of older releases run this command after an upgrade (see `ipc.protocol`), so the module must not move.
 """
 
 from .child.main import main

@@ -1,9 +1,12 @@
 """
-The log of a worker's process: its default format, and the thread that calls the handlers.
+Logging in worker processes: the default format, and a thread that calls the handlers.
 
-Log handlers are the project's code. A handler may raise, and one that sends mail may take a quarter of a minute. So a
-`LogWriter` has a thread that calls them, and the threads that renew, claim, supervise or run jobs only put their lines
-into its queue. Lines that tasks log with loggers of their own do not pass through it.
+Handlers are project code. They can raise, and one that sends email can block for many seconds. The threads that renew
+leases, claim jobs or run them therefore only queue their records, and `LogWriter` passes those to the handlers. Records
+from a task's own loggers are not affected.
+
+``logging.handlers.QueueListener`` is not a substitute: its thread dies when a handler raises, and ``stop()`` waits
+indefinitely for a handler that blocks. ``QueueHandler`` strips the arguments and ``exc_info`` that error trackers use.
 """
 
 import logging
@@ -16,15 +19,15 @@ from django_pgqueue.core.text import escape_line, escape_lines
 
 from .call_thread import Call, CallThread
 
-# The package's logger, and those with which libraries and Django log in the worker's threads.
+# The package's logger, and those that Django and libraries use on the worker's threads.
 LOGGERS = ("django_pgqueue", "psycopg", "django.dispatch", "asyncio")
 
 logger = logging.getLogger("django_pgqueue")
 
 
 def configure_logging(level: int) -> None:
-    """Print the package's log at *level* to standard error, unless LOGGING has given it a handler."""
-    # By default LOGGING disables all loggers that exist already, and in a child this one does.
+    """Send the package's log to standard error at *level*, unless the LOGGING setting already configures it."""
+    # By default LOGGING disables existing loggers, and in a child this one exists before Django is set up.
     logger.disabled = False
     if logger.level == logging.NOTSET:
         logger.setLevel(level)
@@ -39,15 +42,15 @@ class _Formatter(logging.Formatter):
         return escape_line(super().formatMessage(record))
 
     def format(self, record: logging.LogRecord) -> str:
-        # A traceback is indented, so that a line of an exception's message cannot pass for another record.
+        # Indent tracebacks, so that a line in an exception message cannot be mistaken for another record.
         return escape_lines(super().format(record)).replace("\n", "\n  ")
 
 
 def _escape(record: logging.LogRecord) -> None:
-    """Escape the control characters in the parts of *record* that hold stored text, for formatters of the project."""
+    """Escape control characters in the parts of *record* that hold stored text, whichever formatter is used."""
     message = record.getMessage()
     if escape_line(message) != message:
-        if isinstance(record.args, tuple) and record.args:  # the template stays: Sentry groups by it
+        if isinstance(record.args, tuple) and record.args:  # keep the template, because Sentry groups by it
             record.args = tuple(
                 arg if escape_line(str(arg)) == str(arg) else escape_line(str(arg)) for arg in record.args
             )
@@ -59,36 +62,36 @@ def _escape(record: logging.LogRecord) -> None:
     if record.exc_info:
         text = logging.Formatter().formatException(record.exc_info)
         if escape_lines(text) != text:
-            record.exc_text = escape_lines(text)  # formatters use this instead of formatting it again
+            record.exc_text = escape_lines(text)  # formatters use this instead of formatting exc_info again
 
 
 class LogWriter(logging.Filter):
     """
-    Hands log lines to their handlers, in a thread of its own.
+    Passes log records to their handlers on a background thread.
 
-    During `writing` this is the first filter of each logger in LOGGERS. There it takes every line, before any filter or
-    handler of the project can see it.
+    Inside `writing`, this is the first filter of each logger in LOGGERS, so it intercepts every record before the
+    project's filters and handlers run.
     """
 
     def __init__(self) -> None:
         super().__init__()
         self._thread = CallThread("pgqueue-log", _log_failed_call)
         self._pid = os.getpid()
-        self._current_record: logging.LogRecord | None = None  # the line that handlers are writing now
+        self._current_record: logging.LogRecord | None = None  # the record that is being handled
         self._bypasses_handlers = False
 
     @property
     def is_backlogged(self) -> bool:
-        """Whether so many lines wait to be written that the child should claim no more jobs."""
+        """Whether so many records are queued that the child should stop claiming jobs."""
         return self._thread.is_backlogged and not self._thread.is_hung
 
     @contextmanager
     def writing(self, may_wait: Callable[[], bool] = lambda: False) -> Iterator[None]:
         """
-        Write what is logged in this block.
+        Handle the records logged inside this block on the background thread.
 
-        At the end of the block this waits a second for lines that are not written yet, and goes on waiting while
-        *may_wait*, asked once a second, returns true. After an exception it waits only the second.
+        On exit, wait one second for queued records, then keep waiting while *may_wait*, called once a second, returns
+        true. If the block raises, wait only the first second.
         """
         self._start()
         try:
@@ -110,11 +113,11 @@ class LogWriter(logging.Filter):
             logging.getLogger(name).removeFilter(self)
 
     def call(self, calls: Iterable[Call]) -> None:
-        """Have the thread make *calls* that log something."""
+        """Run *calls*, which write to the log, on the log thread."""
         self._thread.add(calls)
 
     def filter(self, record: logging.LogRecord) -> bool:
-        # A process that a task has forked has no copy of the thread, and so calls its handlers itself.
+        # A process forked by a task has no log thread, so it calls the handlers directly.
         if record is self._current_record or os.getpid() != self._pid:
             return True
         if self._thread.is_current or self._bypasses_handlers:
@@ -129,10 +132,10 @@ class LogWriter(logging.Filter):
             return
         self._current_record = record
         try:
-            with suppress(Exception):  # an argument cannot be formatted, which the handler reports
+            with suppress(Exception):  # the handler reports arguments that cannot be formatted
                 _escape(record)
             logging.getLogger(record.name).handle(record)
-        except BaseException as error:  # Python did not call the handlers after the one that raised
+        except BaseException as error:  # logging skips the handlers after the one that raised
             _write_to_stderr(record, f"  (a log handler failed: {type(error).__name__})")
         self._current_record = None
         if self._thread.dropped and not self._thread.is_backlogged:
@@ -140,7 +143,7 @@ class LogWriter(logging.Filter):
             logger.warning("%d log lines were dropped, because a handler took too long.", dropped)
 
     def _bypass_handlers(self) -> None:
-        """Write the remaining lines without the handlers, because one of them does not return."""
+        """Write the remaining records directly to standard error, because a handler is blocked."""
         self._bypasses_handlers = True
         if (record := self._current_record) is not None:
             _write_to_stderr(record, "  (a log handler does not return)")
@@ -148,7 +151,7 @@ class LogWriter(logging.Filter):
             with suppress(BaseException):
                 function(*arguments)
         for handler in _handlers():
-            handler.createLock()  # logging.shutdown() would wait for the old lock, which the thread has taken
+            handler.createLock()  # logging.shutdown() would wait for the old lock, which the blocked thread holds
 
 
 def _handlers() -> Iterator[logging.Handler]:
@@ -164,14 +167,14 @@ def _log_failed_call(error: BaseException, call: Call) -> None:
 
 
 def _write_to_stderr(record: logging.LogRecord, suffix: str = "") -> None:
-    """Write *record* and *remark* to standard error as one line, or drop it if that would block."""
+    """Write *record* and *suffix* to standard error as one line, or drop the line if writing would block."""
     try:
         message = record.getMessage()
-    except BaseException:  # raised by an argument, which is formatted only now
+    except BaseException:  # arguments are formatted lazily and may raise
         message = str(record.msg)
     poll = select.poll()
     poll.register(2, select.POLLOUT)
-    if poll.poll(0):  # a pipe that is ready has room for PIPE_BUF bytes
+    if poll.poll(0):  # a writable pipe has room for PIPE_BUF bytes
         line = f"{record.levelname} [{record.process}] {escape_line(message)}{suffix}"
         with suppress(OSError):
             os.write(2, line.encode(errors="replace")[: select.PIPE_BUF - 1] + b"\n")

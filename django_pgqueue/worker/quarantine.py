@@ -1,9 +1,9 @@
 """
-The jobs whose rows the database refuses to write, because of a trigger or a constraint of the project, for example.
+Quarantine jobs whose rows the database refuses to write, for example because of a project's trigger or constraint.
 
-Such a job is left out of later statements, or it would make each of them fail for all other jobs, too. It is named once
-in the log, and in the worker's own row, where `health` finds it. It is tried again after a pause, which doubles each
-time. When one of these jobs can be written after all, its cause may be gone for all, and all are tried again.
+One such row would fail every batch statement that includes it, so later statements exclude it. The job is logged once
+and recorded in the worker's row, where the health check finds it. It is retried with exponential backoff. When one
+quarantined job can be written again, all are retried, because they probably share a cause.
 """
 
 import logging
@@ -22,16 +22,16 @@ logger = logging.getLogger("django_pgqueue")
 
 FIRST_PAUSE_SECONDS = 10.0
 LONGEST_PAUSE_SECONDS = 600.0
-FORGET_SECONDS = 3_600.0  # after its pause; another worker has written the job meanwhile, or it was deleted
-MAX_LISTED_JOBS = 20  # jobs in one line of the log, and in the worker's row
+FORGET_SECONDS = 3_600.0  # after the retry was due; by then another worker has written the job, or it is deleted
+MAX_LISTED_JOBS = 20  # per log line, and in the worker's row
 
 
 class Quarantine:
-    """For one thread. *doing* is what the database refuses, as a word for the log such as "claimed"."""
+    """The quarantined jobs of one operation. *action* names it in the log, such as "claimed". Not thread-safe."""
 
     def __init__(self, action: str) -> None:
         self._action = action
-        self._next_at: dict[int, float] = {}  # by the job's id; monotonic
+        self._next_at: dict[int, float] = {}  # monotonic retry time, by job id
         self._pauses: dict[int, float] = {}
         self._unreported: dict[int, str] = {}
 
@@ -40,7 +40,7 @@ class Quarantine:
 
     @property
     def excluded_ids(self) -> Collection[int]:
-        """The ids of the jobs that a statement must not touch now."""
+        """The ids of the jobs that statements must currently skip."""
         if not self._next_at:
             return ()
         now = time.monotonic()
@@ -49,7 +49,7 @@ class Quarantine:
     def write(
         self, connection: Connection, jobs: Sequence[Running], write: Callable[[Sequence[Running]], object]
     ) -> list[Running]:
-        """Call *write* for *jobs* in the open transaction. Return those that the database did not refuse."""
+        """Call *write* for *jobs* in the open transaction. Quarantine the refused jobs and return the others."""
 
         def write_in_savepoint(part: Sequence[Running]) -> None:
             with savepoint(connection):
@@ -62,7 +62,7 @@ class Quarantine:
         return written
 
     def add(self, refused: Iterable[tuple[int, BaseException]]) -> None:
-        """Add *refused* jobs, given by id, each with the database's error. Call `report` after the transaction."""
+        """Quarantine jobs, given as pairs of id and database error. Call `report` after the transaction."""
         now = time.monotonic()
         for job_id, error in refused:
             pause = self._pauses.get(job_id, FIRST_PAUSE_SECONDS / 2) * 2
@@ -73,14 +73,14 @@ class Quarantine:
             del self._next_at[job_id], self._pauses[job_id]
 
     def written(self, ids: Iterable[int]) -> None:
-        """Note that the jobs with *ids* were written. If one of them had been refused, try all others again, too."""
+        """Record that the jobs with *ids* were written. If any was quarantined, retry the others now."""
         if self._next_at and (recovered := self._next_at.keys() & set(ids)):
             for job_id in recovered:
                 del self._next_at[job_id], self._pauses[job_id]
             self._next_at = dict.fromkeys(self._next_at, time.monotonic())
 
     def report(self, session: Session, worker_name: str) -> None:
-        """Name the jobs that were added since the last call in the worker's row, and new ones in the log, too."""
+        """Record the jobs added since the last call in the worker's row, and log those refused for the first time."""
         if not self._unreported:
             return
         unreported, self._unreported = self._unreported, {}

@@ -1,4 +1,4 @@
-"""Threads that a worker cannot do without, such as the one that renews leases. They must not end unnoticed."""
+"""A base class for threads that a worker depends on, such as the one that renews leases."""
 
 import logging
 import threading
@@ -12,9 +12,9 @@ RESTART_DELAY_SECONDS = 1.0
 
 class RestartingThread(threading.Thread):
     """
-    Calls its `work` until that returns. If it raises anything, this is logged, and `work` is called again.
+    Runs `work` until it returns. Any exception is logged, and `work` is called again.
 
-    The thread is a daemon, so a process that has to end does not wait for it.
+    It is a daemon thread, so it never keeps the process from exiting.
     """
 
     def __init__(self, name: str) -> None:

@@ -1,8 +1,8 @@
 """
-The thread of each process of a worker that breaks off waits for a lost network.
+Abort database calls that get no response.
 
-The server ends a statement that takes too long. But if its answer is lost on the way, only another thread can end the
-wait.
+The server cancels a statement that takes too long, but if the network drops the response, only another thread can end
+the wait. Every worker process runs one watchdog.
 """
 
 import threading
@@ -19,9 +19,9 @@ MIN_INTERVAL_SECONDS = 0.05
 
 class Watchdog(RestartingThread):
     """
-    Looks at the *sessions* several times within the shortest of their limits, and at least once a second.
+    Checks *sessions* several times within the shortest of their timeouts, and at least once a second.
 
-    *each_turn* is called each time, too. A child gives a sign of life by it.
+    *on_tick* is called at each check. A child uses it to show the supervisor that its interpreter is running.
     """
 
     def __init__(self, sessions: Iterable[Session], on_tick: Callable[[], object] = lambda: None) -> None:
@@ -33,7 +33,7 @@ class Watchdog(RestartingThread):
         self._stopping = threading.Event()
 
     def stop(self) -> None:
-        """End the thread, and wait for that."""
+        """Stop the thread and wait for it to exit."""
         self._stopping.set()
         self.join()
 

@@ -1,1 +1,1 @@
-"""A child's process: its control loop claims jobs, hands them to the slots, and writes how they ended."""
+"""The child process, whose control loop claims jobs, passes them to slots and finalizes their outcomes."""

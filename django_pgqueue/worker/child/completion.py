@@ -1,11 +1,12 @@
 """
-What follows the end of a job: it is written, then its place becomes free, and then it is counted and
-announced.
+Take a finished attempt from its slot to the database, the statistics and the log.
 
-The endings that a child has still to write.
+`CompletionHandler` collects finished jobs and puts their outcomes in an `OutcomeBuffer`, which the control loop's next
+transaction writes as one batch. Only after the commit does the handler remove each job from the claim table, count it
+and report it.
 
-Most are written in the next round, all at once. If somebody has locked a job's row, perhaps a person and for hours, its
-ending is set apart and tried again by itself. So it delays neither the other endings nor the claims of a round.
+Another transaction can hold a job's row lock for hours. Such a *busy* outcome is retried separately, so it delays
+neither the other outcomes nor new claims.
 """
 
 import logging
@@ -29,32 +30,33 @@ from .in_flight import InFlightJobs
 from .task_signals import Completion, OutcomeReporter
 
 logger = logging.getLogger("django_pgqueue")
-MAX_SINGLE_STATEMENT_OUTCOMES = 100  # outcomes; for more of them the cost of a transaction does not matter
-BUSY_RETRY_SECONDS = 0.2  # before an ending is tried again whose row is locked
+
+MAX_SINGLE_STATEMENT_OUTCOMES = 100  # for larger batches the cost of a transaction is negligible
+BUSY_RETRY_SECONDS = 0.2  # before retrying an outcome whose row is locked
 
 
 class OutcomeBuffer:
-    """For the control loop, on its *session*. An outcome is ready, then being written, and perhaps busy afterwards."""
+    """The outcomes that the control loop has yet to write on its *session*."""
 
     def __init__(self, session: Session) -> None:
         self._session = session
         self._ready: list[Outcome] = []
-        self._writing: list[Outcome] = []  # in a transaction that is not committed
+        self._writing: list[Outcome] = []  # written, but not yet committed
         self._busy: list[Outcome] = []  # their rows are locked
-        self._busy_at = 0.0  # when to try those again, monotonic
-        self.ready_since = 0.0  # when the first of the ready ones arrived, monotonic
+        self._busy_at = 0.0  # monotonic; when to retry the busy outcomes
+        self.ready_since = 0.0  # monotonic; when the oldest ready outcome was added
 
     def __len__(self) -> int:
         return len(self._ready) + len(self._writing) + len(self._busy)
 
     @property
     def ready(self) -> int:
-        """How many outcomes the next round will write."""
+        """How many outcomes the next transaction will write."""
         return len(self._ready)
 
     @property
     def is_one_statement(self) -> bool:
-        """Whether `write` surely sends one statement: for one outcome, or for a few successes without results."""
+        """Whether `write` is certain to need at most one statement: one outcome, or a few successes without results."""
         ready = self._ready
         return len(ready) < 2 or (
             len(ready) <= MAX_SINGLE_STATEMENT_OUTCOMES
@@ -63,7 +65,7 @@ class OutcomeBuffer:
 
     @property
     def next_at(self) -> float:
-        """When there is something to write, by the monotonic clock; ``inf`` for nothing."""
+        """The monotonic time at which there is something to write, or ``inf`` if there is nothing."""
         if self._ready:
             return 0.0
         return self._busy_at if self._busy else float("inf")
@@ -75,22 +77,22 @@ class OutcomeBuffer:
             self.ready_since = time.monotonic()
 
     def write(self, connection: psycopg.Connection) -> FinalizeResult:
-        """Write what is ready in the open transaction. Call `done` once it is committed, and `failed` if it is not."""
+        """Write the ready outcomes in the open transaction. The caller must then call `committed` or `failed`."""
         self._writing, self._ready = self._ready, []
         return finalize(connection, self._writing) if self._writing else FinalizeResult()
 
     def committed(self, result: FinalizeResult) -> None:
-        """Forget what `write` has written, since it is committed, but for what *settlement* says is busy."""
+        """Discard the outcomes that `write` wrote, except those that *result* lists as busy."""
         self._writing = []
         self._defer(result.busy)
 
     def failed(self) -> None:
-        """Have written again what `write` has written, since it was rolled back or nobody knows."""
+        """Make the written outcomes ready again, because the transaction was rolled back or its result is unknown."""
         self._ready = self._writing + self._ready
         self._writing = []
 
     def write_isolating_errors(self) -> FinalizeResult:
-        """Write what is ready in transactions of its own, so that no outcome keeps the others from being written."""
+        """Write the ready outcomes in separate transactions, so that one failing row does not block the others."""
         result = finalize_isolating_errors(self._session.connection, self._ready, self._session.transaction)
         self._ready = []
         self._defer(result.busy)
@@ -102,7 +104,7 @@ class OutcomeBuffer:
         return bool(self._busy) and time.monotonic() >= self._busy_at
 
     def retry_busy(self) -> FinalizeResult:
-        """Write the endings that were set apart, if their rows are free by now."""
+        """Write the busy outcomes whose rows are no longer locked."""
         result = finalize_isolating_errors(self._session.connection, self._busy, self._session.transaction)
         self._busy = []
         self._defer(result.busy)
@@ -116,9 +118,9 @@ class OutcomeBuffer:
 
 class CompletionHandler:
     """
-    For the control loop.
+    Handles finished jobs for the control loop.
 
-    In a burst (*is_burst*) every end of a job calls for a claim, because the job may have enqueued others.
+    In burst mode every finished job triggers another claim, because the job may have enqueued others.
     """
 
     def __init__(
@@ -127,7 +129,7 @@ class CompletionHandler:
         outcome_buffer: OutcomeBuffer,
         claimer: Claimer,
         reporter: OutcomeReporter,
-        figures: StatsSender,
+        stats: StatsSender,
         *,
         is_burst: bool,
     ) -> None:
@@ -135,11 +137,11 @@ class CompletionHandler:
         self._outcome_buffer = outcome_buffer
         self._claimer = claimer
         self._reporter = reporter
-        self._stats = figures
+        self._stats_sender = stats
         self._is_burst = is_burst
 
     def collect(self, finished: Sequence[InFlightJob]) -> None:
-        """Have the outcomes of *finished* jobs written, unless a task has written its own or its claim is lost."""
+        """Buffer the outcomes of *finished* jobs, unless the task finalized its own job or the claim is lost."""
         to_write: list[Outcome] = []
         for job in finished:
             assert job.attempted is not None
@@ -147,14 +149,14 @@ class CompletionHandler:
                 self._claimer.request_admission_check()
             if job.attempted.is_finalized:
                 self._complete([job.attempted.outcome])
-            elif job.is_lost and job.row.lane is None:  # with a lane, the write frees its place
+            elif job.is_lost and job.row.lane is None:  # a grouped job must be written to free its capacity
                 self._drop_lost(job.claim)
             else:
                 to_write.append(job.attempted.outcome)
         self._outcome_buffer.add(to_write)
 
     def handle_result(self, result: FinalizeResult) -> None:
-        """Go on with what the database has answered."""
+        """Process the committed *result* of writing outcomes."""
         for refused, error in result.refused:
             reason = " ".join(str(error).split())
             logger.error("The database refused how job %s ended: %s", refused.claim.job_id, reason)
@@ -166,7 +168,7 @@ class CompletionHandler:
                 log_lost(lost.claim, ClaimLost)
 
     def _complete(self, outcomes: Sequence[Outcome]) -> None:
-        """Let go of the jobs whose *outcomes* are written and committed, and announce them."""
+        """Remove, count and report the jobs whose *outcomes* are committed."""
         self._wake_if_burst()
         should_report_success = attempt.should_report_success()
         completions: list[Completion] = []
@@ -187,9 +189,9 @@ class CompletionHandler:
             self._reporter.report(completions)
 
     def _count(self, queue_name: str, task_path: str, kind: type[Outcome], attempts: list[FinishedAttempt]) -> None:
-        if kind not in (Succeeded, Retried, Failed):  # the attempts do not count
+        if kind not in (Succeeded, Retried, Failed):  # snoozed and released attempts are not counted
             return
-        counts = self._stats.figures.of(queue_name, task_path)
+        counts = self._stats_sender.figures.of(queue_name, task_path)
         if kind is Succeeded:
             counts.done += len(attempts)
         elif kind is Retried:

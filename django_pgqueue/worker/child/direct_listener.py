@@ -1,11 +1,11 @@
 """
-How a child hears of new jobs by itself, if it is the only one of its worker.
+Let a worker's only child receive job notifications directly.
 
-With several children, the supervisor has to choose one for each notification. With only one, the way through another
-process would take a fifth of the time until its job begins. So while the worker is a leader (see `doorbell`), the child
-listens on the connection by which it claims, and the supervisor does not wake it for notifications.
+With several children, the supervisor has to choose one for each notification. With a single child, relaying through the
+supervisor would account for a fifth of the latency from enqueue to start. So while the worker is the leader (see
+`supervisor.dispatcher`), the child listens on the connection that it claims with, and the supervisor does not wake it.
 
-It begins to listen before it looks for jobs. The look finds what was committed before, and it hears what comes later.
+The child listens before it scans: the scan finds jobs committed earlier, and notifications cover the later ones.
 """
 
 import time
@@ -20,9 +20,10 @@ from django_pgqueue.worker.ipc.claim_table import ClaimTable
 
 class DirectListener:
     """
-    For the control loop, on its *session*.
+    Listens on the control loop's *session*.
 
-    In the claim table the supervisor says whether the worker is a leader, and the child whether it listens.
+    Through the claim table, the supervisor publishes whether the worker is the leader, and the child whether it is
+    listening.
     """
 
     def __init__(self, config: WorkerConfig, session: Session, claim_table: ClaimTable) -> None:
@@ -34,7 +35,7 @@ class DirectListener:
         self._listening: WatchedConnection | None = None
 
     def listen_if_leader(self) -> None:
-        """Start or stop to listen as the claim table says. Call this before a look for jobs. Raises database errors."""
+        """Start or stop listening, as the claim table requires. Call this before a scan. Raises database errors."""
         should_listen = self._is_only_child and self._claim_table.vitals().leader_since > 0
         if not should_listen and self._listening is None:
             return
@@ -44,12 +45,12 @@ class DirectListener:
                 return
             execute(connection, f"UNLISTEN {CHANNEL}")
             connection.remove_notify_handler(self._on_notification)
-        self._set_listening(None)  # a connection that was opened since does not listen yet
+        self._set_listening(None)  # a new connection is not listening yet
         if should_listen and connection.is_direct:
             connection.add_notify_handler(self._on_notification)
             execute(connection, f"LISTEN {CHANNEL}")
             self._set_listening(connection)
-            self.is_notified = True  # a job may have come just before, and this round does not always look for jobs
+            self.is_notified = True  # a job may have just arrived, and the loop does not always scan next
 
     def _set_listening(self, connection: WatchedConnection | None) -> None:
         self._listening = connection
@@ -57,11 +58,11 @@ class DirectListener:
 
     @property
     def descriptors(self) -> list[int]:
-        """What to wait for: the connection's descriptor, while it listens."""
+        """The descriptors to wait on: the connection's, while it is listening."""
         return [] if self._listening is None or self._listening.closed else [self._listening.fileno()]
 
     def receive(self) -> bool:
-        """Return whether notifications have arrived since the last call, or may have been lost with the connection."""
+        """Return whether a notification has arrived since the last call, or may have been lost with the connection."""
         if self._listening is not None and not self._listening.closed:
             try:
                 self._read(self._listening)
@@ -77,7 +78,7 @@ class DirectListener:
             self._record(notification.extra.decode(connection.info.encoding))
 
     def _on_notification(self, notification: psycopg.Notify) -> None:
-        """Take a notification that came with the answer to a statement."""
+        """Handle a notification that psycopg received along with a statement's result."""
         self._record(notification.payload)
 
     def _record(self, queue_name: str) -> None:

@@ -1,13 +1,14 @@
 """
-Apply the limits in this worker's code to jobs that were enqueued with other limits.
+Apply the limits in this worker's code to jobs that were enqueued with different limits.
 
-Admission reads the limits from the rows, as workers of earlier releases do. So the rows are updated. An outdated job is
-noticed when a slot is about to start it, or by a periodic scan if its rate limit keeps it from being claimed. Then all
-jobs like it are updated, too.
+Admission reads limits from the job rows, as do workers of earlier releases, so the rows must be updated. An outdated
+job is detected when a slot is about to start it, or by a periodic scan if its rate limit keeps it from being claimed.
+All jobs of that task with the same limits are then updated too.
 
-During a deploy, workers disagree. The newest one that serves a job's queue decides, and the others obey the rows.
+During a deployment, workers disagree about limits. The newest worker that serves a job's queue is authoritative, and
+the others follow the rows.
 
-This has its own thread, which starts when it is first needed, because it imports tasks and calls their key functions.
+Updates import tasks and call their key functions, so they run on a separate thread that starts on demand.
 """
 
 import logging
@@ -19,6 +20,7 @@ from contextlib import closing, suppress
 from queue import SimpleQueue
 
 from django_pgqueue import registry
+from django_pgqueue.compat import Task
 from django_pgqueue.core import serialization
 from django_pgqueue.core.keys import Lane, current_lane
 from django_pgqueue.core.outcomes import ClaimedJob
@@ -30,19 +32,17 @@ from django_pgqueue.db.limits.updates import LiveJob
 from django_pgqueue.db.reconnect import describe
 from django_pgqueue.worker.config import WorkerConfig
 
-from ...compat import Task
-
 logger = logging.getLogger("django_pgqueue")
 
 SCAN_SECONDS = 15.0
 BATCH_SIZE = 500
-UPDATE_WAIT_SECONDS = 2.0  # of a slot, for its job to be updated
-NEWER_WORKERS_SECONDS = 5.0  # how long a slot relies on the last answer
-SEARCH_PAUSE_FACTOR = 10  # the backlog is searched for one kind of job during a tenth of the time at most
+UPDATE_WAIT_SECONDS = 2.0  # how long a slot waits for its job to be updated
+NEWER_WORKERS_SECONDS = 5.0  # how long the list of newer workers is cached
+SEARCH_PAUSE_FACTOR = 10  # spend at most a tenth of the time searching the backlog for one kind of job
 
 
 class LimitUpdater:
-    """For a child of the worker *name*. *on_update* is called in another thread when the work is done."""
+    """Updates limits for a child of the worker *name*. *on_update* is called on the update thread when it is done."""
 
     def __init__(self, config: WorkerConfig, name: str, on_update: Callable[[], object]) -> None:
         self._config = config
@@ -53,7 +53,7 @@ class LimitUpdater:
         self._requests: SimpleQueue[tuple[LiveJob, threading.Event]] = SimpleQueue()
         self._is_scan_due = False
         self._newer: list[Queues] = []
-        self._newer_checked_at = self._scanned_at = float("-inf")  # monotonic, like the next
+        self._newer_checked_at = self._scanned_at = float("-inf")  # monotonic, as is _may_search_at
         self._may_search_at: dict[tuple, float] = {}
 
     @property
@@ -61,7 +61,7 @@ class LimitUpdater:
         return self._is_busy
 
     def is_outdated(self, claimed: ClaimedJob, task: Task) -> bool:
-        """Whether *claimed* must be released, because its limits are not those of *task*. For a slot; it may wait."""
+        """Whether *claimed* must be released because its limits differ from *task*'s. Called by a slot; may block."""
         lane = None if claimed.lane is None else Lane.from_limits(claimed.lane, claimed.limits or ())
         job = LiveJob(claimed.id, claimed.task_path, claimed.queue_name, claimed.args, claimed.kwargs, lane)
         if lane_for(job, task) == lane:
@@ -73,7 +73,7 @@ class LimitUpdater:
         return self._is_authoritative(job)
 
     def scan_soon(self) -> None:
-        """Search the lanes with a rate limit for outdated jobs, unless that was done lately."""
+        """Scan the rate-limited groups for outdated jobs, unless that was done recently."""
         if time.monotonic() - self._scanned_at >= SCAN_SECONDS:
             self._scanned_at = time.monotonic()
             self._is_scan_due = True
@@ -93,7 +93,7 @@ class LimitUpdater:
             try:
                 with closing(Session(self._config.database, f"pgqueue limits {os.getpid()}")) as session:
                     self._update_all(session)
-            except BaseException as error:  # a thread begins here; jobs that are still outdated will be noticed again
+            except BaseException as error:  # top of the thread; jobs that are still outdated will be detected again
                 logger.warning("The limits of waiting jobs could not be updated. %s", describe(error))
                 time.sleep(UPDATE_WAIT_SECONDS)
                 self._take_requests()
@@ -130,13 +130,13 @@ class LimitUpdater:
         return [self._requests.get() for _ in range(self._requests.qsize())]
 
     def _serve_requests(self, session: Session) -> list[LiveJob]:
-        """Update the jobs for which slots wait, and return those that this worker decides."""
+        """Update the jobs that slots are waiting for. Return those for which this worker is authoritative."""
         requests = self._take_requests()
         with session.single() as connection:
             self._newer = [*map(Queues.of, updates.newer_workers(connection, self._config.backend, self._name))]
         self._newer_checked_at = time.monotonic()
         if jobs := [job for job, _ in requests if self._is_authoritative(job)]:
-            with session.single() as connection:  # all at once, or a later job could be the first in a new order
+            with session.single() as connection:  # all at once, or a later job could overtake in a new order key
                 ids = updates.running(connection, jobs)
             self._update(session, ids)
         for _, is_done in requests:
@@ -154,7 +154,7 @@ class LimitUpdater:
         return outdated
 
     def _update(self, session: Session, ids: Sequence[int]) -> int:
-        """Update the outdated jobs among *ids*, and return how many. One that changes meanwhile is read once more."""
+        """Update the outdated jobs among *ids* and return their number. A job changed concurrently is retried once."""
         count = 0
         for _ in range(2):
             with session.single() as connection:
@@ -169,7 +169,7 @@ class LimitUpdater:
         return count
 
     def _changed(self, jobs: Sequence[LiveJob]) -> list[LiveJob]:
-        """Return the outdated ones of *jobs*, each with its new lane."""
+        """Return the outdated *jobs*, each with its new concurrency group."""
         changed = []
         for job in filter(self._is_authoritative, jobs):
             with suppress(registry.UnknownTask):
@@ -179,8 +179,8 @@ class LimitUpdater:
 
 
 def lane_for(job: LiveJob, task: Task) -> Lane | None:
-    """Return the lane that *job* should have according to *task*. If its key cannot be computed, that is its own."""
+    """Return the concurrency group that *task* assigns to *job*, or its stored one if the key cannot be computed."""
     try:
         return current_lane(task, job.lane, lambda: serialization.decode_call(job.args, job.kwargs))
-    except Exception:  # the task will meet the same arguments, and report them
+    except Exception:  # running the task will hit the same error and report it
         return job.lane

@@ -1,10 +1,11 @@
 """
-The control loop of a child: it claims jobs, hands them to slots, and writes how they ended.
+A child's control loop: claim jobs, pass them to slots and finalize their outcomes.
 
-It works in *rounds*: what has ended is written and the next jobs are claimed, in one transaction. There is no timer for
-batches. An idle child writes an ending at once; in a busy one, what ends during a round is written by the next.
+Each iteration writes the outcomes collected so far and claims the next jobs in one transaction. Batches form without a
+flush interval: an idle child writes an outcome immediately, and in a busy child the jobs that finish during one
+transaction are written by the next.
 
-The loop alone decides. Other threads put things into queues or raise a flag, and ring its alarm.
+Only the loop's thread makes decisions. Other threads add to a queue or set a flag, and wake it.
 """
 
 import logging
@@ -14,28 +15,28 @@ from typing import TextIO
 
 import psycopg
 
+from django_pgqueue.compat import task_backends
 from django_pgqueue.core.conf import Options
 from django_pgqueue.core.outcomes import Claim, ClaimedJob, Released
 from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.db.connection import Session
+from django_pgqueue.exceptions import Interrupted, Interruption
 from django_pgqueue.execution import session_pool
 from django_pgqueue.worker.claiming.claimer import Claimer
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
 from django_pgqueue.worker.claiming.prefetch import Prefetch
+from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED, MORE, RETIRING, SCAN, SUSPECT, WAKE
 from django_pgqueue.worker.ipc.stack_file import StackFile
 from django_pgqueue.worker.ipc.stats_pipe import StatsSender
 from django_pgqueue.worker.ipc.wakeup import Wakeup
+from django_pgqueue.worker.slots.deadlock import DeadlockDetector
+from django_pgqueue.worker.slots.interrupter import Interrupter
 from django_pgqueue.worker.slots.job import InFlightJob, format_job_stack
+from django_pgqueue.worker.slots.slots import Slots
+from django_pgqueue.worker.watchdog import Watchdog
 
-from ...compat import task_backends
-from ...exceptions import Interrupted, Interruption
-from ..config import WorkerConfig
-from ..slots.deadlock import DeadlockDetector
-from ..slots.interrupter import Interrupter
-from ..slots.slots import Slots
-from ..watchdog import Watchdog
 from .completion import CompletionHandler, OutcomeBuffer
 from .direct_listener import DirectListener
 from .in_flight import InFlightJobs
@@ -47,18 +48,20 @@ from .transaction import LoopTransaction, TransactionResult
 
 logger = logging.getLogger("django_pgqueue")
 
-# While the slots have enough to do, an ending waits this long for others. A small round costs no less than a large one.
+# While the slots have enough work, an outcome waits this long for others. A small batch costs as much as a large one.
 BATCH_WAIT_SECONDS = 0.02
-RECHECK_SECONDS = 0.1  # after something has kept the child from claiming, until it looks whether that is over
-MAX_SLEEP_SECONDS = 10.0  # the supervisor wants to see that the loop turns
-INTERRUPT_GRACE_SECONDS = 2.0  # after the grace period, for interrupted tasks to end and be written
+RECHECK_SECONDS = 0.1  # while something prevents claiming
+MAX_SLEEP_SECONDS = 10.0  # the supervisor must see that the loop is running
+INTERRUPT_GRACE_SECONDS = 2.0  # after the grace period, for interrupted tasks to exit and be finalized
 
 
 class ControlLoop:
     """
-    *owner* is the beginning of the names under which it claims jobs. The supervisor gives *orders*, and wakes the loop
-    through the descriptor *wake_pipe*; the loop answers through the descriptor *voice*, and sends what it has counted
-    through *figures*.
+    Runs a child's jobs. *owner* is the prefix of the names under which it claims them.
+
+    The supervisor sends *commands*, and wakes the loop through the descriptor *wake_pipe*. The loop sends its status
+    through *status_pipe* and its counters through *stats_pipe*. *on_connect* is called for each new database
+    connection.
     """
 
     def __init__(
@@ -102,9 +105,9 @@ class ControlLoop:
         self._prefetch = Prefetch(config.concurrency)
         self._recycling = RecyclingPolicy(config)
         self._reporter = OutcomeReporter(config.backend)
-        self._stats = StatsSender(stats_pipe)
+        self._stats_sender = StatsSender(stats_pipe)
         self._completion = CompletionHandler(
-            self._jobs, self._outcome_buffer, self._claimer, self._reporter, self._stats, is_burst=config.burst
+            self._jobs, self._outcome_buffer, self._claimer, self._reporter, self._stats_sender, is_burst=config.burst
         )
 
         self._wakeup = Wakeup()
@@ -123,18 +126,18 @@ class ControlLoop:
             self._show_stack,
         )
 
-        # Monotonic moments.
+        # Monotonic times.
         self._retry_at = 0.0  # when to use the database again after a failure
-        self._stop_by: float | None = None  # the end of the grace period, once the child is told to stop
+        self._stop_by: float | None = None  # the end of the grace period, once a stop is requested
 
         self._must_refresh_pauses = True
         self._are_limits_updated = False
-        self._is_asleep = False  # a job that finishes rings the alarm
-        self._is_batching = False  # it sleeps to let endings gather
-        self._has_interrupted = False  # what still ran at the end of the grace period
+        self._is_asleep = False  # a finishing job must wake the loop
+        self._is_batching = False  # the loop is sleeping to collect more outcomes
+        self._has_interrupted = False  # the tasks that outlasted the grace period
 
     def run(self) -> int:
-        """Work until told to stop, or in burst mode until nothing is left. Return the exit code."""
+        """Run until stopped or, in burst mode, until no job is due. Return the exit code."""
         with self._reporter.log.writing(self._may_wait):
             return self._work()
 
@@ -147,26 +150,23 @@ class ControlLoop:
             if self.is_finished():
                 break
             self.sleep(pause)
-        self._stats.send()
+        self._stats_sender.send()
         self._interrupter.stop()
         if not self._jobs:  # otherwise a task has outlasted the grace period
             self._slots.stop()
         self._reporter.stop(self._may_wait)
         self._session.close()
         self._watchdog.stop()
-        return (
-            EXIT_RETIRED
-            if (self._recycling.is_retiring or self._deadlock.is_deadlocked) and not self._is_stopping
-            else 0
-        )
+        needs_replacement = self._recycling.is_retiring or self._deadlock.is_deadlocked
+        return EXIT_RETIRED if needs_replacement and not self._is_stopping else 0
 
     def _may_wait(self) -> bool:
-        """Whether there is time at the end for the project's code: receivers of signals, and handlers of the log."""
+        """Whether shutdown may keep waiting for signal receivers and log handlers. Also shows the loop is not hung."""
         self._claim_table.set_vitals(loop_alive_at=time.monotonic())
         return self._stop_by is None or time.monotonic() < self._stop_by
 
     def _connected(self, is_first: bool) -> None:
-        """After a failover, even the first connection can reach another server than the child's start-up did."""
+        """After a failover, even the first connection can reach a different server than the child's startup did."""
         if not is_first:
             session_pool.record_reconnect()
         self._on_connect()
@@ -174,7 +174,7 @@ class ControlLoop:
     # ---- called by other threads
 
     def stop(self, grace: float) -> None:
-        """Claim no more, give back what has not started, and end within *grace* seconds."""
+        """Stop claiming, release unstarted jobs, and exit within *grace* seconds."""
         deadline = time.monotonic() + grace
         self._stop_by = deadline if self._stop_by is None else min(self._stop_by, deadline)
         self._wakeup.wake()
@@ -196,24 +196,24 @@ class ControlLoop:
             self._stack_file.show(job_id, format_job_stack(job_id, self._slots.running()))
 
     def _on_job_finished(self) -> None:
-        """A slot has finished a job. While the loop is awake, it sees that by itself before it sleeps."""
+        """Wake the loop if needed. While it is awake, it checks for finished jobs before it sleeps."""
         if self._is_asleep or (self._is_batching and not self._slots.has_waiting):
             self._wakeup.wake()
 
     def _on_watchdog_tick(self) -> None:
-        """Do what has to be done about once a second whatever the loop does: the watchdog's thread calls this."""
+        """Do the work that must continue, about once a second, even while the loop is blocked."""
         now = time.monotonic()
         self._claim_table.set_vitals(interpreter_alive_at=now)
         session_pool.close_unused()
         if self._session.is_waiting:
-            self._claim_table.set_vitals(loop_alive_at=now)  # the loop waits for the database, and that has a limit
+            self._claim_table.set_vitals(loop_alive_at=now)  # waiting for the database is not a hang; it has a timeout
         if self._deadlock.look(self._jobs.unfinished()):
             self._wakeup.wake()
 
-    # ---- one turn
+    # ---- one iteration
 
     def run_once(self) -> float:
-        """Do what there is to do. Return the seconds to sleep afterwards."""
+        """Run one iteration. Return the seconds to sleep afterward."""
         pause = self._step()
         if self._claimer.admission_checker.are_in_use and not self._is_stopping:
             self._limits.scan_soon()
@@ -221,15 +221,15 @@ class ControlLoop:
         takes_jobs = not self._is_stopping and not self._recycling.is_retiring
         self._status.set_idle_since(self._claimer.idle_since if takes_jobs else 0.0)
         self._status.send_due()
-        self._stats.send_due()
-        # In a burst no other child begins before this one has ended. It would find nothing and end the burst, while the
-        # last jobs of this one may enqueue more.
+        self._stats_sender.send_due()
+        # In burst mode the replacement must not start before this child exits. It could find no jobs and end the burst
+        # while this child's last jobs are about to enqueue more.
         if not self._is_stopping and self._recycling.check_limits(self._unfinished_count) and not self._config.burst:
             self._status.send(RETIRING)
         return pause
 
     def sleep(self, seconds: float) -> None:
-        """Sleep until something calls for another turn, up to *seconds*. Take note of who says that there are jobs."""
+        """Sleep until woken, for at most *seconds*, and pass any hints about new jobs to the claimer."""
         self._is_asleep = not self._is_batching
         if self._listener.is_notified or (self._slots.finished and not self._is_batching):
             seconds = 0.0
@@ -242,7 +242,7 @@ class ControlLoop:
             self._claimer.request_scan()
 
     def _step(self) -> float:
-        """Collect what has ended, give back what nobody starts, then make a round if there is something for one."""
+        """Collect finished jobs, release those that will not start, and run a transaction if one is needed."""
         if finished := self._jobs.collect_finished():
             self._record_finished(finished)
             self._completion.collect(finished)
@@ -261,21 +261,21 @@ class ControlLoop:
         if self._must_refresh_pauses or now >= self._claimer.circuit_breaker.poll_at:
             if not self._refresh_pauses():
                 return self._seconds_to_sleep()
-            now = time.monotonic()  # it may have had to connect
+            now = time.monotonic()  # connecting may have taken a while
         has_checks = self._schedule_admission_checks()
         wanted = self._wanted(now)
         if self._outcome_buffer.ready and self._claimer.will_scan:
-            wanted = 0  # first the endings, which alone are one statement; the look can wait a turn
+            wanted = 0  # write the outcomes first, which needs only one statement; the scan can wait
         if not wanted and self._may_batch():
             self._is_batching = True
             return max(self._outcome_buffer.ready_since + BATCH_WAIT_SECONDS - now, 0.0)
         if not wanted and now < self._outcome_buffer.next_at and not self._names.has_old and not has_checks:
-            self._claim_table.set_vitals(database_ok_at=now)  # nothing was asked of the database, so nothing has failed
+            self._claim_table.set_vitals(database_ok_at=now)  # no statement was needed, so none has failed
             return self._seconds_to_sleep()
         return self._finalize_and_claim(wanted)
 
     def _schedule_admission_checks(self) -> bool:
-        """Return whether checks are due. These do not wait for a free slot, because they may admit an urgent job."""
+        """Return whether admission checks are due. They need no free slot, because they may admit an urgent job."""
         if self._is_stopping:
             return False
         if self._are_limits_updated:
@@ -286,8 +286,8 @@ class ControlLoop:
         return is_due
 
     def _refresh_pauses(self) -> bool:
-        """Look up which queues are paused, and start no more of their jobs. Return whether the database answered."""
-        self._must_refresh_pauses = False  # first: it may be said again meanwhile
+        """Read which queues are paused, and start no more of their jobs. Return whether the query succeeded."""
+        self._must_refresh_pauses = False  # cleared first, because another request may arrive meanwhile
         self._claimer.circuit_breaker.report(self._session)
         try:
             pauses = self._transaction.read_pauses(self._config.backend)
@@ -296,7 +296,7 @@ class ControlLoop:
             self._retry_at = time.monotonic() + self._transaction.recover_from(error)
             return False
         if self._claimer.set_pauses(pauses):
-            self._release_unstarted()  # those of other queues are claimed again
+            self._release_unstarted()  # jobs from other queues will be claimed again
         return True
 
     def _record_finished(self, finished: Sequence[InFlightJob]) -> None:
@@ -305,7 +305,7 @@ class ControlLoop:
         self._prefetch.finished(len(finished), sum(job.attempted.seconds for job in finished if job.attempted))
 
     def _release_unstarted(self) -> bool:
-        """Give back the jobs that no slot has begun. Return whether there were any."""
+        """Release the jobs that no slot has started. Return whether there were any."""
         jobs = self._jobs.withdraw_unstarted()
         self._release([job.row for job in jobs])
         return bool(jobs)
@@ -316,7 +316,7 @@ class ControlLoop:
             self._claimer.admission_checker.wake()
 
     def _finalize_and_claim(self, wanted: int) -> float:
-        """Write what has ended and claim up to *wanted* jobs. Return the seconds to sleep afterwards."""
+        """Write the buffered outcomes and claim up to *wanted* jobs. Return the seconds to sleep afterward."""
         try:
             self._listener.listen_if_leader()
             if self._outcome_buffer.is_busy_due:
@@ -332,13 +332,13 @@ class ControlLoop:
             self._prefetch.claimed(len(result.claimed), sum(len(job.args) + len(job.kwargs) for job in result.claimed))
             self._start(result)
         if wanted:
-            # After the claims are published. Before that this child looks idle, and would be woken for the others.
+            # Only after publishing the claims. Until then this child appears idle and would be the one woken.
             self._status.claimed(is_full=len(result.claimed) == wanted)
         return self._seconds_to_sleep()
 
     def _start(self, result: TransactionResult) -> None:
         if self._is_stopping or time.monotonic() > result.lease_expires_at:
-            # It was told to stop meanwhile, or the round took so long that other workers may have the jobs.
+            # A stop was requested meanwhile, or the transaction took so long that the leases may have expired.
             self._release(result.claimed)
         else:
             self._jobs.start(result.claimed, result.earlier, result.lease_expires_at)
@@ -353,18 +353,18 @@ class ControlLoop:
         return 0 if now < self._claimer.next_at or self._is_stopping else self._claimable_count()
 
     def _claimable_count(self) -> int:
-        """Return how many jobs could be claimed. What has ended makes room, since a round writes it first."""
+        """Return how many jobs could be claimed. Finished jobs don't count, since they are written first."""
         unfinished = self._unfinished_count
         free_entries = self._claim_table.capacity - len(self._jobs)
         return int(max(min(self._prefetch.wanted(unfinished), self._recycling.remaining(unfinished), free_entries), 0))
 
     @property
     def _unfinished_count(self) -> int:
-        """How many of the jobs in hand run, or wait for a slot."""
+        """How many jobs are running or waiting for a slot."""
         return len(self._jobs) - len(self._outcome_buffer)
 
     def _may_batch(self) -> bool:
-        """Whether what has ended can wait for more: the slots have enough to do, and nobody waits for it."""
+        """Whether the ready outcomes can wait for more, because the slots have enough work and nothing is urgent."""
         return (
             self._unfinished_count > self._config.concurrency
             and self._outcome_buffer.ready > 0
@@ -394,16 +394,16 @@ class ControlLoop:
             wake_times.append(now + 1.0)
         return max(min(wake_times) - now, 0.0)
 
-    # ---- the end of the child
+    # ---- shutdown
 
     @property
     def _is_stopping(self) -> bool:
         return self._stop_by is not None
 
     def is_finished(self) -> bool:
-        """Whether there is nothing left to do, or no time left for it."""
+        """Whether the child should exit: nothing is left to do, or the grace period is over."""
         if self._is_stopping:
-            # Only the end of this process ends a task that has ignored its deadline.
+            # A task that ignores its deadline only stops when the process exits, so don't wait for it.
             overdue_at = time.monotonic() - self._config.grace
             are_overdue = all(job.deadline < overdue_at for job in self._jobs)
             return (not self._outcome_buffer and are_overdue) or self._has_outlasted_grace()
@@ -412,7 +412,7 @@ class ControlLoop:
         return not self._outcome_buffer and (self._deadlock.is_deadlocked or (is_done and not self._jobs))
 
     def _has_outlasted_grace(self) -> bool:
-        """Whether the time is up. The first time, interrupt what still runs, and allow it a moment to end."""
+        """Whether time is up. When the grace period ends, interrupt running tasks and allow them a little longer."""
         assert self._stop_by is not None
         if time.monotonic() < self._stop_by:
             return False

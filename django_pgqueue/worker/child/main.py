@@ -1,10 +1,10 @@
 """
-Where the process of a child begins and ends.
+Start up and shut down a child process.
 
-Its standard input is a pipe from the supervisor. The first line says what to do, and the control loop reads the others.
+Standard input is a pipe from the supervisor. Its first line is a `StartMessage`; the remaining lines are commands.
 
-The tasks of a project start processes, and register functions for the end of this one. So the child keeps the pipe and
-its signal handlers to itself, and decides alone when it ends.
+Tasks may start subprocesses and register exit functions. The child keeps its pipes and signal handlers from being
+inherited, and controls when it exits.
 """
 
 import atexit
@@ -23,29 +23,29 @@ from typing import Any, TextIO
 from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.db.base import may_reach_standby
 from django_pgqueue.db.locks import TASK_SESSION
+from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.protocol import STARTED, STOP_SIGNALS, StartMessage
 from django_pgqueue.worker.ipc.stack_file import StackFile
+from django_pgqueue.worker.logs import configure_logging
 
-from ..config import WorkerConfig
-from ..logs import configure_logging
 from .loop import ControlLoop
 from .schedule_sync import ScheduleSync
 
-# While slots run short jobs, the control loop waits this long for the interpreter after each answer of the database.
-# Python's default is 5 ms.
+# While slots run short jobs, the control loop waits this long for the GIL after each database response. Python's
+# default is 5 ms.
 SWITCH_INTERVAL_SECONDS = 0.0005
-# With more slots than this the time is longer, up to Python's default, because more threads would ask for it.
+# Above this many slots the interval grows, up to Python's default, because more threads compete for the GIL.
 SWITCH_INTERVAL_SLOTS = 8
 
-ATEXIT_SECONDS = 2.0  # for the functions that the project has registered with atexit
+ATEXIT_SECONDS = 2.0  # time allowed for the project's atexit functions
 
 
 def main() -> None:
-    """Be a child, and end the process."""
+    """Run a child, then exit the process."""
     code = 1
-    if isinstance(sys.stdout, TextIOWrapper):  # it is None if it was closed
-        sys.stdout.reconfigure(line_buffering=True)  # what a task prints is there at once, as in a terminal
+    if isinstance(sys.stdout, TextIOWrapper):  # None if it was closed
+        sys.stdout.reconfigure(line_buffering=True)  # show a task's output immediately, as in a terminal
     try:
         code = _serve(_take_over_stdin())
     except BaseException:
@@ -54,13 +54,13 @@ def main() -> None:
     with suppress(OSError, ValueError):
         sys.stdout.flush()
         sys.stderr.flush()
-    # A thread that still runs must not keep the process alive: the supervisor would renew its claims for ever.
+    # A thread that is still running must not keep the process alive, or the supervisor would renew its leases forever.
     os._exit(code)
 
 
 def _take_over_stdin() -> TextIO:
-    """Return standard input, and leave an empty one: otherwise the subprocesses of tasks could read the orders."""
-    commands = os.fdopen(os.dup(0), encoding="ascii")  # a duplicate is not inherited
+    """Return standard input and replace it with /dev/null, so that subprocesses of tasks cannot consume commands."""
+    commands = os.fdopen(os.dup(0), encoding="ascii")  # the duplicate is not inheritable
     devnull = os.open(os.devnull, os.O_RDONLY)
     os.dup2(devnull, 0)
     os.close(devnull)
@@ -68,7 +68,7 @@ def _take_over_stdin() -> TextIO:
 
 
 def _serve(commands: TextIO) -> int:
-    """Run a control loop as the first line of *orders* says. Return the exit code."""
+    """Run a control loop configured by the first line of *commands*. Return the exit code."""
     start = StartMessage.from_line(commands.readline())
     config = start.config
     _restore_python_path(start.python_path)
@@ -81,7 +81,7 @@ def _serve(commands: TextIO) -> int:
     for inherited in (*pipes, start.claim_table, start.stack_file):
         if inherited is not None:
             os.set_inheritable(inherited, False)
-    loops: list[ControlLoop] = []  # empty until there is one
+    loops: list[ControlLoop] = []  # empty until the loop is created
 
     def stop(signum: int, frame: Any) -> None:
         if not loops:
@@ -115,7 +115,7 @@ def _serve(commands: TextIO) -> int:
     if stack_file is not None:
         stack_file.enable_dumps()
     loops.append(loop)
-    # The modules that are imported now will stay. So the garbage collector need not look through them again and again.
+    # The modules imported so far are permanent, so exclude them from future garbage collections.
     gc.collect()
     gc.freeze()
     os.write(start.status_pipe, STARTED)
@@ -126,9 +126,9 @@ def _serve(commands: TextIO) -> int:
 
 def _restore_python_path(before: str | None) -> None:
     """
-    Set PYTHONPATH as it was *before* the supervisor started this process.
+    Restore PYTHONPATH to its value *before* the supervisor started this process.
 
-    It has added directories of its own interpreter, and tasks may start another one.
+    The supervisor added its own interpreter's directories, and tasks may start a different interpreter.
     """
     del os.environ["PYTHONPATH"]
     if before is not None:
@@ -137,11 +137,11 @@ def _restore_python_path(before: str | None) -> None:
 
 def _handle_signals(stop: Any) -> None:
     signal.signal(signal.SIGTERM, stop)
-    # Ctrl-C sends SIGINT to the whole process group, and the supervisor decides what it means. This is a handler,
-    # because the subprocesses of tasks would inherit SIG_IGN.
+    # Ctrl-C sends SIGINT to the whole process group, and the supervisor decides how to react. Use a no-op handler,
+    # because subprocesses of tasks would inherit SIG_IGN.
     signal.signal(signal.SIGINT, lambda signum, frame: None)
     os.register_at_fork(
-        # A signal that arrives in a new process before it has its own handlers waits until then.
+        # Block signals across a fork, until the new process has restored the default handlers.
         before=partial(signal.pthread_sigmask, signal.SIG_BLOCK, STOP_SIGNALS),
         after_in_parent=partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, STOP_SIGNALS),
         after_in_child=_restore_signals,
@@ -149,7 +149,7 @@ def _handle_signals(stop: Any) -> None:
 
 
 def _restore_signals() -> None:
-    """Handle signals as usual in a process that a task has forked: multiprocessing ends those of a pool by SIGTERM."""
+    """Restore default signal handling in a process forked by a task. multiprocessing stops pools with SIGTERM."""
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
     signal.signal(signal.SIGINT, signal.default_int_handler)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
@@ -159,24 +159,26 @@ def _set_up_django() -> None:
     import django
 
     if "DJANGO_CONFIGURATION" in os.environ and find_spec("configurations"):
-        import_module("configurations.importer").install()  # django-configurations: settings are a class
+        import_module("configurations.importer").install()  # django-configurations uses class-based settings
     django.setup()
 
 
 def _adapt_databases(config: WorkerConfig, owner: str) -> None:
     """
-    Use the databases that the supervisor uses. A script that has called `runworker` may have changed the settings.
+    Adjust the database settings for use by tasks.
 
-    Django's pools are left out. The worker itself keeps the sessions of tasks between jobs, and a pool with fewer
-    connections than slots would let tasks wait for one another.
+    Use the same database names as the supervisor, since a script that calls ``runworker`` may have changed them.
 
-    Sessions without a name get one that tells whose tasks use them, *owner*, so that people find who waits for a lock.
+    Disable Django's connection pools. The worker reuses connections between jobs itself, and a pool with fewer
+    connections than slots would make tasks wait for each other.
+
+    Derive a default ``application_name`` from *owner*, so that operators can tell which child is waiting for a lock.
     """
     from django.db import connections
 
     for alias, settings in connections.settings.items():
         name = config.database_names.get(alias)
-        if name is not None and name != str(settings["NAME"]):  # the same name may be a Path, and stays one
+        if name is not None and name != str(settings["NAME"]):  # leave an equal Path unchanged
             settings["NAME"] = name
         settings["OPTIONS"] = {option: value for option, value in settings["OPTIONS"].items() if option != "pool"}
         if connections[alias].vendor == "postgresql" and "PGAPPNAME" not in os.environ:
@@ -186,7 +188,7 @@ def _adapt_databases(config: WorkerConfig, owner: str) -> None:
 
 
 def _run_exit_functions() -> None:
-    """Call what is registered with atexit, for up to EXIT_SECONDS. It writes buffered log lines, and sends traces."""
+    """Run the atexit functions, which flush buffered logs and traces, for at most ATEXIT_SECONDS."""
     thread = threading.Thread(target=atexit._run_exitfuncs, name="pgqueue-exit", daemon=True)
     thread.start()
     thread.join(ATEXIT_SECONDS)

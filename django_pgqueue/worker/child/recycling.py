@@ -1,4 +1,4 @@
-"""How many jobs a child runs, and how much memory it may use, before another takes its place."""
+"""Decide when a child is recycled because of ``--max-jobs`` or ``--max-memory``."""
 
 import logging
 import resource
@@ -10,30 +10,30 @@ from django_pgqueue.worker.config import WorkerConfig
 
 logger = logging.getLogger("django_pgqueue")
 
-MEMORY_CHECK_SECONDS = 1.0  # between two looks at the memory in use
+MEMORY_CHECK_SECONDS = 1.0
 
 _STATM = Path("/proc/self/statm")
 
 
 def resident_megabytes() -> float:
     """
-    Return the memory that this process uses now, in units of 1,048,576 bytes.
+    Return this process's resident memory in units of 1,048,576 bytes.
 
-    Where the system does not say that, return the most that the process has ever used.
+    Without ``/proc``, return the peak instead of the current value.
     """
     try:
         pages = int(_STATM.read_text().split()[1])
     except (OSError, ValueError):
-        unit = 1 if sys.platform == "darwin" else 1_024  # macOS counts bytes, others kilobytes
+        unit = 1 if sys.platform == "darwin" else 1_024  # macOS reports bytes, other systems kilobytes
         return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * unit / 1_048_576
     return pages * resource.getpagesize() / 1_048_576
 
 
 class RecyclingPolicy:
     """
-    Whether a child *retires*: it claims no more jobs, and ends when those in hand are done.
+    Decides when a child *retires*: it stops claiming, and exits once its jobs in flight are finalized.
 
-    It does when it has run ``--max-jobs`` or uses more than ``--max-memory``, or when the supervisor says so.
+    A child retires when it has run ``--max-jobs``, uses more than ``--max-memory``, or is told to by the supervisor.
     """
 
     def __init__(self, config: WorkerConfig) -> None:
@@ -45,30 +45,30 @@ class RecyclingPolicy:
         self._memory_check_at = 0.0  # monotonic
 
     def retire(self) -> None:
-        """Retire for a reason that the supervisor has. From any thread."""
+        """Retire at the supervisor's request. Thread-safe."""
         self.is_retiring = True
 
     def record_finished(self, jobs: int) -> None:
-        """Count so many *jobs* that have run."""
+        """Add *jobs* to the number of jobs run."""
         self._jobs_left -= jobs
         self._has_run_any = True
 
     def remaining(self, unfinished: int) -> float:
-        """Return how many jobs may be claimed while so many are *unfinished*."""
+        """Return how many more jobs may be claimed, given the number of *unfinished* ones."""
         return 0 if self.is_retiring else self._jobs_left - unfinished
 
     def check_limits(self, unfinished: int) -> bool:
-        """Retire if a limit is reached while so many jobs are *unfinished*. Return whether that has just happened."""
+        """Retire if a limit is reached, counting *unfinished* jobs. Return whether this call began the retirement."""
         if self.is_retiring:
             return False
-        # Only jobs that slots run count here. The others may go back, and then the child can run more.
+        # Count only running jobs. Prefetched ones may be released, in which case the child can run more.
         has_started_all = self._jobs_left <= min(unfinished, self._slots)
-        # A child that is too large before it has run anything would be followed by one that is as large.
+        # If a child is too large before its first job, its replacement would be too.
         self.is_retiring = has_started_all or (self._has_run_any and self._exceeds_memory_limit())
         return self.is_retiring
 
     def _exceeds_memory_limit(self) -> bool:
-        """Return whether the process has grown too large, and log it. Between two looks at the memory it has not."""
+        """Return whether the process uses too much memory, and log it. Between measurements, return False."""
         if self._max_megabytes is None or time.monotonic() < self._memory_check_at:
             return False
         self._memory_check_at = time.monotonic() + MEMORY_CHECK_SECONDS

@@ -1,9 +1,9 @@
 """
-The child's thread that imports the tasks of the project, and declares their schedules.
+Import the project's tasks and declare their schedules in the database, on a thread in each child.
 
-The supervisor serves schedules and renews leases, so it must not import code of the project: an import may hang. Here a
-hanging import delays the first jobs by a few seconds. They wait because they would import the same modules at the same
-time, and then Python may give one of two threads a module that is only half loaded.
+The supervisor enqueues scheduled jobs, but it also renews leases, so it must not import project code: an import can
+hang. In a child, a hanging import only delays the first jobs by a few seconds. They wait because they would import the
+same modules concurrently, and Python can then give one thread a partially initialized module.
 """
 
 import logging
@@ -28,11 +28,11 @@ from django_pgqueue.worker.threads import RestartingThread
 logger = logging.getLogger("django_pgqueue")
 
 IMPORT_SECONDS = 10.0
-RETRY_SECONDS = 30.0  # the tables may not be there yet
+RETRY_SECONDS = 30.0  # the tables may not exist yet
 
 
 class ScheduleSync(RestartingThread):
-    """*worker* is the name of the worker under which its supervisor looks for the declaration."""
+    """Declares schedules under the name *worker*, which is where the supervisor looks them up."""
 
     def __init__(self, config: WorkerConfig, worker: str) -> None:
         super().__init__("pgqueue-declarer")
@@ -43,16 +43,16 @@ class ScheduleSync(RestartingThread):
         self._is_stopping = False
 
     def stop(self) -> None:
-        """Have the thread end after the import or write that is in progress."""
+        """Ask the thread to exit after the current import or write."""
         self._is_stopping = True
         self._is_due.set()
 
     def repeat(self) -> None:
-        """Write the declaration again if it is missing: a failover may have lost it. From any thread."""
+        """Write the declaration again if it is missing, as it may be after a failover. Thread-safe."""
         self._is_due.set()
 
     def wait_for_imports(self) -> None:
-        """Wait until everything is imported, but not for ever."""
+        """Wait until the tasks are imported, for at most IMPORT_SECONDS."""
         if not self._has_imported.wait(IMPORT_SECONDS):
             logger.warning(
                 "The tasks of the project are still being imported after %.0f s. Jobs run meanwhile; schedules of this "
@@ -62,7 +62,7 @@ class ScheduleSync(RestartingThread):
 
     def work(self) -> None:
         is_complete = import_task_modules()
-        try:  # before any job runs, which may import a dormant module
+        try:  # before any job runs, since a job may import a dormant module
             definitions = definitions_of(self._config.backend)
             for name, hint in dormant_schedule_modules(are_imported=True).items() if is_complete else ():
                 logger.warning("The schedules in %s do not run: workers do not import it. %s", name, hint)
@@ -78,10 +78,10 @@ class ScheduleSync(RestartingThread):
                     existing = named_after_tasks(connection, self._config.backend)
                 add_former_names(definitions, existing)
                 with session.transaction() as connection:
-                    # A repetition must not replace what a newer child has declared.
+                    # A repeated declaration must not replace one from a newer child.
                     declare(connection, self._worker, definitions, is_complete=is_complete, replace=not has_declared)
                 has_declared, pause = True, None
-            except psycopg.Error as error:  # the supervisor says what is wrong
+            except psycopg.Error as error:  # the supervisor logs database problems
                 logger.debug("Schedules could not be declared: %s", error)
             finally:
                 session.close()
@@ -92,7 +92,7 @@ class ScheduleSync(RestartingThread):
 
 
 def definitions_of(backend: str) -> dict[str, dict[str, Any]]:
-    """Return the schedules that the imported modules have declared for *backend*, by name, as their rows have them."""
+    """Return the stored form of the schedules that imported modules declare for *backend*, by name."""
     max_attempts = Options.parse(backend, task_backends[backend].options).max_attempts
     definitions = {}
     for schedule in declared.values():
@@ -108,7 +108,7 @@ def definitions_of(backend: str) -> dict[str, dict[str, Any]]:
 
 
 def add_former_names(definitions: dict[str, dict[str, Any]], existing: Iterable[str]) -> None:
-    """Note in *definitions* which *existing* schedules are named after a path that now leads to a renamed task."""
+    """Add to *definitions* the *existing* schedule names that are former paths of a renamed task."""
     former: dict[str, list[str]] = {}
     for name in sorted(set(existing) - definitions.keys()) if definitions else ():
         with suppress(registry.UnknownTask):

@@ -1,14 +1,11 @@
 """
-The child's thread that reads the orders of its supervisor, lines in a pipe.
+The child's side of the pipes to its supervisor. `ipc.protocol` defines the messages.
 
-The pipe ends when the supervisor dies. Then nobody renews the leases of this child any more, so it has to be gone
-before they end.
+`CommandReader` receives commands on its own thread. The control loop waits on the `WakePipe` directly, because relaying
+through a thread would add 0.1 ms to each job's latency, and sends its status with `StatusReporter`.
 
-What a child tells its supervisor: single bytes in a pipe, and moments in the claim table.
-
-The pipe in which the supervisor wakes a child: single bytes, see `messages`.
-
-The control loop waits for them itself. A thread between the two would cost each job a tenth of a millisecond.
+The command pipe closes when the supervisor dies. Nothing renews the child's leases after that, so the child must exit
+before they expire.
 """
 
 import logging
@@ -37,13 +34,16 @@ from django_pgqueue.worker.threads import RestartingThread
 
 logger = logging.getLogger("django_pgqueue")
 
+# Otherwise a busy child would send MORE_JOBS, and wake the supervisor, after every claim.
+MORE_JOBS_INTERVAL_SECONDS = 0.02
+
 
 class CommandReader(RestartingThread):
     """
-    Reads *lines*, and calls a function for each order.
+    Reads commands from *lines* and passes each to its callback.
 
-    *stop* is called with a grace period in seconds, *lose* with claims and the reason why they are lost,
-    *announce* with the ids of dead letters.
+    *stop* receives a grace period in seconds, *on_claims_lost* the claims and the reason, *send_task_finished* the ids
+    of dead letters, and *show_stack* a job id.
     """
 
     def __init__(
@@ -87,27 +87,27 @@ class CommandReader(RestartingThread):
         self._stop_child(min(self._config.grace, self._config.lease / 3))
 
 
-# A busy child would say after each claim that there are more jobs, and each time the supervisor would have to wake up.
-MORE_JOBS_INTERVAL_SECONDS = 0.02
-
-
 class StatusReporter:
-    """For the control loop. *descriptor* is that of the pipe; ``None`` for a child without a supervisor."""
+    """
+    Reports the control loop's status through the pipe *descriptor* and the claim table.
+
+    *descriptor* is ``None`` for a child without a supervisor.
+    """
 
     def __init__(self, descriptor: int | None, claim_table: ClaimTable) -> None:
         self._descriptor = descriptor
         self._claim_table = claim_table
         self._reported_idle_since = 0.0
         self._more_jobs_allowed_at = 0.0  # monotonic
-        self.next_at = float("inf")  # when `send_due` has something to say, monotonic
+        self.next_at = float("inf")  # monotonic; when `send_due` has a message to send
 
     def claimed(self, *, is_full: bool) -> None:
-        """Say, not too often, that there may be more jobs. *has_all* is whether a claim got all that it wanted."""
+        """Record a claim. If it got all the jobs it asked for (*is_full*), send MORE_JOBS, subject to throttling."""
         self.next_at = max(time.monotonic(), self._more_jobs_allowed_at) if is_full else float("inf")
         self.send_due()
 
     def send_due(self) -> None:
-        """Say what had to wait, if it is time."""
+        """Send a throttled MORE_JOBS if it is due."""
         now = time.monotonic()
         if now >= self.next_at:
             self.next_at = float("inf")
@@ -115,7 +115,7 @@ class StatusReporter:
             self.send(MORE_JOBS)
 
     def set_idle_since(self, idle_since: float) -> None:
-        """Tell since when the child has a free slot and no job for it, zero if it has none."""
+        """Publish since when the child has had a free slot and no job for it, or zero if it is not idle."""
         before, self._reported_idle_since = self._reported_idle_since, idle_since
         if idle_since != before:
             self._claim_table.set_vitals(idle_since=idle_since)
@@ -124,23 +124,23 @@ class StatusReporter:
 
     def send(self, message: bytes) -> None:
         if self._descriptor is not None:
-            with suppress(OSError):  # a pipe that is full wakes the supervisor, too
+            with suppress(OSError):  # a full pipe wakes the supervisor anyway
                 os.write(self._descriptor, message)
 
 
 class WakePipe:
-    """*descriptor* is the end to read from, which does not block; ``None`` for a child without a supervisor."""
+    """The non-blocking read end of the wake pipe. *descriptor* is ``None`` for a child without a supervisor."""
 
     def __init__(self, descriptor: int | None) -> None:
         self._descriptor = descriptor
 
     @property
     def descriptors(self) -> list[int]:
-        """What to wait for."""
+        """The descriptors to wait on."""
         return [] if self._descriptor is None else [self._descriptor]
 
     def read(self) -> bytes:
-        """Return the bytes that have arrived since the last time."""
+        """Return the bytes received since the last call."""
         if self._descriptor is None:
             return b""
         try:
@@ -148,6 +148,6 @@ class WakePipe:
         except BlockingIOError:
             return b""
         if not messages:
-            # The supervisor is dead. `CommandReader` sees that, too, and this pipe could be read without an end.
+            # The supervisor has died, which `CommandReader` handles. A closed pipe stays readable, so stop polling it.
             self._descriptor = None
         return messages

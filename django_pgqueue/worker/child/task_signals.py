@@ -1,11 +1,11 @@
 """
-Announce the end of an attempt once it is committed: in the log, and to the receivers of ``task_finished``.
+Log committed outcomes and send ``task_finished`` for them.
 
-Receivers belong to the project and may be slow. So a thread of their own calls them, and neither a round nor a log line
-waits for them. The calls that are still to be made stand in memory. While they are many, the child claims no more jobs.
+Receivers are project code and may be slow, so they run on their own thread and delay neither the control loop nor the
+log. Pending calls are kept in memory, and the child stops claiming while they are backlogged.
 
-A receiver that does not return at all must not stop the queue. Django's own may mail to ADMINS through a server that
-never answers. After a while such a receiver is no longer waited for, and new endings are announced in the log only.
+A receiver that never returns must not stop the queue. Django's own can email ADMINS through an unresponsive server.
+Once a receiver counts as hung, the child resumes claiming, and outcomes beyond the backlog are only logged.
 """
 
 import logging
@@ -24,7 +24,7 @@ Completion = tuple[FinishedAttempt, Outcome]
 
 
 class OutcomeReporter:
-    """Call `start`, then `send_task_finished` from one thread, then `stop`, all of it inside of ``log.writing()``."""
+    """Call `start`, then `report` from one thread, then `stop`, all inside ``log.writing()``."""
 
     def __init__(self, backend: str) -> None:
         self._backend = backend
@@ -34,14 +34,14 @@ class OutcomeReporter:
 
     @property
     def is_backlogged(self) -> bool:
-        """Whether so much is still to be announced that the child should claim no more jobs."""
+        """Whether so many reports are pending that the child should stop claiming jobs."""
         return self.log.is_backlogged or (self._receivers.is_backlogged and not self._receivers.is_hung)
 
     def start(self) -> None:
         self._receivers.start()
 
     def report(self, completions: Sequence[Completion]) -> None:
-        """Announce attempts, each with its outcome as it is committed."""
+        """Log each finished attempt with its committed outcome, and send ``task_finished``."""
         if self._receivers.is_hung and not self._has_warned:
             self._has_warned = True
             logger.warning(
@@ -53,11 +53,13 @@ class OutcomeReporter:
         self._receivers.add((attempt.send_task_finished, *completion) for completion in completions)
 
     def report_dead_letters(self, job_ids: Sequence[int]) -> None:
-        """Announce jobs whose last attempt ended with its process, which the supervisor has logged. From any thread."""
+        """
+        Send ``task_finished`` for jobs that failed when their process died. The supervisor logs them. Thread-safe.
+        """
         self._receivers.add((attempt.send_task_finished_for_dead_letter, job_id, self._backend) for job_id in job_ids)
 
     def stop(self, may_wait: Callable[[], bool]) -> None:
-        """End after the last call, or once *may_wait*, which is asked once a second, returns false."""
+        """Wait for the pending calls, or until *may_wait*, called once a second, returns false."""
         if not self._receivers.finish(may_wait):
             logger.warning("A receiver of task_finished takes too long; this process ends without it.")
 

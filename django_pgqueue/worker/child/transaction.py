@@ -1,8 +1,4 @@
-"""
-A round: what a control loop asks of the database at a time.
-
-It writes what has ended, claims what is wanted, and commits both together.
-"""
+"""The control loop's transaction: finalize finished jobs, run admission checks and claim new jobs, in one commit."""
 
 import logging
 import random
@@ -32,19 +28,19 @@ logger = logging.getLogger("django_pgqueue")
 
 class TransactionResult(NamedTuple):
     """
-    What a round has done, committed.
+    The committed result of a `LoopTransaction`.
 
-    The leases of the *claimed* jobs end at *lease_ends*, by the monotonic clock, if nobody renews them.
+    Unless they are renewed, the leases of the *claimed* jobs expire at the monotonic time *lease_expires_at*.
     """
 
     finalize_result: FinalizeResult
     claimed: Sequence[claiming.ClaimedJob] = ()
-    earlier: dict[int, list[claiming.EarlierAttempt]] = {}  # their attempts before this one, by the job's id
+    earlier: dict[int, list[claiming.EarlierAttempt]] = {}  # previous attempts, by job id
     lease_expires_at: float = 0.0
 
 
 class LoopTransaction:
-    """For the control loop, on its *session*."""
+    """Runs the control loop's statements on its *session*, and recovers from their errors."""
 
     def __init__(self, session: Session, outcome_buffer: OutcomeBuffer, claimer: Claimer, names: OwnerNames) -> None:
         self._session = session
@@ -55,12 +51,13 @@ class LoopTransaction:
 
     def run(self, wanted: int, in_flight: Collection[Claim]) -> TransactionResult:
         """
-        Write what has ended, and claim up to *wanted* jobs: in one transaction, or in none if it is one statement.
+        Write the buffered outcomes and claim up to *wanted* jobs. A single statement runs in autocommit mode.
 
-        *in_hand* are the claims that the caller knows of. What else is claimed under old names goes back.
+        *in_flight* are the claims that the caller knows about. Any other job claimed under an old owner name is
+        released.
 
-        Raises what the database raises. Then `recover_from` must be next, and nothing is lost, whether the round was
-        committed or not.
+        After a database error the caller must call `recover_from`. Nothing is then lost, whether or not the transaction
+        committed.
         """
         done = self._run(wanted, in_flight)
         self._outage.recovered()
@@ -104,13 +101,13 @@ class LoopTransaction:
             if checks_admission:
                 admission_checker.failed(is_refused=is_row_error(error))
             if is_one_statement:
-                # The claim is committed, and what followed it has failed. A new name lets its jobs go back.
+                # The claim may have committed before a later query failed. Changing the name releases its jobs.
                 names.connection_lost()
             is_claim_refused = is_row_error(error) and wanted > 0 and not claimer.is_careful
             is_outcome_error = has_outcomes and (is_lock_conflict(error) or is_refusal(error))
             if not is_claim_refused and not is_outcome_error:
                 raise
-            # One row must not keep the others from being written. The next turn claims.
+            # One row must not block the others. The next iteration claims again.
             if is_claim_refused:
                 claimer.refused()
             return TransactionResult(outcome_buffer.write_isolating_errors() if has_outcomes else FinalizeResult())
@@ -120,21 +117,19 @@ class LoopTransaction:
         return TransactionResult(finalize_result, claimed, earlier, claimer.lease_expires_at)
 
     def _release_unconfirmed(self, connection: psycopg.Connection, in_flight: Collection[Claim]) -> None:
-        """Give back the jobs that were claimed under old names, if the child does not know of them."""
-        held = (
-            leases.still_held(connection, list(in_flight)) if in_flight else ()
-        )  # a lost claim's id may be another job's
+        """Release the jobs that were claimed under old owner names and that the child never received."""
+        held = leases.still_held(connection, list(in_flight)) if in_flight else ()  # after a failover, ids can repeat
         for name in self._names.old():
-            # This finds also names that begin with this one, as worker/10 begins with worker/1.
+            # lock_owned() matches by prefix, so worker/1 also finds worker/10.
             jobs = [job for job in leases.lock_owned(connection, name, held) if job.claimed_by == name]
             if jobs:
-                # A job whose row the database refuses to write stays until its lease has ended, and is recovered then.
+                # A job whose row cannot be written is recovered when its lease expires.
                 refused = write_isolating_errors(jobs, partial(_release, connection))
                 self._claimer.request_admission_check()
                 logger.info("Released %d jobs whose claim was never confirmed.", len(jobs) - len(refused))
 
     def read_pauses(self, backend: str) -> list[Pause]:
-        """Return the pauses of the queues of *backend*; none if this database does not know pauses yet."""
+        """Return the queue pauses of *backend*, or none if their table is missing or not readable."""
         try:
             with self._session.single() as connection:
                 return pauses(connection, backend)
@@ -144,10 +139,10 @@ class LoopTransaction:
             raise
 
     def recover_from(self, error: psycopg.Error) -> float:
-        """Get ready for another try after *error*. Return the seconds to pause."""
+        """Prepare to retry after *error*. Return the seconds to wait first."""
         self._claimer.failed()
         if is_lock_conflict(error):
-            self._names.confirmed()  # the round is rolled back, for certain
+            self._names.confirmed()  # the transaction was certainly rolled back
             return BUSY_RETRY_SECONDS * random.uniform(0.8, 1.2)
         self._names.connection_lost()
         self._session.close()

@@ -1,1 +1,1 @@
-"""The process of ``runworker``: it starts and replaces children, keeps their leases, and runs no task."""
+"""The ``runworker`` process, which starts, monitors, wakes and replaces children, and runs no tasks."""

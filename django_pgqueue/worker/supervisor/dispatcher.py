@@ -1,15 +1,16 @@
 """
-When this worker sleeps, and which child is woken when a job is enqueued.
+Decide when this worker asks for notifications, and when to wake a child.
 
-Enqueues notify only while a worker sleeps, and they know that by its locks (`IdleLocks`). A child *rests* while it has
-a free slot and no job for it. As soon as a child rests, the worker takes the locks, and has a child look once more.
-Jobs that were enqueued before are found by that look; later ones ring.
+An enqueue sends a notification only while a worker is asleep, which it detects through advisory locks (`IdleLocks`). A
+child is *idle* while it has a free slot and no job for it. As soon as one is, the worker takes the locks and has a
+child scan once more. That scan finds the jobs enqueued earlier, and later enqueues notify.
 
-Of all workers that serve the same queues only the leader is woken, because one job must not wake them all. It hands
-over to another worker when a ring is not answered: no child has a free slot, or none reacts. It also hands over when a
-child has found more jobs than it can take, and when the worker stops. A single job does not make it leave.
+Among workers that serve the same queues, only the *leader* is woken, so that one job does not wake them all. The leader
+hands over to another worker when a notification goes unacknowledged, because no child has a free slot or none responds.
+It also hands over when a child finds more jobs than it can take, and when the worker stops. A single job does not cause
+a handover.
 
-Whatever goes wrong here costs no more than a poll interval, after which a child looks by itself.
+Any failure here costs at most one poll interval, after which a child scans anyway.
 """
 
 import time
@@ -21,28 +22,28 @@ from django_pgqueue.worker.ipc.process import ChildProcess
 
 from .idle_locks import RETRY_SECONDS, IdleLocks
 
-HAND_OVER_SECONDS = 0.02  # while no child rests; a job may end in this time, and its slot take the job that rang
-NO_RESPONSE_SECONDS = 0.5  # while a child rests, which should have looked by then
-FIRST_SCAN_SECONDS = 0.005  # between the first two looks during a wait for a lock
+HAND_OVER_SECONDS = 0.02  # with no idle child; a job may finish in this time and free a slot for the new one
+NO_RESPONSE_SECONDS = 0.5  # with an idle child, which should have scanned by then
+FIRST_SCAN_SECONDS = 0.005  # between the first two scans while waiting for a lock
 
 NEVER = float("inf")
 
 
 class PendingNotifications:
-    """Rings that no look for jobs has answered yet. All moments are monotonic."""
+    """Notifications that no scan has acknowledged yet. All times are monotonic."""
 
     def __init__(self) -> None:
         self.since: float | None = None
         self._latest = 0.0
 
     def add(self, timestamp: float) -> None:
-        """A child must look after *moment*."""
+        """Require a scan after *timestamp*."""
         self._latest = timestamp
         if self.since is None:
             self.since = timestamp
 
     def acknowledge(self, timestamp: float) -> None:
-        """A child has looked at *moment*, or later, and still has a free slot."""
+        """Record that a child scanned at or after *timestamp* and still has a free slot."""
         if self.since is not None and timestamp >= self.since:
             self.since = None if timestamp >= self._latest else timestamp
 
@@ -50,16 +51,16 @@ class PendingNotifications:
         self.since = None
 
     def age(self, now: float) -> float:
-        """Return for how long the oldest ring has not been answered, zero if there is none."""
+        """Return the age in seconds of the oldest pending notification, or zero if there is none."""
         return 0.0 if self.since is None else now - self.since
 
 
 class Dispatcher:
     """
-    For the listener's thread, except `more_jobs` and `retire`.
+    Used on the listener thread, except for `more_jobs` and `retire`.
 
-    *children* returns those that live. *wake* has a child claim jobs, *look* has one look whether there are any. Once
-    it *is_retired* the worker does not sleep any more.
+    *children* returns the live children. *wake* makes a child claim jobs, and *scan* makes one check for jobs. A worker
+    that *is_retired* takes no more locks.
     """
 
     def __init__(
@@ -77,21 +78,21 @@ class Dispatcher:
         self._scan = scan
         self._pending = PendingNotifications()
         self._has_more_jobs = False
-        self._scanned_at = 0.0  # monotonic; the last look during a wait for a lock
+        self._scanned_at = 0.0  # monotonic; the last scan while waiting for a lock
 
-    # ---- what happens
+    # ---- events
 
     def open(self, connection: WatchedConnection) -> None:
-        """*connection* listens from now on."""
+        """Start using *connection*, which is already listening."""
         self.locks.open(connection)
 
     def close(self) -> None:
-        """A connection is lost, or the worker ends."""
+        """Reset after a connection is lost, or when the worker stops."""
         self.locks.close()
         self._pending.clear()
 
     def job_enqueued(self) -> None:
-        """A job was enqueued in a queue that the worker serves."""
+        """Handle a notification for a queue that this worker serves."""
         if self.locks.leader_since:
             self._pending.add(time.monotonic())
         elif not self.is_retired:
@@ -100,21 +101,21 @@ class Dispatcher:
             self._wake()
 
     def handed_over(self) -> None:
-        """Another worker has let its locks go."""
+        """Handle the notification that another worker has released its locks."""
         self.locks.retry_at = 0.0
 
     def more_jobs(self) -> None:
-        """A child has found more jobs than it can take. From any thread."""
+        """Record that a child found more jobs than it can take. Thread-safe."""
         self._has_more_jobs = True
 
     def retire(self) -> None:
-        """The worker claims no more jobs. From any thread."""
+        """Record that the worker claims no more jobs. Thread-safe."""
         self.is_retired = True
 
-    # ---- what is to be done
+    # ---- one iteration
 
     def run_once(self) -> float:
-        """Do what there is to do now. Return the seconds until the next turn, unless something happens before."""
+        """Do what is due. Return the seconds until the next iteration, unless an event comes first."""
         now = time.monotonic()
         if self.locks.poll_wait():
             self._scan_after_locking()
@@ -126,12 +127,12 @@ class Dispatcher:
         idle = [vitals for child in self._children() if child.takes_jobs and (vitals := child.vitals()).idle_since]
         self._pending.acknowledge(max((vitals.database_ok_at for vitals in idle), default=0.0))
         if self._pending.age(now) >= HAND_OVER_SECONDS and any(vitals.listening_since for vitals in idle):
-            self._scan()  # it hears notifications itself, and may have answered this one before it came here
+            self._scan()  # a child that listens directly may have scanned before this thread was notified
         if self.locks.leader_since and self._should_hand_over(now, is_idle=bool(idle)):
             self.locks.release_locks()
             self._pending.clear()
             self._publish_leadership()
-            if idle:  # a child that does not react would only be rung again
+            if idle:  # retaking the locks at once would only wake the unresponsive child again
                 self.locks.retry_at = now + RETRY_SECONDS
         if idle and not self.is_retired:
             self._acquire_locks(now)
@@ -141,7 +142,7 @@ class Dispatcher:
         return self.is_retired or self._pending.age(now) >= (NO_RESPONSE_SECONDS if is_idle else HAND_OVER_SECONDS)
 
     def _acquire_locks(self, now: float) -> None:
-        """Take the locks that are missing. During a wait for one, have a child look now and then."""
+        """Take the missing locks. While waiting for one, have a child scan periodically."""
         locks = self.locks
         if not locks.are_complete and not locks.waiting_since and now >= locks.retry_at and locks.acquire_missing():
             self._publish_leadership()
@@ -151,25 +152,25 @@ class Dispatcher:
             self._scan()
 
     def _scan_after_locking(self) -> None:
-        """Have a child look for jobs that were enqueued before the lock was taken, and so did not ring."""
+        """Have a child scan for jobs that were enqueued before the lock was taken, and so sent no notification."""
         self._pending.add(time.monotonic())
         self._scan()
 
     @property
     def _next_scan_at(self) -> float:
-        """At once when a wait for a lock begins, and then each time after a pause twice as long."""
+        """When to scan while waiting for a lock: immediately, and then at doubling intervals."""
         waited = self._scanned_at - self.locks.waiting_since
         return self._scanned_at + max(waited, FIRST_SCAN_SECONDS) if waited >= 0 else 0.0
 
     def _publish_leadership(self) -> None:
-        """Let the children know whether this worker leads. A child that is alone then hears notifications itself."""
+        """Tell the children whether this worker is the leader. An only child then listens directly."""
         for child in self._children():
             since = self.locks.leader_since if child.takes_jobs else 0.0
             if child.vitals().leader_since != since:
                 child.set_vitals(leader_since=since)
 
     def _seconds_to_sleep(self, now: float, *, wants_locks: bool) -> float:
-        """Return the seconds until there is something to do that was not due at the beginning of this turn, *now*."""
+        """Return the seconds until the next deadline after *now*, the start of this iteration."""
         locks = self.locks
         wake_times = [NEVER]
         if locks.waiting_since:

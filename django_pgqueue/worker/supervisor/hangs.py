@@ -1,16 +1,16 @@
 """
-Tell whether a child hangs or only works hard, and end one that hangs.
+Distinguish a hung child from a busy one, and terminate it.
 
-A child writes moments into the memory that it shares with its supervisor (`Vitals`). By these it is one of
+A child writes timestamps (`Vitals`) to the memory that it shares with the supervisor. An unhealthy child is one of:
 
-    stopped        by a signal or a debugger. It is left alone, and its leases are not renewed.
-    wedged         when its interpreter runs, but not its control loop. What it holds would never be settled.
-    overstaying    when a task goes on long after its deadline. Only the end of the process ends that task.
-    unresponsive   when no thread of its interpreter runs, as while C code holds the GIL. Such code usually returns, so
-                   the child has a long time, and its leases are renewed meanwhile.
+- Stopped by a signal or a debugger. It is left alone, and its leases are not renewed.
+- Stalled: the interpreter runs, but the control loop does not. Its jobs would never be finalized.
+- Overdue: a task keeps running long after its deadline. Only ending the process stops that task.
+- Unresponsive: no Python thread runs, as when C code holds the GIL. Such code usually returns, so the timeout is long
+  and the leases are renewed meanwhile.
 
-Silence is the sum of the times between two looks, of which each counts two seconds at most. After the machine was
-suspended, or the worker was stopped together with its children, a child has not been silent for long.
+Silence is measured by adding up the gaps between checks, each capped at MAX_COUNTED_GAP_SECONDS. Suspending the
+machine, or stopping the supervisor together with its children, therefore does not count as a hang.
 """
 
 import logging
@@ -26,19 +26,17 @@ logger = logging.getLogger("django_pgqueue")
 
 MAX_COUNTED_GAP_SECONDS = 2.0
 LOOP_STALLED_SECONDS = 30.0
-INTERPRETER_SILENT_SECONDS = 10.0  # without a sign of its interpreter a child would not read what it is told, either
+INTERPRETER_SILENT_SECONDS = 10.0  # after this, assume that the child cannot read commands either
 UNRESPONSIVE_SECONDS = 600.0
-CHECK_INTERVAL_SECONDS = (
-    0.5  # to read thousands of claims takes milliseconds, and a busy child often wakes its supervisor
-)
+CHECK_INTERVAL_SECONDS = 0.5  # reading thousands of claims takes milliseconds, and the supervisor wakes often
 KILL_AFTER_SECONDS = 5.0  # after the grace period
 
 
 class Hang(NamedTuple):
     """
-    *why* a child must end. If it *can_hear*, it is told so, and first finishes its other jobs.
+    The *reason* why a child must exit. If it *is_responsive*, it is asked to stop and may finish its other jobs.
 
-    *blames_tasks*: any task that was running may have caused this, so each counts as a crash.
+    *blames_tasks* means that any running task may be the cause, so each of their attempts counts as a crash.
     """
 
     reason: str
@@ -47,7 +45,7 @@ class Hang(NamedTuple):
 
 
 class HangDetector:
-    """Judges one child, in which a task may go on for *grace* seconds after its deadline."""
+    """Evaluates the vitals of one child, whose tasks may run for *grace* seconds past their deadlines."""
 
     def __init__(self, grace: float) -> None:
         self._grace = grace
@@ -58,9 +56,9 @@ class HangDetector:
         self._overdue_for: dict[Claim, float] = {}
 
     def check(self, vitals: Vitals, held: Sequence[ClaimState], *, is_stopped: bool) -> Hang | None:
-        """Return why the child must end, or ``None`` if it may live."""
+        """Return why the child must exit, or ``None`` if it may continue."""
         now = time.monotonic()
-        has_started = vitals.interpreter_alive_at > 0.0  # to import a large project takes as long as it takes
+        has_started = vitals.interpreter_alive_at > 0.0  # importing the project has no time limit
         elapsed = min(now - self._checked_at, MAX_COUNTED_GAP_SECONDS) if has_started and not is_stopped else 0.0
         self._checked_at = now
         loop_is_silent = vitals.loop_alive_at == self._vitals.loop_alive_at
@@ -68,9 +66,7 @@ class HangDetector:
         self._vitals = vitals
         self._loop_silent_for = self._loop_silent_for + elapsed if loop_is_silent else 0.0
         self._interpreter_silent_for = self._interpreter_silent_for + elapsed if interpreter_is_silent else 0.0
-        if (
-            self._interpreter_silent_for >= INTERPRETER_SILENT_SECONDS
-        ):  # the loop could not run, and may not be the first to
+        if self._interpreter_silent_for >= INTERPRETER_SILENT_SECONDS:  # the loop could not have run either
             self._loop_silent_for = 0.0
         self._overdue_for = {
             task.claim: self._overdue_for.get(task.claim, 0.0) + min(elapsed, now - task.deadline)
@@ -93,7 +89,7 @@ class HangDetector:
 
 
 class ChildMonitor:
-    """Watches *child*, and ends it when it hangs. *verdict* says why, from then on."""
+    """Monitors *child* and terminates it if it hangs. From then on, *hang* holds the reason."""
 
     def __init__(self, child: ChildProcess, grace: float) -> None:
         self.hang: Hang | None = None
@@ -104,7 +100,7 @@ class ChildMonitor:
         self._kill_at = float("inf")
 
     def check(self) -> None:
-        """Do what it is time to do."""
+        """Check the child if a check is due, and kill it if it was asked to stop and is out of time."""
         now = time.monotonic()
         if now > self._kill_at:
             self._child.kill()

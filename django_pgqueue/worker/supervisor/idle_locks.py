@@ -1,16 +1,16 @@
 """
-The locks that a worker holds while it sleeps, so that enqueues ring for it: see `db.notifications`.
+The advisory locks that an idle worker holds to make enqueues send notifications. See `db.notifications`.
 
-There is one for each queue that the worker names, or one for all queues, and the lock of the *leader*. Of all workers
-that serve the same queues, only the leader takes any other lock, and only the leader is woken by a notification.
+There is one lock for each queue that the worker names, or one for all queues, plus the *leader* lock. Among workers
+that serve the same queues, only the leader takes queue locks, and only the leader is woken by a notification.
 
-    Another worker is the leader:     this worker takes no lock, and tries again later.
-    A lock is free:                   the leader takes it.
-    Another worker has a lock:        it sleeps, so enqueues ring. That is as good, since the leader hears it, too.
-    Enqueues in flight have a lock:   the leader waits for it. Enqueues that come later ring already.
+- If another worker is the leader, this worker takes no locks and retries later.
+- If a queue lock is free, the leader takes it.
+- If another worker holds it, enqueues already notify, and the leader receives those notifications too.
+- If uncommitted enqueues hold it, the leader waits for it. Later enqueues see the waiter and notify.
 
-It waits on a second connection, because the first one has to hear notifications. To try again and again instead would
-mean to wait for the end of one long transaction, while the jobs of short ones go by unannounced.
+The wait uses a second connection, because the first must keep receiving notifications. Retrying instead of waiting
+would not work: until one long transaction ended, the jobs of short ones would be committed without a notification.
 """
 
 import json
@@ -29,19 +29,18 @@ from django_pgqueue.db.base import execute, is_lock_conflict
 from django_pgqueue.db.connection import Session, WatchedConnection
 from django_pgqueue.worker.ipc.wakeup import readable
 
-MAX_NAMED_QUEUES = 8  # a worker of more queues takes the lock for all
-WAIT_SECONDS = 1.0  # for a lock, at a time; the snapshot of a longer wait would keep vacuum from its work
-RESPONSE_SECONDS = 10.0  # more, for the server to say that the wait is over
+MAX_NAMED_QUEUES = 8  # a worker that serves more takes the lock for all queues
+WAIT_SECONDS = 1.0  # per wait for a lock; the snapshot of a longer wait would hold back vacuum
+RESPONSE_SECONDS = 10.0  # additional time for the server's response to arrive
 RETRY_SECONDS = 2.2
 
 
 class IdleLocks:
     """
-    The locks of a worker that serves *queues*, for the listener's thread. *waiter* is the second connection.
+    The locks of a worker that serves *queues*. Used on the listener thread. *waiter* is the second connection.
 
-    *leads_since* is the moment at which the worker became the leader, zero while it is not. *waits_since* is the moment
-    at which it began to wait for a lock, zero while it does not. Missing locks may be tried for at *try_at*. All are
-    monotonic.
+    *leader_since* is when the worker became the leader, and *waiting_since* when it began waiting for a lock; each is
+    zero otherwise. *retry_at* is when to try the missing locks again. All times are monotonic.
     """
 
     def __init__(self, queues: Queues, waiter: Session) -> None:
@@ -50,7 +49,7 @@ class IdleLocks:
         self._leader_key = _leader_key(queues)
         self._listening: WatchedConnection | None = None
         self._waiter = waiter
-        self._waiting: WatchedConnection | None = None  # while *waiter* is connected
+        self._waiting: WatchedConnection | None = None  # set while *waiter* is connected
         self._lost_sessions: list[tuple[int, datetime]] = []
         self._table = 0
         self._keys: Sequence[int] = ()
@@ -59,18 +58,18 @@ class IdleLocks:
 
     @property
     def are_complete(self) -> bool:
-        """Whether the worker is the leader and has all locks that it wants."""
+        """Whether the worker is the leader and holds all the locks that it needs."""
         return self.leader_since > 0 and len(self._held) == len(self._keys)
 
     @property
     def descriptors(self) -> list[int]:
-        """The second connection's descriptor, if it is open. It becomes readable when the wait for a lock is over."""
+        """The second connection's descriptor, if it is open. It becomes readable when a lock wait ends."""
         return [self._waiting.fileno()] if self._waiting is not None else []
 
     def open(self, connection: WatchedConnection) -> None:
-        """Begin without any lock. *connection* listens already: enqueues that find a lock taken rely on it."""
+        """Start with no locks. *connection* must already be listening: enqueues that find a lock taken rely on that."""
         self._listening = connection
-        # The server may not have noticed yet that our last sessions are lost. They would keep us from their locks.
+        # The server may not have noticed that our previous sessions are gone, in which case they still hold locks.
         while self._lost_sessions:
             notifications.end_session(connection, self._lost_sessions[-1])
             self._lost_sessions.pop()
@@ -81,22 +80,22 @@ class IdleLocks:
         self._keys = notifications.resolve_keys(connection, names or []) if are_few else [notifications.ANY_KEY]
 
     def close(self) -> None:
-        """Close the second connection. The locks of a session end with it."""
+        """Close the second connection. A session's locks are released when it ends."""
         self.leader_since = self.waiting_since = self.retry_at = 0.0
         self._held.clear()
         self._listening = self._waiting = None
         self._waiter.close()
 
     def check(self) -> None:
-        """Raise unless both connections still answer, and the locks are those that enqueues try."""
+        """Raise an error unless both connections respond and the locks are still the ones that enqueues try."""
         assert self._listening is not None
-        if notifications.table_of(self._listening) != self._table:  # restored from a dump, or migrated to zero and back
+        if notifications.table_of(self._listening) != self._table:  # restored from a dump, or migrated from zero
             raise psycopg.OperationalError("The jobs' table has been made anew.")
         if self._waiting is not None and not self.waiting_since:
             self._waiting.execute("SELECT 1")
 
     def acquire_missing(self) -> bool:
-        """Take what is free, and begin to wait for a lock that enqueues have. Return whether any lock was taken."""
+        """Take the free locks, and start waiting for one that enqueues hold. Return whether any lock was taken."""
         assert self._listening is not None
         held_before = len(self._held) + (self.leader_since > 0)
         missing = [key for key in self._keys if key not in self._held]
@@ -110,25 +109,25 @@ class IdleLocks:
         return len(self._held) + (self.leader_since > 0) > held_before
 
     def release_locks(self) -> None:
-        """Let all locks go, and tell other workers that they can have them."""
+        """Release all locks and notify other workers that they can take them."""
         assert self._listening is not None
         if self._waiting is not None:
-            if self.waiting_since:  # to enqueues a worker that waits for a lock looks like one that has it
+            if self.waiting_since:  # to an enqueue, waiting for a lock looks the same as holding it
                 self._cancel_wait()
             notifications.release_locks(self._waiting, hand_over=False)
         notifications.release_locks(self._listening, hand_over=True)
         self.leader_since = self.retry_at = 0.0
         self._held.clear()
 
-    # ---- waiting for enqueues in flight
+    # ---- waiting for uncommitted enqueues
 
     @property
     def wait_deadline(self) -> float:
-        """When the server must have said that the wait is over."""
+        """The time by which the server must have responded to the lock wait."""
         return self.waiting_since + WAIT_SECONDS + RESPONSE_SECONDS
 
     def poll_wait(self) -> bool:
-        """Return whether the lock that was waited for has just been taken. Raises if the connection is lost."""
+        """Return whether the awaited lock has just been granted. Raises an error if the connection is lost."""
         if self._waiting is None:
             return False
         self._waiting.pgconn.consume_input()
@@ -152,8 +151,8 @@ class IdleLocks:
 
     def _cancel_wait(self) -> None:
         assert self._waiting is not None
-        # Before libpq 17, cancelling has no time limit and stops all threads, also the one that renews. There the
-        # server ends the wait, after WAIT_SECONDS.
+        # Before libpq 17, canceling has no timeout and blocks all threads, including the one that renews leases. With
+        # those versions, let the server end the wait after WAIT_SECONDS.
         if psycopg.capabilities.has_cancel_safe():
             self._waiting.cancel_safe(timeout=RESPONSE_SECONDS)
         while self.waiting_since:
@@ -161,7 +160,7 @@ class IdleLocks:
             self.poll_wait()
 
     def _end_wait(self) -> bool:
-        """Read the answer. Return whether the lock is ours."""
+        """Read the result of the wait. Return whether the lock was granted."""
         assert self._waiting is not None
         with self._waiting.waiting():
             is_granted = _is_granted(self._waiting)
@@ -172,7 +171,7 @@ class IdleLocks:
 
 
 def _is_granted(connection: WatchedConnection) -> bool:
-    """Read the answer to the wait for a lock. Raise any error that says more than that the time was over."""
+    """Read the result of a lock wait. Raise any error other than a lock conflict."""
     is_granted = False
     while (result := connection.pgconn.get_result()) is not None:
         if result.status == ExecStatus.TUPLES_OK:
@@ -187,7 +186,7 @@ def _is_granted(connection: WatchedConnection) -> bool:
 
 
 def _leader_key(queues: Queues) -> int:
-    """Return the key of the leader's lock, which is the same for all workers that serve the same queues."""
+    """Return the key of the leader lock, which is the same for all workers that serve the same queues."""
     served = [
         sorted(queues.names_to_scan or []),
         queues.names_to_scan is None,

@@ -1,12 +1,12 @@
 """
-The supervisor's thread that waits for notifications.
+The supervisor thread that receives PostgreSQL notifications.
 
-They say that jobs were enqueued, that running jobs were cancelled, that another worker has handed over, or that
-somebody asks what a task is doing. What follows from the first and the third is for the `Dispatcher` to decide.
+A notification reports an enqueued job, a cancelled job, another worker's handover, or a request for a task's stack.
+`Dispatcher` decides how to react to enqueues and handovers.
 
-A notification is only a hint, because children also look for jobs after each poll interval. So it does no harm to miss
-one. Behind a pooler in transaction mode none arrives, as each transaction gets another session. A pooler does not say
-what it is, so the thread tries out whether notifications arrive. If not, it takes no locks, either.
+Notifications are only hints: children also poll, so missing one does no harm. None arrive through a pooler in
+transaction mode, where each transaction may get a different session. A pooler does not reveal its mode, so the thread
+sends itself a probe notification. If that does not arrive, it takes no locks either.
 """
 
 import logging
@@ -24,25 +24,26 @@ from django_pgqueue.db.connection import Session, WatchedConnection
 from django_pgqueue.db.notifications import HANDOVER_CHANNEL
 from django_pgqueue.db.reconnect import Outage
 from django_pgqueue.db.stacks import STACK_CHANNEL
+from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess
 from django_pgqueue.worker.ipc.wakeup import Wakeup
 from django_pgqueue.worker.threads import RestartingThread
 
-from ..config import WorkerConfig
 from .dispatcher import Dispatcher
 
 logger = logging.getLogger("django_pgqueue")
 
-CHECK_SECONDS = 10.0  # between two checks of a connection that is silent, and may be lost
-PROBE_SECONDS = 5.0  # for our own notification to arrive
+CHECK_SECONDS = 10.0  # between checks that a quiet connection is still alive
+PROBE_SECONDS = 5.0  # how long to wait for the probe notification
 PROBE_AGAIN_SECONDS = 600.0
 
 
 class Listener(RestartingThread):
     """
-    Calls *wake* to have a child claim jobs, *look* to have one look for jobs, and *check_claims* when running jobs were
-    cancelled. *show_stack* is called with the payload of each question for a stack. *children* returns those that live
-    now.
+    Turns notifications into callbacks.
+
+    *wake* makes a child claim jobs, and *scan* makes one check for jobs. *check_claims* is called when running jobs
+    were cancelled, and *show_stack* with the payload of each stack request. *children* returns the live children.
     """
 
     def __init__(
@@ -71,21 +72,21 @@ class Listener(RestartingThread):
 
     @property
     def sessions(self) -> list[Session]:
-        """For the watchdog."""
+        """The sessions for the watchdog to check."""
         return [self._session, self._probe_session, self._waiter]
 
     def stop(self) -> None:
-        """Have the thread end. It may wait for the database meanwhile, so do not wait for its end."""
+        """Ask the thread to exit. Don't join it, because it may be blocked on the database."""
         self._stopping.set()
         self._wakeup.wake()
 
     def retire(self) -> None:
-        """This worker claims no more jobs, so let another be woken for them."""
+        """Hand over to another worker, because this one claims no more jobs."""
         self._dispatcher.retire()
         self._wakeup.wake()
 
     def child_status_changed(self, *, more_jobs: bool = False) -> None:
-        """A child has found no more jobs, has died, or has found *more_jobs* than it can take."""
+        """Wake the thread because a child became idle, died, or found *more_jobs* than it can take."""
         if more_jobs:
             self._dispatcher.more_jobs()
         self._wakeup.wake()
@@ -97,7 +98,7 @@ class Listener(RestartingThread):
             except psycopg.Error as error:
                 self._close()
                 self._stopping.wait(self._outage.failed(error))
-            except Exception:  # a thread begins here; polling goes on without it
+            except Exception:  # top of the thread; polling continues regardless
                 logger.exception("Listening for notifications failed; trying again.")
                 self._close()
                 self._stopping.wait(1.0)
@@ -109,8 +110,8 @@ class Listener(RestartingThread):
             self._outage.recovered()
             self._fall_back_to_polling()
             return
-        connection.add_notify_handler(self._received.append)  # for those that come with the answer to a statement
-        # Committed before any lock is tried: an enqueue that finds a lock taken relies on somebody to hear it.
+        connection.add_notify_handler(self._received.append)  # for those that arrive with a statement's result
+        # Commit this before trying any lock: an enqueue that finds a lock taken relies on its holder listening.
         execute(
             connection, f"LISTEN {CHANNEL}; LISTEN {CANCEL_CHANNEL}; LISTEN {HANDOVER_CHANNEL}; LISTEN {STACK_CHANNEL}"
         )
@@ -119,10 +120,10 @@ class Listener(RestartingThread):
         if self._has_warned:
             self._has_warned = False
             logger.info("Notifications arrive now.")
-        self._wake()  # for jobs that were enqueued while nobody listened
+        self._wake()  # for jobs enqueued before listening began
         check_at = time.monotonic() + CHECK_SECONDS
         while not self._stopping.is_set():
-            connection.check_writable()  # after a switchover, notifications are sent on another server
+            connection.check_writable()  # after a switchover, notifications are sent on the new primary
             self._dispatch(connection.info.backend_pid)
             pause = self._dispatcher.run_once()
             if not self._received:
@@ -132,7 +133,7 @@ class Listener(RestartingThread):
                 check_at = time.monotonic() + CHECK_SECONDS
 
     def _wait(self, connection: WatchedConnection, seconds: float) -> None:
-        """Wait until something is heard or happens, up to *seconds*."""
+        """Wait for a notification or another event, for at most *seconds*."""
         self._wakeup.wait(seconds, [connection.fileno(), *self._dispatcher.locks.descriptors])
         connection.pgconn.consume_input()  # raises if the connection is lost
         while (notification := connection.pgconn.notifies()) is not None:
@@ -140,7 +141,7 @@ class Listener(RestartingThread):
             self._received.append(psycopg.Notify(channel, payload, notification.be_pid))
 
     def _dispatch(self, own_pid: int) -> None:
-        """Do what the notifications call for that have arrived. Any number of new jobs wakes one child."""
+        """Handle the received notifications. Any number of new jobs wakes one child."""
         received, self._received[:] = list(self._received), []
         if any(notification.channel == CANCEL_CHANNEL for notification in received):
             self._check_claims()
@@ -155,10 +156,11 @@ class Listener(RestartingThread):
 
     def _receives_notifications(self, connection: WatchedConnection) -> bool:
         """
-        Whether a notification reaches *connection* while it asks nothing.
+        Return whether notifications reach *connection* while it is idle.
 
-        Another connection sends it, because with the answer to a statement it might arrive in any case. The channel is
-        used only once, because a pooler may leave the session listening to it for ever.
+        A second connection sends the probe, because one sent on the same connection could arrive with the statement's
+        result even through a pooler. The channel is used only once, because a pooler may leave the session listening to
+        it.
         """
         channel = f"{CHANNEL}_probe_{secrets.token_hex(8)}"
         connection.execute(f"LISTEN {channel}")
@@ -169,7 +171,7 @@ class Listener(RestartingThread):
         return bool(received)
 
     def _fall_back_to_polling(self) -> None:
-        """Say that notifications do not arrive, and wait until it is time to try again."""
+        """Warn once that notifications do not arrive, and wait until it is time to probe again."""
         self._close()
         if not self._has_warned:
             self._has_warned = True

@@ -1,11 +1,10 @@
 """
-The signals that ask a worker to stop, and the one that says that a child has ended.
+The supervisor's handling of SIGTERM, SIGINT and SIGCHLD.
 
-The first signal asks for an orderly end, the second for an end at once. Both are counted from the beginning of the
-command, before Django's checks and long before there is a child. A handler only counts, and wakes the main thread.
+The first stop signal requests a graceful shutdown, and the second an immediate one. Both are counted from the start of
+the command, before Django's system checks run. A handler only counts the signal and wakes the main thread.
 
-In a container the worker may be PID 1. To that process the system delivers only signals that have a handler, and leaves
-it to reap orphans.
+In a container the worker may be PID 1, which receives only the signals that it has handlers for, and must reap orphans.
 """
 
 import os
@@ -22,9 +21,9 @@ EXIT_FORCED = 3
 
 class ShutdownSignals:
     """
-    For the main thread. *count* is how often the worker was asked to stop.
+    Counts stop signals in *count*. Used on the main thread.
 
-    Until the supervisor sets *are_heeded* and looks at the count, a second signal ends the process here.
+    Until the supervisor sets *is_supervised* and starts checking the count, a second signal exits the process directly.
     """
 
     def __init__(self) -> None:
@@ -33,19 +32,19 @@ class ShutdownSignals:
         self._wakeup: Wakeup | None = None
 
     def watch(self) -> None:
-        """Install the handlers, if they are not installed yet."""
+        """Install the handlers, unless they are already installed."""
         if self._wakeup is not None:
             return
         self._wakeup = Wakeup()
         signal.set_wakeup_fd(self._wakeup.writer, warn_on_full_buffer=False)  # Python writes a byte for each signal
         for number in STOP_SIGNALS:
             signal.signal(number, self._on_signal)
-        signal.signal(signal.SIGCHLD, lambda number, frame: None)  # without a handler no byte is written
+        signal.signal(signal.SIGCHLD, lambda number, frame: None)  # the byte is written only if there is a handler
 
     @contextmanager
     def watched(self) -> Iterator[None]:
-        """Watch the signals in this block. Afterwards restore the handlers of the code that called the command."""
-        if self._wakeup is not None:  # installed by `watch`, for as long as the process lives
+        """Handle signals inside this block, and restore the caller's handlers afterward."""
+        if self._wakeup is not None:  # `watch` installed them for the life of the process
             yield
             return
         before = {number: signal.getsignal(number) for number in (*STOP_SIGNALS, signal.SIGCHLD)}
@@ -56,13 +55,13 @@ class ShutdownSignals:
         finally:
             signal.set_wakeup_fd(wakeup_before)
             for number, handler in before.items():
-                signal.signal(number, signal.SIG_DFL if handler is None else handler)  # None: it was not Python's
+                signal.signal(number, signal.SIG_DFL if handler is None else handler)  # None: not set from Python
             assert self._wakeup is not None
             self._wakeup.close()
             self._wakeup = None
 
     def sleep(self, seconds: float, descriptors: Sequence[int]) -> None:
-        """Sleep until a signal arrives or one of the descriptors *voices* is readable, up to *seconds*."""
+        """Sleep until a signal arrives or one of *descriptors* is readable, for at most *seconds*."""
         assert self._wakeup is not None
         self._wakeup.wait(seconds, descriptors)
 
@@ -74,9 +73,9 @@ class ShutdownSignals:
 
 def reap_orphans(children: Collection[int]) -> None:
     """
-    If this process is PID 1, reap dead processes that are not among *children*.
+    If this process is PID 1, reap exited processes other than *children*.
 
-    A process that a task has started becomes a child of PID 1 when its parent ends, and would stay as a zombie.
+    A process started by a task is reparented to PID 1 when its parent exits, and would otherwise remain a zombie.
     """
     if os.getpid() != 1:
         return
@@ -85,6 +84,6 @@ def reap_orphans(children: Collection[int]) -> None:
             dead = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         except ChildProcessError:
             return
-        if dead is None or dead.si_pid in children:  # its `ChildManager` reaps it, and the next call goes on
+        if dead is None or dead.si_pid in children:  # its `ChildManager` reaps it; the next call continues
             return
         os.waitpid(dead.si_pid, 0)

@@ -1,9 +1,8 @@
 """
-Keep a child running: start it, watch it, and start another when it has ended.
+Keep a child running: start it, monitor it, and replace it when it exits.
 
-A child that died is replaced after a pause. The pause doubles with each death, so a child that cannot live does not
-cost all of the CPU; after six that died before they were ready, the worker gives up. A child that retires, since it has
-run its number of jobs or has grown too large, is replaced at once.
+A child that dies is restarted with exponential backoff, so a crash loop does not use up the CPU. The worker gives up
+when MAX_EARLY_DEATHS children in a row die before they are ready. A recycled child is replaced immediately.
 """
 
 import logging
@@ -11,30 +10,31 @@ import time
 from collections.abc import Callable
 
 from django_pgqueue.core.counters import TaskCounters
+from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess, ChildStatus
 from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED
 from django_pgqueue.worker.maintenance.recovery import DeadChild, describe_exit
 
-from ..config import WorkerConfig
 from .hangs import ChildMonitor
 
 logger = logging.getLogger("django_pgqueue")
 
 FIRST_RESTART_PAUSE_SECONDS = 0.1
 LONGEST_RESTART_PAUSE_SECONDS = 5.0
-HEALTHY_SECONDS = 60.0  # the death of a child that has lived for longer is followed by the first pause again
-MAX_EARLY_DEATHS = 6  # in a row, of children that were not ready yet
+HEALTHY_SECONDS = 60.0  # a child that lives this long resets the backoff
+MAX_EARLY_DEATHS = 6  # consecutive deaths of children that were not ready yet
 KILL_WAIT_SECONDS = 5.0
 
 
 class ChildManager:
     """
-    Keeps one child of the worker *name* running, for the supervisor's main thread. *report* is called with each death,
-    *count* with what the child has counted.
+    Keeps one child of the worker *name* running. Used on the supervisor's main thread.
 
-    *child* is ``None`` while none is running, and *restart_at* is the monotonic moment at which the next is started. No
-    other follows when the keeper *has_successor*, which is another keeper, when it *gave_up*, when the worker stops, or
-    when a burst is over.
+    *report* is called for each child that exits, and *add_stats* with the counters that a child sends.
+
+    *child* is ``None`` between children, and *restart_at* is the monotonic time at which the next one starts. None is
+    started once another manager has taken over (*has_successor*), this one *gave_up*, the worker is stopping, or a
+    burst is over.
     """
 
     def __init__(
@@ -55,7 +55,7 @@ class ChildManager:
         self._burst_is_over = False
         self._early_deaths = 0
         self._restart_pause = FIRST_RESTART_PAUSE_SECONDS
-        # Of the child that is here, or was the last.
+        # These describe the current child, or the last one.
         self._monitor: ChildMonitor | None = None
         self._started_at = 0.0
         self._is_ready = False
@@ -66,16 +66,16 @@ class ChildManager:
 
     @property
     def is_finished(self) -> bool:
-        """Whether there is no child, and none will follow."""
+        """Whether there is no child and none will be started."""
         return self.child is None and (self.has_successor or self._is_stopping or self._burst_is_over or self.gave_up)
 
     @property
     def is_starting(self) -> bool:
-        """Whether a child is about to be started, or is not ready yet."""
+        """Whether a child is about to be started or is not ready yet."""
         return not (self._is_ready or self.is_finished)
 
     def poll(self) -> ChildStatus:
-        """Replace, watch or start the child, as it is time to. Return what it has said since the last time."""
+        """Start, check or replace the child as needed. Return the status that it has sent since the last call."""
         status = ChildStatus()
         if self.child is not None:
             status = self._read_pipes(self.child)
@@ -90,10 +90,11 @@ class ChildManager:
 
     def hand_over(self) -> bool:
         """
-        If the child claims no more jobs, or is suspect, let it be the last here. Return whether it is.
+        If the child has stopped claiming or is suspect, make it this manager's last. Return whether that happened.
 
-        The caller then has another keeper start a child at once, because the last jobs of this one may take hours. But
-        in a burst the next child is started here: the burst is over when one child finds nothing more to do.
+        The caller then starts a replacement under a new manager at once, because this child's remaining jobs may take
+        hours. In burst mode this manager starts the replacement itself, since a burst ends when one child finds nothing
+        to do.
         """
         if self.child is None or self.has_successor:
             return False
@@ -107,15 +108,15 @@ class ChildManager:
         return True
 
     def stop(self, grace: float) -> None:
-        """Let the child finish what runs within *grace* seconds, and start no other."""
+        """Give the child *grace* seconds to finish its running jobs, and start no replacement."""
         self._is_stopping = True
         if self.child is not None:
             self.child.stop(grace)
             if not self._is_ready:
-                self.child.terminate()  # it holds no jobs yet, so it need not first import the project
+                self.child.terminate()  # it holds no jobs, so don't wait for it to import the project
 
     def kill(self) -> None:
-        """End the child at once, and start no other."""
+        """Kill the child, and start no replacement."""
         self._is_stopping = True
         if self.child is not None:
             self.child.kill()
@@ -127,7 +128,7 @@ class ChildManager:
         self._started_at = time.monotonic()
         try:
             self.child = ChildProcess(self._config, self._name)
-        except OSError as error:  # there is no memory for it, or there are too many processes or files
+        except OSError as error:  # out of memory, processes or file descriptors
             self._early_deaths += 1
             self._schedule_restart()
             logger.error("A child could not be started (%s).", error)
@@ -144,16 +145,15 @@ class ChildManager:
         return status
 
     def _handle_exit(self, child: ChildProcess, exit_code: int) -> None:
-        """Report the death of *child*, log it, and decide when another is started."""
+        """Report and log the exit of *child*, and decide when to start its replacement."""
         self.child = None
         held = child.held()
         hang = self._monitor.hang if self._monitor is not None else None
-        # A burst is over when a child has ended and holds nothing. With jobs in its hands, a task has ended the
-        # process.
+        # A burst is over when a child exits holding no claims. If it still holds some, a task ended the process.
         was_expected = child.stop_requested or (self._config.burst and not held)
         is_clean_exit = exit_code == 0 and was_expected and hang is None
         has_retired = exit_code == EXIT_RETIRED and not held
-        # Its last jobs waited for locks that an interrupted task had not given back.
+        # Its remaining jobs were waiting for locks that an interrupted task never released.
         has_left_jobs = exit_code == EXIT_RETIRED and child.is_suspect
         if not self._is_ready and not child.stop_requested:
             self._early_deaths += 1

@@ -1,4 +1,4 @@
-"""Answer people who ask what the task of a job is doing now. `stack_file` says how."""
+"""Answer an operator's request for the current stack of a running task. See `ipc.stack_file`."""
 
 import logging
 import os
@@ -16,7 +16,7 @@ from django_pgqueue.worker.ipc.process import ChildProcess
 
 logger = logging.getLogger("django_pgqueue")
 
-COMMAND_SECONDS = 1.0  # for the child to answer, before C code is taken to hold its interpreter
+COMMAND_SECONDS = 1.0  # if the child has not answered by then, assume that C code holds the GIL
 DUMP_SECONDS = 0.5
 POLL_SECONDS = 0.02
 
@@ -28,17 +28,17 @@ BUSY_SEVERAL_TASKS = BUSY_NOTE + "These are the tasks that run in it:\n"
 
 
 class StackRequests:
-    """For the worker *name*. *children* returns those that live now. A thread runs only while there are questions."""
+    """Answers requests for the worker *name*, each on a short-lived thread. *children* returns the live children."""
 
     def __init__(self, config: WorkerConfig, name: str, children: Callable[[], list[ChildProcess]]) -> None:
         self._config = config
         self._name = name
         self._children = children
         self._requests: SimpleQueue[tuple[int, str]] = SimpleQueue()
-        self._lock = threading.Lock()  # one thread at a time reads the children's files
+        self._lock = threading.Lock()  # only one thread at a time may use the children's stack files
 
     def handle(self, payload: str) -> None:
-        """Answer the question in a notification, if a child of this worker runs the job. Does not wait."""
+        """Answer the request in *payload* if a child of this worker is running the job. Does not block."""
         try:
             job_id, token = parse_request(payload)
         except ValueError:
@@ -58,7 +58,7 @@ class StackRequests:
                     answer(connection, self._name, token, text_for(connection)(text.replace("\0", "")))
             except Empty:
                 pass
-            except Exception as error:  # a thread begins here, and whoever asks does not wait for long
+            except Exception as error:  # top of the thread; the requester times out
                 logger.warning("A question for a stack could not be answered: %s", error)
 
     def _child_with(self, job_id: int) -> ChildProcess | None:
@@ -69,7 +69,7 @@ class StackRequests:
 
 
 def stack_in(child: ChildProcess, job_id: int) -> str:
-    """Return what the task of a job is doing in *child*, or "" if it has ended."""
+    """Return the stack of the job's task in *child*, or "" if the task has finished."""
     file = child.stack_file
     file.clear()
     child.show_stack(job_id)
@@ -79,7 +79,7 @@ def stack_in(child: ChildProcess, job_id: int) -> str:
     file.clear()
     child.dump_stacks()
     _wait_until(file.dumped, DUMP_SECONDS)
-    time.sleep(POLL_SECONDS)  # for the rest of it
+    time.sleep(POLL_SECONDS)  # let the dump finish
     stacks = file.dumped()
     if not stacks:
         return ""
@@ -87,7 +87,7 @@ def stack_in(child: ChildProcess, job_id: int) -> str:
 
 
 def _wait_until(condition: Callable[[], object], seconds: float) -> None:
-    """Return once *condition* is true, or after so many *seconds*."""
+    """Wait until *condition* is true, for at most *seconds*."""
     deadline = time.monotonic() + seconds
     while not condition() and time.monotonic() < deadline:
         time.sleep(POLL_SECONDS)

@@ -1,8 +1,8 @@
 """
-The process that ``runworker`` starts. It keeps children running, and runs no task itself.
+The supervisor's main thread, which keeps children running until the worker is asked to stop.
 
-The main thread sleeps until a signal arrives, or until a child says something or ends. It does not use the database
-while there are children, so a database that does not answer delays no signal. That is for `MaintenanceThread` and `Listener`.
+It sleeps until a signal arrives or a child sends a message or exits. While there are children it leaves the database to
+`MaintenanceThread` and `Listener`, so an unresponsive database never delays signal handling.
 """
 
 import logging
@@ -19,12 +19,12 @@ from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.db.connection import Session
 from django_pgqueue.db.reconnect import Outage
 from django_pgqueue.db.scan import scan_queues
+from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess
+from django_pgqueue.worker.logs import LogWriter
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread
+from django_pgqueue.worker.watchdog import Watchdog
 
-from ..config import WorkerConfig
-from ..logs import LogWriter
-from ..watchdog import Watchdog
 from .hangs import KILL_AFTER_SECONDS
 from .listener import Listener
 from .os_signals import EXIT_FORCED, ShutdownSignals, reap_orphans
@@ -34,17 +34,15 @@ from .stack_requests import StackRequests
 logger = logging.getLogger("django_pgqueue")
 
 CHECK_SECONDS = 1.0
-MAINTENANCE_STOP_SECONDS = 5.0  # at the end, to take back the jobs of dead children
-MIN_DRAINING_SUSPECTS = (
-    3  # children that may finish their last jobs at the same time, since a task was interrupted in them
-)
+MAINTENANCE_STOP_SECONDS = 5.0  # at shutdown, for recovering the jobs of dead children
+MIN_DRAINING_SUSPECTS = 3  # at least this many suspect children may drain at once
 
 EXIT_OK = 0
 EXIT_CHILD_CANNOT_START = 1
 
 
 class Supervisor:
-    """Runs one worker, in the main thread. *signals* may be watched already."""
+    """Runs one worker on the main thread. The handlers of *signals* may already be installed."""
 
     def __init__(self, config: WorkerConfig, signals: ShutdownSignals | None = None) -> None:
         self._config = config
@@ -62,11 +60,11 @@ class Supervisor:
         )
         self._session = Session(config.database, f"pgqueue start {os.getpid()}")
         self._watchdog = Watchdog([self._session, self._maintenance.session, *self._listener.sessions])
-        self._poll_at = 0.0  # monotonic; when to have the next child look for jobs
+        self._poll_at = 0.0  # monotonic; when the next child is asked to poll
         self._managers = [self._new_manager() for _ in range(config.processes)]
 
     def run(self) -> int:
-        """Work until told to stop, or in burst mode until nothing is left; return the process's exit code."""
+        """Run until stopped or, in burst mode, until no job is due. Return the process's exit code."""
         with LogWriter().writing():
             return self._work()
 
@@ -96,7 +94,7 @@ class Supervisor:
         logger.info("Worker %s ends.", os.getpid())
         return code
 
-    # ---- the children
+    # ---- supervising children
 
     def _supervise(self) -> int:
         self._signals.is_supervised = True
@@ -130,7 +128,7 @@ class Supervisor:
         child = manager.child
         status = manager.poll()
         has_died = child is not None and manager.child is not child
-        # A dead child may have been told of jobs, and not have looked for them.
+        # A dead child may have been woken for jobs that it never claimed.
         if has_died:
             self._wake_one(exclude=manager.child)
         elif status.has_more_jobs:
@@ -140,13 +138,13 @@ class Supervisor:
 
     def _replace_retired(self) -> None:
         """
-        Start another child beside each one that claims no more, because its last jobs may take hours.
+        Start a replacement for each child that has stopped claiming, because its remaining jobs may take hours.
 
-        Only so many at a time, as many as there are processes, are left to their last jobs, or a worker that often
-        replaces its children would have a process for each long job. The others are replaced when they have ended.
+        At most ``--processes`` children drain at a time, or frequent recycling could leave one process per long job.
+        The others are replaced when they exit.
 
-        A suspect child claims on until it is replaced. One is replaced after the other, and only when the last
-        successor is ready, so that some child claims even if many tasks are interrupted at once.
+        A suspect child keeps claiming until it is replaced. Suspects are replaced one at a time, each once the previous
+        replacement is ready, so some child is claiming even when many tasks are interrupted at once.
         """
         self._managers = [manager for manager in self._managers if not (manager.has_successor and manager.is_finished)]
         draining = sum(manager.has_successor for manager in self._managers)
@@ -175,7 +173,7 @@ class Supervisor:
             manager.stop(self._config.grace)
 
     def _force_stop(self) -> int:
-        """End at once, after a second signal. The jobs that were running go back."""
+        """Stop immediately after a second signal. Running jobs are released."""
         logger.warning("Stopping at once.")
         self._kill_all()
         return EXIT_FORCED
@@ -192,15 +190,15 @@ class Supervisor:
 
     def _wake_one(self, exclude: ChildProcess | None = None, *, claim_at_once: bool = True) -> None:
         """
-        Wake the child with the most free slots. It claims at once if *is_sure*, and otherwise first looks for a job.
+        Wake the child with the most free slots. Unless *claim_at_once* is true, it scans before it claims.
 
-        If it finds more jobs than it can take, it says so, and the next child is woken. When no child has a free slot,
-        all are woken, so that each looks as soon as it has one. Also called by the listener's thread.
+        If it finds more jobs than it can take, it reports that, and the next child is woken. If no child has a free
+        slot, all are woken, so that each checks for jobs as soon as it has one. The listener thread calls this too.
         """
         children = [child for child in self._children() if child is not exclude and child.takes_jobs]
         if len(children) > 1:
             free = {child: self._config.concurrency - child.held_count() for child in children}
-            # Among equals the child whose last look was the longest ago, because each may look only so often.
+            # Break ties by the oldest scan, because each child's scans are throttled.
             idlest = max(children, key=lambda child: (free[child], -child.vitals().idle_since))
             children = [idlest] if free[idlest] > 0 else children
         for child in children:
@@ -210,7 +208,7 @@ class Supervisor:
                 child.request_scan()
 
     def _wake_one_idle(self) -> None:
-        """Wake the child whose last look for jobs was the latest. Called by the listener's thread."""
+        """Wake the idle child that scanned most recently. Called on the listener thread."""
         idle_since = {child: child.vitals().idle_since for child in self._children() if child.takes_jobs}
         latest = max(idle_since, key=idle_since.__getitem__, default=None)
         if latest is not None and idle_since[latest]:
@@ -218,9 +216,9 @@ class Supervisor:
 
     def _request_poll(self) -> None:
         """
-        Have one child with a free slot look for jobs, since a notification may have been lost.
+        Ask one child with a free slot to scan, in case a notification was lost.
 
-        The children take turns, because one that hangs may have the most free slots.
+        The children are asked in rotation, because a hung child may be the one with the most free slots.
         """
         for _ in self._managers:
             self._managers.append(self._managers.pop(0))
@@ -229,10 +227,10 @@ class Supervisor:
                 child.request_scan()
                 return
 
-    # ---- before the first child
+    # ---- startup
 
     def _wait_for_database(self) -> bool:
-        """Wait until the tables can be read. Return False if a signal came first."""
+        """Wait until the tables can be read. Return False if a stop signal arrives first."""
         outage = Outage(logging.WARNING)
         while not self._signals.count:
             try:
@@ -248,10 +246,10 @@ class Supervisor:
         return False
 
     def _check_capacity(self) -> None:
-        """Warn if the workers can need more connections than the server allows. A pooler has limits of its own."""
+        """Warn if the workers may need more connections than the server allows. A pooler has its own limits."""
         try:
             with self._session.single() as connection:
                 if connection.is_direct and (text := capacity.oversubscription(connection, self._config.connections)):
                     logger.warning("%s %s", text, capacity.OVERSUBSCRIBED_HINT)
-        except psycopg.Error as error:  # upkeep reports missing migrations and privileges
+        except psycopg.Error as error:  # the maintenance thread reports missing migrations and privileges
             logger.debug("Could not read the connection limits: %s", error)
