@@ -36,6 +36,7 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
+from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.core.states import STATUS_TIME_FIELDS, Status
 from django_pgqueue.monitoring.wait_reasons import deferred_call
@@ -44,7 +45,6 @@ from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS
 from ..exceptions import NoStack
 from ..functions import ClockTimestamp
 from ..models import Job, Worker
-from ..problems.problem import span
 from . import dead_letters, effects, job_detail, paused_queues, schedules, tracebacks  # noqa: F401 (registers pages)
 from .action_labels import DISCARD, REQUEUE
 from .actions import VerbsAdmin
@@ -197,7 +197,7 @@ class JobAdmin(VerbsAdmin):
 
     @admin.display(description=_("running for"))
     def running_time(self, job: Any) -> str | None:
-        return None if job.claimed_at is None else span((job.read_at - job.claimed_at).total_seconds())
+        return None if job.claimed_at is None else format_duration((job.read_at - job.claimed_at).total_seconds())
 
     @admin.display(description=_("worker"))
     def worker(self, job: Job) -> str | None:

@@ -26,10 +26,10 @@ from django.http import HttpRequest
 from django.utils.formats import number_format
 from django.utils.translation import gettext
 
+from django_pgqueue.core.formatting import AtLeast, capped, format_count
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, Connection, execute, fetch
 from django_pgqueue.functions import ClockTimestamp
-from django_pgqueue.models.stats import AtLeast, format_count
 
 from . import search
 from .filters import with_status
@@ -109,11 +109,7 @@ def count_in(parts: Iterable[models.QuerySet], statuses: Collection[str]) -> tup
             wanted += search.count(part.order_by().filter(status__in=statuses), COUNTED_ROWS - wanted)
         if wanted == COUNTED_ROWS:
             break
-    return _capped(total), _capped(wanted)
-
-
-def _capped(count: int) -> int:
-    return AtLeast(COUNTED_ROWS) if count >= COUNTED_ROWS else count
+    return capped(total, COUNTED_ROWS), capped(wanted, COUNTED_ROWS)
 
 
 def status_counts(connection: Connection) -> dict[str, int]:
@@ -124,7 +120,7 @@ def status_counts(connection: Connection) -> dict[str, int]:
     unindexed = [status for status in Status if status not in INDEXED]
     return {
         **{
-            status: _capped(count)
+            status: capped(count, COUNTED_ROWS)
             for status, count in zip(INDEXED, (pending, running, failed, held, cancelled), strict=True)
         },
         **{status: of_newest(count) for status, count in zip(unindexed, others, strict=True)},
@@ -290,7 +286,7 @@ class JobChangeList(ChangeList):
         if self._paginator.access is not Access.RANGE:
             return count_in(self.parts(jobs), statuses)
         with self._planned():
-            count = _capped(search.count(jobs, COUNTED_ROWS))
+            count = capped(search.count(jobs, COUNTED_ROWS), COUNTED_ROWS)
         return count, count if self.params["status"] in statuses else 0
 
     def tabs(self) -> Iterator[Tab]:

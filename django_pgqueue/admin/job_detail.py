@@ -5,7 +5,7 @@ What a blocked job waits for, on its page: with links to the other job, and to t
 """
 
 import json
-from datetime import datetime, timedelta
+from datetime import datetime
 from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
@@ -15,6 +15,7 @@ from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext, pgettext
 
+from django_pgqueue.core.formatting import format_exact_duration
 from django_pgqueue.core.states import Status
 from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.monitoring.wait_reasons import line_before, what_keeps
@@ -86,7 +87,7 @@ def _unrecorded_attempt(job: Job) -> list[ShownAttempt]:
             worker=job.claimed_by or "",
             started=time_text(job.claimed_at),
             ended=time_text(job.finished_at) if job.finished_at else "",
-            duration=duration_text(job.finished_at - job.claimed_at) if job.finished_at else "",
+            duration=format_exact_duration(job.finished_at - job.claimed_at) if job.finished_at else "",
             traceback=[],
         )
     ]
@@ -103,7 +104,7 @@ def _failed_attempt(attempt: JobAttempt) -> ShownAttempt:
         worker=attempt.worker,
         started=time_text(attempt.started_at),
         ended=time_text(attempt.ended_at),
-        duration=duration_text(attempt.ended_at - attempt.started_at),
+        duration=format_exact_duration(attempt.ended_at - attempt.started_at),
         traceback=tracebacks.parts(attempt.traceback),
     )
 
@@ -135,13 +136,6 @@ def time_text(moment: datetime) -> SafeString:
     time_and_zone = f"{local:%H:%M:%S}\N{NO-BREAK SPACE}{local.tzname()}"
     text = f"{date_format(local, 'SHORT_DATE_FORMAT')} {time_and_zone}"
     return format_html('<time datetime="{}" title="{}">{}</time>', exact, exact, text)
-
-
-def duration_text(length: timedelta) -> str:
-    seconds = length.total_seconds()
-    if seconds < 60:
-        return gettext("%(seconds)s s") % {"seconds": number_format(seconds, 3)}
-    return str(timedelta(seconds=round(seconds)))
 
 
 LANE_PREFIX = "lane:"  # of a search for the jobs of a lane

@@ -24,18 +24,19 @@ from django.urls import NoReverseMatch, reverse
 from django.utils.functional import cached_property
 from django.utils.translation import gettext
 
+from django_pgqueue.core.formatting import format_count, format_duration
 from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.models.managers import jobs_database
-from django_pgqueue.models.stats import QueueStats, Stats, TimeStats, format_count
+from django_pgqueue.models.stats import QueueStats, Stats, TimeStats
 from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS
 
 from .. import registry
 from ..functions import ClockTimestamp
 from ..models import Job, Pause, Worker
 from ..problems import problems_in, reading
-from ..problems.problem import Link, Problem, Severity, span
+from ..problems.problem import Link, Problem, Severity
 from . import paused_queues
 from .periods import Period, period, quarters_of_day
 from .readonly import ReadOnlyAdmin, unsupported_text
@@ -198,7 +199,7 @@ class Overview:
                 pause_url=self._page("django_pgqueue_pause_add", {"queue_name": queue.queue_name}),
                 due=format_count(queue.due),
                 blocked=format_count(queue.blocked),
-                oldest="" if queue.oldest_seconds is None else span(queue.oldest_seconds),
+                oldest="" if queue.oldest_seconds is None else format_duration(queue.oldest_seconds),
                 # A worker also claims jobs that do not have a slot yet.
                 running=format_count(min(queue.running, queue.slots) if queue.slots else queue.running),
                 slots=format_count(queue.slots),
@@ -238,7 +239,7 @@ class Overview:
             yield ShownWorker(
                 name=worker.name,
                 url=self._url("django_pgqueue_worker_change", args=[worker.pk]),
-                silent_for=span(seconds) if seconds > SILENT_AFTER_SECONDS else "",
+                silent_for=format_duration(seconds) if seconds > SILENT_AFTER_SECONDS else "",
                 queues=worker.queues,
                 slots=worker.concurrency,
                 busy=min(len(jobs), worker.concurrency),
@@ -246,7 +247,7 @@ class Overview:
                     RunningJob(
                         job.pk,
                         registry.name_of(job.task_path),
-                        span((job.read_at - job.claimed_at).total_seconds()),
+                        format_duration((job.read_at - job.claimed_at).total_seconds()),
                         self._url("django_pgqueue_job_change", args=[job.pk]),
                     )
                     for job in jobs[:SHOWN_JOBS]

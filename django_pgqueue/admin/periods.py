@@ -14,10 +14,11 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext
 
 from django_pgqueue.core.counters import Counts
-from django_pgqueue.models.stats import QUARTER, TimeStats, format_count
+from django_pgqueue.core.formatting import format_count, format_duration
+from django_pgqueue.models.stats import QUARTER, TimeStats
 
 from ..models import Job
-from ..problems.problem import local, span
+from ..problems.problem import local
 from . import charts
 
 
@@ -65,7 +66,8 @@ def period(title: str, times: Sequence[TimeStats]) -> Period:
     done = [charts.Bar(time.done, format_count(time.done)) for time in times]
     failed = [charts.Bar(time.failed, format_count(time.failed)) for time in times]
     waited = [
-        charts.Bar(0, "") if (mean := time.waited.mean) is None else charts.Bar(mean, span(mean)) for time in times
+        charts.Bar(0, "") if (mean := time.waited.mean) is None else charts.Bar(mean, format_duration(mean))
+        for time in times
     ]
     longest = max(waited)
     return Period(

@@ -10,14 +10,16 @@ from django_pgqueue.db import paused_queues
 
 from ..backend import PgQueueBackend
 from .backends import check_queues
-from .durations import seconds
+from .durations import parse_duration
 
 
 def add_arguments(verbs: Any) -> list[CommandParser]:
     """Add the verbs to the subparsers *verbs*; return their parsers."""
     pausing = verbs.add_parser("pause", help="pause a queue; without a name, list paused queues")
     pausing.add_argument("queue_name", nargs="?", metavar="QUEUE")
-    pausing.add_argument("--for", dest="seconds", type=seconds, metavar="TIME", help="duration, such as 30m, 2h or 1d")
+    pausing.add_argument(
+        "--for", dest="seconds", type=parse_duration, metavar="TIME", help="duration, such as 30m, 2h or 1d"
+    )
     pausing.add_argument("--note", metavar="TEXT", help="reason for the pause")
     resuming = verbs.add_parser("resume", help="resume a paused queue")
     resuming.add_argument("queue_name", metavar="QUEUE")

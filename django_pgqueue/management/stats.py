@@ -6,11 +6,10 @@ from typing import Any
 
 from django.core.management.base import CommandParser
 
-from django_pgqueue.core.counters import Histogram
+from django_pgqueue.core.counters import BUCKET_BOUNDS, Histogram
+from django_pgqueue.core.formatting import format_count, format_duration
 from django_pgqueue.core.text import escape_line
-from django_pgqueue.models.stats import MAX_HOURS, QueueStats, Stats, TaskStats, format_count
-
-from .durations import duration_text
+from django_pgqueue.models.stats import MAX_HOURS, QueueStats, Stats, TaskStats
 
 SHARE = 0.95  # of the attempts in a table
 WATCH_SECONDS = 2.0
@@ -51,7 +50,7 @@ def as_text(stats: Stats, hours: int) -> str:
 
 
 def _queue_cells(queue: QueueStats) -> list[str]:
-    oldest = "" if queue.oldest_seconds is None else duration_text(queue.oldest_seconds)
+    oldest = "" if queue.oldest_seconds is None else format_duration(queue.oldest_seconds)
     return [
         queue.queue_name + (" (paused)" if queue.is_paused else " (outage)" if queue.has_outage else ""),
         format_count(queue.due),
@@ -69,11 +68,17 @@ def _task_cells(task: TaskStats) -> list[str]:
 
 
 def _ended_cells(row: QueueStats | TaskStats) -> list[str]:
-    durations = (histogram.quantile(SHARE) for histogram in (row.waited, row.ran))
     return [
         *(format_count(count) for count in (row.done, row.retried, row.failed)),
-        *("" if seconds is None else duration_text(seconds) for seconds in durations),
+        *map(_quantile_cell, (row.waited, row.ran)),
     ]
+
+
+def _quantile_cell(histogram: Histogram) -> str:
+    seconds = histogram.quantile(SHARE)
+    if seconds is None:
+        return ""
+    return f"> {format_duration(BUCKET_BOUNDS[-2])}" if math.isinf(seconds) else format_duration(seconds)
 
 
 def _table(titles: Sequence[str], rows: Any) -> list[str]:

@@ -15,33 +15,17 @@ from datetime import datetime
 from functools import lru_cache
 from typing import Any, NamedTuple
 
-from django.utils.formats import number_format
-from django.utils.translation import get_language
-
 from django_pgqueue.core.counters import Counts, Histogram, Row, TaskCounters
+from django_pgqueue.core.formatting import DAY, HOUR, MINUTE, capped
+from django_pgqueue.core.formatting import AtLeast as AtLeast
+from django_pgqueue.core.formatting import format_count as format_count
 from django_pgqueue.db import statistics as statements
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.statistics import COUNT_LIMIT, QueueNow
 from django_pgqueue.functions import to_datetime
 
-MINUTE, QUARTER, HOUR, DAY = 60, 900, 3_600, 86_400
+QUARTER = 15 * MINUTE
 MAX_HOURS = 28 * 24  # how long figures are kept
-
-
-class AtLeast(int):
-    """A count that may be too low. It is shown as "10000+", also where Django offers to select all jobs."""
-
-    def __str__(self) -> str:
-        return f"{int(self)}+"
-
-
-def format_count(count: int) -> str:
-    """Return *count* as people read it, in the active language. One that may be too low ends with a plus."""
-    if count < 1_000:  # no language groups so few digits, and a chart has hundreds of such numbers
-        return str(count)
-    # Commands have no language, and then Django groups no digits.
-    number = number_format(int(count), force_grouping=True) if get_language() else f"{int(count):,}"
-    return f"{number}+" if isinstance(count, AtLeast) else number
 
 
 class QueueStats(NamedTuple):
@@ -200,7 +184,7 @@ def _queues(connection: Connection, ended: dict[str, Counts], queue_names: Itera
                 *_present(now.get(name)),
                 *service,
                 *_values(ended.get(name) or Counts()),
-                _at_least(now[name].blocked) if name in now else 0,
+                capped(now[name].blocked, COUNT_LIMIT) if name in now else 0,
             )
         )
         for name, service in served.items()
@@ -210,13 +194,11 @@ def _queues(connection: Connection, ended: dict[str, Counts], queue_names: Itera
 def _present(queue: QueueNow | None) -> tuple[Any, ...]:
     if queue is None:
         return 0, None, 0, 0, None
-    due, running, dead_letters = map(_at_least, (queue.due, queue.running, queue.dead_letters))
+    due, running, dead_letters = (
+        capped(count, COUNT_LIMIT) for count in (queue.due, queue.running, queue.dead_letters)
+    )
     last_at = queue.last_dead_letter_at
     return due, queue.oldest_seconds, running, dead_letters, None if last_at is None else to_datetime(last_at)
-
-
-def _at_least(count: int) -> int:
-    return AtLeast(count) if count >= COUNT_LIMIT else count
 
 
 def _values(counts: Counts) -> tuple[Any, ...]:

@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from django.db import connections
 
 from django_pgqueue import registry
+from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.core.serialization import check_call
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db import capacity, diagnostics, health, schema
@@ -21,7 +22,7 @@ from django_pgqueue.db.reconnect import migrate_command
 from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.problems import find_problems, reading
 from django_pgqueue.problems.locks import holder_text
-from django_pgqueue.problems.problem import Problem, Severity, quoted, span
+from django_pgqueue.problems.problem import Problem, Severity, quoted
 from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS, serves
 
 MANY_DEAD_ROWS = 10_000  # fewer are no reason to look for who keeps them
@@ -131,7 +132,7 @@ def _clock(clock: float, before: float, after: float) -> Iterator[Problem]:
         yield Problem(
             "clock",
             Severity.WARNING,
-            f"The database clock is {span(skew)} {side} this host's clock. Jobs are scheduled by the database clock.",
+            f"The database clock, which schedules jobs, is {format_duration(skew)} {side} this host's clock.",
             "Synchronize both clocks with NTP. A run_after value computed on this host is off by the same amount.",
         )
 
@@ -153,7 +154,9 @@ def _tables(tables: list[Table]) -> Iterator[Problem]:
                 f"ALTER TABLE {table.name} SET (autovacuum_vacuum_scale_factor = 0.01)",
             )
         if table.dead > max(MANY_DEAD_ROWS, table.live):
-            when = "never" if table.seconds_since_vacuum is None else f"{span(table.seconds_since_vacuum)} ago"
+            when = (
+                "never" if table.seconds_since_vacuum is None else f"{format_duration(table.seconds_since_vacuum)} ago"
+            )
             yield Problem(
                 "dead_rows",
                 Severity.WARNING,
@@ -283,7 +286,7 @@ def _unused_slots(connection: Connection, alias: str) -> Iterator[Problem]:
                 "unused_slots",
                 Severity.INFO,
                 f"Worker {worker.name} has {free} of {worker.concurrency} slots free but does not serve queue "
-                f"{quoted(name)}, where a job has been waiting for {span(waits[name])}.",
+                f"{quoted(name)}, where a job has been waiting for {format_duration(waits[name])}.",
                 "Unless the slots are intended as spare capacity, change the worker's --queue or --exclude-queue, or "
                 "move them to a worker that serves that queue.",
             )

@@ -22,6 +22,7 @@ from typing import NamedTuple
 
 import psycopg
 
+from django_pgqueue.core.formatting import capped, format_count
 from django_pgqueue.db import health
 from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.db.connection import Session
@@ -32,7 +33,7 @@ from django_pgqueue.db.reconnect import describe
 from django_pgqueue.problems import problems_of
 from django_pgqueue.problems.facts import NO_JOBS, JobFacts
 from django_pgqueue.problems.locks import holder_text
-from django_pgqueue.problems.problem import Problem, Severity, format_count
+from django_pgqueue.problems.problem import Problem, Severity
 from django_pgqueue.problems.scope import MAX_WAIT_SECONDS as MAX_WAIT_SECONDS
 from django_pgqueue.problems.scope import Scope as Scope
 from django_pgqueue.problems.workers import loop_turns
@@ -159,7 +160,9 @@ def _live(workers: list[ReportedWorker]) -> str:
 def _oldest(jobs: JobFacts) -> str:
     blocked = ""
     if jobs.blocked:
-        count = "1 job is" if jobs.blocked == 1 else f"{format_count(jobs.blocked)} jobs are"
+        count = (
+            "1 job is" if jobs.blocked == 1 else f"{format_count(capped(jobs.blocked, health.COUNT_LIMIT))} jobs are"
+        )
         blocked = f" {count} blocked by an order key or a limit."
     if not jobs.due:
         return f"No jobs are ready to run.{blocked}" if blocked else "No jobs are waiting."

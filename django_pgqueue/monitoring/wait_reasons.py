@@ -1,13 +1,12 @@
 """What a job waits for, in sentences: for its page in the admin, and for ``pgqueue show``."""
 
-from datetime import timedelta
 from typing import Any, NamedTuple
 
 from django.db import connections
 from django.utils import timezone
-from django.utils.timesince import timesince
 from django.utils.translation import gettext, ngettext
 
+from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.limits import blocked_jobs
 from django_pgqueue.models import DeferredCall, Job
@@ -29,7 +28,7 @@ def what_keeps(job: Job) -> Sentence | None:
         return None
     key = job.lane.partition(":")[2]
     if (due_in := (job.available_at - timezone.now()).total_seconds()) > 0:
-        return Sentence(gettext("Due in {time}."), {"time": _length(due_in)})
+        return Sentence(gettext("Due in {time}."), {"time": format_duration(due_in)})
     connection = connections[job._state.db or "default"]
     holder = blocked_jobs.holder_of(connection, job.lane)
     if holder is not None and holder.status == Status.FAILED:
@@ -45,7 +44,7 @@ def what_keeps(job: Job) -> Sentence | None:
         starts, seconds = blocked_jobs.starts_in(connection, job.lane, job.lane_seconds)
         if seconds is not None and starts >= job.lane_rate:
             text = gettext("Waiting for the rate limit of “{key}”. The next job can start in {time}.")
-            return Sentence(text, {"key": key, "time": _length(seconds)})
+            return Sentence(text, {"key": key, "time": format_duration(seconds or 0)})
         room = min(room, job.lane_rate - starts)
     if _count_ahead(job) < min(room, blocked_jobs.COUNTED_JOBS):
         return Sentence(gettext("Waiting for a worker; “{key}” has free capacity."), {"key": key})
@@ -84,7 +83,9 @@ def _behind(holder: blocked_jobs.Holder, key: str) -> Sentence:
         text = gettext(
             "Waiting for one of {count} running jobs of “{key}”, such as job {job}, which started {time} ago."
         )
-        return Sentence(text, {"count": holder.holders, "key": key, "job": holder.id, "time": _length(holder.since)})
+        return Sentence(
+            text, {"count": holder.holders, "key": key, "job": holder.id, "time": format_duration(holder.since or 0)}
+        )
     if holder.status == Status.RUNNING:
         text = gettext("Waiting for job {job} of “{key}”, which has been running for {time}.")
         seconds = holder.since
@@ -100,13 +101,4 @@ def _behind(holder: blocked_jobs.Holder, key: str) -> Sentence:
     else:
         text = gettext("Waiting for job {job} of “{key}”, which has not started yet.")
         seconds = None
-    return Sentence(text, {"job": holder.id, "key": key, "time": _length(seconds)})
-
-
-def _length(seconds: float | None) -> str:
-    """Return a time as people say it: "40 seconds", "4 minutes"."""
-    whole = max(1, round(seconds or 0))
-    if whole < 60:
-        return ngettext("%(count)d second", "%(count)d seconds", whole) % {"count": whole}
-    now = timezone.now()
-    return timesince(now - timedelta(seconds=whole), now, depth=1)
+    return Sentence(text, {"job": holder.id, "key": key, "time": format_duration(seconds or 0)})

@@ -4,10 +4,11 @@ from collections.abc import Iterator, Sequence
 
 from django.utils.translation import gettext
 
+from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.limits.blocked_jobs import StalledGroup
 
-from .problem import Problem, Severity, jobs_page, names, quoted, span
+from .problem import Problem, Severity, jobs_page, names, quoted
 
 
 def stalled_groups(lanes: Sequence[StalledGroup], backend: str = "default") -> Iterator[Problem]:
@@ -33,7 +34,7 @@ def stalled_groups(lanes: Sequence[StalledGroup], backend: str = "default") -> I
 
 
 def _reason(lane: StalledGroup) -> str:
-    values = {"holder": lane.holder_id, "time": span(lane.seconds or 0)}
+    values = {"holder": lane.holder_id, "time": format_duration(lane.seconds or 0)}
     if lane.holder_id is None:
         return gettext(", although no other job is blocking it")
     if lane.holder_status == "failed":

@@ -6,6 +6,7 @@ from datetime import datetime
 from django.utils.formats import date_format
 from django.utils.translation import gettext, ngettext
 
+from django_pgqueue.core.formatting import format_count, format_duration
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.effects import Unanswered
 from django_pgqueue.db.health import RefusedJob, ReportedWorker, Schedule
@@ -13,7 +14,7 @@ from django_pgqueue.db.paused_queues import Pause
 from django_pgqueue.db.scan import QueueRange
 
 from .facts import HUNG_AFTER_SECONDS, JobFacts
-from .problem import Link, Problem, Severity, format_count, jobs_page, local, names, quoted, span, waiting_jobs
+from .problem import Link, Problem, Severity, jobs_page, local, names, quoted, waiting_jobs
 from .scope import Scope, serves
 
 BUSY_FOR_LONG_SECONDS = 300.0
@@ -57,7 +58,7 @@ def busy_workers(scope: Scope, workers: Sequence[ReportedWorker], facts: JobFact
         ) % {
             "slots": worker.concurrency,
             "worker": worker.name,
-            "time": span(seconds),
+            "time": format_duration(seconds),
             "job": groups[0].first_id,
             "other": waiting[0].first_id,
             "queue": quoted(waiting[0].queue_name),
@@ -141,7 +142,7 @@ def failing_schedule(schedule: Schedule) -> Problem:
         return Problem("failing_schedule", Severity.ERROR, text, gettext("Fix or disable the schedule."), page)
     text = gettext("Schedule %(schedule)s is overdue by %(time)s.") % {
         "schedule": quoted(schedule.name),
-        "time": span(schedule.late or 0),
+        "time": format_duration(schedule.late or 0),
     }
     remedy = gettext("Start a worker whose code defines this schedule: %(command)s") % {
         "command": manage_command("runworker", backend=schedule.backend)

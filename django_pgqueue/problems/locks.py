@@ -4,10 +4,11 @@ from collections.abc import Iterator, Sequence
 
 from django.utils.translation import gettext, ngettext
 
+from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.db.health import LongRunning, ReportedWorker
 from django_pgqueue.db.locks import TASK_SESSION, Session, Wait
 
-from .problem import Problem, Severity, jobs_page, quoted, span
+from .problem import Problem, Severity, jobs_page, quoted
 
 
 def blocked_workers(
@@ -28,7 +29,7 @@ def blocked_workers(
                 "%(count)s session has been waiting %(time)s for a lock held by %(holder)s.",
                 "%(count)s sessions have been waiting up to %(time)s for a lock held by %(holder)s.",
                 others,
-            ) % {"count": others, "time": span(wait.seconds), "holder": holder_text(wait.holder)}
+            ) % {"count": others, "time": format_duration(wait.seconds), "holder": holder_text(wait.holder)}
             yield Problem("blocked_session", Severity.WARNING, text, _remedy(wait.holder))
 
 
@@ -37,11 +38,11 @@ def _blocked_worker(worker: ReportedWorker, groups: Sequence[LongRunning], count
         "slots": worker.concurrency,
         "worker": worker.name,
         "count": count,
-        "time": span(wait.seconds),
+        "time": format_duration(wait.seconds),
         "holder": holder_text(wait.holder),
     }
     if sum(group.jobs for group in groups) >= worker.concurrency:
-        values["time"] = span(min(group.seconds for group in groups))
+        values["time"] = format_duration(min(group.seconds for group in groups))
         severity = Severity.ERROR
         text = gettext(
             "All %(slots)s slots of worker %(worker)s have been busy for %(time)s; %(count)s of them are waiting for "
@@ -89,7 +90,7 @@ def holder_text(session: Session) -> str:
     elif session.seconds is None:
         state = session.state
     else:
-        state = gettext("%(state)s for %(time)s") % {"state": session.state, "time": span(session.seconds)}
+        state = gettext("%(state)s for %(time)s") % {"state": session.state, "time": format_duration(session.seconds)}
     return gettext("session %(pid)s (%(state)s, application %(name)s)") % {
         "pid": session.pid,
         "state": state,

@@ -5,10 +5,10 @@ from datetime import datetime
 from enum import StrEnum
 from typing import NamedTuple
 
-from django.utils.formats import number_format
 from django.utils.timezone import is_aware, localtime
 from django.utils.translation import gettext, ngettext
 
+from django_pgqueue.core.formatting import capped, format_count, format_duration
 from django_pgqueue.db.health import COUNT_LIMIT
 
 SHOWN_NAMES = 5
@@ -68,26 +68,9 @@ def local(moment: datetime) -> datetime:
     return localtime(moment) if is_aware(moment) else moment
 
 
-def span(seconds: float) -> str:
-    """Return how long something takes in the largest unit that tells enough."""
-    if seconds < 120:
-        return gettext("%(count)s s") % {"count": number_format(seconds, 2) if 0 < seconds < 1 else round(seconds)}
-    if seconds < 2 * 3_600:
-        return gettext("%(count)s min") % {"count": int(seconds // 60)}
-    if seconds < 2 * 86_400:
-        return gettext("%(count)s h") % {"count": int(seconds // 3_600)}
-    return gettext("%(count)s days") % {"count": int(seconds // 86_400)}
-
-
-def format_count(count: int) -> str:
-    """Return a number of rows as text; COUNT_LIMIT stands for that many and more."""
-    text = number_format(count, force_grouping=True)
-    return gettext("more than %(count)s") % {"count": text} if count >= COUNT_LIMIT else text
-
-
 def waiting_jobs(count: int, seconds: float) -> str:
     """Say how many jobs wait, and for how long the oldest has."""
     text = ngettext(
         "%(count)s job has been waiting for %(time)s", "%(count)s jobs are waiting, the oldest for %(time)s", count
     )
-    return text % {"count": format_count(count), "time": span(seconds)}
+    return text % {"count": format_count(capped(count, COUNT_LIMIT)), "time": format_duration(seconds)}

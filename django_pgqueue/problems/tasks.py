@@ -4,27 +4,27 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 
 from django.utils import timezone
-from django.utils.formats import date_format, number_format, time_format
+from django.utils.formats import date_format, time_format
 from django.utils.translation import gettext, ngettext
 
+from django_pgqueue.core.formatting import AtLeast, capped, format_count, format_duration
 from django_pgqueue.core.text import manage_command
-from django_pgqueue.db.health import FailingTask, JobOfUnknownTask, LongJob
+from django_pgqueue.db.health import COUNT_LIMIT, FailingTask, JobOfUnknownTask, LongJob
 
 from .. import registry
-from .problem import Link, Problem, Severity, format_count, jobs_page, local, quoted, span
+from .problem import Link, Problem, Severity, jobs_page, local, quoted
 
 
 def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
     """Yield a problem for each of *tasks*, and each class of its exceptions."""
     for task in tasks:
-        count = number_format(task.failures, force_grouping=True)
         text = ngettext(
             "%(task)s has failed %(count)s time, at %(since)s: %(error)s.",
             "%(task)s has failed %(count)s times since %(since)s: %(error)s.",
             task.failures,
         ) % {
             "task": registry.name_of(task.task_path),
-            "count": gettext("more than %(count)s") % {"count": count} if task.is_truncated else count,
+            "count": format_count(AtLeast(task.failures) if task.is_truncated else task.failures),
             "since": _moment(task.since),
             "error": registry.name_of(task.error_class),
         }
@@ -60,7 +60,7 @@ def long_jobs(jobs: Sequence[LongJob]) -> Iterator[Problem]:
         text = gettext("Job %(job)s (%(task)s) has been running for %(time)s.") % {
             "job": job.id,
             "task": registry.name_of(job.task_path),
-            "time": span(job.seconds),
+            "time": format_duration(job.seconds),
         }
         remedy = gettext(
             "Inspect the stack: %(command)s. If the job is stuck, cancel it. If this duration is expected, set a "
@@ -95,6 +95,6 @@ def dead_letters(count: int, last_at: datetime) -> Problem:
         "%(count)s job failed permanently at %(time)s.",
         "%(count)s jobs failed permanently, most recently at %(time)s.",
         count,
-    ) % {"count": format_count(count), "time": _moment(last_at)}
+    ) % {"count": format_count(capped(count, COUNT_LIMIT)), "time": _moment(last_at)}
     remedy = gettext("Requeue the jobs that are still needed, and discard the rest.")
     return Problem("dead_letters", Severity.INFO, text, remedy, jobs_page(status="failed"))

@@ -4,11 +4,12 @@ from collections.abc import Iterator, Sequence
 
 from django.utils.translation import gettext, ngettext
 
+from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.health import ReportedWorker
 from django_pgqueue.db.scan import QueueRange
 
-from .problem import Link, Problem, Severity, names, quoted, span, waiting_jobs
+from .problem import Link, Problem, Severity, names, quoted, waiting_jobs
 from .scope import Scope, serves
 
 WORKERS_PAGE = Link("django_pgqueue_worker_changelist", {})
@@ -75,7 +76,7 @@ def gone_worker(worker: ReportedWorker, running: int) -> Problem:
     """Say that *worker* has disappeared. So many jobs are still marked as *running* there."""
     text = gettext("Worker %(worker)s has not sent a heartbeat for %(time)s and did not shut down cleanly.") % {
         "worker": worker.name,
-        "time": span(worker.seconds_since_seen),
+        "time": format_duration(worker.seconds_since_seen),
     }
     if running:
         text += " " + ngettext(
@@ -107,7 +108,7 @@ def stuck_loops(scope: Scope, workers: Sequence[ReportedWorker]) -> Iterator[Pro
         seconds, name = max(turns)
         text = gettext("A control loop of worker %(worker)s has been stalled for %(time)s.") % {
             "worker": name,
-            "time": span(seconds),
+            "time": format_duration(seconds),
         }
         remedy = gettext(
             "Check the worker log. The database may be rejecting its queries, the job table may be locked, or the "

@@ -187,7 +187,7 @@ def test_a_schedule_is_made_of_a_known_task(admin):
     [
         ({"task_path": "tests.support.app.tasks.missing"}, "task_path", "is not a task there"),
         ({"task_path": "os.system"}, "task_path", "is not in a module of an installed app"),
-        ({"args": "[1]"}, "args", "cannot be called like this"),
+        ({"args": "[1]"}, "args", "cannot be called with these arguments"),
         ({"args": '{"a": 1}'}, "args", "must be a JSON array"),
         ({"expression": "0 0 30 2 *"}, "expression", "never happens"),
         ({"time_zone": "Mars/Base"}, "expression", "There is no time zone"),

@@ -60,7 +60,7 @@ def test_a_job_is_enqueued_from_a_shell(pgqueue):
     ("arguments", "sentence"),
     [
         (["os.system"], "not in a module of an installed app"),
-        (["tests.support.app.tasks.add"], "cannot be called like this"),
+        (["tests.support.app.tasks.add"], "cannot be called with these arguments"),
         (["tests.support.app.tasks.add", "--args", "{}"], "must be a JSON array"),
         (["tests.support.app.tasks.add", "--args", "one"], "invalid"),
     ],

@@ -3,8 +3,8 @@
 import pytest
 from django.core.management import call_command
 
+from django_pgqueue.core.formatting import AtLeast
 from django_pgqueue.models import Job
-from django_pgqueue.models.stats import AtLeast
 from django_pgqueue.monitoring.prometheus import StatsCollector
 from django_pgqueue.problems import find_problems
 from tests.admin.test_overview import OVERVIEW, rows_of

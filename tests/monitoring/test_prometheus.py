@@ -145,7 +145,7 @@ def test_no_counter_falls_whatever_is_appended_folded_or_deleted(monkeypatch):
     monkeypatch.setattr(figures, "MAX_TASKS", 4)
     chance, before, labels = random.Random(1), {}, set()
     for _ in range(40):
-        counted = figures.Figures()
+        counted = figures.TaskCounters()
         for _ in range(chance.randint(1, 6)):
             counts = counted.of(chance.choice("ab"), chance.choice("tuvwx"))
             counts.done += 1

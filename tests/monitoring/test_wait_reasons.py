@@ -41,12 +41,10 @@ def test_a_job_waits_for_the_one_that_runs():
 
     claim = Claim(*claim_one().claim)  # without its token, which depends on claimed_at
     age(first, minutes=4)
-    assert told(second) == f"Waiting for job {first} of “customer:7”, which has been running for 4\xa0minutes."
+    assert told(second) == f"Waiting for job {first} of “customer:7”, which has been running for 4 min."
 
     end(claim, Retried, 3_600.0, ERROR)
-    assert re.fullmatch(
-        rf"Waiting for job {first} of “customer:7”, which runs again in (1\xa0hour|59\xa0minutes).", told(second)
-    )
+    assert re.fullmatch(rf"Waiting for job {first} of “customer:7”, which runs again in (60|59) min.", told(second))
 
 
 def test_a_job_waits_for_the_task_of_a_cancelled_one():
@@ -72,7 +70,7 @@ def test_a_job_waits_for_one_of_several():
     age(first, minutes=4)
 
     assert told(third) == (
-        f"Waiting for one of 2 running jobs of “account:7”, such as job {first}, which started 4\xa0minutes ago."
+        f"Waiting for one of 2 running jobs of “account:7”, such as job {first}, which started 4 min ago."
     )
 
 
@@ -83,9 +81,7 @@ def test_a_job_waits_for_a_rate():
         end(claim)
     admit()
 
-    assert re.fullmatch(
-        r"Waiting for the rate limit of “webhooks”. The next job can start in (1\xa0minute|\d+ seconds).", told(ids[-1])
-    )
+    assert re.fullmatch(r"Waiting for the rate limit of “webhooks”. The next job can start in \d+ s.", told(ids[-1]))
 
 
 def test_a_job_says_if_it_waits_only_for_a_worker_or_for_its_time():
@@ -95,7 +91,7 @@ def test_a_job_says_if_it_waits_only_for_a_worker_or_for_its_time():
     assert [told(job_id) for job_id in ids[1:]] == [
         "Waiting for a worker; “account:7” has free capacity.",
         "Waiting for earlier jobs of “account:7”.",
-        "Due in 1\xa0hour.",
+        "Due in 89 min.",
     ]
 
 
@@ -140,6 +136,7 @@ def test_the_page_of_a_blocked_job_links_to_the_other_and_to_the_line(admin):
 def test_the_shell_shows_it_and_starts_a_job_anyway(capsys):
     first, second, third = (enqueue(lane=ORDER) for _ in range(3))
     claim_one()
+    age(first, minutes=4)
 
     call_command("pgqueue", "show", third)
     assert f"{told(third)}\n\n{line_before(Job.objects.get(pk=third))}" in capsys.readouterr().out

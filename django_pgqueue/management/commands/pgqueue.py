@@ -24,7 +24,7 @@ from ...models import Job
 from ...problems.problem import Severity
 from .. import paused_queues, schedules, stats
 from ..backends import backend_named
-from ..durations import seconds
+from ..durations import parse_duration
 
 
 class Verb(NamedTuple):
@@ -89,7 +89,7 @@ class Command(BaseCommand):
         _add_filters(pruning)
         pruning.add_argument(
             "--older-than",
-            type=seconds,
+            type=parse_duration,
             required=True,
             metavar="TIME",
             help="only jobs that finished longer ago than this, such as 12h or 30d",
@@ -217,7 +217,8 @@ class Command(BaseCommand):
         if options["ids"]:
             chosen = chosen.filter(pk__in=options["ids"])  # in any status, so that the summary counts the skipped ones
         elif options["all"] or options["status"] or options["queue"] or options["task"]:
-            chosen = chosen.filter(status__in=VERBS[verb].from_statuses)  # there may be millions in other statuses
+            # There may be millions of jobs in other statuses.
+            chosen = chosen.filter(status__in=VERBS[verb].from_statuses)
         else:
             raise CommandError("Specify job IDs, --status, --queue, --task or --all.")
         changed: Changed = getattr(chosen, verb.replace("-", "_"))()

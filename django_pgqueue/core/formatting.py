@@ -1,0 +1,50 @@
+"""Format counts and durations for the admin, problem messages and management commands."""
+
+from datetime import timedelta
+
+from django.utils.formats import number_format
+from django.utils.translation import get_language, gettext
+
+MINUTE, HOUR, DAY = 60, 3_600, 86_400
+
+
+class AtLeast(int):
+    """A count that stopped at a limit. It renders as "10000+", including in Django's "Select all" link."""
+
+    def __str__(self) -> str:
+        return f"{int(self)}+"
+
+
+def capped(count: int, limit: int) -> int:
+    """Return *count*, marked as `AtLeast` if counting reached *limit*."""
+    return AtLeast(count) if count >= limit else count
+
+
+def format_count(count: int) -> str:
+    """Return *count* with the digit grouping of the active language, and a plus sign if it is an `AtLeast`."""
+    if count < 1_000:  # nothing to group; a chart formats hundreds of these
+        return str(count)
+    # Management commands deactivate translations, and number_format() then does not group digits.
+    number = number_format(int(count), force_grouping=True) if get_language() else f"{int(count):,}"
+    return f"{number}+" if isinstance(count, AtLeast) else number
+
+
+def format_duration(seconds: float) -> str:
+    """Return an approximate duration in the largest unit that fits at least twice: "0.25 s", "90 s", "3 h"."""
+    if seconds < 10:
+        return gettext("%(count)s s") % {"count": number_format(f"{round(max(0, seconds), 3):.2g}")}
+    if seconds < 2 * MINUTE:
+        return gettext("%(count)s s") % {"count": round(seconds)}
+    if seconds < 2 * HOUR:
+        return gettext("%(count)s min") % {"count": int(seconds // MINUTE)}
+    if seconds < 2 * DAY:
+        return gettext("%(count)s h") % {"count": int(seconds // HOUR)}
+    return gettext("%(count)s days") % {"count": int(seconds // DAY)}
+
+
+def format_exact_duration(duration: timedelta) -> str:
+    """Return *duration* to the millisecond below one minute ("1.500 s"), and otherwise to the second ("0:02:00")."""
+    seconds = duration.total_seconds()
+    if seconds < MINUTE:
+        return gettext("%(count)s s") % {"count": number_format(seconds, 3)}
+    return str(timedelta(seconds=round(seconds)))
