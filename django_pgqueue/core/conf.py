@@ -107,7 +107,7 @@ def _option_error(name: str, value: Any) -> str | None:
         case "DATABASE" if value is not None and (not isinstance(value, str) or not value):
             return f"'DATABASE' must be an alias of DATABASES, not {value!r}."
         case "MAX_ATTEMPTS" if not is_attempt_count(value):
-            return f"'MAX_ATTEMPTS' must be a whole number of at least 1, not {value!r}."
+            return f"'MAX_ATTEMPTS' must be an integer of at least 1, not {value!r}."
         case "BACKOFF":
             return _backoff_error(value)
         case "LEASE_SECONDS" if not _is_number(value) or not 1 <= value <= 86_400:
@@ -123,9 +123,9 @@ def _option_error(name: str, value: Any) -> str | None:
         case "BROKER_URL" if value is not None:
             return _broker_url_error(value if isinstance(value, str) else "")
         case "BROKER_PASSWORD" if not isinstance(value, str | None):
-            return f"'BROKER_PASSWORD' must be text, not {type(value).__name__}."
+            return f"'BROKER_PASSWORD' must be a string, not {type(value).__name__}."
         case "BROKER_EXCHANGE" if not is_broker_name(value):
-            return f"'BROKER_EXCHANGE' must be text of up to {MAX_BROKER_NAME_BYTES} bytes, not {value!r:.80}."
+            return f"'BROKER_EXCHANGE' must be a string of up to {MAX_BROKER_NAME_BYTES} bytes, not {value!r:.80}."
         case "MESSAGE_QUEUE" if not is_queue_name(value):
             return f"'MESSAGE_QUEUE' must be the name of a queue, not {value!r:.80}."
     return None
@@ -136,10 +136,10 @@ def _broker_url_error(url: str) -> str | None:
     if not all(map(_is_url, url.split(";"))):
         return (
             "'BROKER_URL' must be a URL such as 'amqp://user:password@host:5672/vhost'. "
-            "Write special characters of the password as urllib.parse.quote(password, safe='') does."
+            "Escape special characters in the password with urllib.parse.quote(password, safe='')."
         )
     if "kombu" not in sys.modules and find_spec("kombu") is None:  # an imported kombu has no __spec__
-        return "'BROKER_URL' needs kombu. Install this package with its extra [messages]."
+        return "'BROKER_URL' requires kombu. Install this package with the [messages] extra."
     return next(filter(None, map(_broker_query_error, url.split(";"))), None)
 
 
@@ -148,7 +148,7 @@ def _broker_query_error(url: str) -> str | None:
     query = dict(parse_qsl(parts.query)) if parts.scheme in ("amqp", "amqps", "pyamqp") else {}
     for name, value in query.items():
         if name not in AMQP_PARAMETERS:
-            return f"'BROKER_URL' cannot have the parameter {name!r:.80}. It may have {', '.join(AMQP_PARAMETERS)}."
+            return f"'BROKER_URL' does not support the parameter {name!r:.80}. Supported: {', '.join(AMQP_PARAMETERS)}."
         if not re.fullmatch(AMQP_PARAMETERS[name], value):
             return f"'BROKER_URL': kombu cannot use {value!r:.80} as the parameter {name!r}."
         if name.startswith("ssl_") and "ssl" in query:
@@ -173,7 +173,7 @@ def _backoff_error(value: Any) -> str | None:
         except Exception as error:  # importing a module can raise anything
             return f"'BACKOFF' names {value!r}, which cannot be imported: {error}."
     if rule is not None and not is_backoff(rule):
-        return f"'BACKOFF' must be seconds, a timedelta, a callable that is not async, or its path, not {value!r}."
+        return f"'BACKOFF' must be seconds, a timedelta, a synchronous callable or its dotted path, not {value!r}."
     return None
 
 

@@ -131,7 +131,7 @@ def truncate(text: str, limit: int) -> str:
 def _clip(text: str, limit: int) -> str:
     if len(text) <= limit:
         return text
-    marker = f"\n[… {len(text) - limit} characters left out …]\n"
+    marker = f"\n[… {len(text) - limit} characters omitted …]\n"
     head = limit // 4  # keep more of the end, where a traceback names the exception
     return text[:head] + marker + text[len(text) - (limit - head - len(marker)) :]
 

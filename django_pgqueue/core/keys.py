@@ -135,7 +135,7 @@ def compile_key(name: str, key: Any, function: Callable[..., Any], takes_context
     try:
         fields = _template_fields(key)
     except ValueError as error:
-        raise ValueError(f"{name} is no template: {error}. Write a brace that is meant as text twice") from None
+        raise ValueError(f"{name} is not a valid template: {error}. Escape literal braces as {{{{ and }}}}") from None
     parameters = [*inspect.signature(function, follow_wrapped=False).parameters.values()][bool(takes_context) :]
     known = [parameter.name for parameter in parameters if parameter.kind in _NAMED_KINDS]
     for field in fields:
@@ -157,7 +157,7 @@ def _template_value(value: Any) -> Any:
 def validate_key(key: Any, label: str) -> str | None:
     """Return *key* if it is valid or ``None``. Otherwise raise a ``ValueError`` whose message starts with *label*."""
     if key is not None and not is_job_key(key):
-        raise ValueError(f"{label} must be text of 1 to {MAX_JOB_KEY_LENGTH} characters, not {key!r:.80}.")
+        raise ValueError(f"{label} must be a string of 1 to {MAX_JOB_KEY_LENGTH} characters, not {key!r:.80}.")
     return key
 
 
@@ -186,17 +186,17 @@ def problem(task: Any) -> str | None:
     if max_running is not None and (
         isinstance(max_running, bool) or not isinstance(max_running, int) or not 1 <= max_running < UNLIMITED
     ):
-        return f"max_running must be a whole number from 1 to {UNLIMITED - 1}, not {max_running!r}"
+        return f"max_running must be an integer from 1 to {UNLIMITED - 1}, not {max_running!r}"
     if task.on_failure not in ON_FAILURE:
         return f"on_failure must be {' or '.join(map(repr, ON_FAILURE))}, not {task.on_failure!r}"
     if task.on_failure == "wait" and task.order_key is None:
-        return "on_failure='wait' is for jobs in order, so it needs an order_key"
+        return "on_failure='wait' requires an order_key"
     if task.order_key is not None and task.max_running is not None:
-        return "order_key already means one at a time; max_running is for jobs that need no order. Use one of them"
+        return "order_key and max_running are mutually exclusive: order_key already runs one job at a time"
     if task.order_key is not None and task.limit_key is not None:
-        return "limit_key is the key of max_running or rate_limit; beside order_key, a rate_limit is for each order_key"
+        return "order_key and limit_key are mutually exclusive: with order_key, rate_limit applies per order_key"
     if task.limit_key is not None and task.max_running is None and task.rate_limit is None:
-        return "limit_key does nothing without max_running or rate_limit"
+        return "limit_key requires max_running or rate_limit"
     return _if_exists_problem(task)
 
 
@@ -206,7 +206,7 @@ def _if_exists_problem(task: Any) -> str | None:
         return f"if_exists must be {', '.join(map(repr, IF_EXISTS))}, not {task.if_exists!r}"
     delays = (task.delay, task.max_delay)
     if task.if_exists != "debounce":
-        return None if delays == (None, None) else "delay and max_delay are for if_exists='debounce'"
+        return None if delays == (None, None) else "delay and max_delay require if_exists='debounce'"
     if None in delays:
         return "if_exists='debounce' needs a delay and a max_delay, such as delay=30, max_delay=300"
     try:
@@ -214,9 +214,9 @@ def _if_exists_problem(task: Any) -> str | None:
     except (TypeError, ValueError) as error:
         return str(error).rstrip(".")
     if not 0 < delay <= max_delay:
-        return f"delay must be more than 0, and max_delay no less than it, not {task.delay!r} and {task.max_delay!r}"
+        return f"delay must be positive and no greater than max_delay, not {task.delay!r} and {task.max_delay!r}"
     if task.run_after is not None:
-        return "if_exists='debounce' says by itself when the job runs, so it takes no run_after"
+        return "if_exists='debounce' sets the run time itself and cannot be combined with run_after"
     return None
 
 

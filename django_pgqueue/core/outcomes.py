@@ -287,7 +287,7 @@ def _retry_seconds(
     except BaseException as exc:  # retry the job even if the project's backoff function fails
         if is_keyboard_interrupt(exc):
             raise
-        logger.exception("The backoff of %s failed; the default applies.", job.task_path)
+        logger.exception("The backoff function of %s failed. Using the default delay.", job.task_path)
         return default_delay(job.attempts)
 
 
@@ -296,7 +296,11 @@ def _snooze_seconds(job: ClaimedJob, snooze: Snooze) -> float:
         return seconds(snooze.delay)
     except (TypeError, ValueError) as error:
         logger.error(
-            "Job %s (%s) was snoozed for %r; %s The default applies.", job.id, job.task_path, snooze.delay, error
+            "Job %s (%s) has an invalid snooze delay %r. %s Using the default delay.",
+            job.id,
+            job.task_path,
+            snooze.delay,
+            error,
         )
         return default_delay(1)
 
@@ -309,7 +313,7 @@ def log(job: ClaimedJob, outcome: Outcome, ran_seconds: float, error: BaseExcept
             logger.debug("Job %s (%s) done in %.3f s.", job.id, job.task_path, ran_seconds, extra=extra)
         case Retried(error=record, delay_seconds=delay):
             logger.warning(
-                "Job %s (%s) failed in attempt %s of %s and runs again in %.1f s: %s",
+                "Job %s (%s) failed on attempt %s of %s and will be retried in %.1f s: %s",
                 job.id,
                 job.task_path,
                 job.attempts,
@@ -320,7 +324,7 @@ def log(job: ClaimedJob, outcome: Outcome, ran_seconds: float, error: BaseExcept
             )
         case Failed(error=record):
             logger.error(
-                "Job %s (%s) failed for good in attempt %s of %s: %s",
+                "Job %s (%s) failed permanently on attempt %s of %s: %s",
                 job.id,
                 job.task_path,
                 job.attempts,
@@ -334,11 +338,11 @@ def log(job: ClaimedJob, outcome: Outcome, ran_seconds: float, error: BaseExcept
         case Held(reason=reason):
             logger.warning("Job %s (%s) is held: %s", job.id, job.task_path, reason, extra=extra)
         case Released(reason=reason) if isinstance(error, Unavailable):  # the supervisor logs one warning per outage
-            logger.debug("Job %s (%s) waits for the end of an outage: %s", job.id, job.task_path, reason, extra=extra)
+            logger.debug("Job %s (%s) is postponed by an outage: %s", job.id, job.task_path, reason, extra=extra)
         case Released(started=False, delay_seconds=delay) if error is not None:
             logger.log(
                 _unknown_task_log_level(job.task_path),
-                "Job %s (%s) cannot be run here and waits %.0f s for a worker that can: %s",
+                "Job %s (%s) cannot run on this worker and is postponed for %.0f s: %s",
                 job.id,
                 job.task_path,
                 delay,
@@ -346,9 +350,9 @@ def log(job: ClaimedJob, outcome: Outcome, ran_seconds: float, error: BaseExcept
                 extra=extra,
             )
         case Released(started=True, reason=reason) if reason:
-            logger.warning("Job %s (%s) goes back to the queue: %s", job.id, job.task_path, reason, extra=extra)
+            logger.warning("Job %s (%s) was returned to the queue: %s", job.id, job.task_path, reason, extra=extra)
         case Released(started=True):
-            logger.info("Job %s (%s) was interrupted and goes back to the queue.", job.id, job.task_path, extra=extra)
+            logger.info("Job %s (%s) was interrupted and returned to the queue.", job.id, job.task_path, extra=extra)
 
 
 _warned_task_paths: set[str] = set()

@@ -66,8 +66,8 @@ def dump_arguments(function: Callable[..., Any], array: list[Any], members: dict
     args, kwargs = _encode(array), _encode(members) if members else "{}"
     if (size := len(args.encode()) + len(kwargs.encode())) > MAX_JSON_BYTES:
         raise ValueError(
-            f"The arguments of {function.__qualname__}() take {size:,} bytes as JSON, more than the "
-            f"{MAX_JSON_BYTES:,} that a job may carry. Store the data elsewhere and pass its key."
+            f"The arguments of {function.__qualname__}() take {size:,} bytes as JSON, more than the limit of "
+            f"{MAX_JSON_BYTES:,}. Store the data elsewhere and pass its key."
         )
     return args, kwargs
 
@@ -82,9 +82,7 @@ def encode_result(value: Any) -> str | None:
         return None
     text = _encode(_normalize(value, "The return value"))
     if (size := len(text.encode())) > MAX_JSON_BYTES:
-        raise ValueError(
-            f"The return value takes {size:,} bytes as JSON, more than the {MAX_JSON_BYTES:,} that a job may keep."
-        )
+        raise ValueError(f"The return value takes {size:,} bytes as JSON, more than the limit of {MAX_JSON_BYTES:,}.")
     return text
 
 
@@ -97,7 +95,7 @@ def decode_call(args: str, kwargs: str) -> tuple[list[Any], dict[str, Any]]:
     try:
         array, members = json.loads(args), json.loads(kwargs)
     except RecursionError:
-        raise ValueError("The stored arguments are not a call: they are nested too deeply.") from None
+        raise ValueError("The stored arguments are invalid: they are nested too deeply.") from None
     return validate_stored_call(array, members)
 
 
@@ -105,7 +103,7 @@ def validate_stored_call(array: Any, members: Any) -> tuple[list[Any], dict[str,
     """Validate and return arguments that were read from a row. Raises ``ValueError`` like `decode_call`."""
     if not isinstance(array, list) or not isinstance(members, dict):
         raise ValueError(
-            f"The stored arguments are not a call: args must be a JSON array and kwargs an object, "
+            f"The stored arguments are invalid: args must be a JSON array and kwargs an object, "
             f"not {type(array).__name__} and {type(members).__name__}."
         )
     name = "A stored argument"
@@ -145,7 +143,7 @@ class _Signature:
         try:
             self._signature.bind(*self._context, *args, **kwargs)
         except TypeError as error:
-            raise TypeError(f"{self._function_name}() cannot be called like this: {error}.") from None
+            raise TypeError(f"{self._function_name}() cannot be called with these arguments: {error}.") from None
 
     def arguments(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> dict[str, Any]:
         """Return the arguments of a call by name, including defaults."""
@@ -185,11 +183,11 @@ def _normalize(value: Any, name: str, depth: int = 0) -> Any:
         return _normalize_string(value, name)
     if isinstance(value, int):
         if value.bit_length() > MAX_INTEGER_BITS:
-            raise ValueError(f"{name} holds an integer of more than {MAX_INTEGER_BITS:,} bits.")
+            raise ValueError(f"{name} contains an integer of more than {MAX_INTEGER_BITS:,} bits.")
         return int(value)
     if isinstance(value, float):
         if not math.isfinite(value):
-            raise ValueError(f"{name} holds {value}, which JSON does not know.")
+            raise ValueError(f"{name} contains {value}, which JSON cannot represent.")
         return float(value)
     if depth >= MAX_DEPTH:
         raise ValueError(f"{name} is nested more than {MAX_DEPTH} levels deep.")
@@ -197,7 +195,7 @@ def _normalize(value: Any, name: str, depth: int = 0) -> Any:
         try:
             return _normalize_string(value.decode("utf-8"), name)
         except UnicodeDecodeError:
-            raise ValueError(f"{name} holds bytes that are not UTF-8 text.") from None
+            raise ValueError(f"{name} contains bytes that are not valid UTF-8.") from None
     if isinstance(value, Mapping):
         return {_normalize_key(key, name): _normalize(item, name, depth + 1) for key, item in value.items()}
     if isinstance(value, Sequence):
@@ -205,7 +203,7 @@ def _normalize(value: Any, name: str, depth: int = 0) -> Any:
     if isinstance(value, Promise):
         return _normalize_string(str(value), name)
     raise TypeError(
-        f"{name} holds a {type(value).__qualname__}, which cannot be stored as JSON. Pass a key or a string instead."
+        f"{name} contains a {type(value).__qualname__}, which cannot be stored as JSON. Pass a key or a string instead."
     )
 
 
@@ -220,10 +218,10 @@ def _normalize_key(key: Any, name: str) -> str:
 def _normalize_string(text: str, name: str) -> str:
     text = str.__str__(text)  # convert subclasses such as StrEnum to str
     if "\x00" in text:
-        raise ValueError(f"{name} holds a NUL character, which PostgreSQL cannot store.")
+        raise ValueError(f"{name} contains a NUL character, which PostgreSQL cannot store.")
     if not text.isascii():
         try:
             text.encode("utf-8")
         except UnicodeEncodeError:
-            raise ValueError(f"{name} holds a lone surrogate, which is not text.") from None
+            raise ValueError(f"{name} contains a lone surrogate, which UTF-8 cannot encode.") from None
     return text

@@ -130,21 +130,21 @@ class _Publisher:
             # The broker does not read from a blocked connection, so it would not notice a close. Keep the connection:
             # otherwise each probe would leak one to a broker that is already low on memory.
             self.is_reusable = self._is_blocked = True
-            raise Unavailable(f"{self._name} takes no messages: it is short of memory or disk space") from error
+            raise Unavailable(f"{self._name} is blocking publishers: it is low on memory or disk space") from error
         except MessageNacked:
             self.is_reusable = True
-            raise MessageRefused(f"{self._name} has not taken the message. Is one of its queues full?") from None
+            raise MessageRefused(f"{self._name} did not accept the message. Is one of its queues full?") from None
         except ChannelError as error:
-            raise MessageRefused(f"{self._name} has refused the message: {error}") from None
+            raise MessageRefused(f"{self._name} rejected the message: {error}") from None
         except TimeoutError as error:
-            raise Unavailable(f"{self._name} has not answered for {CONFIRM_SECONDS:g} s") from error
+            raise Unavailable(f"{self._name} did not respond within {CONFIRM_SECONDS:g} s") from error
         except (OSError, *self._connection.connection_errors) as error:
-            raise _ConnectionLost(f"{self._name} has ended the connection: {_summary(error)}") from error
+            raise _ConnectionLost(f"{self._name} closed the connection: {_summary(error)}") from error
         self.is_reusable = True
         if self._is_returned:
             raise Unroutable(
-                f"No queue of the broker takes the topic {message.topic!r} from the exchange {message.exchange!r}. "
-                "Bind one, and requeue this job."
+                f"No broker queue is bound to the topic {message.topic!r} on the exchange {message.exchange!r}. "
+                "Bind a queue and requeue this job."
             )
 
     def close(self) -> None:

@@ -53,7 +53,7 @@ def consume_once(
     Raises ``ValueError``, before any SQL, if the id is missing or too long.
     """
     if consumer is not None and not is_job_key(consumer):
-        raise ValueError(f"consumer must be text of 1 to {MAX_JOB_KEY_LENGTH} characters, not {consumer!r:.80}.")
+        raise ValueError(f"consumer must be a string of 1 to {MAX_JOB_KEY_LENGTH} characters, not {consumer!r:.80}.")
     return _ConsumeOnce(message_id, consumer, using)
 
 
@@ -75,11 +75,11 @@ class _ConsumeOnce:
 
     def __call__(self, function: Callable[Arguments, Result]) -> Callable[Arguments, Result | None]:
         if not callable(function):
-            raise TypeError("consume_once needs to know the id: @consume_once(lambda message: message.message_id)")
+            raise TypeError("consume_once requires a message id: @consume_once(lambda message: message.message_id)")
         if iscoroutinefunction(function) or isgeneratorfunction(function) or isasyncgenfunction(function):
             raise TypeError(
                 f"{function.__qualname__}() would run after its transaction has ended. Decorate a plain function; "
-                "async code calls it by sync_to_async()."
+                "call it with sync_to_async() from async code."
             )
         consumer = self._consumer or f"{function.__module__}.{function.__qualname__}"[-MAX_JOB_KEY_LENGTH:]
 
@@ -96,7 +96,7 @@ class _ConsumeOnce:
 def _consume(message_id: object, consumer: str, using: str) -> Iterator[bool]:
     if not isinstance(message_id, MessageId) or isinstance(message_id, bool) or not is_job_key(str(message_id)):
         raise ValueError(
-            f"A message's id must be a UUID, a whole number, or text of 1 to {MAX_JOB_KEY_LENGTH} characters, "
+            f"A message id must be a UUID, an integer, or a string of 1 to {MAX_JOB_KEY_LENGTH} characters, "
             f"not {message_id!r:.80}."
         )
     with transaction.atomic(using):
@@ -108,7 +108,7 @@ def _consume(message_id: object, consumer: str, using: str) -> Iterator[bool]:
             # Django would roll back silently, and the consumer would acknowledge the message.
             raise transaction.TransactionManagementError(
                 f"A database error was caught while message {message_id} was consumed, so nothing can be committed. "
-                "Put the statement that may fail into a transaction.atomic() of its own."
+                "Wrap the statement that may fail in its own transaction.atomic()."
             )
         elif random() < PRUNE_CHANCE:
             transaction.on_commit(lambda: consumed_messages.prune(connections[using]), using, robust=True)

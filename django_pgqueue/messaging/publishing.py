@@ -50,7 +50,7 @@ def publish(
     """
     options = get_broker_options(backend)
     if not topic or not is_broker_name(topic):
-        raise ValueError(f"A topic must be text of 1 to {MAX_BROKER_NAME_BYTES} bytes, not {topic!r:.80}.")
+        raise ValueError(f"A topic must be a string of 1 to {MAX_BROKER_NAME_BYTES} bytes, not {topic!r:.80}.")
     _check_order(key, on_failure)
     if headers is not None:
         _check_headers(headers)
@@ -80,26 +80,25 @@ async def apublish(
 
 def _check_order(key: str | None, on_failure: str) -> None:
     if key is not None and not (is_job_key(key) and len(key) <= MAX_KEY_LENGTH):
-        raise ValueError(f"The key of a message must be text of 1 to {MAX_KEY_LENGTH} characters, not {key!r:.80}.")
+        raise ValueError(f"A message key must be a string of 1 to {MAX_KEY_LENGTH} characters, not {key!r:.80}.")
     if on_failure not in ON_FAILURE:
         raise ValueError(f"on_failure must be {' or '.join(map(repr, ON_FAILURE))}, not {on_failure!r:.80}.")
     if on_failure == "wait" and key is None:
-        raise ValueError("on_failure='wait' is for messages in order, so it needs a key.")
+        raise ValueError("on_failure='wait' requires a key.")
 
 
 def _check_headers(headers: Mapping[str, str]) -> None:
     if not isinstance(headers, Mapping):
-        raise TypeError(f"headers must be a dictionary of texts, not {headers!r:.80}.")
+        raise TypeError(f"headers must be a dictionary of strings, not {headers!r:.80}.")
     if len(headers) > MAX_HEADERS:
-        raise ValueError(f"A message may have {MAX_HEADERS} headers, not {len(headers):,}. Put the data into its body.")
+        raise ValueError(f"A message can have {MAX_HEADERS} headers, not {len(headers):,}. Move the data to the body.")
     for name, value in headers.items():
         if not name or not is_broker_name(name):
-            raise ValueError(f"A header's name must be text of 1 to {MAX_BROKER_NAME_BYTES} bytes, not {name!r:.80}.")
+            raise ValueError(f"A header name must be a string of 1 to {MAX_BROKER_NAME_BYTES} bytes, not {name!r:.80}.")
         if not isinstance(value, str):
-            raise TypeError(f"The header {name!r} must be text, not {value!r:.80}.")
+            raise TypeError(f"The header {name!r} must be a string, not {value!r:.80}.")
     size = sum(len((name + value).encode(errors="replace")) for name, value in headers.items())
     if size > MAX_HEADERS_BYTES:
         raise ValueError(
-            f"The headers take {size:,} bytes, more than the {MAX_HEADERS_BYTES:,} that a message may have. "
-            "Put the data into its body."
+            f"The headers take {size:,} bytes, more than the limit of {MAX_HEADERS_BYTES:,}. Move the data to the body."
         )

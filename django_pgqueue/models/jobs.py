@@ -263,10 +263,10 @@ class Job(models.Model):
             raise NoStack(f"Job {self.pk} is not running.")
         if text is None:
             raise NoStack(
-                f"The worker of job {self.pk} has not answered. It may be gone, of an earlier release, or behind a "
-                "pooler that swallows notifications."
+                f"The worker of job {self.pk} did not respond. It may have stopped, run an earlier release, or be "
+                "behind a connection pooler that drops notifications."
             )
-        raise NoStack(f"The task of job {self.pk} is just beginning or ending. Ask again.")
+        raise NoStack(f"The task of job {self.pk} is starting or finishing. Try again.")
 
     def _change(self, action: actions.Action) -> Changed:
         # using() would return a queryset, which does not have this method of the manager.

@@ -29,7 +29,7 @@ from .autocommit import AutocommitEmulator, emulate_autocommit
 OWNER = "run_jobs"
 
 
-@async_unsafe("In an async test write `await arun_jobs()`.")
+@async_unsafe("Use `await arun_jobs()` in an async test.")
 def run_jobs(
     *, queue_names: Sequence[str] | None = None, backend: str = "default", limit: int = 1_000
 ) -> list[TaskResult]:
@@ -59,7 +59,7 @@ def run_jobs(
         [job] = jobs
         if len(results) == limit:
             task_backend.jobs.release([job.claim])
-            raise RuntimeError(f"run_jobs() has run {limit} jobs and there are more. Do they enqueue each other?")
+            raise RuntimeError(f"run_jobs() ran {limit} jobs and more remain. Do they enqueue each other?")
         earlier = earlier_attempts(connections[task_backend.database], [job]).get(job.id, ())
         with emulate_autocommit() as emulators:
             executor = _TestExecutor(task_backend.database, job.claim, emulators)

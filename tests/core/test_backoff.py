@@ -1,3 +1,5 @@
+"""The retry delay: the default, constant rules and callable rules."""
+
 from datetime import timedelta
 from decimal import Decimal
 from fractions import Fraction
@@ -18,14 +20,14 @@ from tests.support.helpers import name_of
 
 
 @pytest.mark.parametrize(("attempt", "shortest"), [(1, 15), (2, 60), (3, 240), (4, 960), (5, 3600), (6, 3600)])
-def test_the_default_wait_is_15_seconds_times_four_for_each_retry_up_to_an_hour(attempt, shortest):
+def test_default_delay_grows_from_15_seconds_to_an_hour(attempt, shortest):
     delays = [default_delay(attempt) for _ in range(200)]
 
     assert min(delays) >= shortest
     assert max(delays) <= shortest * (1 + JITTER)
 
 
-def test_no_default_wait_is_negative_or_beyond_the_cap_whatever_the_attempt():
+def test_default_delay_stays_in_range_for_any_attempt():
     attempts = [*range(-2, 71), 1_000, 2**31, 2**63, 10**400]
 
     delays = [default_delay(attempt) for attempt in attempts for _ in range(140)]
@@ -33,14 +35,14 @@ def test_no_default_wait_is_negative_or_beyond_the_cap_whatever_the_attempt():
     assert all(15 <= delay <= LONGEST_DELAY_SECONDS * (1 + JITTER) for delay in delays)
 
 
-def test_jobs_that_failed_together_do_not_come_back_together():
+def test_default_delay_has_jitter():
     delays = {round(default_delay(6)) for _ in range(100)}
 
     assert len(delays) >= 50
 
 
 @pytest.mark.parametrize(
-    ("delay", "waits"),
+    ("delay", "expected"),
     [
         (0, 0.0),
         (1.5, 1.5),
@@ -62,19 +64,19 @@ def test_jobs_that_failed_together_do_not_come_back_together():
     ],
     ids=name_of,
 )
-def test_a_delay_ends_up_between_zero_and_a_leap_year(delay, waits):
-    assert seconds(delay) == waits
+def test_delay_is_clamped_between_zero_and_a_year(delay, expected):
+    assert seconds(delay) == expected
     assert isinstance(seconds(delay), float)
 
 
 @pytest.mark.parametrize("delay", ["15", None, True, b"1", [1], object(), 1j], ids=name_of)
-def test_what_is_no_duration_is_refused_as_a_delay(delay):
+def test_non_duration_is_rejected_as_a_delay(delay):
     with pytest.raises(TypeError, match="must be seconds or a timedelta"):
         seconds(delay)
 
 
 @pytest.mark.parametrize("delay", [float("nan"), Decimal("nan"), Decimal("snan")], ids=name_of)
-def test_nan_is_refused_as_a_delay(delay):
+def test_nan_is_rejected_as_a_delay(delay):
     with pytest.raises(ValueError, match="NaN"):
         seconds(delay)
 
@@ -91,7 +93,7 @@ async def _asynchronous_rule(error, task_result):
 @pytest.mark.parametrize(
     "rule", ["15", -1, -0.5, timedelta(seconds=-1), float("nan"), True, None, [], 1j, _asynchronous_rule], ids=name_of
 )
-def test_anything_else_is_no_backoff_rule(rule):
+def test_other_values_are_invalid_backoff_rules(rule):
     assert not is_backoff(rule)
 
 
@@ -101,12 +103,12 @@ def test_without_a_rule_the_default_applies():
     assert 60 <= delay <= 72
 
 
-def test_a_rule_that_is_a_duration_is_the_same_for_every_attempt():
+def test_constant_rule_applies_to_every_attempt():
     assert [delay_after_error(7, attempt, ValueError(), None) for attempt in (1, 9)] == [7.0, 7.0]
     assert delay_after_error(timedelta(minutes=1), 1, ValueError(), None) == 60.0
 
 
-def test_a_decimal_is_a_number_wherever_a_delay_is_given():
+def test_decimal_is_accepted_as_a_delay():
     delay = Decimal("2.5")
 
     assert delay_after_error(delay, 1, ValueError(), None) == 2.5
@@ -124,11 +126,11 @@ def test_a_callable_rule_gets_the_error_and_the_task_result():
     assert seen == [(error, "the result")]
 
 
-def test_a_callable_rule_that_answers_none_says_do_not_retry():
+def test_callable_rule_returning_none_stops_retries():
     assert delay_after_error(lambda error, task_result: None, 1, ValueError(), None) is None
 
 
-def test_what_a_callable_rule_raises_is_raised():
+def test_callable_rule_exception_propagates():
     def broken(error, task_result):
         raise LookupError("no such error")
 

@@ -1,4 +1,4 @@
-"""OPTIONS of a backend in the settings: defaults, bounds, and what is said of mistakes."""
+"""A backend's OPTIONS: defaults, valid ranges and error messages."""
 
 from dataclasses import FrozenInstanceError
 from datetime import timedelta
@@ -47,7 +47,7 @@ def test_every_option_can_be_set():
     assert options == Options("other", 1, timedelta(minutes=1), 2.5, 0.2, 0, "never")
 
 
-def test_options_cannot_be_changed_afterwards():
+def test_options_are_immutable():
     with pytest.raises(FrozenInstanceError):
         Options().max_attempts = 7
 
@@ -79,13 +79,13 @@ VALID = [
 
 
 @pytest.mark.parametrize(("name", "value"), VALID)
-def test_a_value_at_its_bounds_is_right(name, value):
+def test_boundary_values_are_valid(name, value):
     assert problems({name: value}) == []
 
 
 NOT_A_NUMBER = ["60", True, None, float("nan"), float("inf"), -1, timedelta(1), Decimal(5), [5], 10**400]
 
-WRONG = [
+INVALID = [
     *[("DATABASE", value) for value in (5, b"other", "", ["other"])],
     *[("MAX_ATTEMPTS", value) for value in (0, 1.5, 2**31, *NOT_A_NUMBER)],
     *[("LEASE_SECONDS", value) for value in (0, 0.5, 86_401, *NOT_A_NUMBER)],
@@ -93,30 +93,30 @@ WRONG = [
     *[("RETENTION_SECONDS", value) for value in NOT_A_NUMBER if value is not None],
     *[("NOTIFY", value) for value in ("sometimes", "ASLEEP", "", None, True, False, 1, ["never"], {"never"})],
     *[("BACKOFF", value) for value in (-1, timedelta(-1), True, float("nan"), [15], b"15", asynchronous)],
-    *[("BACKOFF", path) for path in ("", "15", "nowhere.rule", "json.nothing", "json.__name__", f"{__name__}.WRONG")],
+    *[("BACKOFF", path) for path in ("", "15", "nowhere.rule", "json.nothing", "json.__name__", f"{__name__}.INVALID")],
 ]
 
 
-@pytest.mark.parametrize(("name", "value"), WRONG, ids=name_of)
-def test_a_wrong_value_is_named_with_its_option(name, value):
-    [sentence] = problems({name: value})
+@pytest.mark.parametrize(("name", "value"), INVALID, ids=name_of)
+def test_invalid_value_error_names_option_and_value(name, value):
+    [message] = problems({name: value})
 
-    assert sentence.startswith(f"'{name}' ")
-    assert repr(value) in sentence
-    assert sentence.endswith(".")
+    assert message.startswith(f"'{name}' ")
+    assert repr(value) in message
+    assert message.endswith(".")
 
 
-def test_a_backoff_whose_module_is_broken_is_a_wrong_value(tmp_path, monkeypatch):
+def test_backoff_module_that_fails_to_import_is_reported(tmp_path, monkeypatch):
     (tmp_path / "broken_rules.py").write_text("1 / 0")
     monkeypatch.syspath_prepend(tmp_path)
 
-    [sentence] = problems({"BACKOFF": "broken_rules.rule"})
+    [message] = problems({"BACKOFF": "broken_rules.rule"})
 
-    assert sentence == "'BACKOFF' names 'broken_rules.rule', which cannot be imported: division by zero."
+    assert message == "'BACKOFF' names 'broken_rules.rule', which cannot be imported: division by zero."
 
 
 @pytest.mark.parametrize(
-    ("name", "meant"),
+    ("name", "suggestion"),
     [
         ("LEASE_SECOND", "LEASE_SECONDS"),
         ("max_attempts", "MAX_ATTEMPTS"),
@@ -126,12 +126,12 @@ def test_a_backoff_whose_module_is_broken_is_a_wrong_value(tmp_path, monkeypatch
         ("BACK_OFF", "BACKOFF"),
     ],
 )
-def test_an_option_that_is_misspelt_is_refused_with_the_one_that_was_meant(name, meant):
-    assert problems({name: 5}) == [f"Unknown option '{name}'. Did you mean '{meant}'?"]
+def test_misspelled_option_gets_a_suggestion(name, suggestion):
+    assert problems({name: 5}) == [f"Unknown option '{name}'. Did you mean '{suggestion}'?"]
 
 
 @pytest.mark.parametrize("name", ["CONCURRENCY", "x", "", 5, None])
-def test_an_option_like_no_other_is_refused_with_the_list_of_them(name):
+def test_unknown_option_error_lists_all_options(name):
     assert problems({name: 5}) == [
         f"Unknown option {name!r}. "
         "The options are DATABASE, MAX_ATTEMPTS, BACKOFF, LEASE_SECONDS, POLL_SECONDS, RETENTION_SECONDS, NOTIFY, "
@@ -140,27 +140,27 @@ def test_an_option_like_no_other_is_refused_with_the_list_of_them(name):
 
 
 @pytest.mark.parametrize("options", [None, [], "MAX_ATTEMPTS", 5])
-def test_options_that_are_no_dictionary_are_refused(options):
+def test_options_must_be_a_dictionary(options):
     assert problems(options) == [f"The options must be a dictionary, not {options!r}."]
 
 
 @pytest.mark.parametrize("command", [["pgqueue", "list"], ["pgqueue_health"], ["runworker"]], ids=" ".join)
 @pytest.mark.parametrize("alias", ["default", "reports"])
-def test_every_command_names_a_mistake_in_any_backend(settings, command, alias):
+def test_commands_report_invalid_options_of_any_backend(settings, command, alias):
     settings.TASKS = {"default": backend("default"), "reports": backend("reports"), alias: backend(alias, BACKOF=5)}
 
     with pytest.raises(CommandError, match=rf"TASKS\['{alias}'\]\['OPTIONS'\]: .* Did you mean 'BACKOFF'"):
         call_command(*command)
 
 
-def test_every_mistake_is_named_at_once(settings):
+def test_all_errors_are_reported_together(settings):
     settings.TASKS = {"default": backend(MAX_ATTEMPTS=0, LEASE_SECOND=5, POLL_SECONDS="1")}
 
-    with pytest.raises(ImproperlyConfigured) as refusal:
+    with pytest.raises(ImproperlyConfigured) as raised:
         task_backends["default"].settings  # noqa: B018
 
-    assert str(refusal.value) == (
-        "TASKS['default']['OPTIONS']: 'MAX_ATTEMPTS' must be a whole number of at least 1, not 0. "
+    assert str(raised.value) == (
+        "TASKS['default']['OPTIONS']: 'MAX_ATTEMPTS' must be an integer of at least 1, not 0. "
         "Unknown option 'LEASE_SECOND'. Did you mean 'LEASE_SECONDS'? "
         "'POLL_SECONDS' must be a number from 0.01 to 3600, not '1'."
     )

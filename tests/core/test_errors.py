@@ -1,4 +1,4 @@
-"""Whatever a task raises in a slot is recorded with its own name, and with a traceback that begins at the task."""
+"""Any exception from a task is recorded under its own name, with a traceback that starts at the task."""
 
 import re
 
@@ -14,7 +14,7 @@ from tests.support.helpers import claim_one, wait_until
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def outcome_in_a_slot(slots, task):
+def run_in_slot(slots, task):
     task.enqueue("raise")
     row = claim_one()
     job = InFlightJob(row, row.claim, (), slots.claim_table.add(row.claim), lease_expires_at=float("inf"))
@@ -31,38 +31,38 @@ async def raise_error_async(error):
     raise error
 
 
-def must_be_recorded(outcome, error, function):
-    """The traceback begins in a file of the tests, and names the error."""
+def assert_recorded(outcome, error, function):
+    """Assert that the traceback starts in test code and names the error."""
     assert type(outcome) is Retried
     [first, *_] = re.findall(r'File "(.*)", line', outcome.error.traceback)
-    assert first in (tasks.__file__, __file__)  # Python has made another error of a coroutine's StopIteration
+    assert first in (tasks.__file__, __file__)  # Python wraps a coroutine's StopIteration in RuntimeError
     assert f"in {function}" in outcome.error.traceback
     assert vars(type)["__qualname__"].__get__(type(error))[:100] in outcome.error.traceback
 
 
 @pytest.mark.parametrize("name", ERRORS)
-def test_what_a_sync_task_raises_is_recorded(name, make_slots):
+def test_sync_task_exception_is_recorded(name, make_slots):
     tasks.ACTS["raise"] = lambda: raise_error(ERRORS[name]())
 
-    outcome = outcome_in_a_slot(make_slots(1), tasks.act)
+    outcome = run_in_slot(make_slots(1), tasks.act)
 
-    must_be_recorded(outcome, ERRORS[name](), "raise_error")
+    assert_recorded(outcome, ERRORS[name](), "raise_error")
 
 
 @pytest.mark.parametrize("name", ERRORS)
-def test_what_an_async_task_raises_is_recorded(name, make_slots):
+def test_async_task_exception_is_recorded(name, make_slots):
     tasks.ACTS["raise"] = lambda: raise_error_async(ERRORS[name]())
 
-    outcome = outcome_in_a_slot(make_slots(1), tasks.act_async)
+    outcome = run_in_slot(make_slots(1), tasks.act_async)
 
-    must_be_recorded(outcome, ERRORS[name](), "raise_error_async")
+    assert_recorded(outcome, ERRORS[name](), "raise_error_async")
 
 
-def test_causes_begin_with_the_projects_frames_as_well():
+def test_wrapper_frames_are_removed_from_causes():
     try:
         SyncCall().run(lambda: 1 / 0)
     except ZeroDivisionError as cause:
-        cause.__traceback__ = cause.__traceback__.tb_next  # as without this function
+        cause.__traceback__ = cause.__traceback__.tb_next  # drop this function's frame
         error = caused_by(cause)
 
     assert re.findall(r'File "(.*)", line', ErrorRecord.of(error).traceback) == [__file__]

@@ -1,4 +1,4 @@
-"""What a developer writes: keys on the decorator and in using(), and what is refused there."""
+"""Keys on the decorator and in using(): how they are computed and validated."""
 
 from random import Random
 
@@ -15,17 +15,17 @@ from tests.support.helpers import InThread, backend, row
 
 
 def importing(customer_id, file="a.csv", *, note=None):
-    """Its arguments are of each kind."""
+    """A task with each kind of parameter."""
 
 
 def with_context(context, customer_id):
-    """It takes the context, which is no argument of a call."""
+    """A task that takes a context."""
 
 
 def key_of(template, *args, takes_context=False, **kwargs):
     function = with_context if takes_context else importing
-    made = task(order_key=template, takes_context=takes_context)(function)
-    lane = resolve_keys(made, args, kwargs).lane
+    keyed = task(order_key=template, takes_context=takes_context)(function)
+    lane = resolve_keys(keyed, args, kwargs).lane
     return lane and lane.name
 
 
@@ -36,23 +36,23 @@ def key_of(template, *args, takes_context=False, **kwargs):
         "a named argument": ("customer:{customer_id}", [], {"customer_id": "x"}, "order:customer:x"),
         "a default": ("{customer_id}/{file}", [7], {}, "order:7/a.csv"),
         "None gives no key": ("{customer_id}/{note}", [7], {}, None),
-        "braces written twice": ("{{{customer_id}}}", [7], {}, "order:{7}"),
+        "escaped braces": ("{{{customer_id}}}", [7], {}, "order:{7}"),
         "no argument at all": ("{{all}}", [7], {}, "order:{all}"),
         "a function": (lambda customer_id, file: f"{file}-{customer_id}", [7, "b"], {}, "order:b-7"),
         "a function that returns None": (lambda customer_id: None, [7], {}, None),
     }.values(),
 )
-def test_a_key_on_the_decorator_is_worked_out_for_each_call(template, args, kwargs, key):
+def test_decorator_key_is_computed_for_each_call(template, args, kwargs, key):
     assert key_of(template, *args, **kwargs) == key
 
 
-def test_the_context_is_no_argument_of_the_call():
+def test_context_is_not_a_template_argument():
     assert key_of("customer:{customer_id}", 7, takes_context=True) == "order:customer:7"
     with pytest.raises(InvalidTask, match="names 'context', but the arguments of the task are: customer_id"):
         key_of("{context}", 7, takes_context=True)
 
 
-def test_in_using_a_key_is_the_text_itself():
+def test_using_treats_a_key_as_a_literal():
     assert (
         resolve_keys(tasks.import_orders.using(order_key="{customer_id}"), (7, "a"), {}).lane.name
         == "order:{customer_id}"
@@ -60,9 +60,9 @@ def test_in_using_a_key_is_the_text_itself():
 
 
 def test_without_a_limit_key_the_task_is_the_key():
-    made = task(max_running=3)(importing)
+    keyed = task(max_running=3)(importing)
 
-    lane = resolve_keys(made, (7,), {}).lane
+    lane = resolve_keys(keyed, (7,), {}).lane
 
     assert (lane.name, lane.limit) == ("task:tests.core.test_keys.importing", 3)
 
@@ -76,28 +76,28 @@ def test_without_a_limit_key_the_task_is_the_key():
         ),
         "no name": ({"order_key": "{}"}, "names '', but"),
         "an attribute": ({"order_key": "{file.name}"}, "names 'file.name', but"),
-        "a lonely brace": ({"order_key": "{customer_id"}, "order_key is no template"),
-        "no text": ({"order_key": 7}, "order_key must be a template of the arguments, or a function, not 7"),
-        "an empty key": ({"order_key": ""}, "order_key must be text of 1 to 255 characters"),
-        "order and a limit": ({"order_key": "a", "max_running": 2}, "order_key already means one at a time"),
-        "order and a limit's key": ({"order_key": "a", "limit_key": "b", "rate_limit": "1/s"}, "for each order_key"),
-        "a key without a limit": ({"limit_key": "a"}, "limit_key does nothing without max_running or rate_limit"),
-        "an unknown answer to failure": ({"order_key": "a", "on_failure": "stop"}, "must be 'continue' or 'wait'"),
-        "no order to wait in": ({"max_running": 1, "on_failure": "wait"}, "so it needs an order_key"),
-        "no number": ({"max_running": "3"}, "max_running must be a whole number"),
-        "zero": ({"max_running": 0}, "max_running must be a whole number"),
-        "True": ({"max_running": True}, "max_running must be a whole number"),
+        "an unmatched brace": ({"order_key": "{customer_id"}, "order_key is not a valid template: .* as {{ and }}"),
+        "not a string": ({"order_key": 7}, "order_key must be a template of the arguments, or a function, not 7"),
+        "an empty key": ({"order_key": ""}, "order_key must be a string of 1 to 255 characters"),
+        "order and a limit": ({"order_key": "a", "max_running": 2}, "order_key and max_running are mutually exclusive"),
+        "order_key with limit_key": ({"order_key": "a", "limit_key": "b", "rate_limit": "1/s"}, "per order_key"),
+        "a key without a limit": ({"limit_key": "a"}, "limit_key requires max_running or rate_limit"),
+        "an unknown on_failure": ({"order_key": "a", "on_failure": "stop"}, "must be 'continue' or 'wait'"),
+        "wait without order_key": ({"max_running": 1, "on_failure": "wait"}, "requires an order_key"),
+        "not a number": ({"max_running": "3"}, "max_running must be an integer"),
+        "zero": ({"max_running": 0}, "max_running must be an integer"),
+        "True": ({"max_running": True}, "max_running must be an integer"),
         "no period": ({"rate_limit": "10"}, "rate_limit must be a number up to 10,000 and a period"),
         "no rate": ({"rate_limit": "0/s"}, "rate_limit must be"),
         "a number": ({"rate_limit": 10}, "rate_limit must be"),
     }.values(),
 )
-def test_what_cannot_work_is_refused_where_it_is_written(settings, message):
+def test_invalid_options_are_rejected_by_the_decorator(settings, message):
     with pytest.raises(InvalidTask, match=message):
         task(**settings)(importing)
 
 
-def test_an_async_function_cannot_make_a_key():
+def test_key_function_must_be_synchronous():
     async def key(customer_id):
         return "a"
 
@@ -105,17 +105,17 @@ def test_an_async_function_cannot_make_a_key():
         task(order_key=key)(importing)
 
 
-def test_using_refuses_what_the_decorator_would():
-    with pytest.raises(InvalidTask, match="order_key already means one at a time"):
+def test_using_validates_like_the_decorator():
+    with pytest.raises(InvalidTask, match="order_key and max_running are mutually exclusive"):
         tasks.report.using(order_key="a")
 
 
 @pytest.mark.parametrize("key", ["x" * 256, "", "\x00", 7])
-def test_a_key_that_cannot_be_stored_is_refused_before_any_sql(key):
-    made = CallKey("order_key", lambda value: value, importing, False)
+def test_unstorable_key_is_rejected_before_any_sql(key):
+    keyed = CallKey("order_key", lambda value: value, importing, False)
 
-    with pytest.raises(ValueError, match=r"The order_key of importing\(\) must be text of 1 to 255 characters"):
-        made.of((key,), {})
+    with pytest.raises(ValueError, match=r"The order_key of importing\(\) must be a string of 1 to 255 characters"):
+        keyed.of((key,), {})
 
 
 @pytest.mark.django_db
@@ -130,7 +130,7 @@ def test_each_call_of_enqueue_many_has_its_own_key():
 
 
 @pytest.mark.django_db
-def test_a_job_key_on_the_decorator_finds_the_job_that_has_it():
+def test_decorator_job_key_deduplicates():
     first = tasks.send_one_receipt.enqueue(1)
 
     second, other = tasks.send_one_receipt.enqueue(1, text="again"), tasks.send_one_receipt.enqueue(2)
@@ -143,8 +143,8 @@ def test_a_job_key_on_the_decorator_finds_the_job_that_has_it():
 def test_tasks_queues_and_backends_share_a_named_key(settings):
     settings.TASKS = {"default": backend("default", "email"), "reports": backend("reports")}
     ids = [
-        int(task.using(order_key="customer:7", **elsewhere).enqueue("x").id)
-        for task, elsewhere in (
+        int(task.using(order_key="customer:7", **options).enqueue("x").id)
+        for task, options in (
             (tasks.echo, {}),
             (tasks.echo, {"queue_name": "email"}),
             (tasks.confirm_order, {"backend": "reports", "queue_name": "reports"}),
@@ -154,7 +154,7 @@ def test_tasks_queues_and_backends_share_a_named_key(settings):
     assert [run_next() for _ in ids] == ids
 
 
-# ---- equal arguments have equal keys, and others have others
+# ---- keys are equal exactly when the arguments are
 
 
 with_job_key = task(job_key="{customer_id}:{file}")(importing)
@@ -164,17 +164,17 @@ def key_for(*args, **kwargs):
     return resolve_keys(with_job_key, args, kwargs).job_key
 
 
-def test_equal_objects_have_equal_keys_whatever_the_order_of_their_members():
+def test_key_ignores_dictionary_order():
     assert key_for({"a": 1, "b": [{"c": 2, "d": 3}]}) == key_for({"b": [{"d": 3, "c": 2}], "a": 1})
     assert key_for({}) != key_for({"a": 1})
     assert key_for(7, "x") == key_for(file="x", customer_id=7)
 
 
-def test_a_key_is_text_so_a_number_and_its_digits_are_equal():
+def test_number_and_its_string_have_the_same_key():
     assert [key_for(value, "") for value in (1, "1", 1.0, True)] == ["1:", "1:", "1.0:", "True:"]
 
 
-def test_arguments_that_differ_anywhere_inside_have_other_keys():
+def test_different_nested_arguments_have_different_keys():
     random = Random(7)
 
     def nested(depth):
@@ -190,9 +190,9 @@ def test_arguments_that_differ_anywhere_inside_have_other_keys():
 
 @pytest.mark.django_db(transaction=True)
 class TestManyJobsWithBothKeys:
-    """A job key keeps the second out, an order key makes the others wait."""
+    """A job key drops duplicates, and an order key serializes the remaining jobs."""
 
-    def test_they_run_in_the_order_of_the_calls(self):
+    def test_jobs_run_in_call_order(self):
         ordered = tasks.add.using(order_key="customer:7")
 
         ids = ordered.enqueue_many([[1, 1], [2, 2], [3, 3], [4, 4]], job_keys=["c", None, "a", "c"])
@@ -200,7 +200,7 @@ class TestManyJobsWithBothKeys:
         assert ids == [*sorted(ids[:3]), ids[0]]
         assert [run_next() for _ in range(3)] == ids[:3]
 
-    def test_two_callers_with_the_same_keys_do_not_wait_for_each_other(self, monkeypatch):
+    def test_concurrent_callers_with_the_same_keys_do_not_deadlock(self, monkeypatch):
         monkeypatch.setattr(enqueueing, "BULK_ROWS", 10)  # in several statements
         keys = [f"{number}" for number in range(200)]
         ordered = tasks.nothing.using(order_key="customer:7")

@@ -1,3 +1,5 @@
+"""Which arguments and results are accepted, how they round-trip, and how invalid ones are reported."""
+
 import datetime
 import functools
 import json
@@ -18,22 +20,22 @@ from django_pgqueue.core.serialization import MAX_DEPTH, MAX_JSON_BYTES, decode_
 
 
 def anything(*args, **kwargs):
-    """A signature that every call fits."""
+    """Accepts any call."""
 
 
 def order(number, *, note=""):
-    """One with names."""
+    """Has named parameters."""
 
 
 def with_keyword(number, *, size):
-    """One whose keyword has no default."""
+    """Has a required keyword-only parameter."""
 
 
 def with_context(context, number):
-    """One that a worker gives a context."""
+    """Takes a context."""
 
 
-class Colour(models.TextChoices):
+class Color(models.TextChoices):
     RED = "red"
 
 
@@ -81,7 +83,7 @@ def nested(levels, innermost="x"):
     ],
     ids=lambda value: f"{value!r:.20}",
 )
-def test_what_json_knows_comes_back_with_equal_type_and_value(value):
+def test_json_values_round_trip_with_their_type(value):
     args, kwargs = round_trip(value, inside=[{"deeper": value}], name=value)
 
     assert args == [value]
@@ -90,7 +92,7 @@ def test_what_json_knows_comes_back_with_equal_type_and_value(value):
 
 
 @pytest.mark.parametrize(
-    ("value", "arrives_as"),
+    ("value", "expected"),
     [
         ((1, 2), [1, 2]),
         (Pair(1, (2,)), [1, [2]]),
@@ -102,24 +104,24 @@ def test_what_json_knows_comes_back_with_equal_type_and_value(value):
         (UserDict(a=1), {"a": 1}),
         (b"caf\xc3\xa9", "café"),
         (bytearray(b"\x01\x02"), [1, 2]),
-        (Colour.RED, "red"),
+        (Color.RED, "red"),
         (Size.LARGE, 3),
         (mark_safe("<b>"), "<b>"),
-        ({Colour.RED: Colour.RED}, {"red": "red"}),
+        ({Color.RED: Color.RED}, {"red": "red"}),
         (gettext_lazy("Yes"), "Yes"),
         (format_lazy("{}!", gettext_lazy("Yes")), "Yes!"),
         ([{gettext_lazy("Yes"): (gettext_lazy("No"),)}], [{"Yes": ["No"]}]),
     ],
     ids=lambda value: f"{value!r:.30}",
 )
-def test_what_django_makes_json_of_arrives_as_the_plain_type(value, arrives_as):
+def test_json_like_values_become_plain_types(value, expected):
     args, _ = round_trip(value)
 
-    assert args == [arrives_as]
-    assert type(args[0]) is type(arrives_as)
+    assert args == [expected]
+    assert type(args[0]) is type(expected)
 
 
-def test_a_lazy_translation_is_stored_as_it_reads_where_it_is_given():
+def test_lazy_translation_is_stored_in_the_active_language():
     with override("de"):
         assert encode_result([gettext_lazy("Yes")]) == '["Ja"]'
 
@@ -147,15 +149,15 @@ UNKNOWN_TYPES = [
 
 @pytest.mark.parametrize("value", UNKNOWN_TYPES, ids=lambda value: type(value).__name__)
 @pytest.mark.parametrize(
-    "place", [lambda v: v, lambda v: [[v]], lambda v: {"key": (v,)}], ids=["itself", "in lists", "in a mapping"]
+    "wrap", [lambda v: v, lambda v: [[v]], lambda v: {"key": (v,)}], ids=["itself", "in lists", "in a mapping"]
 )
-def test_a_type_that_json_does_not_know_is_refused_by_name(value, place):
-    with pytest.raises(TypeError, match=rf"^Argument 'number' of order\(\) holds a .*{type(value).__name__}, which"):
-        encode_call(order, False, [place(value)], {})
-    with pytest.raises(TypeError, match=rf"^Argument 'note' of order\(\) holds a .*{type(value).__name__}, which"):
-        encode_call(order, False, [1], {"note": place(value)})
-    with pytest.raises(TypeError, match=rf"^The return value holds a .*{type(value).__name__}, which"):
-        encode_result(place(value))
+def test_unsupported_type_error_names_the_argument(value, wrap):
+    with pytest.raises(TypeError, match=rf"^Argument 'number' of order\(\) contains a .*{type(value).__name__}, which"):
+        encode_call(order, False, [wrap(value)], {})
+    with pytest.raises(TypeError, match=rf"^Argument 'note' of order\(\) contains a .*{type(value).__name__}, which"):
+        encode_call(order, False, [1], {"note": wrap(value)})
+    with pytest.raises(TypeError, match=rf"^The return value contains a .*{type(value).__name__}, which"):
+        encode_result(wrap(value))
 
 
 @pytest.mark.parametrize(
@@ -166,8 +168,8 @@ def test_a_type_that_json_does_not_know_is_refused_by_name(value, place):
         ("\ud800", "surrogate"),
         ("\udcff", "surrogate"),
         ("\udc00\ud800", "surrogate"),
-        (b"\xff", "not UTF-8"),
-        (b"\xed\xa0\x80", "not UTF-8"),
+        (b"\xff", "not valid UTF-8"),
+        (b"\xed\xa0\x80", "not valid UTF-8"),
         (float("nan"), "nan"),
         (float("inf"), "inf"),
         (float("-inf"), "-inf"),
@@ -179,7 +181,7 @@ def test_a_type_that_json_does_not_know_is_refused_by_name(value, place):
     ],
     ids=lambda value: f"{value!r:.20}" if not isinstance(value, list) else "deep",
 )
-def test_a_value_that_postgresql_cannot_keep_is_refused_by_name(value, reason):
+def test_unstorable_value_error_names_the_argument(value, reason):
     with pytest.raises(ValueError, match=rf"^Argument 'number' of order\(\) .*{reason}"):
         encode_call(order, False, [value], {})
     with pytest.raises(ValueError, match=rf"^Argument 'note' of order\(\) .*{reason}"):
@@ -189,20 +191,20 @@ def test_a_value_that_postgresql_cannot_keep_is_refused_by_name(value, reason):
 
 
 @pytest.mark.parametrize("key", [1, None, True, 1.5, b"k", (1, 2), Plain.ONE, Size.LARGE], ids=repr)
-def test_a_key_that_is_no_string_is_refused(key):
+def test_non_string_key_is_rejected(key):
     with pytest.raises(TypeError, match=r"^Argument 'number' of order\(\) has the key .*must be strings"):
         encode_call(order, False, [{"outer": {key: 1}}], {})
 
 
-def test_a_list_that_holds_itself_is_refused():
-    endless: list = []
-    endless += [endless, endless]
+def test_circular_list_is_rejected():
+    circular: list = []
+    circular += [circular, circular]
 
     with pytest.raises(ValueError, match="levels deep"):
-        encode_call(order, False, [endless], {})
+        encode_call(order, False, [circular], {})
 
 
-def test_values_up_to_the_deepest_level_are_kept():
+def test_maximum_depth_is_accepted():
     args, _ = round_trip(nested(MAX_DEPTH))
 
     assert args == [nested(MAX_DEPTH)]
@@ -213,11 +215,13 @@ def test_arguments_may_be_as_large_as_the_limit_and_no_larger():
     largest = "x" * (MAX_JSON_BYTES - overhead)
 
     encode_call(order, False, [largest], {})
-    with pytest.raises(ValueError, match=r"arguments of order\(\) take 1,048,577 bytes .* more than the 1,048,576"):
+    with pytest.raises(
+        ValueError, match=r"arguments of order\(\) take 1,048,577 bytes .* more than the limit of 1,048,576"
+    ):
         encode_call(order, False, [largest + "x"], {})
 
 
-def test_the_size_is_that_of_utf_8():
+def test_size_is_measured_in_utf_8_bytes():
     with pytest.raises(ValueError, match="bytes as JSON"):
         encode_call(order, False, ["🐟" * (MAX_JSON_BYTES // 4)], {})
 
@@ -226,12 +230,12 @@ def test_a_result_may_be_as_large_as_the_limit_and_no_larger():
     largest = "x" * (MAX_JSON_BYTES - len('""'))
 
     encode_result(largest)
-    with pytest.raises(ValueError, match=r"return value takes 1,048,577 bytes .* more than the 1,048,576"):
+    with pytest.raises(ValueError, match=r"return value takes 1,048,577 bytes .* more than the limit of 1,048,576"):
         encode_result(largest + "x")
 
 
 @pytest.mark.parametrize(
-    ("args", "kwargs", "complaint"),
+    ("args", "kwargs", "message"),
     [
         ([], {}, "missing a required argument: 'number'"),
         ([1, 2], {}, "too many positional arguments"),
@@ -239,12 +243,12 @@ def test_a_result_may_be_as_large_as_the_limit_and_no_larger():
         ([1], {"size": 2}, "unexpected keyword argument 'size'"),
     ],
 )
-def test_a_call_that_does_not_fit_the_signature_is_refused(args, kwargs, complaint):
-    with pytest.raises(TypeError, match=rf"^order\(\) cannot be called like this: .*{complaint}"):
+def test_call_must_match_the_signature(args, kwargs, message):
+    with pytest.raises(TypeError, match=rf"^order\(\) cannot be called with these arguments: .*{message}"):
         encode_call(order, False, args, kwargs)
 
 
-def test_keywords_that_must_be_given_are_asked_for():
+def test_required_keyword_must_be_passed():
     assert encode_call(with_keyword, False, [5], {"size": 1}) == ("[5]", '{"size": 1}')
     with pytest.raises(TypeError, match=r"missing a required .*argument: 'size'"):
         encode_call(with_keyword, False, [5], {})
@@ -260,22 +264,22 @@ def test_the_context_is_not_an_argument_of_the_call():
         encode_call(with_context, True, [object()], {})
 
 
-def test_the_signature_is_that_of_the_function_that_will_be_called():
+def test_signature_of_the_wrapper_applies():
     @functools.wraps(order)
     def wrapper(*args, **kwargs):
-        """Takes more than what it wraps."""
+        """Accepts more arguments than the wrapped function."""
 
     assert encode_call(wrapper, False, [1, 2, 3], {"more": 4}) == ("[1, 2, 3]", '{"more": 4}')
 
 
-def test_an_argument_without_a_name_is_called_by_its_number():
-    with pytest.raises(TypeError, match=r"^Argument 2 of anything\(\) holds a set"):
+def test_unnamed_argument_is_reported_by_position():
+    with pytest.raises(TypeError, match=r"^Argument 2 of anything\(\) contains a set"):
         encode_call(anything, False, [1, set()], {})
 
 
 @pytest.mark.parametrize("name", ["k\x00", "\ud800"], ids=ascii)
-def test_a_keyword_that_is_not_text_is_refused(name):
-    with pytest.raises(ValueError, match=r"^The name of an argument of anything\(\) holds"):
+def test_unstorable_keyword_is_rejected(name):
+    with pytest.raises(ValueError, match=r"^The name of an argument of anything\(\) contains"):
         encode_call(anything, False, [], {name: 1})
 
 
@@ -284,12 +288,12 @@ def test_no_keyword_is_reserved(name):
     assert round_trip(**{name: 1}) == ([], {name: 1})
 
 
-def test_a_result_of_none_is_nothing():
+def test_none_result_is_not_stored():
     assert encode_result(None) is None
 
 
 @pytest.mark.parametrize("value", [0, "", [], {}, False])
-def test_an_empty_result_is_a_result(value):
+def test_falsy_result_is_stored(value):
     assert json.loads(encode_result(value)) == value
 
 
@@ -297,12 +301,12 @@ def test_an_empty_result_is_a_result(value):
     ("args", "kwargs"),
     [("null", "{}"), ('"x"', "{}"), ('{"a": 1}', "{}"), ("[]", "[]"), ("[]", "null"), ("7", "{}"), ("[]", '"x"')],
 )
-def test_stored_texts_that_are_no_call_are_refused(args, kwargs):
-    with pytest.raises(ValueError, match="stored arguments are not a call"):
+def test_stored_arguments_of_the_wrong_type_are_rejected(args, kwargs):
+    with pytest.raises(ValueError, match="stored arguments are invalid"):
         decode_call(args, kwargs)
 
 
 @pytest.mark.parametrize("args", ["[" * 500 + "]" * 500, "[" * 200_000 + "]" * 200_000, "[" + "9" * 5_000 + "]"])
-def test_stored_texts_that_nobody_could_have_enqueued_are_refused(args):
+def test_stored_arguments_beyond_the_limits_are_rejected(args):
     with pytest.raises(ValueError):
         decode_call(args, "{}")

@@ -1,4 +1,4 @@
-"""A consumer acts once on a message, however often it arrives."""
+"""consume_once() processes a message once, however often it is delivered."""
 
 from contextlib import suppress
 from uuid import uuid4
@@ -29,11 +29,11 @@ def bill(message_id):
 
 
 @pytest.mark.parametrize("message_id", ["it's %s", 0, uuid4()], ids=["text", "number", "uuid"])
-def test_a_function_is_not_called_for_a_repeat(message_id):
+def test_function_is_not_called_for_a_duplicate(message_id):
     assert [ship(message_id), ship(str(message_id)), ship("another")] == ["shipped", None, "shipped"]
 
 
-def test_a_block_that_does_not_ask_is_rolled_back_for_a_repeat():
+def test_block_is_rolled_back_for_a_duplicate():
     answers, committed = [], []
 
     with transaction.atomic():
@@ -56,7 +56,7 @@ def test_after_an_error_the_message_is_new_again():
     assert Mark.objects.count() == 1
 
 
-def test_a_database_error_that_was_caught_does_not_pass_for_success():
+def test_caught_database_error_is_not_treated_as_success():
     with pytest.raises(transaction.TransactionManagementError), consume_once("a"), suppress(IntegrityError):
         Mark.objects.create(note=None)
 
@@ -70,7 +70,7 @@ def test_each_consumer_gets_the_message():
 
 
 @pytest.mark.parametrize(("is_rolled_back", "second_result"), [(False, None), (True, "shipped")])
-def test_a_second_process_waits_for_what_becomes_of_the_first(is_rolled_back, second_result):
+def test_concurrent_consumer_waits_for_the_first(is_rolled_back, second_result):
     with transaction.atomic():
         ship("a")
         second = InThread(lambda: ship("a"))
@@ -102,8 +102,8 @@ def test_records_are_deleted_after_thirty_days(monkeypatch):
 
 
 @pytest.mark.parametrize("message_id", [None, "", True, b"a", "a" * 256, "a\x00", {}], ids=name_of)
-def test_a_message_without_a_usable_id_is_refused_before_any_sql(message_id, django_assert_num_queries):
-    with django_assert_num_queries(0), pytest.raises(ValueError, match="A message's id must be"):
+def test_invalid_message_id_is_rejected_before_any_sql(message_id, django_assert_num_queries):
+    with django_assert_num_queries(0), pytest.raises(ValueError, match="A message id must be"):
         ship(message_id)
 
 
@@ -115,13 +115,13 @@ def generator():
 
 
 @pytest.mark.parametrize("function", [coroutine, generator])
-def test_a_function_that_would_run_outside_of_the_transaction_is_refused(function):
+def test_coroutines_and_generators_are_rejected(function):
     with pytest.raises(TypeError, match="Decorate a plain function"):
         consume_once("a")(function)
 
 
-def test_the_bare_decorator_says_how_to_write_it():
+def test_bare_decorator_error_shows_the_usage():
     handle = consume_once(lambda message: None)
 
-    with pytest.raises(TypeError, match="needs to know the id"):
+    with pytest.raises(TypeError, match="requires a message id"):
         handle({"order": 7})

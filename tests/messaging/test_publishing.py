@@ -1,4 +1,4 @@
-"""What `publish` writes, what it refuses, and what its job hands to the broker."""
+"""What `publish` enqueues and rejects, and what its job sends to the broker."""
 
 import json
 import socket
@@ -29,7 +29,7 @@ pytestmark = pytest.mark.django_db
 
 
 class Sent(list):
-    """The messages that the broker was given. It raises the next of *errors* for each, while there are any."""
+    """A fake ``broker.send`` that records messages and raises the next of *errors*, if any."""
 
     errors = ()
 
@@ -64,7 +64,7 @@ def test_a_message_is_sent_only_if_its_transaction_commits(sent):
 
 @pytest.mark.parametrize("use_tz", [True, False])
 @pytest.mark.parametrize("call", [publish, async_to_sync(apublish)], ids=["sync", "async"])
-def test_a_message_has_its_id_its_time_its_key_and_its_headers(sent, settings, call, use_tz):
+def test_message_has_id_timestamp_key_and_headers(sent, settings, call, use_tz):
     message_id = call("orders.paid", {"sum": "7 €"}, key="order:{7}", headers={"version": "2"})
     at = datetime(2030, 1, 2, 3, 4, 5, tzinfo=UTC)
     Job.objects.update(created_at=at)
@@ -77,7 +77,7 @@ def test_a_message_has_its_id_its_time_its_key_and_its_headers(sent, settings, c
     assert sent == [(str(UUID(message_id)), "amq.topic", "orders.paid", body, headers, at.timestamp())]
 
 
-def test_a_retry_and_a_requeue_send_the_very_same_message(sent):
+def test_retry_and_requeue_send_an_identical_message(sent):
     sent.errors = [MessageRefused(), Unroutable()]
     publish("orders.paid", {})
 
@@ -90,7 +90,7 @@ def test_a_retry_and_a_requeue_send_the_very_same_message(sent):
     assert sent == [sent[0]] * 3
 
 
-def test_only_messages_with_its_key_wait_for_one_that_is_retried(sent):
+def test_retried_message_blocks_only_messages_with_its_key(sent):
     sent.errors = [MessageRefused()]
     for body, key in [(1, "order:7"), (2, "order:7"), (3, "order:8")]:
         publish("orders.paid", body, key=key)
@@ -103,7 +103,7 @@ def test_only_messages_with_its_key_wait_for_one_that_is_retried(sent):
 
 
 @pytest.mark.parametrize(("on_failure", "bodies"), [("continue", [1, 2]), ("wait", [1])])
-def test_after_a_dead_letter_a_key_goes_on_or_waits(sent, on_failure, bodies):
+def test_on_failure_decides_whether_a_dead_letter_blocks_its_key(sent, on_failure, bodies):
     sent.errors = [Unroutable()]
     for body in (1, 2):
         publish("orders.paid", body, key="order:7", on_failure=on_failure)
@@ -124,26 +124,26 @@ def test_another_backend_has_its_own_exchange_and_queue(sent, settings):
 
 
 @pytest.mark.parametrize(
-    ("wrong", "said"),
+    ("arguments", "message"),
     [
         *(({"topic": topic}, "A topic must be") for topic in ("", None, 7, "€" * 86, "a\x00", "\ud800")),
-        *(({"key": key}, "The key of a message") for key in ("", 7, "k" * 248, "a\x00")),
-        *(({"headers": {name: ""}}, "A header's name") for name in ("", 7, "€" * 86)),
+        *(({"key": key}, "A message key") for key in ("", 7, "k" * 248, "a\x00")),
+        *(({"headers": {name: ""}}, "A header name") for name in ("", 7, "€" * 86)),
         ({"headers": ["a"]}, "a dictionary"),
-        ({"headers": {"a": 1}}, "'a' must be text"),
+        ({"headers": {"a": 1}}, "'a' must be a string"),
         ({"headers": {"a": "\ud800"}}, "lone surrogate"),
-        ({"headers": {"a": "x" * 65_536}}, "Put the data into its body"),
+        ({"headers": {"a": "x" * 65_536}}, "Move the data to the body"),
         ({"headers": dict.fromkeys(map(str, range(101)), "")}, "100 headers"),
-        ({"body": Decimal(1)}, "'body' .* holds a Decimal"),
+        ({"body": Decimal(1)}, "'body' .* contains a Decimal"),
         ({"body": "x" * 2**20}, "Store the data elsewhere"),
         ({"on_failure": "stop"}, "'continue' or 'wait'"),
-        ({"on_failure": "wait"}, "needs a key"),
+        ({"on_failure": "wait"}, "requires a key"),
     ],
     ids=name_of,
 )
-def test_what_cannot_be_sent_is_refused_before_any_sql(sent, django_assert_num_queries, wrong, said):
-    with django_assert_num_queries(0), pytest.raises((TypeError, ValueError), match=said):
-        publish(**{"topic": "orders.paid", "body": {}, **wrong})
+def test_invalid_message_is_rejected_before_any_sql(sent, django_assert_num_queries, arguments, message):
+    with django_assert_num_queries(0), pytest.raises((TypeError, ValueError), match=message):
+        publish(**{"topic": "orders.paid", "body": {}, **arguments})
 
 
 def test_without_a_broker_the_error_names_the_option():
@@ -151,7 +151,7 @@ def test_without_a_broker_the_error_names_the_option():
         publish("orders.paid", {})
 
 
-def test_a_worker_whose_settings_lack_the_broker_uses_up_no_attempt(sent, settings):
+def test_missing_broker_setting_does_not_use_an_attempt(sent, settings):
     publish("orders.paid", {})
     settings.TASKS = {"default": backend("messages")}
 
@@ -162,7 +162,7 @@ def test_a_worker_whose_settings_lack_the_broker_uses_up_no_attempt(sent, settin
     assert "BROKER_URL" in job.last_error
 
 
-def test_a_broker_that_is_away_is_named_without_its_password(use_broker):
+def test_unavailable_broker_error_hides_the_password(use_broker):
     with socket.socket() as refusing:
         refusing.bind(("127.0.0.1", 0))
         use_broker(f"amqp://shop:secret@127.0.0.1:{refusing.getsockname()[1]}/")
@@ -177,7 +177,7 @@ def test_a_broker_that_is_away_is_named_without_its_password(use_broker):
     assert "secret" not in f"{job} {task_backends['default'].settings}"
 
 
-def test_a_password_of_its_own_reaches_each_node_and_no_error_report(use_broker, monkeypatch):
+def test_broker_password_applies_to_each_node_and_is_hidden(use_broker, monkeypatch):
     urls = []
     monkeypatch.setattr(broker, "send", lambda url, message: urls.append(url))
     use_broker("amqp://shop@one/;amqp://shop:old@two:5673/shop", BROKER_PASSWORD="s3cret/@;:%")
@@ -190,7 +190,7 @@ def test_a_password_of_its_own_reaches_each_node_and_no_error_report(use_broker,
     assert "s3cret" not in f"{urls} {SafeExceptionReporterFilter().get_safe_settings()}"
 
 
-def test_the_tests_of_a_project_can_read_messages_from_memory(use_broker):
+def test_messages_can_be_read_from_the_memory_transport(use_broker):
     use_broker("memory://", BROKER_EXCHANGE="shop")
     queue = kombu.Queue("orders", kombu.Exchange("shop", "topic"), "orders.#")
     with kombu.Connection("memory://") as connection, connection.SimpleQueue(queue) as orders:
@@ -204,7 +204,7 @@ def test_the_tests_of_a_project_can_read_messages_from_memory(use_broker):
     assert [result.status for result in results] == ["SUCCESSFUL"]
 
 
-def test_in_memory_nobody_has_to_listen(use_broker):
+def test_memory_transport_needs_no_bound_queue(use_broker):
     use_broker("memory://")
     publish("orders.paid", {})
 
@@ -225,7 +225,7 @@ def test_in_memory_nobody_has_to_listen(use_broker):
         ({"BROKER_URL": "redis://:secret@host/"}, ["W003"]),
     ],
 )
-def test_system_checks_find_wrong_options_and_repeat_no_password(settings, options, found):
+def test_system_checks_report_invalid_options_without_the_password(settings, options, found):
     settings.TASKS = {"default": backend("messages", **options)}
 
     messages = task_backends["default"].check()

@@ -1,4 +1,4 @@
-"""Messages and a real RabbitMQ."""
+"""Messaging against a real RabbitMQ broker."""
 
 import json
 import signal
@@ -29,7 +29,7 @@ PAID = broker.Message("id", "amq.topic", "orders.paid", b"{}", {}, 0)
 
 @pytest.fixture
 def arrived(rabbit, use_broker):
-    """Take the messages about orders that the broker has."""
+    """A function that drains the broker's queue of order messages."""
     use_broker(rabbit.url)
     with rabbit.queue("orders.#") as queue:
         yield lambda: rabbit.take_all(queue)
@@ -64,7 +64,7 @@ def test_the_largest_message_that_is_accepted_arrives(arrived):
     assert [json.loads(message.body) for message in arrived()] == ["€" * 320_000]
 
 
-def test_an_unroutable_message_is_a_dead_letter_that_says_so_and_its_neighbours_are_not(arrived):
+def test_only_unroutable_messages_become_dead_letters(arrived):
     for topic in ["order.paid", "orders.paid", "order.paid", "order.paid", "orders.paid"]:
         publish(topic, {})
 
@@ -72,11 +72,11 @@ def test_an_unroutable_message_is_a_dead_letter_that_says_so_and_its_neighbours_
 
     assert [result.status == "FAILED" for result in results] == [True, False, True, True, False]
     assert [error.exception_class for error in results[0].errors] == [Unroutable]
-    assert "No queue of the broker takes the topic 'order.paid'" in Job.objects.earliest("pk").last_error
+    assert "No broker queue is bound to the topic 'order.paid'" in Job.objects.earliest("pk").last_error
     assert len(arrived()) == 2
 
 
-def test_a_message_that_the_broker_refuses_costs_only_itself(rabbit, arrived):
+def test_rejected_message_does_not_affect_the_next(rabbit, arrived):
     with rabbit.queue("full", **{"x-max-length": 0, "x-overflow": "reject-publish"}):
         with pytest.raises(MessageRefused, match="full"):
             broker.send(rabbit.url, PAID._replace(topic="full"))
@@ -101,7 +101,7 @@ def test_the_next_node_is_tried(rabbit, arrived):
     assert len(arrived()) == 1
 
 
-def test_a_certificate_must_be_trusted_and_made_for_the_host(rabbit, arrived):
+def test_certificate_must_be_trusted_and_match_the_host(rabbit, arrived):
     url, trust = f"amqps://guest:guest@localhost:{rabbit.tls_port}/", f"?ssl_ca_certs={rabbit.certificate}"
 
     broker.send(url + trust, PAID)
@@ -112,7 +112,7 @@ def test_a_certificate_must_be_trusted_and_made_for_the_host(rabbit, arrived):
     assert len(arrived()) == 1
 
 
-def test_a_connection_is_kept_and_replaced_unnoticed_when_it_has_ended(rabbit, arrived):
+def test_connection_is_reused_and_replaced_when_closed(rabbit, arrived):
     for _ in range(3):
         broker.send(rabbit.url, PAID)
     assert rabbit.control("list_connections", "client_properties").count("django_pgqueue") == 1
@@ -123,13 +123,13 @@ def test_a_connection_is_kept_and_replaced_unnoticed_when_it_has_ended(rabbit, a
     assert len(arrived()) == 4
 
 
-def test_a_silent_broker_is_an_outage_and_its_late_answer_confirms_no_other_message(rabbit, arrived, monkeypatch):
+def test_broker_timeout_is_an_outage_and_a_late_confirm_is_ignored(rabbit, arrived, monkeypatch):
     broker.send(rabbit.url, PAID)
-    with rabbit.frozen(), monkeypatch.context() as impatient:
-        impatient.setattr(broker, "CONFIRM_SECONDS", 0.2)
-        impatient.setattr(broker, "CONNECT_SECONDS", 0.2)
+    with rabbit.frozen(), monkeypatch.context() as patch:
+        patch.setattr(broker, "CONFIRM_SECONDS", 0.2)
+        patch.setattr(broker, "CONNECT_SECONDS", 0.2)
 
-        with pytest.raises(Unavailable, match="has not answered"):
+        with pytest.raises(Unavailable, match="did not respond"):
             broker.send(rabbit.url, PAID)
         with pytest.raises(Unavailable, match="cannot be reached"):
             broker.send(rabbit.url, PAID)
@@ -138,12 +138,12 @@ def test_a_silent_broker_is_an_outage_and_its_late_answer_confirms_no_other_mess
         broker.send(rabbit.url, PAID._replace(topic="nobody.listens"))
 
 
-def test_a_broker_that_is_short_of_memory_is_an_outage_and_gets_no_more_connections(rabbit, arrived):
+def test_memory_alarm_is_an_outage_and_leaks_no_connections(rabbit, arrived):
     rabbit.control("set_vm_memory_high_watermark", "0")
     try:
         wait_until(lambda: not is_sent(rabbit.url), "the alarm")
         for _ in range(10):
-            with pytest.raises(Unavailable, match="short of memory"):
+            with pytest.raises(Unavailable, match="low on memory"):
                 broker.send(rabbit.url, PAID)
         assert rabbit.control("list_connections", "client_properties").count("django_pgqueue") == 1
     finally:
@@ -152,7 +152,7 @@ def test_a_broker_that_is_short_of_memory_is_an_outage_and_gets_no_more_connecti
     wait_until(lambda: is_sent(rabbit.url), "the end of the alarm")
 
 
-# ---- everything at once
+# ---- end to end, with faults
 
 
 class Shop:
@@ -170,8 +170,8 @@ class Shop:
                 publish("orders.paid", -1, key=f"order:{number % 100}")
             transaction.set_rollback(True)
 
-    def be_busy(self):
-        """Return while workers are in the middle of 2,000 more messages."""
+    def publish_backlog(self):
+        """Publish 2,000 messages and return while workers are still sending them."""
         self.publish(2_000)
         self.wait_until_sent(len(self.ids) - 1_800)
 
@@ -181,7 +181,7 @@ class Shop:
             wait_until(lambda: done.count() > before, f"more than {before} messages to be sent")
 
 
-def pass_an_hour():
+def simulate_hour_of_outage():
     """Move the outage into the past, probe by probe. Return how many probes there were."""
     probes = 0
     while here("SELECT now() - paused_at < interval '1 hour' FROM django_pgqueue_pause") == [(True,)]:
@@ -192,33 +192,33 @@ def pass_an_hour():
 
 
 def releases():
-    """A claim raises the version of a job by one, and so does its release."""
+    """Count releases: a claim and its release each increment a job's version."""
     return here("SELECT sum(claim_version / 2)::int FROM django_pgqueue_job WHERE queue_name = 'messages'")[0][0]
 
 
-def test_ten_thousand_messages_arrive_in_order_whatever_happens_to_broker_and_workers(rabbit, arrived, start_worker):
+def test_messages_arrive_in_order_despite_broker_and_worker_crashes(rabbit, arrived, start_worker):
     def start():
         return start_worker(BROKER_URL=rabbit.url, LEASE_SECONDS="6", POLL_SECONDS="0.05", BACKOFF="0").wait_ready()
 
     shop, first, second = Shop(), start(), start()
-    for how in (signal.SIGTERM, signal.SIGKILL):
-        shop.be_busy()
-        rabbit.stop(how)
+    for stop_signal in (signal.SIGTERM, signal.SIGKILL):
+        shop.publish_backlog()
+        rabbit.stop(stop_signal)
         rabbit.start()
 
-    shop.be_busy()
+    shop.publish_backlog()
     rabbit.stop(signal.SIGKILL)
     shop.publish(500)
     wait_until(lambda: Pause.objects.exists() and not Job.objects.filter(status="running").exists(), "the outage")
     attempts = JobAttempt.objects.count()
-    probes = pass_an_hour()
+    probes = simulate_hour_of_outage()
     wait_for_status(leave_mark.enqueue("another queue").id, "done")
     checks = {check.name: check for check in health.run_checks(health.Scope.for_backend(task_backends["default"]))}
     assert JobAttempt.objects.count() == attempts
     rabbit.start()
     here("UPDATE django_pgqueue_pause SET probe_at = now()")
 
-    shop.be_busy()
+    shop.publish_backlog()
     first.signal_child(signal.SIGKILL)
     second.kill_all()
     start()
@@ -238,10 +238,10 @@ def test_ten_thousand_messages_arrive_in_order_whatever_happens_to_broker_and_wo
     assert not checks["jobs"].ok
     assert "cannot be reached" in checks["jobs"].message
     assert not Pause.objects.exists()
-    print(f"{len(messages) - 10_000} repeats, {probes} probes in the hour")
+    print(f"{len(messages) - 10_000} duplicates, {probes} probes in the hour")
 
 
-# ---- the example in docs/messages.md
+# ---- the example in docs/howto/outbox.md
 
 MANAGE = ("python", "-m", "django")
 CONSUMER_SETTINGS = """
@@ -262,14 +262,14 @@ SHIPPED = "print(*Parcel.objects.order_by('pk').values_list('order_id', flat=Tru
 
 @contextmanager
 def project_of(page, files, folder, rabbit, **options):
-    """A project with its tables, made of the files on a *page* of the docs and other *files*."""
+    """Yield a migrated project built from the files shown on a documentation *page*, plus *files*."""
     shown = {block.file_name: block.text for block in blocks(ROOT / "docs" / page, "python") if block.file_name}
     for name, text in (shown | files).items():
         (folder / name).parent.mkdir(exist_ok=True)
         (folder / name).write_text(text)
     with new_database("messages") as (name, server):
-        ours = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": "mysite.settings", "BROKER_URL": rabbit.url}
-        project = Project(folder, {**server, **ours, "PYTHONPATH": str(folder)}, **options)
+        environment = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": "mysite.settings", "BROKER_URL": rabbit.url}
+        project = Project(folder, {**server, **environment, "PYTHONPATH": str(folder)}, **options)
         project.run(*MANAGE, "migrate", "--run-syncdb", "-v0")
         yield project
 
@@ -277,7 +277,7 @@ def project_of(page, files, folder, rabbit, **options):
 def test_a_project_that_only_consumes_ships_each_order_once(rabbit, use_broker, tmp_path):
     use_broker(rabbit.url)
     files = {"mysite/settings.py": CONSUMER_SETTINGS, "shipping/__init__.py": "", "shipping/models.py": PARCEL}
-    with project_of("messages.md", files, tmp_path, rabbit) as project:
+    with project_of("howto/outbox.md", files, tmp_path, rabbit) as project:
         with project.running(*MANAGE, "shell", "-c", CONSUME):
             wait_until(lambda: "shipping" in rabbit.control("list_consumers"), "the consumer")
 
@@ -291,7 +291,7 @@ def test_a_project_that_only_consumes_ships_each_order_once(rabbit, use_broker, 
         assert project.run(*MANAGE, "shell", "-v0", "-c", SHIPPED) == "7 8\n"
 
 
-# ---- the example in docs/past-one-database.md
+# ---- the example in docs/operations/scaling.md
 
 SETTINGS = """
 import os
@@ -325,7 +325,7 @@ REPEAT = "from django_pgqueue.models import Job; Job.objects.update(status='pend
 @pytest.fixture
 def project(rabbit, tmp_path):
     files = {"mysite/settings.py": SETTINGS, "shop/__init__.py": "", "shop/reports.py": REPORTS, "reports": ""}
-    with project_of("past-one-database.md", files, tmp_path, rabbit, programs=programs_with("celery==5.*")) as project:
+    with project_of("operations/scaling.md", files, tmp_path, rabbit, programs=programs_with("celery==5.*")) as project:
         yield project
 
 
@@ -347,7 +347,7 @@ def test_celery_runs_the_jobs_of_a_queue_once_each_under_their_ids(rabbit, proje
 
 
 @pytest.mark.package
-def test_forwarding_gives_up_a_connection_that_falls_silent_and_goes_on_later(rabbit, project):
+def test_forwarding_recovers_from_an_unresponsive_connection(rabbit, project):
     def enqueue():
         return project.run(*MANAGE, "shell", "-v0", "-c", ENQUEUE).strip()
 

@@ -1,4 +1,4 @@
-"""Moments that PostgreSQL knows and Python does not, written by hand: they spoil nothing that people look at."""
+"""Timestamps outside the range of datetime, written with SQL, do not break the ORM, the admin or the commands."""
 
 import pytest
 from django.core.management import call_command
@@ -10,7 +10,7 @@ from tests.support.app.tasks import nothing
 from tests.support.app.worker_tasks import fail
 from tests.support.helpers import claim_one, here
 
-STATUS_TIME_FIELDS = {"infinity": 9999, "294276-12-31": 9999, "-infinity": 1, "4713-01-01 BC": 1}
+CLAMPED_YEARS = {"infinity": 9999, "294276-12-31": 9999, "-infinity": 1, "4713-01-01 BC": 1}
 WHILE_RUNNING = ("started_at", "claimed_at", "lease_until")
 
 pytestmark = pytest.mark.django_db
@@ -21,20 +21,20 @@ def column(request):
     return request.param
 
 
-@pytest.fixture(params=STATUS_TIME_FIELDS)
-def spoilt(request, column):
-    """A job with such a moment."""
+@pytest.fixture(params=CLAMPED_YEARS)
+def extreme_job(request, column):
+    """A job with an extreme timestamp in *column*, and the year that it is clamped to."""
     result = fail.enqueue("x") if column == "finished_at" else nothing.enqueue()
     if column == "finished_at":
         run_jobs()
     if column in WHILE_RUNNING:
         claim_one()
     here(f"UPDATE django_pgqueue_job SET {column} = %s", [request.param])
-    return result, STATUS_TIME_FIELDS[request.param]
+    return result, CLAMPED_YEARS[request.param]
 
 
-def test_everything_that_people_look_at_shows_the_nearest_moment(spoilt, column, admin, capsys):
-    result, year = spoilt
+def test_orm_admin_and_commands_show_the_clamped_timestamp(extreme_job, column, admin, capsys):
+    result, year = extreme_job
 
     assert getattr(Job.objects.get(), column).year == year
     assert Job.objects.values_list(column, flat=True).get().year == year
@@ -47,19 +47,19 @@ def test_everything_that_people_look_at_shows_the_nearest_moment(spoilt, column,
         assert result.id in capsys.readouterr().out
 
 
-@pytest.mark.parametrize("moment", STATUS_TIME_FIELDS)
-def test_a_time_zone_needs_no_day_beyond_the_calendar(moment, settings, admin):
-    settings.TIME_ZONE = "Pacific/Kiritimati" if moment[0] in "i2" else "Pacific/Niue"
+@pytest.mark.parametrize("timestamp", CLAMPED_YEARS)
+def test_clamped_timestamp_is_valid_in_extreme_time_zones(timestamp, settings, admin):
+    settings.TIME_ZONE = "Pacific/Kiritimati" if timestamp[0] in "i2" else "Pacific/Niue"
     nothing.enqueue()
-    here("UPDATE django_pgqueue_job SET available_at = %s", [moment])
+    here("UPDATE django_pgqueue_job SET available_at = %s", [timestamp])
 
     assert admin.get(reverse("admin:django_pgqueue_job_changelist"), {"status": "pending"}).status_code == 200
 
 
-@pytest.mark.parametrize("moment", ["infinity", "294276-12-31"])
-def test_a_pause_until_such_a_moment_spoils_no_page(moment, admin):
+@pytest.mark.parametrize("timestamp", ["infinity", "294276-12-31"])
+def test_admin_renders_a_pause_with_an_extreme_end(timestamp, admin):
     call_command("pgqueue", "pause", "email")
-    here("UPDATE django_pgqueue_pause SET until = %s", [moment])
+    here("UPDATE django_pgqueue_pause SET until = %s", [timestamp])
 
     for page in ("", "job/", "pause/"):
         assert admin.get(f"/admin/django_pgqueue/{page}").status_code == 200

@@ -1,4 +1,4 @@
-"""With ``OPTIONS["DATABASE"]``, what asks for jobs without naming a database finds them where they are."""
+"""Managers use the database in ``OPTIONS["DATABASE"]`` unless the caller names another."""
 
 import json
 
@@ -18,7 +18,7 @@ pytestmark = pytest.mark.django_db(databases=["default", "other"])
 
 
 class AllOnDefault:
-    """A router that has an opinion on every model."""
+    """Routes every model to the default database."""
 
     def db_for_read(self, model, **hints):
         return "default"
@@ -33,18 +33,18 @@ def on_other(request, settings):
 
 
 @pytest.mark.parametrize(
-    ("status", "verb", "after"),
+    ("status", "action", "after"),
     [
         ("pending", lambda jobs: jobs.cancel(), "cancelled"),
         ("pending", lambda jobs: jobs.hold(), "held"),
         ("held", lambda jobs: jobs.unhold(), "pending"),
     ],
 )
-def test_the_verbs_act_on_the_jobs(status, verb, after):
+def test_actions_use_the_jobs_database(status, action, after):
     nothing.enqueue()
     Job.objects.update(status=status)
 
-    assert verb(Job.objects.all()) == Changed(changed=1, busy=0, skipped=0)
+    assert action(Job.objects.all()) == Changed(changed=1, busy=0, skipped=0)
 
     assert [job.status for job in Job.objects.using("other")] == [after]
 
@@ -74,11 +74,11 @@ def test_reads_find_the_jobs_their_attempts_and_the_workers():
     )
 
 
-def test_every_table_is_read_where_the_jobs_are():
+def test_all_models_read_from_the_jobs_database():
     models = apps.get_app_config("django_pgqueue").get_models()
 
     elsewhere = [model.__name__ for model in models if model.objects.all().db != "other"]
-    assert elsewhere == ["ConsumedMessage"]  # which is where the consumer writes
+    assert elsewhere == ["ConsumedMessage"]  # stored in the consumer's database
 
 
 def test_the_command_shows_the_attempts(capsys):
@@ -95,11 +95,11 @@ def test_using_names_another_database():
 
     assert Job.objects.using("default").count() == 0
     assert Job.objects.using("default").cancel() == Changed(changed=0, busy=0, skipped=0)
-    assert Job.objects.db_manager("default").claim("somebody") == []
+    assert Job.objects.db_manager("default").claim("worker") == []
     assert Job.objects.count() == 1
 
 
-def test_where_tables_are_missing_the_advice_names_the_database():
+def test_missing_table_error_names_the_database():
     with connections["other"].cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_job RENAME TO gone")
 

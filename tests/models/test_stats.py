@@ -1,4 +1,4 @@
-"""What workers count, and what `Job.objects.stats()` makes of it."""
+"""The counters that workers record, and how `Job.objects.stats()` aggregates them."""
 
 import json
 import os
@@ -8,11 +8,9 @@ from django.core.management import call_command
 from django.db import connections
 
 from django_pgqueue.core.counters import MAX_TASKS, OTHERS, Histogram, TaskCounters
-from django_pgqueue.db import paused_queues
-from django_pgqueue.db import statistics as statements
-from django_pgqueue.models import Figures as FiguresRow
-from django_pgqueue.models import Job, Worker
-from django_pgqueue.models.stats import AtLeast, format_count
+from django_pgqueue.core.formatting import AtLeast, format_count
+from django_pgqueue.db import paused_queues, statistics
+from django_pgqueue.models import Figures, Job, Worker
 from django_pgqueue.worker.ipc.stats_pipe import StatsReader, StatsSender
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from django_pgqueue.worker.maintenance.stats_writer import StatsWriter
@@ -21,15 +19,15 @@ from tests.support.helpers import claim_one, enqueue, enqueue_jobs, here, worker
 
 def append(minutes_ago=0, queue_name="default", task_path="shop.tasks.send_receipt", **counts):
     """Append a row as a worker does."""
-    figures = TaskCounters()
+    counters = TaskCounters()
     for name, count in counts.items():
-        setattr(figures.of(queue_name, task_path), name, count)
-    row = FiguresRow.objects.create(tasks=json.loads(figures.to_json()))
+        setattr(counters.of(queue_name, task_path), name, count)
+    row = Figures.objects.create(tasks=json.loads(counters.to_json()))
     here("UPDATE django_pgqueue_figures SET at = at - %s * interval '1 min' WHERE id = %s", [minutes_ago, row.pk])
 
 
 def fail(count=1, minutes_ago=0, **changes):
-    """Make dead letters."""
+    """Create dead letters."""
     ids = enqueue_jobs(count, **changes)
     here(
         "UPDATE django_pgqueue_job SET status = 'failed', finished_at = clock_timestamp() - %s * interval '1 min'"
@@ -45,11 +43,11 @@ def queue(name="default", **options):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_worker_counts_how_attempts_end_and_appends_one_row(start_worker):
+def test_worker_counts_outcomes_and_appends_one_row(start_worker):
     enqueue_jobs(3)
     enqueue(task_path="tests.support.app.tasks.refuse_order", args="[1]", max_attempts=1)
     enqueue(task_path="tests.support.app.tasks.refuse_order", args="[1]")
-    enqueue(task_path="tests.support.app.tasks.ask_somebody", args='["Paid?"]')  # no attempt, so nothing to count
+    enqueue(task_path="tests.support.app.tasks.ask_somebody", args='["Paid?"]')  # a hold is not an attempt
 
     start_worker("--burst").wait()
 
@@ -59,14 +57,14 @@ def test_a_worker_counts_how_attempts_end_and_appends_one_row(start_worker):
         for task in stats.tasks
     }
     assert found == {"add": (3, 0, 0, 3, 3), "refuse_order": (0, 1, 1, 2, 2)}
-    assert FiguresRow.objects.count() == 1
+    assert Figures.objects.count() == 1
     assert here("SELECT task_path, done, retried, failed FROM django_pgqueue_ended ORDER BY done") == [
         ("tests.support.app.tasks.refuse_order", 0, 1, 1),
         ("tests.support.app.tasks.add", 3, 0, 0),
     ]
 
 
-def test_stats_say_what_is_in_each_queue_of_the_settings_and_of_the_table(db):
+def test_stats_cover_configured_queues_and_queues_with_jobs(db):
     enqueue_jobs(3, queue_name="email")
     claim_one(queue_names=["email"])
     fail(queue_name="gone")
@@ -77,11 +75,11 @@ def test_stats_say_what_is_in_each_queue_of_the_settings_and_of_the_table(db):
 
 
 def test_a_queue_has_the_slots_of_the_live_workers_that_serve_it(db):
-    for place, (named, excluded, seconds) in enumerate(
+    for index, (named, excluded, seconds) in enumerate(
         [([], [], 0), (["email"], [], 0), ([], ["email"], 0), (["email", "slow"], [], 0), ([], [], 60)]
     ):
         worker = Worker.objects.create(
-            name=f"worker {place}", process_id=1, concurrency=10**place, serves={"named": named, "excluded": excluded}
+            name=f"worker {index}", process_id=1, concurrency=10**index, serves={"named": named, "excluded": excluded}
         )
         here(
             "UPDATE django_pgqueue_worker SET seen_at = seen_at - %s * interval '1 s' WHERE id = %s",
@@ -93,13 +91,13 @@ def test_a_queue_has_the_slots_of_the_live_workers_that_serve_it(db):
     assert slots == {"default": 101, "email": 1011, "slow": 1101}
 
 
-def test_a_paused_queue_is_there_even_if_nothing_else_tells_of_it(db):
+def test_paused_queue_is_listed_without_jobs_or_settings(db):
     paused_queues.pause(connections["default"], "default", "gone", "Ada")
 
     assert [queue.queue_name for queue in Job.objects.stats().queues if queue.is_paused] == ["gone"]
 
 
-def test_dead_letters_count_from_the_source_that_has_more(db):
+def test_failures_use_the_larger_of_counters_and_dead_letters(db):
     append(minutes_ago=5, task_path="tests.support.app.tasks.add", failed=3)  # two of which were requeued
     fail(1, minutes_ago=5)
     fail(4, minutes_ago=3, queue_name="email")  # their worker was killed before it could append its row
@@ -110,7 +108,7 @@ def test_dead_letters_count_from_the_source_that_has_more(db):
     assert sum(step.failed for step in stats.times) == 7
 
 
-def test_the_times_are_without_gaps(db):
+def test_time_series_has_no_gaps(db):
     append(minutes_ago=5, done=2)
     append(minutes_ago=90, done=1)
 
@@ -119,12 +117,12 @@ def test_the_times_are_without_gaps(db):
 
 
 @pytest.mark.parametrize("hours", [0, -1, 673])
-def test_stats_are_of_the_time_for_which_figures_are_kept(db, hours):
+def test_hours_must_be_within_the_retention_period(db, hours):
     with pytest.raises(ValueError, match="ask for 1 to 672"):
         Job.objects.stats(hours)
 
 
-def test_counts_stop_and_say_so(db):
+def test_large_counts_are_capped_and_marked(db):
     enqueue_jobs(10_001)
 
     due = queue().due
@@ -132,17 +130,17 @@ def test_counts_stop_and_say_so(db):
     assert (due, isinstance(due, AtLeast), format_count(due), format_count(7)) == (10_000, True, "10,000+", "7")
 
 
-def test_rows_are_deleted_after_four_weeks_by_those_who_append(db):
+def test_append_prunes_rows_older_than_four_weeks(db):
     append(minutes_ago=29 * 24 * 60)
     append(minutes_ago=27 * 24 * 60)
 
-    statements.append(connections["default"], TaskCounters())
+    statistics.append(connections["default"], TaskCounters())
 
-    assert FiguresRow.objects.count() == 2
+    assert Figures.objects.count() == 2
 
 
-def test_rows_are_folded_and_their_sums_stay(db):
-    """Three workers, for two minutes of the last hour, and for two of yesterday that share a quarter."""
+def test_merging_rows_preserves_their_sums(db):
+    """Three workers report two minutes of the last hour, and two of yesterday in the same quarter of an hour."""
     yesterday = 24 * 60
     for minutes_ago in (10, 11, yesterday, yesterday):
         for _ in range(3):
@@ -150,15 +148,15 @@ def test_rows_are_folded_and_their_sums_stay(db):
     append(done=1)
     before = [Job.objects.stats(hours) for hours in (1, 48)]
 
-    statements.roll_up(connections["default"])
-    statements.roll_up(connections["default"])  # finds nothing more to do
+    statistics.roll_up(connections["default"])
+    statistics.roll_up(connections["default"])  # finds nothing more to do
 
-    assert sorted(FiguresRow.objects.values_list("step", flat=True)) == [0, 60, 60, 900]
+    assert sorted(Figures.objects.values_list("step", flat=True)) == [0, 60, 60, 900]
     after = [Job.objects.stats(hours) for hours in (1, 48)]
     assert [(stats.tasks, stats.times) for stats in after] == [(stats.tasks, stats.times) for stats in before]
 
 
-def test_a_histogram_knows_its_mean_and_a_bound_for_most():
+def test_histogram_mean_and_quantiles():
     histogram = Histogram()
     for seconds in (0.002, 0.02, 0.02, 0.2, 20_000.0):
         histogram.observe(seconds)
@@ -174,13 +172,13 @@ def test_a_histogram_knows_its_mean_and_a_bound_for_most():
     assert (Histogram().mean, Histogram().quantile(0.5)) == (None, None)
 
 
-def test_figures_have_a_limited_number_of_tasks():
-    figures = TaskCounters()
+def test_counters_merge_excess_tasks_into_others():
+    counters = TaskCounters()
     for number in range(MAX_TASKS + 5):
-        figures.of(f"customer {number}", "shop.tasks.send_receipt").done += 1
+        counters.of(f"customer {number}", "shop.tasks.send_receipt").done += 1
 
     read = TaskCounters()
-    read.add_json(figures.to_json())
+    read.add_json(counters.to_json())
 
     assert len(dict(read)) == MAX_TASKS + 1
     assert read.of(OTHERS, OTHERS).done == 5
@@ -202,12 +200,12 @@ def test_the_command_prints_the_same_as_tables_and_as_json(db, capsys):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_what_a_worker_counts_before_migrate_has_run_is_written_afterwards():
+def test_counters_from_before_migrate_are_written_afterwards():
     session = MaintenanceSession(worker_config())
     writer = StatsWriter(session)
-    figures = TaskCounters()
-    figures.of("default", "shop.tasks.send_receipt").done = 2
-    writer.add(figures)
+    counters = TaskCounters()
+    counters.of("default", "shop.tasks.send_receipt").done = 2
+    writer.add(counters)
     here("ALTER TABLE django_pgqueue_figures RENAME TO not_there_yet")
     try:
         writer.append()
@@ -221,18 +219,18 @@ def test_what_a_worker_counts_before_migrate_has_run_is_written_afterwards():
     assert queue().done == 2
 
 
-def test_nothing_is_lost_while_the_supervisor_does_not_read():
+def test_no_counters_are_lost_while_the_pipe_is_full():
     read_from, write_to = os.pipe()
     for descriptor in (read_from, write_to):
         os.set_blocking(descriptor, False)
     sender, reader = StatsSender(write_to), StatsReader(read_from)
-    for _ in range(1_000):  # the pipe takes a few hundred
+    for _ in range(1_000):  # the pipe buffers a few hundred
         sender.figures.of("default", "shop.tasks.send_receipt").done += 1
         sender.send()
 
     total = TaskCounters()
-    while figures := reader.read():
-        total.add(figures)
+    while counters := reader.read():
+        total.add(counters)
         sender.send()
 
     os.close(write_to)
@@ -241,7 +239,7 @@ def test_nothing_is_lost_while_the_supervisor_does_not_read():
 
 
 @pytest.mark.django_db
-def test_what_a_caller_does_to_its_stats_changes_no_later_ones():
+def test_mutating_stats_does_not_affect_later_results():
     append(5, done=3)
     stats = Job.objects.stats()
     for part in (*stats.times, *stats.tasks):

@@ -1,4 +1,4 @@
-"""What tasks do to their connection ends the same in a transaction of the test as in autocommit, as in a worker."""
+"""A task's database operations behave the same inside a test's transaction as in a worker's autocommit mode."""
 
 from contextlib import suppress
 
@@ -21,9 +21,9 @@ def mark(note):
     Mark.objects.create(note=note)
 
 
-class Situations:
+class AutocommitTests:
     def run_task(self, action, task=tasks.act):
-        """Return the result of a task that leaves a mark before *action* and one after it, and the marks."""
+        """Run a task that saves a mark before and after *action*. Return its result and the stored marks."""
 
         def act():
             mark("before")
@@ -32,66 +32,66 @@ class Situations:
 
         tasks.ACTS["action"] = act
         task.enqueue("action")
-        [ran] = run_jobs()
-        return ran, list(Mark.objects.order_by("id").values_list("note", flat=True))
+        [result] = run_jobs()
+        return result, list(Mark.objects.order_by("id").values_list("note", flat=True))
 
-    def must_be_done(self, action, *marks, task=tasks.act):
-        ran, left = self.run_task(action, task)
-        self.assertEqual((ran.status, ran.errors, left), (SUCCESSFUL, [], ["before", *marks, "after"]))
+    def assert_succeeds(self, action, *marks, task=tasks.act):
+        result, stored = self.run_task(action, task)
+        self.assertEqual((result.status, result.errors, stored), (SUCCESSFUL, [], ["before", *marks, "after"]))
 
-    def must_fail(self, action, error, *marks, task=tasks.act):
-        ran, left = self.run_task(action, task)
-        self.assertEqual((ran.status, left), (READY, list(marks)))
-        self.assertTrue(issubclass(ran.errors[0].exception_class, error), ran.errors[0].traceback)
+    def assert_fails(self, action, error, *marks, task=tasks.act):
+        result, stored = self.run_task(action, task)
+        self.assertEqual((result.status, stored), (READY, list(marks)))
+        self.assertTrue(issubclass(result.errors[0].exception_class, error), result.errors[0].traceback)
 
-    def test_a_constraint_that_is_violated_undoes_one_statement(self):
+    def test_constraint_violation_rolls_back_one_statement(self):
         Group.objects.create(name="only one")
 
         def action():
             with suppress(IntegrityError):
                 Group.objects.create(name="only one")
 
-        self.must_be_done(action)
+        self.assert_succeeds(action)
 
-    def test_so_does_one_that_is_checked_at_the_commit(self):
+    def test_deferred_constraint_violation_rolls_back_one_statement(self):
         def action():
             with self.assertRaises(IntegrityError):
                 Permission.objects.create(content_type_id=0, codename="of nothing")
 
-        self.must_be_done(action)
+        self.assert_succeeds(action)
 
-    def test_so_does_a_statement_without_the_orm(self):
+    def test_raw_sql_error_rolls_back_one_statement(self):
         def action():
             with suppress(DatabaseError):
                 here("SELECT 1/0")
 
-        self.must_be_done(action)
+        self.assert_succeeds(action)
 
-    def test_so_does_one_without_django(self):
+    def test_psycopg_error_rolls_back_one_statement(self):
         def action():
             with suppress(Exception):
                 connection.connection.execute("SELECT 1/0")
 
-        self.must_be_done(action)
+        self.assert_succeeds(action)
 
-    def test_a_block_is_undone_as_one(self):
+    def test_atomic_block_rolls_back_as_a_whole(self):
         def action():
             with suppress(IntegrityError), transaction.atomic():
                 mark("undone")
                 Permission.objects.create(content_type_id=0, codename="of nothing")
                 mark("not checked before the end of the block")
 
-        self.must_be_done(action)
+        self.assert_succeeds(action)
 
-    def test_many_rows_are_undone_as_one(self):
+    def test_bulk_create_rolls_back_as_a_whole(self):
         def action():
             with suppress(IntegrityError):
                 Group.objects.bulk_create([Group(name="two"), Group(name="two")])
             self.assertFalse(Group.objects.exists())
 
-        self.must_be_done(action)
+        self.assert_succeeds(action)
 
-    def test_a_block_may_be_the_outermost_and_hold_others(self):
+    def test_durable_block_can_contain_nested_blocks(self):
         def action():
             with transaction.atomic(durable=True):
                 mark("outer")
@@ -99,12 +99,12 @@ class Situations:
                     mark("inner")
                     raise ZeroDivisionError
 
-        self.must_be_done(action, "outer")
+        self.assert_succeeds(action, "outer")
 
-    def test_without_a_block_no_row_can_be_locked(self):
-        self.must_fail(lambda: Mark.objects.select_for_update().get(), TransactionManagementError, "before")
+    def test_select_for_update_requires_an_atomic_block(self):
+        self.assert_fails(lambda: Mark.objects.select_for_update().get(), TransactionManagementError, "before")
 
-    def test_transactions_by_hand(self):
+    def test_manual_transactions(self):
         def action():
             transaction.set_autocommit(False)
             mark("committed")
@@ -113,33 +113,33 @@ class Situations:
             transaction.rollback()
             transaction.set_autocommit(True)
 
-        self.must_be_done(action, "committed")
+        self.assert_succeeds(action, "committed")
 
-    def test_a_connection_that_is_closed_costs_nothing(self):
+    def test_closing_the_connection_is_harmless(self):
         def action():
             close_old_connections()
             connection.close()
 
-        self.must_be_done(action)
+        self.assert_succeeds(action)
 
-    def test_an_atomic_task_cannot_go_on_after_an_error(self):
+    def test_atomic_task_cannot_continue_after_a_database_error(self):
         def action():
             with suppress(DatabaseError):
                 here("SELECT 1/0")
 
-        self.must_fail(action, DatabaseError, task=tasks.act_atomically)
+        self.assert_fails(action, DatabaseError, task=tasks.act_atomically)
 
-    def test_an_atomic_task_is_done_with_all_that_it_did(self):
+    def test_atomic_task_commits_after_a_nested_rollback(self):
         def action():
             with suppress(DatabaseError), transaction.atomic():
                 here("SELECT 1/0")
 
-        self.must_be_done(action, task=tasks.act_atomically)
+        self.assert_succeeds(action, task=tasks.act_atomically)
 
-    def test_a_transaction_that_is_left_open_is_an_error_of_the_task(self):
+    def test_open_transaction_fails_the_task(self):
         for task in (tasks.act, tasks.act_atomically):
             with self.subTest(task.name):
-                self.must_fail(
+                self.assert_fails(
                     lambda: transaction.atomic().__enter__(),
                     TransactionLeftOpen,
                     *(["before"] if task is tasks.act else []),
@@ -147,7 +147,7 @@ class Situations:
                 )
                 Mark.objects.all().delete()
 
-    def test_one_that_was_only_read_in_is_none(self):
+    def test_open_read_only_transaction_is_allowed(self):
         def action():
             transaction.set_autocommit(False)
             Mark.objects.count()
@@ -155,11 +155,11 @@ class Situations:
         tasks.ACTS["action"] = action
         tasks.act.enqueue("action")
 
-        self.assertEqual([ran.status for ran in run_jobs()], [SUCCESSFUL])
+        self.assertEqual([result.status for result in run_jobs()], [SUCCESSFUL])
 
 
-class InTestCase(Situations, TestCase):
-    def test_hooks_of_a_task_are_the_tests_to_run(self):
+class InTestCase(AutocommitTests, TestCase):
+    def test_on_commit_hooks_are_passed_to_the_test(self):
         called = []
 
         def action():
@@ -171,7 +171,7 @@ class InTestCase(Situations, TestCase):
                 raise ZeroDivisionError
 
         with self.captureOnCommitCallbacks(execute=True) as callbacks:
-            self.must_be_done(action)
+            self.assert_succeeds(action)
 
         self.assertEqual((called, len(callbacks)), (["outside", "inside"], 2))
 
@@ -179,17 +179,17 @@ class InTestCase(Situations, TestCase):
         await tasks.confirm_order.aenqueue(1)
         await tasks.confirm_order_async.aenqueue(2)
 
-        ran = await arun_jobs()
+        result = await arun_jobs()
 
-        self.assertEqual([each.status for each in ran], [SUCCESSFUL, SUCCESSFUL])
+        self.assertEqual([each.status for each in result], [SUCCESSFUL, SUCCESSFUL])
         self.assertEqual(await Mark.objects.acount(), 2)
 
 
-class InTransactionTestCase(Situations, TransactionTestCase):
-    def test_a_transaction_that_the_test_has_begun_by_hand_stays_open(self):
+class InTransactionTestCase(AutocommitTests, TransactionTestCase):
+    def test_manual_transaction_of_the_test_stays_open(self):
         transaction.set_autocommit(False)
         try:
-            self.must_be_done(lambda: None)
+            self.assert_succeeds(lambda: None)
         finally:
             transaction.rollback()
             transaction.set_autocommit(True)

@@ -1,4 +1,4 @@
-"""Projects test tasks with keys by run_jobs(), in a TestCase, which never commits."""
+"""run_jobs() handles tasks with keys and limits inside a TestCase, which never commits."""
 
 from django.db.models.functions import Now
 from django.test import TestCase
@@ -9,7 +9,7 @@ from tests.support.app.tasks import call_webhook, import_orders, report, send_on
 
 
 class TestKeyedJobs(TestCase):
-    def test_jobs_in_an_order_run_in_order(self):
+    def test_ordered_jobs_run_in_order(self):
         for file in "abc":
             import_orders.enqueue(7, file)
         import_orders.using(priority=1).enqueue(7, "urgent")
@@ -17,18 +17,18 @@ class TestKeyedJobs(TestCase):
         self.assertEqual([ran.return_value for ran in run_jobs()], ["urgent", "a", "b", "c"])
 
     def test_limits_let_all_jobs_run(self):
-        """Also those of a rate: otherwise the test would depend on the time."""
+        """This includes rate limits, because the test would otherwise depend on the clock."""
         ids = report.enqueue_many([[1]] * 5) + call_webhook.enqueue_many([["https://example.com"]] * 10)
 
         self.assertCountEqual([int(ran.id) for ran in run_jobs()], ids)
 
-    def test_a_second_job_is_dropped(self):
+    def test_duplicate_job_is_dropped(self):
         send_one_receipt.enqueue(1)
         send_one_receipt.enqueue(1)
 
         self.assertEqual(len(run_jobs()), 1)
 
-    def test_jobs_for_later_can_be_made_due(self):
+    def test_scheduled_jobs_can_be_made_due(self):
         update_search.enqueue(7, "a")
         update_search.using(order_key="search").enqueue(8, "b")
         self.assertEqual(run_jobs(), [])

@@ -1,4 +1,4 @@
-"""run_jobs() runs jobs in a test as a worker would, and in the transaction of the test."""
+"""run_jobs() runs jobs as a worker would, inside the test's transaction."""
 
 import asyncio
 import logging
@@ -35,14 +35,14 @@ def act(action, **changes):
     return result
 
 
-# ---- what it returns
+# ---- results
 
 
-def test_nothing_to_do_is_an_empty_list(db):
+def test_returns_an_empty_list_without_jobs(db):
     assert run_jobs() == []
 
 
-def test_what_ran_is_returned_in_the_order_in_which_it_ran(db):
+def test_results_are_in_execution_order(db):
     second, first = tasks.echo.enqueue("second"), tasks.echo.using(priority=1).enqueue("first")
 
     ran = run_jobs()
@@ -65,22 +65,22 @@ def test_each_attempt_is_returned(db):
     ]
 
 
-def test_jobs_that_jobs_enqueue_run_too(db):
+def test_jobs_enqueued_by_jobs_also_run(db):
     tasks.enqueue_next.enqueue(3)
 
     assert [each.return_value for each in run_jobs()] == [3, 2, 1, 0]
 
 
-def test_jobs_that_enqueue_each_other_for_ever_are_stopped(db):
+def test_endless_job_chain_stops_at_the_limit(db):
     tasks.enqueue_for_ever.enqueue()
 
-    with pytest.raises(RuntimeError, match="has run 5 jobs and there are more"):
+    with pytest.raises(RuntimeError, match="ran 5 jobs and more remain"):
         run_jobs(limit=5)
 
     assert list(Job.objects.order_by("id").values_list("status", "attempts")) == [*[("done", 1)] * 5, ("pending", 0)]
 
 
-def test_as_many_jobs_as_the_limit_are_not_too_many(db):
+def test_exactly_limit_jobs_are_allowed(db):
     tasks.echo.enqueue_many([[1]] * 3)
 
     assert len(run_jobs(limit=3)) == 3
@@ -96,16 +96,18 @@ def test_a_failure_is_recorded_not_raised(db, caplog):
     assert [record.levelno for record in caplog.records if record.name == "django_pgqueue"] == [logging.WARNING]
 
 
-def test_a_failed_job_waits_for_its_retry_and_what_it_has_written_stays(db):
+def test_failed_job_waits_for_its_retry_and_keeps_its_writes(db):
     tasks.refuse_order.enqueue(1)
 
     assert [len(run_jobs()), len(run_jobs())] == [1, 0]
     assert marks() == ["order 1 refused"]
 
 
-def test_what_is_not_due_runs_when_the_test_says_that_it_is(db):
-    """As the reference says it."""
-    [example] = [block for block in blocks(ROOT / "docs/reference.md", "python") if "results = run_jobs" in block.text]
+def test_future_jobs_run_once_made_due(db):
+    """Runs the example from the documentation."""
+    [example] = [
+        block for block in blocks(ROOT / "docs/howto/testing.md", "python") if "results = run_jobs" in block.text
+    ]
     failed = tasks.refuse_order.enqueue(1)
     scheduled = tasks.echo.using(run_after=timezone.now() + timedelta(days=3)).enqueue("reminder")
     assert [each.id for each in run_jobs()] == [failed.id]
@@ -116,10 +118,10 @@ def test_what_is_not_due_runs_when_the_test_says_that_it_is(db):
     assert [(each.id, each.attempts) for each in names["results"]] == [(failed.id, 2), (scheduled.id, 1)]
 
 
-# ---- which jobs
+# ---- job selection
 
 
-def test_only_the_queues_that_are_named_are_served(db):
+def test_only_named_queues_are_served(db):
     tasks.send_receipt.enqueue(1)
     tasks.echo.enqueue("default")
     tasks.echo.using(queue_name="slow").enqueue("slow")
@@ -138,21 +140,21 @@ def test_each_backend_has_its_own_jobs(db, settings):
     assert [each.id for each in run_jobs(backend="reports")] == [theirs.id]
 
 
-def test_a_queue_that_is_named_is_served_whatever_backend_has_it(db, settings):
+def test_named_queue_of_another_backend_is_served(db, settings):
     settings.TASKS = {"default": backend("default"), "reports": backend("reports")}
     theirs = tasks.echo.using(backend="reports", queue_name="reports").enqueue("theirs")
 
     assert [(each.id, each.backend) for each in run_jobs(queue_names=["reports"])] == [(theirs.id, "reports")]
 
 
-def test_jobs_of_a_queue_that_has_been_removed_run_as_a_worker_would_run_them(db, settings):
+def test_jobs_of_a_removed_queue_still_run(db, settings):
     tasks.send_receipt.enqueue(1)
     settings.TASKS = {"default": backend("default")}
 
     assert [each.status for each in run_jobs()] == [SUCCESSFUL]
 
 
-def test_a_job_that_is_being_run_is_not_run_again(db):
+def test_running_job_is_not_claimed_again(db):
     result = act(lambda: [each.id for each in run_jobs()])
 
     [ran] = run_jobs()
@@ -180,7 +182,7 @@ def test_a_database_error_in_a_task_does_not_break_the_tests_transaction(db):
     assert marks() == ["before", "after"]
 
 
-def test_a_constraint_that_is_violated_is_an_error_of_the_task_alone(db):
+def test_constraint_violation_fails_only_the_task(db):
     Group.objects.create(name="only one")
     act(lambda: Group.objects.create(name="only one"), max_attempts=1)
 
@@ -205,12 +207,12 @@ def test_a_task_that_catches_its_database_error_has_succeeded(db):
     assert marks() == ["caught"]
 
 
-def test_a_task_that_leaves_its_transaction_broken_breaks_nothing_else(db):
+def test_swallowed_database_error_does_not_affect_later_jobs(db):
     def action():
         try:
             here("SELECT 1/0")
         except DatabaseError:
-            return "it does not know"
+            return "error ignored"
 
     act(action)
     following = tasks.confirm_order.enqueue(1)
@@ -240,7 +242,7 @@ def test_async_tasks_use_the_tests_transaction(db):
 
 
 class InTestCase(TestCase):
-    def test_jobs_run_and_what_they_write_is_there(self):
+    def test_job_writes_are_visible_to_the_test(self):
         result = tasks.confirm_order.enqueue(1)
 
         [ran] = run_jobs()
@@ -249,9 +251,9 @@ class InTestCase(TestCase):
         self.assertEqual(marks(), ["order 1 confirmed"])
 
     def test_everything_is_rolled_back_with_the_test(self):
-        self.test_jobs_run_and_what_they_write_is_there()
+        self.test_job_writes_are_visible_to_the_test()
 
-    def test_a_task_may_want_the_outermost_block_as_in_a_worker(self):
+    def test_task_can_use_a_durable_block_as_in_a_worker(self):
         tasks.confirm_order_durably.enqueue(1)
 
         [ran] = run_jobs()
@@ -259,7 +261,7 @@ class InTestCase(TestCase):
         self.assertEqual(ran.status, SUCCESSFUL)
         self.assertEqual(marks(), ["order 1 confirmed"])
 
-    def test_a_broken_transaction_is_mended_for_the_next_query(self):
+    def test_connection_is_usable_after_a_database_error(self):
         act(lambda: here("SELECT 1/0"))
 
         run_jobs()
@@ -277,14 +279,14 @@ class InTransactionTestCase(TransactionTestCase):
 
         self.assertEqual(in_transaction, [False])
 
-    def test_a_task_may_want_the_outermost_block(self):
+    def test_task_can_use_a_durable_block(self):
         tasks.confirm_order_durably.enqueue(1)
 
         [ran] = run_jobs()
 
         self.assertEqual(ran.status, SUCCESSFUL)
 
-    def test_a_task_may_want_it_inside_a_block_of_the_test_as_well(self):
+    def test_task_can_use_a_durable_block_inside_the_tests_block(self):
         tasks.confirm_order_durably.enqueue(1)
 
         with transaction.atomic():
@@ -292,7 +294,7 @@ class InTransactionTestCase(TransactionTestCase):
 
         self.assertEqual(ran.status, SUCCESSFUL)
 
-    def test_a_rolled_back_block_takes_what_ran_in_it_along(self):
+    def test_rolling_back_the_tests_block_undoes_the_run(self):
         job_id = enqueue()
 
         with transaction.atomic():
@@ -302,7 +304,7 @@ class InTransactionTestCase(TransactionTestCase):
         self.assertEqual(row(job_id, "status", "attempts"), ("pending", 0))
 
 
-def test_in_a_coroutine_it_names_the_function_for_async_tests():
+def test_async_context_error_suggests_arun_jobs():
     async def test():
         run_jobs()
 
