@@ -19,7 +19,7 @@ from django_pgqueue.core.outcomes import Claim, ClaimedJob
 from .base import Connection, fetch
 from .batches import Refused, savepoint, write_isolating_errors
 from .fence import TOKEN
-from .scan import QueueRange, fetch_without, scan_queues
+from .scan import QueueRange, scan_queues
 
 # The fields of a `ClaimedJob` in their order, but for *claimed_by*, which the caller knows. date_part() computes with
 # floats; EXTRACT would compute with decimals, which takes longer.
@@ -61,10 +61,12 @@ UPDATE django_pgqueue_job {_SET_CLAIMED}
 RETURNING {CLAIMED_COLUMNS}
 """
 
-# The same from several bands, in the order of the arrays.
-CLAIM_SQL = f"""
-UPDATE django_pgqueue_job {_SET_CLAIMED}
- WHERE id = ANY(ARRAY(
+_NOT_EXCLUDED = "AND id <> ALL((SELECT %(excluded_ids)s::bigint[])::bigint[])"
+
+
+def _lock_due_sql(condition: str = "") -> str:
+    """Return the query that locks due jobs of several ranges, in the order of the arrays."""
+    return f"""
         SELECT job.id
           FROM unnest(
                    (SELECT %(queue_names)s::text[]), (SELECT %(priorities)s::smallint[]),
@@ -73,7 +75,7 @@ UPDATE django_pgqueue_job {_SET_CLAIMED}
          CROSS JOIN LATERAL (
                 SELECT id
                   FROM django_pgqueue_job
-                 WHERE status = 'pending'
+                 WHERE status = 'pending' {condition}
                    AND queue_name = band.queue_name
                    AND priority = band.priority
                    AND available_at <= statement_timestamp()
@@ -83,7 +85,20 @@ UPDATE django_pgqueue_job {_SET_CLAIMED}
                    FOR NO KEY UPDATE SKIP LOCKED
              ) AS job
          LIMIT (SELECT %(limit)s::bigint)
-     ))
+"""
+
+
+# Claim from several ranges.
+CLAIM_SQL = f"""
+UPDATE django_pgqueue_job {_SET_CLAIMED}
+ WHERE id = ANY(ARRAY({_lock_due_sql()}))
+RETURNING {CLAIMED_COLUMNS}
+"""
+
+# The same, except for certain jobs. This is rarely needed, so the usual statements do without the condition.
+CLAIM_EXCLUDING_SQL = f"""
+UPDATE django_pgqueue_job {_SET_CLAIMED}
+ WHERE id = ANY(ARRAY({_lock_due_sql(_NOT_EXCLUDED)}))
 RETURNING {CLAIMED_COLUMNS}
 """
 
@@ -102,7 +117,7 @@ UPDATE django_pgqueue_job {_SET_CLAIMED}
                       FROM django_pgqueue_job
                      WHERE is_express AND admission = 'express' AND lease_until IS NULL AND finished_at IS NULL
                        AND status COLLATE "C" = 'pending'
-                       AND id <> ALL((SELECT %(left_out)s::bigint[])::bigint[])
+                       {_NOT_EXCLUDED}
                        AND queue_name = band.queue_name
                        AND priority = band.priority
                        AND available_at <= statement_timestamp()
@@ -117,6 +132,7 @@ UPDATE django_pgqueue_job {_SET_CLAIMED}
                       FROM django_pgqueue_job
                      WHERE status = 'pending'
                        AND NOT is_express AND admission IS DISTINCT FROM 'express'
+                       {_NOT_EXCLUDED}
                        AND queue_name = band.queue_name
                        AND priority = band.priority
                        AND available_at <= statement_timestamp()
@@ -131,28 +147,8 @@ UPDATE django_pgqueue_job {_SET_CLAIMED}
 RETURNING {CLAIMED_COLUMNS}
 """
 
-# For `claim_isolating_errors`, in two steps: lock the jobs that CLAIM_SQL would claim, and claim some of those.
-PICK_SQL = """
-SELECT job.id
-  FROM unnest(
-           (SELECT %(queue_names)s::text[]), (SELECT %(priorities)s::smallint[]),
-           (SELECT %(floors_at)s::float8[]), (SELECT %(floor_ids)s::bigint[])
-       ) AS band(queue_name, priority, floor_at, floor_id)
- CROSS JOIN LATERAL (
-        SELECT id
-          FROM django_pgqueue_job
-         WHERE status = 'pending'
-           AND queue_name = band.queue_name
-           AND priority = band.priority
-           AND available_at <= statement_timestamp()
-           AND (available_at, id) >= (to_timestamp(band.floor_at), band.floor_id)
-         ORDER BY available_at, id
-         LIMIT (SELECT %(limit)s::bigint)
-           FOR NO KEY UPDATE SKIP LOCKED
-     ) AS job
- LIMIT (SELECT %(limit)s::bigint)
-"""
-
+# Two steps for `claim_isolating_errors`: lock the jobs that CLAIM_SQL would claim, then claim some of them.
+PICK_SQL = _lock_due_sql(_NOT_EXCLUDED)
 CLAIM_PICKED_SQL = f"""
 UPDATE django_pgqueue_job {_SET_CLAIMED}
  WHERE id = ANY(%(ids)s::bigint[])
@@ -198,7 +194,7 @@ def claim(
     owner: str,
     limit: int,
     lease_seconds: float,
-    left_out: Collection[int] = (),
+    excluded_ids: Collection[int] = (),
     *,
     express_first: bool = False,
 ) -> list[ClaimedJob]:
@@ -207,24 +203,32 @@ def claim(
 
     Bands are served in the order given. Fewer jobs than *limit*, or none, means that the others are not due or are
     locked at this moment, not that the queue is empty. The jobs come sorted by priority, then availability, then id.
-    Jobs whose ids are *left_out* stay where they are. *express_first* applies within each priority.
+    Jobs whose ids are *excluded_ids* stay where they are. *express_first* applies within each priority.
     """
     if not ranges or limit < 1:
         return []
-    statement = claim_statement(ranges, owner, limit, lease_seconds, express_first=express_first)
-    return _claimed(fetch_without(connection, left_out, *statement), owner)
+    statement = claim_statement(ranges, owner, limit, lease_seconds, excluded_ids, express_first=express_first)
+    return _claimed(fetch(connection, *statement), owner)
 
 
 def claim_statement(
-    ranges: Sequence[QueueRange], owner: str, limit: int, lease_seconds: float, *, express_first: bool = False
+    ranges: Sequence[QueueRange],
+    owner: str,
+    limit: int,
+    lease_seconds: float,
+    excluded_ids: Collection[int] = (),
+    *,
+    express_first: bool = False,
 ) -> tuple[str, dict[str, Any]]:
     """Return the statement that claims from *bands*, and its parameters."""
-    common = {"owner": owner, "limit": limit, "lease_seconds": lease_seconds}
+    common = {"owner": owner, "limit": limit, "lease_seconds": lease_seconds, "excluded_ids": list(excluded_ids)}
     if express_first:
         by_priority = [list(group) for _, group in groupby(ranges, key=attrgetter("priority"))]
         twice = [queue_range for group in by_priority for queue_range in group * 2]
         are_express = [is_express for group in by_priority for is_express in (True, False) for _ in group]
-        return CLAIM_EXPRESS_FIRST_SQL, {**_arrays(twice), "are_express": are_express, "left_out": [], **common}
+        return CLAIM_EXPRESS_FIRST_SQL, {**_arrays(twice), "are_express": are_express, **common}
+    if excluded_ids:
+        return CLAIM_EXCLUDING_SQL, {**_arrays(ranges), **common}
     if len(ranges) == 1:
         [queue_range] = ranges
         return CLAIM_FROM_ONE_SQL, {
@@ -243,7 +247,7 @@ def claim_isolating_errors(
     owner: str,
     limit: int,
     lease_seconds: float,
-    left_out: Collection[int] = (),
+    excluded_ids: Collection[int] = (),
 ) -> tuple[list[ClaimedJob], list[Refused]]:
     """
     Claim as `claim` does, except jobs whose rows the database refuses to write. Return these, too, with their errors.
@@ -252,13 +256,13 @@ def claim_isolating_errors(
     """
     if not ranges:
         return [], []
-    picked = fetch_without(connection, left_out, PICK_SQL, {**_arrays(ranges), "limit": limit})
+    picked = fetch(connection, PICK_SQL, {**_arrays(ranges), "limit": limit, "excluded_ids": list(excluded_ids)})
     rows: list[tuple] = []
 
     def write(ids: Sequence[int]) -> None:
         parameters = {"ids": list(ids), "owner": owner, "lease_seconds": lease_seconds}
         with savepoint(connection):
-            claimed = fetch_without(connection, (), CLAIM_PICKED_SQL, parameters)
+            claimed = fetch(connection, CLAIM_PICKED_SQL, parameters)
         rows.extend(claimed)
 
     refused = write_isolating_errors([job_id for (job_id,) in picked], write)

@@ -15,7 +15,8 @@ small limit, it would take a plan for just these values to be cheaper, and make 
 than the statement itself.
 """
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Sequence
+from functools import cache
 from itertools import pairwise
 from typing import Any, NamedTuple
 
@@ -73,9 +74,8 @@ SELECT known.queue_name, known.priority, first.available_at, first.id
        ) AS known(queue_name, priority, since, until)
  CROSS JOIN LATERAL (
         SELECT available_at, id
-          FROM django_pgqueue_job
-         WHERE status = 'pending'
-           AND queue_name = known.queue_name
+          FROM pending
+         WHERE queue_name = known.queue_name
            AND priority = known.priority
            AND available_at BETWEEN to_timestamp(known.since) AND to_timestamp(known.until)
          ORDER BY available_at, id
@@ -88,9 +88,8 @@ def _first(condition: str) -> str:
     """Return the query for the first pending job, in the order of the index, that meets *condition*."""
     return f"""
         SELECT queue_name, priority, available_at, id
-          FROM django_pgqueue_job
-         WHERE status = 'pending'
-           AND {condition}
+          FROM pending
+         WHERE {condition}
          ORDER BY queue_name, priority DESC, available_at, id
          LIMIT 1"""
 
@@ -161,33 +160,36 @@ UNION ALL
 SELECT NULL, 3, date_part('epoch', min(made_at)), NULL FROM ({offers.OLDEST_OFFERS_SQL}) AS served
 """
 
-# The sweep of a worker that serves a few queues: it does not walk through the bands of thousands of others.
-SCAN_QUEUES_SQL = f"""
-WITH RECURSIVE {_WITHIN_SQL}
+
+@cache
+def scan_sql(*, all_queues: bool, excludes_jobs: bool = False) -> str:
+    """
+    Return the scan statement. Unless it covers *all_queues*, it does not visit the ranges of unnamed queues.
+
+    The condition that *excludes_jobs* is rarely needed, so the usual statements do without it.
+    """
+    excluded = "AND id <> ALL(%(excluded_ids)s::bigint[])" if excludes_jobs else ""
+    outside_cte = f", {_OUTSIDE_SQL}" if all_queues else ""
+    outside_rows = "UNION ALL SELECT queue_name, priority, available_at, id FROM outside" if all_queues else ""
+    return f"""
+-- NOT MATERIALIZED: PostgreSQL inlines this at each use, so each use is a separate index lookup.
+WITH RECURSIVE pending AS NOT MATERIALIZED (
+    SELECT queue_name, priority, available_at, id FROM django_pgqueue_job WHERE status = 'pending' {excluded}
+), {_WITHIN_SQL} {outside_cte}
 SELECT queue_name, priority, date_part('epoch', available_at), id
   FROM (
     {_KNOWN_SQL}
     UNION ALL
     SELECT queue_name, priority, available_at, id FROM within
+    {outside_rows}
   ) AS found
 UNION ALL
 {_CLOCKS_SQL}
 """
 
-# The sweep of a worker that serves all queues, or all but some.
-SCAN_SQL = f"""
-WITH RECURSIVE {_WITHIN_SQL}, {_OUTSIDE_SQL}
-SELECT queue_name, priority, date_part('epoch', available_at), id
-  FROM (
-    {_KNOWN_SQL}
-    UNION ALL
-    SELECT queue_name, priority, available_at, id FROM within
-    UNION ALL
-    SELECT queue_name, priority, available_at, id FROM outside
-  ) AS found
-UNION ALL
-{_CLOCKS_SQL}
-"""
+
+SCAN_SQL = scan_sql(all_queues=True)
+SCAN_QUEUES_SQL = scan_sql(all_queues=False)
 
 
 def scan_queues(connection: Connection, queue_names: Sequence[str] | None = None) -> list[QueueRange]:
@@ -206,19 +208,18 @@ def scan_windows(
     known: Sequence[ScanWindow],
     queue_names: Sequence[str] | None = None,
     excluded: Iterable[str] = (),
-    left_out: Collection[int] = (),
+    excluded_ids: Collection[int] = (),
     checks_since: float = float("-inf"),
 ) -> ScanResult:
     """
     Look at parts of the *known* bands, and find those that are not known. Locks nothing.
 
     Unknown bands are looked for in *queue_names*, or without these in all queues but the *excluded*. Jobs whose ids are
-    *left_out* are not seen, nor calls of lanes that were due before *called_since*.
+    *excluded_ids* are not seen, nor calls of lanes that were due before *called_since*.
     """
-    sql = SCAN_SQL if queue_names is None else SCAN_QUEUES_SQL
-    rows = fetch_without(
-        connection, left_out, sql, {**scan_parameters(known, queue_names, excluded), "called_since": checks_since}
-    )
+    parameters = scan_parameters(known, queue_names, excluded)
+    parameters |= {"excluded_ids": list(excluded_ids), "called_since": checks_since}
+    rows = fetch(connection, scan_sql(all_queues=queue_names is None, excludes_jobs=bool(excluded_ids)), parameters)
     times = {position: float("inf") if at is None else at for name, position, at, _ in rows if name is None}
     ranges = [
         QueueRange(name, priority, at, job_id, at - times[1]) for name, priority, at, job_id in rows if name is not None
@@ -252,17 +253,3 @@ def _gaps(queue_name: str, priorities: list[int]) -> Iterable[tuple[str, int, in
     """Yield the gaps around *priorities* that are not empty: the queue, and the priorities that bound the gap."""
     bounds = [PRIORITY_BOUND, *sorted(set(priorities), reverse=True), -PRIORITY_BOUND]
     return ((queue_name, below, above) for below, above in pairwise(bounds) if below - above > 1)
-
-
-def fetch_without(
-    connection: Connection, left_out: Collection[int], sql: str, parameters: Mapping[str, Any]
-) -> list[tuple]:
-    """
-    Run *sql*, a sweep or a claim, as if there were no jobs with the ids *left_out*, and return its rows.
-
-    The condition is added only if it is needed, which is rare: then the usual statement keeps its plan.
-    """
-    if left_out:
-        sql = sql.replace("WHERE status = 'pending'", "WHERE status = 'pending' AND id <> ALL(%(left_out)s::bigint[])")
-        parameters = {**parameters, "left_out": list(left_out)}
-    return fetch(connection, sql, parameters)
