@@ -11,45 +11,22 @@ run without the data that this transaction writes, and no other job would run af
 A call that should replace that of a job which has started is deferred until that job ends; see `deferred_calls`.
 """
 
-from collections.abc import Iterator, Sequence
-from datetime import datetime
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from itertools import islice
 from typing import Any, NamedTuple
 
 from django_pgqueue.core.conf import Notify
-from django_pgqueue.core.keys import NO_KEYS, REPLACING, Keys, Lane
+from django_pgqueue.core.keys import NO_KEYS, Keys, Lane
 
 from .base import CHANNEL, Connection, execute, fetch, is_in_transaction
+from .job_columns import ON_KEY_CONFLICT_SQL, OPTIONAL, REQUIRED, NewJob, new_row
 from .notifications import NOTIFY, SOMEONE_SLEEPS, notify_queues_sql
 
 # Limits of one statement: how many jobs it inserts, and how long their arguments are together, because PostgreSQL
 # limits the size of a JSON document.
 BULK_ROWS = 5_000
 BULK_CHARS = 8_000_000
-
-
-class NewJob(NamedTuple):
-    """
-    A job to insert. *args* and *kwargs* are JSON texts. Without *run_after* it is available at once.
-
-    *if_exists* is that of `Task`, and so are *delay* and *max_delay*, which are in seconds.
-    """
-
-    backend: str
-    queue_name: str
-    task_path: str
-    args: str
-    kwargs: str
-    priority: int
-    max_attempts: int
-    run_after: datetime | None
-    job_key: str | None = None
-    lane: Lane | None = None
-    if_exists: str = "keep"
-    delay: float | None = None
-    max_delay: float | None = None
-    trace: str | None = None  # see `tracing`
 
 
 class Inserted(NamedTuple):
@@ -64,75 +41,41 @@ class Inserted(NamedTuple):
     is_new: bool = True
 
 
-class Options(NamedTuple):
-    """
-    Which optional columns an insert writes.
+class Variant(NamedTuple):
+    """What the SQL for a job depends on: the *optional* columns that it has, and whether it *is_scheduled*."""
 
-    Most jobs have none, and PostgreSQL takes longer to parse and plan an enqueue than to run it. They can also be
-    enqueued before the tables are migrated.
-    """
-
-    has_trace: bool = False
-    has_job_key: bool = False
-    has_lane: bool = False
-    is_scheduled: bool = False  # it joins its lane when it is due
-    replaces: bool = False
+    optional: tuple[str, ...]
+    is_scheduled: bool  # see `new_row`
 
     @classmethod
-    def of(cls, job: NewJob) -> "Options":
+    def of(cls, job: NewJob, parameters: dict[str, Any]) -> "Variant":
         lane = job.lane
-        # In an order, a debounced job has its place at once.
+        # With an order key, a debounced job takes its position in the group immediately.
         is_scheduled = lane is not None and (job.run_after is not None or None not in (job.delay, lane.limit))
-        has_job_key = job.job_key is not None
-        replaces = has_job_key and job.if_exists in REPLACING
-        return cls(job.trace is not None, has_job_key, lane is not None, is_scheduled, replaces)
+        return cls(tuple([name for name in OPTIONAL if parameters.get(name) is not None]), is_scheduled)
+
+    @property
+    def replaces(self) -> bool:
+        """Whether the call replaces that of a live job with the same key."""
+        return "if_exists" in self.optional
+
+    @property
+    def sources(self) -> dict[str, str]:
+        """The query parameter for each column."""
+        return {name: f"%({name})s" for name in REQUIRED + self.optional}
+
+    @property
+    def due(self) -> str:
+        """The SQL expression for the time at which the job is due."""
+        run_after = "%(run_after)s::timestamptz"
+        if self.replaces:
+            return f"GREATEST({run_after}, clock_timestamp() + make_interval(secs => %(delay)s::float8))"
+        return run_after
 
 
-_PLAIN = Options()
-
-
-def _columns(options: Options, source: str = "%({})s", clock: str = "clock_timestamp()") -> dict[str, str]:
-    """Return the SQL for each column of a new job. *source* is the template of the values that differ in a bulk."""
-    # A *run_after* in the past becomes now: claims begin at a floor (see `scan_queues`), and no job may appear below it.
-    due = "%(run_after)s::timestamptz"
-    if options.replaces:
-        due = f"GREATEST({due}, {clock} + make_interval(secs => %(delay)s::float8))"
-    columns = {
-        "backend": "%(backend)s",
-        "queue_name": "%(queue_name)s::text",
-        "task_path": "%(task_path)s::text",
-        "args": f"{source.format('args')}::jsonb",
-        "kwargs": f"{source.format('kwargs')}::jsonb",
-        "status": "'pending'",
-        "priority": "%(priority)s",
-        "available_at": f"GREATEST({due}, {clock})",
-        "created_at": clock,
-        "attempts": "0",
-        "max_attempts": "%(max_attempts)s",
-        "claim_version": "0",
-    }
-    if options.has_trace:
-        columns["trace"] = "%(trace)s"
-    if options.has_job_key:
-        columns["job_key"] = f"{source.format('job_key')}::text"
-    if options.has_lane:
-        lane = f"{source.format('lane')}::text"
-        columns |= {"status": f"CASE WHEN {lane} IS NULL THEN 'pending' ELSE 'blocked' END", "lane": lane}
-        columns |= {name: f"%({name})s::{kind}" for name, kind in _LIMITS.items()}
-        if options.is_scheduled:
-            columns["lane_state"] = f"CASE WHEN {lane} IS NOT NULL AND {due} > {clock} THEN 'scheduled' END"
-    if options.replaces:
-        columns["if_exists"] = "%(if_exists)s"
-    return columns
-
-
-_LIMITS = {"lane_limit": "smallint", "lane_rate": "int", "lane_seconds": "float8", "lane_waits": "bool"}
-
-# An error would end the caller's transaction. The condition is that of the unique index.
-_ON_CONFLICT = """
-    ON CONFLICT (task_path, job_key)
-          WHERE job_key IS NOT NULL AND status IN ('pending', 'blocked', 'held', 'running')
-       DO NOTHING"""
+_PLAIN = Variant(optional=(), is_scheduled=False)
+_DEFAULTS = tuple(NewJob._field_defaults.values())
+_FIELDS_WITH_DEFAULTS = slice(-len(_DEFAULTS), None)
 
 # Calls that were deferred earlier must not run after the one that the CTE `written` has stored.
 _SUPERSEDE = """superseded AS (
@@ -142,41 +85,45 @@ _SUPERSEDE = """superseded AS (
 
 
 @cache
-def insert_sql(options: Options, is_usual: bool = False) -> str:
-    """Return the insert of one job. It *is_usual*, and shorter, if the job is due at once and NOTIFY is "asleep"."""
-    columns, ring = _columns(options), NOTIFY
+def insert_sql(variant: Variant, is_usual: bool = False) -> str:
+    """Return the INSERT for one job. It *is_usual*, and shorter, if the job is due now and NOTIFY is "asleep"."""
     if is_usual:
-        columns["available_at"] = "clock_timestamp()"
-        ring = f"CASE WHEN {SOMEONE_SLEEPS} THEN pg_notify('{CHANNEL}', queue_name) END"
+        row = new_row(variant.sources)
+        notify = f"CASE WHEN {SOMEONE_SLEEPS} THEN pg_notify('{CHANNEL}', queue_name) END"
+    else:
+        row = new_row(variant.sources, due=variant.due, is_scheduled=variant.is_scheduled)
+        notify = NOTIFY
     sql = f"""
-INSERT INTO django_pgqueue_job ({", ".join(columns)})
-VALUES ({", ".join(columns.values())}){_ON_CONFLICT if options.has_job_key else ""}
-RETURNING id, date_part('epoch', created_at), {ring}
+INSERT INTO django_pgqueue_job ({", ".join(row)})
+VALUES ({", ".join(row.values())}){ON_KEY_CONFLICT_SQL if "job_key" in variant.optional else ""}
+RETURNING id, date_part('epoch', created_at), {notify}
 """
-    return f"WITH written AS ({sql}), {_SUPERSEDE} TABLE written" if options.replaces else sql
+    return f"WITH written AS ({sql}), {_SUPERSEDE} TABLE written" if variant.replaces else sql
 
 
 @cache
-def insert_many_sql(options: Options) -> str:
+def insert_many_sql(variant: Variant, *, has_keys: bool = False) -> str:
     """
     Return the insert of many jobs. The arguments are JSON documents, which PostgreSQL reads faster than arrays.
 
     Without job keys the ids rise in the order of the calls. Keys are taken in their own order, so those calls have ids.
     """
-    columns = _columns(options, "call.{}", "(SELECT clock_timestamp())")
-    sources = {name: f"jsonb_array_elements(%({name})s::jsonb)" for name in ("args", "kwargs")}
-    if options.has_lane:
-        sources["lane"] = "unnest(%(lanes)s::text[])"
+    per_call = {name: f"jsonb_array_elements(%({name})s::jsonb)" for name in ("args", "kwargs")}
+    if "lane" in variant.optional:
+        per_call["lane"] = "unnest(%(lanes)s::text[])"
+    if has_keys:
+        per_call["job_key"] = "unnest(%(job_keys)s::text[])"
+    sources = variant.sources | {name: f"call.{name}" for name in per_call}
+    row = new_row(sources, due=variant.due, is_scheduled=variant.is_scheduled, now="(SELECT clock_timestamp())")
     order, result = "call.place", "array_agg(id ORDER BY id)"
-    if options.has_job_key:
-        columns["id"] = "call.id"
-        sources |= {"id": "unnest(%(ids)s::bigint[])", "job_key": "unnest(%(job_keys)s::text[])"}
-        order, result = f'call.job_key COLLATE "C"{_ON_CONFLICT}', "id, job_key"
+    if has_keys:
+        per_call["id"], row["id"] = "unnest(%(ids)s::bigint[])", "call.id"
+        order, result = f'call.job_key COLLATE "C"{ON_KEY_CONFLICT_SQL}', "id, job_key"
     return f"""
 WITH inserted AS (
-    INSERT INTO django_pgqueue_job ({", ".join(columns)})
-    SELECT {", ".join(columns.values())}
-      FROM ROWS FROM ({", ".join(sources.values())}) WITH ORDINALITY AS call({", ".join(sources)}, place)
+    INSERT INTO django_pgqueue_job ({", ".join(row)})
+    SELECT {", ".join(row.values())}
+      FROM ROWS FROM ({", ".join(per_call.values())}) WITH ORDINALITY AS call({", ".join(per_call)}, place)
      ORDER BY {order}
     RETURNING id, job_key, queue_name, available_at
 ), rung AS (
@@ -223,18 +170,20 @@ WITH kept AS MATERIALIZED (
 
 
 @cache
-def replace_sql(options: Options) -> str:
+def replace_sql(variant: Variant) -> str:
     """
     Return the statement by which a call replaces that of a job which has not started since it was enqueued or requeued.
 
     The job has to be admitted again, and in an order it moves to the end. A claim that comes first wins: the row is
     checked again under its lock.
     """
-    columns = {"lane_state": "NULL", **_columns(options._replace(has_trace=True, has_lane=True))}
-    for kept in ("task_path", "job_key", "created_at", "attempts", "claim_version"):
-        del columns[kept]
-    columns |= {
-        "status": f"CASE WHEN status = 'held' THEN 'held' ELSE {columns['status']} END",
+    # All optional columns are written, to clear those that only the earlier call had.
+    sources = variant._replace(optional=OPTIONAL).sources
+    row = {"lane_state": "NULL", **new_row(sources, due=variant.due, is_scheduled=variant.is_scheduled)}
+    for unchanged in ("task_path", "job_key", "created_at", "attempts", "claim_version"):
+        del row[unchanged]
+    row |= {
+        "status": f"CASE WHEN status = 'held' THEN 'held' ELSE {row['status']} END",
         "admission": "NULL",
         "lane_place": "CASE WHEN starts_with(%(lane)s::text, 'order:') THEN (SELECT pgqueue_job_ids(1)) END",
         # A job that is overdue stays so: otherwise one that is replaced all the time would never be first in a busy
@@ -252,7 +201,7 @@ def replace_sql(options: Options) -> str:
     return f"""
 WITH written AS (
     UPDATE django_pgqueue_job
-       SET {", ".join(f"{name} = {value}" for name, value in columns.items())}
+       SET {", ".join(f"{name} = {value}" for name, value in row.items())}
      WHERE task_path = %(task_path)s
        AND job_key = %(job_key)s
        AND status IN ('pending', 'blocked', 'held', 'running')
@@ -264,8 +213,9 @@ SELECT id, date_part('epoch', created_at), (SELECT count(*) FROM rung) FROM writ
 
 
 @cache
-def defer_sql(options: Options) -> str:
+def defer_sql(variant: Variant) -> str:
     """Return the statement that stores a call for later, if a job that has started holds its key. It locks no job."""
+    row = new_row(variant.sources, due=variant.due, is_scheduled=variant.is_scheduled)
     return f"""
 WITH holder AS MATERIALIZED (
     SELECT id, created_at, queue_name, clock_timestamp() AS available_at
@@ -277,7 +227,7 @@ WITH holder AS MATERIALIZED (
 ), deferred AS (
     INSERT INTO django_pgqueue_deferredcall (job_id, task_path, job_key, columns, max_delay, created_at)
     SELECT (SELECT pgqueue_job_ids(1)), task_path, job_key, to_jsonb(call), %(max_delay)s::float8, call.created_at
-      FROM holder, (SELECT {", ".join(f"{value} AS {name}" for name, value in _columns(options).items())}) AS call
+      FROM holder, (SELECT {", ".join(f"{value} AS {name}" for name, value in row.items())}) AS call
 ), rung AS ({notify_queues_sql("holder", NOTIFY)})
 SELECT id, date_part('epoch', created_at), (SELECT count(*) FROM rung) FROM holder
 """
@@ -289,21 +239,15 @@ def insert_job(connection: Connection, job: NewJob, notify: Notify = "asleep") -
 
     If that one waits, it does not start before the caller's transaction ends; see KEPT_SECONDS.
     """
-    parameters = _parameters(job, notify, job.args, job.kwargs)
-    if job.job_key is None and job.lane is None:
-        options = _PLAIN if job.trace is None else Options(has_trace=True)
-    else:
-        options = Options.of(job)
-        parameters |= Keys(job.job_key, job.lane).columns
-        parameters |= {"if_exists": job.if_exists, "delay": job.delay, "max_delay": job.max_delay}
-    sql = insert_sql(options, job.run_after is None and job.delay is None and notify == "asleep")
+    variant, parameters = _prepare(job, notify)
+    sql = insert_sql(variant, job.run_after is None and job.delay is None and notify == "asleep")
     while True:
         for job_id, created_at, _ in fetch(connection, sql, parameters):
             return Inserted(job_id, created_at)
         assert job.job_key is not None  # otherwise there is no conflict
         # Only a new statement sees a holder that was committed while the insert waited for it.
-        if options.replaces:
-            holders = _replace(connection, options, parameters) or fetch(connection, defer_sql(options), parameters)
+        if variant.replaces:
+            holders = _replace(connection, variant, parameters) or fetch(connection, defer_sql(variant), parameters)
             for job_id, created_at, _ in holders:
                 return Inserted(job_id, created_at, is_new=False)
         else:
@@ -312,12 +256,32 @@ def insert_job(connection: Connection, job: NewJob, notify: Notify = "asleep") -
         # The holder has ended or was released in between.
 
 
-def _replace(connection: Connection, options: Options, parameters: dict[str, Any]) -> list[tuple]:
+def _prepare(job: NewJob, notify: Notify) -> tuple[Variant, dict[str, Any]]:
+    """Return the variant and the query parameters of *job*."""
+    if job[_FIELDS_WITH_DEFAULTS] != _DEFAULTS:
+        parameters = {**job.parameters(), "notify": notify}
+        return Variant.of(job, parameters), parameters
+    # Most jobs have no optional column, and this takes less than half the time.
+    return _PLAIN, {
+        "backend": job.backend,
+        "queue_name": job.queue_name,
+        "task_path": job.task_path,
+        "args": job.args,
+        "kwargs": job.kwargs,
+        "priority": job.priority,
+        "max_attempts": job.max_attempts,
+        "run_after": job.run_after,
+        "notify": notify,
+    }
+
+
+def _replace(connection: Connection, variant: Variant, parameters: dict[str, Any]) -> list[tuple]:
+    parameters = dict.fromkeys(OPTIONAL) | parameters
     if not is_in_transaction(connection):
-        return fetch(connection, replace_sql(options), parameters)
+        return fetch(connection, replace_sql(variant), parameters)
     # An UPDATE that loses the race with a claim keeps the row locked, which would block the job's heartbeat.
     execute(connection, "SAVEPOINT pgqueue_replace")
-    rows = fetch(connection, replace_sql(options), parameters)
+    rows = fetch(connection, replace_sql(variant), parameters)
     if not rows:
         execute(connection, "ROLLBACK TO SAVEPOINT pgqueue_replace")
     execute(connection, "RELEASE SAVEPOINT pgqueue_replace")
@@ -337,14 +301,12 @@ def insert_jobs(
     *lanes* has the lane of each call, or is empty; they differ in nothing but their names. Return the ids in the order
     of *calls*. To be called in a transaction, because many jobs take several statements.
     """
-    any_lane = next(filter(None, lanes), None)
+    variant, shared = _for_bulk(template, lanes, notify)
+    sql = insert_many_sql(variant)
     names = iter([lane and lane.name for lane in lanes])
-    sql = insert_many_sql(Options.of(template._replace(job_key=None, lane=any_lane)))
     ids: list[int] = []
     for part in _parts(calls):
-        parameters = _parameters(template, notify, *_documents(part))
-        if any_lane is not None:
-            parameters |= {**Keys(lane=any_lane).columns, "lanes": list(islice(names, len(part)))}
+        parameters = {**shared, **_documents(part), "lanes": list(islice(names, len(part)))}
         [(inserted, _)] = fetch(connection, sql, parameters)
         ids += inserted
     return ids
@@ -374,14 +336,14 @@ def insert_jobs_with_keys(
     """
     ids: dict[str, int] = {}
     rest = iter(ordered := sorted(calls, key=lambda call: (call.keys.job_key or "", call.id)))
-    any_lane = next((call.keys.lane for call in calls if call.keys.lane), None)
-    sql = insert_many_sql(Options.of(template._replace(lane=any_lane))._replace(has_job_key=True, replaces=False))
+    variant, shared = _for_bulk(template, (call.keys.lane for call in calls), notify)
+    sql = insert_many_sql(variant, has_keys=True)
     for part in _parts([call.texts for call in ordered]):
         taken = list(islice(rest, len(part)))
         keys = [call.keys.job_key for call in taken]
         parameters = {
-            **_parameters(template, notify, *_documents(part)),
-            **Keys(lane=any_lane).columns,
+            **shared,
+            **_documents(part),
             "ids": [call.id for call in taken],
             "job_keys": keys,
             "lanes": [call.keys.lane and call.keys.lane.name for call in taken],
@@ -406,24 +368,17 @@ def _holders(connection: Connection, job: NewJob, job_keys: list[str], notify: N
     return holders
 
 
-def _parameters(job: NewJob, notify: Notify, args: str, kwargs: str) -> dict[str, Any]:
+def _for_bulk(template: NewJob, lanes: Iterable[Lane | None], notify: Notify) -> tuple[Variant, dict[str, Any]]:
+    """Return the variant of a bulk insert, and the parameters that all its jobs share."""
+    return _prepare(template._replace(job_key=None, lane=next(filter(None, lanes), None)), notify)
+
+
+def _documents(calls: Sequence[tuple[str, str]]) -> dict[str, str]:
+    """Return the positional arguments of all *calls* as one JSON array, and their keyword arguments as another."""
     return {
-        "backend": job.backend,
-        "queue_name": job.queue_name,
-        "task_path": job.task_path,
-        "args": args,
-        "kwargs": kwargs,
-        "priority": job.priority,
-        "run_after": job.run_after,
-        "max_attempts": job.max_attempts,
-        "notify": notify,
-        "trace": job.trace,
+        "args": f"[{','.join([args for args, _ in calls])}]",
+        "kwargs": f"[{','.join([kwargs for _, kwargs in calls])}]",
     }
-
-
-def _documents(calls: Sequence[tuple[str, str]]) -> tuple[str, str]:
-    """Return the arguments of all *calls* as one JSON array, and their keyword arguments as another."""
-    return f"[{','.join([args for args, _ in calls])}]", f"[{','.join([kwargs for _, kwargs in calls])}]"
 
 
 def _parts(calls: Sequence[tuple[str, str]]) -> Iterator[Sequence[tuple[str, str]]]:

@@ -14,8 +14,10 @@ from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
 from django_pgqueue.core.conf import Notify
+from django_pgqueue.core.keys import NO_KEYS
 
 from .base import Connection, change, fetch
+from .job_columns import ON_KEY_CONFLICT_SQL, REQUIRED, new_row
 from .notifications import NOTIFY, notify_queues_sql
 
 # Runs once a second, so it must be cheap. The first column changes with every definition, the second when a worker
@@ -163,6 +165,16 @@ SELECT schedule.id, name, fingerprint, expression, every_seconds, time_zone, mis
    AND planned_for = changed_at
 """
 
+# A schedule has a column of the same name for each required column of a job, and stores `Keys.columns` as JSON.
+_JOB_ROW = new_row(
+    {
+        **{name: name for name in REQUIRED},
+        **{name: f"(keys ->> '{name}')" for name in NO_KEYS.columns},
+        "kwargs": "CASE tick_argument WHEN '' THEN kwargs ELSE kwargs || jsonb_build_object(tick_argument, label) END",
+        "job_key": "job_key",
+    }
+)
+
 # A job has the key that its task gives it, or else one of its schedule. Without overlap all ticks have the same key, so
 # no job is inserted while an earlier one is live. With overlap each tick has its own.
 SERVE_SQL = f"""
@@ -177,23 +189,11 @@ WITH tick AS MATERIALIZED (
       JOIN django_pgqueue_schedule AS schedule ON schedule.id = schedule_id
      WHERE schedule.id = ANY(%(ids)s::bigint[])
 ), inserted AS (
-    INSERT INTO django_pgqueue_job (
-        backend, queue_name, task_path, args, kwargs, status, priority, job_key,
-        lane, lane_limit, lane_rate, lane_seconds, lane_waits,
-        available_at, created_at, attempts, max_attempts, claim_version
-    )
-    SELECT backend, queue_name, task_path, args,
-           CASE WHEN tick_argument = '' THEN kwargs ELSE kwargs || jsonb_build_object(tick_argument, label) END,
-           CASE WHEN keys ->> 'lane' IS NULL THEN 'pending' ELSE 'blocked' END, priority, job_key,
-           keys ->> 'lane', (keys ->> 'lane_limit')::smallint, (keys ->> 'lane_rate')::int,
-           (keys ->> 'lane_seconds')::float8, (keys ->> 'lane_waits')::bool,
-           clock_timestamp(), clock_timestamp(), 0, max_attempts, 0
+    INSERT INTO django_pgqueue_job ({", ".join(_JOB_ROW)})
+    SELECT {", ".join(_JOB_ROW.values())}
       FROM tick
      WHERE makes_job
-     ORDER BY job_key COLLATE "C"
-        ON CONFLICT (task_path, job_key)
-              WHERE job_key IS NOT NULL AND status IN ('pending', 'blocked', 'held', 'running')
-           DO NOTHING
+     ORDER BY job_key COLLATE "C" {ON_KEY_CONFLICT_SQL}
     RETURNING id, task_path, job_key, queue_name, available_at
 ), rung AS ({notify_queues_sql("inserted", NOTIFY)})
 UPDATE django_pgqueue_scheduleprogress AS progress

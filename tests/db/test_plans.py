@@ -12,13 +12,13 @@ import re
 import psycopg
 import pytest
 
-from django_pgqueue.core.keys import Keys
 from django_pgqueue.db import actions, effects, health, leases, maintenance
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db import finalize as settling
 from django_pgqueue.db import scan as scan
 from django_pgqueue.db.base import CANCEL_CHANNEL
+from django_pgqueue.db.job_columns import OPTIONAL
 from django_pgqueue.db.limits import admission, blocked_jobs, repair
 from django_pgqueue.db.limits import state as lane_state
 from tests.support.helpers import new_job, sql, worker_session
@@ -354,6 +354,17 @@ def test_express_jobs_are_read_off_their_own_index(table):
         assert [node["Index Name"] for node in plan.nodes if "Index Cond" in node] == [EXPRESS, PENDING, PRIMARY_KEY]
 
 
+def test_excluding_jobs_does_not_change_the_indexes_that_are_used(table):
+    excluded_ids = table.ids("pending", 5)
+    ranges = [claiming.QueueRange(*queue_range, 0.0, 0, 0.0) for queue_range in ALL_BANDS]
+    statement, parameters = claiming.claim_statement(ranges, "host:1:a/1", 10, 60, excluded_ids)
+    check(table, statement, parameters, job=[PENDING, PRIMARY_KEY], buffers=300, join=True)
+
+    statement = scan.scan_sql(all_queues=True, excludes_jobs=True)
+    parameters = {**scan.scan_parameters([]), "excluded_ids": excluded_ids}
+    check(table, statement, parameters, job=[PENDING], buffers=120, sort=True, join=True)
+
+
 def test_the_past_of_retried_jobs_is_read_by_its_key(table):
     for count in (1, 50, 500):
         parameters = {"ids": table.ids("running", count)}
@@ -551,9 +562,10 @@ def test_the_holders_of_keys_are_found_by_their_keys(table):
     kept = {"ids": table.ids("pending", 50), "notify": "asleep"}
     check(table, enqueueing.KEEP_SQL, kept, job=[PRIMARY_KEY], buffers=40 + 30 * 50)
     newest = new_job(job_key="key 7", if_exists="debounce", delay=30.0, max_delay=60.0)
-    parameters = {**newest._asdict(), **Keys(newest.job_key).columns, "notify": "asleep"}
+    parameters = {**dict.fromkeys(OPTIONAL), **newest.parameters(), "notify": "asleep"}
+    variant = enqueueing.Variant.of(newest, parameters)
     for statement in (enqueueing.replace_sql, enqueueing.defer_sql):
-        check(table, statement(enqueueing.Options.of(newest)), parameters, job=[JOB_KEY], buffers=100, join=True)
+        check(table, statement(variant), parameters, job=[JOB_KEY], buffers=100, join=True)
 
 
 @pytest.mark.parametrize("limit", [10, 1000])

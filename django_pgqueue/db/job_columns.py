@@ -1,0 +1,115 @@
+"""
+The columns that are written when a job is enqueued.
+
+Every statement that creates a job builds its row with `new_row`: single and bulk inserts, replaced and deferred calls
+(`enqueue`), and schedule ticks (`schedules`).
+
+To write another column, add a field to `NewJob` and an optional `Column` of the same name to COLUMNS. Scheduled jobs
+leave it NULL unless `schedules` provides a source for it.
+"""
+
+from collections.abc import Mapping
+from datetime import datetime
+from typing import Any, NamedTuple
+
+from django_pgqueue.core.keys import REPLACING, Keys, Lane
+
+
+class NewJob(NamedTuple):
+    """
+    A job to insert. *args* and *kwargs* are JSON strings. Without *run_after*, the job is due immediately.
+
+    *if_exists*, *delay* and *max_delay* are the options of `Task`; the delays are in seconds.
+    """
+
+    backend: str
+    queue_name: str
+    task_path: str
+    args: str
+    kwargs: str
+    priority: int
+    max_attempts: int
+    run_after: datetime | None
+    job_key: str | None = None
+    lane: Lane | None = None
+    if_exists: str = "keep"
+    delay: float | None = None
+    max_delay: float | None = None
+    trace: str | None = None  # see `execution.tracing`
+
+    def parameters(self) -> dict[str, Any]:
+        """Return the fields as query parameters. Those of optional columns that are not set are ``None`` or missing."""
+        parameters = self._asdict()
+        if self.lane is not None:
+            parameters |= Keys(self.job_key, self.lane).columns
+        if self.job_key is None or self.if_exists not in REPLACING:
+            parameters["if_exists"] = None
+        return parameters
+
+
+class Column(NamedTuple):
+    """
+    A column whose value the caller provides. *cast* is its SQL type, where PostgreSQL cannot always infer it.
+
+    An INSERT names an *optional* column only if the job has a value for it. Most jobs have none, and PostgreSQL takes
+    longer to parse and plan an enqueue than to execute it. Such jobs can also be enqueued before the migration that
+    adds the column.
+    """
+
+    name: str
+    cast: str = ""
+    optional: bool = False
+
+
+COLUMNS = (
+    Column("backend"),
+    Column("queue_name", "text"),
+    Column("task_path", "text"),
+    Column("args", "jsonb"),
+    Column("kwargs", "jsonb"),
+    Column("priority"),
+    Column("max_attempts"),
+    Column("job_key", "text", optional=True),
+    Column("if_exists", optional=True),
+    Column("trace", optional=True),
+    Column("lane", "text", optional=True),
+    Column("lane_limit", "smallint", optional=True),
+    Column("lane_rate", "int", optional=True),
+    Column("lane_seconds", "float8", optional=True),
+    Column("lane_waits", "bool", optional=True),
+)
+REQUIRED = tuple(column.name for column in COLUMNS if not column.optional)
+OPTIONAL = tuple(column.name for column in COLUMNS if column.optional)
+
+# A unique violation would abort the caller's transaction. The condition is that of the unique index on job keys.
+ON_KEY_CONFLICT_SQL = """
+    ON CONFLICT (task_path, job_key)
+          WHERE job_key IS NOT NULL AND status IN ('pending', 'blocked', 'held', 'running')
+       DO NOTHING"""
+
+
+def new_row(
+    sources: Mapping[str, str], *, due: str | None = None, is_scheduled: bool = False, now: str = "clock_timestamp()"
+) -> dict[str, str]:
+    """
+    Return the SQL expression for each column of a new job, by column name.
+
+    *sources* has an expression for each required column and for the optional ones to write. *due* is an expression for
+    the time at which the job is due, which may be NULL. A job that *is_scheduled* joins its concurrency group only at
+    that time.
+    """
+    casts = {column.name: f"::{column.cast}" if column.cast else "" for column in COLUMNS}
+    row = {name: source + casts[name] for name, source in sources.items()}
+    row |= {
+        "status": "'pending'",
+        # Never in the past: claims start at a scan cursor (see `scan`) and would miss a job that appears behind it.
+        "available_at": now if due is None else f"GREATEST({due}, {now})",
+        "created_at": now,
+        "attempts": "0",
+        "claim_version": "0",
+    }
+    if lane := row.get("lane"):
+        row["status"] = f"CASE WHEN {lane} IS NULL THEN 'pending' ELSE 'blocked' END"
+        if is_scheduled:
+            row["lane_state"] = f"CASE WHEN {lane} IS NOT NULL AND {due} > {now} THEN 'scheduled' END"
+    return row
