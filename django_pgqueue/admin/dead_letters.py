@@ -15,11 +15,11 @@ from django.db.models.lookups import Exact
 from django.utils.safestring import SafeString
 from django.utils.text import Truncator
 
+from django_pgqueue import registry
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import Connection, fetch
+from django_pgqueue.models import JobAttempt
 
-from .. import registry
-from ..models import JobAttempt
 from . import job_detail
 
 SCANNED_JOBS = 10_000

@@ -21,10 +21,10 @@ from django.utils.translation import gettext_lazy as _
 from django_pgqueue.core import serialization
 from django_pgqueue.core.states import Status
 from django_pgqueue.db import effects
+from django_pgqueue.functions import ClockTimestamp
+from django_pgqueue.models import Job
 from django_pgqueue.models.effects import Effect, EffectStatus
 
-from ..functions import ClockTimestamp
-from ..models import Job
 from .changelist import CappedPaginator
 from .job_detail import json_text, time_text
 from .readonly import ReadOnlyAdmin

@@ -21,14 +21,14 @@ from django.http import HttpRequest
 from django.utils.translation import gettext, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 
+from django_pgqueue import registry
+from django_pgqueue.backend import our_backends
+from django_pgqueue.compat import Task
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.db.scan import scan_queues
+from django_pgqueue.models import Job
 
-from .. import registry
-from ..backend import our_backends
-from ..compat import Task
-from ..models import Job
 from . import dead_letters
 
 RECENT_ROWS = 1_000  # the newest jobs whose tasks the filter offers

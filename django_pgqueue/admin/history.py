@@ -7,7 +7,7 @@ from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.contenttypes.models import ContentType
 from django.db import connections, router
 
-from ..models import Job
+from django_pgqueue.models import Job
 
 # Writes the same entries as LogEntry.objects.log_actions(), one for each job, but much faster: someone may change half
 # a million jobs in one request.

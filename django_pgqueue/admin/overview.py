@@ -24,19 +24,19 @@ from django.urls import NoReverseMatch, reverse
 from django.utils.functional import cached_property
 from django.utils.translation import gettext
 
+from django_pgqueue import registry
 from django_pgqueue.core.formatting import format_count, format_duration
 from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import is_lock_conflict
+from django_pgqueue.functions import ClockTimestamp
+from django_pgqueue.models import Job, Pause, Worker
 from django_pgqueue.models.managers import jobs_database
 from django_pgqueue.models.stats import QueueStats, Stats, TimeStats
+from django_pgqueue.problems.detection import problems_in, reading
+from django_pgqueue.problems.problem import Link, Problem, Severity
 from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS
 
-from .. import registry
-from ..functions import ClockTimestamp
-from ..models import Job, Pause, Worker
-from ..problems import problems_in, reading
-from ..problems.problem import Link, Problem, Severity
 from . import paused_queues
 from .periods import Period, period, quarters_of_day
 from .readonly import ReadOnlyAdmin, unsupported_text

@@ -12,13 +12,13 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import ngettext
 
+from django_pgqueue.backend import PgQueueBackend, our_backends
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db import paused_queues
+from django_pgqueue.functions import ClockTimestamp
+from django_pgqueue.models import Pause, Worker
 from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS
 
-from ..backend import PgQueueBackend, our_backends
-from ..functions import ClockTimestamp
-from ..models import Pause, Worker
 from .job_detail import time_text
 from .readonly import ReadOnlyAdmin
 

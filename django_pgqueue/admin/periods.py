@@ -15,10 +15,10 @@ from django.utils.translation import gettext
 
 from django_pgqueue.core.counters import Counts
 from django_pgqueue.core.formatting import format_count, format_duration
+from django_pgqueue.models import Job
 from django_pgqueue.models.stats import QUARTER, TimeStats
+from django_pgqueue.problems.problem import local
 
-from ..models import Job
-from ..problems.problem import local
 from . import charts
 
 

@@ -14,9 +14,8 @@ from django.urls import URLPattern
 from django.utils.text import capfirst
 from django.utils.translation import gettext
 
+from django_pgqueue.models import Job
 from django_pgqueue.models.managers import jobs_database
-
-from ..models import Job
 
 
 def unsupported_text(alias: str) -> str:

@@ -24,13 +24,13 @@ from django.utils.safestring import SafeString
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
+from django_pgqueue import registry
+from django_pgqueue.backend import our_backends
 from django_pgqueue.core.states import Status
+from django_pgqueue.models import Job, Schedule
 from django_pgqueue.registry import import_task_modules, known_task_paths
+from django_pgqueue.schedules import Timing, stored_call, stored_keys
 
-from .. import registry
-from ..backend import our_backends
-from ..models import Job, Schedule
-from ..schedules import Timing, stored_call, stored_keys
 from .job_detail import json_text, time_text
 from .readonly import ReadOnlyAdmin
 

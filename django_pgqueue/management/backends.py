@@ -6,8 +6,8 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError
 from django.db import connections
 
-from ..backend import PgQueueBackend, our_backends
-from ..compat import task_backends
+from django_pgqueue.backend import PgQueueBackend, our_backends
+from django_pgqueue.compat import task_backends
 
 
 def backend_named(alias: str) -> PgQueueBackend:

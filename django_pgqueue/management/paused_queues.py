@@ -6,9 +6,9 @@ from typing import Any
 from django.core.management.base import CommandError, CommandParser
 from django.db import connections
 
+from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.db import paused_queues
 
-from ..backend import PgQueueBackend
 from .backends import check_queues
 from .durations import parse_duration
 

@@ -7,13 +7,12 @@ from typing import Any
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError, CommandParser
 
+from django_pgqueue import registry
+from django_pgqueue.backend import PgQueueBackend
+from django_pgqueue.compat import InvalidTask
 from django_pgqueue.core.text import manage_command
-
-from .. import registry
-from ..backend import PgQueueBackend
-from ..compat import InvalidTask
-from ..exceptions import JobKeyHeld
-from ..models import Schedule
+from django_pgqueue.exceptions import JobKeyHeld
+from django_pgqueue.models import Schedule
 
 SWITCHES = {"on": True, "off": False}
 

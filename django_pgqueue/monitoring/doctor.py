@@ -20,7 +20,7 @@ from django_pgqueue.db.diagnostics import Call, Holder, Settings, Table
 from django_pgqueue.db.locks import Session
 from django_pgqueue.db.reconnect import migrate_command
 from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.problems import find_problems, reading
+from django_pgqueue.problems.detection import find_problems, reading
 from django_pgqueue.problems.locks import holder_text
 from django_pgqueue.problems.problem import Problem, Severity, quoted
 from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS, serves

@@ -30,7 +30,7 @@ from django_pgqueue.db.health import ReportedWorker
 from django_pgqueue.db.locks import table_lockers
 from django_pgqueue.db.paused_queues import Pause, pauses
 from django_pgqueue.db.reconnect import describe
-from django_pgqueue.problems import problems_of
+from django_pgqueue.problems.detection import problems_of
 from django_pgqueue.problems.facts import NO_JOBS, JobFacts
 from django_pgqueue.problems.locks import holder_text
 from django_pgqueue.problems.problem import Problem, Severity

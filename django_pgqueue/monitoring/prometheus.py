@@ -16,7 +16,7 @@ from django_pgqueue.db import statistics
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.models.managers import jobs_database
 from django_pgqueue.models.stats import QueueStats, empty_queue
-from django_pgqueue.problems import reading
+from django_pgqueue.problems.detection import reading
 
 MAX_QUEUES = 200
 

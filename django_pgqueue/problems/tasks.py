@@ -7,11 +7,11 @@ from django.utils import timezone
 from django.utils.formats import date_format, time_format
 from django.utils.translation import gettext, ngettext
 
+from django_pgqueue import registry
 from django_pgqueue.core.formatting import AtLeast, capped, format_count, format_duration
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.health import COUNT_LIMIT, FailingTask, JobOfUnknownTask, LongJob
 
-from .. import registry
 from .problem import Link, Problem, Severity, jobs_page, local, quoted
 
 

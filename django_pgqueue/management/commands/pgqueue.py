@@ -14,14 +14,14 @@ from django_pgqueue.core.states import FINISHED, STATUS_TIME_FIELDS, Status
 from django_pgqueue.core.text import escape_line, escape_lines, escaped_json
 from django_pgqueue.db import actions
 from django_pgqueue.db.reconnect import describe, migrate_command
+from django_pgqueue.exceptions import NoStack
+from django_pgqueue.models import Job
 from django_pgqueue.models.managers import Changed, JobManager, JobQuerySet
 from django_pgqueue.models.stats import MAX_HOURS
 from django_pgqueue.monitoring import doctor
 from django_pgqueue.monitoring.wait_reasons import deferred_call, line_before, what_keeps
+from django_pgqueue.problems.problem import Severity
 
-from ...exceptions import NoStack
-from ...models import Job
-from ...problems.problem import Severity
 from .. import paused_queues, schedules, stats
 from ..backends import backend_named
 from ..durations import parse_duration

@@ -8,17 +8,17 @@ from typing import Any
 from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.db import connections
 
+from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.core.backoff import constant_seconds
 from django_pgqueue.core.conf import has_settings_module
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.scan import waiting_queues
+from django_pgqueue.testing import run_jobs
 from django_pgqueue.worker.config import WorkerConfig
+from django_pgqueue.worker.logs import configure_logging
 from django_pgqueue.worker.supervisor.os_signals import ShutdownSignals
+from django_pgqueue.worker.supervisor.supervisor import Supervisor
 
-from ...backend import PgQueueBackend
-from ...testing import run_jobs
-from ...worker.logs import configure_logging
-from ...worker.supervisor.supervisor import Supervisor
 from ..backends import backend_named, check_queues
 
 EXAMPLES = """

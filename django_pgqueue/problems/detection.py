@@ -1,0 +1,115 @@
+"""Run every problem check against one database, in a short transaction with strict timeouts."""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+
+from django.db import OperationalError, connections, transaction
+
+from django_pgqueue.backend import our_backends
+from django_pgqueue.core import conf
+from django_pgqueue.db import effects, health
+from django_pgqueue.db import locks as sessions
+from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, Connection, execute, is_lock_conflict
+from django_pgqueue.db.paused_queues import pauses
+from django_pgqueue.models import Job
+from django_pgqueue.models.managers import jobs_database
+
+from . import blocked_jobs, jobs, locks, tasks, workers
+from .facts import HUNG_AFTER_SECONDS, JobFacts
+from .problem import Problem, Severity
+from .scope import MAX_WAIT_SECONDS, SILENT_AFTER_SECONDS, Scope
+
+PATIENCE_SQL = "SET LOCAL lock_timeout = '500ms'; SET LOCAL statement_timeout = '3s'"
+RECENT_SECONDS = 3_600.0  # what happened before is no problem of now
+
+
+def find_problems(using: str | None = None) -> list[Problem]:
+    """
+    Return what is wrong with jobs and workers, the worst first, in the language that is active.
+
+    *using* is an alias in DATABASES, or ``None`` for the database that has the jobs. The list is never empty: if
+    nothing is wrong, it says that. If somebody has locked the tables, that is all it says, after half a second.
+    """
+    return problems_in(using or jobs_database(Job), counted={})
+
+
+def problems_in(alias: str, counted: Mapping[str, int]) -> list[Problem]:
+    """As `find_problems`, for a caller who has just *counted* the due jobs of some queues."""
+    try:
+        with reading(alias) as connection:
+            problems = _find(connection, alias, counted)
+    except OperationalError as error:
+        if not is_lock_conflict(error):
+            raise
+        return [locked_tables(alias)]
+    order = list(Severity)
+    return sorted(problems, key=lambda problem: order.index(problem.severity))
+
+
+def locked_tables(alias: str) -> Problem:
+    """Say who keeps the tables from being read."""
+    with reading(alias) as connection:
+        return locks.locked_tables(sessions.table_lockers(connection))
+
+
+def _find(connection: Connection, alias: str, counted: Mapping[str, int]) -> list[Problem]:
+    reported = health.reported_workers(connection)
+    if not reported and health.is_unused(connection):
+        return [workers.first_steps()]
+    found: list[Problem] = []
+    alive = 0
+    for backend in our_backends():
+        if backend.uses_database(alias) and not conf.problems(backend.options):  # system checks report those
+            scope = Scope.for_backend(backend)
+            live = scope.workers_among(reported)
+            paused = pauses(connection, backend.alias)
+            alive += len(live)
+            found += problems_of(scope, live, JobFacts.read(connection, scope, paused, counted))
+            found += [jobs.paused_queue(pause, backend.alias) for pause in paused if not pause.is_outage]
+    for worker in reported:
+        if SILENT_AFTER_SECONDS < worker.seconds_since_seen < RECENT_SECONDS:
+            found.append(workers.gone_worker(worker, health.count_running_of(connection, worker)))
+    failing = health.failing_tasks(connection, RECENT_SECONDS)
+    found += tasks.failing_tasks(failing)
+    found += tasks.long_jobs(health.long_jobs(connection, HUNG_AFTER_SECONDS))
+    found += jobs.unanswered_effects(effects.unanswered(connection))
+    found += map(jobs.failing_schedule, health.failing_schedules(connection, MAX_WAIT_SECONDS))
+    if not any(task.dead_letters for task in failing):
+        count, last_at = health.dead_letters(connection)
+        if last_at is not None:
+            found.append(tasks.dead_letters(count, last_at))
+    if all(problem.severity == Severity.INFO for problem in found):
+        found.append(workers.all_well(alive))
+    return found
+
+
+def problems_of(scope: Scope, live: list[health.ReportedWorker], facts: JobFacts) -> Iterator[Problem]:
+    """Yield what is wrong with the workers that *live*, and with the jobs that a question is about."""
+    if not live:
+        yield workers.without_workers(scope)
+    else:
+        yield from workers.unserved_queues(scope, live, facts.due, facts.counts)
+    yield from workers.stuck_loops(scope, live)
+    yield from map(jobs.outage, facts.outages)
+    yield from jobs.refused(facts.refused)
+    yield from locks.blocked_workers(live, facts.running, facts.waits)
+    yield from jobs.busy_workers(scope, live, facts)
+    served = [
+        queue_range
+        for queue_range in facts.due
+        if any(workers.serves(worker, queue_range.queue_name) for worker in live)
+    ]
+    yield from jobs.late_queues(scope, served, facts.counts)
+    if facts.unknown is not None:
+        yield tasks.unknown_task(facts.unknown, scope.backend)
+    yield from blocked_jobs.stalled_groups(facts.standing, scope.backend)
+
+
+@contextmanager
+def reading(alias: str) -> Iterator[Connection]:
+    """A short transaction with the settings that the statements need. Its rollback restores those of the caller."""
+    with transaction.atomic(using=alias):
+        connection = connections[alias]
+        execute(connection, f"{PATIENCE_SQL}; {PLANNER_SETTINGS_SQL}")
+        yield connection
+        transaction.set_rollback(True, using=alias)
