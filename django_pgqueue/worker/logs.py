@@ -140,13 +140,13 @@ class LogWriter(logging.Filter):
         self._current_record = None
         if self._thread.dropped and not self._thread.is_backlogged:
             dropped, self._thread.dropped = self._thread.dropped, 0
-            logger.warning("%d log lines were dropped, because a handler took too long.", dropped)
+            logger.warning("Dropped %d log records because a handler was too slow.", dropped)
 
     def _bypass_handlers(self) -> None:
         """Write the remaining records directly to standard error, because a handler is blocked."""
         self._bypasses_handlers = True
         if (record := self._current_record) is not None:
-            _write_to_stderr(record, "  (a log handler does not return)")
+            _write_to_stderr(record, "  (a log handler is blocked)")
         for function, *arguments in self._thread.drain():
             with suppress(BaseException):
                 function(*arguments)
@@ -163,7 +163,7 @@ def _handlers() -> Iterator[logging.Handler]:
 
 
 def _log_failed_call(error: BaseException, call: Call) -> None:
-    logger.exception("A log line could not be made.")
+    logger.exception("Could not create a log record.")
 
 
 def _write_to_stderr(record: logging.LogRecord, suffix: str = "") -> None:

@@ -87,8 +87,9 @@ class Quarantine:
         new_ids = [job_id for job_id in unreported if self._pauses.get(job_id) == FIRST_PAUSE_SECONDS]
         if new_ids:
             logger.error(
-                "The database refuses to let %s be %s: %s. Others go on, and this is tried again now and then. Mend "
-                "what refuses it: a trigger or a constraint of table django_pgqueue_job, or a number at its maximum.",
+                "Quarantined %s, which could not be %s: %s. Other jobs are not affected, and the worker retries "
+                "periodically. Check table django_pgqueue_job for a failing trigger or constraint, or an integer at "
+                "its maximum.",
                 _format_ids(new_ids),
                 self._action,
                 unreported[new_ids[0]].rstrip("."),
@@ -98,7 +99,7 @@ class Quarantine:
             with session.single() as connection:
                 maintenance.report_refused(connection, worker_name, listed, MAX_LISTED_JOBS)
         except psycopg.Error as error:
-            logger.debug("What the database refuses could not be written to the worker's row: %s", error)
+            logger.debug("Could not record quarantined jobs in the worker's row: %s", error)
 
 
 def _format_ids(ids: Sequence[int]) -> str:

@@ -29,5 +29,5 @@ class RestartingThread(threading.Thread):
                 return self.work()
             except BaseException:
                 with suppress(BaseException):
-                    logger.exception("The thread %s has failed, and begins again.", self.name)
+                    logger.exception("Thread %s failed; restarting it.", self.name)
             time.sleep(RESTART_DELAY_SECONDS)

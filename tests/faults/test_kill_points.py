@@ -146,7 +146,7 @@ def test_a_child_killed_while_the_end_of_a_task_is_written_has_it_written(start_
         wait_until(lambda: child_is_blocked_in(SUCCESS), "the end to be written")
 
         os.kill(child, signal.SIGKILL)
-        worker.wait_for_log(r"Child \d+ has ended \(SIGKILL\)")
+        worker.wait_for_log(r"Child \d+ exited \(SIGKILL\)")
         lock.release()
 
         wait_for_status(job.id, "done")

@@ -200,7 +200,7 @@ class TestMisbehavingTasks:
 
         wait_for_status(job.id, "done")
         worker.wait_for_log("A slot has failed")
-        worker.wait_for_log(f"Child {first} has ended")
+        worker.wait_for_log(f"Child {first} exited")
         assert [mark.made_by == str(first) for mark in Mark.objects.order_by("id")] == [True, False]
         assert list(JobAttempt.objects.values_list("outcome", "counted")) == [("released", False)]
 

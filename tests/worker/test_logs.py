@@ -124,7 +124,7 @@ def test_lines_that_are_dropped_are_counted(add, monkeypatch):
             logger.error("%d", number)
         may_return.set()
 
-    assert handler.messages[:2] == ["blocks", "2 log lines were dropped, because a handler took too long."]
+    assert handler.messages[:2] == ["blocks", "Dropped 2 log records because a handler was too slow."]
     assert handler.messages[2:] == ["0", "1", "2"]
 
 
@@ -155,7 +155,7 @@ def test_a_thread_of_the_worker_that_fails_begins_again(monkeypatch, caplog):
     thread.join(PATIENCE_SECONDS)
 
     assert not thread.is_alive()
-    assert [record.getMessage() for record in caplog.records] == ["The thread test has failed, and begins again."] * 3
+    assert [record.getMessage() for record in caplog.records] == ["Thread test failed; restarting it."] * 3
 
 
 @pytest.mark.parametrize("kind", [ScheduleSync, Interrupter, Listener, CommandReader, MaintenanceThread, Watchdog])

@@ -150,8 +150,8 @@ class TestClaiming:
         assert sorted(claimed) == ids[:3] + ids[4:]
         assert row(ids[3], "status", "attempts") == ("pending", 0)
         [message] = errors(caplog)
-        assert f"job {ids[3]} " in message
-        assert "Mend what refuses it" in message
+        assert f"job {ids[3]}, " in message
+        assert "a failing trigger or constraint" in message
 
     @each_way
     def test_a_job_that_its_lane_cannot_admit_keeps_no_other_lane(self, make_transaction, caplog, refuse):
@@ -163,7 +163,7 @@ class TestClaiming:
         assert sorted(claimed) == ids[:3] + ids[4:]
         assert row(ids[3], "status") == ("blocked",)
         [message] = errors(caplog)
-        assert f"job {ids[3]} " in message
+        assert f"job {ids[3]}, " in message
 
     def test_what_was_settled_in_the_same_round_is_written(self, make_transaction):
         transaction = make_transaction()
@@ -275,7 +275,9 @@ class TestRenewing:
         assert {job_id for job_id in after if after[job_id] == before[job_id]} == {claims[3].job_id}
         assert child.lost == []
         assert child.renewed_until > 0
-        assert [f"job {claims[3].job_id} be renewed" in message for message in errors(caplog)] == [True]
+        assert [f"job {claims[3].job_id}, which could not be renewed" in message for message in errors(caplog)] == [
+            True
+        ]
 
     def test_it_costs_no_statement_that_fails_until_its_pause_is_over(self, maintenance, statements_that_fail):
         maintenance.test_children = [FakeChild(claim_jobs(len(enqueue_jobs(4))))]
@@ -302,7 +304,7 @@ class TestRecovering:
 
         assert set(Job.objects.filter(status="running").values_list("id", flat=True)) == {ids[3]}
         assert JobAttempt.objects.filter(outcome="lost").count() == 9
-        assert [f"job {ids[3]} be taken back" in message for message in errors(caplog)] == [True]
+        assert [f"job {ids[3]}, which could not be taken back" in message for message in errors(caplog)] == [True]
 
     def test_many_of_them_starve_nobody(self, maintenance, monkeypatch):
         monkeypatch.setattr("django_pgqueue.worker.maintenance.recovery.RECOVERY_ROWS", 5)
@@ -347,7 +349,11 @@ class TestPruning:
         )
 
         assert {*Job.objects.values_list("id", flat=True)} == {ids[3], ids[1_050]}
-        assert [job_id for job_id in (ids[3], ids[1_050]) if f"job {job_id} be deleted" in "".join(errors(caplog))]
+        assert [
+            job_id
+            for job_id in (ids[3], ids[1_050])
+            if f"job {job_id}, which could not be deleted" in "".join(errors(caplog))
+        ]
 
 
 class TestHealth:
@@ -371,7 +377,7 @@ class TestHealth:
 
         wait_until(lambda: Job.objects.filter(pk__in=others, status="done").count() == 2, "the others")
         wait_until(lambda: f"job {refused} in 'default'" in jobs_check().message, "health to know")
-        assert worker.log.count(f"refuses to let job {refused} be claimed") == 1
+        assert worker.log.count(f"Quarantined job {refused}, which could not be claimed") == 1
 
     def test_what_several_processes_of_a_worker_say_stands_side_by_side(self, make_transaction, maintenance):
         running = enqueue_jobs(1)[0]

@@ -159,7 +159,7 @@ class CompletionHandler:
         """Process the committed *result* of writing outcomes."""
         for refused, error in result.refused:
             reason = " ".join(str(error).split())
-            logger.error("The database refused how job %s ended: %s", refused.claim.job_id, reason)
+            logger.error("The database refused the outcome of job %s: %s", refused.claim.job_id, reason)
         if result.finalized:
             self._complete(result.finalized)
         for lost in result.lost:

@@ -94,7 +94,7 @@ class LimitUpdater:
                 with closing(Session(self._config.database, f"pgqueue limits {os.getpid()}")) as session:
                     self._update_all(session)
             except BaseException as error:  # top of the thread; jobs that are still outdated will be detected again
-                logger.warning("The limits of waiting jobs could not be updated. %s", describe(error))
+                logger.warning("Could not update the limits of waiting jobs. %s", describe(error))
                 time.sleep(UPDATE_WAIT_SECONDS)
                 self._take_requests()
                 self._is_scan_due = False

@@ -73,6 +73,6 @@ class RecyclingPolicy:
             return False
         self._memory_check_at = time.monotonic() + MEMORY_CHECK_SECONDS
         if (used := resident_megabytes()) > self._max_megabytes:
-            logger.info("Uses %d MB, more than --max-memory allows; no more jobs are claimed here.", used)
+            logger.info("This child uses %d MB, more than --max-memory allows, and stops claiming jobs.", used)
             return True
         return False

@@ -35,7 +35,7 @@ class ScheduleSync(RestartingThread):
     """Declares schedules under the name *worker*, which is where the supervisor looks them up."""
 
     def __init__(self, config: WorkerConfig, worker: str) -> None:
-        super().__init__("pgqueue-declarer")
+        super().__init__("pgqueue-schedule-sync")
         self._config = config
         self._worker = worker
         self._has_imported = threading.Event()
@@ -55,8 +55,8 @@ class ScheduleSync(RestartingThread):
         """Wait until the tasks are imported, for at most IMPORT_SECONDS."""
         if not self._has_imported.wait(IMPORT_SECONDS):
             logger.warning(
-                "The tasks of the project are still being imported after %.0f s. Jobs run meanwhile; schedules of this "
-                "worker's code wait.",
+                "The project's tasks are still being imported after %.0f s. Jobs run in the meantime, but this "
+                "worker's schedules wait for the import.",
                 IMPORT_SECONDS,
             )
 
@@ -65,7 +65,9 @@ class ScheduleSync(RestartingThread):
         try:  # before any job runs, since a job may import a dormant module
             definitions = definitions_of(self._config.backend)
             for name, hint in dormant_schedule_modules(are_imported=True).items() if is_complete else ():
-                logger.warning("The schedules in %s do not run: workers do not import it. %s", name, hint)
+                logger.warning(
+                    "The schedules in %s do not run because workers do not import that module. %s", name, hint
+                )
         finally:
             self._has_imported.set()
         session = Session(self._config.database, f"pgqueue declarer {os.getpid()}")
@@ -82,7 +84,7 @@ class ScheduleSync(RestartingThread):
                     declare(connection, self._worker, definitions, is_complete=is_complete, replace=not has_declared)
                 has_declared, pause = True, None
             except psycopg.Error as error:  # the supervisor logs database problems
-                logger.debug("Schedules could not be declared: %s", error)
+                logger.debug("Could not declare schedules: %s", error)
             finally:
                 session.close()
             if not self._is_stopping:

@@ -72,7 +72,7 @@ class CommandReader(RestartingThread):
             match decode_command(line):
                 case Stop(grace):
                     self._stop_child(grace)
-                    logger.debug("Told to stop within %g s.", grace)
+                    logger.debug("Received a request to stop within %g s.", grace)
                 case Retire():
                     self._retire()
                 case RefreshPauses():
@@ -83,7 +83,7 @@ class CommandReader(RestartingThread):
                     self._show_stack(job_id)
                 case ClaimsLost(claims, are_cancelled):
                     self._on_claims_lost(claims, TaskCancelled if are_cancelled else ClaimLost)
-        logger.warning("The supervisor is gone; stopping.")
+        logger.warning("The supervisor has exited; stopping.")
         self._stop_child(min(self._config.grace, self._config.lease / 3))
 
 

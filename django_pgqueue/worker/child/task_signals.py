@@ -29,7 +29,7 @@ class OutcomeReporter:
     def __init__(self, backend: str) -> None:
         self._backend = backend
         self.log = LogWriter()
-        self._receivers = CallThread("pgqueue-announcer", _log_error)
+        self._receivers = CallThread("pgqueue-signals", _log_error)
         self._has_warned = False
 
     @property
@@ -45,8 +45,8 @@ class OutcomeReporter:
         if self._receivers.is_hung and not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "A receiver of task_finished has not returned for %.0f s. One of them is Django's, which logs failed "
-                "tasks, perhaps by mail. Until it returns others may not be called.",
+                "A task_finished receiver has been running for more than %.0f s. It may be Django's own, which logs "
+                "failed tasks and can send email. Until it returns, further signals may be dropped.",
                 call_thread.HUNG_AFTER_SECONDS,
             )
         self.log.call((attempt.log, *completion) for completion in completions)
@@ -61,10 +61,10 @@ class OutcomeReporter:
     def stop(self, may_wait: Callable[[], bool]) -> None:
         """Wait for the pending calls, or until *may_wait*, called once a second, returns false."""
         if not self._receivers.finish(may_wait):
-            logger.warning("A receiver of task_finished takes too long; this process ends without it.")
+            logger.warning("A task_finished receiver is still running; exiting without waiting for it.")
 
 
 def _log_error(error: BaseException, call: Call) -> None:
     subject = call[1]
     job_id = subject.job.id if isinstance(subject, FinishedAttempt) else subject
-    logger.exception("Announcing the end of job %s failed.", job_id)
+    logger.exception("Could not send task_finished for job %s.", job_id)

@@ -79,11 +79,13 @@ class HangDetector:
         is_responsive = self._interpreter_silent_for < INTERPRETER_SILENT_SECONDS
         for claim, seconds in self._overdue_for.items():
             if seconds > self._grace:
-                return Hang(f"the task of job {claim.job_id} goes on {seconds:.0f} s after its time", is_responsive)
+                return Hang(
+                    f"the task of job {claim.job_id} is still running {seconds:.0f} s past its deadline", is_responsive
+                )
         if is_responsive and self._loop_silent_for > LOOP_STALLED_SECONDS:
-            return Hang(f"its control loop has not turned for {self._loop_silent_for:.0f} s")
+            return Hang(f"its control loop has been stalled for {self._loop_silent_for:.0f} s")
         if self._interpreter_silent_for > UNRESPONSIVE_SECONDS:
-            reason = f"it has given no sign of life for {self._interpreter_silent_for:.0f} s"
+            reason = f"its interpreter has been unresponsive for {self._interpreter_silent_for:.0f} s"
             return Hang(reason, blames_tasks=True)
         return None
 
@@ -115,7 +117,7 @@ class ChildMonitor:
         child = self._child
         if hang.is_responsive:
             logger.error(
-                "Child %s is replaced: %s. Its other jobs have %g s to finish; it claims no more.",
+                "Replacing child %s: %s. It stops claiming, and its other jobs have %g s to finish.",
                 child.pid,
                 hang.reason,
                 self._grace,
@@ -123,5 +125,5 @@ class ChildMonitor:
             child.stop(self._grace)
             self._kill_at = time.monotonic() + self._grace + KILL_AFTER_SECONDS
         else:
-            logger.error("Child %s is killed: %s.", child.pid, hang.reason)
+            logger.error("Killing child %s: %s.", child.pid, hang.reason)
             child.kill()

@@ -90,7 +90,7 @@ class IdleLocks:
         """Raise an error unless both connections respond and the locks are still the ones that enqueues try."""
         assert self._listening is not None
         if notifications.table_of(self._listening) != self._table:  # restored from a dump, or migrated from zero
-            raise psycopg.OperationalError("The jobs' table has been made anew.")
+            raise psycopg.OperationalError("The job table was recreated.")
         if self._waiting is not None and not self.waiting_since:
             self._waiting.execute("SELECT 1")
 
@@ -136,7 +136,7 @@ class IdleLocks:
         if not self._waiting.pgconn.is_busy():
             return self._end_wait()
         if time.monotonic() > self.wait_deadline:
-            raise psycopg.OperationalError("no answer to the wait for a lock")
+            raise psycopg.OperationalError("no response while waiting for a lock")
         return False
 
     def _start_wait(self, key: int) -> None:

@@ -99,7 +99,7 @@ class Listener(RestartingThread):
                 self._close()
                 self._stopping.wait(self._outage.failed(error))
             except Exception:  # top of the thread; polling continues regardless
-                logger.exception("Listening for notifications failed; trying again.")
+                logger.exception("Listening for notifications failed; retrying.")
                 self._close()
                 self._stopping.wait(1.0)
         self._close()
@@ -119,7 +119,7 @@ class Listener(RestartingThread):
         self._outage.recovered()
         if self._has_warned:
             self._has_warned = False
-            logger.info("Notifications arrive now.")
+            logger.info("Notifications are arriving again.")
         self._wake()  # for jobs enqueued before listening began
         check_at = time.monotonic() + CHECK_SECONDS
         while not self._stopping.is_set():
@@ -176,9 +176,9 @@ class Listener(RestartingThread):
         if not self._has_warned:
             self._has_warned = True
             logger.warning(
-                "Notifications do not arrive: there seems to be a pooler in transaction mode before database %r. "
-                "Jobs are found by polling, every %g s, and running ones hear late of a cancellation. Let the worker "
-                "connect directly, or through a pool in session mode, and both happen at once.",
+                "Notifications do not arrive: database %r appears to be behind a pooler in transaction mode. The "
+                "worker polls for jobs every %g s, and cancellations reach running jobs late. To avoid these delays, "
+                "connect directly or through a pooler in session mode.",
                 self._config.database,
                 self._config.poll,
             )

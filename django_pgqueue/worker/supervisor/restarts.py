@@ -103,8 +103,8 @@ class ChildManager:
         if self.child.takes_jobs or self._config.burst or self._is_stopping:
             return False
         self.has_successor = True
-        reason = "a task was interrupted in it" if self.child.is_suspect else "it has reached its limit"
-        logger.info("Child %s claims no more, since %s; another starts beside it.", self.child.pid, reason)
+        reason = "one of its tasks was interrupted" if self.child.is_suspect else "it reached its limit"
+        logger.info("Child %s stopped claiming because %s; starting a replacement.", self.child.pid, reason)
         return True
 
     def stop(self, grace: float) -> None:
@@ -131,7 +131,7 @@ class ChildManager:
         except OSError as error:  # out of memory, processes or file descriptors
             self._early_deaths += 1
             self._schedule_restart()
-            logger.error("A child could not be started (%s).", error)
+            logger.error("Could not start a child (%s).", error)
         else:
             self._monitor = ChildMonitor(self.child, self._config.grace)
 
@@ -167,13 +167,13 @@ class ChildManager:
         if is_clean_exit:
             self._burst_is_over = self._config.burst
         elif self.has_successor:
-            logger.log(logging.INFO if has_retired else logging.ERROR, "Child %s has ended (%s).", child.pid, cause)
+            logger.log(logging.INFO if has_retired else logging.ERROR, "Child %s exited (%s).", child.pid, cause)
         elif has_retired or has_left_jobs or hang is not None:
-            logger.info("Child %s has ended and is replaced.", child.pid)
+            logger.info("Child %s exited; starting a replacement.", child.pid)
         elif not self._is_stopping:
             self._schedule_restart()
             pause = max(self.restart_at - time.monotonic(), 0.0)
-            logger.error("Child %s died (%s); another starts in %.1f s.", child.pid, cause, pause)
+            logger.error("Child %s died (%s); restarting in %.1f s.", child.pid, cause, pause)
 
     def _schedule_restart(self) -> None:
         if time.monotonic() - self._started_at > HEALTHY_SECONDS:

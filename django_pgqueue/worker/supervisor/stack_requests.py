@@ -20,11 +20,9 @@ COMMAND_SECONDS = 1.0  # if the child has not answered by then, assume that C co
 DUMP_SECONDS = 0.5
 POLL_SECONDS = 0.02
 
-BUSY_NOTE = (
-    "C code has held Python's interpreter for more than a second, and no other code of this process can run meanwhile. "
-)
-BUSY_ONE_TASK = BUSY_NOTE + "This is the task:\n"
-BUSY_SEVERAL_TASKS = BUSY_NOTE + "These are the tasks that run in it:\n"
+BUSY_NOTE = "C code has held the GIL for more than a second, so no other Python code in this process can run. "
+BUSY_ONE_TASK = BUSY_NOTE + "The task's stack:\n"
+BUSY_SEVERAL_TASKS = BUSY_NOTE + "The stacks of all its running tasks:\n"
 
 
 class StackRequests:
@@ -42,7 +40,7 @@ class StackRequests:
         try:
             job_id, token = parse_request(payload)
         except ValueError:
-            logger.debug("A question for a stack cannot be read: %r", payload)
+            logger.debug("Malformed stack request: %r", payload)
             return
         if self._child_with(job_id) is not None:
             self._requests.put((job_id, token))
@@ -59,7 +57,7 @@ class StackRequests:
             except Empty:
                 pass
             except Exception as error:  # top of the thread; the requester times out
-                logger.warning("A question for a stack could not be answered: %s", error)
+                logger.warning("Could not answer a stack request: %s", error)
 
     def _child_with(self, job_id: int) -> ChildProcess | None:
         for child in self._children():

@@ -71,7 +71,7 @@ class Supervisor:
     def _work(self) -> int:
         self._signals.watch()
         logger.info(
-            "Worker %s starts: queues %s, %d slots in %d processes, database %r.",
+            "Worker %s starting: queues %s, %d slots in %d processes, database %r.",
             os.getpid(),
             self._config.queues,
             self._config.slots,
@@ -91,7 +91,7 @@ class Supervisor:
                 self._maintenance.stop(MAINTENANCE_STOP_SECONDS)
         finally:
             self._watchdog.stop()
-        logger.info("Worker %s ends.", os.getpid())
+        logger.info("Worker %s stopped.", os.getpid())
         return code
 
     # ---- supervising children
@@ -100,7 +100,9 @@ class Supervisor:
         self._signals.is_supervised = True
         while True:
             if self._signals.count and self._stop_by is None:
-                self._begin_stop("Stopping: no more jobs are claimed, running ones have %g s.", self._config.grace)
+                self._begin_stop(
+                    "Stopping: no more jobs will be claimed, and running jobs have %g s to finish.", self._config.grace
+                )
             if self._signals.count > 1:
                 return self._force_stop()
             for manager in self._managers:
@@ -116,7 +118,7 @@ class Supervisor:
             if all(manager.is_finished for manager in self._managers):
                 return EXIT_CHILD_CANNOT_START if has_given_up else EXIT_OK
             if self._stop_by is not None and time.monotonic() > self._stop_by + KILL_AFTER_SECONDS:
-                logger.warning("A child has not ended in its grace period and is killed.")
+                logger.warning("A child did not exit within the grace period; killing it.")
                 self._kill_all()
                 continue
             self._sleep(self._seconds_to_sleep())
@@ -174,7 +176,7 @@ class Supervisor:
 
     def _force_stop(self) -> int:
         """Stop immediately after a second signal. Running jobs are released."""
-        logger.warning("Stopping at once.")
+        logger.warning("Stopping immediately.")
         self._kill_all()
         return EXIT_FORCED
 

@@ -118,6 +118,6 @@ def test_a_receiver_that_does_not_return_is_waited_for_only_so_long(stuck, monke
     assert not stuck.reporter.is_backlogged
     assert stuck.reporter._receivers.dropped == 2
     assert [record.message for record in caplog.records] == [
-        "A receiver of task_finished has not returned for 0 s. One of them is Django's, which logs failed tasks, "
-        "perhaps by mail. Until it returns others may not be called."
+        "A task_finished receiver has been running for more than 0 s. It may be Django's own, which logs failed tasks "
+        "and can send email. Until it returns, further signals may be dropped."
     ]

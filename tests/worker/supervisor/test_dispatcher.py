@@ -468,7 +468,7 @@ class TestLostConnections:
         here("ALTER TABLE django_pgqueue_job RENAME TO job_of_before")
         here("CREATE TABLE django_pgqueue_job (LIKE job_of_before)")
         try:
-            with pytest.raises(psycopg.OperationalError, match="made anew"):
+            with pytest.raises(psycopg.OperationalError, match="recreated"):
                 sleeper.dispatcher.locks.check()
         finally:
             here("DROP TABLE django_pgqueue_job")

@@ -86,7 +86,7 @@ def test_a_child_is_replaced_after_its_number_of_jobs(start_worker):
     assert worker.wait() == 0
     pids = list(Mark.objects.values_list("made_by", flat=True))
     assert sorted(pids.count(pid) for pid in set(pids)) == [5, 5]
-    assert worker.log.count("has ended and is replaced") == 2
+    assert worker.log.count("exited; starting a replacement") == 2
     assert set(Job.objects.values_list("status", "attempts")) == {("done", 1)}
     assert "died" not in worker.log
 
@@ -102,7 +102,7 @@ def test_a_child_that_has_run_its_number_and_has_a_long_job_left_has_another_bes
         wait_for_marks("short", 7)
         wait_until(lambda: Job.objects.exclude(status="done").count() == 1, "the short ones to be settled")
         assert row(long, "status", "attempts") == ("running", 1)
-        first = int(re.findall(r"Child (\d+) claims no more", worker.log)[0])
+        first = int(re.findall(r"Child (\d+) stopped claiming", worker.log)[0])
         if end == "killed":
             os.kill(first, signal.SIGKILL)
             wait_until(lambda: row(long, "status") == ("pending",), "the end of its claim")
@@ -110,7 +110,7 @@ def test_a_child_that_has_run_its_number_and_has_a_long_job_left_has_another_bes
 
     if end == "orderly":
         wait_until(lambda: row(long, "status", "attempts") == ("done", 1), "the long one")
-    worker.wait_for_log(rf"Child {first} has ended")
+    worker.wait_for_log(rf"Child {first} exited")
     assert worker.stop() == 0
     assert (" ERROR " in worker.log) == (end == "killed")
 

@@ -130,7 +130,7 @@ class TestClaiming:
             wait_until(lambda: child_is_blocked_in(CLAIM), "the claim to be committing")
 
             worker.signal(signal.SIGTERM)
-            worker.wait_for_log("Told to stop")
+            worker.wait_for_log("Received a request to stop")
             lock.release()
 
             assert worker.wait() == 0
