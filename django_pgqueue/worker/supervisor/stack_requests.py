@@ -6,7 +6,6 @@ import threading
 import time
 from collections.abc import Callable
 from contextlib import closing
-from queue import Empty, SimpleQueue
 
 from django_pgqueue.db.base import text_for
 from django_pgqueue.db.connection import Session
@@ -32,7 +31,6 @@ class StackRequests:
         self._config = config
         self._name = name
         self._children = children
-        self._requests: SimpleQueue[tuple[int, str]] = SimpleQueue()
         self._lock = threading.Lock()  # only one thread at a time may use the children's stack files
 
     def handle(self, payload: str) -> None:
@@ -43,19 +41,15 @@ class StackRequests:
             logger.debug("Malformed stack request: %r", payload)
             return
         if self._child_with(job_id) is not None:
-            self._requests.put((job_id, token))
-            threading.Thread(target=self._answer_next, name="pgqueue-stacks", daemon=True).start()
+            threading.Thread(target=self._answer, args=(job_id, token), name="pgqueue-stacks", daemon=True).start()
 
-    def _answer_next(self) -> None:
+    def _answer(self, job_id: int, token: str) -> None:
         with self._lock, closing(Session(self._config.database, f"pgqueue stacks {os.getpid()}")) as session:
             try:
-                job_id, token = self._requests.get_nowait()
                 child = self._child_with(job_id)
                 text = "" if child is None else stack_in(child, job_id)
                 with session.single() as connection:
                     answer(connection, self._name, token, text_for(connection)(text.replace("\0", "")))
-            except Empty:
-                pass
             except Exception as error:  # top of the thread; the requester times out
                 logger.warning("Could not answer a stack request: %s", error)
 
