@@ -148,19 +148,12 @@ class RunningAttempt:
         """Call the task and return the outcome. Raises what `failed` takes: the task's error, or one for its result."""
         before = current.set(Current(self.job.claim, executor.database))
         try:
-            returned = executor.call(self.task, self.arguments(executor), self.kwargs)
+            args = self.args
+            if self.task.takes_context:
+                args = [Context(task_result=self.result, is_cancelled=executor.is_lost), *args]
+            returned = executor.call(self.task, args, self.kwargs)
         finally:
             current.reset(before)
-        return self.succeeded(returned)
-
-    def arguments(self, executor: Executor) -> Sequence[Any]:
-        """Return *args*, after the context if the task takes one."""
-        if self.task.takes_context:
-            return [Context(task_result=self.result, is_cancelled=executor.is_lost), *self.args]
-        return self.args
-
-    def succeeded(self, returned: Any) -> Succeeded:
-        """Return the outcome of a task that has *returned* this. Raises what `failed` takes if it cannot be stored."""
         try:
             return Succeeded(self.job.claim, serialization.encode_result(returned))
         except Exception as error:
@@ -252,26 +245,6 @@ def run(
 def _run(
     job: ClaimedJob, backoff: Backoff | None, earlier: Sequence[EarlierAttempt], executor: Executor
 ) -> FinishedAttempt:
-    running = begin(job, earlier, executor)
-    if isinstance(running, FinishedAttempt):
-        return running
-    try:
-        if getattr(running.task, "atomic", False):
-            perform = partial(running.perform, executor)
-            return running.ended(executor.atomically(perform), is_finalized=executor.finalizes)
-        return running.ended(running.perform(executor))
-    except BaseException as error:  # a SystemExit, too, ends only this attempt
-        return running.failed(error, executor.reason(), backoff)
-
-
-def begin(
-    job: ClaimedJob, earlier: Sequence[EarlierAttempt], executor: Executor = PLAIN
-) -> RunningAttempt | FinishedAttempt:
-    """
-    Find the task of *job*, decode its arguments, and send ``task_started``.
-
-    If the task cannot be called, return how the attempt ended by that.
-    """
     try:
         task = registry.find(job.task_path)
     except registry.UnknownTask as error:
@@ -282,17 +255,18 @@ def begin(
         args, kwargs = serialization.decode_call(job.args, job.kwargs)
     except ValueError as error:
         return FinishedAttempt(job, Failed(job.claim, ErrorRecord.of(error), was_called=False), None, error, 0.0)
-    if involves_lane(job, task) and executor.is_outdated(task):
+    if (job.lane is not None or has_concurrency_group(task)) and executor.is_outdated(task):
         return FinishedAttempt(job, Released(job.claim), None, None, 0.0)
     running = RunningAttempt(job, task, args, kwargs, earlier, time.monotonic())
     if should_send(task_started, logging.INFO):
         _send(task_started, "task_started", running.result)
-    return running
-
-
-def involves_lane(job: ClaimedJob, task: Task) -> bool:
-    """Whether *job* has a lane, or new jobs of its *task* may have one."""
-    return job.lane is not None or has_concurrency_group(task)
+    try:
+        if getattr(task, "atomic", False):
+            perform = partial(running.perform, executor)
+            return running.ended(executor.atomically(perform), is_finalized=executor.finalizes)
+        return running.ended(running.perform(executor))
+    except BaseException as error:  # a SystemExit, too, ends only this attempt
+        return running.failed(error, executor.reason(), backoff)
 
 
 def _interrupted_for(error: BaseException, reason: type[Interruption] | None) -> type[Interruption] | None:

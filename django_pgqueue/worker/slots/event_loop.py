@@ -17,7 +17,7 @@ from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
 from functools import partial
 from queue import SimpleQueue
-from typing import Any
+from typing import Any, cast
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 
@@ -44,14 +44,13 @@ class EventLoop:
         self._thread: threading.Thread | None = None
         self._stopping = False
 
-    def run(self, function: Function, again: Callable[[Any], bool] = lambda returned: False) -> End:
+    def run(self, function: Function) -> End:
         """
         Call the async *function* in the loop, while the calling thread runs its synchronous parts.
 
-        If it has returned and has had no such parts, *again* is given the value, in the loop, and says whether to call
-        it once more. Each call has a context of its own. Return what the last has returned, and what it has raised.
+        Return what it has returned, and what it has raised.
         """
-        parts = _SynchronousParts(self.loop(), function, again)
+        parts = _SynchronousParts(self.loop(), function)
         end = parts.work()
         # asgiref notes in the thread in which loop its synchronous parts began. A sync task that runs here later, and
         # calls `async_to_sync`, would use this loop instead of one of its own.
@@ -93,29 +92,22 @@ class EventLoop:
 class _SynchronousParts:
     """The synchronous parts of one async function. asgiref takes this for an executor, and calls `submit`."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, function: Function, again: Callable[[Any], bool]) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, function: Function) -> None:
         self._loop = loop
         self._function = function
-        self._again = again
         self._waiting: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
-        self._has_parts = False
         self._end: End | None = None  # it stays so if another task cancels the function before it begins
 
     def _start(self) -> None:
-        self._end = None
-        self._loop.create_task(self._call()).add_done_callback(self._go_on)
+        self._loop.create_task(self._call()).add_done_callback(self._finish)
 
-    def _go_on(self, task: asyncio.Task[None]) -> None:
-        """Call the function again, or let `work` return."""
-        try:
-            if self._end is not None and self._end[1] is None and not self._has_parts and self._again(self._end[0]):
-                self._start()
-                return
-        except BaseException as error:
-            self._end = None, error
+    def _finish(self, task: object = None) -> None:
+        """Let `work` return."""
         self._waiting.put(None)
 
     async def _call(self) -> None:
+        # The callback is only needed if the task is cancelled before it starts. It would cost a loop iteration.
+        cast(asyncio.Task[None], asyncio.current_task()).remove_done_callback(self._finish)
         context = ThreadSensitiveContext()
         try:
             async with context:
@@ -127,11 +119,11 @@ class _SynchronousParts:
                     del SyncToAsync.context_to_thread_executor[context]  # or asgiref would shut it down
         except BaseException as error:
             self._end = None, error
+        self._finish()
 
     def submit(self, part: Callable[..., Any], *args: Any) -> Future[Any]:
         """Have `work` call *part*."""
         future: Future[Any] = Future()
-        self._has_parts = True
         self._waiting.put((future, partial(part, *args)))
         return future
 

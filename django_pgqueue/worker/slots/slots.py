@@ -3,7 +3,7 @@ The slots of a child: each runs one job at a time.
 
 A slot is a thread. It takes the next waiting job, marks it as started, makes one attempt, cleans up the thread's
 database connections, and puts the job where the control loop finds it. An async task runs in the event loop that all
-slots share, and the slot's thread waits for it, or for a `Series` of them. After an interruption another thread takes
+slots share, and the slot's thread waits for it. After an interruption another thread takes
 the place of the slot's, because nobody knows in what state the task has left it.
 
 Nothing here may form a reference cycle around a job. With cycles, the garbage collector took a quarter of the CPU time
@@ -18,7 +18,8 @@ from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import dataclass, field
-from functools import partial
+from functools import cache, partial
+from inspect import iscoroutinefunction
 from math import inf
 from queue import Empty, SimpleQueue
 from typing import Any
@@ -27,7 +28,7 @@ from django_pgqueue.core.backoff import Backoff
 from django_pgqueue.core.outcomes import ClaimedJob, ErrorRecord, Failed, Released, Succeeded
 from django_pgqueue.execution import attempt, session_pool
 from django_pgqueue.execution.atomic import atomically
-from django_pgqueue.execution.attempt import Current, FinishedAttempt, RunningAttempt, current
+from django_pgqueue.execution.attempt import FinishedAttempt, current
 from django_pgqueue.execution.connection_limit import borrower
 from django_pgqueue.execution.connections import (
     check_no_open_transactions,
@@ -43,9 +44,10 @@ from .database_faults import JobBorrower, refund_if_due
 from .event_loop import EventLoop
 from .interruption import AsyncCall, SyncCall
 from .job import InFlightJob
-from .series import Called, Series, is_async, suits_series
 
 logger = logging.getLogger("django_pgqueue")
+
+_is_async = cache(iscoroutinefunction)  # Uncached, this check takes a tenth of the time of a no-op job.
 
 
 @dataclass(slots=True)
@@ -54,7 +56,7 @@ class Slots:
     *count* slots for the jobs of one child.
 
     Jobs that have ended are added to `finished`, in no particular order. After each, *on_finish* is called in the
-    slot's thread or the event loop. *on_deadline* is called when a task that has a timeout begins.
+    slot's thread. *on_deadline* is called when a task that has a timeout begins.
     *is_outdated* is asked before a job with keys starts; see `attempt.Executor`.
     """
 
@@ -72,7 +74,6 @@ class Slots:
     _running: dict[int, InFlightJob] = field(default_factory=dict)  # by the slot's number
     _waiting: SimpleQueue[InFlightJob | None] = field(default_factory=SimpleQueue)  # None ends the slot that takes it
     _threads: dict[int, threading.Thread] = field(default_factory=dict)
-    _borrowers: dict[InFlightJob, JobBorrower] = field(default_factory=dict)
     event_loop: EventLoop = field(init=False)
 
     def __post_init__(self) -> None:
@@ -134,26 +135,22 @@ class Slots:
             self.on_finish()
 
     def _run_jobs(self, number: int) -> None:
-        series = Series(self.event_loop, self._call_in_series, partial(self._advance, number))
         is_replaced = False
         while not is_replaced and (job := self._waiting.get()) is not None:
-            self._begin(number, job)
+            self.claim_table.start(job.table_index)
+            self._running[number] = job
             close_obsolete_connections()
-            job, called = series.run(job) if suits_series(job) else (job, None)
-            if job is not None:
-                attempted = self._attempt(job, called)
-                self._end(number, job)
-                if _was_interrupted(job):
-                    self.is_suspect = True
-                    is_replaced = self._replace(number)
-                self._hand_back(job, attempted)
-                del attempted
-            del job, called  # frees them, while this waits for the next
-
-    def _begin(self, number: int, job: InFlightJob) -> None:
-        self.claim_table.start(job.table_index)
-        self._running[number] = job
-        self._borrowers[job] = JobBorrower(job, self._postpone)
+            attempted = self._attempt(job)
+            del self._running[number]
+            job.deadline = inf  # The timeout doesn't apply while the outcome waits to be written.
+            self.claim_table.finish(job.table_index)
+            if _was_interrupted(job):
+                self.is_suspect = True
+                is_replaced = self._replace(number)
+            job.attempted = attempted  # Set last: if the slot fails earlier, the job must count as unfinished.
+            self.finished.append(job)
+            self.on_finish()
+            del job, attempted  # Free them before blocking on the queue.
 
     def _postpone(self, job: InFlightJob, seconds: float) -> None:
         if job.deadline < inf:
@@ -165,39 +162,6 @@ class Slots:
         self.claim_table.set_deadline(job.table_index, deadline)
         self.on_deadline()
 
-    def _end(self, number: int, job: InFlightJob) -> None:
-        del self._running[number]
-        self._borrowers.pop(job).end()
-        job.deadline = inf  # however long the ending waits for the database
-        self.claim_table.finish(job.table_index)
-
-    def _hand_back(self, job: InFlightJob, attempted: FinishedAttempt) -> None:
-        job.attempted = attempted  # only now: if the slot fails before, the job has to count as unfinished
-        self.finished.append(job)
-        self.on_finish()
-
-    def _advance(self, number: int, job: InFlightJob, attempted: FinishedAttempt) -> InFlightJob | None:
-        """Let go of *job*, and return the next one for the slot *number* if any waits. In the event loop."""
-        self._end(number, job)
-        self._hand_back(job, attempted)
-        try:
-            following = self._waiting.get_nowait()
-        except Empty:
-            return None
-        if following is None:
-            self._waiting.put(None)  # it is meant for a thread
-        else:
-            self._begin(number, following)
-        return following
-
-    def _call_in_series(self, job: InFlightJob, running: RunningAttempt) -> Coroutine[Any, Any, Any]:
-        in_slot = _InSlot(self, job)
-        current.set(Current(job.claim, self.database))
-        borrower.set(self._borrowers[job])
-        return in_slot.call_async(
-            AsyncCall(self.event_loop.loop()), running.task, running.arguments(in_slot), running.kwargs
-        )
-
     def _replace(self, number: int) -> bool:
         """Start another thread for the slot *number*. Return ``False`` if that is impossible: then this one goes on."""
         try:
@@ -208,23 +172,22 @@ class Slots:
             return False
         return True
 
-    def _attempt(self, job: InFlightJob, called: Called | None) -> FinishedAttempt:
-        """Make the attempt of *job*, or what is left of it if a series has *called* the task."""
+    def _attempt(self, job: InFlightJob) -> FinishedAttempt:
+        """Run one attempt of *job*, then reset the thread's database connections."""
+        job_borrower = JobBorrower(job, self._postpone)
         try:
-            # A language, a time zone or anything else that the task activates ends with this copy of the context.
-            context = copy_context()
-            context.run(borrower.set, self._borrowers[job])
-            if called is not None:
-                attempted = context.run(_InSlot(self, job).end, called)
-            elif job.is_lost:
+            if job.is_lost:
                 return FinishedAttempt(job.row, Released(job.claim), None, None, 0.0)
-            else:
-                attempted = context.run(attempt.run, job.row, self.backoff, job.earlier, _InSlot(self, job))
+            # A language, a time zone or anything else that the task activates is discarded with this context.
+            context = copy_context()
+            context.run(borrower.set, job_borrower)
+            attempted = context.run(attempt.run, job.row, self.backoff, job.earlier, _InSlot(self, job))
             return attempted if _was_interrupted(job) else refund_if_due(job, attempted, self.database, self.backoff)
-        except BaseException as error:  # the thread goes on, whatever this was
+        except BaseException as error:  # The slot must survive any error.
             return _failed_around(job, error)
         finally:
             reset_connections(may_use=not _was_interrupted(job))
+            job_borrower.end()
 
 
 class _InSlot(attempt.Executor):
@@ -239,9 +202,9 @@ class _InSlot(attempt.Executor):
         self._atomic_database: str | None = None
 
     def call(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        if is_async(task.func):
+        if _is_async(task.func):
             code = AsyncCall(self._slots.event_loop.loop(), thread_wrappers())
-            returned, error = self._slots.event_loop.run(partial(self.call_async, code, task, args, kwargs))
+            returned, error = self._slots.event_loop.run(partial(self._call_async, code, task, args, kwargs))
             if error is not None:
                 try:
                     raise error
@@ -256,22 +219,12 @@ class _InSlot(attempt.Executor):
         check_no_open_transactions(self._atomic_database)
         return returned
 
-    def call_async(
+    def _call_async(
         self, code: AsyncCall, task: Task, args: Sequence[Any], kwargs: dict[str, Any]
     ) -> Coroutine[Any, Any, Any]:
         """Return the coroutine that runs *task* as *code*. In the event loop."""
         self._enter(code, task)
         return code.run(task.func(*args, **kwargs))
-
-    def end(self, called: Called) -> FinishedAttempt:
-        """Return how an attempt ends whose task a series has *called*."""
-        if called.error is not None:
-            return called.running.failed(called.error, self.reason(), self._slots.backoff)
-        try:
-            check_no_open_transactions()
-            return called.running.ended(called.running.succeeded(called.returned))
-        except Exception as error:
-            return called.running.failed(error, None, self._slots.backoff)
 
     @property
     def database(self) -> str:  # type: ignore[override]

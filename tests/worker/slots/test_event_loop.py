@@ -37,13 +37,6 @@ pytestmark = pytest.mark.django_db(transaction=True)
 local = contextvars.ContextVar("local", default="nobody's")
 
 
-@pytest.fixture(autouse=True, params=[True, False], ids=["in a series", "one by one"])
-def in_series(request, monkeypatch):
-    if not request.param:
-        monkeypatch.setattr(slots_module, "suits_series", lambda job: False)
-    return request.param
-
-
 def job_in_hand(slots, action, task=tasks.act_async):
     name = f"act {id(action)}"
     tasks.ACTS[name] = action
@@ -219,7 +212,7 @@ def test_an_attempt_that_is_cancelled_ends_when_its_synchronous_part_has(make_sl
     may_end.set()
 
     outcomes = outcomes_of([job, other])
-    assert outcomes[0].ending == "timeout"
+    assert outcomes[0].attempt_outcome == "timeout"
     assert isinstance(outcomes[1], Succeeded)
 
 
@@ -302,7 +295,7 @@ def test_cancelling_reaches_no_statement_of_the_job_that_comes_next(make_slots, 
         sql(holder, "SELECT pg_advisory_unlock(77)")
 
         outcomes = outcomes_of(given)
-    assert outcomes[0].ending == "timeout"
+    assert outcomes[0].attempt_outcome == "timeout"
     assert isinstance(outcomes[1], Succeeded), outcomes[1]
 
 
@@ -383,7 +376,7 @@ def test_a_statement_is_cancelled_also_on_a_connection_that_a_receiver_has_opene
     finally:
         task_started.disconnect(connect)
 
-    assert outcome.ending == "timeout"
+    assert outcome.attempt_outcome == "timeout"
 
 
 def test_an_async_job_that_is_cancelled_before_it_begins_ends(make_slots):
@@ -416,8 +409,7 @@ def test_an_async_job_that_is_cancelled_before_it_begins_ends(make_slots):
     assert [type(outcome) for outcome in outcomes] == [Succeeded, Retried]
 
 
-def test_jobs_that_follow_each_other_in_the_loop_each_have_their_own_ending(make_slots, monkeypatch, in_series):
-    """The slot's thread is needed for those that fail, use the database, or are not async."""
+def test_consecutive_jobs_each_get_their_own_outcome_and_cleanup(make_slots, monkeypatch):
     slots = make_slots(1)
     cleaned = []
     monkeypatch.setattr(slots_module, "reset_connections", lambda **how: cleaned.append(reset_connections(**how)))
@@ -445,4 +437,4 @@ def test_jobs_that_follow_each_other_in_the_loop_each_have_their_own_ending(make
     assert outcomes_of(plain) == [Succeeded(job.claim, str(job.claim.job_id)) for job in plain]
     endings = [getattr(outcome, "result", type(outcome)) for outcome in outcomes_of(others)]
     assert endings == [Retried, "0", '"0 marks"', Failed, Released, '"sync"']
-    assert len(cleaned) == len(others if in_series else others + plain)
+    assert len(cleaned) == len(others + plain)
