@@ -1,8 +1,8 @@
 """
-Real workers while the database is away or will not serve them, in each of the ways in which that happens.
+Real workers during each kind of database outage.
 
-Each time: the same processes, a log that does not grow with the outage, what was in hand is written later, and
-what is enqueued afterwards is done.
+In every case the same processes survive, the log does not grow with the outage, jobs in flight are finalized later, and
+jobs enqueued afterward run.
 """
 
 import json
@@ -23,11 +23,11 @@ from tests.support.workers import PipeControlledJob
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-QUICK = {"LEASE_SECONDS": "6"}  # upkeep asks often, and so meets the outage soon
+QUICK = {"LEASE_SECONDS": "6"}  # maintenance runs often, so it notices an outage quickly
 
 
 class Watched:
-    """What must be true of *worker* at the end of an outage."""
+    """Checks that *worker* survives an outage."""
 
     def __init__(self, worker):
         self.worker = worker
@@ -37,7 +37,7 @@ class Watched:
         assert self.worker.child_pid == self.child
         assert self.worker.stop() == 0
         log = self.worker.log
-        # Each outage is told by upkeep; a child or the listener may add what only they have met.
+        # The maintenance thread logs each outage. A child or the listener may log an error that only it encountered.
         assert outages <= log.count("is not available") <= 2 * outages
         assert len(log.splitlines()) <= 8 + 4 * outages
         assert "something fails" not in log
@@ -57,7 +57,7 @@ def wait_done(job_id, using="default"):
 class TestSettings:
     """What an administrator can do to a running database."""
 
-    def test_a_database_that_is_read_only_for_a_while(self, start_worker, tmp_path, proxy):
+    def test_temporarily_read_only_database(self, start_worker, tmp_path, proxy):
         watched = Watched(start_worker(DATABASE_URL=proxy.url, **QUICK).wait_ready())
         running = PipeControlledJob(tmp_path)
         with database_setting("default_transaction_read_only", "on"):
@@ -71,7 +71,7 @@ class TestSettings:
         running.assert_ran_once()
         watched.assert_survived()
 
-    def test_no_connection_left_for_a_while(self, start_worker, tmp_path, proxy, worker_role):
+    def test_temporarily_exhausted_connection_limit(self, start_worker, tmp_path, proxy, worker_role):
         proxy.user = worker_role.name
         watched = Watched(start_worker(DATABASE_URL=proxy.url, **QUICK).wait_ready())
         running = PipeControlledJob(tmp_path)
@@ -89,7 +89,7 @@ class TestSettings:
         watched.assert_survived()
 
     def test_a_worker_that_cannot_renew_claims_nothing_until_it_can(self, start_worker, tmp_path, worker_role):
-        """Its upkeep alone has lost its connection: what it claimed would be another worker's after a lease."""
+        """Only the maintenance connection is lost. New claims would expire and go to another worker."""
         worker = start_worker(DATABASE_URL=worker_role.url, LEASE_SECONDS="2").wait_ready()
         running = PipeControlledJob(tmp_path)
         worker_role.alter("CONNECTION LIMIT 0")
@@ -107,9 +107,7 @@ class TestSettings:
         running.assert_ran_once()
         assert worker.stop() == 0
 
-    def test_limits_and_isolation_of_a_role_do_not_reach_the_workers_own_statements(
-        self, start_worker, tmp_path, worker_role
-    ):
+    def test_role_settings_do_not_affect_the_workers_own_statements(self, start_worker, tmp_path, worker_role):
         worker_role.alter("SET statement_timeout = '500ms'")
         worker_role.alter("SET lock_timeout = '300ms'")
         worker_role.alter("SET idle_in_transaction_session_timeout = '200ms'")
@@ -122,7 +120,7 @@ class TestSettings:
             sql(other, "BEGIN")
             sql(other, "LOCK TABLE django_pgqueue_job IN EXCLUSIVE MODE")
             running.finish()
-            # Each round of the worker gives up after half a second, and is tried again.
+            # Each of the worker's transactions times out after half a second and is retried.
             seen = set()
             wait_until(lambda: seen.add(waiting_since()) or len(seen - {None}) >= 4, "four tries")
             sql(other, "COMMIT")
@@ -138,7 +136,7 @@ class TestSettings:
 
 @pytest.mark.slow
 class TestServers:
-    def test_a_server_that_is_stopped_for_a_while(self, start_worker, tmp_path, two_servers):
+    def test_temporarily_stopped_server(self, start_worker, tmp_path, two_servers):
         server, _ = two_servers
         watched = Watched(start_worker(DATABASE_URL=server.url, TEST_DATABASE="postgres", **QUICK).wait_ready())
         with reached(server) as using:
@@ -158,8 +156,8 @@ class TestServers:
                 watched.worker.wait_for_log(rf"(answers again[\s\S]*){{{outages}}}")
         watched.assert_survived(outages=2)
 
-    def test_two_servers_that_change_roles(self, start_worker, tmp_path, two_servers):
-        """The worker writes where writing is allowed."""
+    def test_two_servers_swap_roles(self, start_worker, tmp_path, two_servers):
+        """The worker follows the writable server."""
         first, second = two_servers
         url = (
             f"postgres://postgres@/postgres?host={first.folder},{second.folder}&port=5432,5432"
@@ -186,14 +184,14 @@ def proxy():
 
 
 def wait_for_tries(proxy):
-    """Return when the worker has met the outage several times, in each of its processes."""
+    """Wait until each of the worker's processes has tried to reconnect several times."""
     before = proxy.accepted
     wait_until(lambda: proxy.accepted >= before + 8, "more connections")
 
 
 @contextmanager
 def database_setting(name, value):
-    """For the sessions of the test's database that begin in the block."""
+    """Apply a setting to the test database's sessions that start inside the block."""
     database = connections["default"].settings_dict["NAME"]
     here(f'ALTER DATABASE "{database}" SET {name} = {value}')
     try:
@@ -212,7 +210,7 @@ def end_backends(application_name, at_least=3):
 
 
 def ended_for(job_id, seconds):
-    """Whether the lease of the job ended so many *seconds* ago."""
+    """Whether the job's lease expired at least *seconds* ago."""
     return here(
         "SELECT lease_until < clock_timestamp() - make_interval(secs => %s) FROM django_pgqueue_job WHERE id = %s",
         [seconds, job_id],
@@ -220,7 +218,7 @@ def ended_for(job_id, seconds):
 
 
 def waiting_since():
-    """When the statement began that waits for a lock now, if one does."""
+    """Return the start time of a child's statement that is waiting for a lock, if there is one."""
     found = here(
         "SELECT query_start FROM pg_stat_activity WHERE datname = current_database()"
         " AND application_name LIKE 'pgqueue child%' AND wait_event_type = 'Lock'"
@@ -229,7 +227,7 @@ def waiting_since():
 
 
 class WorkerRole:
-    """A role without privileges but those on the tables; see the fixture."""
+    """A role with privileges on the tables only. See the fixture."""
 
     name = "pgqueue_test_worker"
 
@@ -263,14 +261,14 @@ def two_servers():
 
 @contextmanager
 def reached(server, name="elsewhere"):
-    """An alias of the database of *server*."""
+    """Yield an alias for the database on *server*."""
     with database_alias(name, host=str(server.folder), port=5432) as connection:
         connection.settings_dict.update(NAME="postgres", USER="postgres", HOST="", PORT="")
         yield name
 
 
 def set_read_only(using, value):
-    """For the whole server, and for all other sessions at once."""
+    """Change the setting server-wide, and terminate all other sessions so that it applies at once."""
     sql(connections[using], f"ALTER SYSTEM SET default_transaction_read_only = {value}")
     sql(connections[using], "SELECT pg_reload_conf()")
     sql(connections[using], "SET default_transaction_read_only = off")
@@ -284,7 +282,7 @@ def set_read_only(using, value):
 
 
 def cpu_share(watched):
-    """The share of one CPU's time that the worker takes, over some seconds of doing nothing else."""
+    """Measure the worker's share of one CPU over five seconds."""
     began = os.times().elapsed
     used = cpu_seconds(watched)
     wait_until(lambda: os.times().elapsed - began > 5)

@@ -1,4 +1,4 @@
-"""A process is killed at each point of `once`: how often the other side was paid, how the job ends, what people see."""
+"""Kill a process at each point of `once`, and check the payments made, the job's status and the admin."""
 
 import re
 import threading
@@ -25,9 +25,9 @@ POLICIES = ("repeat", "hold", "fail")
 
 class PaymentServer(ThreadingHTTPServer):
     """
-    Counts the payments for each key, and answers with their number.
+    Counts the payments for each key, and responds with the count.
 
-    A key names the place at which the first request for it gets no answer, such as ``pay:hold``.
+    A key's prefix names the point at which its first request hangs, as in ``pay:hold``.
     """
 
     daemon_threads = True
@@ -77,7 +77,7 @@ def server():
 
 @contextmanager
 def blocked_before_confirmation():
-    """The statement that records what has happened waits, for the keys that begin with ``confirm``."""
+    """Block the statement that records success, for keys that start with ``confirm``."""
     with trigger_barrier(72) as lock:
         here(
             "CREATE FUNCTION pgqueue_test_confirm() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN"
@@ -98,7 +98,7 @@ def count_confirmations():
 
 
 def shown(admin, key):
-    """What the admin's list says about the effect."""
+    """Return the effect's state as shown in the admin changelist."""
     page = admin.get(reverse("admin:django_pgqueue_effect_changelist"), {"q": key}).content.decode()
     return re.findall(r'class="pgqueue-state \w+">([^<]*)<', page)
 
@@ -135,7 +135,7 @@ def test_a_process_is_killed_at_each_point(start_worker, server, admin):
     }
 
 
-def test_the_other_side_answers_too_late_or_not_at_all(server, monkeypatch):
+def test_remote_service_times_out(server, monkeypatch):
     monkeypatch.setattr(effect_tasks, "TIMEOUT_SECONDS", 0.2)
     found = {}
     for unknown in POLICIES:
@@ -151,7 +151,7 @@ def test_the_other_side_answers_too_late_or_not_at_all(server, monkeypatch):
     }
 
 
-def test_a_refused_connection_is_proof_that_nothing_happened(server):
+def test_refused_connection_proves_that_nothing_happened(server):
     def refuse(*args):
         raise ConnectionRefusedError
 
@@ -170,8 +170,8 @@ def test_a_refused_connection_is_proof_that_nothing_happened(server):
 
 
 @pytest.mark.slow
-def test_two_workers_meet_under_one_key_fifty_times(start_worker, server):
-    """The server answers both at once before they begin."""
+def test_two_workers_race_for_one_key_fifty_times(start_worker, server):
+    """The server releases both tasks together, just before they call `once`."""
     for _ in range(2):
         start_worker("--concurrency", "1", POLL_SECONDS="0.05").wait_ready()
 

@@ -38,7 +38,7 @@ def follow(standby, primary):
 
 
 class Cluster:
-    """The servers *old* and *new*, and the site that enqueues on the one that is the primary."""
+    """The servers *old* and *new*, and a site that enqueues on the current primary."""
 
     def __init__(self, old, new, site, folder, start_worker):
         self.old, self.new = old, new
@@ -66,7 +66,7 @@ class Cluster:
             self.enqueue(task)
 
     def start_gated(self, gate, *gated):
-        """Enqueue jobs, and wait until they run. They end after `open`. Return their ids."""
+        """Enqueue jobs that block until `open`, wait until they are running, and return their ids."""
         ids = [self.enqueue(task, str(self._folder / gate)) for task in gated]
         wait_until(lambda: len(list(self._folder.glob(f"{gate}.*"))) == len(gated), "the tasks to start")
         return ids
@@ -140,7 +140,7 @@ def test_after_an_asynchronous_failover_no_job_is_finalized_by_the_task_of_a_los
 
     cluster.old.stop("immediate")
     cluster.promote()
-    # A sequence is logged some values ahead, so which ids repeat would be a matter of chance.
+    # Sequences are logged ahead of their current value, so force the ids to repeat.
     ask(cluster.new, f"SELECT setval('django_pgqueue_job_id_seq', {lost_ids[0]}, false)")
     assert cluster.start_gated("after", *[tasks.atomic] * 5) == lost_ids
     cluster.open("before")

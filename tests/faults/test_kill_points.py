@@ -1,4 +1,4 @@
-"""A worker is killed with all its children at each point of a job's way: how the job ends, and how often it ran."""
+"""Kill a worker at each point in a job's lifecycle, and check the job's status and how often it ran."""
 
 import os
 import signal
@@ -36,8 +36,8 @@ def count_effects(note):
     return Mark.objects.filter(note=note).count()
 
 
-def test_killed_while_its_claim_is_under_way(start_worker):
-    """The server finishes the claim, which is one statement. So nobody has the job until its lease ends."""
+def test_killed_during_the_claim(start_worker):
+    """The server completes the single-statement claim, so the job waits until its lease expires."""
     with trigger_barrier(71) as lock, job_trigger(wait_while_becoming("running")):
         job = leave_mark.enqueue("effect")
         killed = start_worker(**SHORT).wait_ready()
@@ -52,8 +52,8 @@ def test_killed_while_its_claim_is_under_way(start_worker):
     assert (count_effects("effect"), outcomes()) == (1, ["lost"])
 
 
-def test_a_child_killed_while_its_claim_is_under_way_costs_the_job_no_attempt(start_worker):
-    """Its supervisor waits for the end of its session, and knows that the child had not started the job."""
+def test_child_killed_during_the_claim_costs_no_attempt(start_worker):
+    """The supervisor waits for the child's session to end, and knows that the job had not started."""
     with trigger_barrier(71) as lock, job_trigger(wait_while_becoming("running")):
         job = leave_mark.enqueue("effect")
         worker = start_worker(LEASE_SECONDS="600").wait_ready()
@@ -68,17 +68,17 @@ def test_a_child_killed_while_its_claim_is_under_way_costs_the_job_no_attempt(st
     assert (count_effects("effect"), outcomes()) == (1, [])
 
 
-def test_killed_before_the_claim_of_a_round_commits(start_worker):
-    """The round is rolled back. The next worker runs its new job for the first time, and its finished job again."""
+def test_killed_before_a_finalize_and_claim_transaction_commits(start_worker):
+    """The transaction rolls back. The next worker runs the new job for the first time, and the finished one again."""
     with trigger_barrier(71) as lock, job_trigger(wait_while_becoming("running")), barrier(78) as holding:
         lock.release()
-        leave_mark.enqueue("before")  # after two claims that found all they asked for, it does not look before a third
+        leave_mark.enqueue("before")  # after two full claims, the third is not preceded by a scan
         first = mark_and_wait_for.enqueue("first", 78)
         killed = start_worker("--concurrency", "1", **SHORT).wait_ready()
         wait_for_mark("first")
         here("SELECT pg_advisory_lock(71)")
         job = leave_mark.enqueue("effect")
-        holding.release()  # its end and the claim of the next are one round
+        holding.release()  # its outcome and the next claim share a transaction
         wait_until(lambda: child_is_blocked_in(CLAIM), "the claim to be under way")
 
         killed.kill_all()
@@ -91,8 +91,8 @@ def test_killed_before_the_claim_of_a_round_commits(start_worker):
     assert row(int(first.id), "attempts", "claim_version") == (2, 3)
 
 
-def test_killed_after_its_claim_and_before_the_task_begins(start_worker):
-    """When a whole worker dies, nobody knows whether the task had begun, so the attempt counts."""
+def test_killed_after_the_claim_and_before_the_task_starts(start_worker):
+    """When a whole worker dies, it is unknown whether the task had started, so the attempt counts."""
     with barrier(72):
         job = leave_mark.enqueue("effect")
         killed = start_worker(**SHORT, HOLD_BEFORE_START="72").wait_ready()
@@ -106,7 +106,7 @@ def test_killed_after_its_claim_and_before_the_task_begins(start_worker):
     assert (count_effects("effect"), outcomes()) == (1, ["lost"])
 
 
-def test_killed_after_the_effect_and_before_the_end_is_written(start_worker):
+def test_killed_after_the_effect_and_before_finalizing(start_worker):
     """The task runs again, so its effect happens twice."""
     with barrier(73):
         job = mark_and_wait_for.enqueue("effect", 73)
@@ -136,10 +136,10 @@ def test_killed_after_the_effect_of_an_atomic_task_and_before_its_commit(start_w
     assert (count_effects("effect"), outcomes()) == (1, ["lost"])
 
 
-def test_a_child_killed_while_the_end_of_a_task_is_written_has_it_written(start_worker):
-    """The server finishes the one statement that writes it, so nothing runs again."""
+def test_child_killed_while_finalizing_still_finalizes(start_worker):
+    """The server completes the single statement, so nothing runs again."""
     with trigger_barrier(77) as lock, job_trigger(wait_while_becoming("done")):
-        # A child that has had its only job claims no more, so it writes the end alone.
+        # A child that has reached --max-jobs claims no more, so it writes the outcome alone.
         worker = start_worker("--max-jobs", "1", LEASE_SECONDS="600").wait_ready()
         child = worker.child_pid
         job = leave_mark.enqueue("effect")
@@ -155,8 +155,8 @@ def test_a_child_killed_while_the_end_of_a_task_is_written_has_it_written(start_
 
 
 @pytest.mark.parametrize("is_atomic", [False, True], ids=["by the control loop", "with the effects of an atomic task"])
-def test_killed_after_the_end_is_written_and_before_the_answer(start_worker, is_atomic):
-    """What the server has committed counts, even if nobody has read its answer. Nothing runs again."""
+def test_killed_after_finalizing_and_before_the_reply(start_worker, is_atomic):
+    """A commit counts even if its reply is never read. Nothing runs again."""
     with trigger_barrier(75) as lock, job_trigger(wait_while_becoming("done"), at_commit=True):
         job = atomic_mark_and_wait_for.enqueue("effect", 76) if is_atomic else leave_mark.enqueue("effect")
         killed = start_worker(**SHORT).wait_ready()

@@ -1,4 +1,4 @@
-"""Real workers behind a network that loses answers, cuts connections or swallows them: same processes, nothing lost."""
+"""Real workers on a network that drops replies, resets or blackholes connections. No process or job is lost."""
 
 import re
 
@@ -35,9 +35,9 @@ def start_behind(start_worker, proxy):
 
 
 class TestUnknownOutcomes:
-    """The COMMIT has happened, and whoever sent it does not know."""
+    """The COMMIT succeeded, but the client does not know that."""
 
-    def test_a_claim_goes_back_and_its_attempt_does_not_count(self, proxy, start_behind):
+    def test_claim_is_released_and_its_attempt_refunded(self, proxy, start_behind):
         worker = start_behind()
         child = worker.child_pid
         lost = proxy.drop_commit_reply(CLAIM)
@@ -53,7 +53,7 @@ class TestUnknownOutcomes:
         assert worker.child_pid == child
         assert worker.stop() == 0
 
-    def test_what_was_settled_is_settled(self, proxy, start_behind):
+    def test_success_is_written_once(self, proxy, start_behind):
         with barrier(61) as lock:
             job_id = int(mark_and_wait_for.enqueue("settled in doubt", 61).id)
             worker = start_behind()
@@ -71,7 +71,7 @@ class TestUnknownOutcomes:
         assert not re.search("is lost|Recovered|Released", worker.log)
 
     def test_a_retry_is_written_once(self, proxy, start_behind):
-        """One that waits: were it due at once, the same transaction might claim it again."""
+        """The retry has a delay, or the same transaction might claim the job again."""
         worker = start_behind()
         lost = proxy.drop_commit_reply("INSERT INTO django_pgqueue_jobattempt")
 
@@ -104,9 +104,7 @@ class TestUnknownOutcomes:
 
 
 class TestCut:
-    def test_connections_that_are_refused_for_a_while_cost_neither_a_process_nor_a_job(
-        self, proxy, start_behind, tmp_path
-    ):
+    def test_temporarily_refused_connections_cost_no_process_or_job(self, proxy, start_behind, tmp_path):
         worker = start_behind(LEASE_SECONDS="6")
         child = worker.child_pid
         running = PipeControlledJob(tmp_path)
@@ -126,8 +124,8 @@ class TestCut:
         assert "lost" not in worker.log
 
     @pytest.mark.slow
-    def test_a_job_whose_lease_ended_while_nobody_could_renew_it_is_not_run_a_second_time(self, start_worker, tmp_path):
-        """The worker that is back first leaves the others a moment."""
+    def test_lease_that_expired_during_a_shared_outage_is_not_recovered(self, start_worker, tmp_path):
+        """The first worker to reconnect gives the others time to renew."""
         with Proxy.to_database() as network, Proxy.to_database() as other_network:
             worker = start_worker(DATABASE_URL=network.url, LEASE_SECONDS="6").wait_ready()
             running = PipeControlledJob(tmp_path)
@@ -151,9 +149,9 @@ class TestCut:
 
 @pytest.mark.slow
 class TestHalfOpen:
-    """Nothing arrives any more, and no kernel says so: only limits of our own help."""
+    """Traffic is dropped without any error from the kernel, so only our own timeouts help."""
 
-    def test_a_claim_that_was_never_answered_goes_back(self, proxy, start_behind):
+    def test_unanswered_claim_is_released(self, proxy, start_behind):
         worker = start_behind()
         child = worker.child_pid
         lost = proxy.drop_commit_reply(CLAIM, silently=True)
@@ -167,7 +165,7 @@ class TestHalfOpen:
         assert worker.child_pid == child
         assert worker.stop() == 0
 
-    def test_a_worker_with_a_job_in_hand_comes_back(self, proxy, start_behind, tmp_path):
+    def test_worker_with_a_running_job_recovers(self, proxy, start_behind, tmp_path):
         worker = start_behind(LEASE_SECONDS="12", POLL_SECONDS="600")
         child = worker.child_pid
         running = PipeControlledJob(tmp_path)
@@ -181,7 +179,7 @@ class TestHalfOpen:
 
         wait_until(lambda: Job.objects.filter(status="done").count() == 2, "both jobs")
         running.assert_ran_once()
-        # The listener, too, has a connection that works: nothing else would wake anybody for ten minutes.
+        # The listener must have reconnected too, because the next poll is in ten minutes.
         wait_until(lambda: (listener() or (old_pid,))[0] != old_pid, "the new listener")
         leave_mark.enqueue("heard")
         wait_until(lambda: Job.objects.filter(status="done").count() == 3, "the job that was announced")

@@ -1,7 +1,7 @@
 """
-Races around a COMMIT: whose answer is lost, whose process is dead, or that comes between two statements of ours.
+Races around a COMMIT whose reply is lost, whose process has died, or that falls between two of our statements.
 
-A deferred trigger makes the COMMIT wait at a gate, so that what others do meanwhile is certain to be meanwhile.
+A deferred trigger blocks the COMMIT at a gate, which makes each interleaving deterministic.
 """
 
 import signal
@@ -42,10 +42,10 @@ GATE = 4712
 
 
 class Gate:
-    """Who comes to it waits until it is opened."""
+    """Blocks the sessions that reach it until it is opened."""
 
     PASS = (
-        "PERFORM set_config('lock_timeout', '0', true);"  # a round's own limit would end the wait
+        "PERFORM set_config('lock_timeout', '0', true);"  # the worker's lock timeout would end the wait
         f" PERFORM pg_advisory_lock_shared({GATE}); PERFORM pg_advisory_unlock_shared({GATE});"
     )
 
@@ -62,7 +62,7 @@ class Gate:
 
 @contextmanager
 def gate_at_commit(status):
-    """A gate before the COMMIT of whatever makes a job *status*."""
+    """A gate before the COMMIT of any transaction that sets a job to *status*."""
     with (
         job_trigger(f"IF NEW.status = '{status}' THEN {Gate.PASS} END IF;", at_commit=True),
         second_connection() as holder,
@@ -88,8 +88,8 @@ def send_commit(connection):
         (lambda claim: Snoozed(claim, 60), "pending"),
     ],
 )
-def test_an_ending_that_meets_its_own_unanswered_commit_waits_for_it_and_is_settled_once(outcome_of, status):
-    """While the old backend is committing, a plain look still sees a running job; the fenced statement decides."""
+def test_retried_outcome_waits_for_its_unanswered_commit_and_is_written_once(outcome_of, status):
+    """While the old backend commits, a plain read still sees a running job, so the fenced statement must decide."""
     enqueue()
     claim = claim_of(claim_one())
     with gate_at_commit(status) as gate, actor() as lost, actor() as again:
@@ -112,8 +112,8 @@ def test_an_ending_that_meets_its_own_unanswered_commit_waits_for_it_and_is_sett
     assert JobAttempt.objects.count() == isinstance(outcome_of(claim), Failed | Retried)
 
 
-def test_a_release_that_meets_its_own_unanswered_commit_takes_nothing_from_the_next_owner():
-    """The version has risen with the first, so that the second finds its claim gone."""
+def test_retried_release_does_not_affect_the_next_owner():
+    """The first release increments the claim version, so the second finds its claim lost."""
     enqueue()
     claim = claim_of(claim_one("A"))
     with gate_at_commit("pending") as gate, actor() as lost, actor() as again:
@@ -134,8 +134,8 @@ def test_a_release_that_meets_its_own_unanswered_commit_takes_nothing_from_the_n
     assert row(new.id, "status", "claim_version", "attempts", "claimed_by") == ("running", 3, 1, "B")
 
 
-def test_a_claim_whose_commit_is_still_going_on_is_found_by_its_old_name_only_afterwards():
-    """So one look for the rows of an abandoned name is not enough."""
+def test_claim_is_found_by_its_old_name_only_after_it_commits():
+    """Searching once for the rows of an abandoned owner name is therefore not enough."""
     enqueue()
     with gate_at_commit("running") as gate, actor() as lost, worker_session() as again:
         sql(lost, "BEGIN")
@@ -160,15 +160,15 @@ def test_a_claim_whose_commit_is_still_going_on_is_found_by_its_old_name_only_af
     assert (found.claim_version, found.attempts) == (1, 1)
 
 
-def test_the_claim_of_a_killed_child_that_commits_after_its_death_is_given_back(start_worker):
-    """Its supervisor looks again and again while the server has a session of the dead child."""
+def test_claim_that_commits_after_its_child_died_is_released(start_worker):
+    """The supervisor keeps checking while the server still has a session of the dead child."""
     with gate_at_commit("running") as gate:
         worker = start_worker("--concurrency", "1", LEASE_SECONDS="600").wait_ready()
         dead = worker.child_pid
         job_id = int(nothing.enqueue().id)
         gate.wait_for_arrival()
         worker.signal_child(signal.SIGKILL)
-        wait_until(lambda: worker.child_pid != dead, "another child")  # the first look at what is left is over
+        wait_until(lambda: worker.child_pid != dead, "another child")  # the first recovery pass is over
         status_meanwhile = row(job_id, "status")
         gate.open()
 
@@ -180,8 +180,8 @@ def test_the_claim_of_a_killed_child_that_commits_after_its_death_is_given_back(
 
 
 @pytest.mark.parametrize("level", ["read committed", "repeatable read", "serializable"])
-def test_a_row_that_was_renewed_since_a_round_began_is_no_error_at_any_default_isolation(level):
-    """Above Read Committed the ending would fail with 40001, again and again."""
+def test_concurrent_renewal_is_no_error_at_any_default_isolation(level):
+    """Above Read Committed, finalizing would keep failing with SQLSTATE 40001."""
     enqueue_jobs(3)
     ended, renewed, released = claim_jobs(3)
     with worker_session() as session:
@@ -199,8 +199,8 @@ def test_a_row_that_was_renewed_since_a_round_began_is_no_error_at_any_default_i
 # ---- keys
 
 
-def test_a_key_whose_holder_ends_between_the_insert_and_the_look_for_it_is_taken():
-    """The insert has met a live holder, and the next statement finds none; so it is tried once more."""
+def test_key_freed_between_the_insert_and_the_lookup_is_taken():
+    """The insert conflicts with a live job, the lookup finds none, and the insert is retried."""
     first = nothing.using(job_key="k").enqueue()
     claim = Claim(claim_one().id, 1)
     here(
@@ -232,8 +232,8 @@ def test_a_key_whose_holder_ends_between_the_insert_and_the_look_for_it_is_taken
     assert row(int(second.id), "status", "job_key") == ("pending", "k")
 
 
-def test_above_read_committed_a_key_that_was_taken_since_the_snapshot_is_an_error():
-    """40001, to be tried again; never a second job."""
+def test_key_taken_since_the_snapshot_is_an_error_above_read_committed():
+    """The result is a retryable SQLSTATE 40001, never a duplicate job."""
     with transaction.atomic():
         here("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
         here("SELECT count(*) FROM django_pgqueue_job")

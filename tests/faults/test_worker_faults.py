@@ -1,4 +1,4 @@
-"""Real workers and what can befall them: hostile tasks, full pipes, statements that fail, children that break."""
+"""Real workers with misbehaving tasks, full pipes, failing statements and broken children."""
 
 import os
 import re
@@ -58,7 +58,7 @@ def wait_for_mark(note):
 
 @pytest.fixture
 def child(monkeypatch):
-    """A child without a supervisor's threads; killed in the end."""
+    """A child without the supervisor's threads, killed at teardown."""
     monkeypatch.setenv("TEST_DATABASE", connections["default"].settings_dict["NAME"])
     child = ChildProcess(config(), "worker")
     wait_until(lambda: child.read_status().has_started, "the child to start")
@@ -76,9 +76,9 @@ def fill_both_pipes(child):
 
 
 class TestPipes:
-    """What a supervisor says to a child that does not read at the moment."""
+    """Messages to a child that is not reading its pipes."""
 
-    def test_a_word_that_does_not_fit_spoils_no_other(self, child):
+    def test_command_that_does_not_fit_corrupts_no_other(self, child):
         os.kill(child.pid, signal.SIGSTOP)
         fill_both_pipes(child)
         os.kill(child.pid, signal.SIGCONT)
@@ -87,7 +87,7 @@ class TestPipes:
 
         assert child.exit_code() == 0
 
-    def test_a_full_pipe_does_not_keep_a_child_from_hearing_that_it_is_to_stop(self, child):
+    def test_full_pipe_does_not_prevent_a_stop(self, child):
         os.kill(child.pid, signal.SIGSTOP)
         fill_both_pipes(child)
 
@@ -136,8 +136,8 @@ class TestPipes:
 
 class TestMisbehavingTasks:
     @pytest.mark.parametrize("given", [{}, {"PYTHONPATH": "/of/the/project"}], ids=["none", "a PYTHONPATH"])
-    def test_processes_that_a_task_starts_have_nothing_of_the_workers(self, start_worker, monkeypatch, given):
-        """Neither its standard input, with the supervisor's words, nor its library path, nor its signal handlers."""
+    def test_subprocesses_of_tasks_inherit_nothing_from_the_worker(self, start_worker, monkeypatch, given):
+        """Not the command pipe, the extended PYTHONPATH or the signal handlers."""
         monkeypatch.delenv("PYTHONPATH", raising=False)
         reading = read_all_input.enqueue()
         reporting = report_environment.enqueue("PYTHONPATH")
@@ -149,8 +149,8 @@ class TestMisbehavingTasks:
         assert row(int(reporting.id), "return_value") == (given.get("PYTHONPATH"),)
         assert row(int(forking.id), "return_value") == (-signal.SIGTERM,)
 
-    def test_what_is_registered_for_the_end_of_the_process_is_called(self, start_worker, tmp_path):
-        """Log lines and traces may wait there."""
+    def test_atexit_functions_are_called(self, start_worker, tmp_path):
+        """They may flush buffered logs and traces."""
         written = tmp_path / "written at exit"
         leave_file_at_exit.enqueue(str(written))
 
@@ -176,8 +176,8 @@ class TestMisbehavingTasks:
         assert row(int(ending.id), "status") == ("failed",)
         assert Mark.objects.get().note == "still due"
 
-    def test_a_broken_control_loop_ends_its_process_whatever_still_runs_in_it(self, start_worker):
-        """Else the claims of a process that settles nothing would be renewed for ever."""
+    def test_broken_control_loop_exits_despite_running_tasks(self, start_worker):
+        """Otherwise the supervisor would keep renewing claims that are never finalized."""
         with barrier(31):
             stuck = async_mark_and_wait_for.enqueue("stuck", 31)
             worker = start_worker("--grace", "0").wait_ready()
@@ -192,7 +192,7 @@ class TestMisbehavingTasks:
 
     @pytest.mark.slow
     @pytest.mark.parametrize("step", ["reset_connections", "finish"])
-    def test_a_slot_that_fails_by_itself_has_its_child_replaced_and_its_job_given_back(self, start_worker, step):
+    def test_failed_slot_replaces_its_child_and_releases_its_job(self, start_worker, step):
         worker = start_worker("--concurrency", "1", "--grace", "0", LEASE_SECONDS="600").wait_ready()
         first = worker.child_pid
 
@@ -204,7 +204,7 @@ class TestMisbehavingTasks:
         assert [mark.made_by == str(first) for mark in Mark.objects.order_by("id")] == [True, False]
         assert list(JobAttempt.objects.values_list("outcome", "counted")) == [("released", False)]
 
-    def test_a_connection_that_cannot_even_be_closed_costs_no_slot(self):
+    def test_unclosable_connection_is_discarded(self):
         def leave_the_worst():
             connection = connections["default"]
             connection.ensure_connection()
@@ -222,7 +222,7 @@ SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wai
 
 
 class TestMaintenance:
-    def test_leases_are_renewed_in_time_while_pruning_takes_longer_than_it_may(self, start_worker):
+    def test_leases_are_renewed_during_slow_pruning(self, start_worker):
         old = enqueue()
         Job.objects.settle([Succeeded(claim_of(claim_one()))])
         here("UPDATE django_pgqueue_job SET finished_at = finished_at - interval '8 days'")
@@ -253,8 +253,8 @@ class TestMaintenance:
         assert "Recovered" not in worker.log
 
     @pytest.mark.direct("looks for its sessions in the server")
-    def test_a_dead_childs_job_whose_row_is_locked_is_put_in_order_when_the_lock_is_gone(self, start_worker):
-        """Long before its lease ends."""
+    def test_dead_childs_locked_job_is_recovered_once_unlocked(self, start_worker):
+        """This happens long before its lease expires."""
         with barrier(33), second_connection() as other:
             job = mark_and_wait_for.enqueue("locked", 33)
             worker = start_worker("--grace", "0").wait_ready()
@@ -274,19 +274,19 @@ class TestMaintenance:
 
 class TestConnections:
     @pytest.mark.direct("looks for its sessions in the server")
-    def test_async_tasks_leave_no_connection_open_where_connections_are_kept(self, start_worker):
+    def test_async_tasks_leak_no_persistent_connections(self, start_worker):
         for number in range(60):
             async_leave_mark.enqueue(f"{number}")
         worker = start_worker("--concurrency", "4", CONN_MAX_AGE="600").wait_ready()
         wait_until(lambda: not Job.objects.exclude(status="done").exists(), "the end of all jobs")
 
-        # Claiming, upkeep and listening; those of the jobs' threads are closed with them.
+        # The control loop, maintenance and the listener. The jobs' connections close with their threads.
         wait_until(lambda: _backends("%") <= 3 + 1, "the connections to be closed")
 
         assert worker.stop() == 0
 
     @pytest.mark.direct("looks for its sessions in the server")
-    def test_a_kept_connection_that_broke_while_idle_does_not_cost_the_next_job_an_attempt(self, start_worker):
+    def test_broken_persistent_connection_costs_the_next_job_no_attempt(self, start_worker):
         worker = start_worker("--concurrency", "1", CONN_MAX_AGE="600").wait_ready()
         wait_for_status(int(leave_mark.enqueue("before").id), "done")
         here(
@@ -301,19 +301,19 @@ class TestConnections:
         assert row(after, "attempts") == (1,)
         assert worker.stop() == 0
 
-    def test_a_round_works_where_statements_are_prepared_at_once(self):
+    def test_transaction_works_with_immediate_statement_preparation(self):
         with database_alias("preparing", prepare_threshold=0), worker_session("preparing") as session:
             for _ in range(3):
                 with session.transaction() as connection:
                     assert sql(connection, "SELECT 1") == [(1,)]
 
-    def test_a_round_keeps_to_a_limit_of_its_own(self):
+    def test_transaction_applies_its_own_timeout(self):
         with worker_session() as session, session.transaction(0.25) as connection:
             assert sql(connection, "SHOW statement_timeout") == [("250ms",)]
 
 
 class TestLogging:
-    def test_a_projects_logging_prints_what_the_child_says_once(self, start_worker):
+    def test_project_logging_prints_each_child_record_once(self, start_worker):
         fail.enqueue("no way out")
 
         worker = start_worker("--burst", LOGGING_OF_A_PROJECT="1")
@@ -321,7 +321,7 @@ class TestLogging:
         assert worker.wait() == 0
         assert re.findall(r"(\S+) \S* ?Job \d+ .*failed for good", worker.log) == ["project:"]
 
-    def test_a_tasks_name_cannot_forge_a_line_of_the_log(self, start_worker):
+    def test_task_name_cannot_forge_a_log_line(self, start_worker):
         enqueue(task_path="x\n2026-01-01 ERROR forged\x1b[2J")
 
         worker = start_worker("--burst", "--queue", "default")
@@ -333,7 +333,7 @@ class TestLogging:
 
 
 def _backends(application_name):
-    """Count the worker's and its tasks' backends, not the test's own, by the name they give."""
+    """Count the backends of the worker and its tasks by application_name, excluding the test's own."""
     return here(
         "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid()"
         " AND backend_type = 'client backend' AND application_name LIKE %s"

@@ -1,4 +1,4 @@
-"""Parts of a child, moved by hand. The private names of these parts stand here, and in no test."""
+"""Drive parts of a child step by step, keeping access to their private attributes in one place."""
 
 import io
 import os
@@ -28,9 +28,9 @@ from .helpers import here, wait_until, worker_config
 
 class LoopDriver:
     """
-    A child's control loop, turned by hand in this process.
+    A child's control loop, run one iteration at a time in this process.
 
-    Its slots run nothing, unless a test starts them. Instead, `finish_all` lets jobs end.
+    Its slots run nothing unless a test starts them. Use `finish_all` to make jobs finish instead.
     """
 
     def __init__(self, **changes: Any) -> None:
@@ -54,22 +54,22 @@ class LoopDriver:
         os.close(self._reader)
         os.close(self._wake_pipe)
 
-    # ---- turns
+    # ---- iterations
 
     def send(self, message: bytes) -> None:
-        """Say a word of the supervisor, which the loop hears before its next turn."""
+        """Send a wake pipe message, which the loop reads before its next iteration."""
         os.write(self._wake_pipe, message)
 
     def wake(self) -> None:
         self.send(WAKE)
 
     def run_once(self) -> float:
-        """Let the loop turn once. Return the seconds that it would sleep then."""
+        """Run one iteration. Return the seconds that the loop would then sleep."""
         self.loop.sleep(0.0)
         return self.loop.run_once()
 
     def run_until(self, condition: Callable[[], Any], what: str = "the loop's turns") -> Any:
-        """Let the loop turn as often as it wants to: looks for new bands have pauses, of milliseconds."""
+        """Run iterations until *condition* holds. Scans are throttled, so one iteration may not be enough."""
 
         def step() -> Any:
             self.run_once()
@@ -79,14 +79,14 @@ class LoopDriver:
 
     @property
     def is_finished(self) -> bool:
-        """Whether the loop would end now."""
+        """Whether the loop would exit now."""
         return self.loop.is_finished()
 
     # ---- jobs
 
     @property
     def claims_in_flight(self) -> set[Claim]:
-        """The claims whose end is not written yet."""
+        """The claims that are not yet finalized."""
         return set(self.loop._jobs.claims)
 
     @property
@@ -99,7 +99,7 @@ class LoopDriver:
         return {state.claim for state in self.claim_table.read()}
 
     def finish(self, count: int, outcome: Callable[[Claim], Outcome] = Succeeded) -> None:
-        """Let the next *count* jobs end, as slots would."""
+        """Finish the next *count* jobs, as slots would."""
         for _ in range(count):
             self._end(self._take(), outcome)
 
@@ -110,7 +110,7 @@ class LoopDriver:
         self.loop._slots.finished.append(job)
 
     def finish_all(self) -> None:
-        """Let every job that no slot has begun end."""
+        """Finish every job that no slot has started."""
         while self.loop._slots.has_waiting:
             self.finish(1)
 
@@ -124,40 +124,40 @@ class LoopDriver:
         self.loop._slots.finished.append(job)
 
     def begin_task(self, interrupt: Callable[[type[Interruption]], None]) -> Claim:
-        """Let a slot begin the next job. *interrupt* is called when its task is to be interrupted."""
+        """Mark the next job as started. *interrupt* is called when its task should be interrupted."""
         job = self._take()
         job.code = SimpleNamespace(reason=None, interrupt=interrupt)
         self.loop._slots._running[job.claim.job_id] = job
         return job.claim
 
     def end_task(self, claim: Claim) -> None:
-        """Let a job succeed that a slot has begun."""
+        """Make a job from `begin_task` succeed."""
         self._end(self.loop._slots._running.pop(claim.job_id))
 
     def interrupt_overdue(self) -> None:
-        """Interrupt the tasks that have to end, as the interrupter's thread would."""
+        """Interrupt overdue tasks, as the interrupter thread would."""
         self.loop._interrupter._interrupt_due()
 
     def expect_short_jobs(self) -> None:
-        """Let the loop believe that jobs take no time, so that it claims as many as it ever does."""
+        """Make the loop assume that jobs take no time, so that it prefetches the maximum."""
         self.prefetch.finished(500, 0.0)
 
     def lose(self, claim: Claim) -> None:
-        """Say what the supervisor says when a claim has ended before its task."""
+        """Report *claim* as lost, as the supervisor would."""
         self.loop._on_claims_lost([claim], ClaimLost)
 
     # ---- the database
 
     def skip_pause(self) -> None:
-        """Let the loop try the database again at once after a failure."""
+        """Skip the delay before the loop retries the database after a failure."""
         self.loop._retry_at = 0.0
 
     def end_connection(self) -> None:
-        """Let the server end the loop's connection."""
+        """Terminate the loop's connection on the server."""
         here("SELECT pg_terminate_backend(%s, 10000)", [self.session.connection.info.backend_pid])
 
     def refuse_connections(self, monkeypatch: Any) -> None:
-        """Let the database be away, once the connection that there is has ended."""
+        """Make new connections fail. The current one is not affected."""
         monkeypatch.setattr(self.session, "_connect", _refuse)
 
 

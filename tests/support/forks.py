@@ -1,7 +1,7 @@
 """
-Processes that have Django and the package from their beginning. To import them takes most of a worker's start.
+Fork workers from a process that has already imported Django and the package, which is most of their startup time.
 
-A worker's first child is such a process, too, unless FRESH_CHILDREN is set. All later ones start as in production.
+A worker's first child is forked too, unless FRESH_CHILDREN is set. Later children start as they do in production.
 """
 
 import fcntl
@@ -19,7 +19,7 @@ from pathlib import Path
 from subprocess import TimeoutExpired
 from types import SimpleNamespace
 
-# What can be imported without settings, which differ from worker to worker.
+# Modules that can be imported without settings, which differ between workers.
 set_forkserver_preload(
     [
         "django.core.management",
@@ -37,9 +37,9 @@ set_forkserver_preload(
 
 class ForkedProcess(ForkServerProcess):
     """
-    ``python -m`` *module* *arguments*, in a session of its own; what it prints goes to the file *output*.
+    Runs ``python -m`` *module* *arguments* in a new session, writing to the file *output*.
 
-    It is forked from a process that has imported what is above, and is used as a `subprocess.Popen`.
+    It is forked from the preloaded server, and has the parts of the `subprocess.Popen` interface that tests use.
     """
 
     def __init__(self, module: str, arguments: Sequence[str], environment: Mapping[str, str], output: Path) -> None:
@@ -52,7 +52,7 @@ class ForkedProcess(ForkServerProcess):
         self.start()
 
     def run(self) -> None:
-        gc.freeze()  # a collection would copy all the memory that is shared
+        gc.freeze()  # a collection would copy all the shared memory
         os.setsid()
         with self._output.open("w") as output:
             os.dup2(output.fileno(), 1)
@@ -75,7 +75,7 @@ class ForkedProcess(ForkServerProcess):
 
 
 def _fork_first_child() -> None:
-    """Fork before there are threads and settings, and give that process to the supervisor when it starts a child."""
+    """Fork before any threads or settings exist, and use that process when the supervisor starts its first child."""
     from django_pgqueue.worker.ipc import process
 
     ours, theirs = socket.socketpair()
@@ -102,13 +102,13 @@ def _fork_first_child() -> None:
 
 
 def _become_child(channel: socket.socket) -> None:
-    """Wait for a module, descriptors and an environment, and go on as a new interpreter would with them."""
+    """Receive a module, descriptors and an environment, and continue as a new interpreter would with them."""
     with channel, channel.makefile() as rest:
         is_wanted, descriptors, _, _ = socket.recv_fds(channel, 1, 16)
         if not is_wanted:
             os._exit(0)
         module, numbers, environment = json.load(rest)
-    sys.stdin.close()  # multiprocessing has opened it under a number that is needed below
+    sys.stdin.close()  # multiprocessing reopened it under a descriptor number that is needed below
     sys.stdin = os.fdopen(0, closefd=False)
     aside = [fcntl.fcntl(descriptor, fcntl.F_DUPFD, 200) for descriptor in descriptors]
     os.closerange(3, 200)

@@ -1,4 +1,4 @@
-"""PgBouncer before the test's server, for workers to connect through."""
+"""PgBouncer in front of the test server, for workers to connect through."""
 
 import os
 import shutil
@@ -48,7 +48,7 @@ def pgbouncer(mode: str, *, pool_size: int = 20) -> Iterator[str]:
     assert program, "install PgBouncer"
     process = subprocess.Popen(
         [program, "-q", str(folder / "ini")], cwd="/", **server_user()
-    )  # it refuses to run as root, too
+    )  # PgBouncer also refuses to run as root
     url = f"postgres://{quote(user, safe='')}@127.0.0.1:{own_port}/postgres"
     try:
         wait_until(lambda: _is_ready(url, process, folder / "log"), "PgBouncer")
@@ -60,7 +60,7 @@ def pgbouncer(mode: str, *, pool_size: int = 20) -> Iterator[str]:
 
 
 def _server() -> tuple[str, str]:
-    """The user of the test's database, and how PgBouncer reaches its server."""
+    """Return the test database's user, and PgBouncer's connection string for its server."""
     parameters = connections["default"].get_connection_params()
     chosen = {name: parameters[name] for name in ("host", "port", "user", "password") if parameters.get(name)}
     with psycopg.connect(dbname="postgres", **chosen) as connection:

@@ -1,24 +1,24 @@
 """
-A network that fails on demand: a TCP proxy between workers and PostgreSQL, in threads of the test's process.
+A TCP proxy between workers and PostgreSQL that fails on demand. It runs on threads of the test process.
 
     with Proxy.to_database() as proxy:
         worker = start_worker(DATABASE_URL=proxy.url).wait_ready()
-        proxy.go_deaf()                    # half-open: nothing arrives any more, and nobody is told
-        proxy.forward()                    # new connections work again; the deaf ones stay deaf
-        proxy.go_deaf(new=False)           # as a firewall does that has forgotten: only those that are open
-        proxy.go_deaf(new=False, name="pgqueue bell")  # and of these the ones whose application_name begins so
-        proxy.reset()                      # cut what is open
-        proxy.refuse()                     # cut what is open, and let nobody connect, until forward()
-        lost = proxy.lose_commit_answer("UPDATE django_pgqueue_job")
-        lost.wait(10)                      # committed, and the client will never know
+        proxy.blackhole()           # half-open: discard all traffic without telling either side
+        proxy.forward()             # new connections work again; blackholed ones don't
+        proxy.blackhole(new=False)  # only open connections, like a firewall that lost its state
+        proxy.blackhole(new=False, name="pgqueue bell")  # only those with this application_name prefix
+        proxy.reset()               # reset open connections
+        proxy.refuse()              # also refuse new ones, until forward()
+        lost = proxy.drop_commit_reply("UPDATE django_pgqueue_job")
+        lost.wait(10)               # committed, but the client never finds out
         with proxy.recording() as statements:
-            ...                            # what each session has asked meanwhile
+            ...                     # the statements that each session sends
 
-While it is deaf, the proxy reads what it is sent, so that the kernels acknowledge it: neither ``tcp_user_timeout``
-nor keepalives notice. The server is not told either when a client gives such a connection up, and keeps its
-session and its locks until a limit of its own, `reset_blackholed`, or the proxy's end.
+The proxy still reads from blackholed connections, so the kernels acknowledge the data and neither ``tcp_user_timeout``
+nor keepalives fire. The server is not told when a client abandons such a connection. It keeps the session and its locks
+until one of its own timeouts, `reset_blackholed`, or `close`.
 
-It answers requests for encryption with no, for it reads the statements that pass.
+The proxy declines encryption, because it parses the statements.
 """
 
 import re
@@ -41,7 +41,7 @@ _RESET = struct.pack("ii", 1, 0)  # SO_LINGER: close() sends RST
 
 
 class DroppedReply:
-    """One COMMIT answer that is to be lost; `wait` for it."""
+    """A COMMIT reply that the proxy will drop. `wait` blocks until it has."""
 
     def __init__(self, pattern: str, silently: bool) -> None:
         self.pattern = re.compile(pattern)
@@ -57,7 +57,7 @@ class DroppedReply:
 
 
 class Proxy:
-    """Forwards from `port` on 127.0.0.1 to *server*, a (host, port) or the path of a Unix socket. From any thread."""
+    """Forwards from `port` on 127.0.0.1 to *server*, a (host, port) pair or a Unix socket path. Thread-safe."""
 
     def __init__(self, server: tuple[str, int] | str, user: str = "", password: str = "", dbname: str = "") -> None:
         self._server = server
@@ -70,7 +70,7 @@ class Proxy:
         self._traps: list[DroppedReply] = []
         self._is_closed = False
         self._records: list[list[tuple[str, str]]] = []
-        self.accepted = 0  # connections, so far
+        self.accepted = 0  # connections so far
         self._listening = self._listen(0)
         self.port: int = self._listening.getsockname()[1]
         self._start(self._accept, "proxy-accept")
@@ -109,7 +109,7 @@ class Proxy:
 
     @contextmanager
     def recording(self) -> Iterator[list[tuple[str, str]]]:
-        """A list of all statements that pass meanwhile, each after the application_name of its session."""
+        """Yield a list that collects (application_name, statement) for each statement sent inside the block."""
         statements: list[tuple[str, str]] = []
         self._records = [*self._records, statements]
         try:
@@ -117,10 +117,10 @@ class Proxy:
         finally:
             self._records = [record for record in self._records if record is not statements]
 
-    # ---- what can go wrong
+    # ---- faults
 
     def forward(self) -> None:
-        """Let new connections work (again). Those that have gone deaf have lost bytes, and stay deaf."""
+        """Let new connections work again. Blackholed ones have lost data and stay blackholed."""
         with self._lock:
             was_refusing = self._mode == "refuse"
             self._mode = "forward"
@@ -130,27 +130,27 @@ class Proxy:
 
     def blackhole(self, *, new: bool = True, name: str = "") -> None:
         """
-        Swallow, in both directions, whatever open connections are sent; those opened from now on, too, if *new*.
+        Discard traffic in both directions on open connections whose application_name starts with *name*.
 
-        Of the open ones only those whose application_name begins with *name*.
+        If *new* is true, do the same for all connections opened from now on.
         """
         with self._lock:
-            if self._mode != "refuse":  # which lasts until forward(): nobody listens
+            if self._mode != "refuse":  # refusing lasts until forward()
                 self._mode = "blackhole" if new else "forward"
             for link in self._links:
                 if link.application_name.startswith(name):
                     link.is_blackholed = True
 
     def reset_blackholed(self) -> None:
-        """Reset the deaf connections at both ends, as hosts do that hear from each other again."""
+        """Reset the blackholed connections at both ends, as when a network partition heals."""
         self._cut([link for link in self._links if link.is_blackholed])
 
     def reset(self) -> None:
-        """Cut all open connections by RST."""
+        """Reset all open connections with RST."""
         self._cut(list(self._links))
 
     def refuse(self) -> None:
-        """Cut all open connections, and refuse new ones until `forward`."""
+        """Reset all open connections, and refuse new ones until `forward`."""
         with self._lock:
             self._mode = "refuse"
             with suppress(OSError):
@@ -160,9 +160,11 @@ class Proxy:
 
     def drop_commit_reply(self, pattern: str, *, silently: bool = False) -> DroppedReply:
         """
-        Let the next COMMIT of a transaction with a statement that matches *pattern* (a regular expression) reach the
-        server, and its answer nobody; or that statement, if it is a transaction of its own. Then the connection is
-        cut, or goes deaf if *silently*.
+        Drop the reply to the next COMMIT of a transaction with a statement that matches the regular expression
+        *pattern*.
+
+        In autocommit mode, drop the reply to the statement itself. The connection is then reset, or blackholed if
+        *silently*.
         """
         lost = DroppedReply(pattern, silently)
         with self._lock:
@@ -170,18 +172,18 @@ class Proxy:
         return lost
 
     def clear_traps(self) -> None:
-        """Lose no answers but those of COMMITs that have passed already."""
+        """Cancel the `drop_commit_reply` requests that no statement has matched yet."""
         with self._lock:
             self._traps.clear()
 
     def close(self) -> None:
-        """Cut everything, stop the threads."""
+        """Reset all connections and stop the threads."""
         self._is_closed = True
         self.refuse()
         for thread in self._threads:
             thread.join(10)
 
-    # ---- how
+    # ---- internals
 
     def _listen(self, port: int) -> socket.socket:
         listening = socket.socket()
@@ -243,7 +245,7 @@ class Proxy:
 
 
 class _Link:
-    """One client's connection, in one thread. The server is asked for when the client has said who it is."""
+    """One client connection, on its own thread. It connects to the server after the client's startup message."""
 
     def __init__(self, client: socket.socket, proxy: Proxy) -> None:
         self.is_blackholed = False
@@ -252,7 +254,7 @@ class _Link:
         self._proxy = proxy
         self._server: socket.socket | None = None
         self._from_client = b""
-        self._reply = b""  # to a COMMIT that is to be lost
+        self._reply = b""  # the reply to be dropped
         self._is_started = False
         self.application_name = ""
         self._prepared: dict[str, str] = {}  # statements by their names
@@ -262,17 +264,17 @@ class _Link:
         self._wake_reader, self._wake_writer = socket.socketpair()
 
     def cut(self) -> None:
-        """From any thread: have both sides reset."""
+        """Reset both sides. Thread-safe."""
         with suppress(OSError):
             self._wake_writer.send(b"x")
 
     def run(self) -> None:
         try:
-            # Messages are sent on one by one; each but the first would wait 40 ms for the one before it.
+            # Messages are forwarded one at a time, and Nagle's algorithm would delay all but the first by 40 ms.
             self._client.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self._pump()
         except OSError:
-            pass  # one side has gone; so goes the other
+            pass  # one side has closed, so close the other
         finally:
             self.is_closed = True
             if self._trap is not None and not self._trap.happened:
@@ -297,7 +299,7 @@ class _Link:
                 if not data:
                     if not self.is_blackholed:
                         return
-                    is_client_connected = False  # what the server will not hear
+                    is_client_connected = False  # the server is not told
                 elif not self.is_blackholed:
                     self._from_client += data
                     self._forward_messages()
@@ -333,7 +335,7 @@ class _Link:
             self._server.sendall(message)
 
     def _begin(self, message: bytes) -> bool:
-        """The first message; whether the server gets it."""
+        """Handle the startup message. Return whether to forward it."""
         (code,) = struct.unpack_from("!i", message, 4)
         if code in _NO_ENCRYPTION:
             self._client.sendall(b"N")
@@ -372,7 +374,7 @@ class _Link:
                 self._trap = None
         elif self._trap is None:
             self._trap = self._proxy._take_trap(statement)
-            if not self._is_in_transaction:  # it is a transaction of its own
+            if not self._is_in_transaction:  # autocommit
                 self._is_committing = self._trap is not None
 
     # ---- from the server
@@ -382,7 +384,7 @@ class _Link:
             self._client.sendall(data)
             return
         self._reply += data
-        if self._reply[-6:-1] != b"Z\0\0\0\5":  # not yet ready for another query
+        if self._reply[-6:-1] != b"Z\0\0\0\5":  # no ReadyForQuery yet
             return
         reply, self._reply = self._reply, b""
         self._is_committing = False
@@ -400,7 +402,7 @@ class _Link:
 
 
 def _is_failed_commit(reply: bytes) -> bool:
-    """Whether there is an error among the server's messages, or the end of a transaction that is none."""
+    """Whether the server's messages contain an error or a ROLLBACK."""
     start = 0
     while start < len(reply):
         (length,) = struct.unpack_from("!i", reply, start + 1)

@@ -1,4 +1,4 @@
-"""PostgreSQL servers of a test's own, which may be stopped."""
+"""Private PostgreSQL servers that a test may stop."""
 
 import os
 import shutil

@@ -26,12 +26,12 @@ ROOT = Path(__file__).resolve().parent.parent.parent
 
 
 def _pooled_url() -> str | None:
-    """With --through-pgbouncer, where workers find the database."""
+    """The database URL for workers under --through-pgbouncer."""
     return os.environ.get("WORKER_DATABASE_URL")
 
 
 class RunningWorker:
-    """One started worker, forked from a process that has imported Django. *log* is what it has printed so far."""
+    """A started worker, forked from a process that has imported Django. *log* is its output so far."""
 
     def __init__(self, log_file: Path, *flags: str, **environment: str) -> None:
         self.log_file = log_file
@@ -41,7 +41,7 @@ class RunningWorker:
                 **os.environ,
                 "DJANGO_SETTINGS_MODULE": "tests.settings",
                 "TEST_DATABASE": connections["default"].settings_dict["NAME"],
-                # Else each of its processes would see to the suite's server once more.
+                # Otherwise each of its processes would set up the suite's server again.
                 "DATABASE_URL": _pooled_url() or database_url,
                 **environment,
             },
@@ -56,7 +56,7 @@ class RunningWorker:
 
     @property
     def warnings(self) -> list[str]:
-        """The lines that warn, but for the one about a pooler that the suite has chosen."""
+        """The warning lines, except the pooler warning when the suite runs through PgBouncer."""
         lines = (line for line in self.log.splitlines() if "WARNING" in line)
         return [line for line in lines if "Notifications do not arrive" not in line or not _pooled_url()]
 
@@ -84,11 +84,11 @@ class RunningWorker:
         os.kill(self.pid, number)
 
     def children(self) -> list[int]:
-        """The process ids of its living children, and of dead ones that it has not buried."""
+        """The process ids of its children, including exited ones that it has not reaped."""
         return children_of(self.pid)
 
     def signal_child(self, number: Signals) -> None:
-        """Send a signal to the newest child alone."""
+        """Send a signal to the newest child only."""
         os.kill(self.child_pid, number)
 
     def signal_all(self, number: Signals) -> None:
@@ -96,7 +96,7 @@ class RunningWorker:
         os.killpg(self.process.pid, number)
 
     def wait(self) -> int:
-        """Wait for the worker's end and return its exit code."""
+        """Wait for the worker to exit, and return its exit code."""
         return self.process.wait(PATIENCE_SECONDS)
 
     def stop(self) -> int:
@@ -105,17 +105,17 @@ class RunningWorker:
         return self.wait()
 
     def kill_all(self) -> None:
-        """Kill the whole tree at once, as a power cut does."""
+        """Kill the whole process tree at once, like a power failure."""
         self.process.kill()
-        with suppress(ProcessLookupError):  # it has no group before it begins
+        with suppress(ProcessLookupError):  # it may not have created its group yet
             os.killpg(self.process.pid, SIGKILL)
         self.process.wait(PATIENCE_SECONDS)
 
 
 class FreshWorker(RunningWorker):
-    """One that a shell has started: for what happens before the command runs, or depends on the interpreter."""
+    """A worker in a new interpreter, for tests of startup or of interpreter settings."""
 
-    command: tuple[str, ...] = ()  # that starts it
+    command: tuple[str, ...] = ()  # a wrapper command, if any
     module = "django"
 
     def _start(self, arguments: list[str], environment: dict[str, str]) -> "subprocess.Popen[bytes]":
@@ -132,7 +132,7 @@ class FreshWorker(RunningWorker):
 
 
 class ConfiguredWorker(FreshWorker):
-    """One whose settings are a class, of django-configurations."""
+    """A worker with class-based settings from django-configurations."""
 
     module = "configurations"
 
@@ -140,19 +140,19 @@ class ConfiguredWorker(FreshWorker):
 class FirstProcess(FreshWorker):
     """A worker that is PID 1 of a namespace of its own, as in a container."""
 
-    # Whoever is not root becomes it, in a namespace of users.
+    # Without root privileges, become root in a user namespace.
     as_root = () if os.geteuid() == 0 else ("--map-root-user",)
     command = ("unshare", *as_root, "--pid", "--fork", "--kill-child", "--mount-proc")
 
     @property
     def pid(self) -> int:
-        """As it is seen from outside."""
+        """The process id outside the namespace."""
         [pid] = wait_until(lambda: children_of(self.process.pid), "the namespace's first process")
         return pid
 
 
 def worker_class_for(environment: dict[str, str]) -> type[RunningWorker]:
-    """What an interpreter reads only when it starts needs one of the worker's own."""
+    """Variables that are read only at interpreter startup need a `FreshWorker`."""
     return (
         FreshWorker if any(name.startswith(("LC_", "PYTHON", "STAND_STILL")) for name in environment) else RunningWorker
     )
@@ -167,13 +167,13 @@ def is_alive(pid: int) -> bool:
         os.kill(pid, 0)
     except ProcessLookupError:
         return False
-    # A zombie that nobody has reaped yet is dead.
+    # An unreaped zombie counts as dead.
     return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
 
 
 @contextmanager
 def barrier(key: int) -> Iterator[Any]:
-    """Hold the advisory lock *key*, for which tasks wait; ``release()`` lets them go."""
+    """Hold the advisory lock *key*, which tasks wait for, until ``release()``."""
     with second_connection() as connection, connection.cursor() as cursor:
         cursor.execute("SELECT pg_advisory_lock(%s)", [key])
         yield _Barrier(cursor, key)
@@ -189,7 +189,7 @@ class _Barrier:
 
 
 def sleeping_supervisors():
-    """The process ids of the supervisors that sleep, on the lock of any queue."""
+    """The process ids of the supervisors that hold the idle lock for all queues."""
     found = here(
         "SELECT application_name FROM pg_stat_activity JOIN pg_locks USING (pid) WHERE locktype = 'advisory'"
         " AND granted AND objid = %s AND application_name ~ '^pgqueue (listener|bell) '"
@@ -200,7 +200,7 @@ def sleeping_supervisors():
 
 
 def take_over(job_id: int) -> None:
-    """Let a running job be another worker's, which renews its lease."""
+    """Transfer a running job to another worker, with a long lease."""
     here(
         "UPDATE django_pgqueue_job SET claim_version = 7, claimed_by = 'another worker',"
         " lease_until = now() + interval '1 hour' WHERE id = %s",
@@ -209,7 +209,7 @@ def take_over(job_id: int) -> None:
 
 
 def wait_for_mark(note: str, count: int = 1) -> None:
-    """Wait until tasks have left the mark *note* so often."""
+    """Wait until tasks have left the mark *note* at least *count* times."""
     wait_until(lambda: Mark.objects.filter(note=note).count() >= count, f"mark {note!r}")
 
 
@@ -219,9 +219,9 @@ def wait_for_status(job_id: int | str, status: str) -> None:
 
 def listener() -> tuple[int, str, bool] | None:
     """
-    The backend that listens for a worker and is rung: its process id, its state, and whether it has no snapshot.
+    Return the leader's listening backend: its process id, its state, and whether it holds no snapshot.
 
-    Of two at the same time, as after a connection that the server does not know to be lost, one has the lock.
+    There can be two listeners after a connection is lost without the server noticing, but only one holds the lock.
     """
     found = here(
         "SELECT pid, state, backend_xmin IS NULL FROM pg_stat_activity JOIN pg_locks USING (pid)"
@@ -233,7 +233,7 @@ def listener() -> tuple[int, str, bool] | None:
 
 
 class PipeControlledJob:
-    """A job, in the database *using*, that runs now and needs no database until it is told to finish."""
+    """A running job in the database *using* that blocks on a pipe, not on the database, until `finish`."""
 
     def __init__(self, folder: Path, using: str = "default") -> None:
         self._pipe = folder / "pipe"
@@ -246,7 +246,7 @@ class PipeControlledJob:
         job = new_job(task_path=write_after_reading.module_path, args=args)
         self.id = Job.objects.db_manager(using).enqueue(job).id
         wait_until(lambda: self._row().status == "running", "a job in hand")
-        # The row says "running" before the worker has the answer to its claim.
+        # The row is "running" before the worker has received the result of its claim.
         self._writer = wait_until(self._open, "the task to read")
 
     def finish(self) -> None:
@@ -262,14 +262,14 @@ class PipeControlledJob:
         return Job.objects.using(self._using).get(pk=self.id)
 
     def _open(self) -> int | None:
-        with suppress(OSError):  # nobody reads yet
+        with suppress(OSError):  # the task is not reading yet
             return os.open(self._pipe, os.O_WRONLY | os.O_NONBLOCK)
         return None
 
 
 @contextmanager
 def trigger_barrier(key: int) -> Iterator[_Barrier]:
-    """`pgqueue_test_is_held()` answers, without waiting itself, whether the advisory lock *key* is held."""
+    """A `barrier` for triggers: ``pgqueue_test_is_held()`` returns, without blocking, whether *key* is held."""
     here(
         "CREATE FUNCTION pgqueue_test_is_held() RETURNS bool LANGUAGE sql VOLATILE AS"
         f" $$SELECT EXISTS (SELECT FROM pg_locks WHERE locktype = 'advisory' AND objid = {key})$$"
@@ -281,11 +281,11 @@ def trigger_barrier(key: int) -> Iterator[_Barrier]:
         here("DROP FUNCTION pgqueue_test_is_held()")
 
 
-CLAIM, SUCCESS = "SET status = 'running'", "SET status = 'done'"  # how the statements are told apart
+CLAIM, SUCCESS = "SET status = 'running'", "SET status = 'done'"  # fragments that identify the statements
 
 
 def child_is_blocked_in(statement: str) -> bool:
-    """Whether a *statement* of a child's control loop waits in a trigger, at `trigger_barrier`."""
+    """Whether a control loop's *statement* is waiting in a trigger at a `trigger_barrier`."""
     return bool(
         here(
             "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"

@@ -1,4 +1,4 @@
-"""Whatever a log handler of the project does, no thread of the worker ends by it or waits for it."""
+"""A project's log handler can neither crash nor block a worker's threads."""
 
 import fcntl
 import logging
@@ -25,7 +25,7 @@ logger = logging.getLogger("django_pgqueue")
 
 
 class Handler(logging.Handler):
-    """Keeps the lines that it gets, and calls *what* with each."""
+    """Records the messages it receives, and calls *what* with each record."""
 
     def __init__(self, what=lambda record: None):
         super().__init__()
@@ -72,7 +72,7 @@ def test_only_the_log_thread_calls_handlers(add, name):
     assert handler.threads == {"pgqueue-log"}
 
 
-def test_lines_whose_handler_or_filter_raises_are_printed_to_standard_error(add, capfd):
+def test_records_go_to_stderr_when_a_handler_or_filter_raises(add, capfd):
     add(Handler(refuse))
     behind = add(Handler())
 
@@ -97,8 +97,8 @@ def test_lines_whose_handler_or_filter_raises_are_printed_to_standard_error(add,
     assert "third  (a log handler failed: ValueError)" in printed
 
 
-def test_a_handler_that_blocks_does_not_delay_the_end(add, capfd):
-    """When the interpreter ends, logging.shutdown() waits for each handler's lock."""
+def test_blocked_handler_does_not_delay_shutdown(add, capfd):
+    """At interpreter exit, logging.shutdown() waits for each handler's lock."""
     may_return = threading.Event()
     blocking = add(Handler(lambda record: may_return.wait(PATIENCE_SECONDS)))
     with LogWriter().writing():
@@ -113,7 +113,7 @@ def test_a_handler_that_blocks_does_not_delay_the_end(add, capfd):
     assert "second, of a job" in capfd.readouterr().err
 
 
-def test_lines_that_are_dropped_are_counted(add, monkeypatch):
+def test_dropped_records_are_counted(add, monkeypatch):
     monkeypatch.setattr(call_thread, "MAX_QUEUED_CALLS", 3)
     may_return = threading.Event()
     handler = add(Handler(lambda record: may_return.wait(PATIENCE_SECONDS)))
@@ -128,8 +128,8 @@ def test_lines_that_are_dropped_are_counted(add, monkeypatch):
     assert handler.messages[2:] == ["0", "1", "2"]
 
 
-def test_a_process_that_a_task_forks_writes_its_lines_by_itself(add, capfd):
-    """It has no copy of the log thread."""
+def test_forked_process_calls_handlers_directly(add, capfd):
+    """A fork has no log thread."""
     add(Handler(lambda record: os.write(2, f"by {os.getpid()}\n".encode())))
     with LogWriter().writing():
         forked = os.fork()
@@ -141,7 +141,7 @@ def test_a_process_that_a_task_forks_writes_its_lines_by_itself(add, capfd):
     assert f"by {forked}\n" in capfd.readouterr().err
 
 
-def test_a_thread_of_the_worker_that_fails_begins_again(monkeypatch, caplog):
+def test_restarting_thread_restarts_after_any_exception(monkeypatch, caplog):
     monkeypatch.setattr(threads, "RESTART_DELAY_SECONDS", 0.0)
     failures = [SystemExit(), MemoryError(), ValueError()]
 
@@ -159,16 +159,16 @@ def test_a_thread_of_the_worker_that_fails_begins_again(monkeypatch, caplog):
 
 
 @pytest.mark.parametrize("kind", [ScheduleSync, Interrupter, Listener, CommandReader, MaintenanceThread, Watchdog])
-def test_so_does_each_that_a_worker_cannot_do_without(kind):
+def test_essential_threads_are_restarting_threads(kind):
     assert kind.run is RestartingThread.run
 
 
 class TestWorkers:
-    """The same in real workers."""
+    """The same guarantees, with real workers."""
 
     pytestmark = pytest.mark.django_db(transaction=True)
 
-    def test_a_handler_that_raises_ends_no_thread(self, start_worker, tmp_path):
+    def test_raising_handler_ends_no_thread(self, start_worker, tmp_path):
         worker = start_worker("--grace", "60", LOG_HANDLER="Refusing", LEASE_SECONDS="3").wait_ready()
         job = PipeControlledJob(tmp_path)
 
@@ -188,7 +188,7 @@ class TestWorkers:
         wait_for_mark("another child")
         assert worker.stop() == 0
 
-    def test_a_handler_that_raises_for_a_line_of_a_slot_costs_neither_the_slot_nor_the_retry(self, start_worker):
+    def test_raising_handler_loses_neither_the_slot_nor_the_retry(self, start_worker):
         broken = fail_with_a_broken_backoff.enqueue("for now")
         following = leave_mark.enqueue("next")
 
@@ -199,7 +199,7 @@ class TestWorkers:
         assert row(int(broken.id), "attempts", "last_error") == (1, "ValueError: for now")
         worker.wait_for_log("The backoff of .* failed")
 
-    def test_a_handler_that_blocks_delays_only_the_log(self, start_worker, tmp_path):
+    def test_blocked_handler_delays_only_the_log(self, start_worker, tmp_path):
         path = tmp_path / "lock"
         path.touch()
         worker = start_worker("--grace", "60", LOG_HANDLER="Waiting", LOG_LOCK=str(path), LEASE_SECONDS="3")
@@ -222,7 +222,7 @@ class TestWorkers:
         job.assert_ran_once()
         assert worker.stop() == 0
 
-    def test_a_handler_that_blocks_does_not_keep_a_worker_from_ending(self, start_worker, tmp_path):
+    def test_blocked_handler_does_not_prevent_worker_exit(self, start_worker, tmp_path):
         path = tmp_path / "lock"
         path.touch()
         worker = start_worker("--grace", "1", LOG_HANDLER="Waiting", LOG_LOCK=str(path)).wait_ready()
@@ -237,7 +237,7 @@ class TestWorkers:
 
 
 def end_maintenance_session():
-    """End the session that renews leases, so that the thread which uses it logs something."""
+    """Terminate the session that renews leases, so that the maintenance thread logs something."""
     here("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'pgqueue upkeep%%'")
 
 

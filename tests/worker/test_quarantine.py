@@ -1,4 +1,4 @@
-"""One row that the database refuses to write costs only itself, whatever is done to many rows at once."""
+"""A row that the database refuses to write is quarantined, and the rest of its batch proceeds."""
 
 import time
 
@@ -73,7 +73,7 @@ def _undo_afterwards():
 
 @pytest.fixture
 def make_transaction():
-    """Rounds as a child makes them, for jobs that nobody runs."""
+    """Build control loop transactions whose claimed jobs are never run."""
     sessions = []
 
     def make(name=f"{WORKER}:2:b", **changes):
@@ -89,7 +89,7 @@ def make_transaction():
 
 
 def claim(transaction, wanted=10, times=10):
-    """The ids of the jobs that so many rounds have claimed, which want *wanted* each."""
+    """Run *times* transactions that each ask for *wanted* jobs. Return the claimed ids."""
     claimed = []
     for _ in range(times):
         transaction._claimer.wake()
@@ -114,7 +114,7 @@ def run_routine(maintenance, routine):
 
 
 class FakeChild:
-    """A child as upkeep sees it, which holds *claims*."""
+    """A child that holds *claims*, as the maintenance thread sees it."""
 
     def __init__(self, claims):
         self.owner = "worker"
@@ -141,7 +141,7 @@ def errors(caplog):
 
 class TestClaiming:
     @pytest.mark.parametrize("refuse", [*TRIGGERS, refuse_by_overflow], ids=lambda refuse: refuse.__name__)
-    def test_a_job_that_cannot_be_claimed_keeps_no_other(self, make_transaction, caplog, refuse):
+    def test_unclaimable_job_does_not_block_others(self, make_transaction, caplog, refuse):
         ids = enqueue_jobs(10)
         refuse(ids[3])
 
@@ -154,7 +154,7 @@ class TestClaiming:
         assert "a failing trigger or constraint" in message
 
     @each_way
-    def test_a_job_that_its_lane_cannot_admit_keeps_no_other_lane(self, make_transaction, caplog, refuse):
+    def test_job_that_cannot_be_admitted_does_not_block_other_groups(self, make_transaction, caplog, refuse):
         ids = [enqueue(lane=Lane(f"order:{number}")) for number in range(10)]
         refuse(ids[3])
 
@@ -165,7 +165,7 @@ class TestClaiming:
         [message] = errors(caplog)
         assert f"job {ids[3]}, " in message
 
-    def test_what_was_settled_in_the_same_round_is_written(self, make_transaction):
+    def test_outcomes_in_the_same_transaction_are_written(self, make_transaction):
         transaction = make_transaction()
         ended, refused, other = enqueue_jobs(3)
         [first] = claim(transaction, wanted=1, times=1)
@@ -178,7 +178,7 @@ class TestClaiming:
         assert row(ended, "status") == ("done",)
         assert claimed == [other]
 
-    def test_it_costs_no_statement_that_fails_until_its_pause_is_over(self, make_transaction, statements_that_fail):
+    def test_quarantined_job_is_not_claimed_until_its_retry(self, make_transaction, statements_that_fail):
         ids = enqueue_jobs(3)
         refuse_by_trigger(ids[0])
         transaction = make_transaction()
@@ -191,7 +191,7 @@ class TestClaiming:
         assert len(claimed) == 3
         assert statements_that_fail() == before > 0
 
-    def test_where_every_job_is_refused_it_pauses_longer_and_longer(self, make_transaction):
+    def test_claims_back_off_when_every_job_is_refused(self, make_transaction):
         refuse_by_trigger(",".join(map(str, enqueue_jobs(CAREFUL_JOBS * 3))))
         transaction = make_transaction()
         claimer = transaction._claimer
@@ -205,7 +205,7 @@ class TestClaiming:
         assert pauses == sorted(pauses)
         assert pauses[0] > 0
 
-    def test_it_runs_once_nothing_refuses_it_any_more(self, make_transaction, monkeypatch):
+    def test_job_runs_once_the_cause_is_removed(self, make_transaction, monkeypatch):
         monkeypatch.setattr(quarantine, "FIRST_PAUSE_SECONDS", 0.0)
         [job_id] = enqueue_jobs(1)
         refuse_by_trigger(job_id)
@@ -216,7 +216,7 @@ class TestClaiming:
 
         assert wait_until(lambda: claim(transaction, times=1)) == [job_id]
 
-    def test_the_first_that_heals_has_all_others_tried_again(self, make_transaction, monkeypatch):
+    def test_first_recovered_job_retries_all_others(self, make_transaction, monkeypatch):
         ids = enqueue_jobs(5)
         refuse_by_trigger(",".join(map(str, ids)))
         transaction = make_transaction(burst=True)
@@ -229,14 +229,14 @@ class TestClaiming:
         claimed = []
         wait_until(lambda: claimed.extend(claim(transaction, times=1)) or sorted(claimed) == ids, "a look")
 
-    def test_a_burst_ends_without_it(self, make_transaction):
+    def test_burst_ends_despite_a_quarantined_job(self, make_transaction):
         [job_id] = enqueue_jobs(1)
         refuse_by_trigger(job_id)
         transaction = make_transaction(burst=True)
 
         wait_until(lambda: not claim(transaction, times=1) and transaction._claimer.is_drained, "the burst to end")
 
-    def test_hundreds_of_them_keep_no_other_and_are_one_line_for_each_careful_claim(self, make_transaction, caplog):
+    def test_hundreds_of_refused_jobs_block_no_others_and_are_logged_in_batches(self, make_transaction, caplog):
         ids = enqueue_jobs(900)
         bad = ids[:150] + ids[150::5]
         refuse_by_trigger(",".join(map(str, bad)))
@@ -247,7 +247,7 @@ class TestClaiming:
         assert sorted(claimed) == sorted({*ids} - {*bad})
         assert len(errors(caplog)) <= len(ids) / CAREFUL_JOBS + 1
 
-    def test_a_claim_in_doubt_that_cannot_be_released_keeps_no_other(self, make_transaction):
+    def test_unreleasable_unconfirmed_claim_does_not_block_others(self, make_transaction):
         transaction = make_transaction()
         ids = enqueue_jobs(3)
         claim(transaction, times=1)
@@ -262,7 +262,7 @@ class TestClaiming:
 
 class TestRenewing:
     @each_way
-    def test_a_lease_that_cannot_be_renewed_keeps_no_other(self, maintenance, caplog, refuse):
+    def test_unrenewable_lease_does_not_block_others(self, maintenance, caplog, refuse):
         claims = claim_jobs(len(enqueue_jobs(10)), lease_seconds=5)
         child = FakeChild(claims)
         maintenance.test_children = [child]
@@ -279,7 +279,7 @@ class TestRenewing:
             True
         ]
 
-    def test_it_costs_no_statement_that_fails_until_its_pause_is_over(self, maintenance, statements_that_fail):
+    def test_quarantined_job_is_not_renewed_until_its_retry(self, maintenance, statements_that_fail):
         maintenance.test_children = [FakeChild(claim_jobs(len(enqueue_jobs(4))))]
         refuse_by_trigger(maintenance.test_children[0].claims[0].job_id)
         run_routine(maintenance, maintenance._heartbeat.renew)
@@ -293,7 +293,7 @@ class TestRenewing:
 
 class TestRecovering:
     @pytest.mark.parametrize("refuse", [*TRIGGERS, refuse_by_overflow], ids=lambda refuse: refuse.__name__)
-    def test_a_job_that_cannot_be_taken_back_keeps_no_other(self, maintenance, caplog, refuse):
+    def test_unrecoverable_job_does_not_block_others(self, maintenance, caplog, refuse):
         ids = enqueue_jobs(10)
         claim_jobs(10)
         for job_id in ids:
@@ -306,7 +306,7 @@ class TestRecovering:
         assert JobAttempt.objects.filter(outcome="lost").count() == 9
         assert [f"job {ids[3]}, which could not be taken back" in message for message in errors(caplog)] == [True]
 
-    def test_many_of_them_starve_nobody(self, maintenance, monkeypatch):
+    def test_many_unrecoverable_jobs_do_not_starve_others(self, maintenance, monkeypatch):
         monkeypatch.setattr("django_pgqueue.worker.maintenance.recovery.RECOVERY_ROWS", 5)
         ids = enqueue_jobs(12)
         claim_jobs(12)
@@ -320,7 +320,7 @@ class TestRecovering:
         assert set(Job.objects.filter(status="pending").values_list("id", flat=True)) == {*ids[10:]}
 
     @pytest.mark.parametrize("refuse", [*TRIGGERS, refuse_by_overflow], ids=lambda refuse: refuse.__name__)
-    def test_so_it_is_with_those_of_a_child_that_died(self, maintenance, refuse):
+    def test_unrecoverable_jobs_of_a_dead_child_do_not_block_others(self, maintenance, refuse):
         ids = enqueue_jobs(8)
         claims = claim_jobs(8, owner=f"{WORKER}:2:b/1")
         states = [{"started": True}, {"started": False, "finished": True}, {"started": False}]
@@ -336,7 +336,7 @@ class TestRecovering:
 
 
 class TestPruning:
-    def test_a_job_that_cannot_be_deleted_keeps_no_other(self, maintenance, caplog):
+    def test_undeletable_job_does_not_block_others(self, maintenance, caplog):
         ids = enqueue_jobs(1_100)
         long_ago = "now() - interval '8 days'"
         here(f"UPDATE django_pgqueue_job SET status = 'done', created_at = {long_ago}, finished_at = {long_ago}")
@@ -357,7 +357,7 @@ class TestPruning:
 
 
 class TestHealth:
-    def test_it_says_so_at_once_and_until_the_row_is_written(self, make_transaction, maintenance):
+    def test_check_fails_until_the_row_is_written(self, make_transaction, maintenance):
         ids = enqueue_jobs(3)
         refuse_by_trigger(ids[1])
 
@@ -369,7 +369,7 @@ class TestHealth:
         here("UPDATE django_pgqueue_job SET status = 'held' WHERE id = %s", [ids[1]])
         assert jobs_check().ok
 
-    def test_so_it_does_with_a_real_worker(self, start_worker):
+    def test_real_worker_reports_a_quarantined_job(self, start_worker):
         refused, *others = leave_mark.enqueue_many([["refused"], ["a"], ["b"]])
         refuse_by_trigger(refused)
 
@@ -379,7 +379,7 @@ class TestHealth:
         wait_until(lambda: f"job {refused} in 'default'" in jobs_check().message, "health to know")
         assert worker.log.count(f"Quarantined job {refused}, which could not be claimed") == 1
 
-    def test_what_several_processes_of_a_worker_say_stands_side_by_side(self, make_transaction, maintenance):
+    def test_reports_from_several_processes_are_merged(self, make_transaction, maintenance):
         running = enqueue_jobs(1)[0]
         maintenance.test_children = [FakeChild(claim_jobs(1))]
         pending = enqueue_jobs(1)[0]
@@ -399,7 +399,7 @@ def jobs_check():
 
 @pytest.fixture
 def statements_that_fail(monkeypatch):
-    """How many statements the database has refused so far."""
+    """Return a function that counts the failed statements so far."""
     from django_pgqueue.db.connection import _WatchedCursor
 
     count = [0]
@@ -418,5 +418,5 @@ def statements_that_fail(monkeypatch):
 
 @pytest.fixture
 def server_is_old(monkeypatch):
-    """Recovery waits after a start of the server."""
+    """Skip the delay that recovery observes after a server restart."""
     monkeypatch.setattr(Session, "max_reconnect_seconds", lambda self, longest_pause: 0.0)

@@ -1,4 +1,4 @@
-"""Workers as a person starts them: real processes, real signals."""
+"""End-to-end tests of ``runworker``, with real processes and signals."""
 
 import re
 import signal
@@ -43,8 +43,8 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 class TestRunning:
-    def test_what_a_task_prints_appears_at_once(self, start_worker):
-        """Also in a file or a container's log, for which Python would fill a buffer first."""
+    def test_task_output_is_line_buffered(self, start_worker):
+        """Also when writing to a file or a container log, which Python would buffer."""
         worker = start_worker(PYTHONUNBUFFERED="").wait_ready()
         with barrier(25):
             print_and_wait_for.enqueue("Printed by a task", 25)
@@ -52,7 +52,7 @@ class TestRunning:
             worker.wait_for_log("Printed by a task")
 
     @pytest.mark.direct("hears of the job by a notification")
-    def test_a_notification_wakes_an_idle_worker_long_before_it_polls(self, start_worker):
+    def test_notification_wakes_an_idle_worker(self, start_worker):
         start_worker(POLL_SECONDS="600").wait_ready()
         leave_mark.enqueue("first")
         wait_for_mark("first")
@@ -61,11 +61,11 @@ class TestRunning:
             leave_mark.enqueue(f"again {number}")
             wait_for_mark(f"again {number}")
 
-    def test_polling_alone_finds_jobs_that_nobody_announced(self, start_worker):
+    def test_polling_finds_jobs_without_a_notification(self, start_worker):
         start_worker(POLL_SECONDS="0.2").wait_ready()
 
         job_id = enqueue(task_path="tests.support.app.worker_tasks.leave_mark", args='["quiet"]', run_after=None)
-        # Pending again without a notification, as after a lost one.
+        # Make the job pending again without a notification, as if one had been lost.
         wait_for_status(job_id, "done")
         with connections["default"].cursor() as cursor:
             cursor.execute(
@@ -85,8 +85,8 @@ class TestRunning:
         job = Job.objects.get(pk=later.id)
         assert job.started_at >= job.available_at
 
-    def test_jobs_that_jobs_enqueue_are_part_of_a_burst(self, start_worker):
-        """Atomic ones, too, which the child's loop does not settle: it must hear all the same that they have ended."""
+    def test_burst_includes_jobs_enqueued_by_jobs(self, start_worker):
+        """Atomic tasks finalize themselves, but the control loop must still notice that they finished."""
         enqueue_another.enqueue("child of a job")
         atomic_enqueue_next.enqueue(20)
 
@@ -96,7 +96,7 @@ class TestRunning:
         assert Job.objects.count() == 2 + 21
         assert Mark.objects.get().note == "child of a job"
 
-    def test_a_burst_waits_for_a_due_job_that_someone_holds(self, start_worker):
+    def test_burst_waits_for_a_locked_due_job(self, start_worker):
         """Nothing to claim is not the same as an empty queue."""
         job_id = int(leave_mark.enqueue("held").id)
         with second_connection() as other, other.cursor() as cursor:
@@ -112,8 +112,8 @@ class TestRunning:
         assert worker.wait() == 0
         assert Job.objects.filter(status="done").count() == 2
 
-    def test_a_burst_runs_all_that_is_due_and_leaves_future_jobs_alone(self, start_worker):
-        """Sync and async tasks, and jobs of a queue that was removed from the settings since."""
+    def test_burst_runs_due_jobs_but_not_future_ones(self, start_worker):
+        """Includes sync and async tasks, and a queue that has since been removed from the settings."""
         future = leave_mark.using(run_after=timezone.now() + timezone.timedelta(hours=1)).enqueue("tomorrow")
         enqueue(task_path=leave_mark.module_path, args='["old queue"]', queue_name="removed-since")
         async_leave_mark.enqueue_many([[f"async {number}"] for number in range(10)])
@@ -134,7 +134,7 @@ class TestRunning:
         assert start_worker("--burst", "--exclude-queue", "slow").wait() == 0
         assert set(Mark.objects.values_list("note", flat=True)) == {"email", "default"}
 
-    def test_higher_priority_runs_first_and_equals_in_the_order_of_enqueueing(self, start_worker):
+    def test_jobs_run_by_priority_then_in_enqueue_order(self, start_worker):
         for priority in (-100, 0, 100, 1, -1, 0):
             leave_mark.using(priority=priority).enqueue(f"{priority}")
 
@@ -154,7 +154,7 @@ class TestRunning:
         assert [worker.warnings for worker in workers] == [[], []]
 
     @pytest.mark.slow
-    def test_two_workers_run_20_000_jobs_exactly_once_each_and_have_nothing_to_warn_of(self, start_worker):
+    def test_two_workers_run_20_000_jobs_once_each_without_warnings(self, start_worker):
         leave_mark.enqueue_many([[f"{number}"] for number in range(20_000)])
 
         workers = [start_worker("--burst", "--concurrency", "8", CONN_MAX_AGE="600") for _ in range(2)]
@@ -165,8 +165,8 @@ class TestRunning:
         assert len(set(Mark.objects.values_list("made_by", flat=True))) == 2
         assert all(level not in worker.log for worker in workers for level in ("WARNING", "ERROR", "lost"))
 
-    def test_the_worker_reports_itself_and_says_goodbye(self, start_worker):
-        """Its name is the beginning of the one under which its children claim, so that people find one by the other."""
+    def test_worker_row_is_created_and_deleted(self, start_worker):
+        """The worker's name is a prefix of its children's owner names, so operators can match the two."""
         worker = start_worker("--queue", "email").wait_ready()
         job_id = int(leave_mark.using(queue_name="email").enqueue("named").id)
         wait_for_status(job_id, "done")
@@ -180,10 +180,8 @@ class TestRunning:
 
 
 class TestFailing:
-    def test_a_failed_attempt_is_logged_as_a_warning_and_a_dead_letter_as_an_error_with_its_traceback(
-        self, start_worker
-    ):
-        retried = fail_once.enqueue("twice")  # due again at once
+    def test_retries_log_warnings_and_dead_letters_log_errors_with_tracebacks(self, start_worker):
+        retried = fail_once.enqueue("twice")  # retried without delay
         failed = fail.enqueue("no way out")
         exits = exit_process.enqueue(7)
         leave_mark.enqueue("after them")
@@ -200,7 +198,7 @@ class TestFailing:
         assert "died" not in worker.log, "a task that exits ends its attempt, not its process"
         assert Mark.objects.filter(note="after them").exists()
 
-    def test_a_short_backoff_is_not_stretched_to_the_next_poll(self, start_worker):
+    def test_short_backoff_does_not_wait_for_the_next_poll(self, start_worker):
         result = fail_once.enqueue("soon again")
 
         start_worker(POLL_SECONDS="600").wait_ready()
@@ -208,7 +206,7 @@ class TestFailing:
         wait_for_status(int(result.id), "done")
         assert row(int(result.id), "attempts") == (2,)
 
-    def test_text_in_any_script_is_logged_by_a_worker_in_an_ascii_world(self, start_worker):
+    def test_non_ascii_text_is_logged_in_the_c_locale(self, start_worker):
         text = "\N{FISH} שלום"
         result = say.using().enqueue(text)
 
@@ -235,7 +233,7 @@ class TestStopping:
         assert row(int(running.id), "status") == ("done",)
         assert {row(int(job.id), "status", "attempts") for job in waiting} == {("pending", 0)}
 
-    def test_jobs_that_outlast_the_grace_period_go_back_with_their_attempts(self, start_worker):
+    def test_jobs_outlasting_the_grace_period_are_released_and_refunded(self, start_worker):
         with barrier(12):
             jobs = [mark_and_wait_for.enqueue("stuck", 12), async_mark_and_sleep.enqueue("endless")]
             worker = start_worker("--grace", "0.5").wait_ready()
@@ -252,7 +250,7 @@ class TestStopping:
 
 class TestCrashes:
     def test_a_task_that_kills_its_process_is_counted_as_crashed(self, start_worker):
-        """A poison job ends as a dead letter, and the jobs beside it keep their attempts."""
+        """A poison job becomes a dead letter, and the other jobs lose no attempts."""
         poison = kill_own_process.enqueue("poison")
         start_worker("--concurrency", "1").wait_ready()
         wait_for_mark("poison")
@@ -271,7 +269,7 @@ class TestCrashes:
         }
         assert "SIGKILL" in attempts[0].message
 
-    def test_the_jobs_of_a_worker_that_lost_power_come_back_when_their_leases_end(self, start_worker):
+    def test_jobs_of_a_killed_worker_are_recovered_when_their_leases_expire(self, start_worker):
         with barrier(14):
             result = mark_and_wait_for.enqueue("power cut", 14)
             first = start_worker().wait_ready()
@@ -289,8 +287,8 @@ class TestCrashes:
         [lost] = JobAttempt.objects.all()
         assert (lost.outcome, lost.error_class) == ("lost", "django_pgqueue.exceptions.ClaimExpired")
 
-    def test_a_long_job_keeps_its_lease_with_two_workers_watching(self, start_worker):
-        """Many leases long, run once."""
+    def test_long_job_keeps_its_lease_with_two_workers(self, start_worker):
+        """The job outlasts many leases and runs once."""
         with barrier(15) as lock:
             result = mark_and_wait_for.enqueue("long", 15)
             workers = [start_worker(LEASE_SECONDS="2").wait_ready() for _ in range(2)]
@@ -307,8 +305,8 @@ class TestCrashes:
 
 
 class TestDeploying:
-    def test_jobs_that_a_worker_of_before_does_not_know_wait_for_one_that_does(self, start_worker):
-        """They say why, cost no attempt, and are warned of once."""
+    def test_unknown_tasks_wait_for_an_upgraded_worker(self, start_worker):
+        """The jobs record the reason, use no attempts, and cause one warning."""
         before = start_worker(BEFORE_THE_DEPLOY="1").wait_ready()
         added_since.enqueue_many([[f"{number}"] for number in range(20)])
         reason = "UnknownTask: 'tests.support.app.worker_tasks.added_since' is not a task there."
@@ -328,8 +326,8 @@ class TestDeploying:
 
 class TestCancelling:
     @pytest.mark.direct("hears of the cancellation by a notification")
-    def test_a_worker_hears_at_once_that_a_job_it_runs_was_cancelled(self, start_worker):
-        """It would renew the lease a few minutes later."""
+    def test_cancellation_reaches_a_running_job_immediately(self, start_worker):
+        """The next lease renewal is minutes away."""
         with barrier(18) as lock:
             unwanted = wait_until_cancelled.enqueue("unwanted", 18)
             beside = mark_and_wait_for.enqueue("beside", 18)
@@ -340,7 +338,7 @@ class TestCancelling:
             assert Job.objects.get(pk=unwanted.id).cancel().running
 
             worker.wait_for_log(rf"Job {unwanted.id} was cancelled; its task is being ended")
-            # Nobody has let it go.
+            # The barrier is still held.
             wait_until(lambda: waiting_for(18) == 1, "the cancelled task to end")
             lock.release()
             wait_for_status(int(beside.id), "done")
@@ -352,7 +350,7 @@ class TestCancelling:
 
 
 class TestDatabase:
-    def test_a_worker_whose_connections_were_ended_goes_on_with_the_same_processes(self, start_worker):
+    def test_worker_survives_terminated_connections(self, start_worker):
         worker = start_worker().wait_ready()
         leave_mark.enqueue("before")
         wait_for_mark("before")
@@ -372,7 +370,7 @@ class TestDatabase:
         assert worker.stop() == 0
 
     @pytest.mark.direct("tells its sessions apart in the server")
-    def test_an_outcome_in_hand_is_written_after_the_connection_came_back(self, start_worker):
+    def test_buffered_outcome_is_written_after_reconnecting(self, start_worker):
         with barrier(17) as lock:
             result = mark_and_wait_for.enqueue("in hand", 17)
             worker = start_worker().wait_ready()
@@ -390,7 +388,7 @@ class TestDatabase:
         assert Mark.objects.filter(note="in hand").count() == 1
         assert worker.stop() == 0
 
-    def test_a_worker_started_before_migrate_says_so_once_and_waits(self, start_worker):
+    def test_worker_started_before_migrate_warns_once_and_waits(self, start_worker):
         with connections["default"].cursor() as cursor:
             cursor.execute("ALTER TABLE django_pgqueue_job RENAME TO not_yet_there")
         try:
@@ -449,7 +447,7 @@ class TestInvalidFlags:
             (["--grace", "-1"], "from 0 to 86400"),
         ],
     )
-    def test_a_wrong_flag_is_refused_with_what_to_do(self, flags, message):
+    def test_invalid_flag_gives_a_helpful_error(self, flags, message):
         with pytest.raises(CommandError, match=message):
             call_command("runworker", *flags)
 

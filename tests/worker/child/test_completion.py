@@ -1,4 +1,4 @@
-"""What a child's loop keeps to write."""
+"""The buffer of outcomes that a control loop has yet to write."""
 
 import pytest
 
@@ -20,8 +20,8 @@ ERROR = ErrorRecord.plain(ValueError, "no")
     ],
     ids=["none", "one", "a few successes", "one with a result", "of two kinds"],
 )
-def test_it_knows_when_one_statement_writes_all(outcomes, expected):
-    """Then a round needs no transaction."""
+def test_is_one_statement(outcomes, expected):
+    """A single statement needs no explicit transaction."""
     outcome_buffer = OutcomeBuffer(None)
     outcome_buffer.add(outcomes)
 

@@ -1,4 +1,4 @@
-"""How a child that is alone hears of jobs without its supervisor."""
+"""A worker's only child receives job notifications without going through the supervisor."""
 
 import os
 import select
@@ -20,7 +20,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 @pytest.fixture
 def claim_table():
-    """Of a child whose worker leads."""
+    """The claim table of a child whose worker is the leader."""
     claim_table = ClaimTable.create(max_claims(4))
     claim_table.set_vitals(leader_since=1.0)
     yield claim_table
@@ -38,13 +38,13 @@ def notify(queue_name="default"):
 
 
 def is_notified(child):
-    """Whether notifications arrive within a moment that is long for one."""
+    """Whether a notification arrives within a second."""
     select.select(child.descriptors, [], [], 1)
     return child.receive()
 
 
 def listening(session, claim_table, **changes):
-    """Begin to listen. What was notified until then is for the child to look for."""
+    """Return a listener that has started listening, and consume its initial request to scan."""
     child = DirectListener(worker_config(**changes), session, claim_table)
     child.listen_if_leader()
     assert child.receive()
@@ -55,7 +55,7 @@ def channels(session):
     return [name for (name,) in session.connection.execute("SELECT pg_listening_channels()")]
 
 
-def test_a_child_that_is_alone_listens_while_its_worker_leads(session, claim_table):
+def test_only_child_listens_while_its_worker_is_leader(session, claim_table):
     child = listening(session, claim_table)
     assert claim_table.vitals().listening_since
     notify()
@@ -72,7 +72,7 @@ def test_a_child_that_is_alone_listens_while_its_worker_leads(session, claim_tab
     assert is_notified(child)
 
 
-def test_of_several_children_none_does(session, claim_table):
+def test_one_of_several_children_does_not_listen(session, claim_table):
     child = DirectListener(worker_config(processes=2), session, claim_table)
 
     child.listen_if_leader()
@@ -80,7 +80,7 @@ def test_of_several_children_none_does(session, claim_table):
     assert (claim_table.vitals().listening_since, child.descriptors, channels(session)) == (0, [], [])
 
 
-def test_jobs_of_other_queues_are_not_heard(session, claim_table):
+def test_notifications_for_other_queues_are_ignored(session, claim_table):
     child = listening(session, claim_table, queues=Queues(named=("email",)))
 
     notify("reports")
@@ -89,14 +89,14 @@ def test_jobs_of_other_queues_are_not_heard(session, claim_table):
     assert is_notified(child)
 
 
-def test_what_comes_with_the_answer_to_a_statement_is_heard(session, claim_table):
+def test_notification_delivered_with_a_query_result_is_received(session, claim_table):
     child = listening(session, claim_table)
 
     notify()
     wait_until(lambda: session.connection.execute("SELECT 1") and child.is_notified, "the notification")
 
 
-def test_a_connection_that_is_lost_counts_as_a_notification_and_the_next_one_listens(session, claim_table):
+def test_lost_connection_counts_as_a_notification_and_the_next_one_listens(session, claim_table):
     child = listening(session, claim_table)
 
     here("SELECT pg_terminate_backend(%s, 10000)", [session.connection.info.backend_pid])
@@ -109,8 +109,8 @@ def test_a_connection_that_is_lost_counts_as_a_notification_and_the_next_one_lis
     assert is_notified(child)
 
 
-def test_behind_a_pooler_it_leaves_that_to_the_supervisor(session, claim_table):
-    """Others would have the session next, and hear of jobs for ever."""
+def test_child_does_not_listen_behind_a_pooler(session, claim_table):
+    """The pooler would hand the listening session to other clients."""
     child = listening(session, claim_table)
     session.close()
     session.connection.is_direct = False
@@ -120,10 +120,10 @@ def test_behind_a_pooler_it_leaves_that_to_the_supervisor(session, claim_table):
     assert (claim_table.vitals().listening_since, child.descriptors, channels(session)) == (0, [], [])
 
 
-def test_a_child_runs_what_it_has_heard_of_though_nobody_wakes_it(claim_table):
-    """It polls every ten minutes here."""
+def test_notified_child_runs_the_job_without_a_supervisor(claim_table):
+    """The poll interval is ten minutes."""
     reader, writer = os.pipe()
-    with os.fdopen(reader) as commands, os.fdopen(writer, "w"):  # no word comes from the supervisor, and it lives
+    with os.fdopen(reader) as commands, os.fdopen(writer, "w"):  # the supervisor is alive but silent
         child = ControlLoop(worker_config(), "test", "test child", claim_table, commands)
         loop = InThread(child.run)
         try:

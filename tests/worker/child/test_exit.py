@@ -1,4 +1,4 @@
-"""How a child gives up claims, retires, and ends."""
+"""How a child handles lost claims, retires and exits."""
 
 import threading
 import time
@@ -11,11 +11,11 @@ from tests.support.helpers import InThread, enqueue, enqueue_jobs, here, row, wa
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-# ---- claims that are lost
+# ---- lost claims
 
 
-def test_a_burst_looks_again_after_a_job_whose_claim_was_lost(make_driver):
-    """It may have enqueued others before."""
+def test_burst_scans_again_after_a_lost_claim(make_driver):
+    """The lost job may have enqueued others."""
     driver = make_driver(burst=True)
     lost = enqueue()
     driver.run_until(lambda: driver.claimer.is_drained)
@@ -29,8 +29,8 @@ def test_a_burst_looks_again_after_a_job_whose_claim_was_lost(make_driver):
     assert row(lost, "status") == ("running",)
 
 
-def test_the_deadline_of_a_lost_job_is_not_written_to_the_place_of_another(make_driver):
-    """Cancelling a statement takes its time; meanwhile the second has ended, and a third has its place."""
+def test_lost_jobs_deadline_is_not_written_to_a_reused_table_entry(make_driver):
+    """While the first task is being interrupted, the second finishes and a third job reuses its entry."""
     driver = make_driver()
     enqueue_jobs(2)
     driver.run_once()
@@ -53,8 +53,8 @@ def test_the_deadline_of_a_lost_job_is_not_written_to_the_place_of_another(make_
     assert deadlines[third] == 0.0
 
 
-def test_a_job_that_was_lost_before_a_slot_began_it_is_forgotten(make_driver):
-    """Otherwise a child that is told to stop would wait for it."""
+def test_job_lost_before_it_started_is_dropped(make_driver):
+    """Otherwise a stopping child would wait for it."""
     driver = make_driver()
     job_id = enqueue()
     driver.run_until(lambda: driver.claims_in_flight)
@@ -68,10 +68,10 @@ def test_a_job_that_was_lost_before_a_slot_began_it_is_forgotten(make_driver):
     assert not driver.published
 
 
-# ---- the end of a child
+# ---- shutdown
 
 
-def test_the_end_of_the_grace_period_is_not_slept_over_while_the_database_is_away(make_driver, monkeypatch):
+def test_loop_wakes_at_the_end_of_the_grace_period_during_an_outage(make_driver, monkeypatch):
     driver = make_driver()
     enqueue()
     driver.run_once()
@@ -87,7 +87,7 @@ def test_the_end_of_the_grace_period_is_not_slept_over_while_the_database_is_awa
 
 
 @pytest.mark.parametrize("burst", [False, True])
-def test_a_child_that_has_run_its_number_of_jobs_looks_for_no_others(make_driver, monkeypatch, burst):
+def test_child_claims_nothing_after_max_jobs(make_driver, monkeypatch, burst):
     driver = make_driver(max_jobs=1, burst=burst)
     enqueue_jobs(3)
     driver.run_once()
@@ -99,8 +99,8 @@ def test_a_child_that_has_run_its_number_of_jobs_looks_for_no_others(make_driver
     assert driver.is_finished
 
 
-def test_a_child_that_uses_too_much_memory_from_its_start_is_not_replaced_before_it_has_run_something(make_driver):
-    """The next one would be as large, and they would follow each other without a pause."""
+def test_child_over_max_memory_runs_one_job_before_retiring(make_driver):
+    """Otherwise equally large children would replace each other endlessly."""
     driver = make_driver(max_memory=1)
     enqueue()
     driver.run_once()
@@ -112,8 +112,8 @@ def test_a_child_that_uses_too_much_memory_from_its_start_is_not_replaced_before
     assert driver.is_finished
 
 
-def test_a_child_whose_number_of_jobs_is_only_buffered_does_not_retire(make_driver):
-    """They go back when no slot is free for them, and it would have run next to none."""
+def test_prefetched_jobs_do_not_count_toward_max_jobs(make_driver):
+    """They may be released, and the child would retire having run almost nothing."""
     driver = make_driver(max_jobs=50)
     driver.expect_short_jobs()
     enqueue_jobs(60)
@@ -123,8 +123,8 @@ def test_a_child_whose_number_of_jobs_is_only_buffered_does_not_retire(make_driv
     assert not driver.loop._recycling.is_retiring
 
 
-def test_a_child_that_waits_for_receivers_at_its_end_shows_that_it_has_not_hung(make_driver):
-    """Else it would be killed after half a minute, and what they have not been told yet would never be said."""
+def test_child_waiting_for_receivers_at_exit_does_not_appear_hung(make_driver):
+    """Otherwise it would be killed after 30 seconds, and the queued signals would never be sent."""
     driver = make_driver(burst=True)
     may_end = threading.Event()
     driver.loop._reporter._receivers._thread = threading.Thread(target=may_end.wait, daemon=True)

@@ -1,4 +1,4 @@
-"""The turns of a child's control loop, one by one."""
+"""A child's control loop, run one iteration at a time."""
 
 import logging
 import time
@@ -36,8 +36,8 @@ def _commit_and_lose_the_connection(connection, jobs):
 # ---- claiming
 
 
-def test_a_wake_up_in_the_middle_of_a_round_is_not_lost(make_driver, monkeypatch):
-    """The round has not seen the job, and would sleep until the next poll, in ten minutes."""
+def test_wakeup_during_a_transaction_is_not_lost(make_driver, monkeypatch):
+    """The scan missed the job, and the next poll is in ten minutes."""
     driver = make_driver()
     scan = driver.claimer._scanner.scan
 
@@ -55,8 +55,8 @@ def test_a_wake_up_in_the_middle_of_a_round_is_not_lost(make_driver, monkeypatch
     driver.run_until(lambda: len(driver.claims_in_flight) == 1)
 
 
-def test_a_child_holds_what_it_has_published_and_never_more_than_fits(make_driver, monkeypatch):
-    monkeypatch.setattr(in_flight, "STALE_SECONDS", 1_000.0)  # no slot runs here, and none is to be missed
+def test_claims_are_published_and_never_exceed_the_table(make_driver, monkeypatch):
+    monkeypatch.setattr(in_flight, "STALE_SECONDS", 1_000.0)  # no slots run here, so don't release prefetched jobs
     driver = make_driver()
     driver.expect_short_jobs()
     enqueue_jobs(2 * MAX_BUFFERED)
@@ -68,8 +68,8 @@ def test_a_child_holds_what_it_has_published_and_never_more_than_fits(make_drive
     assert len(driver.claims_in_flight) == 4 + MAX_BUFFERED
 
 
-def test_jobs_that_find_no_slot_go_back_soon(make_driver, monkeypatch):
-    """The slots' jobs take longer than those before, and another child may have a free slot."""
+def test_stale_prefetched_jobs_are_released(make_driver, monkeypatch):
+    """The running jobs are slower than earlier ones, and another child may have a free slot."""
     monkeypatch.setattr(in_flight, "STALE_SECONDS", 0.0)
     driver = make_driver()
     driver.expect_short_jobs()
@@ -83,8 +83,8 @@ def test_jobs_that_find_no_slot_go_back_soon(make_driver, monkeypatch):
     assert Job.objects.filter(status="pending", attempts=0).count() == 16
 
 
-def test_a_child_asks_for_company_when_its_claims_are_published(make_driver, monkeypatch):
-    """Before that it would look idle, and be the one that is woken."""
+def test_more_jobs_is_sent_after_claims_are_published(make_driver, monkeypatch):
+    """Until then the child appears idle, and would be the one woken."""
     driver = make_driver()
     sent = []
     monkeypatch.setattr(driver.loop._status, "send", lambda message: sent.append((message, len(driver.published))))
@@ -96,8 +96,8 @@ def test_a_child_asks_for_company_when_its_claims_are_published(make_driver, mon
 
 
 @pytest.mark.parametrize("message", [b"", WAKE, SCAN, MORE])
-def test_nothing_is_claimed_while_receivers_are_far_behind_whoever_calls(make_driver, monkeypatch, message):
-    """What they have not been told yet is kept in memory."""
+def test_nothing_is_claimed_while_receivers_are_backlogged(make_driver, monkeypatch, message):
+    """Pending signals are kept in memory."""
     driver = make_driver()
     enqueue()
     monkeypatch.setattr(call_thread, "BACKLOG_THRESHOLD", 0)
@@ -112,8 +112,8 @@ def test_nothing_is_claimed_while_receivers_are_far_behind_whoever_calls(make_dr
 
 
 @pytest.mark.parametrize("event", ["it is told to stop", "the leases may have ended"])
-def test_jobs_that_a_round_has_claimed_go_back_unstarted_if_meanwhile(make_driver, monkeypatch, event):
-    """Nobody renews claims that are not published yet, so another worker may have recovered them."""
+def test_claimed_jobs_are_released_if_they_can_no_longer_start(make_driver, monkeypatch, event):
+    """Unpublished claims are not renewed, so another worker may have recovered them."""
     driver = make_driver()
     job_id = enqueue()
     run = driver.loop._transaction.run
@@ -134,11 +134,11 @@ def test_jobs_that_a_round_has_claimed_go_back_unstarted_if_meanwhile(make_drive
     driver.run_until(lambda: row(job_id, "status", "attempts") == ("pending", 0))
 
 
-# ---- settling
+# ---- finalizing
 
 
-def test_what_has_ended_is_written_before_the_child_looks_for_more(make_driver):
-    """Nobody has said that there is more, and an ending by itself is one statement."""
+def test_outcomes_are_written_before_the_next_scan(make_driver):
+    """The scan is not urgent, and a single outcome needs only one statement."""
     driver = make_driver(concurrency=1)
     job_id = enqueue()
     driver.run_until(lambda: driver.claims_in_flight)
@@ -152,8 +152,8 @@ def test_what_has_ended_is_written_before_the_child_looks_for_more(make_driver):
     driver.run_until(lambda: driver.claimer.idle_since)
 
 
-def test_what_a_child_collects_at_once_is_one_lesson_for_its_pacing(make_driver, monkeypatch):
-    """Of thousands of short jobs some stand still while another thread runs; where they stand must not matter."""
+def test_jobs_collected_together_are_one_prefetch_sample(make_driver, monkeypatch):
+    """A few of many short jobs are delayed by other threads. Their position in the batch must not matter."""
     driver = make_driver(concurrency=1)
     driver.expect_short_jobs()
     enqueue_jobs(100)
@@ -167,8 +167,8 @@ def test_what_a_child_collects_at_once_is_one_lesson_for_its_pacing(make_driver,
     assert samples == [100]
 
 
-def test_what_cannot_be_settled_takes_the_place_of_other_jobs_in_the_end(make_driver):
-    """Someone who locks running rows for an hour must not make a child hold more than it can publish."""
+def test_busy_outcomes_count_toward_the_claim_limit(make_driver):
+    """Long-held locks on running rows must not make a child hold more claims than it can publish."""
     driver = make_driver()
     driver.expect_short_jobs()
     enqueue_jobs(3 * MAX_BUFFERED)
@@ -186,8 +186,8 @@ def test_what_cannot_be_settled_takes_the_place_of_other_jobs_in_the_end(make_dr
     driver.run_until(lambda: Job.objects.filter(status="done").count() == max_claims(4))
 
 
-def test_an_ending_whose_row_someone_holds_keeps_no_other_job_from_being_claimed(make_driver):
-    """A person may hold it for an hour."""
+def test_locked_outcome_does_not_block_claims(make_driver):
+    """An operator may hold the lock for an hour."""
     driver = make_driver()
     locked = enqueue()
     driver.run_until(lambda: driver.claims_in_flight)
@@ -206,8 +206,8 @@ def test_an_ending_whose_row_someone_holds_keeps_no_other_job_from_being_claimed
     driver.run_until(lambda: row(locked, "status") == ("done",))
 
 
-def test_a_child_wakes_up_for_a_job_that_is_retried(make_driver):
-    """No look has seen that job, and the next poll is in ten minutes."""
+def test_child_wakes_up_for_a_retry(make_driver):
+    """No scan has seen the job, and the next poll is in ten minutes."""
     driver = make_driver()
     enqueue()
     driver.run_until(lambda: driver.claims_in_flight and driver.claimer.idle_since)
@@ -218,11 +218,11 @@ def test_a_child_wakes_up_for_a_job_that_is_retried(make_driver):
     assert driver.run_once() <= 5.0
 
 
-# ---- when the database fails
+# ---- database errors
 
 
-def test_jobs_of_a_claim_that_needs_no_transaction_go_back_when_what_follows_it_fails(make_driver, monkeypatch):
-    """They are committed, and nobody would run them before their lease ends."""
+def test_autocommit_claim_is_released_when_the_next_query_fails(make_driver, monkeypatch):
+    """The claim is committed, so the job would otherwise wait for its lease to expire."""
     driver = make_driver()
     job_id = enqueue()
     with monkeypatch.context() as patch:
@@ -236,8 +236,8 @@ def test_jobs_of_a_claim_that_needs_no_transaction_go_back_when_what_follows_it_
     assert row(job_id, "attempts") == (1,)
 
 
-def test_jobs_of_a_claim_that_was_rolled_back_are_not_run(make_driver, monkeypatch):
-    """What has ended is written all the same, one by one."""
+def test_rolled_back_claims_are_not_run(make_driver, monkeypatch):
+    """The finished jobs are still finalized, separately."""
     driver = make_driver(concurrency=2)
     ended, following = enqueue_jobs(2, priority=1), enqueue_jobs(2)
     driver.run_until(lambda: len(driver.claims_in_flight) == 2)
@@ -252,8 +252,8 @@ def test_jobs_of_a_claim_that_was_rolled_back_are_not_run(make_driver, monkeypat
     assert {row(job_id, "status", "attempts") for job_id in following} == {("pending", 0)}
 
 
-def test_after_a_look_that_failed_a_child_claims_at_once(make_driver):
-    """Nobody asks for that look a second time."""
+def test_child_claims_immediately_after_a_failed_scan(make_driver):
+    """The scan request is not repeated."""
     driver = make_driver()
     driver.run_until(lambda: driver.claimer.idle_since)
     job_id = enqueue()
@@ -265,7 +265,7 @@ def test_after_a_look_that_failed_a_child_claims_at_once(make_driver):
     driver.run_until(lambda: driver.ids_in_flight == {job_id})
 
 
-def test_an_outage_without_a_claim_in_doubt_leaves_no_names_to_look_after(make_driver, monkeypatch):
+def test_outage_without_an_unconfirmed_claim_leaves_no_old_names(make_driver, monkeypatch):
     driver = make_driver()
     enqueue()
     driver.run_until(lambda: driver.claims_in_flight)
@@ -280,9 +280,7 @@ def test_an_outage_without_a_claim_in_doubt_leaves_no_names_to_look_after(make_d
     assert not driver.names.has_old
 
 
-def test_a_claim_whose_commit_was_not_answered_goes_back_also_after_an_outage_longer_than_its_lease(
-    make_driver, monkeypatch
-):
+def test_unconfirmed_claim_is_released_after_an_outage_longer_than_its_lease(make_driver, monkeypatch):
     driver = make_driver(lease=1.0)
     job_id = enqueue()
     with monkeypatch.context() as patch:
@@ -290,7 +288,7 @@ def test_a_claim_whose_commit_was_not_answered_goes_back_also_after_an_outage_lo
         driver.run_once()
     assert row(job_id, "status", "claimed_by") == ("running", "test/1")
     clock = time.monotonic
-    monkeypatch.setattr(time, "monotonic", lambda: clock() + 30)  # the database is away for that long
+    monkeypatch.setattr(time, "monotonic", lambda: clock() + 30)  # the length of the outage
     with monkeypatch.context() as patch:
         driver.refuse_connections(patch)
         driver.run_once()
@@ -298,13 +296,13 @@ def test_a_claim_whose_commit_was_not_answered_goes_back_also_after_an_outage_lo
 
     driver.run_once()
 
-    # Released, its attempt refunded, and claimed once more in the same round.
+    # Released with its attempt refunded, then claimed again in the same transaction.
     assert driver.claims_in_flight == {Claim(job_id, 3)}
     assert row(job_id, "attempts", "claimed_by") == (1, "test/2")
 
 
-def test_a_name_that_another_begins_with_gives_nothing_of_that_back(make_driver):
-    """test/1 is the beginning of test/10, and what is claimed under that may be under way."""
+def test_old_name_does_not_release_claims_of_a_longer_name(make_driver):
+    """test/1 is a prefix of test/10, whose jobs may be running."""
     driver = make_driver()
     for _ in range(9):
         driver.names.claiming()
@@ -318,7 +316,7 @@ def test_a_name_that_another_begins_with_gives_nothing_of_that_back(make_driver)
     assert row(job_id, "status", "claim_version", "claimed_by") == ("running", 1, "test/10")
 
 
-def test_an_error_that_only_a_claim_meets_is_told_at_once_as_a_warning(make_driver, caplog):
+def test_error_that_only_affects_claims_is_logged_once_as_a_warning(make_driver, caplog):
     driver = make_driver()
     enqueue()
     here("ALTER TABLE django_pgqueue_jobattempt RENAME TO elsewhere")
@@ -335,7 +333,7 @@ def test_an_error_that_only_a_claim_meets_is_told_at_once_as_a_warning(make_driv
     assert "manage.py migrate" in caplog.text
 
 
-def test_a_round_that_failed_after_its_claim_neither_ends_a_burst_nor_waits_for_the_poll(make_driver, monkeypatch):
+def test_failure_after_a_claim_neither_ends_a_burst_nor_waits_for_the_poll(make_driver, monkeypatch):
     driver = make_driver(burst=True)
     enqueue()
     with monkeypatch.context() as patch:

@@ -1,4 +1,4 @@
-"""What is said of attempts that have ended, and by receivers that misbehave."""
+"""Logging outcomes and sending ``task_finished``, with receivers that misbehave."""
 
 import logging
 import threading
@@ -28,7 +28,7 @@ def running():
 
 
 def call_and_wait(running, receiver):
-    """Have *receiver* called, and return once it was."""
+    """Queue *receiver* and wait until it has been called."""
     called = threading.Event()
 
     def call():
@@ -42,7 +42,7 @@ def call_and_wait(running, receiver):
 
 
 @pytest.mark.parametrize("error", [ValueError, SystemExit, KeyboardInterrupt])
-def test_a_receiver_that_raises_whatever_it_is_does_not_silence_those_after_it(running, error):
+def test_raising_receiver_does_not_stop_later_ones(running, error):
     def broken():
         raise error
 
@@ -53,7 +53,7 @@ def test_a_receiver_that_raises_whatever_it_is_does_not_silence_those_after_it(r
     assert received == ["still here"]
 
 
-def test_a_language_that_a_receiver_activates_does_not_reach_the_next_one(running):
+def test_activated_language_does_not_leak_to_the_next_receiver(running):
     languages = []
     call_and_wait(running, lambda: translation.activate("de"))
     call_and_wait(running, lambda: languages.append(translation.get_language()))
@@ -61,7 +61,7 @@ def test_a_language_that_a_receiver_activates_does_not_reach_the_next_one(runnin
     assert languages == ["en-us"]
 
 
-def test_it_says_when_it_is_far_behind(running, monkeypatch):
+def test_is_backlogged(running, monkeypatch):
     monkeypatch.setattr(call_thread, "BACKLOG_THRESHOLD", 3)
     may_continue = threading.Event()
     call_and_wait(running, lambda: None)
@@ -76,7 +76,7 @@ def test_it_says_when_it_is_far_behind(running, monkeypatch):
 
 @pytest.fixture
 def stuck(monkeypatch):
-    """An announcer with a receiver that returns only at the end of the test, and the log lines that it has written."""
+    """Yield a reporter whose receiver blocks until the test ends, with the outcomes logged and received."""
     may_return = threading.Event()
     written, received = [], []
 
@@ -94,15 +94,15 @@ def stuck(monkeypatch):
         reporter.stop(always)
 
 
-def test_a_receiver_that_does_not_return_keeps_no_line_from_the_log(stuck):
+def test_blocked_receiver_does_not_delay_the_log(stuck):
     stuck.reporter.report([(None, 1), (None, 2)])
     stuck.reporter.report([(None, 3)])
 
     wait_until(lambda: stuck.written == [1, 2, 3], "all lines")
 
 
-def test_a_receiver_that_does_not_return_is_waited_for_only_so_long(stuck, monkeypatch, caplog):
-    """A mail server that accepts connections and is silent would stop the queue, or fill the memory."""
+def test_hung_receiver_stops_holding_back_claims(stuck, monkeypatch, caplog):
+    """An unresponsive mail server would otherwise stop the queue or exhaust memory."""
     monkeypatch.setattr(call_thread, "BACKLOG_THRESHOLD", 3)
     stuck.reporter.report([(None, number) for number in range(4)])
     wait_until(lambda: stuck.received == [0], "the first call")

@@ -1,8 +1,7 @@
 """
-Falling asleep, being rung, and leaving: the doorbell's turns, one by one, in this process and on real connections.
+Taking idle locks, being notified and handing over, one dispatcher iteration at a time, on real connections.
 
-Two people act: workers, whose children here are two moments that the test sets, and those who enqueue. Whatever could
-happen between two turns happens there because the test says so.
+Each worker's child is simulated by setting its vitals, so the tests control every interleaving with enqueues.
 """
 
 import os
@@ -57,19 +56,19 @@ NEVER, NOW = 0.0, time.monotonic
 
 
 class Worker:
-    """A doorbell on connections of its own. Its one child rests, or has all its slots taken, as the test says."""
+    """A dispatcher with its own connections and one simulated child."""
 
     def __init__(self, *names, excluded=(), **changes):
         queues = Queues(tuple(names), tuple(excluded))
-        self.said = []  # to the child
+        self.sent = []  # sent to the child
         self.takes_jobs = True
         self._vitals = Vitals()
         self._session = Session("default", "test listener")
         self.dispatcher = Dispatcher(
             worker_config(queues=queues, **changes),
             children=lambda: [self],
-            wake=lambda: self.said.append("claim"),
-            scan=lambda: self.said.append("scan"),
+            wake=lambda: self.sent.append("claim"),
+            scan=lambda: self.sent.append("scan"),
             waiter=Session("default", "test bell"),
         )
         self.connect()
@@ -94,28 +93,28 @@ class Worker:
         self._vitals = self._vitals._replace(**times)
 
     def listens(self):
-        """The child is alone, and listens by itself."""
+        """Make the child listen for notifications directly."""
         self._vitals = self._vitals._replace(listening_since=NOW())
 
-    def rests(self):
-        """The child has looked, and has a free slot and nothing for it."""
+    def idles(self):
+        """Make the child scan and become idle."""
         self._vitals = self._vitals._replace(idle_since=NOW(), database_ok_at=NOW())
         return self
 
     def finds(self, *, all_it_wanted=False):
-        """The child has found a job, and perhaps as many as it has slots."""
+        """Make the child find a job, or enough to fill its slots."""
         now = NOW()
         self._vitals = self._vitals._replace(database_ok_at=now, idle_since=NEVER if all_it_wanted else now)
         return self
 
     def scanned(self, started_at, *, has_found):
-        """The child has looked, at the moment *began*, for one job."""
+        """Record that the child asked for one job at *started_at*."""
         self._vitals = self._vitals._replace(database_ok_at=NOW(), idle_since=NEVER if has_found else started_at)
 
-    # ---- the doorbell
+    # ---- the dispatcher
 
     def run_once(self):
-        """What the child was told since the last turn: after whatever was heard, and the turn."""
+        """Deliver pending notifications and run one iteration. Return what was sent to the child."""
         self.connection.execute("SELECT 1")
         received, self._received[:] = list(self._received), []
         if any(notification.channel == HANDOVER_CHANNEL for notification in received):
@@ -124,31 +123,31 @@ class Worker:
         if self.notification_count:
             self.dispatcher.job_enqueued()
         self.dispatcher.run_once()
-        said, self.said = self.said, []
-        return said
+        sent, self.sent = self.sent, []
+        return sent
 
-    def run_until(self, said):
-        """Turn until the child is told *said*."""
-        wait_until(lambda: said in self.run_once(), f"the child to be told to {said}")
+    def run_until(self, message):
+        """Run iterations until *message* is sent to the child."""
+        wait_until(lambda: message in self.run_once(), f"the child to be told to {message}")
 
     def run_until_asleep(self):
-        """Turn, with a child that looks and rests, until all locks are there."""
-        wait_until(lambda: self.rests().run_once() is not None and self.sleeps(), "it to sleep")
+        """Run iterations with an idle child until all locks are held."""
+        wait_until(lambda: self.idles().run_once() is not None and self.sleeps(), "it to sleep")
 
     def sleeps(self):
         """Whether this worker holds all locks that it needs."""
         return self.dispatcher.locks.are_complete
 
     def fall_asleep(self):
-        assert self.rests().run_once() == ["scan"]
+        assert self.idles().run_once() == ["scan"]
         assert self.sleeps()
-        self.rests().run_once()
+        self.idles().run_once()
         return self
 
 
 @pytest.fixture
 def worker(monkeypatch):
-    monkeypatch.setattr(dispatcher_module, "NO_RESPONSE_SECONDS", 1000.0)  # however slow the machine is
+    monkeypatch.setattr(dispatcher_module, "NO_RESPONSE_SECONDS", 1000.0)  # tolerate slow machines
     wait_until(lambda: advisory_locks() == 0, "the server to notice that workers of earlier tests are gone")
     made = []
 
@@ -171,7 +170,7 @@ def advisory_locks():
 
 @contextmanager
 def in_flight(**changes):
-    """An enqueue, by someone else, whose transaction ends with the block."""
+    """Enqueue a job on another connection, and commit when the block exits."""
     with second_connection() as connection:
         sql(connection, "BEGIN")
         insert_job(connection, new_job(**changes))
@@ -180,17 +179,17 @@ def in_flight(**changes):
 
 
 class TestAcquiringLocks:
-    def test_a_worker_that_rests_looks_once_more_when_enqueues_can_see_that_it_sleeps(self, worker):
+    def test_idle_worker_scans_again_after_taking_its_locks(self, worker):
         sleeper = worker()
 
         assert sleeper.run_once() == []
-        assert sleeper.rests().run_once() == ["scan"]
-        assert sleeper.rests().run_once() == []
+        assert sleeper.idles().run_once() == ["scan"]
+        assert sleeper.idles().run_once() == []
 
         enqueue()
         assert sleeper.run_once() == ["claim"]
 
-    def test_while_nobody_sleeps_an_enqueue_notifies_nobody(self, worker):
+    def test_enqueue_does_not_notify_while_no_worker_is_idle(self, worker):
         awake = worker().finds(all_it_wanted=True)
         awake.run_once()
 
@@ -199,27 +198,27 @@ class TestAcquiringLocks:
         assert awake.run_once() == []
         assert advisory_locks() == 0
 
-    def test_an_enqueue_in_flight_is_waited_for_and_found_by_the_look_that_follows(self, worker, monkeypatch):
+    def test_uncommitted_enqueue_is_awaited_and_found_by_the_next_scan(self, worker, monkeypatch):
         monkeypatch.setattr(idle_locks, "WAIT_SECONDS", PATIENCE_SECONDS)
-        sleeper = worker().rests()
+        sleeper = worker().idles()
         with in_flight():
-            assert "scan" in sleeper.run_once()  # for others that were in flight before, now and then
+            assert "scan" in sleeper.run_once()  # periodic scans find other enqueues that commit meanwhile
             assert not sleeper.sleeps()
             wait_for_lock_wait(connections["default"], sleeper.dispatcher.locks._waiting.info.backend_pid)
 
-            enqueue()  # a queued waiter is as good as one who sleeps
+            enqueue()  # a waiter counts as holding the lock
             assert "claim" in sleeper.run_once()
 
         wait_until(lambda: "scan" in sleeper.run_once() and sleeper.sleeps(), "the lock")
         sleeper.run_once()
-        sleeper.rests()
+        sleeper.idles()
         sleeper.run_once()
         enqueue()
         assert sleeper.run_once() == ["claim"]
 
-    def test_a_wait_that_takes_long_ends_begins_again_and_looks_meanwhile(self, worker, monkeypatch):
+    def test_long_lock_wait_times_out_and_restarts(self, worker, monkeypatch):
         monkeypatch.setattr(idle_locks, "WAIT_SECONDS", 0.05)
-        sleeper = worker().rests()
+        sleeper = worker().idles()
         with in_flight():
             waits = set()
 
@@ -233,8 +232,8 @@ class TestAcquiringLocks:
 
         sleeper.run_until_asleep()
 
-    def test_a_savepoint_that_is_rolled_back_does_not_let_the_others_job_be_missed(self, worker):
-        sleeper = worker().rests()
+    def test_rolled_back_savepoint_keeps_the_lock_for_earlier_jobs(self, worker):
+        sleeper = worker().idles()
         with transaction.atomic():
             enqueue()
             with transaction.atomic():
@@ -245,8 +244,8 @@ class TestAcquiringLocks:
 
         sleeper.run_until_asleep()
 
-    def test_jobs_of_the_future_ring_when_they_are_due_before_it_may_look_by_itself(self, worker):
-        """With POLL_SECONDS of an hour, and chance: such a job would wait for the next look."""
+    def test_future_jobs_notify_if_due_before_the_latest_possible_poll(self, worker):
+        """With POLL_SECONDS of an hour plus jitter, such a job would otherwise wait for the next poll."""
         sleeper = worker().fall_asleep()
         times = here("SELECT clock_timestamp() + interval '72 min', clock_timestamp() + interval '76 min'")[0]
 
@@ -256,7 +255,7 @@ class TestAcquiringLocks:
         assert sleeper.run_once() == ["claim"]
 
 
-def test_a_look_answers_the_rings_before_it_and_no_later_one():
+def test_scan_acknowledges_only_earlier_notifications():
     pending = PendingNotifications()
     pending.add(1.0)
     pending.add(3.0)
@@ -269,7 +268,7 @@ def test_a_look_answers_the_rings_before_it_and_no_later_one():
 
 
 class TestHandover:
-    def test_single_jobs_wake_it_again_and_again_and_it_sleeps_on(self, worker):
+    def test_single_jobs_cause_no_handover(self, worker):
         sleeper = worker().fall_asleep()
 
         for _ in range(20):
@@ -279,7 +278,7 @@ class TestHandover:
 
         assert sleeper.sleeps()
 
-    def test_a_child_that_listens_by_itself_is_not_woken_for_what_it_has_heard(self, worker, monkeypatch):
+    def test_directly_listening_child_is_not_woken(self, worker, monkeypatch):
         monkeypatch.setattr(dispatcher_module, "HAND_OVER_SECONDS", 1000.0)
         sleeper = worker().fall_asleep()
         assert sleeper.vitals().leader_since
@@ -291,7 +290,7 @@ class TestHandover:
 
         assert sleeper.run_once() == []
 
-    def test_a_child_that_has_heard_and_looked_before_its_supervisor_knew_is_not_taken_for_dead(self, worker):
+    def test_child_that_scanned_before_its_supervisor_was_notified_causes_no_handover(self, worker):
         sleeper = worker().fall_asleep()
         sleeper.listens()
         leader_since = sleeper.vitals().leader_since
@@ -300,14 +299,14 @@ class TestHandover:
 
         assert sleeper.run_once() == []
         sleeper.run_until("scan")
-        sleeper.rests().run_once()
+        sleeper.idles().run_once()
 
         assert sleeper.vitals().leader_since == leader_since
         assert sleeper.dispatcher._pending.since is None
 
-    def test_one_that_is_rung_and_has_no_free_slot_hands_over(self, worker):
-        leader, other = worker().fall_asleep(), worker().rests()
-        assert other.run_once() == []  # another one is the leader, and one of them is enough
+    def test_leader_without_a_free_slot_hands_over_when_notified(self, worker):
+        leader, other = worker().fall_asleep(), worker().idles()
+        assert other.run_once() == []  # only the leader takes locks
         leader.finds(all_it_wanted=True).run_once()
         assert leader.sleeps()
 
@@ -318,8 +317,8 @@ class TestHandover:
         assert other.run_once() == ["scan"]
         assert other.sleeps()
 
-    def test_one_that_finds_more_than_it_can_take_hands_over(self, worker):
-        leader, other = worker().fall_asleep(), worker().rests()
+    def test_leader_with_more_jobs_than_slots_hands_over(self, worker):
+        leader, other = worker().fall_asleep(), worker().idles()
         other.run_once()
         leader.finds(all_it_wanted=True)
 
@@ -328,9 +327,9 @@ class TestHandover:
 
         assert other.run_once() == ["scan"]
 
-    def test_one_whose_children_do_not_answer_hands_over(self, worker, monkeypatch):
+    def test_leader_with_unresponsive_children_hands_over(self, worker, monkeypatch):
         monkeypatch.setattr(dispatcher_module, "NO_RESPONSE_SECONDS", 0.05)
-        leader, other = worker().fall_asleep(), worker().rests()
+        leader, other = worker().fall_asleep(), worker().idles()
         other.run_once()
 
         enqueue()
@@ -338,22 +337,22 @@ class TestHandover:
         wait_until(lambda: leader.run_once() or not leader.dispatcher.locks.leader_since, "it to leave")
 
         assert other.run_once() == ["scan"]
-        assert leader.run_once() == []  # it does not take back what it has just given away
+        assert leader.run_once() == []  # it does not retake the locks at once
 
-    def test_one_that_stops_hands_over_and_sleeps_no_more(self, worker):
-        leader, other = worker().fall_asleep(), worker().rests()
+    def test_stopping_leader_hands_over_and_takes_no_more_locks(self, worker):
+        leader, other = worker().fall_asleep(), worker().idles()
         other.run_once()
 
         leader.dispatcher.retire()
         leader.run_once()
 
         assert other.run_once() == ["scan"]
-        leader.rests().run_once()
+        leader.idles().run_once()
         assert not leader.dispatcher.locks.leader_since
 
-    def test_one_that_waits_for_an_enqueue_in_flight_hands_over_too(self, worker, monkeypatch, libpq):
+    def test_leader_can_hand_over_during_a_lock_wait(self, worker, monkeypatch, libpq):
         monkeypatch.setattr(idle_locks, "WAIT_SECONDS", 0.2)
-        leader = worker().rests()
+        leader = worker().idles()
         with in_flight():
             wait_until(lambda: leader.run_once() is not None and leader.dispatcher.locks.waiting_since, "it to wait")
 
@@ -364,21 +363,21 @@ class TestHandover:
 
 
 class TestSeveralWorkers:
-    def test_of_those_with_the_same_queues_one_alone_is_woken(self, worker):
+    def test_only_one_worker_with_the_same_queues_is_woken(self, worker):
         sleepers = [worker(excluded=["a", "b"]) for _ in range(3)]
         for sleeper in sleepers:
-            sleeper.rests().run_once()
-            sleeper.rests().run_once()
+            sleeper.idles().run_once()
+            sleeper.idles().run_once()
 
         enqueue(queue_name="c")
 
         assert [sleeper.run_once() for sleeper in sleepers] == [["claim"], [], []]
 
-    def test_those_with_other_queues_hear_the_bell_whoever_has_the_lock(self, worker):
-        """The lock of "any queue" is one, and who has it need not serve the queue."""
+    def test_leader_is_notified_when_another_worker_holds_the_lock(self, worker):
+        """There is one lock for all queues, and its holder may not serve the job's queue."""
         first, second = worker(excluded=["b"]).fall_asleep(), worker()
-        assert second.rests().run_once() == ["scan"] or second.dispatcher.locks.leader_since
-        second.rests().run_once()
+        assert second.idles().run_once() == ["scan"] or second.dispatcher.locks.leader_since
+        second.idles().run_once()
 
         enqueue(queue_name="b")
 
@@ -386,7 +385,7 @@ class TestSeveralWorkers:
         assert first.dispatcher.locks._held == {ANY_KEY}
         assert second.dispatcher.locks._held == set()
 
-    def test_a_named_queue_has_a_lock_of_its_own(self, worker):
+    def test_named_queue_has_its_own_lock(self, worker):
         mail, slow = worker("email").fall_asleep(), worker("slow", "slower").fall_asleep()
 
         enqueue(queue_name="default")
@@ -396,7 +395,7 @@ class TestSeveralWorkers:
         enqueue(queue_name="slower")
         assert "claim" in slow.run_once()
 
-    def test_a_worker_of_many_queues_sleeps_on_the_lock_of_any(self, worker):
+    def test_worker_with_many_queues_takes_the_lock_for_all(self, worker):
         many = worker(*(f"queue {n}" for n in range(50))).fall_asleep()
 
         enqueue(queue_name="queue 49")
@@ -404,19 +403,19 @@ class TestSeveralWorkers:
         assert many.run_once() == ["claim"]
         assert advisory_locks() == 2
 
-    def test_the_next_one_is_woken_after_the_death_of_the_first(self, worker, monkeypatch):
+    def test_another_worker_takes_over_when_the_leader_dies(self, worker, monkeypatch):
         monkeypatch.setattr(idle_locks, "RETRY_SECONDS", 0.05)
-        leader, other = worker().fall_asleep(), worker().rests()
+        leader, other = worker().fall_asleep(), worker().idles()
         other.run_once()
 
         here("SELECT pg_terminate_backend(%s)", [leader.connection.info.backend_pid])
-        enqueue()  # unheard by both
+        enqueue()  # neither is notified
 
-        wait_until(lambda: "scan" in other.rests().run_once(), "the other to look")
+        wait_until(lambda: "scan" in other.idles().run_once(), "the other to look")
         assert other.sleeps()
 
-    def test_a_scheduled_job_that_a_second_enqueue_has_found_does_not_ring(self, worker):
-        """A wish that comes again and again, for a job that waits half a minute for all of them."""
+    def test_duplicate_of_a_future_job_does_not_notify(self, worker):
+        """This is debouncing: repeated enqueues of a job that is due in 30 seconds."""
         later = timezone.now() + timedelta(seconds=30)
         tasks.add.using(job_key="k", run_after=later).enqueue(1, 2)
         sleeper = worker().fall_asleep()
@@ -426,8 +425,8 @@ class TestSeveralWorkers:
 
         assert sleeper.run_once() == []
 
-    def test_a_pending_job_that_a_second_enqueue_has_found_rings_at_the_commit(self, worker):
-        """Until then claims pass over it."""
+    def test_duplicate_of_a_pending_job_notifies_at_commit(self, worker):
+        """Claims skip the locked job until then."""
         tasks.add.using(job_key="k").enqueue(1, 2)
         sleeper = worker().fall_asleep()
 
@@ -438,7 +437,7 @@ class TestSeveralWorkers:
         assert sleeper.run_once() == ["claim"]
 
     @pytest.mark.parametrize("names", [(), ("default",)], ids=["all queues", "one queue"])
-    def test_jobs_that_are_given_back_ring_once(self, worker, names):
+    def test_released_jobs_notify_once(self, worker, names):
         enqueue_jobs(4)
         claims = claim_jobs(4)
         sleeper = worker(*names).fall_asleep()
@@ -450,18 +449,18 @@ class TestSeveralWorkers:
 
 
 class TestLostConnections:
-    def test_a_wait_whose_connection_is_lost_is_an_error(self, worker, monkeypatch):
+    def test_connection_lost_during_a_lock_wait_raises(self, worker, monkeypatch):
         monkeypatch.setattr(idle_locks, "RESPONSE_SECONDS", 10_000.0)
-        sleeper = worker().rests()
+        sleeper = worker().idles()
         with in_flight():
             sleeper.run_once()
             here("SELECT pg_terminate_backend(%s)", [sleeper.dispatcher.locks._waiting.info.backend_pid])
 
             with pytest.raises(psycopg.OperationalError):
-                wait_until(lambda: sleeper.rests().run_once() and False, "the end of the connection")
+                wait_until(lambda: sleeper.idles().run_once() and False, "the end of the connection")
 
-    def test_a_table_that_was_made_anew_has_other_locks(self, worker):
-        """As after pg_restore --clean: enqueues would see nobody asleep, and each job wait for a poll."""
+    def test_recreated_table_is_detected(self, worker):
+        """After pg_restore --clean the lock ids differ, so enqueues would not notify and jobs would wait for a poll."""
         sleeper = worker().fall_asleep()
         sleeper.dispatcher.locks.check()
 
@@ -474,8 +473,8 @@ class TestLostConnections:
             here("DROP TABLE django_pgqueue_job")
             here("ALTER TABLE job_of_before RENAME TO django_pgqueue_job")
 
-    def test_a_lock_that_was_waited_for_is_minded(self, worker):
-        sleeper = worker().rests()
+    def test_losing_the_connection_of_an_awaited_lock_raises(self, worker):
+        sleeper = worker().idles()
         with in_flight():
             sleeper.run_once()
         sleeper.run_until_asleep()
@@ -484,25 +483,25 @@ class TestLostConnections:
 
         assert sleeper.dispatcher.locks.descriptors
         with pytest.raises(psycopg.OperationalError):
-            wait_until(lambda: sleeper.rests().run_once() and False, "the end of the connection")
+            wait_until(lambda: sleeper.idles().run_once() and False, "the end of the connection")
 
-    def test_the_locks_of_a_session_that_only_the_server_still_has_go_with_it(self, worker):
-        """As when the network has swallowed a connection: the server might keep it for hours."""
+    def test_reconnecting_terminates_the_lost_session_and_its_locks(self, worker):
+        """After a network failure the server might keep the session for hours."""
         sleeper = worker().fall_asleep()
-        lost = sleeper.connection  # is not closed
+        lost = sleeper.connection  # stays open
         sleeper.dispatcher.close()
         sleeper._session = Session("default", "test listener")
 
         sleeper.connect()
 
-        assert sleeper.rests().run_once() == ["scan"]
+        assert sleeper.idles().run_once() == ["scan"]
         assert sleeper.sleeps()
         lost.close()
 
 
 class TestOption:
     @pytest.mark.parametrize(("notify", "received"), [("asleep", 0), ("always", 1), ("never", 0)])
-    def test_while_nobody_sleeps(self, settings, notify, received):
+    def test_notifications_while_no_worker_is_idle(self, settings, notify, received):
         settings.TASKS = {"default": backend(NOTIFY=notify)}
         with second_connection() as listener:
             pending = []
@@ -511,17 +510,17 @@ class TestOption:
 
             tasks.add.enqueue(1, 2)
             tasks.add.enqueue_many([[1, 2]] * 3)
-            sql(listener, "SELECT 1")  # with whose answer comes what was committed before
+            sql(listener, "SELECT 1")  # delivers the notifications committed so far
 
         assert len(pending) == 2 * received
 
-    def test_a_worker_told_never_to_notify_does_not_sleep(self, worker):
+    def test_never_makes_a_worker_take_no_locks(self, worker):
         poller = worker(notify="never")
 
-        assert poller.rests().run_once() == []
+        assert poller.idles().run_once() == []
         assert advisory_locks() == 0
 
-    def test_told_never_to_notify_an_enqueue_does_not_even_if_somebody_sleeps(self, settings, worker):
+    def test_never_suppresses_notifications_despite_an_idle_worker(self, settings, worker):
         settings.TASKS = {"default": backend(NOTIFY="never")}
         sleeper = worker().fall_asleep()
 
@@ -533,7 +532,7 @@ class TestOption:
 
     @pytest.mark.parametrize(("notify", "can_prepare"), [("asleep", False), ("never", True)])
     def test_only_a_transaction_that_did_not_notify_can_be_prepared(self, settings, notify, can_prepare):
-        """The reason for "never"."""
+        """This is why "never" exists."""
         settings.TASKS = {"default": backend(NOTIFY=notify)}
         with second_connection() as sleeper:
             fall_asleep(sleeper)
@@ -550,7 +549,7 @@ class TestOption:
         assert Job.objects.count() == can_prepare
 
     @pytest.mark.parametrize("action", ["cancel", "requeue", "unhold"])
-    def test_what_people_do_to_jobs_can_be_prepared_then(self, settings, action):
+    def test_operator_actions_can_be_prepared_with_never(self, settings, action):
         settings.TASKS = {"default": backend(NOTIFY="never")}
         with second_connection() as sleeper:
             fall_asleep(sleeper)
@@ -568,7 +567,7 @@ class TestOption:
 
 @pytest.mark.direct("behind a pooler nobody sleeps")
 class TestProcesses:
-    """Real workers, which look by themselves every ten minutes."""
+    """Real workers that poll every ten minutes."""
 
     def start_two(self, start_worker):
         workers = [start_worker("--concurrency", "1", POLL_SECONDS="600").wait_ready() for _ in range(2)]
@@ -592,7 +591,7 @@ class TestProcesses:
         with barrier(72) as lock:
             mark_and_wait_for.enqueue("in hand", 72)
             wait_for_mark("in hand")
-            first.signal(SIGTERM)  # one of the two has that job
+            first.signal(SIGTERM)  # either worker may be running that job
 
             leave_mark.enqueue("next")
             lock.release()
@@ -600,7 +599,7 @@ class TestProcesses:
 
         assert (first.wait(), second.stop()) == (0, 0)
 
-    def test_when_the_one_that_sleeps_is_killed_another_takes_its_place(self, start_worker):
+    def test_another_worker_takes_over_when_the_leader_is_killed(self, start_worker):
         workers = self.start_two(start_worker)
         [supervisor] = sleeping_supervisors()
         [killed] = [worker for worker in workers if worker.pid == supervisor]
@@ -628,11 +627,11 @@ class TestProcesses:
 
         assert worker.stop() == 0
 
-    def test_one_of_many_idle_children_looks_for_a_job(self, start_worker):
+    def test_only_one_of_many_idle_children_scans_for_a_job(self, start_worker):
         """Each job costs few statements, however many children there are."""
         jobs, children = 20, 4
         [(tomorrow,)] = here("SELECT clock_timestamp() + interval '1 day'")
-        enqueue(run_after=tomorrow)  # so that each child knows the band, and sends a claim whenever it is woken
+        enqueue(run_after=tomorrow)  # so each child knows the range, and claims whenever it is woken
         with Proxy.to_database() as proxy:
             worker = start_worker("--processes", f"{children}", DATABASE_URL=proxy.url, POLL_SECONDS="600")
             wait_until(lambda: worker.log.count("is ready") == children, "all children")
@@ -652,8 +651,10 @@ class TestProcesses:
 class TestRandomized:
     def test_no_wake_up_is_missed(self, worker, monkeypatch):
         """
-        Workers and enqueues at random, in short and long transactions. No worker looks, or tries the locks again,
-        unless it is told to: each job is run because someone was rung, or looked when he fell asleep.
+        Run workers and enqueues at random, in short and long transactions.
+
+        No worker polls or retries the locks, so every job must be found through a notification or the scan after
+        locking.
         """
         monkeypatch.setattr(idle_locks, "WAIT_SECONDS", 0.1)
         monkeypatch.setattr(idle_locks, "RETRY_SECONDS", 10_000.0)
@@ -674,7 +675,7 @@ class TestRandomized:
 
 
 def produce(rng, jobs=40):
-    """Enqueue now and then, in transactions that are short or long, and rolled back now and then."""
+    """Enqueue at random intervals, in short or long transactions, some of which roll back."""
     for _ in range(jobs):
         time.sleep(rng.expovariate(100))
         with transaction.atomic():
@@ -684,7 +685,7 @@ def produce(rng, jobs=40):
 
 
 def serve(stop, rng):
-    """A worker of one slot. It claims when it was told to, and when it has run a job."""
+    """Simulate a worker with one slot, which claims when woken and after each job."""
     worker = Worker()
     try:
         is_woken = True

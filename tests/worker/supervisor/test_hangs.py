@@ -1,4 +1,4 @@
-"""What a silent child is taken for."""
+"""How the supervisor tells a hung child from a busy one."""
 
 import pytest
 
@@ -11,7 +11,7 @@ GRACE = 25.0
 
 
 class FakeChild:
-    """A child whose vital signs are set by hand, looked at once a second."""
+    """A child with simulated vitals, checked once a second."""
 
     def __init__(self, monkeypatch):
         self.now = 1000.0
@@ -23,7 +23,7 @@ class FakeChild:
         self._detector = HangDetector(GRACE)
 
     def advance(self, seconds, step=1.0):
-        """Return the first verdict, and after how many seconds."""
+        """Advance the clock. Return the first hang and the seconds until it was detected, or ``None``."""
         for passed in range(1, int(seconds / step) + 1):
             self.now += step
             self._loop_alive_at = self.now if self.is_loop_alive else self._loop_alive_at
@@ -43,13 +43,13 @@ def holding(deadline, job_id=1, started=True):
     return ClaimState(Claim(job_id, 1), started, deadline)
 
 
-def test_a_healthy_child_is_left_alone_however_long_its_tasks_run(child):
+def test_healthy_child_may_run_tasks_indefinitely(child):
     child.held = [holding(0.0)]
 
     assert child.advance(100_000) is None
 
 
-def test_a_loop_that_does_not_turn_while_the_child_breathes_is_wedged(child):
+def test_stalled_loop_in_a_live_interpreter_is_a_hang(child):
     child.is_loop_alive = False
 
     hang, after = child.advance(1000)
@@ -58,7 +58,7 @@ def test_a_loop_that_does_not_turn_while_the_child_breathes_is_wedged(child):
     assert not hang.is_responsive and not hang.blames_tasks
 
 
-def test_a_child_that_does_not_breathe_works_hard_and_has_a_long_time(child):
+def test_unresponsive_interpreter_gets_a_long_timeout(child):
     child.is_loop_alive = child.is_interpreter_alive = False
 
     hang, after = child.advance(10_000)
@@ -67,7 +67,7 @@ def test_a_child_that_does_not_breathe_works_hard_and_has_a_long_time(child):
     assert not hang.is_responsive and hang.blames_tasks
 
 
-def test_a_child_that_breathes_now_and_then_is_never_unresponsive(child):
+def test_occasional_activity_resets_the_unresponsive_timeout(child):
     child.is_loop_alive = child.is_interpreter_alive = False
     for _ in range(10):
         assert child.advance(UNRESPONSIVE_SECONDS - 10) is None
@@ -76,7 +76,7 @@ def test_a_child_that_breathes_now_and_then_is_never_unresponsive(child):
         child.is_loop_alive = child.is_interpreter_alive = False
 
 
-def test_a_task_over_its_deadline_has_the_grace_period_and_the_child_hears_of_it(child):
+def test_overdue_task_gets_the_grace_period_and_a_graceful_stop(child):
     child.held = [holding(child.now + 10)]
 
     hang, after = child.advance(1000)
@@ -86,8 +86,8 @@ def test_a_task_over_its_deadline_has_the_grace_period_and_the_child_hears_of_it
     assert "job 1" in hang.reason
 
 
-def test_the_grace_period_begins_at_the_deadline_and_not_at_the_look_before_it(child):
-    """Else the child, which counts for itself, would wait for the task a second time."""
+def test_grace_period_starts_at_the_deadline_not_the_previous_check(child):
+    """Otherwise the child, which keeps its own time, would wait for the task a second time."""
     child.held = [holding(child.now + 10)]
 
     _, after = child.advance(1000, step=1.001)
@@ -95,7 +95,7 @@ def test_the_grace_period_begins_at_the_deadline_and_not_at_the_look_before_it(c
     assert 10 + GRACE < after <= 10 + GRACE + 2
 
 
-def test_a_child_that_neither_breathes_nor_ends_its_task_in_time_cannot_hear(child):
+def test_overdue_task_in_an_unresponsive_child_gets_no_graceful_stop(child):
     child.held = [holding(child.now + 10)]
     child.is_loop_alive = child.is_interpreter_alive = False
 
@@ -105,13 +105,13 @@ def test_a_child_that_neither_breathes_nor_ends_its_task_in_time_cannot_hear(chi
     assert not hang.is_responsive
 
 
-def test_tasks_that_end_in_their_grace_period_are_not_added_up(child):
+def test_overdue_time_does_not_accumulate_across_tasks(child):
     for job_id in range(100):
         child.held = [holding(child.now - 1, job_id)]
         assert child.advance(GRACE - 5) is None
 
 
-def test_a_deadline_of_a_job_that_has_not_started_is_none(child):
+def test_deadline_of_an_unstarted_job_is_ignored(child):
     child.held = [holding(child.now - 1, started=False)]
 
     assert child.advance(1000) is None
@@ -125,8 +125,8 @@ def test_a_stopped_child_is_left_alone(child):
     assert child.advance(10_000) is None
 
 
-def test_a_child_that_was_asleep_with_everybody_has_kept_no_one_waiting(child):
-    """A suspended machine, a frozen container: hours pass between two looks, and it has not yet got a turn."""
+def test_suspended_machine_is_not_a_hang(child):
+    """Hours pass between two checks, and the child has not been scheduled yet."""
     child.held = [holding(child.now + 1)]
     child.advance(1)
     child.is_loop_alive = child.is_interpreter_alive = False
@@ -138,8 +138,8 @@ def test_a_child_that_was_asleep_with_everybody_has_kept_no_one_waiting(child):
     assert child.advance(1000) is None
 
 
-def test_a_child_that_has_not_begun_is_not_judged(child):
-    """Importing a large project takes as long as it takes."""
+def test_starting_child_is_not_checked(child):
+    """Importing a large project has no time limit."""
     nothing = Vitals()
     for _ in range(1000):
         child.now += 1
@@ -147,7 +147,7 @@ def test_a_child_that_has_not_begun_is_not_judged(child):
 
 
 @pytest.mark.parametrize("is_starting", [True, False], ids=["slow imports", "C code that holds the interpreter"])
-def test_a_loop_is_not_blamed_for_the_time_in_which_it_could_not_run(child, is_starting):
+def test_loop_is_not_stalled_while_the_interpreter_could_not_run(child, is_starting):
     if is_starting:
         child._loop_alive_at = child._interpreter_alive_at = 0.0
     child.is_loop_alive = child.is_interpreter_alive = False

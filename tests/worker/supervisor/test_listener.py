@@ -1,4 +1,4 @@
-"""Hearing of jobs: over what connections notifications arrive, and what a worker does where they cannot."""
+"""Receiving notifications over direct, half-open and pooled connections."""
 
 import threading
 import time
@@ -35,7 +35,7 @@ from .test_dispatcher import in_flight
 pytestmark = pytest.mark.django_db(transaction=True)
 
 WARNING = "Notifications do not arrive"
-NO_POLLING = {"POLL_SECONDS": "600"}  # so that nothing but a notification finds a job in the time of a test
+NO_POLLING = {"POLL_SECONDS": "600"}  # so that only a notification can find a job during a test
 
 
 def run_by_notification(*notes):
@@ -46,8 +46,8 @@ def run_by_notification(*notes):
 
 @pytest.mark.direct("its sessions are looked at in the server")
 class TestDirectly:
-    def test_a_listener_whose_backend_was_ended_hears_again(self, start_worker):
-        """Without it the worker would be deaf for ever."""
+    def test_listener_reconnects_after_its_backend_is_terminated(self, start_worker):
+        """Otherwise the worker would never be notified again."""
         worker = start_worker(**NO_POLLING).wait_ready()
         for number in range(3):
             pid, _, _ = wait_until(listener, "a listener")
@@ -59,7 +59,7 @@ class TestDirectly:
         assert worker.stop() == 0
         assert WARNING not in worker.log
 
-    def test_a_listener_is_idle_and_keeps_no_notification_from_being_forgotten(self, start_worker):
+    def test_listener_does_not_hold_back_the_notification_queue(self, start_worker):
         worker = start_worker(**NO_POLLING).wait_ready()
         wait_until(listener, "a listener")
         with second_connection() as other:
@@ -71,7 +71,7 @@ class TestDirectly:
         assert here("SELECT pg_notification_queue_usage()")[0][0] < 0.01
         assert worker.stop() == 0
 
-    def test_djangos_pool_is_no_pooler_to_a_worker(self, start_worker):
+    def test_djangos_pool_is_not_treated_as_a_pooler(self, start_worker):
         worker = start_worker(POOL="1", **NO_POLLING).wait_ready()
         wait_until(listener, "a listener")
 
@@ -82,7 +82,7 @@ class TestDirectly:
 
 
 class IdleChild:
-    """A child that has always just looked, and has a free slot still."""
+    """A child that has always just scanned and still has a free slot."""
 
     takes_jobs = True
 
@@ -95,7 +95,7 @@ class IdleChild:
 
 
 class Listening(Listener):
-    """A listener in this process, behind *proxy*, and watched."""
+    """A listener in this process, connected through *proxy*, with a watchdog."""
 
     def __init__(self, proxy):
         self._proxy = proxy
@@ -113,7 +113,7 @@ class Listening(Listener):
         self.start()
 
     def run(self):
-        with self._proxy.alias("proxied"):  # of this thread
+        with self._proxy.alias("proxied"):  # aliases are per thread
             super().run()
 
     def end(self):
@@ -127,7 +127,7 @@ class Listening(Listener):
         return self._dispatcher.locks.are_complete
 
     def assert_receives(self):
-        """It hears, by a connection that leads, whatever others the server still has."""
+        """Assert that the newest connection is the leader and receives notifications."""
         wait_until(
             lambda: here(f"NOTIFY {CANCEL_CHANNEL}") or self._check_requested.is_set(), "a cancellation to arrive"
         )
@@ -147,7 +147,7 @@ def newest_listener():
 
 
 class TestHalfOpen:
-    """The network swallows a connection without a word, at each of the moments at which something is asked."""
+    """The network silently drops the connection, at each statement that the listener sends."""
 
     @pytest.fixture
     def proxy(self):
@@ -201,7 +201,7 @@ class TestHalfOpen:
         listening.assert_receives()
 
     @pytest.mark.parametrize("statement", ["LISTEN .*_probe_", "NOTIFY .*_probe_", "UNLISTEN"])
-    def test_while_it_tries_out_whether_notifications_arrive(self, proxy, listen, monkeypatch, statement):
+    def test_during_the_probe(self, proxy, listen, monkeypatch, statement):
         monkeypatch.setattr(connection_module, "is_pooled", lambda connection: True)
         lost = proxy.drop_commit_reply(statement, silently=True)
 
@@ -210,7 +210,7 @@ class TestHalfOpen:
 
         listening.assert_receives()
 
-    def test_when_the_end_of_a_lost_session_is_not_answered(self, proxy, listen):
+    def test_while_terminating_a_lost_session(self, proxy, listen):
         listening = listen()
         wait_until(listener, "it to lead")
         lost = proxy.drop_commit_reply("pg_terminate_backend", silently=True)
@@ -221,7 +221,7 @@ class TestHalfOpen:
         listening.assert_receives()
 
     @pytest.mark.parametrize("statement", ["SET lock_timeout = '0", r"pg_advisory_lock\("])
-    def test_while_it_waits_for_enqueues_in_flight(self, proxy, listen, statement):
+    def test_while_waiting_for_uncommitted_enqueues(self, proxy, listen, statement):
         with in_flight():
             lost = proxy.drop_commit_reply(statement, silently=True)
             listening = listen()
@@ -230,7 +230,7 @@ class TestHalfOpen:
 
         listening.assert_receives()
 
-    def test_while_a_lock_is_held_that_was_waited_for(self, proxy, listen):
+    def test_while_holding_an_awaited_lock(self, proxy, listen):
         with in_flight():
             listening = listen()
             wait_until(waits_for_a_lock, "it to wait")
@@ -242,7 +242,7 @@ class TestHalfOpen:
 
         listening.assert_receives()
 
-    def test_while_nothing_is_asked_and_nobody_can_connect(self, proxy, listen):
+    def test_while_idle_and_unable_to_reconnect(self, proxy, listen):
         listening = listen()
         wait_until(listener, "it to lead")
         before = proxy.accepted
@@ -279,7 +279,7 @@ class TestThroughPgBouncer:
             workers = [start_worker(DATABASE_URL=url, **binding).wait_ready() for _ in range(2)]
             for worker in workers:
                 worker.wait_for_log(WARNING)
-            assert listener() is None  # a session that is given to others must not hold a lock
+            assert listener() is None  # a shared session must not hold a lock
             leave_mark.enqueue_many([[f"{number}"] for number in range(200)])
             wait_until(lambda: not Job.objects.exclude(status="done").exists(), "all jobs")
             here(
@@ -294,7 +294,7 @@ class TestThroughPgBouncer:
         assert set(Job.objects.values_list("status", "attempts")) == {("done", 1)}
         assert [worker.log.count(WARNING) for worker in workers] == [1, 1]
 
-    def test_it_is_tried_out_again_without_another_warning(self, monkeypatch, caplog):
+    def test_probe_is_repeated_without_another_warning(self, monkeypatch, caplog):
         tries = []
 
         def try_three_times(connection):

@@ -24,7 +24,7 @@ def wait_for_children(worker, count):
 
 
 @pytest.mark.direct("hears of jobs by notifications")
-def test_a_child_that_finds_more_than_it_can_take_wakes_another(start_worker):
+def test_child_with_more_jobs_than_slots_wakes_another(start_worker):
     """Neither polls within the test."""
     worker = start_worker("--processes", "3", "--concurrency", "1", POLL_SECONDS="600")
     wait_for_children(worker, 3)
@@ -38,7 +38,7 @@ def test_a_child_that_finds_more_than_it_can_take_wakes_another(start_worker):
 
 
 @pytest.mark.direct("hears of jobs by notifications")
-def test_what_is_announced_to_a_busy_worker_runs_as_soon_as_a_slot_is_free(start_worker):
+def test_job_notified_to_a_busy_worker_runs_when_a_slot_is_free(start_worker):
     worker = start_worker("--processes", "2", "--concurrency", "1", POLL_SECONDS="600")
     wait_for_children(worker, 2)
     with barrier(33) as lock:
@@ -57,7 +57,7 @@ def test_what_is_announced_to_a_busy_worker_runs_as_soon_as_a_slot_is_free(start
     assert worker.stop() == 0
 
 
-def test_a_killed_child_is_replaced_and_the_others_go_on(start_worker):
+def test_killed_child_is_replaced_and_the_others_continue(start_worker):
     worker = start_worker("--processes", "2", "--concurrency", "1")
     wait_for_children(worker, 2)
     with barrier(35) as lock:
@@ -77,7 +77,7 @@ def test_a_killed_child_is_replaced_and_the_others_go_on(start_worker):
     assert worker.stop() == 0
 
 
-def test_a_child_is_replaced_after_its_number_of_jobs(start_worker):
+def test_child_is_replaced_after_max_jobs(start_worker):
     for number in range(10):
         leave_mark.enqueue(f"{number}")
 
@@ -92,8 +92,8 @@ def test_a_child_is_replaced_after_its_number_of_jobs(start_worker):
 
 
 @pytest.mark.parametrize("end", ["orderly", "killed"])
-def test_a_child_that_has_run_its_number_and_has_a_long_job_left_has_another_beside_it(start_worker, end):
-    """The only one, else nothing would run for as long as that job does."""
+def test_retiring_child_with_a_long_job_is_replaced_while_it_drains(start_worker, end):
+    """Otherwise nothing else would run until that job finished."""
     with barrier(36) as lock:
         worker = start_worker("--concurrency", "2", "--max-jobs", "3").wait_ready()
         long = int(mark_and_wait_for.enqueue("long", 36).id)
@@ -124,7 +124,7 @@ def test_a_burst_of_several_children_ends_when_nothing_is_left(start_worker):
     assert set(Job.objects.values_list("status", "attempts")) == {("done", 1)}
 
 
-def test_children_that_cannot_start_end_the_worker_together(start_worker):
+def test_worker_gives_up_once_when_several_children_cannot_start(start_worker):
     worker = start_worker("--processes", "2", BREAK_CHILD="1")
 
     assert worker.wait() == 1

@@ -1,4 +1,4 @@
-"""Where a child is watched and replaced: what its supervisor makes of its end."""
+"""How the supervisor monitors children, interprets their exits and replaces them."""
 
 import logging
 
@@ -17,7 +17,7 @@ from tests.support.helpers import worker_config as config
 
 
 class FakeChild:
-    """A child that ends when the test says so."""
+    """A child that exits when the test sets its *code*."""
 
     application_name = "child"
     status_pipe = -1
@@ -91,7 +91,7 @@ def make_manager(monkeypatch):
 
 
 def report_hang(manager, *, is_responsive=True, blames_tasks=False):
-    """Let the child be found to hang."""
+    """Make the monitor detect a hang."""
     manager._monitor._detector.check = lambda *args, **options: Hang("it hangs", is_responsive, blames_tasks)
     manager.poll()
 
@@ -100,8 +100,8 @@ HELD = [ClaimState(Claim(1, 1), True)]
 
 
 @pytest.mark.parametrize("held", [[], HELD], ids=["all ended", "one goes on"])
-def test_a_child_that_was_replaced_does_not_end_a_burst(make_manager, held):
-    """It was told to stop, and has left jobs to others."""
+def test_replacing_a_hung_child_does_not_end_a_burst(make_manager, held):
+    """The child was stopped, so jobs may remain."""
     manager = make_manager(burst=True)
     first = manager.child
     report_hang(manager)
@@ -150,7 +150,7 @@ def test_a_second_signal_during_a_replacement_kills_and_reports_once(make_manage
     assert [death.blames_tasks for death in manager.deaths] == [False]
 
 
-def test_a_child_that_does_not_end_in_its_time_is_killed(make_manager, monkeypatch):
+def test_hung_child_is_killed_after_the_grace_period(make_manager, monkeypatch):
     manager = make_manager(grace=0.0)
     report_hang(manager)
     assert not manager.child.was_killed
@@ -161,8 +161,8 @@ def test_a_child_that_does_not_end_in_its_time_is_killed(make_manager, monkeypat
     assert manager.child.was_killed
 
 
-def test_a_child_that_speaks_often_is_not_watched_each_time(make_manager, monkeypatch):
-    """What it holds is a table of thousands; and what is the matter with it takes seconds to tell."""
+def test_hang_checks_are_throttled(make_manager, monkeypatch):
+    """The claim table can hold thousands of claims, and hangs take seconds to detect anyway."""
     manager = make_manager()
     times = [100 + 0.02 * turn for turn in range(100)]
     scans = []
@@ -176,7 +176,7 @@ def test_a_child_that_speaks_often_is_not_watched_each_time(make_manager, monkey
 
 
 @pytest.mark.parametrize("blames_tasks", [True, False])
-def test_tasks_are_blamed_for_a_child_that_gave_no_sign_of_life_only(make_manager, blames_tasks):
+def test_tasks_are_blamed_only_for_an_unresponsive_child(make_manager, blames_tasks):
     manager = make_manager()
     first = manager.child
     report_hang(manager, is_responsive=False, blames_tasks=blames_tasks)
@@ -189,7 +189,7 @@ def test_tasks_are_blamed_for_a_child_that_gave_no_sign_of_life_only(make_manage
     assert (death.blames_tasks, death.cause, death.held) == (blames_tasks, "it hangs", HELD)
 
 
-def test_a_recycled_child_is_replaced_at_once_and_one_that_died_after_a_pause(make_manager, caplog):
+def test_recycled_child_is_replaced_at_once_and_a_dead_one_after_a_delay(make_manager, caplog):
     caplog.set_level(logging.INFO, "django_pgqueue")
     manager = make_manager()
     first = manager.child
@@ -199,7 +199,7 @@ def test_a_recycled_child_is_replaced_at_once_and_one_that_died_after_a_pause(ma
     second = manager.child
     assert second not in (None, first)
     second.code = EXIT_RETIRED
-    second.holds = HELD  # a task has ended the process with this code
+    second.holds = HELD  # a task exited the process with this code
     manager.poll()
 
     assert manager.child is None and manager.restart_at > 0
@@ -220,8 +220,8 @@ def poll_all(supervisor):
     supervisor._replace_retired()
 
 
-def test_a_child_that_claims_no_more_is_not_asked_to_look_for_jobs(supervisor):
-    """Where no notification arrives, every second look would find nothing."""
+def test_retiring_child_is_not_asked_to_poll(supervisor):
+    """Without notifications, every other poll would be wasted."""
     retired, other = supervisor._children()
     retired.is_retiring = True
 
@@ -231,8 +231,8 @@ def test_a_child_that_claims_no_more_is_not_asked_to_look_for_jobs(supervisor):
     assert (retired.scans, other.scans) == (0, 4)
 
 
-def test_no_more_children_are_left_to_their_last_jobs_than_there_are_processes(supervisor):
-    """Each may have a job of hours, and a thousand others a minute would start a thousand processes."""
+def test_at_most_as_many_children_drain_as_there_are_processes(supervisor):
+    """Otherwise frequent recycling combined with long jobs would start an unbounded number of processes."""
     for _ in range(5):
         for child in supervisor._children():
             child.is_retiring = True
@@ -248,8 +248,8 @@ def test_no_more_children_are_left_to_their_last_jobs_than_there_are_processes(s
     assert sum(child.is_retiring for child in supervisor._children()) == 3
 
 
-def test_many_timeouts_at_once_start_one_child_after_the_other_and_somebody_claims(supervisor):
-    """Each timeout asks for a new process, and in the worst case all tasks are over their time."""
+def test_many_timeouts_replace_children_one_at_a_time(supervisor):
+    """Each timeout needs a new process, and some child must keep claiming even if all tasks time out."""
     for _ in range(20):
         for child in supervisor._children():
             child.is_suspect = True
@@ -263,7 +263,7 @@ def test_many_timeouts_at_once_start_one_child_after_the_other_and_somebody_clai
     assert len(supervisor._children()) == 5
 
 
-def test_a_suspect_child_is_replaced_when_the_last_successor_has_started(supervisor, monkeypatch):
+def test_suspect_child_is_replaced_once_the_previous_replacement_is_ready(supervisor, monkeypatch):
     poll_all(supervisor)
     first, second = supervisor._children()
     monkeypatch.setattr(FakeChild, "read_status", lambda child: ChildStatus())
@@ -280,7 +280,7 @@ def test_a_suspect_child_is_replaced_when_the_last_successor_has_started(supervi
     assert second.is_retiring
 
 
-def test_what_a_child_leaves_that_waited_for_a_lost_lock_goes_back(make_manager, caplog):
+def test_jobs_of_a_deadlocked_child_are_not_blamed(make_manager, caplog):
     manager = make_manager()
     manager.child.is_suspect = True
     manager.child.holds = HELD
@@ -292,8 +292,8 @@ def test_what_a_child_leaves_that_waited_for_a_lost_lock_goes_back(make_manager,
     assert not death.blames_tasks
 
 
-def test_a_child_with_a_task_that_does_not_end_is_replaced_before_it_has_ended(supervisor):
-    """Its other jobs have the grace period, in which nobody would claim."""
+def test_child_with_an_overdue_task_is_replaced_before_it_exits(supervisor):
+    """Otherwise no child would claim during its grace period."""
     stuck = supervisor._children()[0]
     report_hang(supervisor._managers[0])
 

@@ -1,4 +1,4 @@
-"""Signals at every moment of a worker's life: how it ends, with which exit code, and what becomes of its jobs."""
+"""Stop signals at each stage of a worker's life: its exit code, and what happens to its jobs."""
 
 import os
 import signal
@@ -34,7 +34,7 @@ def nothing_was_claimed():
 
 @pytest.fixture(params=[FreshWorker, FirstProcess], ids=["of a shell", "as PID 1"])
 def kind(request):
-    """Of a worker: a process as any other, or the first one of a container, to which signals need a handler."""
+    """The worker class: an ordinary process, or PID 1, which receives only the signals that it handles."""
     if request.param is FirstProcess:
         _skip_without_namespaces()
     return request.param
@@ -49,15 +49,13 @@ def _skip_without_namespaces():
 class TestStarting:
     @pytest.fixture
     def paused_startup(self, tmp_path):
-        """The file that is there while a start stands still, and what to start a worker with for that."""
+        """Return the file that exists while startup is paused, and the environment that pauses it."""
         marker = tmp_path / "stands-still"
         return marker, {"STAND_STILL": str(marker)}
 
     @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=lambda number: number.name)
-    def test_a_signal_before_the_first_child_ends_the_worker_and_nothing_is_claimed(
-        self, start_worker, paused_startup, kind, number
-    ):
-        """As PID 1 it would not even be delivered, did nobody handle it yet."""
+    def test_signal_before_the_first_child_exits_without_claiming(self, start_worker, paused_startup, kind, number):
+        """As PID 1, the signal is delivered only if a handler is already installed."""
         marker, environment = paused_startup
         leave_mark.enqueue_many([[f"{number}"] for number in range(5)])
         worker = start_worker("--burst", kind=kind, STAND_STILL_IN_CHECKS="1", **environment)
@@ -70,9 +68,7 @@ class TestStarting:
         assert nothing_was_claimed()
         assert "Traceback" not in worker.log
 
-    def test_a_second_signal_ends_a_worker_that_does_not_even_get_to_its_first_child(
-        self, start_worker, paused_startup
-    ):
+    def test_second_signal_exits_during_system_checks(self, start_worker, paused_startup):
         marker, environment = paused_startup
         worker = start_worker(STAND_STILL_IN_CHECKS="1", **environment)
         wait_until(marker.exists, "the worker to stand still")
@@ -97,7 +93,7 @@ class TestStarting:
 
 
 class TestIdle:
-    def test_an_idle_worker_stops_when_asked_whatever_it_waits_for(self, start_worker, kind):
+    def test_idle_worker_stops_immediately(self, start_worker, kind):
         """It polls every ten minutes, which is longer than this test would wait."""
         worker = start_worker("--processes", "2", kind=kind, POLL_SECONDS="600")
         worker.wait_for_log(r"(Child \d+ is ready[\s\S]*){2}")
@@ -111,7 +107,7 @@ class TestIdle:
         assert not Worker.objects.exists()
 
     @pytest.mark.slow
-    def test_ten_idle_workers_stop_at_ten_moments(self, start_worker):
+    def test_ten_idle_workers_stop_cleanly(self, start_worker):
         workers = [start_worker(POLL_SECONDS="600") for _ in range(10)]
 
         for worker in workers:
@@ -121,8 +117,8 @@ class TestIdle:
 
 
 class TestClaiming:
-    def test_what_is_claimed_while_the_signal_arrives_goes_back_unstarted(self, start_worker):
-        """The claim, a statement of its own, is committing when the worker is told to stop."""
+    def test_jobs_claimed_as_the_signal_arrives_are_released(self, start_worker):
+        """The claim is committing when the signal arrives."""
         wait = "WHILE NEW.status = 'running' AND pgqueue_test_is_held() LOOP PERFORM pg_sleep(0.01); END LOOP;"
         with trigger_barrier(21) as lock, job_trigger(wait, at_commit=True):
             jobs = leave_mark.enqueue_many([[f"{number}"] for number in range(3)])
@@ -161,8 +157,8 @@ class TestRunning:
         [(signal.SIGINT, signal.SIGINT), (signal.SIGTERM, signal.SIGTERM)],
         ids=lambda number: number.name,
     )
-    def test_a_second_signal_ends_the_worker_at_once_and_the_job_goes_back(self, start_worker, first, second):
-        """It is stuck where nothing can interrupt it, and has a day to finish."""
+    def test_second_signal_exits_at_once_and_releases_the_job(self, start_worker, first, second):
+        """The task cannot be interrupted, and the grace period is a day."""
         stuck = be_stuck.enqueue("stuck")
         worker = start_worker("--grace", "86400").wait_ready()
         wait_for_mark("stuck")
@@ -177,8 +173,8 @@ class TestRunning:
         assert row(int(stuck.id), "status", "attempts") == ("pending", 0)
         assert set(JobAttempt.objects.values_list("outcome", "counted")) == {("released", False)}
 
-    def test_deploys_in_a_row_cost_a_job_that_outlasts_them_no_attempt(self, start_worker):
-        """Each worker is told to stop while it runs the job; it has one attempt in all."""
+    def test_repeated_deployments_cost_a_long_job_no_attempts(self, start_worker):
+        """Each worker is stopped while it runs the job, which is allowed only one attempt."""
         with barrier(23) as lock:
             workers = [start_worker("--grace", "0", "--concurrency", "1") for _ in range(3)]
             children = {worker.wait_ready().child_pid: worker for worker in workers}
@@ -197,8 +193,8 @@ class TestRunning:
         assert row(int(job.id), "attempts") == (1,)
         assert list(JobAttempt.objects.values_list("outcome", "counted")) == [("released", False)] * 2
 
-    def test_a_child_whose_supervisor_was_killed_goes_though_its_task_is_stuck(self, start_worker):
-        """Long before the end of the grace period: nobody renews its leases any more."""
+    def test_orphaned_child_exits_despite_a_stuck_task(self, start_worker):
+        """It exits long before the grace period ends, because its leases are no longer renewed."""
         be_stuck.enqueue("stuck")
         worker = start_worker("--grace", "86400", LEASE_SECONDS="3").wait_ready()
         wait_for_mark("stuck")
@@ -209,7 +205,7 @@ class TestRunning:
         wait_until(lambda: not is_alive(child), "the child's end")
 
 
-def test_as_pid_1_a_worker_buries_the_processes_that_tasks_leave_behind(start_worker, tmp_path):
+def test_pid_1_reaps_processes_orphaned_by_tasks(start_worker, tmp_path):
     """Each would be a zombie until the container ends."""
     _skip_without_namespaces()
     worker = start_worker(kind=FirstProcess).wait_ready()
@@ -224,9 +220,9 @@ def test_as_pid_1_a_worker_buries_the_processes_that_tasks_leave_behind(start_wo
 
 
 class TestExitCodes:
-    """0 and 3: see above. 1 for a child that cannot start: see test_processes."""
+    """Codes 0 and 3 are tested above, and code 1 for a child that cannot start in test_processes."""
 
-    def test_wrong_flags_are_told_by_the_exit_code(self, start_worker):
+    def test_invalid_flags_set_the_exit_code(self, start_worker):
         unknown_queue = start_worker("--queue", "emial")
         no_number = start_worker("--concurrency", "none")
 
