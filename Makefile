@@ -20,7 +20,7 @@ help:
 	@echo "make demo      place orders, run a worker, deliver mails, check them all"
 	@echo "make run       the example shop with one worker, on http://127.0.0.1:8000/"
 	@echo "make test      the tests that need nothing but Python"
-	@echo "make test-all  every test; some need PgBouncer, RabbitMQ, Chromium, PyPI or time"
+	@echo "make test-all  every test; some need PgBouncer, RabbitMQ, Chromium, npm, PyPI, git history or time"
 	@echo "make chaos     one minute of random faults; MINUTES=20 for longer"
 	@echo "make bench     compare with three other queues, in about ten minutes; see docs/topics/performance.md"
 	@echo "make lint      ruff and mypy"
@@ -36,7 +36,7 @@ run: $(VENV)/.demo
 test: $(VENV)/.test
 	@$(VENV)/bin/python -m pytest -n $(TEST_PROCESSES) --dist loadfile --no-loadscope-reorder
 
-test-all: $(VENV)/.browser
+test-all: $(VENV)/.browser $(VENV)/.lint
 	@$(VENV)/bin/python -m pytest -m ""
 
 chaos: $(VENV)/.test
