@@ -66,10 +66,10 @@ def run_jobs(
             attempted = attempt.run(job, task_backend.settings.backoff, earlier, executor)
         if not emulators and is_in_transaction():  # the test has no transaction, so the task left one open
             reset_connections()
-        finalized = (
-            [attempted.outcome] if attempted.is_finalized else task_backend.jobs.settle([attempted.outcome]).finalized
-        )
-        for outcome in finalized:
+        outcomes = [attempted.outcome]
+        if not attempted.is_finalized:
+            outcomes = task_backend.jobs.settle(outcomes).finalized
+        for outcome in outcomes:
             attempt.log(attempted, outcome)
             attempt.send_task_finished(attempted, outcome)
         results.append(task_backend.result_of(job.id))

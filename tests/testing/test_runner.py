@@ -163,7 +163,7 @@ def test_running_job_is_not_claimed_again(db):
 
 
 @pytest.mark.parametrize("alias", ["immediate", "dummy"])
-def test_another_backend_is_refused(alias):
+def test_another_backend_is_rejected(alias):
     with pytest.raises(TypeError, match=rf"needs a PgQueueBackend; TASKS\['{alias}'\] is \w+Backend"):
         run_jobs(backend=alias)
 
