@@ -40,7 +40,7 @@ class Watched:
         # The maintenance thread logs each outage. A child or the listener may log an error that only it encountered.
         assert outages <= log.count("is not available") <= 2 * outages
         assert len(log.splitlines()) <= 8 + 4 * outages
-        assert "something fails" not in log
+        assert "Unexpected error during a database operation" not in log
         assert "Traceback" not in log
         assert "lost" not in log
 
@@ -153,7 +153,7 @@ class TestServers:
                 wait_done(enqueue_mark(f"after {mode}", using), using)
                 wait_done(running.id, using)
                 running.assert_ran_once()
-                watched.worker.wait_for_log(rf"(answers again[\s\S]*){{{outages}}}")
+                watched.worker.wait_for_log(rf"(is available again[\s\S]*){{{outages}}}")
         watched.assert_survived(outages=2)
 
     def test_two_servers_swap_roles(self, start_worker, tmp_path, two_servers):
@@ -173,7 +173,7 @@ class TestServers:
             set_read_only(one, "off")
 
             wait_done(enqueue_mark("on the first", one), one)
-            watched.worker.wait_for_log("answers again")
+            watched.worker.wait_for_log("is available again")
         watched.assert_survived()
 
 

@@ -112,7 +112,7 @@ def test_a_process_is_killed_at_each_point(start_worker, server, admin):
             for unknown in POLICIES
         }
         worker = start_worker("--concurrency", str(len(jobs)), BACKOFF="0").wait_ready()
-        wait_until(lambda: len(server.waiting) == 12 and count_confirmations() == 3, "all to stand at their points")
+        wait_until(lambda: len(server.waiting) == 12 and count_confirmations() == 3, "all to reach their points")
 
         worker.signal_child(SIGKILL)
         lock.release()

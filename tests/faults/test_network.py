@@ -55,7 +55,7 @@ class TestUnknownOutcomes:
 
     def test_success_is_written_once(self, proxy, start_behind):
         with barrier(61) as lock:
-            job_id = int(mark_and_wait_for.enqueue("settled in doubt", 61).id)
+            job_id = int(mark_and_wait_for.enqueue("finalized in doubt", 61).id)
             worker = start_behind()
             wait_until(Mark.objects.exists, "the task")
             lost = proxy.drop_commit_reply("'done'")
@@ -67,7 +67,7 @@ class TestUnknownOutcomes:
         wait_until(lambda: Job.objects.filter(status="done").count() == 2, "the next job")
         assert worker.stop() == 0
         assert row(job_id, "status", "attempts", "claim_version") == ("done", 1, 1)
-        assert Mark.objects.filter(note="settled in doubt").count() == 1
+        assert Mark.objects.filter(note="finalized in doubt").count() == 1
         assert not re.search("is lost|Recovered|Released", worker.log)
 
     def test_a_retry_is_written_once(self, proxy, start_behind):
@@ -120,7 +120,7 @@ class TestCut:
         assert worker.child_pid == child
         assert worker.stop() == 0
         assert worker.log.count("is not available") == 1
-        assert worker.log.count("answers again") == 1
+        assert worker.log.count("is available again") == 1
         assert "lost" not in worker.log
 
     @pytest.mark.slow
@@ -135,7 +135,7 @@ class TestCut:
             wait_until(lambda: here(ENDED_LEASES) == [(1,)], "the lease to end")
 
             other_network.forward()
-            other.wait_for_log("The database answers again")
+            other.wait_for_log("The database is available again")
             network.forward()
             wait_until(lambda: here(ENDED_LEASES) == [(0,)], "the lease to be renewed")
             assert row(running.id, "status", "claim_version") == ("running", 1)
@@ -173,7 +173,7 @@ class TestHalfOpen:
 
         proxy.blackhole()
         running.finish()
-        leave_mark.enqueue("unheard")
+        leave_mark.enqueue("missed")
         worker.wait_for_log("The database is not available")
         proxy.forward()
 
@@ -181,7 +181,7 @@ class TestHalfOpen:
         running.assert_ran_once()
         # The listener must have reconnected too, because the next poll is in ten minutes.
         wait_until(lambda: (listener() or (old_pid,))[0] != old_pid, "the new listener")
-        leave_mark.enqueue("heard")
+        leave_mark.enqueue("notified")
         wait_until(lambda: Job.objects.filter(status="done").count() == 3, "the job that was announced")
         assert worker.child_pid == child
         assert worker.stop() == 0

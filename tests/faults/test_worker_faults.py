@@ -168,12 +168,12 @@ class TestMisbehavingTasks:
         assert Mark.objects.get().note == "after it"
 
     def test_a_task_that_ends_the_process_with_0_does_not_end_a_burst(self, start_worker):
-        ending = end_process_at_once.using(priority=1).enqueue(0)
+        exiting = end_process_at_once.using(priority=1).enqueue(0)
         leave_mark.enqueue("still due")
 
         assert start_worker("--burst", "--concurrency", "1").wait() == 0
 
-        assert row(int(ending.id), "status") == ("failed",)
+        assert row(int(exiting.id), "status") == ("failed",)
         assert Mark.objects.get().note == "still due"
 
     def test_broken_control_loop_exits_despite_running_tasks(self, start_worker):
@@ -252,7 +252,7 @@ class TestMaintenance:
         assert Job.objects.filter(pk=old).exists()
         assert "Recovered" not in worker.log
 
-    @pytest.mark.direct("looks for its sessions in the server")
+    @pytest.mark.direct("inspects server sessions")
     def test_dead_childs_locked_job_is_recovered_once_unlocked(self, start_worker):
         """This happens long before its lease expires."""
         with barrier(33), second_connection() as other:
@@ -273,7 +273,7 @@ class TestMaintenance:
 
 
 class TestConnections:
-    @pytest.mark.direct("looks for its sessions in the server")
+    @pytest.mark.direct("inspects server sessions")
     def test_async_tasks_leak_no_persistent_connections(self, start_worker):
         for number in range(60):
             async_leave_mark.enqueue(f"{number}")
@@ -285,7 +285,7 @@ class TestConnections:
 
         assert worker.stop() == 0
 
-    @pytest.mark.direct("looks for its sessions in the server")
+    @pytest.mark.direct("inspects server sessions")
     def test_broken_persistent_connection_costs_the_next_job_no_attempt(self, start_worker):
         worker = start_worker("--concurrency", "1", CONN_MAX_AGE="600").wait_ready()
         wait_for_status(int(leave_mark.enqueue("before").id), "done")
@@ -319,7 +319,7 @@ class TestLogging:
         worker = start_worker("--burst", LOGGING_OF_A_PROJECT="1")
 
         assert worker.wait() == 0
-        assert re.findall(r"(\S+) \S* ?Job \d+ .*failed for good", worker.log) == ["project:"]
+        assert re.findall(r"(\S+) \S* ?Job \d+ .*failed permanently", worker.log) == ["project:"]
 
     def test_task_name_cannot_forge_a_log_line(self, start_worker):
         enqueue(task_path="x\n2026-01-01 ERROR forged\x1b[2J")

@@ -68,7 +68,7 @@ class LoopDriver:
         self.loop.sleep(0.0)
         return self.loop.run_once()
 
-    def run_until(self, condition: Callable[[], Any], what: str = "the loop's turns") -> Any:
+    def run_until(self, condition: Callable[[], Any], what: str = "the condition") -> Any:
         """Run iterations until *condition* holds. Scans are throttled, so one iteration may not be enough."""
 
         def step() -> Any:

@@ -69,7 +69,7 @@ class RunningWorker:
             assert self.process.poll() is None or re.search(pattern, self.log), f"the worker ended:\n{self.log}"
             return re.search(pattern, self.log)
 
-        return wait_until(search, f"the log to say {pattern!r}")
+        return wait_until(search, f"the log to match {pattern!r}")
 
     @property
     def child_pid(self) -> int:
@@ -245,7 +245,7 @@ class PipeControlledJob:
         args = json.dumps([str(self._pipe), str(self._effects)])
         job = new_job(task_path=write_after_reading.module_path, args=args)
         self.id = Job.objects.db_manager(using).enqueue(job).id
-        wait_until(lambda: self._row().status == "running", "a job in hand")
+        wait_until(lambda: self._row().status == "running", "a running job")
         # The row is "running" before the worker has received the result of its claim.
         self._writer = wait_until(self._open, "the task to read")
 

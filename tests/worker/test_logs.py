@@ -55,7 +55,7 @@ def add():
 
 
 def refuse(record):
-    raise ConnectionError("the chat is away")
+    raise ConnectionError("the chat service is unavailable")
 
 
 @pytest.mark.parametrize("name", ["django_pgqueue", "psycopg", "django.dispatch", "asyncio"])
@@ -174,8 +174,8 @@ class TestWorkers:
 
         end_maintenance_session()
         wait_for_renewals(job.id)
-        fail.enqueue("for good")
-        worker.wait_for_log("failed for good")
+        fail.enqueue("dead letter")
+        worker.wait_for_log("failed permanently")
         leave_mark.enqueue("next")
         wait_for_mark("next")
 
@@ -189,15 +189,15 @@ class TestWorkers:
         assert worker.stop() == 0
 
     def test_raising_handler_loses_neither_the_slot_nor_the_retry(self, start_worker):
-        broken = fail_with_a_broken_backoff.enqueue("for now")
+        broken = fail_with_a_broken_backoff.enqueue("temporary")
         following = leave_mark.enqueue("next")
 
         worker = start_worker("--concurrency", "1", LOG_HANDLER="Refusing")
 
         wait_for_status(following.id, "done")
         wait_for_status(broken.id, "pending")
-        assert row(int(broken.id), "attempts", "last_error") == (1, "ValueError: for now")
-        worker.wait_for_log("The backoff of .* failed")
+        assert row(int(broken.id), "attempts", "last_error") == (1, "ValueError: temporary")
+        worker.wait_for_log("The backoff function of .* failed")
 
     def test_blocked_handler_delays_only_the_log(self, start_worker, tmp_path):
         path = tmp_path / "lock"
@@ -209,14 +209,14 @@ class TestWorkers:
             fcntl.flock(lock, fcntl.LOCK_EX)
 
             end_maintenance_session()
-            failed = fail.enqueue("for good")
+            failed = fail.enqueue("dead letter")
             wait_for_status(failed.id, "failed")
             wait_for_renewals(job.id)
             leave_mark.enqueue("next")
             wait_for_mark("next")
 
-            assert "failed for good" not in worker.log
-        worker.wait_for_log("failed for good")
+            assert "failed permanently" not in worker.log
+        worker.wait_for_log("failed permanently")
         job.finish()
         wait_for_status(job.id, "done")
         job.assert_ran_once()
@@ -228,12 +228,12 @@ class TestWorkers:
         worker = start_worker("--grace", "1", LOG_HANDLER="Waiting", LOG_LOCK=str(path)).wait_ready()
         with path.open() as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            failed = fail.enqueue("for good")
+            failed = fail.enqueue("dead letter")
             wait_for_status(failed.id, "failed")
 
             assert worker.stop() == 0
 
-        assert "failed for good" in worker.log, "at standard error, past the handler"
+        assert "failed permanently" in worker.log, "at standard error, past the handler"
 
 
 def end_maintenance_session():

@@ -227,7 +227,7 @@ class TestClaiming:
         transaction._claimer.refusals._next_at[ids[2]] = 0.0
 
         claimed = []
-        wait_until(lambda: claimed.extend(claim(transaction, times=1)) or sorted(claimed) == ids, "a look")
+        wait_until(lambda: claimed.extend(claim(transaction, times=1)) or sorted(claimed) == ids, "a scan")
 
     def test_burst_ends_despite_a_quarantined_job(self, make_transaction):
         [job_id] = enqueue_jobs(1)
@@ -363,7 +363,7 @@ class TestHealth:
 
         claim(make_transaction())
 
-        assert f"job {ids[1]} in 'default' (not this one" in jobs_check().message
+        assert f"job {ids[1]} in queue 'default' (not this one" in jobs_check().message
         assert not jobs_check().ok
         undo()
         here("UPDATE django_pgqueue_job SET status = 'held' WHERE id = %s", [ids[1]])
@@ -376,7 +376,7 @@ class TestHealth:
         worker = start_worker()
 
         wait_until(lambda: Job.objects.filter(pk__in=others, status="done").count() == 2, "the others")
-        wait_until(lambda: f"job {refused} in 'default'" in jobs_check().message, "health to know")
+        wait_until(lambda: f"job {refused} in queue 'default'" in jobs_check().message, "health to know")
         assert worker.log.count(f"Quarantined job {refused}, which could not be claimed") == 1
 
     def test_reports_from_several_processes_are_merged(self, make_transaction, maintenance):

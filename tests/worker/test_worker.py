@@ -37,6 +37,7 @@ from tests.support.helpers import (
     second_connection,
     wait_until,
 )
+from tests.support.proxy import Proxy
 from tests.support.workers import ConfiguredWorker, barrier, is_alive, wait_for_mark, wait_for_status
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -51,7 +52,7 @@ class TestRunning:
 
             worker.wait_for_log("Printed by a task")
 
-    @pytest.mark.direct("hears of the job by a notification")
+    @pytest.mark.direct("needs notifications")
     def test_notification_wakes_an_idle_worker(self, start_worker):
         start_worker(POLL_SECONDS="600").wait_ready()
         leave_mark.enqueue("first")
@@ -75,7 +76,7 @@ class TestRunning:
 
         wait_for_mark("quiet", 2)
 
-    @pytest.mark.direct("hears of the job by a notification")
+    @pytest.mark.direct("needs notifications")
     def test_a_worker_wakes_up_for_a_job_that_becomes_due(self, start_worker):
         start_worker(POLL_SECONDS="600").wait_ready()
         later = leave_mark.using(run_after=timezone.now() + timezone.timedelta(seconds=2)).enqueue("later")
@@ -190,9 +191,9 @@ class TestFailing:
 
         assert worker.wait() == 0
         assert row(int(retried.id), "status", "attempts") == ("done", 2)
-        assert re.search(r"WARNING .*fail_once.* failed in attempt 1 of 3", worker.log)
+        assert re.search(r"WARNING .*fail_once.* failed on attempt 1 of 3", worker.log)
         assert row(int(failed.id), "status", "attempts", "last_error") == ("failed", 1, "ValueError: no way out")
-        assert re.search(r"ERROR .*failed for good in attempt 1 of 1: ValueError: no way out", worker.log)
+        assert re.search(r"ERROR .*failed permanently on attempt 1 of 1: ValueError: no way out", worker.log)
         assert "Traceback (most recent call last)" in worker.log
         assert row(int(exits.id), "status") == ("failed",)
         assert "died" not in worker.log, "a task that exits ends its attempt, not its process"
@@ -245,7 +246,7 @@ class TestStopping:
 
         assert [row(int(job.id), "status", "attempts", "claim_version") for job in jobs] == [("pending", 0, 2)] * 2
         assert list(JobAttempt.objects.values_list("outcome", "counted")) == [("released", False)] * 2
-        assert worker.log.count("was interrupted and goes back") == 2
+        assert worker.log.count("was interrupted and returned") == 2
 
 
 class TestCrashes:
@@ -320,12 +321,12 @@ class TestDeploying:
 
         assert set(Job.objects.values_list("status", "attempts")) == {("done", 1)}
         assert Mark.objects.count() == 20 == Mark.objects.values("note").distinct().count()
-        assert before.log.count("cannot be run here") == 1
+        assert before.log.count("cannot run on this worker") == 1
         assert since.stop() == 0
 
 
 class TestCancelling:
-    @pytest.mark.direct("hears of the cancellation by a notification")
+    @pytest.mark.direct("needs notifications")
     def test_cancellation_reaches_a_running_job_immediately(self, start_worker):
         """The next lease renewal is minutes away."""
         with barrier(18) as lock:
@@ -369,12 +370,12 @@ class TestDatabase:
         assert worker.child_pid == child
         assert worker.stop() == 0
 
-    @pytest.mark.direct("tells its sessions apart in the server")
+    @pytest.mark.direct("inspects server sessions")
     def test_buffered_outcome_is_written_after_reconnecting(self, start_worker):
         with barrier(17) as lock:
-            result = mark_and_wait_for.enqueue("in hand", 17)
+            result = mark_and_wait_for.enqueue("in flight", 17)
             worker = start_worker().wait_ready()
-            wait_for_mark("in hand")
+            wait_for_mark("in flight")
             with connections["default"].cursor() as cursor:
                 cursor.execute(
                     "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
@@ -385,7 +386,7 @@ class TestDatabase:
             wait_for_status(int(result.id), "done")
 
         assert row(int(result.id), "attempts", "claim_version") == (1, 1)
-        assert Mark.objects.filter(note="in hand").count() == 1
+        assert Mark.objects.filter(note="in flight").count() == 1
         assert worker.stop() == 0
 
     def test_worker_started_before_migrate_warns_once_and_waits(self, start_worker):
@@ -403,13 +404,15 @@ class TestDatabase:
         wait_for_mark("migrated")
         assert worker.stop() == 0
         assert worker.log.count("manage.py migrate") == 1
-        assert "The database answers again" in worker.log
+        assert "The database is available again" in worker.log
 
     def test_a_worker_started_before_the_database_waits_and_stops_when_asked(self, start_worker):
-        worker = start_worker(DATABASE_URL="postgres://nobody@127.0.0.1:1/nowhere")
-        worker.wait_for_log("The database is not available")
+        with Proxy.to_database() as proxy:
+            proxy.refuse()
+            worker = start_worker(DATABASE_URL=proxy.url)
+            worker.wait_for_log("The database is not available")
 
-        assert worker.stop() == 0
+            assert worker.stop() == 0
 
     def test_old_done_jobs_are_deleted_and_the_others_stay(self, start_worker):
         done = enqueue()

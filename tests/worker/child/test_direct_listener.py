@@ -100,7 +100,7 @@ def test_lost_connection_counts_as_a_notification_and_the_next_one_listens(sessi
     child = listening(session, claim_table)
 
     here("SELECT pg_terminate_backend(%s, 10000)", [session.connection.info.backend_pid])
-    wait_until(lambda: is_notified(child), "its end, after the server's last words")
+    wait_until(lambda: is_notified(child), "the connection to close")
     assert child.descriptors == []
 
     child.listen_if_leader()
@@ -128,13 +128,13 @@ def test_notified_child_runs_the_job_without_a_supervisor(claim_table):
         loop = InThread(child.run)
         try:
             wait_until(
-                lambda: claim_table.vitals().listening_since and claim_table.vitals().idle_since, "the child to rest"
+                lambda: claim_table.vitals().listening_since and claim_table.vitals().idle_since, "the child to be idle"
             )
 
-            leave_mark.enqueue("heard")
+            leave_mark.enqueue("notified")
             notify()
 
-            wait_for_mark("heard")
+            wait_for_mark("notified")
         finally:
             child.stop(PATIENCE_SECONDS)
             loop.result()

@@ -111,7 +111,7 @@ def test_nothing_is_claimed_while_receivers_are_backlogged(make_driver, monkeypa
     driver.run_until(lambda: len(driver.claims_in_flight) == 1)
 
 
-@pytest.mark.parametrize("event", ["it is told to stop", "the leases may have ended"])
+@pytest.mark.parametrize("event", ["a stop is requested", "the leases may have expired"])
 def test_claimed_jobs_are_released_if_they_can_no_longer_start(make_driver, monkeypatch, event):
     """Unpublished claims are not renewed, so another worker may have recovered them."""
     driver = make_driver()
@@ -120,7 +120,7 @@ def test_claimed_jobs_are_released_if_they_can_no_longer_start(make_driver, monk
 
     def run_late(wanted, claims_in_flight):
         result = run(wanted, claims_in_flight)
-        if event == "it is told to stop":
+        if event == "a stop is requested":
             driver.loop.stop(10.0)
             return result
         return result._replace(lease_expires_at=time.monotonic() - 1)
@@ -143,7 +143,7 @@ def test_outcomes_are_written_before_the_next_scan(make_driver):
     job_id = enqueue()
     driver.run_until(lambda: driver.claims_in_flight)
     driver.finish_all()
-    wait_until(lambda: driver.claimer.will_scan, "the next look")
+    wait_until(lambda: driver.claimer.will_scan, "the next scan")
 
     driver.run_once()
 

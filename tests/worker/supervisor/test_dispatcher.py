@@ -69,7 +69,7 @@ class Worker:
             children=lambda: [self],
             wake=lambda: self.sent.append("claim"),
             scan=lambda: self.sent.append("scan"),
-            waiter=Session("default", "test bell"),
+            waiter=Session("default", "test waiter"),
         )
         self.connect()
 
@@ -128,7 +128,7 @@ class Worker:
 
     def run_until(self, message):
         """Run iterations until *message* is sent to the child."""
-        wait_until(lambda: message in self.run_once(), f"the child to be told to {message}")
+        wait_until(lambda: message in self.run_once(), f"{message!r} to be sent to the child")
 
     def run_until_asleep(self):
         """Run iterations with an idle child until all locks are held."""
@@ -312,7 +312,7 @@ class TestHandover:
 
         enqueue()
         assert other.run_once() == []
-        wait_until(lambda: (leader.run_once() and False) or not leader.dispatcher.locks.leader_since, "it to leave")
+        wait_until(lambda: (leader.run_once() and False) or not leader.dispatcher.locks.leader_since, "the handover")
 
         assert other.run_once() == ["scan"]
         assert other.sleeps()
@@ -323,7 +323,7 @@ class TestHandover:
         leader.finds(all_it_wanted=True)
 
         leader.dispatcher.more_jobs()
-        wait_until(lambda: leader.run_once() or not leader.dispatcher.locks.leader_since, "it to leave")
+        wait_until(lambda: leader.run_once() or not leader.dispatcher.locks.leader_since, "the handover")
 
         assert other.run_once() == ["scan"]
 
@@ -334,7 +334,7 @@ class TestHandover:
 
         enqueue()
         assert leader.run_once() == ["claim"]
-        wait_until(lambda: leader.run_once() or not leader.dispatcher.locks.leader_since, "it to leave")
+        wait_until(lambda: leader.run_once() or not leader.dispatcher.locks.leader_since, "the handover")
 
         assert other.run_once() == ["scan"]
         assert leader.run_once() == []  # it does not retake the locks at once
@@ -411,7 +411,7 @@ class TestSeveralWorkers:
         here("SELECT pg_terminate_backend(%s)", [leader.connection.info.backend_pid])
         enqueue()  # neither is notified
 
-        wait_until(lambda: "scan" in other.idles().run_once(), "the other to look")
+        wait_until(lambda: "scan" in other.idles().run_once(), "the other to scan")
         assert other.sleeps()
 
     def test_duplicate_of_a_future_job_does_not_notify(self, worker):
@@ -565,7 +565,7 @@ class TestOption:
         assert set(changed) == {job_id}
 
 
-@pytest.mark.direct("behind a pooler nobody sleeps")
+@pytest.mark.direct("idle locks need a direct connection")
 class TestProcesses:
     """Real workers that poll every ten minutes."""
 
@@ -589,8 +589,8 @@ class TestProcesses:
         [first] = [worker for worker in workers if worker.pid == supervisor]
         [second] = [worker for worker in workers if worker is not first]
         with barrier(72) as lock:
-            mark_and_wait_for.enqueue("in hand", 72)
-            wait_for_mark("in hand")
+            mark_and_wait_for.enqueue("in flight", 72)
+            wait_for_mark("in flight")
             first.signal(SIGTERM)  # either worker may be running that job
 
             leave_mark.enqueue("next")
@@ -606,12 +606,12 @@ class TestProcesses:
         [other] = [worker for worker in workers if worker is not killed]
 
         killed.kill_all()
-        leave_mark.enqueue("unheard")
+        leave_mark.enqueue("missed")
 
-        wait_for_mark("unheard")
+        wait_for_mark("missed")
         wait_until(lambda: sleeping_supervisors() == [other.pid], "the other to sleep")
-        leave_mark.enqueue("heard")
-        wait_for_mark("heard")
+        leave_mark.enqueue("notified")
+        wait_for_mark("notified")
         assert other.stop() == 0
 
     def test_a_child_that_is_killed_leaves_no_job_behind(self, start_worker):

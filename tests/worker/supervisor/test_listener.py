@@ -44,7 +44,7 @@ def run_by_notification(*notes):
         wait_until(lambda note=note: Mark.objects.filter(note=note).exists(), f"mark {note!r}")
 
 
-@pytest.mark.direct("its sessions are looked at in the server")
+@pytest.mark.direct("inspects server sessions")
 class TestDirectly:
     def test_listener_reconnects_after_its_backend_is_terminated(self, start_worker):
         """Otherwise the worker would never be notified again."""

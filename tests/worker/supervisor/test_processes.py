@@ -23,7 +23,7 @@ def wait_for_children(worker, count):
     worker.wait_for_log(rf"(Child \d+ is ready[\s\S]*){{{count}}}")
 
 
-@pytest.mark.direct("hears of jobs by notifications")
+@pytest.mark.direct("needs notifications")
 def test_child_with_more_jobs_than_slots_wakes_another(start_worker):
     """Neither polls within the test."""
     worker = start_worker("--processes", "3", "--concurrency", "1", POLL_SECONDS="600")
@@ -37,7 +37,7 @@ def test_child_with_more_jobs_than_slots_wakes_another(start_worker):
         worker.signal(signal.SIGTERM)
 
 
-@pytest.mark.direct("hears of jobs by notifications")
+@pytest.mark.direct("needs notifications")
 def test_job_notified_to_a_busy_worker_runs_when_a_slot_is_free(start_worker):
     worker = start_worker("--processes", "2", "--concurrency", "1", POLL_SECONDS="600")
     wait_for_children(worker, 2)
@@ -72,7 +72,7 @@ def test_killed_child_is_replaced_and_the_others_continue(start_worker):
 
         wait_until(lambda: Mark.objects.filter(note=f"{survivor.note} ended").exists(), "the survivor")
     wait_until(lambda: Job.objects.filter(status="pending", attempts=1).exists(), "the crashed job")
-    wait_until(lambda: Job.objects.filter(status="done", attempts=1).count() == 1, "the survivor's job to be settled")
+    wait_until(lambda: Job.objects.filter(status="done", attempts=1).count() == 1, "the survivor's job to be finalized")
     assert worker.process.poll() is None
     assert worker.stop() == 0
 
@@ -100,7 +100,7 @@ def test_retiring_child_with_a_long_job_is_replaced_while_it_drains(start_worker
         wait_for_marks("long", 1)
         leave_mark.enqueue_many([[f"short {number}"] for number in range(7)])
         wait_for_marks("short", 7)
-        wait_until(lambda: Job.objects.exclude(status="done").count() == 1, "the short ones to be settled")
+        wait_until(lambda: Job.objects.exclude(status="done").count() == 1, "the short ones to be finalized")
         assert row(long, "status", "attempts") == ("running", 1)
         first = int(re.findall(r"Child (\d+) stopped claiming", worker.log)[0])
         if end == "killed":

@@ -164,7 +164,7 @@ def test_hung_child_is_killed_after_the_grace_period(make_manager, monkeypatch):
 def test_hang_checks_are_throttled(make_manager, monkeypatch):
     """The claim table can hold thousands of claims, and hangs take seconds to detect anyway."""
     manager = make_manager()
-    times = [100 + 0.02 * turn for turn in range(100)]
+    times = [100 + 0.02 * step for step in range(100)]
     scans = []
     manager._monitor._detector.check = lambda *args, **options: scans.append(hangs.time.monotonic())
 

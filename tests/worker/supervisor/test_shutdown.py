@@ -43,7 +43,7 @@ def kind(request):
 def _skip_without_namespaces():
     tried = subprocess.run([*FirstProcess.command, "true"], capture_output=True, text=True)
     if tried.returncode:
-        pytest.skip(f"this machine gives nobody a PID namespace of his own: {tried.stderr.strip()}")
+        pytest.skip(f"PID namespaces are not available: {tried.stderr.strip()}")
 
 
 class TestStarting:
@@ -59,7 +59,7 @@ class TestStarting:
         marker, environment = paused_startup
         leave_mark.enqueue_many([[f"{number}"] for number in range(5)])
         worker = start_worker("--burst", kind=kind, STAND_STILL_IN_CHECKS="1", **environment)
-        wait_until(marker.exists, "the worker to stand still")
+        wait_until(marker.exists, "the worker to pause")
 
         worker.signal(number)
         marker.unlink()
@@ -71,7 +71,7 @@ class TestStarting:
     def test_second_signal_exits_during_system_checks(self, start_worker, paused_startup):
         marker, environment = paused_startup
         worker = start_worker(STAND_STILL_IN_CHECKS="1", **environment)
-        wait_until(marker.exists, "the worker to stand still")
+        wait_until(marker.exists, "the worker to pause")
 
         worker.signal(signal.SIGTERM)
         worker.signal(signal.SIGINT)
@@ -82,7 +82,7 @@ class TestStarting:
         marker, environment = paused_startup
         leave_mark.enqueue_many([[f"{number}"] for number in range(5)])
         worker = start_worker("--grace", "86400", **environment)
-        wait_until(marker.exists, "the child to stand still")
+        wait_until(marker.exists, "the child to pause")
         [child] = worker.children()
 
         worker.signal(signal.SIGTERM)
@@ -215,7 +215,7 @@ def test_pid_1_reaps_processes_orphaned_by_tasks(start_worker, tmp_path):
 
     wait_until(lambda: all((tmp_path / f"{number}").exists() for number in range(1, 21)), "the orphans' ends")
     wait_until(lambda: row(int(job.id), "status") == ("done",), "the job's end")
-    wait_until(lambda: worker.children() == children, "the orphans to be buried")
+    wait_until(lambda: worker.children() == children, "the orphans to be reaped")
     assert worker.stop() == 0
 
 
