@@ -1,13 +1,12 @@
 """
-Run a task and write its ending in one transaction, so that what it writes to the jobs' database happens exactly once.
+Run a task and finalize its job in one transaction, so that its writes to the jobs' database happen exactly once.
 
-Everything happens on the task's own connection. What the task writes to that database is committed together with the
-job's "done", or not at all. When the transaction begins, the claim is read without a lock. The job's row is written
-last, so it is locked for a moment only. If the claim was lost in between, everything is rolled back. The task has left
-user code before the row is written, so no interruption can arrive between that and the COMMIT.
+Everything runs on the task's own connection. The claim is checked without a lock when the transaction starts. The job
+row is updated last, so it is locked only briefly; if the claim was lost in the meantime, the transaction is rolled
+back. The task has left user code by then, so no interruption can arrive between that update and the COMMIT.
 
-The isolation level is Read Committed, whatever the project's default. At stricter levels the last statement would fail
-whenever the lease was renewed since the transaction began.
+The isolation level is always Read Committed. At stricter levels the final update would fail whenever the lease had been
+renewed since the transaction started.
 """
 
 import logging
@@ -23,11 +22,11 @@ from django_pgqueue.exceptions import ClaimLost, TransactionEnded
 
 logger = logging.getLogger("django_pgqueue")
 
-# A later transaction on the same connection has another timestamp, so this shows whether the task has ended this one.
-BEGAN_SQL = "SELECT transaction_timestamp()"
+# A later transaction on the same connection has a different timestamp, which reveals that the task ended this one.
+TRANSACTION_START_SQL = "SELECT transaction_timestamp()"
 
-# The job's row may be locked by someone else. After 30 s of waiting for it the attempt fails, and is rolled back.
-BEFORE_SETTLING_SQL = "SELECT transaction_timestamp(), set_config('lock_timeout', '30s', true)"
+# Another transaction may hold a lock on the job row. After waiting 30 s for it, the attempt fails and is rolled back.
+BEFORE_FINALIZE_SQL = "SELECT transaction_timestamp(), set_config('lock_timeout', '30s', true)"
 
 
 def atomically(
@@ -36,39 +35,40 @@ def atomically(
     """
     Call *perform* in a transaction on *database*, write the outcome that it returns, commit, and return the outcome.
 
-    *before_settling* is called between *perform* and the writing of the job's row. Raises `ClaimLost` if the claim is
-    not ours any more, `TransactionEnded` if the task has ended the transaction, and whatever *perform* or the COMMIT
-    raises. Then everything was rolled back, unless the answer to the COMMIT was lost. In that case the row says what
-    happened, and `settle` reads it. What an ``on_commit`` function raises after the commit is only logged.
+    *before_finalize* is called after *perform*, before the job row is updated.
+
+    Raise `ClaimLost` if the claim is no longer held, `TransactionEnded` if the task ended the transaction, and whatever
+    *perform* or the COMMIT raises. In each case the transaction was rolled back, unless the reply to the COMMIT was
+    lost; a later `finalize` then reads from the row what happened. Errors in ``on_commit()`` callbacks are only logged.
     """
     is_committed = False
 
-    def note_commit() -> None:
+    def mark_committed() -> None:
         nonlocal is_committed
         is_committed = True
 
     connection = connections[database]
-    if not connection.get_autocommit():  # DATABASES may say so, and then leaving the block would commit nothing
-        connection.rollback()  # what Django has asked while it connected has begun a transaction
+    if not connection.get_autocommit():  # With AUTOCOMMIT off in DATABASES, leaving the block would not commit.
+        connection.rollback()  # Django's connection setup queries have opened a transaction.
         connection.set_autocommit(True)
     try:
         with transaction.atomic(using=database, durable=True):
-            transaction.on_commit(note_commit, using=database)  # the first function to be called after the commit
+            transaction.on_commit(mark_committed, using=database)  # Runs before the task's callbacks.
             execute(connection, "SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
-            began = fetch(connection, BEGAN_SQL, {})[0][0]
-            _check(claim, leases.still_held(connection, [claim]))
+            started_at = fetch(connection, TRANSACTION_START_SQL, {})[0][0]
+            _check_claim(claim, leases.still_held(connection, [claim]))
             outcome = perform()
             before_finalize()
-            if fetch(connection, BEFORE_SETTLING_SQL, {})[0][0] != began:
-                raise TransactionEnded("An atomic task must not end its transaction by itself.")
-            _check(claim, {written.claim.job_id for written in finalize(connection, [outcome]).finalized})
+            if fetch(connection, BEFORE_FINALIZE_SQL, {})[0][0] != started_at:
+                raise TransactionEnded("An atomic task must not commit or roll back its transaction.")
+            _check_claim(claim, {written.claim.job_id for written in finalize(connection, [outcome]).finalized})
     except Exception:
         if not is_committed:
             raise
-        logger.exception("A function that job %s gave to on_commit() failed; the job is done.", claim.job_id)
+        logger.exception("An on_commit() callback of job %s failed; the job is done.", claim.job_id)
     return outcome
 
 
-def _check(claim: Claim, still_held: set[int]) -> None:
+def _check_claim(claim: Claim, still_held: set[int]) -> None:
     if claim.job_id not in still_held:
         raise ClaimLost

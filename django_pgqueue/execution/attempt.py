@@ -1,8 +1,11 @@
 """
-One attempt of one job: find the task, decode its arguments, call it, and return how it ended.
+Run one attempt of a job: find the task, decode its arguments, call it, and return the outcome.
 
-Nothing is written here. The child's control loop or `run_jobs` settles the outcome; only an atomic task settles its
-own. `outcomes` says which there are, and when an attempt has which.
+`run` is the only execution path. Workers and `run_jobs` use it for sync, async and atomic tasks alike, and differ only
+in the `Executor` that they pass.
+
+The caller finalizes the outcome, except that an atomic task's success is written in the task's own transaction. The
+outcomes are defined in `core.outcomes`.
 """
 
 import asyncio
@@ -44,9 +47,9 @@ from . import results, tracing
 
 logger = logging.getLogger("django_pgqueue")
 
-# What an interrupted task may raise: the interruption, what asyncio makes of it, or the error of psycopg when its
-# statement was cancelled or its connection closed.
-_INTERRUPTED = (
+# What an interrupted task may raise: the interruption itself, asyncio's cancellation, or psycopg's error for a
+# cancelled statement or a closed connection.
+_INTERRUPTION_ERRORS = (
     Interruption,
     asyncio.CancelledError,
     concurrent.futures.CancelledError,
@@ -56,56 +59,60 @@ _INTERRUPTED = (
 
 class Executor:
     """
-    How a task is called, and what it can ask meanwhile.
+    The strategy for calling a task.
 
-    Here it is simply called. A slot can interrupt it as well, and both a slot and `run_jobs` run an atomic task in a
-    transaction that writes the job's ending.
+    This base class calls the task directly. A slot's executor makes the call interruptible. Both it and the executor of
+    `run_jobs` run atomic tasks in a transaction that also finalizes the job.
     """
 
     __slots__ = ()
-    finalizes = False  # whether `atomically` has written and committed the outcome that it returns
-    database: str | None = None  # the alias that has the job, if it is known
+    finalizes = False  # Whether `atomically` writes and commits the outcome that it returns.
+    database: str | None = None  # The alias of the job's database, if known.
 
     def call(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        """Call *task* in this thread, or in an event loop if it is async, and return what it returns."""
+        """Call *task* in this thread, or in an event loop if it is async, and return its return value."""
         return task.call(*args, **kwargs)
 
     def atomically(self, perform: Callable[[], Succeeded]) -> Succeeded:
-        """Run an atomic task by calling *perform* in a transaction. Here the caller has begun that already."""
+        """Run an atomic task by calling *perform* in a transaction. By default, the caller provides the transaction."""
         return perform()
 
     def is_outdated(self, task: Task) -> bool:
-        """Whether the job must not start now, because it was admitted with other limits than *task* has."""
+        """Return whether the job must not start, because it was admitted under limits that differ from *task*'s."""
         return False
 
     def is_lost(self) -> bool:
-        """Whether the claim is lost. Tasks ask this through their context."""
+        """Return whether the claim is lost. Tasks see this as ``context.cancelled``."""
         return False
 
     def reason(self) -> type[Interruption] | None:
-        """Why the worker has interrupted the task, or ``None`` if it has not."""
+        """Return the reason for which the worker interrupted the task, or ``None`` if it didn't."""
         return None
 
 
-def call_and_finalize(function: Callable[[], Any], end: Callable[[Any, BaseException | None], Any]) -> Any:
-    """Call *function*, then *end* with what it has returned and raised. Return what *end* returns."""
+_DIRECT_EXECUTOR = Executor()
+
+
+def call_and_finalize(function: Callable[[], Any], finalize: Callable[[Any, BaseException | None], Any]) -> Any:
+    """Call *function*, pass its return value and its exception to *finalize*, and return the result of that."""
     returned = error = None
     try:
         returned = function()
     except BaseException as raised:
         error = raised
     try:
-        return end(returned, error)
+        return finalize(returned, error)
     finally:
-        del error  # its traceback refers to this frame, and this frame to it
+        del error  # Break the reference cycle between this frame and the traceback.
 
 
 @dataclass(slots=True)
-class Current:
+class CurrentAttempt:
     """
-    What code can find out about the attempt in which it runs. Outside of a job, *claim* and *database* are ``None``.
+    The attempt that the calling code runs in. Outside a job, *claim* and *database* are ``None``.
 
-    *conclude* does what the function above does. In a slot, no interruption falls between the two calls, or into *end*.
+    *call_and_finalize* behaves like the function above. In a slot it also defers interruptions from the moment the
+    first call returns until the second has returned.
     """
 
     claim: Claim | None = None
@@ -115,124 +122,43 @@ class Current:
     )
 
 
-OUTSIDE = Current()
+_NO_ATTEMPT = CurrentAttempt()
 
-# The event loop and the synchronous parts of an async task have a copy of the context. The loop may keep that until the
-# next task, so nothing in it refers to the job.
-current: ContextVar[Current] = ContextVar("django_pgqueue_current", default=OUTSIDE)
+# The event loop and an async task's sync calls get a copy of the context. The loop may keep its copy until the next
+# task, so the value must not refer to the job.
+current: ContextVar[CurrentAttempt] = ContextVar("django_pgqueue_current", default=_NO_ATTEMPT)
 
-# True while `once` opens a second connection for one short transaction. A worker has a reserve for that.
+# True while `once` opens a second connection for one short transaction, which may use the connection limit's reserve.
 is_recording_effect: ContextVar[bool] = ContextVar("django_pgqueue_is_recording", default=False)
-
-
-@dataclass(slots=True)
-class RunningAttempt:
-    """An attempt whose task was found, and may be called with *args* and *kwargs*."""
-
-    job: ClaimedJob
-    task: Task
-    args: list[Any]
-    kwargs: dict[str, Any]
-    earlier: Sequence[EarlierAttempt]
-    began: float  # monotonic
-    _result: TaskResult | None = None
-
-    @property
-    def result(self) -> TaskResult:
-        # Made when it is first asked for, because most tasks succeed without anyone looking at it.
-        if self._result is None:
-            self._result = results.from_claim(self.job, self.task, self.earlier)
-        return self._result
-
-    def perform(self, executor: Executor) -> Succeeded:
-        """Call the task and return the outcome. Raises what `failed` takes: the task's error, or one for its result."""
-        before = current.set(Current(self.job.claim, executor.database))
-        try:
-            args = self.args
-            if self.task.takes_context:
-                args = [Context(task_result=self.result, is_cancelled=executor.is_lost), *args]
-            returned = executor.call(self.task, args, self.kwargs)
-        finally:
-            current.reset(before)
-        try:
-            return Succeeded(self.job.claim, serialization.encode_result(returned))
-        except Exception as error:
-            raise _Unstorable from error
-
-    def failed(
-        self, error: BaseException, reason: type[Interruption] | None, backoff: Backoff | None
-    ) -> "FinishedAttempt":
-        """
-        Return how the attempt ended after *error* was raised.
-
-        *reason* is why the worker has interrupted the task, if it has. *backoff* is the backend's rule.
-        """
-        if type(error) is _Unstorable:  # the task would return the same after each retry
-            assert error.__cause__ is not None
-            error = sanitize_exception(error.__cause__)
-            record = ErrorRecord.plain(UnstorableResult, ErrorRecord.of(error).message)
-            return self.ended(Failed(self.job.claim, record), error)
-        error = sanitize_exception(error)
-        if is_keyboard_interrupt(error):
-            raise error
-        interrupted_for = _interrupted_for(error, reason)
-        if interrupted_for is TaskTimeout:
-            error = self._timeout_from(error)
-        rule = getattr(self.task, "backoff", None)
-        if rule is None:
-            rule = backoff
-        return self.ended(
-            outcomes.outcome_for_error(self.job, error, interrupted_for, rule, lambda: self.result), error
-        )
-
-    def ended(
-        self, outcome: Outcome, error: BaseException | None = None, is_finalized: bool = False
-    ) -> "FinishedAttempt":
-        return FinishedAttempt(self.job, outcome, self, error, time.monotonic() - self.began, is_finalized)
-
-    def _timeout_from(self, error: BaseException) -> TaskTimeout:
-        """Return a `TaskTimeout` that says how long the task could run, in the place of *error* or caused by it."""
-        timeout = TaskTimeout(f"The task ran for longer than its timeout of {getattr(self.task, 'timeout', '?')} s.")
-        if isinstance(error, TaskTimeout):
-            timeout.__traceback__, timeout.__cause__ = error.__traceback__, error.__cause__
-        else:
-            timeout.__cause__ = error
-        return timeout
 
 
 class FinishedAttempt(NamedTuple):
     """
-    An attempt that has ended.
+    The result of `run`.
 
-    *begun* is ``None`` if the task was not called, and *error* is ``None`` if nothing was raised. *is_settled* says
-    that the outcome is written and committed already, together with what the task did.
+    *running* is ``None`` if the task was not called, and *error* is ``None`` if nothing was raised. *is_finalized* is
+    true if the outcome was already committed in the task's own transaction.
     """
 
     job: ClaimedJob
     outcome: Outcome
-    running: RunningAttempt | None
+    running: "RunningAttempt | None"
     error: BaseException | None
     seconds: float
     is_finalized: bool = False
-
-
-class _Unstorable(Exception):
-    """The task has returned something that cannot be stored. The cause says why."""
-
-
-PLAIN = Executor()
 
 
 def run(
     job: ClaimedJob,
     backoff: Backoff | None,
     earlier: Sequence[EarlierAttempt] = (),
-    executor: Executor = PLAIN,
+    executor: Executor = _DIRECT_EXECUTOR,
 ) -> FinishedAttempt:
     """
-    Make an attempt of *job*, which is claimed, and return how it ended. Never raises for what the job is or does.
+    Run one attempt of the claimed *job* and return its outcome.
 
-    *backoff* is the backend's rule, *earlier* are the counted attempts before this one.
+    An unknown task, invalid arguments and exceptions in the task all become outcomes, except for Ctrl-C in the main
+    thread, which propagates. *backoff* is the backend's default, and *earlier* are the job's previous counted attempts.
     """
     if not tracing.is_enabled():
         return _run(job, backoff, earlier, executor)
@@ -248,7 +174,7 @@ def _run(
     try:
         task = registry.find(job.task_path)
     except registry.UnknownTask as error:
-        # During a deploy another worker may know the task already, and later this one will.
+        # During a deploy, another worker may already have the task, and this one will soon.
         outcome = Released(job.claim, unknown_task_delay(job.releases), reason=ErrorRecord.of(error).summary)
         return FinishedAttempt(job, outcome, None, error, 0.0)
     try:
@@ -263,37 +189,114 @@ def _run(
     try:
         if getattr(task, "atomic", False):
             perform = partial(running.perform, executor)
-            return running.ended(executor.atomically(perform), is_finalized=executor.finalizes)
-        return running.ended(running.perform(executor))
-    except BaseException as error:  # a SystemExit, too, ends only this attempt
-        return running.failed(error, executor.reason(), backoff)
+            return running.finish(executor.atomically(perform), is_finalized=executor.finalizes)
+        return running.finish(running.perform(executor))
+    except BaseException as error:  # Even SystemExit ends only this attempt.
+        return running.finish_with_error(error, executor.reason(), backoff)
 
 
-def _interrupted_for(error: BaseException, reason: type[Interruption] | None) -> type[Interruption] | None:
-    """Return why the task was interrupted if *error* came of that, and ``None`` if the task has raised it by itself."""
-    if isinstance(error, DECISIONS):  # the task may catch the interruption, and decide how its attempt ends
+@dataclass(slots=True)
+class RunningAttempt:
+    """An attempt whose task was found and whose arguments were decoded."""
+
+    job: ClaimedJob
+    task: Task
+    args: list[Any]
+    kwargs: dict[str, Any]
+    earlier: Sequence[EarlierAttempt]
+    started_at: float  # monotonic
+    _result: TaskResult | None = None
+
+    @property
+    def result(self) -> TaskResult:
+        # Built lazily, because for most successful jobs nothing reads it.
+        if self._result is None:
+            self._result = results.from_claim(self.job, self.task, self.earlier)
+        return self._result
+
+    def perform(self, executor: Executor) -> Succeeded:
+        """Call the task and return the outcome. Pass any exception to `finish_with_error`."""
+        token = current.set(CurrentAttempt(self.job.claim, executor.database))
+        try:
+            args = self.args
+            if self.task.takes_context:
+                args = [Context(task_result=self.result, is_cancelled=executor.is_lost), *args]
+            returned = executor.call(self.task, args, self.kwargs)
+        finally:
+            current.reset(token)
+        try:
+            return Succeeded(self.job.claim, serialization.encode_result(returned))
+        except Exception as error:
+            raise _Unstorable from error
+
+    def finish_with_error(
+        self, error: BaseException, reason: type[Interruption] | None, backoff: Backoff | None
+    ) -> FinishedAttempt:
+        """
+        Return the finished attempt for *error*.
+
+        *reason* is the interruption that the worker sent, if any. *backoff* applies if the task has none of its own.
+        """
+        if type(error) is _Unstorable:  # A retry would return the same value.
+            assert error.__cause__ is not None
+            error = sanitize_exception(error.__cause__)
+            record = ErrorRecord.plain(UnstorableResult, ErrorRecord.of(error).message)
+            return self.finish(Failed(self.job.claim, record), error)
+        error = sanitize_exception(error)
+        if is_keyboard_interrupt(error):
+            raise error
+        interruption = _interruption_behind(error, reason)
+        if interruption is TaskTimeout:
+            error = self._as_timeout(error)
+        if (task_backoff := getattr(self.task, "backoff", None)) is not None:
+            backoff = task_backoff
+        outcome = outcomes.outcome_for_error(self.job, error, interruption, backoff, lambda: self.result)
+        return self.finish(outcome, error)
+
+    def finish(
+        self, outcome: Outcome, error: BaseException | None = None, is_finalized: bool = False
+    ) -> FinishedAttempt:
+        return FinishedAttempt(self.job, outcome, self, error, time.monotonic() - self.started_at, is_finalized)
+
+    def _as_timeout(self, error: BaseException) -> TaskTimeout:
+        """Return a `TaskTimeout` that states the time limit, and either replaces *error* or is caused by it."""
+        timeout = TaskTimeout(f"The task ran for longer than its timeout of {getattr(self.task, 'timeout', '?')} s.")
+        if isinstance(error, TaskTimeout):
+            timeout.__traceback__, timeout.__cause__ = error.__traceback__, error.__cause__
+        else:
+            timeout.__cause__ = error
+        return timeout
+
+
+class _Unstorable(Exception):
+    """The task's return value cannot be stored. ``__cause__`` is the serialization error."""
+
+
+def _interruption_behind(error: BaseException, reason: type[Interruption] | None) -> type[Interruption] | None:
+    """Return the interruption that caused *error*, or ``None`` if the error is the task's own."""
+    if isinstance(error, DECISIONS):  # A task may catch the interruption and choose its own outcome.
         return None
     if reason is None and isinstance(error, Interruption):
-        reason = type(error)  # an atomic task whose claim is lost raises this without being interrupted
-    # The interruption may be a cause further down, as when a rollback fails because a statement was cancelled.
-    return reason if any(isinstance(link, _INTERRUPTED) for link in exception_chain(error)) else None
+        reason = type(error)  # An atomic task raises ClaimLost without having been interrupted.
+    # The interruption may be deeper in the chain, such as when a rollback fails after a cancelled statement.
+    return reason if any(isinstance(link, _INTERRUPTION_ERRORS) for link in exception_chain(error)) else None
 
 
 def should_report_success() -> bool:
-    """Whether `log` or `send_task_finished` would do anything for an attempt that succeeded."""
+    """Return whether `log` or `send_task_finished` would have any effect for a successful attempt."""
     return logger.isEnabledFor(logging.DEBUG) or should_send(task_finished, logging.INFO)
 
 
 def log(attempted: FinishedAttempt, written: Outcome) -> None:
-    """Log how an attempt ended, with the outcome that was *written* and committed."""
+    """Log a finished attempt. *written* is the outcome that was committed."""
     outcomes.log(attempted.job, written, attempted.seconds, attempted.error)
 
 
 def send_task_finished(attempted: FinishedAttempt, written: Outcome) -> None:
-    """Send ``task_finished`` if the outcome that was *written* and committed is the job's last."""
+    """Send ``task_finished`` if the committed outcome *written* is final."""
     if not isinstance(written, Succeeded | Failed):
         return
-    if attempted.running is None:  # its arguments could not be read
+    if attempted.running is None:  # The arguments could not be decoded.
         send_task_finished_for_dead_letter(attempted.job.id, attempted.job.backend)
         return
     if not should_send(task_finished, logging.INFO if isinstance(written, Succeeded) else logging.ERROR):
@@ -311,35 +314,35 @@ def send_task_finished(attempted: FinishedAttempt, written: Outcome) -> None:
 
 
 def send_task_finished_for_dead_letter(job_id: int, backend: str) -> None:
-    """Send ``task_finished`` for a dead letter of which this process knows only the id, as it is in the database."""
+    """Load a dead letter by its id and send ``task_finished`` for it."""
     if not should_send(task_finished, logging.ERROR) or backend not in task_backends.settings:
         return
     try:
         result = task_backends[backend].get_result(str(job_id))
-    except TaskResultDoesNotExist:  # somebody has discarded it
+    except TaskResultDoesNotExist:  # It has been discarded.
         return
-    if result.status == TaskResultStatus.FAILED:  # nobody has requeued it
+    if result.status == TaskResultStatus.FAILED:  # Otherwise it has been requeued.
         _send(task_finished, "task_finished", result)
 
 
 def _send(signal: Signal, name: str, result: TaskResult) -> None:
-    """Send *signal*, called *name*. What receivers raise is logged."""
+    """Send *signal*, and log exceptions from its receivers."""
     errors: list[BaseException]
     try:
-        answers = signal.send_robust(sender=_sender(result.backend), task_result=result)
-        errors = [answer for _receiver, answer in answers if isinstance(answer, Exception)]
-    except BaseException as broken:  # send_robust() catches no SystemExit, and calls no other receiver after it
-        if is_keyboard_interrupt(broken):
+        responses = signal.send_robust(sender=_sender(result.backend), task_result=result)
+        errors = [response for _receiver, response in responses if isinstance(response, Exception)]
+    except BaseException as raised:  # send_robust() lets SystemExit through, skipping the remaining receivers.
+        if is_keyboard_interrupt(raised):
             raise
-        errors = [broken]
+        errors = [raised]
     for error in map(sanitize_exception, errors):
-        text = ErrorRecord.of(error).summary
+        summary = ErrorRecord.of(error).summary
         path = result.task.module_path
-        logger.warning("A receiver of %s failed for job %s (%s): %s", name, result.id, path, text, exc_info=error)
+        logger.warning("A receiver of %s failed for job %s (%s): %s", name, result.id, path, summary, exc_info=error)
 
 
 def _sender(backend: str) -> type | None:
-    """Return the class of the backend with this alias, or ``None`` if the project has no such backend any more."""
-    # From the settings, because Django makes a new instance for each context, and each job has its own.
+    """Return the class of the backend with this alias, or ``None`` if the alias is no longer configured."""
+    # Read the settings: Django creates a backend instance per context, and each job has its own context.
     configured = task_backends.settings.get(backend)
     return import_string(configured["BACKEND"]) if configured is not None else None

@@ -1,15 +1,15 @@
 """
-Limit how many connections the tasks of a child have to each database, as each role.
+Limit the number of connections that a child's tasks have open, per database and role.
 
-An attempt needs a permit for each connection, and waits for one in order of arrival. The limit is
-``--max-connections``. Without that flag it follows the server: each new session reports how many connections are
-spare, and if none is, the child makes do with those that it has.
+An attempt needs a permit for each connection. Permits are granted first come, first served, up to
+``--max-connections``. Without that flag the limit follows the server: each new session reports how many connections are
+spare, and when none are, the child opens no more.
 
-Attempts that hold one connection and need another would wait for each other. So one of them at a time may exceed the
-limit. `once` has a reserve of its own, because it must not wait for the end of another job.
+Attempts that hold one connection and need a second could deadlock, so one such attempt at a time may exceed the limit.
+`once` has a separate reserve, because it must not wait for another job to finish.
 
-A task can be interrupted anywhere in this module. Hence plain locks instead of a ``Condition``, whose Python code does
-not survive that, and `ConnectionLimit.release_all` after every attempt.
+A task can be interrupted anywhere in this module. That is why it uses plain locks rather than ``Condition``, whose
+Python code is not safe against asynchronous exceptions, and why `ConnectionLimit.release_all` follows every attempt.
 """
 
 import logging
@@ -27,12 +27,12 @@ import psycopg
 logger = logging.getLogger("django_pgqueue")
 
 WAIT_SECONDS = 60.0
-POLL_SECONDS = 0.5  # a thread that waits for a lock receives no interruption
-FULL_SECONDS = 2.0  # until a server that was full is tried again
-CONNECT_SECONDS = 1.0  # a connection that takes longer to open no longer delays others
-SPARE_SHARE = 8  # a child opens an eighth of the spare connections at a time, since other children open theirs too
-RESERVE = 3  # connections beyond the limit for the one attempt that may exceed it
-STALL_SECONDS = 2.0  # if it gives none of them back for so long, it gets another: it may be waiting for itself
+POLL_SECONDS = 0.5  # A thread cannot be interrupted while it is blocked on a lock.
+FULL_SECONDS = 2.0  # The delay before a full server is tried again.
+CONNECT_SECONDS = 1.0  # A connection that takes longer than this to open stops delaying the others.
+SPARE_SHARE = 8  # A child opens at most 1/8 of the spare connections at once, leaving room for other children.
+RESERVE = 3  # Extra connections for the one attempt that may exceed the limit.
+STALL_SECONDS = 2.0  # If it releases none of them for this long, it gets another: it may be waiting for itself.
 WARNING_SECONDS = 60.0
 
 
@@ -41,7 +41,7 @@ class NoConnection(psycopg.OperationalError):
 
 
 class Address(NamedTuple):
-    """The connection parameters that share a limit. A role or a database that is full must not hold up the others."""
+    """The connection parameters that share a limit, so that one full role or database doesn't block the others."""
 
     host: Any
     hostaddr: Any
@@ -67,18 +67,18 @@ class Borrower(Protocol):
     def is_interrupted(self) -> bool: ...
 
     def waiting(self, seconds: float) -> AbstractContextManager[None]:
-        """Stop the task's timeout during the block, which takes up to *seconds*."""
+        """Suspend the task's timeout during the block, which takes at most *seconds*."""
 
 
-# Threads that have no attempt, such as that of log handlers, may keep a connection indefinitely and are not limited.
+# Threads outside an attempt, such as the logging thread, may keep a connection indefinitely and are not limited.
 borrower: ContextVar[Borrower | None] = ContextVar("django_pgqueue_borrower", default=None)
 
 
 @dataclass(slots=True, eq=False)
 class _Server:
     address: Address
-    permits: list["Permit"] = field(default_factory=list)  # those within the limit
-    spare: float = 0.0  # as last reported; infinite if the server cannot tell, as behind a pooler
+    permits: list["Permit"] = field(default_factory=list)  # Excludes permits from the reserve.
+    spare: float = 0.0  # As last reported. Infinite if unknown, such as behind a pooler.
     full_until: float = 0.0
     limit_while_full: float = inf
     refuses_until: float = 0.0
@@ -86,25 +86,29 @@ class _Server:
 
 @dataclass(slots=True, eq=False)
 class Permit:
-    """The right to one connection. It *is_brief* if `once` asks for it."""
+    """Permission to hold one connection. *is_brief* is true for the short transactions of `once`."""
 
     server: _Server
     borrower: Borrower
     is_brief: bool
     asked_at: float = field(default_factory=time.monotonic)
     granted_at: float | None = None
-    connection: Callable[[], Any] | None = None  # a weak reference
+    connection: Callable[[], Any] | None = None  # A weak reference.
     wake: threading.Lock = field(default_factory=threading.Lock)
 
     @property
     def is_abandoned(self) -> bool:
-        """Whether its connection was closed without Django, or garbage-collected."""
-        reference = self.connection  # its own thread may clear it at any time
+        """Whether the connection was closed without going through Django, or was garbage-collected."""
+        reference = self.connection  # The owning thread may clear the attribute at any time.
         return reference is not None and getattr(reference(), "closed", True) and self.connection is not None
 
 
 class ConnectionLimit:
-    """*maximum* is ``--max-connections``. *count_idle* returns how many sessions to an address are ready for reuse."""
+    """
+    Grant permits within the limit of each address.
+
+    *maximum* is ``--max-connections``. *count_idle* returns the number of pooled sessions for an address.
+    """
 
     def __init__(self, maximum: int | None, count_idle: Callable[[Address], int]) -> None:
         self._maximum = maximum
@@ -116,7 +120,7 @@ class ConnectionLimit:
         self._warn_at = self._poll_at = 0.0
 
     def new_permit(self, address: Address, borrower: Borrower, *, is_brief: bool) -> Permit:
-        """Return a permit to `acquire`."""
+        """Return a permit to pass to `acquire`."""
         server = self._servers.get(address) or self._servers.setdefault(address, _Server(address))
         return Permit(server, borrower, is_brief)
 
@@ -125,7 +129,7 @@ class ConnectionLimit:
         with self._lock:
             permit.wake.acquire(blocking=False)
             self._waiting.append(permit)
-            self._waiting.sort(key=lambda each: each.asked_at)  # one that met a full server keeps its place
+            self._waiting.sort(key=lambda each: each.asked_at)  # A permit that retries keeps its position.
             self._grant()
         if permit.granted_at is not None:
             return
@@ -146,7 +150,7 @@ class ConnectionLimit:
             self._grant()
 
     def release(self, permit: Permit) -> None:
-        """Give up *permit*, whether it was granted or not."""
+        """Release *permit*, or withdraw the request if it has not been granted."""
         with self._lock:
             self._remove(permit)
             self._grant()
@@ -156,17 +160,17 @@ class ConnectionLimit:
             self.release(permit)
 
     def room_for_idle(self, permit: Permit) -> float:
-        """Return how many idle sessions fit beside *permit* and the others in use; negative above the limit."""
+        """Return how many idle sessions fit next to the permits in use. The result is negative above the limit."""
         return self._limit(permit.server) - len(permit.server.permits) - (permit in self._reserved)
 
-    # ---- what the server says
+    # Reports from the server
 
     def needs_report(self, permit: Permit) -> bool:
-        """Whether to call `report` after opening a session for *permit*."""
+        """Return whether `report` should be called after opening a session for *permit*."""
         return self._maximum is None and permit.server.spare < inf and permit not in self._reserved
 
     def report(self, permit: Permit, spare: float) -> bool:
-        """Record how many connections are *spare* beside the new one of *permit*. Return whether it may stay open."""
+        """Record how many connections are *spare* after *permit* connected. Return whether it may stay connected."""
         server = permit.server
         with self._lock:
             server.spare = spare
@@ -174,17 +178,17 @@ class ConnectionLimit:
             if spare <= 0:
                 server.limit_while_full = max(others + 1 + spare, 1)
                 server.full_until = time.monotonic() + FULL_SECONDS
-            return spare >= 0 or not others  # every child may have one, or its jobs would never run
+            return spare >= 0 or not others  # A child needs one connection, or its jobs would never run.
 
     def report_refusal(self, permit: Permit) -> None:
-        """Record that the server has no connection left for *permit*."""
+        """Record that the server refused the connection for *permit* because it is full."""
         server = permit.server
         with self._lock:
             server.spare = 0
             server.limit_while_full = sum(each.connection is not None for each in server.permits)
             server.full_until = server.refuses_until = time.monotonic() + FULL_SECONDS
 
-    # ---- granting
+    # Granting permits
 
     def _limit(self, server: _Server) -> float:
         return server.limit_while_full if time.monotonic() < server.full_until else self._maximum or inf
@@ -192,15 +196,15 @@ class ConnectionLimit:
     def _grant(self) -> None:
         if not self._waiting:
             return
-        without_room: set[_Server] = set()
-        # Attempts that have a connection go first: they free two.
+        full_servers: set[_Server] = set()
+        # Attempts that already hold a connection go first, because finishing them frees two.
         for permit in sorted(self._waiting, key=lambda each: not each.borrower.permits):
             server = permit.server
-            if server not in without_room and self._has_room(server):
+            if server not in full_servers and self._has_room(server):
                 granted = server.permits
             else:
-                without_room.add(server)
-                if not (permit.borrower.permits and self._may_exceed(permit)):
+                full_servers.add(server)
+                if not (permit.borrower.permits and self._may_exceed_limit(permit)):
                     continue
                 granted = self._reserved
             permit.borrower.permits.append(permit)
@@ -212,22 +216,22 @@ class ConnectionLimit:
     def _has_room(self, server: _Server) -> bool:
         if len(server.permits) >= self._limit(server):
             return False
-        at_a_time = max(server.spare / SPARE_SHARE, 1)
-        if self._maximum is not None or len(server.permits) < at_a_time:
+        max_opening = max(server.spare / SPARE_SHARE, 1)
+        if self._maximum is not None or len(server.permits) < max_opening:
             return True
         recently = time.monotonic() - CONNECT_SECONDS
         opening = sum(each.connection is None and (each.granted_at or 0) > recently for each in server.permits)
-        return opening < at_a_time or opening < at_a_time + self._count_idle(server.address)
+        return opening < max_opening or opening < max_opening + self._count_idle(server.address)
 
-    def _may_exceed(self, permit: Permit) -> bool:
+    def _may_exceed_limit(self, permit: Permit) -> bool:
         if time.monotonic() < permit.server.refuses_until:
             return False
-        rivals = [each for each in self._reserved if each.is_brief == permit.is_brief]
-        if not rivals:
+        competing = [each for each in self._reserved if each.is_brief == permit.is_brief]
+        if not competing:
             return True
-        if permit.is_brief or rivals[0].borrower is not permit.borrower:
+        if permit.is_brief or competing[0].borrower is not permit.borrower:
             return False
-        return len(rivals) < RESERVE or time.monotonic() > (rivals[-1].granted_at or 0) + STALL_SECONDS
+        return len(competing) < RESERVE or time.monotonic() > (competing[-1].granted_at or 0) + STALL_SECONDS
 
     def _remove(self, permit: Permit) -> None:
         for permits in (self._waiting, self._reserved, permit.server.permits, permit.borrower.permits):
@@ -236,10 +240,12 @@ class ConnectionLimit:
         permit.granted_at = None
 
     def _poll(self, server: _Server) -> None:
-        """Grant what has become possible with time, and warn that tasks wait."""
+        """
+        Reclaim abandoned permits, grant those that only had to wait for time to pass, and warn about waiting tasks.
+        """
         now = time.monotonic()
         with self._lock:
-            if now < self._poll_at:  # another waiting thread just did
+            if now < self._poll_at:  # Another waiting thread has just polled.
                 return
             self._poll_at = now + POLL_SECONDS / 2
             for permit in (*server.permits, *self._reserved):

@@ -1,11 +1,11 @@
 """
-The database connections of a thread that runs jobs: each task finds them as if it were the first.
+Reset a thread's database connections between jobs.
 
-A task may leave a transaction open, a ``SET``, another role, a temporary table or a broken connection. The next task,
-perhaps of another tenant, must not meet any of it.
+A task may leave behind an open transaction, a ``SET``, a different role, a temporary table or a broken connection. The
+next task, which may belong to another tenant, must not see any of that.
 
-Django has a *wrapper* for each alias in each thread, connected or not. To look them all up takes Django longer than
-many a task runs, and it is needed several times for each job, so each thread keeps them in a list.
+Django keeps one ``DatabaseWrapper`` per alias and thread, connected or not. Looking them all up takes longer than many
+tasks run, and is needed several times per job, so each thread caches its wrappers in a list.
 """
 
 import logging
@@ -26,18 +26,18 @@ from .query_cancel import cancel_statement
 
 logger = logging.getLogger("django_pgqueue")
 
-# PostgreSQL gives a transaction an id when it first writes something or locks a row.
+# PostgreSQL assigns a transaction id on the first write or row lock.
 HAS_WRITTEN_SQL = b"SELECT pg_current_xact_id_if_assigned() IS NOT NULL"
-# reset_val ignores what the task has set for its own session.
+# reset_val ignores values that the task has set for its own session.
 READ_ONLY_SERVER_SQL = b"""
 SELECT pg_is_in_recovery() OR reset_val::bool FROM pg_settings WHERE name = 'default_transaction_read_only'
 """
 
-_thread = threading.local()  # `wrappers`: the list of the thread that reads it
+_thread = threading.local()  # Its `wrappers` attribute is the cache.
 
 
 def thread_wrappers() -> list[Any]:
-    """Return the calling thread's wrappers. When a task adds one, the same list gets it as soon as it connects."""
+    """Return the calling thread's wrappers. A wrapper that a task adds joins the same list when it connects."""
     try:
         return _thread.wrappers
     except AttributeError:
@@ -46,7 +46,7 @@ def thread_wrappers() -> list[Any]:
 
 
 @receiver(connection_created)
-def _add_wrapper(connection: Any, **signal: Any) -> None:
+def _add_wrapper(connection: Any, **kwargs: Any) -> None:
     wrappers = getattr(_thread, "wrappers", None)
     if wrappers is not None and connection not in wrappers:
         wrappers.append(connection)
@@ -54,9 +54,9 @@ def _add_wrapper(connection: Any, **signal: Any) -> None:
 
 def close_obsolete_connections() -> None:
     """
-    Close connections that have broken or grown too old since the thread's last job, as Django does before a request.
+    Close connections that broke or expired since the thread's last job, as Django does before a request.
 
-    Sessions of PostgreSQL are not among them: `reset_connections` has given them back.
+    This only affects other database vendors: `reset_connections` has already released the PostgreSQL sessions.
     """
     for wrapper in thread_wrappers():
         if wrapper.connection is not None:
@@ -66,43 +66,43 @@ def close_obsolete_connections() -> None:
                 _drop(wrapper)
 
 
-def reset_connections(*, may_use: bool = True) -> None:
+def reset_connections(*, reuse: bool = True) -> None:
     """
-    Clean up the calling thread's connections after a job, and let other jobs have their sessions.
+    Reset the calling thread's connections after a job, and return their sessions to the pool.
 
-    Pass ``may_use=False`` after an interruption, which may have left a connection in the middle of a command. Then the
-    statement in progress is cancelled, because the server would go on with it and keep its locks, and the connection is
-    dropped.
+    Pass ``reuse=False`` after an interruption, which may have left a connection in the middle of a command. The
+    connection is then dropped, and its statement is cancelled first, because the server would keep running it and
+    holding its locks.
     """
     wrappers = thread_wrappers()
     for wrapper in wrappers:
         try:
             if wrapper.connection is not None:
-                if may_use:
-                    _clean(wrapper)
+                if reuse:
+                    _reset(wrapper)
                 else:
                     if wrapper.vendor == "postgresql":
                         cancel_statement(wrapper, wrapper.connection)
                     _drop(wrapper)
             if not type(wrapper).__module__.startswith("django."):
-                _replace(wrapper)  # a wrapper of another package may remember more, such as the tenant
+                _replace(wrapper)  # A third-party wrapper may hold more state, such as the tenant.
         except Exception:
-            logger.debug("Dropping a connection to %r that could not be cleaned.", wrapper.alias, exc_info=True)
+            logger.debug("Dropping a connection to %r that could not be reset.", wrapper.alias, exc_info=True)
             _drop(wrapper)
         finally:
-            wrapper.queries_log.clear()  # with DEBUG it would grow for as long as the worker lives
-    if len(wrappers) != len(connections.settings):  # a task has replaced a wrapper, and both are in the list
-        _forget_wrappers()
+            wrapper.queries_log.clear()  # With DEBUG, the log would grow for the worker's lifetime.
+    if len(wrappers) != len(connections.settings):  # A task replaced a wrapper, and the list holds both.
+        _clear_wrapper_cache()
 
 
-def leave_for_good() -> None:
-    """Clean up like `reset_connections`, and close all connections, in a thread that may not run a job again soon."""
+def close_connections() -> None:
+    """Reset and close all connections, in a thread that may not run another job soon."""
     reset_connections()
     connections.close_all()
 
 
 def is_in_transaction() -> bool:
-    """Whether a connection of the calling thread is in a transaction."""
+    """Return whether any connection of the calling thread is in a transaction."""
     return any(
         wrapper.in_atomic_block
         or (
@@ -115,21 +115,21 @@ def is_in_transaction() -> bool:
 
 
 def is_on_read_only_server(aliases: Collection[str]) -> bool:
-    """Whether the calling thread's connection to one of *aliases* leads to a server that accepts no writes."""
-    answers = (
-        session_pool.ask(wrapper.connection.pgconn, READ_ONLY_SERVER_SQL)
+    """Return whether the calling thread is connected to a read-only server through any of *aliases*."""
+    results = (
+        session_pool.query(wrapper.connection.pgconn, READ_ONLY_SERVER_SQL)
         for wrapper in thread_wrappers()
         if wrapper.alias in aliases and wrapper.vendor == "postgresql" and wrapper.connection is not None
     )
-    return any(answer is not None and answer.get_value(0, 0) == b"t" for answer in answers)
+    return any(result is not None and result.get_value(0, 0) == b"t" for result in results)
 
 
 def check_no_open_transactions(atomic_database: str | None = None) -> None:
     """
-    Raise `TransactionLeftOpen` if the task that has just returned has written in a transaction that is still open.
+    Raise `TransactionLeftOpen` if the task that just returned left uncommitted writes.
 
-    For an atomic task, *atomic_database* is the alias on which its worker has entered a block of
-    ``transaction.atomic()`` around it. That block may be open, and blocks inside it may not.
+    For an atomic task, *atomic_database* is the alias on which the worker wrapped the task in ``transaction.atomic()``.
+    That block may still be open, but blocks nested in it may not.
     """
     for wrapper in thread_wrappers():
         if wrapper.connection is None:
@@ -142,22 +142,22 @@ def check_no_open_transactions(atomic_database: str | None = None) -> None:
             is_open = wrapper.in_atomic_block
         if is_open:
             raise TransactionLeftOpen(
-                f"The task returned, but {_what_is_open(wrapper)}. What it wrote there was rolled back."
+                f"The task returned, but {_describe_open_transaction(wrapper)}. What it wrote there was rolled back."
             )
 
 
 def _has_written(connection: Any) -> bool:
-    """Whether *connection* is in a transaction that has written something, or has failed."""
+    """Return whether *connection* is in a transaction that has written something or has failed."""
     match connection.pgconn.transaction_status:
         case TransactionStatus.INTRANS:
-            answer = session_pool.ask(connection.pgconn, HAS_WRITTEN_SQL)
-            return answer is None or answer.get_value(0, 0) == b"t"
+            result = session_pool.query(connection.pgconn, HAS_WRITTEN_SQL)
+            return result is None or result.get_value(0, 0) == b"t"
         case TransactionStatus.INERROR:
             return True
     return False
 
 
-def _what_is_open(wrapper: Any) -> str:
+def _describe_open_transaction(wrapper: Any) -> str:
     if wrapper.in_atomic_block:
         return f"a block of transaction.atomic() on the database {wrapper.alias!r} was entered and not left"
     if not wrapper.get_autocommit():
@@ -165,10 +165,10 @@ def _what_is_open(wrapper: Any) -> str:
     return f"a transaction on the database {wrapper.alias!r} was begun by SQL and not committed"
 
 
-def _clean(wrapper: Any) -> None:
+def _reset(wrapper: Any) -> None:
     is_in_block = wrapper.in_atomic_block or wrapper.closed_in_transaction
     if wrapper.vendor == "postgresql":
-        session_pool.give_back(wrapper)
+        session_pool.release(wrapper)
         if is_in_block:
             _replace(wrapper)
     elif is_in_block or not wrapper.get_autocommit():
@@ -180,7 +180,7 @@ def _clean(wrapper: Any) -> None:
 
 
 def _drop(wrapper: Any) -> None:
-    """Close the connection, and replace *wrapper*, which may still believe that it is in a transaction."""
+    """Close the connection and replace *wrapper*, whose transaction state may be stale."""
     raw = wrapper.connection
     with suppress(Exception):
         if raw is not None:
@@ -190,10 +190,10 @@ def _drop(wrapper: Any) -> None:
 
 
 def _replace(wrapper: Any) -> None:
-    """Have Django make a new wrapper for the alias of *wrapper* when it is next used."""
+    """Make Django create a new wrapper the next time the alias is used."""
     del connections[wrapper.alias]
-    _forget_wrappers()
+    _clear_wrapper_cache()
 
 
-def _forget_wrappers() -> None:
+def _clear_wrapper_cache() -> None:
     _thread.__dict__.clear()

@@ -1,9 +1,8 @@
 """
-From rows to Django's TaskResult.
+Build Django's ``TaskResult`` from job rows.
 
-A result can be read even if its queue has been removed from TASKS since, or its task has been deleted. A requeued job
-starts afresh, so ``worker_ids`` and ``errors`` are those of the counted attempts since the requeue. The admin shows
-all.
+A result stays readable after its queue has been removed from TASKS or its task has been deleted. A requeued job starts
+over, so ``worker_ids`` and ``errors`` only cover the counted attempts since the requeue. The admin shows all attempts.
 """
 
 import json
@@ -31,9 +30,9 @@ def from_new_job(
     task: DjangoTask, backend: str, job_id: int, created_at: float, args: list[Any], kwargs: dict[str, Any]
 ) -> JobResult:
     """
-    Return the result of a job just enqueued; *created_at* is in seconds since 1970.
+    Return the result of a job that was just enqueued.
 
-    *args* and *kwargs* are as `payload.normalize_call` returns them.
+    *created_at* is a Unix timestamp. *args* and *kwargs* come from `serialization.normalize_call`.
     """
     return JobResult(
         task=task,
@@ -53,18 +52,18 @@ def from_new_job(
 
 def from_row(job: "Job", earlier: Sequence[EarlierAttempt], *, created: bool = True) -> JobResult:
     """
-    Return the result of *job* as it is now. *earlier* are all its counted failed attempts, oldest first.
+    Return the current result of *job*. *earlier* are all its counted failed attempts, oldest first.
 
-    *created* is False if an enqueue has found this job instead of inserting one.
+    *created* is false if an enqueue found this job instead of inserting a new one.
     """
     status = Status(job.status)
-    # An attempt that is running, or has succeeded, has no row of its own.
+    # Running and successful attempts have no JobAttempt row.
     unrecorded = [job.claimed_by or ""] if status in (Status.RUNNING, Status.DONE) and job.attempts else []
     recent = _most_recent(earlier, job.attempts - len(unrecorded))
-    args, kwargs = _readable_call(job)
+    args, kwargs = _arguments_of(job)
     result: JobResult = JobResult(
         task=rerouted(
-            _task_at(job.task_path),
+            _find_task(job.task_path),
             backend=job.backend,
             priority=job.priority,
             queue_name=job.queue_name,
@@ -84,15 +83,14 @@ def from_row(job: "Job", earlier: Sequence[EarlierAttempt], *, created: bool = T
         created=created,
     )
     if status == Status.DONE:
-        object.__setattr__(result, "_return_value", job.return_value)  # no constructor argument sets it
+        object.__setattr__(result, "_return_value", job.return_value)  # The constructor has no argument for it.
     return result
 
 
 def from_claim(job: ClaimedJob, task: DjangoTask, earlier: Sequence[EarlierAttempt]) -> JobResult:
-    """Return the result of a claimed *job* while an attempt is running."""
-    args, kwargs = serialization.decode_call(
-        job.args, job.kwargs
-    )  # again, since the task may have changed its arguments
+    """Return the result of a claimed *job* whose attempt is running."""
+    # Decode them again, because the task may have mutated its arguments.
+    args, kwargs = serialization.decode_call(job.args, job.kwargs)
     recent = _most_recent(earlier, job.attempts - 1)
     return JobResult(
         task=rerouted(task, backend=job.backend, priority=job.priority, queue_name=job.queue_name, run_after=None),
@@ -111,7 +109,7 @@ def from_claim(job: ClaimedJob, task: DjangoTask, earlier: Sequence[EarlierAttem
 
 
 def finish(result: TaskResult, error: ErrorRecord | None, return_value: str | None = None) -> None:
-    """Turn the result of a running attempt into that of a finished job. Django offers no way but to set the fields."""
+    """Mark a running *result* as finished. ``TaskResult`` is frozen, and Django has no API for this."""
     object.__setattr__(result, "finished_at", timezone.now())
     if error is None:
         object.__setattr__(result, "status", TaskResultStatus.SUCCESSFUL)
@@ -121,15 +119,15 @@ def finish(result: TaskResult, error: ErrorRecord | None, return_value: str | No
         result.errors.append(TaskError(exception_class_path=error.class_path, traceback=error.traceback))
 
 
-def _readable_call(job: "Job") -> tuple[list[Any], dict[str, Any]]:
-    """Return the arguments of *job*, or none if someone has edited them to something that cannot be read."""
+def _arguments_of(job: "Job") -> tuple[list[Any], dict[str, Any]]:
+    """Return the arguments of *job*, or empty ones if the stored values are invalid."""
     try:
         return serialization.validate_stored_call(job.args, job.kwargs)
     except ValueError:
         return [], {}
 
 
-def _task_at(task_path: str) -> DjangoTask:
+def _find_task(task_path: str) -> DjangoTask:
     try:
         return registry.find(task_path)
     except registry.UnknownTask:
@@ -137,14 +135,16 @@ def _task_at(task_path: str) -> DjangoTask:
 
 
 def _missing_task(task_path: str) -> DjangoTask:
-    """Return a stand-in for a task whose code is gone. It has the path, and raises `UnknownTask` when it is called."""
+    """
+    Return a placeholder for a task that no longer exists. It has the same path and raises `UnknownTask` if called.
+    """
 
     def missing(*args: Any, **kwargs: Any) -> None:
-        raise registry.UnknownTask(f"There is no task {task_path!r} any more.")
+        raise registry.UnknownTask(f"The task {task_path!r} no longer exists.")
 
     missing.__module__, _, missing.__name__ = task_path.rpartition(".")
     missing.__qualname__ = missing.__name__
-    task = object.__new__(DjangoTask)  # without __init__, which would check the function
+    task = object.__new__(DjangoTask)  # Skip __init__(), which would validate the function.
     defaults = {"func": missing, "takes_context": False}
     for field in fields(DjangoTask):
         object.__setattr__(task, field.name, defaults.get(field.name))

@@ -1,14 +1,13 @@
 """
-Keep the database sessions of tasks, and give them to later jobs.
+Pool the PostgreSQL sessions of tasks, and reuse them for later jobs.
 
-To open a session takes PostgreSQL and the worker longer than most tasks use it. So in a child, Django's wrappers take a
-free session from here when they connect. To the task it looks like a new one: the server has reset it as ``DISCARD
-ALL`` does, it has a new psycopg connection, and Django sets it up and sends ``connection_created``. The reset is sent
-when a job has ended, and its answer is read when the next job connects.
+Opening a session takes longer than most tasks use it, so in a child Django's database wrappers take an idle session
+from this pool when they connect. The task cannot tell it from a new one: the server has reset it as ``DISCARD ALL``
+would, it is wrapped in a new psycopg connection, and Django initializes it and sends ``connection_created``. The reset
+is sent when a job finishes, and its result is read when the next job connects.
 
-A session is only given to wrappers that connect with the parameters with which it was opened. It is closed when no job
-has taken it for a few seconds, so a child has no more sessions than its jobs need at the same time. How many they
-may have is up to `connection_limit`.
+A session is only reused with the connection parameters that it was opened with. It is closed after a few idle seconds,
+so a child keeps no more sessions than its jobs use concurrently. `connection_limit` sets the maximum.
 """
 
 import os
@@ -33,49 +32,48 @@ from django_pgqueue.db.connection import is_pooled
 from .attempt import is_recording_effect
 from .connection_limit import Address, ConnectionLimit, Permit, borrower
 
-UNUSED_SECONDS = 3.0  # a session that no job has taken for so long is closed
-# The greatest age of a session. The server's caches grow with it, and the host's name may point to another address by
-# now.
-LONGEST_SECONDS = 3_600.0
-ANSWER_SECONDS = 2.0  # a session that takes longer to answer is closed
+MAX_IDLE_SECONDS = 3.0
+# A session's server-side caches grow with age, and the host name may resolve to a different address by then.
+MAX_AGE_SECONDS = 3_600.0
+REPLY_TIMEOUT_SECONDS = 2.0  # A session that takes longer to reply is closed.
 
-# PostgreSQL's documentation says that DISCARD ALL does all this, and must be sent alone. Together with it this sets the
-# time zone, for which Django would otherwise send another statement. Prepared statements follow below. Cached plans
-# stay, because they show nothing of other jobs.
+# The documented equivalent of DISCARD ALL, which itself cannot be combined with other statements. Setting the time zone
+# here saves Django a round trip. DEALLOCATE_SQL handles prepared statements. Cached plans are kept, because they reveal
+# nothing about other jobs.
 RESET_SQL = """
 CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ALL; UNLISTEN *; DISCARD TEMP; DISCARD SEQUENCES;
 SELECT pg_advisory_unlock_all(), set_config('TimeZone', {time_zone}, false)
 """
 
-# This is not sent behind a pooler, because other clients have prepared statements in the same session.
+# Not sent behind a pooler, where other clients have prepared statements in the same session.
 DEALLOCATE_SQL = b"DEALLOCATE ALL; "
 
 # libpq has no SQLSTATE for a failed connection. The last message is PgBouncer's.
 _SERVER_FULL = ("too many clients", "too many connections", "connection slots are reserved", "no more connections")
 
-_PERMIT = "django_pgqueue_permit"  # of a psycopg connection: its `Permit`, if it needs one
-_ATTRIBUTE = "django_pgqueue_session"  # of a psycopg connection: its `_Session`, if that may be kept
-_NOT_CONNECTED = PGconn.connect_start(b"=")  # libpq refuses these parameters before it looks for a server
+_PERMIT = "django_pgqueue_permit"  # The attribute of a psycopg connection that holds its `Permit`, if any.
+_SESSION = "django_pgqueue_session"  # The attribute that holds its `_Session`, if that may be reused.
+_NOT_CONNECTED = PGconn.connect_start(b"=")  # libpq rejects these parameters without contacting a server.
 _NOT_CONNECTED.finish()
 
-_free: list["_Session"] = []  # the one that was given back last is at the end
-_expired_at = 0.0  # monotonic; sessions that were opened earlier are not reused
+_idle_sessions: list["_Session"] = []  # The most recently released session is last.
+_expired_at = 0.0  # Sessions opened before this monotonic time are not reused.
 _reconnected_at = 0.0
 _limit = ConnectionLimit(None, lambda address: 0)
 _django_close = DatabaseWrapper._close  # type: ignore[attr-defined]
 
 
-def keep(max_connections: int | None = None, *, reuse: bool = True) -> None:
-    """Begin to limit the sessions of Django's wrappers in this process, and to *reuse* them."""
+def install(max_connections: int | None = None, *, reuse: bool = True) -> None:
+    """Start limiting the connections of Django's wrappers in this process, and pool their sessions if *reuse*."""
     global _limit
     if not isinstance(DatabaseWrapper.Database, _Driver):
-        _limit = ConnectionLimit(max_connections, lambda address: len(_idle(address)))
+        _limit = ConnectionLimit(max_connections, lambda address: len(_idle_sessions_for(address)))
         DatabaseWrapper.Database = _Driver(DatabaseWrapper.Database, reuse)  # type: ignore[assignment]
         DatabaseWrapper._close = _close_and_release  # type: ignore[attr-defined]
 
 
-def keep_none() -> None:
-    """Undo `keep`, and close the sessions that are free."""
+def uninstall() -> None:
+    """Undo `install` and close all idle sessions."""
     global _limit
     if isinstance(DatabaseWrapper.Database, _Driver):
         _limit = ConnectionLimit(None, lambda address: 0)
@@ -89,47 +87,47 @@ def limit() -> ConnectionLimit:
 
 
 def expire_all() -> None:
-    """Reuse none of the sessions that are open now."""
+    """Prevent all currently open sessions from being reused."""
     global _expired_at
     _expired_at = time.monotonic()
 
 
 def record_reconnect() -> None:
-    """Let tasks follow the control loop, which may have moved to a new primary."""
+    """Record that the control loop reconnected, possibly to a new primary, so that tasks reconnect too."""
     global _reconnected_at
     _reconnected_at = time.monotonic()
     expire_all()
 
 
-def has_reconnected_since(moment: float) -> bool:
-    return _reconnected_at > moment
+def has_reconnected_since(timestamp: float) -> bool:
+    return _reconnected_at > timestamp
 
 
-def close_unused(seconds: float = UNUSED_SECONDS) -> None:
-    """Close the sessions that no job has taken for *seconds*. From any thread."""
+def close_unused(seconds: float = MAX_IDLE_SECONDS) -> None:
+    """Close sessions that have been idle for *seconds*. Safe to call from any thread."""
     now = time.monotonic()
-    for session in _free.copy():
-        if now - session.free_since >= seconds and _take(session):
+    for session in _idle_sessions.copy():
+        if now - session.idle_since >= seconds and _take(session):
             session.pgconn.finish()
 
 
-def give_back(wrapper: Any) -> None:
-    """Close *wrapper*, which is connected, and keep its session for another job if possible."""
+def release(wrapper: Any) -> None:
+    """Close the connected *wrapper*, and return its session to the pool if it can be reused."""
     connection = wrapper.connection
-    session: _Session | None = getattr(connection, _ATTRIBUTE, None)
+    session: _Session | None = getattr(connection, _SESSION, None)
     if session is None or not session.can_be_reset(connection, wrapper.settings_dict["CONN_MAX_AGE"]):
         wrapper.close()
         return
     # The permit is released last, so that the next task finds this session instead of opening another.
     if permit := vars(connection).pop(_PERMIT, None):
-        permit.connection = None  # or it would count as abandoned from here on
-    # The task may have kept a cursor somewhere. It uses the session of its connection, and must not find this one.
+        permit.connection = None  # Otherwise the permit would look abandoned from here on.
+    # The task may have kept a cursor, which must not be able to reach the session through its connection.
     connection.pgconn = _NOT_CONNECTED
     wrapper.close()
-    wrapper.connection = None  # in an atomic block Django's close() does not do this
+    wrapper.connection = None  # Django's close() skips this inside an atomic block.
     fits = permit is None or _limit.room_for_idle(permit) >= 0
-    if fits and hasattr(connection, _ATTRIBUTE) and session.reset(wrapper.timezone_name):
-        _free.append(session)
+    if fits and hasattr(connection, _SESSION) and session.reset(wrapper.timezone_name):
+        _idle_sessions.append(session)
     else:
         session.pgconn.finish()
     if permit is not None:
@@ -138,29 +136,29 @@ def give_back(wrapper: Any) -> None:
 
 def never_reuse(connection: Any) -> None:
     """
-    Make sure that no other job gets the session of *connection*. From any thread.
+    Prevent the session of *connection* from returning to the pool. Safe to call from any thread.
 
-    If the session was given back before this, ``connection.pgconn`` is another one by now, which is not connected.
+    If the session has already been released, ``connection.pgconn`` is now a disconnected placeholder.
     """
-    with suppress(AttributeError):  # the session was not going to be kept
-        delattr(connection, _ATTRIBUTE)
+    with suppress(AttributeError):  # The session was not reusable anyway.
+        delattr(connection, _SESSION)
 
 
-def ask(pgconn: abc.PGconn, statement: bytes) -> abc.PGresult | None:
-    """Return the server's answer to *statement*, or ``None`` if that is an error or does not arrive."""
+def query(pgconn: abc.PGconn, statement: bytes) -> abc.PGresult | None:
+    """Run *statement* and return its result, or ``None`` on an error or a timeout."""
     try:
         pgconn.send_query(statement)
         pgconn.flush()
-        return _last_answer(pgconn)
+        return _last_result(pgconn)
     except psycopg.Error:
         return None
 
 
 class _Driver:
     """
-    Stands in for the *module* ``psycopg`` in Django's wrappers.
+    A proxy for the ``psycopg`` *module* in Django's wrappers.
 
-    `connect` returns a connection to a free session if there is one. All other names are those of the module.
+    `connect` reuses an idle session if there is one. All other attributes come from the module.
     """
 
     def __init__(self, module: ModuleType, reuse: bool) -> None:
@@ -171,15 +169,15 @@ class _Driver:
         return getattr(self.module, name)
 
     def connect(self, *conninfo: str, **parameters: Any) -> Any:
-        if conninfo or "context" not in parameters:  # a task calls this by itself
+        if conninfo or "context" not in parameters:  # Called directly by a task, not by Django.
             return self.module.connect(*conninfo, **parameters)
         attempt = borrower.get()
         if attempt is None or attempt.has_ended:
-            return _reused(parameters) or self._open(parameters)
+            return _reuse_session(parameters) or self._open(parameters)
         permit = _limit.new_permit(Address.of(parameters), attempt, is_brief=is_recording_effect.get())
         try:
             _limit.acquire(permit)
-            while (connection := _reused(parameters) or self._open_within_limit(parameters, permit)) is None:
+            while (connection := _reuse_session(parameters) or self._open_within_limit(parameters, permit)) is None:
                 _limit.release(permit)
                 _limit.acquire(permit)
             setattr(connection, _PERMIT, permit)
@@ -190,34 +188,34 @@ class _Driver:
         return connection
 
     def _open_within_limit(self, parameters: dict[str, Any], permit: Permit) -> Any:
-        """Return a connection to a new session, or ``None`` if the server has no room for it."""
+        """Return a connection to a new session, or ``None`` if the server is full."""
         _close_surplus(permit)
         try:
             connection = self._open(parameters)
         except psycopg.OperationalError as error:
-            if not any(text in str(error) for text in _SERVER_FULL):
+            if not any(message in str(error) for message in _SERVER_FULL):
                 raise
             _limit.report_refusal(permit)
             return None
-        may_stay = False
+        may_stay_open = False
         try:
-            may_stay = not _limit.needs_report(permit) or _limit.report(permit, _spare(connection))
+            may_stay_open = not _limit.needs_report(permit) or _limit.report(permit, _spare_connections(connection))
         finally:
-            if not may_stay:
+            if not may_stay_open:
                 connection.close()
-        return connection if may_stay else None
+        return connection if may_stay_open else None
 
     def _open(self, parameters: dict[str, Any]) -> Any:
-        began = time.monotonic()
+        opened_at = time.monotonic()
         connection = self.module.connect(**parameters)
-        if self._reuse and type(connection) is connection.__class__:  # a tool that traces may return a proxy
-            setattr(connection, _ATTRIBUTE, _Session(connection, _without_password(parameters), began))
+        if self._reuse and type(connection) is connection.__class__:  # Instrumentation may return a proxy.
+            setattr(connection, _SESSION, _Session(connection, _without_password(parameters), opened_at))
         return connection
 
 
-def _reused(parameters: dict[str, Any]) -> psycopg.Connection[Any] | None:
+def _reuse_session(parameters: dict[str, Any]) -> psycopg.Connection[Any] | None:
     wanted = _without_password(parameters)
-    for session in reversed(_free.copy()):
+    for session in reversed(_idle_sessions.copy()):
         if session.parameters == wanted and _take(session):
             if session.is_ready():
                 return session.connection()
@@ -225,27 +223,27 @@ def _reused(parameters: dict[str, Any]) -> psycopg.Connection[Any] | None:
     return None
 
 
-def _spare(connection: psycopg.Connection[Any]) -> float:
-    """Return how many more connections tasks may open to the server of a new *connection*; ``inf`` if unknown."""
+def _spare_connections(connection: psycopg.Connection[Any]) -> float:
+    """Return how many more connections tasks may open to the server of a new *connection*, or ``inf`` if unknown."""
     before = connection.autocommit, connection.prepare_threshold
     connection.autocommit, connection.prepare_threshold = True, None
     try:
         spare = inf if is_pooled(connection) else min(each.spare for each in capacity.limits(connection))
-    except (psycopg.ProgrammingError, psycopg.NotSupportedError):  # a privilege was revoked, or it is not PostgreSQL
+    except (psycopg.ProgrammingError, psycopg.NotSupportedError):  # A privilege is missing, or it isn't PostgreSQL.
         spare = inf
     connection.autocommit, connection.prepare_threshold = before
     return spare
 
 
-def _idle(address: Address) -> list["_Session"]:
-    return [session for session in _free.copy() if Address.of(session.parameters) == address]
+def _idle_sessions_for(address: Address) -> list["_Session"]:
+    return [session for session in _idle_sessions.copy() if Address.of(session.parameters) == address]
 
 
 def _close_surplus(permit: Permit) -> None:
-    """Close the oldest idle sessions to the server of *permit* that exceed its limit."""
+    """Close the oldest idle sessions that exceed the limit for the server of *permit*."""
     room = max(_limit.room_for_idle(permit), 0)
-    if len(_free) > room:
-        for session in _idle(permit.server.address)[::-1][int(room) :]:
+    if len(_idle_sessions) > room:
+        for session in _idle_sessions_for(permit.server.address)[::-1][int(room) :]:
             if _take(session):
                 session.pgconn.finish()
 
@@ -260,14 +258,14 @@ def _close_and_release(wrapper: Any) -> None:
 
 
 class _Session:
-    """A session of the server that was opened with *parameters*, and what it takes to make a new connection to it."""
+    """A server session opened with *parameters*, and the state needed to wrap it in a new psycopg connection."""
 
     __slots__ = (
         "_connection_class",
         "_cursor_factory",
         "_is_pooled",
         "_opened_at",
-        "free_since",
+        "idle_since",
         "parameters",
         "pgconn",
     )
@@ -275,11 +273,11 @@ class _Session:
     def __init__(self, connection: psycopg.Connection[Any], parameters: dict[str, Any], opened_at: float) -> None:
         self.pgconn = connection.pgconn
         self.parameters = parameters
-        self.free_since = 0.0
+        self.idle_since = 0.0
         self._opened_at = opened_at
-        self._is_pooled: bool | None = None  # found out when it is given back for the first time
+        self._is_pooled: bool | None = None  # Determined when the session is first released.
         self._connection_class = type(connection)
-        self._cursor_factory = connection.cursor_factory  # a tool that traces statements may have set it
+        self._cursor_factory = connection.cursor_factory  # Instrumentation may have replaced it.
 
     def connection(self) -> psycopg.Connection[Any]:
         """Return a new psycopg connection to this session, like the one that `psycopg.connect` returned."""
@@ -287,40 +285,40 @@ class _Session:
         connection.cursor_factory = self._cursor_factory
         connection.prepare_threshold = self.parameters["prepare_threshold"]
         connection._adapters = AdaptersMap(self.parameters["context"].adapters)
-        setattr(connection, _ATTRIBUTE, self)
+        setattr(connection, _SESSION, self)
         return connection
 
     def can_be_reset(self, connection: psycopg.Connection[Any], max_age: float | None) -> bool:
         """
-        Whether the session of *connection* may be kept.
+        Return whether the session of *connection* can be reset and reused.
 
-        *max_age* is CONN_MAX_AGE. Here a zero, Django's default, sets no limit, like ``None``.
+        *max_age* is CONN_MAX_AGE. Zero, which is Django's default, is treated like ``None``.
         """
         pgconn = self.pgconn
         if (
-            time.monotonic() - self._opened_at > min(max_age or LONGEST_SECONDS, LONGEST_SECONDS)
+            time.monotonic() - self._opened_at > min(max_age or MAX_AGE_SECONDS, MAX_AGE_SECONDS)
             or self._opened_at < _expired_at
             or pgconn.status != ConnStatus.OK
             or pgconn.pipeline_status != PipelineStatus.OFF
-            or pgconn.transaction_status == TransactionStatus.ACTIVE  # such as in the middle of a COPY
+            or pgconn.transaction_status == TransactionStatus.ACTIVE  # For example, during a COPY.
         ):
             return False
         if self._is_pooled is None:
-            answer = ask(pgconn, b"SELECT pg_backend_pid()")
-            if answer is None:
+            result = query(pgconn, b"SELECT pg_backend_pid()")
+            if result is None:
                 return False
-            self._is_pooled = answer.get_value(0, 0) != str(pgconn.backend_pid).encode()
-        # Behind a pooler, statements that psycopg has prepared stay, and its next connection would use the same names.
+            self._is_pooled = result.get_value(0, 0) != str(pgconn.backend_pid).encode()
+        # Behind a pooler, prepared statements are not deallocated, and the next connection would reuse their names.
         return not self._is_pooled or connection.prepare_threshold is None
 
     def reset(self, time_zone: str | None) -> bool:
-        """Tell the server to reset the session. Return whether that was sent. `is_ready` reads the answer."""
+        """Send the reset statement and return whether that succeeded. `is_ready` reads the result."""
         statement = _reset_statement(time_zone)
         if not self._is_pooled:
             statement = DEALLOCATE_SQL + statement
         if self.pgconn.transaction_status != TransactionStatus.IDLE:
             statement = b"ROLLBACK; " + statement
-        self.free_since = time.monotonic()
+        self.idle_since = time.monotonic()
         try:
             self.pgconn.send_query(statement)
             return self.pgconn.flush() == 0
@@ -328,12 +326,12 @@ class _Session:
             return False
 
     def is_ready(self) -> bool:
-        """Whether the session was reset, and is still alive."""
+        """Return whether the reset succeeded and the session is still alive."""
         try:
-            # If there is something to read after the answer, it is the server's message that it ends the session.
-            if self._opened_at < _expired_at or _last_answer(self.pgconn) is None or _can_read(self.pgconn, 0.0):
+            # Any data after the result is the server's notice that it is terminating the session.
+            if self._opened_at < _expired_at or _last_result(self.pgconn) is None or _can_read(self.pgconn, 0.0):
                 return False
-            while self.pgconn.notifies():  # libpq keeps those that arrived before UNLISTEN
+            while self.pgconn.notifies():  # libpq has buffered those that arrived before UNLISTEN.
                 pass
             return True
         except psycopg.Error:
@@ -341,16 +339,16 @@ class _Session:
 
 
 def _take(session: _Session) -> bool:
-    """Remove *session* from the free ones. Return ``False`` if another thread was quicker."""
+    """Remove *session* from the pool. Return ``False`` if another thread took it first."""
     try:
-        _free.remove(session)
+        _idle_sessions.remove(session)
     except ValueError:
         return False
     return True
 
 
 def _without_password(parameters: dict[str, Any]) -> dict[str, Any]:
-    """Return *parameters* without the password, which may be a token that changes each time."""
+    """Return *parameters* without the password, which may be a token that changes for each connection."""
     return {name: value for name, value in parameters.items() if name != "password"}
 
 
@@ -359,20 +357,20 @@ def _reset_statement(time_zone: str | None) -> bytes:
     return sql.SQL(RESET_SQL).format(time_zone=sql.Literal(time_zone)).as_bytes(None)
 
 
-def _last_answer(pgconn: abc.PGconn) -> abc.PGresult | None:
-    """Read the answers to all that was sent. Return the last, or ``None`` if one is an error or does not arrive."""
+def _last_result(pgconn: abc.PGconn) -> abc.PGresult | None:
+    """Read all pending results. Return the last one, or ``None`` on an error or a timeout."""
     last = None
     while True:
         while pgconn.is_busy():
-            if not _can_read(pgconn, ANSWER_SECONDS):
+            if not _can_read(pgconn, REPLY_TIMEOUT_SECONDS):
                 return None
             pgconn.consume_input()
-        answer = pgconn.get_result()
-        if answer is None:
+        result = pgconn.get_result()
+        if result is None:
             return last
-        if answer.status not in (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK):
+        if result.status not in (ExecStatus.COMMAND_OK, ExecStatus.TUPLES_OK):
             return None
-        last = answer
+        last = result
 
 
 def _can_read(pgconn: abc.PGconn, seconds: float) -> bool:
@@ -382,12 +380,12 @@ def _can_read(pgconn: abc.PGconn, seconds: float) -> bool:
 
 
 def _reset_after_fork() -> None:
-    """A forked process opens its own sessions. It must not use the limit, whose lock another thread may hold."""
+    """Start with an empty pool and a new limit: another thread may have held the limit's lock during the fork."""
     global _limit
     _limit = ConnectionLimit(None, lambda address: 0)
     borrower.set(None)
-    _free.clear()
+    _idle_sessions.clear()
 
 
-# The forked process has a copy of each open session, and may use or end it at any time.
+# The forked process inherits every open session, and may use or close it at any time.
 os.register_at_fork(after_in_parent=expire_all, after_in_child=_reset_after_fork)

@@ -1,10 +1,11 @@
 """
-Spans for OpenTelemetry, if the project has set up its SDK: one for each enqueue, and one for each attempt.
+Create OpenTelemetry spans, one per enqueue and one per attempt, if the project has configured the SDK.
 
-The job carries the context of its enqueue. So an attempt belongs to the trace of the request that has enqueued the job,
-whichever process runs it.
+The job stores the trace context of its enqueue, so its attempts belong to the trace of the request that enqueued it, in
+whichever process they run.
 
-A project's samplers, propagators and span processors run in here. What they raise is logged, and costs only the span.
+The project's samplers, propagators and span processors are called from here. Their exceptions are logged and only cost
+the span.
 """
 
 import json
@@ -31,41 +32,41 @@ else:
 
 logger = logging.getLogger("django_pgqueue")
 
-MAX_CONTEXT_CHARS = 2_000  # a project may put anything into its baggage
+MAX_CONTEXT_CHARS = 2_000  # Baggage can be arbitrarily large.
 
 
 @cache
 def is_enabled() -> bool:
-    """Whether the project had an SDK when this was first asked. Only then may spans be made."""
-    # Otherwise a span would do nothing, and take as long as the rest of a short job.
+    """Return whether an SDK was configured at the time of the first call. Create spans only if it was."""
+    # Without an SDK, a no-op span still takes as long as the rest of a short job.
     return _is_installed and not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
 
 
 @contextmanager
 def enqueueing(task_path: str, queue_name: str) -> Iterator[str | None]:
-    """Make a span for an enqueue. Yield its context for the job to carry, ``None`` if it has none."""
+    """Create the span of an enqueue. Yield the trace context to store in the job, or ``None`` if there is none."""
     attributes = _attributes(task_path, queue_name, "send", "enqueue")
     with _current_span(f"enqueue {task_path}", None, kind=trace.SpanKind.PRODUCER, attributes=attributes) as span:
         try:
-            yield _context_to_carry()
+            yield _serialize_context()
         except Exception as error:
-            with _logging_errors():
+            with _log_errors():
                 span.set_attribute("error.type", get_class_path(type(error)).removeprefix("builtins."))
             raise
 
 
 def headers() -> dict[str, str]:
-    """Return the W3C headers of the current span, if there is one. Baggage is left out: it stays within the project."""
+    """Return the W3C headers of the current span, if any. Baggage is omitted so that it doesn't leave the project."""
     carrier: dict[str, str] = {}
     if is_enabled():
-        with _logging_errors():
+        with _log_errors():
             TraceContextTextMapPropagator().inject(carrier)
     return carrier
 
 
-def _context_to_carry() -> str | None:
+def _serialize_context() -> str | None:
     carrier: dict[str, str] = {}
-    with _logging_errors():
+    with _log_errors():
         propagate.inject(carrier)
     if len(context := json.dumps(carrier)) > MAX_CONTEXT_CHARS:
         context = json.dumps({name: value for name, value in carrier.items() if name == "traceparent"})
@@ -79,8 +80,8 @@ class RunSpan:
         self._span = span
 
     def end_with(self, outcome: Outcome, error: BaseException | None) -> None:
-        """Say how the attempt has ended. *error* is what was raised, if anything."""
-        with _logging_errors():
+        """Record the attempt's outcome. *error* is the exception that was raised, if any."""
+        with _log_errors():
             self._span.set_attribute("pgqueue.outcome", type(outcome).__name__.lower())
             if isinstance(outcome, Retried | Failed):
                 self._span.set_attribute("error.type", outcome.error.class_path.removeprefix("builtins."))
@@ -91,45 +92,45 @@ class RunSpan:
 
 @contextmanager
 def running(job: "ClaimedJob") -> Iterator[RunSpan]:
-    """Make a span for an attempt of *job*."""
+    """Create the span of an attempt of *job*."""
     attributes: dict[str, str | int] = {
         **_attributes(job.task_path, job.queue_name, "process", "run"),
         "messaging.message.id": str(job.id),
         "pgqueue.attempt": job.attempts,
     }
     context = None
-    with _logging_errors():
-        context = propagate.extract(_carrier(job.trace))
+    with _log_errors():
+        context = propagate.extract(_parse_context(job.trace))
     with _current_span(f"run {job.task_path}", context, kind=trace.SpanKind.CONSUMER, attributes=attributes) as span:
         yield RunSpan(span)
 
 
 @contextmanager
 def _current_span(name: str, context: Any, **options: Any) -> Iterator["trace.Span"]:
-    """Make a span, which is the current one in this block. If that fails, its place is taken by one without effect."""
+    """Start a span and make it current for the block. Fall back to a no-op span if starting it fails."""
     span = trace.NoOpTracer().start_span(name, context)
-    with _logging_errors():
+    with _log_errors():
         span = _tracer.start_span(name, context, **options)
     try:
         with trace.use_span(span):
             yield span
     finally:
-        with _logging_errors():
+        with _log_errors():
             span.end()
 
 
 @contextmanager
-def _logging_errors() -> Iterator[None]:
+def _log_errors() -> Iterator[None]:
     try:
         yield
     except Exception:
-        logger.warning("OpenTelemetry has failed in this project; a span or its context is lost.", exc_info=True)
+        logger.warning("OpenTelemetry raised an exception; a span or its context was dropped.", exc_info=True)
 
 
-def _carrier(text: str | None) -> dict[str, str]:
-    """Return what `enqueueing` has yielded, or nothing if someone has written something else."""
+def _parse_context(context: str | None) -> dict[str, str]:
+    """Parse a context that `enqueueing` yielded. Ignore invalid values, since the column can be edited."""
     try:
-        carrier = json.loads(text or "{}")
+        carrier = json.loads(context or "{}")
     except ValueError:
         return {}
     if not isinstance(carrier, dict):
@@ -138,7 +139,7 @@ def _carrier(text: str | None) -> dict[str, str]:
 
 
 def _attributes(task_path: str, queue_name: str, operation_type: str, operation_name: str) -> dict[str, str]:
-    """Return the attributes that OpenTelemetry's conventions for messaging ask for, and the task."""
+    """Return the attributes of OpenTelemetry's messaging conventions, plus the task path."""
     return {
         "messaging.system": "django_pgqueue",
         "messaging.operation.type": operation_type,

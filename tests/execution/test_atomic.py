@@ -209,7 +209,7 @@ def test_an_error_in_a_hook_of_the_commit_is_only_logged(caplog):
     assert ran.is_finalized and ran.error is None
     assert Job.objects.values_list("status", "return_value").get() == ("done", 5)
     assert count_marks() == 1
-    assert "on_commit() failed; the job is done" in caplog.text
+    assert f"An on_commit() callback of job {ran.job.id} failed; the job is done" in caplog.text
 
 
 def test_hooks_of_the_commit_are_called_once_and_of_a_rollback_never():

@@ -163,7 +163,7 @@ def test_a_retry_with_an_invalid_delay_gets_the_default(caplog, delay):
 
     assert ran.status == READY
     assert 15 <= wait_of(ran) <= 18
-    assert "The backoff of tests.support.app.tasks.act failed; the default applies." in caplog.text
+    assert "The backoff function of tests.support.app.tasks.act failed. Using the default delay." in caplog.text
 
 
 def test_fail_makes_a_dead_letter_at_once():
@@ -265,7 +265,7 @@ def test_a_backoff_that_fails_does_not_cost_the_job_its_retry(caplog, backoff):
 
     assert (ran.status, record.message) == (READY, "the task's own")
     assert 15 <= wait_of(ran) <= 18
-    assert "The backoff of tests.support.app.tasks.act_with_backoff failed" in caplog.text
+    assert "The backoff function of tests.support.app.tasks.act_with_backoff failed" in caplog.text
 
 
 # ---- results
@@ -420,7 +420,7 @@ def test_of_a_long_error_the_beginning_and_the_end_are_kept():
 
     assert record.message.startswith("first ")
     assert record.message.endswith(" last")
-    assert "characters left out" in record.message
+    assert "characters omitted" in record.message
 
 
 def test_of_a_deep_recursion_the_last_frame_is_kept():
@@ -644,7 +644,7 @@ def test_a_job_whose_task_is_not_known_here_waits_and_has_not_been_tried(path, c
     [line] = [record for record in caplog.records if record.name == "django_pgqueue"]
     assert line.levelno == logging.WARNING
     assert f"Job {job_id} ({path})" in line.getMessage()
-    assert "cannot be run here" in line.getMessage()
+    assert "cannot run on this worker" in line.getMessage()
 
 
 @pytest.mark.usefixtures("_nothing_was_warned_of")
@@ -656,7 +656,7 @@ def test_a_task_that_is_not_known_is_warned_of_once_and_not_for_each_of_its_jobs
 
     run_jobs()
 
-    lines = [record for record in caplog.records if "cannot be run here" in record.getMessage()]
+    lines = [record for record in caplog.records if "cannot run on this worker" in record.getMessage()]
     assert sorted(line.levelname for line in lines) == ["DEBUG"] * 4 + ["WARNING"] * 2
     warned = [line.task_path for line in lines if line.levelname == "WARNING"]
     assert sorted(warned) == ["tests.support.app.tasks.deleted", "tests.support.app.tasks.renamed"]
@@ -669,7 +669,9 @@ def test_there_are_warnings_of_the_first_hundred_unknown_tasks_only(caplog):
 
     run_jobs()
 
-    assert caplog.text.count("cannot be run here") == len(outcomes._warned_task_paths) == outcomes.MAX_UNKNOWN_TASKS
+    assert (
+        caplog.text.count("cannot run on this worker") == len(outcomes._warned_task_paths) == outcomes.MAX_UNKNOWN_TASKS
+    )
 
 
 def test_a_job_of_an_unknown_task_waits_longer_each_time_up_to_ten_minutes():
@@ -867,7 +869,9 @@ def test_a_retry_is_logged_as_a_warning_in_one_line(caplog):
 
     [(level, text)] = lines(caplog)
     assert level == "WARNING"
-    assert text.startswith(f"Job {ran.id} (tests.support.app.tasks.act) failed in attempt 1 of 5 and runs again in 1")
+    assert text.startswith(
+        f"Job {ran.id} (tests.support.app.tasks.act) failed on attempt 1 of 5 and will be retried in 1"
+    )
     assert text.endswith(": ValueError: two lines")
 
 
@@ -877,7 +881,7 @@ def test_a_final_failure_is_logged_as_an_error_with_its_traceback(caplog):
     [record] = [record for record in caplog.records if record.name == "django_pgqueue"]
     assert (record.levelname, record.exc_info[0]) == ("ERROR", ValueError)
     assert record.getMessage() == (
-        f"Job {ran.id} (tests.support.app.tasks.act) failed for good in attempt 1 of 1: ValueError: no"
+        f"Job {ran.id} (tests.support.app.tasks.act) failed permanently on attempt 1 of 1: ValueError: no"
     )
     assert (record.job_id, record.task_path, record.queue_name) == (
         int(ran.id),
@@ -893,4 +897,4 @@ def test_what_was_refused_is_logged_as_what_was_written(caplog):
 
     attempt.log(attempted, Failed(claim_of(job), ErrorRecord.plain(UnstorableResult, "refused")))
 
-    assert "failed for good in attempt 1 of 5: UnstorableResult: refused" in caplog.text
+    assert "failed permanently on attempt 1 of 5: UnstorableResult: refused" in caplog.text

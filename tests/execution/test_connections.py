@@ -48,7 +48,7 @@ def test_a_wrapper_that_is_dropped_is_replaced():
     def scenario():
         dropped = connections["default"]
         dropped.ensure_connection()
-        reset_connections(may_use=False)
+        reset_connections(reuse=False)
         return dropped in thread_wrappers(), connections["default"] in thread_wrappers()
 
     assert in_a_thread(scenario) == (False, True)

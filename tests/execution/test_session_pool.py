@@ -29,9 +29,9 @@ pytestmark = [
 
 @pytest.fixture(autouse=True)
 def _kept():
-    session_pool.keep()
+    session_pool.install()
     yield
-    session_pool.keep_none()
+    session_pool.uninstall()
 
 
 def run_jobs_of_a_slot(*tasks):
@@ -215,7 +215,7 @@ def test_unused_sessions_are_closed_while_the_slot_is_busy():
 
 
 def test_a_session_is_closed_when_it_is_too_old(monkeypatch):
-    monkeypatch.setattr(session_pool, "LONGEST_SECONDS", 0.0)
+    monkeypatch.setattr(session_pool, "MAX_AGE_SECONDS", 0.0)
 
     first, second = run_jobs_of_a_slot(backend, backend)
 
@@ -279,7 +279,7 @@ def test_a_copy_that_a_task_has_left_in_the_middle_ends_with_its_session():
 def test_the_session_of_an_interrupted_task_is_not_given_to_another():
     def run():
         first = backend()
-        reset_connections(may_use=False)
+        reset_connections(reuse=False)
         return first, backend()
 
     first, second = InThread(run).result()
@@ -311,7 +311,7 @@ def test_a_statement_that_an_interrupted_task_has_just_sent_is_cancelled(libpq):
         with actor() as onlooker:  # PostgreSQL ignores a cancel that overtakes its statement
             asleep = "SELECT 1 FROM pg_stat_activity WHERE pid = %s AND wait_event = 'PgSleep'"
             wait_until(lambda: sql(onlooker, asleep, [process_id]), "the statement to begin")
-        reset_connections(may_use=False)
+        reset_connections(reuse=False)
         return process_id
 
     interrupted = InThread(run).result()
@@ -382,13 +382,13 @@ def test_a_task_may_open_a_connection_through_djangos_database_module():
 
 def test_a_process_that_a_task_forks_has_none_of_the_sessions():
     run_jobs_of_a_slot(backend)
-    assert session_pool._free
+    assert session_pool._idle_sessions
 
     with warnings.catch_warnings():
         warnings.simplefilter("ignore", DeprecationWarning)  # this process has threads
         forked = os.fork()
     if not forked:
-        os._exit(len(session_pool._free))
+        os._exit(len(session_pool._idle_sessions))
     assert os.waitpid(forked, 0)[1] == 0
     assert run_jobs_of_a_slot(backend), "and this one still has them"
 

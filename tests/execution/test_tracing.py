@@ -93,7 +93,7 @@ def test_a_large_baggage_is_left_behind(project, monkeypatch):
 
     tasks.add.enqueue(1, 2)
 
-    assert list(tracing._carrier(Job.objects.get().trace)) == ["traceparent"]
+    assert list(tracing._parse_context(Job.objects.get().trace)) == ["traceparent"]
 
 
 def test_without_an_sdk_nothing_is_stored():

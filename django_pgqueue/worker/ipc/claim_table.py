@@ -1,15 +1,15 @@
 """
-The claims that a child holds, in memory that its supervisor maps, too, and that outlives the child.
+A child's claims, in shared memory that its supervisor can still read after the child has died.
 
-The file consists of words of eight bytes. First stand the vital signs (`Vitals`), then the number of claims, then an
-entry for each claim: its job's id, its version, its deadline and its state. A word is written at once, and the state
-is written last, so a reader never takes half an entry for a claim. A claim that is read twice, or with an older
-version, does no harm, because every statement about a claim compares the version.
+The file consists of 8-byte words: first the `Vitals`, then the number of claims, then one entry per claim with the job
+id, claim version, deadline and state. Each word is written atomically and the state is written last, so a reader never
+mistakes a partial entry for a claim. Reading a claim twice or with a stale version is harmless, because every statement
+that acts on a claim compares the version.
 
-Supervisor and child may be of different releases; `messages` says why. A new vital sign is added behind the others. The
-supervisor tells its child how many there are in its table, and the length of the file tells the capacity.
+The supervisor and the child may be from different releases (see `protocol`), so the layout is fixed and new vitals are
+only appended. The supervisor tells the child how many vitals its table has, and the file size gives the capacity.
 
-Moments are seconds of the monotonic clock, which all processes of a machine share. Zero means "never".
+Timestamps are seconds on the monotonic clock, which all processes on a machine share. Zero means "never".
 """
 
 import mmap
@@ -23,15 +23,15 @@ from django_pgqueue.core.outcomes import Claim
 _WORD_BYTES = 8
 _ENTRY = struct.Struct("=qqdq")  # id, version, deadline, state
 _ENTRY_WORDS = _ENTRY.size // _WORD_BYTES
-_ID, _VERSION, _DEADLINE = -3, -2, -1  # in words, relative to the state
+_ID, _VERSION, _DEADLINE = -3, -2, -1  # Offsets in words from the state.
 _FREE, _BUFFERED, _STARTED, _FINISHED = 0, 1, 2, 3
 
 
 class ClaimState(NamedTuple):
     """
-    A claim is buffered until its task has *started*. Once the task is *finished*, its end is still to be settled.
+    A claim table entry. A claim is buffered, then *started*, then *finished* until its outcome has been written.
 
-    The task must have ended at the moment *deadline*; zero if it has none.
+    *deadline* is the timestamp by which the task must finish, or zero if it has none.
     """
 
     claim: Claim
@@ -42,20 +42,22 @@ class ClaimState(NamedTuple):
 
 class Vitals(NamedTuple):
     """
-    What supervisor and child let each other know all the time. Each is a moment.
+    Timestamps that a supervisor and its child share. The field order is part of the table layout.
 
-    The child writes:
-    *looped*: its control loop turned.
-    *worked*: its control loop turned, and the database did what it was asked.
-    *breathed*: another thread of its interpreter ran.
-    *rests_since*: it began the look after which it had a free slot and no job for it; zero while it finds enough jobs.
-    *found_at* is not written any more, and keeps the place of what follows.
-    *hears_since*: it began to listen for notifications itself; zero while it does not.
+    Written by the child:
 
-    The supervisor writes:
-    *leased_until*: the first of the leases that it renewed last will end.
-    *leads_since*: this worker became the one that is woken by notifications; zero while it is not.
-    *claims_until*: a lease will have passed since a renewal was last possible, so the child must claim no more.
+    - *loop_alive_at*: the last iteration of the control loop.
+    - *database_ok_at*: the last iteration without a database error.
+    - *interpreter_alive_at*: the last time that another Python thread ran.
+    - *idle_since*: the start of the scan that left a slot without a job; zero while the child finds enough jobs.
+    - *found_at*: no longer written; it keeps the later fields in position.
+    - *listening_since*: when the child started listening for notifications itself; zero while it doesn't.
+
+    Written by the supervisor:
+
+    - *leased_until*: the earliest expiry among the leases that it last renewed.
+    - *leader_since*: when this worker became the one that notifications wake; zero while it isn't.
+    - *claims_until*: one lease after renewals last worked. The child must not claim jobs after this time.
     """
 
     loop_alive_at: float = 0.0
@@ -71,19 +73,19 @@ class Vitals(NamedTuple):
 
 class ClaimTable:
     """
-    The child adds, changes and removes claims; its supervisor reads them.
+    The child adds, updates and removes claims, and the supervisor reads them.
 
-    The place of a claim is the index of its state, in words.
+    A claim's *table_index* is the position of its state, in words.
     """
 
     def __init__(self, descriptor: int, vital_signs: int = len(Vitals._fields)) -> None:
-        """Map the file *descriptor*, which begins with so many *vital_signs*."""
+        """Map the file *descriptor*. *vital_signs* is the number of vitals at the start of the file."""
         self.descriptor = descriptor
         self.vital_signs = vital_signs
         self._map = mmap.mmap(descriptor, 0)
         self._words = memoryview(self._map).cast("q")
-        self._moments = memoryview(self._map).cast("d")
-        self._count_at = vital_signs
+        self._timestamps = memoryview(self._map).cast("d")
+        self._count_index = vital_signs
         first = vital_signs + 1
         self.capacity = (len(self._words) - first) // _ENTRY_WORDS
         self._entries = slice(first * _WORD_BYTES, first * _WORD_BYTES + self.capacity * _ENTRY.size)
@@ -91,8 +93,8 @@ class ClaimTable:
 
     @classmethod
     def create(cls, capacity: int) -> "ClaimTable":
-        """Make an empty table for up to *capacity* claims."""
-        descriptor = file_without_name()
+        """Create an empty table for up to *capacity* claims."""
+        descriptor = anonymous_file()
         try:
             os.truncate(descriptor, (len(Vitals._fields) + 1) * _WORD_BYTES + capacity * _ENTRY.size)
             return cls(descriptor)
@@ -101,34 +103,33 @@ class ClaimTable:
             raise
 
     def add(self, claim: Claim) -> int:
-        """Publish *claim* as buffered and return its place."""
+        """Add *claim* as buffered and return its table index."""
         table_index = self._free.pop()
         self._words[table_index + _ID], self._words[table_index + _VERSION] = claim
-        self._moments[table_index + _DEADLINE] = 0.0
-        self._write_count()  # before the state, because a table that counts no claims is not read
+        self._timestamps[table_index + _DEADLINE] = 0.0
+        self._write_count()  # Before the state, because readers skip a table whose count is zero.
         self._write_state(table_index, _BUFFERED)
         return table_index
 
     def start(self, table_index: int) -> None:
-        """Say that the task of the claim at *place* may begin at any moment from now on."""
+        """Mark a claim as started, just before its task is called."""
         self._write_state(table_index, _STARTED)
 
     def set_deadline(self, table_index: int, deadline: float) -> None:
-        """Say that the task of the claim at *place* must have ended at the moment *deadline*."""
-        self._moments[table_index + _DEADLINE] = deadline
+        """Record the timestamp by which a claim's task must finish."""
+        self._timestamps[table_index + _DEADLINE] = deadline
 
     def finish(self, table_index: int) -> None:
-        """Say that the task of the claim at *place* is over, and not to blame if this process dies."""
+        """Mark a claim's task as finished, so that it isn't blamed if the process dies."""
         self._write_state(table_index, _FINISHED)
 
     def remove(self, table_index: int) -> None:
-        """Forget the claim at *place*."""
         self._write_state(table_index, _FREE)
         self._free.append(table_index)
         self._write_count()
 
     def read(self) -> list[ClaimState]:
-        """Return the claims held at this moment."""
+        """Return the claims that are currently held."""
         if not self.count():
             return []
         return [
@@ -138,36 +139,38 @@ class ClaimTable:
         ]
 
     def count(self) -> int:
-        """Return how many claims are held at this moment, without reading them."""
-        return self._words[self._count_at]
+        """Return the number of claims without reading them."""
+        return self._words[self._count_index]
 
-    def set_vitals(self, **moments: float) -> None:
-        """Write vital signs by name. Each has one thread that writes it."""
-        for name, moment in moments.items():
+    def set_vitals(self, **timestamps: float) -> None:
+        """
+        Write `Vitals` fields by name, skipping those that this table lacks. Each field has a single writer thread.
+        """
+        for name, timestamp in timestamps.items():
             index = Vitals._fields.index(name)
             if index < self.vital_signs:
-                self._moments[index] = moment
+                self._timestamps[index] = timestamp
 
     def vitals(self) -> Vitals:
-        """Return the vital signs as they stand."""
-        return Vitals(*self._moments[: min(self.vital_signs, len(Vitals._fields))])
+        """Return a snapshot of the vitals."""
+        return Vitals(*self._timestamps[: min(self.vital_signs, len(Vitals._fields))])
 
     def close(self) -> None:
         self._words.release()
-        self._moments.release()
+        self._timestamps.release()
         self._map.close()
         os.close(self.descriptor)
 
     def _write_count(self) -> None:
-        self._words[self._count_at] = self.capacity - len(self._free)
+        self._words[self._count_index] = self.capacity - len(self._free)
 
     def _write_state(self, table_index: int, state: int) -> None:
         self._words[table_index] = state
 
 
-def file_without_name() -> int:
-    """Return the descriptor of a new file that ends with the last process that has it open."""
-    if hasattr(os, "memfd_create"):  # Linux; a disk may be full or read-only
+def anonymous_file() -> int:
+    """Return the descriptor of a new file that is deleted when the last process closes it."""
+    if hasattr(os, "memfd_create"):  # Linux only. Preferred, because the disk may be full or read-only.
         return os.memfd_create("django_pgqueue claims")
     with tempfile.TemporaryFile() as file:
         return os.dup(file.fileno())

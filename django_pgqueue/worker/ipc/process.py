@@ -1,11 +1,10 @@
 """
-A child as its supervisor sees it: a process, four pipes and the `ClaimTable`. What is said is in `messages`.
+The supervisor's handle on a child: a process, four pipes and a `ClaimTable`. `protocol` defines the messages.
 
-A child is a fresh interpreter, not a fork. So it inherits no sockets, and no locks of threads that it does not have.
+A child is a fresh interpreter rather than a fork, so it inherits no sockets and no locks held by other threads.
 
-An order is lost when the pipe to the child is full, because the child does not read. That claims are lost is said again
-at the next renewal, and a child that cannot be told to stop gets a signal. When the supervisor dies the pipe ends, and
-the child stops.
+A command is dropped if the pipe is full because the child has stopped reading. Lost claims are reported again at the
+next heartbeat, and a stop command falls back to a signal. If the supervisor dies, the pipe closes and the child stops.
 """
 
 import os
@@ -40,7 +39,7 @@ from .stats_pipe import StatsReader
 
 
 class ChildStatus(NamedTuple):
-    """What a child has said since it was asked last, of the messages STARTED, MORE_JOBS and RESTS."""
+    """Which of the messages STARTED, MORE_JOBS and IDLE a child has sent since its status was last read."""
 
     has_started: bool = False
     has_more_jobs: bool = False
@@ -49,10 +48,11 @@ class ChildStatus(NamedTuple):
 
 class ChildProcess:
     """
-    Starts a child of the worker *name*. It claims jobs under names that begin with *owner*, which begins with *name*.
+    Starts a child of the worker *name*.
 
-    *voice* is a descriptor that becomes readable when the child has said something, or is dead. *retires* says that the
-    child claims no more jobs and will end after its last one, *is_suspect* that a task was interrupted in it.
+    The child claims jobs under names prefixed with *owner*, which itself starts with *name*. *status_pipe* becomes
+    readable when the child sends a message or dies. *is_retiring* means that the child claims no more jobs and exits
+    after its last one. *is_suspect* means that a task was interrupted in it.
     """
 
     def __init__(self, config: WorkerConfig, name: str) -> None:
@@ -61,32 +61,33 @@ class ChildProcess:
         self.stop_requested = False
         self.is_retiring = False
         self.is_suspect = False
-        self._lock = threading.Lock()  # the threads of upkeep and of the listener speak to it, too
-        self._is_forgotten = False
+        self._lock = threading.Lock()  # The maintenance and listener threads also use this object.
+        self._is_closed = False
         self._claim_table = ClaimTable.create(max_claims(config.concurrency))
         self.stack_file = StackFile.create()
         self.status_pipe, status_pipe = os.pipe()
         wake_pipe, self._wake_pipe = os.pipe()
-        figures_from, figures_to = os.pipe()
-        self._figures = StatsReader(figures_from)
+        stats_reader, stats_writer = os.pipe()
+        self._stats = StatsReader(stats_reader)
         os.set_blocking(self.status_pipe, False)
         os.set_blocking(self._wake_pipe, False)
-        os.set_blocking(figures_from, False)
+        os.set_blocking(stats_reader, False)
         try:
-            self._process = self._start(status_pipe, wake_pipe, figures_to)
+            self._process = self._start(status_pipe, wake_pipe, stats_writer)
         except OSError:
             os.close(self.status_pipe)
             os.close(self._wake_pipe)
-            self._figures.close()
+            self._stats.close()
             self._claim_table.close()
             self.stack_file.close()
             raise
         finally:
             os.close(status_pipe)
             os.close(wake_pipe)
-            os.close(figures_to)
-        self.owner = f"{name}:{self._process.pid}:{token}"  # never the beginning of another: tokens are equally long
-        beginning = StartMessage(
+            os.close(stats_writer)
+        # Tokens have a fixed length, so no owner is a prefix of another.
+        self.owner = f"{name}:{self._process.pid}:{token}"
+        start_message = StartMessage(
             config=config,
             owner=self.owner,
             application_name=self.application_name,
@@ -96,9 +97,9 @@ class ChildProcess:
             status_pipe=status_pipe,
             wake_pipe=wake_pipe,
             python_path=os.environ.get("PYTHONPATH"),
-            figures=figures_to,
+            stats=stats_writer,
         )
-        self._write(beginning.to_line())
+        self._write(start_message.to_line())
         assert self._process.stdin is not None
         os.set_blocking(self._process.stdin.fileno(), False)
 
@@ -117,28 +118,28 @@ class ChildProcess:
 
     @property
     def takes_jobs(self) -> bool:
-        """Whether it may claim jobs."""
+        """Whether the child may still claim jobs."""
         return not (self.stop_requested or self.is_retiring)
 
     def read_status(self) -> ChildStatus:
-        """Return what it has said since the last call."""
+        """Return what the child has reported since the last call."""
         with suppress(BlockingIOError):
-            words = os.read(self.status_pipe, 4096)
-            self.is_retiring = self.is_retiring or protocol.RETIRING in words
-            self.is_suspect = self.is_suspect or protocol.SUSPECT in words
-            return ChildStatus(protocol.STARTED in words, protocol.MORE_JOBS in words, protocol.IDLE in words)
+            messages = os.read(self.status_pipe, 4096)
+            self.is_retiring = self.is_retiring or protocol.RETIRING in messages
+            self.is_suspect = self.is_suspect or protocol.SUSPECT in messages
+            return ChildStatus(protocol.STARTED in messages, protocol.MORE_JOBS in messages, protocol.IDLE in messages)
         return ChildStatus()
 
     def read_stats(self) -> TaskCounters:
-        """Return what it has counted and sent since the last call."""
-        return self._figures.read()
+        """Return the counters that the child has sent since the last call."""
+        return self._stats.read()
 
     def exit_code(self) -> int | None:
-        """Return its exit code, negative for a signal, or ``None`` while it lives."""
+        """Return the exit code, which is negative for a signal, or ``None`` if the child is still running."""
         return self._process.poll()
 
     def wait(self, seconds: float) -> int | None:
-        """Wait up to *seconds* for its end. Return as `exit_code`."""
+        """Wait up to *seconds* for the child to exit, and return its `exit_code`."""
         with suppress(subprocess.TimeoutExpired):
             return self._process.wait(seconds)
         return None
@@ -147,104 +148,104 @@ class ChildProcess:
         self._process.kill()
 
     def held(self) -> list[ClaimState]:
-        """Return the claims that it holds now, or held when it died; none once it is forgotten."""
+        """Return the claims that the child holds, or held when it died. Empty after `close`."""
         with self._lock:
-            return [] if self._is_forgotten else self._claim_table.read()
+            return [] if self._is_closed else self._claim_table.read()
 
     def held_count(self) -> int:
-        """Return how many claims it holds."""
+        """Return the number of claims that the child holds."""
         with self._lock:
-            return 0 if self._is_forgotten else self._claim_table.count()
+            return 0 if self._is_closed else self._claim_table.count()
 
     def stop(self, grace: float) -> None:
-        """Tell it to finish what runs, within *grace* seconds."""
+        """Tell the child to finish its running jobs and exit within *grace* seconds."""
         self.stop_requested = True
-        if not self._order(Stop(grace)):
-            self.terminate()  # the pipe is full; a signal waits until the process runs again
+        if not self._send(Stop(grace)):
+            self.terminate()  # The pipe is full. A signal stays pending until the process runs again.
 
     def retire(self) -> None:
-        """Tell it to claim no more jobs, and to end after its last one."""
-        self.is_retiring = self._order(Retire())
+        """Tell the child to stop claiming jobs and exit after its last one."""
+        self.is_retiring = self._send(Retire())
 
     def refresh_pauses(self) -> bool:
-        """Tell it that a queue was paused or resumed. Return whether the pipe had room for that."""
-        return self._order(RefreshPauses())
+        """Tell the child that a queue was paused or resumed. Return whether the command was sent."""
+        return self._send(RefreshPauses())
 
     def send_task_finished(self, job_ids: list[int]) -> bool:
-        """Tell it that these jobs are dead letters now. Return whether the pipe had room for that."""
-        return self._order(SendTaskFinished(job_ids))
+        """Tell the child to send ``task_finished`` for these dead letters. Return whether the command was sent."""
+        return self._send(SendTaskFinished(job_ids))
 
     def show_stack(self, job_id: int) -> None:
-        """Tell it to write into its `stack_file` what the task of a job is doing."""
-        self._order(ShowStack(job_id))
+        """Tell the child to write the stack of a job's task to its `stack_file`."""
+        self._send(ShowStack(job_id))
 
     def dump_stacks(self) -> None:
-        """Have all its stacks written into its `stack_file`, also while C code holds the interpreter."""
+        """Make the child dump all its stacks to its `stack_file`. This works even while C code holds the GIL."""
         self._process.send_signal(DUMP_SIGNAL)
 
     def terminate(self) -> None:
-        """Ask it to stop by a signal, which also reaches it while it does not read."""
+        """Send SIGTERM, which reaches the child even if it isn't reading commands."""
         self._process.terminate()
 
     def wake(self) -> None:
-        """Tell it that there are jobs."""
-        self._ring(protocol.WAKE)
+        """Tell the child that jobs are available."""
+        self._send_wakeup(protocol.WAKE)
 
     def request_scan(self) -> None:
-        """Tell it that there may be jobs."""
-        self._ring(protocol.SCAN)
+        """Tell the child that jobs may be available."""
+        self._send_wakeup(protocol.SCAN)
 
     def notify_lost(self, claims: list[Claim], *, by_cancellation: bool = False) -> None:
-        """Tell it to end the tasks of *claims*, which it has lost."""
+        """Tell the child that it has lost *claims* and must interrupt their tasks."""
         for start in range(0, len(claims), MAX_CLAIMS_PER_LINE):
-            self._order(ClaimsLost(claims[start : start + MAX_CLAIMS_PER_LINE], are_cancelled=by_cancellation))
+            self._send(ClaimsLost(claims[start : start + MAX_CLAIMS_PER_LINE], are_cancelled=by_cancellation))
 
     def is_stopped(self) -> bool:
-        """Whether a signal or a debugger has stopped it. Only Linux can tell; elsewhere the answer is no."""
+        """Return whether a signal or a debugger has suspended the child. Always false on systems other than Linux."""
         try:
-            # The state follows the program's name, which is in brackets and may contain anything.
+            # The state follows the program name, which is in parentheses and may contain any character.
             return Path(f"/proc/{self.pid}/stat").read_text(errors="replace").rpartition(") ")[2][:1] in ("T", "t")
         except OSError:
             return False
 
     def vitals(self) -> Vitals:
-        """Return the moments that it has last written; all zero once it is forgotten."""
+        """Return the child's vitals, which are all zero after `close`."""
         with self._lock:
-            return Vitals() if self._is_forgotten else self._claim_table.vitals()
+            return Vitals() if self._is_closed else self._claim_table.vitals()
 
-    def set_vitals(self, **moments: float) -> None:
-        """Let it know one of the moments that the supervisor writes: see `Vitals`."""
+    def set_vitals(self, **timestamps: float) -> None:
+        """Write the supervisor's fields of the `Vitals`."""
         with self._lock:
-            if not self._is_forgotten:
-                self._claim_table.set_vitals(**moments)
+            if not self._is_closed:
+                self._claim_table.set_vitals(**timestamps)
 
     def close(self) -> None:
-        """After its death, close the pipes and the table."""
+        """Close the pipes and the claim table after the child has exited."""
         assert self._process.stdin is not None
         with self._lock:
-            self._is_forgotten = True
+            self._is_closed = True
             with suppress(OSError):
                 self._process.stdin.close()
             os.close(self.status_pipe)
             os.close(self._wake_pipe)
-            self._figures.close()
+            self._stats.close()
             self._claim_table.close()
             self.stack_file.close()
 
-    def _ring(self, word: bytes) -> None:
-        with self._lock, suppress(BlockingIOError, BrokenPipeError):  # a full pipe wakes it, too
-            if not self._is_forgotten:
-                os.write(self._wake_pipe, word)
+    def _send_wakeup(self, message: bytes) -> None:
+        with self._lock, suppress(BlockingIOError, BrokenPipeError):  # A full pipe already wakes the child.
+            if not self._is_closed:
+                os.write(self._wake_pipe, message)
 
-    def _order(self, order: Command) -> bool:
-        """Return whether the child will read *order*, unless it dies before."""
-        return self._write(encode_command(order))
+    def _send(self, command: Command) -> bool:
+        """Send *command* and return whether the pipe had room for it."""
+        return self._write(encode_command(command))
 
     def _write(self, line: bytes) -> bool:
         """Write *line* to the child's standard input. Return whether the pipe had room for it."""
         assert self._process.stdin is not None
         with self._lock, suppress(BlockingIOError, BrokenPipeError):
-            if not self._is_forgotten:
+            if not self._is_closed:
                 os.write(self._process.stdin.fileno(), line)
                 return True
         return False

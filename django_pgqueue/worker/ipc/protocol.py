@@ -1,13 +1,14 @@
 """
-Every word between a supervisor and its child. The memory that they share is in `claim_table`.
+The messages between a supervisor and its child. Their shared memory is described in `claim_table`.
 
-The child's standard input brings a line that says what to do, a `StartMessage`, and then orders. Single bytes in a second
-pipe wake the child, since its control loop can wait for a byte but not for a line. The child answers with single bytes
-in a third pipe, and with its exit code.
+The child reads JSON lines from its standard input: a `StartMessage`, then commands. Single bytes on a second pipe wake
+it, because its control loop can wait for a byte but not for a whole line. The child reports back with single bytes on a
+third pipe, and with its exit code.
 
-The two may be of different releases: a package is installed before its workers restart, and meanwhile a supervisor
-starts each new child from the new files. So `worker.entry` stays where a child starts, and what is written here keeps
-its meaning. A release may add words, and fields that have a default. The other side passes over what it does not know.
+The two may be from different releases: between installing an upgrade and restarting the workers, an old supervisor
+starts its children from the new files. `worker.entry` must therefore remain the child's entry point, and existing
+messages must keep their meaning. A release may add messages, and fields with defaults. Both sides ignore what they
+don't recognize.
 """
 
 import json
@@ -19,33 +20,37 @@ from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.worker.config import WorkerConfig
 
 # Bytes that a supervisor sends.
-WAKE = b"w"  # there are jobs
-SCAN = b"l"  # there may be jobs
-MORE = b"m"  # the same, said by supervisors of the first release when another child had more than it could take
+WAKE = b"w"  # Jobs are available.
+SCAN = b"l"  # Jobs may be available.
+MORE = b"m"  # Like SCAN. The first release sends it when another child found more jobs than it could claim.
 
 # Bytes that a child sends.
-STARTED = b"s"  # it is ready
-MORE_JOBS = b"m"  # there are more jobs than it could take
-IDLE = b"r"  # it has a free slot, and found no job for it
-RETIRING = b"e"  # it claims no more jobs, and ends after those that it has
-SUSPECT = b"d"  # a task was interrupted in it and may have kept a lock: replace it as soon as possible
+STARTED = b"s"  # The child is ready.
+MORE_JOBS = b"m"  # It found more jobs than it could claim.
+IDLE = b"r"  # It has a free slot and found no job for it.
+RETIRING = b"e"  # It claims no more jobs and exits after those in flight.
+SUSPECT = b"d"  # A task was interrupted and may have left a lock held: replace the child as soon as possible.
 
-EXIT_RETIRED = 10  # the exit code of a child that retired
+EXIT_RETIRED = 10  # The exit code of a retired child.
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
 
-# The supervisor's pipe does not block, and takes a line of at most PIPE_BUF bytes either whole or not at all.
+# The command pipe is non-blocking. A line of up to PIPE_BUF bytes is written either completely or not at all.
 MAX_CLAIMS_PER_LINE = max(select.PIPE_BUF // 64, 1)
+
+# The JSON keys of `StartMessage` fields that have been renamed since a release.
+_WIRE_KEYS = {"claim_table": "holdings", "status_pipe": "voice", "stats": "figures"}
 
 
 class StartMessage(NamedTuple):
     """
-    What a child is told first.
+    The first line that a child reads.
 
-    *owner* begins every name under which it claims jobs, *application_name* is the one of its database sessions.
-    *claim_table*, *voice* and *wake_pipe* are descriptors: of the `ClaimTable`, which has so many *vital_signs*, of the
-    pipe to write bytes to, and of the one to read them from. *stack_file* is that of the `StackFile`, if the supervisor
-    has one, and *figures* that of the `figures_pipe`. *python_path* is the PYTHONPATH of the supervisor.
+    *owner* is the prefix of every name under which the child claims jobs. *application_name* identifies its database
+    sessions. *python_path* is the supervisor's PYTHONPATH. *vital_signs* is the number of vitals in the claim table.
+
+    *claim_table*, *status_pipe*, *wake_pipe*, *stats* and *stack_file* are inherited file descriptors. Supervisors of
+    earlier releases don't provide the last two.
     """
 
     config: WorkerConfig
@@ -55,55 +60,56 @@ class StartMessage(NamedTuple):
     status_pipe: int
     wake_pipe: int
     python_path: str | None
-    vital_signs: int = 8  # as many as the first release had, which does not say so
-    figures: int | None = None
+    vital_signs: int = 8  # The first release has eight, and doesn't send this field.
+    stats: int | None = None
     stack_file: int | None = None
+
+    @property
+    def figures(self) -> int | None:
+        return self.stats
 
     def to_line(self) -> bytes:
         values = self._asdict()
         values["config"] = self.config.to_json()
-        values["holdings"] = values.pop("claim_table")  # its name in the first release
-        values["voice"] = values.pop("status_pipe")
-        return _line(**values)
+        return _line(**{_WIRE_KEYS.get(name, name): value for name, value in values.items()})
 
     @classmethod
     def from_line(cls, line: str) -> "StartMessage":
         values = json.loads(line)
         values["config"] = WorkerConfig.from_json(values["config"])
-        values["claim_table"] = values.pop("holdings")
-        values["status_pipe"] = values.pop("voice")
-        return cls(**{name: value for name, value in values.items() if name in cls._fields})
+        keys = {name: _WIRE_KEYS.get(name, name) for name in cls._fields}
+        return cls(**{name: values[key] for name, key in keys.items() if key in values})
 
 
 class Stop(NamedTuple):
-    """Claim no more jobs, and end within *grace* seconds."""
+    """Stop claiming jobs and exit within *grace* seconds."""
 
     grace: float
 
 
 class Retire(NamedTuple):
-    """Claim no more jobs, and end after those that are in hand."""
+    """Stop claiming jobs and exit after those in flight have finished."""
 
 
 class ClaimsLost(NamedTuple):
-    """End the tasks of *claims*, which other workers have taken or, if *are_cancelled*, people have cancelled."""
+    """Interrupt the tasks of *claims*. Other workers took over the jobs or, if *are_cancelled*, they were cancelled."""
 
-    claims: list[Claim]  # at most CLAIMS_IN_A_LINE
+    claims: list[Claim]  # At most MAX_CLAIMS_PER_LINE.
     are_cancelled: bool = False
 
 
 class RefreshPauses(NamedTuple):
-    """Look up which queues are paused, start none of their jobs, and give back those that have not started."""
+    """Reload the paused queues, and release their jobs that have not started yet."""
 
 
 class SendTaskFinished(NamedTuple):
     """Send ``task_finished`` for jobs that became dead letters when their process died."""
 
-    job_ids: list[int]  # at most CLAIMS_IN_A_LINE
+    job_ids: list[int]  # At most MAX_CLAIMS_PER_LINE.
 
 
 class ShowStack(NamedTuple):
-    """Write into the `StackFile` what the task of the job is doing now."""
+    """Write the current stack of the job's task to the `StackFile`."""
 
     job_id: int
 
@@ -111,8 +117,8 @@ class ShowStack(NamedTuple):
 Command = Stop | Retire | ClaimsLost | RefreshPauses | SendTaskFinished | ShowStack
 
 
-def encode_command(order: Command) -> bytes:
-    match order:
+def encode_command(command: Command) -> bytes:
+    match command:
         case Stop(grace):
             return _line(word="stop", grace=grace)
         case Retire():
@@ -128,7 +134,7 @@ def encode_command(order: Command) -> bytes:
 
 
 def decode_command(line: str) -> Command | None:
-    """Return the order that *line* contains, or ``None`` for one that this release does not know."""
+    """Return the command in *line*, or ``None`` if this release doesn't know it."""
     match json.loads(line):
         case {"word": "stop", "grace": grace}:
             return Stop(grace)

@@ -1,8 +1,8 @@
 """
-The pipe through which a child sends its supervisor what it has counted.
+The pipe through which a child sends its job statistics to its supervisor.
 
-It sends a line of JSON about once a second, if something has ended. While the pipe is full it goes on counting. So at
-most that second is lost when the child is killed.
+The child sends a line of JSON about once per second if any attempt has finished, so killing it loses about a second of
+statistics. While the pipe is full, the counters keep accumulating.
 """
 
 import os
@@ -16,52 +16,56 @@ SEND_SECONDS = 1.0
 
 class StatsSender:
     """
-    For the control loop, which counts in *figures*.
+    The child's end of the pipe. The control loop adds to the counters in *stats*.
 
-    *descriptor* is ``None`` for a child whose supervisor does not read: there is none, or it is of an earlier release.
+    *descriptor* is ``None`` if there is no supervisor, or if it is from a release that doesn't read statistics.
     """
 
     def __init__(self, descriptor: int | None) -> None:
-        self.figures = TaskCounters()
+        self.stats = TaskCounters()
         self._descriptor = descriptor
-        self._unsent = b""  # what is left of the last line
+        self._unsent = b""  # The remainder of a partially written line.
         self._next_at = 0.0  # monotonic
 
+    @property
+    def figures(self) -> TaskCounters:
+        return self.stats
+
     def send_due(self) -> None:
-        """Send what was counted, unless that was done a moment ago."""
-        if (self.figures or self._unsent) and time.monotonic() >= self._next_at:
+        """Send the counters, at most once per SEND_SECONDS."""
+        if (self.stats or self._unsent) and time.monotonic() >= self._next_at:
             self._next_at = time.monotonic() + SEND_SECONDS
             self.send()
 
     def send(self) -> None:
-        """Send what was counted, as far as the pipe has room."""
-        if self.figures and not self._unsent:
-            self._unsent = self.figures.to_json().encode() + b"\n"
-            self.figures = TaskCounters()
+        """Send as much of the counters as fits into the pipe."""
+        if self.stats and not self._unsent:
+            self._unsent = self.stats.to_json().encode() + b"\n"
+            self.stats = TaskCounters()
         if self._descriptor is None:
             self._unsent = b""
         elif self._unsent:
-            with suppress(OSError):  # the pipe is full, or the supervisor is dead
+            with suppress(OSError):  # The pipe is full, or the supervisor has died.
                 self._unsent = self._unsent[os.write(self._descriptor, self._unsent) :]
 
 
 class StatsReader:
-    """For the supervisor. *descriptor* must not block."""
+    """The supervisor's end of the pipe. *descriptor* must be non-blocking."""
 
     def __init__(self, descriptor: int) -> None:
         self._descriptor = descriptor
-        self._begun = b""  # a line whose end has not arrived
+        self._partial_line = b""
 
     def read(self) -> TaskCounters:
-        """Return what the child has sent since the last call."""
+        """Return the counters that the child has sent since the last call."""
         with suppress(BlockingIOError):
             while chunk := os.read(self._descriptor, 65_536):
-                self._begun += chunk
-        *lines, self._begun = self._begun.split(b"\n")
-        figures = TaskCounters()
+                self._partial_line += chunk
+        *lines, self._partial_line = self._partial_line.split(b"\n")
+        stats = TaskCounters()
         for line in lines:
-            figures.add_json(line.decode())
-        return figures
+            stats.add_json(line.decode())
+        return stats
 
     def close(self) -> None:
         os.close(self._descriptor)

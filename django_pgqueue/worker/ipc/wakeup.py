@@ -1,4 +1,4 @@
-"""Wait for descriptors, and be woken: by poll(), because select() cannot take descriptors beyond 1,023."""
+"""Interruptible waits for file descriptors. They use poll(), because select() fails for descriptors above 1,023."""
 
 import os
 import select
@@ -8,7 +8,7 @@ from contextlib import suppress
 
 
 def readable(descriptors: Iterable[int], seconds: float) -> list[int]:
-    """Return which of *descriptors* can be read, or are closed at the other end; wait up to *seconds* for one."""
+    """Wait up to *seconds* and return those *descriptors* that are readable or closed at the other end."""
     poll = select.poll()
     for descriptor in descriptors:
         poll.register(descriptor, select.POLLIN)
@@ -17,10 +17,10 @@ def readable(descriptors: Iterable[int], seconds: float) -> list[int]:
 
 class Wakeup:
     """
-    Ends a thread's wait, from any other thread and from signal handlers.
+    A self-pipe that lets other threads and signal handlers end a thread's wait.
 
-    If it rings before the wait, that is not lost: the next wait ends at once. *writer* is a descriptor. A byte that is
-    written to it rings, too, as `signal.set_wakeup_fd` does for each signal.
+    A wakeup that comes before the wait is not lost: the next wait returns immediately. Writing a byte to the descriptor
+    *writer* has the same effect as `wake`, so it can be passed to `signal.set_wakeup_fd`.
     """
 
     def __init__(self) -> None:
@@ -30,11 +30,11 @@ class Wakeup:
         self.close = weakref.finalize(self, _close, self._reader, self.writer)
 
     def wake(self) -> None:
-        with suppress(BlockingIOError):  # a pipe that is full ends the wait, too
+        with suppress(BlockingIOError):  # A full pipe already ends the wait.
             os.write(self.writer, b"!")
 
     def wait(self, seconds: float, descriptors: Iterable[int] = ()) -> list[int]:
-        """Wait until it rings or one of *descriptors* can be read, up to *seconds*. Return those that can be read."""
+        """Wait up to *seconds* for `wake` or for one of *descriptors* to be readable. Return the readable ones."""
         ready = readable([self._reader, *descriptors], seconds)
         if self._reader in ready:
             ready.remove(self._reader)

@@ -1,1 +1,1 @@
-"""Where tasks run: threads, an event loop, and what ends a task from outside."""
+"""The threads and the event loop that run tasks, and the means to interrupt them."""

@@ -1,8 +1,8 @@
 """
-Keep faults of the database from using up a job's time and attempts.
+Keep database faults from using up a job's timeout and attempts.
 
-The timeout of a task stops while it waits for a connection. An attempt is refunded if no connection became free, or if
-the server that it reached is not the primary.
+A task's timeout is suspended while it waits for a connection. The attempt is refunded if no connection became
+available, or if the server is no longer the primary.
 """
 
 import time
@@ -16,34 +16,34 @@ from django_pgqueue.core.backoff import Backoff, constant_seconds, delay_after_l
 from django_pgqueue.core.errors import exception_chain
 from django_pgqueue.core.outcomes import Failed, Released, Retried
 from django_pgqueue.db.base import is_read_only
+from django_pgqueue.exceptions import Fail
 from django_pgqueue.execution import session_pool
 from django_pgqueue.execution.attempt import FinishedAttempt
 from django_pgqueue.execution.connection_limit import NoConnection, Permit
 from django_pgqueue.execution.connections import is_on_read_only_server
 
-from ...exceptions import Fail
 from .job import InFlightJob
 
-FIRST_DELAY_SECONDS, LONGEST_DELAY_SECONDS = 15.0, 600.0  # before a job that got no connection runs again
+FIRST_DELAY_SECONDS, MAX_DELAY_SECONDS = 15.0, 600.0  # The retry delay of a job that got no connection.
 
-READ_ONLY_TEXT = "The database server became read-only while the task ran."
-# How libpq rejects a host because of target_session_attrs. A failed connection has no SQLSTATE.
-NO_PRIMARY = ("session is read-only", "server is in hot standby mode")
+READ_ONLY_MESSAGE = "The database server became read-only while the task ran."
+# libpq's messages for a host rejected by target_session_attrs. A failed connection has no SQLSTATE.
+NO_PRIMARY_MESSAGES = ("session is read-only", "server is in hot standby mode")
 
 
 class JobBorrower:
-    """The `Borrower` for the attempt of *job*. *postpone* moves the job's deadline by some seconds."""
+    """The `Borrower` for an attempt of *job*. *postpone* moves the job's deadline by a number of seconds."""
 
-    __slots__ = ("_job", "_postpone", "_waits", "permits")
+    __slots__ = ("_is_waiting", "_job", "_postpone", "permits")
 
     def __init__(self, job: InFlightJob, postpone: Callable[[InFlightJob, float], None]) -> None:
         self.permits: list[Permit] = []
         self._job: InFlightJob | None = job
         self._postpone = postpone
-        self._waits = False
+        self._is_waiting = False
 
     def end(self) -> None:
-        self._job = None  # the event loop may keep this object in a context
+        self._job = None  # The event loop may keep this object alive in a context.
         if self.permits:
             session_pool.limit().release_all(self)
 
@@ -58,56 +58,60 @@ class JobBorrower:
 
     @contextmanager
     def waiting(self, seconds: float) -> Iterator[None]:
-        if self._waits:  # another thread of an async task has stopped the timeout
+        if self._is_waiting:  # Another thread of the same async task has already suspended the timeout.
             yield
             return
-        self._waits = True
+        self._is_waiting = True
         until = time.monotonic() + seconds
         self._move_deadline(seconds)
         try:
             yield
         finally:
             self._move_deadline(time.monotonic() - until)
-            self._waits = False
+            self._is_waiting = False
 
     def _move_deadline(self, seconds: float) -> None:
         if (job := self._job) is not None and not job.is_lost:
             self._postpone(job, seconds)
 
 
-def refund_if_due(
+def refund_if_database_fault(
     job: InFlightJob, attempted: FinishedAttempt, database: str, backoff: Backoff | None
 ) -> FinishedAttempt:
-    """Return *attempted*, as a release if the database was at fault. Call it before the connections are cleaned."""
+    """
+    Return *attempted*, with its outcome changed to `Released` if the database caused the failure.
+
+    Call this before the thread's connections are reset.
+    """
     error = attempted.error
     if error is None or isinstance(error, Fail) or not isinstance(attempted.outcome, Retried | Failed):
         return attempted
-    if not (reason := _fault(error, database, began=time.monotonic() - attempted.seconds)):
+    if not (reason := _describe_fault(error, database, started_at=time.monotonic() - attempted.seconds)):
         return attempted
     delay = delay_after_loss(constant_seconds(backoff), job.row.attempts)
-    if reason != READ_ONLY_TEXT:  # long jobs have the connections, so the refunds have to last for hours
-        delay = min(FIRST_DELAY_SECONDS * 2 ** min(job.row.releases, 10), LONGEST_DELAY_SECONDS)
+    if reason != READ_ONLY_MESSAGE:  # Long jobs may hold the connections, so the refunds must last for hours.
+        delay = min(FIRST_DELAY_SECONDS * 2 ** min(job.row.releases, 10), MAX_DELAY_SECONDS)
     return attempted._replace(outcome=Released(job.claim, delay, started=True, reason=reason))
 
 
-def _fault(error: BaseException, database: str, began: float) -> str | None:
+def _describe_fault(error: BaseException, database: str, started_at: float) -> str | None:
     for link in _causes(error):
         if isinstance(link, NoConnection):
             return str(link)
-        if type(link) is psycopg.OperationalError and any(text in str(link) for text in NO_PRIMARY):
-            return READ_ONLY_TEXT
+        if type(link) is psycopg.OperationalError and any(message in str(link) for message in NO_PRIMARY_MESSAGES):
+            return READ_ONLY_MESSAGE
         if is_read_only(link):
             # A write to a replica, or in a read-only transaction, is the task's own error.
-            was_demoted = session_pool.has_reconnected_since(began) or is_on_read_only_server(
+            was_demoted = session_pool.has_reconnected_since(started_at) or is_on_read_only_server(
                 {database, DEFAULT_DB_ALIAS}
             )
             session_pool.expire_all()
-            return READ_ONLY_TEXT if was_demoted else None
+            return READ_ONLY_MESSAGE if was_demoted else None
     return None
 
 
 def _causes(error: BaseException, depth: int = 3) -> Iterator[BaseException]:
-    """Yield *error* and its causes. A ``TaskGroup`` fails because of the first member of its exception group."""
+    """Yield *error* and its causes. The cause of a ``TaskGroup`` failure is the first exception in its group."""
     for link in exception_chain(error):
         yield link
         if isinstance(link, BaseExceptionGroup) and depth:

@@ -1,13 +1,12 @@
 """
-The event loop in which all async tasks of a child run, in a thread of its own.
+The event loop that runs all async tasks of a child, in its own thread.
 
-While an async task runs, the thread of its slot waits for it. *Synchronous parts* of the task are the functions that it
-calls by ``sync_to_async``, as the async ORM does. The waiting thread runs them, so the task has database connections of
-its own, and they are cleaned up like those of a sync task. What a task calls by ``asyncio.to_thread`` runs in any
-thread.
+While an async task runs, its slot's thread waits for it and runs its *sync calls*: the functions that it calls through
+``sync_to_async()``, as the async ORM does. The task therefore has its own database connections, which are reset like
+those of a sync task. Functions passed to ``asyncio.to_thread()`` run in a shared thread pool instead.
 
-What a task leaves running in the loop goes on beside later tasks. But the slot first finishes the synchronous parts
-that were called before the task returned.
+Background asyncio tasks that a job leaves behind keep running alongside later jobs, but the slot first finishes the
+sync calls that were submitted before the task returned.
 """
 
 import asyncio
@@ -21,21 +20,21 @@ from typing import Any, cast
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 
-from django_pgqueue.execution.connections import check_no_open_transactions, leave_for_good
+from django_pgqueue.execution.connections import check_no_open_transactions, close_connections
 
 logger = logging.getLogger("django_pgqueue")
 
 STOP_SECONDS = 1.0
-# Threads for ``asyncio.to_thread`` beyond one for each slot: a task may make several calls at once, and the call of a
-# cancelled task keeps its thread. They start on demand.
+# Threads for asyncio.to_thread() in addition to one per slot: a task may make several calls at once, and the call of a
+# cancelled task keeps its thread. They are started on demand.
 EXTRA_THREADS = 32
 
-Function = Callable[[], Coroutine[Any, Any, Any]]
-End = tuple[Any, BaseException | None]  # what a function has returned, and what it has raised
+AsyncFunction = Callable[[], Coroutine[Any, Any, Any]]
+Result = tuple[Any, BaseException | None]  # The return value and the exception.
 
 
 class EventLoop:
-    """The loop and its thread start with the first task."""
+    """An event loop and its thread, both started by the first async task."""
 
     def __init__(self, slots: int) -> None:
         self._max_threads = slots + EXTRA_THREADS
@@ -44,21 +43,19 @@ class EventLoop:
         self._thread: threading.Thread | None = None
         self._stopping = False
 
-    def run(self, function: Function) -> End:
+    def run(self, function: AsyncFunction) -> Result:
         """
-        Call the async *function* in the loop, while the calling thread runs its synchronous parts.
-
-        Return what it has returned, and what it has raised.
+        Run *function* in the loop and its sync calls in the calling thread. Return its return value and exception.
         """
-        parts = _SynchronousParts(self.loop(), function)
-        end = parts.work()
-        # asgiref notes in the thread in which loop its synchronous parts began. A sync task that runs here later, and
-        # calls `async_to_sync`, would use this loop instead of one of its own.
+        executor = _SlotThreadExecutor(self.loop(), function)
+        result = executor.run()
+        # asgiref stores the calling loop in a thread-local. A later sync task in this thread that calls async_to_sync()
+        # would use the shared loop instead of its own.
         SyncToAsync.threadlocal.__dict__.clear()
-        return end
+        return result
 
     def stop(self) -> None:
-        """End the loop, or leave it to the end of the process if something blocks it for STOP_SECONDS."""
+        """Stop the loop. If it is blocked for STOP_SECONDS, leave it running until the process exits."""
         if self._loop is not None and self._thread is not None:
             self._stopping = True
             self._loop.call_soon_threadsafe(self._loop.stop)
@@ -67,43 +64,45 @@ class EventLoop:
                 self._loop.close()
 
     def loop(self) -> asyncio.AbstractEventLoop:
-        """Return the loop, and start it if this is the first call."""
+        """Return the loop, starting it on the first call."""
         if self._loop is not None and self._thread is not None:
             return self._loop
         with self._lock:
             if self._loop is None:
                 self._loop = asyncio.new_event_loop()
-                self._loop.set_default_executor(_AnyThreads(self._max_threads, thread_name_prefix="pgqueue-async-any"))
+                self._loop.set_default_executor(
+                    _DefaultExecutor(self._max_threads, thread_name_prefix="pgqueue-async-any")
+                )
                 self._thread = threading.Thread(
-                    target=self._work, args=(self._loop,), name="pgqueue-async", daemon=True
+                    target=self._run_loop, args=(self._loop,), name="pgqueue-async", daemon=True
                 )
                 self._thread.start()
             return self._loop
 
-    def _work(self, loop: asyncio.AbstractEventLoop) -> None:
+    def _run_loop(self, loop: asyncio.AbstractEventLoop) -> None:
         while not self._stopping:
             try:
                 loop.run_forever()
             except BaseException:
-                # asyncio lets a SystemExit out of the loop, in which other tasks are still running.
-                logger.debug("An async task has left the event loop; going on.", exc_info=True)
+                # SystemExit propagates out of the loop, while other tasks are still running in it.
+                logger.debug("An exception escaped from the event loop; restarting the loop.", exc_info=True)
 
 
-class _SynchronousParts:
-    """The synchronous parts of one async function. asgiref takes this for an executor, and calls `submit`."""
+class _SlotThreadExecutor:
+    """Runs one async function, and acts as the executor to which asgiref submits the function's sync calls."""
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, function: Function) -> None:
+    def __init__(self, loop: asyncio.AbstractEventLoop, function: AsyncFunction) -> None:
         self._loop = loop
         self._function = function
-        self._waiting: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
-        self._end: End | None = None  # it stays so if another task cancels the function before it begins
+        self._sync_calls: SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None] = SimpleQueue()
+        self._result: Result | None = None  # Remains None if the asyncio task is cancelled before it starts.
 
     def _start(self) -> None:
         self._loop.create_task(self._call()).add_done_callback(self._finish)
 
     def _finish(self, task: object = None) -> None:
-        """Let `work` return."""
-        self._waiting.put(None)
+        """Make `run` return."""
+        self._sync_calls.put(None)
 
     async def _call(self) -> None:
         # The callback is only needed if the task is cancelled before it starts. It would cost a loop iteration.
@@ -111,60 +110,60 @@ class _SynchronousParts:
         context = ThreadSensitiveContext()
         try:
             async with context:
-                # asgiref looks here for the thread of a context, and would start a new one if it found none.
+                # asgiref looks up the executor of a context here, and would otherwise start a new thread.
                 SyncToAsync.context_to_thread_executor[context] = self  # type: ignore[assignment]
                 try:
-                    self._end = await self._function(), None
+                    self._result = await self._function(), None
                 finally:
-                    del SyncToAsync.context_to_thread_executor[context]  # or asgiref would shut it down
+                    del SyncToAsync.context_to_thread_executor[context]  # Otherwise asgiref would shut it down.
         except BaseException as error:
-            self._end = None, error
+            self._result = None, error
         self._finish()
 
-    def submit(self, part: Callable[..., Any], *args: Any) -> Future[Any]:
-        """Have `work` call *part*."""
+    def submit(self, function: Callable[..., Any], *args: Any) -> Future[Any]:
+        """Queue *function* for the slot's thread."""
         future: Future[Any] = Future()
-        self._waiting.put((future, partial(part, *args)))
+        self._sync_calls.put((future, partial(function, *args)))
         return future
 
-    def work(self) -> End:
-        """Have the function called, and run its parts until it has ended."""
+    def run(self) -> Result:
+        """Start the async function in the loop, and run its sync calls until it finishes."""
         self._loop.call_soon_threadsafe(self._start)
-        while (waiting := self._waiting.get()) is not None:
-            _run_part(*waiting)
-            del waiting  # frees it, while this waits for the next
-        end, self._end = self._end, None
-        return end or (None, asyncio.CancelledError())
+        while (sync_call := self._sync_calls.get()) is not None:
+            _run_sync_call(*sync_call)
+            del sync_call  # Free it before blocking on the queue.
+        result, self._result = self._result, None
+        return result or (None, asyncio.CancelledError())
 
 
-def _run_part(future: Future[Any], part: Callable[[], Any]) -> None:
+def _run_sync_call(future: Future[Any], function: Callable[[], Any]) -> None:
     if not future.set_running_or_notify_cancel():
         return
     try:
-        returned = part()
+        returned = function()
     except BaseException as error:
         future.set_exception(error)
-        del future  # the error's traceback refers to this frame
+        del future  # Break the reference cycle between this frame and the traceback.
     else:
         future.set_result(returned)
 
 
-class _AnyThreads(ThreadPoolExecutor):
+class _DefaultExecutor(ThreadPoolExecutor):
     """
-    The threads of ``asyncio.to_thread``.
+    The thread pool behind ``asyncio.to_thread()``.
 
-    Each part of a task may get another thread, so nothing that belongs to the task may stay in one.
+    Each call may run in a different thread, so no connection may stay open in a thread after the call.
     """
 
-    def submit(self, part: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        return super().submit(_and_leave_clean, partial(part, *args, **kwargs))
+    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        return super().submit(_call_and_close_connections, partial(function, *args, **kwargs))
 
 
-def _and_leave_clean(part: Callable[[], Any]) -> Any:
-    """Return what *part* returns. Raise `TransactionLeftOpen` if what it wrote would be rolled back."""
+def _call_and_close_connections(function: Callable[[], Any]) -> Any:
+    """Call *function*. Raise `TransactionLeftOpen` if closing the connections would roll back its writes."""
     try:
-        returned = part()
+        returned = function()
         check_no_open_transactions()
         return returned
     finally:
-        leave_for_good()
+        close_connections()

@@ -1,28 +1,28 @@
 """
-The child's thread that interrupts the tasks which have to end.
+The child's thread that interrupts running tasks.
 
-A task has to end when its timeout is over, when its claim is lost, when its job is cancelled, or when the worker stops.
-The control loop cannot do this: to interrupt a task may take some seconds, because its statement is cancelled.
+A task is interrupted when it times out, its claim is lost, its job is cancelled, or the worker shuts down. The control
+loop cannot do this itself, because cancelling the task's statement may take several seconds.
 """
 
 import threading
 import time
 from collections.abc import Callable
 
+from django_pgqueue.exceptions import Interruption, TaskTimeout
 from django_pgqueue.worker.threads import RestartingThread
 
-from ...exceptions import Interruption, TaskTimeout
 from .job import InFlightJob
 
-REPEAT_SECONDS = 5.0  # between two interruptions of the same task
-STARTING_SECONDS = 0.1  # between two looks at a job whose task the slot has not called yet
+REPEAT_SECONDS = 5.0  # The interval between interruptions of the same task.
+STARTUP_POLL_SECONDS = 0.1  # The polling interval for a job whose task has not been called yet.
 
 
 class Interrupter(RestartingThread):
     """
-    Sleeps until the next task has to end, and interrupts it.
+    Sleeps until the next task is due to be interrupted, and interrupts it.
 
-    *running* returns the jobs that slots have begun. Call `wake` when the deadline of one has changed.
+    *running* returns the jobs that slots have started. Call `wake` after changing a job's deadline.
     """
 
     def __init__(self, running: Callable[[], list[InFlightJob]]) -> None:
@@ -31,19 +31,19 @@ class Interrupter(RestartingThread):
         self._has_changed = threading.Event()
         self._is_stopping = False
         self._reason_for_all: type[Interruption] | None = None
-        self._interrupt_at: dict[InFlightJob, float] = {}  # only of tasks that have to end
+        self._interrupt_at: dict[InFlightJob, float] = {}  # Only for tasks that must be interrupted.
 
     def wake(self) -> None:
-        """Look at the deadlines again. From any thread."""
+        """Check the deadlines again. Safe to call from any thread."""
         self._has_changed.set()
 
     def interrupt_all(self, reason: type[Interruption]) -> None:
-        """Interrupt every task that runs, from now on, for *reason*."""
+        """Interrupt all running tasks with *reason*, including those that start later."""
         self._reason_for_all = reason
         self._has_changed.set()
 
     def stop(self) -> None:
-        """Interrupt nothing more, and end the thread."""
+        """Stop interrupting tasks and join the thread."""
         self._is_stopping = True
         self._has_changed.set()
         self.join()
@@ -54,26 +54,28 @@ class Interrupter(RestartingThread):
             self._has_changed.wait(self._interrupt_due())
 
     def _interrupt_due(self) -> float | None:
-        """Interrupt the tasks that are due. Return the seconds until the next one is, or ``None`` if none will be."""
+        """Interrupt the tasks that are due. Return the seconds until the next check, or ``None`` if none is needed."""
         running = self._running()
         self._interrupt_at = {job: self._interrupt_at[job] for job in running if job in self._interrupt_at}
         for job in running:
-            reason, at = self._why_and_when(job)
+            reason, at = self._reason_and_time(job)
             if reason is None or job.code is None or job.is_finalizing or self._is_stopping:
                 continue
             at = self._interrupt_at.setdefault(job, at)
             if at <= time.monotonic():
                 self._interrupt_at[job] = time.monotonic() + REPEAT_SECONDS
                 job.code.interrupt(reason)
-        # A transaction that commits has limits of its own, and may take until after the task's deadline.
-        next_at = min((self._look_at(job) for job in running if not job.is_finalizing), default=float("inf"))
+        # A committing transaction has its own timeouts, and may outlast the task's deadline.
+        next_at = min((self._next_check_at(job) for job in running if not job.is_finalizing), default=float("inf"))
         return None if next_at == float("inf") else max(next_at - time.monotonic(), 0.0)
 
-    def _look_at(self, job: InFlightJob) -> float:
-        return time.monotonic() + STARTING_SECONDS if job.code is None else self._interrupt_at.get(job, job.deadline)
+    def _next_check_at(self, job: InFlightJob) -> float:
+        return (
+            time.monotonic() + STARTUP_POLL_SECONDS if job.code is None else self._interrupt_at.get(job, job.deadline)
+        )
 
-    def _why_and_when(self, job: InFlightJob) -> tuple[type[Interruption] | None, float]:
-        """Return why the task of *job* has to end, or ``None``, and the moment at which to interrupt it."""
+    def _reason_and_time(self, job: InFlightJob) -> tuple[type[Interruption] | None, float]:
+        """Return the reason to interrupt the task of *job*, or ``None``, and the monotonic time at which to do it."""
         now = time.monotonic()
         if job.lost_reason is not None:
             return job.lost_reason, now + job.seconds_to_notice

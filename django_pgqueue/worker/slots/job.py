@@ -1,8 +1,4 @@
-"""
-A claimed job in the hands of a child: on its way from the control loop to a slot, and back.
-
-What the task of a job is doing now, as far as this child can tell.
-"""
+"""The state of a claimed job as it passes from a child's control loop to a slot and back."""
 
 import logging
 import traceback
@@ -13,34 +9,34 @@ from django_pgqueue.core.outcomes import Claim, ClaimedJob
 from django_pgqueue.db.claim import EarlierAttempt
 from django_pgqueue.exceptions import Interruption, TaskCancelled
 from django_pgqueue.execution.attempt import FinishedAttempt
-from django_pgqueue.worker.ipc.stack_file import stack_text
+from django_pgqueue.worker.ipc.stack_file import format_task_stack
 
 from .interruption import AsyncCall, SyncCall
 
 logger = logging.getLogger("django_pgqueue")
 
-NOTICE_SECONDS = 5.0  # a task that takes the context has this long to ask it whether the claim is lost
+NOTICE_SECONDS = 5.0  # How long a task that takes a context has to notice a lost claim before it is interrupted.
 
 
 @dataclass(slots=True, eq=False)
 class InFlightJob:
     """
-    One claimed job. Its slot writes all fields from *code* on, and the control loop writes *lost_for*.
+    A claimed job in a child. The control loop writes *lost_reason*, and the slot writes the fields from *code* on.
 
-    *earlier* are the counted attempts before this one, *place* is where the claim stands in the claim table.
+    *earlier* are the job's previous counted attempts. *table_index* is the claim's position in the claim table.
     """
 
     row: ClaimedJob
     claim: Claim
     earlier: Sequence[EarlierAttempt]
     table_index: int
-    lease_expires_at: float  # monotonic, if nobody renews the lease
-    lost_reason: type[Interruption] | None = None  # why the claim has ended before the attempt, if it has
-    code: SyncCall | AsyncCall | None = None  # from when the task is called
+    lease_expires_at: float  # Monotonic time, not counting renewals.
+    lost_reason: type[Interruption] | None = None  # Set if the claim ends before the attempt does.
+    code: SyncCall | AsyncCall | None = None  # The handle for interrupting user code, once the task is called.
     takes_context: bool = False
-    deadline: float = float("inf")  # monotonic; when the task has to have ended
-    is_finalizing: bool = False  # an atomic task has returned, and its transaction is about to commit
-    attempted: FinishedAttempt | None = None  # when all is over
+    deadline: float = float("inf")  # The monotonic time by which the task must finish.
+    is_finalizing: bool = False  # An atomic task has returned, and its transaction is about to commit.
+    attempted: FinishedAttempt | None = None  # Set when the slot is done with the job.
 
     @property
     def is_lost(self) -> bool:
@@ -48,29 +44,29 @@ class InFlightJob:
 
     @property
     def seconds_to_notice(self) -> float:
-        """How long the task may go on when its claim is lost, to find that out and end by itself."""
+        """How long the task may keep running after its claim is lost, so that it can stop on its own."""
         return NOTICE_SECONDS if self.takes_context else 0.0
 
 
 def log_lost(claim: Claim, reason: type[Interruption]) -> None:
-    """Log that *claim* has ended before its task did, for *reason*."""
+    """Log that *claim* ended for *reason* while its task was still running."""
     extra = {"job_id": claim.job_id}
     if reason is TaskCancelled:
         logger.info("Job %s was cancelled; its task is being ended.", claim.job_id, extra=extra)
     else:
         logger.warning(
-            "The claim of job %s (version %s) is lost: its lease ran out, or someone changed the job. "
-            "What this attempt does is not recorded.",
+            "The claim of job %s (version %s) is lost: its lease expired or the job was changed. "
+            "The outcome of this attempt will not be recorded.",
             *claim,
             extra=extra,
         )
 
 
 def format_job_stack(job_id: int, running: Iterable[InFlightJob]) -> str:
-    """Return the Python stack of a job's task, the innermost call last, or "" if it is not among those *running*."""
+    """Return the Python stack of a job's task, most recent call last, or an empty string if it is not *running*."""
     for job in running:
         if job.claim.job_id == job_id and job.code is not None:
-            # Without the values of variables, which may be secrets.
+            # Omit local variables, which may contain secrets.
             frames = traceback.StackSummary.extract(iter(job.code.frames()), capture_locals=False)
-            return stack_text(reversed(frames))
+            return format_task_stack(reversed(frames))
     return ""

@@ -1,13 +1,12 @@
 """
-The slots of a child: each runs one job at a time.
+A child's slots: threads that each run one job at a time.
 
-A slot is a thread. It takes the next waiting job, marks it as started, makes one attempt, cleans up the thread's
-database connections, and puts the job where the control loop finds it. An async task runs in the event loop that all
-slots share, and the slot's thread waits for it. After an interruption another thread takes
-the place of the slot's, because nobody knows in what state the task has left it.
+A slot takes the next waiting job, marks it as started, calls `attempt.run`, resets the thread's database connections,
+and queues the job for the control loop. Async tasks run in an event loop that all slots share, while the slot's thread
+waits. After an interruption the thread's state is unknown, so a new thread replaces it.
 
-Nothing here may form a reference cycle around a job. With cycles, the garbage collector took a quarter of the CPU time
-of short jobs.
+Avoid reference cycles that involve a job. With them, the garbage collector took a quarter of the CPU time of short
+jobs.
 """
 
 import logging
@@ -24,8 +23,10 @@ from math import inf
 from queue import Empty, SimpleQueue
 from typing import Any
 
+from django_pgqueue.compat import Task
 from django_pgqueue.core.backoff import Backoff
 from django_pgqueue.core.outcomes import ClaimedJob, ErrorRecord, Failed, Released, Succeeded
+from django_pgqueue.exceptions import Interruption
 from django_pgqueue.execution import attempt, session_pool
 from django_pgqueue.execution.atomic import atomically
 from django_pgqueue.execution.attempt import FinishedAttempt, current
@@ -38,9 +39,7 @@ from django_pgqueue.execution.connections import (
 )
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 
-from ...compat import Task
-from ...exceptions import Interruption
-from .database_faults import JobBorrower, refund_if_due
+from .database_faults import JobBorrower, refund_if_database_fault
 from .event_loop import EventLoop
 from .interruption import AsyncCall, SyncCall
 from .job import InFlightJob
@@ -53,11 +52,11 @@ _is_async = cache(iscoroutinefunction)  # Uncached, this check takes a tenth of 
 @dataclass(slots=True)
 class Slots:
     """
-    *count* slots for the jobs of one child.
+    Runs a child's jobs in *count* threads.
 
-    Jobs that have ended are added to `finished`, in no particular order. After each, *on_finish* is called in the
-    slot's thread. *on_deadline* is called when a task that has a timeout begins.
-    *is_outdated* is asked before a job with keys starts; see `attempt.Executor`.
+    Finished jobs are appended to `finished` in no particular order, and *on_finish* is called in the slot's thread
+    after each. *on_deadline* is called when a job's deadline is set or moved. *is_outdated* is called before a job in a
+    concurrency group starts; see `attempt.Executor`.
     """
 
     count: int
@@ -70,9 +69,9 @@ class Slots:
     max_connections: int | None = None
     reuses_connections: bool = True
     finished: deque[InFlightJob] = field(default_factory=deque)
-    is_suspect: bool = False  # a task was interrupted and may have left a lock behind, or a slot has failed
-    _running: dict[int, InFlightJob] = field(default_factory=dict)  # by the slot's number
-    _waiting: SimpleQueue[InFlightJob | None] = field(default_factory=SimpleQueue)  # None ends the slot that takes it
+    is_suspect: bool = False  # A task was interrupted and may have left a lock held, or a slot has failed.
+    _running: dict[int, InFlightJob] = field(default_factory=dict)  # By slot number.
+    _waiting: SimpleQueue[InFlightJob | None] = field(default_factory=SimpleQueue)  # None stops a slot.
     _threads: dict[int, threading.Thread] = field(default_factory=dict)
     event_loop: EventLoop = field(init=False)
 
@@ -80,22 +79,22 @@ class Slots:
         self.event_loop = EventLoop(self.count)
 
     def start(self) -> None:
-        session_pool.keep(self.max_connections, reuse=self.reuses_connections)
+        session_pool.install(self.max_connections, reuse=self.reuses_connections)
         for number in range(1, self.count + 1):
-            self._start(number)
+            self._start_thread(number)
 
     def submit(self, jobs: Iterable[InFlightJob]) -> None:
-        """Have *jobs* run in this order, each by the next slot that is free."""
+        """Queue *jobs* to start in this order, each in the next free slot."""
         for job in jobs:
             self._waiting.put(job)
 
     @property
     def has_waiting(self) -> bool:
-        """Whether there are jobs that no slot has taken."""
+        """Whether any submitted job is still waiting for a slot."""
         return not self._waiting.empty()
 
     def withdraw_waiting(self) -> list[InFlightJob]:
-        """Remove and return the jobs that no slot has taken."""
+        """Remove and return the jobs that are still waiting for a slot."""
         jobs: list[InFlightJob] = []
         with suppress(Empty):
             while True:
@@ -104,23 +103,23 @@ class Slots:
         return jobs
 
     def running(self) -> list[InFlightJob]:
-        """Return the jobs that slots have taken and not finished. From any thread."""
+        """Return the jobs that are in a slot. Safe to call from any thread."""
         return list(self._running.copy().values())
 
     def stop(self) -> None:
-        """End the threads. Every job must have finished."""
+        """Stop the threads. All jobs must have finished."""
         for _ in range(self.count):
             self._waiting.put(None)
         for number in range(1, self.count + 1):
             thread = self._threads[number]
             while thread.is_alive():
                 thread.join()
-                thread = self._threads[number]  # after an interruption this is another
+                thread = self._threads[number]  # An interruption may have replaced the thread.
         self.event_loop.stop()
-        session_pool.keep_none()
+        session_pool.uninstall()
 
-    def _start(self, number: int) -> None:
-        # A daemon, so that a task which outlasts the grace period does not keep the process alive.
+    def _start_thread(self, number: int) -> None:
+        # A daemon thread, so that a task that outlasts the grace period doesn't keep the process alive.
         thread = threading.Thread(target=self._work, args=(number,), name=f"pgqueue-slot-{number}", daemon=True)
         self._threads[number] = thread
         thread.start()
@@ -129,7 +128,7 @@ class Slots:
         try:
             self._run_jobs(number)
         except BaseException:
-            # The job in this slot has no ending, and goes back when another child takes over.
+            # The slot's job has no outcome. It is released when this child is replaced.
             self.is_suspect = True
             logger.exception("A slot has failed; its process is replaced.")
             self.on_finish()
@@ -146,7 +145,7 @@ class Slots:
             self.claim_table.finish(job.table_index)
             if _was_interrupted(job):
                 self.is_suspect = True
-                is_replaced = self._replace(number)
+                is_replaced = self._replace_thread(number)
             job.attempted = attempted  # Set last: if the slot fails earlier, the job must count as unfinished.
             self.finished.append(job)
             self.on_finish()
@@ -157,17 +156,17 @@ class Slots:
             self.set_deadline(job, job.deadline + seconds)
 
     def set_deadline(self, job: InFlightJob, deadline: float) -> None:
-        """Have the task of *job* interrupted at the monotonic time *deadline*."""
+        """Schedule the task of *job* to be interrupted at the monotonic time *deadline*."""
         job.deadline = deadline
         self.claim_table.set_deadline(job.table_index, deadline)
         self.on_deadline()
 
-    def _replace(self, number: int) -> bool:
-        """Start another thread for the slot *number*. Return ``False`` if that is impossible: then this one goes on."""
+    def _replace_thread(self, number: int) -> bool:
+        """Start a new thread for slot *number*. Return ``False`` if that fails and the current thread must continue."""
         try:
-            self._start(number)
-        except RuntimeError as error:  # there are too many threads, or there is no memory
-            logger.warning("The thread of an interrupted task runs others, too: %s.", error)
+            self._start_thread(number)
+        except RuntimeError as error:  # Too many threads, or out of memory.
+            logger.warning("Could not replace the thread of an interrupted task; reusing it: %s.", error)
             self._threads[number] = threading.current_thread()
             return False
         return True
@@ -181,17 +180,21 @@ class Slots:
             # A language, a time zone or anything else that the task activates is discarded with this context.
             context = copy_context()
             context.run(borrower.set, job_borrower)
-            attempted = context.run(attempt.run, job.row, self.backoff, job.earlier, _InSlot(self, job))
-            return attempted if _was_interrupted(job) else refund_if_due(job, attempted, self.database, self.backoff)
+            attempted = context.run(attempt.run, job.row, self.backoff, job.earlier, _SlotExecutor(self, job))
+            return (
+                attempted
+                if _was_interrupted(job)
+                else refund_if_database_fault(job, attempted, self.database, self.backoff)
+            )
         except BaseException as error:  # The slot must survive any error.
-            return _failed_around(job, error)
+            return _fail_after_slot_error(job, error)
         finally:
-            reset_connections(may_use=not _was_interrupted(job))
+            reset_connections(reuse=not _was_interrupted(job))
             job_borrower.end()
 
 
-class _InSlot(attempt.Executor):
-    """How a slot calls the task of *job*: so that it can be interrupted, and has its connections to itself."""
+class _SlotExecutor(attempt.Executor):
+    """Calls the task of *job* so that it can be interrupted and has its database connections to itself."""
 
     __slots__ = ("_atomic_database", "_job", "_slots")
     finalizes = True
@@ -202,54 +205,57 @@ class _InSlot(attempt.Executor):
         self._atomic_database: str | None = None
 
     def call(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        if _is_async(task.func):
-            code = AsyncCall(self._slots.event_loop.loop(), thread_wrappers())
-            returned, error = self._slots.event_loop.run(partial(self._call_async, code, task, args, kwargs))
-            if error is not None:
-                try:
-                    raise error
-                finally:
-                    del error  # its traceback refers to this frame, and this frame to it
-        else:
-            sync_code = SyncCall()
-            current.get().call_and_finalize = sync_code.call_and_finalize
-            self._enter(sync_code, task)
-            # Not task.call(), because an interruption could arrive there after the function has returned.
-            returned = sync_code.run(partial(task.func, **kwargs) if kwargs else task.func, args)
+        call = self._call_async if _is_async(task.func) else self._call_sync
+        returned = call(task, args, kwargs)
         check_no_open_transactions(self._atomic_database)
         return returned
 
-    def _call_async(
-        self, code: AsyncCall, task: Task, args: Sequence[Any], kwargs: dict[str, Any]
-    ) -> Coroutine[Any, Any, Any]:
-        """Return the coroutine that runs *task* as *code*. In the event loop."""
-        self._enter(code, task)
-        return code.run(task.func(*args, **kwargs))
+    def _call_sync(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        code = SyncCall()
+        current.get().call_and_finalize = code.call_and_finalize
+        self._make_interruptible(code, task)
+        # Not task.call(), because an interruption could arrive there after the function has returned.
+        return code.run(partial(task.func, **kwargs) if kwargs else task.func, args)
+
+    def _call_async(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        code = AsyncCall(self._slots.event_loop.loop(), thread_wrappers())
+
+        def start() -> Coroutine[Any, Any, Any]:  # Runs in the event loop, so the timeout starts when the task does.
+            self._make_interruptible(code, task)
+            return code.run(task.func(*args, **kwargs))
+
+        returned, error = self._slots.event_loop.run(start)
+        if error is None:
+            return returned
+        try:
+            raise error
+        finally:
+            del error  # Break the reference cycle between this frame and the traceback.
 
     @property
     def database(self) -> str:  # type: ignore[override]
         return self._slots.database
 
     def atomically(self, perform: Callable[[], Succeeded]) -> Succeeded:
-        def note() -> None:
+        def mark_finalizing() -> None:
             self._job.is_finalizing = True
 
         self._atomic_database = self._slots.database
-        return atomically(self._slots.database, self._job.claim, perform, before_finalize=note)
+        return atomically(self._slots.database, self._job.claim, perform, before_finalize=mark_finalizing)
 
     def is_outdated(self, task: Task) -> bool:
         return self._slots.is_outdated(self._job.row, task)
 
     def is_lost(self) -> bool:
-        """Whether the claim is lost, or may be, because it could not be renewed for as long as a lease."""
+        """Return whether the claim is lost, or may be because its lease has not been renewed in time."""
         job, vitals = self._job, self._slots.claim_table.vitals()
         return job.is_lost or time.monotonic() > max(job.lease_expires_at, vitals.leased_until)
 
     def reason(self) -> type[Interruption] | None:
         return None if self._job.code is None else self._job.code.reason
 
-    def _enter(self, code: SyncCall | AsyncCall, task: Task) -> None:
-        """Let the interrupter end *code*, which is about to call the function of *task*."""
+    def _make_interruptible(self, code: SyncCall | AsyncCall, task: Task) -> None:
+        """Expose *code* to the interrupter and start the timeout, just before *task* is called."""
         job = self._job
         job.takes_context = task.takes_context
         job.code = code
@@ -257,11 +263,11 @@ class _InSlot(attempt.Executor):
             self._slots.set_deadline(job, time.monotonic() + timeout)
 
 
-def _failed_around(job: InFlightJob, error: BaseException) -> FinishedAttempt:
-    logger.exception("A slot failed around job %s.", job.row.id)
+def _fail_after_slot_error(job: InFlightJob, error: BaseException) -> FinishedAttempt:
+    logger.exception("Unexpected error in the slot running job %s.", job.row.id)
     return FinishedAttempt(job.row, Failed(job.claim, ErrorRecord.of(error)), None, error, 0.0)
 
 
 def _was_interrupted(job: InFlightJob) -> bool:
-    """Whether an exception was raised in the slot's thread from outside. Async tasks are only cancelled."""
+    """Return whether the slot's thread was interrupted. Cancelling an async task doesn't affect the thread."""
     return isinstance(job.code, SyncCall) and job.code.reason is not None

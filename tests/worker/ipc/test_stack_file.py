@@ -49,7 +49,7 @@ def test_it_shows_where_a_task_is_whatever_it_does(start_worker, capsys):
 
         # C code holds the interpreter, so the child cannot answer by itself.
         busy = begun(long_tasks.hold_the_gil_without_a_limit.enqueue("gil", 30))
-        in_c = stack_with(busy, "C code has held Python's interpreter")
+        in_c = stack_with(busy, "C code has held the GIL")
 
         assert "in hold_the_gil_without_a_limit" in in_c
         assert "ctypes.PyDLL(None).sleep(seconds)" in in_c

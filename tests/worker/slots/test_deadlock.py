@@ -99,7 +99,7 @@ def watch(monkeypatch):
 def test_a_job_that_only_waits_for_a_lock_is_given_up_after_the_grace_period(watch, begin):
     job = begin()
 
-    looks = [watch.look([JOB]) for _ in range(40)]
+    looks = [watch.check([JOB]) for _ in range(40)]
 
     job.let_go()
     job.thread.join(PATIENCE_SECONDS)
@@ -113,7 +113,7 @@ def test_a_wait_for_a_lock_is_known_by_each_name_that_kernels_have_for_it(watch,
     read_text = Path.read_text
     monkeypatch.setattr(Path, "read_text", lambda path: function if path.name == "wchan" else read_text(path))
 
-    looks = [watch.look([JOB]) for _ in range(40)]
+    looks = [watch.check([JOB]) for _ in range(40)]
 
     job.let_go()
     job.thread.join(PATIENCE_SECONDS)
@@ -125,7 +125,7 @@ def test_a_job_that_waits_for_anything_else_may_take_as_long_as_it_needs(watch, 
     """So may a job beside it that waits for a lock, because the first may have taken it, and release it later."""
     job, other = begin(), wait_for_lock()
 
-    looks = [watch.look([JOB, JOB]) for _ in range(100)]
+    looks = [watch.check([JOB, JOB]) for _ in range(100)]
 
     for each in (job, other):
         each.let_go()
@@ -138,6 +138,6 @@ def test_a_child_that_is_not_suspect_is_not_watched():
     watch = DeadlockDetector(0.0)
 
     assert not watch.begin(is_suspect=False)
-    assert not any(watch.look([JOB]) for _ in range(10))
+    assert not any(watch.check([JOB]) for _ in range(10))
 
     job.let_go()

@@ -12,7 +12,7 @@ import pytest
 from django.db import OperationalError, connection, connections
 
 from django_pgqueue.exceptions import Interruption, TaskCancelled, TaskTimeout
-from django_pgqueue.worker.slots.interruption import SENDS, AsyncCall, SyncCall
+from django_pgqueue.worker.slots.interruption import MAX_SENDS, AsyncCall, SyncCall
 from tests.support.helpers import PATIENCE_SECONDS, here, wait_until
 from tests.support.proxy import Proxy
 
@@ -116,7 +116,7 @@ def test_a_function_that_swallows_one_gets_another_and_then_no_more():
     seen = []
 
     def swallow():
-        while len(seen) < SENDS:
+        while len(seen) < MAX_SENDS:
             try:
                 is_inside.set()
                 spin_until(may_end)
@@ -126,14 +126,14 @@ def test_a_function_that_swallows_one_gets_another_and_then_no_more():
         return "done all the same"
 
     running = Running(swallow)
-    for count in range(1, SENDS + 1):
+    for count in range(1, MAX_SENDS + 1):
         is_inside.wait()
         running.code.interrupt(TaskTimeout if count == 1 else TaskCancelled)
         wait_until(lambda count=count: len(seen) == count)
     running.code.interrupt(TaskCancelled)
 
     assert running.result() == "done all the same"
-    assert seen == [TaskTimeout] * SENDS, "the reason is the first"
+    assert seen == [TaskTimeout] * MAX_SENDS, "the reason is the first"
 
 
 def test_a_function_that_has_returned_is_not_interrupted():
@@ -248,7 +248,7 @@ def test_a_function_that_returns_while_its_statement_is_being_cancelled_is_left_
     thread = threading.Thread(target=work)
     thread.start()
     is_ready.wait()
-    while not codes[0]._is_inside:
+    while not codes[0]._in_user_code:
         pass
     codes[0].interrupt(TaskTimeout)
     was_interrupted.set()

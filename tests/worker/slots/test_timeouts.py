@@ -80,7 +80,7 @@ class TestTimeout:
             wait_for_mark("neighbour")
             stuck = task.enqueue("stuck", 6000)
 
-            worker.wait_for_log(r"is (replaced|killed): the task of job \d+ goes on")
+            worker.wait_for_log(r"(Replacing|Killing) child \d+: the task of job \d+ is still running")
             lock.release()
             wait_for_status(stuck.id, "failed")
             wait_for_status(neighbour.id, "done")
@@ -178,12 +178,12 @@ class TestLocks:
             wait_for_mark("healthy")
 
             Job.objects.filter(pk=int(interrupted.id)).cancel()
-            worker.wait_for_log(rf"Child {first} claims no more, since .*; another starts beside it")
+            worker.wait_for_log(rf"Child {first} stopped claiming because .*; starting a replacement")
             for _ in range(4):
                 wait_for_status(use_shared_queue.enqueue("later").id, "done")
 
             assert row(int(healthy.id), "status", "attempts") == ("running", 1)
-            assert "has waited for locks" not in worker.log
+            assert "blocked on locks" not in worker.log
             lock.release()
         wait_for_status(healthy.id, "done")
         wait_for_status(stuck.id, "done")
@@ -244,7 +244,7 @@ class TestSilence:
         result = tasks.wedge_the_control_loop.enqueue("wedge")
         worker = start_worker("--concurrency", "2", LEASE_SECONDS="600").wait_ready()
 
-        worker.wait_for_log(r"is killed: its control loop has not turned for 3\d s")
+        worker.wait_for_log(r"Killing child \d+: its control loop has been stalled for 3\d s")
         wait_for_status(result.id, "done")
 
         assert worker.stop() == 0
@@ -291,7 +291,7 @@ class TestSilence:
         assert row(int(result.id), "attempts", "claim_version", "status") == (2, 3, "done")
         assert Mark.objects.filter(note="slow").count() == 2
         assert first.stop() == second.stop() == 0
-        assert "killed" not in first.log
+        assert not re.search("killing|killed", first.log, re.IGNORECASE)
 
 
 class TestMemory:
@@ -299,7 +299,7 @@ class TestMemory:
         worker = start_worker("--concurrency", "1", "--max-memory", "300").wait_ready()
         large = tasks.take_memory.enqueue("large", 400)
         wait_for_status(large.id, "done")
-        worker.wait_for_log(r"Uses \d+ MB, more than --max-memory allows")
+        worker.wait_for_log(r"uses \d+ MB, more than --max-memory allows")
 
         leave_mark.enqueue("next")
         wait_for_mark("next")
