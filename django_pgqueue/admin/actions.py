@@ -1,11 +1,12 @@
 """
-Requeue, hold, unhold, start anyway, cancel and discard: as actions of the list, and on the page of one job.
+The admin actions for jobs: requeue, hold, unhold, start anyway, cancel and discard.
 
-For up to UNCONFIRMED_JOBS selected jobs, a verb is done at once. For more, or for all that match the filter, a page
-first asks for a confirmation and says how many jobs would change. Busy jobs are passed over and counted.
+Actions are available in the change list and on the job page. An action on more than CONFIRMATION_THRESHOLD selected
+jobs, or on all jobs that match the filters, first shows a confirmation page. Jobs locked by another transaction are
+skipped and counted. Every change is recorded in the admin history.
 
-Each verb needs its permission. That is checked twice: when Django offers the action, and when the request arrives. What
-the verbs do is in `managers`, what is said about them in `words`.
+Permissions are checked both when an action is offered and when it is submitted. The changes themselves are methods of
+`JobQuerySet`; the messages are in `action_labels`.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -30,6 +31,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.models.managers import Changed, JobQuerySet
 
 from .action_labels import (
+    ACTIONS,
     BUSY,
     BUSY_ONE,
     CANCEL,
@@ -37,105 +39,106 @@ from .action_labels import (
     HOLD,
     KEY_HELD,
     KEY_HELD_ONE,
-    REFERRED_TO,
+    REFERENCED,
     REQUEUE,
     START_ANYWAY,
     UNHOLD,
-    VERBS,
-    Words,
+    ActionLabels,
 )
 from .changelist import JobChangeList, count_in
 from .history import log_many
 from .readonly import ReadOnlyAdmin
 
-UNCONFIRMED_JOBS = 20  # how many selected jobs may be changed without a confirmation
-ACTION_FIELDS = ("action", "CHANGE_FORM-action")  # the form fields in the list, and on the page of a job (Django 6.1)
+CONFIRMATION_THRESHOLD = 20  # more selected jobs than this require confirmation
+ACTION_FIELDS = ("action", "CHANGE_FORM-action")  # in the change list, and on the job page (Django 6.1+)
 ACTIONS_ARE_ON_PAGES = hasattr(admin, "ActionLocation")
 
 
-def verb_action(*, permissions: list[str], one: Any, many: Any) -> Callable[[Callable], Callable]:
-    """Make a method an action of the list and, from Django 6.1 on, of the page of one job."""
-    if not ACTIONS_ARE_ON_PAGES:  # before Django 6.1
+def job_action(*, permissions: list[str], one: Any, many: Any) -> Callable[[Callable], Callable]:
+    """Register an action for the change list and, on Django 6.1 and later, for the job page."""
+    if not ACTIONS_ARE_ON_PAGES:
         return admin.action(permissions=permissions, description=many)
     location = [admin.ActionLocation.CHANGE_LIST, admin.ActionLocation.CHANGE_FORM]
     return admin.action(permissions=permissions, description=one, description_plural=many, location=location)
 
 
-class VerbsAdmin(ReadOnlyAdmin):
-    """Offers the verbs for jobs to people who have the permission for them."""
+class JobActionsAdmin(ReadOnlyAdmin):
+    """Adds the job actions, each subject to its permission."""
 
-    actions = tuple(VERBS)
+    actions = tuple(ACTIONS)
 
-    @verb_action(permissions=["requeue"], one=_("Requeue this job"), many=_("Requeue selected %(verbose_name_plural)s"))
+    @job_action(permissions=["requeue"], one=_("Requeue this job"), many=_("Requeue selected %(verbose_name_plural)s"))
     def requeue(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
-        return self._act(request, queryset, REQUEUE)
+        return self._run_action(request, queryset, REQUEUE)
 
-    @verb_action(permissions=["hold"], one=_("Hold this job"), many=_("Hold selected %(verbose_name_plural)s"))
+    @job_action(permissions=["hold"], one=_("Hold this job"), many=_("Hold selected %(verbose_name_plural)s"))
     def hold(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
-        return self._act(request, queryset, HOLD)
+        return self._run_action(request, queryset, HOLD)
 
-    @verb_action(permissions=["hold"], one=_("Unhold this job"), many=_("Unhold selected %(verbose_name_plural)s"))
+    @job_action(permissions=["hold"], one=_("Unhold this job"), many=_("Unhold selected %(verbose_name_plural)s"))
     def unhold(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
-        return self._act(request, queryset, UNHOLD)
+        return self._run_action(request, queryset, UNHOLD)
 
-    @verb_action(permissions=["cancel"], one=_("Cancel this job"), many=_("Cancel selected %(verbose_name_plural)s"))
+    @job_action(permissions=["cancel"], one=_("Cancel this job"), many=_("Cancel selected %(verbose_name_plural)s"))
     def cancel(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
-        return self._act(request, queryset, CANCEL)
+        return self._run_action(request, queryset, CANCEL)
 
-    @verb_action(
+    @job_action(
         permissions=["start"],
         one=_("Start this job now anyway"),
         many=_("Start selected %(verbose_name_plural)s now anyway"),
     )
     def start_anyway(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
-        return self._act(request, queryset, START_ANYWAY)
+        return self._run_action(request, queryset, START_ANYWAY)
 
-    def has_start_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
-        return self._has_own_permission(request, "start")
-
-    @verb_action(permissions=["discard"], one=_("Discard this job"), many=_("Discard selected %(verbose_name_plural)s"))
+    @job_action(permissions=["discard"], one=_("Discard this job"), many=_("Discard selected %(verbose_name_plural)s"))
     def discard(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
-        return self._act(request, queryset, DISCARD)
+        return self._run_action(request, queryset, DISCARD)
 
     def has_requeue_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
-        return self._has_own_permission(request, "requeue")
+        return self._has_permission(request, "requeue")
 
     def has_hold_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
-        return self._has_own_permission(request, "hold")
+        return self._has_permission(request, "hold")
+
+    def has_start_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
+        return self._has_permission(request, "start")
 
     def has_cancel_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
-        return self._has_own_permission(request, "cancel")
+        return self._has_permission(request, "cancel")
 
     def has_discard_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
-        return self._has_own_permission(request, "discard")
+        return self._has_permission(request, "discard")
 
-    def may(self, request: HttpRequest, verb: Words) -> bool:
-        return getattr(self, f"has_{verb.permission}_permission")(request)
+    def has_action_permission(self, request: HttpRequest, action: ActionLabels) -> bool:
+        return getattr(self, f"has_{action.permission}_permission")(request)
 
-    # Where requests arrive
+    # Views
 
     def get_urls(self) -> list[URLPattern]:
-        view = self.admin_site.admin_view(self.verb_view)
+        view = self.admin_site.admin_view(self.action_view)
         return [
             path(f"<path:object_id>/{name}/", view, {"name": name}, name=self.url_name(name).removeprefix("admin:"))
-            for name in VERBS
+            for name in ACTIONS
         ] + super().get_urls()
 
-    def verb_view(self, request: HttpRequest, object_id: str, name: str) -> HttpResponse:
-        """Do the verb *name* to one job, and go back to its page, which says what came of it."""
+    def action_view(self, request: HttpRequest, object_id: str, name: str) -> HttpResponse:
+        """Apply the action *name* to one job and redirect to the job's page."""
         if request.method != "POST":
             return HttpResponseNotAllowed(["POST"])
-        verb = VERBS[name]
-        if not (self.has_view_permission(request) and self.may(request, verb)):
+        action = ACTIONS[name]
+        if not (self.has_view_permission(request) and self.has_action_permission(request, action)):
             raise PermissionDenied
         job = self.get_object(request, unquote(object_id))
         if job is not None:
-            self._change_one(request, job, verb)
-        # Django says there if the job does not exist.
-        return self._to_list_if_gone(request, verb, job) or HttpResponseRedirect(self._page_of(request, object_id))
+            self._change_one(request, job, action)
+        # If the job does not exist, Django's change view reports that.
+        return self._redirect_if_deleted(request, action, job) or HttpResponseRedirect(
+            self._job_url(request, object_id)
+        )
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
-        self._refuse_forbidden_actions(request)
+        self._check_action_permissions(request)
         return super().changelist_view(request, extra_context)
 
     def changeform_view(
@@ -145,7 +148,7 @@ class VerbsAdmin(ReadOnlyAdmin):
         form_url: str = "",
         extra_context: dict[str, Any] | None = None,
     ) -> HttpResponse:
-        self._refuse_forbidden_actions(request)
+        self._check_action_permissions(request)
         return super().changeform_view(request, object_id, form_url, extra_context)
 
     def render_change_form(
@@ -158,111 +161,122 @@ class VerbsAdmin(ReadOnlyAdmin):
         obj: Any = None,
     ) -> HttpResponse:
         if obj is not None:
-            possible = [verb for verb in VERBS.values() if obj.status in verb.from_statuses and self.may(request, verb)]
+            available = [
+                action
+                for action in ACTIONS.values()
+                if obj.status in action.from_statuses and self.has_action_permission(request, action)
+            ]
             if ACTIONS_ARE_ON_PAGES:
-                _offer_only(context, [verb.name for verb in possible])
+                _limit_action_choices(context, [action.name for action in available])
             else:
-                context["verbs"] = [
-                    {"label": verb.button, "url": self._page_of(request, str(obj.pk), verb.name)} for verb in possible
+                context["action_buttons"] = [
+                    {"label": action.button, "url": self._job_url(request, str(obj.pk), action.name)}
+                    for action in available
                 ]
         return super().render_change_form(request, context, add, change, form_url, obj)
 
     def url_name(self, page: str) -> str:
         return f"admin:{self.opts.app_label}_{self.opts.model_name}_{page}"
 
-    def _refuse_forbidden_actions(self, request: HttpRequest) -> None:
-        # Django would ignore an action without permission, and show the page as if nothing were wrong.
-        asked = {name for field in ACTION_FIELDS for name in request.POST.getlist(field)}
-        if any(verb.name in asked and not self.may(request, verb) for verb in VERBS.values()):
+    def _check_action_permissions(self, request: HttpRequest) -> None:
+        # Django silently ignores an action that the user lacks permission for. Respond with 403 instead.
+        requested = {name for field in ACTION_FIELDS for name in request.POST.getlist(field)}
+        if any(
+            action.name in requested and not self.has_action_permission(request, action) for action in ACTIONS.values()
+        ):
             raise PermissionDenied
 
-    def _has_own_permission(self, request: HttpRequest, name: str) -> bool:
+    def _has_permission(self, request: HttpRequest, name: str) -> bool:
         return request.user.has_perm(f"{self.opts.app_label}.{get_permission_codename(name, self.opts)}")
 
-    # Doing it
+    # Running an action
 
-    def _act(self, request: HttpRequest, queryset: JobQuerySet, verb: Words) -> HttpResponse | None:
+    def _run_action(self, request: HttpRequest, queryset: JobQuerySet, action: ActionLabels) -> HttpResponse | None:
         if request.resolver_match is not None and "object_id" in request.resolver_match.kwargs:
-            for job in queryset:  # only the job of this page
-                self._change_one(request, job, verb)
-                return self._to_list_if_gone(request, verb, job)
-        elif _must_be_confirmed(request):
-            return self._confirmation(request, queryset, verb)
+            for job in queryset:  # contains only the job of this page
+                self._change_one(request, job, action)
+                return self._redirect_if_deleted(request, action, job)
+        elif _needs_confirmation(request):
+            return self._confirmation(request, queryset, action)
         else:
-            parts = self._parts(request, queryset, verb) if _takes_all(request) else [queryset]
-            log = partial(self._log_many, request, verb)
+            parts = self._applicable_jobs(request, queryset, action) if _selects_across(request) else [queryset]
+            log = partial(self._log_many, request, action)
             try:
-                outcomes = [getattr(part, verb.name)(log) for part in parts]
-                self._report(request, verb, Changed(*map(sum, zip(*outcomes, strict=True))))
+                outcomes = [getattr(part, action.name)(log) for part in parts]
+                self._report(request, action, Changed(*map(sum, zip(*outcomes, strict=True))))
             except IntegrityError:
-                self.message_user(request, REFERRED_TO, messages.ERROR)
+                self.message_user(request, REFERENCED, messages.ERROR)
         return None
 
-    def _parts(self, request: HttpRequest, queryset: JobQuerySet, verb: Words) -> Sequence[models.QuerySet]:
-        """Return the jobs that *verb* takes, the oldest first. There may be millions in other statuses."""
-        return list(self._list(request).parts(queryset.filter(status__in=verb.from_statuses)))[::-1]
+    def _applicable_jobs(
+        self, request: HttpRequest, queryset: JobQuerySet, action: ActionLabels
+    ) -> Sequence[models.QuerySet]:
+        """Return the jobs in the action's source statuses, oldest slice first. Millions may be in other statuses."""
+        return list(self._changelist(request).parts(queryset.filter(status__in=action.from_statuses)))[::-1]
 
-    def _change_one(self, request: HttpRequest, job: Job, verb: Words) -> None:
+    def _change_one(self, request: HttpRequest, job: Job, action: ActionLabels) -> None:
         values = {"id": job.pk, "job_key": job.job_key}
         try:
             with transaction.atomic(using=job._state.db):
-                changed = getattr(job, verb.name)()
+                changed = getattr(job, action.name)()
                 if changed:
-                    self.log_change(request, job, str(verb.history))
+                    self.log_change(request, job, str(action.history))
         except JobBusy:
             self.message_user(request, BUSY_ONE % values, messages.WARNING)
         except JobKeyHeld:
             self.message_user(request, KEY_HELD_ONE % values, messages.WARNING)
         except IntegrityError:
-            self.message_user(request, REFERRED_TO, messages.ERROR)
+            self.message_user(request, REFERENCED, messages.ERROR)
         else:
-            done_one = verb.running_one if changed.running else verb.done_one
-            text, level = (done_one, messages.SUCCESS) if changed else (verb.left_one, messages.WARNING)
+            done_one = action.running_one if changed.running else action.done_one
+            text, level = (done_one, messages.SUCCESS) if changed else (action.skipped_one, messages.WARNING)
             self.message_user(request, text % values, level)
 
-    def _report(self, request: HttpRequest, verb: Words, outcome: Changed) -> None:
-        nothing_at_all = not any(outcome)
-        if outcome.changed or nothing_at_all:
-            level = messages.WARNING if nothing_at_all else messages.SUCCESS
-            self.message_user(request, verb.done % {"count": outcome.changed}, level)
+    def _report(self, request: HttpRequest, action: ActionLabels, outcome: Changed) -> None:
+        no_jobs_found = not any(outcome)
+        if outcome.changed or no_jobs_found:
+            level = messages.WARNING if no_jobs_found else messages.SUCCESS
+            self.message_user(request, action.done % {"count": outcome.changed}, level)
         if outcome.running:
-            self.message_user(request, verb.running % {"count": outcome.running}, messages.SUCCESS)
-        for text, count in ((BUSY, outcome.busy), (KEY_HELD, outcome.key_held), (verb.left, outcome.skipped)):
+            self.message_user(request, action.running % {"count": outcome.running}, messages.SUCCESS)
+        for text, count in ((BUSY, outcome.busy), (KEY_HELD, outcome.key_held), (action.skipped, outcome.skipped)):
             if count:
                 self.message_user(request, text % {"count": count}, messages.WARNING)
 
-    def _log_many(self, request: HttpRequest, verb: Words, job_ids: Iterable[int]) -> None:
-        log_many(request.user.pk, self.database, job_ids, str(verb.history))
+    def _log_many(self, request: HttpRequest, action: ActionLabels, job_ids: Iterable[int]) -> None:
+        log_many(request.user.pk, self.database, job_ids, str(action.history))
 
-    # Asking first
+    # Confirmation and redirects
 
-    def _confirmation(self, request: HttpRequest, queryset: models.QuerySet, verb: Words) -> HttpResponse:
-        listed = self._list(request) if _takes_all(request) else None
+    def _confirmation(self, request: HttpRequest, queryset: models.QuerySet, action: ActionLabels) -> HttpResponse:
+        changelist = self._changelist(request) if _selects_across(request) else None
         matching, changing = (
-            listed.count(queryset, verb.from_statuses) if listed else count_in([queryset], verb.from_statuses)
+            changelist.count(queryset, action.from_statuses)
+            if changelist
+            else count_in([queryset], action.from_statuses)
         )
         context = {
-            **self.page_context(request, verb.title),
-            "verb": verb,
-            "select_across": _takes_all(request),
-            "selected": _selected(request)[:1] if _takes_all(request) else _selected(request),
+            **self.page_context(request, action.title),
+            "action": action,
+            "select_across": _selects_across(request),
+            "selected": _selected(request)[:1] if _selects_across(request) else _selected(request),
             "matching": matching,
             "changing": changing,
-            "conditions": listed.conditions() if listed else [],
+            "conditions": changelist.conditions() if changelist else [],
             "list_url": request.get_full_path(),
         }
         return TemplateResponse(request, "admin/django_pgqueue/job/confirm.html", context)
 
-    def _list(self, request: HttpRequest) -> JobChangeList:
+    def _changelist(self, request: HttpRequest) -> JobChangeList:
         return cast(JobChangeList, self.get_changelist_instance(request))
 
-    def _to_list_if_gone(self, request: HttpRequest, verb: Words, job: Job | None) -> HttpResponse | None:
-        """Return to the list of jobs if *verb* has deleted *job*, which has no page any more."""
-        if verb is not DISCARD or job is None or self.get_object(request, str(job.pk)) is not None:
+    def _redirect_if_deleted(self, request: HttpRequest, action: ActionLabels, job: Job | None) -> HttpResponse | None:
+        """Return a redirect to the change list if *action* deleted *job*."""
+        if action is not DISCARD or job is None or self.get_object(request, str(job.pk)) is not None:
             return None
         return HttpResponseRedirect(self._with_filters(request, self.url_name("changelist"), []))
 
-    def _page_of(self, request: HttpRequest, object_id: str, page: str = "change") -> str:
+    def _job_url(self, request: HttpRequest, object_id: str, page: str = "change") -> str:
         return self._with_filters(request, self.url_name(page), [object_id])
 
     def _with_filters(self, request: HttpRequest, name: str, args: list[str]) -> str:
@@ -270,24 +284,24 @@ class VerbsAdmin(ReadOnlyAdmin):
         return add_preserved_filters({"preserved_filters": self.get_preserved_filters(request), "opts": self.opts}, url)
 
 
-def _offer_only(context: dict[str, Any], names: list[str]) -> None:
-    """Offer on the page of a job only those verbs that are in *names*, because they take its status."""
+def _limit_action_choices(context: dict[str, Any], names: list[str]) -> None:
+    """Remove the job actions that are not in *names* from the job page. Actions added by subclasses are kept."""
     form = context.get("action_form")
     if form is None:
         return
     field = form.fields["action"]
-    field.choices = [(name, label) for name, label in field.choices if name in names or name not in VERBS]
+    field.choices = [(name, label) for name, label in field.choices if name in names or name not in ACTIONS]
     if not any(name for name, _label in field.choices):
         context["action_form"] = None
 
 
-def _must_be_confirmed(request: HttpRequest) -> bool:
+def _needs_confirmation(request: HttpRequest) -> bool:
     is_confirmed = request.POST.get("confirmed") == "yes"
-    return not is_confirmed and (_takes_all(request) or len(_selected(request)) > UNCONFIRMED_JOBS)
+    return not is_confirmed and (_selects_across(request) or len(_selected(request)) > CONFIRMATION_THRESHOLD)
 
 
-def _takes_all(request: HttpRequest) -> bool:
-    """Whether the action is for all jobs that match the filter, not only for the selected ones."""
+def _selects_across(request: HttpRequest) -> bool:
+    """Whether the action applies to all jobs that match the filters rather than to the selected ones."""
     return forms.BooleanField(required=False).clean(request.POST.get("select_across"))
 
 

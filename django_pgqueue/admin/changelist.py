@@ -1,12 +1,11 @@
 """
-The list of jobs, made for tables of any size: its counts are limited, and it is sorted as an index is.
+A job change list that stays fast at any table size, by capping counts and sorting only in index order.
 
-The list of all jobs begins with those that matter now: what has been running for longest, and what failed in the last
-24 hours. The newest jobs follow. Pending and blocked jobs are listed in the order in which they will run.
+The unfiltered list starts with the longest-running jobs and those that failed in the last 24 hours, followed by the
+newest jobs. Pending and blocked jobs are listed in the order in which they will run.
 
-A count stops at COUNTED_ROWS. The tabs above the list have the number of jobs in each status. Done and blocked jobs are
-counted among the newest NEWEST_ROWS jobs, the others by their indexes. A number that may be too low has a plus sign,
-and a zero that may be wrong is not shown.
+Counts stop at COUNTED_ROWS. The status tabs count done and blocked jobs among the newest NEWEST_ROWS jobs, and other
+statuses through their partial indexes. A count that may be too low gets a plus sign, or is hidden if it is zero.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
@@ -37,21 +36,21 @@ from .job_detail import LANE_PREFIX
 
 COUNTED_ROWS = 10_000
 NEWEST_ROWS = 10_000
-URGENT_ROWS = 15  # of each kind: so the newest jobs are on the first page, too
-BIG_COLUMNS = ("args", "kwargs", "return_value")  # up to 1 MB each
-EVERYWHERE_VAR = "everywhere"  # in the URL: search all jobs, not only the newest
+PINNED_ROWS = 15  # per status, leaving room for the newest jobs on the first page
+PAYLOAD_COLUMNS = ("args", "kwargs", "return_value")  # up to 1 MB each
+EVERYWHERE_VAR = "everywhere"  # query parameter: search all jobs, not only the newest
 
-# The orders of the indexes. By the primary key, a query would read all jobs that were done since. Few jobs run.
-ORDERS: dict[Any, list[str | Combinable]] = {
+# These match the partial indexes. Ordering by primary key would scan every done job in between. Running jobs are few
+# enough to sort.
+ORDERINGS: dict[Any, list[str | Combinable]] = {
     Status.PENDING: ["queue_name", "-priority", "available_at", "pk"],
     Status.BLOCKED: ["lane", "status", models.F("priority") * -1, "pk"],
     Status.RUNNING: ["claimed_at", "pk"],
     Status.FAILED: ["-finished_at", "-pk"],
 }
 
-# Without an order the planner may hope to find enough jobs at the beginning of the table, where all are done.
-# The last three columns are about the newest jobs. Their subquery has no condition on the status, so that the planner
-# always reads them by the primary key.
+# Without ORDER BY, the planner may choose a sequential scan, expecting early matches at the start of the table, where
+# all jobs are done. The subquery for the last three columns has no status condition, so it always uses the primary key.
 COUNT_SQL = """
 SELECT (SELECT count(*) FROM (
            SELECT FROM django_pgqueue_job WHERE status = 'pending' ORDER BY queue_name LIMIT %(counted)s
@@ -82,7 +81,7 @@ INDEXED = (Status.PENDING, Status.RUNNING, Status.FAILED, Status.HELD, Status.CA
 
 
 class Tab(NamedTuple):
-    """One tab above the list. *number* is empty if it is not known."""
+    """A status tab above the list. *number* is empty if the count is unknown."""
 
     label: str
     number: str
@@ -91,19 +90,19 @@ class Tab(NamedTuple):
 
 
 class Access(Enum):
-    """How the jobs of a list are found."""
+    """The access path used to find the jobs of a list."""
 
-    RANGE = auto()  # they stand together in an index
-    AMONG_FEW = auto()  # an index finds them, and not many others
-    NEWEST = auto()  # by a search of the newest jobs
-    EVERYWHERE = auto()  # by a search of all jobs
+    INDEX_RANGE = auto()  # a contiguous range of an index
+    FILTERED_INDEX = auto()  # an index narrows the search to few rows
+    NEWEST = auto()  # a scan of the newest slice of the table
+    EVERYWHERE = auto()  # a scan of the whole table, slice by slice
 
 
 def count_in(parts: Iterable[models.QuerySet], statuses: Collection[str]) -> tuple[int, int]:
-    """Count the jobs of all *parts*, and those of them that have one of *statuses*; each up to COUNTED_ROWS."""
+    """Return the number of jobs in *parts*, and the number of those in *statuses*, each capped at COUNTED_ROWS."""
     total = wanted = 0
     for part in parts:
-        # Once there are enough, it only matters whether this part has any.
+        # Once the total is capped, only check whether this part is empty.
         if found := search.count(part.order_by(), max(1, COUNTED_ROWS - total)):
             total += found
             wanted += search.count(part.order_by().filter(status__in=statuses), COUNTED_ROWS - wanted)
@@ -113,44 +112,47 @@ def count_in(parts: Iterable[models.QuerySet], statuses: Collection[str]) -> tup
 
 
 def status_counts(connection: Connection) -> dict[str, int]:
-    """Return how many jobs of each status there are. A number that may be too low is an `AtLeast`."""
+    """Return the number of jobs in each status. Counts that may be too low are `AtLeast`."""
     parameters = {"counted": COUNTED_ROWS, "newest": NEWEST_ROWS}
     pending, running, failed, held, cancelled, newest, *others = fetch(connection, COUNT_SQL, parameters)[0]
-    of_newest = AtLeast if newest >= NEWEST_ROWS else int
+    count_type = AtLeast if newest >= NEWEST_ROWS else int
     unindexed = [status for status in Status if status not in INDEXED]
     return {
         **{
             status: capped(count, COUNTED_ROWS)
             for status, count in zip(INDEXED, (pending, running, failed, held, cancelled), strict=True)
         },
-        **{status: of_newest(count) for status, count in zip(unindexed, others, strict=True)},
+        **{status: count_type(count) for status, count in zip(unindexed, others, strict=True)},
     }
 
 
-def urgent_ids(jobs: models.QuerySet) -> list[int]:
-    """Return the ids of the jobs that matter now, in the order in which to show them."""
+def pinned_job_ids(jobs: models.QuerySet) -> list[int]:
+    """Return the IDs to show first in the unfiltered list: the longest-running jobs, then recent failures."""
     running = jobs.filter(status=Status.RUNNING).order_by("claimed_at")
     failed = jobs.filter(status=Status.FAILED, finished_at__gt=Now() - timedelta(days=1)).order_by(
         "-finished_at", "-pk"
     )
-    return [pk for urgent in (running, failed) for pk in urgent.values_list("pk", flat=True)[:URGENT_ROWS]]
+    return [pk for pinned in (running, failed) for pk in pinned.values_list("pk", flat=True)[:PINNED_ROWS]]
 
 
 def access_for(jobs: models.QuerySet, query: Mapping[str, Any]) -> Access:
-    """Return how to find those of *jobs* that the *query* of a URL asks for."""
+    """Choose the access path for the request's *query* parameters."""
     status, term = query.get("status"), query.get(SEARCH_VAR, "").strip()
     filters = {name for name, value in query.items() if value} - {"status", PAGE_VAR, ALL_VAR, EVERYWHERE_VAR}
     has_index = status in (*INDEXED, Status.BLOCKED)
     if (has_index and not filters) or (status == Status.PENDING and filters == {"queue"}):
-        return Access.RANGE
+        return Access.INDEX_RANGE
     if not (status or filters) or is_id(term) or term.startswith(LANE_PREFIX) or filters & {"error", "fingerprint"}:
-        return Access.AMONG_FEW
+        return Access.FILTERED_INDEX
     if has_index:
-        # Rows that lie far apart take longer than those of a slice, unless the index has all that the filters read.
+        # Scattered rows cost more to fetch than a slice does, unless the index covers all filtered columns.
         is_covered = status == Status.FAILED and filters <= {"queue", "task", "since"}
-        few = search.SLICE_ROWS if is_covered else min(search.SLICE_ROWS, COUNTED_ROWS)
-        if search.count(jobs.filter(with_status(query["status"])).order_by(*ORDERS.get(status, ())), few + 1) <= few:
-            return Access.AMONG_FEW
+        threshold = search.SLICE_ROWS if is_covered else min(search.SLICE_ROWS, COUNTED_ROWS)
+        if (
+            search.count(jobs.filter(with_status(query["status"])).order_by(*ORDERINGS.get(status, ())), threshold + 1)
+            <= threshold
+        ):
+            return Access.FILTERED_INDEX
     return Access.EVERYWHERE if EVERYWHERE_VAR in query else Access.NEWEST
 
 
@@ -160,18 +162,18 @@ def is_id(term: str) -> bool:
 
 class CappedPaginator(Paginator):
     """
-    Counts no further than *limit*. The jobs with *first_ids* come before all others.
+    A paginator that counts at most *limit* rows and lists *pinned_ids* first.
 
-    A range of an index is counted there. Other jobs take longer to find, so the count and the page share what is found.
+    An index range is counted directly. Other access paths are slower, so the count and the page share one list of IDs.
     """
 
     limit = COUNTED_ROWS
-    first_ids: Sequence[int] = ()
-    access = Access.AMONG_FEW
+    pinned_ids: Sequence[int] = ()
+    access = Access.FILTERED_INDEX
 
     @cached_property
     def count(self) -> int:
-        return search.count(self._rows, self.limit) if self.access is Access.RANGE else len(self._found.ids)
+        return search.count(self._rows, self.limit) if self.access is Access.INDEX_RANGE else len(self._found.ids)
 
     def page(self, number: Any) -> Page:
         number = self.validate_number(number)
@@ -179,13 +181,13 @@ class CappedPaginator(Paginator):
         return Page(self.rows(first, first + self.per_page), number, self)
 
     def rows(self, first: int, end: int) -> list[Any]:
-        """Return the rows from *first* up to *end* in the list, by their ids."""
+        """Return the rows at positions *first* to *end* (exclusive), fetched by primary key."""
         ids = self._ids(end)[first:]
-        places = {pk: place for place, pk in enumerate(ids)}
-        return sorted(self._rows.filter(pk__in=ids), key=lambda row: places[row.pk])
+        positions = {pk: position for position, pk in enumerate(ids)}
+        return sorted(self._rows.filter(pk__in=ids), key=lambda row: positions[row.pk])
 
     def all_ids(self) -> list[int] | None:
-        """Return the ids of all rows that match, ``None`` if there may be more than the list has."""
+        """Return the IDs of all matching rows, or ``None`` if there may be more than the list shows."""
         if self.access in (Access.NEWEST, Access.EVERYWHERE):
             return None if self.is_capped else self._found.ids
         ids = search.first_ids(self._rows, self.limit + 1)
@@ -193,18 +195,18 @@ class CappedPaginator(Paginator):
 
     def _ids(self, end: int) -> list[int]:
         end = min(end, self.limit)
-        found = search.first_ids(self._rows, end) if self.access is Access.RANGE else self._found.ids[:end]
-        return list(dict.fromkeys([*self.first_ids, *found]))[:end]
+        found = search.first_ids(self._rows, end) if self.access is Access.INDEX_RANGE else self._found.ids[:end]
+        return list(dict.fromkeys([*self.pinned_ids, *found]))[:end]
 
     @cached_property
-    def _found(self) -> search.Found:
-        if self.access is Access.AMONG_FEW:
-            return search.Found(search.first_ids(self._rows, self.limit))
+    def _found(self) -> search.SearchResult:
+        if self.access is Access.FILTERED_INDEX:
+            return search.SearchResult(search.first_ids(self._rows, self.limit))
         return search.search(self._rows, self.limit, everywhere=self.access is Access.EVERYWHERE)
 
     @property
     def is_partial(self) -> bool:
-        """Whether older jobs may match than were searched."""
+        """Whether older jobs that were not searched may also match."""
         return self.access is Access.NEWEST and self._found.is_partial
 
     @property
@@ -227,54 +229,55 @@ class CappedPaginator(Paginator):
 
 
 class JobChangeList(ChangeList):
-    """Reads no big columns, and sorts only as an index does, whatever the URL asks for."""
+    """Defers the payload columns and ignores any ordering requested in the URL."""
 
     preserved_filters: str
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        # Django would reverse a URL for each link, and resolve it again to add these: a third of what a row takes.
-        self._way_back, self.preserved_filters = self.preserved_filters, ""
+        # Django reverses and then re-resolves a URL for each link to add the preserved filters, which is a third of the
+        # cost of a row. url_for_result() appends them instead.
+        self._filters_query, self.preserved_filters = self.preserved_filters, ""
 
     def url_for_result(self, result: models.Model) -> str:
-        before, _, after = self._url_of_job_zero.rpartition("/0/")
-        return f"{before}/{result.pk}/{after}?{self._way_back}".removesuffix("?")
+        before, _, after = self._url_template.rpartition("/0/")
+        return f"{before}/{result.pk}/{after}?{self._filters_query}".removesuffix("?")
 
     @cached_property
-    def _url_of_job_zero(self) -> str:
+    def _url_template(self) -> str:
         return super().url_for_result(self.model(pk=0))
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> models.QuerySet:
-        rows = super().get_queryset(request, exclude_parameters).defer(*BIG_COLUMNS)
+        rows = super().get_queryset(request, exclude_parameters).defer(*PAYLOAD_COLUMNS)
         return rows.annotate(read_at=ClockTimestamp())
 
     def get_ordering(self, request: HttpRequest, queryset: models.QuerySet) -> list[str | Combinable]:
-        is_of_lane = self.query.strip().startswith(LANE_PREFIX)
-        return ORDERS.get(Status.BLOCKED if is_of_lane else self.params.get("status"), ["-pk"])
+        is_group_search = self.query.strip().startswith(LANE_PREFIX)
+        return ORDERINGS.get(Status.BLOCKED if is_group_search else self.params.get("status"), ["-pk"])
 
     def get_filters_params(self, params: Any = None) -> dict[str, Any]:
         return {name: value for name, value in super().get_filters_params(params).items() if name != EVERYWHERE_VAR}
 
-    def search_on(self) -> dict[str, str] | None:
-        """Return how many jobs were *searched*, and the *url* that searches all; ``None`` if no job was left out."""
+    def partial_search(self) -> dict[str, str] | None:
+        """Return the number of jobs *searched* and the *url* of a full search, or ``None`` if all were searched."""
         if not self._paginator.is_partial:
             return None
         return {"searched": format_count(search.SLICE_ROWS), "url": self.get_query_string({EVERYWHERE_VAR: "1"})}
 
     def get_results(self, request: HttpRequest) -> None:
-        with self._planned():
+        with self._planner_settings():
             super().get_results(request)
         self.page_num = min(self.page_num, self.paginator.num_pages)
         if not self.multi_page or (self.show_all and self.can_show_all):
-            # Django has set a queryset that would search again, without a limit.
+            # Django's result_list would repeat the search without a limit.
             self.result_list = self._paginator.rows(0, self.result_count)
-        # Not if digits are grouped, because Django would take the plus sign for a digit.
+        # With USE_THOUSAND_SEPARATOR, Django would treat the plus sign as a digit when grouping.
         if self.paginator.is_capped and number_format(self.result_count).isdigit():
             self.result_count = AtLeast(self.result_count)
 
     def parts(self, jobs: models.QuerySet) -> Iterator[models.QuerySet]:
-        """Yield *jobs*, which match the filters, in parts that are quick to read; the newest first."""
-        with self._planned():
+        """Split the filtered *jobs* into querysets that are each quick to read, newest first."""
+        with self._planner_settings():
             ids = self._paginator.all_ids()
         if ids is None:
             yield from (jobs.filter(piece.ids) for piece in search.slices(jobs))
@@ -282,27 +285,27 @@ class JobChangeList(ChangeList):
             yield jobs.filter(pk__in=ids)
 
     def count(self, jobs: models.QuerySet, statuses: Collection[str]) -> tuple[int, int]:
-        """Count *jobs*, which match the filters, and those of them that have one of *statuses*."""
-        if self._paginator.access is not Access.RANGE:
+        """Return the number of filtered *jobs*, and the number of those in *statuses*."""
+        if self._paginator.access is not Access.INDEX_RANGE:
             return count_in(self.parts(jobs), statuses)
-        with self._planned():
+        with self._planner_settings():
             count = capped(search.count(jobs, COUNTED_ROWS), COUNTED_ROWS)
         return count, count if self.params["status"] in statuses else 0
 
     def tabs(self) -> Iterator[Tab]:
-        """Yield a tab for all jobs and one for each status. They have numbers if there is no other filter."""
+        """Yield the "All" tab and one tab per status. Counts are shown only if no other filter is active."""
         current = self.params.get("status")
         others = [spec for spec in self._active_filters() if spec.parameter_name != "status"]
         counts = {} if others or self.query else status_counts(connections[self.root_queryset.db])
         yield Tab(gettext("All"), "", self.get_query_string(remove=["status", "p"]), current is None)
         for status in Status:
             if status == Status.BLOCKED and current != status and not counts.get(status):
-                continue  # most projects have no jobs with keys
+                continue  # most projects use no concurrency groups
             url = self.get_query_string({"status": status.value}, remove=["p"])
-            yield Tab(str(status.label), _number(counts.get(status)), url, current == status)
+            yield Tab(str(status.label), _tab_count(counts.get(status)), url, current == status)
 
     def conditions(self) -> list[tuple[str, str]]:
-        """Return what the list is filtered by, as pairs of a title and a value to show."""
+        """Return the active filters and the search term as (title, value) pairs."""
         found = []
         for spec in self._active_filters():
             labels = {name: str(label) for name, label in spec.lookup_choices}
@@ -314,23 +317,23 @@ class JobChangeList(ChangeList):
     def _paginator(self) -> CappedPaginator:
         return cast(CappedPaginator, self.paginator)
 
-    def _planned(self) -> AbstractContextManager[None]:
-        """The planner believes that few blocked jobs have a lane, and would read and sort them all."""
-        return _off_an_index(self.queryset.db) if self.params.get("status") == Status.BLOCKED else nullcontext()
+    def _planner_settings(self) -> AbstractContextManager[None]:
+        """Force an index scan for blocked jobs. The planner underestimates them and would fetch and sort them all."""
+        return _force_index_scans(self.queryset.db) if self.params.get("status") == Status.BLOCKED else nullcontext()
 
     def _active_filters(self) -> list[SimpleListFilter]:
         return [spec for spec in cast(list[SimpleListFilter], self.filter_specs) if spec.value() is not None]
 
 
 @contextmanager
-def _off_an_index(alias: str) -> Iterator[None]:
+def _force_index_scans(alias: str) -> Iterator[None]:
     with transaction.atomic(alias):
         execute(connections[alias], PLANNER_SETTINGS_SQL)
         yield
-        transaction.set_rollback(True, alias)  # the settings would last to the end of an atomic request
+        transaction.set_rollback(True, alias)  # SET LOCAL would otherwise last for the whole atomic request
 
 
-def _number(count: int | None) -> str:
+def _tab_count(count: int | None) -> str:
     if count is None or (count == 0 and isinstance(count, AtLeast)):
         return ""
     return format_count(count)

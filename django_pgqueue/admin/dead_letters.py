@@ -1,8 +1,8 @@
 """
-Dead letters grouped by their cause: by the task, and by the fingerprint of the error that ended the last attempt.
+Group dead letters by cause: the task, and the fingerprint of the last attempt's error.
 
-One page shows the groups. Each links to the list of jobs with filters for just this group, where people can requeue all
-of them. Both look only at the newest SCANNED_JOBS dead letters, and say so.
+Each group links to the job list filtered to that group, where it can be requeued or discarded in bulk. Both pages
+consider only the newest SCANNED_JOBS dead letters.
 """
 
 from datetime import datetime
@@ -23,12 +23,12 @@ from django_pgqueue.models import JobAttempt
 from . import job_detail
 
 SCANNED_JOBS = 10_000
-RECENT_JOBS = 1_000  # the dead letters whose error classes the filter offers
+RECENT_JOBS = 1_000  # dead letters sampled for the choices of the error filter
 SHOWN_GROUPS = 100
 SHOWN_MESSAGE_CHARS = 200
 UNKNOWN = "unknown"  # the fingerprint of a dead letter that has no attempts
 
-# The lateral joins find the last attempt of each job by its index. The message is read for only one job of each group.
+# The lateral joins find each job's last attempt by index. The message is read for only one job per group.
 GROUPS_SQL = """
 WITH newest AS MATERIALIZED (
     SELECT id, task_path, finished_at
@@ -77,7 +77,7 @@ SELECT task_path,
  ORDER BY jobs DESC, last_at DESC, task_path, fingerprint
 """
 
-# The newest of the dead letters that are not looked at.
+# The newest dead letter outside the scanned window.
 TOO_OLD_SQL = """
 SELECT finished_at, id
   FROM django_pgqueue_job
@@ -108,7 +108,7 @@ SELECT last.error_class
 
 
 class Group(NamedTuple):
-    """The dead letters of one cause. The newest of them failed at *last_at*, the oldest at *first_at*."""
+    """The dead letters with one cause. The newest failed at *last_at*, the oldest at *first_at*."""
 
     task_path: str
     fingerprint: str
@@ -132,31 +132,31 @@ class Group(NamedTuple):
 
     @property
     def last(self) -> SafeString:
-        return job_detail.time_text(self.last_at)
+        return job_detail.datetime_html(self.last_at)
 
     @property
     def first(self) -> SafeString:
-        return job_detail.time_text(self.first_at)
+        return job_detail.datetime_html(self.first_at)
 
     @property
     def query(self) -> str:
-        """The query string with which the list shows these jobs."""
+        """The query string that filters the job list to this group."""
         values = {"status": Status.FAILED.value, "task": self.task_path, "fingerprint": self.fingerprint}
         return f"?{urlencode(values)}"
 
 
 def groups(connection: Connection) -> tuple[list[Group], int]:
-    """Return up to SHOWN_GROUPS + 1 groups, the largest first, and how many dead letters were looked at for them."""
+    """Return up to SHOWN_GROUPS + 1 groups, largest first, and the number of dead letters scanned."""
     parameters = {"scanned": SCANNED_JOBS, "groups": SHOWN_GROUPS + 1, "unknown": UNKNOWN}
     rows = fetch(connection, GROUPS_SQL, parameters)
     return [Group(*row[:-1]) for row in rows], rows[0][-1] if rows else 0
 
 
-def ended_with(jobs: models.QuerySet, column: str, value: str) -> models.QuerySet:
-    """Return those of *jobs* that are among the newest dead letters, and whose last attempt has *value* in *column*."""
+def filter_by_last_attempt(jobs: models.QuerySet, column: str, value: str) -> models.QuerySet:
+    """Filter *jobs* to the newest dead letters whose last attempt has *value* in *column*."""
     if too_old := fetch(connections[jobs.db], TOO_OLD_SQL, {"scanned": SCANNED_JOBS}):
-        [(moment, job_id)] = too_old
-        jobs = jobs.filter(finished_at__gte=moment).exclude(finished_at=moment, pk__lte=job_id)
+        [(timestamp, job_id)] = too_old
+        jobs = jobs.filter(finished_at__gte=timestamp).exclude(finished_at=timestamp, pk__lte=job_id)
     last = JobAttempt.objects.filter(job=models.OuterRef("pk")).order_by("-claim_version").values(column)[:1]
     without_attempts = UNKNOWN if column == "fingerprint" else None
     found = Coalesce(models.Subquery(last), models.Value(without_attempts), output_field=models.TextField())
@@ -164,5 +164,5 @@ def ended_with(jobs: models.QuerySet, column: str, value: str) -> models.QuerySe
 
 
 def error_classes(connection: Connection) -> list[str]:
-    """Return the classes of the errors that the newest dead letters ended with."""
+    """Return the distinct error classes of the newest dead letters."""
     return [error_class for (error_class,) in fetch(connection, ERROR_CLASSES_SQL, {"recent": RECENT_JOBS})]

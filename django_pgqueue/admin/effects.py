@@ -1,8 +1,8 @@
 """
-Effects outside of the database of which nobody knows whether they happened, and what a person says about them.
+The admin for effects, where an operator records the outcome of an external side effect that is in doubt.
 
-The list has those that have not happened for certain. A search for the key finds any. Jobs that were held for an effect
-go on when its question is answered.
+The list shows only effects that are not confirmed; searching by key finds any effect. Recording an outcome releases the
+jobs that were held for it.
 """
 
 from datetime import timedelta
@@ -26,15 +26,15 @@ from django_pgqueue.models import Job
 from django_pgqueue.models.effects import Effect, EffectStatus
 
 from .changelist import CappedPaginator
-from .job_detail import json_text, time_text
+from .job_detail import datetime_html, json_html
 from .readonly import ReadOnlyAdmin
 
 HAPPENED, NOT_HAPPENED = "happened", "not happened"
 STYLES = {EffectStatus.HAPPENED: "done", EffectStatus.UNSTORED: "failed", EffectStatus.UNKNOWN: "held"}
 
 
-class AnswerForm(forms.ModelForm):
-    """*seen* is the token of the beginning that the page has shown."""
+class OutcomeForm(forms.ModelForm):
+    """*seen* holds the effect's token at render time, so a stale form cannot overwrite a newer execution."""
 
     answer = forms.ChoiceField(
         label=_("Did the effect happen?"),
@@ -66,11 +66,11 @@ class AnswerForm(forms.ModelForm):
 
 @admin.register(Effect)
 class EffectAdmin(ReadOnlyAdmin):
-    form = AnswerForm
+    form = OutcomeForm
     list_display = ("key", "state", "job", "began", "error")
     ordering = ("-id",)
     paginator = CappedPaginator
-    search_fields = ("=key",)  # Django needs them; get_search_results() does the search
+    search_fields = ("=key",)  # enables the search box; see get_search_results()
     search_help_text = _("Search by the full key of an effect. By default, only unconfirmed effects are listed.")
     sortable_by = ()
     shown = (("state", "job"), ("began", "ended"), "error")
@@ -83,10 +83,10 @@ class EffectAdmin(ReadOnlyAdmin):
         running = Job.objects.using(self.database).filter(
             pk=models.OuterRef("job_id"), claim_version=models.OuterRef("claim_version"), status=Status.RUNNING
         )
-        lone = models.Q(
+        standalone = models.Q(
             job_id=None, began_at__gt=ClockTimestamp() - timedelta(seconds=effects.STANDALONE_TIMEOUT_SECONDS)
         )
-        is_in_progress = models.Q(status=EffectStatus.BEGUN) & (models.Exists(running) | lone)
+        is_in_progress = models.Q(status=EffectStatus.BEGUN) & (models.Exists(running) | standalone)
         return super().get_queryset(request).annotate(is_in_progress=is_in_progress)
 
     def get_search_results(
@@ -95,19 +95,19 @@ class EffectAdmin(ReadOnlyAdmin):
         key = search_term.strip()
         return queryset.filter(key=key) if key else queryset.exclude(status=EffectStatus.HAPPENED), False
 
-    # Who may do what
+    # Permissions
 
     def has_view_permission(self, request: HttpRequest, obj: Effect | None = None) -> bool:
         return super().has_view_permission(request, obj) or self.has_answer_permission(request)
 
     def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        is_open = obj is None or not (obj.status == EffectStatus.HAPPENED or obj.is_in_progress)
-        return is_open and self.has_answer_permission(request)
+        is_unresolved = obj is None or not (obj.status == EffectStatus.HAPPENED or obj.is_in_progress)
+        return is_unresolved and self.has_answer_permission(request)
 
     def has_answer_permission(self, request: HttpRequest) -> bool:
         return request.user.has_perm("django_pgqueue.answer_effect")
 
-    # The answer
+    # Recording the outcome
 
     def get_fieldsets(self, request: HttpRequest, obj: Effect | None = None) -> Any:
         if self.has_change_permission(request, obj):
@@ -143,7 +143,7 @@ class EffectAdmin(ReadOnlyAdmin):
             self.message_user(request, text, messages.WARNING)
         return self.response_post_save_change(request, obj)
 
-    # What they see
+    # Display
 
     @admin.display(description=_("status"))
     def state(self, effect: Any) -> SafeString:
@@ -161,15 +161,15 @@ class EffectAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("started at"))
     def began(self, effect: Effect) -> SafeString:
-        return time_text(effect.began_at)
+        return datetime_html(effect.began_at)
 
     @admin.display(description=_("ended at"))
     def ended(self, effect: Effect) -> SafeString | None:
-        return None if effect.ended_at is None else time_text(effect.ended_at)
+        return None if effect.ended_at is None else datetime_html(effect.ended_at)
 
     @admin.display(description=_("result"))
     def shown_result(self, effect: Effect) -> SafeString:
-        return json_text(effect.result)
+        return json_html(effect.result)
 
 
 def _label(style: str, text: Any) -> SafeString:

@@ -1,11 +1,11 @@
 """
-The filters of the list of jobs.
+Filters for the job list.
 
-None asks for a DISTINCT of the table: the values that a filter offers come from the code, from indexes, and from the
-newest jobs. A link may ask for any other value, too.
+No filter runs DISTINCT over the job table. Choices come from settings, imported tasks, indexes and the newest jobs; any
+other value can still be given in the URL.
 
-The two filters for errors look only at the newest dead letters, as the page of dead letters does, because errors are
-kept with the attempts.
+Errors are stored with the attempts, so the two error filters consider only the newest dead letters, as the dead letter
+page does.
 """
 
 import sys
@@ -31,11 +31,11 @@ from django_pgqueue.models import Job
 
 from . import dead_letters
 
-RECENT_ROWS = 1_000  # the newest jobs whose tasks the filter offers
-OUT_OF_ORDER_ROWS = 1_000  # how far apart the ids of two jobs may be that were inserted at the same time
+RECENT_ROWS = 1_000  # jobs sampled for the choices of the task filter
+OUT_OF_ORDER_ROWS = 1_000  # margin for concurrent inserts, whose IDs may be out of order
 
-# No index has created_at. But ids rise with time, except for jobs that were inserted at the same time. So the first id
-# of the last hour is found by halving the range of ids, in about twenty steps.
+# created_at is not indexed, but IDs increase with time, apart from concurrent inserts. A binary search over the primary
+# key finds the first ID of a period in about twenty steps.
 FIRST_ID_SQL = """
 WITH RECURSIVE search(low, high) AS (
     SELECT min(id), max(id) + 1
@@ -58,7 +58,7 @@ SELECT max(low) FROM search
 
 
 class ExactFilter(admin.SimpleListFilter):
-    """Offers the known values of the column *field_name*, and the one that the URL asks for."""
+    """An exact-match filter on *field_name*. Its choices are the known values plus the one in the URL."""
 
     field_name: str
 
@@ -69,15 +69,15 @@ class ExactFilter(admin.SimpleListFilter):
         return value
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
-        asked = self.value()
-        values = {*self.known_values(model_admin), *([] if asked is None else [asked])}
+        requested = self.value()
+        values = {*self.known_values(model_admin), *([] if requested is None else [requested])}
         return sorted(((value, self.label(value, values)) for value in values), key=lambda pair: (pair[1], pair[0]))
 
     def queryset(self, request: HttpRequest, queryset: models.QuerySet) -> models.QuerySet | None:
         value = self.value()
         if value is None:
             return queryset
-        # No row has a text with NUL, and PostgreSQL would raise an error.
+        # PostgreSQL rejects NUL in strings, so no row can match.
         return queryset.none() if "\x00" in value else self.matching(queryset, value)
 
     def matching(self, queryset: models.QuerySet, value: str) -> models.QuerySet:
@@ -85,7 +85,7 @@ class ExactFilter(admin.SimpleListFilter):
 
 
 class StatusFilter(ExactFilter):
-    """Shown as tabs above the list, not among the other filters."""
+    """Rendered as tabs above the list instead of in the sidebar."""
 
     title = _("status")
     parameter_name = field_name = "status"
@@ -99,12 +99,12 @@ class StatusFilter(ExactFilter):
 
 
 def with_status(status: str) -> models.Q:
-    """Return the condition for jobs with *status*, as its index has it. Every blocked job has a lane."""
+    """Return a condition on *status* that matches its partial index. Blocked jobs always have a lane."""
     return models.Q(status=status, lane__isnull=False) if status == Status.BLOCKED else models.Q(status=status)
 
 
 class QueueFilter(ExactFilter):
-    """Offers the queues in TASKS, and those with pending jobs."""
+    """Offers the queues configured in TASKS and any others that have pending jobs."""
 
     title = _("queue")
     parameter_name = "queue"
@@ -121,9 +121,9 @@ class QueueFilter(ExactFilter):
 
 class TaskFilter(ExactFilter):
     """
-    Offers the tasks that this process has imported, and those of the newest jobs.
+    Offers the tasks that this process has imported and those of the newest jobs.
 
-    To find older jobs of a task that is gone, search for its path.
+    Older jobs of a removed task can be found by searching for its path.
     """
 
     title = _("task")
@@ -146,7 +146,7 @@ class Period(NamedTuple):
 
 
 class TimeFilter(admin.SimpleListFilter):
-    """Offers the jobs that were created in the last hour, day or week. In a list of dead letters, those that failed."""
+    """Filters by creation time, or by failure time when listing failed jobs."""
 
     parameter_name = "since"
     periods = {
@@ -156,8 +156,8 @@ class TimeFilter(admin.SimpleListFilter):
     }
 
     def __init__(self, request: HttpRequest, params: dict[str, Any], model: Any, model_admin: Any) -> None:
-        self.is_about_failures = request.GET.get("status") == Status.FAILED
-        self.title = gettext("time of failure") if self.is_about_failures else gettext("time of creation")
+        self.lists_failed_jobs = request.GET.get("status") == Status.FAILED
+        self.title = gettext("time of failure") if self.lists_failed_jobs else gettext("time of creation")
         super().__init__(request, params, model, model_admin)
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, Any]]:
@@ -170,35 +170,35 @@ class TimeFilter(admin.SimpleListFilter):
         if value not in self.periods:
             return queryset.none()
         length = self.periods[value].length
-        if self.is_about_failures:
+        if self.lists_failed_jobs:
             return queryset.filter(finished_at__gte=Now() - length)
         first_id = _first_id_within(connections[queryset.db], length)
         return queryset.filter(pk__gte=first_id, created_at__gte=Now() - length)
 
 
 class ErrorFilter(ExactFilter):
-    """Offers the classes of the errors that dead letters ended with, in a list of dead letters only."""
+    """Filters by the error class of the last attempt. Offers choices only when listing failed jobs."""
 
     title = _("error")
     parameter_name = "error"
     column = "error_class"
 
     def __init__(self, request: HttpRequest, params: dict[str, Any], model: Any, model_admin: Any) -> None:
-        self.is_about_failures = request.GET.get("status") == Status.FAILED
+        self.lists_failed_jobs = request.GET.get("status") == Status.FAILED
         super().__init__(request, params, model, model_admin)
 
     def known_values(self, model_admin: Any) -> Iterable[str]:
-        return dead_letters.error_classes(connections[model_admin.database]) if self.is_about_failures else ()
+        return dead_letters.error_classes(connections[model_admin.database]) if self.lists_failed_jobs else ()
 
     def label(self, value: str, others: Collection[str]) -> str:
         return value.removeprefix("builtins.")
 
     def matching(self, queryset: models.QuerySet, value: str) -> models.QuerySet:
-        return dead_letters.ended_with(queryset, self.column, value)
+        return dead_letters.filter_by_last_attempt(queryset, self.column, value)
 
 
 class FingerprintFilter(ErrorFilter):
-    """For links from the page of dead letters. Errors of one cause have the same fingerprint."""
+    """Used by links from the dead letter page. Errors with the same cause share a fingerprint."""
 
     title = _("fingerprint")
     parameter_name = "fingerprint"
@@ -209,13 +209,13 @@ class FingerprintFilter(ErrorFilter):
 
 
 def _first_id_within(connection: Connection, length: timedelta) -> int:
-    """Return an id such that all jobs younger than *length* have it or a higher one, and few older jobs do."""
+    """Return a close lower bound for the IDs of the jobs created within the last *length*."""
     first_id = fetch(connection, FIRST_ID_SQL, {"age": length})[0][0]
     return max(0, (first_id or 0) - OUT_OF_ORDER_ROWS)
 
 
 def _imported_task_paths() -> Iterator[str]:
-    """Yield the tasks in modules called ``tasks`` of installed apps, as far as this process has imported them."""
+    """Yield the paths of the tasks in the installed apps' ``tasks`` modules that are already imported."""
     app_names = {config.name for config in apps.get_app_configs()}
     for module_name, module in list(sys.modules.items()):
         app_name, found, rest = module_name.partition(".tasks")

@@ -1,8 +1,4 @@
-"""
-What the page of one job shows besides its columns: a timeline, the attempts, and readable JSON.
-
-What a blocked job waits for, on its page: with links to the other job, and to the line.
-"""
+"""Content for the job page: the timeline, the attempts, formatted JSON, and the reason a job is blocked."""
 
 import json
 from datetime import datetime
@@ -18,12 +14,13 @@ from django.utils.translation import gettext, pgettext
 from django_pgqueue.core.formatting import format_exact_duration
 from django_pgqueue.core.states import Status
 from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.monitoring.wait_reasons import line_before, what_keeps
+from django_pgqueue.monitoring.wait_reasons import queue_position, wait_reason
 
 from . import tracebacks
 
-SHOWN_CHARS = 20_000  # how much of a JSON value is shown
-SHOWN_ATTEMPTS = 25  # each may bring a traceback of 64,000 characters
+LANE_PREFIX = "lane:"  # searches the job list by concurrency group
+SHOWN_CHARS = 20_000  # per JSON value
+SHOWN_ATTEMPTS = 25  # each can have a traceback of 64,000 characters
 
 
 class TimelineEvent(NamedTuple):
@@ -31,8 +28,8 @@ class TimelineEvent(NamedTuple):
     time: str
 
 
-class ShownAttempt(NamedTuple):
-    """An attempt as the page shows it. Texts are empty where nothing is known."""
+class AttemptRow(NamedTuple):
+    """A row of the attempts table. Unknown values are empty strings."""
 
     number: int
     outcome: str
@@ -48,36 +45,38 @@ class ShownAttempt(NamedTuple):
 
 
 def timeline(job: Job) -> list[TimelineEvent]:
-    """Return what has happened to *job*, sorted by time. The end of its lease comes last, since it is in the future."""
-    happened = [
+    """Return the events of *job* in chronological order, followed by the expiry of its lease."""
+    candidates = [
         (job.created_at, gettext("Created")),
         (job.available_at, gettext("Available")),
         (job.started_at, gettext("First attempt started")),
         (job.claimed_at, gettext("Last claimed")),
         (job.finished_at, gettext("Finished")),
     ]
-    # By the moment alone: of events at the same moment, sorted() keeps the order above.
-    events = sorted(((moment, label) for moment, label in happened if moment is not None), key=lambda pair: pair[0])
+    # Sort by timestamp only, so that simultaneous events keep the order above.
+    events = sorted(
+        ((timestamp, label) for timestamp, label in candidates if timestamp is not None), key=lambda pair: pair[0]
+    )
     if job.lease_until is not None:
         events.append((job.lease_until, gettext("Lease expires unless renewed")))
-    return [TimelineEvent(label, time_text(moment)) for moment, label in events]
+    return [TimelineEvent(label, datetime_html(timestamp)) for timestamp, label in events]
 
 
-def attempts(job: Job) -> tuple[list[ShownAttempt], bool]:
-    """Return the SHOWN_ATTEMPTS newest attempts of *job*, newest first, and whether these are all."""
+def attempts(job: Job) -> tuple[list[AttemptRow], bool]:
+    """Return the newest SHOWN_ATTEMPTS attempts of *job*, newest first, and whether the list is complete."""
     rows = JobAttempt.objects.using(job._state.db).filter(job_id=job.pk).order_by("-claim_version")
     failed = list(rows[: SHOWN_ATTEMPTS + 1])
     shown = [*_unrecorded_attempt(job), *map(_failed_attempt, failed[:SHOWN_ATTEMPTS])]
     return shown, len(failed) <= SHOWN_ATTEMPTS
 
 
-def _unrecorded_attempt(job: Job) -> list[ShownAttempt]:
-    """Return the attempt that is running or has succeeded, if any. It has no row of its own."""
+def _unrecorded_attempt(job: Job) -> list[AttemptRow]:
+    """Return the running or successful attempt, if any. Only failed attempts have a `JobAttempt` row."""
     if job.status not in (Status.RUNNING, Status.DONE) or not job.attempts or job.claimed_at is None:
         return []
     is_running = job.status == Status.RUNNING
     return [
-        ShownAttempt(
+        AttemptRow(
             number=job.attempts,
             outcome=pgettext("attempt outcome", "running") if is_running else pgettext("attempt outcome", "succeeded"),
             style=job.status,
@@ -85,16 +84,16 @@ def _unrecorded_attempt(job: Job) -> list[ShownAttempt]:
             error_class="",
             message="",
             worker=job.claimed_by or "",
-            started=time_text(job.claimed_at),
-            ended=time_text(job.finished_at) if job.finished_at else "",
+            started=datetime_html(job.claimed_at),
+            ended=datetime_html(job.finished_at) if job.finished_at else "",
             duration=format_exact_duration(job.finished_at - job.claimed_at) if job.finished_at else "",
             traceback=[],
         )
     ]
 
 
-def _failed_attempt(attempt: JobAttempt) -> ShownAttempt:
-    return ShownAttempt(
+def _failed_attempt(attempt: JobAttempt) -> AttemptRow:
+    return AttemptRow(
         number=attempt.attempt,
         outcome=attempt.get_outcome_display(),
         style="failed" if attempt.counted else "refunded",
@@ -102,17 +101,17 @@ def _failed_attempt(attempt: JobAttempt) -> ShownAttempt:
         error_class=attempt.error_class,
         message=attempt.message,
         worker=attempt.worker,
-        started=time_text(attempt.started_at),
-        ended=time_text(attempt.ended_at),
+        started=datetime_html(attempt.started_at),
+        ended=datetime_html(attempt.ended_at),
         duration=format_exact_duration(attempt.ended_at - attempt.started_at),
         traceback=tracebacks.parts(attempt.traceback),
     )
 
 
-def json_text(value: Any) -> SafeString:
-    """Return *value* as indented JSON. If it is long, return its beginning with a note."""
+def json_html(value: Any) -> SafeString:
+    """Return *value* as indented JSON, truncated with a note if it is long."""
     text = json.dumps(value, indent=2, ensure_ascii=False)
-    # The tabindex lets people scroll it by keyboard.
+    # tabindex makes the block scrollable by keyboard.
     shown = format_html('<pre class="pgqueue-text" tabindex="0">{}</pre>', text[:SHOWN_CHARS])
     if len(text) <= SHOWN_CHARS:
         return shown
@@ -123,38 +122,35 @@ def json_text(value: Any) -> SafeString:
     return format_html('{}<p class="pgqueue-note">{}</p>', shown, note)
 
 
-def time_text(moment: datetime) -> SafeString:
-    """Return *moment* to the second, in the current time zone and with its name. The title is exact."""
-    if timezone.is_naive(moment):
-        moment = timezone.make_aware(moment, timezone.get_default_timezone())
+def datetime_html(timestamp: datetime) -> SafeString:
+    """Return a ``<time>`` element in the current time zone, to the second, with the exact value as a tooltip."""
+    if timezone.is_naive(timestamp):
+        timestamp = timezone.make_aware(timestamp, timezone.get_default_timezone())
     try:
-        local = timezone.localtime(moment)
-    except OverflowError:  # someone has written a moment at the end of Python's calendar by hand
-        local = moment
+        local = timezone.localtime(timestamp)
+    except OverflowError:  # a manually stored value near datetime.min or datetime.max
+        local = timestamp
     exact = local.isoformat()
-    # An explicit format, because Django's own has no seconds in English. The time and its zone stay on one line.
+    # Django's English formats omit seconds. The no-break space keeps the time and its zone together.
     time_and_zone = f"{local:%H:%M:%S}\N{NO-BREAK SPACE}{local.tzname()}"
     text = f"{date_format(local, 'SHORT_DATE_FORMAT')} {time_and_zone}"
     return format_html('<time datetime="{}" title="{}">{}</time>', exact, exact, text)
 
 
-LANE_PREFIX = "lane:"  # of a search for the jobs of a lane
-
-
-def text_for(job: Job, page_url: str, list_url: str) -> SafeString:
+def wait_reason_html(job: Job, page_url: str, list_url: str) -> SafeString:
     """
-    Say what *job* waits for, and how many stand before it; the text is empty if it is not blocked.
+    Describe why *job* is blocked, with links to the blocking job and to the jobs ahead of it.
 
-    *page_url* is the address of job 0's page.
+    *page_url* is the URL of the page of job 0, used as a template. The result is empty if the job is not blocked.
     """
     sentences = []
-    if keeps := what_keeps(job):
-        values = dict(keeps.values)
+    if reason := wait_reason(job):
+        values = dict(reason.values)
         if "job" in values:
             url = page_url.replace("/0/", f"/{values['job']}/")
             values["job"] = format_html('<a href="{}">{}</a>', url, values["job"])
-        sentences.append(format_html(keeps.template, **values))
-    if line := line_before(job):
+        sentences.append(format_html(reason.template, **values))
+    if position := queue_position(job):
         query = urlencode({"q": f"{LANE_PREFIX}{job.lane}", "status": Status.BLOCKED.value})
-        sentences.append(format_html('<a href="{}?{}">{}</a>', list_url, query, line))
+        sentences.append(format_html('<a href="{}?{}">{}</a>', list_url, query, position))
     return format_html_join(" ", "{}", ((sentence,) for sentence in sentences))

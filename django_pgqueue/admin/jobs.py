@@ -32,17 +32,17 @@ from django_pgqueue.monitoring.wait_reasons import deferred_call
 
 from . import dead_letters, job_detail, paused_queues, tracebacks
 from .action_labels import DISCARD, REQUEUE
-from .actions import VerbsAdmin
-from .changelist import EVERYWHERE_VAR, CappedPaginator, JobChangeList, access_for, is_id, urgent_ids
+from .actions import JobActionsAdmin
+from .changelist import EVERYWHERE_VAR, CappedPaginator, JobChangeList, access_for, is_id, pinned_job_ids
 from .filters import ErrorFilter, FingerprintFilter, QueueFilter, StatusFilter, TaskFilter, TimeFilter
 
-SHOWN_ERROR_CHARS = 80  # in the list
-RUNNING_COLUMNS = {"status_label": "running_time", "created": "worker"}  # in the list of running jobs
-KEY_PREFIX = "key:"  # begins a search for a job key that looks like an id
+SHOWN_ERROR_CHARS = 80
+RUNNING_COLUMNS = {"status_label": "running_time", "created": "worker"}  # replacements in the list of running jobs
+KEY_PREFIX = "key:"  # forces a search by job key, for keys that look like IDs
 
 
 @admin.register(Job)
-class JobAdmin(VerbsAdmin):
+class JobAdmin(JobActionsAdmin):
     list_display = (
         "id",
         "short_task",
@@ -57,7 +57,7 @@ class JobAdmin(VerbsAdmin):
     list_filter = (StatusFilter, TimeFilter, QueueFilter, TaskFilter, ErrorFilter, FingerprintFilter)
     ordering = ("-id",)
     paginator = CappedPaginator
-    search_fields = ("=id", "=task_path", "=job_key")  # Django needs them; get_search_results() does the search
+    search_fields = ("=id", "=task_path", "=job_key")  # enables the search box; see get_search_results()
     search_help_text = _(
         "Search by job ID, full task path (shop.tasks.send_receipt) or job key. Prefix a numeric key with “key:”."
     )
@@ -101,29 +101,29 @@ class JobAdmin(VerbsAdmin):
             *super().get_urls(),
         ]
 
-    # The list
+    # Change list
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
         return super().changelist_view(
-            request, {"pauses": paused_queues.holding(self.database), **(extra_context or {})}
+            request, {"pauses": paused_queues.active_pauses(self.database), **(extra_context or {})}
         )
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
         return JobChangeList
 
     def get_list_display(self, request: HttpRequest) -> list[Any]:
-        """Show only one moment, for want of room: the one that matters in the status that is listed."""
+        """Show only the timestamp that is relevant to the listed status, to save space."""
         if request.GET.get("status") == Status.RUNNING:
             return [RUNNING_COLUMNS.get(name, name) for name in self.list_display]
-        moment = STATUS_TIME_FIELDS.get(request.GET.get("status", ""), "created_at").removesuffix("_at")
-        return [moment if name == "created" else name for name in self.list_display]
+        time_column = STATUS_TIME_FIELDS.get(request.GET.get("status", ""), "created_at").removesuffix("_at")
+        return [time_column if name == "created" else name for name in self.list_display]
 
     def get_paginator(self, request: HttpRequest, queryset: models.QuerySet, *args: Any, **kwargs: Any) -> Any:
-        if queryset.model is not self.model:  # the history of a job, which may be in a database of any kind
+        if queryset.model is not self.model:  # the job's history, which may not be stored in PostgreSQL
             return Paginator(queryset, *args, **kwargs)
         paginator: Any = super().get_paginator(request, queryset, *args, **kwargs)
         if not set(request.GET) - {PAGE_VAR, EVERYWHERE_VAR}:
-            paginator.first_ids = urgent_ids(queryset)
+            paginator.pinned_ids = pinned_job_ids(queryset)
         paginator.access = access_for(self.get_queryset(request), request.GET)
         return paginator
 
@@ -132,11 +132,11 @@ class JobAdmin(VerbsAdmin):
     ) -> tuple[models.QuerySet, bool]:
         term = search_term.strip()
         if is_id(term):
-            queryset = queryset.filter(pk=int(term))  # with "=id" Django would compare texts, without an index
+            queryset = queryset.filter(pk=int(term))  # Django's "=id" casts to text and cannot use the index
         elif term.startswith(KEY_PREFIX):
             queryset = queryset.filter(job_key=term.removeprefix(KEY_PREFIX))
         elif term.startswith(job_detail.LANE_PREFIX):
-            # The index has no others.
+            # The index on lane covers only these statuses.
             live = (Status.PENDING, Status.BLOCKED, Status.RUNNING)
             queryset = queryset.filter(lane=term.removeprefix(job_detail.LANE_PREFIX), status__in=live)
         elif term:
@@ -144,7 +144,7 @@ class JobAdmin(VerbsAdmin):
         return queryset, False
 
     def action_checkbox(self, obj: Job) -> SafeString:
-        """Django's own renders three templates for each row, which is a quarter of the time that a row takes."""
+        """Build the checkbox directly. Django renders three templates for it, a quarter of the cost of a row."""
         return format_html(
             '<input type="checkbox" name="{}" value="{}" class="action-select" aria-label="{}">',
             ACTION_CHECKBOX_NAME,
@@ -169,15 +169,15 @@ class JobAdmin(VerbsAdmin):
 
     @admin.display(description=_("available at"))
     def available(self, job: Job) -> str:
-        return job_detail.time_text(job.available_at)
+        return job_detail.datetime_html(job.available_at)
 
     @admin.display(description=_("created at"))
     def created(self, job: Job) -> str:
-        return job_detail.time_text(job.created_at)
+        return job_detail.datetime_html(job.created_at)
 
     @admin.display(description=_("claimed at"))
     def claimed(self, job: Job) -> str | None:
-        return None if job.claimed_at is None else job_detail.time_text(job.claimed_at)
+        return None if job.claimed_at is None else job_detail.datetime_html(job.claimed_at)
 
     @admin.display(description=_("running for"))
     def running_time(self, job: Any) -> str | None:
@@ -189,14 +189,14 @@ class JobAdmin(VerbsAdmin):
 
     @admin.display(description=_("finished at"))
     def finished(self, job: Job) -> str | None:
-        return None if job.finished_at is None else job_detail.time_text(job.finished_at)
+        return None if job.finished_at is None else job_detail.datetime_html(job.finished_at)
 
     @admin.display(description=_("last error"), empty_value="")
     def short_error(self, job: Job) -> str | None:
-        error = None if job.status == Status.DONE else job.last_error  # a done job has that of an earlier attempt
+        error = None if job.status == Status.DONE else job.last_error  # from an earlier attempt if the job is done
         return f"{error[:SHOWN_ERROR_CHARS]}…" if error and len(error) > SHOWN_ERROR_CHARS else error
 
-    # The page of one job
+    # Job page
 
     def render_change_form(
         self,
@@ -218,7 +218,7 @@ class JobAdmin(VerbsAdmin):
         return super().render_change_form(request, context, add, change, form_url, obj)
 
     def get_fieldsets(self, request: HttpRequest, obj: Any = None) -> Any:
-        """Leave out what a job waits for unless it is blocked, and its deferred call unless it has one."""
+        """Hide the wait reason unless the job is blocked, and the deferred call unless there is one."""
         fieldsets = super().get_fieldsets(request, obj)
         shown: dict[Any, Any] = {
             "waits_for": obj and obj.status == Status.BLOCKED,
@@ -233,7 +233,7 @@ class JobAdmin(VerbsAdmin):
     def waits_for(self, job: Job) -> SafeString:
         site = self.admin_site.name
         page_url = reverse(self.url_name("change"), args=[0], current_app=site)
-        return job_detail.text_for(job, page_url, reverse(self.url_name("changelist"), current_app=site))
+        return job_detail.wait_reason_html(job, page_url, reverse(self.url_name("changelist"), current_app=site))
 
     @admin.display(description=_("deferred call"))
     def deferred_call(self, job: Job) -> str:
@@ -241,20 +241,20 @@ class JobAdmin(VerbsAdmin):
 
     @admin.display(description=_("positional arguments"))
     def shown_args(self, job: Job) -> SafeString:
-        return job_detail.json_text(job.args)
+        return job_detail.json_html(job.args)
 
     @admin.display(description=_("keyword arguments"))
     def shown_kwargs(self, job: Job) -> SafeString:
-        return job_detail.json_text(job.kwargs)
+        return job_detail.json_html(job.kwargs)
 
     @admin.display(description=_("return value"))
     def shown_return_value(self, job: Job) -> str:
-        return job_detail.json_text(job.return_value) if job.status == Status.DONE else self.get_empty_value_display()
+        return job_detail.json_html(job.return_value) if job.status == Status.DONE else self.get_empty_value_display()
 
-    # What a running task is doing
+    # Stack and dead letter pages
 
     def stack_view(self, request: HttpRequest, job_id: int) -> HttpResponse:
-        """Ask the job's worker, which may take seconds: so this is a page of its own, for those who want to know."""
+        """Show the stack of a running job. This is a separate page because the worker may take seconds to reply."""
         if request.method != "GET":
             return HttpResponseNotAllowed(["GET"])
         if not self.has_view_permission(request):
@@ -266,8 +266,6 @@ class JobAdmin(VerbsAdmin):
         except NoStack as error:
             context["reason"] = error
         return TemplateResponse(request, "admin/django_pgqueue/job/stack.html", context)
-
-    # Dead letters by their cause
 
     def dead_letters_view(self, request: HttpRequest) -> HttpResponse:
         if request.method not in ("GET", "HEAD"):
@@ -281,6 +279,8 @@ class JobAdmin(VerbsAdmin):
             "groups_are_all": len(groups) <= dead_letters.SHOWN_GROUPS,
             "scanned": scanned,
             "jobs_are_all": scanned < dead_letters.SCANNED_JOBS,
-            "verbs": [verb for verb in (REQUEUE, DISCARD) if self.may(request, verb)],
+            "dead_letter_actions": [
+                action for action in (REQUEUE, DISCARD) if self.has_action_permission(request, action)
+            ],
         }
         return TemplateResponse(request, "admin/django_pgqueue/job/dead_letters.html", context)

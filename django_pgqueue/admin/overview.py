@@ -1,14 +1,11 @@
 """
-The first page of the app: what is wrong now and how to mend it, then queues, the last hour and day, and workers.
+The overview page: current problems, queues, workers, and charts of the last hour and day.
 
-It is the app's index in the admin, so every project has it without any set-up: Django looks there for a template named
-after the app, and that template asks `look` what to show.
+It replaces the app's admin index and needs no setup: Django picks up the app's ``app_index.html``, which calls
+`get_overview` through a template tag. Each section requires the view permission of its model.
 
-Each visitor sees what they may see elsewhere: jobs and queues with the permission to view jobs, workers with that to
-view workers.
-
-While somebody locks the tables, as a migration may do, each part waits for half a second at most. The page then says
-who it is, and shows the parts that can be read.
+If the tables are locked, for example by a migration, each section waits at most half a second. The page then names the
+session that holds the lock and shows the sections that could be read.
 """
 
 from collections.abc import Callable, Iterator
@@ -33,22 +30,22 @@ from django_pgqueue.functions import ClockTimestamp
 from django_pgqueue.models import Job, Pause, Worker
 from django_pgqueue.models.managers import jobs_database
 from django_pgqueue.models.stats import QueueStats, Stats, TimeStats
-from django_pgqueue.problems.detection import problems_in, reading
+from django_pgqueue.problems.detection import detect_problems, read_transaction
 from django_pgqueue.problems.problem import Link, Problem, Severity
 from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS
 
 from . import paused_queues
 from .periods import Period, period, quarters_of_day
-from .readonly import ReadOnlyAdmin, unsupported_text
+from .readonly import ReadOnlyAdmin, unsupported_database_message
 
 REFRESH_SECONDS = 5
 SHOWN_WORKERS = 100
-SHOWN_JOBS = 3  # of each worker: those that have been running for longest
-READ_JOBS = 2_000  # of all running ones, to find these
+SHOWN_JOBS = 3  # per worker, longest-running first
+READ_JOBS = 2_000  # running jobs fetched to find those
 
 
-class ShownProblem(NamedTuple):
-    """A sentence about what is wrong, one about how to mend it, and the address of a page that helps."""
+class ProblemRow(NamedTuple):
+    """A problem, its remedy, and the URL of a related admin page."""
 
     text: str
     remedy: str
@@ -56,7 +53,7 @@ class ShownProblem(NamedTuple):
     url: str | None
 
 
-class ShownQueue(NamedTuple):
+class QueueRow(NamedTuple):
     stats: QueueStats
     url: str
     blocked_url: str
@@ -72,7 +69,7 @@ class ShownQueue(NamedTuple):
     pauses: list[Pause]
 
 
-class Figures(NamedTuple):
+class OverviewStats(NamedTuple):
     hour: Stats
     day: list[TimeStats]
     pauses: list[Pause]
@@ -85,7 +82,7 @@ class RunningJob(NamedTuple):
     url: str
 
 
-class ShownWorker(NamedTuple):
+class WorkerRow(NamedTuple):
     name: str
     url: str
     silent_for: str
@@ -95,148 +92,152 @@ class ShownWorker(NamedTuple):
     jobs: list[RunningJob]
 
 
-def look(request: HttpRequest) -> "Overview":
-    """Return what the page shows to the visitor who has sent *request*. The blocks of its template share one."""
-    known: Overview | None = getattr(request, "_pgqueue_overview", None)
-    if known is None:
+def get_overview(request: HttpRequest) -> "Overview":
+    """Return the overview for *request*. It is cached on the request so that template blocks share it."""
+    overview: Overview | None = getattr(request, "_pgqueue_overview", None)
+    if overview is None:
         site = next(site for site in all_sites if site.name == request.current_app)
-        known = request._pgqueue_overview = Overview(request, site)  # type: ignore[attr-defined]
-    return known
+        overview = request._pgqueue_overview = Overview(request, site)  # type: ignore[attr-defined]
+    return overview
 
 
 class Overview:
-    """What the page shows. Each part is read from the database when the template asks for it."""
+    """The data of the overview page. Each section is queried when the template first uses it."""
 
     refresh_seconds = REFRESH_SECONDS
 
     def __init__(self, request: HttpRequest, site: AdminSite) -> None:
         self._request = request
         self._site = site
-        is_ours = site.is_registered(Job)  # a project may have hidden the jobs
-        self._database = cast(ReadOnlyAdmin, site.get_model_admin(Job)).database if is_ours else jobs_database(Job)
-        self.unsupported = unsupported_text(self._database)
+        is_registered = site.is_registered(Job)  # a project may unregister Job
+        self._database = (
+            cast(ReadOnlyAdmin, site.get_model_admin(Job)).database if is_registered else jobs_database(Job)
+        )
+        self.unsupported = unsupported_database_message(self._database)
 
-    # Who may do what
-
-    @cached_property
-    def shows_jobs(self) -> bool:
-        return self._may("view", Job)
+    # Permissions
 
     @cached_property
-    def shows_workers(self) -> bool:
-        return self._may("view", Worker)
+    def can_view_jobs(self) -> bool:
+        return self._has_permission("view", Job)
 
     @cached_property
-    def may_pause(self) -> bool:
-        return self._may("add", Pause)
+    def can_view_workers(self) -> bool:
+        return self._has_permission("view", Worker)
 
-    def _may(self, what: str, model: type[models.Model]) -> bool:
+    @cached_property
+    def can_pause(self) -> bool:
+        return self._has_permission("add", Pause)
+
+    def _has_permission(self, action: str, model: type[models.Model]) -> bool:
         if self.unsupported or not self._site.is_registered(model):
             return False
-        allows: bool = getattr(self._site.get_model_admin(model), f"has_{what}_permission")(self._request)
-        return allows
+        is_allowed: bool = getattr(self._site.get_model_admin(model), f"has_{action}_permission")(self._request)
+        return is_allowed
 
-    # What is wrong
+    # Problems
 
     @cached_property
-    def problems(self) -> list[ShownProblem]:
-        """The worst comes first. If nothing is wrong, that is said."""
-        if not self.shows_jobs:
+    def problems(self) -> list[ProblemRow]:
+        """The current problems, most severe first, or a single entry reporting that there are none."""
+        if not self.can_view_jobs:
             return []
         return [
-            ShownProblem(text, remedy, severity, self._page_for_visitor(link))
-            for _kind, severity, text, remedy, link in self._found
+            ProblemRow(text, remedy, severity, self._permitted_url(link))
+            for _kind, severity, text, remedy, link in self._detected
         ]
 
     @cached_property
-    def _found(self) -> list[Problem]:
-        queues = self.figures.hour.queues if self.figures else []
-        return problems_in(self._database, counted={queue.queue_name: queue.due for queue in queues})
+    def _detected(self) -> list[Problem]:
+        queues = self.stats.hour.queues if self.stats else []
+        return detect_problems(self._database, counted={queue.queue_name: queue.due for queue in queues})
 
     @property
     def _is_locked(self) -> bool:
-        return any(problem.kind == "locked_tables" for problem in self._found)
+        return any(problem.kind == "locked_tables" for problem in self._detected)
 
     @property
-    def wrong(self) -> int:
-        """How many of the problems are some."""
+    def problem_count(self) -> int:
+        """The number of errors and warnings."""
         return sum(problem.severity in (Severity.ERROR, Severity.WARNING) for problem in self.problems)
 
     # Queues
 
     @cached_property
-    def figures(self) -> Figures | None:
-        """What the queues and periods are made of, ``None`` if somebody locks the tables."""
-        return self._read(self._figures)
+    def stats(self) -> OverviewStats | None:
+        """The data for the queue table and the charts, or ``None`` if the tables are locked."""
+        return self._read(self._read_stats)
 
     def _read(self, read: Callable[[], Any]) -> Any:
-        """Return what *read* does, ``None`` if somebody locks the tables."""
+        """Return the result of *read*, or ``None`` if the tables are locked."""
         try:
-            with reading(self._database):
+            with read_transaction(self._database):
                 return read()
         except OperationalError as error:
             if not is_lock_conflict(error):
                 raise
             return None
 
-    def _figures(self) -> Figures:
+    def _read_stats(self) -> OverviewStats:
         hour = Job.objects.db_manager(self._database).stats(hours=1)
-        return Figures(hour, quarters_of_day(self._database, hour.times), list(paused_queues.holding(self._database)))
+        return OverviewStats(
+            hour, quarters_of_day(self._database, hour.times), list(paused_queues.active_pauses(self._database))
+        )
 
     @property
     def pauses_url(self) -> str | None:
-        return self._page("django_pgqueue_pause_changelist", {})
+        return self._optional_url("django_pgqueue_pause_changelist", {})
 
-    def queues(self) -> Iterator[ShownQueue]:
-        if self.figures is None:
+    def queues(self) -> Iterator[QueueRow]:
+        if self.stats is None:
             return
-        for queue in self.figures.hour.queues:
-            yield ShownQueue(
+        for queue in self.stats.hour.queues:
+            yield QueueRow(
                 stats=queue,
-                url=self._list(status=Status.PENDING, queue=queue.queue_name),
-                blocked_url=self._list(status=Status.BLOCKED, queue=queue.queue_name),
-                failed_url=self._list(status=Status.FAILED, queue=queue.queue_name, since="hour"),
-                pause_url=self._page("django_pgqueue_pause_add", {"queue_name": queue.queue_name}),
+                url=self._job_list_url(status=Status.PENDING, queue=queue.queue_name),
+                blocked_url=self._job_list_url(status=Status.BLOCKED, queue=queue.queue_name),
+                failed_url=self._job_list_url(status=Status.FAILED, queue=queue.queue_name, since="hour"),
+                pause_url=self._optional_url("django_pgqueue_pause_add", {"queue_name": queue.queue_name}),
                 due=format_count(queue.due),
                 blocked=format_count(queue.blocked),
                 oldest="" if queue.oldest_seconds is None else format_duration(queue.oldest_seconds),
-                # A worker also claims jobs that do not have a slot yet.
+                # Workers prefetch jobs, so more may be claimed than there are slots.
                 running=format_count(min(queue.running, queue.slots) if queue.slots else queue.running),
                 slots=format_count(queue.slots),
                 done=format_count(queue.done),
                 failed=format_count(queue.failed),
-                pauses=[pause for pause in self.figures.pauses if pause.queue_name == queue.queue_name],
+                pauses=[pause for pause in self.stats.pauses if pause.queue_name == queue.queue_name],
             )
 
-    # The last hour and day
+    # Charts
 
     def periods(self) -> list[Period]:
-        if self.figures is None:
+        if self.stats is None:
             return []
         return [
-            period(gettext("Last hour"), self.figures.hour.times),
-            period(gettext("Last 24 hours"), self.figures.day),
+            period(gettext("Last hour"), self.stats.hour.times),
+            period(gettext("Last 24 hours"), self.stats.day),
         ]
 
     # Workers
 
     @cached_property
-    def workers(self) -> list[ShownWorker] | None:
-        """The workers with what they run, ``None`` if somebody locks their table."""
+    def workers(self) -> list[WorkerRow] | None:
+        """The workers and their running jobs, or ``None`` if the worker table is locked."""
         silence = ClockTimestamp() - models.F("seen_at")
         workers = Worker.objects.using(self._database).annotate(silence=silence).order_by("name")
-        jobs = self._running_jobs() if self.shows_jobs and not self._is_locked else ()
+        jobs = self._running_jobs() if self.can_view_jobs and not self._is_locked else ()
         found = self._read(lambda: (list(workers[:SHOWN_WORKERS]), list(jobs)))
         return None if found is None else list(self._with_jobs(*found))
 
-    def _with_jobs(self, workers: list[Any], running_jobs: list[Any]) -> Iterator[ShownWorker]:
+    def _with_jobs(self, workers: list[Any], running_jobs: list[Any]) -> Iterator[WorkerRow]:
         running: dict[str, list[Any]] = {}
         for job in running_jobs:
             running.setdefault(worker_name_from_owner(job.claimed_by), []).append(job)
         for worker in workers:
             jobs = running.pop(worker.name, [])
             seconds = worker.silence.total_seconds()
-            yield ShownWorker(
+            yield WorkerRow(
                 name=worker.name,
                 url=self._url("django_pgqueue_worker_change", args=[worker.pk]),
                 silent_for=format_duration(seconds) if seconds > SILENT_AFTER_SECONDS else "",
@@ -259,20 +260,20 @@ class Overview:
         columns = ("pk", "task_path", "claimed_by", "claimed_at", "read_at")
         return jobs.annotate(read_at=ClockTimestamp()).values_list(*columns, named=True)[:READ_JOBS]
 
-    # Addresses
+    # URLs
 
-    def _list(self, **query: str) -> str:
+    def _job_list_url(self, **query: str) -> str:
         return self._url("django_pgqueue_job_changelist", query)
 
-    def _page_for_visitor(self, link: Link | None) -> str | None:
-        """Return the address of the page that helps, ``None`` if the visitor may not open it."""
+    def _permitted_url(self, link: Link | None) -> str | None:
+        """Return the URL of *link*, or ``None`` if the user lacks permission to view that page."""
         if link is None:
             return None
         model = apps.get_model("django_pgqueue", link.name.split("_")[2])
-        return self._page(*link) if self._may("view", model) else None
+        return self._optional_url(*link) if self._has_permission("view", model) else None
 
-    def _page(self, name: str, query: dict[str, str]) -> str | None:
-        """Return the address of a page, ``None`` if the project has taken it out of its admin."""
+    def _optional_url(self, name: str, query: dict[str, str]) -> str | None:
+        """Return the URL of an admin page, or ``None`` if the project has unregistered it."""
         try:
             return self._url(name, query)
         except NoReverseMatch:

@@ -1,4 +1,4 @@
-"""Paused queues: who has paused which, since when and why, and which workers do not heed it."""
+"""The admin for paused queues: pause, resume, and see which workers have not acknowledged a pause."""
 
 from datetime import timedelta
 from typing import Any
@@ -19,15 +19,15 @@ from django_pgqueue.functions import ClockTimestamp
 from django_pgqueue.models import Pause, Worker
 from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS
 
-from .job_detail import time_text
+from .job_detail import datetime_html
 from .readonly import ReadOnlyAdmin
 
-HOLDS = models.Q(until=None) | models.Q(until__gt=ClockTimestamp())
+IS_ACTIVE = models.Q(until=None) | models.Q(until__gt=ClockTimestamp())
 
 
-def holding(database: str) -> models.QuerySet:
-    """Return the pauses that hold now."""
-    return Pause.objects.using(database).filter(HOLDS).order_by("queue_name", "paused_at")
+def active_pauses(database: str) -> models.QuerySet:
+    """Return the pauses that have not expired."""
+    return Pause.objects.using(database).filter(IS_ACTIVE).order_by("queue_name", "paused_at")
 
 
 class PauseForm(forms.ModelForm):
@@ -44,34 +44,34 @@ class PauseForm(forms.ModelForm):
 
     def clean_queue_name(self) -> str:
         name = self.cleaned_data["queue_name"]
-        if not any(_has(backend, name) for backend in our_backends()):
+        if not any(_accepts_queue(backend, name) for backend in our_backends()):
             raise forms.ValidationError(
                 forms.ChoiceField.default_error_messages["invalid_choice"], params={"value": name}
             )
         return name
 
 
-def _has(backend: PgQueueBackend, queue_name: str) -> bool:
+def _accepts_queue(backend: PgQueueBackend, queue_name: str) -> bool:
     return not backend.queues or queue_name in backend.queues
 
 
 @admin.register(Pause)
 class PauseAdmin(ReadOnlyAdmin):
     form = PauseForm
-    list_display = ("queue_name", "paused_by", "since", "end", "note", "not_heeded_by")
+    list_display = ("queue_name", "paused_by", "since", "end", "note", "unacknowledged_by")
     ordering = ("queue_name", "paused_at")
     sortable_by = ()
     actions = ("resume",)
     fields = list_display
 
     def get_queryset(self, request: HttpRequest) -> models.QuerySet:
-        return super().get_queryset(request).filter(HOLDS)
+        return super().get_queryset(request).filter(IS_ACTIVE)
 
     def get_fields(self, request: HttpRequest, obj: Pause | None = None) -> Any:
         return PauseForm.Meta.fields if obj is None else self.fields
 
     def get_readonly_fields(self, request: HttpRequest, obj: Pause | None = None) -> Any:
-        return () if obj is None else ("since", "end", "not_heeded_by")
+        return () if obj is None else ("since", "end", "unacknowledged_by")
 
     def has_view_permission(self, request: HttpRequest, obj: Pause | None = None) -> bool:
         return super().has_view_permission(request, obj) or self.has_pause_permission(request)
@@ -84,7 +84,7 @@ class PauseAdmin(ReadOnlyAdmin):
 
     def save_model(self, request: HttpRequest, obj: Pause, form: Any, change: bool) -> None:
         backends = [each for each in our_backends() if each.uses_database(self.database)]
-        backend = next((each for each in backends if _has(each, obj.queue_name)), backends[0])
+        backend = next((each for each in backends if _accepts_queue(each, obj.queue_name)), backends[0])
         hours = form.cleaned_data["hours"]
         seconds = None if hours is None else hours * 3_600
         connection = connections[self.database]
@@ -106,15 +106,15 @@ class PauseAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("paused at"))
     def since(self, pause: Pause) -> SafeString:
-        return time_text(pause.paused_at)
+        return datetime_html(pause.paused_at)
 
     @admin.display(description=_("until"))
     def end(self, pause: Pause) -> SafeString | None:
-        return None if pause.until is None else time_text(pause.until)
+        return None if pause.until is None else datetime_html(pause.until)
 
     @admin.display(description=_("not yet acknowledged by"))
-    def not_heeded_by(self, pause: Pause) -> str | None:
-        """The workers that run the queue all the same: for two seconds, or because their release knows no pauses."""
+    def unacknowledged_by(self, pause: Pause) -> str | None:
+        """List the workers that still serve the queue. They take up to two seconds; old releases ignore pauses."""
         seen = ClockTimestamp() - timedelta(seconds=SILENT_AFTER_SECONDS)
         workers = Worker.objects.using(self.database).filter(seen_at__gt=seen).exclude(name__in=pause.heeded_by)
         names = [

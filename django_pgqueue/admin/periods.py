@@ -1,8 +1,8 @@
 """
-The last hour and the last day on the overview: strips of bars, and a table behind them.
+The charts of the last hour and the last day on the overview, each with an equivalent table.
 
-The page refreshes itself every few seconds, and a day has thousands of figures that change no more. So a process reads
-them once in each quarter of an hour, and takes the newest quarters from the minutes of the last hour.
+The overview refreshes every few seconds, and most of a day's counters no longer change. Each process therefore reads
+the day once per quarter hour, and derives the newest quarters from the last hour's per-minute statistics.
 """
 
 from collections.abc import Sequence
@@ -17,13 +17,13 @@ from django_pgqueue.core.counters import Counts
 from django_pgqueue.core.formatting import format_count, format_duration
 from django_pgqueue.models import Job
 from django_pgqueue.models.stats import QUARTER, TimeStats
-from django_pgqueue.problems.problem import local
+from django_pgqueue.problems.problem import to_local_time
 
 from . import charts
 
 
 class Strip(NamedTuple):
-    """One row of bars with what is said above it."""
+    """One bar chart with its caption."""
 
     label: str
     summary: str
@@ -31,7 +31,7 @@ class Strip(NamedTuple):
 
 
 class Period(NamedTuple):
-    """*rows* are those of the table, as HTML."""
+    """The charts of one period. *rows* is the HTML body of the equivalent table."""
 
     title: str
     strips: list[Strip]
@@ -40,7 +40,7 @@ class Period(NamedTuple):
 
 
 def quarters_of_day(database: str, minutes: Sequence[TimeStats]) -> list[TimeStats]:
-    """Return the quarters of the last day. *minutes* are those of the last hour, in which four of them begin."""
+    """Return the last day by quarter hour. The last four are summed from *minutes*, the last hour's statistics."""
     newest = [_sum(list(group)) for _, group in groupby(minutes, _quarter_of)][-4:]
     return [*quarters_before(database, _quarter_of(newest[0])), *newest]
 
@@ -62,7 +62,7 @@ def _sum(times: Sequence[TimeStats]) -> TimeStats:
 
 
 def period(title: str, times: Sequence[TimeStats]) -> Period:
-    hours = [f"{local(time.at):%H:%M}" for time in times]
+    hours = [f"{to_local_time(time.at):%H:%M}" for time in times]
     done = [charts.Bar(time.done, format_count(time.done)) for time in times]
     failed = [charts.Bar(time.failed, format_count(time.failed)) for time in times]
     waited = [

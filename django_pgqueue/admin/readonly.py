@@ -1,4 +1,4 @@
-"""What the pages for jobs and workers share: they only show rows, and read them where the backend keeps them."""
+"""The base class of the admin pages: read-only by default, and bound to the database that stores the jobs."""
 
 from collections.abc import Callable
 from functools import wraps
@@ -18,8 +18,8 @@ from django_pgqueue.models import Job
 from django_pgqueue.models.managers import jobs_database
 
 
-def unsupported_text(alias: str) -> str:
-    """Return why the pages cannot use the database *alias*, or "" if they can."""
+def unsupported_database_message(alias: str) -> str:
+    """Return an explanation if the database *alias* is not PostgreSQL, otherwise ""."""
     if connections[alias].vendor == "postgresql":
         return ""
     text = gettext("Background jobs need PostgreSQL, but the database “%(alias)s” is %(vendor)s.")
@@ -28,9 +28,9 @@ def unsupported_text(alias: str) -> str:
 
 class ReadOnlyAdmin(admin.ModelAdmin):
     """
-    Shows rows, and lets nobody add, edit or delete them.
+    A model admin that denies adding, changing and deleting.
 
-    *using* is the database to read from. ``None`` means that of the first PgQueueBackend in TASKS.
+    *using* is the alias of the database to read. ``None`` selects that of the first PgQueueBackend in TASKS.
     """
 
     using: str | None = None
@@ -47,15 +47,15 @@ class ReadOnlyAdmin(admin.ModelAdmin):
         patterns = self.get_urls()
         for pattern in patterns:
             if isinstance(pattern, URLPattern):  # a subclass may add an include()
-                pattern.callback = self._on_postgresql(pattern.callback)
+                pattern.callback = self._require_postgresql(pattern.callback)
         return patterns
 
-    def _on_postgresql(self, view: Callable[..., Any]) -> Callable[..., Any]:
-        """Return *view*, replaced by an explanation in a project that uses SQLite for development, for example."""
+    def _require_postgresql(self, view: Callable[..., Any]) -> Callable[..., Any]:
+        """Wrap *view* to show an explanation on other databases, such as SQLite in development."""
 
         @wraps(view)
         def checked(request: HttpRequest, *args: Any, **kwargs: Any) -> Any:
-            if unsupported_text(self.database):
+            if unsupported_database_message(self.database):
                 return self.admin_site.admin_view(self._unsupported_view)(request)
             return view(request, *args, **kwargs)
 
@@ -63,11 +63,11 @@ class ReadOnlyAdmin(admin.ModelAdmin):
 
     def _unsupported_view(self, request: HttpRequest) -> HttpResponse:
         context = self.page_context(request, capfirst(self.opts.verbose_name_plural))
-        context["text"] = unsupported_text(self.database)
+        context["text"] = unsupported_database_message(self.database)
         return TemplateResponse(request, "admin/django_pgqueue/needs_postgresql.html", context)
 
     def page_context(self, request: HttpRequest, title: Any) -> dict[str, Any]:
-        """Return the context that a page of our own needs besides its contents."""
+        """Return the base template context for a custom admin page."""
         request.current_app = self.admin_site.name
         return {
             **self.admin_site.each_context(request),

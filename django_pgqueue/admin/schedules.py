@@ -1,10 +1,10 @@
 """
-Schedules: what runs when, what became of it, and those that people make here.
+The admin for schedules.
 
-A schedule of the code can be switched and run now, but not edited: the next deploy would undo it. Whoever may write
-schedules makes others of any task that the project has; what they write is checked as ``@schedule`` checks it.
+Schedules defined in code can be enabled, disabled and run, but not edited, because the next deploy would undo the edit.
+Users with the ``write_schedule`` permission can create schedules for any task; these are validated like ``@schedule``.
 
-No page writes how far a schedule has come, and of its definition only what was changed in the form is written.
+The admin never writes a schedule's progress, and saves only the fields that the form changed.
 """
 
 from collections.abc import Callable
@@ -31,20 +31,20 @@ from django_pgqueue.models import Job, Schedule
 from django_pgqueue.registry import import_task_modules, known_task_paths
 from django_pgqueue.schedules import Timing, stored_call, stored_keys
 
-from .job_detail import json_text, time_text
+from .job_detail import datetime_html, json_html
 from .readonly import ReadOnlyAdmin
 
 SHOWN_RUNS = 10
 
 
-class Verb(NamedTuple):
-    """What people do to a schedule. *do* returns a sentence about it, and how to show that."""
+class ScheduleAction(NamedTuple):
+    """An admin action for schedules. *run* returns a message and its level."""
 
     name: str
     permission: str
     button: Any
     history: Any
-    do: Callable[[Schedule], tuple[str, int]]
+    run: Callable[[Schedule], tuple[str, int]]
 
 
 def _switch(schedule: Schedule, *, on: bool) -> tuple[str, int]:
@@ -63,24 +63,26 @@ def _run_now(schedule: Schedule) -> tuple[str, int]:
     ) % values, messages.WARNING
 
 
-VERBS = {
-    verb.name: verb
-    for verb in (
-        Verb("switch_on", "switch", _("Enable"), _("Enabled."), lambda schedule: _switch(schedule, on=True)),
-        Verb("switch_off", "switch", _("Disable"), _("Disabled."), lambda schedule: _switch(schedule, on=False)),
-        Verb("run_now", "run", _("Run now"), _("Run manually."), _run_now),
+ACTIONS = {
+    action.name: action
+    for action in (
+        ScheduleAction("switch_on", "switch", _("Enable"), _("Enabled."), lambda schedule: _switch(schedule, on=True)),
+        ScheduleAction(
+            "switch_off", "switch", _("Disable"), _("Disabled."), lambda schedule: _switch(schedule, on=False)
+        ),
+        ScheduleAction("run_now", "run", _("Run now"), _("Run manually."), _run_now),
     )
 }
 
 
 class TaskInput(forms.TextInput):
-    """A line of text that proposes the tasks of the project."""
+    """A text input that suggests the project's task paths."""
 
     def render(self, name: str, value: Any, attrs: Any = None, renderer: Any = None) -> SafeString:
         _import_tasks_once()
-        proposals = format_html_join("", '<option value="{}"></option>', ((path,) for path in known_task_paths()))
-        line = super().render(name, value, {**(attrs or {}), "list": "pgqueue-tasks"}, renderer)
-        return format_html('{}<datalist id="pgqueue-tasks">{}</datalist>', line, proposals)
+        options = format_html_join("", '<option value="{}"></option>', ((path,) for path in known_task_paths()))
+        text_input = super().render(name, value, {**(attrs or {}), "list": "pgqueue-tasks"}, renderer)
+        return format_html('{}<datalist id="pgqueue-tasks">{}</datalist>', text_input, options)
 
 
 @cache
@@ -104,7 +106,7 @@ class ScheduleForm(forms.ModelForm):
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        if not self.fields:  # the page is only looked at
+        if not self.fields:  # view-only page
             return
         self.fields["name"].required = False
         self.fields["name"].help_text = _("Defaults to the task path.")
@@ -123,14 +125,14 @@ class ScheduleForm(forms.ModelForm):
 
     def _check_timing(self, values: dict[str, Any]) -> None:
         if bool(values["expression"]) == (values["every_seconds"] is not None):
-            return  # which the model refuses
+            return  # reported by the model's constraint
         try:
             Timing(values["expression"], values["every_seconds"], values["time_zone"]).check()
         except ValueError as error:
             self.add_error("expression" if values["expression"] else "every_seconds", str(error))
 
     def _check_call(self, values: dict[str, Any]) -> None:
-        """Check the arguments, and take from the task what a worker could not find out: how its jobs are routed."""
+        """Validate the arguments, and store the task's routing, which the scheduler cannot look up by itself."""
         try:
             task = registry.find(values["task_path"])
         except registry.UnknownTask as error:
@@ -150,8 +152,8 @@ class ScheduleForm(forms.ModelForm):
             keys = stored_keys(task, *call, values["tick_argument"])
         except (TypeError, ValueError) as error:
             self.add_error("args", str(error))
-        namesakes = Schedule.objects.filter(backend=backend.alias, name=values["name"]).exclude(pk=self.instance.pk)
-        if namesakes.exists():
+        duplicates = Schedule.objects.filter(backend=backend.alias, name=values["name"]).exclude(pk=self.instance.pk)
+        if duplicates.exists():
             self.add_error("name", _("A schedule with this name already exists."))
         self.routing = {
             "backend": backend.alias,
@@ -169,7 +171,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
     ordering = ("name",)
     search_fields = ("name", "task_path")
     sortable_by = ()
-    actions = tuple(VERBS)
+    actions = tuple(ACTIONS)
     readonly_fields = ("state", "runs", "next_runs", "last_run", "skipped", "source")
     code_fields = (
         "task_path",
@@ -190,7 +192,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         rows = super().get_queryset(request).select_related("progress")
         return rows.annotate(last_status=models.Subquery(jobs.values("status")))
 
-    # Who may do what
+    # Permissions
 
     def has_view_permission(self, request: HttpRequest, obj: Schedule | None = None) -> bool:
         return super().has_view_permission(request, obj) or self.has_write_permission(request)
@@ -202,7 +204,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         return self.has_write_permission(request) and (obj is None or obj.fingerprint is None)
 
     def has_delete_permission(self, request: HttpRequest, obj: Schedule | None = None) -> bool:
-        """One that the code has would come back."""
+        """Schedules that are still defined in code cannot be deleted; workers would recreate them."""
         is_in_code = obj is None or (obj.fingerprint is not None and obj.retired_at is None)
         return self.has_write_permission(request) and not is_in_code
 
@@ -215,45 +217,45 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def has_run_permission(self, request: HttpRequest) -> bool:
         return request.user.has_perm("django_pgqueue.run_schedule")
 
-    def may(self, request: HttpRequest, verb: Verb) -> bool:
-        return getattr(self, f"has_{verb.permission}_permission")(request)
+    def has_action_permission(self, request: HttpRequest, action: ScheduleAction) -> bool:
+        return getattr(self, f"has_{action.permission}_permission")(request)
 
-    # What people do
+    # Actions
 
     @admin.action(permissions=["switch"], description=_("Enable selected %(verbose_name_plural)s"))
     def switch_on(self, request: HttpRequest, queryset: models.QuerySet) -> None:
-        self._act(request, queryset, VERBS["switch_on"])
+        self._run_action(request, queryset, ACTIONS["switch_on"])
 
     @admin.action(permissions=["switch"], description=_("Disable selected %(verbose_name_plural)s"))
     def switch_off(self, request: HttpRequest, queryset: models.QuerySet) -> None:
-        self._act(request, queryset, VERBS["switch_off"])
+        self._run_action(request, queryset, ACTIONS["switch_off"])
 
     @admin.action(permissions=["run"], description=_("Run selected %(verbose_name_plural)s now"))
     def run_now(self, request: HttpRequest, queryset: models.QuerySet) -> None:
-        self._act(request, queryset, VERBS["run_now"])
+        self._run_action(request, queryset, ACTIONS["run_now"])
 
-    def _act(self, request: HttpRequest, schedules: Any, verb: Verb) -> None:
+    def _run_action(self, request: HttpRequest, schedules: Any, action: ScheduleAction) -> None:
         for schedule in schedules:
-            text, level = verb.do(schedule)
+            text, level = action.run(schedule)
             if level == messages.SUCCESS:
-                self.log_change(request, schedule, str(verb.history))
+                self.log_change(request, schedule, str(action.history))
             self.message_user(request, text, level)
 
     def get_urls(self) -> list[URLPattern]:
-        view = self.admin_site.admin_view(self.verb_view)
+        view = self.admin_site.admin_view(self.action_view)
         return [
             path(f"<int:schedule_id>/{name}/", view, {"name": name}, name=f"django_pgqueue_schedule_{name}")
-            for name in VERBS
+            for name in ACTIONS
         ] + super().get_urls()
 
-    def verb_view(self, request: HttpRequest, schedule_id: int, name: str) -> HttpResponse:
-        """Do the verb *name* to one schedule and go back to its page, which says what became of it."""
+    def action_view(self, request: HttpRequest, schedule_id: int, name: str) -> HttpResponse:
+        """Apply the action *name* to one schedule and redirect to its page."""
         if request.method != "POST":
             return HttpResponseNotAllowed(["POST"])
-        if not (self.has_view_permission(request) and self.may(request, VERBS[name])):
+        if not (self.has_view_permission(request) and self.has_action_permission(request, ACTIONS[name])):
             raise PermissionDenied
         schedule = self.get_object(request, str(schedule_id))
-        self._act(request, [] if schedule is None else [schedule], VERBS[name])
+        self._run_action(request, [] if schedule is None else [schedule], ACTIONS[name])
         return HttpResponseRedirect(self._url(schedule_id, "change"))
 
     def save_model(self, request: HttpRequest, obj: Schedule, form: Any, change: bool) -> None:
@@ -265,14 +267,14 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def _url(self, schedule_id: int, page: str) -> str:
         return reverse(f"admin:django_pgqueue_schedule_{page}", args=[schedule_id], current_app=self.admin_site.name)
 
-    # What they see
+    # Display
 
     def get_fieldsets(self, request: HttpRequest, obj: Schedule | None = None) -> Any:
         if obj is None:
             return [(None, {"fields": ScheduleForm.Meta.fields})]
-        shown = (None, {"fields": self.readonly_fields})
+        summary = (None, {"fields": self.readonly_fields})
         fields = ScheduleForm.Meta.fields if self.has_change_permission(request, obj) else self.code_fields
-        return [shown, (_("Definition"), {"fields": fields})]
+        return [summary, (_("Definition"), {"fields": fields})]
 
     def get_readonly_fields(self, request: HttpRequest, obj: Schedule | None = None) -> Any:
         return () if obj is None else (*self.readonly_fields, "shown_args", "shown_kwargs")
@@ -287,11 +289,11 @@ class ScheduleAdmin(ReadOnlyAdmin):
         obj: Any = None,
     ) -> HttpResponse:
         if obj is not None:
-            useless = {"switch_on"} if obj.is_enabled else {"switch_off"}
-            context["verbs"] = [
-                {"label": verb.button, "url": self._url(obj.pk, verb.name)}
-                for verb in VERBS.values()
-                if verb.name not in useless and self.may(request, verb)
+            inapplicable = {"switch_on"} if obj.is_enabled else {"switch_off"}
+            context["action_buttons"] = [
+                {"label": action.button, "url": self._url(obj.pk, action.name)}
+                for action in ACTIONS.values()
+                if action.name not in inapplicable and self.has_action_permission(request, action)
             ]
         return super().render_change_form(request, context, add, change, form_url, obj)
 
@@ -315,26 +317,26 @@ class ScheduleAdmin(ReadOnlyAdmin):
     @admin.display(description=_("next run"))
     def next_run(self, schedule: Schedule) -> SafeString | None:
         runs = schedule.next_runs(1)
-        return time_text(runs[0]) if runs else None
+        return datetime_html(runs[0]) if runs else None
 
     @admin.display(description=_("next runs"))
     def next_runs(self, schedule: Schedule) -> SafeString | None:
         runs = schedule.next_runs(SHOWN_RUNS)
-        return format_html_join("", "{}<br>", ((time_text(run),) for run in runs)) if runs else None
+        return format_html_join("", "{}<br>", ((datetime_html(run),) for run in runs)) if runs else None
 
     @admin.display(description=_("last run"))
     def last_run(self, schedule: Any) -> SafeString | None:
         progress = schedule.known_progress
         if progress is None or progress.last_job_id is None:
             return None
-        moment = "" if progress.last_at is None else time_text(progress.last_at)
+        timestamp = "" if progress.last_at is None else datetime_html(progress.last_at)
         if schedule.last_status is None:
-            return format_html("{} {}", moment, gettext("(job deleted)"))
+            return format_html("{} {}", timestamp, gettext("(job deleted)"))
         status = Status(schedule.last_status)
         url = reverse("admin:django_pgqueue_job_change", args=[progress.last_job_id], current_app=self.admin_site.name)
         return format_html(
             '{} <a href="{}">{}</a> <span class="pgqueue-state {}">{}</span>',
-            *(moment, url, gettext("job %(id)d") % {"id": progress.last_job_id}, status.value, status.label),
+            *(timestamp, url, gettext("job %(id)d") % {"id": progress.last_job_id}, status.value, status.label),
         )
 
     @admin.display(description=_("last skipped run"))
@@ -342,7 +344,7 @@ class ScheduleAdmin(ReadOnlyAdmin):
         progress = schedule.known_progress
         if progress is None or progress.skipped_at is None:
             return None
-        return format_html("{}: {}", time_text(progress.skipped_at), progress.get_skipped_for_display())
+        return format_html("{}: {}", datetime_html(progress.skipped_at), progress.get_skipped_for_display())
 
     @admin.display(description=_("defined in"))
     def source(self, schedule: Schedule) -> str:
@@ -350,8 +352,8 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("positional arguments"))
     def shown_args(self, schedule: Schedule) -> SafeString:
-        return json_text(schedule.args)
+        return json_html(schedule.args)
 
     @admin.display(description=_("keyword arguments"))
     def shown_kwargs(self, schedule: Schedule) -> SafeString:
-        return json_text(schedule.kwargs)
+        return json_html(schedule.kwargs)

@@ -1,8 +1,8 @@
 """
-Find the lines of a traceback that are about the project's own code, which people look for first.
+Split a traceback into project frames and library frames, so that the admin can highlight the former.
 
-A frame is the project's own if its file is not under ``site-packages`` or ``dist-packages``, nor in Python's library or
-this package. That is decided from the text alone, because it may come from a machine with other paths.
+A frame belongs to the project unless its file is in ``site-packages``, ``dist-packages``, the standard library or this
+package. Only the text is used, because the traceback may come from a host with different paths.
 """
 
 import re
@@ -18,14 +18,14 @@ LIBRARY_ROOTS = (f"{sysconfig.get_path('stdlib')}/", f"{Path(__file__).resolve()
 
 
 class Part(NamedTuple):
-    """Successive lines of a traceback. *is_own* says whether they are about the project's own code."""
+    """Consecutive lines of a traceback. *is_own* is true for frames in the project's code."""
 
     text: str
     is_own: bool
 
 
 def parts(traceback: str) -> list[Part]:
-    """Cut *traceback* wherever lines about the project's own code begin or end."""
+    """Split *traceback* at each boundary between project frames and other lines."""
     lines = _lines(traceback.splitlines(keepends=True))
     return [
         Part("".join(line for line, _is_own in group), is_own) for is_own, group in groupby(lines, lambda pair: pair[1])
@@ -38,11 +38,11 @@ def is_own_file(path: str) -> bool:
 
 
 def _lines(lines: list[str]) -> Iterator[tuple[str, bool]]:
-    """Yield each line, and whether it is the head of a frame of the project's own or is indented below one."""
-    is_own, deeper = False, None
+    """Yield each line and whether it belongs to a project frame, as its header or its indented source."""
+    is_own, body_indent = False, None
     for line in lines:
         if frame := FRAME.match(line):
-            is_own, deeper = is_own_file(frame["file"]), f"{frame['margin']}  "
-        elif deeper is None or not line.startswith(deeper):
-            is_own, deeper = False, None
+            is_own, body_indent = is_own_file(frame["file"]), f"{frame['margin']}  "
+        elif body_indent is None or not line.startswith(body_indent):
+            is_own, body_indent = False, None
         yield line, is_own

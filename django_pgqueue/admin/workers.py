@@ -19,7 +19,7 @@ from .readonly import ReadOnlyAdmin
 
 @admin.register(Worker)
 class WorkerAdmin(ReadOnlyAdmin):
-    list_display = ("name", "is_alive", "hostname", "queues", "concurrency", "started", "seen", "turned")
+    list_display = ("name", "is_alive", "hostname", "queues", "concurrency", "started", "seen", "last_iteration")
     ordering = ("name",)
     fields = (
         "name",
@@ -31,9 +31,9 @@ class WorkerAdmin(ReadOnlyAdmin):
         "concurrency",
         "started",
         "seen",
-        "turned",
+        "last_iteration",
     )
-    readonly_fields = ("is_alive", "started", "seen", "turned")
+    readonly_fields = ("is_alive", "started", "seen", "last_iteration")
 
     def get_queryset(self, request: HttpRequest) -> models.QuerySet:
         alive = Q(seen_at__gt=ClockTimestamp() - timedelta(seconds=SILENT_AFTER_SECONDS))
@@ -41,17 +41,17 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("alive"), boolean=True)
     def is_alive(self, worker: Any) -> bool:
-        """Whether the worker has reported recently, as for the health checks. One that was killed leaves its row."""
+        """Whether the worker sent a heartbeat recently, as in the health checks. Killed workers leave their row."""
         return worker.is_alive
 
     @admin.display(description=_("started at"), ordering="started_at")
     def started(self, worker: Worker) -> str:
-        return job_detail.time_text(worker.started_at)
+        return job_detail.datetime_html(worker.started_at)
 
     @admin.display(description=_("last heartbeat at"), ordering="seen_at")
     def seen(self, worker: Worker) -> str:
-        return job_detail.time_text(worker.seen_at)
+        return job_detail.datetime_html(worker.seen_at)
 
     @admin.display(description=_("last loop iteration at"), ordering="turned_at")
-    def turned(self, worker: Worker) -> str | None:
-        return None if worker.turned_at is None else job_detail.time_text(worker.turned_at)
+    def last_iteration(self, worker: Worker) -> str | None:
+        return None if worker.turned_at is None else job_detail.datetime_html(worker.turned_at)

@@ -1,4 +1,4 @@
-"""What all commands need: the backend that ``--backend`` names, and its queues."""
+"""Validate the ``--backend`` and ``--queue`` options that the commands share."""
 
 from collections.abc import Set as AbstractSet
 
@@ -10,8 +10,8 @@ from django_pgqueue.backend import PgQueueBackend, our_backends
 from django_pgqueue.compat import task_backends
 
 
-def backend_named(alias: str) -> PgQueueBackend:
-    """Return our backend *alias*. Raises ``CommandError`` if there is none, or if options in TASKS are wrong."""
+def get_backend(alias: str) -> PgQueueBackend:
+    """Return the backend *alias*. Raises ``CommandError`` if it is not a correctly configured PgQueueBackend."""
     if alias not in task_backends:
         raise CommandError(f"There is no backend {alias!r} in TASKS. Choices are: {', '.join(sorted(task_backends))}.")
     backend = task_backends[alias]
@@ -19,7 +19,7 @@ def backend_named(alias: str) -> PgQueueBackend:
         raise CommandError(f"TASKS[{alias!r}] is {type(backend).__name__}; this command needs PgQueueBackend.")
     try:
         for each in (backend, *our_backends()):
-            each.settings  # noqa: B018 (raises if its options are wrong, as the system checks would)
+            each.settings  # noqa: B018 (validates the options, as the system checks do)
     except ImproperlyConfigured as error:
         raise CommandError(str(error)) from error
     if backend.database not in connections.settings:
@@ -28,7 +28,7 @@ def backend_named(alias: str) -> PgQueueBackend:
 
 
 def check_queues(backend: PgQueueBackend, named: AbstractSet[str]) -> None:
-    """Raise ``CommandError`` if one of the *named* queues is not in QUEUES of *backend*. Without QUEUES, all are."""
+    """Raise ``CommandError`` if *named* has a queue that is not in QUEUES. An empty QUEUES allows any name."""
     unknown = sorted(named - backend.queues) if backend.queues else []
     if unknown:
         raise CommandError(

@@ -1,4 +1,4 @@
-"""What ``manage.py pgqueue`` does with schedules, and the enqueue of a single job, for users of cron."""
+"""The ``schedules`` and ``enqueue`` subcommands of ``manage.py pgqueue``. The latter suits an external cron."""
 
 import argparse
 import json
@@ -17,18 +17,20 @@ from django_pgqueue.models import Schedule
 SWITCHES = {"on": True, "off": False}
 
 
-def add_arguments(verbs: Any) -> list[CommandParser]:
-    """Add the verbs to the subparsers *verbs*; return their parsers."""
-    listing = verbs.add_parser("schedules", help="list, enable, disable or run schedules")
+def add_arguments(subparsers: Any) -> list[CommandParser]:
+    """Add the subcommands and return their parsers."""
+    schedules_parser = subparsers.add_parser("schedules", help="list, enable, disable or run schedules")
     for flag, text in (
         ("on", "enable this schedule"),
         ("off", "disable this schedule"),
         ("run", "run this schedule now"),
     ):
-        listing.add_argument(f"--{flag}", action="append", default=[], metavar="NAME", help=f"{text}; may be repeated")
-    enqueuing = verbs.add_parser("enqueue", help="enqueue a job")
-    enqueuing.add_argument("task", metavar="TASK", help="dotted path of the task, such as shop.tasks.sync_stock")
-    enqueuing.add_argument(
+        schedules_parser.add_argument(
+            f"--{flag}", action="append", default=[], metavar="NAME", help=f"{text}; may be repeated"
+        )
+    enqueue_parser = subparsers.add_parser("enqueue", help="enqueue a job")
+    enqueue_parser.add_argument("task", metavar="TASK", help="dotted path of the task, such as shop.tasks.sync_stock")
+    enqueue_parser.add_argument(
         "--args",
         dest="call_args",
         type=_json(list),
@@ -36,7 +38,7 @@ def add_arguments(verbs: Any) -> list[CommandParser]:
         metavar="JSON",
         help="positional arguments, as a JSON array",
     )
-    enqueuing.add_argument(
+    enqueue_parser.add_argument(
         "--kwargs",
         dest="call_kwargs",
         type=_json(dict),
@@ -44,11 +46,11 @@ def add_arguments(verbs: Any) -> list[CommandParser]:
         metavar="JSON",
         help="keyword arguments, as a JSON object",
     )
-    return [listing, enqueuing]
+    return [schedules_parser, enqueue_parser]
 
 
-def act(backend: PgQueueBackend, options: dict[str, Any]) -> list[dict[str, Any]]:
-    """Do to schedules what *options* say; return what there is to say about each."""
+def run(backend: PgQueueBackend, options: dict[str, Any]) -> list[dict[str, Any]]:
+    """Apply ``--on``, ``--off`` and ``--run``, and return an output row for each schedule."""
     schedules = Schedule.objects.using(backend.database).filter(backend=backend.alias).select_related("progress")
     for flag in ("on", "off", "run"):
         for name in options[flag]:
@@ -64,7 +66,7 @@ def act(backend: PgQueueBackend, options: dict[str, Any]) -> list[dict[str, Any]
 
 
 def enqueue(options: dict[str, Any]) -> dict[str, Any]:
-    """Enqueue a job of the task that is named, and return what there is to say about it."""
+    """Enqueue a job for the named task and return its output row."""
     try:
         result = registry.find(options["task"]).enqueue(*options["call_args"], **options["call_kwargs"])
     except (registry.UnknownTask, InvalidTask, ImproperlyConfigured, JobKeyHeld, TypeError, ValueError) as error:
@@ -86,13 +88,13 @@ def _row(schedule: Schedule) -> dict[str, Any]:
         state = "retired"
     elif progress is not None and progress.problem:
         state = "problem"
-    following = runs[0].isoformat(timespec="seconds") if runs else ""
+    next_run = runs[0].isoformat(timespec="seconds") if runs else ""
     return {
-        "text": f"{state:<8} {following:<25} {schedule.name}: {schedule.timing.words}",
+        "text": f"{state:<8} {next_run:<25} {schedule.name}: {schedule.timing.words}",
         "name": schedule.name,
         "state": state,
         "runs": schedule.timing.words,
-        "next": following,
+        "next": next_run,
         "last_job_id": None if progress is None else progress.last_job_id,
         "problem": "" if progress is None else progress.problem,
     }

@@ -1,4 +1,4 @@
-"""What ``manage.py pgqueue stats`` prints: `Job.objects.stats()` as tables, or as JSON."""
+"""The ``stats`` subcommand of ``manage.py pgqueue``: `Job.objects.stats()` as tables or JSON."""
 
 import math
 from collections.abc import Sequence
@@ -11,16 +11,16 @@ from django_pgqueue.core.formatting import format_count, format_duration
 from django_pgqueue.core.text import escape_line
 from django_pgqueue.models.stats import MAX_HOURS, QueueStats, Stats, TaskStats
 
-SHARE = 0.95  # of the attempts in a table
+QUANTILE = 0.95  # shown in the waited and ran columns
 WATCH_SECONDS = 2.0
-CLEAR = "\x1b[H\x1b[J"  # the cursor to the first line, and nothing below it
+CLEAR = "\x1b[H\x1b[J"  # move the cursor home and clear the screen
 
-_ENDED = ("done", "retried", "failed", "waited", "ran")
+_ATTEMPT_COLUMNS = ("done", "retried", "failed", "waited", "ran")
 
 
-def add_arguments(verbs: Any) -> list[CommandParser]:
-    """Add the verb to the subparsers *verbs*; return its parser."""
-    parser = verbs.add_parser("stats", help="show queue sizes and recent job statistics")
+def add_arguments(subparsers: Any) -> list[CommandParser]:
+    """Add the subcommand and return its parser."""
+    parser = subparsers.add_parser("stats", help="show queue sizes and recent job statistics")
     parser.add_argument("--hours", type=int, default=1, metavar="N", help=f"1 to {MAX_HOURS} hours (default: 1)")
     parser.add_argument("--watch", action="store_true", help="refresh every two seconds until interrupted")
     return [parser]
@@ -34,18 +34,19 @@ def as_json(stats: Stats) -> dict[str, Any]:
 
 
 def as_text(stats: Stats, hours: int) -> str:
-    """Return a table of queues, and one of tasks."""
+    """Return a table of queues followed by a table of tasks."""
     period = "the last hour" if hours == 1 else f"the last {hours} hours"
     lines = [
         f"{stats.at:%Y-%m-%d %H:%M:%S %Z}; done, retried and failed in {period}.",
-        f"The waited and ran columns are upper bounds for {SHARE:.0%} of attempts.",
+        f"The waited and ran columns are upper bounds for {QUANTILE:.0%} of attempts.",
         "",
         *_table(
-            ("queue", "due", "oldest", "blocked", "running", "slots", "dead", *_ENDED), map(_queue_cells, stats.queues)
+            ("queue", "due", "oldest", "blocked", "running", "slots", "dead", *_ATTEMPT_COLUMNS),
+            map(_queue_cells, stats.queues),
         ),
     ]
     if stats.tasks:
-        lines += ["", *_table(("task", "queue", *_ENDED), map(_task_cells, stats.tasks))]
+        lines += ["", *_table(("task", "queue", *_ATTEMPT_COLUMNS), map(_task_cells, stats.tasks))]
     return "\n".join(lines)
 
 
@@ -59,15 +60,15 @@ def _queue_cells(queue: QueueStats) -> list[str]:
         format_count(queue.running),
         str(queue.slots),
         format_count(queue.dead_letters),
-        *_ended_cells(queue),
+        *_attempt_cells(queue),
     ]
 
 
 def _task_cells(task: TaskStats) -> list[str]:
-    return [task.task_path, task.queue_name, *_ended_cells(task)]
+    return [task.task_path, task.queue_name, *_attempt_cells(task)]
 
 
-def _ended_cells(row: QueueStats | TaskStats) -> list[str]:
+def _attempt_cells(row: QueueStats | TaskStats) -> list[str]:
     return [
         *(format_count(count) for count in (row.done, row.retried, row.failed)),
         *map(_quantile_cell, (row.waited, row.ran)),
@@ -75,21 +76,21 @@ def _ended_cells(row: QueueStats | TaskStats) -> list[str]:
 
 
 def _quantile_cell(histogram: Histogram) -> str:
-    seconds = histogram.quantile(SHARE)
+    seconds = histogram.quantile(QUANTILE)
     if seconds is None:
         return ""
     return f"> {format_duration(BUCKET_BOUNDS[-2])}" if math.isinf(seconds) else format_duration(seconds)
 
 
 def _table(titles: Sequence[str], rows: Any) -> list[str]:
-    """Return the lines of a table. Texts are on the left of their columns, and numbers on the right."""
+    """Return the lines of a table with left-aligned names and right-aligned numbers."""
     cells = [list(titles), *([*map(escape_line, row)] for row in rows)]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
-    texts = {place for place, title in enumerate(titles) if title in ("queue", "task")}
+    left_aligned = {index for index, title in enumerate(titles) if title in ("queue", "task")}
     return [
         "  ".join(
-            cell.ljust(width) if place in texts else cell.rjust(width)
-            for place, (cell, width) in enumerate(zip(row, widths, strict=True))
+            cell.ljust(width) if index in left_aligned else cell.rjust(width)
+            for index, (cell, width) in enumerate(zip(row, widths, strict=True))
         ).rstrip()
         for row in cells
     ]
@@ -100,7 +101,7 @@ def _as_object(row: Any) -> dict[str, Any]:
 
 
 def _durations(histogram: Histogram) -> dict[str, Any]:
-    """Return the durations in seconds, ``None`` if there are none or JSON has no number for them."""
+    """Summarize *histogram* in seconds. Missing and infinite quantiles become ``None``."""
     quantiles = {"median": histogram.quantile(0.5), "p95": histogram.quantile(0.95)}
     return {
         "count": histogram.count,

@@ -1,11 +1,11 @@
 """
-What is in the queues now, and what became of the jobs of the last hours: `Job.objects.stats()`.
+The result types and implementation of `Job.objects.stats()`.
 
-Done jobs are deleted after a while, and there may be millions. So what has ended is read from the figures that workers
-append (`figures`), and what is there now from indexes, up to COUNT_LIMIT rows.
+Done jobs can number in the millions and are eventually pruned, so finished attempts are read from the counters that
+workers append (`core.counters`). The current queue sizes are counted through indexes, up to COUNT_LIMIT rows.
 
-Dead letters are counted in both. A worker that is killed takes the figures of its last minute with it, and the index
-lacks dead letters that somebody has requeued or discarded. For each task in a queue the source counts that has more.
+Failures appear in both sources, and each can be too low: a killed worker loses its last minute of counters, and the
+index omits dead letters that were requeued or discarded. For each task and queue, the higher number is used.
 """
 
 import json
@@ -19,22 +19,23 @@ from django_pgqueue.core.counters import Counts, Histogram, Row, TaskCounters
 from django_pgqueue.core.formatting import DAY, HOUR, MINUTE, capped
 from django_pgqueue.core.formatting import AtLeast as AtLeast
 from django_pgqueue.core.formatting import format_count as format_count
-from django_pgqueue.db import statistics as statements
+from django_pgqueue.db import statistics
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.statistics import COUNT_LIMIT, QueueNow
 from django_pgqueue.functions import to_datetime
 
 QUARTER = 15 * MINUTE
-MAX_HOURS = 28 * 24  # how long figures are kept
+MAX_HOURS = 28 * 24  # retention period of the counters
 
 
 class QueueStats(NamedTuple):
     """
-    A queue. *due*, *blocked*, *running* and *dead_letters* say what is there now. They are `AtLeast` where counting has
-    stopped.
+    Statistics of one queue.
 
-    *due* jobs could start now, the first of them for *oldest_seconds*. *blocked* ones are due, but wait for their order
-    or limit. *slots* are those of all live workers that serve the queue. The others say what has ended in the period.
+    *due*, *blocked*, *running* and *dead_letters* are current job counts, and are `AtLeast` if counting stopped at its
+    limit. *due* jobs are ready to run; the oldest has waited for *oldest_seconds*. *blocked* jobs are due but held back
+    by an order key or a limit. *slots* is the total of all live workers that serve the queue. *done*, *retried*,
+    *failed*, *waited* and *ran* describe the attempts that finished in the period.
     """
 
     queue_name: str
@@ -55,7 +56,7 @@ class QueueStats(NamedTuple):
 
 
 class TaskStats(NamedTuple):
-    """What has ended in the period, of one task in one queue."""
+    """The attempts of one task in one queue that finished in the period."""
 
     queue_name: str
     task_path: str
@@ -67,7 +68,7 @@ class TaskStats(NamedTuple):
 
 
 class TimeStats(NamedTuple):
-    """What has ended in the step that begins *at* that moment."""
+    """The attempts that finished in the time step starting *at*."""
 
     at: datetime
     done: int
@@ -79,8 +80,10 @@ class TimeStats(NamedTuple):
 
 class Stats(NamedTuple):
     """
-    *at* is the database's clock. *queues* are sorted by name; *tasks* have the most failures, then the most work,
-    first; *times* are without gaps, the oldest first.
+    The result of `Job.objects.stats()`, taken *at* this time by the database clock.
+
+    *queues* is sorted by name. *tasks* is sorted by failures, then by total run time, both descending. *times* is in
+    chronological order and has no gaps.
     """
 
     at: datetime
@@ -89,54 +92,57 @@ class Stats(NamedTuple):
     times: list[TimeStats]
 
 
-def step_of(hours: int) -> int:
-    """Return the seconds of a step in a period of so many *hours*."""
+def step_seconds(hours: int) -> int:
+    """Return the length of a time step for a period of *hours*."""
     return MINUTE if hours <= 2 else QUARTER if hours <= 48 else HOUR
 
 
 def read(connection: Connection, hours: int, queue_names: Iterable[str] = ()) -> Stats:
-    """Return the stats of the last *hours*. The queues in *queue_names* are among them even if nothing is there."""
-    step = step_of(hours)
-    now = statements.clock(connection)
-    last = int(now // step)  # steps are numbered from 1970 on
+    """Return the statistics of the last *hours*. The queues in *queue_names* are included even if empty."""
+    step = step_seconds(hours)
+    now = statistics.clock(connection)
+    last = int(now // step)  # steps are numbered from the Unix epoch
     first = last + 1 - hours * HOUR // step
-    ended = _Ended(statements.appended_since(connection, first * step), step)
-    ended.compare(statements.failed_since(connection, first * step, step))
+    finished = _FinishedAttempts(statistics.appended_since(connection, first * step), step)
+    finished.reconcile_failures(statistics.failed_since(connection, first * step, step))
     return Stats(
         to_datetime(now),
-        _queues(connection, ended.by_queue(), queue_names),
+        _queues(connection, finished.by_queue(), queue_names),
         sorted(
-            (TaskStats(*key, *_values(counts)) for key, counts in ended.by_task.items()),
+            (TaskStats(*key, *_values(counts)) for key, counts in finished.by_task.items()),
             key=lambda task: (-task.failed, -task.ran.seconds, task.queue_name, task.task_path),
         ),
-        [TimeStats(to_datetime(number * step), *_values(ended.by_step[number])) for number in range(first, last + 1)],
+        [
+            TimeStats(to_datetime(number * step), *_values(finished.by_step[number]))
+            for number in range(first, last + 1)
+        ],
     )
 
 
 def counted_today(connection: Connection) -> TaskCounters:
     """See `JobManager.counted_today`."""
-    now = statements.clock(connection)
-    figures = TaskCounters()
-    for key, counts in _Ended(statements.appended_since(connection, now - now % DAY), DAY).by_task.items():
-        figures.of(*key).add(counts)
-    return figures
+    now = statistics.clock(connection)
+    counters = TaskCounters()
+    for key, counts in _FinishedAttempts(statistics.appended_since(connection, now - now % DAY), DAY).by_task.items():
+        counters.of(*key).add(counts)
+    return counters
 
 
 def _parse(text: str) -> tuple[list[Row], Counts]:
-    """Return the rows in *text* and their sum. Nobody may change them."""
+    """Return the rows in *text* and their sum. The result may be cached; do not modify it."""
     rows = json.loads(text)
     return rows, Counts.of(rows)
 
 
-# The overview asks for the last hour every few seconds, and all but the newest figures are those of the time before.
+# The overview reads the last hour every few seconds, and only the newest counters differ between reads.
 _parse_minute = lru_cache(maxsize=128)(_parse)
 
 
-class _Ended:
-    """What has ended in the period: *by_task*, which is by queue and task, and *by_step*."""
+class _FinishedAttempts:
+    """The counters of a period, summed *by_task* (keyed by queue and task) and *by_step*."""
 
     def __init__(self, appended: Iterable[tuple[float, str]], step: int) -> None:
-        self._rows: dict[tuple[str, str], list[tuple[int, Row]]] = defaultdict(list)  # each with the number of its step
+        self._rows: dict[tuple[str, str], list[tuple[int, Row]]] = defaultdict(list)  # with their step numbers
         self.by_step: dict[int, Counts] = defaultdict(Counts)
         parse = _parse_minute if step == MINUTE else _parse
         for at, text in appended:
@@ -149,8 +155,8 @@ class _Ended:
             Counts, {key: Counts.of([row for _, row in rows]) for key, rows in self._rows.items()}
         )
 
-    def compare(self, dead_letters: Iterable[tuple[str, str, int, int]]) -> None:
-        """Take the numbers of *dead_letters*, as `failed_since` returns them, where they are more than was counted."""
+    def reconcile_failures(self, dead_letters: Iterable[tuple[str, str, int, int]]) -> None:
+        """Use the *dead_letters* counts from `failed_since` for tasks where they exceed the counters."""
         found: dict[tuple[str, str], dict[int, int]] = defaultdict(dict)
         for queue_name, task_path, number, count in dead_letters:
             found[queue_name, task_path][number] = count
@@ -170,20 +176,20 @@ class _Ended:
 
 
 def empty_queue(connection: Connection, name: str) -> QueueStats:
-    """Return the statistics of a queue in which nothing has ended lately."""
+    """Return the statistics of a queue with no recently finished attempts."""
     return next(queue for queue in _queues(connection, {}, [name]) if queue.queue_name == name)
 
 
-def _queues(connection: Connection, ended: dict[str, Counts], queue_names: Iterable[str]) -> list[QueueStats]:
-    now = {queue.queue_name: queue for queue in statements.queues_now(connection)}
-    served = statements.served(connection, [*queue_names, *now, *ended])
+def _queues(connection: Connection, finished: dict[str, Counts], queue_names: Iterable[str]) -> list[QueueStats]:
+    now = {queue.queue_name: queue for queue in statistics.queues_now(connection)}
+    served = statistics.served(connection, [*queue_names, *now, *finished])
     return [
         QueueStats._make(
             (
                 name,
-                *_present(now.get(name)),
+                *_current_values(now.get(name)),
                 *service,
-                *_values(ended.get(name) or Counts()),
+                *_values(finished.get(name) or Counts()),
                 capped(now[name].blocked, COUNT_LIMIT) if name in now else 0,
             )
         )
@@ -191,7 +197,7 @@ def _queues(connection: Connection, ended: dict[str, Counts], queue_names: Itera
     ]
 
 
-def _present(queue: QueueNow | None) -> tuple[Any, ...]:
+def _current_values(queue: QueueNow | None) -> tuple[Any, ...]:
     if queue is None:
         return 0, None, 0, 0, None
     due, running, dead_letters = (

@@ -1,7 +1,7 @@
 """
-What a good DBA would look at when nothing seems wrong: ``manage.py pgqueue doctor``.
+The checks behind ``manage.py pgqueue doctor``: schema, vacuum, indexes, connections and task compatibility.
 
-The findings are for a terminal, and so in English. Each says what to do.
+They add to the problems from `find_problems`. Their messages appear only in a terminal and are not translated.
 """
 
 import time
@@ -20,28 +20,28 @@ from django_pgqueue.db.diagnostics import Call, Holder, Settings, Table
 from django_pgqueue.db.locks import Session
 from django_pgqueue.db.reconnect import migrate_command
 from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.problems.detection import find_problems, reading
-from django_pgqueue.problems.locks import holder_text
+from django_pgqueue.problems.detection import find_problems, read_transaction
+from django_pgqueue.problems.locks import describe_session
 from django_pgqueue.problems.problem import Problem, Severity, quoted
 from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS, serves
 
-MANY_DEAD_ROWS = 10_000  # fewer are no reason to look for who keeps them
+MANY_DEAD_ROWS = 10_000  # below this, old snapshots are not reported
 OLD_SNAPSHOT_SECONDS = 300.0
 CLOCK_SKEW_SECONDS = 2.0
-LONG_WAIT_SECONDS = 60.0  # while no job waits so long, free slots are a reserve
-BIG_BYTES = 100 * 1024**2  # what is smaller may be as bloated as it likes
-BLOATED_ROW_BYTES = 10_000  # longer values are stored elsewhere
+LONG_WAIT_SECONDS = 60.0  # with shorter waits, free slots count as spare capacity
+MIN_BLOAT_BYTES = 100 * 1024**2  # smaller tables and indexes are not checked for bloat
+BLOATED_ROW_BYTES = 10_000  # larger values are moved to TOAST
 BLOATED_ENTRY_BYTES = 500
 
 
 def examine(alias: str) -> list[Problem]:
-    """Return what is wrong, or will be, with the queue in the database *alias*: the worst first."""
+    """Return the current and potential problems in the database *alias*, most severe first."""
     if missing := list(_migrations(alias)) or list(_missing_sql(alias)):
-        return missing  # the other questions need the tables and views
+        return missing  # the other checks need the tables and views
     found = [problem for problem in find_problems(alias) if problem.severity != Severity.SUCCESS]
     if any(problem.kind == "locked_tables" for problem in found):
         return found
-    with reading(alias) as connection:
+    with read_transaction(alias) as connection:
         before = time.time()
         settings = diagnostics.settings(connection)
         after = time.time()
@@ -60,14 +60,14 @@ def examine(alias: str) -> list[Problem]:
 
 
 def examine_tasks(alias: str) -> list[Problem]:
-    """Return the jobs that this release of the project cannot run: their task is gone, or takes other arguments."""
-    with reading(alias) as connection:
+    """Return a problem for jobs that the current code cannot run, because their task was removed or changed."""
+    with read_transaction(alias) as connection:
         calls = diagnostics.calls(connection)
-    return [_unfit(call, reason) for call in calls if (reason := _why_not(call))]
+    return [_incompatible_jobs(call, reason) for call in calls if (reason := _incompatibility(call))]
 
 
-def _why_not(call: Call) -> str:
-    """Return why this release cannot run jobs that call their task like this, or ""."""
+def _incompatibility(call: Call) -> str:
+    """Return why the current code cannot run *call*, or "" if it can."""
     try:
         task = registry.find(call.task_path)
         check_call(task.func, task.takes_context, [None] * call.positional, dict.fromkeys(call.names))
@@ -76,7 +76,7 @@ def _why_not(call: Call) -> str:
     return ""
 
 
-def _unfit(call: Call, reason: str) -> Problem:
+def _incompatible_jobs(call: Call, reason: str) -> Problem:
     count = "1 job" if call.jobs == 1 else f"{call.jobs} jobs"
     return Problem(
         "unfit_job",
@@ -164,7 +164,7 @@ def _tables(tables: list[Table]) -> Iterator[Problem]:
                 "If this report names no session, slot or standby that is blocking vacuum, autovacuum is too slow. "
                 "Lower autovacuum_vacuum_cost_delay or raise autovacuum_max_workers.",
             )
-        elif table.size > BIG_BYTES and table.size > BLOATED_ROW_BYTES * (table.live + table.dead):
+        elif table.size > MIN_BLOAT_BYTES and table.size > BLOATED_ROW_BYTES * (table.live + table.dead):
             yield Problem(
                 "bloat",
                 Severity.WARNING,
@@ -175,7 +175,7 @@ def _tables(tables: list[Table]) -> Iterator[Problem]:
 
 
 def _vacuum(connection: Connection, settings: Settings, tables: list[Table]) -> Iterator[Problem]:
-    """Yield who holds vacuum back, but only if there are dead rows that it could remove."""
+    """Yield a problem for each old snapshot that holds back vacuum, if enough dead rows have accumulated."""
     dead = sum(table.dead for table in tables)
     if dead < MANY_DEAD_ROWS:
         return
@@ -188,12 +188,12 @@ def _vacuum(connection: Connection, settings: Settings, tables: list[Table]) -> 
 
 
 def _holder(holder: Holder) -> tuple[str, str]:
-    """Return who keeps an old snapshot, and what to do about it."""
+    """Return a description of the holder of an old snapshot, and a remedy."""
     match holder.kind:
         case "session":
             session = Session(holder.pid, holder.name, holder.state, holder.seconds)
             return (
-                f"{holder_text(session)} may still see them.",
+                f"{describe_session(session)} may still see them.",
                 f"If the session is not needed, terminate it: SELECT pg_terminate_backend({holder.pid}). To prevent "
                 "this, set idle_in_transaction_session_timeout.",
             )
@@ -216,8 +216,8 @@ def _holder(holder: Holder) -> tuple[str, str]:
 def _indexes(connection: Connection) -> Iterator[Problem]:
     indexes = diagnostics.indexes(connection)
     names = {index.name.rpartition(".")[2] for index in indexes}
-    ours = {index.name for model in (Job, JobAttempt) for index in model._meta.indexes}
-    ours |= {constraint.name for model in (Job, JobAttempt) for constraint in model._meta.constraints}
+    expected = {index.name for model in (Job, JobAttempt) for index in model._meta.indexes}
+    expected |= {constraint.name for model in (Job, JobAttempt) for constraint in model._meta.constraints}
     for name in sorted({index.name for index in Job._meta.indexes} - names):
         yield Problem(
             "missing_index",
@@ -235,7 +235,7 @@ def _indexes(connection: Connection) -> Iterator[Problem]:
                 f"The index {index.name} is invalid. PostgreSQL maintains it but cannot use it.",
                 f"REINDEX INDEX CONCURRENTLY {index.name}",
             )
-        elif name not in ours and not name.endswith("_pkey") and not index.scans:
+        elif name not in expected and not name.endswith("_pkey") and not index.scans:
             yield Problem(
                 "unused_index",
                 Severity.INFO,
@@ -243,7 +243,7 @@ def _indexes(connection: Connection) -> Iterator[Problem]:
                 "every job.",
                 f"DROP INDEX CONCURRENTLY {index.name}",
             )
-        elif index.size > BIG_BYTES and index.size > BLOATED_ENTRY_BYTES * index.entries:
+        elif index.size > MIN_BLOAT_BYTES and index.size > BLOATED_ENTRY_BYTES * index.entries:
             yield Problem(
                 "bloat",
                 Severity.WARNING,
@@ -270,7 +270,7 @@ def _connections(connection: Connection) -> Iterator[Problem]:
 
 
 def _unused_slots(connection: Connection, alias: str) -> Iterator[Problem]:
-    """Yield the workers that have free slots while jobs wait in a queue which they do not serve."""
+    """Yield a problem for each worker that has free slots while jobs wait in a queue it does not serve."""
     waits = {
         queue.queue_name: seconds
         for queue in Job.objects.db_manager(alias).stats().queues

@@ -1,15 +1,15 @@
 """
-Health checks: whether jobs are being run, as far as the database tells.
+The health checks behind ``manage.py pgqueue_health``.
 
-`run_checks` returns the checks below. One that fails says what is wrong and what to do, in the words of `problems`. The
-answer takes at most ANSWER_SECONDS, also if the database is away or its tables are locked.
+`run_checks` returns within DEADLINE_SECONDS, even if the database is unavailable or its tables are locked. A failed
+check carries the message and remedy from `problems`.
 
-    database   the database answers, and has the tables
-    paused     which queues people have paused; this is never wrong, and their jobs do not wait
-    workers    every queue has a live worker that serves it
-    loops      the control loops of all live workers are turning
-    jobs       no job has been available for too long, has a task that no worker knows, waits for a worker whose slots
-               all hang or for the end of an outage, or has a row that the database refuses to write
+    database   The database is reachable and has the tables.
+    paused     Lists a paused queue. It always passes, and the queue's jobs do not count as waiting.
+    workers    Every queue has a live worker.
+    loops      The control loops of all live workers are running.
+    jobs       No job has waited too long, has an unknown task, is held up by stuck slots or an outage, or has a
+               row that the database refuses to update.
 """
 
 import os
@@ -30,26 +30,26 @@ from django_pgqueue.db.health import ReportedWorker
 from django_pgqueue.db.locks import table_lockers
 from django_pgqueue.db.paused_queues import Pause, pauses
 from django_pgqueue.db.reconnect import describe
-from django_pgqueue.problems.detection import problems_of
+from django_pgqueue.problems.detection import queue_problems
 from django_pgqueue.problems.facts import NO_JOBS, JobFacts
-from django_pgqueue.problems.locks import holder_text
+from django_pgqueue.problems.locks import describe_session
 from django_pgqueue.problems.problem import Problem, Severity
 from django_pgqueue.problems.scope import MAX_WAIT_SECONDS as MAX_WAIT_SECONDS
 from django_pgqueue.problems.scope import Scope as Scope
-from django_pgqueue.problems.workers import loop_turns
+from django_pgqueue.problems.workers import loop_ages
 
-# Which problems let a check fail.
-KINDS = {
+# The problem kinds that fail each check.
+FAILING_KINDS = {
     "workers": {"no_worker", "unserved_queue"},
     "loops": {"stuck_loop"},
     "jobs": {"outage", "refused_job", "busy_worker", "blocked_worker", "standing_lane", "late_queue", "unknown_task"},
 }
 STATEMENT_SECONDS = 3.0
-ANSWER_SECONDS = 15.0  # for all checks together, because a network that swallows packets never answers
+DEADLINE_SECONDS = 15.0  # for all checks; statement timeouts do not help if packets are dropped
 
 
 class Check(NamedTuple):
-    """The answer to one question. *ok* says whether all is well."""
+    """The result of one health check."""
 
     name: str
     ok: bool
@@ -57,7 +57,7 @@ class Check(NamedTuple):
 
 
 class _Facts(NamedTuple):
-    """What the database has said, or the *error* that it met instead."""
+    """The data read from the database, or the *error* that prevented reading it."""
 
     error: psycopg.Error | None = None
     workers: list[ReportedWorker] = []
@@ -67,97 +67,97 @@ class _Facts(NamedTuple):
 
 
 def run_checks(scope: Scope) -> list[Check]:
-    """Return the checks, within ANSWER_SECONDS. If the database is away, that is the only one."""
-    answers: SimpleQueue[_Facts | BaseException] = SimpleQueue()
+    """Run the checks within DEADLINE_SECONDS. If the database is unavailable, return only that check."""
+    results: SimpleQueue[_Facts | BaseException] = SimpleQueue()
 
-    def answer() -> None:
+    def read_in_thread() -> None:
         try:
-            answers.put(_read(scope))
-        except BaseException as error:  # look() raises it
-            answers.put(error)
+            results.put(_read(scope))
+        except BaseException as error:  # re-raised in the calling thread
+            results.put(error)
 
-    # A daemon, because a thread that waits for a dead network ends only with the process.
-    threading.Thread(target=answer, name="pgqueue-health", daemon=True).start()
+    # A daemon thread, because one that is blocked on a dead connection cannot be stopped.
+    threading.Thread(target=read_in_thread, name="pgqueue-health", daemon=True).start()
     try:
-        found = answers.get(timeout=ANSWER_SECONDS)
+        found = results.get(timeout=DEADLINE_SECONDS)
     except Empty:
-        return [Check("database", False, f"The database did not respond within {ANSWER_SECONDS:.0f} s.")]
+        return [Check("database", False, f"The database did not respond within {DEADLINE_SECONDS:.0f} s.")]
     if isinstance(found, BaseException):
         raise found
-    return list(_checks(scope, found))  # here, because each thread has its own language
+    return list(_checks(scope, found))  # in this thread, because the active language is thread-local
 
 
 def _read(scope: Scope) -> _Facts:
-    """Return what the database says. The parts that cannot be read are errors."""
+    """Read the facts from the database, recording errors instead of raising them."""
     with closing(Session(scope.database, f"pgqueue health {os.getpid()}", writes=False)) as session:
         try:
             with session.transaction(STATEMENT_SECONDS) as connection:
-                workers = scope.workers_among(health.reported_workers(connection))
+                workers = scope.live_workers(health.reported_workers(connection))
         except psycopg.Error as error:
             return _Facts(error, locked_by=_locked_by(session, error))
         if scope.hostname is not None:
             return _Facts(None, workers)
-        held_back = _pauses(scope, session)
+        active_pauses = _pauses(scope, session)
         try:
             with session.transaction(STATEMENT_SECONDS) as connection:
-                return _Facts(None, workers, held_back, JobFacts.read(connection, scope, held_back, counted={}))
+                return _Facts(None, workers, active_pauses, JobFacts.read(connection, scope, active_pauses, counted={}))
         except psycopg.Error as error:
-            return _Facts(None, workers, held_back, error, _locked_by(session, error))
+            return _Facts(None, workers, active_pauses, error, _locked_by(session, error))
 
 
 def _locked_by(session: Session, error: psycopg.Error) -> str:
-    """Return who locks the tables, if *error* comes from that and it can be seen."""
+    """Describe the sessions that lock the tables, or return "" if *error* is unrelated or they are unknown."""
     if not is_lock_conflict(error):
         return ""
     try:
         with session.transaction(STATEMENT_SECONDS) as connection:
-            return ", ".join(map(holder_text, table_lockers(connection)))
+            return ", ".join(map(describe_session, table_lockers(connection)))
     except psycopg.Error:
         return ""
 
 
 def _pauses(scope: Scope, session: Session) -> list[Pause]:
-    """Return the pauses that the question is about; none if they cannot be read, as before ``migrate`` has run."""
+    """Return the pauses in *scope*, or an empty list if they cannot be read, for example before ``migrate``."""
     try:
         with session.transaction(STATEMENT_SECONDS) as connection:
-            return [pause for pause in pauses(connection, scope.backend) if scope.is_about(pause.queue_name)]
+            return [pause for pause in pauses(connection, scope.backend) if scope.includes_queue(pause.queue_name)]
     except psycopg.Error:
         return []
 
 
 def _checks(scope: Scope, facts: _Facts) -> Iterator[Check]:
     if facts.error is not None:
-        yield Check("database", False, _reason(facts.error, facts.locked_by))
+        yield Check("database", False, _error_message(facts.error, facts.locked_by))
         return
     yield Check("database", True, "The database is reachable.")
     for pause in facts.pauses:
         if not pause.is_outage:
             yield Check("paused", True, f"The queue {pause}.")
     jobs = facts.jobs if isinstance(facts.jobs, JobFacts) else NO_JOBS
-    found = list(problems_of(scope, facts.workers, jobs))
-    yield _check("workers", found, _live(facts.workers))
-    if turns := loop_turns(scope, facts.workers):
-        yield _check("loops", found, f"Every control loop ran within the last {max(turns)[0]:.0f} s.")
+    found = list(queue_problems(scope, facts.workers, jobs))
+    yield _check("workers", found, _workers_message(facts.workers))
+    if ages := loop_ages(scope, facts.workers):
+        yield _check("loops", found, f"Every control loop ran within the last {max(ages)[0]:.0f} s.")
     if isinstance(facts.jobs, psycopg.Error):
-        yield Check("jobs", False, f"Could not check the waiting jobs. {_reason(facts.jobs, facts.locked_by)}")
+        yield Check("jobs", False, f"Could not check the waiting jobs. {_error_message(facts.jobs, facts.locked_by)}")
     elif scope.hostname is None:
-        yield _check("jobs", found, _oldest(jobs))
+        yield _check("jobs", found, _jobs_message(jobs))
 
 
-def _check(name: str, problems: list[Problem], well: str) -> Check:
-    """Return the check *name*: it fails with the first of *problems* that are its own, or says that all is *well*."""
+def _check(name: str, problems: list[Problem], ok_message: str) -> Check:
+    """Return the check *name*. It fails with the first relevant error in *problems*, or passes with *ok_message*."""
     for problem in problems:
-        if problem.kind in KINDS[name] and problem.severity == Severity.ERROR:
+        if problem.kind in FAILING_KINDS[name] and problem.severity == Severity.ERROR:
             return Check(name, False, f"{problem.text} {problem.remedy}")
-    return Check(name, True, well)
+    return Check(name, True, ok_message)
 
 
-def _live(workers: list[ReportedWorker]) -> str:
+def _workers_message(workers: list[ReportedWorker]) -> str:
     count = "1 live worker" if len(workers) == 1 else f"{len(workers)} live workers"
     return f"{count}, and every queue is served."
 
 
-def _oldest(jobs: JobFacts) -> str:
+def _jobs_message(jobs: JobFacts) -> str:
     blocked = ""
     if jobs.blocked:
         count = (
@@ -173,7 +173,7 @@ def _oldest(jobs: JobFacts) -> str:
     )
 
 
-def _reason(error: psycopg.Error, locked_by: str) -> str:
+def _error_message(error: psycopg.Error, locked_by: str) -> str:
     if locked_by:
         return f"The job tables are locked by {locked_by}."
     if is_lock_conflict(error):

@@ -1,9 +1,8 @@
 """
-The stats as metrics for Prometheus, in the words of ``prometheus-client``.
+Export the queue statistics as Prometheus metrics through ``prometheus-client``.
 
-Counters and histograms are running totals; see `db.statistics`.
-
-Labels have a bound, because a project may have a queue for each of its customers.
+Counters and histograms are running totals; see `db.statistics`. Label cardinality is bounded because a project may
+create a queue per customer.
 """
 
 from collections import defaultdict
@@ -16,11 +15,11 @@ from django_pgqueue.db import statistics
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.models.managers import jobs_database
 from django_pgqueue.models.stats import QueueStats, empty_queue
-from django_pgqueue.problems.detection import reading
+from django_pgqueue.problems.detection import read_transaction
 
 MAX_QUEUES = 200
 
-# What a queue has: the metric, its help, and how it is read.
+# Per-queue gauges: metric name -> (help text, value getter).
 GAUGES = {
     "pgqueue_due_jobs": ("Jobs that are ready to run, capped at 10000.", lambda queue: queue.due),
     "pgqueue_blocked_jobs": ("Due jobs blocked by an order key or a limit, capped at 10000.", lambda q: q.blocked),
@@ -41,28 +40,28 @@ GAUGES = {
 
 class StatsCollector:
     """
-    Reads the stats when it is asked for metrics.
+    A collector that queries the database on each scrape.
 
-    Raises ``OperationalError`` if somebody has locked the tables for longer than half a second.
+    Raises ``OperationalError`` if the tables stay locked for half a second.
     """
 
     def collect(self) -> Iterator[Metric]:
         alias = jobs_database(Job)
-        with reading(alias) as connection:
-            # Without any queue the gauges would be absent, which alerts take for a page that does not answer.
+        with read_transaction(alias) as connection:
+            # Without a queue the gauges would be absent, which alert rules treat as a failed scrape.
             queues = Job.objects.stats().queues or [empty_queue(connection, "default")]
             counted = statistics.read(connection).counts
-            # increase() misses the first value of a series, so those of scheduled tasks begin at zero.
+            # increase() misses the first sample of a series, so start scheduled tasks at zero.
             schedules = Schedule.objects.using(alias).filter(retired_at=None).order_by("queue_name", "task_path")
             for labels in schedules.values_list("queue_name", "task_path").distinct()[:MAX_TASKS]:
                 if len(counted) < MAX_TASKS:
                     counted.setdefault(labels, Counts())
         yield from _gauges(sorted(queues, key=_urgency)[:MAX_QUEUES])
-        yield from _counted(counted)
+        yield from _counters(counted)
 
 
 def _urgency(queue: QueueStats) -> tuple[bool, bool, float]:
-    """Sort the queues first that alerts are about."""
+    """Sort key that keeps the queues most likely to trigger alerts within MAX_QUEUES."""
     return not queue.has_outage, not queue.failed, -(queue.oldest_seconds or 0)
 
 
@@ -83,7 +82,7 @@ def _gauges(queues: Iterable[QueueStats]) -> Iterator[Metric]:
     yield last
 
 
-def _counted(counted: dict[tuple[str, str], Counts]) -> Iterator[Metric]:
+def _counters(counted: dict[tuple[str, str], Counts]) -> Iterator[Metric]:
     attempts = CounterMetricFamily(
         "pgqueue_attempts",
         "Finished attempts by outcome: done, retried or failed.",
@@ -94,7 +93,7 @@ def _counted(counted: dict[tuple[str, str], Counts]) -> Iterator[Metric]:
         "pgqueue_wait_duration_seconds", "Time between a job becoming due and its attempt starting.", labels=["queue"]
     )
     by_queue: dict[str, Histogram] = defaultdict(Histogram)
-    # Sums are rounded as they are stored. Otherwise their last digit could fall, which Prometheus takes for a reset.
+    # Round sums as they are stored. Otherwise the last digit could decrease, which Prometheus treats as a reset.
     for (queue_name, task_path), counts in sorted(counted.items()):
         for outcome in ("done", "retried", "failed"):
             attempts.add_metric([queue_name, task_path, outcome], getattr(counts, outcome))

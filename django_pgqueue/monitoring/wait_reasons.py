@@ -1,4 +1,4 @@
-"""What a job waits for, in sentences: for its page in the admin, and for ``pgqueue show``."""
+"""Explain why a job is waiting, for its admin page and for ``pgqueue show``."""
 
 from typing import Any, NamedTuple
 
@@ -12,8 +12,8 @@ from django_pgqueue.db.limits import blocked_jobs
 from django_pgqueue.models import DeferredCall, Job
 
 
-class Sentence(NamedTuple):
-    """A *template* for ``format()``, and its *values*. The value *job* is the id of another job."""
+class Message(NamedTuple):
+    """A ``str.format()`` *template* and its *values*. The admin turns the ``job`` value, an ID, into a link."""
 
     template: str
     values: dict[str, Any]
@@ -22,52 +22,52 @@ class Sentence(NamedTuple):
         return self.template.format(**self.values)
 
 
-def what_keeps(job: Job) -> Sentence | None:
-    """Say what *job* waits for, ``None`` if it is not blocked."""
+def wait_reason(job: Job) -> Message | None:
+    """Return why *job* is blocked, or ``None`` if it is not."""
     if job.status != Status.BLOCKED or job.lane is None:
         return None
     key = job.lane.partition(":")[2]
     if (due_in := (job.available_at - timezone.now()).total_seconds()) > 0:
-        return Sentence(gettext("Due in {time}."), {"time": format_duration(due_in)})
+        return Message(gettext("Due in {time}."), {"time": format_duration(due_in)})
     connection = connections[job._state.db or "default"]
     holder = blocked_jobs.holder_of(connection, job.lane)
     if holder is not None and holder.status == Status.FAILED:
         text = gettext("Waiting for failed job {job} of “{key}” to be requeued or discarded.")
-        return Sentence(text, {"job": holder.id, "key": key})
+        return Message(text, {"job": holder.id, "key": key})
     if holder is not None and holder.status == Status.HELD:
         text = gettext("Waiting for job {job} of “{key}”, which is held until its effect is resolved.")
-        return Sentence(text, {"job": holder.id, "key": key})
+        return Message(text, {"job": holder.id, "key": key})
     if holder is not None and holder.holders >= (job.lane_limit or 1):
-        return _behind(holder, key)
-    room = (job.lane_limit or 1) - (holder.holders if holder else 0)
+        return _blocked_by(holder, key)
+    capacity = (job.lane_limit or 1) - (holder.holders if holder else 0)
     if job.lane_rate is not None:
         starts, seconds = blocked_jobs.starts_in(connection, job.lane, job.lane_seconds)
         if seconds is not None and starts >= job.lane_rate:
             text = gettext("Waiting for the rate limit of “{key}”. The next job can start in {time}.")
-            return Sentence(text, {"key": key, "time": format_duration(seconds or 0)})
-        room = min(room, job.lane_rate - starts)
-    if _count_ahead(job) < min(room, blocked_jobs.COUNTED_JOBS):
-        return Sentence(gettext("Waiting for a worker; “{key}” has free capacity."), {"key": key})
-    return Sentence(gettext("Waiting for earlier jobs of “{key}”."), {"key": key})
+            return Message(text, {"key": key, "time": format_duration(seconds or 0)})
+        capacity = min(capacity, job.lane_rate - starts)
+    if _count_ahead(job) < min(capacity, blocked_jobs.COUNTED_JOBS):
+        return Message(gettext("Waiting for a worker; “{key}” has free capacity."), {"key": key})
+    return Message(gettext("Waiting for earlier jobs of “{key}”."), {"key": key})
 
 
-def line_before(job: Job) -> Sentence | None:
-    """Say how many jobs stand in line before *job*, ``None`` if there are none."""
+def queue_position(job: Job) -> Message | None:
+    """Return how many jobs of its concurrency group are ahead of *job*, or ``None`` if there are none."""
     if job.status != Status.BLOCKED:
         return None
     count = _count_ahead(job)
     if count == blocked_jobs.COUNTED_JOBS:
-        return Sentence(gettext("At least {count} jobs are ahead of it."), {"count": count})
+        return Message(gettext("At least {count} jobs are ahead of it."), {"count": count})
     text = ngettext("{count} job is ahead of it.", "{count} jobs are ahead of it.", count)
-    return Sentence(text, {"count": count}) if count else None
+    return Message(text, {"count": count}) if count else None
 
 
-def deferred_call(job: Job) -> Sentence | None:
-    """Say so if a call is deferred until *job* ends."""
+def deferred_call(job: Job) -> Message | None:
+    """Return a note if a deferred call will be enqueued when *job* finishes."""
     calls = DeferredCall.objects.using(job._state.db).filter(task_path=job.task_path, job_key=job.job_key)
     if job.job_key is None or job.finished_at is not None or not calls.exists():
         return None
-    return Sentence(gettext("A deferred call will be enqueued when this job finishes or is cancelled."), {})
+    return Message(gettext("A deferred call will be enqueued when this job finishes or is cancelled."), {})
 
 
 def _count_ahead(job: Job) -> int:
@@ -78,12 +78,12 @@ def _count_ahead(job: Job) -> int:
     )
 
 
-def _behind(holder: blocked_jobs.Holder, key: str) -> Sentence:
+def _blocked_by(holder: blocked_jobs.Holder, key: str) -> Message:
     if holder.status == Status.RUNNING and holder.holders > 1:
         text = gettext(
             "Waiting for one of {count} running jobs of “{key}”, such as job {job}, which started {time} ago."
         )
-        return Sentence(
+        return Message(
             text, {"count": holder.holders, "key": key, "job": holder.id, "time": format_duration(holder.since or 0)}
         )
     if holder.status == Status.RUNNING:
@@ -101,4 +101,4 @@ def _behind(holder: blocked_jobs.Holder, key: str) -> Sentence:
     else:
         text = gettext("Waiting for job {job} of “{key}”, which has not started yet.")
         seconds = None
-    return Sentence(text, {"job": holder.id, "key": key, "time": format_duration(seconds or 0)})
+    return Message(text, {"job": holder.id, "key": key, "time": format_duration(seconds or 0)})

@@ -1,4 +1,4 @@
-"""Lanes that stand still: why, and who has to do something about it."""
+"""Problems with stalled concurrency groups."""
 
 from collections.abc import Iterator, Sequence
 
@@ -11,58 +11,60 @@ from django_pgqueue.db.limits.blocked_jobs import StalledGroup
 from .problem import Problem, Severity, jobs_page, names, quoted
 
 
-def stalled_groups(lanes: Sequence[StalledGroup], backend: str = "default") -> Iterator[Problem]:
-    """Yield a problem if some *lanes* stand still: why the first one does, and the names of the others."""
-    if not lanes:
+def stalled_groups(groups: Sequence[StalledGroup], backend: str = "default") -> Iterator[Problem]:
+    """Yield one problem that explains the first of the stalled *groups* and names the others."""
+    if not groups:
         return
-    lane = lanes[0]
-    text = gettext("Job %(job)s in queue %(queue)s is blocked in concurrency group %(lane)s%(reason)s.") % {
-        "job": lane.waiting_id,
-        "queue": quoted(lane.queue_name),
-        "lane": quoted(lane.name),
-        "reason": _reason(lane),
+    group = groups[0]
+    text = gettext("Job %(job)s in queue %(queue)s is blocked in concurrency group %(group)s%(reason)s.") % {
+        "job": group.waiting_id,
+        "queue": quoted(group.queue_name),
+        "group": quoted(group.name),
+        "reason": _reason(group),
     }
-    if len(lanes) > 1:
-        text += " " + gettext("Other stalled groups: %(lanes)s.") % {"lanes": names([lane.name for lane in lanes[1:]])}
+    if len(groups) > 1:
+        text += " " + gettext("Other stalled groups: %(groups)s.") % {
+            "groups": names([group.name for group in groups[1:]])
+        }
     yield Problem(
         "standing_lane",
         Severity.ERROR,
         text,
-        _remedy(lane, backend),
-        jobs_page(q=str(lane.holder_id or lane.waiting_id)),
+        _remedy(group, backend),
+        jobs_page(q=str(group.holder_id or group.waiting_id)),
     )
 
 
-def _reason(lane: StalledGroup) -> str:
-    values = {"holder": lane.holder_id, "time": format_duration(lane.seconds or 0)}
-    if lane.holder_id is None:
+def _reason(group: StalledGroup) -> str:
+    values = {"holder": group.holder_id, "time": format_duration(group.seconds or 0)}
+    if group.holder_id is None:
         return gettext(", although no other job is blocking it")
-    if lane.holder_status == "failed":
+    if group.holder_status == "failed":
         return gettext(" until failed job %(holder)s is requeued or discarded") % values
-    if lane.holder_status == "held":
+    if group.holder_status == "held":
         return gettext(" until the effect of job %(holder)s is resolved") % values
-    if lane.holder_status == "running":
+    if group.holder_status == "running":
         return gettext(", where job %(holder)s has been running for %(time)s") % values
     return gettext(", where job %(holder)s has been waiting to start for %(time)s") % values
 
 
-def _remedy(lane: StalledGroup, backend: str) -> str:
-    if lane.holder_id is None:
+def _remedy(group: StalledGroup, backend: str) -> str:
+    if group.holder_id is None:
         return gettext("Start a worker that runs the current release: %(command)s") % {
             "command": manage_command("runworker", backend=backend)
         }
-    if lane.key_holder_id is not None:
+    if group.key_holder_id is not None:
         return gettext(
             "The failed job cannot be requeued because job %(job)s now has its key. Discard it in the admin."
-        ) % {"job": lane.key_holder_id}
-    if lane.holder_status == "failed":
-        return manage_command("pgqueue requeue", lane.holder_id, backend=backend)
-    if lane.holder_status == "held":
+        ) % {"job": group.key_holder_id}
+    if group.holder_status == "failed":
+        return manage_command("pgqueue requeue", group.holder_id, backend=backend)
+    if group.holder_status == "held":
         return gettext("Record the outcome of the effect in the admin.")
-    if lane.holder_status == "running":
+    if group.holder_status == "running":
         return gettext("If that job is stuck, cancel it: %(command)s") % {
-            "command": manage_command("pgqueue cancel", lane.holder_id, backend=backend)
+            "command": manage_command("pgqueue cancel", group.holder_id, backend=backend)
         }
     return gettext(
         "Check whether that job is waiting for a retry, and whether queue %(queue)s is paused or has no workers."
-    ) % {"queue": quoted(lane.holder_queue or "")}
+    ) % {"queue": quoted(group.holder_queue or "")}

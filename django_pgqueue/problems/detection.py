@@ -8,8 +8,8 @@ from django.db import OperationalError, connections, transaction
 from django_pgqueue.backend import our_backends
 from django_pgqueue.core import conf
 from django_pgqueue.db import effects, health
-from django_pgqueue.db import locks as sessions
 from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, Connection, execute, is_lock_conflict
+from django_pgqueue.db.locks import table_lockers
 from django_pgqueue.db.paused_queues import pauses
 from django_pgqueue.models import Job
 from django_pgqueue.models.managers import jobs_database
@@ -19,25 +19,29 @@ from .facts import HUNG_AFTER_SECONDS, JobFacts
 from .problem import Problem, Severity
 from .scope import MAX_WAIT_SECONDS, SILENT_AFTER_SECONDS, Scope
 
-PATIENCE_SQL = "SET LOCAL lock_timeout = '500ms'; SET LOCAL statement_timeout = '3s'"
-RECENT_SECONDS = 3_600.0  # what happened before is no problem of now
+TIMEOUTS_SQL = "SET LOCAL lock_timeout = '500ms'; SET LOCAL statement_timeout = '3s'"
+RECENT_SECONDS = 3_600.0  # older failures and lost workers are not reported
 
 
 def find_problems(using: str | None = None) -> list[Problem]:
     """
-    Return what is wrong with jobs and workers, the worst first, in the language that is active.
+    Return the current problems with jobs and workers, most severe first, in the active language.
 
-    *using* is an alias in DATABASES, or ``None`` for the database that has the jobs. The list is never empty: if
-    nothing is wrong, it says that. If somebody has locked the tables, that is all it says, after half a second.
+    *using* is an alias in DATABASES, or ``None`` for the database that stores the jobs. The list is never empty:
+    without errors or warnings, it contains an ``all_well`` or ``first_steps`` entry. If the tables stay locked for half
+    a second, it contains only a ``locked_tables`` entry. Example::
+
+        for problem in find_problems():
+            print(problem.severity, problem.text, problem.remedy)
     """
-    return problems_in(using or jobs_database(Job), counted={})
+    return detect_problems(using or jobs_database(Job), counted={})
 
 
-def problems_in(alias: str, counted: Mapping[str, int]) -> list[Problem]:
-    """As `find_problems`, for a caller who has just *counted* the due jobs of some queues."""
+def detect_problems(alias: str, counted: Mapping[str, int]) -> list[Problem]:
+    """Like `find_problems`, but reuse the due job counts in *counted*, which is keyed by queue name."""
     try:
-        with reading(alias) as connection:
-            problems = _find(connection, alias, counted)
+        with read_transaction(alias) as connection:
+            problems = _run_checks(connection, alias, counted)
     except OperationalError as error:
         if not is_lock_conflict(error):
             raise
@@ -47,28 +51,28 @@ def problems_in(alias: str, counted: Mapping[str, int]) -> list[Problem]:
 
 
 def locked_tables(alias: str) -> Problem:
-    """Say who keeps the tables from being read."""
-    with reading(alias) as connection:
-        return locks.locked_tables(sessions.table_lockers(connection))
+    """Return a problem that names the session locking the job tables."""
+    with read_transaction(alias) as connection:
+        return locks.locked_tables(table_lockers(connection))
 
 
-def _find(connection: Connection, alias: str, counted: Mapping[str, int]) -> list[Problem]:
+def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) -> list[Problem]:
     reported = health.reported_workers(connection)
     if not reported and health.is_unused(connection):
         return [workers.first_steps()]
     found: list[Problem] = []
     alive = 0
     for backend in our_backends():
-        if backend.uses_database(alias) and not conf.problems(backend.options):  # system checks report those
+        if backend.uses_database(alias) and not conf.problems(backend.options):  # left to the system checks
             scope = Scope.for_backend(backend)
-            live = scope.workers_among(reported)
+            live = scope.live_workers(reported)
             paused = pauses(connection, backend.alias)
             alive += len(live)
-            found += problems_of(scope, live, JobFacts.read(connection, scope, paused, counted))
+            found += queue_problems(scope, live, JobFacts.read(connection, scope, paused, counted))
             found += [jobs.paused_queue(pause, backend.alias) for pause in paused if not pause.is_outage]
     for worker in reported:
         if SILENT_AFTER_SECONDS < worker.seconds_since_seen < RECENT_SECONDS:
-            found.append(workers.gone_worker(worker, health.count_running_of(connection, worker)))
+            found.append(workers.lost_worker(worker, health.count_running_of(connection, worker)))
     failing = health.failing_tasks(connection, RECENT_SECONDS)
     found += tasks.failing_tasks(failing)
     found += tasks.long_jobs(health.long_jobs(connection, HUNG_AFTER_SECONDS))
@@ -79,14 +83,14 @@ def _find(connection: Connection, alias: str, counted: Mapping[str, int]) -> lis
         if last_at is not None:
             found.append(tasks.dead_letters(count, last_at))
     if all(problem.severity == Severity.INFO for problem in found):
-        found.append(workers.all_well(alive))
+        found.append(workers.no_problems(alive))
     return found
 
 
-def problems_of(scope: Scope, live: list[health.ReportedWorker], facts: JobFacts) -> Iterator[Problem]:
-    """Yield what is wrong with the workers that *live*, and with the jobs that a question is about."""
+def queue_problems(scope: Scope, live: list[health.ReportedWorker], facts: JobFacts) -> Iterator[Problem]:
+    """Yield the problems with the *live* workers and with the queues in *scope*."""
     if not live:
-        yield workers.without_workers(scope)
+        yield workers.no_workers(scope)
     else:
         yield from workers.unserved_queues(scope, live, facts.due, facts.counts)
     yield from workers.stuck_loops(scope, live)
@@ -102,14 +106,14 @@ def problems_of(scope: Scope, live: list[health.ReportedWorker], facts: JobFacts
     yield from jobs.late_queues(scope, served, facts.counts)
     if facts.unknown is not None:
         yield tasks.unknown_task(facts.unknown, scope.backend)
-    yield from blocked_jobs.stalled_groups(facts.standing, scope.backend)
+    yield from blocked_jobs.stalled_groups(facts.stalled, scope.backend)
 
 
 @contextmanager
-def reading(alias: str) -> Iterator[Connection]:
-    """A short transaction with the settings that the statements need. Its rollback restores those of the caller."""
+def read_transaction(alias: str) -> Iterator[Connection]:
+    """Open a transaction with short timeouts and planner settings. It rolls back to restore the caller's."""
     with transaction.atomic(using=alias):
         connection = connections[alias]
-        execute(connection, f"{PATIENCE_SQL}; {PLANNER_SETTINGS_SQL}")
+        execute(connection, f"{TIMEOUTS_SQL}; {PLANNER_SETTINGS_SQL}")
         yield connection
         transaction.set_rollback(True, using=alias)

@@ -1,4 +1,4 @@
-"""What the database says about workers and jobs, read once for all problems."""
+"""Read the job data that the problem checks share."""
 
 from collections.abc import Mapping
 from operator import attrgetter
@@ -15,19 +15,19 @@ from django_pgqueue.db.scan import QueueRange, scan_queues
 
 from .scope import Scope
 
-BUSY_AFTER_SECONDS = 60.0  # how long jobs run before anybody asks why
-HUNG_AFTER_SECONDS = 3_600.0  # after this a job that others wait for may never end
-BLOCKED_AFTER_SECONDS = 30.0  # how long a session may wait for a lock
+BUSY_AFTER_SECONDS = 60.0  # jobs running for less are not examined
+HUNG_AFTER_SECONDS = 3_600.0  # jobs running for longer are presumed stuck
+BLOCKED_AFTER_SECONDS = 30.0  # shorter lock waits are not reported
 
-COUNTED_QUEUES = 8  # of those whose jobs have waited for longest
+COUNTED_QUEUES = 8  # due jobs are counted only in the queues with the oldest backlog
 
 
 class JobFacts(NamedTuple):
     """
-    The jobs of the queues that a question is about, and that are not paused.
+    The state of the jobs in a scope's queues, excluding paused queues.
 
-    *due* are the bands with jobs that could run now. *counts* says how many these are, for the queues whose jobs have
-    waited for longest. So many others are *blocked*: they wait for their order or limit.
+    *due* lists the queue/priority ranges with jobs that are ready to run. *counts* has the number of those jobs for up
+    to COUNTED_QUEUES queues. *blocked* is the number of due jobs that an order key or a limit holds back.
     """
 
     due: list[QueueRange]
@@ -36,47 +36,49 @@ class JobFacts(NamedTuple):
     refused: list[RefusedJob]
     running: list[LongRunning]
     waits: list[Wait]
-    standing: list[StalledGroup]
+    stalled: list[StalledGroup]
     outages: list[Pause]
     blocked: int = 0
 
     @classmethod
     def read(cls, connection: Connection, scope: Scope, pauses: list[Pause], counted: Mapping[str, int]) -> "JobFacts":
-        """Read them all, but for the due jobs of the queues that are *counted* already."""
+        """Query the database. Queues in *counted* are not counted again."""
         paused = {pause.queue_name for pause in pauses}
-        away = {pause.queue_name: pause for pause in pauses if pause.is_outage}
+        outages = {pause.queue_name: pause for pause in pauses if pause.is_outage}
         ranges = [
             queue_range
-            for queue_range in scan_queues(connection, sorted(scope.asked_for) or None)
-            if scope.is_about(queue_range.queue_name) and queue_range.queue_name not in paused
+            for queue_range in scan_queues(connection, sorted(scope.requested_queues) or None)
+            if scope.includes_queue(queue_range.queue_name) and queue_range.queue_name not in paused
         ]
-        in_lanes = [
+        blocked_ranges = [
             each
             for each in blocked(connection)
-            if scope.is_about(each.queue_range.queue_name) and each.queue_range.queue_name not in paused
+            if scope.includes_queue(each.queue_range.queue_name) and each.queue_range.queue_name not in paused
         ]
-        due_bands = due([*ranges, *(each.queue_range for each in in_lanes if each.ready)])
+        due_ranges = due([*ranges, *(each.queue_range for each in blocked_ranges if each.ready)])
         return cls(
-            due=due_bands,
-            counts=_count_due(connection, due_bands, in_lanes, counted),
+            due=due_ranges,
+            counts=_count_due(connection, due_ranges, blocked_ranges, counted),
             unknown=health.job_of_unknown_task(connection, ranges, scope.max_wait),
             refused=[
-                job for job in health.refused_jobs(connection, scope.silent_after) if scope.is_about(job.queue_name)
+                job
+                for job in health.refused_jobs(connection, scope.silent_after)
+                if scope.includes_queue(job.queue_name)
             ],
             running=health.long_running(connection, BUSY_AFTER_SECONDS),
             waits=waits(connection, BLOCKED_AFTER_SECONDS),
-            standing=[
-                lane
-                for lane in stalled_groups(connection, max(HUNG_AFTER_SECONDS, scope.max_wait))
-                if scope.is_about(lane.queue_name) and lane.holder_queue not in away
+            stalled=[
+                group
+                for group in stalled_groups(connection, max(HUNG_AFTER_SECONDS, scope.max_wait))
+                if scope.includes_queue(group.queue_name) and group.holder_queue not in outages
             ],
-            outages=list(away.values()),
-            blocked=sum(each.waiting for each in in_lanes),
+            outages=list(outages.values()),
+            blocked=sum(each.waiting for each in blocked_ranges),
         )
 
 
 def _count_due(
-    connection: Connection, ranges: list[QueueRange], in_lanes: list[Blocked], counted: Mapping[str, int]
+    connection: Connection, ranges: list[QueueRange], blocked_ranges: list[Blocked], counted: Mapping[str, int]
 ) -> dict[str, int]:
     oldest_first = dict.fromkeys(queue_range.queue_name for queue_range in sorted(ranges, key=attrgetter("due_in")))
     names = list(oldest_first)[:COUNTED_QUEUES]
@@ -87,7 +89,7 @@ def _count_due(
         if queue_range.queue_name in {*names} - {*known}
     }
     counts = health.count_due(connection, list(others.values()))
-    for queue_range, ready, _ in in_lanes:
+    for queue_range, ready, _ in blocked_ranges:
         if queue_range.queue_name in counts:
             counts[queue_range.queue_name] += ready
     return known | counts

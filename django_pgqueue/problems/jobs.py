@@ -1,4 +1,4 @@
-"""What can keep jobs waiting although workers serve them: the database, other jobs, an outage, people, a schedule."""
+"""Problems that delay jobs in a served queue: rejected writes, busy workers, outages, pauses, effects and schedules."""
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
@@ -14,14 +14,14 @@ from django_pgqueue.db.paused_queues import Pause
 from django_pgqueue.db.scan import QueueRange
 
 from .facts import HUNG_AFTER_SECONDS, JobFacts
-from .problem import Link, Problem, Severity, jobs_page, local, names, quoted, waiting_jobs
+from .problem import Link, Problem, Severity, describe_backlog, jobs_page, names, quoted, to_local_time
 from .scope import Scope, serves
 
 BUSY_FOR_LONG_SECONDS = 300.0
 
 
 def refused(jobs: Sequence[RefusedJob]) -> Iterator[Problem]:
-    """Yield a problem if the database refuses to write the rows of some *jobs*."""
+    """Yield a problem if the database rejects updates to any *jobs*."""
     if not jobs:
         return
     others = gettext(" and %(count)s others") % {"count": len(jobs) - 1} if len(jobs) > 1 else ""
@@ -40,9 +40,9 @@ def refused(jobs: Sequence[RefusedJob]) -> Iterator[Problem]:
 
 def busy_workers(scope: Scope, workers: Sequence[ReportedWorker], facts: JobFacts) -> Iterator[Problem]:
     """
-    Yield a problem for each worker whose slots have all been in the same jobs for minutes while others wait.
+    Yield a problem for each worker whose slots have all run the same jobs for minutes while other jobs wait.
 
-    After HUNG_AFTER_SECONDS that is an error, because such jobs may never end.
+    After HUNG_AFTER_SECONDS the warning becomes an error, because the jobs may never finish.
     """
     for worker in workers:
         groups = [group for group in facts.running if group.claimed_by.startswith(f"{worker.name}:")]
@@ -72,7 +72,7 @@ def busy_workers(scope: Scope, workers: Sequence[ReportedWorker], facts: JobFact
 
 
 def late_queues(scope: Scope, due: Sequence[QueueRange], counts: dict[str, int]) -> Iterator[Problem]:
-    """Yield a problem for each queue in *counts* whose jobs have waited for too long, the longest first."""
+    """Yield a problem for each queue in *counts* whose oldest job has waited too long, longest wait first."""
     oldest: dict[str, QueueRange] = {}
     for queue_range in sorted(due, key=lambda queue_range: queue_range.due_in):
         oldest.setdefault(queue_range.queue_name, queue_range)
@@ -80,7 +80,7 @@ def late_queues(scope: Scope, due: Sequence[QueueRange], counts: dict[str, int])
         if -queue_range.due_in > scope.max_wait and name in counts:
             text = gettext("Queue %(queue)s has a backlog: %(jobs)s.") % {
                 "queue": quoted(name),
-                "jobs": waiting_jobs(counts[name], -queue_range.due_in),
+                "jobs": describe_backlog(counts[name], -queue_range.due_in),
             }
             remedy = gettext("Add workers, or check what the current ones are running: %(command)s") % {
                 "command": manage_command("pgqueue list", status="running", backend=scope.backend)
@@ -91,7 +91,7 @@ def late_queues(scope: Scope, due: Sequence[QueueRange], counts: dict[str, int])
 def outage(pause: Pause) -> Problem:
     text = gettext("Queue %(queue)s has been suspended by an outage since %(since)s: %(reason)s.") % {
         "queue": quoted(pause.queue_name),
-        "since": _moment_text(pause.paused_at),
+        "since": _format_timestamp(pause.paused_at),
         "reason": " ".join(pause.note.split()).rstrip("."),
     }
     remedy = gettext(
@@ -104,7 +104,7 @@ def paused_queue(pause: Pause, backend: str) -> Problem:
     text = gettext("Queue %(queue)s was paused by %(name)s on %(since)s%(note)s.") % {
         "queue": quoted(pause.queue_name),
         "name": pause.paused_by,
-        "since": _moment_text(pause.paused_at),
+        "since": _format_timestamp(pause.paused_at),
         "note": f" ({' '.join(pause.note.split())})" if pause.note else "",
     }
     remedy = gettext("To resume it, run: %(command)s") % {
@@ -113,12 +113,12 @@ def paused_queue(pause: Pause, backend: str) -> Problem:
     return Problem("paused_queue", Severity.INFO, text, remedy, Link("django_pgqueue_pause_changelist", {}))
 
 
-def _moment_text(moment: datetime) -> str:
-    return date_format(local(moment), "SHORT_DATETIME_FORMAT").rstrip(".")  # "p.m." may end a sentence
+def _format_timestamp(timestamp: datetime) -> str:
+    return date_format(to_local_time(timestamp), "SHORT_DATETIME_FORMAT").rstrip(".")  # "p.m." may end a sentence
 
 
 def unanswered_effects(effects: Sequence[Unanswered]) -> Iterator[Problem]:
-    """Yield a problem if jobs wait until a person says what became of some *effects*."""
+    """Yield a problem if jobs are held until an operator records the outcome of *effects*."""
     if not effects:
         return
     count = sum(effect.jobs for effect in effects)

@@ -1,4 +1,4 @@
-"""Tasks and pages that wait for a lock, and who holds it."""
+"""Problems with locks: blocked tasks and sessions, and locked job tables."""
 
 from collections.abc import Iterator, Sequence
 
@@ -14,7 +14,7 @@ from .problem import Problem, Severity, jobs_page, quoted
 def blocked_workers(
     workers: Sequence[ReportedWorker], running: Sequence[LongRunning], waits: Sequence[Wait]
 ) -> Iterator[Problem]:
-    """Yield a problem for each session that holds a lock for which others have waited for long."""
+    """Yield a problem for each worker with tasks in a long lock wait, and for any other waiting sessions."""
     for wait in waits:
         others = len(wait.waiting)
         for worker in workers:
@@ -29,7 +29,7 @@ def blocked_workers(
                 "%(count)s session has been waiting %(time)s for a lock held by %(holder)s.",
                 "%(count)s sessions have been waiting up to %(time)s for a lock held by %(holder)s.",
                 others,
-            ) % {"count": others, "time": format_duration(wait.seconds), "holder": holder_text(wait.holder)}
+            ) % {"count": others, "time": format_duration(wait.seconds), "holder": describe_session(wait.holder)}
             yield Problem("blocked_session", Severity.WARNING, text, _remedy(wait.holder))
 
 
@@ -39,7 +39,7 @@ def _blocked_worker(worker: ReportedWorker, groups: Sequence[LongRunning], count
         "worker": worker.name,
         "count": count,
         "time": format_duration(wait.seconds),
-        "holder": holder_text(wait.holder),
+        "holder": describe_session(wait.holder),
     }
     if sum(group.jobs for group in groups) >= worker.concurrency:
         values["time"] = format_duration(min(group.seconds for group in groups))
@@ -58,7 +58,7 @@ def _blocked_worker(worker: ReportedWorker, groups: Sequence[LongRunning], count
 
 
 def locked_tables(holders: Sequence[Session]) -> Problem:
-    """Say that our tables cannot be read now, and because of whom if that can be seen."""
+    """Return a problem for unreadable job tables, naming the first of the lock *holders* if any is known."""
     if not holders:
         return Problem(
             "locked_tables",
@@ -71,18 +71,18 @@ def locked_tables(holders: Sequence[Session]) -> Problem:
     return Problem(
         "locked_tables",
         Severity.ERROR,
-        text % {"holder": holder_text(holders[0])},
+        text % {"holder": describe_session(holders[0])},
         f"{remedy} {_remedy(holders[0])}",
     )
 
 
 def task_session(claimed_by: str) -> str:
-    """Return the application_name of the sessions that the tasks of a child use, by the name under which it claims."""
+    """Return the ``application_name`` of the task connections of the child that claims jobs as *claimed_by*."""
     return f"{TASK_SESSION} {claimed_by.rpartition(':')[2].partition('/')[0]}"
 
 
-def holder_text(session: Session) -> str:
-    """Return who holds a lock or a snapshot: the session, its state and age, and its application."""
+def describe_session(session: Session) -> str:
+    """Describe a session by process ID, state, age and application name."""
     if not session.pid:
         return gettext("a prepared transaction")
     if session.state is None:

@@ -1,4 +1,4 @@
-"""What a problem is, and the words that several of them need."""
+"""The `Problem` type, and helpers for writing problem messages."""
 
 from collections.abc import Sequence
 from datetime import datetime
@@ -15,16 +15,16 @@ SHOWN_NAMES = 5
 
 
 class Severity(StrEnum):
-    """How bad it is, the worst first, in the words that Django has for its messages."""
+    """Severity levels, most severe first. The values match the level tags of ``django.contrib.messages``."""
 
-    ERROR = "error"  # jobs do not run
-    WARNING = "warning"  # somebody should look at it today
-    SUCCESS = "success"  # nothing is wrong
-    INFO = "info"  # good to know
+    ERROR = "error"  # jobs are not running
+    WARNING = "warning"  # needs attention soon
+    SUCCESS = "success"  # no problems found
+    INFO = "info"  # no action required
 
 
 class Link(NamedTuple):
-    """The *name* of a page of the admin, and its *query*."""
+    """An admin page, as a URL *name* and *query* parameters."""
 
     name: str
     query: dict[str, str]
@@ -32,10 +32,10 @@ class Link(NamedTuple):
 
 class Problem(NamedTuple):
     """
-    Something that is wrong, or good to know.
+    One finding about the state of the queue.
 
-    *kind* is a word for programs. *text* says what happens, *remedy* what to do about it, or is empty: plain text, in
-    the language that is active. *link* is the page of the admin that helps, if one does.
+    *kind* is a stable, machine-readable code. *text* describes the finding and *remedy*, which may be empty, suggests a
+    fix; both are plain text in the active language. *link* points to a related admin page, if there is one.
     """
 
     kind: str
@@ -46,30 +46,30 @@ class Problem(NamedTuple):
 
 
 def jobs_page(**query: str) -> Link:
-    """Return the list of jobs with filters."""
+    """Return a link to the job list, filtered by *query*."""
     return Link("django_pgqueue_job_changelist", query)
 
 
 def quoted(name: str) -> str:
-    """Return *name* in quotes, with control characters made visible: a terminal would obey them."""
+    """Quote *name* and escape control characters, which a terminal would interpret."""
     return repr(name)
 
 
-def names(several: Sequence[str]) -> str:
-    """Return the first of *several* names, in quotes, and how many more there are."""
-    shown = ", ".join(map(quoted, several[:SHOWN_NAMES]))
-    if len(several) <= SHOWN_NAMES:
+def names(values: Sequence[str]) -> str:
+    """Return the first SHOWN_NAMES of *values*, quoted, and the number of remaining ones."""
+    shown = ", ".join(map(quoted, values[:SHOWN_NAMES]))
+    if len(values) <= SHOWN_NAMES:
         return shown
-    return gettext("%(names)s and %(count)s more") % {"names": shown, "count": len(several) - SHOWN_NAMES}
+    return gettext("%(names)s and %(count)s more") % {"names": shown, "count": len(values) - SHOWN_NAMES}
 
 
-def local(moment: datetime) -> datetime:
-    """Return *moment* in the time zone that is active. Without USE_TZ it has none, and is local already."""
-    return localtime(moment) if is_aware(moment) else moment
+def to_local_time(timestamp: datetime) -> datetime:
+    """Convert *timestamp* to the current time zone. Naive values (USE_TZ = False) are already local."""
+    return localtime(timestamp) if is_aware(timestamp) else timestamp
 
 
-def waiting_jobs(count: int, seconds: float) -> str:
-    """Say how many jobs wait, and for how long the oldest has."""
+def describe_backlog(count: int, seconds: float) -> str:
+    """Describe a backlog of *count* jobs whose oldest has waited for *seconds*."""
     text = ngettext(
         "%(count)s job has been waiting for %(time)s", "%(count)s jobs are waiting, the oldest for %(time)s", count
     )

@@ -1,4 +1,4 @@
-"""What is looked at when somebody asks whether something is wrong."""
+"""The scope of a health or problem check: which workers and queues it covers, and its thresholds."""
 
 from collections.abc import Iterable
 from dataclasses import dataclass
@@ -8,24 +8,24 @@ from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.health import ReportedWorker
 
 MAX_WAIT_SECONDS = 300.0
-SILENT_AFTER_SECONDS = 30.0  # a worker reports itself, and an idle loop turns, every 10 s
+SILENT_AFTER_SECONDS = 30.0  # workers send a heartbeat, and idle loops iterate, every 10 s
 
 
 @dataclass(frozen=True)
 class Scope:
     """
-    What to look at: *backend*, and those of its queues that are *asked_for*, or all of them if none is.
+    The queues of *backend* to check: *requested_queues*, or all of them if that is empty.
 
-    A job may be available for *max_wait* seconds before it runs. A worker counts as dead if it has not reported for
-    *silent_after* seconds, and a control loop as stuck if it has not turned for as long. With a *hostname*, only the
-    workers of that host are looked at, and no jobs, because they are not responsible for the jobs of others.
+    A due job may wait for *max_wait* seconds. After *silent_after* seconds, a worker without a heartbeat counts as dead
+    and a control loop without an iteration as stalled. With a *hostname*, only that host's workers are checked; jobs
+    are not, because one host is not responsible for them.
     """
 
     backend: str
     database: str
-    queues: frozenset[str]  # those in TASKS; empty if the backend takes any name
-    foreign_queues: frozenset[str]  # those of other backends on the same database
-    asked_for: frozenset[str] = frozenset()
+    queues: frozenset[str]  # from TASKS; empty if the backend accepts any name
+    foreign_queues: frozenset[str]  # owned by other backends on the same database
+    requested_queues: frozenset[str] = frozenset()
     hostname: str | None = None
     max_wait: float = MAX_WAIT_SECONDS
     silent_after: float = SILENT_AFTER_SECONDS
@@ -40,23 +40,23 @@ class Scope:
         max_wait: float = MAX_WAIT_SECONDS,
         silent_after: float = SILENT_AFTER_SECONDS,
     ) -> "Scope":
-        """Ask about *backend*. Raises ``ImproperlyConfigured`` if its options are wrong."""
+        """Build the scope for *backend*. Raises ``ImproperlyConfigured`` if its options are invalid."""
         return cls(
             backend=backend.alias,
             database=backend.database,
             queues=frozenset(backend.queues),
             foreign_queues=frozenset(backend.foreign_queues()),
-            asked_for=frozenset(queue_names),
+            requested_queues=frozenset(queue_names),
             hostname=hostname,
             max_wait=max_wait,
             silent_after=silent_after,
         )
 
-    def is_about(self, queue_name: str) -> bool:
-        return queue_name in self.asked_for if self.asked_for else queue_name not in self.foreign_queues
+    def includes_queue(self, queue_name: str) -> bool:
+        return queue_name in self.requested_queues if self.requested_queues else queue_name not in self.foreign_queues
 
-    def workers_among(self, workers: Iterable[ReportedWorker]) -> list[ReportedWorker]:
-        """Return those of *workers* that live and that the question is about."""
+    def live_workers(self, workers: Iterable[ReportedWorker]) -> list[ReportedWorker]:
+        """Return the *workers* that are in scope and have a recent heartbeat."""
         return [
             worker
             for worker in workers
@@ -67,5 +67,5 @@ class Scope:
 
 
 def serves(worker: ReportedWorker, queue_name: str) -> bool:
-    """Whether *worker* serves the queue. One of an earlier release does not report its queues, and counts for all."""
+    """Whether *worker* serves the queue. Old releases do not report their queues and are assumed to serve all."""
     return worker.serves is None or Queues.of(worker.serves).serves(queue_name)

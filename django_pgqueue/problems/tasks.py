@@ -1,4 +1,4 @@
-"""What can be wrong with the tasks of a project: they fail, they hang, or no worker knows them."""
+"""Problems with tasks: repeated failures, long-running jobs, unknown tasks and dead letters."""
 
 from collections.abc import Iterator, Sequence
 from datetime import datetime
@@ -12,11 +12,11 @@ from django_pgqueue.core.formatting import AtLeast, capped, format_count, format
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.health import COUNT_LIMIT, FailingTask, JobOfUnknownTask, LongJob
 
-from .problem import Link, Problem, Severity, jobs_page, local, quoted
+from .problem import Link, Problem, Severity, jobs_page, quoted, to_local_time
 
 
 def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
-    """Yield a problem for each of *tasks*, and each class of its exceptions."""
+    """Yield a problem for each failing task and exception class."""
     for task in tasks:
         text = ngettext(
             "%(task)s has failed %(count)s time, at %(since)s: %(error)s.",
@@ -25,7 +25,7 @@ def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
         ) % {
             "task": registry.name_of(task.task_path),
             "count": format_count(AtLeast(task.failures) if task.is_truncated else task.failures),
-            "since": _moment(task.since),
+            "since": _format_time(task.since),
             "error": registry.name_of(task.error_class),
         }
         if task.dead_letters:
@@ -44,16 +44,16 @@ def _page(task: FailingTask) -> Link:
     return jobs_page(status="failed", task=task.task_path, **cause)
 
 
-def _moment(moment: datetime) -> str:
-    moment = local(moment)
-    time = time_format(moment.time(), "H:i")
-    if moment.date() == local(timezone.now()).date():
+def _format_time(timestamp: datetime) -> str:
+    timestamp = to_local_time(timestamp)
+    time = time_format(timestamp.time(), "H:i")
+    if timestamp.date() == to_local_time(timezone.now()).date():
         return time
-    return f"{date_format(moment, 'SHORT_DATE_FORMAT')} {time}"
+    return f"{date_format(timestamp, 'SHORT_DATE_FORMAT')} {time}"
 
 
 def long_jobs(jobs: Sequence[LongJob]) -> Iterator[Problem]:
-    """Yield a problem for each of *jobs*, unless the timeout of its task says that it may take so long."""
+    """Yield a problem for each of *jobs* whose task has no timeout that allows its run time."""
     for job in jobs:
         if job.seconds <= _timeout_of(job.task_path):
             continue
@@ -90,11 +90,11 @@ def unknown_task(job: JobOfUnknownTask, backend: str) -> Problem:
 
 
 def dead_letters(count: int, last_at: datetime) -> Problem:
-    """Say that jobs have failed for good, and that nobody has done anything about them."""
+    """Return a notice about dead letters that have not been requeued or discarded."""
     text = ngettext(
         "%(count)s job failed permanently at %(time)s.",
         "%(count)s jobs failed permanently, most recently at %(time)s.",
         count,
-    ) % {"count": format_count(capped(count, COUNT_LIMIT)), "time": _moment(last_at)}
+    ) % {"count": format_count(capped(count, COUNT_LIMIT)), "time": _format_time(last_at)}
     remedy = gettext("Requeue the jobs that are still needed, and discard the rest.")
     return Problem("dead_letters", Severity.INFO, text, remedy, jobs_page(status="failed"))

@@ -1,4 +1,4 @@
-"""What can be wrong with workers: there is none, one is gone or does not turn, or nobody serves a queue."""
+"""Problems with workers: none running, a lost worker, a stalled control loop, or an unserved queue."""
 
 from collections.abc import Iterator, Sequence
 
@@ -9,7 +9,7 @@ from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.health import ReportedWorker
 from django_pgqueue.db.scan import QueueRange
 
-from .problem import Link, Problem, Severity, names, quoted, waiting_jobs
+from .problem import Link, Problem, Severity, describe_backlog, names, quoted
 from .scope import Scope, serves
 
 WORKERS_PAGE = Link("django_pgqueue_worker_changelist", {})
@@ -21,7 +21,7 @@ def first_steps() -> Problem:
     return Problem("first_steps", Severity.INFO, text, remedy % {"command": manage_command("runworker")})
 
 
-def all_well(alive: int) -> Problem:
+def no_problems(alive: int) -> Problem:
     text = ngettext(
         "No problems found. %(count)s worker is running, and there is no backlog.",
         "No problems found. %(count)s workers are running, and there is no backlog.",
@@ -30,21 +30,24 @@ def all_well(alive: int) -> Problem:
     return Problem("all_well", Severity.SUCCESS, text % {"count": alive})
 
 
-def without_workers(scope: Scope) -> Problem:
+def no_workers(scope: Scope) -> Problem:
     if scope.hostname is None:
         text = gettext("No workers are running, so jobs are not being processed.")
     else:
         text = gettext("No workers are running on %(host)s.") % {"host": scope.hostname}
     return Problem(
-        "no_worker", Severity.ERROR, text, gettext("Start a worker: %(command)s") % {"command": _start(scope)}
+        "no_worker",
+        Severity.ERROR,
+        text,
+        gettext("Start a worker: %(command)s") % {"command": _runworker_command(scope)},
     )
 
 
 def unserved_queues(
     scope: Scope, workers: Sequence[ReportedWorker], due: Sequence[QueueRange], counts: dict[str, int]
 ) -> Iterator[Problem]:
-    """Yield a problem for each queue in *counts* that no worker serves, and one for all others."""
-    wanted = scope.asked_for
+    """Yield a problem for each unserved queue in *counts*, and a single one for all other unserved queues."""
+    wanted = scope.requested_queues
     if not wanted and scope.hostname is None:
         wanted = scope.queues | {queue_range.queue_name for queue_range in due}
     unserved = sorted(name for name in wanted if not any(serves(worker, name) for worker in workers))
@@ -55,25 +58,25 @@ def unserved_queues(
     for name in sorted(set(unserved) & set(counts), key=lambda name: -oldest[name]):
         text = gettext("No worker serves queue %(queue)s: %(jobs)s.") % {
             "queue": quoted(name),
-            "jobs": waiting_jobs(counts[name], oldest[name]),
+            "jobs": describe_backlog(counts[name], oldest[name]),
         }
-        remedy = gettext("Start a worker: %(command)s") % {"command": _start(scope, name)}
+        remedy = gettext("Start a worker: %(command)s") % {"command": _runworker_command(scope, name)}
         yield Problem("unserved_queue", Severity.ERROR, text, remedy, WORKERS_PAGE)
     if idle := [name for name in unserved if name not in counts]:
         text = ngettext("No worker serves queue %(queues)s.", "No worker serves queues %(queues)s.", len(idle))
-        remedy = gettext("Start a worker: %(command)s") % {"command": _start(scope)}
+        remedy = gettext("Start a worker: %(command)s") % {"command": _runworker_command(scope)}
         yield Problem("unserved_queue", Severity.ERROR, text % {"queues": names(idle)}, remedy, WORKERS_PAGE)
 
 
-def _start(scope: Scope, queue_name: str | None = None) -> str:
-    """Return the command that starts a worker. It refuses to name a queue that is not in QUEUES, but serves it."""
+def _runworker_command(scope: Scope, queue_name: str | None = None) -> str:
+    """Return the command to start a worker. ``--queue`` rejects names outside QUEUES; a plain worker serves them."""
     if queue_name is None or (scope.queues and queue_name not in scope.queues):
         return manage_command("runworker", backend=scope.backend)
     return manage_command("runworker", queue=queue_name, backend=scope.backend)
 
 
-def gone_worker(worker: ReportedWorker, running: int) -> Problem:
-    """Say that *worker* has disappeared. So many jobs are still marked as *running* there."""
+def lost_worker(worker: ReportedWorker, running: int) -> Problem:
+    """Return a problem for a *worker* whose heartbeat stopped, with *running* jobs still claimed by it."""
     text = gettext("Worker %(worker)s has not sent a heartbeat for %(time)s and did not shut down cleanly.") % {
         "worker": worker.name,
         "time": format_duration(worker.seconds_since_seen),
@@ -91,21 +94,21 @@ def gone_worker(worker: ReportedWorker, running: int) -> Problem:
     return Problem("gone_worker", Severity.WARNING, text, remedy, WORKERS_PAGE)
 
 
-def loop_turns(scope: Scope, workers: Sequence[ReportedWorker]) -> list[tuple[float, str]]:
-    """Return how many seconds ago the loops of each worker turned that the question is about, and its name."""
-    about = scope.asked_for
+def loop_ages(scope: Scope, workers: Sequence[ReportedWorker]) -> list[tuple[float, str]]:
+    """Return (seconds since the slowest control loop's last iteration, name) for each worker in *scope*."""
+    queues = scope.requested_queues
     return [
         (worker.seconds_since_loop, worker.name)
         for worker in workers
-        if worker.seconds_since_loop is not None and (not about or any(serves(worker, name) for name in about))
+        if worker.seconds_since_loop is not None and (not queues or any(serves(worker, name) for name in queues))
     ]
 
 
 def stuck_loops(scope: Scope, workers: Sequence[ReportedWorker]) -> Iterator[Problem]:
-    """Yield a problem for the worker whose control loop has been silent for longest, if that is too long."""
-    turns = loop_turns(scope, workers)
-    if turns and max(turns)[0] > scope.silent_after:
-        seconds, name = max(turns)
+    """Yield a problem for the worker whose control loop has been stalled the longest, if any is stalled."""
+    ages = loop_ages(scope, workers)
+    if ages and max(ages)[0] > scope.silent_after:
+        seconds, name = max(ages)
         text = gettext("A control loop of worker %(worker)s has been stalled for %(time)s.") % {
             "worker": name,
             "time": format_duration(seconds),

@@ -1,4 +1,4 @@
-"""Gives the template of the app's first page what `admin.overview` finds. Django passes it nothing but models."""
+"""Expose `admin.overview` to the app index template, which Django gives no hook for extra context."""
 
 from typing import TYPE_CHECKING
 
@@ -12,7 +12,7 @@ register = template.Library()
 
 @register.simple_tag(takes_context=True)
 def pgqueue_overview(context: template.RequestContext) -> "Overview":
-    # Django imports this module in every project with templates, also where there is no admin.
-    from ..admin.overview import look
+    # Imported late: Django loads template tag modules even in projects without the admin.
+    from ..admin.overview import get_overview
 
-    return look(context.request)
+    return get_overview(context.request)

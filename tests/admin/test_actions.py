@@ -8,8 +8,7 @@ from django.db import connection
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue.admin import JobAdmin, changelist, search
-from django_pgqueue.admin import actions as admin_verbs
+from django_pgqueue.admin import JobAdmin, actions, changelist, search
 from django_pgqueue.models import Job, managers
 from tests.support.admin_pages import (
     LIST,
@@ -298,7 +297,7 @@ def test_the_numbers_of_a_question_stop_at_their_limit(admin, monkeypatch):
 
 
 def test_a_few_selected_jobs_are_changed_without_a_question_and_more_of_them_with_one(admin, monkeypatch):
-    monkeypatch.setattr(admin_verbs, "UNCONFIRMED_JOBS", 2)
+    monkeypatch.setattr(actions, "CONFIRMATION_THRESHOLD", 2)
     jobs = [make_job("failed") for _ in range(5)]
 
     few = act(admin, "requeue", *jobs[:2])
@@ -377,7 +376,7 @@ def test_jobs_that_a_subclass_keeps_from_a_verb_are_not_among_all_that_match(adm
 
 def test_of_all_pending_jobs_one_that_starts_meanwhile_is_not_cancelled(admin, monkeypatch):
     monkeypatch.setattr(managers, "BATCH_ROWS", 1)
-    monkeypatch.setattr(admin_verbs, "log_many", lambda *batch: Job.objects.claim("worker", 1))
+    monkeypatch.setattr(actions, "log_many", lambda *batch: Job.objects.claim("worker", 1))
     make_jobs(2)
 
     act(admin, "cancel", Job(pk=1), query="?status=pending", select_across="1", confirmed="yes")

@@ -10,7 +10,7 @@ from django.urls import reverse
 from django.utils import timezone
 
 from django_pgqueue.admin.changelist import CappedPaginator
-from django_pgqueue.admin.job_detail import time_text
+from django_pgqueue.admin.job_detail import datetime_html
 from django_pgqueue.models import Job, Worker
 from tests.support.admin_pages import (
     LIST,
@@ -438,7 +438,7 @@ def test_times_without_a_zone_are_those_of_the_projects_zone(settings):
     settings.TIME_ZONE = "Europe/Berlin"
     settings.USE_TZ = False
 
-    text = without_tags(time_text(datetime(2026, 7, 1, 12)))
+    text = without_tags(datetime_html(datetime(2026, 7, 1, 12)))
 
     assert text == "07/01/2026 12:00:00 CEST"
 

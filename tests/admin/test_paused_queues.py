@@ -44,7 +44,7 @@ def test_workers_that_do_not_heed_a_pause_are_named_beside_it(admin):
     for name, serves in {"new": None, "old": None, "elsewhere": {"named": ["slow"], "excluded": []}}.items():
         Worker.objects.create(name=name, hostname="h", process_id=1, queues="*", concurrency=1, serves=serves)
 
-    assert '<td class="field-not_heeded_by">old</td>' in text_of(admin.get(LIST))
+    assert '<td class="field-unacknowledged_by">old</td>' in text_of(admin.get(LIST))
 
 
 @pytest.mark.parametrize(("right", "status"), [("view_pause", 403), ("pause_queue", 302)])

@@ -306,7 +306,7 @@ class TestDatabase:
 
     def test_one_that_never_answers_is_not_waited_for(self, monkeypatch, settings):
         """A network that swallows packets: the connection is made, and nothing comes back."""
-        monkeypatch.setattr(health, "ANSWER_SECONDS", 0.5)
+        monkeypatch.setattr(health, "DEADLINE_SECONDS", 0.5)
         with (
             socket.create_server(("127.0.0.1", 0)) as listener,
             another_database(**at_port(listener.getsockname()[1])) as alias,

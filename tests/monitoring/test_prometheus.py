@@ -194,9 +194,9 @@ def test_the_rules_and_the_dashboard_ask_for_metrics_that_there_are():
     dashboard = json.loads(DASHBOARD.read_text())
     questions = [target["expr"] for panel in dashboard["panels"] for target in panel["targets"]]
 
-    asked_for = set(re.findall(r"pgqueue_\w+", "\n".join([ALERTS.read_text(), *questions]))) - {"pgqueue_health"}
+    requested_queues = set(re.findall(r"pgqueue_\w+", "\n".join([ALERTS.read_text(), *questions]))) - {"pgqueue_health"}
 
-    assert asked_for - there == set()
+    assert requested_queues - there == set()
 
 
 # ---- a real Prometheus

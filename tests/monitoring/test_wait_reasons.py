@@ -10,7 +10,7 @@ from django.utils import timezone
 from django_pgqueue.core.keys import Lane
 from django_pgqueue.core.outcomes import Claim, Failed, Held, Retried
 from django_pgqueue.models import Job, LaneCall
-from django_pgqueue.monitoring.wait_reasons import line_before, what_keeps
+from django_pgqueue.monitoring.wait_reasons import queue_position, wait_reason
 from tests.db.limits.test_limits import ERROR, ORDER, RATE, TWO, admit, end
 from tests.support.helpers import claim_jobs, claim_one, enqueue, here, row
 
@@ -21,7 +21,7 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("
 
 def told(job_id):
     """What the newest of some jobs waits for, without its line."""
-    return str(what_keeps(Job.objects.get(pk=job_id)))
+    return str(wait_reason(Job.objects.get(pk=job_id)))
 
 
 def age(*job_ids, minutes):
@@ -139,7 +139,7 @@ def test_the_shell_shows_it_and_starts_a_job_anyway(capsys):
     age(first, minutes=4)
 
     call_command("pgqueue", "show", third)
-    assert f"{told(third)}\n\n{line_before(Job.objects.get(pk=third))}" in capsys.readouterr().out
+    assert f"{told(third)}\n\n{queue_position(Job.objects.get(pk=third))}" in capsys.readouterr().out
     call_command("pgqueue", "start-anyway", third)
 
     assert "1 unblocked" in capsys.readouterr().out

@@ -1,4 +1,4 @@
-"""``manage.py pgqueue``: look at jobs and act on them from a shell, with the verbs of the admin."""
+"""``manage.py pgqueue``: inspect and manage jobs, schedules and queues from the command line."""
 
 import json
 import time
@@ -19,35 +19,35 @@ from django_pgqueue.models import Job
 from django_pgqueue.models.managers import Changed, JobManager, JobQuerySet
 from django_pgqueue.models.stats import MAX_HOURS
 from django_pgqueue.monitoring import doctor
-from django_pgqueue.monitoring.wait_reasons import deferred_call, line_before, what_keeps
+from django_pgqueue.monitoring.wait_reasons import deferred_call, queue_position, wait_reason
 from django_pgqueue.problems.problem import Severity
 
 from .. import paused_queues, schedules, stats
-from ..backends import backend_named
+from ..backends import get_backend
 from ..durations import parse_duration
 
 
-class Verb(NamedTuple):
-    """What a subcommand changes: jobs in one of the statuses that it *takes*, by the queryset's method of its name."""
+class JobAction(NamedTuple):
+    """A subcommand that calls the queryset method of the same name on jobs in *from_statuses*."""
 
     from_statuses: tuple[Status, ...]
-    meaning: str
+    help: str
     participle: str
 
 
-VERBS = {
-    "requeue": Verb(
+JOB_ACTIONS = {
+    "requeue": JobAction(
         actions.REQUEUE.from_statuses, "requeue failed and cancelled jobs, resetting their attempt count", "requeued"
     ),
-    "hold": Verb(actions.HOLD.from_statuses, "put pending and blocked jobs on hold", "held"),
-    "unhold": Verb(actions.UNHOLD.from_statuses, "make held jobs pending again", "unheld"),
-    "start-anyway": Verb(
+    "hold": JobAction(actions.HOLD.from_statuses, "put pending and blocked jobs on hold", "held"),
+    "unhold": JobAction(actions.UNHOLD.from_statuses, "make held jobs pending again", "unheld"),
+    "start-anyway": JobAction(
         actions.START_ANYWAY.from_statuses, "unblock blocked jobs, ignoring their order key and limits", "unblocked"
     ),
-    "cancel": Verb(actions.CANCEL.from_statuses, "cancel waiting jobs and interrupt running ones", "cancelled"),
+    "cancel": JobAction(actions.CANCEL.from_statuses, "cancel waiting jobs and interrupt running ones", "cancelled"),
 }
-MOMENT_WORDS = {"available_at": "due", "claimed_at": "since", "finished_at": "at"}
-LISTED = (
+TIME_LABELS = {"available_at": "due", "claimed_at": "since", "finished_at": "at"}
+LIST_COLUMNS = (
     "id",
     "status",
     "queue_name",
@@ -61,69 +61,71 @@ LISTED = (
     "finished_at",
     "last_error",
 )
-BIG_COLUMNS = ("args", "kwargs", "return_value")
+JSON_COLUMNS = ("args", "kwargs", "return_value")
 
 
 class Command(BaseCommand):
     help = "Inspect and manage jobs, schedules and queues. Use --help with a subcommand for its options."
 
     def add_arguments(self, parser: CommandParser) -> None:
-        verbs = parser.add_subparsers(dest="verb", required=True, metavar="SUBCOMMAND")
-        listing = verbs.add_parser("list", help="list jobs, newest first")
-        _add_filters(listing)
-        listing.add_argument("--limit", type=int, default=20, metavar="N", help="maximum number of jobs (default: 20)")
-        showing = verbs.add_parser("show", help="show one job and its failed attempts")
-        showing.add_argument("id", type=int)
-        for name, verb in VERBS.items():
-            acting = verbs.add_parser(
+        subparsers = parser.add_subparsers(dest="subcommand", required=True, metavar="SUBCOMMAND")
+        list_parser = subparsers.add_parser("list", help="list jobs, newest first")
+        _add_filters(list_parser)
+        list_parser.add_argument(
+            "--limit", type=int, default=20, metavar="N", help="maximum number of jobs (default: 20)"
+        )
+        show_parser = subparsers.add_parser("show", help="show one job and its failed attempts")
+        show_parser.add_argument("id", type=int)
+        for name, action in JOB_ACTIONS.items():
+            action_parser = subparsers.add_parser(
                 name,
-                help=verb.meaning,
-                description=f"{verb.meaning.capitalize()}. Exits with status 1 if a job given by ID was not changed.",
+                help=action.help,
+                description=f"{action.help.capitalize()}. Exits with status 1 if a job given by ID was not changed.",
             )
-            acting.add_argument("ids", type=int, nargs="*", metavar="ID", help="job IDs")
-            _add_filters(acting)
-            acting.add_argument(
+            action_parser.add_argument("ids", type=int, nargs="*", metavar="ID", help="job IDs")
+            _add_filters(action_parser)
+            action_parser.add_argument(
                 "--all", action="store_true", help="all applicable jobs; required if no IDs or filters are given"
             )
-        pruning = verbs.add_parser("prune", help="delete finished jobs")
-        _add_filters(pruning)
-        pruning.add_argument(
+        prune_parser = subparsers.add_parser("prune", help="delete finished jobs")
+        _add_filters(prune_parser)
+        prune_parser.add_argument(
             "--older-than",
             type=parse_duration,
             required=True,
             metavar="TIME",
             help="only jobs that finished longer ago than this, such as 12h or 30d",
         )
-        asking = verbs.add_parser("stack", help="show the current stack of a running job")
-        asking.add_argument("id", type=int)
-        examining = verbs.add_parser(
+        stack_parser = subparsers.add_parser("stack", help="show the current stack of a running job")
+        stack_parser.add_argument("id", type=int)
+        doctor_parser = subparsers.add_parser(
             "doctor",
             help="diagnose current and potential problems",
             description="Check jobs, workers and the database. Exits with status 1 on any error or warning.",
         )
-        examining.add_argument(
+        doctor_parser.add_argument(
             "--tasks", action="store_true", help="only check for jobs that the current code cannot run"
         )
         others = [
-            pruning,
-            asking,
-            examining,
-            *stats.add_arguments(verbs),
-            *schedules.add_arguments(verbs),
-            *paused_queues.add_arguments(verbs),
+            prune_parser,
+            stack_parser,
+            doctor_parser,
+            *stats.add_arguments(subparsers),
+            *schedules.add_arguments(subparsers),
+            *paused_queues.add_arguments(subparsers),
         ]
-        for each in (listing, showing, *(verbs.choices[name] for name in VERBS), *others):
+        for each in (list_parser, show_parser, *(subparsers.choices[name] for name in JOB_ACTIONS), *others):
             each.add_argument(
                 "--backend", default="default", metavar="ALIAS", help="backend in TASKS (default: default)"
             )
             each.add_argument("--json", action="store_true", help="output JSON")
 
-    @no_translations  # as in the log, so that people find the words in the docs
+    @no_translations  # like log messages, so that the output can be found in the docs
     def handle(self, *args: Any, **options: Any) -> None:
-        backend = backend_named(options["backend"])
+        backend = get_backend(options["backend"])
         jobs = Job.objects.using(backend.database).filter(backend=backend.alias)
         try:
-            match options["verb"]:
+            match options["subcommand"]:
                 case "list":
                     self._list(jobs, options)
                 case "show":
@@ -137,15 +139,15 @@ class Command(BaseCommand):
                 case "doctor":
                     self._doctor(backend.database, options)
                 case "schedules":
-                    self._print(schedules.act(backend, options), options, "There are no schedules.")
+                    self._print(schedules.run(backend, options), options, "There are no schedules.")
                 case "enqueue":
                     self._print([schedules.enqueue(options)], options)
                 case "pause" | "resume":
-                    self._print(paused_queues.act(backend, options), options, "No queue is paused.")
-                case verb:
-                    self._act(verb, jobs, options)
+                    self._print(paused_queues.run(backend, options), options, "No queue is paused.")
+                case subcommand:
+                    self._change_jobs(subcommand, jobs, options)
         except CommandError as error:
-            error.args = (escape_line(str(error)),)  # it may quote stored text
+            error.args = (escape_line(str(error)),)  # the message may contain stored text
             raise
         except Error as error:
             cause = error.__cause__
@@ -155,7 +157,7 @@ class Command(BaseCommand):
             raise CommandError(escape_line(describe(cause))) from error
 
     def _list(self, jobs: JobQuerySet, options: dict[str, Any]) -> None:
-        rows = list(_filtered(jobs, options).order_by("-pk").values(*LISTED)[: options["limit"]])
+        rows = list(_filtered(jobs, options).order_by("-pk").values(*LIST_COLUMNS)[: options["limit"]])
         if options["json"]:
             self._print_json(rows)
             return
@@ -163,7 +165,7 @@ class Command(BaseCommand):
             task = f"{row['task_path']} on {row['queue_name']}"
             attempts = f"attempt {row['attempts']} of {row['max_attempts']}"
             error = f": {row['last_error']}" if row["last_error"] and row["status"] != Status.DONE else ""
-            line = f"{row['id']:>10}  {row['status']:<9} {_moment(row):<30}  {task}, {attempts}{error}"
+            line = f"{row['id']:>10}  {row['status']:<9} {_status_time(row):<30}  {task}, {attempts}{error}"
             self.stdout.write(escape_line(line))
         if not rows:
             self.stderr.write("No matching jobs.")
@@ -199,10 +201,10 @@ class Command(BaseCommand):
             self._print_json({**values, "failed_attempts": attempts})
             return
         for name, value in values.items():
-            shown = json.dumps(value, ensure_ascii=False) if name in BIG_COLUMNS else value
+            shown = json.dumps(value, ensure_ascii=False) if name in JSON_COLUMNS else value
             self.stdout.write(escape_line(f"{name:>14}  {'' if value is None else shown}"))
-        for sentence in filter(None, (what_keeps(job), line_before(job), deferred_call(job))):
-            self.stdout.write(f"\n{escape_line(str(sentence))}")
+        for message in filter(None, (wait_reason(job), queue_position(job), deferred_call(job))):
+            self.stdout.write(f"\n{escape_line(str(message))}")
         for attempt in attempts:
             counted = "counted" if attempt["counted"] else "refunded"
             title = (
@@ -212,20 +214,21 @@ class Command(BaseCommand):
             self.stdout.write(f"\n{escape_line(title)}")
             self.stdout.write(escape_lines(attempt["traceback"] or attempt["message"]))
 
-    def _act(self, verb: str, jobs: JobQuerySet, options: dict[str, Any]) -> None:
+    def _change_jobs(self, subcommand: str, jobs: JobQuerySet, options: dict[str, Any]) -> None:
         chosen = _filtered(jobs, options)
         if options["ids"]:
-            chosen = chosen.filter(pk__in=options["ids"])  # in any status, so that the summary counts the skipped ones
+            # No status filter, so that the summary can count skipped jobs.
+            chosen = chosen.filter(pk__in=options["ids"])
         elif options["all"] or options["status"] or options["queue"] or options["task"]:
             # There may be millions of jobs in other statuses.
-            chosen = chosen.filter(status__in=VERBS[verb].from_statuses)
+            chosen = chosen.filter(status__in=JOB_ACTIONS[subcommand].from_statuses)
         else:
             raise CommandError("Specify job IDs, --status, --queue, --task or --all.")
-        changed: Changed = getattr(chosen, verb.replace("-", "_"))()
+        changed: Changed = getattr(chosen, subcommand.replace("-", "_"))()
         if options["json"]:
-            self._print_json({"verb": verb, **changed._asdict()})
+            self._print_json({"verb": subcommand, **changed._asdict()})
         else:
-            self.stdout.write(_summary(verb, changed, len(set(options["ids"]))))
+            self.stdout.write(_summary(subcommand, changed, len(set(options["ids"]))))
         if changed.changed < len(set(options["ids"])):
             raise SystemExit(1)
 
@@ -241,7 +244,7 @@ class Command(BaseCommand):
         if job is None:
             raise CommandError(f"There is no job {options['id']}.")
         try:
-            self._print([{"text": job.stack(), "id": job.pk}], options, has_lines=True)
+            self._print([{"text": job.stack(), "id": job.pk}], options, multiline=True)
         except NoStack as error:
             raise CommandError(str(error)) from error
 
@@ -249,7 +252,8 @@ class Command(BaseCommand):
         found = doctor.examine_tasks(database) if options["tasks"] else doctor.examine(database)
         rows = [
             {
-                "text": f"{problem.severity.upper():<8} {escape_line(problem.text)}\n         {escape_line(problem.remedy)}",
+                "text": f"{problem.severity.upper():<8} {escape_line(problem.text)}\n"
+                f"{'':<8} {escape_line(problem.remedy)}",
                 "kind": problem.kind,
                 "severity": problem.severity,
                 "problem": problem.text,
@@ -257,19 +261,19 @@ class Command(BaseCommand):
             }
             for problem in found
         ]
-        self._print(rows, options, "No problems found.", has_lines=True)
+        self._print(rows, options, "No problems found.", multiline=True)
         if any(problem.severity in (Severity.ERROR, Severity.WARNING) for problem in found):
             raise SystemExit(1)
 
     def _print(
-        self, rows: list[dict[str, Any]], options: dict[str, Any], nothing: str = "", *, has_lines: bool = False
+        self, rows: list[dict[str, Any]], options: dict[str, Any], empty_message: str = "", *, multiline: bool = False
     ) -> None:
-        """Print the *text* of each row, or all rows as JSON."""
+        """Print the ``text`` of each row, or all rows as JSON."""
         if options["json"]:
             self._print_json(rows)
         else:
-            escape = escape_lines if has_lines else escape_line
-            self.stdout.write("\n".join(escape(row["text"]) for row in rows) or nothing)
+            escape = escape_lines if multiline else escape_line
+            self.stdout.write("\n".join(escape(row["text"]) for row in rows) or empty_message)
 
     def _print_json(self, value: Any) -> None:
         self.stdout.write(escaped_json(value, cls=DjangoJSONEncoder))
@@ -286,17 +290,17 @@ def _filtered(jobs: JobQuerySet, options: dict[str, Any]) -> JobQuerySet:
     return jobs.filter(**{column: value for column, value in columns.items() if value is not None})
 
 
-def _moment(row: dict[str, Any]) -> str:
-    """Return the moment that matters in the job's status: when it is due, was claimed or has finished."""
+def _status_time(row: dict[str, Any]) -> str:
+    """Return the timestamp relevant to the job's status: when it is due, was claimed or finished."""
     column = STATUS_TIME_FIELDS[row["status"]]
-    return f"{MOMENT_WORDS[column]:<5} {row[column]:%Y-%m-%d %H:%M:%S%z}"
+    return f"{TIME_LABELS[column]:<5} {row[column]:%Y-%m-%d %H:%M:%S%z}"
 
 
-def _summary(verb: str, changed: Changed, asked_for: int) -> str:
-    """Say what the verb did. *asked_for* is how many jobs were given by id."""
-    participle = VERBS[verb].participle
-    met = changed.changed + changed.busy + changed.skipped + changed.key_held
-    if not met and not asked_for:
+def _summary(subcommand: str, changed: Changed, requested: int) -> str:
+    """Summarize the result of an action. *requested* is the number of jobs given by ID."""
+    participle = JOB_ACTIONS[subcommand].participle
+    matched = changed.changed + changed.busy + changed.skipped + changed.key_held
+    if not matched and not requested:
         return f"No jobs were {participle} because none matched in an applicable status."
     parts = [f"{changed.changed} {participle}"]
     if changed.running:
@@ -307,6 +311,6 @@ def _summary(verb: str, changed: Changed, asked_for: int) -> str:
         parts.append(f"{changed.skipped} skipped (in another status)")
     if changed.key_held:
         parts.append(f"{changed.key_held} skipped (an unfinished job has the same key)")
-    if asked_for > met:
-        parts.append(f"{asked_for - met} not found")
+    if requested > matched:
+        parts.append(f"{requested - matched} not found")
     return ", ".join(parts)

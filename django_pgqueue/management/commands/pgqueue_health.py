@@ -1,4 +1,4 @@
-"""``manage.py pgqueue_health``: the checks of `health`, for monitoring and for people."""
+"""``manage.py pgqueue_health``: run the checks in `monitoring.health`, for probes and operators."""
 
 import argparse
 import socket
@@ -9,7 +9,7 @@ from django.core.management.base import BaseCommand, CommandParser, no_translati
 from django_pgqueue.core.text import escape_line, escaped_json
 from django_pgqueue.monitoring import health
 
-from ..backends import backend_named, check_queues
+from ..backends import check_queues, get_backend
 
 
 class Command(BaseCommand):
@@ -17,7 +17,7 @@ class Command(BaseCommand):
         "Check that the database is reachable, every queue has a live worker, control loops are running, and no job "
         "has waited too long. Exits within 15 seconds, with status 0 if all checks pass and 1 otherwise."
     )
-    requires_system_checks = ()  # which take time, and say nothing about workers
+    requires_system_checks = ()  # they are slow and unrelated to worker health
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("--backend", default="default", metavar="ALIAS", help="backend in TASKS (default: default)")
@@ -45,7 +45,7 @@ class Command(BaseCommand):
 
     @no_translations
     def handle(self, *args: Any, **options: Any) -> None:
-        backend = backend_named(options["backend"])
+        backend = get_backend(options["backend"])
         check_queues(backend, set(options["queues"]))
         scope = health.Scope.for_backend(
             backend,
@@ -54,14 +54,14 @@ class Command(BaseCommand):
             max_wait=options["max_wait"],
         )
         checks = health.run_checks(scope)
-        is_well = all(check.ok for check in checks)
+        is_healthy = all(check.ok for check in checks)
         if options["json"]:
-            answer = {"ok": is_well, "checks": [check._asdict() for check in checks]}
-            self.stdout.write(escaped_json(answer))
+            document = {"ok": is_healthy, "checks": [check._asdict() for check in checks]}
+            self.stdout.write(escaped_json(document))
         else:
             for check in checks:
                 self.stdout.write(f"{'ok' if check.ok else 'FAILED':<7} {check.name:<9} {escape_line(check.message)}")
-        if not is_well:
+        if not is_healthy:
             raise SystemExit(1)
 
 

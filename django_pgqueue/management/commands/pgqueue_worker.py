@@ -1,4 +1,4 @@
-"""``manage.py pgqueue_worker``: the same as `runworker`, whose name other apps use, too."""
+"""``manage.py pgqueue_worker``: an alias of ``runworker``, for projects in which another app uses that name."""
 
 from .runworker import Command
 

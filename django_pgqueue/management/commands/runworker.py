@@ -19,7 +19,7 @@ from django_pgqueue.worker.logs import configure_logging
 from django_pgqueue.worker.supervisor.os_signals import ShutdownSignals
 from django_pgqueue.worker.supervisor.supervisor import Supervisor
 
-from ..backends import backend_named, check_queues
+from ..backends import check_queues, get_backend
 
 EXAMPLES = """
 examples:
@@ -46,13 +46,13 @@ class Command(BaseCommand):
         self._signals = ShutdownSignals()
 
     def run_from_argv(self, argv: list[str]) -> None:
-        self._signals.watch()  # already during Django's system checks, which may take long
+        self._signals.watch()  # before Django's system checks, which may be slow
         super().run_from_argv(argv)
 
     def create_parser(self, prog_name: str, subcommand: str, **kwargs: Any) -> CommandParser:
         parser = super().create_parser(prog_name, subcommand, **kwargs)
-        parser.epilog = EXAMPLES  # not as an argument, which create_parser() of django-configurations does not take
-        parser.formatter_class = _HelpFormatter
+        parser.epilog = EXAMPLES  # set here because django-configurations' create_parser() takes no kwargs
+        parser.formatter_class = argparse.RawDescriptionHelpFormatter
         return parser
 
     def add_arguments(self, parser: CommandParser) -> None:
@@ -79,14 +79,14 @@ class Command(BaseCommand):
         )
         parser.add_argument(
             "--concurrency",
-            type=_at_least_one,
+            type=_count_up_to_1000,
             default=4,
             metavar="N",
             help="Number of jobs that each child process runs concurrently (default: 4).",
         )
         parser.add_argument(
             "--processes",
-            type=_at_least_one,
+            type=_count_up_to_1000,
             default=1,
             metavar="N",
             help="Number of child processes, each with --concurrency slots (default: 1).",
@@ -121,7 +121,7 @@ class Command(BaseCommand):
 
     def handle(self, *args: Any, **options: Any) -> None:
         config = _worker_config(options)
-        if _is_in_a_test():
+        if _is_running_tests():
             _run_in_this_process(config)
             return
         if not has_settings_module():
@@ -132,14 +132,14 @@ class Command(BaseCommand):
         if connections[config.database].in_atomic_block:
             raise CommandError("Cannot start a worker inside an atomic block: it would not see uncommitted jobs.")
         configure_logging(config.log_level)
-        connections.close_all()  # which the system checks have opened, and a worker does not use
+        connections.close_all()  # opened by the system checks; the worker uses its own
         with self._signals.watched():
             code = Supervisor(config, self._signals).run()
         if code:
             raise SystemExit(code)
 
 
-def _is_in_a_test() -> bool:
+def _is_running_tests() -> bool:
     """Whether a test runner has called ``setup_test_environment()``, as Django's and pytest-django do."""
     utils = sys.modules.get("django.test.utils")
     return hasattr(getattr(utils, "_TestState", None), "saved_data")
@@ -147,9 +147,9 @@ def _is_in_a_test() -> bool:
 
 def _run_in_this_process(config: WorkerConfig) -> None:
     """
-    Run all jobs that are due, as `run_jobs` does.
+    Run all due jobs with `run_jobs`.
 
-    A worker's own process would not have the settings, mocks and mail backend of the test, and would send real mail.
+    A child process would not inherit the test's settings, mocks or email backend, and could send real email.
     """
     if not config.burst:
         raise CommandError(
@@ -163,8 +163,8 @@ def _run_in_this_process(config: WorkerConfig) -> None:
 
 
 def _worker_config(flags: dict[str, Any]) -> WorkerConfig:
-    """Combine the flags with the backend's options. Raises ``CommandError`` if either are wrong."""
-    backend = backend_named(flags["backend"])
+    """Combine the flags with the backend's options. Raises ``CommandError`` if either is invalid."""
+    backend = get_backend(flags["backend"])
     options = backend.settings
     return WorkerConfig(
         backend=backend.alias,
@@ -195,7 +195,7 @@ def _queues(backend: PgQueueBackend, named: list[str], excluded: list[str]) -> Q
     return Queues((), tuple(dict.fromkeys([*excluded, *sorted(backend.foreign_queues())])))
 
 
-def _at_least_one(text: str) -> int:
+def _count_up_to_1000(text: str) -> int:
     number = int(text)
     if not 1 <= number <= 1_000:
         raise argparse.ArgumentTypeError("must be from 1 to 1000")
@@ -214,7 +214,3 @@ def _seconds(text: str) -> float:
     if not 0 <= number <= 86_400:
         raise argparse.ArgumentTypeError("must be from 0 to 86400")
     return number
-
-
-class _HelpFormatter(argparse.RawDescriptionHelpFormatter):
-    """Keeps the examples as they are written."""

@@ -1,60 +1,60 @@
 /*
- * Refreshes the overview: asks for the page anew, and changes only what has changed.
+ * Refresh the overview by fetching the page again and patching the DOM in place.
  *
- * What stays is not touched. So focus, scroll position, selected text and opened tables stay, and a button does not go
- * away under the mouse. Rows are told apart by their ids.
+ * Unchanged nodes are kept, which preserves focus, scroll position, text selection and open <details> elements, and
+ * never replaces a button under the pointer. Rows are matched by ID.
  */
 'use strict';
 {
-    const line = document.getElementById('pgqueue-refresh');
+    const controls = document.getElementById('pgqueue-refresh');
     const live = document.getElementById('pgqueue-live');
-    const pause = Number(line.dataset.seconds) * 1000;
+    const interval = Number(controls.dataset.seconds) * 1000;
     let isPaused = false;
     let timer = null;
 
-    const areAlike = (here, there) => here.nodeName === there.nodeName && here.id === there.id;
+    const isCounterpart = (current, fresh) => current.nodeName === fresh.nodeName && current.id === fresh.id;
 
-    function renew(here, there) {
-        if (here.isEqualNode(there)) {
+    function patch(current, fresh) {
+        if (current.isEqualNode(fresh)) {
             return;
         }
-        if (here.nodeType === Node.TEXT_NODE) {
-            here.data = there.data;
+        if (current.nodeType === Node.TEXT_NODE) {
+            current.data = fresh.data;
             return;
         }
-        for (const {name} of [...here.attributes]) {
-            if (!there.hasAttribute(name) && name !== 'open') {
-                here.removeAttribute(name);
+        for (const {name} of [...current.attributes]) {
+            if (!fresh.hasAttribute(name) && name !== 'open') {
+                current.removeAttribute(name);
             }
         }
-        for (const {name, value} of there.attributes) {
-            if (here.getAttribute(name) !== value) {
-                here.setAttribute(name, value);
+        for (const {name, value} of fresh.attributes) {
+            if (current.getAttribute(name) !== value) {
+                current.setAttribute(name, value);
             }
         }
-        renewChildren(here, there);
+        patchChildren(current, fresh);
     }
 
-    function renewChildren(here, there) {
-        const ids = new Set([...there.children].map(child => child.id));
-        for (const child of [...here.children]) {
+    function patchChildren(current, fresh) {
+        const ids = new Set([...fresh.children].map(child => child.id));
+        for (const child of [...current.children]) {
             if (child.id && !ids.has(child.id)) {
                 child.remove();
             }
         }
-        let next = here.firstChild;
-        for (const child of [...there.childNodes]) {
+        let next = current.firstChild;
+        for (const child of [...fresh.childNodes]) {
             while (next && next.nodeType === Node.TEXT_NODE && child.nodeType !== Node.TEXT_NODE) {
                 const text = next;
                 next = next.nextSibling;
                 text.remove();
             }
-            if (next && areAlike(next, child)) {
+            if (next && isCounterpart(next, child)) {
                 const known = next;
                 next = next.nextSibling;
-                renew(known, child);
+                patch(known, child);
             } else {
-                here.insertBefore(document.importNode(child, true), next);
+                current.insertBefore(document.importNode(child, true), next);
             }
         }
         while (next) {
@@ -64,9 +64,9 @@
         }
     }
 
-    function say(what) {
-        for (const text of line.querySelectorAll('[data-says]')) {
-            text.hidden = text.dataset.says !== what;
+    function showState(state) {
+        for (const text of controls.querySelectorAll('[data-state]')) {
+            text.hidden = text.dataset.state !== state;
         }
     }
 
@@ -76,36 +76,36 @@
             return;
         }
         try {
-            const answer = await fetch(location.href, {signal: AbortSignal.timeout(15_000)});
-            if (!answer.ok) {
-                throw new Error(answer.statusText);
+            const response = await fetch(location.href, {signal: AbortSignal.timeout(15_000)});
+            if (!response.ok) {
+                throw new Error(response.statusText);
             }
-            const page = new DOMParser().parseFromString(await answer.text(), 'text/html');
-            const there = page.getElementById('pgqueue-live');
-            if (!there) {
-                location.reload(); // to the login, if the session has ended
+            const page = new DOMParser().parseFromString(await response.text(), 'text/html');
+            const fresh = page.getElementById('pgqueue-live');
+            if (!fresh) {
+                location.reload(); // The session may have expired; show the login page.
                 return;
             }
             if (!isPaused) {
-                renew(live, there);
+                patch(live, fresh);
                 document.title = page.title;
-                say('on');
+                showState('on');
             }
         } catch {
-            say('lost');
+            showState('offline');
         }
-        timer = setTimeout(refresh, pause);
+        timer = setTimeout(refresh, interval);
     }
 
-    line.addEventListener('click', event => {
+    controls.addEventListener('click', event => {
         if (event.target.nodeName === 'BUTTON') {
             isPaused = !isPaused;
-            event.target.textContent = isPaused ? event.target.dataset.goOn : event.target.dataset.pause;
-            say(isPaused ? 'paused' : 'on');
+            event.target.textContent = isPaused ? event.target.dataset.resume : event.target.dataset.pause;
+            showState(isPaused ? 'paused' : 'on');
             refresh();
         }
     });
     document.addEventListener('visibilitychange', refresh);
-    line.hidden = false;
-    timer = setTimeout(refresh, pause);
+    controls.hidden = false;
+    timer = setTimeout(refresh, interval);
 }
