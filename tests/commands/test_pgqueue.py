@@ -90,6 +90,17 @@ def test_one_job_is_shown_with_its_arguments_and_failed_attempts(pgqueue):
     assert document["failed_attempts"][0]["error_class"] == "builtins.ValueError"
 
 
+def test_show_labels_fields_and_omits_empty_and_internal_ones(pgqueue):
+    job = make_job("done", lane="order:customer:7", lane_place=3)
+
+    fields = dict(line.strip().split("  ") for line in pgqueue("show", job.pk).splitlines())
+    document = json.loads(pgqueue("show", job.pk, "--json"))
+
+    assert (fields["concurrency group"], fields["return value"]) == ("order:customer:7", "null")
+    assert not {"last error", "position in the group"} & set(fields)
+    assert (document["lane_place"], document["last_error"]) == (3, None)
+
+
 @pytest.mark.parametrize("control", ["\x1b", "\r", "\x7f", "\x9b"])
 def test_stored_texts_move_no_cursor_and_pretend_to_be_no_other_line(pgqueue, control):
     job_id = fail.enqueue(f"red{control}[31m").id

@@ -2,6 +2,7 @@
 
 import json
 import time
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -62,6 +63,7 @@ LIST_COLUMNS = (
     "last_error",
 )
 JSON_COLUMNS = ("args", "kwargs", "return_value")
+INTERNAL_COLUMNS = ("lane_state", "lane_place", "admission")  # shown only with --json
 
 
 class Command(BaseCommand):
@@ -192,17 +194,16 @@ class Command(BaseCommand):
         self.stdout.flush()
 
     def _show(self, jobs: JobQuerySet, options: dict[str, Any]) -> None:
-        job = jobs.filter(pk=options["id"]).first()
-        if job is None:
-            raise CommandError(f"There is no job {options['id']}.")
-        values = {field.attname: getattr(job, field.attname) for field in job._meta.concrete_fields}
+        job = _get_job(jobs, options["id"])
         attempts = list(job.failed_attempts.order_by("claim_version").values())
         if options["json"]:
+            values = {field.attname: getattr(job, field.attname) for field in job._meta.concrete_fields}
             self._print_json({**values, "failed_attempts": attempts})
             return
-        for name, value in values.items():
-            shown = json.dumps(value, ensure_ascii=False) if name in JSON_COLUMNS else value
-            self.stdout.write(escape_line(f"{name:>14}  {'' if value is None else shown}"))
+        fields = dict(_labeled_fields(job))
+        width = max(map(len, fields))
+        for label, value in fields.items():
+            self.stdout.write(escape_line(f"{label:>{width}}  {value}"))
         for message in filter(None, (wait_reason(job), queue_position(job), deferred_call(job))):
             self.stdout.write(f"\n{escape_line(str(message))}")
         for attempt in attempts:
@@ -240,9 +241,7 @@ class Command(BaseCommand):
         self._print([{"text": f"{deleted} {status} jobs deleted.", "deleted": deleted}], options)
 
     def _stack(self, jobs: JobQuerySet, options: dict[str, Any]) -> None:
-        job = jobs.filter(pk=options["id"]).first()
-        if job is None:
-            raise CommandError(f"There is no job {options['id']}.")
+        job = _get_job(jobs, options["id"])
         try:
             self._print([{"text": job.stack(), "id": job.pk}], options, multiline=True)
         except NoStack as error:
@@ -288,6 +287,25 @@ def _add_filters(parser: CommandParser) -> None:
 def _filtered(jobs: JobQuerySet, options: dict[str, Any]) -> JobQuerySet:
     columns = {"status": options["status"], "queue_name": options["queue"], "task_path": options["task"]}
     return jobs.filter(**{column: value for column, value in columns.items() if value is not None})
+
+
+def _get_job(jobs: JobQuerySet, job_id: int) -> Job:
+    job = jobs.filter(pk=job_id).first()
+    if job is None:
+        raise CommandError(f"There is no job {job_id}.")
+    return job
+
+
+def _labeled_fields(job: Job) -> Iterator[tuple[str, Any]]:
+    """Yield the label and value of each field of *job* that is set. ``null`` is a valid result of a done job."""
+    for field in job._meta.concrete_fields:
+        value = getattr(job, field.attname)
+        is_set = value is not None or (field.name == "return_value" and job.status == Status.DONE)
+        if is_set and field.name not in INTERNAL_COLUMNS:
+            yield (
+                str(field.verbose_name),
+                json.dumps(value, ensure_ascii=False) if field.name in JSON_COLUMNS else value,
+            )
 
 
 def _status_time(row: dict[str, Any]) -> str:
