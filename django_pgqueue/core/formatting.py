@@ -1,5 +1,6 @@
 """Format counts and durations for the admin, problem messages and management commands."""
 
+import math
 from datetime import timedelta
 
 from django.utils.formats import number_format
@@ -31,6 +32,8 @@ def format_count(count: int) -> str:
 
 def format_duration(seconds: float) -> str:
     """Return an approximate duration in the largest unit that fits at least twice: "0.25 s", "90 s", "3 h"."""
+    if seconds == math.inf:  # available_at may be '-infinity'
+        return "∞"
     if seconds < 10:
         return gettext("%(count)s s") % {"count": number_format(f"{round(max(0, seconds), 3):.2g}")}
     if seconds < 2 * MINUTE:

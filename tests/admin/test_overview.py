@@ -8,6 +8,7 @@ from itertools import pairwise
 
 import pytest
 from django.contrib.admin import AdminSite
+from django.core.management import call_command
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
@@ -18,6 +19,7 @@ from django_pgqueue.admin.schedules import ScheduleAdmin
 from django_pgqueue.models import Job, Pause, Schedule, Worker
 from tests.models.test_stats import append
 from tests.support.admin_pages import make_attempt, make_job, make_jobs, rows_of, text_of
+from tests.support.helpers import here
 
 OVERVIEW = "/admin/django_pgqueue/"
 
@@ -207,6 +209,18 @@ def test_it_opens_in_a_project_without_time_zones(admin, settings):
     settings.USE_TZ = False
 
     assert "has failed 1 time" in text_of(admin.get(OVERVIEW))
+
+
+def test_job_due_since_minus_infinity_breaks_neither_page_nor_commands(admin, capsys):
+    make_worker()
+    make_job()
+    here("UPDATE django_pgqueue_job SET available_at = '-infinity'")
+
+    page = text_of(admin.get(OVERVIEW))
+    call_command("pgqueue", "stats")
+
+    assert "has a backlog" in page
+    assert "∞" in capsys.readouterr().out
 
 
 def test_due_jobs_are_counted_once_for_the_sentence_and_the_table(admin):
