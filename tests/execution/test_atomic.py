@@ -1,4 +1,4 @@
-"""Atomic tasks: what a task writes and how its job ends are committed together, or not at all."""
+"""An atomic task's writes and its job's outcome are committed together or not at all."""
 
 from contextlib import contextmanager
 from functools import partial
@@ -54,7 +54,7 @@ def count_marks():
 
 @contextmanager
 def level(name):
-    """Let *name* be the isolation level of new transactions, as a project may set it."""
+    """Make *name* the default isolation level, as a project may do."""
     with connection.cursor() as cursor:
         cursor.execute(f"SET default_transaction_isolation = '{name}'")
         try:
@@ -63,7 +63,7 @@ def level(name):
             cursor.execute("RESET default_transaction_isolation")
 
 
-def test_effects_and_end_are_committed_together():
+def test_writes_and_outcome_are_committed_together():
     seen = []
 
     def look_from_outside():
@@ -82,7 +82,7 @@ def test_effects_and_end_are_committed_together():
 
 
 @pytest.mark.parametrize("error", [ValueError("no"), Retry(5), Snooze(5), Fail("no"), SystemExit(1)], ids=repr)
-def test_whatever_a_task_raises_undoes_its_effects(error):
+def test_any_exception_rolls_back_writes(error):
     def act():
         mark()
         raise error
@@ -95,7 +95,7 @@ def test_whatever_a_task_raises_undoes_its_effects(error):
     assert not connection.in_atomic_block
 
 
-def test_a_result_that_cannot_be_stored_undoes_its_effects():
+def test_unstorable_result_rolls_back_writes():
     def act():
         mark()
         return object()
@@ -106,8 +106,8 @@ def test_a_result_that_cannot_be_stored_undoes_its_effects():
     assert count_marks() == 0
 
 
-def test_a_result_that_the_database_refuses_undoes_its_effects_and_is_one_more_attempt(settings):
-    """The job's row is written in the task's transaction, so a refusal fails that."""
+def test_result_rejected_by_database_rolls_back_and_counts_as_attempt(settings):
+    """The job row is written in the task's transaction, so a rejected write aborts it."""
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE django_pgqueue_job ADD CONSTRAINT small CHECK (return_value IS NULL) NOT VALID")
     try:
@@ -120,7 +120,7 @@ def test_a_result_that_the_database_refuses_undoes_its_effects_and_is_one_more_a
     assert count_marks() == 0
 
 
-def test_a_claim_lost_before_the_task_begins_runs_nothing():
+def test_claim_lost_before_start_runs_nothing():
     ran = []
     tasks.ACTS["atomic"] = lambda: ran.append("elsewhere, too")
     tasks.act_atomically.enqueue("atomic")
@@ -135,7 +135,7 @@ def test_a_claim_lost_before_the_task_begins_runs_nothing():
 
 
 @pytest.mark.parametrize("change", [{"claim_version": 7}, {"status": "cancelled", "lease_until": None}], ids=str)
-def test_a_claim_lost_while_the_task_runs_undoes_its_effects(change):
+def test_claim_lost_while_running_rolls_back_writes(change):
     def lose():
         mark()
         with second_connection() as other, other.cursor() as cursor:
@@ -153,7 +153,7 @@ def test_a_claim_lost_while_the_task_runs_undoes_its_effects(change):
 
 
 @pytest.mark.parametrize("isolation", ["repeatable read", "serializable"])
-def test_a_lease_renewed_meanwhile_does_no_harm_whatever_the_projects_isolation(isolation):
+def test_lease_renewal_is_harmless_at_any_isolation_level(isolation):
     def be_renewed():
         mark()
         with second_connection() as other, other.cursor() as cursor:
@@ -166,8 +166,8 @@ def test_a_lease_renewed_meanwhile_does_no_harm_whatever_the_projects_isolation(
     assert Job.objects.get().status == "done"
 
 
-def test_the_row_is_locked_for_the_end_only():
-    """Neither renewals nor people in the admin wait for a running task."""
+def test_job_row_is_locked_only_while_finalizing():
+    """Neither heartbeats nor admin actions wait for a running task."""
 
     def look_for_locks():
         mark()
@@ -178,7 +178,7 @@ def test_the_row_is_locked_for_the_end_only():
     assert run_one(look_for_locks).outcome.result == "true"
 
 
-def test_an_error_of_the_commit_is_the_tasks():
+def test_commit_error_is_a_task_error():
     """Here a deferred constraint fails, which is checked at the COMMIT."""
     with connection.cursor() as cursor:
         cursor.execute("ALTER TABLE app_mark ADD CONSTRAINT one_of_each UNIQUE (note) DEFERRABLE INITIALLY DEFERRED")
@@ -198,7 +198,7 @@ def test_an_error_of_the_commit_is_the_tasks():
     assert count_marks() == 0
 
 
-def test_an_error_in_a_hook_of_the_commit_is_only_logged(caplog):
+def test_on_commit_error_is_only_logged(caplog):
     def act():
         mark()
         transaction.on_commit(lambda: 1 / 0)
@@ -212,7 +212,7 @@ def test_an_error_in_a_hook_of_the_commit_is_only_logged(caplog):
     assert f"An on_commit() callback of job {ran.job.id} failed; the job is done" in caplog.text
 
 
-def test_hooks_of_the_commit_are_called_once_and_of_a_rollback_never():
+def test_on_commit_callbacks_run_once_and_never_on_rollback():
     called = []
 
     def act():
@@ -229,7 +229,7 @@ def test_hooks_of_the_commit_are_called_once_and_of_a_rollback_never():
     assert called == ["hook"]
 
 
-def test_a_task_may_nest_transactions_and_undo_a_part():
+def test_nested_transaction_can_be_rolled_back():
     def act():
         mark("kept")
         with transaction.atomic():
@@ -240,7 +240,7 @@ def test_a_task_may_nest_transactions_and_undo_a_part():
     assert list(Mark.objects.values_list("note", flat=True)) == ["kept"]
 
 
-def test_a_task_that_gives_up_its_transaction_has_failed():
+def test_task_that_marks_its_transaction_for_rollback_fails():
     def act():
         mark()
         transaction.set_rollback(True)
@@ -252,8 +252,8 @@ def test_a_task_that_gives_up_its_transaction_has_failed():
 
 
 @pytest.mark.parametrize("and_then", ["", "SELECT 1", "BEGIN"])
-def test_a_task_that_ends_its_transaction_by_itself_has_failed(and_then):
-    """Even if it has begun another one, because what it did before is committed already."""
+def test_task_that_ends_its_transaction_fails(and_then):
+    """Even if it starts another one, because its earlier writes are already committed."""
 
     def act():
         mark("committed by hand")
@@ -269,7 +269,7 @@ def test_a_task_that_ends_its_transaction_by_itself_has_failed(and_then):
 
 
 @pytest.mark.parametrize("close", [connection.close, lambda: connection.connection.close()], ids=["Django", "psycopg"])
-def test_a_task_that_closes_its_connection_has_failed(close):
+def test_task_that_closes_its_connection_fails(close):
     def act():
         mark()
         close()
@@ -281,7 +281,7 @@ def test_a_task_that_closes_its_connection_has_failed(close):
     assert Job.objects.get().status == "running"
 
 
-def test_a_project_without_autocommit_has_its_atomic_tasks_committed():
+def test_atomic_task_is_committed_with_autocommit_off():
     with database_alias("manual") as manual:
         manual.settings_dict["AUTOCOMMIT"] = False
         tasks.ACTS["atomic"] = lambda: bool(Mark.objects.using("manual").create(note="effect"))
@@ -295,7 +295,7 @@ def test_a_project_without_autocommit_has_its_atomic_tasks_committed():
     assert count_marks() == 1
 
 
-def test_a_row_that_someone_has_locked_is_waited_for():
+def test_finalizing_waits_for_a_locked_row():
     tasks.ACTS["atomic"] = mark
     tasks.act_atomically.enqueue("atomic")
     job = claim_one()
@@ -318,9 +318,9 @@ def waiting_for_locks():
 
 
 class TestUnknownCommit:
-    """The COMMIT of an atomic task got no answer."""
+    """The reply to an atomic task's COMMIT was lost."""
 
-    def test_what_was_committed_is_not_run_again(self):
+    def test_committed_job_is_not_run_again(self):
         tasks.act_atomically.enqueue("atomic")
         job = claim_one()
         with Proxy.to_database() as proxy, proxy.alias() as alias:
@@ -337,7 +337,7 @@ class TestUnknownCommit:
         assert count_marks() == 1
 
     @pytest.mark.parametrize("ending", [Retried, Failed])
-    def test_if_the_row_is_done_at_our_version_it_was_our_commit(self, ending):
+    def test_row_done_at_our_version_is_our_commit(self, ending):
         ran = run_one(lambda: 5)
         claim = ran.outcome.claim
         error = attempt.ErrorRecord.of(OSError("connection lost"))
@@ -349,7 +349,7 @@ class TestUnknownCommit:
         assert Job.objects.values_list("status", "return_value").get() == ("done", 5)
         assert not JobAttempt.objects.exists()
 
-    def test_if_it_was_rolled_back_the_attempt_has_failed(self):
+    def test_rolled_back_commit_fails_the_attempt(self):
         ran = run_one(lambda: 1 / 0)
 
         settlement = Job.objects.settle([ran.outcome])
@@ -357,14 +357,14 @@ class TestUnknownCommit:
         assert settlement.finalized == [ran.outcome]
         assert Job.objects.get().status == "pending"
 
-    def test_someone_elses_done_is_not_ours(self):
+    def test_row_done_by_another_claim_is_not_our_commit(self):
         ran = run_one(lambda: 1 / 0)
         Job.objects.update(claim_version=7, status="done", finished_at="2026-01-01T00:00Z", lease_until=None)
 
         assert Job.objects.settle([ran.outcome]).lost == [ran.outcome]
 
 
-def test_an_async_task_cannot_be_atomic():
+def test_async_task_cannot_be_atomic():
     with pytest.raises(InvalidTask, match="cannot be atomic"):
 
         @task(atomic=True)
@@ -373,12 +373,12 @@ def test_an_async_task_cannot_be_atomic():
 
 
 @pytest.mark.parametrize("value", [1, "yes", None])
-def test_atomic_is_true_or_false(value):
+def test_atomic_must_be_a_boolean(value):
     with pytest.raises(InvalidTask, match="atomic must be True or False"):
         task(atomic=value)(tasks.add.func)
 
 
-def test_run_jobs_undoes_what_an_atomic_task_did_before_it_failed():
+def test_run_jobs_rolls_back_a_failed_atomic_task():
     def act():
         mark()
         raise ValueError
@@ -392,8 +392,8 @@ def test_run_jobs_undoes_what_an_atomic_task_did_before_it_failed():
     assert count_marks() == 0
 
 
-def test_connections_of_other_databases_have_transactions_of_their_own():
-    """Only what is written to the jobs' database is committed together with the job's ending."""
+def test_other_databases_have_their_own_transactions():
+    """Only writes to the jobs' database are committed together with the outcome."""
 
     def act():
         assert connections["default"].in_atomic_block

@@ -1,4 +1,4 @@
-"""How an attempt ends, what is recorded of it, and what is logged, whatever the task does."""
+"""The outcome of an attempt, and what is recorded and logged, for anything that a task may do."""
 
 import asyncio
 import logging
@@ -47,14 +47,14 @@ def raising(error):
     return action
 
 
-def wait_of(ran):
+def retry_delay_of(ran):
     """Return the seconds between the end of a job's last attempt and its next one."""
     return round(
         (row(ran.id, "available_at")[0] - JobAttempt.objects.filter(job_id=ran.id).last().ended_at).total_seconds()
     )
 
 
-def run_until_over(result):
+def run_until_finished(result):
     """Run a job until it is finished. Return how often it ran."""
     for count in range(1, 100):
         run_jobs()
@@ -64,15 +64,15 @@ def run_until_over(result):
     raise AssertionError("it never ends")
 
 
-# ---- attempts
+# Attempts
 
 
 @pytest.mark.parametrize("max_attempts", [1, 2, 3])
-def test_a_job_that_always_fails_runs_exactly_as_often_as_it_may(max_attempts):
+def test_failing_job_runs_max_attempts_times(max_attempts):
     result = tasks.refuse_order.enqueue(7)
     here("UPDATE django_pgqueue_job SET max_attempts = %s", [max_attempts])
 
-    runs = run_until_over(result)
+    runs = run_until_finished(result)
 
     result.refresh()
     assert (runs, Mark.objects.count(), result.attempts) == (max_attempts,) * 3
@@ -80,7 +80,7 @@ def test_a_job_that_always_fails_runs_exactly_as_often_as_it_may(max_attempts):
     assert row(result.id, "status", "attempts") == ("failed", max_attempts)
 
 
-def test_a_failure_keeps_its_message_and_traceback_in_plain_columns():
+def test_failure_stores_message_and_traceback_in_plain_columns():
     result = tasks.refuse_order.enqueue(7)
 
     run_jobs()
@@ -93,24 +93,24 @@ def test_a_failure_keeps_its_message_and_traceback_in_plain_columns():
     assert row(result.id, "last_error") == ("ValueError: order 7 is refused",)
 
 
-def test_a_dead_letter_that_is_requeued_has_all_its_attempts_again():
+def test_requeued_dead_letter_gets_all_attempts_again():
     result = tasks.refuse_order.enqueue(7)
-    first = run_until_over(result)
+    first = run_until_finished(result)
 
     assert Job.objects.get(pk=result.id).requeue()
-    second = run_until_over(result)
+    second = run_until_finished(result)
 
     assert (first, second) == (5, 5)
 
 
-def test_after_an_error_the_job_is_tried_again():
+def test_error_causes_a_retry():
     ran, record = run_one(raising(LookupError("no such order")))
 
     assert (ran.status, ran.attempts, record.outcome) == (READY, 1, "error")
-    assert 15 <= wait_of(ran) <= 18
+    assert 15 <= retry_delay_of(ran) <= 18
 
 
-# ---- Retry and Fail
+# Retry and Fail
 
 
 @pytest.mark.parametrize(
@@ -122,29 +122,29 @@ def test_after_an_error_the_job_is_tried_again():
     ],
     ids=lambda value: f"{getattr(value, 'delay', value)!r:.25}",
 )
-def test_retry_says_when_the_job_runs_again(error, seconds):
+def test_retry_sets_the_delay(error, seconds):
     ran, _ = run_one(raising(error), max_attempts=2)
 
     assert (ran.status, ran.attempts) == ((READY, 1) if seconds else (FAILED, 2))
-    assert not seconds or wait_of(ran) == seconds
+    assert not seconds or retry_delay_of(ran) == seconds
 
 
-def test_retry_without_a_delay_leaves_it_to_the_backoff():
+def test_retry_without_delay_uses_the_backoff():
     tasks.ACTS["backoff"] = lambda error, task_result: 77 if isinstance(error, Retry) else 0
 
     ran, record = run_one(raising(Retry(reason="not yet")), task=tasks.act_with_backoff)
 
-    assert (ran.status, wait_of(ran)) == (READY, 77)
+    assert (ran.status, retry_delay_of(ran)) == (READY, 77)
     assert (record.error_class, record.message) == ("django_pgqueue.exceptions.Retry", "not yet")
 
 
-def test_a_retry_counts_and_the_last_one_is_a_failure():
+def test_retry_counts_as_attempt_and_the_last_one_fails():
     ran, record = run_one(raising(Retry(5)), max_attempts=1)
 
     assert (ran.status, record.message) == (FAILED, "the task asked to be retried")
 
 
-def test_a_retry_keeps_what_caused_it():
+def test_retry_records_its_cause():
     def action():
         try:
             {}["key"]
@@ -158,15 +158,15 @@ def test_a_retry_keeps_what_caused_it():
 
 
 @pytest.mark.parametrize("delay", ["soon", float("nan"), True, object(), b"1"], ids=lambda value: f"{value!r:.10}")
-def test_a_retry_with_an_invalid_delay_gets_the_default(caplog, delay):
+def test_retry_with_invalid_delay_uses_the_default(caplog, delay):
     ran, _ = run_one(raising(Retry(delay)))
 
     assert ran.status == READY
-    assert 15 <= wait_of(ran) <= 18
+    assert 15 <= retry_delay_of(ran) <= 18
     assert "The backoff function of tests.support.app.tasks.act failed. Using the default delay." in caplog.text
 
 
-def test_fail_makes_a_dead_letter_at_once():
+def test_fail_creates_a_dead_letter_immediately():
     ran, record = run_one(raising(Fail("the address does not exist")))
 
     assert (ran.status, ran.attempts) == (FAILED, 1)
@@ -174,7 +174,7 @@ def test_fail_makes_a_dead_letter_at_once():
     assert (record.message, record.counted) == ("the address does not exist", True)
 
 
-def test_subclasses_of_retry_and_fail_do_the_same():
+def test_subclasses_of_retry_and_fail_behave_the_same():
     class Later(Retry):
         pass
 
@@ -185,10 +185,10 @@ def test_subclasses_of_retry_and_fail_do_the_same():
     assert run_one(raising(Never()))[0].status == FAILED
 
 
-# ---- backoff
+# Backoff
 
 
-def test_a_tasks_backoff_gets_the_error_and_the_result_of_the_attempt():
+def test_task_backoff_receives_the_error_and_task_result():
     seen = []
     error = ValueError("no")
     tasks.ACTS["backoff"] = lambda *given: seen.append(given) or timedelta(seconds=33)
@@ -196,12 +196,12 @@ def test_a_tasks_backoff_gets_the_error_and_the_result_of_the_attempt():
     ran, _ = run_one(raising(error), task=tasks.act_with_backoff)
 
     [(got_error, got_result)] = seen
-    assert wait_of(ran) == 33
+    assert retry_delay_of(ran) == 33
     assert got_error is error
     assert (got_result.id, got_result.attempts, got_result.status) == (ran.id, 1, TaskResultStatus.RUNNING)
 
 
-def test_a_tasks_backoff_of_none_says_do_not_retry():
+def test_task_backoff_returning_none_prevents_retry():
     tasks.ACTS["backoff"] = lambda error, task_result: None
 
     ran, record = run_one(raising(ValueError("no use")), task=tasks.act_with_backoff)
@@ -209,30 +209,30 @@ def test_a_tasks_backoff_of_none_says_do_not_retry():
     assert (ran.status, ran.attempts, record.message) == (FAILED, 1, "no use")
 
 
-def test_the_backends_backoff_applies_where_a_task_has_none(settings):
+def test_backend_backoff_is_the_default(settings):
     settings.TASKS = {"default": backend(BACKOFF=44)}
 
     ran, _ = run_one(raising(ValueError()))
 
-    assert wait_of(ran) == 44
+    assert retry_delay_of(ran) == 44
 
 
-def test_the_tasks_backoff_goes_before_the_backends(settings):
+def test_task_backoff_overrides_backend_backoff(settings):
     settings.TASKS = {"default": backend(BACKOFF=44)}
     tasks.ACTS["backoff"] = lambda error, task_result: 55
 
     ran, _ = run_one(raising(ValueError()), task=tasks.act_with_backoff)
 
-    assert wait_of(ran) == 55
+    assert retry_delay_of(ran) == 55
 
 
-def test_a_tasks_backoff_of_zero_is_not_taken_for_a_missing_one(settings):
+def test_task_backoff_of_zero_is_respected(settings):
     settings.TASKS = {"default": backend(BACKOFF=44)}
     tasks.ACTS["backoff"] = lambda error, task_result: 0
 
     ran, _ = run_one(raising(Retry(70)), task=tasks.act_with_backoff)
 
-    assert wait_of(ran) == 70
+    assert retry_delay_of(ran) == 70
 
 
 def hostile(value):
@@ -258,17 +258,17 @@ HOSTILE_BACKOFFS = [
 
 
 @pytest.mark.parametrize("backoff", HOSTILE_BACKOFFS)
-def test_a_backoff_that_fails_does_not_cost_the_job_its_retry(caplog, backoff):
+def test_broken_backoff_does_not_prevent_retry(caplog, backoff):
     tasks.ACTS["backoff"] = backoff
 
     ran, record = run_one(raising(ValueError("the task's own")), task=tasks.act_with_backoff)
 
     assert (ran.status, record.message) == (READY, "the task's own")
-    assert 15 <= wait_of(ran) <= 18
+    assert 15 <= retry_delay_of(ran) <= 18
     assert "The backoff function of tests.support.app.tasks.act_with_backoff failed" in caplog.text
 
 
-# ---- results
+# Results
 
 
 class Unprintable:
@@ -303,7 +303,7 @@ UNSTORABLE = {
 
 
 @pytest.mark.parametrize(("value", "named"), UNSTORABLE.values(), ids=UNSTORABLE.keys())
-def test_a_result_that_cannot_be_stored_fails_the_job_at_once_and_is_named(value, named):
+def test_unstorable_result_fails_immediately_and_is_described(value, named):
     ran, record = run_one(lambda: value)
 
     assert (ran.status, ran.attempts) == (FAILED, 1)
@@ -312,9 +312,9 @@ def test_a_result_that_cannot_be_stored_fails_the_job_at_once_and_is_named(value
     assert named in row(ran.id, "last_error")[0]
 
 
-def test_a_coroutine_returned_by_a_sync_task_is_no_result():
+def test_coroutine_returned_by_sync_task_is_not_a_result():
     async def forgotten():
-        """Nobody awaits it."""
+        """It would never be awaited."""
 
     coroutine = forgotten()
     ran, record = run_one(lambda: coroutine)
@@ -324,11 +324,11 @@ def test_a_coroutine_returned_by_a_sync_task_is_no_result():
     assert "coroutine" in record.message
 
 
-# ---- errors of every kind
+# Errors of every kind
 
 
 @pytest.mark.parametrize("name", ERRORS)
-def test_whatever_is_raised_is_recorded_and_the_next_job_runs(name):
+def test_any_exception_is_recorded_and_the_next_job_runs(name):
     tasks.ACTS["after"] = lambda: "after"
 
     ran, record = run_one(raising(ERRORS[name]()), max_attempts=1)
@@ -355,13 +355,13 @@ def test_whatever_is_raised_is_recorded_and_the_next_job_runs(name):
     ],
     ids=lambda value: f"{value!a:.20}" if isinstance(value, str) else "",
 )
-def test_a_message_is_stored_as_it_is_but_for_what_postgresql_refuses(error, message):
+def test_message_is_stored_verbatim_except_what_postgresql_rejects(error, message):
     _, record = run_one(raising(error))
 
     assert record.message == message
 
 
-def test_the_summary_of_an_error_is_one_line():
+def test_error_summary_is_one_line():
     run_one(raising(ValueError("two\r\n  lines\n")))
 
     assert row(Job.objects.get().pk, "last_error") == ("ValueError: two lines",)
@@ -404,7 +404,7 @@ LARGE = {
 
 
 @pytest.mark.parametrize("action", LARGE.values(), ids=LARGE.keys())
-def test_an_error_without_bounds_is_recorded_and_logged_within_them(action, caplog):
+def test_huge_error_is_truncated_when_recorded_and_logged(action, caplog):
     ran, record = run_one(action, max_attempts=1)
 
     assert ran.status == FAILED
@@ -415,7 +415,7 @@ def test_an_error_without_bounds_is_recorded_and_logged_within_them(action, capl
     assert len(caplog.text) < 2 * MAX_TRACEBACK_CHARS
 
 
-def test_of_a_long_error_the_beginning_and_the_end_are_kept():
+def test_long_error_keeps_its_start_and_end():
     _, record = run_one(raising(ValueError("first " + "x" * 100_000 + " last")))
 
     assert record.message.startswith("first ")
@@ -423,20 +423,20 @@ def test_of_a_long_error_the_beginning_and_the_end_are_kept():
     assert "characters omitted" in record.message
 
 
-def test_of_a_deep_recursion_the_last_frame_is_kept():
+def test_deep_recursion_keeps_the_last_frame():
     _, record = run_one(deep)
 
     assert "in deep" in record.traceback
     assert record.traceback.rstrip().endswith("maximum recursion depth exceeded")
 
 
-def test_of_many_causes_the_last_is_kept():
+def test_long_cause_chain_keeps_the_last_cause():
     _, record = run_one(chained(1_000))
 
     assert record.traceback.rstrip().endswith("ValueError: cause 999")
 
 
-def test_a_class_that_is_local_to_the_task_is_named_though_nobody_can_import_it():
+def test_local_exception_class_is_named_although_not_importable():
     def action():
         class Local(Exception):
             pass
@@ -452,7 +452,7 @@ def test_a_class_that_is_local_to_the_task_is_named_though_nobody_can_import_it(
         error.exception_class  # noqa: B018
 
 
-def test_the_same_error_at_the_same_place_has_the_same_fingerprint():
+def test_same_error_at_same_location_has_same_fingerprint():
     def fail_differently(number):
         return lambda: deep() if number == 0 else int(f"x{number}")
 
@@ -461,7 +461,7 @@ def test_the_same_error_at_the_same_place_has_the_same_fingerprint():
     assert prints[0] != prints[1] == prints[2]
 
 
-def test_ctrl_c_in_the_main_thread_ends_run_jobs_and_not_the_task():
+def test_ctrl_c_in_main_thread_propagates_from_run_jobs():
     tasks.ACTS["interrupt"] = raising(KeyboardInterrupt())
     tasks.act.enqueue("interrupt")
 
@@ -469,7 +469,7 @@ def test_ctrl_c_in_the_main_thread_ends_run_jobs_and_not_the_task():
         run_jobs()
 
 
-def test_a_keyboard_interrupt_in_a_slot_is_an_error_of_the_task():
+def test_keyboard_interrupt_in_a_slot_is_a_task_error():
     tasks.ACTS["interrupt"] = raising(KeyboardInterrupt())
     tasks.act.enqueue("interrupt")
     job = claim_one()
@@ -480,10 +480,10 @@ def test_a_keyboard_interrupt_in_a_slot_is_an_error_of_the_task():
     assert attempted.outcome.error.class_path == "builtins.KeyboardInterrupt"
 
 
-# ---- async tasks
+# Async tasks
 
 
-def test_async_tasks_succeed_and_fail_as_others_do():
+def test_async_tasks_succeed_and_fail_like_sync_tasks():
     async def work():
         await asyncio.sleep(0)
         return "worked"
@@ -498,7 +498,7 @@ def test_async_tasks_succeed_and_fail_as_others_do():
     assert (failed.status, record.message) == (FAILED, "failed")
 
 
-def test_a_task_that_cancels_itself_has_failed():
+def test_task_that_cancels_itself_fails():
     async def give_up():
         raise asyncio.CancelledError("by itself")
 
@@ -508,7 +508,7 @@ def test_a_task_that_cancels_itself_has_failed():
     assert record.error_class == "asyncio.exceptions.CancelledError"
 
 
-def test_a_task_that_its_worker_cancels_is_released():
+def test_task_cancelled_by_its_worker_is_released():
     tasks.ACTS["cancelled"] = raising(asyncio.CancelledError())
     tasks.act.enqueue("cancelled")
     job = claim_one()
@@ -518,7 +518,7 @@ def test_a_task_that_its_worker_cancels_is_released():
     assert attempted.outcome == Released(claim_of(job), started=True)
 
 
-def test_a_connection_that_was_shut_for_a_timeout_is_no_error_of_the_task():
+def test_connection_closed_for_a_timeout_is_not_a_task_error():
     tasks.ACTS["shut"] = raising(psycopg.OperationalError("server closed the connection unexpectedly"))
     tasks.act.enqueue("shut")
 
@@ -527,7 +527,7 @@ def test_a_connection_that_was_shut_for_a_timeout_is_no_error_of_the_task():
     assert (type(outcome), outcome.attempt_outcome) == (Retried, "timeout")
 
 
-def test_an_error_while_the_worker_stops_is_still_an_error():
+def test_error_during_shutdown_is_still_an_error():
     tasks.ACTS["broken"] = raising(ValueError("own"))
     tasks.act.enqueue("broken")
 
@@ -538,7 +538,7 @@ def test_an_error_while_the_worker_stops_is_still_an_error():
 
 @pytest.mark.parametrize("decision", [Retry(60), Fail("too slow"), Snooze(60)], ids=repr)
 @pytest.mark.parametrize("reason", [TaskTimeout, Interrupted])
-def test_a_task_that_is_interrupted_may_decide_how_its_attempt_ends(reason, decision):
+def test_interrupted_task_may_choose_its_outcome(reason, decision):
     def act():
         try:
             raise reason
@@ -555,10 +555,10 @@ def test_a_task_that_is_interrupted_may_decide_how_its_attempt_ends(reason, deci
     assert getattr(outcome, "attempt_outcome", "error") == "error"
 
 
-# ---- the context
+# The context
 
 
-def test_the_context_tells_the_attempt_and_the_job():
+def test_context_exposes_the_attempt_and_job():
     result = tasks.tell_context.enqueue("seen")
     told_async = tasks.tell_context_async.enqueue()
 
@@ -570,7 +570,7 @@ def test_the_context_tells_the_attempt_and_the_job():
     assert told_async.return_value == {"attempt": 1, "cancelled": False}
 
 
-def test_the_context_counts_attempts_from_one():
+def test_context_counts_attempts_from_one():
     result = tasks.tell_context.enqueue()
     Job.objects.settle([Retried(claim_of(claim_one()), 0, ErrorRecord.of(ValueError()))])
 
@@ -580,7 +580,7 @@ def test_the_context_counts_attempts_from_one():
     assert result.return_value["attempt"] == result.attempts == 2
 
 
-def test_the_context_tells_that_the_claim_was_lost():
+def test_context_reports_a_lost_claim():
     tasks.tell_context.enqueue()
 
     attempted = attempt.run(claim_one(), None, executor=Surrounded(is_lost=lambda: True))
@@ -588,7 +588,7 @@ def test_the_context_tells_that_the_claim_was_lost():
     assert '"cancelled": true' in attempted.outcome.result
 
 
-# ---- rows that do not fit the code
+# Rows that do not fit the code
 
 
 @pytest.mark.parametrize(
@@ -596,7 +596,7 @@ def test_the_context_tells_that_the_claim_was_lost():
     [("null", "{}"), ('"x"', "{}"), ('{"a": 1}', "{}"), ("[]", "[]"), ("1", "null"), ("[" * 500 + "]" * 500, "{}")],
     ids=lambda value: value[:10],
 )
-def test_a_row_whose_arguments_are_no_call_fails_with_a_reason_and_the_others_run(args, kwargs):
+def test_invalid_arguments_fail_with_a_reason_and_other_jobs_run(args, kwargs):
     spoilt = enqueue()
     here("UPDATE django_pgqueue_job SET args = %s::jsonb, kwargs = %s::jsonb", [args, kwargs])
     healthy = tasks.add.enqueue_many([[1, 2]] * 3)
@@ -626,13 +626,13 @@ UNKNOWN_PATHS = {
 
 
 @pytest.fixture
-def _nothing_was_warned_of(monkeypatch):
+def _no_previous_warnings(monkeypatch):
     monkeypatch.setattr(outcomes, "_warned_task_paths", set())
 
 
-@pytest.mark.usefixtures("_nothing_was_warned_of")
+@pytest.mark.usefixtures("_no_previous_warnings")
 @pytest.mark.parametrize("path", UNKNOWN_PATHS.values(), ids=UNKNOWN_PATHS.keys())
-def test_a_job_whose_task_is_not_known_here_waits_and_has_not_been_tried(path, caplog):
+def test_unknown_task_is_released_without_using_an_attempt(path, caplog):
     job_id = enqueue(task_path=path, max_attempts=1)
 
     [ran] = run_jobs()
@@ -647,8 +647,8 @@ def test_a_job_whose_task_is_not_known_here_waits_and_has_not_been_tried(path, c
     assert "cannot run on this worker" in line.getMessage()
 
 
-@pytest.mark.usefixtures("_nothing_was_warned_of")
-def test_a_task_that_is_not_known_is_warned_of_once_and_not_for_each_of_its_jobs(caplog):
+@pytest.mark.usefixtures("_no_previous_warnings")
+def test_unknown_task_warns_once_for_all_its_jobs(caplog):
     caplog.set_level(logging.DEBUG, "django_pgqueue")
     for path in ("tests.support.app.tasks.deleted", "tests.support.app.tasks.renamed"):
         for _ in range(3):
@@ -662,8 +662,8 @@ def test_a_task_that_is_not_known_is_warned_of_once_and_not_for_each_of_its_jobs
     assert sorted(warned) == ["tests.support.app.tasks.deleted", "tests.support.app.tasks.renamed"]
 
 
-@pytest.mark.usefixtures("_nothing_was_warned_of")
-def test_there_are_warnings_of_the_first_hundred_unknown_tasks_only(caplog):
+@pytest.mark.usefixtures("_no_previous_warnings")
+def test_only_the_first_hundred_unknown_tasks_warn(caplog):
     for number in range(outcomes.MAX_UNKNOWN_TASKS + 20):
         enqueue(task_path=f"tests.support.app.tasks.generated_{number}")
 
@@ -674,7 +674,7 @@ def test_there_are_warnings_of_the_first_hundred_unknown_tasks_only(caplog):
     )
 
 
-def test_a_job_of_an_unknown_task_waits_longer_each_time_up_to_ten_minutes():
+def test_unknown_task_delay_grows_up_to_ten_minutes():
     """Otherwise thousands of jobs of a deleted task could keep workers busy. Retries and snoozes do not lengthen it."""
     job_id = enqueue(task_path="tests.support.app.tasks.deleted")
     Job.objects.settle([Retried(claim_of(claim_one()), 0, ErrorRecord.plain(ValueError, "no"))])
@@ -685,14 +685,14 @@ def test_a_job_of_an_unknown_task_waits_longer_each_time_up_to_ten_minutes():
         make_due(job_id)
         run_jobs()
         available_at, claimed_at = row(job_id, "available_at", "claimed_at")
-        waits.append(round((available_at - claimed_at).total_seconds(), -1))  # rounded, because the run takes a moment
+        waits.append(round((available_at - claimed_at).total_seconds(), -1))  # Rounded to ignore the run time.
 
     assert waits == [30, 60, 120, 240, 480, 600, 600, 600, 600]
 
 
-def test_an_unknown_task_runs_once_a_worker_knows_it():
+def test_unknown_task_runs_once_a_worker_has_it():
     job_id = enqueue(task_path="tests.support.app.tasks.added_later", max_attempts=1)
-    for _ in range(30):  # more than there are refunds of begun attempts
+    for _ in range(30):  # More than the number of refunds for started attempts.
         run_jobs()
         make_due(job_id)
 
@@ -706,7 +706,7 @@ def test_an_unknown_task_runs_once_a_worker_knows_it():
 
 
 @pytest.fixture
-def module_that(monkeypatch, tmp_path):
+def make_module(monkeypatch, tmp_path):
     """Make a module of an installed app from *code*, and return the path of a task in it."""
 
     def make(code):
@@ -723,10 +723,10 @@ def module_that(monkeypatch, tmp_path):
     sys.modules.pop("tests.support.app.fresh", None)
 
 
-@pytest.mark.usefixtures("_nothing_was_warned_of")
+@pytest.mark.usefixtures("_no_previous_warnings")
 @pytest.mark.parametrize("code", ["1/0", "raise SystemExit(1)", "import nowhere", "def (", "def __getattr__(n): 1/0"])
-def test_a_module_that_cannot_be_imported_makes_its_tasks_unknown(module_that, code, caplog):
-    enqueue(task_path=module_that(code))
+def test_import_error_makes_a_modules_tasks_unknown(make_module, code, caplog):
+    enqueue(task_path=make_module(code))
 
     [ran] = run_jobs()
 
@@ -744,11 +744,11 @@ def test_code_outside_installed_apps_is_never_imported(tmp_path, monkeypatch):
     assert sys.modules.pop("outsider", None) is None
 
 
-def test_arguments_that_do_not_fit_the_code_of_today_are_an_ordinary_failure():
+def test_arguments_that_no_longer_match_the_signature_fail_normally():
     result = tasks.add.enqueue(1, 2)
     here("""UPDATE django_pgqueue_job SET args = '[1]', kwargs = '{"c": 5}'""")
 
-    runs = run_until_over(result)
+    runs = run_until_finished(result)
 
     result.refresh()
     assert (runs, result.status) == (5, FAILED)
@@ -757,7 +757,7 @@ def test_arguments_that_do_not_fit_the_code_of_today_are_an_ordinary_failure():
     assert row(result.id, "args", "kwargs") == ([1], {"c": 5})
 
 
-def test_the_job_of_a_backend_that_is_gone_runs_all_the_same():
+def test_job_of_a_removed_backend_still_runs():
     enqueue(backend="renamed since")
     told = []
 
@@ -775,8 +775,8 @@ def test_the_job_of_a_backend_that_is_gone_runs_all_the_same():
     assert told == [(None, SUCCESSFUL)]
 
 
-def test_what_a_task_does_to_its_arguments_is_not_in_its_result(caplog):
-    """The result is often made after the task has ended."""
+def test_mutated_arguments_do_not_change_the_task_result(caplog):
+    """The TaskResult is often built after the task has finished."""
     caplog.set_level(logging.WARNING, compat._SIGNALS.logger.name)
     told = []
 
@@ -793,11 +793,11 @@ def test_what_a_task_does_to_its_arguments_is_not_in_its_result(caplog):
     assert told == [(FAILED, [{"number": 7}])]
 
 
-# ---- signals without receivers
+# Signals without receivers
 
 
-def test_no_task_result_is_made_that_nobody_looks_at(monkeypatch, caplog):
-    """To make one takes longer than many tasks run."""
+def test_task_result_is_not_built_unless_needed(monkeypatch, caplog):
+    """Building one takes longer than many tasks run."""
     monkeypatch.setattr(results, "from_claim", None)
     caplog.set_level(logging.WARNING, compat._SIGNALS.logger.name)
     enqueue()
@@ -810,9 +810,9 @@ def test_no_task_result_is_made_that_nobody_looks_at(monkeypatch, caplog):
 
 
 @pytest.mark.parametrize("level", [logging.INFO, logging.ERROR])
-def test_a_signal_is_heard_by_any_receiver_and_by_the_frameworks_own_if_it_logs(caplog, level):
+def test_signal_is_sent_if_it_has_a_receiver_or_would_be_logged(caplog, level):
     def receiver(**kwargs):
-        """Of the project."""
+        """A project's receiver."""
 
     caplog.set_level(level, compat._SIGNALS.logger.name)
     is_logged = compat.should_send(compat.task_started, level)
@@ -830,10 +830,8 @@ def test_a_signal_is_heard_by_any_receiver_and_by_the_frameworks_own_if_it_logs(
     ("debug", "level", "should_send"),
     [(False, logging.INFO, False), (True, logging.INFO, True), (False, logging.ERROR, True)],
 )
-def test_with_djangos_default_logging_a_start_is_heard_with_debug_only(
-    monkeypatch, settings, debug, level, should_send
-):
-    """Otherwise a record would be made for the start and the end of each task that no handler takes."""
+def test_task_started_is_sent_only_with_debug_under_default_logging(monkeypatch, settings, debug, level, should_send):
+    """Otherwise every start and finish would create a log record that no handler accepts."""
     settings.DEBUG = debug
     framework, django = logging.Logger("django.tasks"), logging.Logger("django", "INFO")
     framework.parent = django
@@ -848,14 +846,14 @@ def test_with_djangos_default_logging_a_start_is_heard_with_debug_only(
     assert compat.should_send(compat.task_started, level) is should_send
 
 
-# ---- log lines
+# Log lines
 
 
 def lines(caplog):
     return [(record.levelname, record.getMessage()) for record in caplog.records if record.name == "django_pgqueue"]
 
 
-def test_a_success_is_logged_at_debug(caplog):
+def test_success_is_logged_at_debug(caplog):
     caplog.set_level(logging.DEBUG, "django_pgqueue")
     ran, _ = run_one(lambda: None)
 
@@ -864,7 +862,7 @@ def test_a_success_is_logged_at_debug(caplog):
     assert text.startswith(f"Job {ran.id} (tests.support.app.tasks.act) done in ")
 
 
-def test_a_retry_is_logged_as_a_warning_in_one_line(caplog):
+def test_retry_is_logged_as_a_one_line_warning(caplog):
     ran, _ = run_one(raising(ValueError("two\nlines")))
 
     [(level, text)] = lines(caplog)
@@ -875,7 +873,7 @@ def test_a_retry_is_logged_as_a_warning_in_one_line(caplog):
     assert text.endswith(": ValueError: two lines")
 
 
-def test_a_final_failure_is_logged_as_an_error_with_its_traceback(caplog):
+def test_final_failure_is_logged_as_error_with_traceback(caplog):
     ran, _ = run_one(raising(ValueError("no")), max_attempts=1)
 
     [record] = [record for record in caplog.records if record.name == "django_pgqueue"]
@@ -890,7 +888,7 @@ def test_a_final_failure_is_logged_as_an_error_with_its_traceback(caplog):
     )
 
 
-def test_what_was_refused_is_logged_as_what_was_written(caplog):
+def test_rejected_outcome_is_logged_as_it_was_written(caplog):
     enqueue()
     job = claim_one()
     attempted = attempt.run(job, None)

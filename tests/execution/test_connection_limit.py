@@ -1,4 +1,4 @@
-"""Tasks wait for a database connection instead of using up those of the server."""
+"""Tasks wait for a database connection instead of exhausting the server's connections."""
 
 import asyncio
 import threading
@@ -91,7 +91,7 @@ def test_tasks_share_the_allowed_connections_and_others_do_not_wait(make_slots, 
     assert len(set(holders.pids)) == 2
 
 
-def test_by_default_tasks_leave_a_tenth_free_and_take_what_becomes_free(limited_role, make_slots, holders):
+def test_default_limit_leaves_a_tenth_free_and_uses_freed_connections(limited_role, make_slots, holders):
     slots = make_slots(12)
     with ExitStack() as site:
         for _ in range(4):
@@ -106,7 +106,7 @@ def test_by_default_tasks_leave_a_tenth_free_and_take_what_becomes_free(limited_
 
 
 @pytest.mark.parametrize("maximum", [None, 5])
-def test_a_task_waits_while_the_server_refuses_connections(limited_role, make_slots, holders, maximum):
+def test_task_waits_while_the_server_refuses_connections(limited_role, make_slots, holders, maximum):
     with ExitStack() as site:
         *_, last = (site.enter_context(limited_role()) for _ in range(10))
         job = submit(make_slots(1, max_connections=maximum), holders.hold)
@@ -118,7 +118,7 @@ def test_a_task_waits_while_the_server_refuses_connections(limited_role, make_sl
         assert_succeed(job)
 
 
-def test_an_ordinary_role_counts_the_sessions_of_other_roles(limited_role):
+def test_unprivileged_role_counts_sessions_of_other_roles(limited_role):
     with limited_role() as session:
         server, role = capacity.limits(session)
 
@@ -127,7 +127,7 @@ def test_an_ordinary_role_counts_the_sessions_of_other_roles(limited_role):
 
 
 @pytest.mark.parametrize("second", ["once", "alias", "alias and once"])
-def test_tasks_that_hold_every_connection_get_a_second_one(make_slots, second):
+def test_tasks_holding_every_connection_get_a_second_one(make_slots, second):
     all_connected = threading.Barrier(3)
 
     def work():
@@ -144,7 +144,7 @@ def test_tasks_that_hold_every_connection_get_a_second_one(make_slots, second):
     assert_succeed(*[submit(slots, work) for _ in range(3)])
 
 
-def test_an_async_task_gets_connections_in_other_threads(make_slots):
+def test_async_task_gets_connections_in_other_threads(make_slots):
     async def work():
         await Mark.objects.acount()
         await asyncio.gather(*(asyncio.to_thread(Mark.objects.count) for _ in range(6)))
@@ -155,7 +155,7 @@ def test_an_async_task_gets_connections_in_other_threads(make_slots):
 
 
 @pytest.mark.parametrize("close", [lambda: connection.close(), lambda: connection.connection.close()])
-def test_a_connection_that_a_task_closes_is_free_for_others(make_slots, close):
+def test_connection_closed_by_a_task_is_free_for_others(make_slots, close):
     both_done = threading.Barrier(2)
 
     def work():
@@ -168,7 +168,7 @@ def test_a_connection_that_a_task_closes_is_free_for_others(make_slots, close):
     assert_succeed(submit(slots, work), submit(slots, work))
 
 
-def test_an_idle_session_makes_room_for_another_alias(make_slots):
+def test_idle_session_makes_room_for_another_alias(make_slots):
     slots = make_slots(1, max_connections=1)
     pid = int(ended(submit(slots, lambda: pid_of(connection))).outcome.result)
 
@@ -181,7 +181,7 @@ def test_an_idle_session_makes_room_for_another_alias(make_slots):
     assert wait_until(lambda: not here("SELECT 1 FROM pg_stat_activity WHERE pid = %s", [pid]))
 
 
-def test_a_role_that_is_full_holds_up_no_other(limited_role, make_slots, holders):
+def test_full_role_does_not_block_other_roles(limited_role, make_slots, holders):
     slots = make_slots(2)
     with ExitStack() as site:
         for _ in range(10):
@@ -192,7 +192,7 @@ def test_a_role_that_is_full_holds_up_no_other(limited_role, make_slots, holders
         assert_succeed(submit(slots, lambda: pid_of(connections["other"])))
 
 
-def test_a_job_does_not_wait_for_its_own_connections(make_slots, monkeypatch):
+def test_job_does_not_wait_for_its_own_connections(make_slots, monkeypatch):
     monkeypatch.setattr(connection_limit, "STALL_SECONDS", 0.01)
 
     def work():
@@ -203,7 +203,7 @@ def test_a_job_does_not_wait_for_its_own_connections(make_slots, monkeypatch):
     assert_succeed(submit(make_slots(1, max_connections=1), work))
 
 
-def test_a_cancelled_async_task_does_not_use_the_connection_that_it_waited_for(make_slots, holders, monkeypatch):
+def test_cancelled_async_task_does_not_use_the_connection_it_waited_for(make_slots, holders, monkeypatch):
     monkeypatch.setattr(connection_limit, "POLL_SECONDS", PATIENCE_SECONDS)
     slots = make_slots(2, max_connections=1)
     submit(slots, holders.hold)
@@ -225,7 +225,7 @@ async def count_in_a_group():
 
 
 @pytest.mark.parametrize("task", [tasks.act, tasks.act_atomically, tasks.act_async], ids=["plain", "atomic", "group"])
-def test_a_wait_that_times_out_is_recorded_and_costs_no_attempt(make_slots, holders, monkeypatch, task):
+def test_timed_out_wait_is_recorded_and_refunded(make_slots, holders, monkeypatch, task):
     slots = make_slots(2, max_connections=1)
     submit(slots, holders.hold)
     holders.wait_for(connected=1)
@@ -238,7 +238,7 @@ def test_a_wait_that_times_out_is_recorded_and_costs_no_attempt(make_slots, hold
     assert JobAttempt.objects.get(counted=False).message == "No database connection became free in 0.05 s."
 
 
-def test_the_timeout_of_a_task_stops_while_it_waits(make_slots, holders):
+def test_task_timeout_is_suspended_while_waiting(make_slots, holders):
     slots = make_slots(2, max_connections=1)
     submit(slots, holders.hold)
     holders.wait_for(connected=1)
@@ -260,7 +260,7 @@ def test_the_timeout_of_a_task_stops_while_it_waits(make_slots, holders):
 
 
 @pytest.mark.parametrize("is_async", [False, True])
-def test_a_waiting_task_can_be_cancelled(make_slots, holders, is_async):
+def test_waiting_task_can_be_cancelled(make_slots, holders, is_async):
     slots = make_slots(2, max_connections=1)
     submit(slots, holders.hold)
     holders.wait_for(connected=1)
@@ -274,7 +274,7 @@ def test_a_waiting_task_can_be_cancelled(make_slots, holders, is_async):
     assert_succeed(submit(slots, Mark.objects.count))
 
 
-def test_a_write_in_a_session_that_the_task_made_read_only_is_its_own_failure(make_slots):
+def test_write_in_a_session_the_task_made_read_only_is_a_task_error(make_slots):
     def work():
         here("SET default_transaction_read_only = on")
         Mark.objects.create(note="refused")
@@ -283,7 +283,7 @@ def test_a_write_in_a_session_that_the_task_made_read_only_is_its_own_failure(ma
 
 
 @pytest.mark.parametrize(("reuses", "value"), [(True, '""'), (False, None)])
-def test_a_custom_setting_is_null_again_only_without_reuse(make_slots, reuses, value):
+def test_custom_setting_is_null_again_only_without_reuse(make_slots, reuses, value):
     slots = make_slots(1, reuses_connections=reuses)
     submit(slots, lambda: here("SELECT set_config('app.tenant', '7', true)"))
 
@@ -292,7 +292,7 @@ def test_a_custom_setting_is_null_again_only_without_reuse(make_slots, reuses, v
     assert ended(job).outcome.result == value
 
 
-def test_a_worker_obeys_the_flag_and_logs_that_tasks_wait(start_worker):
+def test_worker_obeys_the_flag_and_logs_waiting_tasks(start_worker):
     with barrier(71) as lock:
         mark_and_wait_for.enqueue_many([["connected", 71]] * 5)
         worker = start_worker("--concurrency", "5", "--max-connections", "2")
@@ -305,7 +305,7 @@ def test_a_worker_obeys_the_flag_and_logs_that_tasks_wait(start_worker):
     assert Worker.objects.get().max_connections == 6
 
 
-def test_start_up_and_doctor_warn_if_the_workers_can_exceed_the_server(start_worker):
+def test_startup_and_doctor_warn_if_workers_can_exceed_the_server(start_worker):
     register_fake_worker()
     allowed = capacity.limits(connection)[0].allowed
     Worker.objects.update(max_connections=allowed - 1)

@@ -1,4 +1,4 @@
-"""A thread knows all wrappers of its database connections, also when a task has replaced one."""
+"""A thread tracks all its database wrappers, even after a task has replaced one."""
 
 import pytest
 from django.db import connections
@@ -15,7 +15,7 @@ def in_a_thread(call):
     return InThread(call).result()
 
 
-def test_a_thread_has_one_wrapper_for_each_alias_and_another_thread_has_others():
+def test_each_thread_has_its_own_wrapper_per_alias():
     here, there = (in_a_thread(lambda: list(thread_wrappers())) for _ in range(2))
 
     assert [wrapper.alias for wrapper in here] == list(connections)
@@ -26,7 +26,7 @@ def test_wrappers_are_looked_up_once():
     assert in_a_thread(lambda: thread_wrappers() is thread_wrappers())
 
 
-def test_a_wrapper_that_a_task_has_added_is_found_when_it_connects_and_closed_after_the_task():
+def test_wrapper_added_by_a_task_is_tracked_and_closed():
     def scenario():
         seen_by_others = thread_wrappers()
         replaced = connections["default"]
@@ -44,7 +44,7 @@ def test_a_wrapper_that_a_task_has_added_is_found_when_it_connects_and_closed_af
     assert [wrapper.alias for wrapper in afterwards] == list(connections), "the replaced one is forgotten"
 
 
-def test_a_wrapper_that_is_dropped_is_replaced():
+def test_dropped_wrapper_is_replaced():
     def scenario():
         dropped = connections["default"]
         dropped.ensure_connection()
@@ -55,14 +55,14 @@ def test_a_wrapper_that_is_dropped_is_replaced():
 
 
 class TenantWrapper(DatabaseWrapper):
-    """Like that of a package for tenants, it remembers which tenant it serves."""
+    """Remembers its tenant, like the wrapper of a multi-tenancy package."""
 
 
-def test_a_wrapper_of_another_package_is_replaced_even_if_the_task_has_not_connected():
+def test_third_party_wrapper_is_replaced_even_if_not_connected():
     def scenario():
         remembering = TenantWrapper(connections["default"].settings_dict, "default")
         connections["default"] = remembering
-        task_connections._forget_wrappers()
+        task_connections._clear_wrapper_cache()
         reset_connections()
         return connections["default"] is remembering
 

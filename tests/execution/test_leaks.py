@@ -1,4 +1,4 @@
-"""Nothing of one job reaches the next: sessions, transactions, languages, time zones, query logs, connections."""
+"""No state leaks from one job to the next: sessions, transactions, languages, time zones, query logs or connections."""
 
 from collections import defaultdict
 
@@ -30,7 +30,7 @@ KEEPING = {"by default": {}, "with CONN_MAX_AGE": {"CONN_MAX_AGE": "600"}}
 
 @pytest.mark.direct("in transaction mode, what a task sets is set for whoever gets its session next")
 @pytest.mark.parametrize("environment", KEEPING.values(), ids=KEEPING.keys())
-def test_a_job_meets_default_settings_whatever_the_one_before_has_left(start_worker, environment):
+def test_job_sees_default_settings_whatever_the_previous_job_left(start_worker, environment):
     clean = report_settings.enqueue()
     careless = (leave_settings_behind, leave_transaction_open, leave_transaction_broken, leave_connection_closed)
     for task in (*careless, fill_query_log):
@@ -47,11 +47,11 @@ def test_a_job_meets_default_settings_whatever_the_one_before_has_left(start_wor
     assert expected["temporary_table"] is None
     assert expected["logged_queries"] == 1, "its own"
     assert reports == [expected] * 6
-    assert not Mark.objects.exists()  # what was never committed
+    assert not Mark.objects.exists()  # It was never committed.
 
 
 @pytest.mark.direct("a pooler gives each transaction another session")
-def test_the_jobs_of_a_slot_have_one_session(start_worker):
+def test_jobs_of_a_slot_share_one_session(start_worker):
     for _ in range(20):
         report_connection.enqueue()
 
@@ -62,7 +62,7 @@ def test_the_jobs_of_a_slot_have_one_session(start_worker):
 
 
 @pytest.mark.direct("counts the server's sessions, which a pooler keeps")
-def test_connections_stay_within_the_slots_and_go_after_the_last_job(start_worker):
+def test_connections_are_bounded_by_slots_and_closed_after_the_last_job(start_worker):
     for number in range(50):
         leave_mark.enqueue(f"{number}")
         async_leave_mark.enqueue(f"{number}")
@@ -77,7 +77,7 @@ def test_connections_stay_within_the_slots_and_go_after_the_last_job(start_worke
         lock.release()
         wait_until(lambda: not Job.objects.exclude(status="done").exists(), "the end of all jobs")
 
-        # Claiming, upkeep, listening, and one connection for each slot.
+        # One connection each for claiming, maintenance and listening, and one per slot.
         assert most <= 8 + 3
         wait_until(lambda: count_backends() <= 3, "the slots' connections to be closed")
     assert worker.stop() == 0
@@ -118,7 +118,7 @@ def test_no_two_children_share_a_connection(start_worker):
 
 
 @pytest.mark.direct("looks at the server's sessions, which a pooler keeps")
-def test_the_control_connection_is_idle_and_pins_no_horizon_while_a_task_runs(start_worker):
+def test_control_connection_is_idle_and_pins_no_horizon_while_a_task_runs(start_worker):
     with barrier(22):
         mark_and_wait_for.enqueue("long", 22)
         worker = start_worker("--grace", "0").wait_ready()

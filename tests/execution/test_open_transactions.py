@@ -1,4 +1,4 @@
-"""A task that returns with a transaction open has lost what it wrote there: its job fails and says so."""
+"""A task that returns with uncommitted writes loses them, so its job fails with an explanation."""
 
 import pytest
 from django.db import connections
@@ -32,7 +32,7 @@ def run(make_slots):
 
 @KINDS
 @HOW
-def test_a_task_that_has_written_in_it_fails_and_is_told_what_was_left_open(run, task, how):
+def test_uncommitted_write_fails_and_names_the_open_transaction(run, task, how):
     outcome = run(task, how, "write")
 
     assert isinstance(outcome, Failed)
@@ -43,11 +43,11 @@ def test_a_task_that_has_written_in_it_fails_and_is_told_what_was_left_open(run,
 
 @KINDS
 @HOW
-def test_a_task_that_has_only_read_in_it_is_done(run, task, how):
+def test_open_transaction_without_writes_succeeds(run, task, how):
     assert isinstance(run(task, how, "read"), Succeeded)
 
 
-def test_without_autocommit_a_task_has_to_commit_what_it_writes(run, monkeypatch):
+def test_task_must_commit_its_writes_without_autocommit(run, monkeypatch):
     monkeypatch.setitem(connections.settings["default"], "AUTOCOMMIT", False)
 
     assert isinstance(run(tasks.use_database, "read"), Succeeded)
@@ -55,7 +55,7 @@ def test_without_autocommit_a_task_has_to_commit_what_it_writes(run, monkeypatch
     assert "commit() was not called" in outcome.error.traceback
 
 
-def test_an_atomic_task_that_leaves_a_block_of_its_own_open_fails(run):
+def test_atomic_task_that_leaves_a_nested_block_open_fails(run):
     outcome = run(tasks.enter_another_block)
 
     assert isinstance(outcome, Failed)

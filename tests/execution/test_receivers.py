@@ -1,4 +1,4 @@
-"""What receivers of signals find, and what becomes of their errors; and that people read each error once."""
+"""What signal receivers see, how their errors are handled, and that each error is logged only once."""
 
 import asyncio
 import logging
@@ -27,7 +27,7 @@ BROKEN = {
 
 @pytest.mark.parametrize("make_error", BROKEN.values(), ids=BROKEN.keys())
 @pytest.mark.parametrize("signal", [task_started, task_finished], ids=["task_started", "task_finished"])
-def test_what_a_receiver_raises_is_logged_and_ignored(db, caplog, signal, make_error):
+def test_receiver_error_is_logged_and_ignored(db, caplog, signal, make_error):
     def broken_receiver(**kwargs):
         raise make_error()
 
@@ -46,7 +46,7 @@ def test_what_a_receiver_raises_is_logged_and_ignored(db, caplog, signal, make_e
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize("debug", [{}, {"DEBUG": "1"}], ids=["", "DEBUG"])
-def test_with_djangos_logging_a_dead_letters_traceback_is_printed_once(start_worker, debug):
+def test_dead_letter_traceback_is_printed_once_with_default_logging(start_worker, debug):
     fail.enqueue("no way out")
 
     worker = start_worker("--burst", **debug)
@@ -55,12 +55,12 @@ def test_with_djangos_logging_a_dead_letters_traceback_is_printed_once(start_wor
     assert worker.log.count("Traceback (most recent call last)") == 1
     [first, *_] = re.findall(r'File "(.*)", line', worker.log)
     assert first.endswith("tests/support/app/worker_tasks.py")
-    # Django's line is there as well with DEBUG. The backport's has no handler, so Python prints it.
+    # With DEBUG, Django logs a line too. The backport's logger has no handler, so Python prints its line.
     assert (" state=FAILED" in worker.log) == (bool(debug) or django.VERSION < (6, 0))
 
 
 @pytest.mark.django_db(transaction=True)
-def test_with_djangos_logging_the_worker_tells_of_a_broken_receiver(start_worker):
+def test_broken_receiver_is_reported_with_default_logging(start_worker):
     job = leave_mark.enqueue("ran")
 
     worker = start_worker("--burst", BREAK_RECEIVERS="1")
@@ -73,8 +73,8 @@ def test_with_djangos_logging_the_worker_tells_of_a_broken_receiver(start_worker
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_dead_letter_is_announced_even_if_its_process_died(start_worker):
-    """Another child does so, because the process that notices it must not wait for receivers."""
+def test_task_finished_is_sent_for_a_dead_letter_whose_process_died(start_worker):
+    """Another child sends it, because the supervisor must not wait for receivers."""
     crashed = end_process_at_once.enqueue(11)
 
     start_worker(MARK_ENDS="1")
@@ -82,7 +82,7 @@ def test_a_dead_letter_is_announced_even_if_its_process_died(start_worker):
     wait_for_mark(f"{crashed.id} FAILED WorkerCrashed")
 
 
-def test_a_dead_letter_is_announced_even_if_its_arguments_cannot_be_read(db):
+def test_task_finished_is_sent_for_a_dead_letter_with_invalid_arguments(db):
     job_id = enqueue(args='{"not": "a list"}')
     heard = []
 

@@ -1,4 +1,4 @@
-"""A job gets the database session of an earlier one, and finds it as if it were new."""
+"""A job reuses the database session of an earlier job, and cannot tell it from a new one."""
 
 import os
 import socket
@@ -28,7 +28,7 @@ pytestmark = [
 
 
 @pytest.fixture(autouse=True)
-def _kept():
+def _pool():
     session_pool.install()
     yield
     session_pool.uninstall()
@@ -51,12 +51,12 @@ def backend():
     return pid_of(connection)
 
 
-def test_jobs_that_follow_each_other_have_one_session_whatever_conn_max_age_says():
+def test_consecutive_jobs_share_a_session_regardless_of_conn_max_age():
     assert connection.settings_dict["CONN_MAX_AGE"] == 0
     assert len(set(run_jobs_of_a_slot(*[backend] * 5))) == 1
 
 
-def test_jobs_at_the_same_time_have_sessions_of_their_own():
+def test_concurrent_jobs_have_their_own_sessions():
     def beside_another():
         return backend(), InThread(backend).result()
 
@@ -146,7 +146,7 @@ LEFT = {
 
 
 @pytest.mark.parametrize("leave", LEFT.values(), ids=LEFT.keys())
-def test_a_task_meets_nothing_that_the_last_one_has_left(leave):
+def test_task_sees_no_state_from_the_previous_task(leave):
     first, before, _, second, after = run_jobs_of_a_slot(backend, state, leave, backend, state)
 
     assert after == before
@@ -157,13 +157,13 @@ def on_other(statement="SELECT pg_backend_pid()"):
     return lambda: sql(connections["other"], statement)[0][0]
 
 
-def test_what_django_sets_for_each_session_is_set_again(monkeypatch):
+def test_djangos_session_setup_is_repeated(monkeypatch):
     monkeypatch.setitem(connections.settings["other"]["OPTIONS"], "assume_role", "pg_monitor")
 
     assert run_jobs_of_a_slot(*[on_other("SELECT current_user")] * 2) == ["pg_monitor"] * 2
 
 
-def test_what_the_project_sets_for_each_session_is_set_again():
+def test_projects_session_setup_is_repeated():
     """Otherwise a schema, a limit or a setting for row security would be missing after the first job."""
 
     def set_limit(connection, **signal):
@@ -182,7 +182,7 @@ def end_session(process_id):
         sql(administrator, "SELECT pg_terminate_backend(%s, 10000)", [process_id])
 
 
-def test_a_session_that_the_server_has_ended_is_not_given_to_a_job():
+def test_session_terminated_by_the_server_is_not_reused():
     """The server ends it after idle_session_timeout, or when it restarts."""
 
     def run():
@@ -195,14 +195,14 @@ def test_a_session_that_the_server_has_ended_is_not_given_to_a_job():
     assert first != second
 
 
-def test_a_task_that_does_not_use_the_database_has_no_session():
+def test_task_without_queries_has_no_session():
     def silent():
         return connection.connection
 
     assert run_jobs_of_a_slot(backend, silent)[1] is None
 
 
-def test_unused_sessions_are_closed_while_the_slot_is_busy():
+def test_idle_sessions_are_closed_while_the_slot_is_busy():
     def run():
         used, unused = backend(), on_other()()
         reset_connections()
@@ -214,7 +214,7 @@ def test_unused_sessions_are_closed_while_the_slot_is_busy():
     assert InThread(run).result()
 
 
-def test_a_session_is_closed_when_it_is_too_old(monkeypatch):
+def test_old_session_is_closed(monkeypatch):
     monkeypatch.setattr(session_pool, "MAX_AGE_SECONDS", 0.0)
 
     first, second = run_jobs_of_a_slot(backend, backend)
@@ -222,7 +222,7 @@ def test_a_session_is_closed_when_it_is_too_old(monkeypatch):
     assert first != second
 
 
-def test_conn_max_age_limits_the_age_when_it_is_a_time(monkeypatch):
+def test_positive_conn_max_age_limits_the_age(monkeypatch):
     monkeypatch.setitem(connections.settings["default"], "CONN_MAX_AGE", 1e-9)
 
     first, second = run_jobs_of_a_slot(backend, backend)
@@ -230,13 +230,13 @@ def test_conn_max_age_limits_the_age_when_it_is_a_time(monkeypatch):
     assert first != second
 
 
-def test_another_database_gets_no_session_of_the_first():
+def test_session_is_not_reused_for_another_database():
     first, second = run_jobs_of_a_slot(backend, on_other())
 
     assert first != second
 
 
-def test_a_password_that_changes_does_not_matter(monkeypatch):
+def test_changing_password_does_not_prevent_reuse(monkeypatch):
     """It may be a token that is fetched for each connection."""
     numbers = iter(range(10))
     parameters = DatabaseWrapper.get_connection_params
@@ -250,7 +250,7 @@ def test_a_password_that_changes_does_not_matter(monkeypatch):
     assert next(numbers) >= 2
 
 
-def test_a_cursor_that_a_task_has_left_somewhere_cannot_use_the_session_of_the_next():
+def test_leaked_cursor_cannot_use_the_next_jobs_session():
     kept = []
 
     def leave_a_cursor():
@@ -265,7 +265,7 @@ def test_a_cursor_that_a_task_has_left_somewhere_cannot_use_the_session_of_the_n
     run_jobs_of_a_slot(leave_a_cursor, use_it)
 
 
-def test_a_copy_that_a_task_has_left_in_the_middle_ends_with_its_session():
+def test_unfinished_copy_closes_the_session():
     def copy():
         first = backend()
         connection.connection.pgconn.exec_(b"COPY app_mark (note) FROM STDIN")
@@ -276,7 +276,7 @@ def test_a_copy_that_a_task_has_left_in_the_middle_ends_with_its_session():
     assert first != second
 
 
-def test_the_session_of_an_interrupted_task_is_not_given_to_another():
+def test_session_of_an_interrupted_task_is_not_reused():
     def run():
         first = backend()
         reset_connections(reuse=False)
@@ -286,8 +286,8 @@ def test_the_session_of_an_interrupted_task_is_not_given_to_another():
     assert first != second
 
 
-def test_a_session_in_which_a_statement_is_about_to_be_cancelled_is_not_given_to_another(monkeypatch):
-    """Not even if that is decided while the session is given back, because the server may cancel later."""
+def test_session_with_a_pending_cancel_is_not_reused(monkeypatch):
+    """Even if the cancel is requested during the release, because the server may act on it later."""
     can_be_reset = session_pool._Session.can_be_reset
 
     def decide_now(session, connection, max_age):
@@ -301,25 +301,25 @@ def test_a_session_in_which_a_statement_is_about_to_be_cancelled_is_not_given_to
     assert first != second
 
 
-def test_a_statement_that_an_interrupted_task_has_just_sent_is_cancelled(libpq):
-    """Otherwise the server would go on with it, and keep its locks."""
+def test_statement_just_sent_by_an_interrupted_task_is_cancelled(libpq):
+    """Otherwise the server would keep running it and holding its locks."""
 
     def run():
         process_id = backend()
         connection.connection.pgconn.send_query(b"SELECT pg_sleep(6000)")
         connection.connection.pgconn.flush()
-        with actor() as onlooker:  # PostgreSQL ignores a cancel that overtakes its statement
+        with actor() as observer:  # PostgreSQL ignores a cancel that overtakes its statement
             asleep = "SELECT 1 FROM pg_stat_activity WHERE pid = %s AND wait_event = 'PgSleep'"
-            wait_until(lambda: sql(onlooker, asleep, [process_id]), "the statement to begin")
+            wait_until(lambda: sql(observer, asleep, [process_id]), "the statement to begin")
         reset_connections(reuse=False)
         return process_id
 
     interrupted = InThread(run).result()
-    with actor() as onlooker:
-        wait_until(lambda: not sql(onlooker, "SELECT 1 FROM pg_stat_activity WHERE pid = %s", [interrupted]), "its end")
+    with actor() as observer:
+        wait_until(lambda: not sql(observer, "SELECT 1 FROM pg_stat_activity WHERE pid = %s", [interrupted]), "its end")
 
 
-def test_a_wrapper_of_another_package_is_new_for_each_job_and_its_session_is_not():
+def test_third_party_wrapper_is_new_for_each_job_but_its_session_is_reused():
     """The wrapper may remember which tenant it serves."""
 
     class TenantWrapper(DatabaseWrapper):
@@ -329,7 +329,7 @@ def test_a_wrapper_of_another_package_is_new_for_each_job_and_its_session_is_not
         answers = []
         for _ in range(2):
             connections["default"] = wrapper = TenantWrapper(connections["default"].settings_dict, "default")
-            task_connections._forget_wrappers()
+            task_connections._clear_wrapper_cache()
             wrapper.tenant = "first"
             answers.append(backend())
             reset_connections()
@@ -341,8 +341,8 @@ def test_a_wrapper_of_another_package_is_new_for_each_job_and_its_session_is_not
     assert not is_kept
 
 
-def test_a_tool_that_wraps_connections_gets_a_new_one_for_each_job(monkeypatch):
-    """Nobody knows what it remembers of the last job."""
+def test_proxied_connections_are_not_reused(monkeypatch):
+    """The proxy may hold state from the previous job."""
 
     class Traced:
         def __init__(self, connection):
@@ -366,7 +366,7 @@ def test_a_tool_that_wraps_connections_gets_a_new_one_for_each_job(monkeypatch):
     assert first != second
 
 
-def test_a_task_may_open_a_connection_through_djangos_database_module():
+def test_task_may_connect_through_djangos_database_module():
     """It may need one of its own, such as for LISTEN."""
 
     def connect():
@@ -380,7 +380,7 @@ def test_a_task_may_open_a_connection_through_djangos_database_module():
     assert run_jobs_of_a_slot(connect) == [(1,)]
 
 
-def test_a_process_that_a_task_forks_has_none_of_the_sessions():
+def test_forked_process_starts_with_an_empty_pool():
     run_jobs_of_a_slot(backend)
     assert session_pool._idle_sessions
 
@@ -393,7 +393,7 @@ def test_a_process_that_a_task_forks_has_none_of_the_sessions():
     assert run_jobs_of_a_slot(backend), "and this one still has them"
 
 
-def test_a_process_that_a_task_forks_shares_no_session_with_later_jobs():
+def test_forked_process_shares_no_session_with_later_jobs():
     """It has a copy of the task's connection, and may use or close it long after the task has returned."""
     ours, theirs = socket.socketpair()
 
@@ -420,7 +420,7 @@ def test_a_process_that_a_task_forks_shares_no_session_with_later_jobs():
 
 @pytest.mark.pgbouncer
 @pytest.mark.parametrize("mode", ["transaction", "session"])
-def test_behind_a_pooler_a_task_meets_nothing_that_the_last_one_has_left(monkeypatch, mode):
+def test_task_sees_no_state_from_the_previous_task_behind_a_pooler(monkeypatch, mode):
     """Only statements that other clients have prepared stay in the session."""
     with pgbouncer(mode, pool_size=1) as url:
         address = urlsplit(url)
@@ -439,7 +439,7 @@ def test_behind_a_pooler_a_task_meets_nothing_that_the_last_one_has_left(monkeyp
     assert first == second
 
 
-def test_a_job_receives_no_notification_of_an_earlier_one():
+def test_job_receives_no_notification_from_an_earlier_job():
     def listen():
         sql(connection, "LISTEN tenant")
         with actor() as other:
@@ -452,7 +452,7 @@ def test_a_job_receives_no_notification_of_an_earlier_one():
     assert second == (first, [])
 
 
-def test_sessions_are_not_reused_after_the_control_loop_has_reconnected(make_driver):
+def test_sessions_are_not_reused_after_the_control_loop_reconnects(make_driver):
     driver = make_driver()
     [before] = run_jobs_of_a_slot(backend)
 

@@ -1,4 +1,4 @@
-"""Spans of enqueues and attempts, and that those of one job share a trace."""
+"""Spans for enqueues and attempts. All spans of a job share a trace."""
 
 import psycopg
 import pytest
@@ -42,7 +42,7 @@ def project(monkeypatch):
 
 
 @pytest.mark.parametrize("task", [tasks.act, tasks.act_async], ids=["sync", "async"])
-def test_a_job_runs_in_the_trace_of_the_request_that_enqueued_it(project, monkeypatch, task):
+def test_job_runs_in_the_trace_of_the_enqueueing_request(project, monkeypatch, task):
     def look_up():
         with project.tracer.start_as_current_span("query"):
             return None
@@ -66,7 +66,7 @@ def test_a_job_runs_in_the_trace_of_the_request_that_enqueued_it(project, monkey
     assert run.attributes["messaging.message.id"] == ran.id
 
 
-def test_each_way_to_enqueue_carries_the_trace(project):
+def test_every_way_to_enqueue_carries_the_trace(project):
     tasks.add.enqueue(1, 2)
     tasks.add.using(job_key="a").enqueue(1, 2)
     tasks.add.enqueue_many([[1, 2], [3, 4]])
@@ -77,7 +77,7 @@ def test_each_way_to_enqueue_carries_the_trace(project):
     ] * 5
 
 
-def test_a_failed_attempt_has_its_error(project):
+def test_failed_attempt_records_its_error(project):
     tasks.refuse_order.enqueue(1)
 
     run_jobs()
@@ -88,7 +88,7 @@ def test_a_failed_attempt_has_its_error(project):
     assert span.attributes["pgqueue.outcome"] == "retried"
 
 
-def test_a_large_baggage_is_left_behind(project, monkeypatch):
+def test_large_baggage_is_dropped(project, monkeypatch):
     monkeypatch.setattr(tracing, "MAX_CONTEXT_CHARS", 10)
 
     tasks.add.enqueue(1, 2)
@@ -96,7 +96,7 @@ def test_a_large_baggage_is_left_behind(project, monkeypatch):
     assert list(tracing._parse_context(Job.objects.get().trace)) == ["traceparent"]
 
 
-def test_without_an_sdk_nothing_is_stored():
+def test_nothing_is_stored_without_an_sdk():
     tasks.add.enqueue(1, 2)
     tasks.add.enqueue_many([[1, 2]])
 
@@ -105,7 +105,7 @@ def test_without_an_sdk_nothing_is_stored():
 
 
 class Broken(SpanProcessor):
-    """A project's own, which raises at *point*."""
+    """A project's span processor that raises at *point*."""
 
     def __init__(self, point):
         setattr(self, point, self.fail)
@@ -115,7 +115,7 @@ class Broken(SpanProcessor):
 
 
 @pytest.mark.parametrize("point", ["on_start", "on_end", "inject", "extract"])
-def test_a_processor_or_propagator_that_fails_costs_no_job(project, monkeypatch, caplog, point):
+def test_failing_processor_or_propagator_loses_no_job(project, monkeypatch, caplog, point):
     if point.startswith("on_"):
         project.provider.add_span_processor(Broken(point))
     else:
@@ -127,7 +127,7 @@ def test_a_processor_or_propagator_that_fails_costs_no_job(project, monkeypatch,
     assert "no such exporter" in caplog.text
 
 
-def test_an_enqueue_that_fails_still_raises(project):
+def test_failed_enqueue_still_raises(project):
     with pytest.raises(LookupError), tracing.enqueueing("shop.tasks.charge", "default"):
         raise LookupError
 
@@ -135,7 +135,7 @@ def test_an_enqueue_that_fails_still_raises(project):
 
 
 @pytest.mark.parametrize("trace", ["{", "[1]", '{"traceparent": "nonsense"}', '{"traceparent": 7}'])
-def test_a_trace_that_cannot_be_read_keeps_no_job_from_running(project, trace):
+def test_invalid_trace_context_does_not_prevent_running(project, trace):
     tasks.add.enqueue(1, 2)
     Job.objects.update(trace=trace)
 
@@ -143,7 +143,7 @@ def test_a_trace_that_cannot_be_read_keeps_no_job_from_running(project, trace):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_task_in_a_worker_finds_the_trace_of_its_request(project, start_worker):
+def test_task_in_a_worker_sees_the_trace_of_its_request(project, start_worker):
     with project.tracer.start_as_current_span("request") as request:
         jobs = [task.enqueue() for task in (worker_tasks.tell_trace, worker_tasks.tell_trace_async)]
 
@@ -153,7 +153,7 @@ def test_a_task_in_a_worker_finds_the_trace_of_its_request(project, start_worker
     assert found == {(trace.format_trace_id(request.get_span_context().trace_id),)}
 
 
-def test_a_message_carries_the_trace_in_which_it_was_published(project, use_broker, monkeypatch):
+def test_message_carries_the_trace_it_was_published_in(project, use_broker, monkeypatch):
     sent = []
     use_broker("memory://")
     monkeypatch.setattr(broker, "send", lambda url, message: sent.append(message))
@@ -169,7 +169,7 @@ def test_a_message_carries_the_trace_in_which_it_was_published(project, use_brok
     assert outside.trace_id != inside.trace_id
 
 
-def test_spans_have_the_attributes_that_the_conventions_require(project):
+def test_spans_follow_the_messaging_conventions(project):
     tasks.refuse_order.enqueue(7)
     run_jobs()
     here("SET LOCAL search_path = nowhere")
@@ -184,7 +184,7 @@ def test_spans_have_the_attributes_that_the_conventions_require(project):
     ]
 
 
-def test_the_statements_of_the_worker_itself_are_not_instrumented(project, monkeypatch):
+def test_workers_own_statements_are_not_instrumented(project, monkeypatch):
     connect = psycopg.Connection.connect.__func__
 
     def instrumented(cls, cursor_factory=psycopg.Cursor, **parameters):

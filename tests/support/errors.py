@@ -1,19 +1,19 @@
-"""Errors of every kind that a task may raise, some of which raise themselves when they are looked at."""
+"""Exceptions of every kind that a task may raise, including some that raise when they are inspected."""
 
 import asyncio
 import os
 import threading
 
 
-class Wordy(Exception):
-    """Cannot be made from its own args."""
+class ExtraArguments(Exception):
+    """Cannot be recreated from its own args."""
 
-    def __init__(self, code, place):
+    def __init__(self, code, location):
         super().__init__(code)
-        self.place = place
+        self.location = location
 
 
-class Locked(Exception):
+class Unpicklable(Exception):
     """Cannot be pickled."""
 
     def __init__(self):
@@ -22,39 +22,43 @@ class Locked(Exception):
 
 
 class HostileText(str):
-    """A str that is not one."""
+    """A str subclass whose methods raise."""
 
     def encode(self, *args):
-        raise AssertionError("nobody calls it")
+        raise AssertionError("must not be called")
 
     __len__ = __getitem__ = __str__ = encode
 
 
-def _asking(answer):
-    def ask(self, *args):
-        if isinstance(answer, BaseException):
-            raise answer
-        return answer
+def _returning_or_raising(result):
+    def method(self, *args):
+        if isinstance(result, BaseException):
+            raise result
+        return result
 
-    return ask
-
-
-def hostile_error(method, answer):
-    """An error whose *method* returns *answer*, or raises it."""
-    return type("Hostile", (Exception,), {method: _asking(answer), "__module__": __name__})()
+    return method
 
 
-def unreadable(attribute, answer):
-    """An error whose *attribute* is *answer*, or raises it, and cannot be set."""
-    return type("Unreadable", (Exception,), {attribute: property(_asking(answer)), "__module__": __name__})()
+def hostile_error(method, result):
+    """An error whose *method* returns *result*, or raises it."""
+    return type("Hostile", (Exception,), {method: _returning_or_raising(result), "__module__": __name__})()
 
 
-def of_a_hostile_class(answer):
-    """An error whose class raises *answer* when it is asked for anything."""
-    return type("Meta", (type,), {"__getattribute__": _asking(answer)})("OfAHostileClass", (Exception,), {})()
+def unreadable(attribute, result):
+    """An error whose *attribute* is *result*, or raises it, and cannot be set."""
+    return type(
+        "Unreadable", (Exception,), {attribute: property(_returning_or_raising(result)), "__module__": __name__}
+    )()
 
 
-def in_a_circle():
+def of_a_hostile_class(result):
+    """An error whose class raises *result* on any attribute access."""
+    return type("Meta", (type,), {"__getattribute__": _returning_or_raising(result)})(
+        "OfAHostileClass", (Exception,), {}
+    )()
+
+
+def cyclic_causes():
     error = ValueError("one")
     error.__cause__ = KeyError("other")
     error.__cause__.__cause__ = error
@@ -67,13 +71,13 @@ def caused_by(cause):
     return error
 
 
-# Made anew each time: whatever looks through the objects of this process would meet them.
+# Factories rather than instances, because code that walks all objects in the process would trip over them.
 ERRORS = {
     "plain": lambda: ValueError("plain"),
-    "caused in a circle": lambda: in_a_circle(),
+    "caused in a circle": lambda: cyclic_causes(),
     "no module": lambda: type("NoModule", (Exception,), {"__module__": None})("no module"),
-    "extra arguments": lambda: Wordy(1, "here"),
-    "holds a lock": lambda: Locked(),
+    "extra arguments": lambda: ExtraArguments(1, "here"),
+    "holds a lock": lambda: Unpicklable(),
     "NUL": lambda: ValueError("a\x00b"),
     "surrogate": lambda: ValueError(os.fsdecode(b"\xff")),
     "not Latin": lambda: ValueError("🐟 עברית \u202e"),

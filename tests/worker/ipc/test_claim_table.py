@@ -1,4 +1,4 @@
-"""The table of claims that a child writes and its supervisor reads."""
+"""The claim table, which a child writes and its supervisor reads."""
 
 import os
 import struct
@@ -20,7 +20,7 @@ def table():
     table.close()
 
 
-def test_a_claim_is_read_as_buffered_then_as_started_then_not_at_all(table):
+def test_claim_is_buffered_then_started_then_removed(table):
     assert table.read() == []
     table_index = table.add(Claim(LARGEST, LARGEST - 1))
     assert table.read() == [ClaimState(Claim(LARGEST, LARGEST - 1), started=False)]
@@ -30,7 +30,7 @@ def test_a_claim_is_read_as_buffered_then_as_started_then_not_at_all(table):
     assert table.read() == []
 
 
-def test_what_one_process_writes_another_reads_after_the_first_has_died(table):
+def test_claims_are_readable_after_the_writer_has_died(table):
     pid = os.fork()
     if not pid:
         same = ClaimTable(table.descriptor)
@@ -42,7 +42,7 @@ def test_what_one_process_writes_another_reads_after_the_first_has_died(table):
     assert table.read() == [ClaimState(Claim(1, 10), started=True), ClaimState(Claim(2, 20), started=False)]
 
 
-def test_a_place_is_used_again_and_nothing_of_its_last_claim_is_left(table):
+def test_reused_entry_keeps_nothing_of_its_last_claim(table):
     places = [table.add(Claim(number, 1)) for number in (1, 2, 3)]
     table.start(places[1])
     table.remove(places[1])
@@ -56,7 +56,7 @@ def test_a_place_is_used_again_and_nothing_of_its_last_claim_is_left(table):
     }
 
 
-def test_a_full_table_refuses_another_claim_and_stays_as_it_is(table):
+def test_full_table_rejects_another_claim_and_is_unchanged(table):
     for number in range(3):
         table.add(Claim(number, 1))
 
@@ -66,8 +66,8 @@ def test_a_full_table_refuses_another_claim_and_stays_as_it_is(table):
     assert [held.claim.job_id for held in table.read()] == [0, 1, 2]
 
 
-def test_how_many_claims_there_are_is_read_without_reading_them(table):
-    """Whoever wakes one of twenty children asks all of them, each time."""
+def test_count_does_not_read_the_entries(table):
+    """The supervisor reads the count of every child each time it wakes one."""
     reader = ClaimTable(os.dup(table.descriptor))
     counts = [reader.count()]
     places = []
@@ -82,35 +82,35 @@ def test_how_many_claims_there_are_is_read_without_reading_them(table):
     assert counts == [0, 1, 2, 3, 2, 1, 0]
 
 
-def test_a_claim_is_counted_before_it_is_published_and_until_it_is_forgotten(table, monkeypatch):
-    """A child may die between any two writes, and a table that counts none is not read."""
+def test_claim_is_counted_before_it_is_published_and_until_it_is_removed(table, monkeypatch):
+    """A child may die between any two writes, and a table whose count is zero is not read."""
     counts = []
     write_state = table._write_state
 
-    def set_vitals(table_index, state):
+    def record_count(table_index, state):
         counts.append(table.count())
         write_state(table_index, state)
 
-    monkeypatch.setattr(table, "_write_state", set_vitals)
+    monkeypatch.setattr(table, "_write_state", record_count)
     table_index = table.add(Claim(1, 1))
     table.remove(table_index)
 
     assert counts == [1, 1]
 
 
-def test_an_entry_that_is_only_half_written_is_not_read(table, monkeypatch):
-    """A child may die between any two writes: what is not whole is not a claim yet, or not any more."""
+def test_half_written_entry_is_not_read(table, monkeypatch):
+    """A child may die between any two writes, so a partial entry must not count as a claim."""
     table_index = table.add(Claim(1, 1))
     table.remove(table_index)
-    monkeypatch.setattr(table, "_write_state", lambda table_index, state: None)  # death comes before the last write
+    monkeypatch.setattr(table, "_write_state", lambda table_index, state: None)  # The child dies before the last write.
 
     table.add(Claim(2, 2))
 
     assert table.read() == []
 
 
-def test_a_half_read_entry_names_no_claim_that_others_may_hold(table):
-    """An id and a version that were never together fit no row, because versions only rise: see `settle`."""
+def test_torn_read_matches_no_claim_of_another_worker(table):
+    """A mismatched id and version match no row, because versions only increase; see `finalize`."""
     table_index = table.add(Claim(1, 9))
     before = bytes(table._map)
     table.remove(table_index)
@@ -120,11 +120,11 @@ def test_a_half_read_entry_names_no_claim_that_others_may_hold(table):
     torn = bytes(table._map[:id_ends_at]) + before[id_ends_at:]  # the new id beside the old version
     table._map[: len(torn)] = torn
 
-    # (2, 9) is read; the row of job 2 stands at version 3 and fits only (2, 3).
+    # (2, 9) is read, but the row of job 2 is at version 3 and only matches (2, 3).
     assert table.read() == [ClaimState(Claim(2, 9), started=False)]
 
 
-def test_a_deadline_is_its_claims_and_not_the_next_ones(table):
+def test_deadline_does_not_carry_over_to_the_next_claim(table):
     table_index = table.add(Claim(1, 1))
     table.start(table_index)
     table.set_deadline(table_index, 1234.5)
@@ -136,7 +136,7 @@ def test_a_deadline_is_its_claims_and_not_the_next_ones(table):
     assert table.read() == [ClaimState(Claim(2, 1), started=False)]
 
 
-def test_a_finished_task_is_neither_running_nor_buffered(table):
+def test_finished_task_is_neither_running_nor_buffered(table):
     table_index = table.add(Claim(1, 1))
     table.start(table_index)
     table.finish(table_index)
@@ -144,7 +144,7 @@ def test_a_finished_task_is_neither_running_nor_buffered(table):
     assert table.read() == [ClaimState(Claim(1, 1), started=False, finished=True)]
 
 
-def test_vital_signs_are_written_by_name_and_none_touches_another_or_a_claim(table):
+def test_vitals_are_written_by_name_without_touching_other_words(table):
     table.add(Claim(1, 1))
     assert table.vitals() == Vitals()
 
@@ -156,8 +156,8 @@ def test_vital_signs_are_written_by_name_and_none_touches_another_or_a_claim(tab
 
 
 @pytest.mark.parametrize("vital_signs", [len(Vitals._fields) - 1, len(Vitals._fields) + 3])
-def test_a_table_of_another_release_has_its_claims_where_that_one_expects_them(vital_signs):
-    """It begins with fewer vital signs, or with more."""
+def test_table_layout_is_compatible_across_releases(vital_signs):
+    """Another release may have fewer or more vitals."""
     descriptor = os.memfd_create("table")
     os.truncate(descriptor, 8 * (vital_signs + 1) + 3 * 32)
     table = ClaimTable(descriptor, vital_signs)
@@ -172,7 +172,7 @@ def test_a_table_of_another_release_has_its_claims_where_that_one_expects_them(v
     table.close()
 
 
-def test_reading_after_the_end_is_an_error_and_no_other_file_is_read(table):
+def test_reading_a_closed_table_raises_instead_of_reading_another_file(table):
     closed = ClaimTable.create(1)
     closed.close()
 
@@ -180,8 +180,8 @@ def test_reading_after_the_end_is_an_error_and_no_other_file_is_read(table):
         closed.read()
 
 
-def test_a_table_needs_no_place_on_a_disk(monkeypatch):
-    """A container's may be read-only; and writing to a mapped file on a full one is a SIGBUS."""
+def test_table_needs_no_disk_space(monkeypatch):
+    """A container's disk may be read-only, and writing to a mapped file on a full disk raises SIGBUS."""
     if not hasattr(os, "memfd_create"):
         pytest.skip("this system has no files in memory")
     monkeypatch.setattr(tempfile, "TemporaryFile", None)
@@ -191,7 +191,7 @@ def test_a_table_needs_no_place_on_a_disk(monkeypatch):
     table.close()
 
 
-def test_a_thousand_tables_leave_no_descriptor_open():
+def test_closed_tables_leak_no_descriptors():
     before = len(list(Path("/dev/fd").iterdir()))
 
     for _ in range(1_000):

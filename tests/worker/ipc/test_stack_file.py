@@ -1,4 +1,4 @@
-"""What a task is doing now: its Python stack, asked for from anywhere."""
+"""Requesting the Python stack of a running task from another process."""
 
 import pytest
 from django.core.management import call_command
@@ -12,30 +12,30 @@ from tests.support.workers import barrier
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def begun(result):
-    """The job of *result*, once its task has begun."""
+def started_job(result):
+    """Return the job of *result* once its task has started."""
     job = Job.objects.get(pk=result.id)
     wait_until(lambda: job.refresh_from_db() or job.status == "running", "the job to run")
     return job
 
 
 def stack_with(job, text):
-    """The stack of *job*, as soon as it contains *text*: a task needs a moment to get there."""
+    """Wait until the stack of *job* contains *text*, and return it."""
 
-    def look():
+    def read_stack():
         try:
             return text in (stack := job.stack()) and stack
         except NoStack:
             return None
 
-    return wait_until(look, f"a stack with {text!r}")
+    return wait_until(read_stack, f"a stack with {text!r}")
 
 
-def test_it_shows_where_a_task_is_whatever_it_does(start_worker, capsys):
+def test_stack_shows_where_the_task_is(start_worker, capsys):
     start_worker("--concurrency", "3").wait_ready()
     with barrier(7):
-        thread = begun(worker_tasks.mark_and_wait_for.enqueue("secret-value", 7))
-        coroutine = begun(worker_tasks.async_mark_and_sleep.enqueue("note"))
+        thread = started_job(worker_tasks.mark_and_wait_for.enqueue("secret-value", 7))
+        coroutine = started_job(worker_tasks.async_mark_and_sleep.enqueue("note"))
 
         in_thread = stack_with(thread, "_wait_for(key)")
         in_loop = stack_with(coroutine, "in async_mark_and_sleep")
@@ -47,8 +47,8 @@ def test_it_shows_where_a_task_is_whatever_it_does(start_worker, capsys):
         call_command("pgqueue", "stack", str(thread.pk))
         assert "in mark_and_wait_for" in capsys.readouterr().out
 
-        # C code holds the interpreter, so the child cannot answer by itself.
-        busy = begun(long_tasks.hold_the_gil_without_a_limit.enqueue("gil", 30))
+        # C code holds the GIL, so the child cannot reply.
+        busy = started_job(long_tasks.hold_the_gil_without_a_limit.enqueue("gil", 30))
         in_c = stack_with(busy, "C code has held the GIL")
 
         assert "in hold_the_gil_without_a_limit" in in_c
@@ -57,7 +57,7 @@ def test_it_shows_where_a_task_is_whatever_it_does(start_worker, capsys):
     assert not Worker.objects.filter(stack__isnull=False).exists()
 
 
-def test_a_job_that_does_not_run_has_none(monkeypatch):
+def test_job_that_is_not_running_has_no_stack(monkeypatch):
     monkeypatch.setattr("django_pgqueue.db.stacks.ANSWER_SECONDS", 0.1)
 
     with pytest.raises(NoStack, match="is not running"):

@@ -1,4 +1,4 @@
-"""What ends the sleep of a control loop."""
+"""What wakes a sleeping control loop."""
 
 import fcntl
 import os
@@ -23,40 +23,40 @@ def pipe():
             os.close(descriptor)
 
 
-def waiting(alarm, *descriptors):
-    """Let a thread wait by *alarm*; the event is set when that is over."""
+def waiting(wakeup, *descriptors):
+    """Start a thread that waits on *wakeup*. The event is set when the wait ends."""
     is_over = threading.Event()
 
     def wait():
-        alarm.wait(60, descriptors)
+        wakeup.wait(60, descriptors)
         is_over.set()
 
     threading.Thread(target=wait, daemon=True).start()
     return is_over
 
 
-def test_a_ring_that_comes_before_the_wait_is_not_lost():
-    """The loop has decided to sleep, and has not begun to."""
-    alarm = Wakeup()
+def test_wakeup_before_the_wait_is_not_lost():
+    """The loop has decided to sleep but is not sleeping yet."""
+    wakeup = Wakeup()
     for _ in range(100_000):  # more than a pipe holds
-        alarm.wake()
+        wakeup.wake()
 
-    assert waiting(alarm).wait(30)
+    assert waiting(wakeup).wait(30)
 
 
-def test_what_can_be_read_ends_the_wait_and_is_left_there(pipe):
+def test_readable_descriptor_ends_the_wait_and_is_not_consumed(pipe):
     reader, writer = pipe
-    alarm = Wakeup()
+    wakeup = Wakeup()
     os.write(writer, WAKE)
-    alarm.wake()
+    wakeup.wake()
 
-    assert alarm.wait(60, [reader]) == [reader]
-    assert alarm.wait(60, [reader]) == [reader]
+    assert wakeup.wait(60, [reader]) == [reader]
+    assert wakeup.wait(60, [reader]) == [reader]
     assert os.read(reader, 10) == WAKE
-    assert alarm.wait(0, [reader]) == []
+    assert wakeup.wait(0, [reader]) == []
 
 
-def test_a_descriptor_may_have_any_number(pipe):
+def test_high_descriptor_numbers_work(pipe):
     """Async tasks may have a thousand sockets open when the connection to the database is opened anew."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, 2_048), hard))
@@ -71,7 +71,7 @@ def test_a_descriptor_may_have_any_number(pipe):
         resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard))
 
 
-def test_the_supervisor_s_words_are_heard_once(pipe):
+def test_supervisor_messages_are_read_once(pipe):
     reader, writer = pipe
     wake_pipe = WakePipe(reader)
     os.write(writer, WAKE + SCAN)
@@ -80,8 +80,8 @@ def test_the_supervisor_s_words_are_heard_once(pipe):
     assert wake_pipe.read() == b""
 
 
-def test_a_supervisor_that_is_dead_does_not_keep_the_loop_awake(pipe):
-    """The child has tasks to finish, and would use all of a processor for that."""
+def test_dead_supervisor_does_not_keep_the_loop_awake(pipe):
+    """The child still has tasks to finish, and would busy-loop while it waits for them."""
     reader, writer = pipe
     wake_pipe = WakePipe(reader)
     os.close(writer)

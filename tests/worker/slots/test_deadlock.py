@@ -1,4 +1,4 @@
-"""In a child where a task was interrupted, jobs that wait for a lock for ever are told from those that take long."""
+"""After an interruption, a child distinguishes deadlocked jobs from long-running ones."""
 
 import asyncio
 import os
@@ -24,25 +24,25 @@ JOB = SimpleNamespace(code=None, row=SimpleNamespace(id=1, task_path="app.tasks.
 
 
 class Job:
-    """A job that calls *wait* in a slot's thread, until *let_go* is called."""
+    """A job that calls *wait* in a slot's thread until *unblock* is called."""
 
-    def __init__(self, wait, let_go):
-        self.let_go = let_go
+    def __init__(self, wait, unblock):
+        self.unblock = unblock
         self.thread = threading.Thread(target=wait, name="pgqueue-slot-1", daemon=True)
         self.thread.start()
-        self.sleeps()
+        self.wait_until_blocked()
 
-    def sleeps(self):
+    def wait_until_blocked(self):
         """Return as soon as the thread waits."""
         status = Path(f"/proc/self/task/{self.thread.native_id}/status")
         seen = []
 
-        def stands():
+        def is_blocked():
             seen.append([line for line in status.read_text().splitlines() if "State" in line or "ctxt" in line])
             time.sleep(0.01)
             return len(seen) > 5 and all(found == seen[-1] for found in seen[-5:]) and "sleeping" in seen[-1][0]
 
-        wait_until(stands, "the job to wait")
+        wait_until(is_blocked, "the job to wait")
 
 
 def wait_for_lock():
@@ -52,7 +52,7 @@ def wait_for_lock():
 
 
 def wait_for_item():
-    """This is how a task waits for a pool of clients of which none was given back."""
+    """Wait as a task does for an exhausted client pool."""
     items = queue.Queue()
     return Job(items.get, lambda: items.put(None))
 
@@ -86,58 +86,58 @@ def run_async_code():
 
 
 @pytest.fixture
-def watch(monkeypatch):
-    """A watch in a suspect child, on a clock that moves a second with each look."""
-    moments = iter(range(1_000_000))
-    monkeypatch.setattr(deadlock, "time", SimpleNamespace(monotonic=lambda: float(next(moments))))
-    watch = DeadlockDetector(GRACE)
-    assert watch.begin(is_suspect=True)
-    return watch
+def detector(monkeypatch):
+    """A detector in a suspect child, with a clock that advances one second per check."""
+    timestamps = iter(range(1_000_000))
+    monkeypatch.setattr(deadlock, "time", SimpleNamespace(monotonic=lambda: float(next(timestamps))))
+    detector = DeadlockDetector(GRACE)
+    assert detector.begin(is_suspect=True)
+    return detector
 
 
 @pytest.mark.parametrize("begin", [wait_for_lock, wait_for_item])
-def test_a_job_that_only_waits_for_a_lock_is_given_up_after_the_grace_period(watch, begin):
+def test_job_blocked_on_a_lock_is_reported_after_the_grace_period(detector, begin):
     job = begin()
 
-    looks = [watch.check([JOB]) for _ in range(40)]
+    results = [detector.check([JOB]) for _ in range(40)]
 
-    job.let_go()
+    job.unblock()
     job.thread.join(PATIENCE_SECONDS)
-    assert looks.count(True) == 1
-    assert looks.index(True) > GRACE - 1
+    assert results.count(True) == 1
+    assert results.index(True) > GRACE - 1
 
 
 @pytest.mark.parametrize("function", ["futex_wait_queue_me", "futex_wait_queue", "futex_do_wait", "__futex_wait"])
-def test_a_wait_for_a_lock_is_known_by_each_name_that_kernels_have_for_it(watch, monkeypatch, function):
+def test_lock_wait_is_recognized_by_every_kernel_function_name(detector, monkeypatch, function):
     job = wait_for_lock()
     read_text = Path.read_text
     monkeypatch.setattr(Path, "read_text", lambda path: function if path.name == "wchan" else read_text(path))
 
-    looks = [watch.check([JOB]) for _ in range(40)]
+    results = [detector.check([JOB]) for _ in range(40)]
 
-    job.let_go()
+    job.unblock()
     job.thread.join(PATIENCE_SECONDS)
-    assert any(looks)
+    assert any(results)
 
 
 @pytest.mark.parametrize("begin", [read_pipe, poll_pipe, run_process, run_async_code])
-def test_a_job_that_waits_for_anything_else_may_take_as_long_as_it_needs(watch, begin):
-    """So may a job beside it that waits for a lock, because the first may have taken it, and release it later."""
+def test_job_blocked_on_anything_else_is_never_reported(detector, begin):
+    """Nor is a second job that waits for a lock, because the first may hold it and release it later."""
     job, other = begin(), wait_for_lock()
 
-    looks = [watch.check([JOB, JOB]) for _ in range(100)]
+    results = [detector.check([JOB, JOB]) for _ in range(100)]
 
     for each in (job, other):
-        each.let_go()
+        each.unblock()
         each.thread.join(PATIENCE_SECONDS)
-    assert not any(looks)
+    assert not any(results)
 
 
-def test_a_child_that_is_not_suspect_is_not_watched():
+def test_child_that_is_not_suspect_is_not_watched():
     job = wait_for_lock()
-    watch = DeadlockDetector(0.0)
+    detector = DeadlockDetector(0.0)
 
-    assert not watch.begin(is_suspect=False)
-    assert not any(watch.check([JOB]) for _ in range(10))
+    assert not detector.begin(is_suspect=False)
+    assert not any(detector.check([JOB]) for _ in range(10))
 
-    job.let_go()
+    job.unblock()

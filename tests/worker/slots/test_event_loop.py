@@ -1,4 +1,4 @@
-"""Async tasks run in one event loop, and take up slots like sync tasks."""
+"""Async tasks share one event loop, and occupy slots like sync tasks."""
 
 import asyncio
 import contextvars
@@ -34,10 +34,10 @@ from tests.support.helpers import (
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-local = contextvars.ContextVar("local", default="nobody's")
+local = contextvars.ContextVar("local", default="unset")
 
 
-def job_in_hand(slots, action, task=tasks.act_async):
+def make_job(slots, action, task=tasks.act_async):
     name = f"act {id(action)}"
     tasks.ACTS[name] = action
     task.enqueue(name)
@@ -46,25 +46,25 @@ def job_in_hand(slots, action, task=tasks.act_async):
 
 
 def submit(slots, *actions, task=tasks.act_async):
-    """Give jobs that do *actions*, at once."""
-    given = [job_in_hand(slots, action, task) for action in actions]
-    slots.submit(given)
-    return given
+    """Submit one job for each of *actions*, all at once."""
+    jobs = [make_job(slots, action, task) for action in actions]
+    slots.submit(jobs)
+    return jobs
 
 
-def outcomes_of(given):
-    wait_until(lambda: all(job.attempted for job in given), "all to end")
-    return [job.attempted.outcome for job in given]
+def outcomes_of(jobs):
+    wait_until(lambda: all(job.attempted for job in jobs), "all to end")
+    return [job.attempted.outcome for job in jobs]
 
 
-def test_async_and_sync_jobs_together_are_never_more_than_there_are_slots(make_slots):
+def test_async_and_sync_jobs_together_never_exceed_the_slots(make_slots):
     slots = make_slots(3)
-    lock, running, most = threading.Lock(), set(), [0]
+    lock, running, peak = threading.Lock(), set(), [0]
 
     def enter(name):
         with lock:
             running.add(name)
-            most[0] = max(most[0], len(running))
+            peak[0] = max(peak[0], len(running))
 
     def sync(name):
         def action():
@@ -86,14 +86,14 @@ def test_async_and_sync_jobs_together_are_never_more_than_there_are_slots(make_s
     for number in range(30):
         is_sync = number % 5 == 0
         make, task = (sync, tasks.act) if is_sync else (asynchronous, tasks.act_async)
-        mixed.append(job_in_hand(slots, make(number), task))
+        mixed.append(make_job(slots, make(number), task))
     slots.submit(mixed)
 
     assert [type(outcome) for outcome in outcomes_of(mixed)] == [Succeeded] * 30
-    assert most[0] == 3
+    assert peak[0] == 3
 
 
-def test_async_jobs_run_beside_each_other_in_all_slots_and_in_one_thread(make_slots):
+def test_async_jobs_run_concurrently_in_one_thread(make_slots):
     slots = make_slots(4)
     threads, together = set(), []
 
@@ -107,7 +107,7 @@ def test_async_jobs_run_beside_each_other_in_all_slots_and_in_one_thread(make_sl
     assert threads == {"pgqueue-async"}
 
 
-def test_a_sync_job_does_not_wait_behind_async_ones_that_last_while_a_slot_is_free(make_slots):
+def test_sync_job_uses_a_free_slot_while_an_async_job_runs(make_slots):
     slots = make_slots(2)
     may_end, ran = asyncio.Event(), threading.Event()
     [long] = submit(slots, may_end.wait)
@@ -122,23 +122,24 @@ def test_a_sync_job_does_not_wait_behind_async_ones_that_last_while_a_slot_is_fr
     assert outcomes_of([long]) == [Succeeded(long.claim, "true")]
 
 
-def test_nothing_of_an_async_jobs_context_reaches_the_next_one(make_slots):
+def test_context_does_not_leak_between_async_jobs(make_slots):
     slots = make_slots(1)
     seen = []
 
-    async def look_and_set():
+    async def read_and_set():
         seen.append(local.get())
-        local.set("the last one's")
+        local.set("leaked")
 
-    outcomes_of(submit(slots, *[look_and_set] * 5))
+    outcomes_of(submit(slots, *[read_and_set] * 5))
 
-    assert seen == ["nobody's"] * 5
+    assert seen == ["unset"] * 5
 
 
 @pytest.mark.parametrize(
-    ("error", "ending"), [(ValueError("no"), Retried), (SystemExit(1), Retried), (asyncio.CancelledError(), Retried)]
+    ("error", "outcome_class"),
+    [(ValueError("no"), Retried), (SystemExit(1), Retried), (asyncio.CancelledError(), Retried)],
 )
-def test_an_async_job_that_fails_ends_as_others_do_and_the_loop_goes_on(make_slots, error, ending):
+def test_async_failure_is_recorded_and_the_loop_continues(make_slots, error, outcome_class):
     slots = make_slots(1)
 
     async def fail():
@@ -149,10 +150,10 @@ def test_an_async_job_that_fails_ends_as_others_do_and_the_loop_goes_on(make_slo
 
     outcomes = outcomes_of(submit(slots, work, fail, work))
 
-    assert [type(outcome) for outcome in outcomes] == [Succeeded, ending, Succeeded]
+    assert [type(outcome) for outcome in outcomes] == [Succeeded, outcome_class, Succeeded]
 
 
-def test_an_async_result_that_cannot_be_stored_fails_the_job(make_slots):
+def test_unstorable_async_result_fails_the_job(make_slots):
     async def work():
         return {1}
 
@@ -161,20 +162,20 @@ def test_an_async_result_that_cannot_be_stored_fails_the_job(make_slots):
     assert isinstance(outcome, Failed) and "set" in outcome.error.message
 
 
-def test_synchronous_parts_have_a_thread_of_their_own_and_leave_no_connection_open(make_slots):
+def test_sync_calls_run_in_the_slot_thread_and_leave_no_connection_open(make_slots):
     slots = make_slots(1)
 
     async def work():
         await Mark.objects.acreate(note="async")
 
-    given = submit(slots, *[work] * 3)
+    jobs = submit(slots, *[work] * 3)
 
-    assert [type(outcome) for outcome in outcomes_of(given)] == [Succeeded] * 3
+    assert [type(outcome) for outcome in outcomes_of(jobs)] == [Succeeded] * 3
     assert Mark.objects.filter(note="async").count() == 3
-    wait_until(are_all_given_back, "their sessions")
+    wait_until(are_all_sessions_released, "their sessions")
 
 
-def test_attempts_at_the_same_time_have_threads_of_their_own_and_later_ones_the_same(make_slots):
+def test_concurrent_attempts_have_their_own_threads_and_later_ones_reuse_them(make_slots):
     slots = make_slots(2)
     both = threading.Barrier(2)
 
@@ -192,20 +193,20 @@ def test_attempts_at_the_same_time_have_threads_of_their_own_and_later_ones_the_
     assert len(set().union(later, *pairs)) == 2
 
 
-def test_an_attempt_that_is_cancelled_ends_when_its_synchronous_part_has(make_slots):
+def test_cancelled_attempt_waits_for_its_sync_call(make_slots):
     """Until then the task is still running, and no other attempt of it may begin."""
     slots = make_slots(1)
-    has_begun, may_end = threading.Event(), threading.Event()
+    has_started, may_end = threading.Event(), threading.Event()
 
-    def part():
-        has_begun.set()
+    def function():
+        has_started.set()
         may_end.wait(PATIENCE_SECONDS)
 
     async def work():
-        await sync_to_async(part)()
+        await sync_to_async(function)()
 
     [job] = submit(slots, work)
-    has_begun.wait(PATIENCE_SECONDS)
+    has_started.wait(PATIENCE_SECONDS)
     job.code.interrupt(TaskTimeout)
     [other] = submit(slots, work)
     assert job.attempted is None
@@ -216,8 +217,8 @@ def test_an_attempt_that_is_cancelled_ends_when_its_synchronous_part_has(make_sl
     assert isinstance(outcomes[1], Succeeded)
 
 
-def are_all_given_back():
-    """Whether no database session is open but the test's, once those are closed that no job uses."""
+def are_all_sessions_released():
+    """Close the idle sessions, and return whether only the test's own session is left."""
     session_pool.close_unused(0.0)
     with connection.cursor() as cursor:
         cursor.execute(
@@ -226,7 +227,7 @@ def are_all_given_back():
         return cursor.fetchone()[0] == 0
 
 
-def test_receivers_of_task_started_may_use_the_database(make_slots):
+def test_task_started_receivers_may_use_the_database(make_slots):
     """In the event loop, Django would not let them."""
     slots = make_slots(1)
 
@@ -245,10 +246,10 @@ def test_receivers_of_task_started_may_use_the_database(make_slots):
         task_started.disconnect(note)
 
     assert list(Mark.objects.values_list("note", flat=True)) == [f"started {job.row.id}"]
-    wait_until(are_all_given_back)
+    wait_until(are_all_sessions_released)
 
 
-def test_a_backoff_of_an_async_task_may_use_the_database(make_slots, monkeypatch):
+def test_backoff_of_an_async_task_may_use_the_database(make_slots, monkeypatch):
     slots = make_slots(1)
     slots.backoff = lambda error, task_result: 40 + Mark.objects.count()
 
@@ -258,17 +259,17 @@ def test_a_backoff_of_an_async_task_may_use_the_database(make_slots, monkeypatch
     [first, second] = outcomes_of(submit(slots, fail, fail))
 
     assert (first.delay_seconds, second.delay_seconds) == (40, 40)
-    wait_until(are_all_given_back)
+    wait_until(are_all_sessions_released)
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_cancelling_reaches_no_statement_of_the_job_that_comes_next(make_slots, monkeypatch):
-    """To cancel takes a while for each database. Meanwhile the next job may have got the thread and its sessions."""
+def test_cancelling_does_not_reach_the_next_jobs_statement(make_slots, monkeypatch):
+    """Cancelling takes time per database, during which the next job may get the thread and its sessions."""
     slots = make_slots(1)
     next_waits = threading.Event()
     cancel = query_cancel._cancel
 
-    def cancel_and_dawdle(*arguments):
+    def cancel_slowly(*arguments):
         cancel(*arguments)
         next_waits.wait(PATIENCE_SECONDS)
 
@@ -283,24 +284,26 @@ def test_cancelling_reaches_no_statement_of_the_job_that_comes_next(make_slots, 
     async def following():
         await sync_to_async(lambda: sql(connections["other"], "SELECT pg_advisory_lock(77)"))()
 
-    monkeypatch.setattr(query_cancel, "_cancel", cancel_and_dawdle)
+    monkeypatch.setattr(query_cancel, "_cancel", cancel_slowly)
     with second_connection("other") as holder:
         sql(holder, "SELECT pg_advisory_lock(77)")
-        given = submit(slots, first, following)
+        jobs = submit(slots, first, following)
         wait_until(lambda: here("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"), "the first job")
-        interrupting = InThread(lambda: given[0].code.interrupt(TaskTimeout))
+        interrupting = InThread(lambda: jobs[0].code.interrupt(TaskTimeout))
         wait_for_waiter(pid_of(holder))
         next_waits.set()
         interrupting.result()
         sql(holder, "SELECT pg_advisory_unlock(77)")
 
-        outcomes = outcomes_of(given)
+        outcomes = outcomes_of(jobs)
     assert outcomes[0].attempt_outcome == "timeout"
     assert isinstance(outcomes[1], Succeeded), outcomes[1]
 
 
-@pytest.mark.parametrize("in_thread", [asyncio.to_thread, lambda part: sync_to_async(part, thread_sensitive=False)()])
-def test_parts_in_any_thread_leave_nothing_in_its_connection(make_slots, in_thread):
+@pytest.mark.parametrize(
+    "in_thread", [asyncio.to_thread, lambda function: sync_to_async(function, thread_sensitive=False)()]
+)
+def test_thread_pool_calls_leave_no_session_state(make_slots, in_thread):
     slots = make_slots(1)
 
     def leave_a_setting():
@@ -310,23 +313,23 @@ def test_parts_in_any_thread_leave_nothing_in_its_connection(make_slots, in_thre
         with suppress(OperationalError):
             sql(connection, "SELECT pg_terminate_backend(pg_backend_pid())")
 
-    def look():
+    def read_setting():
         return sql(connection, "SHOW statement_timeout")[0][0]
 
-    def job(part):
+    def job(function):
         async def work():
-            return await in_thread(part)
+            return await in_thread(function)
 
         return work
 
-    parts = [look, leave_a_setting, look, end_the_session, look]
-    outcomes = [outcomes_of(submit(slots, job(part)))[0] for part in parts]
+    functions = [read_setting, leave_a_setting, read_setting, end_the_session, read_setting]
+    outcomes = [outcomes_of(submit(slots, job(function)))[0] for function in functions]
 
     assert [type(outcome) for outcome in outcomes] == [Succeeded] * 5, outcomes
     assert outcomes[0].result == outcomes[2].result == outcomes[4].result
 
 
-def test_a_transaction_that_a_part_in_any_thread_leaves_open_fails_the_job(make_slots):
+def test_transaction_left_open_in_the_thread_pool_fails_the_job(make_slots):
     def write_and_forget():
         sql(connection, "BEGIN")
         Mark.objects.create(note="lost")
@@ -339,23 +342,23 @@ def test_a_transaction_that_a_part_in_any_thread_leaves_open_fails_the_job(make_
     assert "not committed" in outcome.error.message
 
 
-def test_a_sync_job_that_calls_async_code_has_a_loop_of_its_own_also_after_an_async_job(make_slots):
-    """In the loop of the async tasks it would stop them all whenever it blocks."""
+def test_async_to_sync_uses_its_own_loop_even_after_an_async_job(make_slots):
+    """In the shared loop, it would stall all async tasks whenever it blocks."""
     slots = make_slots(1)
 
-    async def use_a_part():
+    async def make_sync_call():
         await sync_to_async(int)()
 
     async def name_thread():
         return threading.current_thread().name
 
-    outcomes_of(submit(slots, use_a_part))
+    outcomes_of(submit(slots, make_sync_call))
     [outcome] = outcomes_of(submit(slots, async_to_sync(name_thread), task=tasks.act))
 
     assert outcome.result != '"pgqueue-async"'
 
 
-def test_a_statement_is_cancelled_also_on_a_connection_that_a_receiver_has_opened(make_slots):
+def test_statement_is_cancelled_on_a_connection_opened_by_a_receiver(make_slots):
     slots = make_slots(1)
 
     async def work():
@@ -372,20 +375,20 @@ def test_a_statement_is_cancelled_also_on_a_connection_that_a_receiver_has_opene
         try:
             [outcome] = outcomes_of([job])
         finally:
-            here("SELECT pg_cancel_backend(%s)", [pid])  # or the slot could not end
+            here("SELECT pg_cancel_backend(%s)", [pid])  # Otherwise the slot could not stop.
     finally:
         task_started.disconnect(connect)
 
     assert outcome.attempt_outcome == "timeout"
 
 
-def test_an_async_job_that_is_cancelled_before_it_begins_ends(make_slots):
+def test_async_job_cancelled_before_it_starts_finishes(make_slots):
     """A task may cancel everything that it finds in the loop."""
     slots = make_slots(2)
-    has_begun, is_other_sent = threading.Event(), threading.Event()
+    has_started, is_other_sent = threading.Event(), threading.Event()
 
     async def cancel_all_others():
-        has_begun.set()
+        has_started.set()
         is_other_sent.wait(PATIENCE_SECONDS)  # blocks the loop
         await asyncio.sleep(0)
         for task in asyncio.all_tasks() - {asyncio.current_task()}:
@@ -395,15 +398,15 @@ def test_an_async_job_that_is_cancelled_before_it_begins_ends(make_slots):
         return 1
 
     [first] = submit(slots, cancel_all_others)
-    has_begun.wait(PATIENCE_SECONDS)
+    has_started.wait(PATIENCE_SECONDS)
     loop = slots.event_loop.loop()
     send = loop.call_soon_threadsafe
 
-    def send_and_note(*arguments, **options):
+    def send_and_signal(*arguments, **options):
         send(*arguments, **options)
         is_other_sent.set()
 
-    loop.call_soon_threadsafe = send_and_note
+    loop.call_soon_threadsafe = send_and_signal
     outcomes = outcomes_of([first, *submit(slots, work)])
 
     assert [type(outcome) for outcome in outcomes] == [Succeeded, Retried]
@@ -414,7 +417,7 @@ def test_consecutive_jobs_each_get_their_own_outcome_and_cleanup(make_slots, mon
     cleaned = []
     monkeypatch.setattr(slots_module, "reset_connections", lambda **how: cleaned.append(reset_connections(**how)))
 
-    async def tell_id():
+    async def return_job_id():
         return current.get().claim.job_id
 
     async def fail():
@@ -426,15 +429,15 @@ def test_consecutive_jobs_each_get_their_own_outcome_and_cleanup(make_slots, mon
     async def query_lazily():
         return lazy(lambda: f"{Mark.objects.count()} marks", str)()
 
-    others = [job_in_hand(slots, action) for action in (fail, query, query_lazily, tell_id, tell_id)]
+    others = [make_job(slots, action) for action in (fail, query, query_lazily, return_job_id, return_job_id)]
     others[3].row = others[3].row._replace(args="7")
     others[4].lost_reason = ClaimLost
-    others.append(job_in_hand(slots, lambda: "sync", tasks.act))
-    plain = [job_in_hand(slots, tell_id) for _ in range(12)]
+    others.append(make_job(slots, lambda: "sync", tasks.act))
+    plain = [make_job(slots, return_job_id) for _ in range(12)]
 
     slots.submit([job for three in zip(plain[::2], plain[1::2], others, strict=True) for job in three])
 
     assert outcomes_of(plain) == [Succeeded(job.claim, str(job.claim.job_id)) for job in plain]
-    endings = [getattr(outcome, "result", type(outcome)) for outcome in outcomes_of(others)]
-    assert endings == [Retried, "0", '"0 marks"', Failed, Released, '"sync"']
+    results = [getattr(outcome, "result", type(outcome)) for outcome in outcomes_of(others)]
+    assert results == [Retried, "0", '"0 marks"', Failed, Released, '"sync"']
     assert len(cleaned) == len(others + plain)

@@ -1,4 +1,4 @@
-"""An exception that is raised in a running task arrives in the code of the task, and nowhere else."""
+"""An interruption arrives in the task's own code and nowhere else."""
 
 import asyncio
 import cProfile
@@ -63,7 +63,7 @@ def spin_until(event):
         pass
 
 
-def test_a_function_returns_its_value_and_raises_its_error():
+def test_run_returns_the_value_or_raises_the_error():
     error = ValueError("no")
 
     def fail():
@@ -74,7 +74,7 @@ def test_a_function_returns_its_value_and_raises_its_error():
     assert Running(fail).result() is error
 
 
-def test_a_running_function_gets_the_exception_and_may_clean_up():
+def test_running_function_receives_the_exception_and_may_clean_up():
     is_inside, cleaned = threading.Event(), []
 
     def spin():
@@ -111,7 +111,7 @@ def test_except_exception_does_not_catch_an_interruption():
     assert type(running.result()) is TaskCancelled
 
 
-def test_a_function_that_swallows_one_gets_another_and_then_no_more():
+def test_swallowed_interruption_is_repeated_once():
     is_inside, may_end = threading.Event(), threading.Event()
     seen = []
 
@@ -136,7 +136,7 @@ def test_a_function_that_swallows_one_gets_another_and_then_no_more():
     assert seen == [TaskTimeout] * MAX_SENDS, "the reason is the first"
 
 
-def test_a_function_that_has_returned_is_not_interrupted():
+def test_function_that_has_returned_is_not_interrupted():
     running = Running(lambda: "value")
     running.thread.join()
 
@@ -147,8 +147,8 @@ def test_a_function_that_has_returned_is_not_interrupted():
 
 
 @pytest.mark.parametrize("is_interrupted", [False, True])
-def test_a_task_may_be_profiled_after_another(is_interrupted):
-    """On Python 3.11 it would hang, if a pending exception was removed in the way that Python's manual describes."""
+def test_task_may_be_profiled_after_another(is_interrupted):
+    """On Python 3.11 this would hang if a pending exception were cleared as Python's documentation describes."""
     is_inside = threading.Event()
 
     def spin():
@@ -172,13 +172,13 @@ def test_a_task_may_be_profiled_after_another(is_interrupted):
 
 @pytest.fixture(params=["", "before libpq 17"])
 def libpq(request, monkeypatch):
-    """Before libpq 17, cancelling would block all threads while the network is away, so it is not used."""
+    """Before libpq 17, cancelling would block all threads while the network is down, so it is not used."""
     if request.param:
         monkeypatch.setitem(psycopg.capabilities._cache, "Connection.cancel_safe()", "libpq is too old")
         monkeypatch.setattr(psycopg.Connection, "cancel", lambda connection: pytest.fail("this may block for long"))
 
 
-def test_a_statement_in_progress_is_cancelled(libpq):
+def test_running_statement_is_cancelled(libpq):
     is_connected = threading.Event()
 
     def wait_for_the_server():
@@ -199,7 +199,7 @@ def test_a_statement_in_progress_is_cancelled(libpq):
     wait_until(lambda: count_sleepers() == 0)
 
 
-def test_a_statement_is_given_up_while_the_network_is_away():
+def test_statement_is_abandoned_while_the_network_is_down():
     is_connected = threading.Event()
 
     def wait_for_the_server():
@@ -219,8 +219,8 @@ def test_a_statement_is_given_up_while_the_network_is_away():
     here("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE 'SELECT pg_sleep%%'")
 
 
-def test_a_function_that_returns_while_its_statement_is_being_cancelled_is_left_alone():
-    """To cancel takes a while, and the function may return meanwhile."""
+def test_function_that_returns_during_the_cancel_is_not_interrupted():
+    """Cancelling takes time, and the function may return in the meantime."""
     is_ready, may_return, has_returned, was_interrupted = (threading.Event() for _ in range(4))
     codes, arrived = [], []
 
@@ -265,10 +265,10 @@ def count_sleepers():
         return cursor.fetchone()[0]
 
 
-def test_of_2000_interruptions_at_any_moment_none_arrives_after_user_code(switching_often):
+def test_randomly_timed_interruptions_never_arrive_after_user_code(switching_often):
     """
-    Functions that end by themselves at about the moment at which they are interrupted: each has either
-    returned or was interrupted, and nothing comes behind: not in the thread's next code, and not in its own.
+    Functions return at about the time they are interrupted. Each one either returns or is interrupted, and no exception
+    arrives afterwards.
     """
     rounds = 2_000
     codes: SimpleQueue[tuple[SyncCall, float]] = SimpleQueue()
@@ -319,7 +319,7 @@ def end_at(code, ends_at, codes):
         return TaskTimeout
 
 
-def test_a_coroutine_is_cancelled_and_one_that_has_ended_is_not():
+def test_running_coroutine_is_cancelled_but_a_finished_one_is_not():
     async def scenario():
         code = AsyncCall(asyncio.get_running_loop())
         is_inside = asyncio.Event()
@@ -348,7 +348,7 @@ def test_a_coroutine_is_cancelled_and_one_that_has_ended_is_not():
     asyncio.run(scenario())
 
 
-def test_a_thread_that_waits_in_c_code_is_interrupted_when_that_returns():
+def test_thread_in_c_code_is_interrupted_when_it_returns():
     is_inside = threading.Event()
 
     def sleep():

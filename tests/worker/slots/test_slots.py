@@ -1,4 +1,4 @@
-"""A slot goes on running jobs, whatever a task does, and whenever one is interrupted."""
+"""A slot keeps running jobs, whatever a task does and whenever it is interrupted."""
 
 import asyncio
 import gc
@@ -27,7 +27,7 @@ pytestmark = [
 
 
 def submit(slots, action, task=tasks.act):
-    """Hand a job that does *action* to a slot."""
+    """Submit a job that calls *action*."""
     name = f"act {random.random()}"
     tasks.ACTS[name] = action
     task.enqueue(name)
@@ -59,7 +59,7 @@ def spin():
         pass
 
 
-def query_for_ever():
+def query_forever():
     with transaction.atomic():
         Mark.objects.create(note="interrupted")
         while True:
@@ -68,7 +68,7 @@ def query_for_ever():
 
 @pytest.mark.filterwarnings("ignore:connection .* was deleted while still open:ResourceWarning")
 @pytest.mark.parametrize("times", [50, pytest.param(150, marks=pytest.mark.slow)])
-def test_interruptions_in_the_middle_of_queries_cost_no_slot_and_no_connection(make_slots, monkeypatch, times):
+def test_interruptions_during_queries_leak_no_slot_or_connection(make_slots, monkeypatch, times):
     """
     No thread is lost, no connection is left in the middle of a command, and none stays open: the next job in
     the slot always finds everything as it should be.
@@ -79,9 +79,9 @@ def test_interruptions_in_the_middle_of_queries_cost_no_slot_and_no_connection(m
     slots = make_slots(2)
     interrupted = 0
     for number in range(times):
-        job = submit(slots, query_for_ever)
+        job = submit(slots, query_forever)
         wait_until(lambda job=job: job.code is not None, "the task to run")
-        threading.Event().wait(random.random() * 0.02)  # any moment will do
+        threading.Event().wait(random.random() * 0.02)  # Interrupt at a random point.
         while job.attempted is None:
             job.code.interrupt(TaskTimeout)
             threading.Event().wait(0.05)
@@ -98,17 +98,17 @@ def test_interruptions_in_the_middle_of_queries_cost_no_slot_and_no_connection(m
     wait_until(lambda: slot_threads() == {"pgqueue-slot-1", "pgqueue-slot-2"}, "both slots to be there")
     del job, attempted, probes
     slots.finished.clear()
-    gc.collect()  # one that was interrupted while it connected has no owner who could close it
+    gc.collect()  # A connection interrupted while opening has no owner to close it.
     wait_until(lambda: count_backends() == 0, "no connection to be left")
     assert not Mark.objects.exists(), "each was in a transaction"
 
 
 @pytest.mark.parametrize("reason", [TaskTimeout, TaskCancelled, ClaimLost, Interrupted])
-def test_a_thread_whose_task_was_interrupted_runs_no_other(make_slots, reason):
-    """The task may also have kept a lock of the process, so that is suspect."""
+def test_interrupted_thread_runs_no_other_job(make_slots, reason):
+    """The task may also have left a lock held, so the child becomes suspect."""
     slots = make_slots(1)
     before = threads_by_ident(slots)
-    job = submit(slots, query_for_ever)
+    job = submit(slots, query_forever)
     wait_until(lambda: job.code is not None, "the task to run")
     while job.attempted is None:
         job.code.interrupt(reason)
@@ -120,7 +120,7 @@ def test_a_thread_whose_task_was_interrupted_runs_no_other(make_slots, reason):
     assert slots.is_suspect
 
 
-def test_where_no_thread_can_be_started_that_of_an_interrupted_task_goes_on(make_slots, monkeypatch):
+def test_interrupted_thread_continues_if_no_thread_can_be_started(make_slots, monkeypatch):
     """Otherwise the slot would be gone."""
     slots = make_slots(1)
     job = submit(slots, spin)
@@ -134,7 +134,7 @@ def test_where_no_thread_can_be_started_that_of_an_interrupted_task_goes_on(make
         while job.attempted is None:
             job.code.interrupt(TaskTimeout)
             threading.Event().wait(0.05)
-        wait_until(lambda: slots.finished, "the job to be settled")
+        wait_until(lambda: slots.finished, "the job to be finished")
 
     assert ended(submit(slots, lambda: 5)).outcome.result == "5"
 
@@ -143,7 +143,7 @@ def threads_by_ident(slots):
     return {str(thread.ident) for thread in slots._threads.values()}
 
 
-def test_a_job_whose_claim_is_lost_before_it_begins_is_not_run(make_slots):
+def test_job_lost_before_it_starts_is_not_run(make_slots):
     slots = make_slots(1)
     is_running, may_end = threading.Event(), threading.Event()
 
@@ -163,8 +163,8 @@ def test_a_job_whose_claim_is_lost_before_it_begins_is_not_run(make_slots):
     assert ran == []
 
 
-def test_a_task_that_asks_its_context_hears_that_its_claim_is_lost(make_slots):
-    """Also long before its lease would have ended."""
+def test_context_reports_a_lost_claim(make_slots):
+    """Even long before the lease would have expired."""
     slots = make_slots(1)
     is_running, may_end = threading.Event(), threading.Event()
 
@@ -182,7 +182,7 @@ def test_a_task_that_asks_its_context_hears_that_its_claim_is_lost(make_slots):
     assert json.loads(ended(job).outcome.result) == [False, True]
 
 
-def test_what_a_job_was_made_of_is_freed_when_it_has_ended_without_the_garbage_collector(make_slots):
+def test_finished_job_is_freed_without_the_garbage_collector(make_slots):
     """With many short jobs, half of the CPU time would go to the garbage collector."""
     slots = make_slots(1)
 
@@ -205,7 +205,7 @@ def test_what_a_job_was_made_of_is_freed_when_it_has_ended_without_the_garbage_c
             submit(slots, lambda: 1).row.id,
             submit(slots, work, task=tasks.act_async).row.id,
         ]
-        wait_until(lambda: len(slots.finished) == 3, "all to be handed back")
+        wait_until(lambda: len(slots.finished) == 3, "all to finish")
         slots.finished.clear()
 
         wait_until(lambda: not left(), "everything to be freed")
@@ -213,8 +213,8 @@ def test_what_a_job_was_made_of_is_freed_when_it_has_ended_without_the_garbage_c
         gc.enable()
 
 
-def test_a_task_that_has_ended_does_not_run_while_it_waits_to_be_settled(make_slots):
-    """The database may be away for long. If the task seemed to go on, its process would be replaced."""
+def test_task_awaiting_finalization_does_not_count_as_running(make_slots):
+    """A database outage may be long. If the task appeared to be running, its process would be replaced."""
     slots = make_slots(1)
 
     job = submit(slots, None, task=tasks.send_receipt)
@@ -225,7 +225,7 @@ def test_a_task_that_has_ended_does_not_run_while_it_waits_to_be_settled(make_sl
     assert job.deadline == float("inf")
 
 
-def test_the_interrupter_sleeps_until_there_is_something_to_do(make_slots):
+def test_interrupter_sleeps_until_a_task_is_due(make_slots):
     slots = make_slots(1)
     interrupter = Interrupter(slots.running)
     may_end = threading.Event()
@@ -234,7 +234,7 @@ def test_the_interrupter_sleeps_until_there_is_something_to_do(make_slots):
 
     assert interrupter._interrupt_due() is None
     job.deadline = 0.0
-    assert 0 < interrupter._interrupt_due() <= 5.0, "it looks again whether the task has ended"
+    assert 0 < interrupter._interrupt_due() <= 5.0, "it checks again whether the task has ended"
     assert job.code.reason is TaskTimeout
 
     may_end.set()
@@ -242,7 +242,7 @@ def test_the_interrupter_sleeps_until_there_is_something_to_do(make_slots):
     assert interrupter._interrupt_due() is None
 
 
-def test_the_interrupter_leaves_tasks_alone_that_are_committing_or_have_not_been_called(make_slots):
+def test_interrupter_skips_tasks_that_are_committing_or_not_yet_called(make_slots):
     slots = make_slots(1)
     interrupter = Interrupter(slots.running)
     may_end = threading.Event()
@@ -251,7 +251,7 @@ def test_the_interrupter_leaves_tasks_alone_that_are_committing_or_have_not_been
     job.deadline = 0.0
 
     job.is_finalizing = True
-    while_it_settles = interrupter._interrupt_due()
+    while_finalizing = interrupter._interrupt_due()
     job.is_finalizing = False
     job.code, code = None, job.code
     before_it_is_called = interrupter._interrupt_due()
@@ -259,7 +259,7 @@ def test_the_interrupter_leaves_tasks_alone_that_are_committing_or_have_not_been
     job.code = code
     may_end.set()
     ended(job)
-    assert while_it_settles is None
+    assert while_finalizing is None
     assert before_it_is_called > 0
 
 

@@ -1,4 +1,4 @@
-"""Real workers end tasks that run for too long, that were cancelled, or that are in the way of a stop."""
+"""Real workers interrupt tasks that time out, are cancelled, or delay a shutdown."""
 
 import re
 import signal
@@ -38,9 +38,7 @@ class TestTimeout:
         ],
         ids=["sync", "async"],
     )
-    def test_tasks_over_their_time_have_used_up_an_attempt_and_the_worker_goes_on(
-        self, start_worker, are_async, long_tasks
-    ):
+    def test_timeout_uses_an_attempt_and_the_worker_continues(self, start_worker, are_async, long_tasks):
         """Each attempt is recorded, and the last one makes a dead letter."""
         enqueued = [task.enqueue(task.name) for task in long_tasks]
         worker = start_worker("--concurrency", "2").wait_ready()
@@ -62,7 +60,7 @@ class TestTimeout:
         children = len(re.findall(r"Child \d+ is ready", worker.log))
         assert (children == 1) == are_async, "a sync task may have kept a lock, so another child takes over"
 
-    def test_a_task_that_catches_its_interruption_and_returns_has_succeeded(self, start_worker):
+    def test_task_that_catches_its_interruption_and_returns_succeeds(self, start_worker):
         result = tasks.clean_up_and_return.enqueue("tidy")
         start_worker().wait_ready()
 
@@ -73,7 +71,7 @@ class TestTimeout:
         assert attempts_of(result) == []
 
     @pytest.mark.parametrize("task", [tasks.wait_in_c, tasks.hold_the_gil])
-    def test_a_task_stuck_in_c_code_is_ended_with_its_process_and_its_neighbours_lose_nothing(self, start_worker, task):
+    def test_task_stuck_in_c_code_is_killed_without_harming_other_jobs(self, start_worker, task):
         with barrier(61) as lock:
             neighbour = mark_and_wait_for.enqueue("neighbour", 61)
             worker = start_worker("--concurrency", "2", "--grace", "2", LEASE_SECONDS="600").wait_ready()
@@ -90,7 +88,7 @@ class TestTimeout:
         assert attempts_of(stuck) == [("timeout", True)]
         assert row(int(neighbour.id), "attempts") == (1,), "finished first, or given back"
 
-    def test_a_task_that_is_stuck_alone_is_not_waited_for(self, start_worker):
+    def test_stuck_task_without_other_jobs_is_not_waited_for(self, start_worker):
         stuck = tasks.wait_in_c.enqueue("stuck", 6000)
         worker = start_worker("--concurrency", "1", "--grace", "2", LEASE_SECONDS="600").wait_ready()
 
@@ -102,8 +100,8 @@ class TestTimeout:
         assert attempts_of(stuck) == [("timeout", True)]
 
 
-class TestEnding:
-    def test_a_running_task_whose_job_is_cancelled_is_ended(self, start_worker):
+class TestInterruption:
+    def test_cancelling_a_running_job_interrupts_its_task(self, start_worker):
         """The job stays cancelled."""
         unwanted = tasks.loop_until_interrupted.enqueue("unwanted")
         worker = start_worker("--concurrency", "1", LEASE_SECONDS="3").wait_ready()
@@ -119,7 +117,7 @@ class TestEnding:
         unwanted.refresh()
         assert [error.exception_class for error in unwanted.errors] == [TaskCancelled]
 
-    def test_a_task_whose_claim_is_lost_is_ended_and_the_other_worker_runs_it(self, start_worker):
+    def test_lost_claim_interrupts_the_task_and_the_other_worker_runs_it(self, start_worker):
         result = tasks.loop_until_interrupted.enqueue("robbed")
         worker = start_worker("--concurrency", "1", LEASE_SECONDS="1").wait_ready()
         wait_for_mark("robbed")
@@ -132,7 +130,7 @@ class TestEnding:
         assert worker.stop() == 0
         assert row(int(result.id), "status", "claim_version", "claimed_by") == ("running", 7, "another worker")
 
-    def test_at_the_end_of_the_grace_period_a_sync_task_is_interrupted_and_its_attempt_given_back(self, start_worker):
+    def test_end_of_grace_period_interrupts_a_sync_task_and_refunds_its_attempt(self, start_worker):
         result = tasks.loop_until_interrupted.enqueue("long")
         worker = start_worker("--grace", "1", LEASE_SECONDS="600").wait_ready()
         wait_for_mark("long")
@@ -145,9 +143,9 @@ class TestEnding:
 
 
 class TestLocks:
-    """An interrupted task may keep a lock of its process. Then only jobs that need the lock there are run again."""
+    """An interrupted task may leave a lock held. Only the jobs that need that lock are run again."""
 
-    def test_a_queue_that_tasks_share_is_usable_after_a_timeout(self, start_worker):
+    def test_shared_queue_is_usable_after_a_timeout(self, start_worker):
         worker = start_worker("--concurrency", "4", "--grace", "2").wait_ready()
         with barrier(61) as lock:
             holder = hold_shared_queue.enqueue("holder", 61)
@@ -166,7 +164,7 @@ class TestLocks:
         assert worker.stop() == 0
         assert row(int(holder.id), "attempts", "claim_version") == (1, 1)
 
-    def test_others_finish_beside_their_successors_and_what_waits_for_the_lock_is_given_back(self, start_worker):
+    def test_other_jobs_finish_and_those_blocked_on_the_lock_are_released(self, start_worker):
         worker = start_worker("--concurrency", "4", "--grace", "2", LEASE_SECONDS="3").wait_ready()
         first = worker.child_pid
         interrupted = be_interrupted_with_the_lock.enqueue("interrupted")
@@ -195,8 +193,8 @@ class TestLocks:
         assert Mark.objects.filter(note="later", made_by=str(first)).count() == 0
 
     @pytest.mark.slow
-    def test_many_timeouts_at_once_make_no_storm_of_processes(self, start_worker):
-        """A long job keeps each child alive. The last one gets no successor, and so it goes on claiming."""
+    def test_many_timeouts_start_a_bounded_number_of_processes(self, start_worker):
+        """A long job keeps each child alive. The last one gets no replacement, so it keeps claiming."""
         most = MIN_DRAINING_SUSPECTS + 1
         worker = start_worker("--concurrency", "9")
         with barrier(64):
@@ -214,11 +212,11 @@ class TestLocks:
         assert set(JobAttempt.objects.values_list("outcome", flat=True)) == {"timeout"}
 
 
-class TestSilence:
-    """A busy process is left alone, one that hangs is replaced, and one that was stopped loses its leases."""
+class TestUnresponsiveProcesses:
+    """A busy process is left alone, a hung one is replaced, and a suspended one loses its leases."""
 
     @pytest.mark.slow
-    def test_whatever_keeps_a_process_busy_ten_leases_long_it_runs_once(self, start_worker):
+    def test_job_that_keeps_a_process_busy_for_ten_leases_runs_once(self, start_worker):
         """The lease is 3 s, the jobs take 30 s, and a second worker would take them if they were lost."""
         jobs = [
             tasks.hold_the_gil_without_a_limit.enqueue("gil", 30),
@@ -240,7 +238,7 @@ class TestSilence:
         assert " WARNING " not in worker.log + watching.log
 
     @pytest.mark.slow
-    def test_a_child_whose_control_loop_hangs_is_replaced_and_its_job_given_back(self, start_worker):
+    def test_child_with_a_hung_control_loop_is_replaced_and_its_job_released(self, start_worker):
         result = tasks.wedge_the_control_loop.enqueue("wedge")
         worker = start_worker("--concurrency", "2", LEASE_SECONDS="600").wait_ready()
 
@@ -251,7 +249,7 @@ class TestSilence:
         assert row(int(result.id), "attempts") == (1,)
         assert attempts_of(result) == [("released", False)]
 
-    def test_a_stopped_child_keeps_no_lease_and_what_it_does_afterwards_changes_nothing(self, start_worker):
+    def test_suspended_child_loses_its_leases_and_its_late_writes_are_ignored(self, start_worker):
         with barrier(62) as lock:
             result = mark_and_wait_for.enqueue("slow", 62)
             first = start_worker("--concurrency", "1", LEASE_SECONDS="2", BACKOFF="0").wait_ready()
@@ -271,8 +269,8 @@ class TestSilence:
         assert attempts_of(result) == [("lost", True)]
         assert first.stop() == second.stop() == 0
 
-    def test_a_whole_worker_stopped_for_longer_than_its_lease_runs_nothing_a_third_time(self, start_worker):
-        """Its job runs twice, its late ending changes nothing, and its children are not killed for their silence."""
+    def test_worker_suspended_beyond_its_lease_runs_nothing_a_third_time(self, start_worker):
+        """Its job runs twice, its late outcome is ignored, and its children are not killed as hung."""
         with barrier(63) as lock:
             result = mark_and_wait_for.enqueue("slow", 63)
             first = start_worker("--concurrency", "1", LEASE_SECONDS="2", BACKOFF="0").wait_ready()
@@ -295,7 +293,7 @@ class TestSilence:
 
 
 class TestMemory:
-    def test_a_child_that_has_grown_too_large_is_replaced_after_its_job(self, start_worker):
+    def test_child_over_the_memory_limit_is_replaced_after_its_job(self, start_worker):
         worker = start_worker("--concurrency", "1", "--max-memory", "300").wait_ready()
         large = tasks.take_memory.enqueue("large", 400)
         wait_for_status(large.id, "done")
@@ -311,8 +309,8 @@ class TestMemory:
         assert " ERROR " not in worker.log
 
 
-def test_jobs_waiting_behind_one_that_is_stuck_are_given_to_others(start_worker):
-    """A child that is being replaced gives back the jobs that it has not begun."""
+def test_jobs_waiting_behind_a_stuck_one_are_released(start_worker):
+    """A child that is being replaced releases the jobs that it has not started."""
     stuck = tasks.wait_in_c.enqueue("stuck", 6000)
     worker = start_worker("--concurrency", "1", "--grace", "2", LEASE_SECONDS="600").wait_ready()
     wait_for_mark("stuck")
