@@ -1,9 +1,8 @@
 """
 The backend for Django's Tasks framework: ``"BACKEND": "django_pgqueue.PgQueueBackend"``.
 
-``@task`` creates the backend, often while apps are still loading, so this module imports the models only when it needs
-them. Django has one instance for each thread, and makes new ones when settings change, so an instance keeps only what
-can be found out again.
+``@task`` instantiates the backend, often while apps are still loading, so models are imported lazily. Django creates an
+instance for each thread, and new ones when settings change, so instances hold only cached state.
 """
 
 import logging
@@ -34,11 +33,11 @@ if TYPE_CHECKING:
     from .models.managers import JobManager
 
 MAX_ID = 2**63 - 1
-MAX_VALID = 1_000  # how many tasks a backend remembers as valid
+MAX_VALIDATED_TASKS = 1_000  # size of the cache of validated tasks
 
 
 class PgQueueBackend(BaseTaskBackend):
-    """Keeps jobs in PostgreSQL. A job is enqueued in the transaction that the caller has open."""
+    """Store jobs in PostgreSQL. A job is enqueued in the caller's transaction."""
 
     task_class = OurTask
     supports_defer = True
@@ -46,17 +45,17 @@ class PgQueueBackend(BaseTaskBackend):
     supports_get_result = True
     supports_priority = True
 
-    checks_calls = True  # see `Task`, which checks arguments itself for other backends
+    checks_calls = True  # `Task` validates the arguments itself for other backends
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
         self._valid: dict[int, Task] = {}  # by id()
         if isinstance(given := params.get("QUEUES"), str):
-            self.queues = {given}  # Django would make a set of its letters
+            self.queues = {given}  # Django would split the string into characters
 
     @cached_property
     def settings(self) -> Options:
-        """The checked options. Raises ``ImproperlyConfigured`` here, not in __init__, so that system checks can run."""
+        """The validated options. ``ImproperlyConfigured`` is raised here, not in __init__(), so that checks can run."""
         return Options.parse(self.alias, self.options)
 
     @property
@@ -65,7 +64,7 @@ class PgQueueBackend(BaseTaskBackend):
         return self.settings.database or router.db_for_write(self._job)
 
     def uses_database(self, alias: str) -> bool:
-        """Whether this backend's jobs are in *alias*. Other backends ask this, so a wrong option does not raise."""
+        """Whether this backend's jobs are in *alias*. Other backends call this, so invalid options don't raise."""
         named = self.options.get("DATABASE") if isinstance(self.options, Mapping) else None
         return (named or router.db_for_write(self._job)) == alias
 
@@ -81,11 +80,11 @@ class PgQueueBackend(BaseTaskBackend):
         return Job
 
     def foreign_queues(self) -> set[str]:
-        """The queues of the `sibling_backends`, which workers of this backend do not serve."""
+        """Return the queues of the `sibling_backends`, which workers of this backend don't serve."""
         return {name for other in self.sibling_backends() for name in other.queues}
 
     def sibling_backends(self) -> "list[PgQueueBackend]":
-        """Our other backends whose jobs are in the same database."""
+        """Return the other PgQueueBackends that use the same database."""
         return [other for other in self._others() if other.uses_database(self.database)]
 
     def _others(self) -> "list[PgQueueBackend]":
@@ -94,7 +93,7 @@ class PgQueueBackend(BaseTaskBackend):
     def validate_task(self, task: Task) -> None:
         if not is_queue_name(task.queue_name):
             raise InvalidTaskOption(
-                f"A queue's name must have 1 to {MAX_QUEUE_NAME_LENGTH} characters, not {task.queue_name!r:.80}."
+                f"A queue name must have 1 to {MAX_QUEUE_NAME_LENGTH} characters, not {task.queue_name!r:.80}."
             )
         if self.queues and task.queue_name not in self.queues:
             raise InvalidTaskOption(
@@ -108,11 +107,7 @@ class PgQueueBackend(BaseTaskBackend):
             )
 
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> JobResult:
-        """
-        Insert a job in the transaction that is open on this backend's database, and return its result.
-
-        See `Task.enqueue`. Sends ``task_enqueued`` for a job that was made.
-        """
+        """See `Task.enqueue`. Send ``task_enqueued`` if a job was created."""
         self._check(task)
         call = serialization.normalize_call(task.func, task.takes_context, args, kwargs)
         job = self._new_job(task, *serialization.dump_arguments(task.func, *call))
@@ -121,7 +116,7 @@ class PgQueueBackend(BaseTaskBackend):
         while not (inserted := self._insert(job)).is_new:
             if job.if_exists == "error":
                 raise JobKeyHeld(f"Job {inserted.id} has the key {job.job_key!r} and has not finished yet.")
-            with suppress(TaskResultDoesNotExist):  # the job that had the key has ended and was deleted in between
+            with suppress(TaskResultDoesNotExist):  # the job with the key was deleted in the meantime
                 return self.result_of(inserted.id, created=False)
         result = results.from_new_job(task, self.alias, inserted.id, inserted.created_at, *call)
         if should_send(task_enqueued, logging.DEBUG):
@@ -137,13 +132,13 @@ class PgQueueBackend(BaseTaskBackend):
                 f"enqueue_many() keeps the jobs that exist; if_exists={keyed.if_exists!r} is for enqueue()."
             )
         if keyed and job_keys is None and isinstance(keyed.job_key, str):
-            raise ValueError("One job_key for many jobs would make one job: pass job_keys, one for each call.")
-        encoded = [self._encode(task, call, place, has_keys=keyed is not None) for place, call in enumerate(calls)]
+            raise ValueError("With a single job_key, all calls would become one job. Pass job_keys, one for each call.")
+        encoded = [self._encode(task, call, index, has_keys=keyed is not None) for index, call in enumerate(calls)]
         if not encoded:
             return []
         keys = [keys for _, keys in encoded] if keyed or job_keys is not None else []
         if job_keys is not None:
-            given = [validate_key(key, f"Key {place}") for place, key in enumerate(job_keys)]
+            given = [validate_key(key, f"Key {index}") for index, key in enumerate(job_keys)]
             if len(given) != len(keys):
                 raise ValueError(f"There are {len(keys)} calls and {len(given)} job_keys.")
             keys = [each._replace(job_key=key) for each, key in zip(keys, given, strict=True)]
@@ -161,14 +156,14 @@ class PgQueueBackend(BaseTaskBackend):
             return insert_job(connections[self.database], job._replace(trace=trace), self.settings.notify)
 
     def get_result(self, result_id: str) -> JobResult:
-        """Return the result of the job *result_id* as it stands now; raises ``TaskResultDoesNotExist``."""
+        """Return the current result of the job *result_id*, or raise ``TaskResultDoesNotExist``."""
         return self.result_of(_job_id(result_id), backend=self.alias)
 
     def result_of(self, job_id: int, *, created: bool = True, **conditions: Any) -> JobResult:
         """
-        Return the result of a job of this backend's database, whichever backend has enqueued it.
+        Return the result of a job in this backend's database, regardless of the backend that enqueued it.
 
-        Raises ``TaskResultDoesNotExist`` if there is none that meets *conditions*.
+        Raise ``TaskResultDoesNotExist`` unless the job exists and matches *conditions*.
         """
         from .models import JobAttempt
 
@@ -176,8 +171,8 @@ class PgQueueBackend(BaseTaskBackend):
             job = self._job.objects.using(self.database).get(pk=job_id, **conditions)
         except self._job.DoesNotExist:
             raise TaskResultDoesNotExist(str(job_id)) from None
-        # The job may have gone on since it was read. Its past, as of then, are the attempts up to the version that was
-        # read; while a job runs, and after it succeeded, the attempt of that version has no row.
+        # The job may have changed since it was read, so only attempts up to that version are consistent with it.
+        # A running or successful attempt has no row.
         version = job.claim_version - (job.status in (Status.RUNNING, Status.DONE))
         earlier = JobAttempt.objects.using(self.database).filter(
             job_id=job_id, counted=True, claim_version__lte=version
@@ -190,10 +185,10 @@ class PgQueueBackend(BaseTaskBackend):
         return [*super().check(**kwargs), *check_backend(self, self._others())]
 
     def _check(self, task: Task) -> None:
-        """Raise ``InvalidTask`` unless *task* is valid. Each task is checked once, since it never changes."""
+        """Raise ``InvalidTask`` unless *task* is valid. Tasks are immutable, so each is validated once."""
         if self._valid.get(id(task)) is not task:
             self.validate_task(task)
-            if len(self._valid) == MAX_VALID:
+            if len(self._valid) == MAX_VALIDATED_TASKS:
                 self._valid.clear()
             self._valid[id(task)] = task
 
@@ -210,8 +205,8 @@ class PgQueueBackend(BaseTaskBackend):
             run_after=task.run_after,
         )
 
-    def _encode(self, task: Task, call: Any, place: int, *, has_keys: bool) -> tuple[tuple[str, str], Keys]:
-        """Return the arguments of one of many calls as JSON texts, and its keys. Errors name the call's *place*."""
+    def _encode(self, task: Task, call: Any, index: int, *, has_keys: bool) -> tuple[tuple[str, str], Keys]:
+        """Return the JSON arguments and the keys of one of many calls. Error messages include the call's *index*."""
         args: Sequence[Any] = ()
         kwargs: dict[str, Any] = {}
         if isinstance(call, dict):
@@ -220,7 +215,7 @@ class PgQueueBackend(BaseTaskBackend):
             args = call
         else:
             raise TypeError(
-                f"Call {place} must be a list or tuple of arguments, or a dictionary of keyword ones, not {call!r:.80}."
+                f"Call {index} must be a list or tuple of arguments, or a dictionary of keyword ones, not {call!r:.80}."
             )
         try:
             stored = serialization.normalize_call(task.func, task.takes_context, args, kwargs)
@@ -228,8 +223,8 @@ class PgQueueBackend(BaseTaskBackend):
                 task, *stored
             ) if has_keys else NO_KEYS
         except (TypeError, ValueError) as error:
-            kind = TypeError if isinstance(error, TypeError) else ValueError  # a subclass may need more than a text
-            raise kind(f"Call {place}: {error}") from None
+            kind = TypeError if isinstance(error, TypeError) else ValueError  # a subclass may need other arguments
+            raise kind(f"Call {index}: {error}") from None
 
 
 def our_backends() -> list[PgQueueBackend]:
@@ -238,7 +233,7 @@ def our_backends() -> list[PgQueueBackend]:
 
 
 def _job_id(result_id: object) -> int:
-    """Return *result_id* as a job's id. Raises ``TaskResultDoesNotExist`` if no job can have it."""
+    """Convert *result_id* to a job id. Raise ``TaskResultDoesNotExist`` if it can't be one."""
     text = str(result_id)
     if text.isascii() and text.isdigit() and len(text) <= 19 and int(text) <= MAX_ID:
         return int(text)

@@ -1,22 +1,23 @@
 """
-System checks: what can be seen to be wrong before anything runs.
+System checks.
 
-    E001  an unknown option, or a wrong value, in TASKS[alias]["OPTIONS"]
-    E002  a queue name that cannot be stored
-    E003  the jobs' database is unknown or not PostgreSQL
-    E004  the driver of the jobs' database is psycopg2
-    E005  the router keeps the tables away from the jobs' database
+    E001  an unknown option or an invalid value in TASKS[alias]["OPTIONS"]
+    E002  a queue name can't be stored
+    E003  the jobs' database is unknown or isn't PostgreSQL
+    E004  the jobs' database uses psycopg2
+    E005  a router doesn't allow the tables in the jobs' database
     E006  two backends share a queue on one database
-    E007  the app is not in INSTALLED_APPS
+    E007  the app isn't in INSTALLED_APPS
     E008  the app is in TENANT_APPS of django-tenants
-    E009  the queue of messages is not in QUEUES
+    E009  the message queue isn't in QUEUES
     W001  the jobs' database uses a stricter isolation level than Read Committed
-    W002  another app's ``runworker`` command hides ours
-    W003  the broker is not one for which confirmations and order are promised
-    W004  the jobs' database has several hosts, and connections may go to a standby
-    W005  a module has a schedule, and workers do not import it
+    W002  another app's ``runworker`` command overrides this app's
+    W003  the broker's transport doesn't guarantee confirmations and order
+    W004  the jobs' database has several hosts, and connections may reach a standby
+    W005  a module has a schedule, but workers don't import it
 
-Django's own check of TASKS asks each backend, which calls `check_backend`. E008, W002 and W005 are registered here.
+Django's check of TASKS calls each backend's ``check()``, which calls `check_backend`. E008, W002 and W005 are
+registered separately.
 """
 
 from collections.abc import Iterable
@@ -38,7 +39,7 @@ KNOWN_TRANSPORTS = ("amqp", "amqps", "pyamqp", "memory")  # the last is for test
 
 
 class Backend(Protocol):
-    """What these checks ask of a `PgQueueBackend`."""
+    """The part of `PgQueueBackend` that the checks use."""
 
     alias: str
     queues: set[str]
@@ -49,7 +50,7 @@ class Backend(Protocol):
 
 
 def check_backend(backend: Backend, others: Iterable[Backend]) -> list[CheckMessage]:
-    """Return what is wrong with *backend*, its database, and its queues beside those of our *others* in TASKS."""
+    """Check *backend*, its database, and that it shares no queue with the *others*."""
     where = f"TASKS[{backend.alias!r}]"
     if not apps.is_installed(PREFIX):
         return [
@@ -59,19 +60,19 @@ def check_backend(backend: Backend, others: Iterable[Backend]) -> list[CheckMess
                 id=f"{PREFIX}.E007",
             )
         ]
-    return [*_check_alone(where, backend), *_check_queues_are_not_shared(backend, others)]
+    return [*_check_configuration(where, backend), *_check_queues_are_not_shared(backend, others)]
 
 
-def _check_alone(where: str, backend: Backend) -> list[CheckMessage]:
+def _check_configuration(where: str, backend: Backend) -> list[CheckMessage]:
     found: list[CheckMessage] = [
-        Error(f"{where}['OPTIONS']: {sentence}", id=f"{PREFIX}.E001") for sentence in problems(backend.options)
+        Error(f"{where}['OPTIONS']: {message}", id=f"{PREFIX}.E001") for message in problems(backend.options)
     ]
     for name in sorted(backend.queues, key=str):
         if not is_queue_name(name):
             found.append(
                 Error(
-                    f"{where}['QUEUES']: {name!r:.80} cannot be a queue's name.",
-                    hint=f"Use text of 1 to {MAX_QUEUE_NAME_LENGTH} characters.",
+                    f"{where}['QUEUES']: {name!r:.80} is not a valid queue name.",
+                    hint=f"Use a string of 1 to {MAX_QUEUE_NAME_LENGTH} characters.",
                     id=f"{PREFIX}.E002",
                 )
             )
@@ -122,7 +123,7 @@ def _check_database(where: str, alias: str) -> list[CheckMessage]:
         found.append(
             Error(
                 f"{where}: Django uses psycopg2 for the database {alias!r}.",
-                hint="Install psycopg 3 (pip install 'psycopg[binary]'); Django prefers it when both are there.",
+                hint="Install psycopg 3 (pip install 'psycopg[binary]'); Django prefers it when both are installed.",
                 id=f"{PREFIX}.E004",
             )
         )
@@ -139,7 +140,7 @@ def _check_database(where: str, alias: str) -> list[CheckMessage]:
         found.append(
             Warning(
                 f"{where}: the database {alias!r} uses an isolation level above Read Committed.",
-                hint="Workers use Read Committed all the same; verbs that you call may fail with SQLSTATE 40001.",
+                hint="Workers always use Read Committed, but actions such as requeue() may fail with SQLSTATE 40001.",
                 id=f"{PREFIX}.W001",
             )
         )
@@ -188,11 +189,11 @@ def _check_queues_are_not_shared(backend: Backend, others: Iterable[Backend]) ->
 
 @register
 def check_command_is_ours(app_configs: Any = None, **kwargs: Any) -> Iterable[CheckMessage]:
-    """Other apps, such as ``channels``, have a command of this name, too. Django takes that of the app listed first."""
+    """Other apps, such as ``channels``, also have this command. Django uses that of the app that is listed first."""
     owner = get_commands().get("runworker")
     if owner != PREFIX and apps.is_installed(PREFIX):
         yield Warning(
-            f"The command 'runworker' is the one of {owner!r}.",
+            f"The 'runworker' command is overridden by {owner!r}.",
             hint="Start workers with 'manage.py pgqueue_worker', or list 'django_pgqueue' before it in INSTALLED_APPS.",
             id=f"{PREFIX}.W002",
         )
@@ -200,10 +201,10 @@ def check_command_is_ours(app_configs: Any = None, **kwargs: Any) -> Iterable[Ch
 
 @register
 def check_app_is_shared(app_configs: Any = None, **kwargs: Any) -> Iterable[CheckMessage]:
-    """Workers know only the public schema, so the jobs' tables must not be in the schemas of tenants."""
+    """Workers only use the public schema, so the tables must not be in the schemas of tenants."""
     if any(f"{entry}.".startswith(f"{PREFIX}.") for entry in tenant_apps()):
         yield Error(
-            f"{PREFIX} is in TENANT_APPS, so jobs would be enqueued in the schemas of tenants, where no worker looks.",
+            f"{PREFIX} is in TENANT_APPS, so jobs would be enqueued in tenant schemas, which workers do not read.",
             hint="List it in SHARED_APPS only.",
             id=f"{PREFIX}.E008",
         )

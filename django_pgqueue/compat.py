@@ -1,6 +1,7 @@
 """
-Django's Tasks framework under one name: ``django.tasks`` where Django has it (6.0 and later), the
-``django-tasks`` backport on Django 5.2. Nothing else in the package knows that there are two.
+Import Django's Tasks framework: ``django.tasks`` on Django 6.0 and later, the ``django-tasks`` backport on 5.2.
+
+No other module of the package imports either one directly.
 """
 
 import logging
@@ -67,67 +68,67 @@ __all__ = [
 ]
 
 
-def _is_received(signal: Signal) -> bool:
-    """Whether *signal* has receivers other than that of the framework, which only logs."""
+def _has_other_receivers(signal: Signal) -> bool:
+    """Whether *signal* has receivers besides the framework's own, which only logs."""
     receivers = signal.receivers
     return bool(receivers) and not (len(receivers) == 1 and receivers[0][0][0] in _OWN_RECEIVERS)
 
 
 def should_send(signal: Signal, level: int) -> bool:
-    """Whether sending *signal* has any effect: someone receives it, or would see what the framework logs at *level*."""
-    return _is_received(signal) or (bool(signal.receivers) and _is_taken(_SIGNALS.logger, level))
+    """Whether sending *signal* has any effect: it has a receiver, or the framework's record at *level* is logged."""
+    return _has_other_receivers(signal) or (bool(signal.receivers) and _is_logged(_SIGNALS.logger, level))
 
 
-def _is_taken(logger: logging.Logger, level: int) -> bool:
+def _is_logged(logger: logging.Logger, level: int) -> bool:
     """
-    Whether any handler would take a record of *logger* at *level*.
+    Whether any handler would emit a record of *logger* at *level*.
 
-    With Django's default LOGGING none takes INFO unless DEBUG is on.
+    With Django's default LOGGING, no handler emits INFO unless DEBUG is on.
     """
     if not logger.isEnabledFor(level):
         return False
-    speaking: logging.Logger | None = logger
-    while speaking is not None:
-        for handler in speaking.handlers:
+    current: logging.Logger | None = logger
+    while current is not None:
+        for handler in current.handlers:
             needs_debug = [each for each in handler.filters if isinstance(each, RequireDebugTrue)]
-            if handler.level <= level and all(each.filter("") for each in needs_debug):  # which ignore the record
+            if handler.level <= level and all(each.filter("") for each in needs_debug):  # these ignore the record
                 return True
-        speaking = speaking.parent if speaking.propagate else None
-    return level >= logging.WARNING  # which Python prints if there is no handler
+        current = current.parent if current.propagate else None
+    return level >= logging.WARNING  # logging.lastResort prints these
 
 
 def call_in_handler(error: BaseException, call: Callable[[], object]) -> None:
     """
-    Call *call* while *error* is being handled, because receivers of ``task_finished`` may look at ``sys.exc_info()``.
+    Call *call* while *error* is being handled, because receivers of ``task_finished`` may read ``sys.exc_info()``.
 
-    The framework's own receiver does, and logs the failure with its traceback. That is left out of its record, because
-    the record of `django_pgqueue` has it already.
+    The framework's own receiver does, and logs the traceback. It is removed from that record, because the
+    ``django_pgqueue`` logger already has it.
     """
 
-    def leave_out(record: logging.LogRecord) -> bool:
+    def strip_exc_info(record: logging.LogRecord) -> bool:
         if record.exc_info and record.exc_info[1] is error:
             record.exc_info = None
         return True
 
     origin = error.__traceback__
-    _SIGNALS.logger.addFilter(leave_out)
+    _SIGNALS.logger.addFilter(strip_exc_info)
     try:
         raise error
     except BaseException:
         error.__traceback__ = origin  # without this frame
         call()
     finally:
-        _SIGNALS.logger.removeFilter(leave_out)
+        _SIGNALS.logger.removeFilter(strip_exc_info)
 
 
 def load_framework() -> None:
-    """Import the framework's system check and signal receivers, in case nothing else has."""
+    """Register the framework's system check and signal receivers."""
     import_module(f"{_FRAMEWORK}.checks")
     import_module(f"{_FRAMEWORK}.signals")
 
 
 def loadable_backends() -> Iterator[BaseTaskBackend]:
-    """Yield the backends in TASKS. One that cannot be loaded is left out: it raises for those who use it."""
+    """Yield the backends in TASKS, skipping any that can't be loaded, so that those only fail where they are used."""
     for alias in task_backends:
         try:
             backend = task_backends[alias]

@@ -1,12 +1,12 @@
 """
-Let an effect outside of the database, such as a payment, happen once: `once` and, in async code, `aonce`.
+Run an external effect, such as a payment, once: `once`, and `aonce` for async code.
 
-It is recorded before the function is called that the effect begins, and afterwards how it has ended, each time in a
-short transaction of its own. Nothing is open or locked in between. Where an effect has begun and no end is recorded,
-or the function has raised, nobody knows whether it happened. Then the next attempt does what *unknown* says.
+The start of the effect is recorded before the function is called, and its outcome afterward, each in a short
+transaction. Nothing is locked in between. If a start has no recorded outcome, or the function raised, it is unknown
+whether the effect happened, and the *unknown* argument decides what the next attempt does.
 
-The record is committed at once, and what the function writes in a transaction of the caller may be rolled back. So it
-cannot write there at all: meanwhile these transactions are read-only.
+The record commits immediately, but the caller's transaction may still roll back. To keep the two consistent, the
+caller's open transactions are read-only while the function runs.
 """
 
 import asyncio
@@ -47,10 +47,10 @@ logger = logging.getLogger("django_pgqueue")
 
 Unknown = Literal["repeat", "hold", "fail"]
 
-WAIT_SECONDS = 10.0  # how long to wait for an effect that is under way elsewhere
-SNOOZE_SECONDS = 10.0  # after that the job is snoozed for so long
-LONGEST_PAUSE_SECONDS = 1.0  # between two looks
-RECORD_SECONDS = 30.0  # how long to try to record how an effect has ended, while the database is away
+WAIT_SECONDS = 10.0  # how long to wait for an effect that is in progress elsewhere
+SNOOZE_SECONDS = 10.0  # how long the job is then snoozed
+MAX_PAUSE_SECONDS = 1.0  # between polls
+RECORD_SECONDS = 30.0  # how long to retry recording an outcome while the database is unavailable
 
 READ_ONLY_SQL = "SAVEPOINT pgqueue_once; SET LOCAL transaction_read_only = on"
 # PostgreSQL restores the transaction's own mode when the savepoint ends.
@@ -67,17 +67,20 @@ def once(
     **kwargs: Any,
 ) -> Any:
     """
-    Call *function* with the other arguments if nothing is recorded under *key*, and return what it returns, as JSON.
+    Call *function* unless an effect is already recorded under *key*, and return its result, normalized to JSON::
 
-    From then on return the recorded result instead. If the function raises, or its process dies, nobody knows whether
-    the effect happened, unless the exception is one of *nothing_happened*. The next call with this key then calls the
-    function again (*unknown* is ``"repeat"``), sets the job aside until a person has said what happened (``"hold"``),
-    or makes it a dead letter (``"fail"``).
+        charge_id = once(f"charge:{order.pk}", provider.charge, order.total)
 
-    Raises what the function raises, `Snooze` if the effect is under way elsewhere for longer than WAIT_SECONDS, `Hold`
-    or `Fail` as *unknown* says, and `Fail` if the result cannot be stored, or if the function writes to a database on
-    which the caller has a transaction open. Raises `ClaimLost` instead of calling the function if the attempt's job is
-    gone or was claimed again.
+    Later calls return the recorded result. If the function raises an exception other than *nothing_happened*, or the
+    process dies, the outcome is unknown. The next call then calls the function again (*unknown* is ``"repeat"``), holds
+    the job until an operator records the outcome (``"hold"``), or makes the job a dead letter (``"fail"``).
+
+    Besides the function's own exceptions, raise:
+
+    - `Snooze` if the effect is in progress elsewhere for more than WAIT_SECONDS.
+    - `Hold` or `Fail`, according to *unknown*.
+    - `Fail` if the result can't be stored, or if the function writes in one of the caller's transactions.
+    - `ClaimLost`, instead of calling the function, if the job was deleted or claimed again.
     """
     if iscoroutinefunction(function):
         raise TypeError(f"{_name_of(function)}() is async: write `await aonce(…)`.")
@@ -99,11 +102,11 @@ async def aonce(
     nothing_happened: type[BaseException] | tuple[type[BaseException], ...] = (),
     **kwargs: Any,
 ) -> Any:
-    """Do what `once` does, with an async *function*. Raises ``RuntimeError`` in an open transaction."""
+    """Like `once`, with an async *function*. Raise ``RuntimeError`` if a transaction is open."""
     if not iscoroutinefunction(function):
         raise TypeError(f"{_name_of(function)}() is not async: write `await sync_to_async(once)(…)`.")
     effect = _Effect(key, function, unknown, nothing_happened)
-    await sync_to_async(_refuse_open_transactions)()
+    await sync_to_async(_check_no_open_transactions)()
     while pause := await sync_to_async(effect.try_to_begin)():
         await asyncio.sleep(pause)
     if effect.has_happened:
@@ -114,13 +117,13 @@ async def aonce(
     except BaseException as raised:
         error = raised
     try:
-        return await _to_its_end(sync_to_async(effect.end)(returned, error))
+        return await _await_uncancellable(sync_to_async(effect.end)(returned, error))
     finally:
         del error  # its traceback refers to this frame, and this frame to it
 
 
-async def _to_its_end(awaitable: Awaitable[Any]) -> Any:
-    """Return what *awaitable* returns. If the caller is cancelled meanwhile, raise that when it has ended."""
+async def _await_uncancellable(awaitable: Awaitable[Any]) -> Any:
+    """Return the result of *awaitable*. If the caller is cancelled, postpone that until *awaitable* has finished."""
     running = asyncio.ensure_future(awaitable)
     cancelled = None
     while not running.done():
@@ -134,11 +137,13 @@ async def _to_its_end(awaitable: Awaitable[Any]) -> Any:
 
 
 class _Effect:
-    """One call of `once`. Its methods are called in the order in which they stand here."""
+    """One call of `once`. Its methods are defined in the order in which they are called."""
 
     def __init__(self, key: str, function: Any, unknown: Unknown, nothing_happened: Any) -> None:
         if not is_job_key(key):
-            raise ValueError(f"An effect's key must be text of 1 to {MAX_JOB_KEY_LENGTH} characters, not {key!r:.80}.")
+            raise ValueError(
+                f"An effect's key must be a string of 1 to {MAX_JOB_KEY_LENGTH} characters, not {key!r:.80}."
+            )
         if not callable(function):
             raise TypeError(f"once() calls a function with the arguments that follow it, not {function!r:.80}.")
         if unknown not in get_args(Unknown):
@@ -152,33 +157,33 @@ class _Effect:
         self._nothing_happened = classes
         attempt = current.get()
         self._alias = attempt.database or _default_database()
-        self._beginning = effects.Execution(key, uuid.uuid4().hex, attempt.claim)
-        self._seen: str | None = None  # the token of a beginning after which this one may begin
+        self._execution = effects.Execution(key, uuid.uuid4().hex, attempt.claim)
+        self._seen: str | None = None  # the token of an earlier execution that this one may replace
         self._pause = 0.05
         self._wait_until = time.monotonic() + WAIT_SECONDS
         self._read_only: list[tuple[Any, bool]] = []  # connections, and whether Django was going to roll them back
 
     def try_to_begin(self) -> float:
         """
-        Record that the effect begins, or read its result if it has happened.
+        Record the start of the effect, or read its result if it has already happened.
 
-        Return the seconds after which to try this again, because it is under way elsewhere, and 0 if that is done.
+        Return 0 on success, or the seconds to wait before trying again if the effect is in progress elsewhere.
         """
-        key = self._beginning.key
+        key = self._execution.key
         while True:
             try:
                 with _committing(self._alias) as connection:
-                    if effects.begin(connection, self._beginning, self._seen):
+                    if effects.begin(connection, self._execution, self._seen):
                         return 0.0
                     found = effects.find(connection, key)
                     has_result = found is not None and found.status == "happened"
-                    if not has_result and effects.is_superseded(connection, self._beginning):
+                    if not has_result and effects.is_superseded(connection, self._execution):
                         raise ClaimLost
             except OperationalError as error:
-                if is_lock_conflict(error):  # somebody writes how it has ended
+                if is_lock_conflict(error):  # another process is recording the outcome
                     return self._next_pause()
                 raise
-            if found is None:  # it was deleted in between
+            if found is None:  # deleted in the meantime
                 continue
             if found.status == "happened":
                 self.has_happened, self.result = True, _decoded(found.result)
@@ -189,18 +194,18 @@ class _Effect:
                 return self._next_pause()
             if self._unknown != "repeat":
                 reason = f": {found.error}" if found.error else ""
-                text = f"Nobody knows whether the effect {key!r} has happened{reason}. Answer that in the admin."
+                text = f"It is unknown whether the effect {key!r} happened{reason}. Record the outcome in the admin."
                 if self._unknown == "fail":
                     raise Fail(text)
-                if self._beginning.claim is not None:
-                    self._record(partial(effects.hold_for, beginning=self._beginning))
+                if self._execution.claim is not None:
+                    self._record(partial(effects.hold_for, beginning=self._execution))
                 raise Hold(text, key)
             self._seen = found.token
 
     def _next_pause(self) -> float:
         if time.monotonic() > self._wait_until:
-            raise Snooze(SNOOZE_SECONDS, f"The effect {self._beginning.key!r} is under way elsewhere.")
-        self._pause = min(self._pause * 2, LONGEST_PAUSE_SECONDS)
+            raise Snooze(SNOOZE_SECONDS, f"The effect {self._execution.key!r} is in progress elsewhere.")
+        self._pause = min(self._pause * 2, MAX_PAUSE_SECONDS)
         return self._pause * random.uniform(0.5, 1.0)
 
     def forbid_writing(self) -> None:
@@ -209,7 +214,7 @@ class _Effect:
             for connection in _open_transactions():
                 _run(connection, READ_ONLY_SQL)
                 self._read_only.append((connection, connection.needs_rollback))
-        except BaseException:  # the transaction has failed before
+        except BaseException:  # the transaction was already aborted
             self._allow_writing()
             self._end_not_happened()
             raise
@@ -220,10 +225,10 @@ class _Effect:
                 continue
             with suppress(*ERRORS):  # the connection is lost
                 _run(connection, READ_WRITE_SQL)
-                connection.needs_rollback = needed_rollback  # of what the function has broken, nothing is left
+                connection.needs_rollback = needed_rollback  # the savepoint undid any error in the function
 
     def end(self, returned: Any, error: BaseException | None) -> Any:
-        """Record how the function has ended, and return its result or raise its *error*."""
+        """Record the function's outcome, then return its result or raise its *error*."""
         self._allow_writing()
         if error is None:
             return self._end_happened(returned)
@@ -237,32 +242,32 @@ class _Effect:
             )
             refusal.__cause__ = error
             error = refusal
-        self._record(partial(effects.unknown, beginning=self._beginning, error=ErrorRecord.of(error).summary))
+        self._record(partial(effects.unknown, beginning=self._execution, error=ErrorRecord.of(error).summary))
         raise error
 
     def _end_happened(self, returned: Any) -> Any:
         try:
             result = serialization.encode_result(returned)
-            is_recorded = self._record(partial(effects.happened, beginning=self._beginning, result=result))
+            is_recorded = self._record(partial(effects.happened, beginning=self._execution, result=result))
         except (TypeError, ValueError, *ERRORS) as error:
             reason = ErrorRecord.of(error).summary
-            self._record(partial(effects.happened_without_result, beginning=self._beginning, error=reason))
+            self._record(partial(effects.happened_without_result, beginning=self._execution, error=reason))
             raise Fail(
-                f"The effect {self._beginning.key!r} has happened, but its result cannot be stored. {error}"
+                f"The effect {self._execution.key!r} has happened, but its result cannot be stored. {error}"
             ) from error
         if is_recorded is False:
-            logger.warning("The effect %r has happened, but was begun again meanwhile.", self._beginning.key)
+            logger.warning("The effect %r happened, but was started again in the meantime.", self._execution.key)
         return _decoded(result)
 
     def _end_not_happened(self) -> None:
-        self._record(partial(effects.not_happened, key=self._beginning.key, token=self._beginning.token))
+        self._record(partial(effects.not_happened, key=self._execution.key, token=self._execution.token))
 
     def _record(self, write: Callable[[Connection], Any]) -> Any:
         """
-        Call *write*, again and again while the database is away, and return its answer.
+        Call *write*, retrying while the database is unavailable, and return its result.
 
-        If it stays away, this is logged, and the effect remains one that has begun. Raises only if the database refuses
-        a value.
+        After RECORD_SECONDS, log the error and leave the outcome unrecorded. Raise only if the database rejects a
+        value.
         """
         until = time.monotonic() + RECORD_SECONDS
         has_failed = False
@@ -274,19 +279,19 @@ class _Effect:
                 if is_refusal(error):
                     raise
                 if time.monotonic() > until or _is_in_test(connections[self._alias]):
-                    logger.exception("It could not be recorded how the effect %r has ended.", self._beginning.key)
+                    logger.exception("Could not record the outcome of effect %r.", self._execution.key)
                     return None
                 has_failed = True  # the thread's connection may lead to a former primary
-            time.sleep(random.uniform(0.5, 1.0) * LONGEST_PAUSE_SECONDS)
+            time.sleep(random.uniform(0.5, 1.0) * MAX_PAUSE_SECONDS)
 
 
 @contextmanager
 def _committing(alias: str, *, reconnect: bool = False) -> Iterator[Any]:
     """
-    A connection to the database *alias*; what is written in the block is committed at its end.
+    Yield a connection to the database *alias*, and commit when the block ends.
 
-    In a test this is the test's connection, so everything is rolled back with it. Otherwise it is the thread's own, but
-    if that is in a transaction, or was interrupted, or with *reconnect*, another one is opened.
+    In a test, this is the test's connection, so that everything is rolled back. Otherwise it is the thread's
+    connection, unless that one is in a transaction, was interrupted, or *reconnect* is set.
     """
     connection = connections[alias]
     require_postgresql(connection)
@@ -298,7 +303,7 @@ def _committing(alias: str, *, reconnect: bool = False) -> Iterator[Any]:
         and connection.get_autocommit()
         and not is_in_transaction(connection)
     )
-    session = connection if is_free else _twin(connection)
+    session = connection if is_free else _second_connection(connection)
     try:
         _run(session, BEGIN_WITH_SETTINGS_SQL)
         yield session
@@ -314,24 +319,26 @@ def _committing(alias: str, *, reconnect: bool = False) -> Iterator[Any]:
 
 
 def _run(connection: Any, statements: str) -> None:
-    """Run several statements at once. The driver would not prepare them, if DATABASES asks for that."""
+    """Run several statements at once. They can't be prepared, whatever DATABASES says."""
     with connection.wrap_database_errors:
         connection.connection.execute(statements, prepare=False)
 
 
-def _twin(connection: Any) -> Any:
-    """Return another connection to the same database, not from Django's pool: the caller may have its last one."""
-    twin = connection.copy()
-    twin.settings_dict["OPTIONS"].pop("pool", None)
+def _second_connection(connection: Any) -> Any:
+    """
+    Open another connection to the same database, bypassing Django's pool: the caller may hold its last connection.
+    """
+    copy = connection.copy()
+    copy.settings_dict["OPTIONS"].pop("pool", None)
     before = is_recording_effect.set(True)
     try:
-        twin.ensure_connection()
+        copy.ensure_connection()
     except BaseException:
-        twin.close()
+        copy.close()
         raise
     finally:
         is_recording_effect.reset(before)
-    return twin
+    return copy
 
 
 def _is_in_test(connection: Any) -> bool:
@@ -354,7 +361,7 @@ def _is_open(connection: Any) -> bool:
     return not connection.get_autocommit() or is_in_transaction(connection)
 
 
-def _refuse_open_transactions() -> None:
+def _check_no_open_transactions() -> None:
     if _open_transactions():
         raise RuntimeError("aonce() cannot be called in an open transaction. Write `await sync_to_async(once)(…)`.")
 

@@ -2,40 +2,41 @@
 The exceptions that this package raises or records.
 
     PgQueueError
-    ├── JobBusy              the job cannot be changed: someone else has locked its row
-    ├── JobKeyHeld           the job cannot be requeued or enqueued: a live job has its key
+    ├── JobBusy              another transaction has locked the job
+    ├── JobKeyHeld           a live job has the job key
+    ├── NoStack              the stack of a job's task isn't available
     ├── WorkerCrashed        recorded: the process that ran the attempt died
-    ├── ClaimExpired         recorded: the lease ran out and nobody renewed it
-    ├── UnstorableResult     recorded: the task returned what the database cannot keep
-    ├── MessageRefused       recorded: the broker has not taken a message
-    ├── TransactionEnded     recorded: an atomic task has ended its own transaction
-    └── TransactionLeftOpen  recorded: the task returned and left open a transaction in which it had written
+    ├── ClaimExpired         recorded: the lease expired
+    ├── UnstorableResult     recorded: the return value can't be stored
+    ├── MessageRefused       recorded: the broker rejected a message
+    ├── TransactionEnded     recorded: an atomic task ended its own transaction
+    └── TransactionLeftOpen  recorded: the task returned with uncommitted writes
 
-    Interruption             raised in a running task that has to end; a BaseException
-    ├── TaskTimeout          it has run for longer than its timeout
-    ├── TaskCancelled        a person has cancelled the job
-    ├── ClaimLost            the claim is someone else's by now
-    └── Interrupted          the worker stops
+    Interruption             a BaseException that is raised in a running task to stop it
+    ├── TaskTimeout          the task exceeded its timeout
+    ├── TaskCancelled        the job was cancelled
+    ├── ClaimLost            the worker no longer holds the claim
+    └── Interrupted          the worker is stopping
 
-    Retry, Snooze, Fail      raised by tasks to say how an attempt ends; not errors of ours
-    Unavailable              the same, and the whole queue waits
-    Hold                     raised by `once` for the same purpose
-    Unroutable               a `Fail`: no queue of the broker takes a message
+    Retry, Snooze, Fail      raised by a task to choose the outcome of its attempt
+    Unavailable              likewise, and pauses the queue
+    Hold                     likewise, raised by `once`
+    Unroutable               a `Fail`: no broker queue accepts a message
 
-The recorded ones are never raised at a caller. All are importable so that
-``TaskResult.errors[n].exception_class`` works. Wrong options raise Django's ``ImproperlyConfigured``,
-wrong tasks its ``InvalidTask``, wrong arguments ``TypeError`` or ``ValueError``.
+Recorded exceptions are stored with an attempt rather than raised. Rows contain their paths, so they must stay in this
+module for ``TaskResult.errors[n].exception_class`` to work. Invalid settings raise Django's ``ImproperlyConfigured``,
+invalid tasks its ``InvalidTask``, and invalid arguments ``TypeError`` or ``ValueError``.
 """
 
 from datetime import timedelta
 
 
 class PgQueueError(Exception):
-    """The base of this package's errors."""
+    """The base class of this package's errors."""
 
 
 class JobBusy(PgQueueError):
-    """Another transaction has locked the job's row at this moment. Nothing was changed; try again."""
+    """Another transaction has locked the job's row. Nothing was changed; try again."""
 
 
 class JobKeyHeld(PgQueueError):
@@ -43,7 +44,7 @@ class JobKeyHeld(PgQueueError):
 
 
 class NoStack(PgQueueError):
-    """What the task of a job is doing cannot be told: the job does not run, or its worker has not answered."""
+    """The stack of the job's task isn't available: the job isn't running, or its worker didn't respond."""
 
 
 class WorkerCrashed(PgQueueError):
@@ -51,7 +52,7 @@ class WorkerCrashed(PgQueueError):
 
 
 class ClaimExpired(PgQueueError):
-    """The lease of this attempt ran out: its worker was killed, stalled, or cut off from the database."""
+    """The lease of this attempt expired: its worker was killed, stalled, or cut off from the database."""
 
 
 class UnstorableResult(PgQueueError):
@@ -59,24 +60,24 @@ class UnstorableResult(PgQueueError):
 
 
 class MessageRefused(PgQueueError):
-    """The broker has not taken this message: its exchange is missing, a right is, or a queue is full."""
+    """The broker rejected the message: the exchange doesn't exist, a permission is missing, or a queue is full."""
 
 
 class TransactionEnded(PgQueueError):
-    """An atomic task has ended the transaction that it runs in, so that its effects and its end cannot be one."""
+    """An atomic task ended its own transaction, so its writes can't commit together with the job's completion."""
 
 
 class TransactionLeftOpen(PgQueueError):
-    """The task returned and left open a transaction in which it had written: what it wrote is rolled back."""
+    """The task returned with uncommitted writes, which were rolled back."""
 
 
 class Interruption(BaseException):
     """
-    The base of what is raised in a running task from outside, so that it ends.
+    The base class of the exceptions that are raised in a running task to stop it.
 
-    Not an ``Exception``, so that a task's ``except Exception`` does not take it for an error of its own. A
-    task may clean up in ``finally``. One that catches it and goes on is interrupted once more; after the
-    grace period the process is replaced. In an async task it is a ``CancelledError``.
+    It isn't an ``Exception``, so ``except Exception`` doesn't catch it. A task may clean up in ``finally``. A task that
+    catches it and continues is interrupted again, and after the grace period its process is replaced. An async task
+    receives ``CancelledError`` instead.
     """
 
     text = "The task was interrupted."
@@ -92,13 +93,13 @@ class TaskTimeout(Interruption):
 
 
 class TaskCancelled(Interruption):
-    """Someone cancelled the job while its task was running."""
+    """The job was cancelled while its task was running."""
 
     text = "The job was cancelled while its task was running."
 
 
 class ClaimLost(Interruption):
-    """The claim of this attempt is not this worker's any more; what the task does is not recorded."""
+    """The worker no longer holds the claim, so the attempt's outcome won't be recorded."""
 
     text = "The claim of this attempt was lost."
 
@@ -113,8 +114,8 @@ class Retry(Exception):
     """
     Raise in a task to end the attempt and run the job again later.
 
-    *delay* is in seconds, or a ``timedelta``; without it the task's backoff decides. The attempt
-    counts: when it was the last one, the job becomes a dead letter.
+    *delay* is in seconds, or a ``timedelta``, and defaults to the task's backoff. The attempt counts: if it was the
+    last one, the job becomes a dead letter.
     """
 
     def __init__(self, delay: float | timedelta | None = None, reason: str = "") -> None:
@@ -124,9 +125,9 @@ class Retry(Exception):
 
 class Snooze(Exception):
     """
-    Raise in a task to run the job again later without using up an attempt: it was too early.
+    Raise in a task to run the job again later without using an attempt.
 
-    *delay* is in seconds, or a ``timedelta``. A job may be snoozed a thousand times; then it is failed.
+    *delay* is in seconds, or a ``timedelta``. A job that is snoozed more than 1,000 times fails.
     """
 
     def __init__(self, delay: float | timedelta, reason: str = "") -> None:
@@ -135,33 +136,31 @@ class Snooze(Exception):
 
 
 class Fail(Exception):
-    """Raise in a task to make the job a dead letter at once, whatever attempts it has left."""
+    """Raise in a task to make the job a dead letter immediately, even if it has attempts left."""
 
     def __init__(self, reason: str = "") -> None:
         super().__init__(reason or "the task gave up")
 
 
 class Unroutable(Fail):
-    """No queue of the broker takes this message."""
+    """No queue of the broker accepts the message."""
 
 
 class Unavailable(Exception):
     """
-    Raise in a task if something is away that all jobs of its queue need. It uses up no attempt, however long it takes.
+    Raise in a task when a service that all jobs of its queue need is unavailable. This never uses an attempt.
 
-    The whole queue waits, on all workers. Now and then one job runs as a probe; when one does not raise this,
-    the others follow. *reason* is shown by the health check and in the admin.
+    The queue pauses on all workers, and one job runs periodically as a probe. When a probe doesn't raise this
+    exception, the queue resumes. The health check and the admin show *reason*.
     """
 
     def __init__(self, reason: str = "") -> None:
-        super().__init__(reason or "something that the task needs is away")
+        super().__init__(reason or "a service that the task needs is unavailable")
 
 
 class Hold(Exception):
     """
-    Ends the attempt and sets the job aside until a person has answered a question. It uses up no attempt.
-
-    *effect* is the key of the effect that the question is about.
+    End the attempt and hold the job until an operator records the outcome of *effect*. This doesn't use an attempt.
     """
 
     def __init__(self, reason: str = "", effect: str | None = None) -> None:
@@ -169,5 +168,5 @@ class Hold(Exception):
         self.effect = effect
 
 
-# What a task raises to say how its attempt ends, whatever else has happened to it.
+# The exceptions with which a task chooses its outcome. They take precedence over other causes.
 DECISIONS = (Retry, Snooze, Fail, Hold, Unavailable)

@@ -1,4 +1,4 @@
-"""SQL functions for models and migrations, and how moments are read."""
+"""Database functions for models and migrations, and conversions of timestamps."""
 
 from collections.abc import Sequence
 from datetime import UTC, datetime
@@ -9,7 +9,7 @@ from django.utils import timezone
 
 from .core.conf import MAX_DATETIME, MIN_DATETIME, uses_time_zones
 
-_CALENDAR = MIN_DATETIME.timestamp(), MAX_DATETIME.timestamp()
+_DATETIME_RANGE = MIN_DATETIME.timestamp(), MAX_DATETIME.timestamp()
 
 
 class ClockTimestamp(models.Func):
@@ -20,7 +20,7 @@ class ClockTimestamp(models.Func):
 
 
 class RandomUUID(models.Func):
-    """An id that no copy of the data has already, as the next number of a sequence might."""
+    """A random id. Unlike the next value of a sequence, it can't collide with restored data."""
 
     function = "gen_random_uuid"
     output_field = models.UUIDField()
@@ -28,19 +28,19 @@ class RandomUUID(models.Func):
 
 def clamp_timestamp(compiler: Any, sql: str, params: Sequence[Any]) -> tuple[str, tuple[Any, ...]]:
     """
-    Read a moment outside of Python's calendar as the nearest one in it. For ``select_format`` of a field.
+    Select a timestamp, clamped to the range of Python's ``datetime``. For a field's ``select_format()``.
 
-    People may write ``infinity`` by hand, which PostgreSQL knows, and for which psycopg raises an error.
+    PostgreSQL accepts values such as ``infinity``, for which psycopg raises an error.
     """
     first, last = f"'{MIN_DATETIME.date()}'", f"'{MAX_DATETIME.date()}'"
     return f"CASE WHEN {sql} > {last} THEN {last} WHEN {sql} < {first} THEN {first} ELSE {sql} END", (*params,) * 3
 
 
 def to_datetime(seconds: float) -> datetime:
-    """Return *seconds* since 1970 as a datetime, with a time zone if the project uses them."""
-    if _CALENDAR[0] < seconds < _CALENDAR[1]:
-        moment = datetime.fromtimestamp(seconds, UTC)
-    else:  # someone has set it by hand, as PostgreSQL knows infinity and years of six digits
-        moment = MIN_DATETIME if seconds < 0 else MAX_DATETIME
-    # In the default time zone, as the ORM does it, not in the one that the caller has activated.
-    return moment if uses_time_zones() else timezone.make_naive(moment, timezone.get_default_timezone())
+    """Convert a Unix timestamp to a datetime, which is aware if USE_TZ is on."""
+    if _DATETIME_RANGE[0] < seconds < _DATETIME_RANGE[1]:
+        value = datetime.fromtimestamp(seconds, UTC)
+    else:  # PostgreSQL allows infinity and six-digit years
+        value = MIN_DATETIME if seconds < 0 else MAX_DATETIME
+    # Like the ORM, use the default time zone rather than the active one.
+    return value if uses_time_zones() else timezone.make_naive(value, timezone.get_default_timezone())

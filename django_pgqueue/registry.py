@@ -1,18 +1,16 @@
 """
-Find the task that a stored path names.
+Find tasks: by the path stored in a job, and by importing the ``tasks`` module of each installed app.
 
-Someone who can write a row must not be able to make a worker import any module they like. So a path must lead into a
-package of an installed app, and to a decorated task. Enqueue follows the same rule, so a task that no worker would find
-fails when it is enqueued.
+Write access to the jobs table must not allow importing arbitrary modules. A path therefore has to lead to a decorated
+task in a package of an installed app. Enqueueing applies the same rule, so a task that no worker would find fails
+early.
 
-The packages of an app are its own and those that define the class of its config or a base of that. Wagtail needs this:
-its search app subclasses the config of ``modelsearch``, which is not in INSTALLED_APPS, and enqueues tasks of it.
-Modules that a process happens to have imported do not count, because another process may not have.
+An app's packages are its own and those that define its AppConfig class or a base of it. Wagtail needs this: its search
+app subclasses the config of ``modelsearch``, which isn't in INSTALLED_APPS, and enqueues that package's tasks. Modules
+that happen to be imported don't count, because another process may not have imported them.
 
-Find the tasks of a project before anybody asks for one of them: the schedules that stand above them are to be known.
-
-They are looked for in the module ``tasks`` of each installed app, as by Celery. A task elsewhere works like any
-other, but its schedule is only found if such a module imports it.
+Workers import the ``tasks`` modules at startup to discover schedules, as Celery does. A task can be defined in another
+module, but its schedule runs only if a ``tasks`` module imports it.
 """
 
 import ast
@@ -34,50 +32,53 @@ from .compat import InvalidTask, Task
 from .core.outcomes import ErrorRecord
 from .exceptions import Interruption, PgQueueError
 
+logger = logging.getLogger("django_pgqueue")
+
+# A tasks module that fails to import one of these was written for another task queue.
+OTHER_QUEUES = {"celery", "django_rq", "dramatiq", "huey", "procrastinate", "rq"}
+
 _found: dict[str, Task] = {}
 
 
 class UnknownTask(PgQueueError):
-    """A stored path names no task that this process may run: deleted, renamed, or not deployed here yet."""
+    """
+    A stored path doesn't lead to a task that this process may run: it was deleted, renamed, or isn't deployed yet.
+    """
 
 
 def find(task_path: str) -> Task:
     """
-    Return the task at *task_path*, ``"module.function"``.
+    Return the task at *task_path*, such as ``"shop.tasks.send_receipt"``.
 
-    Raises `UnknownTask`, which says why there is none. If the module cannot be imported, its cause is that error.
+    Raise `UnknownTask` with the reason if there is none. If the import failed, that error is its ``__cause__``.
     """
     if (task := _found.get(task_path)) is not None:
         return task
     module_name, _, name = task_path.rpartition(".")
-    if not _is_of_an_app(module_name):
+    if not _is_in_installed_app(module_name):
         raise UnknownTask(f"{task_path!r} is not in a module of an installed app.")
     try:
         candidate = getattr(import_module(module_name), name, None)
-    except BaseException as error:  # extensions in Rust raise a BaseException of their own
-        if _is_from_outside(error):
+    except BaseException as error:  # Rust extensions raise their own BaseException
+        if _is_interruption(error):
             raise
         cause = ErrorRecord.of(error).summary
         raise UnknownTask(f"The module of {task_path!r} cannot be imported: {cause}") from error
     if not isinstance(candidate, Task):
-        raise UnknownTask(f"{task_path!r} {_what_it_is(candidate)}")
+        raise UnknownTask(f"{task_path!r} {_explain_not_a_task(candidate)}")
     _found[task_path] = candidate
     return candidate
 
 
-def found(task_path: str) -> Task | None:
-    """Return the task at *task_path* if `find` has found it before. Imports nothing."""
-    return _found.get(task_path)
-
-
-def _is_from_outside(error: BaseException) -> bool:
-    """Whether *error* was meant for the caller, for example a task that enqueues another, and is not of the import."""
+def _is_interruption(error: BaseException) -> bool:
+    """
+    Whether *error* is aimed at the caller, such as a task that enqueues another, rather than caused by the import.
+    """
     is_in_main_thread = threading.current_thread() is threading.main_thread()  # where Python raises KeyboardInterrupt
     return isinstance(error, Interruption) or (isinstance(error, KeyboardInterrupt) and is_in_main_thread)
 
 
-def _what_it_is(candidate: object) -> str:
-    """Say why *candidate* is no task. ``None`` means that there is nothing."""
+def _explain_not_a_task(candidate: object) -> str:
     if candidate is None:
         return "is not a task there."
     kind = type(candidate)
@@ -87,7 +88,7 @@ def _what_it_is(candidate: object) -> str:
     )
 
 
-def _is_of_an_app(module_name: str) -> bool:
+def _is_in_installed_app(module_name: str) -> bool:
     if apps.get_containing_app_config(module_name) is not None:
         return True
     return any(f"{module_name}.".startswith(f"{package}.") for package in _packages_of_configs())
@@ -104,7 +105,7 @@ def _packages_of_configs() -> Iterator[str]:
 
 
 def name_of(task_path: str) -> str:
-    """Return only the name of the function, for places with little room."""
+    """Return the function name without its module, for compact display."""
     return task_path.rpartition(".")[2]
 
 
@@ -116,15 +117,15 @@ def check_reachable(task: Task) -> None:
     try:
         known = find(task.module_path)
     except UnknownTask as error:
-        raise InvalidTask(f"No worker could run this task: {error}{_advice(task.module_path)}") from error
+        raise InvalidTask(f"No worker could run this task: {error}{_installed_apps_hint(task.module_path)}") from error
     if known.func is not task.func:
-        raise InvalidTask(f"No worker could run this task: {task.module_path!r} is another task by now.")
+        raise InvalidTask(f"No worker could run this task: {task.module_path!r} now refers to a different task.")
 
 
-def _advice(task_path: str) -> str:
-    """Say what to add to INSTALLED_APPS if the task at *task_path* belongs to no app."""
+def _installed_apps_hint(task_path: str) -> str:
+    """Suggest an entry for INSTALLED_APPS if *task_path* belongs to no app."""
     module_name = task_path.rpartition(".")[0]
-    if _is_of_an_app(module_name) or module_name == "__main__":
+    if _is_in_installed_app(module_name) or module_name == "__main__":
         return ""
     before, is_in_tasks, _ = f"{module_name}.".partition(".tasks.")
     package = before if is_in_tasks else module_name.rpartition(".")[0] or module_name
@@ -132,27 +133,23 @@ def _advice(task_path: str) -> str:
 
 
 @receiver(setting_changed)
-def _forget(*, setting: str, **kwargs: object) -> None:
+def _clear_cache(*, setting: str, **kwargs: object) -> None:
     if setting == "INSTALLED_APPS":
         _found.clear()
 
 
-logger = logging.getLogger("django_pgqueue")
-
-
-# A module that needs one of these, which is not installed, was written for another queue.
-OTHER_QUEUES = {"celery", "django_rq", "dramatiq", "huey", "procrastinate", "rq"}
+# ---- autodiscovery
 
 
 def import_task_modules() -> bool:
-    """Import them, one after the other. Log what cannot be imported, and return whether there was nothing of it."""
+    """Import the ``tasks`` module of each app. Log failures, and return whether all imports succeeded."""
     is_complete = True
     for config in apps.get_app_configs():
         if config.module is None or not module_has_submodule(config.module, "tasks"):
             continue
         try:
             import_module(f"{config.name}.tasks")
-        except BaseException as error:  # extensions in Rust raise one of their own, and some modules call sys.exit()
+        except BaseException as error:  # Rust extensions raise their own, and some modules call sys.exit()
             if isinstance(error, ModuleNotFoundError) and error.name in OTHER_QUEUES:
                 logger.debug("The tasks of %s are for %s, which is not installed.", config.name, error.name)
                 continue
@@ -177,10 +174,10 @@ def known_task_paths() -> list[str]:
 
 def dormant_schedule_modules(*, are_imported: bool) -> dict[str, str]:
     """
-    Return the modules that use ``@schedule`` and that workers do not import, each with advice. Imports nothing.
+    Return the modules that use ``@schedule`` but that workers don't import, each with a hint. Import nothing.
 
-    In a worker the tasks *are_imported*, so the answer is exact. Other processes import other modules, such as views.
-    There the import statements are followed instead.
+    In a worker the tasks *are_imported*, so the answer is exact. Other processes import further modules, such as views,
+    so there the import statements are followed statically.
     """
     candidates = {
         name: f"Add 'import {name}' to the module {config.name}.tasks."
@@ -193,7 +190,7 @@ def dormant_schedule_modules(*, are_imported: bool) -> dict[str, str]:
 
 
 def _project_apps() -> list[AppConfig]:
-    packages = [each for each in apps.get_app_configs() if hasattr(each.module, "__path__")]  # a module has no modules
+    packages = [each for each in apps.get_app_configs() if hasattr(each.module, "__path__")]  # not single modules
     return [each for each in packages if each.name.partition(".")[0] not in ("django", "django_pgqueue")]
 
 
@@ -222,7 +219,7 @@ def _uses_schedule(path: Path) -> bool:
 
 
 def _statically_imported() -> set[str]:
-    """Return the modules of apps that import statements reach from those which every worker loads."""
+    """Return the app modules that are reachable, through import statements, from those that every worker loads."""
     found: set[str] = set()
     pending = [f"{config.name}.{name}" for config in _project_apps() for name in ("apps", "models", "admin", "tasks")]
     while pending:

@@ -1,9 +1,8 @@
 """
-Schedules as code declares them, and the moments at which they are due.
+The ``@schedule`` decorator, and the calculation of ticks.
 
-A *tick* is a moment at which a schedule wants a job. What stands here is about definitions only: `schedule` notes
-what the modules of a project declare, a `Timing` tells ticks from expressions and intervals. Which of them have run
-is in the database, and the workers' business: see `worker.maintenance.scheduler`.
+A *tick* is a time at which a schedule is due. `schedule` registers what a project's modules declare, and `Timing`
+calculates ticks from a cron expression or an interval. `worker.maintenance.scheduler` turns ticks into jobs.
 """
 
 import json
@@ -39,13 +38,13 @@ ALIASES = {
     "@midnight": "0 0 * * *",
     "@hourly": "0 * * * *",
 }
-UNITS = (  # of intervals, each with what is said of one and of many
+UNITS = (  # seconds, singular, plural
     (86_400, _("every day"), _("every %(count)d days")),
     (3_600, _("every hour"), _("every %(count)d hours")),
     (60, _("every minute"), _("every %(count)d minutes")),
     (1, _("every second"), _("every %(count)d seconds")),
 )
-FIRST_TICK = datetime(2001, 1, 1, tzinfo=UTC)  # of every interval: a midnight, and a Monday
+FIRST_TICK = datetime(2001, 1, 1, tzinfo=UTC)  # intervals are counted from this Monday
 MAX_EVERY_SECONDS = 366 * 24 * 3600
 MAX_EXPRESSION_LENGTH = 255
 MAX_ARGUMENT_LENGTH = 255
@@ -53,26 +52,26 @@ SEARCHED_YEARS = 50  # as in cronsim
 
 
 class Missed(models.TextChoices):
-    """What becomes of ticks at which no worker was there."""
+    """What to do with ticks that passed while no worker was running."""
 
-    LATEST = "latest", pgettext_lazy("missed runs", "run the latest")
-    ALL = "all", pgettext_lazy("missed runs", "run all of the last day")
+    LATEST = "latest", pgettext_lazy("missed runs", "run the most recent one")
+    ALL = "all", pgettext_lazy("missed runs", "run all from the last 24 hours")
     SKIP = "skip", pgettext_lazy("missed runs", "skip them")
 
 
 class Skipped(models.TextChoices):
-    """Why a tick made no job."""
+    """Why a tick didn't create a job."""
 
-    OVERLAP = "overlap", pgettext_lazy("skipped run", "the job before had not finished")
-    MISSED = "missed", pgettext_lazy("skipped run", "no worker was there")
-    PROBLEM = "problem", pgettext_lazy("skipped run", "there was a problem")
+    OVERLAP = "overlap", pgettext_lazy("skipped run", "the previous job had not finished")
+    MISSED = "missed", pgettext_lazy("skipped run", "no worker was running")
+    PROBLEM = "problem", pgettext_lazy("skipped run", "an error occurred")
 
 
 class Timing(NamedTuple):
     """
-    When a schedule ticks: by a cron *expression* in *time_zone*, or every *every_seconds* since FIRST_TICK.
+    When a schedule is due: by a cron *expression* in *time_zone*, or every *every_seconds* since FIRST_TICK.
 
-    `check` it before its first use. All moments that it takes and returns are aware; those that it returns are in UTC.
+    Call `check` before using it. Methods take aware datetimes and return them in UTC.
     """
 
     expression: str
@@ -80,7 +79,7 @@ class Timing(NamedTuple):
     time_zone: str
 
     def check(self) -> None:
-        """Raise ``ValueError``, with a sentence, if this can never tick."""
+        """Raise ``ValueError`` if the timing is invalid or never due."""
         if self.every_seconds is not None:
             if not 1 <= self.every_seconds <= MAX_EVERY_SECONDS:
                 raise ValueError("An interval must be from 1 second to 366 days.")
@@ -91,30 +90,30 @@ class Timing(NamedTuple):
             raise ValueError(f"{self.expression!r} has six fields. For less than a minute, give an interval.")
         if len(fields) != 5 or len(self.expression) > MAX_EXPRESSION_LENGTH:
             raise ValueError(
-                f"{self.expression!r:.80} is no cron expression: it needs five fields (minute, hour, day of month, "
+                f"{self.expression!r:.80} is not a cron expression: it needs five fields (minute, hour, day of month, "
                 f"month, day of week), or is one of {', '.join(ALIASES)}."
             )
         self.next(FIRST_TICK)
 
-    def next(self, moment: datetime) -> datetime:
-        """Return the first tick after *moment*; raises ``ValueError`` if there is none."""
+    def next(self, after: datetime) -> datetime:
+        """Return the first tick after *after*. Raise ``ValueError`` if there is none."""
         if self.every_seconds is not None:
             step = timedelta(seconds=self.every_seconds)
-            return FIRST_TICK + ((moment - FIRST_TICK) // step + 1) * step
+            return FIRST_TICK + ((after - FIRST_TICK) // step + 1) * step
         try:
-            tick = _next_cron_tick(self._cron, _zone(self.time_zone), moment.astimezone(UTC))
+            tick = _next_cron_tick(self._cron, _zone(self.time_zone), after.astimezone(UTC))
         except (CronSimError, OverflowError) as error:
             raise ValueError(f"{self.expression!r} never happens or cannot be read: {error}.") from None
         if tick is None:
             raise ValueError(f"{self.expression!r} does not happen in the next {SEARCHED_YEARS} years.")
         return tick
 
-    def upcoming(self, moment: datetime, count: int) -> list[datetime]:
-        """Return the next *count* ticks after *moment*."""
-        return list(islice(self._ticks_after(moment), count))
+    def upcoming(self, after: datetime, count: int) -> list[datetime]:
+        """Return the next *count* ticks after *after*."""
+        return list(islice(self._ticks_after(after), count))
 
     def latest(self, first: datetime, now: datetime) -> datetime:
-        """Return the newest tick that is not after *now*, where *first* is one."""
+        """Return the last tick up to *now*, given that *first* is such a tick."""
         newest, until = first, now  # no tick is between *until* and *now*
         while self.next(newest) <= now:
             middle = newest + (until - newest) / 2
@@ -125,23 +124,25 @@ class Timing(NamedTuple):
                 until = middle
         return newest
 
-    def period(self, moment: datetime) -> timedelta:
-        """Return how far the next two ticks after *moment* are from each other."""
-        first, second = self.upcoming(moment, 2)
+    def period(self, after: datetime) -> timedelta:
+        """Return the interval between the next two ticks after *after*."""
+        first, second = self.upcoming(after, 2)
         return second - first
 
-    def label(self, moment: datetime) -> str:
-        """Return *moment* as tasks get it: by ISO 8601, to the second, with the offset of the schedule's time zone."""
-        return moment.astimezone(_zone(self.time_zone)).isoformat(timespec="seconds")
+    def label(self, tick: datetime) -> str:
+        """Format *tick* as tasks receive it: ISO 8601, to the second, with the offset of the schedule's time zone."""
+        return tick.astimezone(_zone(self.time_zone)).isoformat(timespec="seconds")
 
     @property
     def words(self) -> str:
-        """In words, when this ticks. Cron expressions are explained in English only, and shown in other languages."""
+        """
+        A description of the timing. Cron expressions are explained in English, and shown as is in other languages.
+        """
         if self.every_seconds is not None:
             return _interval_in_words(self.every_seconds)
         text = self.expression
         if (get_language() or "en").startswith("en"):
-            with suppress(CronSimError):  # it was written by hand
+            with suppress(CronSimError):  # an invalid expression was written with SQL
                 text = CronSim(self._cron, FIRST_TICK).explain()
         return f"{text} ({self.time_zone})"
 
@@ -149,10 +150,10 @@ class Timing(NamedTuple):
     def _cron(self) -> str:
         return ALIASES.get(self.expression.lower(), self.expression)
 
-    def _ticks_after(self, moment: datetime) -> Iterator[datetime]:
+    def _ticks_after(self, after: datetime) -> Iterator[datetime]:
         while True:
-            moment = self.next(moment)
-            yield moment
+            after = self.next(after)
+            yield after
 
 
 def _next_cron_tick(expression: str, zone: tzinfo, after: datetime) -> datetime | None:
@@ -194,10 +195,10 @@ def first_tick_of_successor(
     new: Timing, old: Timing, *, planned: datetime, last: datetime | None, now: datetime
 ) -> datetime:
     """
-    Return where *new* begins when a deploy puts it in the place of *old*, which was *planned* next and ticked *last*.
+    Return the first tick of *new* when a deploy replaces *old*, whose next tick was *planned* and last was *last*.
 
-    A tick that was moved a little is still one tick. So where 02:30 has become 03:00 the task runs once that night,
-    whether the deploy comes before, between or after the two. A tick of *old* that nobody has served is made up for.
+    A tick that moves slightly is still one tick: if 02:30 becomes 03:00, the task runs once that night, whether the
+    deploy happens before, between or after the two. An overdue tick of *old* still runs.
     """
     if new == old:
         return planned
@@ -207,11 +208,11 @@ def first_tick_of_successor(
     return new.next(now if last is None else max(now, last + close))
 
 
-# ---- what code declares
+# ---- declarations
 
 
 class Declared(NamedTuple):
-    """A schedule that the code has. *task* has the routing of its jobs."""
+    """A schedule that is declared in code. *task* has the routing of its jobs."""
 
     name: str
     task: Task
@@ -225,9 +226,9 @@ class Declared(NamedTuple):
 
     def definition(self, max_attempts: int) -> dict[str, Any]:
         """
-        Return the columns of its row. *max_attempts* is what holds for tasks that say nothing.
+        Return the columns of the schedule's row. *max_attempts* is the default for tasks that don't set it.
 
-        The *fingerprint* is that of the others, by which workers tell whether a row is what their code says.
+        *fingerprint* is a hash of the other columns, by which workers tell whether a row matches their code.
         """
         columns = {
             "task_path": self.task.module_path,
@@ -246,7 +247,7 @@ class Declared(NamedTuple):
         return {**columns, "fingerprint": blake2b(text.encode(), digest_size=16).hexdigest()}
 
 
-declared: dict[str, Declared] = {}  # by name; of the modules that this process has imported
+declared: dict[str, Declared] = {}  # by name, from the modules that this process has imported
 
 
 def schedule(
@@ -266,23 +267,26 @@ def schedule(
     backend: str | None = None,
 ) -> Callable[[AnyTask], AnyTask]:
     """
-    Have workers enqueue a task by a cron *expression*, or *every* so often. Stands above ``@task``, and may be
-    repeated.
+    Enqueue a task periodically, by a cron *expression* or at the interval *every*. The decorator can be repeated::
 
-    The expression is meant in *timezone*, Django's ``TIME_ZONE`` if none is given. *name* tells schedules apart, and is
-    the task's path unless given. *args* and *kwargs* are for the task; *tick_argument* names one more that gets the
-    moment for which the job runs, as text by ISO 8601.
+        @schedule("30 2 * * *")
+        @task
+        def clean_up() -> None: ...
 
-    *missed*: of ticks at which no worker was there, run the latest, all of the last day, or skip them. Without
-    *overlap* a tick makes no job while that of an earlier one is live.
+    The expression is evaluated in *timezone*, which defaults to ``TIME_ZONE``. *name* identifies the schedule and
+    defaults to the task's path. The task is called with *args* and *kwargs*. *tick_argument* names a further argument,
+    which receives the scheduled time as an ISO 8601 string.
 
-    Raises ``InvalidTask``, where the schedule is defined, for what can never work.
+    *missed* selects which ticks run after no worker was running: the ``"latest"``, ``"all"`` of the last day, or none
+    (``"skip"``). Without *overlap*, a tick is skipped while the job of an earlier tick is live.
+
+    Raise ``InvalidTask`` if the schedule is invalid.
     """
 
     def declare(task: AnyTask) -> AnyTask:
         if not isinstance(task, Task):
             raise InvalidTaskOption(
-                f"@schedule(...) must stand above @task, with parentheses; it was given {task!r:.80}."
+                f"@schedule(...) must be placed above @task, with parentheses; it was given {task!r:.80}."
             )
         routing: dict[str, Any] = {"priority": priority, "queue_name": queue_name, "backend": backend}
         routed = task.using(**{option: value for option, value in routing.items() if value is not None})
@@ -298,7 +302,7 @@ def schedule(
         except (TypeError, ValueError) as error:
             raise InvalidTaskOption(f"The schedule of {task.module_path}: {error}") from error
         known = declared.get(own_name)
-        # A module that is loaded again defines its functions anew.
+        # A reloaded module defines its functions again, which is not a duplicate.
         if known is not None and (known.task.func is task.func or known.task.module_path != task.module_path):
             raise InvalidTaskOption(
                 f"There are two schedules {own_name!r}. Give this one, of {task.module_path}, a name of its own: "
@@ -316,33 +320,33 @@ def stored_call(
     task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], tick_argument: str | None
 ) -> tuple[list[Any], dict[str, Any]]:
     """
-    Return the arguments of a schedule as its row has them; *tick_argument* is added to each job.
+    Return a schedule's arguments as they are stored, without *tick_argument*, which is added to each job.
 
-    Raises ``TypeError`` or ``ValueError`` if *task* cannot be called like this.
+    Raise ``TypeError`` or ``ValueError`` if *task* can't be called with them.
     """
-    moment = {tick_argument: ""} if tick_argument else {}
+    tick = {tick_argument: ""} if tick_argument else {}
     if len(tick_argument or "") > MAX_ARGUMENT_LENGTH:
         raise ValueError(f"The name of an argument may have at most {MAX_ARGUMENT_LENGTH} characters.")
-    if clash := moment.keys() & kwargs.keys():
+    if clash := tick.keys() & kwargs.keys():
         raise ValueError(f"{clash.pop()!r} is given twice: in kwargs, and as the tick's argument.")
-    array, members = serialization.normalize_call(task.func, task.takes_context, args, {**kwargs, **moment})
+    array, members = serialization.normalize_call(task.func, task.takes_context, args, {**kwargs, **tick})
     serialization.dump_arguments(task.func, array, members)  # raises if they are too long
-    return array, {key: value for key, value in members.items() if key not in moment}
+    return array, {key: value for key, value in members.items() if key not in tick}
 
 
 def stored_keys(
     task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], tick_argument: str | None
 ) -> dict[str, Any] | None:
     """
-    Return the keys that *task* gives each job of a schedule, as its row has them; ``None`` if there are none.
+    Return the keys of the schedule's jobs as they are stored, or ``None`` if *task* has none.
 
-    Raises ``ValueError`` if they depend on the tick: workers insert these jobs without the code of the project.
+    Raise ``ValueError`` if they depend on the tick: the scheduler inserts jobs without running the project's code.
     """
     if not getattr(task, "has_keys", False):
         return None
-    moments = (FIRST_TICK.isoformat(), (FIRST_TICK + timedelta(days=400, hours=1)).isoformat())
+    ticks = (FIRST_TICK.isoformat(), (FIRST_TICK + timedelta(days=400, hours=1)).isoformat())
     keys, others = (
-        resolve_keys(task, args, {**kwargs, tick_argument: at} if tick_argument else kwargs) for at in moments
+        resolve_keys(task, args, {**kwargs, tick_argument: at} if tick_argument else kwargs) for at in ticks
     )
     if keys != others:
         raise ValueError(f"a key must be the same for each run, so it cannot be made from {tick_argument!r}.")
@@ -354,7 +358,7 @@ def _timing(expression: str | None, every: timedelta | None, time_zone: str | No
         raise ValueError("give a cron expression, or every=timedelta(...), and not both.")
     if every is None:
         if not isinstance(expression, str):
-            raise TypeError(f"a cron expression is text, not {expression!r:.80}.")
+            raise TypeError(f"a cron expression must be a string, not {expression!r:.80}.")
         return Timing(expression.strip(), None, time_zone or django_timezone.get_default_timezone_name())
     if not isinstance(every, timedelta) or every % timedelta(seconds=1):
         raise TypeError(f"every must be a timedelta of whole seconds, not {every!r:.80}.")
@@ -365,7 +369,7 @@ def _timing(expression: str | None, every: timedelta | None, time_zone: str | No
 
 def _check_name(name: object) -> None:
     if not isinstance(name, str) or not 1 <= len(name) <= MAX_TASK_PATH_LENGTH or storable_text(name) != name:
-        raise ValueError(f"name must be text of 1 to {MAX_TASK_PATH_LENGTH} characters, not {name!r:.80}.")
+        raise ValueError(f"name must be a string of 1 to {MAX_TASK_PATH_LENGTH} characters, not {name!r:.80}.")
 
 
 def _zone(name: str) -> tzinfo:

@@ -1,9 +1,9 @@
 """
-What users write tasks with: ``@task``, the Task that it returns, and the Context that a task may take.
+The ``@task`` decorator, and the `Task`, `JobResult` and `Context` classes.
 
-Our Task is Django's with a few more settings. The decorator returns it whatever backend the task is for, so the same
-code also runs with Django's ImmediateBackend and DummyBackend, and on Django 6.0, whose own decorator takes no other
-keywords.
+These extend the classes of Django's Tasks framework. The decorator returns this `Task` for every backend, so the same
+code also runs with Django's ImmediateBackend and DummyBackend, and on Django 6.0, whose decorator accepts no extra
+options.
 """
 
 from collections.abc import Callable, Coroutine, Iterable, Sequence
@@ -39,46 +39,41 @@ from .core.conf import (
     is_attempt_count,
     is_queue_name,
 )
-from .core.keys import CallKey, compile_key
+from .core.keys import CallKey, IfExists, OnFailure, compile_key
 from .core.keys import problem as problem_of_keys
 
 DEFAULT = "default"
 Key = str | Callable[..., str | None]  # on the decorator
-IfExists = Literal["keep", "replace", "debounce", "error"]
-OnFailure = Literal["continue", "wait"]
 
 P = ParamSpec("P")  # a task's parameters, without its context
 R = TypeVar("R")  # its return value
 
 
 class InvalidTaskOption(InvalidTask, ValueError):
-    """A setting of a task is wrong. Raised where the task is defined, and by ``using()``."""
+    """A task option is invalid. Raised where the task is defined, and by ``using()``."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Task(DjangoTask, Generic[P, R]):
     """
-    A function that can be enqueued.
+    A function that can be enqueued. ``Task[P, R]`` has the parameters *P*, without a context, and returns *R*.
 
-    *max_attempts* and *backoff* are those of the task, or ``None`` for the backend's options. *backoff* is seconds, a
-    ``timedelta``, or a function ``backoff(exception, task_result)``, which returns one of these, or ``None`` for "do
-    not retry". *timeout* is in whole seconds. A task that runs longer is interrupted by `TaskTimeout`, and the attempt
-    counts.
+    *max_attempts* and *backoff* default to the backend's options. *backoff* is a number of seconds, a ``timedelta``, or
+    a function ``backoff(exception, task_result)`` that returns one of these, or ``None`` to stop retrying. A job keeps
+    the *max_attempts* it was enqueued with, but uses the *backoff* of the deployed code. A task that runs longer than
+    *timeout* seconds is interrupted with `TaskTimeout`, and the attempt counts.
 
-    An *atomic* task runs in a transaction on the jobs' database. Its job becomes done in the same transaction, so what
-    the task did there and "done" are committed together, or neither is.
+    An *atomic* task runs in a transaction on the jobs' database. Its writes and the job's completion commit together.
 
-    A job keeps the ``max_attempts`` that it was enqueued with. ``backoff`` is that of the code which runs.
+    While a live job of the task has the *job_key*, `enqueue` doesn't insert another. *if_exists* selects what it does
+    instead: ``"keep"`` the existing job, ``"replace"`` its call, or raise `JobKeyHeld` (``"error"``). ``"debounce"``
+    replaces the call and postpones the job until *delay* after the last call, but no later than *max_delay* after the
+    first. Both are seconds or a ``timedelta``.
 
-    While a live job of the task has the *job_key*, enqueue inserts no other. *if_exists* says what it does then:
-    ``"keep"`` that job as it is, ``"replace"`` its arguments and its time unless it has started, or raise `JobKeyHeld`
-    (``"error"``). ``"debounce"`` replaces them, too, and lets the job run when no call has come for a *delay*, at the
-    latest *max_delay* after the first one. Both are in seconds, or a ``timedelta``.
-
-    Jobs with one *order_key* run one at a time, in order. Of those with one *limit_key*, or of this task if there is
-    none, up to *max_running* run at once, and as many start in any period as the *rate_limit* says: ``"10/s"``. Keys
-    are texts, or a `CallKey` that is worked out for each call. See `keys`. *on_failure* says what follows in an order
-    when a job has failed for good: ``"continue"`` with the next, or ``"wait"`` until somebody requeues or discards it.
+    Jobs with the same *order_key* run one at a time, in order. After a dead letter, the order goes on (*on_failure* is
+    ``"continue"``) or waits until the job is requeued or discarded (``"wait"``). *max_running* and *rate_limit*, such
+    as ``"10/s"``, apply to the jobs with the same *limit_key*, or to all jobs of the task if it has none. A key is a
+    string, or a `CallKey` that is evaluated for each call.
     """
 
     max_attempts: int | None = None
@@ -96,51 +91,52 @@ class Task(DjangoTask, Generic[P, R]):
     max_delay: float | timedelta | None = None
 
     def __post_init__(self) -> None:
-        _check_settings(self)
+        _validate_options(self)
         super().__post_init__()
 
     @property
     def has_keys(self) -> bool:
-        """Whether its jobs may have a key, or should have one."""
-        settings = (self.job_key, self.order_key, self.max_running, self.rate_limit)
-        return self.if_exists != "keep" or any(setting is not None for setting in settings)
+        """Whether any option involves a key or a limit."""
+        options = (self.job_key, self.order_key, self.max_running, self.rate_limit)
+        return self.if_exists != "keep" or any(option is not None for option in options)
 
     @property
     def if_exists_options(self) -> dict[str, Any]:
-        """What happens if a live job has the job key, as a `NewJob` says it."""
+        """The fields of `NewJob` that control what happens when a live job has the job key."""
         if self.delay is None or self.max_delay is None:
             return {"if_exists": self.if_exists}
         return {"if_exists": self.if_exists, "delay": seconds(self.delay), "max_delay": seconds(self.max_delay)}
 
     def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> "JobResult[R]":
         """
-        Insert a job that calls the task with these arguments, in the transaction that is open now, and return its
-        result.
+        Insert a job that calls the task with these arguments, in the current transaction, and return its result.
 
-        If a live job of this task holds the ``job_key``, insert nothing and return the result of that job, whose
-        ``created`` is False. See `JobResult`.
+        If a live job of this task has the ``job_key``, return that job's result, with ``created`` set to False.
 
-        Raises ``TypeError`` or ``ValueError``, before any SQL, for arguments that do not fit the signature or cannot be
-        stored as JSON. The message names the argument.
+        Raise ``TypeError`` or ``ValueError``, before running any SQL, if the arguments don't match the signature or
+        can't be stored as JSON.
         """
-        backend = self._checking_backend(args, kwargs)
+        backend = self._backend_for_call(args, kwargs)
         return backend.enqueue(self, args, kwargs)
 
     async def aenqueue(self, *args: P.args, **kwargs: P.kwargs) -> "JobResult[R]":
         """See enqueue()."""
-        backend = self._checking_backend(args, kwargs)
+        backend = self._backend_for_call(args, kwargs)
         return await backend.aenqueue(self, args, kwargs)
 
     def enqueue_many(
         self, calls: Iterable[Sequence[Any] | dict[str, Any]], *, job_keys: Iterable[str | None] | None = None
     ) -> list[int]:
         """
-        Insert one job for each of *calls* and return their ids, in the same order.
+        Insert one job for each of *calls* and return their ids, in the same order::
 
-        A call is a list or tuple of positional arguments, or a dictionary of keyword arguments. *job_keys* gives each
-        call its key, or ``None``. If a live job or an earlier call has the key already, the id is that of its job. All
-        jobs are inserted or none. Like ``bulk_create()``, it sends no signals. Raises what `enqueue` raises, with the
-        number of the call, and ``NotImplementedError`` if the backend is no PgQueueBackend.
+            resize.enqueue_many([[1], [2], {"image_id": 3}])
+
+        A call is a list or tuple of positional arguments, or a dictionary of keyword arguments. *job_keys* has a key or
+        ``None`` for each call. If a live job or an earlier call already has the key, the id is that job's. Either all
+        jobs are inserted or none. Like ``bulk_create()``, this method sends no signals.
+
+        Raise the errors of `enqueue`, with the index of the call, and ``NotImplementedError`` for other backends.
         """
         backend = self.get_backend()
         if not hasattr(backend, "enqueue_many"):
@@ -167,7 +163,7 @@ class Task(DjangoTask, Generic[P, R]):
 
     def call(self, *args: Any, **kwargs: Any) -> Any:  # type: ignore[misc]  # mypy can't match P.args
         """Call the function now, without a job. If the task takes a context, pass it first."""
-        return super().call(*self._with_our_context(args), **kwargs)
+        return super().call(*self._wrap_context(args), **kwargs)
 
     @overload
     async def acall(self, *args: P.args, **kwargs: P.kwargs) -> R: ...
@@ -176,7 +172,7 @@ class Task(DjangoTask, Generic[P, R]):
     async def acall(self, context: TaskContext, /, *args: P.args, **kwargs: P.kwargs) -> R: ...
 
     async def acall(self, *args: Any, **kwargs: Any) -> Any:  # type: ignore[misc]
-        return await super().acall(*self._with_our_context(args), **kwargs)
+        return await super().acall(*self._wrap_context(args), **kwargs)
 
     def using(
         self,
@@ -193,9 +189,8 @@ class Task(DjangoTask, Generic[P, R]):
         max_delay: float | timedelta | None = None,
     ) -> Self:
         """
-        Return the task with other routing: Django's four settings and the keys, each checked now.
-
-        Here a key is the text itself, and no template.
+        Return a copy of the task with other options, which are validated immediately. Keys are literal strings here,
+        not templates.
         """
         given: dict[str, Any] = {
             "priority": priority,
@@ -214,21 +209,25 @@ class Task(DjangoTask, Generic[P, R]):
     def get_backend(self) -> BaseTaskBackend:
         return task_backends[self.backend]  # Django's own method imports task_backends at each call
 
-    def _checking_backend(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    def _backend_for_call(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         backend = self.get_backend()
         if not getattr(backend, "checks_calls", False):  # Django's backends accept what PgQueueBackend would refuse
             serialization.encode_call(self.func, self.takes_context, args, kwargs)
         return backend
 
-    def _with_our_context(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
+    def _wrap_context(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
         if self.takes_context and args and isinstance(args[0], TaskContext) and not isinstance(args[0], Context):
             return (Context(task_result=args[0].task_result), *args[1:])
         return args
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class JobResult(TaskResult, Generic[R]):  # type: ignore[misc]  # frozen, too, which the stubs do not say
-    """A TaskResult of this backend. *created* is False when enqueue found a live job with the same key."""
+class JobResult(TaskResult, Generic[R]):  # type: ignore[misc]  # the stubs omit frozen=True
+    """
+    The result of a job. *created* is False if ``enqueue()`` found a live job with the same job key.
+
+    Django's other backends return a plain ``TaskResult``, which has no *created*.
+    """
 
     created: bool = True
 
@@ -238,15 +237,15 @@ class JobResult(TaskResult, Generic[R]):  # type: ignore[misc]  # frozen, too, w
         def return_value(self) -> R: ...
 
     def __post_init__(self) -> None:
-        """Leave out the normalizing of arguments that Django does here, because `payload` has done it."""
+        """Skip Django's normalization of the arguments, which `core.serialization` has already done."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
-class Context(TaskContext):  # type: ignore[misc]  # frozen, too, which the stubs do not say
+class Context(TaskContext):  # type: ignore[misc]  # the stubs omit frozen=True
     """
     The first argument of a task with ``takes_context=True``.
 
-    ``task_result`` is the TaskResult of the attempt, ``attempt`` its number, from 1.
+    ``task_result`` is the result of the current attempt, and ``attempt`` is its number, starting at 1.
     """
 
     is_cancelled: Callable[[], bool] = bool
@@ -254,10 +253,10 @@ class Context(TaskContext):  # type: ignore[misc]  # frozen, too, which the stub
     @property
     def cancelled(self) -> bool:
         """
-        Whether the job was cancelled or its claim lost, so that nothing of this attempt is recorded any more.
+        Whether the job was cancelled or its claim was lost, so that the attempt's outcome won't be recorded.
 
-        It is also True when the database has not answered for as long as a lease lasts, because another worker may be
-        running the job by then. A long task should ask now and then, and return. If it does not, it is interrupted five
+        It is also True once the database has been unavailable for the length of a lease, because another worker may be
+        running the job by then. A long task should check this periodically and return. Otherwise it is interrupted five
         seconds after the claim is known to be lost.
         """
         return self.is_cancelled()
@@ -357,11 +356,14 @@ def task(
     max_delay: float | timedelta | None = None,
 ) -> Any:
     """
-    Make a module-level function, sync or async, a task: ``@task`` or ``@task(queue_name="email")``.
+    Turn a module-level function, sync or async, into a `Task`::
 
-    A key is a template of the call's arguments, ``"customer:{customer_id}"``, or a function of these.
+        @task(queue_name="email", max_attempts=3)
+        def send_receipt(order_id: int) -> None: ...
 
-    Raises ``InvalidTask`` for settings that cannot work, where the task is defined.
+    A key is a template of the call's arguments, such as ``"customer:{customer_id}"``, or a function of them.
+
+    Raise ``InvalidTask`` for invalid options.
     """
 
     def decorate(func: Callable[..., Any]) -> Task:
@@ -397,24 +399,25 @@ def task(
 
 
 def rerouted(task: DjangoTask, **changes: Any) -> DjangoTask:
-    """Return *task* with *changes* that are not checked, because the queue of an old row may be gone."""
+    """Return *task* with *changes* applied but not validated, because the queue of an old job may no longer exist."""
     if all(getattr(task, name) == value for name, value in changes.items()):
         return task
-    twin = object.__new__(type(task))
+    copy = object.__new__(type(task))
     for name in task.__dataclass_fields__:
-        object.__setattr__(twin, name, changes[name] if name in changes else getattr(task, name))
-    return twin
+        object.__setattr__(copy, name, changes[name] if name in changes else getattr(task, name))
+    return copy
 
 
-def _check_settings(task: Task) -> None:
+def _validate_options(task: Task) -> None:
     if not callable(task.func) or not hasattr(task.func, "__module__") or not hasattr(task.func, "__qualname__"):
         raise InvalidTaskOption(f"A task must be a function, not {task.func!r}.")
     name = task.func.__qualname__
     if isinstance(task.priority, bool) or not isinstance(task.priority, int):
-        raise InvalidTaskOption(f"{name}: priority must be a whole number from -100 to 100, not {task.priority!r}.")
+        raise InvalidTaskOption(f"{name}: priority must be an integer from -100 to 100, not {task.priority!r}.")
     if not is_queue_name(task.queue_name):
         raise InvalidTaskOption(
-            f"{name}: queue_name must be text of 1 to {MAX_QUEUE_NAME_LENGTH} characters, not {task.queue_name!r:.80}."
+            f"{name}: queue_name must be a string of 1 to {MAX_QUEUE_NAME_LENGTH} characters, "
+            f"not {task.queue_name!r:.80}."
         )
     if len(task.module_path) > MAX_TASK_PATH_LENGTH:
         raise InvalidTaskOption(
@@ -422,28 +425,29 @@ def _check_settings(task: Task) -> None:
         )
     if task.run_after is not None and not isinstance(task.run_after, datetime):
         raise InvalidTaskOption(f"{name}: run_after must be a datetime, not {task.run_after!r}.")
-    if task.run_after is not None and not _is_in_calendar(task.run_after):
+    if task.run_after is not None and not _is_representable(task.run_after):
         raise InvalidTaskOption(
-            f"{name}: run_after must be from {MIN_DATETIME:%Y-%m-%d} to {MAX_DATETIME:%Y-%m-%d} UTC, not {task.run_after!r}."
+            f"{name}: run_after must be from {MIN_DATETIME:%Y-%m-%d} to {MAX_DATETIME:%Y-%m-%d} UTC, "
+            f"not {task.run_after!r}."
         )
     if task.max_attempts is not None and not is_attempt_count(task.max_attempts):
-        raise InvalidTaskOption(
-            f"{name}: max_attempts must be a whole number of at least 1, not {task.max_attempts!r}."
-        )
+        raise InvalidTaskOption(f"{name}: max_attempts must be an integer of at least 1, not {task.max_attempts!r}.")
     if task.backoff is not None and not is_backoff(task.backoff):
         raise InvalidTaskOption(
             f"{name}: backoff must be seconds, a timedelta or a callable that is not async, not {task.backoff!r}."
         )
-    if wrong := problem_of_keys(task):
-        raise InvalidTaskOption(f"{name}: {wrong}.")
+    if problem := problem_of_keys(task):
+        raise InvalidTaskOption(f"{name}: {problem}.")
     if task.timeout is not None and not is_attempt_count(task.timeout):
-        raise InvalidTaskOption(f"{name}: timeout must be whole seconds, at least 1, not {task.timeout!r}.")
+        raise InvalidTaskOption(
+            f"{name}: timeout must be an integer number of seconds, at least 1, not {task.timeout!r}."
+        )
     if not isinstance(task.atomic, bool):
         raise InvalidTaskOption(f"{name}: atomic must be True or False, not {task.atomic!r}.")
     if task.atomic and iscoroutinefunction(task.func):
         raise InvalidTaskOption(f"{name}: an async task cannot be atomic; Django's transactions belong to a thread.")
 
 
-def _is_in_calendar(moment: datetime) -> bool:
-    """Whether *moment* exists in every time zone. Without one it does, since it is always read in the same."""
-    return moment.tzinfo is None or MIN_DATETIME <= moment <= MAX_DATETIME
+def _is_representable(value: datetime) -> bool:
+    """Whether *value* can be converted to every time zone. A naive datetime is never converted."""
+    return value.tzinfo is None or MIN_DATETIME <= value <= MAX_DATETIME

@@ -1,4 +1,4 @@
-"""The page that Prometheus reads: ``path("metrics/", django_pgqueue.views.metrics, {"token": "…"})``."""
+"""The Prometheus endpoint: ``path("metrics/", django_pgqueue.views.metrics, {"token": "…"})``."""
 
 from base64 import b64decode
 
@@ -29,9 +29,10 @@ from .problems import locked_tables
 @sensitive_variables("token")
 def metrics(request: HttpRequest, token: str = "") -> HttpResponse:
     """
-    Return the stats as Prometheus reads them, or 503 while somebody locks the tables.
+    Return the statistics in Prometheus's format, or status 503 while the tables are locked.
 
-    A scraper sends *token*, as a bearer token or as the password of any user. Staff who may view jobs need none.
+    A scraper sends *token* as a bearer token, or as the Basic password of any user. Staff who may view jobs need no
+    token.
     """
     if not (_has_token(request, token) or _may_view(request)):
         return HttpResponse(
@@ -70,5 +71,5 @@ def _has_token(request: HttpRequest, token: str) -> bool:
 
 
 def _may_view(request: HttpRequest) -> bool:
-    user = getattr(request, "user", None)  # there is none without Django's authentication
+    user = getattr(request, "user", None)  # missing without AuthenticationMiddleware
     return user is not None and user.is_active and user.is_staff and user.has_perm("django_pgqueue.view_job")

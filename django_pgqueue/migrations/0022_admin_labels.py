@@ -189,7 +189,11 @@ LABELS = [
         model_name="schedule",
         name="missed",
         field=models.CharField(
-            choices=[("latest", "run the latest"), ("all", "run all of the last day"), ("skip", "skip them")],
+            choices=[
+                ("latest", "run the most recent one"),
+                ("all", "run all from the last 24 hours"),
+                ("skip", "skip them"),
+            ],
             default="latest",
             max_length=16,
             verbose_name="missed runs",
@@ -242,9 +246,9 @@ LABELS = [
         field=models.CharField(
             blank=True,
             choices=[
-                ("overlap", "the job before had not finished"),
-                ("missed", "no worker was there"),
-                ("problem", "there was a problem"),
+                ("overlap", "the previous job had not finished"),
+                ("missed", "no worker was running"),
+                ("problem", "an error occurred"),
             ],
             db_default="",
             max_length=16,

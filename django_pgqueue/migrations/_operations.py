@@ -1,4 +1,4 @@
-"""Operations that several migrations share. Django takes no module for a migration whose name begins like this one."""
+"""Operations that several migrations share. Django's migration loader ignores modules with a leading underscore."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -80,9 +80,9 @@ class RunPostgreSQL(_OnPostgreSQL, migrations.RunSQL):
 
 class AddIndexBeside(_OnPostgreSQL, AddIndexConcurrently):
     """
-    Build an index while others write to the table.
+    Build an index concurrently.
 
-    If that was broken off, PostgreSQL keeps an index that it does not use. So another try deletes it first.
+    An interrupted build leaves an invalid index, so any existing one is dropped first.
     """
 
     def database_forwards(self, app_label, schema_editor, from_state, to_state):
@@ -92,4 +92,4 @@ class AddIndexBeside(_OnPostgreSQL, AddIndexConcurrently):
 
 
 class RemoveIndexBeside(_OnPostgreSQL, RemoveIndexConcurrently):
-    """Delete an index while others write to the table."""
+    """Drop an index concurrently."""

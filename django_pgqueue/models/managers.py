@@ -1,14 +1,7 @@
 """
-The verbs of jobs, each one call, on any database alias and in the caller's transaction.
+The manager and the queryset of jobs. Each method works on any database alias, in the caller's transaction.
 
-    enqueue, enqueue_many       insert
-    claim, settle               take the right to run jobs, and end it
-    renew, recover              keep leases alive, take back jobs whose lease has ended
-    hold, unhold, cancel,
-    start_anyway, requeue,
-    prune                       on the jobs of any queryset
-
-Workers run the same statements on connections of their own. These methods are for projects, tests and the admin.
+Workers run the same statements from `db` on their own connections. These methods are for projects, tests and the admin.
 """
 
 import time
@@ -39,23 +32,22 @@ from django_pgqueue.exceptions import JobBusy, JobKeyHeld
 from . import stats
 from .stats import MAX_HOURS, Stats
 
-BATCH_ROWS = 1_000  # how many jobs a verb changes in one transaction
+BATCH_ROWS = 1_000  # how many jobs an action changes in one transaction
 
-# A requeue takes the keys of its jobs, and waits while another transaction is about to take one of them. If that waits
-# for a key of the requeue in turn, PostgreSQL finds the deadlock after a second and lets the other transaction fail,
-# which may be an enqueue. So a requeue gives up a key after KEY_PATIENCE_MILLISECONDS, and stops looking for the keys
-# in its way after BATCH_PATIENCE_SECONDS.
-KEY_PATIENCE_MILLISECONDS = 20
-BATCH_PATIENCE_SECONDS = 0.5
+# A requeue acquires the job keys of its jobs, and waits if an uncommitted transaction has inserted one of them. If that
+# transaction then waits for a key of the requeue, PostgreSQL may abort it as a deadlock, and it may be an enqueue. So a
+# requeue gives up on a key after KEY_TIMEOUT_MILLISECONDS, and stops isolating such keys after BATCH_TIMEOUT_SECONDS.
+KEY_TIMEOUT_MILLISECONDS = 20
+BATCH_TIMEOUT_SECONDS = 0.5
 
 
 class Changed(NamedTuple):
     """
-    What a verb did, as numbers of jobs. True if it changed any.
+    The result of an action, as numbers of jobs. It is true if any job was changed.
 
-    *busy* jobs were locked by another transaction. Those *skipped* have a status that the verb does not take.
-    *key_held* counts jobs left out of a requeue because a live job has their key. Of the *changed*, a worker was
-    *running* so many: their tasks are being stopped.
+    *busy* jobs were locked by another transaction. *skipped* jobs have a status to which the action doesn't apply.
+    *key_held* jobs weren't requeued because a live job has their key. *running* counts the *changed* jobs whose tasks
+    are being interrupted.
     """
 
     changed: int
@@ -73,7 +65,7 @@ M = TypeVar("M", bound=models.Model)
 
 
 class QueueQuerySet(models.QuerySet[M]):
-    """A queryset of one of our tables. Unless ``using()`` says otherwise, it uses the database that has the jobs."""
+    """A queryset that uses the jobs' database unless ``using()`` selects another."""
 
     @property
     def db(self) -> str:
@@ -83,60 +75,61 @@ class QueueQuerySet(models.QuerySet[M]):
 
 class JobQuerySet(QueueQuerySet[M]):
     """
-    Jobs, with verbs for all of them.
+    Jobs, with bulk actions::
 
-    The verbs work in batches, each in a transaction of its own unless the caller has one open. They wait for nobody:
-    jobs that another transaction has locked are counted as busy. *each_batch* is called in the transaction of each
-    batch with the ids of the jobs that it has changed, so what it writes is committed together with them.
+        Job.objects.filter(task_path="shop.tasks.send_receipt", status="failed").requeue()
+
+    Actions work in batches, each in its own transaction unless the caller has one open. They don't wait for locks: jobs
+    that another transaction has locked are counted as busy. *each_batch* is called in each batch's transaction with the
+    ids of the changed jobs, so that its writes commit together with the change.
     """
 
     def hold(self, each_batch: EachBatch | None = None) -> Changed:
-        """Set the pending and blocked jobs of this queryset aside: they do not run until `unhold`."""
+        """Hold the pending and blocked jobs, so that they don't run until `unhold`."""
         return self._change(actions.HOLD, each_batch)
 
     def start_anyway(self, each_batch: EachBatch | None = None) -> Changed:
-        """Let the blocked jobs of this queryset run now, beside or before those that they wait for."""
+        """Let the blocked jobs run now, regardless of their order or limit."""
         return self._change(actions.START_ANYWAY, each_batch)
 
     def unhold(self, each_batch: EachBatch | None = None) -> Changed:
-        """Put the held jobs of this queryset back, to run when they are due."""
+        """Let the held jobs run again when they are due."""
         return self._change(actions.UNHOLD, each_batch)
 
     def cancel(self, each_batch: EachBatch | None = None) -> Changed:
         """
-        End the waiting jobs of this queryset without running them, and stop the running ones.
+        Cancel the jobs that haven't finished.
 
-        From then on nothing is recorded of a running one. Its worker hears of that at once, or when it next renews the
-        lease, and interrupts the task. What the task has done by then is not undone.
+        The outcome of a running job is no longer recorded. Its worker interrupts the task when it is notified, or at
+        its next heartbeat. What the task has already done isn't undone.
         """
         return self._change(actions.CANCEL, each_batch)
 
     def requeue(self, each_batch: EachBatch | None = None) -> Changed:
         """
-        Give the failed and cancelled jobs of this queryset fresh attempts, available now.
+        Make the failed and cancelled jobs available now, with their attempts reset.
 
-        A job whose key a live job holds is left out. Of several jobs with the same key, only one is requeued: the
-        last with ``if_exists="replace"`` or ``"debounce"``, and otherwise the first. A job whose key another
-        transaction is about to take counts as busy, and sometimes other jobs of its batch do, too.
+        A job is left out if a live job has its job key. Of several jobs with the same key, only one is requeued: the
+        last with ``if_exists="replace"`` or ``"debounce"``, otherwise the first. A job whose key an uncommitted
+        transaction has inserted counts as busy, and so may other jobs of its batch.
         """
         return self._change(actions.REQUEUE, each_batch, self._superseded())
 
     def discard(self, each_batch: EachBatch | None = None) -> Changed:
         """
-        Delete the dead letters of this queryset. *each_batch* is called before the rows are gone.
+        Delete the dead letters. *each_batch* is called before the rows are deleted.
 
-        Raises ``IntegrityError`` if another table refers to one of them.
+        Raise ``IntegrityError`` if another table references one of them.
         """
         return self._change(actions.DISCARD, each_batch)
 
     def prune(self, older_than: float | timedelta, *, statuses: Collection[str] = (Status.DONE,)) -> int:
         """
-        Delete the done jobs of this queryset that finished more than *older_than* ago, and return how many.
+        Delete the jobs that finished more than *older_than* ago, and return their number.
 
-        *older_than* is in seconds, or a ``timedelta``. Failed and cancelled jobs are deleted only if *statuses* has
-        ``failed`` or ``cancelled``; for a status of unfinished jobs it raises ``ValueError``. Works in batches, each in
-        a transaction of its own unless the caller has one open. Jobs that someone else has locked stay, and so do
-        dead letters for which a lane waits (``on_failure="wait"``).
+        *older_than* is in seconds, or a ``timedelta``. *statuses* may add ``failed`` and ``cancelled``; any other
+        status raises ``ValueError``. Locked jobs are kept, and so are dead letters that block an order
+        (``on_failure="wait"``).
         """
         if isinstance(statuses, str) or not set(statuses) <= set(FINISHED):
             raise ValueError(f"Only finished jobs are pruned: {', '.join(FINISHED)}; not {statuses!r}.")
@@ -154,7 +147,7 @@ class JobQuerySet(QueueQuerySet[M]):
         return deleted
 
     def _superseded(self) -> set[int]:
-        """Return the ids of the jobs to requeue whose call a later one of these jobs replaces."""
+        """Return the ids of the jobs whose call is replaced by a later job of this queryset."""
         jobs = self.using(self._write_alias)
         if jobs.query.is_sliced:
             jobs = type(self)(self.model, using=self._write_alias).filter(
@@ -163,7 +156,9 @@ class JobQuerySet(QueueQuerySet[M]):
         keyed = jobs.filter(status__in=actions.REQUEUE.from_statuses, job_key__isnull=False).order_by()
         return actions.superseded(keyed.values_list("pk", "task_path", "job_key", "if_exists"))
 
-    def _change(self, verb: actions.Action, each_batch: EachBatch | None, superseded: Collection[int] = ()) -> Changed:
+    def _change(
+        self, action: actions.Action, each_batch: EachBatch | None, superseded: Collection[int] = ()
+    ) -> Changed:
         using = self._write_alias
         connection = connections[using]
         changed = busy = key_held = total = running = 0
@@ -172,16 +167,16 @@ class JobQuerySet(QueueQuerySet[M]):
             total += len(batch)
             key_held += len(batch) - len(ids)
             with transaction.atomic(using=using, savepoint=False):
-                until = time.monotonic() + BATCH_PATIENCE_SECONDS
-                done = _change_some(verb, using, ids, until) if _may_write(using) else {}
+                until = time.monotonic() + BATCH_TIMEOUT_SECONDS
+                done = _change_some(action, using, ids, until) if _may_write(using) else {}
                 if left := [job_id for job_id in ids if job_id not in done]:
-                    more_busy, more_held = actions.count_unchanged(connection, left, verb.from_statuses)
+                    more_busy, more_held = actions.count_unchanged(connection, left, action.from_statuses)
                     busy += more_busy
                     key_held += more_held
                 if each_batch is not None and done:
                     each_batch(set(done))
-                if verb.deletes and done:
-                    maintenance.delete_finished(connection, list(done), verb.from_statuses, 0)
+                if action.deletes and done:
+                    maintenance.delete_finished(connection, list(done), action.from_statuses, 0)
             changed += len(done)
             running += sum(done.values())
         return Changed(changed, busy, total - changed - busy - key_held, key_held, running)
@@ -193,9 +188,9 @@ class JobQuerySet(QueueQuerySet[M]):
 
     def _batches_of_ids(self, **conditions: Any) -> Iterable[list[int]]:
         """
-        Yield the ids of this queryset in ascending batches, each read when the one before is done.
+        Yield the ids of this queryset in ascending batches, reading each batch lazily.
 
-        Only those that meet *conditions*, unless it is a slice, which Django cannot filter.
+        *conditions* filter the jobs, unless the queryset is sliced, because Django can't filter a slice.
         """
         if self.query.is_sliced:
             yield from _chunks(sorted(set(self.values_list("pk", flat=True))))
@@ -218,18 +213,18 @@ else:
 
 class JobManager(_JobManagerBase[M]):
     """
-    The queue.
+    ``Job.objects``: the queue operations, and the actions of `JobQuerySet`.
 
-    Its database is the one given to ``using()``, else that of the first PgQueueBackend in TASKS, else what the router
-    says for writing.
+    It uses the database given to ``using()``, otherwise that of the first PgQueueBackend in TASKS, otherwise the
+    router's database for writes.
     """
 
     def enqueue(self, job: enqueueing.NewJob, notify: Notify = "asleep") -> enqueueing.Inserted:
         """
-        Insert *job* as pending, in the caller's transaction. `Task.enqueue` does this after checking the call.
+        Insert *job* in the caller's transaction. `Task.enqueue` does this after validating the call.
 
-        If a live job of its task holds its key, insert nothing and return that job. If another transaction is about to
-        take the key, wait for it; above Read Committed that may raise ``OperationalError`` (40001).
+        If a live job of the task has the job key, insert nothing and return that job. If an uncommitted transaction has
+        inserted the key, wait for it; above Read Committed, that may raise ``OperationalError`` (40001).
         """
         return enqueueing.insert_job(self._connection, job, notify)
 
@@ -241,10 +236,10 @@ class JobManager(_JobManagerBase[M]):
         notify: Notify = "asleep",
     ) -> list[int]:
         """
-        Insert a job like *template* for each (args, kwargs) of *calls*, all or none; return their ids.
+        Insert a job like *template* for each (args, kwargs) of *calls*, atomically, and return their ids.
 
-        *keys* has the keys of each call, or is empty. If a live job or an earlier call has the job key already, the id
-        is that of its job.
+        *keys* has the keys of each call, or is empty. If a live job or an earlier call already has a job key, the id is
+        that job's.
         """
         with transaction.atomic(using=self._alias, savepoint=False):
             if not any(each.job_key for each in keys):
@@ -262,22 +257,29 @@ class JobManager(_JobManagerBase[M]):
                 held = enqueueing.insert_jobs_with_keys(self._connection, template, calls, notify)
                 if held is not None:
                     return held
-                transaction.set_rollback(True, using=self._alias)  # to the savepoint, which lets go of all keys
+                transaction.set_rollback(True, using=self._alias)  # to the savepoint, which releases all keys
 
     def claim(
         self, owner: str, limit: int = 1, *, queue_names: Sequence[str] | None = None, lease_seconds: float = 60
     ) -> list[claiming.ClaimedJob]:
         """
-        Claim up to *limit* due jobs, of all queues or of *queue_names*, for *owner*.
+        Claim up to *limit* due jobs for *owner*, from all queues or from *queue_names*::
 
-        Jobs of a higher priority come first, then those that have been available for longer. If the list is empty,
-        there may still be jobs that are not due, or locked by others. Outside a transaction the claim is committed at
-        once. Above Read Committed, two claims at the same time may raise ``OperationalError`` (40001).
+            for job in Job.objects.claim("importer:1", limit=10):
+                ...
+
+        The jobs are selected with ``FOR UPDATE SKIP LOCKED``, so concurrent claims neither wait for each other nor
+        return the same job; the statement is in `db.claim`. Each job becomes running, with a lease of *lease_seconds*.
+
+        Jobs with a higher priority come first, then those that have been available longer. An empty list doesn't rule
+        out jobs that are scheduled or locked. Outside a transaction, the claim commits immediately. Above Read
+        Committed, concurrent claims may raise ``OperationalError`` (40001).
         """
+        # Jobs with an order or a limit have to be admitted before they can be claimed.
         with self._transaction() as connection:
             offers.accept(connection, limit, queue_names, older_than=0)
         while True:
-            with self._transaction() as connection:  # one for each batch of checks, which lock their lanes
+            with self._transaction() as connection:  # one per batch, because checks lock their groups
                 if admission.admit(connection).next_check_in > 0:
                     return claiming.scan_and_claim(connection, queue_names, owner, limit, lease_seconds)
 
@@ -293,9 +295,9 @@ class JobManager(_JobManagerBase[M]):
 
     def settle(self, outcomes: Sequence[Outcome]) -> FinalizeResult:
         """
-        Write how claims have ended. An error leaves the caller's transaction usable.
+        Finalize claims with their *outcomes*. An error leaves the caller's transaction usable.
 
-        Jobs whose outcomes the returned `FinalizeResult` lists as lost were not changed: the claims no longer held.
+        Outcomes that the result lists as lost weren't written, because their claims were no longer held.
         """
         try:
             with self._atomic():
@@ -307,24 +309,22 @@ class JobManager(_JobManagerBase[M]):
 
     def renew(self, claims: Sequence[Claim], lease_seconds: float = 60) -> set[int]:
         """
-        Let the leases of *claims* end *lease_seconds* from now, by the database's clock.
+        Extend the leases of *claims* to *lease_seconds* from now, by the database's clock.
 
-        Return the ids of the jobs that were renewed. The claims of the others no longer hold, or their rows are locked
-        at this moment, and the lease stays as it was.
+        Return the ids of the renewed jobs. The other claims are no longer held, or their rows are locked.
         """
         return leases.renew(self._connection, claims, lease_seconds)
 
     def release(self, claims: Sequence[Claim]) -> FinalizeResult:
-        """Give *claims* back whose tasks have not started. The jobs are pending again, with their attempts refunded."""
+        """Release *claims* whose tasks haven't started. The jobs become pending, and their attempts are refunded."""
         return self.settle([Released(claim) for claim in claims])
 
     def recover(self, limit: int = 500) -> list[leases.Recovered]:
         """
-        Take back up to *limit* running jobs whose lease has ended, by the database's clock.
+        Recover up to *limit* running jobs whose lease has expired, and return the id and new status of each.
 
-        Each becomes pending again, after the default backoff, or failed if it has no attempts left. The attempt counts
-        and is recorded as lost. If the lease is renewed meanwhile, the job is left alone. Return the id and the new
-        status of each job.
+        The attempt counts and is recorded as lost. The job becomes pending after the default backoff, or failed if it
+        has no attempts left. A job whose lease is renewed in the meantime is left alone.
         """
         with self._atomic():
             jobs = leases.lock_expired(self._connection, limit)
@@ -332,46 +332,45 @@ class JobManager(_JobManagerBase[M]):
 
     def stats(self, hours: int = 1) -> Stats:
         """
-        Return what is in the queues now, and what has ended in the last *hours*, from 1 to 672: see `Stats`.
+        Return the current state of the queues, and the statistics of the last *hours*, from 1 to 672.
 
-        A few statements, each fast whatever the size of the table. Nothing is locked.
+        This takes no locks, and its cost doesn't depend on the size of the table.
         """
         if not 1 <= hours <= MAX_HOURS:
-            raise ValueError(f"Figures are kept for {MAX_HOURS} hours: ask for 1 to {MAX_HOURS}, not {hours!r}.")
+            raise ValueError(f"Statistics are kept for {MAX_HOURS} hours: ask for 1 to {MAX_HOURS}, not {hours!r}.")
         with self._transaction() as connection:
             return stats.read(connection, hours, self._queue_names())
 
     def counted_today(self) -> TaskCounters:
-        """Return what workers have counted since midnight, UTC, by the database's clock."""
+        """Return the workers' counters since midnight UTC, by the database's clock."""
         return stats.counted_today(self._connection)
 
     def _queue_names(self) -> set[str]:
         """Return the queues that TASKS names for this database."""
         return {name for backend in _our_backends() if backend.uses_database(self._alias) for name in backend.queues}
 
-    def change_one(self, verb: actions.Action, job_id: int) -> Changed:
+    def change_one(self, action: actions.Action, job_id: int) -> Changed:
         """
-        Do *verb* to one job. It is skipped if the verb does not take its status.
+        Apply *action* to one job. The job is skipped if the action doesn't apply to its status.
 
-        Raises `JobBusy` at once if another transaction has locked the row, or after half a second if one has locked the
-        table. Raises `JobKeyHeld` if a live job has the key of a job to be requeued. The caller's transaction stays
-        usable.
+        Raise `JobBusy` immediately if the row is locked, or after half a second if the table is. Raise `JobKeyHeld` if
+        a live job has the key of a job to be requeued. The caller's transaction stays usable.
         """
         try:
             # The row is locked with NOWAIT, but that would still wait for a table that is locked, as by a migration.
             with self._atomic(), bounded_waits(self._connection):
-                if actions.lock_one(self._connection, job_id) not in verb.from_statuses:
+                if actions.lock_one(self._connection, job_id) not in action.from_statuses:
                     return Changed(changed=0, busy=0, skipped=1)
-                if done := verb.change(self._connection, [job_id]):
-                    if verb.deletes:
-                        maintenance.delete_finished(self._connection, [job_id], verb.from_statuses, 0)
+                if done := action.change(self._connection, [job_id]):
+                    if action.deletes:
+                        maintenance.delete_finished(self._connection, [job_id], action.from_statuses, 0)
                     return Changed(changed=1, busy=0, skipped=0, running=sum(done.values()))
         except OperationalError as error:
-            if _is_in_the_way(error):
-                raise JobBusy(f"Job {job_id} is locked by another transaction at this moment. Try again.") from error
+            if _is_conflict(error):
+                raise JobBusy(f"Job {job_id} is locked by another transaction. Try again.") from error
             raise
         except IntegrityError:
-            if verb.deletes:  # another table refers to the job
+            if action.deletes:  # another table refers to the job
                 raise
             # Another transaction took the key in the meantime.
         raise JobKeyHeld(f"Job {job_id} cannot be requeued while another job has its key.")
@@ -399,7 +398,7 @@ def _our_backends() -> Iterator[Any]:
 
 
 def jobs_database(job_class: type[models.Model]) -> str:
-    """Return the alias of the database to which jobs are written if nobody has named another."""
+    """Return the alias of the default database for writing jobs."""
     return database_option() or router.db_for_write(job_class)
 
 
@@ -414,9 +413,9 @@ def database_of(row: models.Model) -> str:
 
 def _may_write(using: str) -> bool:
     """
-    Whether rows of the jobs' table can be changed at this moment.
+    Whether the jobs table can be written now.
 
-    They cannot while an index is built, for example. Then it would take very long to try each job.
+    It can't while an index is being built, for example, and trying each job would take very long.
     """
     try:
         with transaction.atomic(using=using), bounded_waits(connections[using]):
@@ -428,27 +427,26 @@ def _may_write(using: str) -> bool:
     return True
 
 
-def _change_some(verb: actions.Action, using: str, ids: Sequence[int], until: float) -> actions.ChangedJobs:
+def _change_some(action: actions.Action, using: str, ids: Sequence[int], until: float) -> actions.ChangedJobs:
     """
-    Do *verb* to the jobs with *ids*. If another transaction is about to take a key of theirs, leave that job out.
+    Apply *action* to the jobs with *ids*, leaving out those whose job key an uncommitted transaction has inserted.
 
-    Such a job is found by halving *ids*. After the monotonic moment *until* they are halved no more, and the other jobs
-    of that part are left out, too.
+    Such jobs are found by bisection. After the monotonic time *until*, a part that fails is left out as a whole.
     """
     try:
-        with transaction.atomic(using=using), bounded_waits(connections[using], KEY_PATIENCE_MILLISECONDS):
-            return verb.change(connections[using], ids)
+        with transaction.atomic(using=using), bounded_waits(connections[using], KEY_TIMEOUT_MILLISECONDS):
+            return action.change(connections[using], ids)
     except (IntegrityError, OperationalError) as error:
-        if isinstance(error, OperationalError) and not _is_in_the_way(error):
+        if isinstance(error, OperationalError) and not _is_conflict(error):
             raise
         if len(ids) == 1 or time.monotonic() > until:
             return {}
     half = len(ids) // 2
-    return _change_some(verb, using, ids[:half], until) | _change_some(verb, using, ids[half:], until)
+    return _change_some(action, using, ids[:half], until) | _change_some(action, using, ids[half:], until)
 
 
-def _is_in_the_way(error: OperationalError) -> bool:
-    """Whether *error* comes from someone else's lock or, above Read Committed, from someone else's change."""
+def _is_conflict(error: OperationalError) -> bool:
+    """Whether *error* is a lock conflict or, above Read Committed, a serialization failure."""
     return is_lock_conflict(error) or sqlstate_of(error) == "40001"
 
 

@@ -327,7 +327,7 @@ def test_a_question_about_an_unknown_id_leaves_the_transaction_intact(db):
 def test_the_result_of_another_task_is_a_mismatch(db):
     result = tasks.add.enqueue(1, 2)
 
-    with pytest.raises(TaskResultMismatch, match=r"tests\.app\.tasks\.add"):
+    with pytest.raises(TaskResultMismatch, match=r"tests\.support\.app\.tasks\.add"):
         tasks.echo.get_result(result.id)
     with pytest.raises(TaskResultMismatch):
         async_to_sync(tasks.echo.aget_result)(result.id)

@@ -38,7 +38,7 @@ def test_a_wrong_option_is_found(settings):
 
     assert messages == [
         "TASKS['second']['OPTIONS']: Unknown option 'LEASE_SECOND'. Did you mean 'LEASE_SECONDS'?",
-        "TASKS['second']['OPTIONS']: 'MAX_ATTEMPTS' must be a whole number of at least 1, not 0.",
+        "TASKS['second']['OPTIONS']: 'MAX_ATTEMPTS' must be an integer of at least 1, not 0.",
     ]
 
 
@@ -62,7 +62,7 @@ def test_a_queue_name_that_cannot_be_stored_is_found(settings, name):
     messages = found()
 
     assert set(messages) == {"E002"}
-    assert messages["E002"].msg == f"TASKS['default']['QUEUES']: {name!r:.80} cannot be a queue's name."
+    assert messages["E002"].msg == f"TASKS['default']['QUEUES']: {name!r:.80} is not a valid queue name."
     assert "1 to 128 characters" in messages["E002"].hint
 
 
@@ -253,7 +253,7 @@ def test_another_apps_runworker_is_warned_of(other_app_with_runworker, settings)
     messages = found()
 
     assert set(messages) == {"W002"}
-    assert messages["W002"].msg == "The command 'runworker' is the one of 'impostor'."
+    assert messages["W002"].msg == "The 'runworker' command is overridden by 'impostor'."
     assert "pgqueue_worker" in messages["W002"].hint
 
 

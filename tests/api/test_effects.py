@@ -155,7 +155,7 @@ def test_what_the_next_attempt_does_when_the_call_raised():
         "fail": (Failed, 1, "failed", 2, "unknown"),
     }
     assert (
-        "Nobody knows whether the effect 'hold' has happened: TimeoutError: no answer"
+        "It is unknown whether the effect 'hold' happened: TimeoutError: no answer"
         in Job.objects.get(status="held").last_error
     )
 
@@ -206,7 +206,7 @@ def test_the_process_died_in_between():
     Job.objects.filter(pk=job_id).update(claim_version=2)
 
     assert not statements.find(connection, "charge").is_in_progress
-    with pytest.raises(Fail, match="Nobody knows"):
+    with pytest.raises(Fail, match="It is unknown"):
         once("charge", Gateway().charge, unknown="fail")
 
 
@@ -270,7 +270,7 @@ def test_a_value_is_returned_even_if_it_cannot_be_recorded(monkeypatch, caplog):
     assert once("charge", Gateway().charge)["id"] == 1
 
     assert recorded() == "begun"
-    assert "could not be recorded how the effect 'charge' has ended" in caplog.text
+    assert "Could not record the outcome of effect 'charge'" in caplog.text
 
 
 # ---- two that meet

@@ -123,8 +123,8 @@ def test_an_enqueue_may_be_refused_while_a_live_job_has_the_key():
         "unknown": ({"if_exists": "ignore"}, "if_exists must be 'keep', 'replace', 'debounce', 'error', not 'ignore'"),
         "no delay": ({"if_exists": "debounce"}, "needs a delay and a max_delay, such as delay=30"),
         "no longest": ({"if_exists": "debounce", "delay": 30}, "needs a delay and a max_delay"),
-        "only a delay": ({"delay": 30}, "delay and max_delay are for if_exists='debounce'"),
-        "shorter": ({"if_exists": "debounce", "delay": 30, "max_delay": 10}, "max_delay no less than it"),
+        "only a delay": ({"delay": 30}, "delay and max_delay require if_exists='debounce'"),
+        "shorter": ({"if_exists": "debounce", "delay": 30, "max_delay": 10}, "no greater than max_delay"),
         "no time": ({"if_exists": "debounce", "delay": "30s", "max_delay": 60}, "must be seconds or a timedelta"),
     }.values(),
 )
@@ -134,7 +134,7 @@ def test_what_cannot_work_is_refused_where_it_is_written(settings, message):
 
 
 def test_a_debounced_task_takes_no_other_time():
-    with pytest.raises(InvalidTask, match="takes no run_after"):
+    with pytest.raises(InvalidTask, match="cannot be combined with run_after"):
         update_search.using(run_after=timezone.now())
 
 

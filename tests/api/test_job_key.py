@@ -115,7 +115,7 @@ class TestOneKey:
 
     @pytest.mark.parametrize("key", ["", "x" * 256, "a\x00b", "\ud800", 5, b"key"])
     def test_a_key_that_cannot_be_stored_is_refused_before_any_sql(self, key):
-        with pytest.raises(InvalidTask, match="job_key must be text"):
+        with pytest.raises(InvalidTask, match="job_key must be a string"):
             nothing.using(job_key=key)
 
     def test_a_savepoint_that_is_rolled_back_gives_the_key_back(self):
@@ -166,9 +166,9 @@ class TestManyKeys:
         with django_assert_num_queries(0):
             with pytest.raises(ValueError, match="2 calls and 1 job_keys"):
                 nothing.enqueue_many([[], []], job_keys=["k"])
-            with pytest.raises(ValueError, match="Key 1 must be text"):
+            with pytest.raises(ValueError, match="Key 1 must be a string"):
                 nothing.enqueue_many([[], []], job_keys=["k", ""])
-            with pytest.raises(ValueError, match="pass job_keys"):
+            with pytest.raises(ValueError, match="Pass job_keys"):
                 nothing.using(job_key="k").enqueue_many([[], []])
 
 

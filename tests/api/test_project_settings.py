@@ -26,7 +26,7 @@ def test_rows_that_were_read_from_a_replica_act_on_the_primary(transactional_db,
     enqueue()
     make_schedule()
     settings.DATABASE_ROUTERS = [ReplicaRouter()]
-    monkeypatch.setattr(models, "request_stack", lambda connection, job_id: connection.alias)
+    monkeypatch.setattr(models.jobs, "request_stack", lambda connection, job_id: connection.alias)
 
     with database_alias("replica", options="-c default_transaction_read_only=on"):
         assert Job.objects.get().stack() == connection.alias

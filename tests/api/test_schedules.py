@@ -116,7 +116,7 @@ UNREADABLE = ["61 * * * *", "*/0 * * * *", "10-5 * * * *", "* * * *", "0 * * * *
 
 @pytest.mark.parametrize("expression", IMPOSSIBLE + UNREADABLE)
 def test_what_cannot_be_is_refused_where_it_is_defined(expression):
-    with pytest.raises(InvalidTask, match=r"The schedule of tests\.app\.tasks\.nothing"):
+    with pytest.raises(InvalidTask, match=r"The schedule of tests\.support\.app\.tasks\.nothing"):
         schedule(expression)(nothing)
 
     assert nothing.module_path not in declared
@@ -260,7 +260,7 @@ def test_several_may_be_stacked_if_they_have_names():
 def test_a_second_one_without_a_name_breaks_the_import():
     schedule("@daily")(nothing)
 
-    with pytest.raises(InvalidTask, match=r"two schedules 'tests\.app\.tasks\.nothing'.*name=\.\.\."):
+    with pytest.raises(InvalidTask, match=r"two schedules 'tests\.support\.app\.tasks\.nothing'.*name=\.\.\."):
         schedule("@hourly")(nothing)
 
 
@@ -295,13 +295,13 @@ def test_a_task_of_django_own_decorator_can_be_scheduled():
 @pytest.mark.parametrize(
     ("options", "sentence"),
     [
-        ({"args": [1]}, "add() cannot be called like this"),
+        ({"args": [1]}, "add() cannot be called with these arguments"),
         ({"args": [1, object()]}, "cannot be stored as JSON"),
         ({"args": [1], "kwargs": {"b": 2}, "tick_argument": "b"}, "'b' is given twice"),
-        ({"args": [1, 2], "tick_argument": "day"}, "add() cannot be called like this"),
+        ({"args": [1, 2], "tick_argument": "day"}, "add() cannot be called with these arguments"),
         ({"args": [1, 2], "timezone": "Mars/Base"}, "There is no time zone 'Mars/Base'"),
         ({"args": [1, 2], "missed": "never"}, "missed must be"),
-        ({"args": [1, 2], "name": ""}, "name must be text"),
+        ({"args": [1, 2], "name": ""}, "name must be a string"),
         ({"args": [1, 2], "every": timedelta(minutes=1)}, "and not both"),
         ({"args": [1, 2], "queue_name": "unheard-of"}, "has no 'unheard-of'"),
     ],
@@ -322,7 +322,7 @@ def test_an_interval_is_whole_seconds_of_a_year_at_most(every):
 
 
 def test_below_the_task_it_says_where_it_belongs():
-    with pytest.raises(InvalidTask, match="must stand above @task"):
+    with pytest.raises(InvalidTask, match="must be placed above @task"):
         schedule("@daily")(nothing.func)
     with pytest.raises(InvalidTask, match="with parentheses"):
         schedule(nothing)(nothing.func)

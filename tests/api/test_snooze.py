@@ -67,4 +67,4 @@ def test_a_delay_that_is_none_is_said_in_the_log_and_costs_nothing(delay, caplog
     run_jobs()
 
     assert row(job_id, "status", "attempts") == ("pending", 0)
-    assert "The default applies" in caplog.text
+    assert "Using the default delay" in caplog.text

@@ -179,7 +179,7 @@ def test_a_task_whose_path_names_another_one_by_now_is_refused_at_enqueue(db):
 
     impostor.__module__, impostor.__qualname__ = tasks.add.func.__module__, tasks.add.func.__qualname__
 
-    with pytest.raises(InvalidTask, match=r"'tests\.app\.tasks\.add' is another task by now"):
+    with pytest.raises(InvalidTask, match=r"'tests\.support\.app\.tasks\.add' now refers to a different task"):
         task(impostor).enqueue(1, 2)
 
     assert not Job.objects.exists()
@@ -335,7 +335,7 @@ def test_every_backend_refuses_what_production_would_refuse(db, backend, value, 
 def test_every_backend_refuses_it_when_awaited(backend):
     confirm_order = tasks.confirm_order.using(backend=backend)
 
-    with pytest.raises(TypeError, match=r"^Argument 'number' of confirm_order\(\) holds a set"):
+    with pytest.raises(TypeError, match=r"^Argument 'number' of confirm_order\(\) contains a set"):
         async_to_sync(confirm_order.aenqueue)({1})
 
 

@@ -1,4 +1,4 @@
-"""A project moves from django-tasks-db by its settings alone: docs/from-django-tasks-db.md, run on a sample project."""
+"""A project moves from django-tasks-db by its settings alone: docs/howto/from-django-tasks-db.md, run on a sample project."""
 
 import ast
 import json
@@ -11,7 +11,7 @@ import pytest
 from tests.support.documents import ROOT, blocks, column
 from tests.support.projects import Project, new_database
 
-GUIDE = ROOT / "docs" / "from-django-tasks-db.md"
+GUIDE = ROOT / "docs" / "howto" / "from-django-tasks-db.md"
 SAMPLE = ROOT / "tests" / "integrations" / "dropin"
 OLD_WORKER = "db_worker --batch --no-startup-delay --no-reload --queue-name *"
 OUR_WORKER = "runworker --burst --concurrency 1"
@@ -42,7 +42,7 @@ def sample(settings, database):
 
 
 def observe(settings, worker=None):
-    """What the sample project sees of its tasks, run by *worker* for both backends; see tests/integrations/dropin/scenario.py."""
+    """What the sample project sees of its tasks, run by *worker* for both backends; see dropin/scenario.py."""
     workers = [worker, f"{worker} --backend reports"] if worker else []
     with new_database(settings) as database:
         project = sample(settings, database)

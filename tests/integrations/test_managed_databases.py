@@ -79,7 +79,7 @@ class TestRights:
             worker = start_worker("--burst", DATABASE_URL=worker_role.url)
             assert worker.wait() == 0
 
-            assert "lacks a right" not in worker.log and "permission denied" not in worker.log
+            assert "is missing a privilege" not in worker.log and "permission denied" not in worker.log
             call_command("pgqueue", "requeue", failed.id)
             call_command("pgqueue", "list")
             call_command("pgqueue", "show", failed.id)
@@ -99,7 +99,9 @@ class TestRights:
 
         worker = start_worker(DATABASE_URL=worker_role.url)
 
-        worker.wait_for_log(rf"lacks a right \(permission denied for table {table}\b.*needs SELECT, INSERT, UPDATE and")
+        worker.wait_for_log(
+            rf"is missing a privilege \(permission denied for table {table}\b.*needs SELECT, INSERT, UPDATE and"
+        )
 
 
 class TestSessions:
@@ -241,7 +243,7 @@ class TestThroughPgBouncer:
                 watchdog = Watchdog([session])
                 watchdog.start()
                 try:
-                    with pytest.raises(psycopg.OperationalError, match="its pool may be used up"):
+                    with pytest.raises(psycopg.OperationalError, match="its pool may be exhausted"):
                         sql(session.connection, "SELECT 1")
                 finally:
                     watchdog.stop()

@@ -1,4 +1,4 @@
-"""django-tenants, as it is on PyPI, with jobs in the public schema; its project is in tests/integrations/tenant_site/."""
+"""django-tenants from PyPI, with jobs in the public schema. The project is in tenant_site/."""
 
 import json
 import shutil

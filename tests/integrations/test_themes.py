@@ -1,4 +1,4 @@
-"""Themes of the admin, as they are on PyPI: every verb can be clicked. Their site is in tests/integrations/theme_site/."""
+"""Admin themes from PyPI: every action can be clicked. The project is in theme_site/."""
 
 import json
 

@@ -1,4 +1,4 @@
-"""Wagtail, as it is on PyPI, with our backend: nothing but our app is added to its site in tests/integrations/wagtail_site/."""
+"""Wagtail from PyPI with this backend. Only the app is added to the project in wagtail_site/."""
 
 import json
 

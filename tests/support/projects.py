@@ -1,7 +1,7 @@
 """
 Projects of other people: a directory of their own, a database of their own, commands as they type them.
 
-The one of docs/quickstart.md is made from that page: every command is run, every file written.
+The one of docs/tutorial.md is made from that page: every command is run, every file written.
 """
 
 import os
@@ -100,11 +100,11 @@ assert not is_incomplete
 
 
 def follow_quickstart(directory: Path, programs: Path = Path(sys.executable).parent, **environment: str) -> Project:
-    """Do all that docs/quickstart.md says, in *directory*; return the project."""
+    """Do all that docs/tutorial.md says, in *directory*; return the project."""
     with new_database("quickstart") as (name, server):
         settings = {"DJANGO_SETTINGS_MODULE": "mysite.settings"}
         project = Project(directory, {**server, **settings, **environment}, programs)
-        for block in blocks(ROOT / "docs" / "quickstart.md", "sh", "python"):
+        for block in blocks(ROOT / "docs" / "tutorial.md", "sh", "python"):
             _follow(block, project, name)
         return project
 
