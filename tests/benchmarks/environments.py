@@ -13,6 +13,8 @@ import venv
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from tests.support.releases import extract_package
+
 ROOT = Path(__file__).resolve().parent.parent.parent
 
 
@@ -47,9 +49,7 @@ def package_at(revision: str) -> tuple[str, Path]:
     commit = _run("git", "-C", ROOT, "rev-parse", "--short", f"{revision}^{{commit}}").strip()
 
     def install(folder: Path) -> None:
-        folder.mkdir()
-        _run("git", "-C", ROOT, "archive", "--output", folder / "package.zip", commit, "django_pgqueue")
-        shutil.unpack_archive(folder / "package.zip", folder)
+        extract_package(commit, folder)
 
     return commit, _folder(commit, [commit], install)
 

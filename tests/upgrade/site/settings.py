@@ -1,4 +1,4 @@
-"""A project that gets a newer package while its worker runs: `tests/upgrade/test_upgrade.py`."""
+"""A project that is run with a released package and then with the current one."""
 
 import os
 
@@ -20,3 +20,6 @@ TASKS = {
     }
 }
 USE_TZ = True
+if "BROKER_URL" in os.environ:
+    TASKS["default"]["OPTIONS"]["BROKER_URL"] = os.environ["BROKER_URL"]
+    TASKS["default"]["QUEUES"] = ["default", "messages"]

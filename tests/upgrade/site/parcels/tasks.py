@@ -1,11 +1,34 @@
 import os
+import time
 from pathlib import Path
 
+import django_pgqueue
 from django_pgqueue import task
 
 
 @task
 def deliver(door):
-    """Say that this process is at the *door*, a named pipe, and wait there until somebody opens."""
+    """Signal that this process is at the *door*, a named pipe, and wait until the test opens it."""
     Path(f"{door}-{os.getpid()}").touch()
     Path(door).read_text()
+
+
+@task(max_attempts=1)
+def weigh(parcels):
+    return 10 / parcels
+
+
+@task(max_attempts=1, timeout=1)
+def lose(how):
+    """Fail in one of the ways for which the package records an exception class of its own."""
+    while how == "timeout":
+        time.sleep(0.05)
+    if how == "crash":
+        os._exit(1)
+    elif how == "result":
+        return object()
+    raise getattr(django_pgqueue, how)
+
+
+if hasattr(django_pgqueue, "schedule"):  # not in 0.1.0
+    weigh = django_pgqueue.schedule("@yearly", args=[2])(weigh)

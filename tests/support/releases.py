@@ -1,0 +1,18 @@
+"""The released versions of the package, read from the git history."""
+
+import io
+import subprocess
+import zipfile
+
+from .documents import ROOT
+
+RELEASES = {"0.1.0": "00da703", "0.2.0": "3e62394"}
+
+
+def extract_package(revision, folder):
+    """Write the package ``django_pgqueue`` of a git *revision* into *folder*."""
+    command = ["git", "-C", ROOT, "archive", "--format=zip", revision, "django_pgqueue"]
+    archive = subprocess.run(command, capture_output=True)
+    if archive.returncode:
+        raise RuntimeError(f"Cannot read {revision} from the git history: {archive.stderr.decode().strip()}")
+    zipfile.ZipFile(io.BytesIO(archive.stdout)).extractall(folder)
