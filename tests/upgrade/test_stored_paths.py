@@ -11,23 +11,21 @@ pytestmark = pytest.mark.history
 WRITE = """
 from parcels.tasks import lose
 
-for how in ("timeout", "crash", "result", "Fail", "Retry"):
+for how in ("timeout", "crash", "result", "option", "unknown", "Fail", "Retry"):
     lose.enqueue(how)
 """
 PUBLISH = "from django_pgqueue import publish; publish('parcel.lost', {'id': 1})"
 READ = """
 import json
 from django_pgqueue import registry
-from django_pgqueue.models import Job, JobAttempt, Schedule
-from django.utils.module_loading import import_string
+from django_pgqueue.models import Job, Schedule
 from parcels.tasks import lose
 
-paths = {row.task_path for row in (*Job.objects.exclude(task_path__endswith=".removed"), *Schedule.objects.all())}
+paths = {row.task_path for row in (*Job.objects.all(), *Schedule.objects.all())}
 results = [lose.get_result(job.pk) for job in Job.objects.filter(task_path=lose.module_path)]
 print(json.dumps({
     "tasks": sorted(registry.find(path).name for path in paths),
     "errors": sorted(result.errors[0].exception_class.__name__ for result in results),
-    "attempts": sorted({import_string(row.error_class).__name__ for row in JobAttempt.objects.all()}),
 }))
 """
 
@@ -41,12 +39,9 @@ def test_paths_stored_by_the_last_release_resolve(site, start_worker):
 
     site.install("0.2.0")
     site.migrate()
-    shell(WRITE + "lose.enqueue('removed')")
-    # A job of an unknown task only fails once it is old.
-    removed = "task_path = 'parcels.tasks.removed', created_at = now() - interval '30 days'"
-    sql(site.database, f"UPDATE django_pgqueue_job SET {removed} WHERE args ? 'removed'")
+    shell(WRITE)
     worker = start_worker("--concurrency", "1", **site.environment)
-    wait_until(lambda: count("job", "status = 'failed'") == 6, "the jobs to fail")
+    wait_until(lambda: count("job", "status = 'failed'") == 7, "the jobs to fail")
     wait_until(lambda: count("schedule") == 1, "the schedule")
     assert worker.stop() == 0
     shell(PUBLISH)
@@ -55,11 +50,17 @@ def test_paths_stored_by_the_last_release_resolve(site, start_worker):
     site.migrate()
     resolved = json.loads(shell(READ))
 
-    errors = ["Fail", "Retry", "TaskTimeout", "UnstorableResult", "WorkerCrashed"]
     assert resolved == {
         "tasks": ["lose", "send_message", "weigh"],
-        "errors": errors,
-        "attempts": sorted([*errors, "UnknownTask"]),
+        "errors": [
+            "Fail",
+            "InvalidTaskOption",
+            "Retry",
+            "TaskTimeout",
+            "UnknownTask",
+            "UnstorableResult",
+            "WorkerCrashed",
+        ],
     }
     site.python("-m", "django", "runworker", "--burst", BROKER_URL="memory://")
     assert count("job", "task_path LIKE '%send_message' AND status = 'done'") == 1

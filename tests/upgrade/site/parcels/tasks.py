@@ -3,7 +3,7 @@ import time
 from pathlib import Path
 
 import django_pgqueue
-from django_pgqueue import task
+from django_pgqueue import registry, task
 
 
 @task
@@ -27,6 +27,10 @@ def lose(how):
         os._exit(1)
     elif how == "result":
         return object()
+    elif how == "option":
+        weigh.using(priority="high")
+    elif how == "unknown":
+        registry.find("parcels.tasks.removed")
     raise getattr(django_pgqueue, how)
 
 
