@@ -1,12 +1,12 @@
 """
-What people do to jobs: hold, unhold, start anyway, cancel, requeue, discard.
+Operator actions on jobs: hold, unhold, start anyway, cancel, requeue and discard.
 
-These statements lock their rows in the order of ids and pass over those that someone else has locked, so that a click
-in the admin neither waits for a worker nor makes one wait. Rows in another status stay as they are and are not
-returned. For one exact job `lock_one` comes first, and raises at once if the row is locked.
+The statements lock rows in id order and skip locked ones, so an admin action never waits for a worker or blocks one.
+Jobs in a status that the action does not apply to are neither changed nor returned. For a single job, call `lock_one`
+first: it raises immediately if the row is locked.
 
-Cancelling a running job ends its claim: nothing that the task does afterwards is recorded. A notification tells the
-workers, and the one that runs the task stops it.
+Canceling a running job invalidates its claim, so the task's outcome is never recorded. A notification tells the worker
+to interrupt the task.
 """
 
 from collections import defaultdict
@@ -31,7 +31,7 @@ WITH locked AS MATERIALIZED (
     SELECT id
       FROM django_pgqueue_job
      WHERE id = ANY(%(ids)s::bigint[])
-       -- In another collation the index of pending jobs does not apply: the planner might walk through all of it.
+       -- The collation rules out the pending index, which the planner might otherwise scan in full.
        AND status COLLATE "C" IN ('pending', 'blocked')
      ORDER BY id
        FOR NO KEY UPDATE SKIP LOCKED
@@ -44,7 +44,7 @@ UPDATE django_pgqueue_job
 RETURNING id, false AS was_running
 """
 
-# The job does not wait for its lane. From now on it takes a place there, like one that the lane has admitted.
+# Bypass admission. The job still counts against its concurrency group's limit, like an admitted one.
 START_ANYWAY_SQL = f"""
 WITH locked AS MATERIALIZED (
     SELECT id
@@ -60,8 +60,8 @@ WITH locked AS MATERIALIZED (
            available_at = clock_timestamp()
      WHERE id = ANY(ARRAY(SELECT id FROM locked))
     RETURNING id, queue_name, available_at
-), rung AS ({notify_queues_sql("started", NOTIFY)})
-SELECT id, false AS was_running, (SELECT count(*) FROM rung) FROM started
+), notified AS ({notify_queues_sql("started", NOTIFY)})
+SELECT id, false AS was_running, (SELECT count(*) FROM notified) FROM started
 """
 
 UNHOLD_SQL = f"""
@@ -75,16 +75,16 @@ WITH locked AS MATERIALIZED (
 ), unheld AS (
     UPDATE django_pgqueue_job
        SET status = 'pending',
-           -- Not in the past: claims begin at a floor (see `scan_queues`), and the job must not appear below it.
+           -- Never in the past: claims start at a scan cursor (see `scan`) and would miss a job behind it.
            available_at = GREATEST(available_at, clock_timestamp())
      WHERE id = ANY(ARRAY(SELECT id FROM locked))
     RETURNING id, queue_name, available_at
-), rung AS ({notify_queues_sql("unheld", NOTIFY)})
-SELECT id, false AS was_running, (SELECT count(*) FROM rung) FROM unheld
+), notified AS ({notify_queues_sql("unheld", NOTIFY)})
+SELECT id, false AS was_running, (SELECT count(*) FROM notified) FROM unheld
 """
 
-# `locked` has each row as it is under its lock, when no claim and no ending can come in between any more. If the job
-# was running, the version rises, which ends the claim.
+# `locked` reads each row under its lock, so the job cannot be claimed or finalized concurrently. Incrementing the
+# version of a running job invalidates its claim.
 CANCEL_SQL = f"""
 WITH locked AS MATERIALIZED (
     SELECT id, claim_version, attempts, claimed_by, claimed_at, status
@@ -103,27 +103,27 @@ WITH locked AS MATERIALIZED (
      WHERE id = ANY(ARRAY(SELECT id FROM locked))
     RETURNING id
 ), ended AS (
-    SELECT id, claim_version, attempts AS attempt, true AS counted, claimed_by, claimed_at, 1 AS place
+    SELECT id, claim_version, attempts AS attempt, true AS counted, claimed_by, claimed_at, 1 AS ordinal
       FROM locked
      WHERE status = 'running'
-), recorded AS ({RECORD_SQL}), told AS (
-    -- One notification, whatever the number of jobs.
+), recorded AS ({RECORD_SQL}), notified AS (
+    -- One notification for any number of jobs.
     SELECT pg_notify(%(cancel_channel)s, '')
      WHERE EXISTS (SELECT FROM ended)
        AND %(notify)s::text <> 'never'
 )
-SELECT id, id = ANY(ARRAY(SELECT id FROM ended)) AS was_running, (SELECT count(*) FROM told) FROM cancelled
+SELECT id, id = ANY(ARRAY(SELECT id FROM ended)) AS was_running, (SELECT count(*) FROM notified) FROM cancelled
 """
 
-# Jobs whose key a live job holds are left out, and so are all but the first of several jobs with one key. Another
-# transaction may take the key meanwhile: then the statement fails with a unique violation.
+# Skips jobs whose key a live job holds, and all but the first of several jobs with the same key. Fails with a unique
+# violation if another transaction takes a key concurrently.
 REQUEUE_SQL = f"""
 WITH locked AS MATERIALIZED (
     SELECT id, task_path, job_key
       FROM django_pgqueue_job AS dead
      WHERE id = ANY(%(ids)s::bigint[])
        AND status IN ('failed', 'cancelled')
-       -- Not EXISTS, which the planner may turn into a join with all jobs that have a key.
+       -- Not EXISTS, which the planner may turn into a join with all keyed jobs.
        AND (
                SELECT live.id
                  FROM django_pgqueue_job AS live
@@ -150,8 +150,8 @@ WITH locked AS MATERIALIZED (
            return_value = NULL
      WHERE id = ANY(ARRAY(SELECT id FROM first))
     RETURNING id, queue_name, available_at
-), rung AS ({notify_queues_sql("requeued", NOTIFY)})
-SELECT id, false AS was_running, (SELECT count(*) FROM rung) FROM requeued
+), notified AS ({notify_queues_sql("requeued", NOTIFY)})
+SELECT id, false AS was_running, (SELECT count(*) FROM notified) FROM requeued
 """
 
 LOCK_DEAD_LETTERS_SQL = """
@@ -170,8 +170,8 @@ SELECT status
    FOR NO KEY UPDATE NOWAIT
 """
 
-# Why a verb has left jobs out. Those that still have a status that it takes were locked, unless their key was held.
-LEFT_OUT_SQL = """
+# Why an action did not change jobs. A job that is still in an applicable status was locked, unless its key is held.
+UNCHANGED_SQL = """
 SELECT count(*) FILTER (WHERE NOT key_is_held),
        count(*) FILTER (WHERE key_is_held)
   FROM (
@@ -187,51 +187,47 @@ SELECT count(*) FILTER (WHERE NOT key_is_held),
       FROM django_pgqueue_job AS job
      WHERE id = ANY(%(ids)s::bigint[])
        AND status = ANY(%(statuses)s::text[])
-  ) AS left_out
+  ) AS unchanged
 """
 
 
-# For each job that was changed, by id: whether a worker was running it.
+# Maps the id of each changed job to whether it was running.
 ChangedJobs = dict[int, bool]
 
 
 def hold(connection: Connection, ids: Sequence[int]) -> ChangedJobs:
-    """Set the pending and blocked jobs among *ids* aside."""
-    return _changed(connection, HOLD_SQL, ids)
+    """Hold the pending and blocked jobs among *ids*."""
+    return _apply(connection, HOLD_SQL, ids)
 
 
 def start_anyway(connection: Connection, ids: Sequence[int]) -> ChangedJobs:
-    """Let the blocked jobs among *ids* run now, whatever they wait for."""
-    return _changed(connection, START_ANYWAY_SQL, ids)
+    """Make the blocked jobs among *ids* due now, regardless of their limits and ordering."""
+    return _apply(connection, START_ANYWAY_SQL, ids)
 
 
 def unhold(connection: Connection, ids: Sequence[int]) -> ChangedJobs:
-    """Put the held jobs among *ids* back."""
-    return _changed(connection, UNHOLD_SQL, ids)
+    """Return the held jobs among *ids* to the queue."""
+    return _apply(connection, UNHOLD_SQL, ids)
 
 
 def cancel(connection: Connection, ids: Sequence[int]) -> ChangedJobs:
-    """
-    End the waiting jobs among *ids* without running them, and the claims of the running ones.
-
-    The attempt of a running one counts, and is recorded as cancelled.
-    """
+    """Cancel the live jobs among *ids*. The attempt of a running job counts and is recorded as cancelled."""
     record = Record("cancelled", get_class_path(TaskCancelled), "cancelled", CANCELLED_TEXT)
     parameters = record_parameters(connection, [record])
-    return _changed(connection, CANCEL_SQL, ids, cancel_channel=CANCEL_CHANNEL, last_error=CANCELLED_TEXT, **parameters)
+    return _apply(connection, CANCEL_SQL, ids, cancel_channel=CANCEL_CHANNEL, last_error=CANCELLED_TEXT, **parameters)
 
 
 def requeue(connection: Connection, ids: Sequence[int]) -> ChangedJobs:
     """
-    Give the failed and cancelled jobs among *ids* fresh attempts, available now.
+    Make the failed and cancelled jobs among *ids* due now, with their attempts reset.
 
-    Raises a unique violation (23505) when another transaction takes a key of theirs meanwhile.
+    Raise a unique violation (23505) if another transaction takes one of their keys concurrently.
     """
-    return _changed(connection, REQUEUE_SQL, ids)
+    return _apply(connection, REQUEUE_SQL, ids)
 
 
 def superseded(jobs: Iterable[tuple[int, str, str, str | None]]) -> set[int]:
-    """Return the ids of those *jobs* (id, task, job key, if_exists) whose call a later one of them replaces."""
+    """Return the ids of the *jobs* (id, task path, job key, if_exists) that a later one with the same key replaces."""
     by_key: dict[tuple[str, str], dict[int, str | None]] = defaultdict(dict)
     for job_id, task_path, job_key, if_exists in jobs:
         by_key[task_path, job_key][job_id] = if_exists
@@ -243,7 +239,7 @@ def superseded(jobs: Iterable[tuple[int, str, str, str | None]]) -> set[int]:
 
 
 def _declared_if_exists(task_path: str) -> str | None:
-    """Return the *if_exists* of a task. Jobs of earlier releases do not have it in their rows."""
+    """Return a task's *if_exists* option. Jobs enqueued by earlier releases do not store it."""
     try:
         return getattr(registry.find(task_path), "if_exists", None)
     except registry.UnknownTask:
@@ -251,15 +247,15 @@ def _declared_if_exists(task_path: str) -> str | None:
 
 
 def lock_dead_letters(connection: Connection, ids: Sequence[int]) -> ChangedJobs:
-    """Lock the failed jobs among *ids*, to be deleted."""
-    return _changed(connection, LOCK_DEAD_LETTERS_SQL, ids)
+    """Lock the failed jobs among *ids* for deletion."""
+    return _apply(connection, LOCK_DEAD_LETTERS_SQL, ids)
 
 
 class Action(NamedTuple):
     """
-    One of the functions above, and the statuses that it *takes*: it changes only jobs in one of these.
+    One of the functions above, and the statuses of the jobs that it applies to.
 
-    If the verb *deletes*, the function only locks the jobs. Their rows can still be read until the caller deletes them.
+    If the action *deletes*, the function only locks the jobs, so the caller can read the rows before deleting them.
     """
 
     change: Callable[[Connection, Sequence[int]], ChangedJobs]
@@ -276,22 +272,22 @@ DISCARD = Action(lock_dead_letters, (Status.FAILED,), deletes=True)
 
 
 def lock_one(connection: Connection, job_id: int) -> str | None:
-    """Lock a job and return its status, ``None`` if it is gone. Raises SQLSTATE 55P03 if someone else has locked it."""
+    """Lock a job and return its status, or ``None`` if it does not exist. Raise SQLSTATE 55P03 if it is locked."""
     rows = fetch(connection, LOCK_ONE_SQL, {"id": job_id})
     return rows[0][0] if rows else None
 
 
 def count_unchanged(connection: Connection, ids: Sequence[int], statuses: Sequence[Status]) -> tuple[int, int]:
     """
-    Say why a verb has left out jobs: among *ids*, count those that are busy and those whose key is held.
+    Return how many of the unchanged jobs *ids* were locked, and how many have a key that another job holds.
 
-    *statuses* are those that the verb takes. Jobs in another status do not count.
+    Only jobs in the action's *statuses* are counted.
     """
     parameters = {"ids": list(ids), "statuses": [status.value for status in statuses]}
-    busy, key_held = fetch(connection, LEFT_OUT_SQL, parameters)[0]
+    busy, key_held = fetch(connection, UNCHANGED_SQL, parameters)[0]
     return busy, key_held
 
 
-def _changed(connection: Connection, sql: str, ids: Sequence[int], **parameters: Any) -> ChangedJobs:
+def _apply(connection: Connection, sql: str, ids: Sequence[int], **parameters: Any) -> ChangedJobs:
     rows = fetch(connection, sql, {"ids": list(ids), "notify": shared_notify_mode(), **parameters})
     return {job_id: was_running for job_id, was_running, *_ in rows}

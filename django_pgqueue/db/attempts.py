@@ -1,8 +1,8 @@
 """
-Record attempts that did not succeed: a part of each statement that ends claims with an error.
+Record unsuccessful attempts. RECORD_SQL is part of every statement that ends claims with an error.
 
-Such a statement has a CTE called ``ended``, with a row for each attempt: *id*, *claim_version*, *attempt*, *counted*,
-*claimed_by* and *claimed_at* of the job, and *place*, which is where the arrays have what is said about this attempt.
+That statement must define a CTE named ``ended`` with one row per attempt: the job's *id*, *claim_version*, *attempt*,
+*counted*, *claimed_by* and *claimed_at*, and *ordinal*, the attempt's index in the array parameters.
 """
 
 from collections.abc import Sequence
@@ -16,17 +16,17 @@ RECORD_SQL = """
         outcome, error_class, fingerprint, message, traceback
     )
     SELECT id, claim_version, attempt, counted, claimed_by, claimed_at, clock_timestamp(),
-           (%(outcomes)s::text[])[place],
-           (%(error_classes)s::text[])[place],
-           (%(fingerprints)s::text[])[place],
-           (%(messages)s::text[])[place],
-           (%(tracebacks)s::text[])[place]
+           (%(outcomes)s::text[])[ordinal],
+           (%(error_classes)s::text[])[ordinal],
+           (%(fingerprints)s::text[])[ordinal],
+           (%(messages)s::text[])[ordinal],
+           (%(tracebacks)s::text[])[ordinal]
       FROM ended
 """
 
 
 class Record(NamedTuple):
-    """What is said about one attempt, or about several that ended alike. *outcome* is an `AttemptOutcome`."""
+    """The details of one attempt, or of several with the same error. *outcome* is an `AttemptOutcome`."""
 
     outcome: str
     error_class: str
@@ -36,7 +36,7 @@ class Record(NamedTuple):
 
 
 def record_parameters(connection: Connection, records: Sequence[Record]) -> dict[str, Any]:
-    """Return the parameters of RECORD_SQL; the first of *records* has place 1."""
+    """Return the parameters of RECORD_SQL. The first of *records* has ordinal 1."""
     storable = text_for(connection)
     return {
         "outcomes": [record.outcome for record in records],

@@ -1,18 +1,18 @@
 """
-Write the endings of claims: succeed, retry, snooze, hold, fail, release.
+Finalize claims by writing their outcomes: succeed, retry, snooze, hold, fail or release.
 
-There is one statement for each kind of ending. None has a join: the values of all jobs travel in arrays beside their
-ids, and ``array_position`` finds those of a job. It looks through the ids one by one, so such a statement writes at
-most SLICE rows. Results, which may be large, are one JSON object with the ids as keys.
+Each kind of outcome has one statement, without joins. Per-job values are passed in arrays parallel to the ids and
+looked up with ``array_position``. That is a linear search, so a statement writes at most BATCH_ROWS rows. Results,
+which may be large, are passed as one JSON object keyed by id.
 
-A row that was not changed is read once more, and its outcome is one of three things: *busy* (the claim still
-holds, but someone has locked the row), *settled* (the row is as we wrote it: the COMMIT got through and its answer did
-not), or *lost*.
+If a statement does not change a row, the row is read again to classify the outcome:
 
-To add an outcome: its class goes to `outcomes`, its statement to `outcome_sql`; here go the function that runs it, its
-place in `_statements_for`, and how its row looks afterwards, in _STANDS_AS_WRITTEN.
+- *busy*: the claim is still valid, but another transaction has locked the row.
+- *finalized*: an earlier try was committed, but the response to its COMMIT was lost.
+- *lost*: the claim is no longer valid.
 
-The statement for each outcome of a claim. `settle` runs them, and explains their parameters.
+To add an outcome, define its class in `core.outcomes`. Then add its statement and the function that runs it here, and
+list it in `_statements_for` and _STATUSES_AFTER.
 """
 
 from collections.abc import Callable, Iterable, Sequence
@@ -43,6 +43,190 @@ from .fence import FENCE, FENCE_OF_ONE, TOKEN, fences
 from .limits.refunds import free_reserved_capacity, refund_sql
 from .notifications import notify_queues_sql
 
+BATCH_ROWS = 200
+SUCCESS_BATCH_ROWS = 2_000  # SUCCEED_SQL does not use ``array_position``
+BATCH_CHARS = 8_000_000  # total size of the results in one statement; 200 large ones can exceed the timeout
+MAX_REFUNDS = 20  # the number of interruptions per job that do not count as attempts
+MAX_LAST_ERROR_CHARS = 500
+
+Transaction = Callable[[], AbstractContextManager[Any]]
+Outcomes = Sequence[Outcome]
+Write = Callable[[Connection, list], Outcomes]  # returns the outcomes that it did not write
+
+INTERRUPTED = ErrorRecord.plain(Interrupted, Interrupted.text)
+REFUSED_TEXT = "The database refused to store the outcome of this attempt. See the worker's log for the reason."
+
+
+def finalize(connection: Connection, outcomes: Outcomes) -> FinalizeResult:
+    """
+    Write *outcomes* in the open transaction.
+
+    Database errors propagate and abort the transaction. Roll it back and call `finalize_isolating_errors`, which finds
+    the outcomes that cannot be written.
+    """
+    result = FinalizeResult()
+    for part in _one_for_each_job(outcomes):
+        result.add(_finalize_distinct(connection, part))
+    return result
+
+
+def finalize_isolating_errors(connection: Connection, outcomes: Outcomes, transaction: Transaction) -> FinalizeResult:
+    """
+    Write *outcomes* after `finalize` has failed, so that one bad row does not block the others.
+
+    *transaction* opens a transaction or a savepoint. Outcomes whose rows are locked are returned as busy. If the
+    database refuses an outcome, the job fails with REFUSED_TEXT instead. Errors that do not concern individual rows,
+    such as a lost connection or a missing table, propagate.
+    """
+    result = FinalizeResult()
+
+    def write(part: Outcomes) -> None:
+        try:
+            with transaction():
+                written = _finalize_unlocked(connection, part)
+        except ERRORS as error:
+            if not is_lock_conflict(error):
+                raise
+            written = FinalizeResult(busy=list(part))
+        result.add(written)
+
+    for outcome, error in write_isolating_errors(outcomes, write, is_refusal):
+        result.add(_replace_refused(connection, outcome, error, transaction))
+    return result
+
+
+def _one_for_each_job(outcomes: Iterable[Outcome]) -> Iterable[list[Outcome]]:
+    """
+    Yield *outcomes* in batches with at most one per job, because the statements look values up by job id.
+
+    A worker that lost a claim and then claimed the job again can have an outcome for each claim.
+    """
+    rest = list(outcomes)
+    while rest:
+        part: dict[int, Outcome] = {}
+        later = [outcome for outcome in rest if part.setdefault(outcome.claim.job_id, outcome) is not outcome]
+        yield list(part.values())
+        rest = later
+
+
+def _finalize_distinct(connection: Connection, outcomes: Outcomes) -> FinalizeResult:
+    missing = [outcome for write, part in _statements_for(outcomes) for outcome in write(connection, part)]
+    if not missing:
+        return FinalizeResult(finalized=list(outcomes))
+    ids = set(_ids(missing))
+    result = FinalizeResult(finalized=[outcome for outcome in outcomes if outcome.claim.job_id not in ids])
+    _classify(connection, missing, result)
+    return result
+
+
+LOCK_SQL = """
+SELECT id
+  FROM django_pgqueue_job
+ WHERE id = ANY(%(ids)s::bigint[])
+ ORDER BY id
+   FOR NO KEY UPDATE SKIP LOCKED
+"""
+
+
+def _finalize_unlocked(connection: Connection, outcomes: Outcomes) -> FinalizeResult:
+    """Write the *outcomes* whose rows no other transaction has locked."""
+    unlocked = {job_id for (job_id,) in fetch(connection, LOCK_SQL, {"ids": _ids(outcomes)})}
+    result = finalize(connection, [outcome for outcome in outcomes if outcome.claim.job_id in unlocked])
+    if locked := [outcome for outcome in outcomes if outcome.claim.job_id not in unlocked]:
+        _classify(connection, locked, result)
+    return result
+
+
+def _replace_refused(
+    connection: Connection, outcome: Outcome, error: BaseException, transaction: Transaction
+) -> FinalizeResult:
+    replacement = Failed(outcome.claim, ErrorRecord.plain(UnstorableResult, REFUSED_TEXT))
+    result = FinalizeResult(refused=[(outcome, error)])
+    if outcome == replacement:  # even the failure is refused, so the job is recovered when its lease expires
+        result.lost.append(outcome)
+    else:
+        result.add(finalize_isolating_errors(connection, [replacement], transaction))
+    return result
+
+
+# The statuses that a row can have, at the claim's version, if the outcome has already been written.
+_STATUSES_AFTER = {
+    Succeeded: ("done",),
+    Retried: ("pending", "blocked", "held", "cancelled"),  # an operator may have held or cancelled the job since
+    Snoozed: ("pending", "blocked", "held", "cancelled"),
+    Held: ("held", "pending", "blocked", "cancelled"),
+    Failed: ("failed",),
+    Released: (),  # increments the version, unless the job fails
+}
+
+MISSING_SQL = f"""
+SELECT id, claim_version, COALESCE({TOKEN}, 0), status, lane IS NULL
+  FROM django_pgqueue_job
+ WHERE id = ANY(%(ids)s::bigint[])
+"""
+
+
+def _classify(connection: Connection, missing: Outcomes, result: FinalizeResult) -> None:
+    """Read the rows of the *missing* outcomes, which were not written, and add each outcome to *result*."""
+    rows = fetch(connection, MISSING_SQL, {"ids": _ids(missing)})
+    statuses = {Claim.with_token(*claim): status for *claim, status, _ in rows}
+    for outcome in missing:
+        status = statuses.get(outcome.claim)
+        if status == "running":
+            result.busy.append(outcome)
+        elif status in _STATUSES_AFTER[type(outcome)]:
+            result.finalized.append(outcome)
+        elif status == "done":
+            # Only the claim's holder can have written this: an atomic task whose COMMIT response was lost.
+            result.finalized.append(Succeeded(outcome.claim))
+        elif status == "failed" and isinstance(outcome, Released) and outcome.started:
+            # The job had used all its refunds.
+            result.finalized.append(
+                Failed(outcome.claim, ErrorRecord.plain(Interrupted, outcome.reason or Interrupted.text))
+            )
+        else:
+            result.lost.append(outcome)
+    ungrouped = {job_id for job_id, *_, is_ungrouped in rows if is_ungrouped}
+    if lost := [outcome for outcome in result.lost if outcome.claim.job_id not in ungrouped]:
+        free_reserved_capacity(connection, lost)
+
+
+def _statements_for(outcomes: Outcomes) -> list[tuple[Write, list]]:
+    """Return the write functions to call, each with its batch of outcomes."""
+    by_kind: dict[type[Outcome], list] = {Succeeded: [], Retried: [], Snoozed: [], Held: [], Failed: [], Released: []}
+    for outcome in outcomes:
+        by_kind[type(outcome)].append(outcome)
+    calls: list[tuple[Write, list]] = []
+    calls += [(_succeed, part) for part in _success_batches(by_kind[Succeeded])]
+    calls += [(_retry, part) for part in _batches(by_kind[Retried])]
+    calls += [(_snooze, part) for part in _batches(by_kind[Snoozed])]
+    calls += [(_hold, part) for part in _batches(by_kind[Held])]
+    calls += [(_fail, part) for part in _batches(by_kind[Failed])]
+    for (started, *_), group in groupby(sorted(by_kind[Released], key=_release_group), key=_release_group):
+        calls.append((_interrupt if started else _release, list(group)))
+    return calls
+
+
+def _batches(outcomes: list) -> Iterable[list]:
+    return (outcomes[start : start + BATCH_ROWS] for start in range(0, len(outcomes), BATCH_ROWS))
+
+
+def _success_batches(outcomes: list[Succeeded]) -> Iterable[list[Succeeded]]:
+    """Split *outcomes* into batches within SUCCESS_BATCH_ROWS and BATCH_CHARS, but of at least one outcome."""
+    start = chars = 0
+    for index, (_, result) in enumerate(outcomes):
+        if index - start == SUCCESS_BATCH_ROWS or (result and index > start and chars + len(result) > BATCH_CHARS):
+            yield outcomes[start:index]
+            start, chars = index, 0
+        chars += len(result or "")
+    if outcomes:
+        yield outcomes[start:]
+
+
+def _release_group(outcome: Released) -> tuple[bool, float, str, bool]:
+    return outcome.started, outcome.delay_seconds, outcome.reason, outcome.was_called
+
+
 SUCCEED_SQL = f"""
 UPDATE django_pgqueue_job
    SET status = 'done',
@@ -54,7 +238,7 @@ UPDATE django_pgqueue_job
 RETURNING id
 """
 
-# The same for one job. Workers keep its plan: it takes as long to plan as to run.
+# The same for one job. Workers prepare it, because planning takes as long as execution.
 SUCCEED_ONE_SQL = f"""
 UPDATE django_pgqueue_job
    SET status = 'done',
@@ -65,6 +249,19 @@ UPDATE django_pgqueue_job
    AND {FENCE_OF_ONE}
 RETURNING id
 """
+
+
+def _succeed(connection: Connection, outcomes: list[Succeeded]) -> Outcomes:
+    if len(outcomes) == 1:
+        [(claim, result)] = outcomes
+        [fence] = fences([claim])
+        return _change_each(
+            connection, SUCCEED_ONE_SQL, {"id": claim.job_id, "fence": fence, "result": result}, outcomes
+        )
+    results = [f'"{outcome.claim.job_id}":{outcome.result}' for outcome in outcomes if outcome.result is not None]
+    parameters = {**_claims(outcomes), "results": f"{{{','.join(results)}}}"}
+    return _change_each(connection, SUCCEED_SQL, parameters, outcomes)
+
 
 RETRY_SQL = f"""
 WITH ended AS (
@@ -77,13 +274,20 @@ WITH ended AS (
      WHERE id = ANY(%(ids)s::bigint[])
        AND {FENCE}
     RETURNING id, claim_version, attempts AS attempt, true AS counted, claimed_by, claimed_at,
-              array_position(%(ids)s::bigint[], id) AS place, queue_name, available_at
-), recorded AS ({RECORD_SQL}), rung AS ({notify_queues_sql("ended")})
-SELECT id, (SELECT count(*) FROM rung) FROM ended
+              array_position(%(ids)s::bigint[], id) AS ordinal, queue_name, available_at
+), recorded AS ({RECORD_SQL}), notified AS ({notify_queues_sql("ended")})
+SELECT id, (SELECT count(*) FROM notified) FROM ended
 """
 
-# The attempt is refunded and leaves no record, but the job counts its snoozes. If its last error says that no worker
-# knew its task, that is cleared, because this worker does.
+
+def _retry(connection: Connection, outcomes: list[Retried]) -> Outcomes:
+    delays = [outcome.delay_seconds for outcome in outcomes]
+    parameters = {**_claims(outcomes), **_errors(connection, outcomes), "delays": delays}
+    return _change_each(connection, RETRY_SQL, parameters, outcomes)
+
+
+# The attempt is refunded and not recorded, but the snooze is counted. An UnknownTask error is cleared, because this
+# worker knows the task.
 SNOOZE_SQL = f"""
 WITH ended AS (
     UPDATE django_pgqueue_job
@@ -97,9 +301,15 @@ WITH ended AS (
      WHERE id = ANY(%(ids)s::bigint[])
        AND {FENCE}
     RETURNING id, queue_name, available_at
-), rung AS ({notify_queues_sql("ended")})
-SELECT id, (SELECT count(*) FROM rung) FROM ended
+), notified AS ({notify_queues_sql("ended")})
+SELECT id, (SELECT count(*) FROM notified) FROM ended
 """
+
+
+def _snooze(connection: Connection, outcomes: list[Snoozed]) -> Outcomes:
+    delays = [outcome.delay_seconds for outcome in outcomes]
+    return _change_each(connection, SNOOZE_SQL, {**_claims(outcomes), "delays": delays}, outcomes)
+
 
 # The attempt is refunded, so that the job can run when it is unheld.
 HOLD_SQL = f"""
@@ -113,6 +323,16 @@ UPDATE django_pgqueue_job
 RETURNING id
 """
 
+
+def _hold(connection: Connection, outcomes: list[Held]) -> Outcomes:
+    storable = text_for(connection)
+    reasons = [storable(outcome.reason[:MAX_LAST_ERROR_CHARS]) for outcome in outcomes]
+    missing = _change_each(connection, HOLD_SQL, {**_claims(outcomes), "reasons": reasons}, outcomes)
+    if held := {each.claim.job_id: each.effect for each in outcomes if each.effect is not None and each not in missing}:
+        effects.unhold_answered(connection, held)
+    return missing
+
+
 FAIL_SQL = f"""
 WITH ended AS (
     UPDATE django_pgqueue_job
@@ -123,21 +343,28 @@ WITH ended AS (
      WHERE id = ANY(%(ids)s::bigint[])
        AND {FENCE}
     RETURNING id, claim_version, attempts AS attempt, true AS counted, claimed_by, claimed_at,
-              array_position(%(ids)s::bigint[], id) AS place
+              array_position(%(ids)s::bigint[], id) AS ordinal
 ), recorded AS ({RECORD_SQL}
 ), refunded AS ({refund_sql("ended WHERE id = ANY(%(unstarted)s::bigint[])")})
 SELECT id FROM ended
 """
 
-# The task was not called, or has met an outage. The attempt is refunded and leaves no record. The version rises, so
-# that nobody who still has the claim can end it.
+
+def _fail(connection: Connection, outcomes: list[Failed]) -> Outcomes:
+    unstarted = _ids(outcome for outcome in outcomes if not outcome.was_called)
+    parameters = {**_claims(outcomes), **_errors(connection, outcomes), "unstarted": unstarted}
+    return _change_each(connection, FAIL_SQL, parameters, outcomes)
+
+
+# The task was not called, or raised `Unavailable`. The attempt is refunded and not recorded. Incrementing the version
+# invalidates any remaining copy of the claim.
 RELEASE_SQL = f"""
 WITH released AS (
     UPDATE django_pgqueue_job
        SET status = 'pending',
            claim_version = claim_version + 1,
            attempts = attempts - 1,
-           -- Equal if this was the first claim: then the job has not started yet.
+           -- They are equal on the first claim, in which case the job has never started.
            started_at = NULLIF(started_at, claimed_at),
            available_at = GREATEST(available_at, clock_timestamp() + make_interval(secs => %(delay)s::float8)),
            last_error = COALESCE(NULLIF(%(reason)s::text, ''), last_error),
@@ -146,17 +373,24 @@ WITH released AS (
        AND {FENCE}
     RETURNING id, queue_name, available_at, claimed_at
 ), refunded AS ({refund_sql("released WHERE NOT %(was_called)s::bool")}
-), rung AS ({notify_queues_sql("released")})
-SELECT id, (SELECT count(*) FROM rung) FROM released
+), notified AS ({notify_queues_sql("released")})
+SELECT id, (SELECT count(*) FROM notified) FROM released
 """
 
-# The task was interrupted. The attempt is recorded, and refunded unless this job was interrupted too often already:
-# then it counts. If the last attempt counts, the job fails, at the same version as by any other failure. A failed job
-# is not returned, so `_classify` reads its row, and its outcome becomes `Failed`.
+
+def _release(connection: Connection, outcomes: list[Released]) -> Outcomes:
+    delay, reason = outcomes[0].delay_seconds, text_for(connection)(outcomes[0].reason[:MAX_LAST_ERROR_CHARS])
+    parameters = {**_claims(outcomes), "delay": delay, "reason": reason, "was_called": outcomes[0].was_called}
+    return _change_each(connection, RELEASE_SQL, parameters, outcomes)
+
+
+# The task was interrupted. The attempt is recorded, and refunded unless the job has used all its refunds. If the last
+# attempt counts, the job fails and keeps its version, as with any other failure. Failed jobs are not returned, so
+# `_classify` reads their rows and reports them as `Failed`.
 INTERRUPT_SQL = f"""
 WITH ended AS MATERIALIZED (
-    SELECT id, claim_version, attempts AS attempt, claimed_by, claimed_at, 1 AS place,
-           -- A requeue resets started_at, and so this count begins anew.
+    SELECT id, claim_version, attempts AS attempt, claimed_by, claimed_at, 1 AS ordinal,
+           -- A requeue resets started_at, which restarts this count.
            (
                SELECT count(*)
                  FROM django_pgqueue_jobattempt AS earlier
@@ -187,235 +421,9 @@ WITH ended AS MATERIALIZED (
            lease_until = NULL
      WHERE id = ANY(ARRAY(SELECT id FROM ended WHERE NOT (counted AND is_last)))
     RETURNING id, queue_name, available_at
-), rung AS ({notify_queues_sql("released")})
-SELECT id, (SELECT count(*) FROM rung) FROM released
+), notified AS ({notify_queues_sql("released")})
+SELECT id, (SELECT count(*) FROM notified) FROM released
 """
-
-
-SLICE = 200
-SUCCESSES_SLICE = 2_000  # their statement does without ``array_position``
-SLICE_CHARS = 8_000_000  # of the results in one statement: 200 large ones took longer than a statement may
-MAX_REFUNDS = 20  # how many interruptions of one job cost no attempt
-MAX_LAST_ERROR_CHARS = 500
-
-Transaction = Callable[[], AbstractContextManager[Any]]
-Outcomes = Sequence[Outcome]
-Write = Callable[[Connection, list], Outcomes]  # returns the outcomes that it has not written
-
-MISSING_SQL = f"""
-SELECT id, claim_version, COALESCE({TOKEN}, 0), status, lane IS NULL
-  FROM django_pgqueue_job
- WHERE id = ANY(%(ids)s::bigint[])
-"""
-
-LOCK_SQL = """
-SELECT id
-  FROM django_pgqueue_job
- WHERE id = ANY(%(ids)s::bigint[])
- ORDER BY id
-   FOR NO KEY UPDATE SKIP LOCKED
-"""
-
-# The statuses that a row may have, at the version of the claim, if the outcome was written already.
-_STANDS_AS_WRITTEN = {
-    Succeeded: ("done",),
-    Retried: ("pending", "blocked", "held", "cancelled"),  # someone may have held or cancelled the job since
-    Snoozed: ("pending", "blocked", "held", "cancelled"),
-    Held: ("held", "pending", "blocked", "cancelled"),
-    Failed: ("failed",),
-    Released: (),  # raises the version, unless the job fails
-}
-
-INTERRUPTED = ErrorRecord.plain(Interrupted, Interrupted.text)
-REFUSED_TEXT = "The database refused to store the outcome of this attempt. See the worker's log for the reason."
-
-
-def finalize(connection: Connection, outcomes: Outcomes) -> FinalizeResult:
-    """
-    Write *outcomes* in the open transaction.
-
-    Raises whatever the database raises. Then the transaction is broken, and nothing is written: roll it back and call
-    `finalize_isolating_errors`, which finds the outcomes that cannot be written.
-    """
-    settlement = FinalizeResult()
-    for part in _one_for_each_job(outcomes):
-        settlement.add(_settle_distinct(connection, part))
-    return settlement
-
-
-def _one_for_each_job(outcomes: Iterable[Outcome]) -> Iterable[list[Outcome]]:
-    """
-    Yield *outcomes* in parts that have no job twice, as the statements tell outcomes apart by the job's id.
-
-    A worker that has lost a claim and then claimed the job anew may have an outcome for each claim.
-    """
-    rest = list(outcomes)
-    while rest:
-        part: dict[int, Outcome] = {}
-        later = [outcome for outcome in rest if part.setdefault(outcome.claim.job_id, outcome) is not outcome]
-        yield list(part.values())
-        rest = later
-
-
-def _settle_distinct(connection: Connection, outcomes: Outcomes) -> FinalizeResult:
-    missing = [outcome for write, part in _statements_for(outcomes) for outcome in write(connection, part)]
-    if not missing:
-        return FinalizeResult(finalized=list(outcomes))
-    ids = set(_ids(missing))
-    settlement = FinalizeResult(finalized=[outcome for outcome in outcomes if outcome.claim.job_id not in ids])
-    _classify(connection, missing, settlement)
-    return settlement
-
-
-def finalize_isolating_errors(connection: Connection, outcomes: Outcomes, transaction: Transaction) -> FinalizeResult:
-    """
-    Write *outcomes* after `settle` has failed, so that one bad row does not keep the others from being written.
-
-    *transaction* opens a transaction, or a savepoint in one. Rows that others have locked come back as busy. If the
-    database refuses an outcome, the job fails with REFUSED_TEXT instead. Errors that are not about single rows are
-    raised, such as a lost connection or a missing table.
-    """
-    settlement = FinalizeResult()
-
-    def write(part: Outcomes) -> None:
-        try:
-            with transaction():
-                written = _settle_free(connection, part)
-        except ERRORS as error:
-            if not is_lock_conflict(error):
-                raise
-            written = FinalizeResult(busy=list(part))
-        settlement.add(written)
-
-    for outcome, error in write_isolating_errors(outcomes, write, is_refusal):
-        settlement.add(_replace_refused(connection, outcome, error, transaction))
-    return settlement
-
-
-def _settle_free(connection: Connection, outcomes: Outcomes) -> FinalizeResult:
-    """Write those of *outcomes* whose rows nobody has locked."""
-    free = {job_id for (job_id,) in fetch(connection, LOCK_SQL, {"ids": _ids(outcomes)})}
-    settlement = finalize(connection, [outcome for outcome in outcomes if outcome.claim.job_id in free])
-    if locked := [outcome for outcome in outcomes if outcome.claim.job_id not in free]:
-        _classify(connection, locked, settlement)
-    return settlement
-
-
-def _replace_refused(
-    connection: Connection, outcome: Outcome, error: BaseException, transaction: Transaction
-) -> FinalizeResult:
-    replacement = Failed(outcome.claim, ErrorRecord.plain(UnstorableResult, REFUSED_TEXT))
-    settlement = FinalizeResult(refused=[(outcome, error)])
-    if outcome == replacement:  # the database refuses even this, so the job is recovered when its lease has ended
-        settlement.lost.append(outcome)
-    else:
-        settlement.add(finalize_isolating_errors(connection, [replacement], transaction))
-    return settlement
-
-
-def _classify(connection: Connection, missing: Outcomes, settlement: FinalizeResult) -> None:
-    """Read the rows of the *missing* outcomes, which were not written, and sort these into *settlement*."""
-    rows = fetch(connection, MISSING_SQL, {"ids": _ids(missing)})
-    statuses = {Claim.with_token(*claim): status for *claim, status, _ in rows}
-    for outcome in missing:
-        status = statuses.get(outcome.claim)
-        if status == "running":
-            settlement.busy.append(outcome)
-        elif status in _STANDS_AS_WRITTEN[type(outcome)]:
-            settlement.finalized.append(outcome)
-        elif status == "done":
-            # Only the holder of the claim can have written this: an atomic task, whose COMMIT got no answer.
-            settlement.finalized.append(Succeeded(outcome.claim))
-        elif status == "failed" and isinstance(outcome, Released) and outcome.started:
-            # It was interrupted too often.
-            settlement.finalized.append(
-                Failed(outcome.claim, ErrorRecord.plain(Interrupted, outcome.reason or Interrupted.text))
-            )
-        else:
-            settlement.lost.append(outcome)
-    without_lane = {job_id for job_id, *_, has_no_lane in rows if has_no_lane}
-    if lost := [outcome for outcome in settlement.lost if outcome.claim.job_id not in without_lane]:
-        free_reserved_capacity(connection, lost)
-
-
-def _statements_for(outcomes: Outcomes) -> list[tuple[Write, list]]:
-    """Return the functions to call, each with the outcomes to call it with."""
-    by_kind: dict[type[Outcome], list] = {Succeeded: [], Retried: [], Snoozed: [], Held: [], Failed: [], Released: []}
-    for outcome in outcomes:
-        by_kind[type(outcome)].append(outcome)
-    calls: list[tuple[Write, list]] = []
-    calls += [(_succeed, part) for part in _slices_of_successes(by_kind[Succeeded])]
-    calls += [(_retry, part) for part in _slices(by_kind[Retried])]
-    calls += [(_snooze, part) for part in _slices(by_kind[Snoozed])]
-    calls += [(_hold, part) for part in _slices(by_kind[Held])]
-    calls += [(_fail, part) for part in _slices(by_kind[Failed])]
-    for (started, *_), group in groupby(sorted(by_kind[Released], key=_release_group), key=_release_group):
-        calls.append((_interrupt if started else _release, list(group)))
-    return calls
-
-
-def _slices(outcomes: list) -> Iterable[list]:
-    return (outcomes[start : start + SLICE] for start in range(0, len(outcomes), SLICE))
-
-
-def _slices_of_successes(outcomes: list[Succeeded]) -> Iterable[list[Succeeded]]:
-    """Cut *outcomes* into parts of up to SUCCESSES_SLICE, and of up to SLICE_CHARS unless one alone is larger."""
-    start = chars = 0
-    for place, (_, result) in enumerate(outcomes):
-        if place - start == SUCCESSES_SLICE or (result and place > start and chars + len(result) > SLICE_CHARS):
-            yield outcomes[start:place]
-            start, chars = place, 0
-        chars += len(result or "")
-    if outcomes:
-        yield outcomes[start:]
-
-
-def _release_group(outcome: Released) -> tuple[bool, float, str, bool]:
-    return outcome.started, outcome.delay_seconds, outcome.reason, outcome.was_called
-
-
-def _succeed(connection: Connection, outcomes: list[Succeeded]) -> Outcomes:
-    if len(outcomes) == 1:
-        [(claim, result)] = [(outcome.claim, outcome.result) for outcome in outcomes]
-        [fence] = fences([claim])
-        return _change_each(
-            connection, SUCCEED_ONE_SQL, {"id": claim.job_id, "fence": fence, "result": result}, outcomes
-        )
-    results = [f'"{outcome.claim.job_id}":{outcome.result}' for outcome in outcomes if outcome.result is not None]
-    parameters = {**_claims(outcomes), "results": f"{{{','.join(results)}}}"}
-    return _change_each(connection, SUCCEED_SQL, parameters, outcomes)
-
-
-def _retry(connection: Connection, outcomes: list[Retried]) -> Outcomes:
-    delays = [outcome.delay_seconds for outcome in outcomes]
-    parameters = {**_claims(outcomes), **_errors(connection, outcomes), "delays": delays}
-    return _change_each(connection, RETRY_SQL, parameters, outcomes)
-
-
-def _snooze(connection: Connection, outcomes: list[Snoozed]) -> Outcomes:
-    delays = [outcome.delay_seconds for outcome in outcomes]
-    return _change_each(connection, SNOOZE_SQL, {**_claims(outcomes), "delays": delays}, outcomes)
-
-
-def _hold(connection: Connection, outcomes: list[Held]) -> Outcomes:
-    storable = text_for(connection)
-    reasons = [storable(outcome.reason[:MAX_LAST_ERROR_CHARS]) for outcome in outcomes]
-    missing = _change_each(connection, HOLD_SQL, {**_claims(outcomes), "reasons": reasons}, outcomes)
-    if held := {each.claim.job_id: each.effect for each in outcomes if each.effect is not None and each not in missing}:
-        effects.unhold_answered(connection, held)
-    return missing
-
-
-def _fail(connection: Connection, outcomes: list[Failed]) -> Outcomes:
-    unstarted = _ids(outcome for outcome in outcomes if not outcome.was_called)
-    parameters = {**_claims(outcomes), **_errors(connection, outcomes), "unstarted": unstarted}
-    return _change_each(connection, FAIL_SQL, parameters, outcomes)
-
-
-def _release(connection: Connection, outcomes: list[Released]) -> Outcomes:
-    delay, reason = outcomes[0].delay_seconds, text_for(connection)(outcomes[0].reason[:MAX_LAST_ERROR_CHARS])
-    parameters = {**_claims(outcomes), "delay": delay, "reason": reason, "was_called": outcomes[0].was_called}
-    return _change_each(connection, RELEASE_SQL, parameters, outcomes)
 
 
 def _interrupt(connection: Connection, outcomes: list[Released]) -> Outcomes:
@@ -431,7 +439,7 @@ def _interrupt(connection: Connection, outcomes: list[Released]) -> Outcomes:
 
 
 def _change_each(connection: Connection, sql: str, parameters: dict[str, Any], outcomes: Outcomes) -> Outcomes:
-    """Run *sql*, which returns the ids of the rows it has changed, and return the other *outcomes*."""
+    """Run *sql*, which returns the ids of the changed rows, and return the *outcomes* that it did not write."""
     changed = {row[0] for row in fetch(connection, sql, parameters)}
     return [outcome for outcome in outcomes if outcome.claim.job_id not in changed]
 
@@ -441,7 +449,7 @@ def _claims(outcomes: Outcomes) -> dict[str, Any]:
 
 
 def _array(values: Iterable[object]) -> str:
-    """Write *values* as an array of PostgreSQL, without quotes. With a list, psycopg would take 30 times as long."""
+    """Format *values* as an unquoted PostgreSQL array literal. psycopg takes 30 times as long to adapt a list."""
     return f"{{{','.join(map(str, values))}}}"
 
 

@@ -1,9 +1,11 @@
 """
-Renew leases, and take back the jobs whose lease has ended or whose process has died.
+Renew leases, and recover jobs whose lease has expired or whose process has died.
 
-A renewal names each claim by id and version, never by owner alone: if the COMMIT of a claim got no answer, its owner
-does not know of it, and would renew it for ever. A supervisor does not know the tokens of its children's claims, so it
-checks their owner instead. Nothing here waits for a row lock. A skipped row is handled by the next renewal or recovery.
+A renewal identifies each claim by id and version, never by owner alone. If the response to a claim's COMMIT was lost,
+the owner does not know about the claim and would otherwise renew it forever. A supervisor does not know the tokens of
+its children's claims, so it checks their owner instead.
+
+Nothing here waits for a row lock. The next renewal or recovery handles a skipped row.
 """
 
 from collections.abc import Iterable, Sequence
@@ -38,8 +40,8 @@ UPDATE django_pgqueue_job
 RETURNING id
 """
 
-# Which claims still hold. Tells lost claims from those whose rows were locked when they should have been renewed.
-STANDING_SQL = f"""
+# The claims that are still valid. Distinguishes lost claims from those that a renewal skipped because of a lock.
+STILL_HELD_SQL = f"""
 SELECT id, claim_version
   FROM django_pgqueue_job
  WHERE id = ANY(%(ids)s::bigint[])
@@ -54,20 +56,20 @@ SELECT id
    AND status COLLATE "C" = 'cancelled'
 """
 
-# PostgreSQL checks the conditions again when it has locked a row, so a renewal that commits first wins.
+# PostgreSQL rechecks the conditions after locking a row, so a renewal that commits first wins.
 EXPIRED_SQL = f"""
 SELECT id, claim_version, attempts, max_attempts, task_path, queue_name, claimed_by, {TOKEN}
   FROM django_pgqueue_job
  WHERE status = 'running'
-   AND NOT (id = ANY(%(left_out)s::bigint[]))
-   -- In a subselect the clock is read once; otherwise it could not be an index condition.
+   AND NOT (id = ANY(%(excluded_ids)s::bigint[]))
+   -- The subselect reads the clock once, which allows an index condition.
    AND lease_until < (SELECT clock_timestamp())
-   -- Nobody writes a lease that ended long ago. Earlier index entries are of ended jobs, and are not walked over again.
-   AND lease_until >= COALESCE((SELECT clock_timestamp()) - make_interval(secs => %(reach)s::float8), '-infinity')
-   -- While the server was down nobody could renew, so workers first have time to come back after its start. A start in
-   -- the future means that the clock was set back since. Then this does not apply.
+   -- New leases never expire far in the past. Older index entries belong to finished jobs and need no rescan.
+   AND lease_until >= COALESCE((SELECT clock_timestamp()) - make_interval(secs => %(lookback)s::float8), '-infinity')
+   -- Workers could not renew while the server was down, so they get a grace period after it starts. A start time in the
+   -- future means that the clock was set back, and then no grace period applies.
    AND (SELECT clock_timestamp() NOT BETWEEN pg_postmaster_start_time()
-                                         AND pg_postmaster_start_time() + make_interval(secs => %(patience)s::float8))
+                                         AND pg_postmaster_start_time() + make_interval(secs => %(grace)s::float8))
  ORDER BY lease_until
  LIMIT %(limit)s
    FOR NO KEY UPDATE SKIP LOCKED
@@ -88,7 +90,7 @@ SELECT count(*)
   FROM django_pgqueue_job
  WHERE status = 'running'
    AND starts_with(claimed_by, %(owner)s)
-   AND NOT (id = ANY(%(left_out)s::bigint[]))
+   AND NOT (id = ANY(%(excluded_ids)s::bigint[]))
 """
 
 COUNT_BACKENDS_SQL = """
@@ -96,8 +98,8 @@ SELECT count(*)
   FROM pg_stat_activity
  WHERE application_name = %(application_name)s
    AND datname = current_database()
-   -- A pooler keeps sessions open, with the name of their last client. A session that has been idle for this long has
-   -- no statement of the dead process to run.
+   -- A pooler keeps sessions open under the name of their last client. A session that has been idle this long is no
+   -- longer running a statement of the dead process.
    AND (%(are_pooled)s::bool AND state = 'idle' AND state_change < clock_timestamp() - interval '0.5 s') IS NOT TRUE
 """
 
@@ -115,14 +117,14 @@ WITH ended AS (
      WHERE id = ANY(%(ids)s::bigint[])
        AND {FENCE}
     RETURNING id, claim_version - 1 AS claim_version, attempts AS attempt, true AS counted, claimed_by, claimed_at,
-              1 AS place, status, queue_name, CASE WHEN status = 'pending' THEN available_at END AS available_at
-), recorded AS ({RECORD_SQL}), rung AS ({notify_queues_sql("ended")})
-SELECT id, status, (SELECT count(*) FROM rung) FROM ended
+              1 AS ordinal, status, queue_name, CASE WHEN status = 'pending' THEN available_at END AS available_at
+), recorded AS ({RECORD_SQL}), notified AS ({notify_queues_sql("ended")})
+SELECT id, status, (SELECT count(*) FROM notified) FROM ended
 """
 
 
 class Running(NamedTuple):
-    """A running job whose row was locked, to take it back."""
+    """A running job that has been locked for recovery."""
 
     id: int
     claim_version: int
@@ -149,22 +151,22 @@ class Recovered(NamedTuple):
 
 def renew(connection: Connection, claims: Sequence[Claim], lease_seconds: float, owner: str = "") -> set[int]:
     """
-    Let the leases of *claims* end *lease_seconds* from now, if they were made under a name that begins with *owner*.
+    Extend the leases of *claims* to *lease_seconds* from now, if their owner's name starts with *owner*.
 
-    Return the ids of the jobs that were renewed. The others are locked by someone, or lost: `still_held` tells which.
+    Return the ids of the renewed jobs. The others are locked or lost; `still_held` tells which.
     """
     parameters = {**_fenced(claims), "owner": owner, "lease_seconds": lease_seconds}
     return {job_id for (job_id,) in fetch(connection, RENEW_SQL, parameters)}
 
 
 def still_held(connection: Connection, claims: Sequence[Claim]) -> set[int]:
-    """Return the ids of the jobs whose *claims* still hold."""
+    """Return the ids of the jobs whose *claims* are still valid."""
     return {claim.job_id for claim in held_by(connection, claims, "")}
 
 
 def held_by(connection: Connection, claims: Sequence[Claim], owner: str) -> set[Claim]:
-    """Return those of *claims* that still hold, and were made under a name that begins with *owner*."""
-    return {Claim(*row) for row in fetch(connection, STANDING_SQL, {**_fenced(claims), "owner": owner})}
+    """Return the *claims* that are still valid and whose owner's name starts with *owner*."""
+    return {Claim(*row) for row in fetch(connection, STILL_HELD_SQL, {**_fenced(claims), "owner": owner})}
 
 
 def _fenced(claims: Sequence[Claim]) -> dict[str, list]:
@@ -172,7 +174,7 @@ def _fenced(claims: Sequence[Claim]) -> dict[str, list]:
 
 
 def cancelled(connection: Connection, claims: Sequence[Claim]) -> set[int]:
-    """Return the ids of the jobs of *claims* that someone has cancelled."""
+    """Return the ids of the jobs among *claims* that have been cancelled."""
     parameters = {"ids": [claim.job_id for claim in claims]}
     return {job_id for (job_id,) in fetch(connection, CANCELLED_SQL, parameters)}
 
@@ -180,44 +182,40 @@ def cancelled(connection: Connection, claims: Sequence[Claim]) -> set[int]:
 def lock_expired(
     connection: Connection,
     limit: int,
-    patience_seconds: float = 0.0,
-    reach_seconds: float | None = None,
-    left_out: Iterable[int] = (),
+    grace_seconds: float = 0.0,
+    lookback_seconds: float | None = None,
+    excluded_ids: Iterable[int] = (),
 ) -> list[Running]:
     """
-    Lock up to *limit* running jobs whose lease has ended, those whose lease ended first before others.
+    Lock up to *limit* running jobs whose lease has expired, earliest first, except for *excluded_ids*.
 
-    Locks none in the first *patience_seconds* after the server has started. Looks at leases that ended in the last
-    *reach_seconds*; ``None`` means at all. Passes over the jobs whose ids are *left_out*.
+    Lock nothing in the first *grace_seconds* after the server started. With *lookback_seconds*, consider only leases
+    that expired within that time.
     """
     parameters = {
         "limit": limit,
-        "patience": patience_seconds,
-        "reach": reach_seconds,
-        "left_out": list(left_out),
+        "grace": grace_seconds,
+        "lookback": lookback_seconds,
+        "excluded_ids": list(excluded_ids),
     }
     return [Running(*row) for row in fetch(connection, EXPIRED_SQL, parameters)]
 
 
 def lock_owned(connection: Connection, owner: str, held: Iterable[int]) -> list[Running]:
-    """Lock the running jobs that were claimed under names that begin with *owner*, but for the ids in *held*."""
+    """Lock the running jobs whose owner's name starts with *owner*, except for the ids in *held*."""
     return [Running(*row) for row in fetch(connection, OWNED_SQL, {"owner": owner, "held": list(held)})]
 
 
-def count_owned(connection: Connection, owner: str, left_out: Iterable[int] = ()) -> int:
-    """
-    Count the running jobs that were claimed under names that begin with *owner*, also those that someone has locked.
-
-    Jobs whose ids are *left_out* do not count.
-    """
-    return fetch(connection, COUNT_OWNED_SQL, {"owner": owner, "left_out": list(left_out)})[0][0]
+def count_owned(connection: Connection, owner: str, excluded_ids: Iterable[int] = ()) -> int:
+    """Count the running jobs, locked or not, whose owner's name starts with *owner*, except for *excluded_ids*."""
+    return fetch(connection, COUNT_OWNED_SQL, {"owner": owner, "excluded_ids": list(excluded_ids)})[0][0]
 
 
 def count_backends(connection: Connection, application_name: str, *, are_pooled: bool) -> int:
     """
-    Count the sessions that a process with this name still has on the server.
+    Count the server sessions that still have *application_name*.
 
-    If the process has died, the last statement of each session may still commit.
+    After a process has died, the last statement of each of its sessions may still commit.
     """
     parameters = {"application_name": application_name, "are_pooled": are_pooled}
     return fetch(connection, COUNT_BACKENDS_SQL, parameters)[0][0]
@@ -232,9 +230,9 @@ def recover(
     message: str,
 ) -> list[Recovered]:
     """
-    End the claims of *jobs*, which this transaction has locked. They run again after *delays*, or are failed.
+    Recover *jobs*, which this transaction has locked. Each is retried after its delay, or fails if out of attempts.
 
-    The attempts count. Each is recorded with this *outcome*, *error_class* and *message*.
+    The attempts count, and are recorded with *outcome*, *error_class* and *message*.
     """
     if not jobs:
         return []
@@ -251,9 +249,9 @@ def recover_lost(
     connection: Connection, jobs: Sequence[Running], constant_delay: float | None = None
 ) -> list[Recovered]:
     """
-    Take back *jobs*, which this transaction has locked because their lease has ended.
+    Recover *jobs*, which this transaction has locked because their leases expired.
 
-    They run again after *constant_delay* seconds, or after the default backoff.
+    They are retried after *constant_delay* seconds, or after the default backoff.
     """
     delays = [backoff.delay_after_loss(constant_delay, job.attempts) for job in jobs]
     return recover(connection, jobs, delays, AttemptOutcome.LOST, get_class_path(ClaimExpired), EXPIRED_TEXT)

@@ -1,17 +1,15 @@
 """
-What `stats` reads: what workers have counted, and what is in the queues now.
+Store and read queue statistics: the workers' counters, their running totals, and the current state of the queues.
 
-A worker appends one row for a minute, and none for a minute in which nothing has ended. Some time later the rows of all
-workers are folded: into one for each minute, then for a quarter, then for an hour. So reading a day takes as long for
-fifty workers as for one. Rows are only ever added up, so it does no harm if a step has two.
+A worker appends one row of counters per minute in which an attempt ended. The rows of all workers are later rolled up
+into one per minute, then per quarter hour, then per hour, so reading a day costs the same for fifty workers as for one.
+Rows are only ever summed, so two rows for one interval are harmless.
 
-The views ``django_pgqueue_queues_now`` and ``django_pgqueue_ended`` are in ``sql/views_2.sql``.
+A Prometheus counter must never decrease, but these rows are merged, truncated to the busiest tasks, and deleted. Before
+that happens, they are added to the single row of ``django_pgqueue_totals``, which covers everything before its
+``until``. A reader adds the later rows in the same way, so a roll-up does not change what it sees.
 
-The running totals behind the counters of the metrics page.
-
-A counter must never fall, but rows of figures are merged, cut to the busiest tasks, and deleted. So before that happens
-they are added to the one row of ``django_pgqueue_totals``, which covers all figures before its ``until``. A reader adds
-the later rows in the same way, and gets the same values before and after.
+The views ``django_pgqueue_queues_now`` and ``django_pgqueue_ended`` are defined in ``sql/views_2.sql``.
 """
 
 from collections import defaultdict
@@ -20,15 +18,14 @@ from typing import NamedTuple
 
 from django_pgqueue.core.counters import TaskCounters, Totals
 
-from . import statistics
 from .base import Connection, change, fetch
 from .paused_queues import BY_OUTAGE
 
-COUNT_LIMIT = 10_000  # counts of rows stop there, also in the view
+COUNT_LIMIT = 10_000  # row counts are capped at this value, also in the view
 
-# Old rows are deleted along with it, once they are in the totals. Another worker may do the same at this moment.
+# Also deletes old rows that the totals already include. Another worker may be doing the same concurrently.
 APPEND_SQL = """
-WITH forgotten AS (
+WITH expired AS (
     DELETE FROM django_pgqueue_figures
      WHERE id = ANY(ARRAY(
             SELECT id
@@ -44,36 +41,103 @@ VALUES (clock_timestamp(), 0, %(tasks)s::jsonb)
 RETURNING id
 """
 
-# One worker at a time folds; the others get no row. No append that is still uncommitted is as old as this whole minute.
-FOLD_UNTIL_SQL = """
+
+def append(connection: Connection, counters: TaskCounters) -> None:
+    """Append a worker's counters since its last row."""
+    fetch(connection, APPEND_SQL, {"tasks": counters.to_json()})
+
+
+# Only one worker at a time rolls up; the others get no row. The cutoff is older than any uncommitted append.
+ROLL_UP_CUTOFF_SQL = """
 SELECT floor(date_part('epoch', clock_timestamp()) / 60) * 60 - 120
  WHERE pg_try_advisory_xact_lock('django_pgqueue_figures'::regclass::oid::int, 0)
 """
 
-# `stats` reads minutes of the last two hours, and quarters of the last two days.
-FOLDABLE_SQL = """
+# `stats` reads minutes for the last two hours, and quarter hours for the last two days.
+ROLL_UP_ROWS_SQL = """
 SELECT id, date_part('epoch', at), target.step, tasks::text
-  FROM django_pgqueue_figures AS figures
+  FROM django_pgqueue_figures AS counters
  CROSS JOIN LATERAL (
         SELECT CASE WHEN at < clock_timestamp() - interval '49 hours' THEN 3600
                     WHEN at < clock_timestamp() - interval '135 min' THEN 900
                     ELSE 60 END
       ) AS target(step)
- WHERE figures.step < target.step
+ WHERE counters.step < target.step
    AND at < to_timestamp(%(until)s::float8)
  ORDER BY at
  LIMIT 1000
 """
 
-FOLD_SQL = """
-WITH folded AS (
+ROLL_UP_SQL = """
+WITH merged AS (
     DELETE FROM django_pgqueue_figures WHERE id = ANY(%(ids)s::bigint[])
 )
 INSERT INTO django_pgqueue_figures (at, step, tasks)
 SELECT to_timestamp(at), step, tasks
-  FROM unnest(%(at)s::float8[], %(steps)s::int[], %(tasks)s::jsonb[]) AS folded(at, step, tasks)
+  FROM unnest(%(at)s::float8[], %(steps)s::int[], %(tasks)s::jsonb[]) AS merged(at, step, tasks)
 RETURNING id
 """
+
+
+def roll_up(connection: Connection) -> None:
+    """Add the rows that are old enough to the totals and merge them, in the open transaction."""
+    if not (locked := fetch(connection, ROLL_UP_CUTOFF_SQL, {})):
+        return
+    [(until,)] = locked
+    advance(connection, until)
+    rows = fetch(connection, ROLL_UP_ROWS_SQL, {"until": until})
+    merged: dict[tuple[int, int], TaskCounters] = defaultdict(TaskCounters)
+    for _, at, step, tasks in rows:
+        merged[int(at // step) * step, step].add_json(tasks)
+    if rows:
+        parameters = {
+            "ids": [row[0] for row in rows],
+            "at": [at for at, _ in merged],
+            "steps": [step for _, step in merged],
+            "tasks": [counters.to_json() for counters in merged.values()],
+        }
+        fetch(connection, ROLL_UP_SQL, parameters)
+
+
+WRITE_TOTALS_SQL = """
+INSERT INTO django_pgqueue_totals AS old (id, until, tasks)
+VALUES (1, to_timestamp(%(until)s::float8), %(tasks)s::jsonb)
+    ON CONFLICT (id) DO UPDATE SET until = EXCLUDED.until, tasks = EXCLUDED.tasks WHERE old.until < EXCLUDED.until
+"""
+
+
+def advance(connection: Connection, until: float) -> None:
+    """Add the counters before *until* to the stored totals. Only one transaction at a time may do this."""
+    change(connection, WRITE_TOTALS_SQL, {"until": until, "tasks": read(connection, until).to_json()})
+
+
+# One statement, so that both parts use the same snapshot.
+READ_SQL = """
+SELECT NULL::float8 AS at, NULL::bigint AS id, tasks::text FROM django_pgqueue_totals
+UNION ALL
+SELECT date_part('epoch', at), id, tasks::text
+  FROM django_pgqueue_figures
+ WHERE at >= COALESCE((SELECT max(until) FROM django_pgqueue_totals), '-infinity')
+   AND at < to_timestamp(%(until)s::float8)
+ ORDER BY at NULLS FIRST, id
+"""
+
+
+def read(connection: Connection, until: float = float("inf")) -> Totals:
+    """Return the stored totals plus the later counters before the Unix timestamp *until*."""
+    totals = Totals()
+    for at, _, tasks in fetch(connection, READ_SQL, {"until": until}):
+        if at is None:
+            totals = Totals(tasks)
+        else:
+            totals.add_json(tasks, at)
+    return totals
+
+
+def clock(connection: Connection) -> float:
+    """Return the database clock as a Unix timestamp, the unit of all times in this module."""
+    return fetch(connection, "SELECT date_part('epoch', clock_timestamp())", {})[0][0]
+
 
 SINCE_SQL = """
 SELECT date_part('epoch', at), tasks::text
@@ -82,12 +146,36 @@ SELECT date_part('epoch', at), tasks::text
  ORDER BY at
 """
 
+
+def appended_since(connection: Connection, since: float) -> list[tuple[float, str]]:
+    """Return the time and the JSON counters of each row from *since* on, oldest first."""
+    return fetch(connection, SINCE_SQL, {"since": since})
+
+
+class QueueNow(NamedTuple):
+    """The current state of a queue. Counts are capped at COUNT_LIMIT. *oldest_seconds* is the queue's latency."""
+
+    queue_name: str
+    due: int
+    oldest_seconds: float | None
+    running: int
+    dead_letters: int
+    last_dead_letter_at: float | None
+    blocked: int
+
+
 QUEUES_NOW_SQL = """
 SELECT queue_name, due, oldest_seconds, running, dead_letters, date_part('epoch', last_dead_letter_at), blocked
   FROM django_pgqueue_queues_now
 """
 
-# A worker serves all queues if it names none. One of the first release does not say which it serves.
+
+def queues_now(connection: Connection) -> list[QueueNow]:
+    """Return every queue that has waiting or running jobs, or dead letters."""
+    return [QueueNow(*row) for row in fetch(connection, QUEUES_NOW_SQL, {})]
+
+
+# A worker that names no queue serves all of them. Workers of the first release do not report their queues.
 SERVED_SQL = """
 WITH paused AS (
     SELECT queue_name, paused_by = %(by_outage)s AS is_outage
@@ -113,7 +201,18 @@ SELECT queue.name,
  ORDER BY queue.name COLLATE "C"
 """
 
-# The dead letters that still are there, counted by the step in which they were made.
+
+def served(connection: Connection, queue_names: Sequence[str]) -> dict[str, tuple[int, bool, bool]]:
+    """
+    Return, by queue name, the slots of live workers that serve it, whether it is paused, and whether it has an outage.
+
+    The result covers *queue_names* and all paused queues.
+    """
+    rows = fetch(connection, SERVED_SQL, {"names": list(queue_names), "by_outage": BY_OUTAGE})
+    return {name: (slots, is_paused, has_outage) for name, slots, is_paused, has_outage in rows}
+
+
+# The remaining dead letters, counted by the interval in which they failed.
 FAILED_SQL = """
 SELECT queue_name, task_path, floor(date_part('epoch', finished_at) / %(step)s)::bigint, count(*)
   FROM (
@@ -129,111 +228,10 @@ SELECT queue_name, task_path, floor(date_part('epoch', finished_at) / %(step)s):
 """
 
 
-def append(connection: Connection, figures: TaskCounters) -> None:
-    """Append what a worker has counted since its last row."""
-    fetch(connection, APPEND_SQL, {"tasks": figures.to_json()})
-
-
-def roll_up(connection: Connection) -> None:
-    """Add the rows that are old enough to the totals and fold them, in the open transaction."""
-    if not (locked := fetch(connection, FOLD_UNTIL_SQL, {})):
-        return
-    [(until,)] = locked
-    statistics.advance(connection, until)
-    rows = fetch(connection, FOLDABLE_SQL, {"until": until})
-    folded: dict[tuple[int, int], TaskCounters] = defaultdict(TaskCounters)
-    for _, at, step, tasks in rows:
-        folded[int(at // step) * step, step].add_json(tasks)
-    if rows:
-        parameters = {
-            "ids": [row[0] for row in rows],
-            "at": [at for at, _ in folded],
-            "steps": [step for _, step in folded],
-            "tasks": [figures.to_json() for figures in folded.values()],
-        }
-        fetch(connection, FOLD_SQL, parameters)
-
-
-def clock(connection: Connection) -> float:
-    """Return the time by the database's clock, in seconds since 1970, as all moments here."""
-    return fetch(connection, "SELECT date_part('epoch', clock_timestamp())", {})[0][0]
-
-
-def appended_since(connection: Connection, since: float) -> list[tuple[float, str]]:
-    """Return when each row was appended, and its figures as JSON; the oldest first."""
-    return fetch(connection, SINCE_SQL, {"since": since})
-
-
-class QueueNow(NamedTuple):
-    """
-    What is in a queue. Each count stops at COUNT_LIMIT.
-
-    The first of the *due* jobs has been available for *oldest_seconds*.
-    """
-
-    queue_name: str
-    due: int
-    oldest_seconds: float | None
-    running: int
-    dead_letters: int
-    last_dead_letter_at: float | None
-    blocked: int
-
-
-def queues_now(connection: Connection) -> list[QueueNow]:
-    """Return every queue that has waiting or running jobs, or dead letters."""
-    return [QueueNow(*row) for row in fetch(connection, QUEUES_NOW_SQL, {})]
-
-
-def served(connection: Connection, queue_names: Sequence[str]) -> dict[str, tuple[int, bool, bool]]:
-    """
-    Return how many slots of live workers serve a queue, whether people have paused it, and whether it has an outage.
-
-    The queues are those in *queue_names* and all that are paused, by name.
-    """
-    rows = fetch(connection, SERVED_SQL, {"names": list(queue_names), "by_outage": BY_OUTAGE})
-    return {name: (slots, is_paused, has_outage) for name, slots, is_paused, has_outage in rows}
-
-
 def failed_since(connection: Connection, since: float, step: int) -> list[tuple[str, str, int, int]]:
     """
-    Return the dead letters that were made *since*: queue, task, number of the step, and how many.
+    Count the dead letters from *since* on, as rows of (queue, task, interval number, count).
 
-    A step takes *step* seconds, and they are counted from 1970. If there are more than COUNT_LIMIT dead letters, the
-    newest are counted.
+    Intervals last *step* seconds and are numbered from the Unix epoch. Only the newest COUNT_LIMIT are counted.
     """
     return fetch(connection, FAILED_SQL, {"since": since, "step": step})
-
-
-# One statement, so that both parts have one snapshot.
-READ_SQL = """
-SELECT NULL::float8 AS at, NULL::bigint AS id, tasks::text FROM django_pgqueue_totals
-UNION ALL
-SELECT date_part('epoch', at), id, tasks::text
-  FROM django_pgqueue_figures
- WHERE at >= COALESCE((SELECT max(until) FROM django_pgqueue_totals), '-infinity')
-   AND at < to_timestamp(%(until)s::float8)
- ORDER BY at NULLS FIRST, id
-"""
-
-WRITE_SQL = """
-INSERT INTO django_pgqueue_totals AS old (id, until, tasks)
-VALUES (1, to_timestamp(%(until)s::float8), %(tasks)s::jsonb)
-    ON CONFLICT (id) DO UPDATE SET until = EXCLUDED.until, tasks = EXCLUDED.tasks WHERE old.until < EXCLUDED.until
-"""
-
-
-def read(connection: Connection, until: float = float("inf")) -> Totals:
-    """Return the stored totals plus the later figures before *until*, in seconds since 1970."""
-    totals = Totals()
-    for at, _, tasks in fetch(connection, READ_SQL, {"until": until}):
-        if at is None:
-            totals = Totals(tasks)
-        else:
-            totals.add_json(tasks, at)
-    return totals
-
-
-def advance(connection: Connection, until: float) -> None:
-    """Add the figures before *until* to the stored totals. Only one transaction at a time may do this."""
-    change(connection, WRITE_SQL, {"until": until, "tasks": read(connection, until).to_json()})
