@@ -1,4 +1,4 @@
-"""What the statements share: how they are run, the settings of a worker's session, and kinds of database errors."""
+"""Shared helpers: run statements, configure worker sessions, and classify database errors."""
 
 import codecs
 import os
@@ -9,15 +9,17 @@ import django.db
 import psycopg
 from psycopg.pq import TransactionStatus
 
-IN_TEST = "django_pgqueue_in_test"  # an attribute of a connection that pretends
+IN_TEST = "django_pgqueue_in_test"  # the attribute that marks a connection on which `testing` simulates autocommit
 
 CHANNEL = "django_pgqueue"  # the payload is the name of a queue that has jobs
-CANCEL_CHANNEL = "django_pgqueue_cancel"  # no payload: some running job was cancelled
+CANCEL_CHANNEL = "django_pgqueue_cancel"  # no payload: a running job was cancelled
 
-# The beginning of a worker's transaction, if a pooler may give the session to someone else afterwards: hence LOCAL.
-# Always Read Committed, because at stricter levels a row that was changed since the snapshot is an error (40001)
-# instead of a row to pass over. Every statement is made for one index. With the stale statistics that a queue has, the
-# planner would sometimes choose a scan of the whole table, so it is not given that choice.
+# Starts a worker's transaction. The settings are LOCAL because a pooler may give the session to another client
+# afterwards.
+#
+# Always Read Committed: at stricter levels, a row that changed since the snapshot raises an error (40001) instead of
+# being skipped. Sequential and bitmap scans are off because each statement is written for one index, and a queue's
+# statistics are often stale enough for the planner to choose a full table scan.
 BEGIN_SQL = "BEGIN ISOLATION LEVEL READ COMMITTED"
 BEGIN_WITH_SETTINGS_SQL = f"""
 {BEGIN_SQL};
@@ -29,7 +31,7 @@ SET LOCAL enable_bitmapscan = off;
 SET LOCAL jit = off
 """
 
-# The same settings for a session that is ours alone. They are made once, and a single statement needs no transaction.
+# The same settings for a direct connection. They are applied once, so a single statement needs no transaction.
 SESSION_SQL = """
 SET default_transaction_isolation = 'read committed';
 SET lock_timeout = '500ms';
@@ -41,9 +43,10 @@ SET enable_bitmapscan = off;
 SET jit = off
 """
 
-STATEMENT_TIMEOUT_SECONDS = 10.0  # the statement_timeout above; twice this and a pause are less than the default lease
+# The statement_timeout above. Two timeouts plus a retry delay must be shorter than the default lease.
+STATEMENT_TIMEOUT_SECONDS = 10.0
 
-# Only the settings for the planner, for a transaction of Django.
+# Only the planner settings, for a transaction on Django's connection.
 PLANNER_SETTINGS_SQL = """
 SET LOCAL enable_seqscan = off;
 SET LOCAL enable_bitmapscan = off;
@@ -51,30 +54,29 @@ SET LOCAL jit = off
 """
 
 _LOCK_CONFLICTS = frozenset({"55P03", "40P01", "57014"})  # lock not available, deadlock, statement cancelled
-_RIGHT_MISSING = "42501"
+_INSUFFICIENT_PRIVILEGE = "42501"
 _READ_ONLY = "25006"
 _SCHEMA_MISSING = frozenset({"42P01", "42703", "3F000"})  # no such table, column or schema
 
-# A SQLSTATE begins with its class. These classes are not about the values that were written, but about the connection,
-# the transaction, rights, resources and the like. All others are taken for a refused value, because a trigger may raise
-# any class.
-_NOT_OF_VALUES = frozenset(
+# SQLSTATE classes (the first two characters) that concern the connection, the transaction, privileges or resources
+# rather than the written values. Any other class counts as a refused value, because a trigger can raise any class.
+_NON_DATA_CLASSES = frozenset(
     {"08", "0A", "25", "26", "28", "2D", "3D", "3F", "40", "42", "53", "55", "57", "58", "F0", "XX"}
 )
-# Those of them that are about the SQL that was run.
-_OF_CODE = frozenset({"0A", "2D", "3F", "42"})
+# The subset that indicates an error in the SQL itself.
+_PROGRAMMING_CLASSES = frozenset({"0A", "2D", "3F", "42"})
 
 ERRORS = (django.db.Error, psycopg.Error)
 
 
 class Connection(Protocol):
-    """Django's database wrapper or a connection of psycopg 3."""
+    """Django's database wrapper or a psycopg 3 connection."""
 
     def cursor(self) -> Any: ...
 
 
 def require_postgresql(connection: Any) -> None:
-    """Raise ``NotSupportedError`` if *connection* is Django's wrapper of another kind of database."""
+    """Raise ``NotSupportedError`` if *connection* is Django's wrapper for a database other than PostgreSQL."""
     if getattr(connection, "vendor", "postgresql") != "postgresql":
         raise django.db.NotSupportedError(
             f"This feature of django_pgqueue needs PostgreSQL, but the database {connection.alias!r} is "
@@ -85,14 +87,14 @@ def require_postgresql(connection: Any) -> None:
 def fetch(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> list[tuple]:
     """Run *sql* and return its rows."""
     require_postgresql(connection)
-    # It need not be closed: it holds nothing on the server. A worker's connection has some ready.
+    # A client-side cursor holds no server resources and needs no closing. A worker's connection caches some.
     cursor = connection.cursor_for(sql) if hasattr(connection, "cursor_for") else connection.cursor()
     cursor.execute(sql, parameters)
     return cursor.fetchall()
 
 
 def change(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> int:
-    """Run *sql*, which returns no rows, and return how many it has changed."""
+    """Run *sql* and return the number of affected rows."""
     require_postgresql(connection)
     with connection.cursor() as cursor:
         cursor.execute(sql, parameters)
@@ -100,91 +102,86 @@ def change(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> i
 
 
 def execute(connection: Connection, sql: str) -> None:
-    """Run *sql*, one statement or several, without parameters."""
+    """Run *sql*, which may contain several statements, without parameters."""
     require_postgresql(connection)
     with connection.cursor() as cursor:
         cursor.execute(sql)
 
 
 def is_in_transaction(connection: Connection) -> bool:
-    """Whether the statement that has just run on *connection* stands in a transaction that is still open."""
-    session: Any = getattr(connection, "connection", connection)  # Django's wrapper has one of psycopg's
+    """Return whether the last statement on *connection* ran in a transaction that is still open."""
+    session: Any = getattr(connection, "connection", connection)  # unwrap Django's connection
     return session.pgconn.transaction_status != TransactionStatus.IDLE
 
 
 def text_for(connection: Connection) -> Callable[[str], str]:
-    """
-    Return a function that replaces the characters in a text which the database of *connection* cannot store.
-
-    That changes nothing in a database with UTF-8.
-    """
+    """Return a function that replaces the characters that the database's encoding cannot store (none in UTF-8)."""
     session: Any = getattr(connection, "connection", connection)
     encoding = session.info.parameter_status("server_encoding") or "UTF8"
     if encoding in ("UTF8", "SQL_ASCII"):
         return str
     try:
         codec = codecs.lookup(encoding.replace("WIN", "cp").replace("KOI8", "koi8_")).name
-    except LookupError:  # Python does not know it
+    except LookupError:  # Python has no such codec
         codec = "ascii"
     return lambda text: text.encode(codec, "replace").decode(codec)
 
 
 def count_hosts(parameters: Mapping[str, Any]) -> int:
-    """Return how many servers the connection *parameters* name."""
+    """Return the number of servers in the connection *parameters*."""
     return str(parameters.get("hostaddr") or parameters.get("host") or os.environ.get("PGHOST", "")).count(",") + 1
 
 
 def may_reach_standby(parameters: Mapping[str, Any]) -> bool:
-    """Whether the connection *parameters* name several servers and accept one that is read-only."""
+    """Return whether the connection *parameters* list several servers and accept a read-only one."""
     target = parameters.get("target_session_attrs") or os.environ.get("PGTARGETSESSIONATTRS")
     return count_hosts(parameters) > 1 and target not in ("read-write", "primary")
 
 
 def is_read_only(error: BaseException) -> bool:
-    """Whether a write failed because the transaction or the server is read-only."""
+    """Return whether a write failed because the transaction or the server is read-only."""
     return sqlstate_of(error) == _READ_ONLY
 
 
 def is_lock_conflict(error: BaseException) -> bool:
-    """Whether the statement was ended because of someone else's lock, or because it took too long."""
+    """Return whether the statement failed on another transaction's lock, or timed out."""
     return sqlstate_of(error) in _LOCK_CONFLICTS
 
 
 def is_schema_missing(error: BaseException) -> bool:
-    """Whether a table or column is missing, because ``migrate`` has not run."""
+    """Return whether a table or column is missing, as it is before ``migrate`` has run."""
     return sqlstate_of(error) in _SCHEMA_MISSING
 
 
 def is_privilege_missing(error: BaseException) -> bool:
-    """Whether the role lacks the right to do this."""
-    return sqlstate_of(error) == _RIGHT_MISSING
+    """Return whether the database role is missing a privilege."""
+    return sqlstate_of(error) == _INSUFFICIENT_PRIVILEGE
 
 
 def is_refusal(error: BaseException) -> bool:
-    """Whether the database refused a value, so that the same write would be refused again."""
+    """Return whether the database refused a value, so that retrying the same write is pointless."""
     sqlstate = sqlstate_of(error)
     if sqlstate is not None:
-        return sqlstate[:2] not in _NOT_OF_VALUES
+        return sqlstate[:2] not in _NON_DATA_CLASSES
     # The driver itself refuses some values.
     return isinstance(error, psycopg.DataError | django.db.DataError | UnicodeEncodeError)
 
 
 def is_row_error(error: BaseException) -> bool:
     """
-    Whether other rows can perhaps be written: a value was refused, or a function failed that runs for each row.
+    Return whether *error* may affect only some rows: a value was refused, or a per-row function failed.
 
-    Such a function belongs to a trigger or a constraint of the project. The statements of this package call none that
-    can fail.
+    Such a function belongs to one of the project's triggers or constraints. This package calls none that can fail.
     """
     driver_error = _driver_error(error)
     if driver_error is None or driver_error.sqlstate is None:
         return is_refusal(error)
     is_in_function = driver_error.diag.context is not None
-    return is_refusal(error) or (is_in_function and driver_error.sqlstate[:2] in _OF_CODE)
+    return is_refusal(error) or (is_in_function and driver_error.sqlstate[:2] in _PROGRAMMING_CLASSES)
 
 
 def sqlstate_of(error: BaseException) -> str | None:
-    """Return the SQLSTATE of *error*, ``None`` if it does not come from the database."""
+    """Return the SQLSTATE of *error*, or ``None`` if it did not come from the database."""
     driver_error = _driver_error(error)
     return None if driver_error is None else driver_error.sqlstate
 

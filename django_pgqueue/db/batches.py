@@ -1,9 +1,9 @@
 """
-Write what can be written when the database refuses some of the rows.
+Write the rest of a batch when the database refuses some of its rows.
 
-A number may be at its maximum, or a trigger or constraint of the project may raise for one job. Then the statement for
-many jobs fails as a whole. `write_isolating_errors` writes the jobs again in halves, until each refused row is alone and all
-others are written. That takes a few statements for each refused row, however many others there are.
+A counter can overflow, or a project's trigger or constraint can raise for one job, which fails the statement for the
+whole batch. `write_isolating_errors` bisects the batch until it has isolated each refused row and written all others.
+This takes O(log n) statements per refused row.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -14,8 +14,8 @@ from .base import ERRORS, Connection, execute, fetch, is_row_error
 
 Item = TypeVar("Item")
 
-# A deferred constraint or trigger would raise only at the COMMIT, and undo all other rows. So they are checked at once.
-SAVEPOINT_SQL = "SAVEPOINT pgqueue_careful; SET CONSTRAINTS ALL IMMEDIATE"
+# Deferred constraints and triggers are checked immediately. At COMMIT, their error would roll back all other rows.
+SAVEPOINT_SQL = "SAVEPOINT pgqueue_batch; SET CONSTRAINTS ALL IMMEDIATE"
 
 
 class Refused(NamedTuple):
@@ -33,9 +33,8 @@ def write_isolating_errors(
     """
     Write *items* by calling *write*, and return those that the database refuses.
 
-    *write* is first called with all items, then with smaller and smaller parts. It must open a transaction or a
-    `savepoint` for each, so that a part is written as a whole or not at all. Errors for which *is_refusal* is false are
-    raised.
+    *write* is called with all items first, then with ever smaller parts. It must make each call atomic with a
+    transaction or a `savepoint`. Errors for which *is_refusal* is false propagate.
     """
     if not items:
         return []
@@ -56,21 +55,21 @@ def write_isolating_errors(
 
 @contextmanager
 def savepoint(connection: Connection) -> Iterator[None]:
-    """Run the block in the open transaction; if it fails, undo only the block."""
+    """Run the block in a savepoint of the open transaction."""
     execute(connection, SAVEPOINT_SQL)
     try:
         yield
     except BaseException:
         with suppress(*ERRORS):
-            execute(connection, "ROLLBACK TO SAVEPOINT pgqueue_careful")
+            execute(connection, "ROLLBACK TO SAVEPOINT pgqueue_batch")
         raise
-    execute(connection, "RELEASE SAVEPOINT pgqueue_careful")
+    execute(connection, "RELEASE SAVEPOINT pgqueue_batch")
 
 
 @contextmanager
 def bounded_waits(connection: Connection, milliseconds: int = 500) -> Iterator[None]:
-    """In this block, wait no longer than *milliseconds* for a lock. Then restore the caller's own limit."""
+    """Set ``lock_timeout`` to *milliseconds* inside the block, then restore the caller's value."""
     sql = "SELECT current_setting('lock_timeout'), set_config('lock_timeout', %(limit)s, true)"
     [(before, _)] = fetch(connection, sql, {"limit": f"{milliseconds}ms"})
-    yield  # if this raises, the rollback to the caller's savepoint restores the limit
+    yield  # if this raises, the rollback to the caller's savepoint restores the value
     fetch(connection, sql, {"limit": before})

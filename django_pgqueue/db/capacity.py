@@ -1,13 +1,13 @@
-"""How many connections the server allows this role, and how many the workers can open. Any role may read both."""
+"""Compare the server's connection limits with the connections that workers can open. No privileges are needed."""
 
 from typing import NamedTuple
 
 from .base import Connection, fetch
 
-HEADROOM = 0.1  # the share of a limit that tasks leave to other clients
+HEADROOM = 0.1  # the fraction of a limit that tasks leave for other clients
 
-# Of other roles' sessions an ordinary role sees the database and the user, but not the backend type. Most background
-# processes lack one of the two. reserved_connections is new in PostgreSQL 16.
+# An unprivileged role sees the database and user of other roles' sessions, but not the backend type. Most background
+# processes lack either a database or a user. reserved_connections was added in PostgreSQL 16.
 LIMITS_SQL = """
 WITH session AS (
     SELECT datid, usesysid FROM pg_stat_get_activity(NULL) WHERE datid IS NOT NULL AND usesysid IS NOT NULL
@@ -26,7 +26,7 @@ SELECT 'the CONNECTION LIMIT of the database', datconnlimit, (SELECT count(*) FR
  WHERE datname = current_database() AND datconnlimit >= 0 AND NOT current_setting('is_superuser')::bool
 """
 
-# A worker of an earlier release reports only its slots. With one process it has four connections of its own.
+# Workers of earlier releases report only their slots. With one child, such a worker uses four more connections.
 FLEET_SQL = """
 SELECT COALESCE(sum(COALESCE(max_connections, concurrency + 4)), 0)
   FROM django_pgqueue_worker
@@ -40,7 +40,7 @@ OVERSUBSCRIBED_HINT = (
 
 
 class Limit(NamedTuple):
-    """The setting *name* allows so many connections, of which some are *used*."""
+    """A connection limit: the *name* of the setting, and the numbers of *allowed* and *used* connections."""
 
     name: str
     allowed: int
@@ -48,7 +48,7 @@ class Limit(NamedTuple):
 
     @property
     def spare(self) -> int:
-        """How many more connections tasks may open; negative if the headroom is in use."""
+        """The number of further connections that tasks may open; negative if the headroom is in use."""
         return self.allowed - round(self.allowed * HEADROOM) - self.used
 
 
@@ -58,7 +58,7 @@ def limits(connection: Connection) -> list[Limit]:
 
 
 def oversubscription(connection: Connection, starting: int = 0) -> str | None:
-    """Return a warning if the live workers, and one that adds *starting* connections, can exceed a limit."""
+    """Return a warning if the live workers, plus *starting* connections for a new one, can exceed a limit."""
     wanted = fetch(connection, FLEET_SQL, {})[0][0] + starting
     lowest = min(limits(connection), key=lambda limit: limit.allowed)
     if wanted <= lowest.allowed:

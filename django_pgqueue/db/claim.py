@@ -1,12 +1,18 @@
 """
-Claim jobs that may run now.
+Claim due jobs with ``FOR NO KEY UPDATE SKIP LOCKED``.
 
-`claim` visits the bands that a sweep has found, in the order given. It reads rows off the pending index one by one
-until it has enough, so it locks none beyond its limit, and sorts and joins nothing. A band is the pending jobs of one
-queue and priority, and its floor is where claims begin; `scan_queues` says more, and why the values stand in subselects.
+A claim is a single UPDATE. Its subquery reads due jobs from the pending index and locks them, skipping rows that other
+workers have locked. The UPDATE then marks them as running, counts the attempt and starts the lease. CLAIM_FROM_ONE_SQL
+is the basic form; the other statements are variations of it.
 
-A job that had to wait for its lane is admitted as *express*. It joins the end of its band like any other, but some
-claims take such jobs first. Otherwise each job of an order would wait for the whole backlog of its queue.
+``Job.objects.claim()`` calls `scan_and_claim`. Workers cache the result of the scan and call `claim` directly.
+
+Jobs are claimed from *ranges*. A range is the pending jobs of one queue and priority, and a claim starts at its cursor.
+Because rows are read in index order, a claim sorts nothing and locks no more rows than its limit. `scan` explains
+ranges and cursors, and why the parameters are wrapped in subselects.
+
+A job that had to wait for its concurrency group is admitted as *express*. It joins the end of its range, but some
+claims take express jobs first. Otherwise each job with the same order key would wait for the queue's whole backlog.
 """
 
 from collections.abc import Collection, Sequence
@@ -21,8 +27,8 @@ from .batches import Refused, savepoint, write_isolating_errors
 from .fence import TOKEN
 from .scan import QueueRange, scan_queues
 
-# The fields of a `ClaimedJob` in their order, but for *claimed_by*, which the caller knows. date_part() computes with
-# floats; EXTRACT would compute with decimals, which takes longer.
+# The fields of `ClaimedJob` in order, except *claimed_by*, which the caller knows. date_part() returns a float and is
+# faster than EXTRACT, which returns a numeric.
 CLAIMED_COLUMNS = f"""
           id, claim_version, {TOKEN}, backend, queue_name, task_path, args::text, kwargs::text, priority,
           attempts, max_attempts, snoozes, date_part('epoch', available_at), date_part('epoch', created_at),
@@ -30,7 +36,8 @@ CLAIMED_COLUMNS = f"""
           CASE WHEN lane IS NOT NULL THEN ARRAY[lane_limit, lane_rate, lane_seconds] END, admission = 'express'
 """
 
-# Not the clock, so that all timestamps of a claim are equal. In a condition, the clock could not use the index.
+# statement_timestamp() gives all timestamps of a claim the same value. Unlike clock_timestamp(), it can also be used in
+# an index condition.
 _SET_CLAIMED = """
    SET status = 'running',
        attempts = attempts + 1,
@@ -41,10 +48,10 @@ _SET_CLAIMED = """
        started_at = COALESCE(started_at, statement_timestamp())
 """
 
-# A claim from one band. Nearly all claims are of this kind, because most workers know only one.
+# Claim from one range. This is the common case, because most workers see only one.
 CLAIM_FROM_ONE_SQL = f"""
 UPDATE django_pgqueue_job {_SET_CLAIMED}
- -- An array, because the planner once made a join with these ids a merge over the whole primary key.
+ -- ANY(ARRAY()) rather than a join, which the planner may run as a merge join over the whole primary key.
  WHERE id = ANY(ARRAY(
         SELECT id
           FROM django_pgqueue_job
@@ -52,10 +59,10 @@ UPDATE django_pgqueue_job {_SET_CLAIMED}
            AND queue_name = (SELECT %(queue_name)s::text)
            AND priority = (SELECT %(priority)s::smallint)
            AND available_at <= statement_timestamp()
-           AND (available_at, id) >= (to_timestamp((SELECT %(floor_at)s::float8)), (SELECT %(floor_id)s::bigint))
+           AND (available_at, id) >= (to_timestamp((SELECT %(cursor_at)s::float8)), (SELECT %(cursor_id)s::bigint))
          ORDER BY available_at, id
          LIMIT (SELECT %(limit)s::bigint)
-           -- NO KEY, so that claims and inserts of rows that refer to the job do not get in each other's way.
+           -- NO KEY, so that a claim and the insert of a row that references the job do not block each other.
            FOR NO KEY UPDATE SKIP LOCKED
      ))
 RETURNING {CLAIMED_COLUMNS}
@@ -70,16 +77,16 @@ def _lock_due_sql(condition: str = "") -> str:
         SELECT job.id
           FROM unnest(
                    (SELECT %(queue_names)s::text[]), (SELECT %(priorities)s::smallint[]),
-                   (SELECT %(floors_at)s::float8[]), (SELECT %(floor_ids)s::bigint[])
-               ) AS band(queue_name, priority, floor_at, floor_id)
+                   (SELECT %(cursors_at)s::float8[]), (SELECT %(cursor_ids)s::bigint[])
+               ) AS span(queue_name, priority, cursor_at, cursor_id)
          CROSS JOIN LATERAL (
                 SELECT id
                   FROM django_pgqueue_job
                  WHERE status = 'pending' {condition}
-                   AND queue_name = band.queue_name
-                   AND priority = band.priority
+                   AND queue_name = span.queue_name
+                   AND priority = span.priority
                    AND available_at <= statement_timestamp()
-                   AND (available_at, id) >= (to_timestamp(band.floor_at), band.floor_id)
+                   AND (available_at, id) >= (to_timestamp(span.cursor_at), span.cursor_id)
                  ORDER BY available_at, id
                  LIMIT (SELECT %(limit)s::bigint)
                    FOR NO KEY UPDATE SKIP LOCKED
@@ -102,15 +109,16 @@ UPDATE django_pgqueue_job {_SET_CLAIMED}
 RETURNING {CLAIMED_COLUMNS}
 """
 
-# The same with each band twice: once for its express jobs, and later for the others.
+# Claim from several ranges, each listed twice: first for its express jobs, then for the others.
 CLAIM_EXPRESS_FIRST_SQL = f"""
 UPDATE django_pgqueue_job {_SET_CLAIMED}
  WHERE id = ANY(ARRAY(
         SELECT job.id
           FROM unnest(
                    (SELECT %(queue_names)s::text[]), (SELECT %(priorities)s::smallint[]),
-                   (SELECT %(floors_at)s::float8[]), (SELECT %(floor_ids)s::bigint[]), (SELECT %(are_express)s::bool[])
-               ) AS band(queue_name, priority, floor_at, floor_id, is_express)
+                   (SELECT %(cursors_at)s::float8[]), (SELECT %(cursor_ids)s::bigint[]),
+                   (SELECT %(express_flags)s::bool[])
+               ) AS span(queue_name, priority, cursor_at, cursor_id, is_express)
          CROSS JOIN LATERAL (
                 SELECT * FROM (
                     SELECT id
@@ -118,10 +126,10 @@ UPDATE django_pgqueue_job {_SET_CLAIMED}
                      WHERE is_express AND admission = 'express' AND lease_until IS NULL AND finished_at IS NULL
                        AND status COLLATE "C" = 'pending'
                        {_NOT_EXCLUDED}
-                       AND queue_name = band.queue_name
-                       AND priority = band.priority
+                       AND queue_name = span.queue_name
+                       AND priority = span.priority
                        AND available_at <= statement_timestamp()
-                       AND (available_at, id) >= (to_timestamp(band.floor_at), band.floor_id)
+                       AND (available_at, id) >= (to_timestamp(span.cursor_at), span.cursor_id)
                      ORDER BY available_at, id
                      LIMIT (SELECT %(limit)s::bigint)
                        FOR NO KEY UPDATE SKIP LOCKED
@@ -133,10 +141,10 @@ UPDATE django_pgqueue_job {_SET_CLAIMED}
                      WHERE status = 'pending'
                        AND NOT is_express AND admission IS DISTINCT FROM 'express'
                        {_NOT_EXCLUDED}
-                       AND queue_name = band.queue_name
-                       AND priority = band.priority
+                       AND queue_name = span.queue_name
+                       AND priority = span.priority
                        AND available_at <= statement_timestamp()
-                       AND (available_at, id) >= (to_timestamp(band.floor_at), band.floor_id)
+                       AND (available_at, id) >= (to_timestamp(span.cursor_at), span.cursor_id)
                      ORDER BY available_at, id
                      LIMIT (SELECT %(limit)s::bigint)
                        FOR NO KEY UPDATE SKIP LOCKED
@@ -155,7 +163,7 @@ UPDATE django_pgqueue_job {_SET_CLAIMED}
 RETURNING {CLAIMED_COLUMNS}
 """
 
-# What the TaskResult of a retried job shows of its past.
+# The earlier attempts that the TaskResult of a retried job lists.
 EARLIER_SQL = """
 SELECT job_id, worker, error_class, traceback
   FROM django_pgqueue_jobattempt
@@ -166,26 +174,26 @@ SELECT job_id, worker, error_class, traceback
 
 
 class EarlierAttempt(NamedTuple):
-    """A counted attempt that did not succeed, as far as a TaskResult shows it."""
+    """The fields of a counted, unsuccessful attempt that a TaskResult exposes."""
 
     worker: str
     error_class: str
     traceback: str
 
 
+def scan_and_claim(
+    connection: Connection, queue_names: Sequence[str] | None, owner: str, limit: int, lease_seconds: float
+) -> list[ClaimedJob]:
+    """Find the due ranges of *queue_names*, or of all queues, and `claim` from them."""
+    return claim(connection, due(scan_queues(connection, queue_names)), owner, limit, lease_seconds)
+
+
 def due(ranges: Sequence[QueueRange]) -> list[QueueRange]:
-    """Return those of *bands* whose first job may run now: highest priority first, then longest waiting."""
+    """Return the *ranges* whose first job is due: highest priority first, then longest waiting."""
     return sorted(
         (queue_range for queue_range in ranges if queue_range.due_in <= 0),
         key=lambda queue_range: (-queue_range.priority, queue_range.first_available_at, queue_range.first_id),
     )
-
-
-def scan_and_claim(
-    connection: Connection, queue_names: Sequence[str] | None, owner: str, limit: int, lease_seconds: float
-) -> list[ClaimedJob]:
-    """Claim as `claim` does, from all bands that are due, of all queues or of *queue_names*."""
-    return claim(connection, due(scan_queues(connection, queue_names)), owner, limit, lease_seconds)
 
 
 def claim(
@@ -199,16 +207,18 @@ def claim(
     express_first: bool = False,
 ) -> list[ClaimedJob]:
     """
-    Turn up to *limit* due jobs of *bands* to running, for *owner*, with a lease of *lease_seconds*.
+    Claim up to *limit* due jobs from *ranges* for *owner*, with a lease of *lease_seconds*.
 
-    Bands are served in the order given. Fewer jobs than *limit*, or none, means that the others are not due or are
-    locked at this moment, not that the queue is empty. The jobs come sorted by priority, then availability, then id.
-    Jobs whose ids are *excluded_ids* stay where they are. *express_first* applies within each priority.
+    Ranges are used in the given order. With *express_first*, express jobs precede the others of the same priority. The
+    jobs *excluded_ids* are never claimed.
+
+    Return the jobs sorted by priority, due time and id. A short or empty list does not mean that the queue is empty:
+    other jobs may be locked or not yet due.
     """
     if not ranges or limit < 1:
         return []
     statement = claim_statement(ranges, owner, limit, lease_seconds, excluded_ids, express_first=express_first)
-    return _claimed(fetch(connection, *statement), owner)
+    return _to_jobs(fetch(connection, *statement), owner)
 
 
 def claim_statement(
@@ -220,25 +230,25 @@ def claim_statement(
     *,
     express_first: bool = False,
 ) -> tuple[str, dict[str, Any]]:
-    """Return the statement that claims from *bands*, and its parameters."""
+    """Return the statement that claims from *ranges*, and its parameters."""
     common = {"owner": owner, "limit": limit, "lease_seconds": lease_seconds, "excluded_ids": list(excluded_ids)}
     if express_first:
         by_priority = [list(group) for _, group in groupby(ranges, key=attrgetter("priority"))]
         twice = [queue_range for group in by_priority for queue_range in group * 2]
-        are_express = [is_express for group in by_priority for is_express in (True, False) for _ in group]
-        return CLAIM_EXPRESS_FIRST_SQL, {**_arrays(twice), "are_express": are_express, **common}
+        express_flags = [is_express for group in by_priority for is_express in (True, False) for _ in group]
+        return CLAIM_EXPRESS_FIRST_SQL, {**_range_arrays(twice), "express_flags": express_flags, **common}
     if excluded_ids:
-        return CLAIM_EXCLUDING_SQL, {**_arrays(ranges), **common}
+        return CLAIM_EXCLUDING_SQL, {**_range_arrays(ranges), **common}
     if len(ranges) == 1:
         [queue_range] = ranges
         return CLAIM_FROM_ONE_SQL, {
             "queue_name": queue_range.queue_name,
             "priority": queue_range.priority,
-            "floor_at": queue_range.cursor_at,
-            "floor_id": queue_range.cursor_id,
+            "cursor_at": queue_range.cursor_at,
+            "cursor_id": queue_range.cursor_id,
             **common,
         }
-    return CLAIM_SQL, {**_arrays(ranges), **common}
+    return CLAIM_SQL, {**_range_arrays(ranges), **common}
 
 
 def claim_isolating_errors(
@@ -250,13 +260,13 @@ def claim_isolating_errors(
     excluded_ids: Collection[int] = (),
 ) -> tuple[list[ClaimedJob], list[Refused]]:
     """
-    Claim as `claim` does, except jobs whose rows the database refuses to write. Return these, too, with their errors.
+    Claim like `claim`, but skip jobs whose rows the database refuses to update, and return those with their errors.
 
-    To be called in a transaction, after `claim` has failed.
+    Call this in a transaction, after `claim` has failed.
     """
     if not ranges:
         return [], []
-    picked = fetch(connection, PICK_SQL, {**_arrays(ranges), "limit": limit, "excluded_ids": list(excluded_ids)})
+    picked = fetch(connection, PICK_SQL, {**_range_arrays(ranges), "limit": limit, "excluded_ids": list(excluded_ids)})
     rows: list[tuple] = []
 
     def write(ids: Sequence[int]) -> None:
@@ -266,21 +276,21 @@ def claim_isolating_errors(
         rows.extend(claimed)
 
     refused = write_isolating_errors([job_id for (job_id,) in picked], write)
-    return _claimed(rows, owner), refused
+    return _to_jobs(rows, owner), refused
 
 
-def _arrays(ranges: Sequence[QueueRange]) -> dict[str, Any]:
+def _range_arrays(ranges: Sequence[QueueRange]) -> dict[str, Any]:
     return {
         "queue_names": [queue_range.queue_name for queue_range in ranges],
         "priorities": [queue_range.priority for queue_range in ranges],
-        "floors_at": [queue_range.cursor_at for queue_range in ranges],
-        "floor_ids": [queue_range.cursor_id for queue_range in ranges],
+        "cursors_at": [queue_range.cursor_at for queue_range in ranges],
+        "cursor_ids": [queue_range.cursor_id for queue_range in ranges],
     }
 
 
-def _claimed(rows: list[tuple], owner: str) -> list[ClaimedJob]:
-    """Return the jobs of *rows*, sorted as `claim` says, because RETURNING promises no order."""
-    # _make() raises TypeError if there are more or fewer columns than fields.
+def _to_jobs(rows: list[tuple], owner: str) -> list[ClaimedJob]:
+    """Return the jobs in *rows* in claim order, which RETURNING does not guarantee."""
+    # _make() raises TypeError if the number of columns differs from the number of fields.
     jobs = [ClaimedJob._make((Claim.with_token(*row[:3]), owner, *row[3:])) for row in rows]
     jobs.sort(key=attrgetter("available_at", "claim.job_id"))
     jobs.sort(key=attrgetter("priority"), reverse=True)
@@ -288,7 +298,7 @@ def _claimed(rows: list[tuple], owner: str) -> list[ClaimedJob]:
 
 
 def earlier_attempts(connection: Connection, jobs: Sequence[ClaimedJob]) -> dict[int, list[EarlierAttempt]]:
-    """Return, by id, the counted attempts that those of *jobs* had before, oldest first."""
+    """Return the earlier counted attempts of *jobs*, by job id and oldest first."""
     retried = [job.id for job in jobs if job.attempts > 1]
     found: dict[int, list[EarlierAttempt]] = {}
     for job_id, *attempt in fetch(connection, EARLIER_SQL, {"ids": retried}) if retried else ():

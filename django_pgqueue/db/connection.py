@@ -1,12 +1,11 @@
 """
-A worker's own connections to the jobs' database.
+A worker's dedicated connections to the job database.
 
-They are psycopg's, opened with the parameters that DATABASES gives to Django. With Django's own connections a pool
-could hand the session on, and with DEBUG the list of queries would grow for ever.
+They are plain psycopg connections, opened with the parameters from DATABASES. Django's connections are unsuitable: a
+pool could reassign the session, and with DEBUG the query log would keep growing.
 
-No statement is waited for without a limit. The server ends one that takes too long. If its answer does not arrive,
-since the network has lost it, the `Watchdog` breaks the connection off, and the thread that waits meets an ordinary
-outage.
+Every statement has a timeout. The server cancels one that runs too long. If the network loses the response, the
+`Watchdog` shuts the socket down, and the waiting thread gets an ordinary connection error.
 """
 
 import os
@@ -36,28 +35,29 @@ from .claim import CLAIM_EXPRESS_FIRST_SQL, CLAIM_FROM_ONE_SQL, CLAIM_SQL
 from .finalize import SUCCEED_ONE_SQL
 from .limits.admission import ADMIT_SQL, TAKE_SQL
 from .limits.state import STATE_SQL
-from .reconnect import LONGEST_JITTER, LONGEST_PAUSE_SECONDS, migrate_command
+from .reconnect import LONGEST_PAUSE_SECONDS, MAX_JITTER, migrate_command
 from .scan import SCAN_QUEUES_SQL, SCAN_SQL
 
-MAX_CONNECT_SECONDS = 20  # for all hosts together, because the leases of running jobs go on meanwhile
-SHORTEST_CONNECT_SECONDS = 2  # for one host; libpq itself raises anything less to this
-ADDRESSES_OF_A_HOST = 2  # a name may stand for IPv4 and IPv6, and libpq gives each address the whole time of its host
-RESPONSE_TIMEOUT_FACTOR = 1.5  # an answer may take so much longer than the server's limit for the statement
-SHORTEST_IDLE_LIMIT_SECONDS = 1.0
-# PostgreSQL needs longer to plan these statements than to find one job with them. All others are planned each time with
-# their values: it then makes a hash table of an array of fences, which it would otherwise search for each row.
+MAX_CONNECT_SECONDS = 20  # for all hosts together, because leases keep running down in the meantime
+MIN_CONNECT_SECONDS = 2  # per host; libpq's own minimum
+ADDRESSES_PER_HOST = 2  # a name may resolve to IPv4 and IPv6, and libpq applies connect_timeout to each address
+RESPONSE_TIMEOUT_FACTOR = 1.5  # the client's timeout as a multiple of the server's statement_timeout
+MIN_IDLE_TIMEOUT_SECONDS = 1.0
+
+# These statements take longer to plan than to execute for one job. All others are planned with their values each time,
+# which lets PostgreSQL hash an array of fences instead of searching it for every row.
 PREPARED = frozenset(
     {CLAIM_SQL, CLAIM_FROM_ONE_SQL, CLAIM_EXPRESS_FIRST_SQL, SCAN_SQL, SCAN_QUEUES_SQL, SUCCEED_ONE_SQL}
     | {TAKE_SQL, STATE_SQL, ADMIT_SQL}
 )
 
-# The second limit is for a transaction whose client is gone: its rows must not stay locked.
-LIMIT_SQL = """
-SELECT set_config('statement_timeout', %(milliseconds)s, %(for_the_round)s),
-       set_config('idle_in_transaction_session_timeout', %(idle_milliseconds)s, %(for_the_round)s)
+# The idle timeout releases the row locks of a transaction whose client has disappeared.
+TIMEOUTS_SQL = """
+SELECT set_config('statement_timeout', %(milliseconds)s, %(is_local)s),
+       set_config('idle_in_transaction_session_timeout', %(idle_milliseconds)s, %(is_local)s)
 """
 
-# With these a lost network is noticed well before a lease ends.
+# Detect a network failure well before a lease expires.
 _DEFAULTS: dict[str, Any] = {
     "connect_timeout": 10,
     "keepalives": 1,
@@ -70,9 +70,9 @@ _DEFAULTS: dict[str, Any] = {
 
 class WatchedConnection(psycopg.Connection):
     """
-    A connection that another thread can break off, once an answer takes longer than *answer_within* seconds.
+    A connection that another thread can abort when a response takes longer than *response_timeout* seconds.
 
-    *is_direct*: no pooler is in between, so this session of the server belongs to this connection, and keeps settings.
+    *is_direct* is true if there is no pooler, so the server session belongs to this connection and keeps its settings.
     """
 
     def __init__(self, *args: Any, **options: Any) -> None:
@@ -81,14 +81,14 @@ class WatchedConnection(psycopg.Connection):
         self.alias = DEFAULT_DB_ALIAS
         self.response_timeout = STATEMENT_TIMEOUT_SECONDS * RESPONSE_TIMEOUT_FACTOR
         self.is_direct = False
-        self._asked_at: float | None = None
+        self._sent_at: float | None = None
         self._overdue: float | None = None
-        self._was_broken_off = False
-        self._asking = threading.Lock()
+        self._was_aborted = False
+        self._abort_lock = threading.Lock()
         self._cursors: dict[str, psycopg.Cursor] = {}
 
     def cursor_for(self, statement: str) -> psycopg.Cursor:
-        """Return a cursor. Each of PREPARED keeps its own, in which psycopg remembers how to convert its values."""
+        """Return a cursor. Each PREPARED statement reuses its own, in which psycopg caches the type adapters."""
         if statement not in PREPARED:
             return self.cursor()
         if statement not in self._cursors:
@@ -97,13 +97,13 @@ class WatchedConnection(psycopg.Connection):
 
     @property
     def is_waiting(self) -> bool:
-        return self._asked_at is not None
+        return self._sent_at is not None
 
     def check_writable(self) -> None:
         """
-        Raise if the server was read-only at its last answer. An idle worker writes nothing, and would not notice.
+        Raise if the server last reported being read-only. An idle worker writes nothing and would not notice otherwise.
 
-        The server reports both settings when they change. A pooler may repeat the values of an earlier server.
+        The server reports both settings whenever they change. A pooler may replay the values of a previous server.
         """
         status = self.pgconn.parameter_status
         if self.is_direct and b"on" in (status(b"in_hot_standby"), status(b"default_transaction_read_only")):
@@ -112,40 +112,40 @@ class WatchedConnection(psycopg.Connection):
     @contextmanager
     def waiting(self) -> Iterator[None]:
         """Allow `abort_if_overdue` while the block runs."""
-        self._asked_at = time.monotonic()
+        self._sent_at = time.monotonic()
         try:
             yield
         except psycopg.OperationalError as error:
-            if self._was_broken_off:
+            if self._was_aborted:
                 hint = "" if self.is_direct else "; if a connection pooler is in use, its pool may be exhausted"
                 raise psycopg.OperationalError(f"no response within {self.response_timeout:g} s{hint}") from error
             raise
         except psycopg.ProgrammingError as error:
-            if is_schema_missing(error):  # `describe` does not know which database this was
+            if is_schema_missing(error):  # `reconnect.describe` does not know the alias
                 error.add_note(migrate_command(self.alias))
             raise
         finally:
-            with self._asking:
-                self._asked_at = None
+            with self._abort_lock:
+                self._sent_at = None
 
     def abort_if_overdue(self, now: float) -> None:
         """
-        Make a statement fail whose answer is overdue at the monotonic moment *now*. Called by another thread.
+        Abort the current statement if its response is overdue at the monotonic time *now*. Called from another thread.
 
-        It fails at the second call that finds it overdue. If this whole process was stopped meanwhile, the answer may
-        be there, and the thread that waits for it gets a chance to take it.
+        Only the second call that finds it overdue aborts it. If the whole process was suspended, the response may have
+        arrived already, and the waiting thread gets a chance to read it.
         """
-        with self._asking:  # libpq may close the socket, and the system reuse its number, as soon as nobody waits
-            asked_at = self._asked_at
-            if asked_at is None or now - asked_at < self.response_timeout:
+        with self._abort_lock:  # once the wait ends, libpq may close the socket and the OS may reuse its descriptor
+            sent_at = self._sent_at
+            if sent_at is None or now - sent_at < self.response_timeout:
                 return
-            if self._overdue != asked_at:
-                self._overdue = asked_at
+            if self._overdue != sent_at:
+                self._overdue = sent_at
                 return
-            self._was_broken_off = True
-            # On a copy of the descriptor, because libpq closes its own once it has read the end of the stream.
-            with suppress(OSError, psycopg.Error), socket.socket(fileno=os.dup(self.fileno())) as same:
-                same.shutdown(socket.SHUT_RDWR)
+            self._was_aborted = True
+            # Use a duplicate of the descriptor, because libpq closes its own when it reads EOF.
+            with suppress(OSError, psycopg.Error), socket.socket(fileno=os.dup(self.fileno())) as duplicate:
+                duplicate.shutdown(socket.SHUT_RDWR)
 
 
 class _WatchedCursor(psycopg.Cursor):
@@ -153,8 +153,8 @@ class _WatchedCursor(psycopg.Cursor):
         connection = self.connection
         assert isinstance(connection, WatchedConnection)
         options["prepare"] = connection.is_direct and query in PREPARED
-        # Reading numbers as text takes longer than all else about a row. Without parameters there may be several
-        # statements, for which PostgreSQL has no binary answers.
+        # Parsing numbers from text dominates the cost of a row. A query without parameters may contain several
+        # statements, for which PostgreSQL does not support binary results.
         options["binary"] = params is not None
         with connection.waiting():
             super().execute(query, params, **options)
@@ -163,11 +163,11 @@ class _WatchedCursor(psycopg.Cursor):
 
 class Session:
     """
-    One connection at a time, opened when it is needed. For one thread, except `abort_if_overdue` and `is_waiting`.
+    A lazily opened connection that reconnects on demand. Only `abort_if_overdue` and `is_waiting` are thread-safe.
 
-    *limit_seconds* is how long connecting and each statement may take, if that is less than ROUND_LIMIT_SECONDS.
-    If it *writes*, a read-only server counts as unavailable. *on_connect* is called after each connection
-    is opened, with whether it is the session's first.
+    *limit_seconds* is the timeout for connecting and for each statement, capped at STATEMENT_TIMEOUT_SECONDS. If the
+    session *writes*, a read-only server counts as unavailable. *on_connect* is called after each connect, with whether
+    it was the first.
     """
 
     def __init__(
@@ -190,7 +190,7 @@ class Session:
 
     @property
     def connection(self) -> WatchedConnection:
-        """The open connection, in autocommit. Raises one of `outages.UNAVAILABLE_ERRORS` if the database is unavailable."""
+        """The open connection, in autocommit mode. May raise one of `reconnect.UNAVAILABLE_ERRORS`."""
         if self._connection is None or self._connection.closed:
             self._is_connecting = True
             try:
@@ -205,12 +205,12 @@ class Session:
 
     @property
     def is_waiting(self) -> bool:
-        """Whether its thread waits for the database now. That has a limit, so the thread does not hang."""
+        """Whether the owning thread is waiting for the database. That wait has a timeout, so it is not a hang."""
         connection = self._connection
         return self._is_connecting or (connection is not None and connection.is_waiting)
 
     def abort_if_overdue(self, now: float) -> None:
-        """Make a statement fail whose answer is overdue at the monotonic moment *now*."""
+        """Abort the current statement if its response is overdue at the monotonic time *now*."""
         connection = self._connection
         if connection is not None:
             connection.abort_if_overdue(now)
@@ -218,9 +218,9 @@ class Session:
     @contextmanager
     def transaction(self, limit_seconds: float | None = None) -> Iterator[WatchedConnection]:
         """
-        Run the block in one short transaction with a worker's settings. Any error rolls it back, and is raised.
+        Run the block in one short transaction with the worker's settings. An exception rolls it back and propagates.
 
-        *limit_seconds* is how long each statement may take, if that is less than the session allows.
+        *limit_seconds* lowers the statement timeout for this transaction.
         """
         connection = self.connection
         limit = self.limit_seconds if limit_seconds is None else min(limit_seconds, self.limit_seconds)
@@ -228,7 +228,7 @@ class Session:
         try:
             execute(connection, BEGIN_SQL if connection.is_direct else BEGIN_WITH_SETTINGS_SQL)
             if limit != (self.limit_seconds if connection.is_direct else STATEMENT_TIMEOUT_SECONDS):
-                fetch(connection, LIMIT_SQL, _limits(limit, for_the_round=True))
+                fetch(connection, TIMEOUTS_SQL, _limits(limit, is_local=True))
             yield connection
             execute(connection, "COMMIT")
         except BaseException:
@@ -237,7 +237,7 @@ class Session:
             raise
 
     def single(self) -> AbstractContextManager[WatchedConnection]:
-        """Return a connection for one statement. It is in a transaction only if a pooler makes that necessary."""
+        """Provide a connection for one statement. A transaction is opened only behind a pooler."""
         connection = self.connection
         if connection.is_direct:
             connection.response_timeout = self.limit_seconds * RESPONSE_TIMEOUT_FACTOR
@@ -245,7 +245,7 @@ class Session:
         return self.transaction()
 
     def close(self) -> None:
-        """Close the connection if there is one. The next use opens another."""
+        """Close the connection, if any. The next use opens a new one."""
         if self._connection is not None:
             with suppress(psycopg.Error):
                 self._connection.close()
@@ -253,18 +253,18 @@ class Session:
 
     def max_reconnect_seconds(self, longest_pause: float) -> float:
         """
-        Return how long a session like this one may take to get an answer once the database can be reached again.
+        Return the longest time from the end of an outage until a session like this one completes a statement.
 
-        The last try that fails may have begun just before that, and wait for each address in vain. Then follow a pause,
-        of up to *longest_pause*, and the statement.
+        The last failing attempt to connect may have just started, and may time out on every address. A retry delay of
+        up to *longest_pause* and the statement itself follow.
         """
         parameters = self._parameters()
-        connecting = parameters["connect_timeout"] * count_hosts(parameters) * ADDRESSES_OF_A_HOST
-        return connecting + min(LONGEST_PAUSE_SECONDS * LONGEST_JITTER, longest_pause) + self.limit_seconds
+        connecting = parameters["connect_timeout"] * count_hosts(parameters) * ADDRESSES_PER_HOST
+        return connecting + min(LONGEST_PAUSE_SECONDS * MAX_JITTER, longest_pause) + self.limit_seconds
 
     def _parameters(self) -> dict[str, Any]:
         parameters = connections[self._alias].get_connection_params()
-        # Django's own, which this class replaces: each statement says whether to prepare it.
+        # Drop Django's adapters and cursor settings. _WatchedCursor decides which statements to prepare.
         for name in ("context", "cursor_factory", "prepare_threshold"):
             parameters.pop(name, None)
         parameters = {**_DEFAULTS, **parameters, "application_name": self._application_name}
@@ -275,16 +275,16 @@ class Session:
 
     def _connect(self) -> WatchedConnection:
         connection = WatchedConnection.connect(**self._parameters(), autocommit=True)
-        # OpenTelemetry's instrumentor has replaced the factory, and would start a trace for every poll.
+        # OpenTelemetry's instrumentor replaces the factory, and would start a trace for every poll.
         connection.cursor_factory = _WatchedCursor
         connection.alias = self._alias
-        self._connection = connection  # so that the watchdog can break it off from here on
+        self._connection = connection  # so that the watchdog can abort the statements below
         try:
             if role := connections[self._alias].settings_dict["OPTIONS"].get("assume_role"):
                 connection.execute(sql.SQL("SET ROLE {}").format(sql.Identifier(role)))
             if not is_pooled(connection):
                 execute(connection, SESSION_SQL)
-                fetch(connection, LIMIT_SQL, _limits(self.limit_seconds, for_the_round=False))
+                fetch(connection, TIMEOUTS_SQL, _limits(self.limit_seconds, is_local=False))
                 connection.is_direct = True
         except psycopg.Error:
             connection.close()
@@ -293,21 +293,21 @@ class Session:
 
 
 def is_pooled(connection: psycopg.Connection) -> bool:
-    """Whether a pooler is in between: another process answers than the one named when the connection was made."""
+    """Return whether a pooler is in use: the backend's pid differs from the one reported at connection time."""
     return connection.info.backend_pid != fetch(connection, "SELECT pg_backend_pid()", {})[0][0]
 
 
-def _limits(seconds: float, *, for_the_round: bool) -> dict[str, Any]:
-    idle_seconds = max(seconds, SHORTEST_IDLE_LIMIT_SECONDS)
+def _limits(seconds: float, *, is_local: bool) -> dict[str, Any]:
+    idle_seconds = max(seconds, MIN_IDLE_TIMEOUT_SECONDS)
     return {
         "milliseconds": f"{seconds * 1000:.0f}",
         "idle_milliseconds": f"{idle_seconds * 1000:.0f}",
-        "for_the_round": for_the_round,
+        "is_local": is_local,
     }
 
 
 def _connect_seconds(parameters: dict[str, Any], limit_seconds: float) -> int:
-    """Return the time for one host: as DATABASES says, but all hosts together within LONGEST_CONNECT_SECONDS."""
-    share = min(MAX_CONNECT_SECONDS / (count_hosts(parameters) * ADDRESSES_OF_A_HOST), limit_seconds)
+    """Return the connect_timeout per host: as configured, but at most MAX_CONNECT_SECONDS for all hosts together."""
+    share = min(MAX_CONNECT_SECONDS / (count_hosts(parameters) * ADDRESSES_PER_HOST), limit_seconds)
     wanted = int(parameters["connect_timeout"])  # zero means no limit
-    return int(max(min(wanted or share, share), SHORTEST_CONNECT_SECONDS))
+    return int(max(min(wanted or share, share), MIN_CONNECT_SECONDS))

@@ -1,11 +1,11 @@
-"""The records of messages that consumers have dealt with: see `messaging.consuming`."""
+"""Record which messages a consumer has processed, to detect redeliveries. See `messaging.consuming`."""
 
 from .base import Connection, change
 
 KEPT_SECONDS = 30 * 86_400.0
 PRUNE_ROWS = 1_000
 
-# If another transaction has inserted the same record and has not ended, this waits for it.
+# Waits if another open transaction has inserted the same record.
 RECORD_CONSUMED_SQL = """
 INSERT INTO django_pgqueue_consumedmessage (consumer, message_id)
 VALUES (%(consumer)s, %(message_id)s)
@@ -14,7 +14,7 @@ VALUES (%(consumer)s, %(message_id)s)
 
 
 def record(connection: Connection, consumer: str, message_id: str) -> bool:
-    """Record in the open transaction that *consumer* deals with a message. Return ``False`` for a repeat."""
+    """Record in the open transaction that *consumer* has processed a message. Return ``False`` for a duplicate."""
     return change(connection, RECORD_CONSUMED_SQL, {"consumer": consumer, "message_id": message_id}) == 1
 
 

@@ -1,13 +1,13 @@
-"""Which schedules each worker has in its code. Its children write them, and its scheduler reads them."""
+"""The schedules that each worker's code declares. The worker's children write them, and its scheduler reads them."""
 
 import json
 from typing import Any, NamedTuple
 
 from .base import Connection, change, fetch
 
-# `forgotten` removes the rows of workers that were killed. Their names are gone from the table of workers after a day.
+# `stale` deletes the rows of killed workers, whose names disappear from the worker table after a day.
 DECLARE_SQL = """
-WITH forgotten AS (
+WITH stale AS (
     DELETE FROM django_pgqueue_declaration
      WHERE declared_at < clock_timestamp() - interval '7 days'
        AND worker <> %(worker)s
@@ -23,7 +23,7 @@ VALUES (%(worker)s, %(definitions)s::jsonb, %(is_complete)s, clock_timestamp())
           AND (old.definitions <> EXCLUDED.definitions OR old.is_complete <> EXCLUDED.is_complete)
 """
 
-FORGET_SQL = """
+DELETE_SQL = """
 DELETE FROM django_pgqueue_declaration WHERE worker = %(worker)s
 """
 
@@ -44,9 +44,9 @@ SELECT name FROM django_pgqueue_schedule WHERE backend = %(backend)s AND fingerp
 
 class Declarations(NamedTuple):
     """
-    What live workers declare: names and fingerprints. *own* is this worker's part, ``None`` until it has one.
+    The schedule names and fingerprints that live workers declare. *own* is this worker's part, initially ``None``.
 
-    *is_complete* is false if a module with schedules could not be imported here. *renames* has (former, new) names.
+    *is_complete* is false if this worker could not import a module with schedules. *renames* has (former, new) names.
     """
 
     all: set[tuple[str, str]]
@@ -63,7 +63,7 @@ def declare(
     is_complete: bool,
     replace: bool = True,
 ) -> None:
-    """Write which schedules the code of *worker* has, by name. Without *replace*, an existing declaration stays."""
+    """Store the schedules in the code of *worker*, by name. Without *replace*, an existing declaration is kept."""
     parameters = {
         "worker": worker,
         "definitions": json.dumps(definitions),
@@ -74,12 +74,12 @@ def declare(
 
 
 def delete_declaration(connection: Connection, worker: str) -> None:
-    """Remove what *worker*, which ends, has declared."""
-    change(connection, FORGET_SQL, {"worker": worker})
+    """Delete the declaration of *worker*, which is shutting down."""
+    change(connection, DELETE_SQL, {"worker": worker})
 
 
 def read_declarations(connection: Connection, backend: str, worker: str, seen_within: float) -> Declarations:
-    """Return what the workers of *backend* declare that were seen in the last *seen_within* seconds, and *worker*."""
+    """Return the declarations of *worker* and of the workers of *backend* seen in the last *seen_within* seconds."""
     rows = fetch(connection, DECLARED_SQL, {"backend": backend, "worker": worker, "seen_within": seen_within})
     own = [row for row in rows if row[0]]
     return Declarations(
@@ -91,5 +91,5 @@ def read_declarations(connection: Connection, backend: str, worker: str, seen_wi
 
 
 def named_after_tasks(connection: Connection, backend: str) -> list[str]:
-    """Return the names of the schedules from code that have the default name, the path of their task."""
+    """Return the names of the schedules defined in code that use the default name, their task's path."""
     return [name for (name,) in fetch(connection, NAMED_AFTER_TASKS_SQL, {"backend": backend})]

@@ -1,9 +1,9 @@
 """
-Calls that were deferred because a job which had started held their job key. `enqueue` inserts them.
+Resolve calls that `enqueue` deferred because a job that had already started held their job key.
 
-A trigger enqueues the last one when that job ends (``sql/deferred_calls_1.sql``). The caller does not lock the running
-job, which would block its heartbeat, so the job may end before the call is committed. Therefore each call also leaves
-an admission check, for which a worker runs `resolve`.
+A trigger enqueues the last such call when that job finishes (``sql/deferred_calls_1.sql``). The caller does not lock
+the running job, because that would block its heartbeat, so the job may finish before the call is committed. Each call
+therefore also requests an admission check, for which a worker runs `resolve`.
 """
 
 from collections.abc import Sequence
@@ -11,7 +11,7 @@ from collections.abc import Sequence
 from .base import ERRORS, Connection, change, execute, fetch, is_lock_conflict, is_row_error
 from .batches import bounded_waits, savepoint
 
-PREFIX = "deferred:"  # in the place of a lane's name, followed by the id of a call
+PREFIX = "deferred:"  # followed by a call's id, this replaces the group name in an admission check
 
 KEYS_SQL = """
 SELECT max(id), task_path, job_key,
@@ -28,7 +28,7 @@ SELECT max(id), task_path, job_key,
  GROUP BY task_path, job_key
 """
 
-# A job that can be locked is not ending now, so whoever ends it will see the call.
+# A job that can be locked is not being finalized, so the transaction that finalizes it later will see the call.
 STILL_LIVE_SQL = """
 SELECT id
   FROM django_pgqueue_job
@@ -36,7 +36,7 @@ SELECT id
    FOR SHARE SKIP LOCKED
 """
 
-# Only the last call runs, and max_delay counts from the first.
+# Keep only the last call, which runs, and the first, from which max_delay is measured.
 COMPACT_SQL = """
 DELETE FROM django_pgqueue_deferredcall
  WHERE id = ANY(ARRAY(
@@ -62,16 +62,16 @@ SELECT pgqueue_enqueue_deferred(%(task_path)s, %(job_key)s, id) FROM pgqueue_job
 
 def resolve(connection: Connection, ids: Sequence[int]) -> dict[int, BaseException | None]:
     """
-    Make sure that the calls *ids* are enqueued, now or when their key is freed. To be called in a transaction.
+    Ensure that the calls *ids* are enqueued, either now or when their key is freed. Call this in a transaction.
 
-    Return the ids to try again, each with the error if the database has refused its job.
+    Return the ids to retry, each with the error if the database refused its job.
     """
     keys = fetch(connection, KEYS_SQL, {"ids": list(ids)})
-    again: dict[int, BaseException | None] = {}
+    to_retry: dict[int, BaseException | None] = {}
     if held := [key for key in keys if key[-1] is not None]:
         _, task_paths, job_keys, holders = map(list, zip(*held, strict=True))
         live = _still_live(connection, holders)
-        again |= {call_id: None for call_id, *_, holder in held if holder not in live}
+        to_retry |= {call_id: None for call_id, *_, holder in held if holder not in live}
         change(connection, COMPACT_SQL, {"task_paths": task_paths, "job_keys": job_keys})
     for call_id, task_path, job_key, holder in keys:
         if holder is None:
@@ -81,8 +81,8 @@ def resolve(connection: Connection, ids: Sequence[int]) -> dict[int, BaseExcepti
                 is_taken = is_lock_conflict(error) or "pgqueue_job_key" in str(error)
                 if not is_taken and not is_row_error(error):
                     raise
-                again[call_id] = None if is_taken else error
-    return again
+                to_retry[call_id] = None if is_taken else error
+    return to_retry
 
 
 def _still_live(connection: Connection, ids: Sequence[int]) -> set[int]:
@@ -93,6 +93,6 @@ def _still_live(connection: Connection, ids: Sequence[int]) -> set[int]:
 
 
 def _enqueue(connection: Connection, task_path: str, job_key: str) -> None:
-    """Enqueue the last call of a free key, without waiting for an open transaction that is about to take the key."""
+    """Enqueue the last call for a free key, without waiting for an open transaction that is taking the key."""
     with savepoint(connection), bounded_waits(connection, 5):
         fetch(connection, ENQUEUE_SQL, {"task_path": task_path, "job_key": job_key})

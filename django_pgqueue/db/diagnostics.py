@@ -1,16 +1,16 @@
 """
-What a DBA would look at: who holds vacuum back, dead rows, indexes, and the settings of autovacuum.
+Database diagnostics for ``pgqueue doctor``: what holds back vacuum, dead rows, indexes and autovacuum settings.
 
-All of it comes from catalogs and statistics that any role may read. Of other roles' sessions an ordinary role does not
-see state and age.
+The catalogs and statistics views used here need no privileges, but an unprivileged role does not see the state and age
+of other roles' sessions.
 """
 
 from typing import NamedTuple
 
 from .base import Connection, fetch
 
-# A dead row can be removed once nobody may still see it. Each of these keeps an old snapshot, and age() counts the
-# transactions that have begun since.
+# Vacuum cannot remove a dead row while a snapshot may still see it. Each of these holds an old snapshot; age() counts
+# the transactions started since.
 HOLDERS_SQL = """
 SELECT kind, name, pid, state, seconds, transactions
   FROM (
@@ -72,8 +72,8 @@ SELECT current_setting('autovacuum')::bool AND current_setting('track_counts')::
        pg_has_role('pg_read_all_stats', 'USAGE')
 """
 
-# The ways in which live jobs call tasks, without the values. Of each queue and priority the first jobs are read, and of
-# the others the newest, so that the statement ends soon in a table of any size.
+# The call signatures of live jobs, without the values. To bound the cost on a large table, this reads only the first
+# pending jobs in index order and the newest jobs.
 CALLS_SQL = """
 SELECT task_path, jsonb_array_length(args), names, min(id), count(*), backend
   FROM (
@@ -99,9 +99,9 @@ SCANNED_CALLS = 20_000
 
 class Holder(NamedTuple):
     """
-    What keeps an old snapshot: a ``session``, a replication ``slot``, a ``prepared`` transaction or a ``standby``.
+    The holder of an old snapshot: a ``session``, a replication ``slot``, a ``prepared`` transaction or a ``standby``.
 
-    It has done so for *seconds*, if that is known, and for so many *transactions* of others.
+    The snapshot's age is given in *transactions* and, if known, in *seconds*.
     """
 
     kind: str
@@ -113,7 +113,7 @@ class Holder(NamedTuple):
 
 
 class Table(NamedTuple):
-    """A table of ours, with estimated numbers of rows. It was vacuumed *vacuumed_for* seconds ago."""
+    """One of the queue's tables, with estimated numbers of *live* and *dead* rows."""
 
     name: str
     live: int
@@ -125,7 +125,7 @@ class Table(NamedTuple):
 
 
 class Index(NamedTuple):
-    """An index of our tables, with its estimated number of *entries*."""
+    """An index on one of the queue's tables, with its estimated number of *entries*."""
 
     name: str
     is_valid: bool
@@ -135,7 +135,7 @@ class Index(NamedTuple):
 
 
 class Settings(NamedTuple):
-    """The server's, and its *clock* as seconds since 1970."""
+    """The server's settings, and its *clock* as a Unix timestamp."""
 
     has_autovacuum: bool
     isolation_level: str
@@ -145,9 +145,9 @@ class Settings(NamedTuple):
 
 class Call(NamedTuple):
     """
-    How some *jobs*, the first of which is *job_id*, call a task.
+    A call signature: the number of *positional* arguments and the *names* of the keyword arguments.
 
-    There are so many *positional* arguments. The others have *names*.
+    *jobs* is the number of jobs that use it, and *job_id* is the first of them.
     """
 
     task_path: str
@@ -159,7 +159,7 @@ class Call(NamedTuple):
 
 
 def holders(connection: Connection) -> list[Holder]:
-    """Return what holds vacuum back, the oldest first, at most three."""
+    """Return the three oldest snapshots that hold back vacuum, oldest first."""
     return [Holder(*row) for row in fetch(connection, HOLDERS_SQL, {})]
 
 
@@ -176,5 +176,5 @@ def settings(connection: Connection) -> Settings:
 
 
 def calls(connection: Connection) -> list[Call]:
-    """Return how live jobs call their tasks, each way once."""
+    """Return the distinct call signatures of live jobs."""
     return [Call(*row) for row in fetch(connection, CALLS_SQL, {"limit": SCANNED_CALLS})]

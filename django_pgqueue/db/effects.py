@@ -1,10 +1,12 @@
 """
-Outside effects, such as a payment: which have begun, which have happened, and which nobody knows about.
+Track external side effects, such as payments: in progress, happened, or with an unknown outcome.
 
-Each has a key, and one row for it. Whoever begins an effect writes a new *token* to the row, and ends only what still
-has that token. An effect that has begun and not ended is *under way* while the attempt that has begun it is running:
-its job still has the same ``claim_version``. Outside of a job that is so for LONE_SECONDS. After that its process has
-died, and nobody knows whether the effect happened.
+Each effect has a key and one row. An execution writes a new *token* to the row when it begins, and can record its
+outcome only while the row still has that token.
+
+An effect without an outcome is *in progress* while the attempt that began it is running, that is, while the job has the
+same ``claim_version``. Outside a job, it is in progress for STANDALONE_TIMEOUT_SECONDS. After that, its process is
+presumed dead and the outcome is unknown.
 """
 
 import json
@@ -16,17 +18,17 @@ from . import actions
 from .base import Connection, change, fetch, text_for
 from .fence import TOKEN
 
-STANDALONE_TIMEOUT_SECONDS = 300.0  # how long an effect that no job has begun may be under way
-KEPT_SECONDS = 30 * 86_400.0  # an effect is deleted so long after it began, but not before its job
+STANDALONE_TIMEOUT_SECONDS = 300.0  # how long an effect outside a job counts as in progress
+KEPT_SECONDS = 30 * 86_400.0  # retention from the start of an effect; it is never deleted before its job
 
-# False if the job is gone or was claimed again. After a failover its id may belong to another job, with which the
-# effect must not be linked. A cancelled job keeps its token, so its task can still use an effect to clean up.
+# False if the job was deleted or claimed again. After a failover, its id may belong to another job, which must not be
+# linked to the effect. A cancelled job keeps its token, so its task can still use an effect to clean up.
 _IS_LAST_CLAIM = f"""(
     %(claim_token)s::bigint IS NULL
     OR EXISTS (SELECT FROM django_pgqueue_job WHERE id = %(job_id)s::bigint AND {TOKEN} = %(claim_token)s::bigint)
 )"""
 
-# Nothing is changed if the key has a row, unless that is as the caller has *seen* it.
+# An existing row is taken over only if it still has the token that the caller has *seen*.
 BEGIN_EFFECT_SQL = f"""
 INSERT INTO django_pgqueue_effect AS effect (key, status, token, job_id, claim_version, error, held_jobs, began_at)
 SELECT %(key)s, 'begun', %(token)s, %(job_id)s::bigint, %(claim_version)s::bigint, '', '[]', clock_timestamp()
@@ -47,7 +49,7 @@ RETURNING id
 FIND_EFFECT_SQL = """
 SELECT status, token, result::text, error,
        status = 'begun'
-           AND CASE WHEN job_id IS NULL THEN began_at > clock_timestamp() - make_interval(secs => %(lone)s::float8)
+           AND CASE WHEN job_id IS NULL THEN began_at > clock_timestamp() - make_interval(secs => %(timeout)s::float8)
                     ELSE (
                         SELECT (job.claim_version, job.status) = (effect.claim_version, 'running')
                           FROM django_pgqueue_job AS job
@@ -58,7 +60,7 @@ SELECT status, token, result::text, error,
  WHERE key = %(key)s
 """
 
-# A person may have said that the effect did not happen, and the row is gone. Then it is inserted again.
+# An upsert, because the row is deleted if an operator has declared that the effect did not happen.
 HAPPENED_SQL = """
 INSERT INTO django_pgqueue_effect AS effect
        (key, status, token, job_id, claim_version, result, error, held_jobs, began_at, ended_at)
@@ -73,7 +75,7 @@ VALUES (%(key)s, %(status)s, %(token)s, %(job_id)s, %(claim_version)s, %(result)
 RETURNING held_jobs::text
 """
 
-# A person may have cancelled or released a job on its own page. Then it waits for no answer any more.
+# A job that an operator has since cancelled or unheld is no longer waiting for the effect.
 UNANSWERED_SQL = """
 SELECT effect.key, count(*)
   FROM (
@@ -103,8 +105,8 @@ UPDATE django_pgqueue_effect
    AND {_IS_LAST_CLAIM}
 """
 
-# An answer that is being written is waited for. Whoever writes one waits for no job.
-ASKED_SQL = """
+# FOR SHARE waits for an answer that is being written. That cannot deadlock: the writer never waits for a job's row.
+UNRESOLVED_SQL = """
 SELECT key, held_jobs::text
   FROM django_pgqueue_effect
  WHERE key = ANY(%(keys)s::text[])
@@ -121,7 +123,7 @@ DELETE FROM django_pgqueue_effect
 RETURNING held_jobs::text
 """
 
-# What people say. An effect whose result could not be stored has happened, so it takes a result only.
+# An operator's answer. It also applies to an effect that happened but whose result could not be stored.
 ANSWER_HAPPENED_SQL = """
 UPDATE django_pgqueue_effect
    SET status = 'happened',
@@ -134,10 +136,10 @@ UPDATE django_pgqueue_effect
 RETURNING held_jobs::text
 """
 
-# It walks along the primary key, as PRUNE_SQL does. A dead letter may be requeued at any time, so the effects of a job
-# stay for as long as the job does.
+# Scans the primary key, like `maintenance.PRUNE_SQL`. A dead letter can be requeued at any time, so effects are kept as
+# long as their job exists.
 PRUNE_EFFECTS_SQL = """
-WITH walked AS MATERIALIZED (
+WITH scanned AS MATERIALIZED (
     SELECT id, job_id, began_at
       FROM django_pgqueue_effect
      WHERE id > %(after)s
@@ -148,10 +150,10 @@ WITH walked AS MATERIALIZED (
       FROM django_pgqueue_effect
      WHERE id = ANY(ARRAY(
                SELECT id
-                 FROM walked
+                 FROM scanned
                 WHERE job_id IS NULL
                    OR job_id <> ALL(ARRAY(
-                          SELECT id FROM django_pgqueue_job WHERE id = ANY(ARRAY(SELECT job_id FROM walked))
+                          SELECT id FROM django_pgqueue_job WHERE id = ANY(ARRAY(SELECT job_id FROM scanned))
                       ))
            ))
        AND began_at < clock_timestamp() - make_interval(secs => %(older_than)s::float8)
@@ -161,14 +163,14 @@ WITH walked AS MATERIALIZED (
     DELETE FROM django_pgqueue_effect WHERE id = ANY(ARRAY(SELECT id FROM old)) RETURNING id
 )
 SELECT (SELECT count(*) FROM deleted),
-       (SELECT max(id) FROM walked),
-       (SELECT count(*) FROM walked) < %(limit)s
-           OR (SELECT min(began_at) FROM walked) >= clock_timestamp() - make_interval(secs => %(older_than)s::float8)
+       (SELECT max(id) FROM scanned),
+       (SELECT count(*) FROM scanned) < %(limit)s
+           OR (SELECT min(began_at) FROM scanned) >= clock_timestamp() - make_interval(secs => %(older_than)s::float8)
 """
 
 
 class Execution(NamedTuple):
-    """One beginning of the effect *key*, by the attempt that has *claim*, or outside of a job."""
+    """One execution of the effect *key*, by the attempt that holds *claim* or outside a job."""
 
     key: str
     token: str
@@ -186,7 +188,7 @@ class Execution(NamedTuple):
 
 
 class Found(NamedTuple):
-    """What the row of an effect says. *result* is JSON, or ``None`` for ``None``."""
+    """The stored state of an effect. *result* is JSON, or ``None`` if the effect returned ``None``."""
 
     status: str
     token: str
@@ -197,72 +199,72 @@ class Found(NamedTuple):
 
 def begin(connection: Connection, beginning: Execution, seen: str | None) -> bool:
     """
-    Record that an effect begins, if its key has no row, or still the one with the token *seen*.
+    Record the start of an effect, and return whether it was recorded.
 
-    Return whether it was recorded.
+    It is recorded if the key has no row, or if the row still has the token *seen*.
     """
     return bool(fetch(connection, BEGIN_EFFECT_SQL, {**beginning._parameters(), "seen": seen}))
 
 
 def is_superseded(connection: Connection, beginning: Execution) -> bool:
-    """Whether the job of the attempt is gone or was claimed again, so that `begin` records nothing."""
+    """Return whether the attempt's job was deleted or claimed again, in which case `begin` records nothing."""
     return fetch(connection, f"SELECT NOT {_IS_LAST_CLAIM}", beginning._parameters())[0][0]
 
 
 def find(connection: Connection, key: str) -> Found | None:
-    """Return what is recorded under *key*."""
-    rows = fetch(connection, FIND_EFFECT_SQL, {"key": key, "lone": STANDALONE_TIMEOUT_SECONDS})
+    """Return the stored state of the effect *key*, if any."""
+    rows = fetch(connection, FIND_EFFECT_SQL, {"key": key, "timeout": STANDALONE_TIMEOUT_SECONDS})
     return Found(*rows[0]) if rows else None
 
 
 def happened(connection: Connection, beginning: Execution, result: str | None) -> bool:
-    """Record that an effect has happened, unless another has begun it since. Return whether it was recorded."""
+    """Record that an effect happened, unless another execution has taken over. Return whether it was recorded."""
     parameters = {**beginning._parameters(), "status": "happened", "result": result, "error": ""}
     return _write_and_unhold(connection, HAPPENED_SQL, parameters)
 
 
 def happened_without_result(connection: Connection, beginning: Execution, error: str) -> bool:
-    """Record as `happened` does, but that the result could not be stored because of *error*."""
+    """Like `happened`, for an effect whose result could not be stored because of *error*."""
     error = text_for(connection)(error)
     parameters = {**beginning._parameters(), "status": "unstored", "result": None, "error": error}
     return _write_and_unhold(connection, HAPPENED_SQL, parameters)
 
 
 def unknown(connection: Connection, beginning: Execution, error: str) -> None:
-    """Record that an effect has ended with *error*, and may have happened."""
+    """Record that an effect raised *error* and may or may not have happened."""
     change(connection, UNKNOWN_SQL, {**beginning._parameters(), "error": text_for(connection)(error)})
 
 
 def hold_for(connection: Connection, beginning: Execution) -> None:
-    """Note that the job of the attempt is held until a person has said whether the effect happened."""
+    """Record that the attempt's job is held until an operator resolves the effect."""
     change(connection, HOLD_FOR_SQL, beginning._parameters())
 
 
 def unhold_answered(connection: Connection, held: dict[int, str]) -> None:
-    """Let jobs go on whose question was answered before they were *held*: ids, each with the key of its effect."""
-    rows = fetch(connection, ASKED_SQL, {"keys": sorted(set(held.values()))})
-    asked = {key: json.loads(jobs) for key, jobs in rows}
-    if answered := [job_id for job_id, key in held.items() if job_id not in asked.get(key, ())]:
+    """Unhold the jobs whose effect was resolved before they were held. *held* maps job ids to effect keys."""
+    rows = fetch(connection, UNRESOLVED_SQL, {"keys": sorted(set(held.values()))})
+    unresolved = {key: json.loads(jobs) for key, jobs in rows}
+    if answered := [job_id for job_id, key in held.items() if job_id not in unresolved.get(key, ())]:
         actions.unhold(connection, answered)
 
 
 def not_happened(connection: Connection, key: str, token: str) -> bool:
-    """Forget the beginning *token* of an effect, because nothing happened. Return whether it was recorded until now."""
+    """Delete the record of the execution *token*, which had no effect. Return whether it existed."""
     return _write_and_unhold(connection, NOT_HAPPENED_SQL, {"key": key, "token": token})
 
 
 def answer_happened(connection: Connection, key: str, token: str, result: Any) -> bool:
     """
-    Record that an effect has happened, as a person says. *token* is that of the beginning they have looked at.
+    Record an operator's confirmation that the execution *token* happened.
 
-    Return ``False`` if something else was recorded since.
+    Return ``False`` if the effect has changed since the operator loaded it.
     """
     text = None if result is None else json.dumps(result)
     return _write_and_unhold(connection, ANSWER_HAPPENED_SQL, {"key": key, "token": token, "result": text})
 
 
 def _write_and_unhold(connection: Connection, sql: str, parameters: dict[str, Any]) -> bool:
-    """Run *sql*, and let the jobs go on that were held for the effect. Return whether it has changed the effect."""
+    """Run *sql* and unhold the jobs that were held for the effect. Return whether the effect changed."""
     rows = fetch(connection, sql, parameters)
     if rows and (held := json.loads(rows[0][0])):
         actions.unhold(connection, held)
@@ -271,25 +273,22 @@ def _write_and_unhold(connection: Connection, sql: str, parameters: dict[str, An
 
 class Pruned(NamedTuple):
     deleted: int
-    last_id: int | None  # the walk goes on behind this effect
+    last_id: int | None  # the next batch starts after this id
     finished: bool  # whether no later effect can be old enough
 
 
 def prune(connection: Connection, after: int, limit: int, older_than: float = KEPT_SECONDS) -> Pruned:
-    """
-    Look at the *limit* effects behind id *after*, and delete those that began more than *older_than* seconds ago and
-    whose job is gone.
-    """
+    """Scan *limit* effects after the id *after*; delete those older than *older_than* seconds that have no job."""
     return Pruned(*fetch(connection, PRUNE_EFFECTS_SQL, {"after": after, "limit": limit, "older_than": older_than})[0])
 
 
 class Unanswered(NamedTuple):
-    """An effect of which a person has to say what became of it. So many *jobs* are held until then."""
+    """An effect that an operator must resolve, and the number of *jobs* that are held until then."""
 
     key: str
     jobs: int
 
 
 def unanswered(connection: Connection) -> list[Unanswered]:
-    """Return the effects for whose answer jobs wait, the oldest first."""
+    """Return the unresolved effects for which jobs are held, oldest first."""
     return [Unanswered(*row) for row in fetch(connection, UNANSWERED_SQL, {})]

@@ -1,14 +1,15 @@
 """
-Insert jobs in the transaction that is open, and notify workers at its commit if they sleep.
+Insert jobs in the caller's transaction, and notify sleeping workers when it commits.
 
-A job with a key is inserted only if no live job of its task has that key. If another transaction has inserted such a
-job and has not ended yet, the statement waits for it: after a rollback the key is free. Several keys are taken in their
-own order, so that two callers with the same keys do not wait for each other.
+A job with a key is inserted only if no live job of the same task has that key. If another open transaction has inserted
+such a job, the statement waits for it, because a rollback frees the key. Bulk inserts take keys in sorted order, so
+that callers with overlapping keys do not deadlock.
 
-When a waiting job has the key already, it is kept from starting until the caller's transaction ends. Otherwise it could
-run without the data that this transaction writes, and no other job would run afterwards.
+If a waiting job already has the key, it is locked so that it cannot start before the caller's transaction ends.
+Otherwise it could run without that transaction's data, and no other job would run afterwards.
 
-A call that should replace that of a job which has started is deferred until that job ends; see `deferred_calls`.
+A call that would replace a job that has already started is deferred until the job finishes; see `deferred_calls`. The
+columns of a new job are defined in `job_columns`.
 """
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -21,19 +22,19 @@ from django_pgqueue.core.keys import NO_KEYS, Keys, Lane
 
 from .base import CHANNEL, Connection, execute, fetch, is_in_transaction
 from .job_columns import ON_KEY_CONFLICT_SQL, OPTIONAL, REQUIRED, NewJob, new_row
-from .notifications import NOTIFY, SOMEONE_SLEEPS, notify_queues_sql
+from .notifications import IS_WORKER_ASLEEP, NOTIFY, notify_queues_sql
 
-# Limits of one statement: how many jobs it inserts, and how long their arguments are together, because PostgreSQL
-# limits the size of a JSON document.
+# Limits per statement: the number of jobs, and the total length of their arguments, because PostgreSQL limits the size
+# of a JSON document.
 BULK_ROWS = 5_000
 BULK_CHARS = 8_000_000
 
 
 class Inserted(NamedTuple):
     """
-    The job that an enqueue has inserted, or the live job that holds its key: then *is_new* is False.
+    The inserted job or, if *is_new* is false, the live job that holds its key.
 
-    *created_at* is in seconds since 1970 by the database's clock, because a number is read much faster than a datetime.
+    *created_at* is a Unix timestamp from the database clock, because a number is much faster to load than a datetime.
     """
 
     id: int
@@ -77,7 +78,7 @@ _PLAIN = Variant(optional=(), is_scheduled=False)
 _DEFAULTS = tuple(NewJob._field_defaults.values())
 _FIELDS_WITH_DEFAULTS = slice(-len(_DEFAULTS), None)
 
-# Calls that were deferred earlier must not run after the one that the CTE `written` has stored.
+# Calls deferred earlier must not run after the one that the CTE `written` stores.
 _SUPERSEDE = """superseded AS (
     DELETE FROM django_pgqueue_deferredcall
      WHERE task_path = %(task_path)s AND job_key = %(job_key)s AND EXISTS (TABLE written)
@@ -89,7 +90,7 @@ def insert_sql(variant: Variant, is_usual: bool = False) -> str:
     """Return the INSERT for one job. It *is_usual*, and shorter, if the job is due now and NOTIFY is "asleep"."""
     if is_usual:
         row = new_row(variant.sources)
-        notify = f"CASE WHEN {SOMEONE_SLEEPS} THEN pg_notify('{CHANNEL}', queue_name) END"
+        notify = f"CASE WHEN {IS_WORKER_ASLEEP} THEN pg_notify('{CHANNEL}', queue_name) END"
     else:
         row = new_row(variant.sources, due=variant.due, is_scheduled=variant.is_scheduled)
         notify = NOTIFY
@@ -104,9 +105,10 @@ RETURNING id, date_part('epoch', created_at), {notify}
 @cache
 def insert_many_sql(variant: Variant, *, has_keys: bool = False) -> str:
     """
-    Return the insert of many jobs. The arguments are JSON documents, which PostgreSQL reads faster than arrays.
+    Return the bulk INSERT. Arguments are passed as JSON documents, which PostgreSQL parses faster than arrays.
 
-    Without job keys the ids rise in the order of the calls. Keys are taken in their own order, so those calls have ids.
+    Without job keys, rows are inserted in call order, so their ids ascend. With keys, rows are inserted in key order,
+    so the caller assigns the ids.
     """
     per_call = {name: f"jsonb_array_elements(%({name})s::jsonb)" for name in ("args", "kwargs")}
     if "lane" in variant.optional:
@@ -115,7 +117,7 @@ def insert_many_sql(variant: Variant, *, has_keys: bool = False) -> str:
         per_call["job_key"] = "unnest(%(job_keys)s::text[])"
     sources = variant.sources | {name: f"call.{name}" for name in per_call}
     row = new_row(sources, due=variant.due, is_scheduled=variant.is_scheduled, now="(SELECT clock_timestamp())")
-    order, result = "call.place", "array_agg(id ORDER BY id)"
+    order, result = "call.ordinal", "array_agg(id ORDER BY id)"
     if has_keys:
         per_call["id"], row["id"] = "unnest(%(ids)s::bigint[])", "call.id"
         order, result = f'call.job_key COLLATE "C"{ON_KEY_CONFLICT_SQL}', "id, job_key"
@@ -123,13 +125,13 @@ def insert_many_sql(variant: Variant, *, has_keys: bool = False) -> str:
 WITH inserted AS (
     INSERT INTO django_pgqueue_job ({", ".join(row)})
     SELECT {", ".join(row.values())}
-      FROM ROWS FROM ({", ".join(per_call.values())}) WITH ORDINALITY AS call({", ".join(per_call)}, place)
+      FROM ROWS FROM ({", ".join(per_call.values())}) WITH ORDINALITY AS call({", ".join(per_call)}, ordinal)
      ORDER BY {order}
     RETURNING id, job_key, queue_name, available_at
-), rung AS (
-    SELECT {NOTIFY} FROM (SELECT queue_name, available_at FROM inserted LIMIT 1) AS any_of_them
+), notified AS (
+    SELECT {NOTIFY} FROM (SELECT queue_name, available_at FROM inserted LIMIT 1) AS any_job
 )
-SELECT {result}, (SELECT count(*) FROM rung) FROM inserted
+SELECT {result}, (SELECT count(*) FROM notified) FROM inserted
 """
 
 
@@ -145,25 +147,25 @@ SELECT id, job_key, date_part('epoch', created_at)
    AND status IN ('pending', 'blocked', 'held', 'running')
 """
 
-# How long after it was due a job is still kept from starting. Without this limit, a key that is enqueued all the time
-# would keep its job from ever running.
-KEPT_SECONDS = 5
+# How long past its due time a job can still be kept from starting. Without this limit, a key that is enqueued
+# continuously would starve its job.
+MAX_POSTPONE_SECONDS = 5
 
-# Lock the pending jobs until the commit, so that claims pass over them. A row that cannot be locked is being claimed.
-# Workers may have passed over jobs that are due by now, so they are notified. Those that are due only later than
-# KEPT_SECONDS from now need no notification, because few transactions last that long.
-KEEP_SQL = f"""
-WITH kept AS MATERIALIZED (
+# Lock the waiting jobs until the commit, so that claims skip them. A row that cannot be locked is being claimed.
+# Workers may have skipped jobs that became due in the meantime, so they are notified. Jobs due more than
+# MAX_POSTPONE_SECONDS from now need no notification, because few transactions last that long.
+POSTPONE_SQL = f"""
+WITH locked AS MATERIALIZED (
     SELECT queue_name, available_at
       FROM django_pgqueue_job
      WHERE id = ANY(%(ids)s::bigint[])
        AND status COLLATE "C" IN ('pending', 'blocked')
-       AND available_at > clock_timestamp() - interval '{KEPT_SECONDS} s'
+       AND available_at > clock_timestamp() - interval '{MAX_POSTPONE_SECONDS} s'
        FOR SHARE SKIP LOCKED
 ), soon AS (
     SELECT queue_name, available_at
-      FROM kept
-     WHERE available_at < clock_timestamp() + interval '{KEPT_SECONDS} s'
+      FROM locked
+     WHERE available_at < clock_timestamp() + interval '{MAX_POSTPONE_SECONDS} s'
 )
 {notify_queues_sql("soon", NOTIFY)}
 """
@@ -172,10 +174,10 @@ WITH kept AS MATERIALIZED (
 @cache
 def replace_sql(variant: Variant) -> str:
     """
-    Return the statement by which a call replaces that of a job which has not started since it was enqueued or requeued.
+    Return the UPDATE that replaces the call of a job that has not started since it was enqueued or requeued.
 
-    The job has to be admitted again, and in an order it moves to the end. A claim that comes first wins: the row is
-    checked again under its lock.
+    The job must be admitted again, and with an order key it moves to the end of its group. A concurrent claim wins,
+    because the conditions are rechecked under the row lock.
     """
     # All optional columns are written, to clear those that only the earlier call had.
     sources = variant._replace(optional=OPTIONAL).sources
@@ -186,8 +188,9 @@ def replace_sql(variant: Variant) -> str:
         "status": f"CASE WHEN status = 'held' THEN 'held' ELSE {row['status']} END",
         "admission": "NULL",
         "lane_place": "CASE WHEN starts_with(%(lane)s::text, 'order:') THEN (SELECT pgqueue_job_ids(1)) END",
-        # A job that is overdue stays so: otherwise one that is replaced all the time would never be first in a busy
-        # queue. In another band it becomes due now, because each band has its floor (see `scan_queues`).
+        # An overdue job keeps its due time. Otherwise a job that is replaced continuously would never reach the front
+        # of a busy queue. A job that moves to another range becomes due now, so that it does not appear behind that
+        # range's cursor (see `scan`).
         "available_at": """GREATEST(
                CASE WHEN priority = %(priority)s AND queue_name = %(queue_name)s
                     THEN LEAST(available_at, clock_timestamp()) ELSE clock_timestamp() END,
@@ -207,14 +210,14 @@ WITH written AS (
        AND status IN ('pending', 'blocked', 'held', 'running')
        AND started_at IS NULL
     RETURNING id, created_at, queue_name, available_at
-), {_SUPERSEDE}, rung AS ({notify_queues_sql("written", NOTIFY)})
-SELECT id, date_part('epoch', created_at), (SELECT count(*) FROM rung) FROM written
+), {_SUPERSEDE}, notified AS ({notify_queues_sql("written", NOTIFY)})
+SELECT id, date_part('epoch', created_at), (SELECT count(*) FROM notified) FROM written
 """
 
 
 @cache
 def defer_sql(variant: Variant) -> str:
-    """Return the statement that stores a call for later, if a job that has started holds its key. It locks no job."""
+    """Return the statement that defers a call if a job that has started holds its key. It locks no job."""
     row = new_row(variant.sources, due=variant.due, is_scheduled=variant.is_scheduled)
     return f"""
 WITH holder AS MATERIALIZED (
@@ -228,16 +231,16 @@ WITH holder AS MATERIALIZED (
     INSERT INTO django_pgqueue_deferredcall (job_id, task_path, job_key, columns, max_delay, created_at)
     SELECT (SELECT pgqueue_job_ids(1)), task_path, job_key, to_jsonb(call), %(max_delay)s::float8, call.created_at
       FROM holder, (SELECT {", ".join(f"{value} AS {name}" for name, value in row.items())}) AS call
-), rung AS ({notify_queues_sql("holder", NOTIFY)})
-SELECT id, date_part('epoch', created_at), (SELECT count(*) FROM rung) FROM holder
+), notified AS ({notify_queues_sql("holder", NOTIFY)})
+SELECT id, date_part('epoch', created_at), (SELECT count(*) FROM notified) FROM holder
 """
 
 
 def insert_job(connection: Connection, job: NewJob, notify: Notify = "asleep") -> Inserted:
     """
-    Insert one job. If a live job of the task holds its key, do what *if_exists* says, and return that one instead.
+    Insert one job. If a live job of the same task holds its key, apply *if_exists* and return that job instead.
 
-    If that one waits, it does not start before the caller's transaction ends; see KEPT_SECONDS.
+    If that job is waiting, it does not start before the caller's transaction ends; see MAX_POSTPONE_SECONDS.
     """
     variant, parameters = _prepare(job, notify)
     sql = insert_sql(variant, job.run_after is None and job.delay is None and notify == "asleep")
@@ -253,7 +256,7 @@ def insert_job(connection: Connection, job: NewJob, notify: Notify = "asleep") -
         else:
             for job_id, _, created_at in _holders(connection, job, [job.job_key], notify):
                 return Inserted(job_id, created_at, is_new=False)
-        # The holder has ended or was released in between.
+        # The holder finished or was released in the meantime. Try again.
 
 
 def _prepare(job: NewJob, notify: Notify) -> tuple[Variant, dict[str, Any]]:
@@ -296,17 +299,17 @@ def insert_jobs(
     lanes: Sequence[Lane | None] = (),
 ) -> list[int]:
     """
-    Insert one pending job like *template* for each pair of JSON texts in *calls*.
+    Insert a job like *template* for each pair of JSON strings in *calls*, and return the ids in that order.
 
-    *lanes* has the lane of each call, or is empty; they differ in nothing but their names. Return the ids in the order
-    of *calls*. To be called in a transaction, because many jobs take several statements.
+    *lanes* is empty or has the concurrency group of each call; the groups may differ only in name. Call this in a
+    transaction, because large batches take several statements.
     """
     variant, shared = _for_bulk(template, lanes, notify)
     sql = insert_many_sql(variant)
     names = iter([lane and lane.name for lane in lanes])
     ids: list[int] = []
-    for part in _parts(calls):
-        parameters = {**shared, **_documents(part), "lanes": list(islice(names, len(part)))}
+    for batch in _batches(calls):
+        parameters = {**shared, **_documents(batch), "lanes": list(islice(names, len(batch)))}
         [(inserted, _)] = fetch(connection, sql, parameters)
         ids += inserted
     return ids
@@ -318,7 +321,7 @@ def take_ids(connection: Connection, count: int) -> list[int]:
 
 
 class KeyedCall(NamedTuple):
-    """One of many jobs to insert: its *id*, the JSON texts of its arguments, and its keys."""
+    """One job of a bulk insert: its *id*, its arguments as JSON strings, and its keys."""
 
     id: int
     texts: tuple[str, str]
@@ -329,21 +332,21 @@ def insert_jobs_with_keys(
     connection: Connection, template: NewJob, calls: Sequence[KeyedCall], notify: Notify = "asleep"
 ) -> dict[str, int] | None:
     """
-    Insert a job like *template* for each of *calls*, but for those whose job key a live job or an earlier call has.
+    Insert a job like *template* for each of *calls*, unless a live job or an earlier call has its job key.
 
-    Return the id of the job that now has each key, or ``None`` if the holder of one has ended in between. To take that
-    key now would break the order in which keys are taken, so the caller rolls back and tries all of them again.
+    Return the id of the job that holds each key, or ``None`` if a holder finished in the meantime. Taking that key now
+    would violate the lock order, so the caller must roll back and retry the whole batch.
     """
     ids: dict[str, int] = {}
     rest = iter(ordered := sorted(calls, key=lambda call: (call.keys.job_key or "", call.id)))
     variant, shared = _for_bulk(template, (call.keys.lane for call in calls), notify)
     sql = insert_many_sql(variant, has_keys=True)
-    for part in _parts([call.texts for call in ordered]):
-        taken = list(islice(rest, len(part)))
+    for batch in _batches([call.texts for call in ordered]):
+        taken = list(islice(rest, len(batch)))
         keys = [call.keys.job_key for call in taken]
         parameters = {
             **shared,
-            **_documents(part),
+            **_documents(batch),
             "ids": [call.id for call in taken],
             "job_keys": keys,
             "lanes": [call.keys.lane and call.keys.lane.name for call in taken],
@@ -358,13 +361,13 @@ def insert_jobs_with_keys(
 
 def _holders(connection: Connection, job: NewJob, job_keys: list[str], notify: Notify) -> list[tuple[int, str, float]]:
     """
-    Return the id, the key and the moment of creation of each live job of the same task that has one of *job_keys*.
+    Return the id, key and creation time of each live job of the same task that has one of *job_keys*.
 
-    In a transaction, those that wait are kept from starting.
+    In a transaction, also keep the waiting ones from starting.
     """
     holders = fetch(connection, HOLDERS_SQL, {"task_path": job.task_path, "job_keys": job_keys})
     if holders and is_in_transaction(connection):
-        fetch(connection, KEEP_SQL, {"ids": [job_id for job_id, _, _ in holders], "notify": notify})
+        fetch(connection, POSTPONE_SQL, {"ids": [job_id for job_id, _, _ in holders], "notify": notify})
     return holders
 
 
@@ -381,14 +384,14 @@ def _documents(calls: Sequence[tuple[str, str]]) -> dict[str, str]:
     }
 
 
-def _parts(calls: Sequence[tuple[str, str]]) -> Iterator[Sequence[tuple[str, str]]]:
-    """Cut *calls* into parts of up to BULK_ROWS, and of no more than BULK_CHARS unless one alone is larger."""
+def _batches(calls: Sequence[tuple[str, str]]) -> Iterator[Sequence[tuple[str, str]]]:
+    """Split *calls* into batches of at most BULK_ROWS calls and BULK_CHARS characters, but at least one call."""
     start = chars = 0
-    for place, (args, kwargs) in enumerate(calls):
+    for index, (args, kwargs) in enumerate(calls):
         size = len(args) + len(kwargs)
-        if place > start and (place - start == BULK_ROWS or chars + size > BULK_CHARS):
-            yield calls[start:place]
-            start, chars = place, 0
+        if index > start and (index - start == BULK_ROWS or chars + size > BULK_CHARS):
+            yield calls[start:index]
+            start, chars = index, 0
         chars += size
     if calls:
         yield calls[start:]

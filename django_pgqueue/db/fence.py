@@ -1,19 +1,19 @@
 """
-The fence: the condition by which a statement checks, under the row's lock, that a claim still holds.
+The fence: the condition that checks, under the row lock, that a claim is still valid.
 
-A job's id and claim version identify a claim only while the database never goes back in time. After an asynchronous
-failover or a restore, both are issued again. So a claim also has a *token*, a hash of who claimed the job and when.
-Every claim writes these two columns, also in earlier releases.
+A job id and claim version identify a claim only as long as the database never loses commits. After an asynchronous
+failover or a restore, both are issued again. A claim therefore also has a *token*, a hash of ``claimed_by`` and
+``claimed_at``. Every release writes these two columns when it claims a job.
 
-The fence compares strings. With ``status = 'running'`` instead, the planner chose the index of running jobs, or a join,
-and the statement took eight times as long.
+The fence compares strings. With a separate ``status = 'running'`` condition, the planner chose the index of running
+jobs or a join, and the statement took eight times as long.
 """
 
 from collections.abc import Iterable
 
 from django_pgqueue.core.outcomes import Claim
 
-# EXTRACT returns a numeric, whose text does not depend on the settings of the session.
+# EXTRACT returns a numeric, whose text form does not depend on session settings.
 TOKEN = "hashtextextended(claimed_by || ' ' || EXTRACT(EPOCH FROM claimed_at)::text, 0)"
 
 _STATE = "id::text || ':' || claim_version || ':' || status"
@@ -24,7 +24,7 @@ FENCE_OF_ONE = f"%(fence)s::text IN ({_STATE} || ':' || {TOKEN}, {_STATE})"
 
 
 def fences(claims: Iterable[Claim]) -> list[str]:
-    """Return for each of *claims* the string that the fence builds from its row while the claim holds."""
+    """Return, for each of *claims*, the string that the fence computes from its row while the claim is valid."""
     return [
         f"{claim.job_id}:{claim.version}:running" + ("" if claim.token is None else f":{claim.token}")
         for claim in claims

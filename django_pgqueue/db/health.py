@@ -1,7 +1,7 @@
 """
-What people and monitoring ask: which workers live, whether they work, and what keeps jobs from being done.
+Queries for monitoring: which workers are alive and making progress, and what keeps jobs from finishing.
 
-How long jobs have waited is answered by `scan_queues`. Each statement reads a limited number of rows, however many there are.
+Queue latency comes from `scan`. Each statement reads a bounded number of rows, regardless of the table's size.
 """
 
 import json
@@ -12,15 +12,15 @@ from typing import NamedTuple
 from .base import Connection, fetch
 from .scan import QueueRange
 
-COUNT_LIMIT = 10_000  # nobody counts on
+COUNT_LIMIT = 10_000  # counts are capped at this value
 SCANNED_ATTEMPTS = 2_000
-# How far back to search for failing tasks that those attempts hide, and how many jobs of each to read.
+# How far back to search for failing tasks that the latest attempts hide, and how many jobs to sample per task.
 SEARCHED_DEAD_LETTERS = 100_000
 SEARCHED_ATTEMPTS = 20_000
 SAMPLED_JOBS = 100
 
-# There are only a few workers, so this needs no index. A worker of an earlier release has no backend and no turned_at.
-# One that has ended as it should has no row.
+# The table is small and needs no index. Workers of earlier releases have no backend and no turned_at. A worker that
+# shut down cleanly has no row.
 WORKERS_SQL = """
 SELECT name, hostname, backend, serves::text, concurrency,
        EXTRACT(EPOCH FROM clock_timestamp() - turned_at)::float8,
@@ -29,7 +29,7 @@ SELECT name, hostname, backend, serves::text, concurrency,
  ORDER BY turned_at NULLS FIRST, name
 """
 
-# The ranges that the bands of a queue have in the index are counted, together up to the limit.
+# Count the due jobs in the index ranges of each queue, up to the limit per queue.
 COUNT_DUE_SQL = """
 SELECT queue.name, due.jobs
   FROM (SELECT DISTINCT unnest(%(queue_names)s::text[])) AS queue(name)
@@ -37,28 +37,28 @@ SELECT queue.name, due.jobs
         SELECT count(*) AS jobs
           FROM (
             SELECT
-              FROM unnest(%(queue_names)s::text[], %(priorities)s::smallint[]) AS band(queue_name, priority)
+              FROM unnest(%(queue_names)s::text[], %(priorities)s::smallint[]) AS span(queue_name, priority)
              CROSS JOIN LATERAL (
                     SELECT
                       FROM django_pgqueue_job
                      WHERE status = 'pending'
-                       AND queue_name = band.queue_name
-                       AND priority = band.priority
+                       AND queue_name = span.queue_name
+                       AND priority = span.priority
                        AND available_at <= (SELECT clock_timestamp())
                      ORDER BY available_at, id
                      LIMIT %(limit)s
-                 ) AS of_band
-             WHERE band.queue_name = queue.name
+                 ) AS in_range
+             WHERE span.queue_name = queue.name
              LIMIT %(limit)s
           ) AS counted
      ) AS due
 """
 
-# The latest attempts that failed, of jobs that are not done yet: those that somebody has requeued have begun anew, and
-# have no attempts. A task fails again and again if one of its jobs has failed for good, or for the third time.
+# The latest failed attempts of jobs that are not done. Attempts from before a requeue are ignored. A task counts as
+# failing if one of its jobs has failed permanently or at least three times.
 #
-# Jobs that fail lie far apart in the table, and side by side in the index of dead letters. So that is asked first. A
-# full join is never a nested loop, which the planner would choose while it believes that nothing fails.
+# Failed jobs are scattered across the table but adjacent in the index of dead letters, so that index is consulted
+# first. A full join rules out a nested loop, which the planner would choose if its statistics show no failures.
 _FAILING_SQL = """
 WITH latest AS MATERIALIZED ({attempts}), recent AS (
     SELECT *, row_number() OVER of_job <= first_value(attempt) OVER of_job AS is_since_requeue
@@ -116,8 +116,8 @@ OFFSET %(limit)s
  LIMIT 1
 """
 
-# One task may have caused all of the latest attempts. This samples the dead letters of each other task, from their
-# index alone, and the jobs that keep failing with each error.
+# One task may account for all the latest attempts. This samples the dead letters of each other task with an index-only
+# scan, and the jobs that keep failing with each error.
 HIDDEN_FAILING_SQL = _FAILING_SQL.format(
     attempts="""
     SELECT id, job_id, attempt, error_class, fingerprint, ended_at
@@ -126,7 +126,7 @@ HIDDEN_FAILING_SQL = _FAILING_SQL.format(
        AND job_id = ANY(ARRAY(
             SELECT id
               FROM (
-                SELECT id, row_number() OVER (PARTITION BY task_path COLLATE "C" ORDER BY id DESC) AS place
+                SELECT id, row_number() OVER (PARTITION BY task_path COLLATE "C" ORDER BY id DESC) AS rank_in_group
                   FROM (
                     SELECT id, task_path
                       FROM django_pgqueue_job
@@ -146,41 +146,40 @@ HIDDEN_FAILING_SQL = _FAILING_SQL.format(
                   ) AS newest
                  WHERE attempt >= 3
               ) AS candidate
-             WHERE place <= %(sample)s
-             ORDER BY place
+             WHERE rank_in_group <= %(sample)s
+             ORDER BY rank_in_group
              LIMIT %(limit)s
            ))
     """,
     is_truncated="count(*) >= %(sample)s",
 )
 
-# A worker that does not know a job's task puts the job off, by ten minutes at most. So such jobs stand among those that
-# are due in the next ten minutes, of which a limited number is read.
+# A worker that does not know a job's task postpones the job by at most ten minutes. So this reads a bounded number of
+# the jobs that are due in the next ten minutes.
 UNKNOWN_TASK_SQL = """
 SELECT id, queue_name, task_path, last_error
   FROM (
     SELECT job.*
-      FROM unnest(%(queue_names)s::text[], %(priorities)s::smallint[]) AS band(queue_name, priority)
+      FROM unnest(%(queue_names)s::text[], %(priorities)s::smallint[]) AS span(queue_name, priority)
      CROSS JOIN LATERAL (
             SELECT id, queue_name, task_path, last_error, created_at
               FROM django_pgqueue_job
              WHERE status = 'pending'
-               AND queue_name = band.queue_name
-               AND priority = band.priority
+               AND queue_name = span.queue_name
+               AND priority = span.priority
                AND available_at >= (SELECT clock_timestamp())
                AND available_at <= (SELECT clock_timestamp() + interval '10 min')
              ORDER BY available_at, id
              LIMIT 1000
          ) AS job
      LIMIT 10000
-  ) AS put_off
+  ) AS postponed
  WHERE starts_with(last_error, 'UnknownTask: ')
    AND created_at < clock_timestamp() - make_interval(secs => %(older_than)s::float8)
  LIMIT 1
 """
 
-# The rows that workers could not write. The xmin changes when someone has written the row since: then it no longer
-# counts.
+# Rows that workers could not write. A changed xmin means that the row has been written since, so it is ignored.
 REFUSED_SQL = """
 SELECT job.id, job.queue_name, entry.value ->> 'reason'
   FROM django_pgqueue_worker AS worker
@@ -195,7 +194,7 @@ SELECT job.id, job.queue_name, entry.value ->> 'reason'
  ORDER BY job.id
 """
 
-# *claimed_by* is the name of a child, which begins with that of its worker.
+# *claimed_by* is the name of a child, which starts with its worker's name.
 LONG_RUNNING_SQL = """
 SELECT claimed_by, count(*), min(id), date_part('epoch', clock_timestamp()) - date_part('epoch', max(claimed_at))
   FROM django_pgqueue_job
@@ -227,7 +226,7 @@ SELECT count(*), max(finished_at)
   ) AS newest
 """
 
-# There are few schedules.
+# The table is small and needs no index.
 FAILING_SCHEDULES_SQL = """
 SELECT schedule.id, schedule.name, progress.problem,
        EXTRACT(EPOCH FROM clock_timestamp() - progress.next_at)::float8, schedule.backend
@@ -241,7 +240,7 @@ SELECT schedule.id, schedule.name, progress.problem,
  LIMIT 100
 """
 
-# The jobs that a child has claimed are named after its worker.
+# The owner names of a worker's children start with the worker's name.
 RUNNING_OF_SQL = """
 SELECT count(*)
   FROM django_pgqueue_job
@@ -252,9 +251,10 @@ SELECT count(*)
 
 class ReportedWorker(NamedTuple):
     """
-    A worker as it last reported itself, *seen_for* seconds ago.
+    A worker's last heartbeat.
 
-    Its slowest control loop had turned *turned_for* seconds ago, or it is of an earlier release and does not say so.
+    *seconds_since_loop* is the time since the last iteration of its slowest control loop. Workers of earlier releases
+    do not report it.
     """
 
     name: str
@@ -267,7 +267,7 @@ class ReportedWorker(NamedTuple):
 
 
 def reported_workers(connection: Connection) -> list[ReportedWorker]:
-    """Return the workers of all backends that have not ended as they should, the one with the slowest loop first."""
+    """Return the workers of all backends that have not shut down cleanly, slowest control loop first."""
     return [
         ReportedWorker(name, hostname, backend, serves and json.loads(serves), *others)
         for name, hostname, backend, serves, *others in fetch(connection, WORKERS_SQL, {})
@@ -275,12 +275,12 @@ def reported_workers(connection: Connection) -> list[ReportedWorker]:
 
 
 def count_running_of(connection: Connection, worker: ReportedWorker) -> int:
-    """Return how many jobs *worker* has claimed and nobody has taken back."""
+    """Return the number of running jobs that *worker* has claimed."""
     return fetch(connection, RUNNING_OF_SQL, {"name": f"{worker.name}:"})[0][0]
 
 
 def count_due(connection: Connection, ranges: Sequence[QueueRange]) -> dict[str, int]:
-    """Return how many jobs of each queue in *bands* could run now, COUNT_LIMIT if there are more."""
+    """Return the number of due jobs in each queue of *ranges*, capped at COUNT_LIMIT."""
     parameters = {
         "queue_names": [queue_range.queue_name for queue_range in ranges],
         "priorities": [queue_range.priority for queue_range in ranges],
@@ -291,9 +291,9 @@ def count_due(connection: Connection, ranges: Sequence[QueueRange]) -> dict[str,
 
 class FailingTask(NamedTuple):
     """
-    A task whose attempts have failed with *error_class*, at least *failures* times since the moment *since*.
+    A task that has failed with *error_class* at least *failures* times *since* a given time.
 
-    *dead_letters* of its jobs have failed for good. *is_truncated* says that there may be more failures.
+    *dead_letters* of its jobs have failed permanently. If *is_truncated*, there may be more failures.
     """
 
     task_path: str
@@ -308,7 +308,7 @@ class FailingTask(NamedTuple):
 
 
 def failing_tasks(connection: Connection, within: float) -> list[FailingTask]:
-    """Return the tasks that fail again and again, and have failed in the last *within* seconds."""
+    """Return the tasks that fail repeatedly and have failed in the last *within* seconds."""
     parameters = {"seconds": within, "limit": SCANNED_ATTEMPTS}
     tasks = [FailingTask(*row) for row in fetch(connection, FAILING_SQL, parameters)]
     if fetch(connection, HAS_MORE_FAILURES_SQL, parameters) != [(True,)]:
@@ -320,17 +320,17 @@ def failing_tasks(connection: Connection, within: float) -> list[FailingTask]:
 
 
 def dead_letters(connection: Connection) -> tuple[int, datetime | None]:
-    """Return how many jobs have failed for good, COUNT_LIMIT if there are more, and when the last did."""
+    """Return the number of dead letters, capped at COUNT_LIMIT, and the time of the latest."""
     return fetch(connection, DEAD_LETTERS_SQL, {"limit": COUNT_LIMIT})[0]
 
 
 def is_unused(connection: Connection) -> bool:
-    """Whether there is no job."""
+    """Return whether the job table is empty."""
     return not fetch(connection, "SELECT id FROM django_pgqueue_job ORDER BY id DESC LIMIT 1", {})
 
 
 class Schedule(NamedTuple):
-    """A schedule that is on, and has a *problem* or, if that is empty, is only *late*, by so many seconds."""
+    """An enabled schedule that has a *problem* or, if that is empty, is *late* by that many seconds."""
 
     id: int
     name: str
@@ -355,9 +355,9 @@ def job_of_unknown_task(
     connection: Connection, ranges: Sequence[QueueRange], older_than: float
 ) -> JobOfUnknownTask | None:
     """
-    Return a job of *bands* that a worker has put off because it does not know the task, if there is one.
+    Return a job in *ranges* that a worker postponed because it does not know the task, if there is one.
 
-    Jobs that were enqueued in the last *older_than* seconds do not count: workers may know their tasks soon.
+    Jobs enqueued in the last *older_than* seconds are ignored, because a deployment may still be in progress.
     """
     parameters = {
         "queue_names": [queue_range.queue_name for queue_range in ranges],
@@ -375,12 +375,12 @@ class RefusedJob(NamedTuple):
 
 
 def refused_jobs(connection: Connection, seen_within: float) -> list[RefusedJob]:
-    """Return the jobs whose rows the database refused to write, as reported by workers in *seen_within* seconds."""
+    """Return the jobs whose rows the database refused, according to workers seen in *seen_within* seconds."""
     return [RefusedJob(*row) for row in fetch(connection, REFUSED_SQL, {"seen_within": seen_within})]
 
 
 class LongRunning(NamedTuple):
-    """How many *jobs* one child has been running for long; the last of them was claimed *seconds* ago."""
+    """The number of long-running *jobs* of one child. The latest of them was claimed *seconds* ago."""
 
     claimed_by: str
     jobs: int

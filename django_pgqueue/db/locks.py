@@ -1,8 +1,8 @@
 """
-Who waits for whose lock, in the database's own words.
+Find out which sessions are waiting for locks, and which sessions block them.
 
-An ordinary role sees of other roles' sessions only that they are there, and their names. State and age are ``None``
-then, unless the role is a member of ``pg_read_all_stats``. The text of a statement is never read.
+Unless the role is a member of ``pg_read_all_stats``, it sees only the pid and name of other roles' sessions; their
+state and age are ``None``. Query texts are never read.
 """
 
 from collections.abc import Iterable, Sequence
@@ -10,10 +10,10 @@ from typing import NamedTuple
 
 from .base import Connection, fetch
 
-TASK_SESSION = "pgqueue task"  # begins the application_name of the sessions that tasks use
+TASK_SESSION = "pgqueue task"  # the application_name prefix of the sessions that tasks use
 
-# A worker's own sessions wait for the locks of `bell` for as long as another worker is to be woken first. Nothing else
-# of ours waits for longer than half a second.
+# A worker's 'pgqueue bell' session waits for the advisory locks of `notifications` while another worker holds them,
+# which is normal. No other worker session waits longer than half a second.
 WAITS_SQL = """
 WITH waiting AS MATERIALIZED (
     SELECT pid, min(waitstart) AS since
@@ -38,7 +38,7 @@ SELECT pid, application_name, state, EXTRACT(EPOCH FROM clock_timestamp() - xact
  WHERE pid = ANY(%(pids)s::int[])
 """
 
-# Only this mode keeps others from reading a table. Who waits for it does so, too: those who come later wait behind.
+# Only ACCESS EXCLUSIVE blocks reads. A pending request for it does so too, because later requests queue behind it.
 LOCKERS_SQL = """
 SELECT COALESCE(pid, 0),
        bool_or(mode = 'AccessExclusiveLock' AND relation IN (
@@ -53,7 +53,7 @@ SELECT COALESCE(pid, 0),
 
 
 class Session(NamedTuple):
-    """A session of the server. *seconds* is the age of its transaction. *pid* 0 is a prepared transaction."""
+    """A server session. *seconds* is the age of its transaction. A *pid* of 0 denotes a prepared transaction."""
 
     pid: int
     application_name: str = ""
@@ -62,7 +62,7 @@ class Session(NamedTuple):
 
 
 class Wait(NamedTuple):
-    """The sessions called *waiting* have waited for a lock of *holder*, which waits for nobody, for up to *seconds*."""
+    """The sessions named in *waiting* have been blocked for up to *seconds* by *holder*, the root blocker."""
 
     holder: Session
     waiting: list[str]
@@ -70,7 +70,7 @@ class Wait(NamedTuple):
 
 
 def waits(connection: Connection, longer_than: float) -> list[Wait]:
-    """Return who has waited for a lock for more than *longer_than* seconds, by who holds it, the most first."""
+    """Return the lock waits of more than *longer_than* seconds, grouped by root blocker, most waiters first."""
     rows = fetch(connection, WAITS_SQL, {"longer_than": longer_than})
     if not rows:
         return []
@@ -88,7 +88,7 @@ def waits(connection: Connection, longer_than: float) -> list[Wait]:
 
 
 def table_lockers(connection: Connection) -> list[Session]:
-    """Return the sessions because of which others cannot read our tables, and which wait for nobody themselves."""
+    """Return the root blockers that keep other sessions from reading the queue's tables."""
     rows = fetch(connection, LOCKERS_SQL, {})
     blockers = {pid: pids for pid, _, pids in rows if pids}
     lockers = [pid for pid, is_locker, _ in rows if is_locker]
@@ -98,7 +98,7 @@ def table_lockers(connection: Connection) -> list[Session]:
 
 
 def _first_holders(pid: int, blockers: dict[int, Sequence[int]]) -> Iterable[int]:
-    """Return those at the beginning of the queue in which *pid* stands. Others may wait for a lock and hold one."""
+    """Return the root blockers of *pid*: the sessions in its wait chain that are not blocked themselves."""
     seen: set[int] = set()
     to_visit = [*blockers[pid]]
     holders: set[int] = set()

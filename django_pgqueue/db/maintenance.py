@@ -1,4 +1,4 @@
-"""Delete old jobs, and keep the table of workers up to date."""
+"""Prune old jobs, and maintain the worker table."""
 
 import json
 from collections.abc import Collection, Mapping, Sequence
@@ -6,10 +6,10 @@ from typing import NamedTuple
 
 from .base import Connection, change, fetch, text_for
 
-# Done jobs stand in no index but the primary key, so pruning walks through that, from the oldest ids on. It checks each
-# row again under its lock. The last column says whether nothing behind these jobs can be old enough.
+# Done jobs are only in the primary key index, so pruning scans that from the lowest id. Each row is rechecked under its
+# lock. The last column is true if no later job can be old enough.
 PRUNE_SQL = """
-WITH walked AS MATERIALIZED (
+WITH scanned AS MATERIALIZED (
     SELECT id, status, created_at
       FROM django_pgqueue_job
      WHERE id > %(after)s
@@ -18,25 +18,25 @@ WITH walked AS MATERIALIZED (
 ), old AS MATERIALIZED (
     SELECT id
       FROM django_pgqueue_job
-     WHERE id = ANY(ARRAY(SELECT id FROM walked WHERE status = 'done'))
+     WHERE id = ANY(ARRAY(SELECT id FROM scanned WHERE status = 'done'))
        AND status = 'done'
        AND finished_at < clock_timestamp() - make_interval(secs => %(older_than)s::float8)
        AND backend <> ALL(%(foreign_backends)s::text[])
        AND id <> ALL(%(kept)s::bigint[])
      ORDER BY id
        FOR UPDATE SKIP LOCKED
-), forgotten AS (
+), deleted_attempts AS (
     DELETE FROM django_pgqueue_jobattempt WHERE job_id = ANY(ARRAY(SELECT id FROM old))
 ), deleted AS (
     DELETE FROM django_pgqueue_job WHERE id = ANY(ARRAY(SELECT id FROM old)) RETURNING id
 )
 SELECT (SELECT count(*) FROM deleted),
-       (SELECT max(id) FROM walked),
-       (SELECT count(*) FROM walked) < %(limit)s
-           OR (SELECT min(created_at) FROM walked) >= clock_timestamp() - make_interval(secs => %(older_than)s::float8)
+       (SELECT max(id) FROM scanned),
+       (SELECT count(*) FROM scanned) < %(limit)s
+           OR (SELECT min(created_at) FROM scanned) >= clock_timestamp() - make_interval(secs => %(older_than)s::float8)
 """
 
-# The foreign keys of other tables that keep a job from being deleted: table and column, quoted where SQL needs that.
+# Foreign keys in other tables that prevent deleting a job: table and column, quoted where necessary.
 REFERENCES_SQL = """
 SELECT conrelid::regclass::text, quote_ident(attname)
   FROM pg_constraint
@@ -47,7 +47,7 @@ SELECT conrelid::regclass::text, quote_ident(attname)
    AND confdeltype IN ('a', 'r')
 """
 
-# For one such foreign key. *limit* ids are enough, because pruning looks at no more than *limit* jobs.
+# The ids that one such foreign key references. *limit* ids suffice, because a batch scans at most *limit* jobs.
 REFERRED_TO_SQL = """
 SELECT DISTINCT {column}
   FROM {table}
@@ -61,22 +61,22 @@ WITH old AS MATERIALIZED (
     SELECT id
       FROM django_pgqueue_job
      WHERE id = ANY(%(ids)s::bigint[])
-       -- In another collation the index of failed jobs does not apply: the planner might walk through all of it.
+       -- The collation rules out the index of failed jobs, which the planner might otherwise scan in full.
        AND status COLLATE "C" = ANY(%(statuses)s::text[])
        AND finished_at < clock_timestamp() - make_interval(secs => %(older_than)s::float8)
-       -- The lane of such a dead letter waits until somebody has seen to it.
-       AND (NOT %(spares_lanes)s::bool OR lane_waits IS NOT TRUE OR status COLLATE "C" <> 'failed')
+       -- Such a dead letter blocks its concurrency group until an operator requeues or discards it.
+       AND (NOT %(keep_blocking)s::bool OR lane_waits IS NOT TRUE OR status COLLATE "C" <> 'failed')
      ORDER BY id
        FOR UPDATE SKIP LOCKED
-), forgotten AS (
+), deleted_attempts AS (
     DELETE FROM django_pgqueue_jobattempt WHERE job_id = ANY(ARRAY(SELECT id FROM old))
 )
 DELETE FROM django_pgqueue_job WHERE id = ANY(ARRAY(SELECT id FROM old)) RETURNING id
 """
 
-# A worker that ends deletes its row; one that was killed cannot. After a day the others delete it.
+# A worker deletes its row when it shuts down. Other workers delete the row of a killed worker after a day.
 REPORT_WORKER_SQL = """
-WITH forgotten AS (
+WITH stale AS (
     DELETE FROM django_pgqueue_worker
      WHERE seen_at < clock_timestamp() - interval '1 day'
        AND name <> %(name)s
@@ -93,8 +93,8 @@ VALUES (
 RETURNING id
 """
 
-# Each job is reported with the xmin of its row, which changes when someone has written the row after all: then the
-# report is no longer true. True reports of the worker's other processes stay.
+# Each job is reported with its row's xmin. A later write changes the xmin and so invalidates the report. Valid reports
+# from the worker's other processes are kept.
 REPORT_REFUSED_SQL = """
 UPDATE django_pgqueue_worker AS worker
    SET refused = (
@@ -112,19 +112,19 @@ UPDATE django_pgqueue_worker AS worker
                 WHERE job.row_version = entry.value ->> 'row'
                   AND job.id <> ALL(%(ids)s::bigint[])
                 LIMIT %(limit)s
-             ) AS said
+             ) AS report
        )
  WHERE name = %(name)s
 """
 
-FORGET_WORKER_SQL = """
+DELETE_WORKER_SQL = """
 DELETE FROM django_pgqueue_worker WHERE name = %(name)s
 """
 
 
 class Pruned(NamedTuple):
     deleted: int
-    last_id: int | None  # the walk goes on behind this job
+    last_id: int | None  # the next batch starts after this id
     finished: bool  # whether no later job can be old enough
 
 
@@ -137,9 +137,9 @@ def prune(
     kept: Sequence[int] = (),
 ) -> Pruned:
     """
-    Look at the *limit* jobs behind id *after*, and delete those that were done more than *older_than* seconds ago.
+    Scan *limit* jobs after the id *after*, and delete those that succeeded more than *older_than* seconds ago.
 
-    Jobs of *foreign_backends* stay, and those whose ids are *kept*.
+    Jobs of *foreign_backends* and the ids in *kept* are not deleted.
     """
     parameters = {
         "after": after,
@@ -152,15 +152,15 @@ def prune(
 
 
 def next_job(connection: Connection, after: int) -> int | None:
-    """Return the id of the first job behind id *after*, ``None`` if there is none."""
+    """Return the lowest job id greater than *after*, or ``None``."""
     return fetch(connection, "SELECT min(id) FROM django_pgqueue_job WHERE id > %(after)s", {"after": after})[0][0]
 
 
 def referred_to(connection: Connection, after: int, limit: int) -> list[int]:
-    """Return all ids that other tables refer to among the *limit* jobs behind id *after*, and perhaps later ones."""
+    """Return the ids that other tables reference among the *limit* jobs after *after*, and possibly later ones."""
     found: list[int] = []
     for names in fetch(connection, REFERENCES_SQL, {}):
-        table, column = (name.replace("%", "%%") for name in names)  # a single one would begin a parameter
+        table, column = (name.replace("%", "%%") for name in names)  # a single % would start a placeholder
         sql = REFERRED_TO_SQL.format(table=table, column=column)
         found += [job_id for (job_id,) in fetch(connection, sql, {"after": after, "limit": limit})]
     return found
@@ -175,24 +175,25 @@ def delete_finished(
     keep_blocking: bool = False,
 ) -> int:
     """
-    Delete, among *ids*, the jobs in one of *statuses* that finished more than *older_than* seconds ago, with their
-    attempts, and return how many. Those that someone has locked stay, and if it *spares_lanes* those for which a lane
-    waits.
+    Delete the jobs among *ids* that reached one of *statuses* more than *older_than* seconds ago, and count them.
+
+    Their attempts are deleted too. Locked jobs are skipped and, with *keep_blocking*, so are dead letters that block
+    their concurrency group.
     """
     parameters = {
         "ids": list(ids),
         "statuses": list(statuses),
         "older_than": older_than,
-        "spares_lanes": keep_blocking,
+        "keep_blocking": keep_blocking,
     }
     return len(fetch(connection, DELETE_FINISHED_SQL, parameters))
 
 
 class WorkerReport(NamedTuple):
     """
-    What a worker reports of itself. *queues* is a text for people, *serves* the same as JSON for code.
+    A worker's heartbeat. *queues* describes its queues for display, and *serves* is the same as JSON.
 
-    Its slowest control loop last turned *turned_for* seconds ago.
+    *seconds_since_loop* is the time since the last iteration of its slowest control loop.
     """
 
     name: str
@@ -207,15 +208,15 @@ class WorkerReport(NamedTuple):
 
 
 def report_worker(connection: Connection, report: WorkerReport) -> None:
-    """Write that a worker is alive, and delete those that have not reported for a day."""
+    """Write a worker's heartbeat, and delete workers that have not sent one for a day."""
     fetch(connection, REPORT_WORKER_SQL, report._asdict())
 
 
 def report_refused(connection: Connection, name: str, reasons: Mapping[int, str], limit: int) -> None:
     """
-    Write to the row of worker *name* which jobs the database refuses to write: *reasons* by the job's id.
+    Record in the row of worker *name* which jobs the database refuses to write. *reasons* is keyed by job id.
 
-    The row keeps up to *limit* jobs; new ones replace old ones.
+    The row keeps up to *limit* jobs; new ones displace old ones.
     """
     storable = text_for(connection)
     texts = json.dumps({job_id: storable(reason) for job_id, reason in reasons.items()})
@@ -224,5 +225,5 @@ def report_refused(connection: Connection, name: str, reasons: Mapping[int, str]
 
 
 def delete_worker(connection: Connection, name: str) -> None:
-    """Delete the row of worker *name*, which ends."""
-    change(connection, FORGET_WORKER_SQL, {"name": name})
+    """Delete the row of worker *name*, which is shutting down."""
+    change(connection, DELETE_WORKER_SQL, {"name": name})

@@ -1,21 +1,20 @@
 """
-Notify workers that sleep, and only those.
+Conditional notification: send NOTIFY only when a worker is asleep.
 
-PostgreSQL lets transactions that notify commit one after the other. If every enqueue notified, everyone who commits
-would pay for it. So there are advisory locks that tell whether anyone sleeps:
+PostgreSQL serializes the commits of transactions that notify, so notifying on every enqueue would limit the commit
+rate. Advisory locks show whether a notification is needed:
 
-- A worker that is about to sleep takes the lock of its queue, exclusive, for its session. Then it looks for jobs again.
-- A statement that makes jobs pending tries the same lock, shared, for its transaction, and notifies if it fails to get
-  it.
+- Before a worker sleeps, it takes its queue's lock exclusively, at session level. Then it scans for jobs once more.
+- A statement that makes jobs pending tries the same lock in shared mode, at transaction level, and notifies if that
+  fails.
 
-A transaction that got the lock keeps it until its commit, so no worker can fall asleep while a job is in flight that
-nobody was told of. What was committed before the worker got the lock is found by its last look. Rolling back to a
-savepoint gives the lock back only if that also takes back the jobs enqueued since, so the lock still covers every job
-in flight.
+A transaction that got the lock holds it until it commits, so no worker can fall asleep while an unannounced job is
+uncommitted. The worker's last scan finds whatever was committed before it got the lock. Rolling back to a savepoint
+releases the lock only if it also undoes the jobs enqueued since, so the lock still covers every uncommitted job.
 
-An advisory lock has two numbers. The first is the OID of the jobs' table as ``search_path`` finds it, so the queues of
-another schema have locks of their own. The second, here called its *key*, is one of 64 for the queue, by its hash, or
-ANY_KEY for workers that wait for jobs of more queues than they can name.
+An advisory lock is identified by two integers. The first is the OID of the job table on the ``search_path``, so each
+schema has its own locks. The second, called the *key* here, is one of 64 hash buckets of the queue name, or ANY_KEY for
+workers that cannot list their queues.
 """
 
 from collections.abc import Sequence
@@ -24,43 +23,43 @@ from typing import Any, NamedTuple
 
 from .base import CHANNEL, Connection, execute, fetch
 
-HANDOVER_CHANNEL = "django_pgqueue_handover"  # says, without a payload, that a worker has let its locks go
-FIRST_LEADER_KEY = 1_000  # the leaders' locks have this key and those above it
+HANDOVER_CHANNEL = "django_pgqueue_handover"  # no payload: a worker has released its locks
+FIRST_LEADER_KEY = 1_000  # leader locks use the keys from here up
 ANY_KEY = 64  # the key for workers that serve all queues, all but some, or many
 
-SOON_SECONDS = 4_500  # the longest POLL_SECONDS with the jitter that workers add to it
+SOON_SECONDS = 4_500  # the maximum POLL_SECONDS plus jitter
 
 TABLE = "'django_pgqueue_job'::regclass::oid::int"
 KEY = "hashtext(queue_name) & 63"
-SOMEONE_SLEEPS = f"""NOT (pg_try_advisory_xact_lock_shared({TABLE}, {KEY})
+IS_WORKER_ASLEEP = f"""NOT (pg_try_advisory_xact_lock_shared({TABLE}, {KEY})
                AND pg_try_advisory_xact_lock_shared({TABLE}, {ANY_KEY}))"""
 
 
-def _ring(notify: str) -> str:
+def _notify_sql(notify: str) -> str:
     """
-    Return an expression that notifies, if need be, of a row with *queue_name* and *available_at*.
+    Return an SQL expression that notifies workers, if necessary, of a row with *queue_name* and *available_at*.
 
-    *notify* is the option NOTIFY, in SQL. Jobs that are due later than SOON_SECONDS need no notification, because every
-    worker looks by itself before that.
+    *notify* is the NOTIFY option as an SQL expression. Jobs due after SOON_SECONDS need no notification, because every
+    worker polls before then.
     """
     return f"""
 CASE WHEN {notify} <> 'never'
       AND available_at < clock_timestamp() + interval '{SOON_SECONDS} s'
-      AND ({notify} = 'always' OR {SOMEONE_SLEEPS})
+      AND ({notify} = 'always' OR {IS_WORKER_ASLEEP})
      THEN pg_notify('{CHANNEL}', queue_name) END
 """
 
 
-NOTIFY = _ring("%(notify)s::text")
-# For statements of workers, which do not know the option. If it is "never", no worker takes a lock, and this notifies
-# nobody.
-NOTIFY_IF_ASLEEP = _ring("'asleep'")
+NOTIFY = _notify_sql("%(notify)s::text")
+# For the workers' statements, which do not know the option. If it is "never", no worker takes a lock, so this sends
+# nothing.
+NOTIFY_IF_ASLEEP = _notify_sql("'asleep'")
 
 
-def notify_queues_sql(name: str, ring: str = NOTIFY_IF_ASLEEP) -> str:
-    """Return a query that rings once for each queue in the CTE *name*, not counting rows without *available_at*."""
+def notify_queues_sql(name: str, expression: str = NOTIFY_IF_ASLEEP) -> str:
+    """Return a query that notifies once per queue in the CTE *name*. Rows without *available_at* are ignored."""
     return f"""
-    SELECT {ring}
+    SELECT {expression}
       FROM (SELECT queue_name, min(available_at) AS available_at FROM {name} GROUP BY queue_name) AS changed
 """
 
@@ -71,7 +70,7 @@ SELECT DISTINCT {KEY} AS key
  ORDER BY key
 """
 
-# If an exclusive lock cannot be had but a shared one can, enqueues in flight hold it.
+# If the shared lock is available but the exclusive one is not, only uncommitted enqueues hold it.
 TRY_SQL = f"""
 WITH lead AS MATERIALIZED (
     SELECT %(leads)s::bool OR pg_try_advisory_lock({TABLE}, %(lead_key)s::int) AS is_ours
@@ -86,12 +85,12 @@ SELECT is_ours, key,
 
 WAIT_SQL = f"SELECT pg_advisory_lock({TABLE}, {{key}})"
 
-# First the locks, then the notification: workers that hear it find the locks free.
-LET_GO_SQL = """
+# Unlock before notifying, so that the notified workers find the locks free.
+RELEASE_SQL = """
 SELECT pg_advisory_unlock_all(), CASE WHEN %(hand_over)s::bool THEN pg_notify(%(channel)s, '') END
 """
 
-# By default a server keeps the session of a client that has vanished for hours, and with it the locks.
+# By default, the server keeps the session of a vanished client, and its locks, for hours.
 KEEPALIVE_SQL = """
 SET tcp_keepalives_idle = 10;
 SET tcp_keepalives_interval = 5;
@@ -105,7 +104,7 @@ SELECT pid, backend_start
  WHERE pid = pg_backend_pid()
 """
 
-END_SQL = """
+TERMINATE_SQL = """
 SELECT pg_terminate_backend(pid, 1000)
   FROM pg_stat_activity
  WHERE pid = %(pid)s
@@ -113,11 +112,11 @@ SELECT pg_terminate_backend(pid, 1000)
 """
 
 
-class Tried(NamedTuple):
+class LockResult(NamedTuple):
     """
-    What came of trying locks. *leads* says whether the leader's lock is ours, *ours* are the keys of the others we got.
+    The result of `try_locks`. *leads* is whether the session holds the leader lock; *ours* are the keys it acquired.
 
-    Those *in_flight* are held only by enqueues, which are over soon, so it is worth waiting for them.
+    The keys *in_flight* are held only by uncommitted enqueues, which end soon, so they are worth waiting for.
     """
 
     leads: bool
@@ -126,22 +125,22 @@ class Tried(NamedTuple):
 
 
 def resolve_keys(connection: Connection, queue_names: Sequence[str]) -> list[int]:
-    """Return the keys of the locks of *queue_names*, ascending."""
+    """Return the advisory lock keys of *queue_names* in ascending order."""
     return [key for (key,) in fetch(connection, KEYS_SQL, {"queue_names": list(queue_names)})]
 
 
 def prepare(connection: Connection) -> tuple[int, datetime]:
-    """Let the server notice soon if this client has vanished. Return what identifies the session to `end_session`."""
+    """Enable the server's TCP keepalives for this session, and return its identity for `end_session`."""
     execute(connection, KEEPALIVE_SQL)
-    [(pid, backend_start)] = _fetch_as_itself(connection, IDENTITY_SQL, {})
+    [(pid, backend_start)] = _fetch_as_login_role(connection, IDENTITY_SQL, {})
     return pid, backend_start
 
 
-def _fetch_as_itself(connection: Connection, sql: str, parameters: dict[str, Any]) -> list[tuple]:
+def _fetch_as_login_role(connection: Connection, sql: str, parameters: dict[str, Any]) -> list[tuple]:
     """
-    Run *sql* as the role that has logged in, whatever role the session has assumed since, and return its rows.
+    Run *sql* as the login role, even if the session has assumed another role, and return its rows.
 
-    Sessions belong to that role. Other roles can neither see when they began nor end them.
+    Sessions belong to the login role. Other roles can neither see their start time nor terminate them.
     """
     execute(connection, "BEGIN; SET LOCAL ROLE NONE")
     rows = fetch(connection, sql, parameters)
@@ -150,25 +149,25 @@ def _fetch_as_itself(connection: Connection, sql: str, parameters: dict[str, Any
 
 
 def table_of(connection: Connection) -> int:
-    """Return the OID of the jobs' table, the first number of all locks."""
+    """Return the OID of the job table, which is the first integer of every lock."""
     [(table,)] = fetch(connection, f"SELECT {TABLE}", {})
     return table
 
 
 def end_session(connection: Connection, session: tuple[int, datetime]) -> None:
-    """End *session*, as `prepare` returned it, if the server still has it. Its locks end with it."""
+    """Terminate *session*, as returned by `prepare`, if it still exists. This releases its locks."""
     pid, backend_start = session
-    _fetch_as_itself(connection, END_SQL, {"pid": pid, "backend_start": backend_start})
+    _fetch_as_login_role(connection, TERMINATE_SQL, {"pid": pid, "backend_start": backend_start})
 
 
-def try_locks(connection: Connection, leads: bool, lead_key: int, keys: Sequence[int]) -> Tried:
+def try_locks(connection: Connection, leads: bool, lead_key: int, keys: Sequence[int]) -> LockResult:
     """
-    Try to become the leader by the lock *lead_key*, unless the session *leads* already, and then try those of *keys*.
+    Try the leader lock *lead_key*, unless the session already *leads*. As the leader, also try the locks *keys*.
 
-    Do not try a lock that the session has already: it would have to be let go of twice.
+    Do not pass a key that the session already holds: advisory locks stack, so it would have to be released twice.
     """
     rows = fetch(connection, TRY_SQL, {"leads": leads, "lead_key": lead_key, "keys": list(keys)})
-    return Tried(
+    return LockResult(
         leads=any(is_ours for is_ours, _, _ in rows),
         ours={key for _, key, state in rows if state == "ours"},
         in_flight=[key for _, key, state in rows if state == "in flight"],
@@ -176,5 +175,5 @@ def try_locks(connection: Connection, leads: bool, lead_key: int, keys: Sequence
 
 
 def release_locks(connection: Connection, *, hand_over: bool) -> None:
-    """Let go of all locks of the session. To *hand_over*, also tell the workers that wait for them."""
-    fetch(connection, LET_GO_SQL, {"hand_over": hand_over, "channel": HANDOVER_CHANNEL})
+    """Release all advisory locks of the session. With *hand_over*, also notify the workers that wait for them."""
+    fetch(connection, RELEASE_SQL, {"hand_over": hand_over, "channel": HANDOVER_CHANNEL})

@@ -1,17 +1,17 @@
 """
-The outage of a queue: something that all of its jobs need is away, such as the broker of messages.
+Queue outages: a service that all jobs of a queue need, such as a message broker, is unavailable.
 
-It begins when a task raises `Unavailable`. It is a pause like those of people (`paused_queues`), so claims pass over
-the queue, however many jobs wait there. Now and then one job is claimed all the same, the *probe*. If that does not
-raise `Unavailable`, the outage is over.
+An outage starts when a task raises `Unavailable`. It is stored as a pause (see `paused_queues`), so claims skip the
+queue regardless of its backlog. Periodically, one job is claimed as a *probe*. If it does not raise `Unavailable`, the
+outage ends.
 
-No job depends on the row. If it is deleted too early, the next job meets the outage and writes it again.
+No job depends on the row. If it is deleted too early, the next job hits the outage and recreates it.
 """
 
 from .base import Connection, change, text_for
 from .paused_queues import BY_OUTAGE, resume
 
-# Between two probes lies a tenth of the time that the outage has lasted, within these limits.
+# The interval between probes is a tenth of the outage's duration so far, within these bounds.
 SHORTEST_PROBE_PAUSE_SECONDS = 1.0
 MAX_PROBE_INTERVAL_SECONDS = 30.0
 MAX_REASON_CHARS = 500
@@ -33,12 +33,12 @@ VALUES (
 
 
 def report(connection: Connection, backend: str, queue_name: str, reason: str) -> None:
-    """Let the outage of a queue begin, or go on, and set the time of its next probe."""
+    """Start or extend the outage of a queue, and schedule its next probe."""
     reason = text_for(connection)(reason[:MAX_REASON_CHARS])
     change(connection, REPORT_OUTAGE_SQL, {**_parameters(backend, queue_name), "reason": reason})
 
 
-# If nobody reports how this probe has ended, because its worker has died, the next follows after the longest pause.
+# If the probe's worker dies and never reports the result, the next probe follows after the maximum interval.
 TAKE_PROBE_SQL = """
 UPDATE django_pgqueue_pause
    SET probe_at = clock_timestamp() + make_interval(secs => %(longest)s::float8)
@@ -55,12 +55,12 @@ UPDATE django_pgqueue_pause
 
 
 def take_probe(connection: Connection, backend: str, queue_name: str) -> bool:
-    """Return whether it is time for a probe of the queue. Of all who ask, one is told so."""
+    """Return whether the caller should probe the queue now. Only one of several concurrent callers gets ``True``."""
     return change(connection, TAKE_PROBE_SQL, _parameters(backend, queue_name)) == 1
 
 
 def end(connection: Connection, backend: str, queue_name: str) -> None:
-    """End the outage of a queue. The pauses of people stay."""
+    """End the outage of a queue. Pauses by operators remain."""
     resume(connection, backend, queue_name, BY_OUTAGE)
 
 

@@ -1,7 +1,7 @@
 """
-Queues that people have paused: workers start none of their jobs until all who paused a queue have resumed it.
+Paused queues. Workers start no job of a queue until every operator who paused it has resumed it.
 
-A pause may have an end. Whether it is over says the database's clock, so the row need not be deleted then.
+A pause can have an end time. That is compared with the database clock, so expired rows need not be deleted.
 """
 
 from datetime import datetime
@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 
 from .base import Connection, change, fetch
 
-LONGEST_SECONDS = 100 * 365 * 86_400  # PostgreSQL's calendar goes on where Python's ends, and workers read the end
-BY_OUTAGE = "(outage)"  # in the place of a person, for the pauses of `outages`
+MAX_PAUSE_SECONDS = 100 * 365 * 86_400  # keeps the end time within the range of Python's datetime
+BY_OUTAGE = "(outage)"  # the paused_by value of the pauses that `outages` creates
 
 PAUSE_SQL = """
 INSERT INTO django_pgqueue_pause (backend, queue_name, paused_by, note, paused_at, until, heeded_by)
@@ -35,7 +35,7 @@ DELETE FROM django_pgqueue_pause
 
 PAUSES_SQL = """
 SELECT queue_name, paused_by, note, paused_at,
-       -- A pause that ends after Python's calendar, or at 'infinity', has no end.
+       -- An end beyond the range of Python's datetime, including 'infinity', counts as no end.
        CASE WHEN until < '9999-12-30' THEN until END
   FROM django_pgqueue_pause
  WHERE backend = %(backend)s
@@ -43,8 +43,8 @@ SELECT queue_name, paused_by, note, paused_at,
  ORDER BY queue_name, paused_at
 """
 
-# Workers of earlier releases do not heed a pause, and so are missing here.
-HEED_SQL = """
+# Workers of earlier releases ignore pauses, so they never appear in heeded_by.
+ACKNOWLEDGE_SQL = """
 UPDATE django_pgqueue_pause
    SET heeded_by = heeded_by || jsonb_build_array(%(worker)s::text)
  WHERE backend = %(backend)s
@@ -53,7 +53,7 @@ UPDATE django_pgqueue_pause
 
 
 class Pause(NamedTuple):
-    """Somebody has paused a queue; *until* is ``None`` for a pause without an end."""
+    """The pause of a queue. *until* is ``None`` if it lasts until the queue is resumed."""
 
     queue_name: str
     paused_by: str
@@ -77,30 +77,30 @@ def pause(
     connection: Connection, backend: str, queue_name: str, paused_by: str, note: str = "", seconds: float | None = None
 ) -> int:
     """
-    Pause a queue for *seconds*, or until it is resumed. Return the id of the row.
+    Pause a queue for *seconds*, or until it is resumed, and return the id of the row.
 
-    Each of those who pause a queue has one row, so a second pause by the same person takes the place of the first.
+    There is one row per queue and operator, so an operator's second pause replaces the first.
     """
     parameters: dict[str, Any] = {
         "backend": backend,
         "queue_name": queue_name,
         "paused_by": paused_by,
         "note": note,
-        "seconds": None if seconds is None else min(seconds, LONGEST_SECONDS),
+        "seconds": None if seconds is None else min(seconds, MAX_PAUSE_SECONDS),
     }
     return fetch(connection, PAUSE_SQL, parameters)[0][0]
 
 
 def resume(connection: Connection, backend: str, queue_name: str, paused_by: str | None = None) -> int:
-    """End the pause of a queue by *paused_by*, or by everybody. Return how many pauses that were."""
+    """Delete the pause of a queue by *paused_by*, or all its pauses. Return how many were deleted."""
     return change(connection, RESUME_SQL, {"backend": backend, "queue_name": queue_name, "paused_by": paused_by})
 
 
 def pauses(connection: Connection, backend: str) -> list[Pause]:
-    """Return the pauses that hold now."""
+    """Return the pauses that are currently in effect."""
     return [Pause(*row) for row in fetch(connection, PAUSES_SQL, {"backend": backend})]
 
 
 def acknowledge(connection: Connection, backend: str, worker: str) -> None:
-    """Note that *worker* has heard of all pauses."""
-    change(connection, HEED_SQL, {"backend": backend, "worker": worker})
+    """Record that *worker* has seen all current pauses."""
+    change(connection, ACKNOWLEDGE_SQL, {"backend": backend, "worker": worker})

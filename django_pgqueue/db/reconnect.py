@@ -1,4 +1,4 @@
-"""What a worker does while the database does not do what it is asked: it pauses, tries again, and says so once."""
+"""Retry failing database operations with exponential backoff, and log each outage once."""
 
 import logging
 import random
@@ -16,16 +16,16 @@ logger = logging.getLogger("django_pgqueue")
 
 FIRST_PAUSE_SECONDS = 0.1
 LONGEST_PAUSE_SECONDS = 5.0
-SHORTEST_JITTER, LONGEST_JITTER = 0.8, 1.2
+MIN_JITTER, MAX_JITTER = 0.8, 1.2
 
-# The errors while a database cannot be used. A read-only one is a standby, or is about to become the primary.
+# Errors that mean the database is unavailable. A read-only server is a standby, or is about to be promoted.
 UNAVAILABLE_ERRORS = (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction)
 
 SCHEMA_HINT = (
     " If a connection_created receiver sets the schema, set it in DATABASES instead: 'OPTIONS': {'options': "
     "'-c search_path=...'}. A worker's own connections do not send that signal."
 )
-RIGHTS_HINT = (
+PRIVILEGES_HINT = (
     "A worker needs SELECT, INSERT, UPDATE and DELETE on all tables whose names begin with django_pgqueue_, and USAGE "
     "on their schema. GRANT these privileges to the role."
 )
@@ -33,52 +33,52 @@ RIGHTS_HINT = (
 
 class Outage:
     """
-    A time in which every try fails. It gives the pauses between the tries, and one line in the log at each end.
+    Track consecutive failures: compute the retry delays, and log one line at the start and one at the end.
 
-    All threads meet the same lost connection, so most of them log it at a low *level*. Any other error may be met by
-    one thread alone, and is always a warning.
+    A lost connection affects all threads, so most of them log it at a low *level*. Any other error may affect only one
+    thread, and is logged as at least a warning.
     """
 
     def __init__(self, level: int) -> None:
         self._lowest_level = level
         self._level = level
         self._since: float | None = None
-        self._pause = FIRST_PAUSE_SECONDS
+        self._delay = FIRST_PAUSE_SECONDS
 
     def failed(self, error: BaseException) -> float:
-        """Note that a try has failed with *error*. Return the seconds until the next, twice as long each time."""
+        """Record a failure with *error*, and return the seconds until the next try. The delay doubles each time."""
         if self._since is None:
             self._since = time.monotonic()
-            is_away = isinstance(error, UNAVAILABLE_ERRORS)
-            self._level = self._lowest_level if is_away else max(self._lowest_level, logging.WARNING)
-            get_traceback = None if isinstance(error, psycopg.Error) else error
-            logger.log(self._level, "%s Retrying.", describe(error), exc_info=get_traceback)
-        pause = self._pause * random.uniform(SHORTEST_JITTER, LONGEST_JITTER)
-        self._pause = min(self._pause * 2, LONGEST_PAUSE_SECONDS)
-        return pause
+            is_unavailable = isinstance(error, UNAVAILABLE_ERRORS)
+            self._level = self._lowest_level if is_unavailable else max(self._lowest_level, logging.WARNING)
+            exc_info = None if isinstance(error, psycopg.Error) else error
+            logger.log(self._level, "%s Retrying.", describe(error), exc_info=exc_info)
+        delay = self._delay * random.uniform(MIN_JITTER, MAX_JITTER)
+        self._delay = min(self._delay * 2, LONGEST_PAUSE_SECONDS)
+        return delay
 
     def recovered(self) -> None:
-        """Note that a try has worked."""
+        """Record a success, which ends the outage."""
         if self._since is not None:
             logger.log(self._level, "The database is available again after %.1f s.", time.monotonic() - self._since)
             self._since = None
-            self._pause = FIRST_PAUSE_SECONDS
+            self._delay = FIRST_PAUSE_SECONDS
 
 
 def describe(error: BaseException) -> str:
-    """Return one line that says what *error* means for a worker, and what to do about it."""
+    """Return one line that explains what *error* means for a worker and how to fix it."""
     text = " ".join(str(error).split())
     if is_schema_missing(error):
         command = getattr(error, "__notes__", ["manage.py migrate"])[0]
         hint = SCHEMA_HINT if connection_created.has_listeners() else ""
         return f"The job tables are not ready ({text}). Run '{command}'.{hint}"
     if is_privilege_missing(error):
-        return f"The database role is missing a privilege ({text}). {RIGHTS_HINT}"
+        return f"The database role is missing a privilege ({text}). {PRIVILEGES_HINT}"
     if isinstance(error, UNAVAILABLE_ERRORS):
         return f"The database is not available ({text})."
     return f"Unexpected error during a database operation ({type(error).__name__}: {text})."
 
 
 def migrate_command(alias: str) -> str:
-    """Return the command that makes the tables in the database *alias*."""
+    """Return the command that creates the tables in the database *alias*."""
     return "manage.py migrate" if alias == DEFAULT_DB_ALIAS else manage_command("migrate", database=alias)

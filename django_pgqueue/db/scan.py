@@ -1,18 +1,17 @@
 """
-Find the jobs that wait, without reading all of them.
+Find out which queues and priorities have pending jobs, without reading all the jobs.
 
-The jobs of one queue and one priority form a *band*: one exact range of the pending index, ordered by
-``(available_at, id)``. A *sweep* skips through that index from band to band and reads the first row of each. A caller
-that knows some bands already can sweep parts of these, and the gaps between them.
+The pending jobs of one queue and priority form a *range* of the pending index, ordered by ``(available_at, id)``. A
+*scan* is a loose index scan: it skips from range to range and reads the first row of each. A caller that already knows
+some ranges can scan a time window of each, plus the gaps between them.
 
-The index keeps the entries of ended jobs until vacuum removes them, which a long transaction prevents, and every scan
-walks over them. So a band has a *floor*, a position in the index below which no pending job was seen: claims begin
-there.
+The index keeps the entries of finished jobs until vacuum removes them, which a long transaction prevents, and every
+index scan has to step over them. Each range therefore has a *cursor*, an index position before which no pending job was
+seen. Claims start there.
 
-The values in these statements, and in those of `claim`, stand in subselects, as in ``LIMIT (SELECT %(limit)s)``, which
-hide them from the planner. For a prepared statement PostgreSQL keeps one plan. If the planner saw a short array or a
-small limit, it would take a plan for just these values to be cheaper, and make a new one each time, which takes longer
-than the statement itself.
+Parameters here and in `claim` are wrapped in subselects, as in ``LIMIT (SELECT %(limit)s)``, to hide their values from
+the planner. If it saw a short array or a small limit, it would prefer a custom plan to the prepared statement's generic
+plan and replan on every execution, which takes longer than running the statement.
 """
 
 from collections.abc import Collection, Iterable, Sequence
@@ -28,10 +27,10 @@ PRIORITY_BOUND = 2**15 + 1  # more than the column can hold
 
 class QueueRange(NamedTuple):
     """
-    The pending jobs of one queue and priority. The first of them may run in *due_in* seconds.
+    The pending jobs of one queue and priority. The first of them is due in *due_in* seconds.
 
-    A claim begins at the floor, (*floor_at*, *floor_id*). If that is too high, the claim misses jobs, which a later
-    sweep finds. Moments are seconds since 1970 by the database's clock, because no datetime can be ``infinity``.
+    Claims start at (*cursor_at*, *cursor_id*). If the cursor is too far ahead, they miss jobs until a later scan finds
+    them. Times are Unix timestamps from the database clock, because a datetime cannot represent ``infinity``.
     """
 
     queue_name: str
@@ -44,7 +43,7 @@ class QueueRange(NamedTuple):
 
 
 class ScanWindow(NamedTuple):
-    """The part of a known band to look at: jobs that are available from *since* to *until*, both included."""
+    """The part of a known range to scan: the jobs that are due between *since* and *until*, inclusive."""
 
     queue_name: str
     priority: int
@@ -54,9 +53,10 @@ class ScanWindow(NamedTuple):
 
 class ScanResult(NamedTuple):
     """
-    The bands that were found, and the database's *clock*. The first job of a known band is that of its part.
+    The ranges found, and the database *clock*. For a known range, the first job is the first in its window.
 
-    *called_at* is when to check a lane, and *offered_at* when the oldest offer was made; see `lanes`. ``inf`` for none.
+    *check_due_at* is when the next admission check is due, and *offered_at* is when the oldest offer was made (see
+    `limits.admission`). Each is ``inf`` if there is none.
     """
 
     ranges: list[QueueRange]
@@ -65,7 +65,7 @@ class ScanResult(NamedTuple):
     offered_at: float = float("inf")
 
 
-# The first job in a part of each known band.
+# The first job in the window of each known range.
 _KNOWN_SQL = """
 SELECT known.queue_name, known.priority, first.available_at, first.id
   FROM unnest(
@@ -85,7 +85,7 @@ SELECT known.queue_name, known.priority, first.available_at, first.id
 
 
 def _first(condition: str) -> str:
-    """Return the query for the first pending job, in the order of the index, that meets *condition*."""
+    """Return the query for the first pending job, in index order, that meets *condition*."""
     return f"""
         SELECT queue_name, priority, available_at, id
           FROM pending
@@ -94,8 +94,8 @@ def _first(condition: str) -> str:
          LIMIT 1"""
 
 
-# The unknown bands of the queues that the caller has named. A gap lies above, between or below the known priorities of
-# a queue. Each step finds the next band in the same gap.
+# The unknown ranges of the queues that the caller named. A gap lies above, between or below a queue's known priorities.
+# Each recursive step finds the next range in the same gap.
 _WITHIN_SQL = f"""
 within AS (
     SELECT first.*, gap.above
@@ -105,17 +105,17 @@ within AS (
      CROSS JOIN LATERAL ({_first("queue_name = gap.queue_name AND priority < gap.below AND priority > gap.above")}
      ) AS first
     UNION ALL
-    SELECT following.*, band.above
-      FROM within AS band
-     CROSS JOIN LATERAL ({_first("queue_name = band.queue_name AND priority < band.priority AND priority > band.above")}
+    SELECT following.*, prev.above
+      FROM within AS prev
+     CROSS JOIN LATERAL ({_first("queue_name = prev.queue_name AND priority < prev.priority AND priority > prev.above")}
      ) AS following
 )
 """
 
-# All bands of the queues that the caller has not named. The named ones are skipped: in the database's own order of
-# names, each gap lies *after* one of them and *before* the next. The next band in a gap is a lower priority of the same
-# queue, else the highest of the next queue. The last gap has no *before*, and a condition of its own, because no text
-# is greater than all others.
+# All ranges of the queues that the caller did not name. In the database's collation order, each gap lies *after* one
+# named queue and *before* the next. The next range in a gap is a lower priority of the same queue, or else the highest
+# priority of the next queue. The last gap has no *before* and needs its own condition, because no string sorts after
+# all others.
 _OUTSIDE_SQL = f"""
 outside AS (
     SELECT first.*, gap.before
@@ -132,16 +132,16 @@ outside AS (
         ({_first("queue_name > gap.after AND gap.before IS NULL")})
      ) AS first
     UNION ALL
-    SELECT following.*, band.before
-      FROM outside AS band
+    SELECT following.*, prev.before
+      FROM outside AS prev
      CROSS JOIN LATERAL (
         SELECT candidate.*
           FROM (
-            ({_first("queue_name = band.queue_name AND priority < band.priority")})
+            ({_first("queue_name = prev.queue_name AND priority < prev.priority")})
             UNION ALL
-            ({_first("queue_name > band.queue_name AND queue_name < band.before")})
+            ({_first("queue_name > prev.queue_name AND queue_name < prev.before")})
             UNION ALL
-            ({_first("queue_name > band.queue_name AND band.before IS NULL")})
+            ({_first("queue_name > prev.queue_name AND prev.before IS NULL")})
           ) AS candidate
          ORDER BY candidate.queue_name, candidate.priority DESC
          LIMIT 1
@@ -149,13 +149,13 @@ outside AS (
 )
 """
 
-# Three rows have no queue. In the place of the priority they have the position of their value in a `ScanResult`.
+# Three rows without a queue name. Their priority column holds the position of their value in `ScanResult`.
 _CLOCKS_SQL = f"""
 SELECT NULL, 1, date_part('epoch', clock_timestamp()), NULL
 UNION ALL
 SELECT NULL, 2, date_part('epoch', min(due_at)), NULL
   FROM django_pgqueue_lanecall
- WHERE due_at >= to_timestamp((SELECT %(called_since)s::float8))
+ WHERE due_at >= to_timestamp((SELECT %(checks_since)s::float8))
 UNION ALL
 SELECT NULL, 3, date_part('epoch', min(made_at)), NULL FROM ({offers.OLDEST_OFFERS_SQL}) AS served
 """
@@ -193,12 +193,12 @@ SCAN_QUEUES_SQL = scan_sql(all_queues=False)
 
 
 def scan_queues(connection: Connection, queue_names: Sequence[str] | None = None) -> list[QueueRange]:
-    """Return every band with a pending job, due or not, of all queues or of *queue_names*. Locks nothing."""
+    """Return every range with a pending job, due or not, in *queue_names* or in all queues. Take no locks."""
     return scan_windows(connection, (), queue_names).ranges
 
 
 def waiting_queues(connection: Connection) -> set[str]:
-    """Return the queues with a pending or blocked job. For tests: it reads all these jobs."""
+    """Return the queues that have a pending or blocked job. For tests only: it reads all such jobs."""
     query = "SELECT DISTINCT queue_name FROM django_pgqueue_job WHERE status IN ('pending', 'blocked')"
     return {name for (name,) in fetch(connection, query, {})}
 
@@ -212,13 +212,13 @@ def scan_windows(
     checks_since: float = float("-inf"),
 ) -> ScanResult:
     """
-    Look at parts of the *known* bands, and find those that are not known. Locks nothing.
+    Scan the windows of the *known* ranges, and find the unknown ranges. Take no locks.
 
-    Unknown bands are looked for in *queue_names*, or without these in all queues but the *excluded*. Jobs whose ids are
-    *excluded_ids* are not seen, nor calls of lanes that were due before *called_since*.
+    Unknown ranges are searched for in *queue_names* or, by default, in all queues except *excluded*. The jobs
+    *excluded_ids* and admission checks due before *checks_since* are ignored.
     """
     parameters = scan_parameters(known, queue_names, excluded)
-    parameters |= {"excluded_ids": list(excluded_ids), "called_since": checks_since}
+    parameters |= {"excluded_ids": list(excluded_ids), "checks_since": checks_since}
     rows = fetch(connection, scan_sql(all_queues=queue_names is None, excludes_jobs=bool(excluded_ids)), parameters)
     times = {position: float("inf") if at is None else at for name, position, at, _ in rows if name is None}
     ranges = [
@@ -230,26 +230,26 @@ def scan_windows(
 def scan_parameters(
     known: Sequence[ScanWindow], queue_names: Iterable[str] | None = None, excluded: Iterable[str] = ()
 ) -> dict[str, Any]:
-    """Return the parameters of the sweep: the parts of the known bands, and the gaps between these bands."""
+    """Return the parameters of a scan: the windows of the known ranges, and the gaps between those ranges."""
     priorities: dict[str, list[int]] = {name: [] for name in queue_names or ()}
-    for part in known:
-        priorities.setdefault(part.queue_name, []).append(part.priority)
-    gaps = [gap for name, those_known in priorities.items() for gap in _gaps(name, those_known)]
+    for window in known:
+        priorities.setdefault(window.queue_name, []).append(window.priority)
+    gaps = [gap for name, known_priorities in priorities.items() for gap in _gaps(name, known_priorities)]
     return {
-        "queue_names": [part.queue_name for part in known],
-        "priorities": [part.priority for part in known],
-        "since": [part.since for part in known],
-        "until": [part.until for part in known],
+        "queue_names": [window.queue_name for window in known],
+        "priorities": [window.priority for window in known],
+        "since": [window.since for window in known],
+        "until": [window.until for window in known],
         "gap_queues": [name for name, _, _ in gaps],
         "gap_below": [below for _, below, _ in gaps],
         "gap_above": [above for _, _, above in gaps],
         "skipped": sorted({*priorities, *excluded}) if queue_names is None else [],
-        "called_since": float("-inf"),
+        "checks_since": float("-inf"),
         **offers.served(queue_names, excluded),
     }
 
 
 def _gaps(queue_name: str, priorities: list[int]) -> Iterable[tuple[str, int, int]]:
-    """Yield the gaps around *priorities* that are not empty: the queue, and the priorities that bound the gap."""
+    """Yield the non-empty gaps around *priorities* as (queue name, upper bound, lower bound), both exclusive."""
     bounds = [PRIORITY_BOUND, *sorted(set(priorities), reverse=True), -PRIORITY_BOUND]
     return ((queue_name, below, above) for below, above in pairwise(bounds) if below - above > 1)

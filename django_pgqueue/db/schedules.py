@@ -1,11 +1,11 @@
 """
-Schedules: which definitions are in force, and the ticks that are due.
+Store schedule definitions, and turn due ticks into jobs (`enqueue_ticks`).
 
-Definitions and progress are in two tables, because a form that was open for an hour would write an old moment of the
-next run back. A worker first locks the progress of a schedule. Then it reads the definition in a second statement,
-which sees everything that was committed before the lock.
+Definitions and progress are separate tables, so that saving an admin form that was open for an hour cannot write back a
+stale next run. A worker first locks a schedule's progress row. It then reads the definition in a second statement,
+whose snapshot includes everything committed before the lock.
 
-All moments come from the database's clock.
+All timestamps come from the database clock.
 """
 
 import json
@@ -20,9 +20,9 @@ from .base import Connection, change, fetch
 from .job_columns import ON_KEY_CONFLICT_SQL, REQUIRED, new_row
 from .notifications import NOTIFY, notify_queues_sql
 
-# Runs once a second, so it must be cheap. The first column changes with every definition, the second when a worker
-# starts, ends or declares something else.
-LOOK_SQL = """
+# Runs once per second, so it must be cheap. The first column changes whenever a definition does. The second changes
+# when a worker starts, stops or changes its declaration.
+POLL_SQL = """
 SELECT (
            SELECT count(*) || ' ' || COALESCE(sum(hashtext(id || ' ' || changed_at)), 0)
              FROM django_pgqueue_schedule
@@ -42,7 +42,7 @@ SELECT (
        )
 """
 
-STANDING_SQL = """
+STATES_SQL = """
 SELECT schedule.id, name, fingerprint, is_enabled AND retired_at IS NULL, retired_at IS NOT NULL, changed_at,
        expression, every_seconds, time_zone, planned_for, next_at, GREATEST(last_at, skipped_at),
        CASE WHEN fingerprint = 'renamed' THEN task_path END
@@ -51,7 +51,7 @@ SELECT schedule.id, name, fingerprint, is_enabled AND retired_at IS NULL, retire
  WHERE backend = %(backend)s
 """
 
-# One worker at a time changes which definitions are in force.
+# Only one worker at a time may change which definitions are active.
 TRY_LOCK_SQL = """
 SELECT pg_try_advisory_xact_lock('django_pgqueue_schedule'::regclass::oid::int, 0)
 """
@@ -64,8 +64,8 @@ SELECT schedule_id
    FOR NO KEY UPDATE
 """
 
-# An existing row keeps its `is_enabled`, so that a schedule which people have switched off stays off. A renamed
-# schedule takes it from its predecessor.
+# An existing row keeps its `is_enabled`, so a schedule that an operator disabled stays disabled. A renamed schedule
+# inherits the value from its predecessor.
 ADOPT_SQL = """
 INSERT INTO django_pgqueue_schedule (
     backend, name, fingerprint, task_path, args, kwargs, queue_name, priority, max_attempts,
@@ -112,7 +112,7 @@ SELECT %(backend)s::text, declared.key, definition.*,
 RETURNING id, name, is_enabled, changed_at, expression, every_seconds, time_zone
 """
 
-# A renamed schedule remembers its successor, whose name is the new path of the task. After a rollback no code knows it.
+# A renamed schedule stores its successor's name, the task's new path, because after a rollback no code knows it.
 RETIRE_SQL = """
 UPDATE django_pgqueue_schedule
    SET retired_at = clock_timestamp(),
@@ -143,7 +143,7 @@ SELECT schedule_id
  ORDER BY next_at
 """
 
-# SKIP LOCKED passes over schedules that another worker is serving.
+# Skip the schedules that another worker is processing.
 LOCK_DUE_SQL = """
 SELECT schedule_id
   FROM django_pgqueue_scheduleprogress
@@ -154,8 +154,8 @@ SELECT schedule_id
    FOR NO KEY UPDATE SKIP LOCKED
 """
 
-# `planned_for` differs if the schedule was switched, edited or replaced since its next tick was planned. Then that tick
-# is planned again, and not served.
+# `planned_for` differs if the schedule was enabled, disabled, edited or replaced after its next tick was planned. That
+# tick is then planned again instead of being enqueued.
 DUE_SQL = """
 SELECT schedule.id, name, fingerprint, expression, every_seconds, time_zone, missed, next_at, clock_timestamp()
   FROM django_pgqueue_schedule AS schedule
@@ -175,9 +175,9 @@ _JOB_ROW = new_row(
     }
 )
 
-# A job has the key that its task gives it, or else one of its schedule. Without overlap all ticks have the same key, so
-# no job is inserted while an earlier one is live. With overlap each tick has its own.
-SERVE_SQL = f"""
+# A job gets its task's job key, or else one derived from the schedule. Without overlap, all ticks share that key, so no
+# job is inserted while an earlier one is live. With overlap, each tick has its own key.
+ENQUEUE_TICKS_SQL = f"""
 WITH tick AS MATERIALIZED (
     SELECT given.*, schedule.*,
            COALESCE(
@@ -195,7 +195,7 @@ WITH tick AS MATERIALIZED (
      WHERE makes_job
      ORDER BY job_key COLLATE "C" {ON_KEY_CONFLICT_SQL}
     RETURNING id, task_path, job_key, queue_name, available_at
-), rung AS ({notify_queues_sql("inserted", NOTIFY)})
+), notified AS ({notify_queues_sql("inserted", NOTIFY)})
 UPDATE django_pgqueue_scheduleprogress AS progress
    SET next_at = tick.following,
        problem = tick.problem,
@@ -210,12 +210,12 @@ UPDATE django_pgqueue_scheduleprogress AS progress
   LEFT JOIN inserted USING (task_path, job_key)
  WHERE progress.schedule_id = tick.schedule_id
    AND progress.schedule_id = ANY(%(ids)s::bigint[])
-RETURNING tick.name, inserted.id, tick.makes_job, (SELECT count(*) FROM rung)
+RETURNING tick.name, inserted.id, tick.makes_job, (SELECT count(*) FROM notified)
 """
 
 
 class Poll(NamedTuple):
-    """*signs* are other ones when there is something to `states`. *due_in* is in seconds, ``None`` for never."""
+    """*versions* change whenever `states` must be read again. *due_in* is in seconds, or ``None`` for never."""
 
     versions: tuple[str, str | None]
     due_in: float | None
@@ -227,9 +227,9 @@ class Poll(NamedTuple):
 
 class ScheduleState(NamedTuple):
     """
-    A schedule as its rows say. *fingerprint* is ``None`` for one that was made in the admin.
+    The stored state of a schedule. *fingerprint* is ``None`` if it was created in the admin.
 
-    *planned_for* is the change for which *next_at* was found. *last_at* is the last tick that was served or skipped.
+    *planned_for* is the *changed_at* for which *next_at* was computed. *last_at* is the last enqueued or skipped tick.
     """
 
     id: int
@@ -244,7 +244,7 @@ class ScheduleState(NamedTuple):
     planned_for: datetime | None
     next_at: datetime | None
     last_at: datetime | None
-    successor: str | None  # the name under which it continued, if it retired because of a rename
+    successor: str | None  # the new name, if the schedule was retired by a rename
 
 
 class Adopted(NamedTuple):
@@ -258,7 +258,7 @@ class Adopted(NamedTuple):
 
 
 class Plan(NamedTuple):
-    """The next tick of a schedule, ``None`` if it has none: it is off, or there is a *problem*."""
+    """The next tick of a schedule. *next_at* is ``None`` if the schedule is disabled or has a *problem*."""
 
     schedule_id: int
     planned_for: datetime
@@ -280,9 +280,9 @@ class Due(NamedTuple):
 
 class Tick(NamedTuple):
     """
-    A tick to be served: *at* that moment, which tasks get as the *label*. *following* is the next one.
+    A due tick. *label* is its time *at* as passed to the task, and *following* is the time of the next tick.
 
-    It *makes_job* unless it was missed, or there is a *problem*.
+    *makes_job* is false if the tick was missed or there is a *problem*.
     """
 
     schedule_id: int
@@ -294,7 +294,7 @@ class Tick(NamedTuple):
 
 
 class TickResult(NamedTuple):
-    """What came of a tick. One that *makes_job* has none, all the same, if the job of an earlier one is live."""
+    """The result of a tick. Despite *makes_job*, *job_id* is ``None`` if the job of an earlier tick is still live."""
 
     name: str
     job_id: int | None
@@ -302,69 +302,69 @@ class TickResult(NamedTuple):
 
 
 def poll(connection: Connection, backend: str, ids: Sequence[int], seen_within: float) -> Poll:
-    """Return whether anything has changed, and when the first of the schedules with *ids* is due."""
+    """Return values that reveal any change, and the time until the first of the schedules *ids* is due."""
     parameters = {"backend": backend, "ids": list(ids), "seen_within": seen_within}
-    [(schedules, declarations, due_in)] = fetch(connection, LOOK_SQL, parameters)
+    [(schedules, declarations, due_in)] = fetch(connection, POLL_SQL, parameters)
     return Poll((schedules, declarations), due_in)
 
 
 def states(connection: Connection, backend: str) -> list[ScheduleState]:
     """Return all schedules of *backend*."""
-    return [ScheduleState(*map(_in_utc, row)) for row in fetch(connection, STANDING_SQL, {"backend": backend})]
+    return [ScheduleState(*map(_in_utc, row)) for row in fetch(connection, STATES_SQL, {"backend": backend})]
 
 
 def try_lock(connection: Connection) -> bool:
-    """Whether this transaction may change which definitions are in force."""
+    """Try to lock the set of active definitions for this transaction, and return whether that succeeded."""
     return fetch(connection, TRY_LOCK_SQL, {})[0][0]
 
 
 def lock_progress(connection: Connection, ids: Sequence[int]) -> None:
-    """Keep workers from serving the schedules with *ids*; wait for those that do."""
+    """Keep other workers from processing the schedules *ids*, waiting for any that are doing so."""
     fetch(connection, LOCK_PROGRESS_SQL, {"ids": list(ids)})
 
 
 def adopt(
     connection: Connection, backend: str, worker: str, names: Sequence[str], predecessors: dict[str, str]
 ) -> list[Adopted]:
-    """Let what *worker* declares under *names* be in force. *predecessors* has the former names of some."""
+    """Activate the definitions that *worker* declares under *names*. *predecessors* maps new names to former ones."""
     parameters = {"backend": backend, "worker": worker, "names": list(names), "predecessors": json.dumps(predecessors)}
     return [Adopted(*map(_in_utc, row)) for row in fetch(connection, ADOPT_SQL, parameters)]
 
 
 def retire(connection: Connection, ids: Sequence[int], successors: dict[str, str]) -> None:
-    """Let the schedules with *ids* stop: no code has them any more. *successors* has the new names of some."""
+    """Retire the schedules *ids*, which no worker declares any more. *successors* maps former names to new ones."""
     change(connection, RETIRE_SQL, {"ids": list(ids), "successors": json.dumps(successors)})
 
 
 def plan(connection: Connection, plans: Sequence[Plan]) -> None:
-    """Write when schedules tick next."""
+    """Store the next tick of each schedule."""
     change(connection, PLAN_SQL, {"plans": _documents(plans)})
 
 
 def backlog(connection: Connection, ids: Sequence[int]) -> list[int]:
-    """Return those of *ids* whose schedules are due, the longest due first."""
+    """Return the *ids* of the schedules that are due, most overdue first."""
     return [schedule_id for (schedule_id,) in fetch(connection, BACKLOG_SQL, {"ids": list(ids)})]
 
 
 def lock_due(connection: Connection, ids: Sequence[int], limit: int) -> list[int]:
-    """Lock those of the schedules with *ids* that are due and free, the longest due first; return their ids."""
+    """Lock up to *limit* due, unlocked schedules among *ids*, most overdue first, and return their ids."""
     return [schedule_id for (schedule_id,) in fetch(connection, LOCK_DUE_SQL, {"ids": list(ids), "limit": limit})]
 
 
 def due(connection: Connection, ids: Sequence[int]) -> list[Due]:
-    """Return what there is to serve of schedules that `lock_due` has locked."""
+    """Return the definitions and due ticks of schedules that `lock_due` has locked."""
     return [Due(*map(_in_utc, row)) for row in fetch(connection, DUE_SQL, {"ids": list(ids)})]
 
 
 def enqueue_ticks(connection: Connection, ticks: Sequence[Tick], notify: Notify) -> list[TickResult]:
-    """Make the jobs of *ticks*, one at most for each schedule, and write when these tick next."""
+    """Insert the jobs for *ticks*, at most one per schedule, and store each schedule's next tick."""
     ids = [tick.schedule_id for tick in ticks]
-    rows = fetch(connection, SERVE_SQL, {"ids": ids, "ticks": _documents(ticks), "notify": notify})
+    rows = fetch(connection, ENQUEUE_TICKS_SQL, {"ids": ids, "ticks": _documents(ticks), "notify": notify})
     return [TickResult(name, job_id, makes_job) for name, job_id, makes_job, _ in rows]
 
 
 def _in_utc(value: Any) -> Any:
-    """Python reckons with the local time of moments that are in one time zone, which is the session's."""
+    """Convert datetimes to UTC. Python uses wall-clock arithmetic for datetimes in the same time zone."""
     return value.astimezone(UTC) if isinstance(value, datetime) else value
 
 

@@ -1,4 +1,4 @@
-"""Lock tables for a schema change, and keep the functions, triggers and views of `sql` installed."""
+"""Lock tables for schema changes, and check and install the functions, triggers and views in `sql`."""
 
 import re
 import time
@@ -13,9 +13,9 @@ from django_pgqueue import sql
 
 from .base import Connection, execute, fetch, is_lock_conflict
 
-TRY_MILLISECONDS = 100
-PAUSE_SECONDS = 0.3
-PATIENCE_SECONDS = 1_800
+LOCK_TIMEOUT_MILLISECONDS = 100
+RETRY_DELAY_SECONDS = 0.3
+MAX_WAIT_SECONDS = 1_800
 
 MISSING_SQL = """
 SELECT lower(kind) || ' ' || name
@@ -27,7 +27,7 @@ SELECT lower(kind) || ' ' || name
        END
 """
 
-# 'R' fires only while changes are replicated.
+# 'D' is disabled; 'R' fires only during replication.
 DISABLED_SQL = """
 SELECT tgrelid::regclass::text, tgname::text
   FROM pg_trigger
@@ -42,36 +42,36 @@ def lock_tables(connection: Any, tables: Sequence[str]) -> None:
     """
     Lock *tables* exclusively in the open transaction of Django's *connection*.
 
-    The lock is granted only when no other transaction uses the table, and every later statement queues behind the
-    request. So this waits for TRY_MILLISECONDS only, and lets the others pass before it tries again.
+    The lock is granted only when no other transaction uses the table, and all later statements queue behind the
+    request. So each try waits only LOCK_TIMEOUT_MILLISECONDS, and the queued statements run before the next one.
     """
-    until = time.monotonic() + PATIENCE_SECONDS
+    deadline = time.monotonic() + MAX_WAIT_SECONDS
     [(before,)] = fetch(connection, "SELECT current_setting('lock_timeout')", {})
     while True:
         try:
             with transaction.atomic(using=connection.alias):
-                execute(connection, f"SET LOCAL lock_timeout = '{TRY_MILLISECONDS}ms'")
+                execute(connection, f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT_MILLISECONDS}ms'")
                 execute(connection, f"LOCK TABLE {', '.join(tables)} IN ACCESS EXCLUSIVE MODE")
             break
         except OperationalError as error:
-            if not is_lock_conflict(error) or time.monotonic() > until:
+            if not is_lock_conflict(error) or time.monotonic() > deadline:
                 raise
-        time.sleep(PAUSE_SECONDS)
+        time.sleep(RETRY_DELAY_SECONDS)
     fetch(connection, "SELECT set_config('lock_timeout', %(before)s, true)", {"before": before})
 
 
 def missing(connection: Connection) -> list[str]:
-    """Return what the database lacks, such as ``"trigger pgqueue_lane_insert"``."""
+    """Return the database objects that are missing, such as ``"trigger pgqueue_lane_insert"``."""
     return [description for (description,) in fetch(connection, MISSING_SQL, _expected())]
 
 
 def disabled_triggers(connection: Connection) -> list[tuple[str, str]]:
-    """Return the table and the name of each of our triggers that does not fire."""
+    """Return the table and name of each of the queue's triggers that is disabled."""
     return fetch(connection, DISABLED_SQL, _expected())
 
 
 def install_missing(connection: Any) -> None:
-    """Install the current SQL if the tables are up to date and lack some of it, as in tests without migrations."""
+    """Install the current SQL if the tables are up to date but objects are missing, as in tests without migrations."""
     if not missing(connection) or not fetch(connection, HAS_TABLES_SQL, {})[0][0] or unapplied_migrations(connection):
         return
     with transaction.atomic(using=connection.alias):
@@ -81,13 +81,13 @@ def install_missing(connection: Any) -> None:
 
 
 def may_read_migrations(connection: Connection) -> bool:
-    """Whether the role may read Django's table of migrations, which workers do not need."""
+    """Return whether the role may read ``django_migrations``. Workers do not need that privilege."""
     query = "SELECT has_table_privilege(to_regclass('django_migrations'), 'SELECT') IS NOT FALSE"
     return fetch(connection, query, {})[0][0]
 
 
 def unapplied_migrations(connection: Any) -> list[str]:
-    """Return the names of our migrations that have not been applied."""
+    """Return the names of this app's unapplied migrations."""
     executor = MigrationExecutor(connection)
     targets = executor.loader.graph.leaf_nodes("django_pgqueue")
     return [each.name for each, _ in executor.migration_plan(targets) if each.app_label == "django_pgqueue"]

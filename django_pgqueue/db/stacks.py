@@ -1,8 +1,8 @@
 """
-Ask the worker that runs a job what its task is doing now.
+Request the current stack trace of a running job from its worker.
 
-The question is a notification, so that workers need not look for it. The answer is written into the worker's row, where
-people also find it through a pooler that would swallow a notification.
+The request is a notification, so workers need not poll for it. The response is written to the worker's row, where the
+requester can read it even through a pooler that drops notifications.
 """
 
 import json
@@ -12,11 +12,11 @@ from typing import Any
 
 from .base import Connection, change, fetch
 
-STACK_CHANNEL = "django_pgqueue_stack"  # the payload is a `Question` as JSON
+STACK_CHANNEL = "django_pgqueue_stack"  # the payload is a JSON object with a job id and a token
 ANSWER_SECONDS = 5.0
-LOOK_SECONDS = 0.05
+POLL_SECONDS = 0.05
 
-ASK_SQL = "SELECT pg_notify(%(channel)s, %(question)s)"
+REQUEST_SQL = "SELECT pg_notify(%(channel)s, %(request)s)"
 
 ANSWER_SQL = """
 UPDATE django_pgqueue_worker
@@ -24,7 +24,7 @@ UPDATE django_pgqueue_worker
  WHERE name = %(worker)s
 """
 
-# There are only a few workers. The answer is deleted once it is read.
+# The worker table is small and needs no index. Reading the response clears it.
 TAKE_SQL = """
 WITH answered AS (
     SELECT id, stack ->> 'text' AS text
@@ -39,23 +39,24 @@ SELECT text FROM answered
 
 def request_stack(connection: Connection, job_id: int) -> str | None:
     """
-    Return the stack of a running job's task, "" if its worker does not run it any more, ``None`` if nobody answers.
+    Return the stack trace of a running job, waiting up to ANSWER_SECONDS for it.
 
-    *connection* must be in autocommit, or nobody would hear the question. Waits for up to ANSWER_SECONDS.
+    Return ``""`` if the worker is no longer running the job, and ``None`` if no worker responds. *connection* must be
+    in autocommit mode, or the notification is not delivered.
     """
     token = secrets.token_hex(8)
-    question = json.dumps({"job": job_id, "token": token})
-    fetch(connection, ASK_SQL, {"channel": STACK_CHANNEL, "question": question})
-    until = time.monotonic() + ANSWER_SECONDS
-    while time.monotonic() < until:
-        time.sleep(LOOK_SECONDS)
+    request = json.dumps({"job": job_id, "token": token})
+    fetch(connection, REQUEST_SQL, {"channel": STACK_CHANNEL, "request": request})
+    deadline = time.monotonic() + ANSWER_SECONDS
+    while time.monotonic() < deadline:
+        time.sleep(POLL_SECONDS)
         if answers := fetch(connection, TAKE_SQL, {"token": token}):
             return answers[0][0]
     return None
 
 
 def parse_request(payload: str) -> tuple[int, str]:
-    """Return the job's id and the token of the answer. Raises ``ValueError`` if *payload* is not a question."""
+    """Return the job id and token of a request. Raise ``ValueError`` if *payload* is not a valid request."""
     match json.loads(payload):
         case {"job": int(job_id), "token": str(token)}:
             return job_id, token
@@ -63,6 +64,6 @@ def parse_request(payload: str) -> tuple[int, str]:
 
 
 def answer(connection: Connection, worker: str, token: str, text: str) -> None:
-    """Leave the answer to the question with *token* in the row of *worker*."""
+    """Write the response to the request *token* to the row of *worker*."""
     parameters: dict[str, Any] = {"worker": worker, "token": token, "text": text}
     change(connection, ANSWER_SQL, parameters)
