@@ -1,4 +1,4 @@
-"""What people do to jobs: hold, unhold, cancel, and requeue where keys are concerned."""
+"""Operator actions: hold, unhold, cancel, and requeue of jobs with keys."""
 
 import threading
 from collections import Counter
@@ -47,7 +47,7 @@ from tests.support.helpers import (
 )
 
 ERROR = ErrorRecord.plain(ValueError, "no")
-ENDINGS = {
+OUTCOME_KINDS = {
     "succeeded": lambda claim: Succeeded(claim, "42"),
     "retried": lambda claim: Retried(claim, 0.0, ERROR),
     "snoozed": lambda claim: Snoozed(claim, 0.0),
@@ -58,7 +58,7 @@ ENDINGS = {
 
 
 def dead_letter(key=None):
-    """A failed job of `nothing`, with *key*; return it."""
+    """Create and return a failed job of `nothing` with *key*."""
     task = nothing.using(job_key=key) if key else nothing
     job_id = int(task.enqueue().id)
     Job.objects.settle([Failed(claim_of(claim_one()), ErrorRecord.plain(ValueError, "no"))])
@@ -67,7 +67,7 @@ def dead_letter(key=None):
 
 @pytest.mark.django_db
 class TestHolding:
-    def test_a_held_job_does_not_run_until_it_is_put_back(self):
+    def test_held_job_does_not_run_until_unheld(self):
         held = Job.objects.get(pk=leave_mark.enqueue("held").id)
 
         assert held.hold()
@@ -77,7 +77,7 @@ class TestHolding:
         assert len(run_jobs()) == 1
         assert Mark.objects.get().note == "held"
 
-    def test_an_unheld_job_keeps_its_time_if_that_is_still_to_come(self):
+    def test_unheld_job_keeps_a_future_due_time(self):
         tomorrow = timezone.now() + timezone.timedelta(days=1)
         job = Job.objects.get(pk=nothing.using(run_after=tomorrow).enqueue().id)
 
@@ -129,7 +129,7 @@ class TestCancelling:
 
 
 @pytest.mark.django_db
-class TestCancellingWhatRuns:
+class TestCancellingRunningJobs:
     @pytest.fixture
     def running(self):
         """A running job, in its second attempt."""
@@ -139,16 +139,16 @@ class TestCancellingWhatRuns:
         job.refresh_from_db()
         return job
 
-    def test_the_job_is_cancelled_and_the_answer_says_that_it_was_running(self, running):
-        answer = running.cancel()
+    def test_result_reports_that_the_job_was_running(self, running):
+        result = running.cancel()
 
-        assert answer == Changed(changed=1, busy=0, skipped=0, running=1)
+        assert result == Changed(changed=1, busy=0, skipped=0, running=1)
         running.refresh_from_db()
         assert (running.status, running.claim_version, running.lease_until) == ("cancelled", 3, None)
         assert running.finished_at is not None
         assert running.last_error == actions.CANCELLED_TEXT
 
-    def test_the_attempt_counts_and_is_kept_as_cancelled(self, running):
+    def test_attempt_counts_and_is_recorded_as_cancelled(self, running):
         running.cancel()
 
         attempt = running.failed_attempts.get(claim_version=2)
@@ -158,7 +158,7 @@ class TestCancellingWhatRuns:
         assert attempt.ended_at >= attempt.started_at
         assert row(running.pk, "attempts") == (2,)
 
-    def test_the_task_framework_says_failed_and_with_which_error(self, running):
+    def test_task_result_is_failed_with_the_error(self, running):
         running.cancel()
 
         result = leave_mark.get_result(str(running.pk))
@@ -167,20 +167,20 @@ class TestCancellingWhatRuns:
         assert [error.exception_class for error in result.errors] == [ValueError, TaskCancelled]
         assert result.worker_ids == ["first", "second"]
 
-    @pytest.mark.parametrize("kind", ENDINGS)
-    def test_nothing_that_its_task_comes_to_changes_the_row(self, running, kind):
+    @pytest.mark.parametrize("kind", OUTCOME_KINDS)
+    def test_no_later_outcome_changes_the_row(self, running, kind):
         claim = Claim(running.pk, running.claim_version)
         running.cancel()
         before = Job.objects.values().get(pk=running.pk)
 
-        settlement = Job.objects.settle([ENDINGS[kind](claim)])
+        result = Job.objects.settle([OUTCOME_KINDS[kind](claim)])
 
-        assert settlement.lost == [ENDINGS[kind](claim)]
+        assert result.lost == [OUTCOME_KINDS[kind](claim)]
         assert Job.objects.values().get(pk=running.pk) == before
         assert running.failed_attempts.count() == 2
         assert Job.objects.renew([claim]) == set()
 
-    def test_it_can_be_requeued_and_what_ran_before_still_changes_nothing(self, running):
+    def test_old_claim_changes_nothing_after_a_requeue(self, running):
         claim = Claim(running.pk, running.claim_version)
         running.cancel()
 
@@ -201,7 +201,7 @@ class TestCancellingWhatRuns:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_workers_are_told_once_if_running_jobs_were_cancelled_and_not_otherwise():
+def test_workers_are_notified_once_and_only_for_running_jobs():
     with second_connection() as other:
         sql(other, f"LISTEN {CANCEL_CHANNEL}")
         [enqueue() for _ in range(5)]
@@ -219,7 +219,7 @@ def test_workers_are_told_once_if_running_jobs_were_cancelled_and_not_otherwise(
 
 
 @pytest.mark.django_db
-def test_many_jobs_are_counted_by_what_became_of_them():
+def test_bulk_cancel_counts_jobs_by_result():
     pending = [enqueue() for _ in range(3)]
     claim_one()
 
@@ -237,7 +237,7 @@ def test_many_jobs_are_counted_by_what_became_of_them():
 
 
 @pytest.mark.django_db
-def test_each_batch_hears_which_jobs_were_changed():
+def test_each_batch_receives_the_changed_ids():
     ids = {enqueue(), enqueue()}
     heard = []
 
@@ -247,50 +247,50 @@ def test_each_batch_hears_which_jobs_were_changed():
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("verb", ["hold", "cancel"])
+@pytest.mark.parametrize("action", ["hold", "cancel"])
 class TestLockedRows:
-    def test_of_many_jobs_the_one_that_someone_holds_is_left_and_counted(self, verb):
+    def test_bulk_action_skips_and_counts_a_locked_job(self, action):
         busy, *_ = [enqueue() for _ in range(3)]
         with lock_on(busy):
-            changed = getattr(Job.objects, verb)()
+            changed = getattr(Job.objects, action)()
 
         assert changed == Changed(changed=2, busy=1, skipped=0)
         assert row(busy, "status") == ("pending",)
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_job_that_is_cancelled_and_claimed_at_the_same_moment_did_not_run_or_is_said_to_be_running():
-    rounds = 150
+def test_cancel_racing_a_claim_prevents_the_run_or_reports_it():
+    iterations = 150
     gate = threading.Barrier(2, timeout=PATIENCE_SECONDS)
-    ids, answers, statuses = [], [], Counter()
+    ids, results, statuses = [], [], Counter()
 
     def cancel_each():
-        for number in range(rounds):
+        for number in range(iterations):
             gate.wait()
-            answers.append(cancel_one(ids[number]) if number % 2 else cancel_some(ids[number]))
+            results.append(cancel_one(ids[number]) if number % 2 else cancel_some(ids[number]))
             gate.wait()
 
     cancelling = InThread(cancel_each)
-    for _ in range(rounds):
+    for _ in range(iterations):
         ids.append(enqueue())
         gate.wait()
         claimed = Job.objects.claim("worker")
         gate.wait()
         status, version, attempts = row(ids[-1], "status", "claim_version", "attempts")
-        assert (status, version, attempts, [job.id for job in claimed], answers[-1]) in [
+        assert (status, version, attempts, [job.id for job in claimed], results[-1]) in [
             ("cancelled", 0, 0, [], "cancelled"),
             ("cancelled", 2, 1, ids[-1:], "running"),
             ("running", 1, 1, ids[-1:], "busy"),
         ]
-        statuses[answers[-1]] += 1
+        statuses[results[-1]] += 1
     cancelling.result()
 
     assert set(statuses) >= {"cancelled", "running"}, "the two did not race"
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_job_that_is_claimed_after_a_cancel_has_looked_is_found_running_under_the_lock():
-    """Between the snapshot and the lock."""
+def test_job_claimed_during_a_cancel_is_seen_as_running():
+    """The claim commits between the cancel's snapshot and its lock."""
     job_id = enqueue()
     with pausing() as pause, actor() as a:
         pause.stop(a)
@@ -306,8 +306,8 @@ def test_a_job_that_is_claimed_after_a_cancel_has_looked_is_found_running_under_
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_job_that_ends_after_a_cancel_has_looked_stays_as_it_ended():
-    """Between the snapshot and the lock."""
+def test_job_finalized_during_a_cancel_keeps_its_outcome():
+    """The outcome commits between the cancel's snapshot and its lock."""
     job_id = enqueue()
     claim = claim_of(claim_one())
     with pausing() as pause, actor() as a:
@@ -325,7 +325,7 @@ def test_a_job_that_ends_after_a_cancel_has_looked_stays_as_it_ended():
 
 @pytest.mark.django_db
 class TestKeysAtRequeue:
-    def test_a_job_whose_key_a_live_job_holds_is_left_out_and_counted(self):
+    def test_job_whose_key_is_held_is_skipped_and_counted(self):
         held = [dead_letter(f"key {number}") for number in range(5)]
         free = [dead_letter(f"free {number}") for number in range(15)]
         live = [nothing.using(job_key=job.job_key).enqueue().id for job in held]
@@ -339,7 +339,7 @@ class TestKeysAtRequeue:
         assert {row(job.pk, "status")[0] for job in held} == {"failed"}
 
     def test_the_key_of_a_held_job_is_seen_before_the_unique_index_refuses_it(self):
-        """Each job that the index refuses would have to be found by halving its batch."""
+        """Otherwise each conflicting job would have to be found by bisecting its batch."""
         job = dead_letter("k")
         nothing.using(job_key="k").enqueue()
         Job.objects.filter(status="pending").hold()
@@ -354,7 +354,7 @@ class TestKeysAtRequeue:
         assert changed == Changed(changed=1, busy=0, skipped=0, key_held=2)
         assert [row(job.pk, "status")[0] for job in jobs] == ["pending", "failed", "failed"]
 
-    def test_one_exact_job_says_that_its_key_is_held(self):
+    def test_single_requeue_raises_if_the_key_is_held(self):
         job = dead_letter("k")
         nothing.using(job_key="k").enqueue()
 
@@ -365,10 +365,10 @@ class TestKeysAtRequeue:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_key_that_is_taken_during_a_requeue_costs_only_its_own_job(monkeypatch):
-    """The requeue waits for the other transaction, meets its key, and leaves that job out."""
-    monkeypatch.setattr(managers, "KEY_PATIENCE_MILLISECONDS", PATIENCE_SECONDS * 1_000)
-    monkeypatch.setattr(managers, "BATCH_PATIENCE_SECONDS", PATIENCE_SECONDS)
+def test_key_taken_during_a_requeue_affects_only_that_job(monkeypatch):
+    """The requeue waits for the other transaction, conflicts with its key, and skips that job."""
+    monkeypatch.setattr(managers, "KEY_TIMEOUT_MILLISECONDS", PATIENCE_SECONDS * 1_000)
+    monkeypatch.setattr(managers, "BATCH_TIMEOUT_SECONDS", PATIENCE_SECONDS)
     taken, *free = [dead_letter(f"key {number}") for number in range(4)]
     with taking_the_key_of(taken) as cursor:
         requeuing = InThread(lambda: Job.objects.filter(status="failed").requeue())
@@ -382,22 +382,22 @@ def test_a_key_that_is_taken_during_a_requeue_costs_only_its_own_job(monkeypatch
 
 def cancel_one(job_id):
     try:
-        return said_by(Job(pk=job_id).cancel())
+        return describe(Job(pk=job_id).cancel())
     except JobBusy:
         return "busy"
 
 
 def cancel_some(job_id):
-    return said_by(Job.objects.filter(pk=job_id).cancel())
+    return describe(Job.objects.filter(pk=job_id).cancel())
 
 
-def said_by(answer):
-    return "running" if answer.running else "cancelled" if answer else "busy" if answer.busy else "skipped"
+def describe(result):
+    return "running" if result.running else "cancelled" if result else "busy" if result.busy else "skipped"
 
 
 @contextmanager
 def taking_the_key_of(job):
-    """A second connection has inserted a job with the key of *job* and not committed; its cursor."""
+    """Insert a job with the key of *job* on a second connection, without committing."""
     with second_connection() as other, other.cursor() as cursor:
         cursor.execute("BEGIN")
         cursor.execute(
@@ -411,7 +411,7 @@ def taking_the_key_of(job):
 
 @contextmanager
 def lock_on(job_id):
-    """A second connection holds the row of *job_id* for the length of a block."""
+    """Lock the row of *job_id* on a second connection for the duration of the block."""
     with second_connection() as other, other.cursor() as cursor:
         cursor.execute("BEGIN")
         assert actions.lock_one(other, job_id)
@@ -420,8 +420,8 @@ def lock_on(job_id):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_key_that_another_transaction_is_about_to_take_makes_its_job_busy_and_nobody_waits_for_long(monkeypatch):
-    monkeypatch.setattr(managers, "BATCH_PATIENCE_SECONDS", PATIENCE_SECONDS)  # the halving goes on to its end
+def test_uncommitted_key_makes_its_job_busy_without_a_long_wait(monkeypatch):
+    monkeypatch.setattr(managers, "BATCH_TIMEOUT_SECONDS", PATIENCE_SECONDS)  # let the bisection finish
     taken, *free = [dead_letter(f"key {number}") for number in range(3)]
     with taking_the_key_of(taken), transaction.atomic():
         with pytest.raises(JobBusy):
@@ -437,8 +437,8 @@ def test_a_key_that_another_transaction_is_about_to_take_makes_its_job_busy_and_
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_requeue_of_many_ends_no_transaction_that_has_some_of_their_keys_and_wants_another(monkeypatch):
-    """A circle. Whoever waits longest looks for it, and fails; that must not be the one who enqueues."""
+def test_bulk_requeue_never_makes_an_enqueue_the_deadlock_victim(monkeypatch):
+    """The transaction that has waited longest detects the deadlock and fails. That must not be the enqueue."""
     wanted, *taken = [dead_letter(f"key {number}") for number in range(41)]
     change, is_taken = actions.REQUEUE.change, threading.Event()
 
@@ -453,18 +453,18 @@ def test_a_requeue_of_many_ends_no_transaction_that_has_some_of_their_keys_and_w
         nothing.enqueue_many([[]] * 40, job_keys=[job.job_key for job in taken])
         with connection.cursor() as cursor:
             cursor.execute("SET LOCAL deadlock_timeout = '5s'")
-        person = InThread(lambda: Job.objects.filter(status="failed").requeue())
+        admin = InThread(lambda: Job.objects.filter(status="failed").requeue())
         assert is_taken.wait(PATIENCE_SECONDS)
         found = nothing.using(job_key=wanted.job_key).enqueue()
 
     assert int(found.id) == wanted.pk
-    assert person.result() == Changed(changed=1, busy=40, skipped=0)
+    assert admin.result() == Changed(changed=1, busy=40, skipped=0)
 
 
 @pytest.mark.django_db(transaction=True)
-@pytest.mark.parametrize("verb", [actions.HOLD, actions.CANCEL], ids=["hold", "cancel"])
-def test_above_read_committed_a_job_that_others_have_changed_is_busy(verb):
-    """40001, which ends no transaction of the caller."""
+@pytest.mark.parametrize("action", [actions.HOLD, actions.CANCEL], ids=["hold", "cancel"])
+def test_concurrent_change_is_busy_above_read_committed(action):
+    """The 40001 error does not abort the caller's transaction."""
     ids = [enqueue(), enqueue()]
     with database_alias("strict", isolation_level=IsolationLevel.REPEATABLE_READ), transaction.atomic(using="strict"):
         jobs = Job.objects.using("strict")
@@ -472,13 +472,13 @@ def test_above_read_committed_a_job_that_others_have_changed_is_busy(verb):
         claim_one()
 
         with pytest.raises(JobBusy):
-            Job.objects.db_manager("strict").change_one(verb, ids[0])
+            Job.objects.db_manager("strict").change_one(action, ids[0])
         many = jobs.filter(pk__in=ids)
-        assert (many.hold() if verb is actions.HOLD else many.cancel()) == Changed(changed=1, busy=1, skipped=0)
+        assert (many.hold() if action is actions.HOLD else many.cancel()) == Changed(changed=1, busy=1, skipped=0)
 
 
 class PrimaryAndReplica:
-    """A router as Django's documentation has it."""
+    """The router from Django's documentation."""
 
     def db_for_read(self, model, **hints):
         return "replica"
@@ -488,7 +488,7 @@ class PrimaryAndReplica:
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_job_that_was_read_from_a_replica_is_changed_where_jobs_are_written(settings):
+def test_job_read_from_a_replica_is_changed_on_the_primary(settings):
     job_id = enqueue()
     settings.DATABASE_ROUTERS = [PrimaryAndReplica()]
     with database_alias("replica", options="-c default_transaction_read_only=on"):
@@ -501,8 +501,8 @@ def test_a_job_that_was_read_from_a_replica_is_changed_where_jobs_are_written(se
 
 
 @pytest.mark.django_db(databases=["default", "other"])
-def test_a_job_of_a_backends_own_database_is_changed_there_whatever_the_router_says(settings):
-    """Another job may have the same id in the other one."""
+def test_backend_database_overrides_the_router(settings):
+    """A job in the other database may have the same id."""
     settings.TASKS = {"default": backend(DATABASE="other")}
     settings.DATABASE_ROUTERS = [PrimaryAndReplica()]
     job_id = int(nothing.enqueue().id)

@@ -1,4 +1,4 @@
-"""What a claim takes, in which order, what it leaves alone, and what it does while others claim, too."""
+"""Which jobs a claim takes, in which order, and how it behaves alongside other claims."""
 
 from datetime import datetime, timedelta
 
@@ -45,7 +45,7 @@ def ids_of(jobs):
     return [job.id for job in jobs]
 
 
-# ---- the outcomes of the published demo
+# ---- SKIP LOCKED basics
 
 
 @numbered_from_one
@@ -79,14 +79,14 @@ def test_a_claim_is_empty_while_all_jobs_are_locked():
     assert ids_of(claimed_later) == [1, 2, 3]
 
 
-# ---- what a claim writes and gives
+# ---- what a claim writes and returns
 
 
-def claim_from_one_band(connection, ranges):
+def claim_from_one_range(connection, ranges):
     return claiming.claim(connection, ranges, "worker", 1, 60)
 
 
-def claim_from_several_bands(connection, ranges):
+def claim_from_several_ranges(connection, ranges):
     return claiming.claim(connection, [*ranges, ranges[0]._replace(queue_name="empty")], "worker", 1, 60)
 
 
@@ -95,7 +95,7 @@ def claim_isolating_errors(connection, ranges):
 
 
 @pytest.mark.django_db
-@pytest.mark.parametrize("claim", [claim_from_one_band, claim_from_several_bands, claim_isolating_errors])
+@pytest.mark.parametrize("claim", [claim_from_one_range, claim_from_several_ranges, claim_isolating_errors])
 def test_each_field_of_a_claimed_job_is_its_column(claim):
     job_id = enqueue(backend="reports", queue_name="email", args='["a"]', kwargs='{"b": 1}', priority=7, max_attempts=9)
     Job.objects.filter(pk=job_id).update(attempts=3, snoozes=2, claim_version=5)
@@ -106,7 +106,7 @@ def test_each_field_of_a_claimed_job_is_its_column(claim):
     stored = Job.objects.get(pk=job_id)
     assert job.claim == (job_id, 6)
     for field, value in job._asdict().items():
-        if field not in ("claim", "limits", "is_express"):  # those of jobs with keys are tested with them
+        if field not in ("claim", "limits", "is_express"):  # covered by the tests of keyed jobs
             column = getattr(stored, field)
             expected = {"args": '["a"]', "kwargs": '{"b": 1}'}.get(field, column)
             assert value == (expected.timestamp() if isinstance(column, datetime) else expected), field
@@ -124,7 +124,7 @@ def test_a_column_that_is_returned_without_a_field_is_an_error(monkeypatch):
 
 
 @pytest.mark.django_db
-def test_every_claim_counts_an_attempt_and_raises_the_version_but_the_first_start_stays():
+def test_claim_counts_an_attempt_and_increments_the_version_but_keeps_started_at():
     job_id = enqueue()
     first = claim_one()
     Job.objects.settle([Retried(claim_of(first), 0, ErrorRecord.plain(ValueError, "no"))])
@@ -138,9 +138,9 @@ def test_every_claim_counts_an_attempt_and_raises_the_version_but_the_first_star
 @pytest.mark.django_db
 def test_a_claim_leaves_every_other_status_alone():
     """Only pending rows are taken."""
-    moment = timezone.now()
+    timestamp = timezone.now()
     for status in ("blocked", "held", "done", "failed", "cancelled"):
-        finished = moment if status in ("done", "failed", "cancelled") else None
+        finished = timestamp if status in ("done", "failed", "cancelled") else None
         Job.objects.create(backend="default", queue_name="default", status=status, finished_at=finished)
     enqueue()
     claim_one()
@@ -169,25 +169,25 @@ def test_a_claim_may_return_fewer_jobs_than_asked():
 
 @pytest.mark.django_db
 def test_jobs_of_a_queue_come_by_priority_then_availability_then_id():
-    low, late, early, same_moment, high = (
+    low, late, early, same_timestamp, high = (
         enqueue(priority=-100),
         enqueue(),
         enqueue(),
         enqueue(),
         enqueue(priority=100),
     )
-    moment = timezone.now() - timedelta(minutes=1)
-    Job.objects.filter(pk__in=[early, same_moment]).update(available_at=moment)
-    Job.objects.filter(pk=low).update(available_at=moment - timedelta(days=1))
+    timestamp = timezone.now() - timedelta(minutes=1)
+    Job.objects.filter(pk__in=[early, same_timestamp]).update(available_at=timestamp)
+    Job.objects.filter(pk=low).update(available_at=timestamp - timedelta(days=1))
 
     one_by_one = [claim_one().id for _ in range(5)]
 
-    assert one_by_one == [high, early, same_moment, late, low]
+    assert one_by_one == [high, early, same_timestamp, late, low]
 
 
 @pytest.mark.django_db
-def test_a_batch_comes_in_the_order_in_which_its_jobs_would_have_come():
-    """RETURNING promises no order, the claim does."""
+def test_batch_is_returned_in_claim_order():
+    """RETURNING does not guarantee an order."""
     expected = {}
     for n in range(60):
         priority = (n * 7) % 5 - 2
@@ -215,7 +215,7 @@ def test_priority_counts_across_queues_and_then_the_queue_that_waits_longest():
 
 @pytest.mark.django_db
 def test_a_backlog_in_one_queue_does_not_keep_another_waiting():
-    """The queue whose first job has waited longest is served first, however long the others are."""
+    """The queue whose first job has waited longest comes first, regardless of the backlog of others."""
     enqueue_jobs(50, queue_name="long")
     other = enqueue(queue_name="other")
     enqueue_jobs(50, queue_name="long")
@@ -227,7 +227,7 @@ def test_a_backlog_in_one_queue_does_not_keep_another_waiting():
 
 @pytest.mark.django_db
 def test_only_the_named_queues_are_served():
-    """By name, once each, whatever else waits."""
+    """A queue that is named twice is served once."""
     mail, _, report = enqueue(queue_name="mail"), enqueue(queue_name="other", priority=100), enqueue(queue_name="r")
 
     assert Job.objects.claim("worker", 9, queue_names=[]) == []
@@ -237,7 +237,7 @@ def test_only_the_named_queues_are_served():
 
 
 @pytest.mark.django_db
-def test_queues_with_awkward_names_are_queues_like_others():
+def test_unusual_queue_names_work():
     names = ["a", "A", "a ", "ä", "zürich", "%s", "{a,b}", '"', "'", "\\", "NULL", "日本", "x" * 128]
     ids = {name: enqueue(queue_name=name) for name in names}
 
@@ -263,7 +263,7 @@ def test_a_future_job_is_not_claimed_until_it_is_due():
 
 @pytest.mark.django_db
 def test_a_future_job_never_hides_a_due_one():
-    """Neither in its own queue and priority, nor one of higher priority, nor in a queue before."""
+    """Whether it is in the same range, has a higher priority, or is in a queue that sorts earlier."""
     tomorrow = timezone.now() + timedelta(days=1)
     enqueue_jobs(20, run_after=tomorrow, priority=5)
     enqueue_jobs(20, run_after=tomorrow, queue_name="aaa")
@@ -274,11 +274,11 @@ def test_a_future_job_never_hides_a_due_one():
 
 
 @pytest.mark.django_db
-@pytest.mark.parametrize("moment", ["infinity", "10000-01-01", "294276-12-31"])
-def test_a_moment_beyond_python_s_calendar_set_by_hand_stops_no_worker(moment):
-    """PostgreSQL knows moments that have no datetime."""
+@pytest.mark.parametrize("timestamp", ["infinity", "10000-01-01", "294276-12-31"])
+def test_timestamp_beyond_the_datetime_range_does_not_stop_a_worker(timestamp):
+    """PostgreSQL can store timestamps that a datetime cannot represent."""
     forever, due = enqueue(priority=1), enqueue()
-    here("UPDATE django_pgqueue_job SET available_at = %s WHERE id = %s", [moment, forever])
+    here("UPDATE django_pgqueue_job SET available_at = %s WHERE id = %s", [timestamp, forever])
 
     ranges = claiming.scan_queues(connections["default"])
     claimed = Job.objects.claim("worker", 10)
@@ -288,24 +288,24 @@ def test_a_moment_beyond_python_s_calendar_set_by_hand_stops_no_worker(moment):
 
 
 @pytest.mark.django_db
-@pytest.mark.parametrize("moment", ["-infinity", "4713-01-01 BC", "0001-01-01"])
-def test_a_moment_before_python_s_calendar_set_by_hand_is_due(moment):
+@pytest.mark.parametrize("timestamp", ["-infinity", "4713-01-01 BC", "0001-01-01"])
+def test_timestamp_before_the_datetime_range_is_due(timestamp):
     later, earliest = enqueue(), enqueue()
-    here("UPDATE django_pgqueue_job SET available_at = %s WHERE id = %s", [moment, earliest])
+    here("UPDATE django_pgqueue_job SET available_at = %s WHERE id = %s", [timestamp, earliest])
 
     assert ids_of(Job.objects.claim("worker", 10)) == [earliest, later]
 
 
 @pytest.mark.django_db
 @pytest.mark.parametrize(
-    ("moment", "year"), [("infinity", 9999), ("294276-12-31", 9999), ("-infinity", 1), ("4713-01-01 BC", 1)]
+    ("timestamp", "year"), [("infinity", 9999), ("294276-12-31", 9999), ("-infinity", 1), ("4713-01-01 BC", 1)]
 )
 @pytest.mark.parametrize("column", ["created_at", "started_at"])
-def test_a_job_that_began_beyond_python_s_calendar_runs_like_others(settings, column, moment, year):
-    """Also set by hand, and also where the project's moments have a time zone that is far from UTC."""
+def test_job_with_started_at_beyond_the_datetime_range_runs(settings, column, timestamp, year):
+    """Also when the project's time zone is far from UTC."""
     settings.USE_TZ, settings.TIME_ZONE = False, "Pacific/Kiritimati" if year == 9999 else "Pacific/Samoa"
     enqueue(task_path="tests.support.app.tasks.tell_context", args="[]")
-    here(f"UPDATE django_pgqueue_job SET {column} = %s", [moment])
+    here(f"UPDATE django_pgqueue_job SET {column} = %s", [timestamp])
 
     attempted = attempt.run(claim_one(), None)
 
@@ -314,12 +314,12 @@ def test_a_job_that_began_beyond_python_s_calendar_runs_like_others(settings, co
     assert shown[column].year == year
 
 
-# ---- the sweep
+# ---- scans
 
 
 @pytest.mark.django_db
-def test_a_sweep_names_each_queue_and_priority_once_with_its_first_job():
-    """Bands are read off the pending index, whether they are due or not."""
+def test_scan_returns_each_range_once_with_its_first_job():
+    """Ranges are returned whether or not they are due."""
     first = enqueue(queue_name="a", priority=3)
     enqueue_jobs(3, queue_name="a", priority=3)
     low = enqueue(queue_name="a", priority=-3)
@@ -349,13 +349,13 @@ def test_a_sweep_names_each_queue_and_priority_once_with_its_first_job():
 
 
 @pytest.mark.django_db
-def test_a_sweep_of_an_empty_table_finds_nothing():
+def test_scan_of_an_empty_table_finds_nothing():
     assert claiming.scan_queues(connections["default"]) == []
     assert claiming.scan_queues(connections["default"], ["default"]) == []
 
 
 @pytest.mark.django_db
-def test_a_sweep_finds_every_one_of_many_bands():
+def test_scan_finds_all_of_many_ranges():
     wanted = {(f"q{n % 40:02}", n // 40 - 3) for n in range(280)}
     for queue_name, priority in wanted:
         enqueue(queue_name=queue_name, priority=priority)
@@ -383,12 +383,12 @@ def test_the_earlier_attempts_of_a_job_are_the_counted_ones():
     assert JobAttempt.objects.filter(job=job.id).count() == 4
 
 
-# ---- with others at work
+# ---- concurrency
 
 
 @two_connections
 def test_a_claim_locks_nothing_beyond_its_limit():
-    """Others find at once what a claim did not take, in the same and in other bands."""
+    """The remaining jobs, in the same range and in others, are available immediately."""
     ids = enqueue_jobs(3, priority=1) + enqueue_jobs(3)
     with actor() as a, actor() as b:
         sql(a, "BEGIN")
@@ -401,8 +401,8 @@ def test_a_claim_locks_nothing_beyond_its_limit():
 
 
 @two_connections
-def test_a_claim_fills_its_limit_behind_locked_rows_and_from_lower_bands():
-    """What is locked costs no place."""
+def test_claim_fills_its_limit_past_locked_rows_and_from_lower_ranges():
+    """Locked rows do not count toward the limit."""
     ids = enqueue_jobs(4, priority=1) + enqueue_jobs(4)
     with second_connection() as a:
         sql(a, "BEGIN")
@@ -429,7 +429,7 @@ def test_a_claim_that_rolls_back_loses_nothing():
 
 @two_connections
 def test_a_claim_does_not_wait_for_a_foreign_key():
-    """A row of someone's own that points at the job locks its key, and a claim changes no key."""
+    """A referencing row takes a key share lock on the job, and a claim changes no key."""
     job_id = enqueue()
     with second_connection() as a:
         sql(a, "BEGIN")
@@ -439,8 +439,8 @@ def test_a_claim_does_not_wait_for_a_foreign_key():
 
 
 @two_connections
-def test_a_claim_judges_each_row_again_under_its_lock():
-    """What has changed between the claim's snapshot and its lock is not taken, and costs no place."""
+def test_claim_rechecks_each_row_under_its_lock():
+    """A row that changed between the snapshot and the lock is skipped and does not count toward the limit."""
     ids = enqueue_jobs(10)
     with pausing() as pause, actor() as a:
         ranges = claiming.due(claiming.scan_queues(a))
@@ -463,8 +463,8 @@ def test_a_claim_judges_each_row_again_under_its_lock():
 
 
 @two_connections
-def test_a_claim_raises_the_version_that_the_row_has_under_its_lock():
-    """The version rises from what stands in the row, not from what the snapshot saw."""
+def test_claim_increments_the_version_read_under_the_lock():
+    """Not the version in its snapshot."""
     job_id = enqueue()
     with pausing() as pause, actor() as a:
         ranges = claiming.due(claiming.scan_queues(a))
@@ -484,7 +484,7 @@ def test_a_claim_raises_the_version_that_the_row_has_under_its_lock():
 
 @two_connections
 def test_at_repeatable_read_a_claim_beside_another_fails_with_40001():
-    """A row that was claimed after the snapshot is an error there, instead of a row to pass over."""
+    """At that level, a row claimed after the snapshot raises an error instead of being skipped."""
     enqueue_jobs(2)
     with actor() as a:
         sql(a, "BEGIN ISOLATION LEVEL REPEATABLE READ")
@@ -514,7 +514,7 @@ def test_a_worker_claims_at_read_committed_whatever_the_default_is(level):
 
 
 SETTINGS = ["enable_bitmapscan", "enable_seqscan", "jit", "lock_timeout", "statement_timeout"]
-OF_A_ROUND = ["off", "off", "off", "500", "10000"]
+WORKER_SETTINGS = ["off", "off", "off", "500", "10000"]
 
 
 def settings_of(connection):
@@ -523,8 +523,8 @@ def settings_of(connection):
 
 
 @two_connections
-def test_a_session_of_the_worker_s_own_has_the_settings_of_a_round_from_its_start():
-    """Neither a round nor a single statement has to bring them along."""
+def test_direct_session_has_the_worker_settings_from_the_start():
+    """Transactions and single statements need not set them again."""
     with worker_session() as a:
         with a.single() as connection:
             alone = settings_of(connection)
@@ -534,13 +534,13 @@ def test_a_session_of_the_worker_s_own_has_the_settings_of_a_round_from_its_star
             limited = settings_of(connection)
         after = settings_of(a.connection)
 
-    assert alone == inside == after == OF_A_ROUND
-    assert limited == [*OF_A_ROUND[:4], "2000"]
+    assert alone == inside == after == WORKER_SETTINGS
+    assert limited == [*WORKER_SETTINGS[:4], "2000"]
 
 
 @two_connections
-def test_behind_a_pooler_the_settings_of_a_round_end_with_it(monkeypatch):
-    """Session state would leak to whoever has the session next. So it would from Django's connection."""
+def test_settings_are_transaction_local_behind_a_pooler(monkeypatch):
+    """Session settings would leak to the session's next client, as they would from Django's connection."""
     monkeypatch.setattr(connection_module, "is_pooled", lambda connection: True)
     with worker_session() as a:
         before = settings_of(a.connection)
@@ -553,13 +553,13 @@ def test_behind_a_pooler_the_settings_of_a_round_end_with_it(monkeypatch):
     Job.objects.claim("worker")
 
     assert before == after != inside
-    assert alone == inside == OF_A_ROUND
+    assert alone == inside == WORKER_SETTINGS
     assert settings_of(connections["default"]) == own_before
 
 
 @two_connections
-def test_a_claim_waits_for_an_exclusive_lock_on_the_table_no_longer_than_a_round_may():
-    """lock_timeout bounds what SKIP LOCKED does not."""
+def test_wait_for_a_table_lock_is_bounded():
+    """lock_timeout covers what SKIP LOCKED does not."""
     enqueue()
     with second_connection() as a, worker_session() as b:
         sql(a, "BEGIN")
@@ -575,8 +575,8 @@ def test_a_claim_waits_for_an_exclusive_lock_on_the_table_no_longer_than_a_round
 
 
 @two_connections
-def test_others_pass_over_the_jobs_of_a_claim_that_is_not_committed():
-    """A caller who claims inside atomic() holds the rows; others pass over them."""
+def test_uncommitted_claim_is_skipped_by_others():
+    """A caller that claims inside atomic() keeps the rows locked."""
     ids = enqueue_jobs(2)
     with actor() as a, transaction.atomic():
         mine = claim_one()

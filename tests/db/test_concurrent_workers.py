@@ -1,4 +1,4 @@
-"""Many workers at once on one table; some of them lose their connections in the middle."""
+"""Many concurrent workers on one table, some of which lose their connections."""
 
 import random
 
@@ -44,7 +44,7 @@ def claim_on(connection, limit, owner):
 
 @pytest.mark.parametrize("level", ["read committed", "serializable"])
 def test_many_workers_run_every_job_exactly_once(level):
-    """No claim is lost, none is given twice, and nobody fails."""
+    """No claim is lost or duplicated, and no worker fails."""
     ids = enqueue_jobs(150) + enqueue_jobs(150, priority=3) + enqueue_jobs(100, queue_name="other")
     ran = []
 
@@ -54,9 +54,9 @@ def test_many_workers_run_every_job_exactly_once(level):
             session.connection.execute(f"SET default_transaction_isolation = '{level}'")
             while True:
                 with session.transaction() as connection:
-                    settlement = finalize(connection, outcomes)
+                    result = finalize(connection, outcomes)
                     jobs = claim_on(connection, 7, owner)
-                lost += settlement.lost + settlement.busy
+                lost += result.lost + result.busy
                 if not jobs and not outcomes and Job.objects.filter(status="done").count() == len(ids):
                     return lost
                 ran.extend(job.id for job in jobs)
@@ -71,22 +71,22 @@ def test_many_workers_run_every_job_exactly_once(level):
     assert JobAttempt.objects.count() == 0
 
 
-def test_all_verbs_at_once_never_deadlock_and_lose_no_job():
-    """Whoever meets a locked row passes over it or waits for it in the order of ids."""
-    claims_held, rounds = {}, 40
+def test_concurrent_operations_never_deadlock_or_lose_a_job():
+    """Every statement skips locked rows or locks in id order."""
+    claims_held, iterations = {}, 40
 
     def patiently(call):
         with actor() as connection:
-            for turn in range(rounds):
+            for iteration in range(iterations):
                 with connection.transaction():
-                    call(connection, turn)
+                    call(connection, iteration)
 
-    def work(connection, turn):
+    def work(connection, iteration):
         jobs = claim_on(connection, 20, "worker")
         for job in jobs:
             claims_held[claim_of(job)] = None
         outcomes = []
-        for claim in random.Random(turn).sample(list(claims_held), min(len(claims_held), 25)):
+        for claim in random.Random(iteration).sample(list(claims_held), min(len(claims_held), 25)):
             claims_held.pop(claim, None)
             kind = (claim.job_id + claim.version) % 6
             outcomes.append(
@@ -101,27 +101,27 @@ def test_all_verbs_at_once_never_deadlock_and_lose_no_job():
             )
         finalize(connection, outcomes)
 
-    def renew(connection, turn):
+    def renew(connection, iteration):
         leases.renew(connection, list(claims_held), 60)
 
-    def enqueue_some(connection, turn):
-        enqueueing.insert_jobs(connection, new_job(priority=turn % 3), [("[]", "{}")] * 10)
+    def enqueue_some(connection, iteration):
+        enqueueing.insert_jobs(connection, new_job(priority=iteration % 3), [("[]", "{}")] * 10)
 
-    def recover(connection, turn):
+    def recover(connection, iteration):
         connection.execute(
             "UPDATE django_pgqueue_job SET lease_until = clock_timestamp() - interval '1 s' WHERE id IN ("
             " SELECT id FROM django_pgqueue_job WHERE status = 'running' AND id %% 7 = %s FOR UPDATE SKIP LOCKED)",
-            [turn % 7],
+            [iteration % 7],
         )
         jobs = leases.lock_expired(connection, 10)
         leases.recover(connection, jobs, [0.0] * len(jobs), AttemptOutcome.LOST, "a.B", "m")
 
-    def requeue(connection, turn):
+    def requeue(connection, iteration):
         ids = [job_id for (job_id,) in sql(connection, "SELECT id FROM django_pgqueue_job WHERE status = 'failed'")]
-        random.Random(turn).shuffle(ids)
+        random.Random(iteration).shuffle(ids)
         actions.requeue(connection, ids)
 
-    def prune(connection, turn):
+    def prune(connection, iteration):
         pruned.append(maintenance.prune(connection, 0, 0.0, 100).deleted)
 
     pruned = []
@@ -130,7 +130,7 @@ def test_all_verbs_at_once_never_deadlock_and_lose_no_job():
     for each in actors:
         each.result()
 
-    assert Job.objects.count() + sum(pruned) == 10 * rounds
+    assert Job.objects.count() + sum(pruned) == 10 * iterations
     ended = JobAttempt.objects.values_list("job", "claim_version")
     assert len(set(ended)) == len(ended)
 
@@ -138,8 +138,8 @@ def test_all_verbs_at_once_never_deadlock_and_lose_no_job():
 # ---- lost connections
 
 
-def test_a_claim_whose_commit_was_not_answered_is_renewed_by_nobody():
-    """A renewal names claims, not owners; so that lease runs out and the job is taken back."""
+def test_claim_with_a_lost_commit_response_is_not_renewed():
+    """A renewal lists claims, not owners, so the lease expires and the job is recovered."""
     enqueue_jobs(2)
     with worker_session() as child, worker_session() as supervisor:
         with child.transaction() as connection:
@@ -162,8 +162,8 @@ def test_a_claim_whose_commit_was_not_answered_is_renewed_by_nobody():
     assert row(known.id, "status") == ("running",)
 
 
-def test_a_worker_killed_between_its_settle_and_its_commit_has_settled_nothing():
-    """The job is as it was, and its lease will run out."""
+def test_worker_killed_before_commit_has_finalized_nothing():
+    """The job is unchanged, and its lease will expire."""
     enqueue()
     claim = claim_of(claim_one())
     with actor() as dead:

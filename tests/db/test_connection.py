@@ -1,4 +1,4 @@
-"""A worker's session and its watchdog: nothing that the database is asked is waited for without a limit."""
+"""A worker's session and its watchdog: every wait for the database has a timeout."""
 
 import logging
 import random
@@ -13,7 +13,7 @@ from django_pgqueue.core.outcomes import Succeeded
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import connection as connection_module
 from django_pgqueue.db import scan as scan
-from django_pgqueue.db.connection import ADDRESSES_OF_A_HOST, Session, _connect_seconds, _WatchedCursor
+from django_pgqueue.db.connection import ADDRESSES_PER_HOST, Session, _connect_seconds, _WatchedCursor
 from django_pgqueue.db.finalize import finalize
 from django_pgqueue.db.reconnect import Outage
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread
@@ -42,7 +42,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 @pytest.fixture
 def proxy():
     with Proxy.to_database() as proxy:
-        too_late = threading.Timer(PATIENCE_SECONDS, proxy.reset)  # what is never broken off fails
+        too_late = threading.Timer(PATIENCE_SECONDS, proxy.reset)  # fail if a statement is never aborted
         too_late.start()
         try:
             yield proxy
@@ -53,7 +53,7 @@ def proxy():
 
 @pytest.fixture
 def session(proxy):
-    """Through the proxy, and watched; the server may take half a second."""
+    """A watched session through the proxy, with a statement timeout of half a second."""
     with proxy.alias() as alias:
         session = Session(alias, "test watched", limit_seconds=0.5)
         watchdog = Watchdog([session])
@@ -68,8 +68,8 @@ def ask(session, statement="SELECT 1"):
         return sql(connection, statement)
 
 
-class TestWithoutAnAnswer:
-    def test_a_statement_fails_and_the_next_round_has_a_new_connection(self, proxy, session):
+class TestWithoutAResponse:
+    def test_statement_fails_and_the_next_transaction_reconnects(self, proxy, session):
         assert ask(session) == [(1,)]
         proxy.blackhole(new=False)
 
@@ -78,35 +78,35 @@ class TestWithoutAnAnswer:
 
         assert ask(session) == [(1,)]
 
-    def test_a_commit_fails_too_although_it_has_happened(self, proxy, session):
+    def test_commit_raises_although_it_took_effect(self, proxy, session):
         job_id = enqueue()
         lost = proxy.drop_commit_reply("priority = 7", silently=True)
 
-        with pytest.raises(psycopg.OperationalError, match="no answer"):
+        with pytest.raises(psycopg.OperationalError, match="no response"):
             ask(session, "UPDATE django_pgqueue_job SET priority = 7 RETURNING id")
 
         assert lost.happened
         assert row(job_id, "priority") == (7,)
 
-    def test_the_rows_of_half_a_transaction_are_free_when_the_server_gives_it_up(self, proxy, session):
+    def test_server_releases_the_locks_of_an_abandoned_transaction(self, proxy, session):
         job_id = enqueue()
 
-        with pytest.raises(psycopg.OperationalError, match="no answer"), session.transaction() as connection:
+        with pytest.raises(psycopg.OperationalError, match="no response"), session.transaction() as connection:
             sql(connection, "SELECT 1 FROM django_pgqueue_job FOR UPDATE")
             proxy.blackhole(new=False)
             sql(connection, "SELECT 2")
 
-        here("UPDATE django_pgqueue_job SET priority = 7")  # waits, if need be
+        here("UPDATE django_pgqueue_job SET priority = 7")  # waits if necessary
         assert row(job_id, "priority") == (7,)
 
-    def test_connecting_takes_no_longer_than_it_may(self, proxy):
+    def test_connecting_times_out(self, proxy):
         with proxy.alias("impatient", connect_timeout=2) as alias:
             proxy.blackhole()
 
             with pytest.raises(psycopg.errors.ConnectionTimeout):
                 ask(Session(alias, "test impatient"))
 
-    def test_whoever_looks_can_tell_waiting_from_doing_nothing(self, proxy):
+    def test_is_waiting_distinguishes_waiting_from_idle(self, proxy):
         def end_once_it_waits(end):
             wait_until(lambda: session.is_waiting, "the session to wait")
             end()
@@ -114,26 +114,26 @@ class TestWithoutAnAnswer:
         with proxy.alias(connect_timeout=PATIENCE_SECONDS) as alias, worker_session(alias) as session:
             assert not session.is_waiting
             proxy.blackhole()
-            looking = InThread(lambda: end_once_it_waits(proxy.reset))
+            observer = InThread(lambda: end_once_it_waits(proxy.reset))
             with pytest.raises(psycopg.OperationalError):
                 ask(session)
-            looking.result()
+            observer.result()
             proxy.forward()
 
             with session.transaction():
                 assert not session.is_waiting
             wait_patiently(session.connection)
             with barrier(51) as lock:
-                looking = InThread(lambda: end_once_it_waits(lock.release))
+                observer = InThread(lambda: end_once_it_waits(lock.release))
                 sql(session.connection, "SELECT pg_advisory_xact_lock_shared(51)")
-                looking.result()
+                observer.result()
 
 
-class TestBreakingOff:
-    """In two steps: the first time a statement is found overdue, the process itself may have stood still."""
+class TestAborting:
+    """Aborting takes two calls, because at the first the process itself may have been suspended."""
 
     def wait(self, times):
-        """Break off *times* what waits for a lock; return its answer."""
+        """Call abort_if_overdue() *times* on a statement that waits for a lock, and return its result."""
         with worker_session() as session, barrier(52) as lock:
             wait_patiently(session.connection)
             asking = InThread(lambda: ask(session, "SELECT 'answered' FROM pg_advisory_xact_lock_shared(52)"))
@@ -144,10 +144,10 @@ class TestBreakingOff:
                 lock.release()
             return asking.result()
 
-    def test_once_lets_an_answer_arrive(self):
+    def test_first_call_lets_the_response_arrive(self):
         assert self.wait(times=1) == [("answered",)]
 
-    def test_twice_ends_the_wait(self):
+    def test_second_call_aborts(self):
         with pytest.raises(psycopg.OperationalError, match="no response within 15 s"):
             self.wait(times=2)
 
@@ -163,7 +163,7 @@ class TestBreakingOff:
 
 
 class TestPrepared:
-    """What is planned longer than it runs; but arrays of fences must be seen when they are planned."""
+    """Statements that are slower to plan than to run are prepared, except those that need to see their fences."""
 
     def run_some(self, session):
         for _ in range(3):
@@ -173,7 +173,7 @@ class TestPrepared:
                 finalize(connection, [Succeeded(job.claim) for job in jobs])
         return {statement for (statement,) in sql(session.connection, "SELECT statement FROM pg_prepared_statements")}
 
-    def test_claims_looks_and_the_ending_of_one_job_are_prepared_in_a_session_of_the_worker_s_own(self):
+    def test_direct_session_prepares_claims_scans_and_single_successes(self):
         enqueue_jobs(3)
 
         with worker_session() as session:
@@ -184,8 +184,8 @@ class TestPrepared:
 
     @pytest.mark.parametrize("count", [0, 1, 10])
     @pytest.mark.parametrize("names", [None, ["default"]], ids=["all queues", "named"])
-    def test_looks_are_not_planned_again_and_again(self, names, count):
-        """Whatever is known, the plan is the same, and takes longer to find than the jobs."""
+    def test_scans_use_a_generic_plan(self, names, count):
+        """The plan does not depend on the known ranges, and planning takes longer than the scan."""
         enqueue_jobs(count)
 
         with worker_session() as session:
@@ -197,9 +197,9 @@ class TestPrepared:
         assert plans == [(5, 15)]
 
     @pytest.mark.parametrize("count", [1, 3])
-    @pytest.mark.parametrize("floor", [float("-inf"), 2e9], ids=["many are left", "none is"])
-    def test_claims_are_not_planned_again_and_again(self, count, floor):
-        """Nor where the planner knows from statistics how few jobs it is about, this time."""
+    @pytest.mark.parametrize("scan_cursor", [float("-inf"), 2e9], ids=["many are left", "none is"])
+    def test_claims_use_a_generic_plan(self, count, scan_cursor):
+        """Even if statistics tell the planner that few jobs match."""
         names = [f"queue {number}" for number in range(count)]
         for name in names:
             enqueue_jobs(20_000 // count, queue_name=name)
@@ -207,11 +207,12 @@ class TestPrepared:
 
         with worker_session() as session:
             ranges = [
-                queue_range._replace(cursor_at=floor) for queue_range in claiming.scan_queues(session.connection, names)
+                queue_range._replace(cursor_at=scan_cursor)
+                for queue_range in claiming.scan_queues(session.connection, names)
             ]
             for limit in (1, 10, 2, 5) * 5:
                 found = claiming.claim(session.connection, ranges, "worker/1", limit, 60)
-                assert len(found) == (limit if floor < 0 else 0)
+                assert len(found) == (limit if scan_cursor < 0 else 0)
             plans = sql(
                 session.connection,
                 "SELECT custom_plans, generic_plans FROM pg_prepared_statements WHERE statement LIKE '%lease_until%'",
@@ -227,8 +228,8 @@ class TestPrepared:
             assert self.run_some(session) == set()
 
 
-def test_a_tool_that_traces_statements_leaves_the_limits_in_force(monkeypatch):
-    """As OpenTelemetry does it: what makes cursors is replaced after the connection was made."""
+def test_instrumentation_does_not_disable_timeouts(monkeypatch):
+    """OpenTelemetry replaces the cursor factory after connecting."""
     connect = psycopg.Connection.connect.__func__
 
     def traced(cls, *args, cursor_factory=None, **kwargs):
@@ -241,8 +242,8 @@ def test_a_tool_that_traces_statements_leaves_the_limits_in_force(monkeypatch):
         assert isinstance(session.connection.cursor(), _WatchedCursor)
 
 
-class TestLimits:
-    def test_behind_a_pooler_a_round_has_limits_of_its_own_whatever_the_session_has(self, monkeypatch):
+class TestTimeouts:
+    def test_pooled_transaction_sets_its_own_timeouts(self, monkeypatch):
         monkeypatch.setattr(connection_module, "is_pooled", lambda connection: True)
         with worker_session() as session:
             for setting in ("statement_timeout", "lock_timeout", "idle_in_transaction_session_timeout"):
@@ -251,13 +252,13 @@ class TestLimits:
             assert ask(session, _SHOW_LIMITS) == [("10s", "500ms", "10s")]
 
     @pytest.mark.parametrize(
-        ("session_limit", "round_limit", "expected"),
+        ("session_limit", "transaction_limit", "expected"),
         [(5.0, None, "5s"), (5.0, 2.0, "2s"), (5.0, 9.0, "5s"), (60.0, None, "10s")],
     )
-    def test_the_shortest_limit_counts(self, session_limit, round_limit, expected):
+    def test_shortest_timeout_applies(self, session_limit, transaction_limit, expected):
         session = Session("default", "test", session_limit)
 
-        with session.transaction(round_limit) as connection:
+        with session.transaction(transaction_limit) as connection:
             assert sql(connection, _SHOW_LIMITS) == [(expected, "500ms", expected)]
 
         session.close()
@@ -276,24 +277,24 @@ class TestLimits:
             ({"connect_timeout": 10, "host": "one"}, 0.25, 2),
         ],
     )
-    def test_all_hosts_together_have_a_limit(self, parameters, limit, seconds):
+    def test_connect_timeout_is_shared_between_hosts(self, parameters, limit, seconds):
         assert _connect_seconds(parameters, limit) == seconds
 
     @pytest.mark.parametrize("hosts", [1, 3, 12])
     @pytest.mark.parametrize("lease", [1.0, 6.0, 60.0, 3_600.0])
-    def test_recovery_waits_for_as_long_as_a_healthy_worker_may_need_to_come_back(self, monkeypatch, lease, hosts):
-        """A try at addresses where nobody is, the pause after it, and the renewal."""
+    def test_recovery_waits_for_the_slowest_healthy_reconnect(self, monkeypatch, lease, hosts):
+        """That is a connection attempt that times out on every address, the retry delay, and the renewal."""
         monkeypatch.setattr(random, "uniform", lambda low, high: high)
         config = worker_config(lease=lease, database="several")
         outage = Outage(logging.DEBUG)
         longest_pause = max(outage.failed(psycopg.OperationalError()) for _ in range(20))
 
         with database_alias("several", host=",".join(["host"] * hosts)):
-            upkeep = MaintenanceThread(config, "test", children=list)
-            connecting = upkeep.session._parameters()["connect_timeout"] * hosts * ADDRESSES_OF_A_HOST
+            maintenance = MaintenanceThread(config, "test", children=list)
+            connecting = maintenance.session._parameters()["connect_timeout"] * hosts * ADDRESSES_PER_HOST
 
-        renewing = min(longest_pause, config.renewal_interval) + upkeep.session.limit_seconds
-        assert upkeep.session.reconnect_seconds >= connecting + renewing
+        renewing = min(longest_pause, config.renewal_interval) + maintenance.session.limit_seconds
+        assert maintenance.session.reconnect_seconds >= connecting + renewing
 
 
 _SHOW_LIMITS = """

@@ -1,8 +1,8 @@
 """
-Every verb against rows and tables that others hold, and against every other verb: one locked row costs only that
-row, nobody waits in a circle, and what fails for a lock works when the lock is gone.
+Every operation against locked rows, locked tables, and every other operation.
 
-What single verbs do in single races stands in the tests of those verbs; here none is left out.
+A locked row affects only that row, nothing deadlocks, and what fails on a lock succeeds once it is released. Individual
+races are covered by the tests of each operation; this module covers all combinations.
 """
 
 import random
@@ -25,7 +25,7 @@ from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Held, Relea
 from django_pgqueue.db import actions, leases, maintenance
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
-from django_pgqueue.db import finalize as settling
+from django_pgqueue.db import finalize as finalizing
 from django_pgqueue.db.base import is_lock_conflict, is_refusal
 from django_pgqueue.db.finalize import finalize, finalize_isolating_errors
 from django_pgqueue.models import Job
@@ -52,28 +52,28 @@ pytestmark = pytest.mark.django_db(transaction=True)
 ERROR = ErrorRecord.plain(ValueError, "no")
 
 
-# ---- the verbs
+# ---- operations
 
 
-class Action(NamedTuple):
-    """*change* takes jobs in one of *statuses*, and returns the ids of those that it changed."""
+class Operation(NamedTuple):
+    """*change* applies to jobs in one of *statuses*, and returns the ids of those that it changed."""
 
     statuses: tuple[str, ...]
     change: Callable[[psycopg.Connection, list[Claim]], set[int]]
     outcome_of: Callable[[Claim], object] | None = None
 
 
-def ending(outcome_of):
+def finalizing_with(outcome_of):
     def change(connection, claims):
-        settlement = finalize(connection, [outcome_of(claim) for claim in claims])
-        return {outcome.claim.job_id for outcome in settlement.finalized}
+        result = finalize(connection, [outcome_of(claim) for claim in claims])
+        return {outcome.claim.job_id for outcome in result.finalized}
 
-    return Action(("running",), change, outcome_of)
+    return Operation(("running",), change, outcome_of)
 
 
-def by_person(verb):
-    statuses = tuple(status.value for status in verb.from_statuses)
-    return Action(statuses, lambda connection, claims: set(verb.change(connection, ids_of(claims))))
+def operator_action(operation):
+    statuses = tuple(status.value for status in operation.from_statuses)
+    return Operation(statuses, lambda connection, claims: set(operation.change(connection, ids_of(claims))))
 
 
 def claim_due(connection, claims):
@@ -81,7 +81,7 @@ def claim_due(connection, claims):
     return {job.id for job in claiming.claim(connection, ranges, "worker/2", len(claims), 60)}
 
 
-def claim_due_of_many_bands(connection, claims):
+def claim_due_of_many_ranges(connection, claims):
     ranges = [*claiming.due(claiming.scan_queues(connection)), claiming.QueueRange("nothing", 0, 0.0, 0, 0.0)]
     return {job.id for job in claiming.claim(connection, ranges, "worker/2", len(claims), 60)}
 
@@ -89,6 +89,11 @@ def claim_due_of_many_bands(connection, claims):
 def claim_express_first(connection, claims):
     ranges = claiming.due(claiming.scan_queues(connection))
     return {job.id for job in claiming.claim(connection, ranges, "worker/2", len(claims), 60, express_first=True)}
+
+
+def claim_excluding(connection, claims):
+    ranges = claiming.due(claiming.scan_queues(connection))
+    return {job.id for job in claiming.claim(connection, ranges, "worker/2", len(claims), 60, excluded_ids=[0])}
 
 
 def claim_isolating_errors(connection, claims):
@@ -102,41 +107,42 @@ def recover(connection, claims):
     return {job.id for job in leases.recover_lost(connection, leases.lock_expired(connection, 100))}
 
 
-def bury(connection, claims):
+def recover_owned(connection, claims):
     return {job.id for job in leases.recover_lost(connection, leases.lock_owned(connection, "worker", []))}
 
 
-VERBS = {
-    "claim": Action(("pending",), claim_due),
-    "claim from many bands": Action(("pending",), claim_due_of_many_bands),
-    "claim express jobs first": Action(("pending",), claim_express_first),
-    "claim carefully": Action(("pending",), claim_isolating_errors),
-    "succeed": ending(Succeeded),
-    "succeed with a result": ending(lambda claim: Succeeded(claim, "1")),
-    "retry": ending(lambda claim: Retried(claim, 0, ERROR)),
-    "snooze": ending(lambda claim: Snoozed(claim, 0)),
-    "hold by its task": ending(lambda claim: Held(claim, "why")),
-    "fail": ending(lambda claim: Failed(claim, ERROR)),
-    "release": ending(Released),
-    "interrupt": ending(lambda claim: Released(claim, started=True)),
-    "renew": Action(("running",), lambda connection, claims: leases.renew(connection, claims, 60)),
-    "recover": Action(("running",), recover),
-    "bury": Action(("running",), bury),
-    "hold": by_person(actions.HOLD),
-    "unhold": by_person(actions.UNHOLD),
-    "start anyway": by_person(actions.START_ANYWAY),
-    "cancel": by_person(actions.CANCEL),
-    "requeue": by_person(actions.REQUEUE),
-    "discard": by_person(actions.DISCARD),
-    "prune": Action(
+OPERATIONS = {
+    "claim": Operation(("pending",), claim_due),
+    "claim from many ranges": Operation(("pending",), claim_due_of_many_ranges),
+    "claim express jobs first": Operation(("pending",), claim_express_first),
+    "claim excluding jobs": Operation(("pending",), claim_excluding),
+    "claim isolating errors": Operation(("pending",), claim_isolating_errors),
+    "succeed": finalizing_with(Succeeded),
+    "succeed with a result": finalizing_with(lambda claim: Succeeded(claim, "1")),
+    "retry": finalizing_with(lambda claim: Retried(claim, 0, ERROR)),
+    "snooze": finalizing_with(lambda claim: Snoozed(claim, 0)),
+    "hold by its task": finalizing_with(lambda claim: Held(claim, "why")),
+    "fail": finalizing_with(lambda claim: Failed(claim, ERROR)),
+    "release": finalizing_with(Released),
+    "interrupt": finalizing_with(lambda claim: Released(claim, started=True)),
+    "renew": Operation(("running",), lambda connection, claims: leases.renew(connection, claims, 60)),
+    "recover": Operation(("running",), recover),
+    "recover_owned": Operation(("running",), recover_owned),
+    "hold": operator_action(actions.HOLD),
+    "unhold": operator_action(actions.UNHOLD),
+    "start anyway": operator_action(actions.START_ANYWAY),
+    "cancel": operator_action(actions.CANCEL),
+    "requeue": operator_action(actions.REQUEUE),
+    "discard": operator_action(actions.DISCARD),
+    "prune": Operation(
         ("done",), lambda connection, claims: set(range(maintenance.prune(connection, 0, 0.0, 100).deleted))
     ),
-    "delete finished": Action(
+    "delete finished": Operation(
         ("done",),
         lambda connection, claims: set(range(maintenance.delete_finished(connection, ids_of(claims), ["done"], 0.0))),
     ),
 }
-every_verb = pytest.mark.parametrize("name", VERBS)
+every_operation = pytest.mark.parametrize("name", OPERATIONS)
 
 
 def ids_of(claims):
@@ -144,7 +150,7 @@ def ids_of(claims):
 
 
 def jobs_in(status, count):
-    """Make *count* jobs that stand in *status*; a running one's lease has ended. Return their claims."""
+    """Create *count* jobs in *status* and return their claims. Running jobs have an expired lease."""
     ids = enqueue_jobs(count, queue_name=status)
     if status in ("running", "done", "failed"):
         claims = claim_jobs(count, queue_names=[status])
@@ -162,33 +168,33 @@ def jobs_in(status, count):
     return [Claim(job_id, 0) for job_id in ids]
 
 
-def as_a_worker(session, verb, claims):
-    """Do *verb* in a round; what a settle could not write at once is settled carefully, as in a child."""
+def as_a_worker(session, operation, claims):
+    """Run *operation* in a transaction. If finalizing fails, retry with error isolation, as a child does."""
     try:
         with session.transaction() as connection:
-            return verb.change(connection, claims)
+            return operation.change(connection, claims)
     except psycopg.Error as error:
-        if verb.outcome_of is None or not is_lock_conflict(error):
+        if operation.outcome_of is None or not is_lock_conflict(error):
             raise
-    settlement = finalize_isolating_errors(
-        session.connection, [verb.outcome_of(claim) for claim in claims], session.transaction
+    result = finalize_isolating_errors(
+        session.connection, [operation.outcome_of(claim) for claim in claims], session.transaction
     )
-    assert settlement.lost == []
-    return {outcome.claim.job_id for outcome in settlement.finalized}
+    assert result.lost == []
+    return {outcome.claim.job_id for outcome in result.finalized}
 
 
 @contextmanager
-def short_patience(session):
-    """Let the rounds of *session* wait for a lock no longer than 20 ms, and look for a deadlock at once."""
+def short_timeouts(session):
+    """Give the transactions of *session* a lock timeout of 20 ms and immediate deadlock detection."""
     usual = session.transaction
 
     @contextmanager
-    def round_():
+    def transaction():
         with usual() as connection:
             sql(connection, "SET LOCAL lock_timeout = '20ms'; SET LOCAL deadlock_timeout = '1ms'")
             yield connection
 
-    session.transaction = round_
+    session.transaction = transaction
     yield
 
 
@@ -196,7 +202,7 @@ def short_patience(session):
 
 
 def holders_of(status):
-    """Who may hold a row in *status* for a while: strangers, and every verb that takes such rows."""
+    """Return what can lock a row in *status*: unrelated transactions, and every operation on such rows."""
     for lock in ("FOR UPDATE", "FOR NO KEY UPDATE", "FOR SHARE"):
         yield (
             lock,
@@ -204,17 +210,17 @@ def holders_of(status):
                 connection, f"SELECT id FROM django_pgqueue_job WHERE id = ANY(%s) {lock}", [ids_of(claims)]
             ),
         )
-    for name, verb in VERBS.items():
-        if status in verb.statuses:
-            yield name, verb.change
+    for name, operation in OPERATIONS.items():
+        if status in operation.statuses:
+            yield name, operation.change
 
 
-@every_verb
-def test_whoever_holds_one_row_costs_every_verb_that_row_and_no_other(name):
-    """A stranger's lock, or another verb whose transaction is still open."""
-    verb = VERBS[name]
-    with worker_session() as holder, worker_session() as worker, short_patience(worker):
-        for status in verb.statuses:
+@every_operation
+def test_locked_row_affects_only_that_row(name):
+    """The lock belongs to an unrelated transaction or to another uncommitted operation."""
+    operation = OPERATIONS[name]
+    with worker_session() as holder, worker_session() as worker, short_timeouts(worker):
+        for status in operation.statuses:
             for holder_name, hold_it in holders_of(status):
                 here("DELETE FROM django_pgqueue_jobattempt; DELETE FROM django_pgqueue_job")
                 held = jobs_in(status, 1)
@@ -222,56 +228,56 @@ def test_whoever_holds_one_row_costs_every_verb_that_row_and_no_other(name):
                 assert len(hold_it(holder.connection, held)) == 1, holder_name
                 free = jobs_in(status, 3)
 
-                meanwhile = as_a_worker(worker, verb, held + free)
+                meanwhile = as_a_worker(worker, operation, held + free)
                 sql(holder.connection, "ROLLBACK")
-                afterwards = as_a_worker(worker, verb, held)
+                afterwards = as_a_worker(worker, operation, held)
 
                 assert (len(meanwhile), len(afterwards)) == (3, 1), (status, holder_name)
 
 
-def test_no_statement_that_locks_or_changes_jobs_is_missing_here():
-    """Whoever writes another verb is told to add it above."""
+def test_every_statement_that_locks_or_changes_jobs_is_covered():
+    """Fails until a new operation is added above."""
     texts = {
         f"{module.__name__}.{name}": text
-        for module in (claiming, settling, leases, actions, maintenance)
+        for module in (claiming, finalizing, leases, actions, maintenance)
         for name, text in getmembers(module)
         if name.endswith("_SQL") and re.search(r"UPDATE django_pgqueue_job\b|FOR (NO KEY )?UPDATE", text)
     }
     used = set()
 
-    class NotingCursor(psycopg.Cursor):
+    class RecordingCursor(psycopg.Cursor):
         def execute(self, query, *args, **options):
             used.add(query)
             return super().execute(query, *args, **options)
 
     with worker_session() as worker:
-        worker.connection.cursor_factory = NotingCursor
-        for verb, count in product(VERBS.values(), (1, 2)):
+        worker.connection.cursor_factory = RecordingCursor
+        for operation, count in product(OPERATIONS.values(), (1, 2)):
             with worker.transaction() as connection:
-                verb.change(connection, jobs_in(verb.statuses[0], count))
+                operation.change(connection, jobs_in(operation.statuses[0], count))
         finalize_isolating_errors(worker.connection, [Succeeded(Claim(0, 0))], worker.transaction)
         actions.lock_one(worker.connection, 0)
 
     assert [name for name, text in texts.items() if text not in used] == []
 
 
-# ---- in a circle
+# ---- deadlocks
 
 
-def test_a_settle_that_is_the_victim_of_a_deadlock_settles_what_it_can():
-    """40P01. A person changes jobs one by one, the newest first; the round has met the oldest first."""
+def test_finalize_as_deadlock_victim_writes_what_it_can():
+    """An operator updates jobs newest first while the worker locks the oldest first (40P01)."""
     first, second, third = jobs_in("running", 3)
     touch = "UPDATE django_pgqueue_job SET last_error = 'seen' WHERE id = %s"
     wait = (
         f"IF NEW.id = {first.job_id} AND NEW.status = 'done' THEN"
         " PERFORM pg_advisory_lock_shared(99); PERFORM pg_advisory_unlock_shared(99); END IF;"
     )
-    with job_trigger(wait), second_connection() as gate, actor() as person, worker_session() as worker:
+    with job_trigger(wait), second_connection() as gate, actor() as admin, worker_session() as worker:
         sql(gate, "SELECT pg_advisory_lock(99)")
-        sql(person, "SET deadlock_timeout = '60s'")
+        sql(admin, "SET deadlock_timeout = '60s'")
         sql(worker.connection, "SET deadlock_timeout = '10ms'")
-        sql(person, "BEGIN")
-        sql(person, touch, [second.job_id])
+        sql(admin, "BEGIN")
+        sql(admin, touch, [second.job_id])
         worker_pid, errors = pid_of(worker.connection), []
 
         def work():
@@ -285,36 +291,36 @@ def test_a_settle_that_is_the_victim_of_a_deadlock_settles_what_it_can():
                 return finalize_isolating_errors(worker.connection, outcomes, worker.transaction)
 
         working = InThread(work)
-        wait_for_waiter(pid_of(gate))  # the round has the first row
-        touching = InThread(lambda: sql(person, touch, [first.job_id]))
+        wait_for_waiter(pid_of(gate))  # the worker has locked the first row
+        touching = InThread(lambda: sql(admin, touch, [first.job_id]))
         wait_for_waiter(worker_pid)
-        sql(gate, "SELECT pg_advisory_unlock(99)")  # the round goes on to the second row, and closes the circle
+        sql(gate, "SELECT pg_advisory_unlock(99)")  # the worker requests the second row, which completes the deadlock
         touching.result()
-        settlement = working.result()
-        sql(person, "COMMIT")
-        afterwards = Job.objects.settle(settlement.busy)
+        result = working.result()
+        sql(admin, "COMMIT")
+        afterwards = Job.objects.settle(result.busy)
 
     assert [type(error) for error in errors] == [psycopg.errors.DeadlockDetected]
     assert is_lock_conflict(errors[0]) and not is_refusal(errors[0])
-    assert Succeeded(third) in settlement.finalized and Succeeded(second) in settlement.busy
-    assert (settlement.lost, afterwards.lost, afterwards.busy) == ([], [], [])
+    assert Succeeded(third) in result.finalized and Succeeded(second) in result.busy
+    assert (result.lost, afterwards.lost, afterwards.busy) == ([], [], [])
     assert {row(claim.job_id, "status", "last_error") for claim in (first, second)} == {("done", "seen")}
 
 
-def test_workers_go_on_beside_people_who_lock_many_rows_in_any_order():
-    """Nothing but what is_lock_conflict knows reaches a worker's loop, and every job gets done."""
+def test_workers_progress_while_operators_lock_rows_in_any_order():
+    """Only errors that is_lock_conflict() recognizes reach a worker's loop, and every job is done."""
     ids = enqueue_jobs(24)
-    rounds, failed = range(12), threading.Event()
+    iterations, failed = range(12), threading.Event()
     touch = "UPDATE django_pgqueue_job SET last_error = 'seen' WHERE id = %s"
     touch_many = (
         "UPDATE django_pgqueue_job SET last_error = 'seen' WHERE id = ANY(ARRAY("
         " SELECT id FROM django_pgqueue_job ORDER BY id DESC FOR UPDATE))"
     )
 
-    def be_a_person():
+    def be_an_operator():
         with second_connection() as connection:
-            sql(connection, "SET deadlock_timeout = '60s'")  # it is the workers that give way
-            for number in rounds:
+            sql(connection, "SET deadlock_timeout = '60s'")  # the workers are the deadlock victims
+            for number in iterations:
                 sql(connection, "BEGIN")
                 for job_id in ids[::-1] if number % 2 else ():
                     sql(connection, touch, [job_id])
@@ -331,31 +337,31 @@ def test_workers_go_on_beside_people_who_lock_many_rows_in_any_order():
 
     def work(seed):
         choose = random.Random(seed).choice
-        with worker_session() as session, short_patience(session):
+        with worker_session() as session, short_timeouts(session):
             held, outcomes = set(), []
             while not failed.is_set() and Job.objects.exclude(status="done").exists():
                 try:
                     with session.transaction() as connection:
-                        settlement = finalize(connection, outcomes)
+                        result = finalize(connection, outcomes)
                         jobs = claiming.claim(
                             connection, claiming.due(claiming.scan_queues(connection)), f"w{seed}", 5, 60
                         )
                 except psycopg.Error as error:
                     assert is_lock_conflict(error), error
-                    settlement, jobs = finalize_isolating_errors(session.connection, outcomes, session.transaction), []
-                assert settlement.lost == []
-                held -= {outcome.claim for outcome in settlement.finalized}
+                    result, jobs = finalize_isolating_errors(session.connection, outcomes, session.transaction), []
+                assert result.lost == []
+                held -= {outcome.claim for outcome in result.finalized}
                 held |= {Claim(job.id, job.claim_version) for job in jobs}
                 with session.transaction() as connection:
                     leases.renew(connection, list(held), 60)
                     assert leases.still_held(connection, list(held)) == set(ids_of(held))
-                endings = [Succeeded, lambda claim: Snoozed(claim, 0), Released]
-                outcomes = settlement.busy + [
-                    choose(endings)(claim) for claim in sorted(held - {one.claim for one in settlement.busy})
+                outcome_kinds = [Succeeded, lambda claim: Snoozed(claim, 0), Released]
+                outcomes = result.busy + [
+                    choose(outcome_kinds)(claim) for claim in sorted(held - {one.claim for one in result.busy})
                 ]
 
-    person, *workers = [InThread(be_a_person), *(InThread(lambda seed=seed: be_a_worker(seed)) for seed in range(2))]
-    for each in (person, *workers):
+    admin, *workers = [InThread(be_an_operator), *(InThread(lambda seed=seed: be_a_worker(seed)) for seed in range(2))]
+    for each in (admin, *workers):
         each.result()
 
     assert set(Job.objects.values_list("status", flat=True)) == {"done"}
@@ -365,13 +371,13 @@ def test_workers_go_on_beside_people_who_lock_many_rows_in_any_order():
 
 
 READERS = {
-    "sweep": lambda connection: claiming.scan_queues(connection),
-    "sweep of queues": lambda connection: claiming.scan_queues(connection, ["default"]),
+    "scan": lambda connection: claiming.scan_queues(connection),
+    "scan of queues": lambda connection: claiming.scan_queues(connection, ["default"]),
     "earlier attempts": lambda connection: claiming.earlier_attempts(connection, [SimpleNamespace(id=1, attempts=2)]),
-    "standing": lambda connection: leases.still_held(connection, [Claim(1, 1)]),
+    "still held": lambda connection: leases.still_held(connection, [Claim(1, 1)]),
     "cancelled": lambda connection: leases.cancelled(connection, [Claim(1, 1)]),
     "left of an owner": lambda connection: leases.count_owned(connection, "worker"),
-    "left out": lambda connection: actions.left_out(connection, [1], actions.HOLD.from_statuses),
+    "count unchanged": lambda connection: actions.count_unchanged(connection, [1], actions.HOLD.from_statuses),
     "lock one": lambda connection: actions.lock_one(connection, 1),
     "report worker": lambda connection: maintenance.report_worker(
         connection, maintenance.WorkerReport("w", "host", 1, "default", "*", "{}", 1, 0.0)
@@ -381,45 +387,45 @@ READERS = {
 }
 
 
-def test_nothing_waits_for_a_locked_table_longer_than_a_round_may_and_all_works_afterwards():
-    """As while a migration runs. Each fails as a lock conflict; only a settle answers, with "busy"."""
+def test_wait_for_a_locked_table_is_bounded_and_operations_succeed_afterwards():
+    """As during a migration. Each operation raises a lock conflict, except finalize, which reports "busy"."""
     tables = "django_pgqueue_job, django_pgqueue_jobattempt, django_pgqueue_worker"
-    jobs = {name: jobs_in(verb.statuses[0], 1) for name, verb in VERBS.items()}
+    jobs = {name: jobs_in(operation.statuses[0], 1) for name, operation in OPERATIONS.items()}
 
-    def try_in_a_round(call):
+    def try_in_a_transaction(call):
         with worker_session() as session:
             return call(session)
 
-    def in_a_round(read):
+    def in_a_transaction(read):
         def call(session):
             with session.transaction() as connection:
                 return read(connection)
 
         return call
 
-    calls = {name: in_a_round(read) for name, read in READERS.items()} | {
-        name: lambda session, name=name: as_a_worker(session, VERBS[name], jobs[name]) for name in VERBS
+    calls = {name: in_a_transaction(read) for name, read in READERS.items()} | {
+        name: lambda session, name=name: as_a_worker(session, OPERATIONS[name], jobs[name]) for name in OPERATIONS
     }
     with second_connection() as migration:
         sql(migration, "BEGIN")
         sql(migration, f"LOCK TABLE {tables} IN ACCESS EXCLUSIVE MODE")
-        trying = {name: InThread(lambda call=call: try_in_a_round(call)) for name, call in calls.items()}
-        answers = {name: answer_of(attempt) for name, attempt in trying.items()}
+        trying = {name: InThread(lambda call=call: try_in_a_transaction(call)) for name, call in calls.items()}
+        results = {name: result_of(attempt) for name, attempt in trying.items()}
         sql(migration, "ROLLBACK")
 
-    endings = {name for name, verb in VERBS.items() if verb.outcome_of is not None}
-    assert {name for name, answer in answers.items() if answer == set()} == endings
-    assert all(is_lock_conflict(answer) for name, answer in answers.items() if name not in endings)
+    outcome_kinds = {name for name, operation in OPERATIONS.items() if operation.outcome_of is not None}
+    assert {name for name, result in results.items() if result == set()} == outcome_kinds
+    assert all(is_lock_conflict(result) for name, result in results.items() if name not in outcome_kinds)
     with worker_session() as session:
         for name in READERS:
             calls[name](session)
-        takes_any = {name for name in VERBS if name.startswith("claim")} | {"recover", "bury", "prune"}
-        for name in sorted(VERBS, key=takes_any.__contains__):
+        takes_any = {name for name in OPERATIONS if name.startswith("claim")} | {"recover", "recover_owned", "prune"}
+        for name in sorted(OPERATIONS, key=takes_any.__contains__):
             assert calls[name](session), name
 
 
-def test_a_person_who_changes_one_job_is_told_that_it_is_busy_while_its_table_is_locked():
-    """NOWAIT is about rows alone; the caller's own limit, here of 45 s, comes back afterwards."""
+def test_single_action_raises_job_busy_while_the_table_is_locked():
+    """NOWAIT covers only row locks. The caller's lock_timeout, here 45 s, is restored afterwards."""
     job = Job.objects.get(pk=jobs_in("pending", 1)[0].job_id)
     with second_connection() as migration, transaction.atomic():
         limit = here("SHOW lock_timeout")
@@ -436,8 +442,8 @@ def test_a_person_who_changes_one_job_is_told_that_it_is_busy_while_its_table_is
     assert still_locked != [(0,)]
 
 
-def test_a_person_who_changes_many_jobs_waits_once_for_a_table_that_nobody_may_write_to():
-    """As while an index is built. To try each of a thousand jobs for half a second takes a quarter of an hour."""
+def test_bulk_action_waits_only_once_for_a_write_locked_table():
+    """As during an index build. Waiting half a second for each of a thousand jobs would take many minutes."""
     jobs_in("pending", 16)
     with second_connection() as migration, CaptureQueriesContext(connection) as queries:
         sql(migration, "BEGIN")
@@ -450,7 +456,7 @@ def test_a_person_who_changes_many_jobs_waits_once_for_a_table_that_nobody_may_w
     assert not any("SET status" in query["sql"] for query in queries.captured_queries)
 
 
-def answer_of(attempt):
+def result_of(attempt):
     try:
         return attempt.result()
     except (psycopg.Error, OperationalError) as error:

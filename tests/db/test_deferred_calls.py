@@ -1,4 +1,4 @@
-"""With replace and debounce the last call is always processed, also if it comes after the job has started."""
+"""With replace and debounce, the last call is always processed, even if it arrives after the job has started."""
 
 from datetime import timedelta
 
@@ -46,16 +46,16 @@ def running():
     return claim_one().claim
 
 
-@pytest.mark.parametrize("ending", ["succeed", "fail", "cancel", "delete"])
-def test_the_last_call_is_enqueued_when_the_job_ends(running, ending):
+@pytest.mark.parametrize("action", ["succeed", "fail", "cancel", "delete"])
+def test_the_last_call_is_enqueued_when_the_job_ends(running, action):
     results = [price.enqueue(version) for version in (2, 3)]
     assert {(int(result.id), result.created) for result in results} == {(running.job_id, False)}
     assert Job.objects.count() == 1
 
-    if ending in ("cancel", "delete"):
-        getattr(Job.objects.filter(pk=running.job_id), ending)()
+    if action in ("cancel", "delete"):
+        getattr(Job.objects.filter(pk=running.job_id), action)()
     else:
-        Job.objects.settle([Succeeded(running) if ending == "succeed" else Failed(running, ERROR)])
+        Job.objects.settle([Succeeded(running) if action == "succeed" else Failed(running, ERROR)])
 
     assert (waiting(), DeferredCall.objects.count()) == ([3], 0)
 
@@ -127,10 +127,10 @@ def test_a_later_call_that_replaces_the_job_supersedes_a_deferred_one(running):
     assert ran() == [3]
 
 
-# ---- in an order
+# ---- with an order key
 
 
-def test_a_replaced_job_takes_the_place_of_the_newest_call():
+def test_replaced_job_takes_the_position_of_the_newest_call():
     for task, version in ((put, 1), (step, 2), (put, 3), (step, 4)):
         task.enqueue(version)
         admit()
@@ -138,7 +138,7 @@ def test_a_replaced_job_takes_the_place_of_the_newest_call():
     assert ran() == [2, 3, 4]
 
 
-def test_a_deferred_call_has_its_place_before_later_jobs():
+def test_deferred_call_is_ordered_before_later_jobs():
     put.enqueue(1)
     claim = claim_one().claim
     for task, version in ((step, 2), (put, 3), (step, 4)):
@@ -149,7 +149,7 @@ def test_a_deferred_call_has_its_place_before_later_jobs():
     assert ran() == [2, 3, 4]
 
 
-def test_a_debounced_job_keeps_its_place_while_it_is_not_due():
+def test_debounced_job_keeps_its_position_until_it_is_due():
     first = put_later.enqueue(1)
     step.enqueue(2)
     assert ran() == []
@@ -206,8 +206,8 @@ def test_a_caller_that_loses_the_race_with_a_claim_does_not_keep_the_row_locked(
             assert jobs.renew([Claim(job_id, 0)]) == {job_id}
 
 
-def test_a_call_is_not_lost_if_the_end_of_the_job_commits_after_it(running):
-    """Neither the trigger of the end nor the first check of the call sees the other."""
+def test_call_is_not_lost_if_the_job_is_finalized_concurrently(running):
+    """The job's trigger does not see the call, and the call's first check does not see the job's outcome."""
     with second_connection() as ender:
         with transaction.atomic():
             price.enqueue(2)

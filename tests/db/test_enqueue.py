@@ -1,3 +1,5 @@
+"""Enqueueing: transactions, validation, the stored row, signals, delays and bulk inserts."""
+
 from datetime import UTC, datetime, timedelta
 from enum import IntEnum
 
@@ -39,7 +41,7 @@ committing = pytest.mark.django_db(transaction=True)
 
 
 class Change(Exception):
-    """Of mind: rolls a block back."""
+    """Raised to roll a block back."""
 
 
 class Queue(models.TextChoices):
@@ -51,7 +53,7 @@ class Urgency(IntEnum):
 
 
 def counts(observer):
-    """Rows of business and of jobs, as another connection sees them."""
+    """Count the application's rows and the jobs, as another connection sees them."""
     return sql(observer, "SELECT (SELECT count(*) FROM app_mark), (SELECT count(*) FROM django_pgqueue_job)")[0]
 
 
@@ -107,7 +109,7 @@ def test_a_rolled_back_savepoint_takes_its_jobs_with_it_and_no_others():
 
 
 @committing
-def test_an_error_of_the_database_after_the_enqueue_takes_the_job_with_it():
+def test_database_error_after_the_enqueue_rolls_the_job_back():
     with pytest.raises(DatabaseError), transaction.atomic():
         place_order(1)
         here("SELECT 1/0")
@@ -145,7 +147,7 @@ def test_enqueueing_needs_no_hook_at_commit(db):
 class OrderTest(TestCase):
     """Django's own TestCase, which never commits."""
 
-    def test_a_job_is_there_at_once(self):
+    def test_job_is_visible_immediately(self):
         with self.captureOnCommitCallbacks() as callbacks:
             place_order(1)
 
@@ -153,7 +155,7 @@ class OrderTest(TestCase):
         assert Job.objects.count() == 1
 
     def test_a_job_is_gone_in_the_next_test(self):
-        self.test_a_job_is_there_at_once()
+        self.test_job_is_visible_immediately()
 
 
 @pytest.fixture
@@ -163,7 +165,7 @@ def on_other(settings):
 
 
 @pytest.mark.django_db(transaction=True, databases=["default", "other"])
-def test_the_transaction_that_counts_is_that_of_the_database_with_the_jobs(on_other):
+def test_enqueue_uses_the_transaction_of_the_job_database(on_other):
     with pytest.raises(Change), transaction.atomic(using="other"):
         tasks.add.enqueue(1, 2)
         raise Change
@@ -188,7 +190,7 @@ def test_jobs_of_a_second_database_run_and_can_be_read(on_other):
 
 
 class JobsOnOther:
-    """A router for the jobs alone."""
+    """A router that handles only jobs."""
 
     def db_for_write(self, model, **hints):
         return "other" if model._meta.app_label == "django_pgqueue" else None
@@ -210,7 +212,7 @@ def test_without_the_option_the_router_decides_which_database_has_the_jobs(setti
 
 
 @committing
-def test_jobs_live_in_whatever_schema_the_search_path_says(settings):
+def test_search_path_selects_the_schema(settings):
     settings.TASKS = {"default": backend(DATABASE="in_schema")}
     here("CREATE SCHEMA app_schema")
     try:
@@ -229,7 +231,7 @@ def test_jobs_live_in_whatever_schema_the_search_path_says(settings):
         here("SET client_min_messages = warning; DROP SCHEMA app_schema CASCADE; RESET client_min_messages")
 
 
-# ---- what is refused
+# ---- validation
 
 
 REFUSED_CALLS = {
@@ -243,8 +245,8 @@ REFUSED_CALLS = {
     "model instance": (lambda: tasks.echo.enqueue(Group(name="a row")), TypeError, "Argument 'value'"),
     "queryset": (lambda: tasks.echo.enqueue(Group.objects.all()), TypeError, "Argument 'value'"),
     "keys": (lambda: tasks.echo.enqueue({1: 2}), TypeError, "Argument 'value'"),
-    "20 MB": (lambda: tasks.echo.enqueue("x" * 20_000_000), ValueError, "more than the 1,048,576"),
-    "signature": (lambda: tasks.echo.enqueue(1, 2), TypeError, "cannot be called like this"),
+    "20 MB": (lambda: tasks.echo.enqueue("x" * 20_000_000), ValueError, "more than the limit of 1,048,576"),
+    "signature": (lambda: tasks.echo.enqueue(1, 2), TypeError, "cannot be called with these arguments"),
     "queue": (lambda: tasks.add.using(queue_name="unknown").enqueue(1, 2), InvalidTask, "unknown"),
     "run_after": (lambda: tasks.add.using(run_after=HOUR).enqueue(1, 2), InvalidTask, "run_after"),
     "naive": (lambda: tasks.add.using(run_after=datetime(2099, 1, 1)).enqueue(1, 2), InvalidTask, "aware"),
@@ -256,9 +258,7 @@ REFUSED_CALLS = {
 
 @committing
 @pytest.mark.parametrize(("call", "error", "complaint"), REFUSED_CALLS.values(), ids=REFUSED_CALLS.keys())
-def test_what_is_refused_is_refused_before_any_sql_and_the_transaction_goes_on(
-    django_assert_num_queries, call, error, complaint
-):
+def test_invalid_call_is_rejected_before_any_sql(django_assert_num_queries, call, error, complaint):
     with transaction.atomic():
         Mark.objects.create(note="before")
         with django_assert_num_queries(0), pytest.raises(error, match=complaint):
@@ -281,15 +281,15 @@ def test_a_queue_that_has_been_removed_since_is_refused_at_enqueue(db, settings)
     assert [job.queue_name for job in Job.objects.all()] == ["default"]
 
 
-def test_a_task_is_refused_whatever_valid_one_it_was_made_from(db):
+def test_invalid_task_derived_from_a_valid_one_is_rejected(db):
     tasks.add.enqueue(1, 2)
 
-    with pytest.raises(InvalidTask, match="whole number"):
+    with pytest.raises(InvalidTask, match="an integer"):
         rerouted(tasks.add, priority=101).enqueue(1, 2)
 
 
-def test_many_tasks_are_told_from_each_other(db, monkeypatch):
-    monkeypatch.setattr("django_pgqueue.backend.MAX_VALID", 2)
+def test_validation_cache_distinguishes_many_tasks(db, monkeypatch):
+    monkeypatch.setattr("django_pgqueue.backend.MAX_VALIDATED_TASKS", 2)
     made = [tasks.add.using(priority=priority) for priority in range(5)]
 
     for task in made + made[::-1]:
@@ -318,7 +318,7 @@ def test_a_job_is_a_row_that_plain_sql_can_read(db):
     assert progress == ("pending", 0, 0, None, None, None, None, None, None)
 
 
-def test_the_moments_of_a_job_are_those_of_the_clock_not_of_the_transaction(db):
+def test_timestamps_use_the_clock_not_the_transaction_start(db):
     result = tasks.add.enqueue(1, 2)
 
     [(created, available, began)] = here("SELECT created_at, available_at, now() FROM django_pgqueue_job")
@@ -347,7 +347,7 @@ EXACT = ["", "🐟 עברית \u202e \x01\x7f", "\\u0000 \\", 0, -1, 2**63, -(2*
 
 
 @pytest.mark.parametrize("value", EXACT, ids=lambda value: f"{value!r:.20}")
-def test_arguments_and_results_come_back_as_they_went(db, value):
+def test_arguments_and_results_round_trip(db, value):
     result = tasks.take_anything.enqueue(value, [value], key={"deeper": value})
 
     [ran] = run_jobs()
@@ -367,7 +367,7 @@ def test_jsonb_keeps_numbers_as_decimals_and_members_in_its_own_order(db):
     assert type(ran.return_value["a"]) is int
 
 
-def test_the_secret_key_plays_no_part(db, settings):
+def test_secret_key_is_not_used(db, settings):
     tasks.add.enqueue(1, 2)
     settings.SECRET_KEY = "rotated"
 
@@ -391,14 +391,14 @@ def test_the_result_of_a_new_job_is_ready(db):
 
 @pytest.fixture
 def enqueued():
-    """What task_enqueued has told: senders and results."""
-    told = []
+    """The senders and results of task_enqueued."""
+    received = []
 
     def receiver(sender, task_result, **kwargs):
-        told.append((sender, task_result))
+        received.append((sender, task_result))
 
     task_enqueued.connect(receiver)
-    yield told
+    yield received
     task_enqueued.disconnect(receiver)
 
 
@@ -408,17 +408,17 @@ def test_an_enqueue_is_signalled_once_with_its_result(db, enqueued):
     assert enqueued == [(PgQueueBackend, result)]
 
 
-@pytest.mark.parametrize(("level", "told"), [("DEBUG", 1), ("INFO", 0)])
-def test_without_other_receivers_an_enqueue_is_told_to_a_log_that_wants_to_hear_of_it(db, caplog, level, told):
+@pytest.mark.parametrize(("level", "received"), [("DEBUG", 1), ("INFO", 0)])
+def test_enqueue_is_logged_without_other_receivers(db, caplog, level, received):
     framework = BaseTaskBackend.__module__.partition(".backends")[0]
     with caplog.at_level(level, framework):
         result = tasks.add.enqueue(1, 2)
 
-    assert len(caplog.records) == told
+    assert len(caplog.records) == received
     assert all(result.id in record.getMessage() for record in caplog.records)
 
 
-def test_a_receiver_in_the_place_of_the_frameworks_own_is_told(db, enqueued, monkeypatch):
+def test_receiver_that_replaces_the_default_one_is_called(db, enqueued, monkeypatch):
     monkeypatch.setattr(task_enqueued, "receivers", task_enqueued.receivers[-1:])
     monkeypatch.setattr(task_enqueued, "sender_receivers_cache", {})
 
@@ -445,7 +445,7 @@ def test_enqueueing_many_sends_no_signal(db, enqueued):
 # ---- delays and priorities
 
 
-def test_a_job_waits_for_its_moment(db):
+def test_job_waits_until_run_after(db):
     result = tasks.add.using(run_after=timezone.now() + HOUR).enqueue(1, 2)
 
     early = run_jobs()
@@ -456,17 +456,17 @@ def test_a_job_waits_for_its_moment(db):
     assert [each.id for each in due] == [result.id]
 
 
-def test_the_moment_of_a_job_is_kept_exactly(db):
-    moment = datetime(2099, 12, 31, 23, 59, 59, 999999, tzinfo=UTC)
+def test_run_after_is_stored_exactly(db):
+    timestamp = datetime(2099, 12, 31, 23, 59, 59, 999999, tzinfo=UTC)
 
-    result = tasks.add.using(run_after=moment).enqueue(1, 2)
+    result = tasks.add.using(run_after=timestamp).enqueue(1, 2)
 
-    assert row(result.id, "available_at") == (moment,)
-    assert tasks.add.get_result(result.id).task.run_after == moment
+    assert row(result.id, "available_at") == (timestamp,)
+    assert tasks.add.get_result(result.id).task.run_after == timestamp
 
 
 @pytest.mark.parametrize("past", [timedelta(days=1), timedelta(days=365 * 500)], ids=["a day", "500 years"])
-def test_a_moment_in_the_past_is_now(db, past):
+def test_run_after_in_the_past_means_now(db, past):
     result = tasks.add.using(run_after=timezone.now() - past).enqueue(1, 2)
     many = tasks.add.using(run_after=timezone.now() - past).enqueue_many([[1, 2]])
     since = here("SELECT now()")[0][0]
@@ -476,7 +476,7 @@ def test_a_moment_in_the_past_is_now(db, past):
 
 
 @pytest.mark.parametrize("time_zone", ["Pacific/Kiritimati", "Etc/GMT+12"])
-def test_the_last_moment_can_be_read_again_in_every_time_zone(admin, settings, time_zone):
+def test_latest_run_after_is_readable_in_every_time_zone(admin, settings, time_zone):
     settings.TIME_ZONE = time_zone
 
     result = tasks.add.using(run_after=MAX_DATETIME).enqueue(1, 2)
@@ -486,7 +486,7 @@ def test_the_last_moment_can_be_read_again_in_every_time_zone(admin, settings, t
     assert admin.get(f"/admin/django_pgqueue/job/{result.id}/change/").status_code == 200
 
 
-def test_a_later_moment_that_was_written_by_hand_does_not_break_the_admin(admin, settings):
+def test_out_of_range_timestamp_does_not_break_the_admin(admin, settings):
     settings.TIME_ZONE = "Europe/Berlin"
     job_id = enqueue()
     here("UPDATE django_pgqueue_job SET available_at = '9999-12-31 23:59:59+00'")
@@ -516,7 +516,7 @@ def naive_times(request, settings):
     settings.TIME_ZONE = request.param
 
 
-def test_without_time_zones_a_naive_moment_is_local_time(db, naive_times):
+def test_naive_run_after_is_local_time_without_use_tz(db, naive_times):
     due = tasks.echo.using(run_after=datetime.now() - HOUR).enqueue("due")
     waiting = tasks.echo.using(run_after=datetime.now() + HOUR).enqueue("waiting")
 
@@ -529,30 +529,30 @@ def test_without_time_zones_a_naive_moment_is_local_time(db, naive_times):
     ) == [(60,)]
 
 
-def test_without_time_zones_an_aware_moment_is_still_that_moment(db, naive_times):
+def test_aware_run_after_is_preserved_without_use_tz(db, naive_times):
     due = tasks.echo.using(run_after=datetime.now(UTC) - HOUR).enqueue("due")
     tasks.echo.using(run_after=datetime.now(UTC) + HOUR).enqueue("waiting")
 
     assert [each.id for each in run_jobs()] == [due.id]
 
 
-def test_without_time_zones_the_moments_of_a_result_are_naive(db, naive_times):
-    told = []
-    tasks.ACTS["tell"] = lambda: told.append("ran")
+def test_result_timestamps_are_naive_without_use_tz(db, naive_times):
+    received = []
+    tasks.ACTS["tell"] = lambda: received.append("ran")
 
     new = tasks.act.enqueue("tell")
     [ran] = run_jobs()
 
-    moments = [new.enqueued_at, ran.enqueued_at, ran.started_at, ran.last_attempted_at, ran.finished_at]
-    assert told == ["ran"]
-    assert all(moment.tzinfo is None for moment in moments)
-    assert moments == sorted(moments)
-    assert abs(moments[0] - datetime.now()) < HOUR
+    timestamps = [new.enqueued_at, ran.enqueued_at, ran.started_at, ran.last_attempted_at, ran.finished_at]
+    assert received == ["ran"]
+    assert all(timestamp.tzinfo is None for timestamp in timestamps)
+    assert timestamps == sorted(timestamps)
+    assert abs(timestamps[0] - datetime.now()) < HOUR
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
-def test_the_moment_of_an_enqueue_is_the_row_s_own(db, settings, use_tz):
-    """To the microsecond, whatever time zone the caller has activated."""
+def test_enqueued_at_matches_the_row(db, settings, use_tz):
+    """To the microsecond, in any active time zone."""
     settings.USE_TZ = use_tz
     settings.TIME_ZONE = "America/Bogota"
 
@@ -562,7 +562,7 @@ def test_the_moment_of_an_enqueue_is_the_row_s_own(db, settings, use_tz):
             assert new.enqueued_at == tasks.echo.get_result(new.id).enqueued_at
 
 
-# ---- many at once
+# ---- bulk
 
 
 def test_many_jobs_have_their_ids_in_the_order_of_their_calls(db):
@@ -598,10 +598,10 @@ def test_many_jobs_with_large_arguments_go_in_several_statements(db, monkeypatch
 
 
 def test_many_jobs_have_the_tasks_settings(db):
-    moment = timezone.now() + HOUR
+    timestamp = timezone.now() + HOUR
 
-    [many] = tasks.send_receipt.using(run_after=moment).enqueue_many([[1]])
-    one = tasks.send_receipt.using(run_after=moment).enqueue(1).id
+    [many] = tasks.send_receipt.using(run_after=timestamp).enqueue_many([[1]])
+    one = tasks.send_receipt.using(run_after=timestamp).enqueue(1).id
 
     columns = [field.name for field in Job._meta.fields if field.name not in ("id", "created_at")]
     assert row(many, *columns) == row(one, *columns)
@@ -614,7 +614,7 @@ def test_many_jobs_without_a_delay_have_none(db):
     assert tasks.add.get_result(job_id).task.run_after is None
 
 
-def test_no_calls_are_no_jobs(db, django_assert_num_queries):
+def test_empty_batch_creates_no_jobs(db, django_assert_num_queries):
     with django_assert_num_queries(0):
         assert tasks.add.enqueue_many([]) == []
         assert tasks.add.enqueue_many(iter(())) == []
@@ -631,12 +631,12 @@ def test_a_call_is_a_list_a_tuple_or_a_dictionary(db, call):
 @pytest.mark.parametrize(
     ("call", "error", "complaint"),
     [
-        ([1], TypeError, r"^Call 1: add\(\) cannot be called like this"),
-        ([1, "\x00"], ValueError, r"^Call 1: Argument 'b' of add\(\) holds a NUL"),
-        ({"a": 1, "b": {1}}, TypeError, r"^Call 1: Argument 'b' of add\(\) holds a set"),
+        ([1], TypeError, r"^Call 1: add\(\) cannot be called with these arguments"),
+        ([1, "\x00"], ValueError, r"^Call 1: Argument 'b' of add\(\) contains a NUL"),
+        ({"a": 1, "b": {1}}, TypeError, r"^Call 1: Argument 'b' of add\(\) contains a set"),
     ],
 )
-def test_one_call_that_is_refused_refuses_them_all(db, call, error, complaint):
+def test_one_invalid_call_rejects_the_batch(db, call, error, complaint):
     with pytest.raises(error, match=complaint):
         tasks.add.enqueue_many([[1, 2], call, [3, 4]])
 
@@ -644,18 +644,18 @@ def test_one_call_that_is_refused_refuses_them_all(db, call, error, complaint):
 
 
 class Unreadable(dict):
-    """Its members cannot be read, for a reason whose class wants more than a text."""
+    """Reading its items raises an exception whose constructor needs more than a message."""
 
     def items(self):
         raise UnicodeDecodeError("utf-8", b"\xff", 0, 1, "unreadable")
 
 
-def test_a_refusal_is_reported_whatever_its_class(db):
+def test_rejection_is_reported_for_any_exception_class(db):
     with pytest.raises(ValueError, match=r"^Call 0: .*unreadable"):
         tasks.echo.enqueue_many([[Unreadable(a=1)]])
 
 
-def test_calls_that_break_off_leave_no_jobs(db):
+def test_failing_iterable_leaves_no_jobs(db):
     def calls():
         yield [1, 2]
         raise Change
@@ -710,7 +710,7 @@ def test_many_jobs_are_inserted_all_or_none_even_in_several_statements():
 
 
 @committing
-def test_a_transaction_rings_once_for_each_queue_with_its_name_alone():
+def test_transaction_notifies_once_per_queue_with_only_its_name():
     with second_connection() as listener:
         sql(listener, f"LISTEN {CHANNEL}")
         fall_asleep(listener)

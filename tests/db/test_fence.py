@@ -65,7 +65,7 @@ def test_an_old_claim_does_not_finalize_the_new_job(name, count):
 
     assert Job.objects.settle(stale).lost == stale
     assert len(Job.objects.settle([*map(OUTCOMES[name], new)]).finalized) == count
-    assert Job.objects.settle(stale).lost == stale  # it is not mistaken for a commit whose answer was lost
+    assert Job.objects.settle(stale).lost == stale  # it is not mistaken for a commit whose response was lost
 
 
 def test_an_old_claim_does_not_renew_the_new_job():

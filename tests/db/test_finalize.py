@@ -1,4 +1,4 @@
-"""How claims end: every kind of ending, what is lost, busy or written already, and what the database refuses."""
+"""Finalizing claims: each kind of outcome, and outcomes that are lost, busy, already written or refused."""
 
 import json
 import random
@@ -21,7 +21,7 @@ from django_pgqueue.core.outcomes import (
     Succeeded,
     get_class_path,
 )
-from django_pgqueue.db import finalize as settling
+from django_pgqueue.db import finalize as finalizing
 from django_pgqueue.db.finalize import (
     MAX_LAST_ERROR_CHARS,
     MAX_REFUNDS,
@@ -64,7 +64,7 @@ def a_claim(owner="worker", **changes):
 
 
 def snapshot(job_id):
-    """Everything that a row says, and its attempts."""
+    """Return all columns of a job, and its attempts."""
     return (*here("SELECT job.* FROM django_pgqueue_job AS job WHERE id = %s", [job_id]), *attempts_of(job_id))
 
 
@@ -72,12 +72,12 @@ def attempts_of(job_id):
     return here("SELECT a.* FROM django_pgqueue_jobattempt AS a WHERE job_id = %s ORDER BY id", [job_id])
 
 
-def settle_as_a_worker(session, outcomes):
-    """A worker's round: all at once, and carefully after an error."""
-    return _settle_at_once_or_carefully(session.connection, outcomes, session.transaction)
+def finalize_as_a_worker(session, outcomes):
+    """Finalize as a worker does: in one batch, then with error isolation if that fails."""
+    return _finalize_with_fallback(session.connection, outcomes, session.transaction)
 
 
-def _settle_at_once_or_carefully(connection, outcomes, transaction):
+def _finalize_with_fallback(connection, outcomes, transaction):
     try:
         with transaction():
             return finalize(connection, outcomes)
@@ -86,7 +86,9 @@ def _settle_at_once_or_carefully(connection, outcomes, transaction):
 
 
 class ServerBound:
-    """The test's connection, with parameters bound by the server as a worker's are, not by the client as Django's."""
+    """
+    The test's connection with server-side parameter binding, as workers use, instead of Django's client-side binding.
+    """
 
     def __init__(self, connection):
         self.connection = connection
@@ -96,24 +98,24 @@ class ServerBound:
 
 
 @pytest.fixture(params=["manager", "worker"])
-def settle_somehow(request, db):
-    """``settle`` as the manager's callers and as workers meet it, in the transaction of the test."""
+def any_finalize(request, db):
+    """Finalize through the manager or as a worker does, in the test's transaction."""
     if request.param == "manager":
         return Job.objects.settle
     raw = connections["default"].connection
-    return lambda outcomes: _settle_at_once_or_carefully(ServerBound(raw), outcomes, raw.transaction)
+    return lambda outcomes: _finalize_with_fallback(ServerBound(raw), outcomes, raw.transaction)
 
 
-# ---- every kind of ending
+# ---- each kind of outcome
 
 
-def test_a_success_ends_the_job(settle_somehow):
+def test_a_success_ends_the_job(any_finalize):
     claim = a_claim()
 
-    settlement = settle_somehow([Succeeded(claim)])
+    result = any_finalize([Succeeded(claim)])
 
-    assert settlement.finalized == [Succeeded(claim)]
-    assert (settlement.busy, settlement.lost, settlement.refused) == ([], [], [])
+    assert result.finalized == [Succeeded(claim)]
+    assert (result.busy, result.lost, result.refused) == ([], [], [])
     job = Job.objects.get(pk=claim.job_id)
     assert (job.status, job.claim_version, job.attempts, job.lease_until) == ("done", 1, 1, None)
     assert job.claimed_at <= job.finished_at
@@ -122,25 +124,25 @@ def test_a_success_ends_the_job(settle_somehow):
 
 
 @pytest.mark.parametrize("value", [0, "", "ü\u2028'\"\\{},NULL", [], {"a": [None, True, 1.5]}, 10**400, None])
-def test_a_result_comes_back_as_it_was(settle_somehow, value):
-    """Any JSON text, the text ``null`` included."""
+def test_result_round_trips(any_finalize, value):
+    """Any JSON document, including ``null``."""
     claim = a_claim()
 
-    settlement = settle_somehow([Succeeded(claim, json.dumps(value))])
+    result = any_finalize([Succeeded(claim, json.dumps(value))])
 
-    assert settlement.finalized == [Succeeded(claim, json.dumps(value))]
+    assert result.finalized == [Succeeded(claim, json.dumps(value))]
     [(stored,)] = here("SELECT return_value::text FROM django_pgqueue_job")
     assert json.loads(stored) == value
 
 
-def test_a_retry_puts_the_job_back_after_its_delay_and_records_the_attempt(settle_somehow):
-    """The same column that delays a scheduled job; message and traceback are kept."""
+def test_a_retry_puts_the_job_back_after_its_delay_and_records_the_attempt(any_finalize):
+    """The delay uses the same column as a scheduled job. The message and traceback are stored."""
     claim = a_claim("host:7")
     began = timezone.now()
 
-    settlement = settle_somehow([Retried(claim, 600, ERROR)])
+    result = any_finalize([Retried(claim, 600, ERROR)])
 
-    assert settlement.finalized == [Retried(claim, 600, ERROR)]
+    assert result.finalized == [Retried(claim, 600, ERROR)]
     job = Job.objects.get(pk=claim.job_id)
     assert (job.status, job.attempts, job.claim_version, job.lease_until) == ("pending", 1, 1, None)
     assert (job.finished_at, job.last_error) == (None, "ValueError: no such order")
@@ -153,26 +155,26 @@ def test_a_retry_puts_the_job_back_after_its_delay_and_records_the_attempt(settl
     assert (attempt.started_at, attempt.started_at <= attempt.ended_at) == (job.claimed_at, True)
 
 
-def test_a_held_job_waits_for_a_person_and_can_run_afterwards(settle_somehow):
+def test_held_job_can_run_after_it_is_unheld(any_finalize):
     claim = a_claim(max_attempts=1)
 
-    settlement = settle_somehow([Held(claim, "Has it happened?")])
+    result = any_finalize([Held(claim, "Has it happened?")])
 
-    assert settlement.finalized == [Held(claim, "Has it happened?")]
+    assert result.finalized == [Held(claim, "Has it happened?")]
     assert row(claim.job_id, "status", "attempts", "last_error") == ("held", 0, "Has it happened?")
-    assert settle_somehow([Held(claim, "Has it happened?")]).finalized, "as after a lost answer"
+    assert any_finalize([Held(claim, "Has it happened?")]).finalized, "as after a lost answer"
     Job.objects.get(pk=claim.job_id).unhold()
     assert claim_one().id == claim.job_id
 
 
-def test_a_snooze_puts_the_job_back_after_its_delay_and_uses_no_attempt(settle_somehow):
-    """It is counted, not recorded; the claim version stays, as at every ending by its owner."""
+def test_a_snooze_puts_the_job_back_after_its_delay_and_uses_no_attempt(any_finalize):
+    """A snooze is counted but not recorded. The claim version is unchanged, as for the owner's other outcomes."""
     claim = a_claim(max_attempts=1)
     began = timezone.now()
 
-    settlement = settle_somehow([Snoozed(claim, 600)])
+    result = any_finalize([Snoozed(claim, 600)])
 
-    assert settlement.finalized == [Snoozed(claim, 600)]
+    assert result.finalized == [Snoozed(claim, 600)]
     job = Job.objects.get(pk=claim.job_id)
     assert (job.status, job.attempts, job.snoozes, job.claim_version) == ("pending", 0, 1, 1)
     assert (job.lease_until, job.finished_at, job.last_error) == (None, None, None)
@@ -180,12 +182,12 @@ def test_a_snooze_puts_the_job_back_after_its_delay_and_uses_no_attempt(settle_s
     assert attempts_of(claim.job_id) == []
 
 
-def test_a_failure_is_a_dead_letter_whatever_attempts_are_left(settle_somehow):
+def test_failure_is_a_dead_letter_even_with_attempts_left(any_finalize):
     claim = a_claim("host:7", max_attempts=9)
 
-    settlement = settle_somehow([Failed(claim, ERROR)])
+    result = any_finalize([Failed(claim, ERROR)])
 
-    assert settlement.finalized == [Failed(claim, ERROR)]
+    assert result.finalized == [Failed(claim, ERROR)]
     job = Job.objects.get(pk=claim.job_id)
     assert (job.status, job.attempts, job.claim_version, job.lease_until) == ("failed", 1, 1, None)
     assert (job.claimed_at <= job.finished_at, job.last_error) == (True, "ValueError: no such order")
@@ -196,13 +198,13 @@ def test_a_failure_is_a_dead_letter_whatever_attempts_are_left(settle_somehow):
     assert (attempt.traceback, attempt.fingerprint) == (ERROR.traceback, ERROR.fingerprint)
 
 
-def test_a_release_refunds_the_attempt_and_leaves_no_trace_but_the_version(settle_somehow):
-    """What never started goes back as it came, and the old claim is void."""
+def test_a_release_refunds_the_attempt_and_leaves_no_trace_but_the_version(any_finalize):
+    """A job that never started is restored, and the old claim is invalid."""
     claim = a_claim()
 
-    settlement = settle_somehow([Released(claim)])
+    result = any_finalize([Released(claim)])
 
-    assert settlement.finalized == [Released(claim)]
+    assert result.finalized == [Released(claim)]
     job = Job.objects.get(pk=claim.job_id)
     assert (job.status, job.attempts, job.claim_version, job.lease_until) == ("pending", 0, 2, None)
     assert (job.started_at, job.finished_at, job.last_error) == (None, None, None)
@@ -210,46 +212,46 @@ def test_a_release_refunds_the_attempt_and_leaves_no_trace_but_the_version(settl
     assert claim_one().claim_version == 3
 
 
-def test_a_release_may_ask_for_a_pause(settle_somehow):
-    """A task that this worker does not know, perhaps another does."""
+def test_release_can_delay_the_job(any_finalize):
+    """For a task that this worker does not know but another might."""
     claim = a_claim()
 
-    settle_somehow([Released(claim, delay_seconds=600)])
+    any_finalize([Released(claim, delay_seconds=600)])
 
     assert Job.objects.claim("worker") == []
     assert timedelta(seconds=590) < row(claim.job_id, "available_at")[0] - timezone.now() < timedelta(seconds=600)
 
 
-def test_a_release_may_say_why_the_job_waits_and_otherwise_leaves_what_was_said_before(settle_somehow):
+def test_release_sets_last_error_only_if_it_has_a_reason(any_finalize):
     claims = [a_claim() for _ in range(4)]
     Job.objects.update(last_error="before")
     reasons = ["", "not deployed here", "renamed", ""]
 
-    settlement = settle_somehow([Released(claim, 30.0, reason=why) for claim, why in zip(claims, reasons, strict=True)])
+    result = any_finalize([Released(claim, 30.0, reason=why) for claim, why in zip(claims, reasons, strict=True)])
 
-    assert len(settlement.finalized) == 4
-    said = [row(claim.job_id, "last_error")[0] for claim in claims]
-    assert said == ["before", "not deployed here", "renamed", "before"]
+    assert len(result.finalized) == 4
+    last_errors = [row(claim.job_id, "last_error")[0] for claim in claims]
+    assert last_errors == ["before", "not deployed here", "renamed", "before"]
     assert not JobAttempt.objects.exists()
 
 
-def test_a_released_job_goes_behind_those_that_have_waited_meanwhile(settle_somehow):
-    """Behind what has waited meanwhile, not at the head again."""
+def test_a_released_job_goes_behind_those_that_have_waited_meanwhile(any_finalize):
+    """It does not return to the front of the queue."""
     claim = a_claim()
     other = enqueue()
 
-    settle_somehow([Released(claim)])
+    any_finalize([Released(claim)])
 
     assert claim_one().id == other
 
 
-def test_an_interruption_is_recorded_and_refunded(settle_somehow):
-    """A worker that stops takes no attempt from the job that it interrupts."""
+def test_an_interruption_is_recorded_and_refunded(any_finalize):
+    """A worker that shuts down does not use up an attempt of the job that it interrupts."""
     claim = a_claim("host:7", max_attempts=1)
 
-    settlement = settle_somehow([Released(claim, started=True)])
+    result = any_finalize([Released(claim, started=True)])
 
-    assert settlement.finalized == [Released(claim, started=True)]
+    assert result.finalized == [Released(claim, started=True)]
     job = Job.objects.get(pk=claim.job_id)
     assert (job.status, job.attempts, job.claim_version, job.lease_until) == ("pending", 0, 2, None)
     assert (job.started_at, job.finished_at, job.last_error) == (job.claimed_at, None, Interrupted.text)
@@ -273,7 +275,7 @@ def test_a_job_that_retries_at_once_waits_behind_what_is_available():
 
 @pytest.mark.django_db
 def test_interruptions_are_refunded_up_to_a_limit_then_count_and_at_last_fail_the_job():
-    """A job that outlasts every grace period comes to an end, too."""
+    """A job that outlasts every grace period eventually fails."""
     job_id = enqueue(max_attempts=3)
 
     seen = []
@@ -303,17 +305,17 @@ def test_a_requeue_renews_the_refunds_and_a_release_does_not():
 
 
 @pytest.mark.django_db
-def test_an_interruption_that_fails_the_job_is_settled_as_a_failure_also_when_it_is_written_again():
-    """A COMMIT may have got no answer."""
+def test_interruption_that_fails_the_job_is_reported_as_a_failure_when_repeated():
+    """The response to a COMMIT may have been lost."""
     enqueue(max_attempts=1)
     for _ in range(MAX_REFUNDS):
         Job.objects.settle([Released(claim_of(claim_one()), started=True)])
     claim = claim_of(claim_one())
 
-    settlements = [Job.objects.settle([Released(claim, started=True)]) for _ in range(2)]
+    results = [Job.objects.settle([Released(claim, started=True)]) for _ in range(2)]
 
     failed = Failed(claim, ErrorRecord.plain(Interrupted, Interrupted.text))
-    assert [settlement.finalized for settlement in settlements] == [[failed], [failed]]
+    assert [result.finalized for result in results] == [[failed], [failed]]
 
 
 @pytest.mark.django_db
@@ -328,9 +330,9 @@ def test_refunds_are_counted_for_each_job_alone():
     Job.objects.filter(pk=worn).unhold()
     claims = claim_jobs(2)
 
-    settlement = Job.objects.settle([Released(claim, started=True) for claim in claims])
+    result = Job.objects.settle([Released(claim, started=True) for claim in claims])
 
-    assert {outcome.claim for outcome in settlement.finalized} == set(claims)
+    assert {outcome.claim for outcome in result.finalized} == set(claims)
     assert row(worn, "status", "attempts") == ("failed", 1)
     assert row(fresh, "status", "attempts") == ("pending", 0)
     assert JobAttempt.objects.filter(job=fresh).latest("id").counted is False
@@ -351,9 +353,9 @@ def test_a_refund_after_a_counted_attempt_keeps_the_count_and_the_first_start():
 
 @pytest.mark.django_db
 def test_the_claim_version_only_rises():
-    """At claim, release, recovery and requeue; never down, and never twice the same for two claims."""
+    """On claim, release, recovery and requeue. Two claims never have the same version."""
     job_id = enqueue(max_attempts=100)
-    endings = [
+    outcome_kinds = [
         lambda claim: Job.objects.settle([Retried(claim, 0, ERROR)]),
         lambda claim: Job.objects.release([claim]),
         lambda claim: Job.objects.settle([Released(claim, started=True)]),
@@ -364,7 +366,7 @@ def test_the_claim_version_only_rises():
     ]
     versions, claimed_at = [], []
 
-    for end in endings * 2:
+    for end in outcome_kinds * 2:
         claim = claim_of(claim_one())
         claimed_at.append(claim.version)
         versions.append(claim.version)
@@ -377,7 +379,7 @@ def test_the_claim_version_only_rises():
 
 
 @pytest.mark.django_db
-def test_a_long_error_is_cut_in_the_job_and_kept_in_the_attempt():
+def test_long_error_is_truncated_in_the_job_and_kept_in_the_attempt():
     claim = a_claim()
     error = ErrorRecord("a.B", "m" * 1_900, "t" * 60_000, "f")
 
@@ -388,7 +390,7 @@ def test_a_long_error_is_cut_in_the_job_and_kept_in_the_attempt():
     assert (len(attempt.message), len(attempt.traceback)) == (1_900, 60_000)
 
 
-# ---- many at once
+# ---- batches
 
 
 def every_kind(claim):
@@ -409,7 +411,7 @@ of_every_kind = pytest.mark.parametrize("kind", range(len(KINDS)), ids=KINDS)
 
 
 def outcomes_of_all_kinds(claims):
-    """A different ending with different values for each claim, in no order."""
+    """Return a different outcome with different values for each claim, shuffled."""
     outcomes = []
     for n, claim in enumerate(claims):
         error = ErrorRecord(f"class {n}", f"message {n}", f"traceback {n}", f"finger {n}")
@@ -430,16 +432,16 @@ def outcomes_of_all_kinds(claims):
 
 
 @pytest.mark.parametrize("count", [0, 1, 50, 200, 201, 1000])
-def test_each_of_many_jobs_gets_its_own_ending(settle_somehow, count):
-    """Values travel beside their ids, in slices, and none is mixed up."""
+def test_each_job_in_a_batch_gets_its_own_outcome(any_finalize, count):
+    """Values are passed in parallel arrays, in several batches, and none is mixed up."""
     enqueue_jobs(count)
     claims = claim_jobs(count)
     began = timezone.now()
 
-    settlement = settle_somehow(outcomes_of_all_kinds(claims))
+    result = any_finalize(outcomes_of_all_kinds(claims))
 
-    assert {outcome.claim for outcome in settlement.finalized} == set(claims)
-    assert (len(settlement.finalized), settlement.busy, settlement.lost) == (count, [], [])
+    assert {outcome.claim for outcome in result.finalized} == set(claims)
+    assert (len(result.finalized), result.busy, result.lost) == (count, [], [])
     jobs, attempts = Job.objects.in_bulk(), {attempt.job_id: attempt for attempt in JobAttempt.objects.all()}
     for n, claim in enumerate(claims):
         job, attempt = jobs[claim.job_id], attempts.get(claim.job_id)
@@ -459,15 +461,15 @@ def test_each_of_many_jobs_gets_its_own_ending(settle_somehow, count):
 
 
 @pytest.mark.django_db
-@pytest.mark.parametrize("count", [1, settling.SLICE + 1])
+@pytest.mark.parametrize("count", [1, finalizing.BATCH_ROWS + 1])
 @of_every_kind
-def test_many_endings_of_one_kind_are_all_written(kind, count):
+def test_many_outcomes_of_one_kind_are_all_written(kind, count):
     enqueue_jobs(count)
     claims = claim_jobs(count)
 
-    settlement = Job.objects.settle([every_kind(claim)[kind] for claim in claims])
+    result = Job.objects.settle([every_kind(claim)[kind] for claim in claims])
 
-    assert len(settlement.finalized) == count
+    assert len(result.finalized) == count
     status = {"plain": "done", "result": "done", "fail": "failed", "hold": "held"}.get(KINDS[kind], "pending")
     assert Job.objects.filter(status=status).count() == count
     assert JobAttempt.objects.count() == (count if KINDS[kind] in ("retry", "fail", "interrupt") else 0)
@@ -478,7 +480,7 @@ def test_many_endings_of_one_kind_are_all_written(kind, count):
 # ---- lost
 
 
-def test_a_stale_completion_changes_no_row(settle_somehow):
+def test_a_stale_completion_changes_no_row(any_finalize):
     """A stalls past its lease, B claims; A's completion changes nothing, B's one row."""
     a = a_claim("A")
     expire_lease(a.job_id)
@@ -488,13 +490,13 @@ def test_a_stale_completion_changes_no_row(settle_somehow):
     before = snapshot(b.job_id)
 
     for stale in every_kind(a):
-        settlement = settle_somehow([stale])
-        assert (settlement.finalized, settlement.busy, settlement.lost) == ([], [], [stale])
+        result = any_finalize([stale])
+        assert (result.finalized, result.busy, result.lost) == ([], [], [stale])
     assert snapshot(b.job_id) == before
 
-    settlement = settle_somehow([Succeeded(b, "2")])
+    result = any_finalize([Succeeded(b, "2")])
 
-    assert (settlement.finalized, settlement.lost) == ([Succeeded(b, "2")], [])
+    assert (result.finalized, result.lost) == ([Succeeded(b, "2")], [])
     assert row(b.job_id, "status", "claimed_by", "return_value") == ("done", "B", 2)
 
 
@@ -514,8 +516,8 @@ LOSSES = {
 
 
 @pytest.mark.parametrize("how", LOSSES)
-def test_an_ending_of_a_lost_claim_writes_nothing_and_is_called_lost(settle_somehow, how):
-    """Zero rows mean that the claim was lost; the others of the batch are written."""
+def test_outcome_of_a_lost_claim_is_reported_as_lost(any_finalize, how):
+    """The rest of the batch is written."""
     enqueue_jobs(3)
     first, lost, last = claim_jobs(3)
     LOSSES[how](lost)
@@ -523,26 +525,26 @@ def test_an_ending_of_a_lost_claim_writes_nothing_and_is_called_lost(settle_some
 
     for kind, stale in enumerate(every_kind(lost)):
         around = [Succeeded(first), Succeeded(last)] if kind == len(KINDS) - 1 else []
-        settlement = settle_somehow([*around[:1], stale, *around[1:]])
-        assert (settlement.finalized, settlement.busy, settlement.lost) == (around, [], [stale])
+        result = any_finalize([*around[:1], stale, *around[1:]])
+        assert (result.finalized, result.busy, result.lost) == (around, [], [stale])
 
     assert snapshot(lost.job_id) == before
     assert row(first.job_id, "status") == row(last.job_id, "status") == ("done",)
 
 
 @pytest.mark.django_db
-def test_a_claim_that_never_was_is_lost():
+def test_nonexistent_claim_is_lost():
     job_id = enqueue()
 
-    settlement = Job.objects.settle([Succeeded(Claim(job_id, 0)), Failed(Claim(2**62, 1), ERROR)])
+    result = Job.objects.settle([Succeeded(Claim(job_id, 0)), Failed(Claim(2**62, 1), ERROR)])
 
-    assert (settlement.finalized, len(settlement.lost)) == ([], 2)
+    assert (result.finalized, len(result.lost)) == ([], 2)
     assert row(job_id, "status") == ("pending",)
 
 
 @pytest.mark.parametrize("with_values", [False, True])
-def test_an_old_and_a_new_claim_of_one_job_are_told_apart_in_one_batch(settle_somehow, with_values):
-    """A worker that stalled may hold both; the old ending is lost, the new one written with its value."""
+def test_an_old_and_a_new_claim_of_one_job_are_told_apart_in_one_batch(any_finalize, with_values):
+    """A stalled worker may hold both. The old outcome is lost, and the new one is written with its own value."""
     old = a_claim("A")
     expire_lease(old.job_id)
     Job.objects.recover()
@@ -552,35 +554,35 @@ def test_an_old_and_a_new_claim_of_one_job_are_told_apart_in_one_batch(settle_so
     stale = Succeeded(old, '"old"' if with_values else None)
     fresh = Succeeded(new, '"new"' if with_values else None)
 
-    settlement = settle_somehow([stale, Succeeded(other), fresh])
+    result = any_finalize([stale, Succeeded(other), fresh])
 
-    assert settlement.lost == [stale]
-    assert sorted(settlement.finalized, key=lambda outcome: outcome.claim) == [fresh, Succeeded(other)]
+    assert result.lost == [stale]
+    assert sorted(result.finalized, key=lambda outcome: outcome.claim) == [fresh, Succeeded(other)]
     assert row(new.job_id, "status", "return_value") == ("done", "new" if with_values else None)
 
 
-def test_of_two_endings_of_one_claim_the_first_is_written(settle_somehow):
+def test_first_of_two_outcomes_for_one_claim_is_written(any_finalize):
     claim = a_claim()
 
-    settlement = settle_somehow([Failed(claim, ERROR), Succeeded(claim, "1")])
+    result = any_finalize([Failed(claim, ERROR), Succeeded(claim, "1")])
 
-    assert (settlement.finalized, settlement.lost) == ([Failed(claim, ERROR)], [Succeeded(claim, "1")])
+    assert (result.finalized, result.lost) == ([Failed(claim, ERROR)], [Succeeded(claim, "1")])
     assert row(claim.job_id, "status", "return_value") == ("failed", None)
 
 
-# ---- written already
+# ---- already written
 
 
 @pytest.mark.parametrize("make", [Succeeded, lambda c: Succeeded(c, "5")])
-def test_a_success_that_is_settled_again_is_settled(settle_somehow, make):
-    """Its first COMMIT may have lost its answer."""
+def test_repeated_success_is_finalized(any_finalize, make):
+    """The response to its first COMMIT may have been lost."""
     claim = a_claim()
-    settle_somehow([make(claim)])
+    any_finalize([make(claim)])
     before = snapshot(claim.job_id)
 
-    settlement = settle_somehow([make(claim)])
+    result = any_finalize([make(claim)])
 
-    assert (settlement.finalized, settlement.busy, settlement.lost) == ([make(claim)], [], [])
+    assert (result.finalized, result.busy, result.lost) == ([make(claim)], [], [])
     assert snapshot(claim.job_id) == before
 
 
@@ -589,14 +591,14 @@ def test_a_success_that_is_settled_again_is_settled(settle_somehow, make):
     [lambda c: Retried(c, 60, ERROR), lambda c: Failed(c, ERROR), lambda c: Snoozed(c, 60)],
     ids=["retry", "fail", "snooze"],
 )
-def test_an_ending_that_is_settled_again_is_settled_and_recorded_once(settle_somehow, make):
+def test_repeated_outcome_is_finalized_and_recorded_once(any_finalize, make):
     claim = a_claim()
-    settle_somehow([make(claim)])
+    any_finalize([make(claim)])
     before = snapshot(claim.job_id)
 
-    settlement = settle_somehow([make(claim)])
+    result = any_finalize([make(claim)])
 
-    assert (settlement.finalized, settlement.busy, settlement.lost) == ([make(claim)], [], [])
+    assert (result.finalized, result.busy, result.lost) == ([make(claim)], [], [])
     assert snapshot(claim.job_id) == before
     assert len(attempts_of(claim.job_id)) == (0 if isinstance(make(claim), Snoozed) else 1)
 
@@ -604,31 +606,31 @@ def test_an_ending_that_is_settled_again_is_settled_and_recorded_once(settle_som
 @pytest.mark.django_db
 @pytest.mark.parametrize("make", [lambda c: Retried(c, 0, ERROR), lambda c: Snoozed(c, 0)], ids=["retry", "snooze"])
 @pytest.mark.parametrize("set_aside", ["hold", "cancel"])
-def test_a_delay_stands_as_written_when_a_person_has_set_the_job_aside_since(make, set_aside):
+def test_repeated_retry_is_finalized_after_an_operator_action(make, set_aside):
     claim = a_claim()
     Job.objects.settle([make(claim)])
     assert getattr(Job.objects.all(), set_aside)().changed == 1
 
-    settlement = Job.objects.settle([make(claim)])
+    result = Job.objects.settle([make(claim)])
 
-    assert (settlement.finalized, settlement.lost) == ([make(claim)], [])
+    assert (result.finalized, result.lost) == ([make(claim)], [])
 
 
 @pytest.mark.django_db
 def test_an_outcome_is_lost_if_another_one_was_written_before():
-    """Only what was written as we wrote it is ours. Of "done", see `test_atomic`."""
+    """Only a row that matches the outcome counts as finalized. For "done", see `test_atomic`."""
     failed, retried = [a_claim() for _ in range(2)]
     Job.objects.settle([Failed(failed, ERROR), Retried(retried, 60, ERROR)])
     wrong = [Succeeded(failed), Succeeded(retried)]
 
-    settlement = Job.objects.settle(wrong)
+    result = Job.objects.settle(wrong)
 
-    assert (settlement.finalized, settlement.lost) == ([], wrong)
+    assert (result.finalized, result.lost) == ([], wrong)
 
 
 @two_connections
-def test_a_result_survives_the_loss_of_its_answer():
-    """COMMIT was sent and the connection closed before its answer; the job is done, and stays done."""
+def test_result_survives_a_lost_commit_response():
+    """The connection closed after COMMIT was sent. The job is done and stays done."""
     claim = a_claim()
     with worker_session() as lost, worker_session() as again:
         sql(lost.connection, "BEGIN")
@@ -637,12 +639,12 @@ def test_a_result_survives_the_loss_of_its_answer():
         lost.connection.pgconn.flush()
         lost.connection.pgconn.finish()
 
-        def settle_again():
-            settlement = settle_as_a_worker(again, [Succeeded(claim, "42")])
-            assert settlement.lost == []
-            return settlement.finalized
+        def finalize_again():
+            result = finalize_as_a_worker(again, [Succeeded(claim, "42")])
+            assert result.lost == []
+            return result.finalized
 
-        finalized = wait_until(settle_again)
+        finalized = wait_until(finalize_again)
 
     assert finalized == [Succeeded(claim, "42")]
     assert row(claim.job_id, "status", "return_value", "attempts") == ("done", 42, 1)
@@ -650,8 +652,8 @@ def test_a_result_survives_the_loss_of_its_answer():
 
 
 @two_connections
-def test_a_result_whose_commit_is_still_going_on_is_busy_and_then_settled():
-    """A plain look would see it running; only its lock tells that someone is at it."""
+def test_result_is_busy_during_its_commit_and_then_finalized():
+    """A plain read sees a running job. Only the row lock shows that it is being written."""
     claim = a_claim()
     slow = (
         "IF NEW.status = 'done' THEN"
@@ -671,10 +673,10 @@ def test_a_result_whose_commit_is_still_going_on_is_busy_and_then_settled():
         wait_for_waiter(pid_of(barrier))
         lost.pgconn.finish()
 
-        meanwhile = settle_as_a_worker(again, [Succeeded(claim)])
+        meanwhile = finalize_as_a_worker(again, [Succeeded(claim)])
         sql(barrier, "SELECT pg_advisory_unlock(99)")
         wait_until(lambda: row(claim.job_id, "status") == ("done",))
-        afterwards = settle_as_a_worker(again, [Succeeded(claim)])
+        afterwards = finalize_as_a_worker(again, [Succeeded(claim)])
 
     assert (meanwhile.finalized, meanwhile.busy, meanwhile.lost) == ([], [Succeeded(claim)], [])
     assert (afterwards.finalized, afterwards.busy, afterwards.lost) == ([Succeeded(claim)], [], [])
@@ -685,8 +687,8 @@ def test_a_result_whose_commit_is_still_going_on_is_busy_and_then_settled():
 
 @two_connections
 @pytest.mark.parametrize("lock", ["FOR UPDATE", "FOR NO KEY UPDATE", "FOR SHARE"])
-def test_a_locked_row_is_busy_and_the_others_are_settled(lock):
-    """An administrator's open transaction costs its own job a delay, and no other job anything."""
+def test_locked_row_is_busy_and_the_others_are_finalized(lock):
+    """An administrator's open transaction delays only the job that it has locked."""
     enqueue_jobs(5)
     claims = claim_jobs(5)
     outcomes = outcomes_of_all_kinds(claims)
@@ -694,9 +696,9 @@ def test_a_locked_row_is_busy_and_the_others_are_settled(lock):
         sql(admin, "BEGIN")
         sql(admin, f"SELECT 1 FROM django_pgqueue_job WHERE id = %s {lock}", [claims[2].job_id])
 
-        meanwhile = settle_as_a_worker(session, outcomes)
+        meanwhile = finalize_as_a_worker(session, outcomes)
         sql(admin, "COMMIT")
-        afterwards = settle_as_a_worker(session, meanwhile.busy)
+        afterwards = finalize_as_a_worker(session, meanwhile.busy)
 
     assert [outcome.claim for outcome in meanwhile.busy] == [claims[2]]
     assert {outcome.claim for outcome in meanwhile.finalized} == {*claims} - {claims[2]}
@@ -706,45 +708,45 @@ def test_a_locked_row_is_busy_and_the_others_are_settled(lock):
 
 @two_connections
 def test_a_row_that_is_locked_by_a_foreign_key_alone_is_not_busy():
-    """No ending changes a key."""
+    """No outcome changes a key."""
     claims = [a_claim() for _ in KINDS]
     with second_connection() as other, actor() as connection:
         sql(other, "BEGIN")
         sql(other, "SELECT 1 FROM django_pgqueue_job FOR KEY SHARE")
         sql(connection, "SET lock_timeout = '1ms'")
 
-        settlement = finalize(connection, [every_kind(claim)[n] for n, claim in enumerate(claims)])
+        result = finalize(connection, [every_kind(claim)[n] for n, claim in enumerate(claims)])
 
-    assert len(settlement.finalized) == len(KINDS)
+    assert len(result.finalized) == len(KINDS)
 
 
 @two_connections
 def test_a_lost_claim_is_lost_even_while_its_row_is_locked():
-    """What a committed version already says needs no lock."""
+    """The committed version shows this without a lock."""
     claim, other = a_claim(), a_claim()
     LOSSES["recovered"](claim)
     with second_connection() as admin, worker_session() as session:
         sql(admin, "BEGIN")
         sql(admin, "SELECT 1 FROM django_pgqueue_job FOR UPDATE")
 
-        settlement = settle_as_a_worker(session, [Succeeded(claim), Succeeded(other)])
+        result = finalize_as_a_worker(session, [Succeeded(claim), Succeeded(other)])
 
-    assert (settlement.finalized, settlement.busy, settlement.lost) == ([], [Succeeded(other)], [Succeeded(claim)])
+    assert (result.finalized, result.busy, result.lost) == ([], [Succeeded(other)], [Succeeded(claim)])
 
 
 @two_connections
-def test_the_manager_waits_for_a_held_row_as_any_update_would_and_reports_a_lock_timeout_as_busy():
-    """lock_timeout is the bounded variant, and it is the caller's to choose."""
+def test_manager_waits_for_a_locked_row_and_reports_a_lock_timeout_as_busy():
+    """The caller can bound the wait with lock_timeout."""
     claim, other = a_claim(), a_claim()
     with second_connection() as admin, transaction.atomic():
         sql(admin, "BEGIN")
         sql(admin, "SELECT 1 FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [claim.job_id])
         here("SET LOCAL lock_timeout = '1ms'")
 
-        settlement = Job.objects.settle([Succeeded(claim), Succeeded(other)])
+        result = Job.objects.settle([Succeeded(claim), Succeeded(other)])
 
         assert here("SELECT 1") == [(1,)]
-    assert (settlement.finalized, settlement.busy, settlement.lost) == ([Succeeded(other)], [Succeeded(claim)], [])
+    assert (result.finalized, result.busy, result.lost) == ([Succeeded(other)], [Succeeded(claim)], [])
     assert row(other.job_id, "status") == ("done",)
 
 
@@ -754,8 +756,8 @@ def test_the_manager_waits_for_a_held_row_as_any_update_would_and_reports_a_lock
 @two_connections
 @pytest.mark.parametrize("count", [3, 20, 1000])
 @of_every_kind
-def test_a_claim_lost_while_its_ending_waits_for_the_row_stays_untouched(kind, count):
-    """The fence is checked again under the row's lock, for arrays that are scanned or hashed."""
+def test_claim_lost_while_finalize_waits_is_not_written(kind, count):
+    """The fence is rechecked under the row lock, whether the array is searched or hashed."""
     enqueue_jobs(count)
     claims = claim_jobs(count)
     lost = claims[1]
@@ -766,20 +768,20 @@ def test_a_claim_lost_while_its_ending_waits_for_the_row_stays_untouched(kind, c
             "UPDATE django_pgqueue_job SET claim_version = claim_version + 1, claimed_by = 'B' WHERE id = %s",
             [lost.job_id],
         )
-        ending = InThread(lambda: finalize(connection, [every_kind(claim)[kind] for claim in claims]))
+        thread = InThread(lambda: finalize(connection, [every_kind(claim)[kind] for claim in claims]))
         wait_for_waiter(pid_of(thief))
         sql(thief, "COMMIT")
-        settlement = ending.result()
+        result = thread.result()
 
-    assert settlement.lost == [every_kind(lost)[kind]]
-    assert (len(settlement.finalized), settlement.busy) == (count - 1, [])
+    assert result.lost == [every_kind(lost)[kind]]
+    assert (len(result.finalized), result.busy) == (count - 1, [])
     assert row(lost.job_id, "status", "claim_version", "claimed_by") == ("running", 2, "B")
     assert attempts_of(lost.job_id) == []
 
 
 @two_connections
 @of_every_kind
-def test_a_job_cancelled_by_hand_without_a_new_version_is_not_brought_back(kind):
+def test_job_cancelled_by_sql_without_a_new_version_stays_cancelled(kind):
     """The status is part of the fence."""
     claim = a_claim()
     with actor() as admin, actor() as connection:
@@ -788,10 +790,10 @@ def test_a_job_cancelled_by_hand_without_a_new_version_is_not_brought_back(kind)
             admin,
             "UPDATE django_pgqueue_job SET status = 'cancelled', lease_until = NULL, finished_at = clock_timestamp()",
         )
-        ending = InThread(lambda: finalize(connection, [every_kind(claim)[kind]]))
+        thread = InThread(lambda: finalize(connection, [every_kind(claim)[kind]]))
         wait_for_waiter(pid_of(admin))
         sql(admin, "COMMIT")
-        ending.result()
+        thread.result()
 
     assert row(claim.job_id, "status", "claim_version") == ("cancelled", 1)
     assert attempts_of(claim.job_id) == []
@@ -799,31 +801,31 @@ def test_a_job_cancelled_by_hand_without_a_new_version_is_not_brought_back(kind)
 
 @two_connections
 @of_every_kind
-def test_a_renewal_that_an_ending_waits_for_is_no_loss(kind):
-    """The row has changed, the claim has not."""
+def test_concurrent_renewal_does_not_lose_the_claim(kind):
+    """The row has changed, but the claim has not."""
     claim = a_claim()
     with actor() as renewer, actor() as connection:
         sql(renewer, "BEGIN")
         sql(renewer, "UPDATE django_pgqueue_job SET lease_until = lease_until + interval '1 min'")
-        ending = InThread(lambda: finalize(connection, [every_kind(claim)[kind]]))
+        thread = InThread(lambda: finalize(connection, [every_kind(claim)[kind]]))
         wait_for_waiter(pid_of(renewer))
         sql(renewer, "COMMIT")
-        settlement = ending.result()
+        result = thread.result()
 
-    assert settlement.finalized == [every_kind(claim)[kind]]
+    assert result.finalized == [every_kind(claim)[kind]]
     assert len(attempts_of(claim.job_id)) == (1 if kind in (2, 3, 5) else 0)
     assert row(claim.job_id, "lease_until") == (None,)
 
 
 @two_connections
 @of_every_kind
-def test_a_claim_lost_after_the_snapshot_of_its_ending_stays_untouched(kind):
-    """Recovered and claimed again by another worker between the ending's snapshot and its first row."""
+def test_claim_lost_after_the_snapshot_is_not_written(kind):
+    """Another worker recovers and claims the job between the statement's snapshot and its first row."""
     enqueue_jobs(2)
     mine, lost = claim_jobs(2, "A")
     with pausing() as pause, actor() as connection:
         pause.stop(connection)
-        ending = InThread(lambda: finalize(connection, [every_kind(mine)[kind], every_kind(lost)[kind]]))
+        thread = InThread(lambda: finalize(connection, [every_kind(mine)[kind], every_kind(lost)[kind]]))
         pause.wait_for_arrival()
         expire_lease(lost.job_id)
         Job.objects.recover()
@@ -831,15 +833,15 @@ def test_a_claim_lost_after_the_snapshot_of_its_ending_stays_untouched(kind):
         claim_one("B")
         before = snapshot(lost.job_id)
         pause.go_on()
-        settlement = ending.result()
+        result = thread.result()
 
-    assert (settlement.finalized, settlement.lost) == ([every_kind(mine)[kind]], [every_kind(lost)[kind]])
+    assert (result.finalized, result.lost) == ([every_kind(mine)[kind]], [every_kind(lost)[kind]])
     assert snapshot(lost.job_id) == before
 
 
 @two_connections
-def test_a_settle_that_deadlocks_with_someone_gives_way_and_settles_the_others():
-    """The administrator holds job 2 and asks for job 1, which the round has; the round lets go."""
+def test_finalize_as_deadlock_victim_writes_the_other_outcomes():
+    """An administrator holds job 2 and requests job 1, which the worker holds. The worker rolls back."""
     enqueue_jobs(3)
     claims = claim_jobs(3)
     cancel = (
@@ -856,18 +858,18 @@ def test_a_settle_that_deadlocks_with_someone_gives_way_and_settles_the_others()
         sql(admin, "SET deadlock_timeout = '60s'")
         sql(admin, "BEGIN")
         sql(admin, cancel, [claims[1].job_id])
-        round_ = InThread(lambda: settle_as_a_worker(session, [Succeeded(claim) for claim in claims]))
-        wait_for_waiter(pid_of(gate))  # the round has job 1
+        thread = InThread(lambda: finalize_as_a_worker(session, [Succeeded(claim) for claim in claims]))
+        wait_for_waiter(pid_of(gate))  # the worker has locked job 1
         cancelling = InThread(lambda: sql(admin, cancel, [claims[0].job_id]))
         wait_for_waiter(worker_pid)
         sql(gate, "SELECT pg_advisory_unlock(99)")
         cancelling.result()
         sql(admin, "COMMIT")
-        settlement = round_.result()
+        result = thread.result()
 
-    finalized = {outcome.claim for outcome in settlement.finalized}
-    others = {outcome.claim for outcome in (*settlement.lost, *settlement.busy)}
-    # Job 1 is free between the round's rollback and the administrator's awakening: either may have it.
+    finalized = {outcome.claim for outcome in result.finalized}
+    others = {outcome.claim for outcome in (*result.lost, *result.busy)}
+    # After the worker's rollback, either the worker or the administrator may lock job 1 first.
     assert claims[2] in finalized and claims[1] in others and finalized | others == set(claims)
     assert row(claims[0].job_id, "status") == ("done" if claims[0] in finalized else "cancelled",)
     assert row(claims[1].job_id, "status") == ("cancelled",)
@@ -881,14 +883,14 @@ ERRCODES = [
     "23514",  # check violation
     "23505",  # unique violation
     "54000",  # program limit exceeded
-    "P0001",  # what RAISE gives by default
+    "P0001",  # the default of RAISE
     "P0004",  # ASSERT
     "21000",  # cardinality violation
     "27000",  # triggered data change violation
     "38000",  # an error in PL/Python
     "44000",  # WITH CHECK OPTION
     "45000",  # what other databases call unhandled user-defined exception
-    "U0001",  # a class that someone made up
+    "U0001",  # a custom class
 ]
 
 
@@ -898,21 +900,21 @@ def raises_for(job_id, errcode="P0001", only=""):
 
 
 @pytest.mark.parametrize("errcode", ERRCODES)
-def test_an_ending_that_the_database_refuses_fails_its_job_alone(settle_somehow, errcode):
-    """The batch is halved until the culprit is found; it becomes a dead letter, the others are written."""
+def test_refused_outcome_fails_only_its_job(any_finalize, errcode):
+    """The batch is bisected to find the job, which becomes a dead letter. The others are written."""
     enqueue_jobs(7)
     claims = claim_jobs(7)
     bad = Succeeded(claims[3])
     outcomes = [bad if n == 3 else every_kind(claim)[n] for n, claim in enumerate(claims)]
     with job_trigger(raises_for(bad.claim.job_id, errcode, only="NEW.status = 'done'")):
-        settlement = settle_somehow(outcomes)
+        result = any_finalize(outcomes)
 
     replacement = Failed(bad.claim, ErrorRecord.plain(UnstorableResult, REFUSED_TEXT))
-    assert [outcome for outcome, _ in settlement.refused] == [bad]
-    assert "not this one" in str(settlement.refused[0][1])
-    assert replacement in settlement.finalized
-    assert [o for o in settlement.finalized if o != replacement] == [o for o in outcomes if o != bad]
-    assert (settlement.busy, settlement.lost) == ([], [])
+    assert [outcome for outcome, _ in result.refused] == [bad]
+    assert "not this one" in str(result.refused[0][1])
+    assert replacement in result.finalized
+    assert [o for o in result.finalized if o != replacement] == [o for o in outcomes if o != bad]
+    assert (result.busy, result.lost) == ([], [])
     assert row(bad.claim.job_id, "status", "last_error") == ("failed", f"UnstorableResult: {REFUSED_TEXT}")
     assert Job.objects.filter(status="running").count() == 0
     assert JobAttempt.objects.get(job=bad.claim.job_id).error_class == get_class_path(UnstorableResult)
@@ -939,38 +941,38 @@ RAW = {
 
 
 @pytest.mark.parametrize("what", RAW)
-def test_a_value_that_cannot_be_stored_costs_its_own_job_only(settle_somehow, what):
-    """Whatever slipped through the checks before."""
+def test_unstorable_value_fails_only_its_job(any_finalize, what):
+    """For values that got past earlier validation."""
     enqueue_jobs(4)
     claims = claim_jobs(4)
     bad = RAW[what](claims[1])
     outcomes = [Succeeded(claims[0], "0"), bad, Retried(claims[2], 9, ERROR), Failed(claims[3], ERROR)]
 
-    settlement = settle_somehow(outcomes)
+    result = any_finalize(outcomes)
 
-    assert [outcome for outcome, _ in settlement.refused] == [bad]
-    assert len(settlement.finalized) == 4
-    assert (settlement.busy, settlement.lost) == ([], [])
+    assert [outcome for outcome, _ in result.refused] == [bad]
+    assert len(result.finalized) == 4
+    assert (result.busy, result.lost) == ([], [])
     statuses = [row(claim.job_id, "status")[0] for claim in claims]
     assert statuses == ["done", "failed", "pending", "failed"]
     assert row(claims[1].job_id, "last_error") == (f"UnstorableResult: {REFUSED_TEXT}",)
 
 
 @pytest.mark.django_db
-def test_several_refused_endings_of_a_large_batch_are_all_found():
+def test_all_refused_outcomes_of_a_large_batch_are_found():
     enqueue_jobs(300)
     claims = claim_jobs(300)
     bad = {claims[n] for n in (0, 1, 150, 299)}
 
-    settlement = Job.objects.settle([Succeeded(claim, "NaN" if claim in bad else "1") for claim in claims])
+    result = Job.objects.settle([Succeeded(claim, "NaN" if claim in bad else "1") for claim in claims])
 
-    assert {outcome.claim for outcome, _ in settlement.refused} == bad
+    assert {outcome.claim for outcome, _ in result.refused} == bad
     assert Job.objects.filter(status="failed").count() == 4
     assert Job.objects.filter(status="done").count() == 296
 
 
 @pytest.mark.django_db
-def test_a_caller_s_transaction_survives_a_refusal_and_takes_everything_with_it():
+def test_callers_transaction_survives_a_refusal_and_can_roll_back():
     claim, bad = a_claim(), a_claim()
 
     with transaction.atomic():
@@ -982,39 +984,39 @@ def test_a_caller_s_transaction_survives_a_refusal_and_takes_everything_with_it(
     assert row(claim.job_id, "status") == row(bad.job_id, "status") == ("running",)
 
 
-def test_a_job_that_cannot_even_be_failed_is_left_to_recovery(settle_somehow):
-    """Nothing that can be written would end this job; it is reported, and the others are written."""
+def test_a_job_that_cannot_even_be_failed_is_left_to_recovery(any_finalize):
+    """No outcome can be written for this job. It is reported, and the others are written."""
     claim, bad = a_claim(), a_claim()
     with job_trigger(raises_for(bad.job_id)):
-        settlement = settle_somehow([Succeeded(claim), Succeeded(bad)])
+        result = any_finalize([Succeeded(claim), Succeeded(bad)])
 
-    assert settlement.finalized == [Succeeded(claim)]
-    assert [outcome.claim for outcome in settlement.lost] == [bad]
-    assert [outcome.claim for outcome, _ in settlement.refused] == [bad, bad]
+    assert result.finalized == [Succeeded(claim)]
+    assert [outcome.claim for outcome in result.lost] == [bad]
+    assert [outcome.claim for outcome, _ in result.refused] == [bad, bad]
     assert row(bad.job_id, "status", "claim_version") == ("running", 1)
 
 
 @two_connections
 @pytest.mark.parametrize("through", ["manager", "worker"])
-def test_an_ending_that_is_refused_at_commit_is_found_too(through):
-    """A deferred constraint speaks only then."""
+def test_outcome_refused_at_commit_is_found(through):
+    """A deferred constraint is checked only then."""
     claim, bad = a_claim(), a_claim()
     with job_trigger(raises_for(bad.job_id, "23514", "NEW.status = 'done'"), at_commit=True):
         outcomes = [Succeeded(claim, "1"), Succeeded(bad, "1")]
         if through == "manager":
-            settlement = Job.objects.settle(outcomes)
+            result = Job.objects.settle(outcomes)
         else:
             with worker_session() as session:
-                settlement = settle_as_a_worker(session, outcomes)
+                result = finalize_as_a_worker(session, outcomes)
 
-    assert [outcome for outcome, _ in settlement.refused] == [outcomes[1]]
+    assert [outcome for outcome, _ in result.refused] == [outcomes[1]]
     assert row(claim.job_id, "status", "return_value") == ("done", 1)
     assert row(bad.job_id, "status") == ("failed",)
 
 
 @two_connections
-def test_a_refused_ending_beside_a_held_row_costs_neither_the_others_nor_the_held_one():
-    """Halving passes over what is locked."""
+def test_refused_outcome_and_locked_row_do_not_affect_other_jobs():
+    """Bisection skips locked rows."""
     enqueue_jobs(6)
     claims = claim_jobs(6)
     outcomes = [Succeeded(claim, "NaN" if n == 1 else "1") for n, claim in enumerate(claims)]
@@ -1022,51 +1024,51 @@ def test_a_refused_ending_beside_a_held_row_costs_neither_the_others_nor_the_hel
         sql(admin, "BEGIN")
         sql(admin, "SELECT 1 FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [claims[4].job_id])
 
-        settlement = settle_as_a_worker(session, outcomes)
+        result = finalize_as_a_worker(session, outcomes)
 
-    assert settlement.busy == [outcomes[4]]
-    assert [outcome for outcome, _ in settlement.refused] == [outcomes[1]]
+    assert result.busy == [outcomes[4]]
+    assert [outcome for outcome, _ in result.refused] == [outcomes[1]]
     assert [row(claim.job_id, "status")[0] for claim in claims] == ["done", "failed", "done", "done", "running", "done"]
 
 
-# What says nothing about a row: every ending would be answered so. It is raised and nothing is given up.
+# Errors that do not concern a row, so every outcome would get them. They propagate, and no job is failed.
 GENERAL = ["53100", "53200", "58030", "XX000", "25006", "42501", "42P01", "40001", "57P01", "08006"]
 
 
 @pytest.mark.parametrize("errcode", GENERAL)
-def test_an_error_that_is_not_about_the_row_fails_no_job(settle_somehow, errcode):
-    """A full disk, a server that goes away, a table that is missing."""
+def test_an_error_that_is_not_about_the_row_fails_no_job(any_finalize, errcode):
+    """For example a full disk, a server shutdown or a missing table."""
     claim, other = a_claim(), a_claim()
     with (
         job_trigger(raises_for(other.job_id, errcode)),
         pytest.raises((psycopg.Error, connections["default"].Database.Error, Exception)) as raised,
     ):
-        settle_somehow([Succeeded(claim), Succeeded(other)])
+        any_finalize([Succeeded(claim), Succeeded(other)])
 
     assert "not this one" in str(raised.value)
     assert row(claim.job_id, "status") == row(other.job_id, "status") == ("running",)
 
 
-def test_a_deadlock_or_a_timeout_in_a_trigger_makes_an_ending_busy(settle_somehow):
+def test_deadlock_or_timeout_in_a_trigger_makes_an_outcome_busy(any_finalize):
     claim = a_claim()
     for errcode in ("40P01", "55P03", "57014"):
         with job_trigger(raises_for(claim.job_id, errcode)):
-            settlement = settle_somehow([Succeeded(claim)])
-        assert (settlement.finalized, settlement.busy, settlement.lost) == ([], [Succeeded(claim)], [])
-    assert settle_somehow([Succeeded(claim)]).finalized == [Succeeded(claim)]
+            result = any_finalize([Succeeded(claim)])
+        assert (result.finalized, result.busy, result.lost) == ([], [Succeeded(claim)], [])
+    assert any_finalize([Succeeded(claim)]).finalized == [Succeeded(claim)]
 
 
 @pytest.mark.django_db
 def test_large_results_are_written_in_several_statements_of_one_transaction(monkeypatch):
-    """Two hundred results of a megabyte took longer than a statement may, again and again."""
-    monkeypatch.setattr(settling, "SLICE_CHARS", 10)
+    """Two hundred one-megabyte results would exceed the statement timeout on every try."""
+    monkeypatch.setattr(finalizing, "BATCH_CHARS", 10)
     enqueue_jobs(5)
     claims = claim_jobs(5)
     results = ['"12"', '"12"', '"1234567890123"', '"12"', '"12"']
 
     with CaptureQueriesContext(connections["default"]) as queries:
-        settlement = Job.objects.settle([Succeeded(*pair) for pair in zip(claims, results, strict=True)])
+        result = Job.objects.settle([Succeeded(*pair) for pair in zip(claims, results, strict=True)])
 
-    assert len(settlement.finalized) == 5
+    assert len(result.finalized) == 5
     assert sum("return_value" in query["sql"] for query in queries) == 3
     assert [f'"{value}"' for value in Job.objects.order_by("pk").values_list("return_value", flat=True)] == results

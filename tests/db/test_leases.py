@@ -1,4 +1,4 @@
-"""Leases are renewed for the exact claim, and jobs are taken back only from claims that nobody holds any more."""
+"""Leases are renewed only for the exact claim, and only jobs whose claim has been abandoned are recovered."""
 
 from datetime import timedelta
 
@@ -58,7 +58,7 @@ def lease_of(claim):
 
 
 @pytest.mark.django_db
-def test_a_renewal_moves_the_end_of_the_lease_and_nothing_else():
+def test_renewal_changes_only_the_lease():
     claim, untouched = running_jobs(2)
     before = Job.objects.values().get(pk=claim.job_id)
     other_lease = lease_of(untouched)
@@ -87,7 +87,7 @@ def test_a_renewal_of_many_claims_is_one_statement(django_assert_num_queries):
 
 @pytest.mark.django_db
 def test_only_the_exact_version_of_a_claim_is_renewed():
-    """Whoever holds another version has lost the job, and learns it from the answer."""
+    """The holder of any other version has lost the job, and learns that from the result."""
     old = expired_job("A")
     Job.objects.recover()
     make_due(old.job_id)
@@ -107,7 +107,7 @@ def test_only_the_exact_version_of_a_claim_is_renewed():
 @pytest.mark.django_db
 @pytest.mark.parametrize("status", ["pending", "held", "blocked", "done", "failed", "cancelled"])
 def test_a_claim_that_has_ended_is_not_renewed(status):
-    """Whatever its version says, a row that does not run has no lease."""
+    """A job that is not running has no lease, whatever its version."""
     [claim] = running_jobs(1)
     finished_at = timezone.now() if status in ("done", "failed", "cancelled") else None
     Job.objects.filter(pk=claim.job_id).update(status=status, lease_until=None, finished_at=finished_at)
@@ -117,8 +117,8 @@ def test_a_claim_that_has_ended_is_not_renewed(status):
 
 
 @pytest.mark.django_db
-def test_a_lease_that_has_ended_is_renewed_as_long_as_nobody_took_the_job():
-    """A worker that was late but not replaced keeps its job."""
+def test_expired_lease_is_renewed_until_the_job_is_recovered():
+    """A worker that is late but has not been replaced keeps its job."""
     claim = expired_job()
 
     assert Job.objects.renew([claim]) == {claim.job_id}
@@ -127,7 +127,7 @@ def test_a_lease_that_has_ended_is_renewed_as_long_as_nobody_took_the_job():
 
 
 @two_connections
-def test_a_renewal_passes_over_a_locked_row_and_renews_the_others():
+def test_renewal_skips_a_locked_row_and_renews_the_others():
     """One locked row of ten must not stall the leases of nine jobs."""
     claims = running_jobs(10)
     locked = claims[4]
@@ -146,8 +146,8 @@ def test_a_renewal_passes_over_a_locked_row_and_renews_the_others():
 
 
 @two_connections
-def test_what_a_renewal_missed_is_told_apart_into_standing_and_lost():
-    """A locked row is tried again, a lost claim must stop."""
+def test_still_held_distinguishes_locked_from_lost_claims():
+    """A locked row is retried; the task of a lost claim must stop."""
     locked, lost, done = running_jobs(3)
     Job.objects.release([lost])
     Job.objects.settle([Succeeded(done)])
@@ -163,28 +163,28 @@ def test_what_a_renewal_missed_is_told_apart_into_standing_and_lost():
 
 
 @two_connections
-def test_a_renewal_and_a_settle_never_wait_for_each_other_in_a_circle():
-    """The renewal holds job 1 and meets job 2, which the settle holds while it waits for job 1."""
+def test_renewal_and_finalize_do_not_deadlock():
+    """The renewal holds job 1 and reaches job 2, which finalize holds while it waits for job 1."""
     first, second = running_jobs(2)
-    with actor() as settler, actor() as renewer:
-        sql(settler, "BEGIN")
-        finalize(settler, [Succeeded(second)])
+    with actor() as finalizer, actor() as renewer:
+        sql(finalizer, "BEGIN")
+        finalize(finalizer, [Succeeded(second)])
         sql(renewer, "BEGIN")
         renewed = leases.renew(renewer, [first, second], 60)
-        settling = InThread(lambda: finalize(settler, [Succeeded(first)]))
+        finalizing = InThread(lambda: finalize(finalizer, [Succeeded(first)]))
         wait_for_waiter(pid_of(renewer))
         sql(renewer, "COMMIT")
-        settlement = settling.result()
-        sql(settler, "COMMIT")
+        result = finalizing.result()
+        sql(finalizer, "COMMIT")
 
     assert renewed == {first.job_id}
-    assert settlement.finalized == [Succeeded(first)]
+    assert result.finalized == [Succeeded(first)]
     assert row(first.job_id, "status") == row(second.job_id, "status") == ("done",)
 
 
 @two_connections
 def test_a_claim_that_ends_after_the_snapshot_of_a_renewal_is_not_renewed():
-    """A done row gets no lease back."""
+    """A done job must not get a lease again."""
     ended, running = running_jobs(2)
     with pausing() as pause, actor() as renewer:
         pause.stop(renewer)
@@ -203,7 +203,7 @@ def test_a_claim_that_ends_after_the_snapshot_of_a_renewal_is_not_renewed():
 
 @pytest.mark.django_db
 def test_an_expired_job_goes_back_after_the_default_backoff_and_its_attempt_counts():
-    """Recorded as lost, with the class that a TaskResult imports."""
+    """The attempt is recorded as lost, with an exception class that a TaskResult can import."""
     claim = expired_job("host:9", max_attempts=2)
     claimed_at = row(claim.job_id, "claimed_at")[0]
     began = timezone.now()
@@ -226,7 +226,7 @@ def test_an_expired_job_goes_back_after_the_default_backoff_and_its_attempt_coun
 
 @pytest.mark.django_db
 def test_an_expired_job_without_attempts_left_is_a_dead_letter():
-    """A job that kills its worker every time comes to an end."""
+    """A job that always kills its worker eventually fails."""
     job_id = enqueue(max_attempts=3)
 
     seen = []
@@ -262,8 +262,8 @@ def test_recovery_touches_only_running_jobs_whose_lease_has_ended():
 
 
 @pytest.mark.django_db
-def test_recovery_takes_the_longest_ended_leases_first_up_to_its_limit():
-    """In batches; what is left is met again."""
+def test_recovery_takes_the_oldest_expired_leases_up_to_its_limit():
+    """The next batch takes the rest."""
     claims = running_jobs(5)
     for n, claim in enumerate(claims):
         lease_until = timezone.now() - MINUTE * (n * 3 % 5 + 1)
@@ -277,7 +277,7 @@ def test_recovery_takes_the_longest_ended_leases_first_up_to_its_limit():
 
 @pytest.mark.django_db
 def test_jobs_that_were_lost_together_do_not_come_back_together():
-    """Jitter, and a wait that grows with each attempt of a job."""
+    """The delay has jitter and grows with each attempt."""
     claims = running_jobs(100)
     old = claims[0].job_id
     Job.objects.filter(pk=old).update(attempts=3)
@@ -285,14 +285,14 @@ def test_jobs_that_were_lost_together_do_not_come_back_together():
 
     Job.objects.recover()
 
-    moments = list(Job.objects.exclude(pk=old).values_list("available_at", flat=True))
-    assert len(set(moments)) > 50
-    assert row(old, "available_at")[0] > max(moments) + MINUTE
+    timestamps = list(Job.objects.exclude(pk=old).values_list("available_at", flat=True))
+    assert len(set(timestamps)) > 50
+    assert row(old, "available_at")[0] > max(timestamps) + MINUTE
 
 
 @pytest.mark.django_db
-def test_the_jobs_of_one_owner_are_taken_back_but_for_those_still_held():
-    """What a dead or renamed child claimed, by the beginning of its names."""
+def test_owners_jobs_are_recovered_except_those_still_held():
+    """The jobs of a dead or renamed child are found by the prefix of its owner names."""
     held, *others = running_jobs(3, "host:1:x/1")
     also = running_jobs(1, "host:1:x/2")
     running_jobs(2, "host:1:y/1")
@@ -309,7 +309,7 @@ def test_the_jobs_of_one_owner_are_taken_back_but_for_those_still_held():
 
 @pytest.mark.django_db
 def test_the_cause_that_ended_the_attempts_is_recorded():
-    """A dead process is told from a lease that ran out."""
+    """A dead process is distinguished from an expired lease."""
     claim, last = running_jobs(2, "host:1:x/1", max_attempts=1)
     Job.objects.filter(pk=claim.job_id).update(max_attempts=2)
     connection = connections["default"]
@@ -328,7 +328,7 @@ def test_the_cause_that_ended_the_attempts_is_recorded():
 
 @pytest.mark.django_db
 def test_each_recovered_job_gets_its_own_delay():
-    """Values are found by id, whatever order the rows come in."""
+    """Values are looked up by id, regardless of row order."""
     claims = running_jobs(50)
     Job.objects.update(lease_until=timezone.now() - MINUTE)
     connection = connections["default"]
@@ -343,14 +343,14 @@ def test_each_recovered_job_gets_its_own_delay():
 
 
 @pytest.mark.django_db
-def test_recovering_nothing_is_no_statement(django_assert_num_queries):
+def test_empty_recovery_runs_no_statement(django_assert_num_queries):
     with django_assert_num_queries(0):
         assert leases.recover(connections["default"], [], [], AttemptOutcome.LOST, "a.B", "m") == []
 
 
 @pytest.mark.django_db
 def test_a_job_that_was_not_locked_but_claimed_anew_is_not_recovered():
-    """Even the writing of a recovery is fenced."""
+    """Recovery is fenced too."""
     claim = expired_job()
     connection = connections["default"]
     jobs = leases.lock_expired(connection, 500)
@@ -362,7 +362,7 @@ def test_a_job_that_was_not_locked_but_claimed_anew_is_not_recovered():
 
 
 @pytest.mark.django_db
-def test_recovery_inside_a_caller_s_transaction_goes_with_it():
+def test_recovery_rolls_back_with_the_callers_transaction():
     claim = expired_job()
 
     with transaction.atomic():
@@ -377,7 +377,7 @@ def test_recovery_inside_a_caller_s_transaction_goes_with_it():
 
 @two_connections
 def test_a_renewal_that_commits_first_wins_over_a_recovery_that_saw_the_old_lease():
-    """The recovery has read its snapshot; the condition is checked again under the row's lock."""
+    """The recovery has taken its snapshot, and rechecks the condition under the row lock."""
     kept, expired = expired_job("A"), expired_job("A")
     with pausing() as pause, actor() as recoverer:
         pause.stop(recoverer)
@@ -392,8 +392,8 @@ def test_a_renewal_that_commits_first_wins_over_a_recovery_that_saw_the_old_leas
 
 
 @two_connections
-def test_a_recovery_passes_over_a_row_that_is_being_renewed():
-    """It does not wait for the renewal, and afterwards the lease is good."""
+def test_recovery_skips_a_row_that_is_being_renewed():
+    """It does not wait for the renewal, after which the lease is valid."""
     claim = expired_job()
     with actor() as renewer:
         sql(renewer, "BEGIN")
@@ -407,26 +407,26 @@ def test_a_recovery_passes_over_a_row_that_is_being_renewed():
 
 @two_connections
 def test_a_recovery_that_holds_the_row_first_wins_over_a_renewal():
-    """The renewal does not wait; after the recovery's COMMIT it renews nothing, and nothing stands."""
+    """The renewal does not wait. After the recovery commits, the claim is invalid and is not renewed."""
     claim = expired_job()
     with actor() as recoverer, actor() as renewer:
         sql(recoverer, "BEGIN")
         recovered = leases.recover_lost(recoverer, leases.lock_expired(recoverer, 500))
         during = leases.renew(renewer, [claim], 60)
-        standing_during = leases.still_held(renewer, [claim])
+        held_during = leases.still_held(renewer, [claim])
         sql(recoverer, "COMMIT")
         after = leases.renew(renewer, [claim], 60)
-        standing_after = leases.still_held(renewer, [claim])
+        held_after = leases.still_held(renewer, [claim])
 
     assert recovered == [(claim.job_id, "pending")]
-    assert (during, standing_during) == (set(), {claim.job_id})
-    assert (after, standing_after) == (set(), set())
+    assert (during, held_during) == (set(), {claim.job_id})
+    assert (after, held_after) == (set(), set())
     assert row(claim.job_id, "status", "lease_until") == ("pending", None)
 
 
 @two_connections
 def test_a_renewal_that_saw_the_claim_before_it_was_recovered_renews_nothing():
-    """Its snapshot is old, its lock is not."""
+    """It rechecks the row under the lock."""
     claim = expired_job("A")
     with pausing() as pause, actor() as renewer:
         pause.stop(renewer)
@@ -444,8 +444,8 @@ def test_a_renewal_that_saw_the_claim_before_it_was_recovered_renews_nothing():
 
 
 @two_connections
-def test_a_settle_that_commits_first_wins_over_a_recovery_that_saw_the_old_lease():
-    """A late worker that was still in time is not undone."""
+def test_finalize_that_commits_first_wins_over_a_concurrent_recovery():
+    """The outcome of a late worker is not undone."""
     claim = expired_job()
     with pausing() as pause, actor() as recoverer:
         pause.stop(recoverer)
@@ -461,7 +461,7 @@ def test_a_settle_that_commits_first_wins_over_a_recovery_that_saw_the_old_lease
 
 @two_connections
 def test_a_job_recovered_and_claimed_again_meanwhile_is_left_to_its_new_owner():
-    """The row that the snapshot saw has expired, the one under the lock has a lease of its own."""
+    """The lease in the snapshot has expired, but the locked row has a new one."""
     claim = expired_job("A")
     with pausing() as pause, actor() as recoverer:
         pause.stop(recoverer)
@@ -478,8 +478,8 @@ def test_a_job_recovered_and_claimed_again_meanwhile_is_left_to_its_new_owner():
 
 
 @two_connections
-def test_the_burial_of_an_owner_leaves_alone_what_was_claimed_by_another_meanwhile():
-    """The name is checked again under the row's lock, too."""
+def test_recovering_an_owner_skips_jobs_claimed_by_another_meanwhile():
+    """The owner name is rechecked under the row lock too."""
     lost, kept = running_jobs(2, "dead")
     with pausing() as pause, actor() as undertaker:
         here(
@@ -499,7 +499,7 @@ def test_the_burial_of_an_owner_leaves_alone_what_was_claimed_by_another_meanwhi
 
 @two_connections
 def test_two_recoveries_share_the_expired_jobs():
-    """Each job is taken back once, and counted once."""
+    """Each job is recovered and counted once."""
     claims = [expired_job() for _ in range(4)]
     with actor() as a, actor() as b:
         for connection in (a, b):
@@ -515,8 +515,8 @@ def test_two_recoveries_share_the_expired_jobs():
 
 
 @two_connections
-def test_a_backend_of_a_dead_process_still_holds_its_rows_until_it_is_gone():
-    """What it had locked is passed over, and found at the next look."""
+def test_dead_process_keeps_its_locks_until_its_backend_exits():
+    """Its rows are skipped, and found by the next poll."""
     [claim] = running_jobs(1, "dead")
     with actor() as dead, actor() as undertaker:
         sql(dead, "BEGIN")
@@ -532,7 +532,7 @@ def test_a_backend_of_a_dead_process_still_holds_its_rows_until_it_is_gone():
 @two_connections
 @pytest.mark.parametrize(("started", "is_found"), [("2 h", True), ("-5 s", False), ("-1 h", True)])
 def test_nothing_is_recovered_just_after_a_start_of_the_server_unless_the_clock_was_set_back(started, is_found):
-    """A name in a schema before pg_catalog answers for the server's start, seen from now."""
+    """A function in a schema before pg_catalog fakes the server's start time."""
     job_id = enqueue()
     claim_one()
     expire_lease(job_id)
@@ -545,7 +545,7 @@ def test_nothing_is_recovered_just_after_a_start_of_the_server_unless_the_clock_
         )
         connection.execute("SET LOCAL search_path = fake, pg_catalog, public")
 
-        found = leases.lock_expired(connection, 10, patience_seconds=15.0)
+        found = leases.lock_expired(connection, 10, grace_seconds=15.0)
 
         connection.execute("ROLLBACK")
     assert [job.id for job in found] == ([job_id] if is_found else [])

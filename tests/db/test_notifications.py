@@ -1,4 +1,4 @@
-"""Which statements notify sleeping workers: when, once for each queue, and what a worker finds that was not told."""
+"""Which statements notify sleeping workers and when, and that polling finds jobs without a notification."""
 
 import json
 from contextlib import contextmanager
@@ -29,7 +29,7 @@ ERROR = ErrorRecord.plain(ValueError, "no")
 
 @contextmanager
 def listening(*, asleep=True):
-    """Yield a function that returns the payloads committed since its last call, to a worker that is *asleep* or not."""
+    """Yield a function that returns the payloads received since its last call, by a worker that is *asleep* or not."""
     with second_connection() as sender, second_connection() as wrapper:
         listener = wrapper.connection
         listener.execute(f"LISTEN {CHANNEL}")
@@ -48,7 +48,7 @@ def listening(*, asleep=True):
         yield heard
 
 
-def test_a_notification_comes_with_the_commit_and_names_the_queue_and_nothing_else():
+def test_notification_is_sent_on_commit_with_only_the_queue_name():
     with listening() as heard:
         with transaction.atomic():
             enqueue(queue_name="mail", args=json.dumps(["secret"]))
@@ -58,8 +58,8 @@ def test_a_notification_comes_with_the_commit_and_names_the_queue_and_nothing_el
     assert (before, after) == ([], ["mail"])
 
 
-def test_an_enqueue_that_is_rolled_back_wakes_nobody():
-    """The outer block, or a savepoint alone."""
+def test_rolled_back_enqueue_does_not_notify():
+    """Whether the transaction or only a savepoint is rolled back."""
     with listening() as heard:
         with transaction.atomic():
             enqueue(queue_name="kept")
@@ -93,20 +93,20 @@ def test_large_arguments_and_long_names_fit_into_a_notification():
     assert Job.objects.count() == 2001
 
 
-@pytest.mark.parametrize(("asleep", "told"), [(True, ["default"]), (False, [])])
-def test_claims_renewals_and_endings_wake_nobody_and_retries_who_sleeps(asleep, told):
-    """NOTIFY takes a lock on the whole database at commit."""
+@pytest.mark.parametrize(("asleep", "expected"), [(True, ["default"]), (False, [])])
+def test_retries_notify_but_claims_renewals_and_final_outcomes_do_not(asleep, expected):
+    """NOTIFY takes a database-wide lock at commit."""
     with listening(asleep=asleep) as heard:
         enqueue_jobs(6)
         enqueued = heard()
         claims = claim_jobs(6)
         Job.objects.renew(claims)
-        settlement = Job.objects.settle([Succeeded(claims[0]), Succeeded(claims[1], "1"), Failed(claims[3], ERROR)])
+        result = Job.objects.settle([Succeeded(claims[0]), Succeeded(claims[1], "1"), Failed(claims[3], ERROR)])
         deleted = Job.objects.all().prune(0)
         lost = Job.objects.settle([Released(Claim(claims[5].job_id, 99)), Released(Claim(0, 1), started=True)]).lost
         requeued = Job.objects.filter(status="done").requeue()
 
-        endings = heard()
+        final_outcomes = heard()
         Job.objects.settle([Retried(claims[2], 10, ERROR)])
         retried = heard()
         Job.objects.settle([Snoozed(claims[5], 10)])
@@ -115,13 +115,13 @@ def test_claims_renewals_and_endings_wake_nobody_and_retries_who_sleeps(asleep, 
         recovered = Job.objects.recover()
         recovery = heard()
 
-    assert (len(settlement.finalized), len(recovered), deleted, len(lost), any(requeued)) == (3, 1, 2, 2, False)
-    assert endings == []
-    assert (enqueued, retried, snoozed, recovery) == (told, told, told, told)
+    assert (len(result.finalized), len(recovered), deleted, len(lost), any(requeued)) == (3, 1, 2, 2, False)
+    assert final_outcomes == []
+    assert (enqueued, retried, snoozed, recovery) == (expected, expected, expected, expected)
 
 
-def test_what_becomes_available_again_wakes_each_queue_once():
-    """A job given back, a dead letter given fresh attempts, a held one let go."""
+def test_jobs_that_become_pending_again_notify_each_queue_once():
+    """After a release, a requeue or an unhold."""
     for queue_name in ("a", "b"):
         enqueue_jobs(5, queue_name=queue_name)
     with listening() as heard:
@@ -145,8 +145,8 @@ def test_what_becomes_available_again_wakes_each_queue_once():
     assert (requeued_one, requeued_rest) == (["a"], ["a", "b"])
 
 
-def test_a_claim_decides_and_not_the_notification():
-    """Whoever is woken finds the job, or finds that another was faster; both are well."""
+def test_notification_does_not_guarantee_a_job():
+    """A notified worker either claims the job or finds that another was faster."""
     with listening() as heard:
         job_id = enqueue()
         assert heard() == ["default"]
@@ -155,7 +155,7 @@ def test_a_claim_decides_and_not_the_notification():
     assert ([job.id for job in first], second) == ([job_id], [])
 
 
-def test_a_job_whose_notification_nobody_heard_is_found_by_asking():
+def test_polling_finds_a_job_whose_notification_was_missed():
     """Polling alone is correct."""
     job_id = enqueue()
     make_due(job_id)

@@ -1,4 +1,4 @@
-"""Queues that people pause: nothing of them starts, what runs goes on, and everybody has to let go."""
+"""Paused queues: no job starts, running jobs continue, and every operator who paused a queue must resume it."""
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -24,7 +24,7 @@ def resume(queue_name="email", by=None):
     return paused_queues.resume(connection, "default", queue_name, by)
 
 
-def are_heeded():
+def are_acknowledged():
     return all(each.heeded_by for each in Pause.objects.all())
 
 
@@ -43,7 +43,7 @@ def test_no_job_of_a_paused_queue_starts_until_it_is_resumed(start_worker):
     wait_until(lambda: Mark.objects.filter(note="before").exists(), "the queue to be known")
 
     pause()
-    wait_until(are_heeded, "the worker to hear of it")
+    wait_until(are_acknowledged, "the worker to hear of it")
     jobs = [leave_mark("meanwhile") for _ in range(3)]
     leave_mark("elsewhere", "default")
     wait_until(lambda: Mark.objects.filter(note="elsewhere").exists(), "a job of another queue")
@@ -53,13 +53,13 @@ def test_no_job_of_a_paused_queue_starts_until_it_is_resumed(start_worker):
     wait_until(lambda: Mark.objects.filter(note="meanwhile").count() == 3, "the jobs to run")
 
 
-def test_what_runs_goes_on_and_what_has_not_started_goes_back(start_worker, tmp_path):
+def test_running_jobs_continue_and_unstarted_ones_are_released(start_worker, tmp_path):
     start_worker("--concurrency", "1").wait_ready()
     running = PipeControlledJob(tmp_path)
     waiting = [enqueue() for _ in range(20)]
 
     pause("default")
-    wait_until(are_heeded, "the worker to hear of it")
+    wait_until(are_acknowledged, "the worker to hear of it")
     running.finish()
 
     wait_until(lambda: Job.objects.get(pk=running.id).status == "done", "the running job to end")
@@ -67,7 +67,7 @@ def test_what_runs_goes_on_and_what_has_not_started_goes_back(start_worker, tmp_
     assert set(Job.objects.filter(pk__in=waiting).values_list("status", "attempts")) == {("pending", 0)}
 
 
-def test_what_a_child_has_claimed_and_not_started_goes_back_at_once(make_driver, monkeypatch):
+def test_prefetched_jobs_are_released_immediately(make_driver, monkeypatch):
     monkeypatch.setattr(in_flight, "STALE_SECONDS", 1_000.0)
     driver = make_driver()
     driver.expect_short_jobs()
@@ -90,7 +90,7 @@ def test_a_worker_that_starts_while_a_queue_is_paused_begins_none_of_its_jobs(st
     start_worker()
 
     wait_until(lambda: Mark.objects.filter(note="free").exists(), "a job of another queue")
-    wait_until(are_heeded, "the worker to say that it has heard")
+    wait_until(are_acknowledged, "the worker to say that it has heard")
     assert Job.objects.get(pk=paused).status == "pending"
 
 
@@ -104,11 +104,11 @@ def test_a_burst_ends_without_the_jobs_of_a_paused_queue(start_worker):
     assert [Job.objects.get(pk=job).status for job in (paused, free)] == ["pending", "done"]
 
 
-def test_the_queue_runs_when_all_have_let_go_or_their_time_is_over(start_worker):
+def test_queue_runs_once_all_pauses_are_resumed_or_expired(start_worker):
     start_worker().wait_ready()
     pause(by="anna")
     pause(by="ben", seconds=3600)
-    wait_until(are_heeded, "the worker to hear of it")
+    wait_until(are_acknowledged, "the worker to hear of it")
     job = leave_mark("late")
 
     resume(by="anna")
@@ -120,7 +120,7 @@ def test_the_queue_runs_when_all_have_let_go_or_their_time_is_over(start_worker)
     wait_until(lambda: Job.objects.get(pk=job).status == "done", "the end of the last pause")
 
 
-def test_a_second_pause_by_the_same_person_takes_the_place_of_the_first():
+def test_second_pause_by_the_same_operator_replaces_the_first():
     pause(seconds=60)
     pause(note="provider is down")
 
@@ -129,8 +129,8 @@ def test_a_second_pause_by_the_same_person_takes_the_place_of_the_first():
     assert resume() == 1
 
 
-def test_a_pause_for_ages_keeps_no_worker_from_other_queues(start_worker):
-    """PostgreSQL's calendar goes on where Python's ends, and each worker reads the end of the pause."""
+def test_very_long_pause_does_not_affect_other_queues(start_worker):
+    """Every worker reads the end time, which must fit in a datetime."""
     pause(seconds=1e12)
     job = enqueue()
 
@@ -140,7 +140,7 @@ def test_a_pause_for_ages_keeps_no_worker_from_other_queues(start_worker):
 
 
 def test_a_pause_until_infinity_has_no_end():
-    """Somebody may write that by hand. Python has no such moment, and children read all pauses before they claim."""
+    """It can be written in SQL. A datetime cannot represent it, and children read all pauses before they claim."""
     pause()
     here("UPDATE django_pgqueue_pause SET until = 'infinity'")
 
@@ -149,7 +149,7 @@ def test_a_pause_until_infinity_has_no_end():
     assert found.until is None
 
 
-# ---- from a shell, and what monitoring says
+# ---- the management command and monitoring
 
 
 @pytest.fixture
@@ -162,25 +162,25 @@ def pgqueue(capsys):
 
 
 def test_a_queue_is_paused_and_resumed_from_a_shell(pgqueue):
-    said = pgqueue("pause", "email", "--for", "2h", "--note", "provider is down", "--by", "anna")
+    output = pgqueue("pause", "email", "--for", "2h", "--note", "provider is down", "--by", "anna")
 
     held = Pause.objects.get()
-    assert said.startswith("'email' has been paused by anna since ") and said.endswith(": provider is down\n")
+    assert output.startswith("'email' has been paused by anna since ") and output.endswith(": provider is down\n")
     assert (held.until - held.paused_at).total_seconds() == pytest.approx(7_200, abs=1)
     with pytest.raises(CommandError, match=r"ben has not paused 'email'.*by anna.*--everybody"):
         pgqueue("resume", "email", "--by", "ben")
     assert pgqueue("resume", "email", "--by", "anna") == "No queue is paused.\n"
 
 
-def test_a_note_of_several_lines_is_one_line_in_a_shell(pgqueue):
-    """People write it in a large field of the admin, and monitoring reads `pgqueue_health` by lines."""
+def test_multiline_note_is_printed_on_one_line(pgqueue):
+    """The admin has a text area for it, and monitoring parses `pgqueue_health` line by line."""
     pause(note="provider is down\r\nsee ticket 7")
 
     assert pgqueue("pause").endswith(": provider is down see ticket 7\n")
 
 
 @pytest.mark.parametrize("arguments", [["pause", "mail"], ["pause", "email", "--for", "soon"], ["resume", "email"]])
-def test_what_makes_no_sense_is_refused(pgqueue, arguments):
+def test_invalid_arguments_are_rejected(pgqueue, arguments):
     with pytest.raises(CommandError):
         pgqueue(*arguments)
 

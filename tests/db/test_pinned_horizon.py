@@ -1,4 +1,4 @@
-"""What a claim touches while an old transaction keeps vacuum from working."""
+"""The cost of a claim while a long transaction blocks vacuum."""
 
 import pytest
 
@@ -12,7 +12,7 @@ pytestmark = pytest.mark.django_db
 
 @pytest.fixture
 def pinned_table(django_db_setup, django_db_blocker):
-    """A session with a table of 20,000 ended and 1,000 pending jobs, beside an old transaction; and the floor."""
+    """A session with 20,000 finished and 1,000 pending jobs and a long transaction, and the scan cursor."""
     with django_db_blocker.unblock(), worker_session() as session, second_connection() as old:
         connection = session.connection
         copy_tables(connection)
@@ -26,18 +26,18 @@ def pinned_table(django_db_setup, django_db_blocker):
             " WHERE id IN (SELECT id FROM django_pgqueue_job ORDER BY available_at, id LIMIT 20000)",
         )
         sql(connection, "VACUUM ANALYZE django_pgqueue_job")
-        [floor] = sql(
+        [scan_cursor] = sql(
             connection,
             "SELECT EXTRACT(EPOCH FROM available_at)::float8, id FROM django_pgqueue_job"
             " WHERE status = 'pending' ORDER BY available_at, id LIMIT 1",
         )
-        yield session, floor
+        yield session, scan_cursor
         sql(connection, "DROP SCHEMA plans CASCADE")
 
 
-@pytest.mark.parametrize("count", [1, 2], ids=["one band", "bands"])
-def test_a_claim_at_its_floor_touches_nothing_that_has_ended_while_vacuum_is_kept_from_working(pinned_table, count):
-    session, floor = pinned_table
+@pytest.mark.parametrize("count", [1, 2], ids=["one range", "ranges"])
+def test_claim_from_the_cursor_skips_dead_index_entries(pinned_table, count):
+    session, scan_cursor = pinned_table
 
     def pages(cursor_at, cursor_id):
         ranges = [
@@ -50,4 +50,4 @@ def test_a_claim_at_its_floor_touches_nothing_that_has_ended_while_vacuum_is_kep
         return plan.buffers
 
     assert pages(float("-inf"), 0) > 1_000, "there is nothing to walk over, so this would show nothing"
-    assert pages(*floor) < 300
+    assert pages(*scan_cursor) < 300

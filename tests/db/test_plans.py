@@ -1,9 +1,9 @@
 """
-What the planner makes of the statements, whatever it knows or believes about the table.
+The query plans of the statements, with accurate, stale and missing table statistics.
 
-The tables are copied into a schema of their own, which ``search_path`` puts in front: fresh, without
-statistics, and autovacuum keeps its hands off. Every statement is planned with its values, as in its first
-executions, and without them, as when PostgreSQL keeps a prepared plan; and it is executed, and rolled back.
+The tables are copied into a separate schema at the front of ``search_path``, without statistics and with autovacuum
+disabled. Each statement is planned with its values (a custom plan) and without them (a generic plan), executed, and
+rolled back.
 """
 
 import json
@@ -15,7 +15,7 @@ import pytest
 from django_pgqueue.db import actions, effects, health, leases, maintenance
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
-from django_pgqueue.db import finalize as settling
+from django_pgqueue.db import finalize as finalizing
 from django_pgqueue.db import scan as scan
 from django_pgqueue.db.base import CANCEL_CHANNEL
 from django_pgqueue.db.job_columns import OPTIONAL
@@ -185,7 +185,10 @@ class Table:
         self._ids = {}
 
     def ids(self, status, count):
-        """Ids of *count* jobs in *status*, 1,000 at most, from all over the table; made up where there are none."""
+        """
+        Return the ids of *count* jobs in *status* (at most 1,000) from all over the table, or fake ids if there are
+        none.
+        """
         if status not in self._ids:
             found = sql(
                 self._session.connection,
@@ -196,7 +199,7 @@ class Table:
         return self._ids[status][:count]
 
     def plans(self, statement, parameters):
-        """Yield the statement's plans under a round's settings: with its values, and without."""
+        """Yield the statement's custom and generic plans under the worker's settings."""
         with self._session.transaction() as connection:
             yield Plan(sql(connection, EXPLAIN + statement, parameters)[0][0])
             sql(connection, "ROLLBACK")
@@ -267,7 +270,7 @@ def table(request, django_db_setup, django_db_blocker):
 
 
 def copy_tables(connection):
-    """Put empty copies of the tables in front, for this session."""
+    """Create empty copies of the tables and put them first in this session's search_path."""
     sql(connection, "SET statement_timeout = 0")
     sql(connection, COPY_SQL)
     for (index,) in sql(connection, INDEXES_SQL):
@@ -277,8 +280,8 @@ def copy_tables(connection):
 
 def check(table, statement, parameters, *, job, attempts=(), buffers, sort=False, join=False):
     """
-    Check both plans: which indexes read jobs and attempts, that no jobs are sorted or joined but where
-    that is allowed, and how many pages are touched where the table has no dead rows.
+    Check both plans: which indexes are used, that jobs are sorted or joined only where allowed, and how many pages are
+    read if the table has no dead rows.
     """
     for plan in table.plans(statement, parameters):
         scans = plan.scans_of("django_pgqueue_job")
@@ -295,43 +298,43 @@ def check(table, statement, parameters, *, job, attempts=(), buffers, sort=False
 
 # ---- claiming
 
-ALL_BANDS = [(f"queue {queue}", priority) for priority in (1, 0) for queue in range(3)]
+ALL_RANGES = [(f"queue {queue}", priority) for priority in (1, 0) for queue in range(3)]
 
 
 KNOWN = {
-    "no band is known": [],
-    "all are known": [scan.ScanWindow(*queue_range) for queue_range in ALL_BANDS],
-    "a part of each": [scan.ScanWindow(*queue_range, 0.0, 2e9) for queue_range in ALL_BANDS],
-    "one is not": [scan.ScanWindow(*queue_range) for queue_range in ALL_BANDS[1:]],
+    "no range is known": [],
+    "all are known": [scan.ScanWindow(*queue_range) for queue_range in ALL_RANGES],
+    "a part of each": [scan.ScanWindow(*queue_range, 0.0, 2e9) for queue_range in ALL_RANGES],
+    "one is not": [scan.ScanWindow(*queue_range) for queue_range in ALL_RANGES[1:]],
 }
 
 
 @pytest.mark.parametrize("known", KNOWN.values(), ids=KNOWN)
-def test_a_sweep_skips_through_the_pending_index(table, known):
-    """A few pages for each band and gap, however many jobs there are; it sorts a few rows at a time."""
+def test_scan_skips_through_the_pending_index(table, known):
+    """A few pages per range and gap, regardless of the number of jobs. It sorts only a few rows at a time."""
     every = scan.scan_parameters(known)
     check(table, scan.SCAN_SQL, every, job=[PENDING], buffers=120, sort=True, join=True)
     named = scan.scan_parameters(known, ["queue 0", "queue 1", "queue 2", "queue 9"])
     check(table, scan.SCAN_QUEUES_SQL, named, job=[PENDING], buffers=100, join=True)
 
 
-def test_jobs_of_unknown_tasks_are_looked_for_in_a_range_of_each_band(table):
-    """What is due, and what is not for long, is not read."""
-    names, priorities = zip(*ALL_BANDS, strict=True)
+def test_unknown_task_search_reads_a_window_of_each_range(table):
+    """Jobs that are already due, or due much later, are not read."""
+    names, priorities = zip(*ALL_RANGES, strict=True)
     parameters = {"queue_names": list(names), "priorities": list(priorities), "older_than": 300.0}
     check(table, health.UNKNOWN_TASK_SQL, parameters, job=[PENDING], buffers=40, join=True)
 
 
-FLOORS = [(float("-inf"), 0), (0.0, 1), (1e9, 2)] * 2
+CURSORS = [(float("-inf"), 0), (0.0, 1), (1e9, 2)] * 2
 
 
-@pytest.mark.parametrize("count", [1, len(ALL_BANDS)], ids=["one band", "bands"])
+@pytest.mark.parametrize("count", [1, len(ALL_RANGES)], ids=["one range", "ranges"])
 @pytest.mark.parametrize("limit", [1, 10, 500])
-def test_a_claim_reads_each_band_off_the_pending_index_without_sorting(table, limit, count):
-    """Whatever is done or not due yet; the rows are then found by the primary key."""
+def test_claim_reads_each_range_from_the_pending_index_without_sorting(table, limit, count):
+    """Regardless of done and future jobs. The rows are then updated by primary key."""
     ranges = [
-        claiming.QueueRange(*queue_range, 0.0, 0, 0.0, *floor)
-        for queue_range, floor in zip(ALL_BANDS, FLOORS, strict=True)
+        claiming.QueueRange(*queue_range, 0.0, 0, 0.0, *scan_cursor)
+        for queue_range, scan_cursor in zip(ALL_RANGES, CURSORS, strict=True)
     ]
     statement, parameters = claiming.claim_statement(ranges[:count], "host:1:a/1", limit, 60)
     check(table, statement, parameters, job=[PENDING, PRIMARY_KEY], buffers=40 + 24 * limit, join=count > 1)
@@ -339,7 +342,7 @@ def test_a_claim_reads_each_band_off_the_pending_index_without_sorting(table, li
         [queue_range] = [node for node in plan.nodes if node.get("Index Name") == PENDING]
         for column in ("queue_name", "priority", "available_at <=", "ROW(available_at, id) >="):
             assert column in queue_range["Index Cond"], plan
-        # Asked again under the row's lock; the index holds nothing else anyway.
+        # Rechecked under the row lock; the index contains only pending jobs anyway.
         assert queue_range["Filter"] == "((status)::text = 'pending'::text)", plan
         assert [n["Index Name"] for n in plan.nodes if "Index Cond" in n] == [PENDING, PRIMARY_KEY], plan
         assert plan.types & JOINS <= {"Nested Loop"}, plan
@@ -347,7 +350,7 @@ def test_a_claim_reads_each_band_off_the_pending_index_without_sorting(table, li
 
 def test_express_jobs_are_read_off_their_own_index(table):
     """Otherwise a claim would search the whole backlog for them."""
-    ranges = [claiming.QueueRange(*queue_range, 0.0, 0, 0.0) for queue_range in ALL_BANDS]
+    ranges = [claiming.QueueRange(*queue_range, 0.0, 0, 0.0) for queue_range in ALL_RANGES]
     statement, parameters = claiming.claim_statement(ranges, "host:1:a/1", 10, 60, express_first=True)
     check(table, statement, parameters, job=[EXPRESS, PENDING, PRIMARY_KEY], buffers=300, join=True)
     for plan in table.plans(statement, parameters):
@@ -356,7 +359,7 @@ def test_express_jobs_are_read_off_their_own_index(table):
 
 def test_excluding_jobs_does_not_change_the_indexes_that_are_used(table):
     excluded_ids = table.ids("pending", 5)
-    ranges = [claiming.QueueRange(*queue_range, 0.0, 0, 0.0) for queue_range in ALL_BANDS]
+    ranges = [claiming.QueueRange(*queue_range, 0.0, 0, 0.0) for queue_range in ALL_RANGES]
     statement, parameters = claiming.claim_statement(ranges, "host:1:a/1", 10, 60, excluded_ids)
     check(table, statement, parameters, job=[PENDING, PRIMARY_KEY], buffers=300, join=True)
 
@@ -365,13 +368,13 @@ def test_excluding_jobs_does_not_change_the_indexes_that_are_used(table):
     check(table, statement, parameters, job=[PENDING], buffers=120, sort=True, join=True)
 
 
-def test_the_past_of_retried_jobs_is_read_by_its_key(table):
+def test_earlier_attempts_are_read_by_index(table):
     for count in (1, 50, 500):
         parameters = {"ids": table.ids("running", count)}
         check(table, claiming.EARLIER_SQL, parameters, job=[], attempts=[ATTEMPTS], buffers=20 + 8 * count)
 
 
-# ---- settling
+# ---- finalizing
 
 
 def values_for(table, count):
@@ -394,7 +397,7 @@ def values_for(table, count):
         "reason": "reason",
         "was_called": False,
         "unstarted": ids[:1],
-        "refunds": settling.MAX_REFUNDS,
+        "refunds": finalizing.MAX_REFUNDS,
         "message": "message",
     }
 
@@ -403,40 +406,40 @@ def used_by(statement, values):
     return {name: value for name, value in values.items() if f"%({name})s" in statement}
 
 
-SETTLE = {
-    "succeed": settling.SUCCEED_SQL,
-    "retry": settling.RETRY_SQL,
-    "snooze": settling.SNOOZE_SQL,
-    "hold": settling.HOLD_SQL,
-    "fail": settling.FAIL_SQL,
-    "release": settling.RELEASE_SQL,
-    "interrupt": settling.INTERRUPT_SQL,
+FINALIZE = {
+    "succeed": finalizing.SUCCEED_SQL,
+    "retry": finalizing.RETRY_SQL,
+    "snooze": finalizing.SNOOZE_SQL,
+    "hold": finalizing.HOLD_SQL,
+    "fail": finalizing.FAIL_SQL,
+    "release": finalizing.RELEASE_SQL,
+    "interrupt": finalizing.INTERRUPT_SQL,
 }
-SIZES = [(kind, count) for kind in SETTLE for count in (1, 50, 200)]
+SIZES = [(kind, count) for kind in FINALIZE for count in (1, 50, 200)]
 
 
 @pytest.mark.parametrize(("kind", "count"), SIZES, ids=lambda value: str(value))
-def test_an_ending_finds_its_rows_by_the_primary_key_without_a_join(table, kind, count):
+def test_finalize_uses_the_primary_key_without_a_join(table, kind, count):
     """For one job and for many."""
-    statement = SETTLE[kind]
+    statement = FINALIZE[kind]
     values = used_by(statement, values_for(table, count))
     check(table, statement, values, job=[PRIMARY_KEY], attempts=[ATTEMPTS], buffers=40 + 30 * count)
 
 
-def test_the_ending_of_one_job_is_written_by_the_primary_key(table):
+def test_single_success_uses_the_primary_key(table):
     [job_id] = table.ids("running", 1)
     parameters = {"id": job_id, "fence": f"{job_id}:1:running", "result": "{}"}
-    check(table, settling.SUCCEED_ONE_SQL, parameters, job=[PRIMARY_KEY], buffers=70)
+    check(table, finalizing.SUCCEED_ONE_SQL, parameters, job=[PRIMARY_KEY], buffers=70)
 
 
 @pytest.mark.parametrize("count", [1, 50, 1000])
 def test_what_was_not_written_is_looked_up_by_the_primary_key(table, count):
     parameters = {"ids": table.ids("done", count)}
-    for statement in (settling.MISSING_SQL, settling.LOCK_SQL, leases.CANCELLED_SQL):
+    for statement in (finalizing.MISSING_SQL, finalizing.LOCK_SQL, leases.CANCELLED_SQL):
         check(table, statement, parameters, job=[PRIMARY_KEY], buffers=20 + 8 * count)
 
 
-# ---- lanes
+# ---- concurrency groups
 
 LINES_SQL = """
 INSERT INTO django_pgqueue_job (
@@ -455,7 +458,7 @@ SELECT 'order:' || n %% 10, now() + (n %% 2 - 0.5) * interval '1 hour' FROM gene
 
 @pytest.fixture(scope="module")
 def lines(table):
-    """The table with 5,000 jobs in ten lanes, and as many calls."""
+    """The table with 5,000 jobs in ten concurrency groups, and as many admission checks."""
     for statement in (LINES_SQL, CALLS_SQL):
         sql(table._session.connection, statement, {"count": 5_000})
     yield table
@@ -463,8 +466,8 @@ def lines(table):
         sql(table._session.connection, f"DELETE FROM django_pgqueue_{name}")
 
 
-def test_a_look_at_lanes_reads_the_first_in_line_off_their_index(lines):
-    """It neither reads the rest of a line, nor the index of all pending or running jobs."""
+def test_admission_check_reads_only_the_head_of_each_group(lines):
+    """It reads neither the rest of the group nor the indexes of all pending or running jobs."""
     parameters = {"lanes": [f"order:{number}" for number in range(5)]}
     state = {**parameters, "locked": [], "finds_checks": True}
     check(lines, lane_state.STATE_SQL, state, job=[LANE, LINE, OFF_LINE], buffers=400, sort=True, join=True)
@@ -481,21 +484,21 @@ def test_admission_writes_by_the_primary_key(lines):
     check(lines, admission.REVOKE_SQL, {"ids": ids, "lanes": ["order:3"]}, job=[PRIMARY_KEY], buffers=200)
 
 
-def test_what_a_job_waits_for_is_read_off_the_index_of_its_lane(lines):
-    """Neither the page of a job nor a health check reads all jobs that wait."""
+def test_wait_reason_uses_the_group_index(lines):
+    """Neither the job's admin page nor a health check reads all waiting jobs."""
     place = {"lane": "order:3", "priority": 0, "id": 2**62, "limit": blocked_jobs.COUNTED_JOBS}
     check(lines, blocked_jobs.AHEAD_SQL, place, job=[LANE], buffers=700)
-    still_held = {"longer_than": 3_600.0, "lanes": 5, "limit": 5}
+    stalled = {"longer_than": 3_600.0, "lanes": 5, "limit": 5}
     allowed = {LANE, PRIMARY_KEY, "pgqueue_job_key"}
     for statement, parameters in (
         (blocked_jobs.HOLDER_SQL, {"lane": "order:3"}),
-        (blocked_jobs.STANDING_SQL, still_held),
+        (blocked_jobs.STANDING_SQL, stalled),
     ):
         for plan in lines.plans(statement, parameters):
             assert {index for _, index in plan.scans_of("django_pgqueue_job")} <= allowed, plan
 
 
-def test_calls_are_taken_off_their_indexes(lines):
+def test_admission_checks_are_taken_by_index(lines):
     for plan in lines.plans(admission.TAKE_SQL, {"since": float("-inf"), "limit": 200}):
         indexes = {index for _, index in plan.scans_of("django_pgqueue_lanecall")}
         assert None not in indexes, plan
@@ -508,13 +511,15 @@ def test_calls_are_taken_off_their_indexes(lines):
 def test_a_renewal_finds_its_rows_by_the_primary_key(table, count):
     values = {**values_for(table, count), "lease_seconds": 60.0}
     check(table, leases.RENEW_SQL, used_by(leases.RENEW_SQL, values), job=[PRIMARY_KEY], buffers=40 + 28 * count)
-    check(table, leases.STANDING_SQL, used_by(leases.STANDING_SQL, values), job=[PRIMARY_KEY], buffers=20 + 8 * count)
+    check(
+        table, leases.STILL_HELD_SQL, used_by(leases.STILL_HELD_SQL, values), job=[PRIMARY_KEY], buffers=20 + 8 * count
+    )
 
 
-@pytest.mark.parametrize("reach", [None, 60.0, 1e9])
-def test_expired_leases_are_read_off_the_index_of_running_jobs(table, reach):
-    """The longest ended first, no further than the clock or the limit."""
-    parameters = {"limit": 500, "patience": 0.0, "reach": reach, "left_out": [1, 2]}
+@pytest.mark.parametrize("lookback", [None, 60.0, 1e9])
+def test_expired_leases_are_read_off_the_index_of_running_jobs(table, lookback):
+    """Oldest first, stopping at the current time or the limit."""
+    parameters = {"limit": 500, "grace": 0.0, "lookback": lookback, "excluded_ids": [1, 2]}
     check(table, leases.EXPIRED_SQL, parameters, job=[RUNNING], buffers=40 + 3 * 500)
     for plan in table.plans(leases.EXPIRED_SQL, parameters):
         [scan] = [node for node in plan.nodes if node.get("Index Name") == RUNNING]
@@ -522,7 +527,7 @@ def test_expired_leases_are_read_off_the_index_of_running_jobs(table, reach):
 
 
 def test_the_jobs_of_an_owner_are_read_off_the_index_of_running_jobs(table):
-    """As many rows as run anywhere, and no others."""
+    """It reads all running jobs, and no others."""
     parameters = {"owner": "host:2", "held": list(range(1, 100))}
     check(table, leases.OWNED_SQL, parameters, job=[RUNNING], buffers=5_000)
 
@@ -534,7 +539,7 @@ def test_a_recovery_finds_its_rows_by_the_primary_key_without_a_join(table, coun
     check(table, leases.RECOVER_SQL, values, job=[PRIMARY_KEY], buffers=40 + 30 * count)
 
 
-# ---- upkeep
+# ---- actions and maintenance
 
 
 @pytest.mark.parametrize("count", [1, 50, 1000])
@@ -542,12 +547,12 @@ def test_a_requeue_finds_its_rows_by_the_primary_key(table, count):
     parameters = {"ids": table.ids("failed", count), "notify": "asleep"}
     check(table, actions.REQUEUE_SQL, parameters, job=[PRIMARY_KEY, JOB_KEY], buffers=40 + 30 * count)
     left = {"ids": parameters["ids"], "statuses": ["failed", "cancelled"]}
-    check(table, actions.LEFT_OUT_SQL, left, job=[PRIMARY_KEY, JOB_KEY], buffers=40 + 30 * count)
+    check(table, actions.UNCHANGED_SQL, left, job=[PRIMARY_KEY, JOB_KEY], buffers=40 + 30 * count)
     check(table, actions.LOCK_ONE_SQL, {"id": parameters["ids"][0]}, job=[PRIMARY_KEY], buffers=12)
 
 
 @pytest.mark.parametrize("count", [1, 50, 1000])
-def test_what_a_person_holds_or_cancels_is_found_by_the_primary_key(table, count):
+def test_hold_unhold_and_cancel_use_the_primary_key(table, count):
     constants = {**values_for(table, 1), "last_error": "m", "cancel_channel": CANCEL_CHANNEL, "notify": "asleep"}
     for statement in (actions.HOLD_SQL, actions.UNHOLD_SQL, actions.CANCEL_SQL):
         for status in ("pending", "running"):
@@ -556,11 +561,11 @@ def test_what_a_person_holds_or_cancels_is_found_by_the_primary_key(table, count
 
 
 def test_the_holders_of_keys_are_found_by_their_keys(table):
-    """Keys stand in an index while their jobs live."""
+    """The keys of live jobs are indexed."""
     parameters = {"task_path": "shop.tasks.send_receipt", "job_keys": [f"key {n}" for n in range(50)]}
     check(table, enqueueing.HOLDERS_SQL, parameters, job=[JOB_KEY], buffers=20 + 8 * 50)
     kept = {"ids": table.ids("pending", 50), "notify": "asleep"}
-    check(table, enqueueing.KEEP_SQL, kept, job=[PRIMARY_KEY], buffers=40 + 30 * 50)
+    check(table, enqueueing.POSTPONE_SQL, kept, job=[PRIMARY_KEY], buffers=40 + 30 * 50)
     newest = new_job(job_key="key 7", if_exists="debounce", delay=30.0, max_delay=60.0)
     parameters = {**dict.fromkeys(OPTIONAL), **newest.parameters(), "notify": "asleep"}
     variant = enqueueing.Variant.of(newest, parameters)
@@ -575,7 +580,12 @@ def test_pruning_walks_the_primary_key(table, limit):
         parameters = {"after": after, "older_than": 3600.0, "limit": limit, **others}
         check(table, maintenance.PRUNE_SQL, parameters, job=[PRIMARY_KEY], attempts=[ATTEMPTS], buffers=40 + 16 * limit)
     for status in ("done", "failed"):
-        parameters = {"ids": table.ids(status, limit), "statuses": [status], "older_than": 3600.0, "spares_lanes": True}
+        parameters = {
+            "ids": table.ids(status, limit),
+            "statuses": [status],
+            "older_than": 3600.0,
+            "keep_blocking": True,
+        }
         check(
             table,
             maintenance.DELETE_FINISHED_SQL,
@@ -587,14 +597,14 @@ def test_pruning_walks_the_primary_key(table, limit):
 
 
 def test_the_jobs_of_effects_are_found_by_the_primary_key(table):
-    parameters = {"key": "charge", "lone": effects.STANDALONE_TIMEOUT_SECONDS}
+    parameters = {"key": "charge", "timeout": effects.STANDALONE_TIMEOUT_SECONDS}
     check(table, effects.FIND_EFFECT_SQL, parameters, job=[PRIMARY_KEY], buffers=20)
     parameters = {"after": 0, "limit": 1_000, "older_than": effects.KEPT_SECONDS}
     check(table, effects.PRUNE_EFFECTS_SQL, parameters, job=[PRIMARY_KEY], buffers=40)
 
 
 @pytest.mark.parametrize("status", ["held", "cancelled"])
-def test_the_few_jobs_that_people_have_set_aside_are_listed_off_their_index(table, status):
+def test_held_and_cancelled_jobs_are_listed_by_index(table, status):
     newest = f"SELECT id FROM django_pgqueue_job WHERE status = '{status}' ORDER BY id DESC LIMIT 10000"
-    # The verbs that other tests have rolled back have left their entries in this index.
+    # Actions that other tests rolled back have left dead entries in this index.
     check(table, newest, {}, job=["pgqueue_job_aside"], buffers=20_000)

@@ -1,4 +1,4 @@
-"""Dead letters get fresh attempts: many at once, waiting for nobody, or one, with a clear answer."""
+"""Requeueing dead letters: in bulk without waiting for locks, or one at a time with a clear result."""
 
 import psycopg
 import pytest
@@ -42,12 +42,12 @@ def cancel(job_id):
     Job.objects.filter(pk=job_id).update(status="cancelled", finished_at=timezone.now(), lease_until=None)
 
 
-# ---- many
+# ---- bulk
 
 
 @pytest.mark.django_db
 def test_a_requeued_job_has_fresh_attempts_and_is_available_now():
-    """Attempts and availability are reset; the version rises, and the past is kept."""
+    """Attempts and due time are reset, the version is incremented, and the history is kept."""
     [job_id] = dead_letters(1, max_attempts=1)
     Job.objects.filter(pk=job_id).update(return_value={"a": 1})
     began = timezone.now()
@@ -83,7 +83,7 @@ def test_a_cancelled_job_is_requeued_and_every_other_one_is_skipped():
 
 
 @pytest.mark.django_db
-def test_a_requeue_of_nothing_is_nothing():
+def test_empty_requeue_changes_nothing():
     assert Job.objects.none().requeue() == Changed(0, 0, 0)
     assert Job.objects.all().requeue() == Changed(0, 0, 0)
 
@@ -115,7 +115,7 @@ def test_more_jobs_than_a_batch_are_all_requeued():
 
 @two_connections
 def test_each_batch_is_a_transaction_of_its_own():
-    """What is done stays done when a later batch fails."""
+    """Earlier batches stay committed when a later one fails."""
     dead_letters(BATCH_ROWS + 3)
     batches = []
 
@@ -132,7 +132,7 @@ def test_each_batch_is_a_transaction_of_its_own():
 
 
 @pytest.mark.django_db
-def test_a_requeue_goes_with_its_caller_s_transaction():
+def test_requeue_rolls_back_with_the_callers_transaction():
     [job_id] = dead_letters(1)
 
     with transaction.atomic():
@@ -143,7 +143,7 @@ def test_a_requeue_goes_with_its_caller_s_transaction():
 
 
 @two_connections
-def test_jobs_that_someone_holds_are_counted_as_busy_and_wait_for_nobody():
+def test_locked_jobs_are_counted_as_busy_without_waiting():
     ids = dead_letters(5)
     enqueue()
     with second_connection() as other:
@@ -175,7 +175,7 @@ def test_a_job_requeued_and_claimed_by_others_meanwhile_is_not_requeued_again():
 
 @two_connections
 def test_two_requeues_share_the_jobs_and_neither_waits():
-    """Whatever order each asked for."""
+    """Regardless of the order of their querysets."""
     ids = dead_letters(10)
     with actor() as a, actor() as b:
         for connection in (a, b):
@@ -189,11 +189,11 @@ def test_two_requeues_share_the_jobs_and_neither_waits():
     assert set(Job.objects.values_list("claim_version", flat=True)) == {2}
 
 
-# ---- one
+# ---- single job
 
 
 @pytest.mark.django_db
-def test_one_job_is_requeued_or_was_none_to_requeue():
+def test_single_requeue_reports_whether_the_job_changed():
     [job_id] = dead_letters(1)
     job = Job.objects.get(pk=job_id)
 
@@ -206,8 +206,8 @@ def test_one_job_is_requeued_or_was_none_to_requeue():
 
 @two_connections
 @pytest.mark.parametrize("lock", ["FOR UPDATE", "FOR NO KEY UPDATE", "FOR SHARE"])
-def test_one_job_that_someone_holds_is_busy_at_once_and_the_caller_s_transaction_goes_on(lock):
-    """NOWAIT for one exact job, 55P03 beneath; what the caller did before and does after is kept."""
+def test_locked_job_is_busy_immediately_and_the_transaction_survives(lock):
+    """NOWAIT raises 55P03. The caller's earlier and later writes are kept."""
     [job_id] = dead_letters(1)
     job = Job.objects.get(pk=job_id)
     with second_connection() as other:
@@ -232,15 +232,15 @@ def test_one_job_that_someone_holds_is_busy_at_once_and_the_caller_s_transaction
 
 @two_connections
 def test_the_lock_on_one_job_is_not_waited_for():
-    """Otherwise each click on a busy job would take as long as `change_one` may wait for a lock."""
+    """Otherwise each click on a busy job would wait for the lock timeout of `change_one`."""
     [job_id] = dead_letters(1)
-    with second_connection() as other, actor() as person:
+    with second_connection() as other, actor() as admin:
         sql(other, "BEGIN")
         sql(other, "SELECT 1 FROM django_pgqueue_job FOR UPDATE")
-        sql(person, "SET statement_timeout = '5s'")  # waiting would end with QueryCanceled
+        sql(admin, "SET statement_timeout = '5s'")  # waiting would end with QueryCanceled
 
         with pytest.raises(psycopg.errors.LockNotAvailable):
-            actions.lock_one(person, job_id)
+            actions.lock_one(admin, job_id)
 
 
 @two_connections
@@ -271,12 +271,12 @@ def test_a_requeued_job_may_use_all_its_attempts_again():
 
 
 @pytest.mark.django_db
-@pytest.mark.parametrize("moment", ["infinity", "2999-01-01", "-infinity"])
-def test_a_requeued_job_is_available_now_wherever_it_stood(moment):
-    """A reminder that was cancelled, or a row that was put far off by hand."""
+@pytest.mark.parametrize("timestamp", ["infinity", "2999-01-01", "-infinity"])
+def test_requeued_job_is_due_now_regardless_of_its_old_due_time(timestamp):
+    """For example a cancelled reminder, or a row that was postponed in SQL."""
     [job_id] = dead_letters(1)
     cancel(job_id)
-    here("UPDATE django_pgqueue_job SET available_at = %s", [moment])
+    here("UPDATE django_pgqueue_job SET available_at = %s", [timestamp])
     began = timezone.now()
 
     Job.objects.all().requeue()

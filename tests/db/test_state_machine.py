@@ -1,9 +1,9 @@
 """
-The statements against a plain Python model (`model`), in random order, over real connections.
+Run the statements in random order on real connections, and compare them with `support.queue_model`.
 
-Three actors take turns: two of Django's connections and a worker's session. The first may keep a transaction
-open, with rows locked or changed in it, while the others go on. Time stands still unless it is told to pass,
-because the connections ask a table for it; so every moment is compared exactly.
+There are three actors: two Django connections and a worker's session. The first may keep a transaction open, with
+locked or changed rows, while the others continue. The connections read the time from a table, so it advances only on
+request and all timestamps are compared exactly.
 """
 
 import json
@@ -31,7 +31,7 @@ from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Released, R
 from django_pgqueue.db import actions, leases, maintenance
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
-from django_pgqueue.db import finalize as settling
+from django_pgqueue.db import finalize as finalizing
 from django_pgqueue.db.base import is_lock_conflict, is_refusal
 from django_pgqueue.db.connection import Session
 from django_pgqueue.models import Job
@@ -42,10 +42,10 @@ from tests.support.queue_model import FINISHED, LIVE, MAX_REFUNDS, Attempt, Queu
 pytestmark = pytest.mark.django_db(transaction=True)
 
 ERROR = ErrorRecord.plain(ValueError, "no")
-VERBS = {"hold": actions.HOLD, "unhold": actions.UNHOLD, "cancel": actions.CANCEL, "requeue": actions.REQUEUE}
+ACTIONS = {"hold": actions.HOLD, "unhold": actions.UNHOLD, "cancel": actions.CANCEL, "requeue": actions.REQUEUE}
 
-# The names in our statements are unqualified: a schema in front of pg_catalog answers for the clock, and for the
-# server's start, which was long before.
+# The statements use unqualified names, so a schema before pg_catalog can fake the clock and the
+# server's start time, which lies far in the past.
 CLOCK_SQL = """
 CREATE SCHEMA pgqueue_model;
 CREATE TABLE pgqueue_model.clock (seconds float8 NOT NULL);
@@ -100,21 +100,21 @@ class Caller:
     def renew(self, claims, lease):
         return self.manager.renew(claims, lease)
 
-    def settle(self, outcomes):
+    def finalize(self, outcomes):
         return self.manager.settle(outcomes)
 
     def recover(self, limit):
         return self.manager.recover(limit)
 
-    def change(self, verb, ids):
-        return getattr(Job.objects.using(self.alias).filter(pk__in=ids), verb)()
+    def change(self, action, ids):
+        return getattr(Job.objects.using(self.alias).filter(pk__in=ids), action)()
 
     def prune(self, older_than):
         return Job.objects.using(self.alias).prune(older_than)
 
 
 class Worker:
-    """A worker's session, in rounds; it waits for a lock less long than others, for the test's sake."""
+    """A worker's session. Its lock timeout is shortened to keep the test fast."""
 
     def __init__(self, session):
         self.session = session
@@ -142,21 +142,21 @@ class Worker:
         with self.transaction() as connection:
             return leases.renew(connection, claims, lease)
 
-    def settle(self, outcomes):
-        """As a child's round does."""
+    def finalize(self, outcomes):
+        """Finalize as a child does."""
         try:
             with self.transaction() as connection:
-                return settling.finalize(connection, outcomes)
+                return finalizing.finalize(connection, outcomes)
         except psycopg.Error as error:
             assert is_lock_conflict(error) or is_refusal(error), error
-            return settling.finalize_isolating_errors(self.connection, outcomes, self.transaction)
+            return finalizing.finalize_isolating_errors(self.connection, outcomes, self.transaction)
 
     def recover(self, limit):
         with self.transaction() as connection:
             return leases.recover_lost(connection, leases.lock_expired(connection, limit), 10.0)
 
-    def bury(self, owner, held, started, stop_requested):
-        """As the burial of a dead child does; return the ids of what had not started, and of what had."""
+    def recover_owned(self, owner, held, started, stop_requested):
+        """Recover the jobs of a dead child. Return the ids of the unstarted and of the started ones."""
         with self.transaction() as connection:
             jobs = leases.lock_owned(connection, owner, held)
             begun = [job for job in jobs if job.id in started]
@@ -167,13 +167,13 @@ class Worker:
                 crashed = leases.AttemptOutcome.CRASHED
                 ended = leases.recover(connection, begun, [10.0] * len(begun), crashed, "a.B", "m")
                 assert {job.id for job in ended} == {job.id for job in begun}
-            finalized = settling.finalize(connection, given_back).finalized
+            finalized = finalizing.finalize(connection, given_back).finalized
             assert {outcome.claim for outcome in finalized} == {outcome.claim for outcome in given_back}
         return {job.id for job in jobs if job not in begun}, {job.id for job in begun}
 
-    def change(self, verb, ids):
+    def change(self, action, ids):
         with self.transaction() as connection:
-            return VERBS[verb].change(connection, ids)
+            return ACTIONS[action].change(connection, ids)
 
     def prune(self, older_than):
         with self.transaction() as connection:
@@ -209,13 +209,13 @@ class World:
 
 @pytest.fixture
 def world(monkeypatch):
-    monkeypatch.setattr(settling, "MAX_REFUNDS", MAX_REFUNDS)
+    monkeypatch.setattr(finalizing, "MAX_REFUNDS", MAX_REFUNDS)
     options = "-c search_path=pgqueue_model,pg_catalog,public"
     here(CLOCK_SQL)
     session = Session("second", "test worker")
     try:
         with database_alias("first", options=options), database_alias("second", options=options) as second:
-            sql(second, "SET lock_timeout = '5ms'")  # a settle waits for a row that the first holds
+            sql(second, "SET lock_timeout = '5ms'")  # finalize waits for a row that the first has locked
             try:
                 yield World(session)
             finally:
@@ -224,10 +224,10 @@ def world(monkeypatch):
         here(NO_CLOCK_SQL)
 
 
-# ---- what they may do
+# ---- strategies
 
 actors = st.sampled_from(["first", "second", "worker"])
-verbs = st.sampled_from(sorted(VERBS))
+actions = st.sampled_from(sorted(ACTIONS))
 keys = st.sampled_from([None, None, None, "k", "l"])
 queues = st.sampled_from(["a", "b"])
 seconds = st.sampled_from([0, 0, 0, 10, 100])
@@ -241,7 +241,7 @@ locks = st.sampled_from(["UPDATE", "NO KEY UPDATE", "SHARE", "KEY SHARE"])
 
 
 def has(*statuses, due=False):
-    """A rule of use only while some row, committed or not, is in one of *statuses*."""
+    """Enable a rule only while some row, committed or not, is in one of *statuses*."""
 
     def is_of_use(self):
         rows = [*self.model.inside().rows().values(), *self.model.outside().rows().values()]
@@ -266,7 +266,7 @@ class QueueMachine(RuleBasedStateMachine):
         self.pruned = set()
         self.pruned_inside = set()
         self.counted_before = {}  # the attempts that had counted when a job was requeued
-        self.batches = []  # what was settled, for when the answer of the COMMIT was lost
+        self.batches = []  # finalized outcomes, to repeat as if the COMMIT response was lost
         self.seen = {}
         world.clear()
 
@@ -343,19 +343,19 @@ class QueueMachine(RuleBasedStateMachine):
 
     @has("running")
     @rule(actor=actors, kind=kinds, delay=seconds)
-    def settle_one(self, actor, kind, delay):
-        self.settle(actor, [(0, kind, delay)])
+    def finalize_one(self, actor, kind, delay):
+        self.finalize(actor, [(0, kind, delay)])
 
     @precondition(lambda self: self.late_claims())
     @rule(actor=actors, kind=kinds, delay=seconds)
-    def settle_late(self, actor, kind, delay):
-        """By a worker whose job runs elsewhere by now."""
-        self.settle_on(actor, [self.outcome(actor, kind, claim, delay) for claim in self.late_claims()])
+    def finalize_late(self, actor, kind, delay):
+        """Finalize a stale claim on a job that another worker is now running."""
+        self.finalize_on(actor, [self.outcome(actor, kind, claim, delay) for claim in self.late_claims()])
 
     @precondition(lambda self: self.owners)
     @rule(actor=actors, chosen=st.lists(st.tuples(places, kinds, seconds), min_size=1, max_size=4))
-    def settle_many(self, actor, chosen):
-        self.settle(actor, chosen)
+    def finalize_many(self, actor, chosen):
+        self.finalize(actor, chosen)
 
     @has("running")
     @rule(actor=actors, kind=kinds, delay=seconds)
@@ -366,20 +366,20 @@ class QueueMachine(RuleBasedStateMachine):
         outcome = self.outcome(actor, kind, stale, delay)
 
         assert self.world.actors[actor].renew([stale], 60) == set()
-        assert self.world.actors[actor].settle([outcome]).lost == [outcome]
+        assert self.world.actors[actor].finalize([outcome]).lost == [outcome]
 
-    def settle(self, actor, chosen):
+    def finalize(self, actor, chosen):
         claims = self.claims_at([place for place, _, _ in chosen])
-        endings = zip(claims, chosen, strict=True)
-        outcomes = [self.outcome(actor, kind, claim, delay) for claim, (_, kind, delay) in endings]
+        pairs = zip(claims, chosen, strict=True)
+        outcomes = [self.outcome(actor, kind, claim, delay) for claim, (_, kind, delay) in pairs]
         self.batches.append(outcomes)
-        self.settle_on(actor, outcomes)
+        self.finalize_on(actor, outcomes)
 
     @precondition(lambda self: self.batches)
     @rule(actor=actors, which=st.integers(0, 3))
-    def settle_again(self, actor, which):
-        """The answer of the COMMIT was lost, or so it seems."""
-        self.settle_on(actor, self.batches[-1 - which % len(self.batches)])
+    def finalize_again(self, actor, which):
+        """Repeat outcomes as if the COMMIT response was lost."""
+        self.finalize_on(actor, self.batches[-1 - which % len(self.batches)])
 
     @has("running")
     @rule(actor=actors, limit=st.integers(1, 4))
@@ -404,57 +404,57 @@ class QueueMachine(RuleBasedStateMachine):
         started=st.lists(jobs, max_size=3),
         stop_requested=st.booleans(),
     )
-    def bury(self, owner, held, started, stop_requested):
+    def recover_owned(self, owner, held, started, stop_requested):
         side = self.side("worker")
         expected = {row.id for row in side.owned(owner, held)}
 
-        unstarted, begun = self.world.worker.bury(owner, held, started, stop_requested)
+        unstarted, begun = self.world.worker.recover_owned(owner, held, started, stop_requested)
 
         assert (unstarted, begun) == (expected - {*started}, expected & {*started})
-        side.settle([Released(side.get(job_id).claim) for job_id in unstarted])
+        side.finalize([Released(side.get(job_id).claim) for job_id in unstarted])
         for job_id in begun:
             if stop_requested:
-                side.settle([Released(side.get(job_id).claim, started=True)])
+                side.finalize([Released(side.get(job_id).claim, started=True)])
             else:
                 side.recover(job_id, "crashed", side.now + 10)
 
-    @rule(actor=actors, verb=verbs, ids=st.lists(jobs, min_size=1, max_size=6, unique=True))
-    def change_many(self, actor, verb, ids):
+    @rule(actor=actors, action=actions, ids=st.lists(jobs, min_size=1, max_size=6, unique=True))
+    def change_many(self, actor, action, ids):
         side = self.side(actor)
-        if verb == "requeue" and self.would_wait(side, ids):
+        if action == "requeue" and self.would_wait(side, ids):
             return
-        changed, counts = side.change(VERBS[verb], ids)
+        changed, counts = side.change(ACTIONS[action], ids)
 
-        answer = self.world.actors[actor].change(verb, ids)
+        actual = self.world.actors[actor].change(action, ids)
 
-        assert answer == (changed if actor == "worker" else counts)
-        self.note_requeued(actor, verb, changed)
+        assert actual == (changed if actor == "worker" else counts)
+        self.note_requeued(actor, action, changed)
 
-    @rule(actor=st.sampled_from(["first", "second"]), verb=verbs, job_id=jobs)
-    def change_one(self, actor, verb, job_id):
+    @rule(actor=st.sampled_from(["first", "second"]), action=actions, job_id=jobs)
+    def change_one(self, actor, action, job_id):
         side = self.side(actor)
-        if verb == "requeue" and self.would_wait(side, [job_id]):
+        if action == "requeue" and self.would_wait(side, [job_id]):
             return
         row = side.get(job_id)
         if row is not None and not side.is_free(job_id):
             expected = JobBusy
-        elif row is None or row.status not in VERBS[verb].from_statuses:
+        elif row is None or row.status not in ACTIONS[action].from_statuses:
             expected = Changed(changed=0, busy=0, skipped=1)
         else:
-            changed, counts = side.change(VERBS[verb], [job_id])
+            changed, counts = side.change(ACTIONS[action], [job_id])
             expected = counts if changed else JobKeyHeld
-            self.note_requeued(actor, verb, changed)
+            self.note_requeued(actor, action, changed)
         if expected is not JobBusy:
             side.lock(job_id)  # which it stays until the transaction ends
         job = Job(pk=job_id)
         job._state.db = actor
 
         try:
-            answer = getattr(job, verb)()
+            actual = getattr(job, action)()
         except (JobBusy, JobKeyHeld) as error:
-            answer = type(error)
+            actual = type(error)
 
-        assert answer == expected
+        assert actual == expected
 
     @has("done")
     @rule(actor=actors, older_than=seconds)
@@ -512,7 +512,7 @@ class QueueMachine(RuleBasedStateMachine):
         atomic, self.atomic = self.atomic, None
         atomic.__exit__(None, None, None)
 
-    # ---- what must hold after every step
+    # ---- invariants
 
     @invariant()
     def the_database_and_the_model_agree(self):
@@ -543,14 +543,14 @@ class QueueMachine(RuleBasedStateMachine):
         assert len(live_keys) == len(set(live_keys))
 
     def run_to_the_end(self):
-        """No job is stuck: when everybody is gone, one worker runs all there is."""
+        """No job is stuck: once all actors are gone, a single worker can run all remaining jobs."""
         worker = self.world.worker
         worker.change("unhold", list(self.model.committed))
         for days in (1, 2):
             self.world.set_time(self.model.now + days * 86_400)
             worker.recover(1_000)
         claimed = worker.claim("end", 1_000, None, 10)
-        worker.settle([Succeeded(Claim(job.id, job.claim_version)) for job in claimed])
+        worker.finalize([Succeeded(Claim(job.id, job.claim_version)) for job in claimed])
         assert {row.status for row in self.world.rows(worker).values()} <= {*FINISHED}
 
     # ---- helpers
@@ -562,7 +562,7 @@ class QueueMachine(RuleBasedStateMachine):
         return self.model.inside() if self.is_inside(actor) else self.model.outside()
 
     def claims_at(self, chosen):
-        """Claims by their *chosen* places: those that hold first, then those lost to another claim that holds."""
+        """Return the claims at the *chosen* indexes: valid claims first, then those superseded by a valid one."""
         rows = {**self.model.inside().rows(), **self.model.outside().rows()}
 
         def place(claim):
@@ -574,7 +574,7 @@ class QueueMachine(RuleBasedStateMachine):
         return [order[number % len(order)] for number in chosen]
 
     def late_claims(self):
-        """For each running job the last claim before the one that holds, if there was one."""
+        """Return, for each running job, the claim before the current one, if any."""
         rows = {**self.model.inside().rows(), **self.model.outside().rows()}
         late = {}
         for claim in sorted(self.owners):
@@ -597,15 +597,15 @@ class QueueMachine(RuleBasedStateMachine):
             "interrupt": Released(claim, float(delay), started=True),
         }[kind]
 
-    def settle_on(self, actor, outcomes):
-        note(f"{actor} settles {outcomes}")
-        expected = self.side(actor).settle(outcomes)
+    def finalize_on(self, actor, outcomes):
+        note(f"{actor} finalizes {outcomes}")
+        expected = self.side(actor).finalize(outcomes)
 
-        settlement = self.world.actors[actor].settle(outcomes)
+        result = self.world.actors[actor].finalize(outcomes)
 
-        assert sorted(settlement.finalized, key=repr) == sorted(expected["settled"], key=repr)
-        assert sorted(settlement.busy, key=repr) == sorted(expected["busy"], key=repr)
-        assert sorted(settlement.lost, key=repr) == sorted(expected["lost"], key=repr)
+        assert sorted(result.finalized, key=repr) == sorted(expected["finalized"], key=repr)
+        assert sorted(result.busy, key=repr) == sorted(expected["busy"], key=repr)
+        assert sorted(result.lost, key=repr) == sorted(expected["lost"], key=repr)
 
     def assert_longest_ended(self, chosen, expired, limit):
         assert len(chosen) == min(limit, len(expired)) and chosen <= {row.id for row in expired}
@@ -616,8 +616,8 @@ class QueueMachine(RuleBasedStateMachine):
         rows = side.rows()
         return any(side.would_wait_for_key(rows[job_id].key) for job_id in ids if job_id in rows)
 
-    def note_requeued(self, actor, verb, changed):
-        if verb == "requeue":
+    def note_requeued(self, actor, action, changed):
+        if action == "requeue":
             (self.requeued_inside if self.is_inside(actor) else self.requeued).update(changed)
 
 
@@ -637,11 +637,10 @@ def run(world, examples, **changes):
 
 
 @pytest.mark.parametrize("examples", [30, pytest.param(120, marks=pytest.mark.slow)])
-def test_the_verbs_do_what_the_model_does(world, examples):
+def test_operations_match_the_model(world, examples):
     """
-    The same examples each time, so that what fails here fails again.
-
-    ``MODEL_EXAMPLES=500`` tries so many others, new ones each time; a failure prints its steps, and how to repeat it.
+    The examples are deterministic, so failures are reproducible. ``MODEL_EXAMPLES=500`` runs that many random ones
+    instead; a failure prints its steps and how to reproduce it.
     """
     if other_examples := int(os.environ.get("MODEL_EXAMPLES", "0")):
         run(world, other_examples)

@@ -1,8 +1,8 @@
 """
-The queue in plain Python: what every verb must do to rows, with exact moments and without a database.
+A plain Python model of the queue: what each operation must do to rows, with exact timestamps and no database.
 
-One actor may have a transaction open. What it has written only it sees until it commits, and what it has
-locked the others pass over. They commit at once, so that nobody ever waits for them.
+One actor may have an open transaction. Only it sees its own writes until it commits, and the others skip the rows that
+it has locked. The others commit immediately, so no actor ever waits for them.
 """
 
 from collections.abc import Callable, Collection, Iterable, Sequence
@@ -32,7 +32,7 @@ class Attempt(NamedTuple):
 
 @dataclass(frozen=True)
 class Row:
-    """A row of Job. Moments are seconds since the beginning of the example."""
+    """A row of Job. Timestamps are seconds since the start of the example."""
 
     id: int
     queue: str
@@ -58,7 +58,7 @@ class Row:
 
     @property
     def refunds(self) -> int:
-        """Since the job was enqueued or requeued."""
+        """The number of refunds since the job was enqueued or requeued."""
         first = float("inf") if self.started is None else self.started
         return sum(not attempt.counted and attempt.started >= first for attempt in self.history)
 
@@ -76,7 +76,7 @@ class Transaction:
 
 
 class Queue:
-    """What is committed, the transaction that is not, and the time."""
+    """The committed rows, the open transaction, and the time."""
 
     def __init__(self) -> None:
         self.now = 0
@@ -84,11 +84,11 @@ class Queue:
         self.open: Transaction | None = None
 
     def inside(self) -> "Side":
-        """As the actor with the transaction meets it, while it is open."""
+        """The view of the actor that has the open transaction."""
         return Side(self, mine=self.open, foreign=Transaction())
 
     def outside(self) -> "Side":
-        """As all others meet it."""
+        """The view of all other actors."""
         return Side(self, mine=None, foreign=self.open or Transaction())
 
     def end_transaction(self, *, commit: bool) -> None:
@@ -100,7 +100,7 @@ class Queue:
 
 
 class Side:
-    """The queue as one actor meets it: *mine* is its own transaction, *foreign* that of another."""
+    """One actor's view of the queue. *mine* is its own transaction, and *foreign* is another actor's."""
 
     def __init__(self, queue: Queue, mine: Transaction | None, foreign: Transaction) -> None:
         self._queue = queue
@@ -135,7 +135,7 @@ class Side:
             self._queue.committed[job_id] = row
 
     def _some(self, ids: Iterable[int], statuses: Collection[str]) -> list[Row]:
-        """The free rows among *ids* in one of *statuses*, in the order of their ids."""
+        """Return the unlocked rows among *ids* in one of *statuses*, in id order."""
         rows = self.rows()
         wanted = (rows[job_id] for job_id in sorted(set(ids)) if job_id in rows)
         return [row for row in wanted if row.status in statuses and self.is_free(row.id)]
@@ -154,7 +154,7 @@ class Side:
         )
 
     def enqueue(self, row: Row) -> bool:
-        """Whether *row* is new; else a live job has its key."""
+        """Insert *row* unless a live job has its key. Return whether it was inserted."""
         if self._holders(row.key):
             return False
         self.write(row.id, row)
@@ -166,14 +166,14 @@ class Side:
     # ---- claim, renew
 
     def claim(self, owner: str, limit: int, queues: Sequence[str] | None, lease: int) -> list[Row]:
-        """The claimed rows in the order in which they are handed over."""
+        """Claim rows and return them in claim order."""
         ranges: dict[tuple[str, int], list[Row]] = {}
         for row in self.rows().values():
             if row.status == "pending" and (queues is None or row.queue in queues):
                 ranges.setdefault((row.queue, row.priority), []).append(row)
-        waiting = [sorted(queue_range, key=_by_moment) for queue_range in ranges.values()]
+        waiting = [sorted(queue_range, key=_by_timestamp) for queue_range in ranges.values()]
         waiting = [queue_range for queue_range in waiting if queue_range[0].available <= self.now]
-        waiting.sort(key=lambda queue_range: (-queue_range[0].priority, *_by_moment(queue_range[0])))
+        waiting.sort(key=lambda queue_range: (-queue_range[0].priority, *_by_timestamp(queue_range[0])))
         due = [
             row for queue_range in waiting for row in queue_range if row.available <= self.now and self.is_free(row.id)
         ]
@@ -192,7 +192,7 @@ class Side:
         ]
         for row in claimed:
             self.write(row.id, row)
-        return sorted(claimed, key=lambda row: (-row.priority, *_by_moment(row)))
+        return sorted(claimed, key=lambda row: (-row.priority, *_by_timestamp(row)))
 
     def still_held(self, claims: Iterable[Claim]) -> set[int]:
         rows = self.rows()
@@ -204,29 +204,29 @@ class Side:
             self.write(job_id, replace(self.rows()[job_id], lease=self.now + lease))
         return renewed
 
-    # ---- settle
+    # ---- finalize
 
-    def settle(self, outcomes: Iterable[Outcome]) -> dict[str, list[Outcome]]:
-        """What becomes of each outcome: settled, busy or lost."""
-        answers: dict[str, list[Outcome]] = {"settled": [], "busy": [], "lost": []}
+    def finalize(self, outcomes: Iterable[Outcome]) -> dict[str, list[Outcome]]:
+        """Classify each outcome as finalized, busy or lost."""
+        results: dict[str, list[Outcome]] = {"finalized": [], "busy": [], "lost": []}
         for outcome in outcomes:
             row = self.get(outcome.claim.job_id)
             if row is not None and _holds(row, outcome.claim):
                 if not self.is_free(row.id):
-                    answers["busy"].append(outcome)
+                    results["busy"].append(outcome)
                     continue
                 ended = self._ended(row, outcome)
                 self.write(row.id, ended)
-                answers["settled"].append(_as_it_became(outcome, ended))
+                results["finalized"].append(_as_it_became(outcome, ended))
             elif row is not None and row.version == outcome.claim.version and row.status in _as_written(outcome):
-                answers["settled"].append(outcome)
+                results["finalized"].append(outcome)
             elif row is not None and row.version == outcome.claim.version and row.status == "done":
-                answers["settled"].append(Succeeded(outcome.claim))  # by its own atomic task
+                results["finalized"].append(Succeeded(outcome.claim))  # by its own atomic task
             elif row is not None and (row.claim, row.status) == (outcome.claim, "failed") and _is_interruption(outcome):
-                answers["settled"].append(Failed(outcome.claim, INTERRUPTED))
+                results["finalized"].append(Failed(outcome.claim, INTERRUPTED))
             else:
-                answers["lost"].append(outcome)
-        return answers
+                results["lost"].append(outcome)
+        return results
 
     def _ended(self, row: Row, outcome: Outcome) -> Row:
         ended = replace(row, lease=None)
@@ -267,17 +267,17 @@ class Side:
     # ---- recover
 
     def expired(self) -> list[Row]:
-        """The rows that a recovery may take back, those with the longest ended lease first."""
+        """Return the recoverable rows, oldest expired lease first."""
         rows = [row for row in self.rows().values() if row.status == "running" and row.lease < self.now]
         return sorted((row for row in rows if self.is_free(row.id)), key=lambda row: row.lease)
 
     def owned(self, owner: str, held: Collection[int]) -> list[Row]:
-        """The rows that a burial may take back."""
+        """Return the rows to recover when their owner has died."""
         rows = [row for row in self.rows().values() if row.status == "running" and row.owner.startswith(owner)]
         return [row for row in rows if row.id not in held and self.is_free(row.id)]
 
     def recover(self, job_id: int, outcome: str, available: float) -> Row:
-        """Take one row back; it runs again from *available* on if it has attempts left."""
+        """Recover one row. If it has attempts left, it is due again at *available*."""
         row = self.rows()[job_id]
         ended = replace(row, lease=None, version=row.version + 1, history=row.recorded(outcome))
         if row.attempts < row.max_attempts:
@@ -287,18 +287,18 @@ class Side:
         self.write(job_id, ended)
         return ended
 
-    # ---- people
+    # ---- operator actions
 
-    def change(self, verb: actions.Action, ids: Collection[int]) -> tuple[dict[int, bool], Changed]:
-        """Do *verb* to many jobs; return those that it changed, by id and whether they ran, and its counts."""
+    def change(self, action: actions.Action, ids: Collection[int]) -> tuple[dict[int, bool], Changed]:
+        """Apply *action* to many jobs. Return whether each changed job was running, by id, and the counts."""
         rows = [row for job_id, row in self.rows().items() if job_id in ids]
-        changing = self._some(ids, verb.from_statuses)
-        if verb is actions.REQUEUE:
+        changing = self._some(ids, action.from_statuses)
+        if action is actions.REQUEUE:
             changing = self._first_of_each_key(row for row in changing if not self._holders(row.key))
         for row in changing:
-            self.write(row.id, CHANGES[verb](self, row))
+            self.write(row.id, CHANGES[action](self, row))
         changed = {row.id: row.status == "running" for row in changing}
-        left = [row for row in rows if row.id not in changed and row.status in verb.from_statuses]
+        left = [row for row in rows if row.id not in changed and row.status in action.from_statuses]
         key_held = sum(bool([holder for holder in self._holders(row.key) if holder.id != row.id]) for row in left)
         skipped = len(rows) - len(changed) - len(left)
         return changed, Changed(len(changed), len(left) - key_held, skipped, key_held, sum(changed.values()))
@@ -337,7 +337,7 @@ class Side:
     # ---- prune
 
     def prune(self, ids: Iterable[int], older_than: int) -> set[int]:
-        """Delete the old done jobs among *ids* to which nothing is locked, not even the key."""
+        """Delete the old done jobs among *ids* that have no lock, not even a key share lock."""
         old = [row for row in self._some(ids, ["done"]) if row.finished < self.now - older_than]
         deleted = {row.id for row in old} - self._foreign.key_locked
         for job_id in deleted:
@@ -353,7 +353,7 @@ CHANGES: dict[actions.Action, Callable[[Side, Row], Row]] = {
 }
 
 
-def _by_moment(row: Row) -> tuple[float, int]:
+def _by_timestamp(row: Row) -> tuple[float, int]:
     return row.available, row.id
 
 
@@ -362,7 +362,7 @@ def _holds(row: Row | None, claim: Claim) -> bool:
 
 
 def _as_it_became(outcome: Outcome, row: Row) -> Outcome:
-    """What is told of *outcome*, after which *row* stands as it does: an interruption may have been the last."""
+    """Return the outcome to report for the resulting *row*. A final interruption becomes a failure."""
     return Failed(outcome.claim, INTERRUPTED) if _is_interruption(outcome) and row.status == "failed" else outcome
 
 
@@ -371,7 +371,7 @@ def _is_interruption(outcome: Outcome) -> bool:
 
 
 def _as_written(outcome: Outcome) -> tuple[str, ...]:
-    """Where a row may stand that *outcome* has been written to already, without a new version."""
+    """Return the statuses that a row can have, at the same version, after *outcome* was written."""
     match outcome:
         case Succeeded():
             return ("done",)
