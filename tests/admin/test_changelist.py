@@ -1,4 +1,4 @@
-"""Finding jobs in the admin: tabs, filters and search, none of which looks at more than it must."""
+"""The tabs, filters and search of the job list, and the bounds on their queries."""
 
 import re
 from datetime import timedelta
@@ -31,7 +31,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 # Tabs
 
 
-def test_the_tabs_count_the_jobs_of_each_status(admin):
+def test_tabs_count_jobs_by_status(admin):
     make_jobs(3)
     make_job("held")
     make_jobs(2, "failed")
@@ -49,7 +49,7 @@ def test_the_tabs_count_the_jobs_of_each_status(admin):
     }
 
 
-def test_the_tab_of_blocked_jobs_stands_where_there_are_some_or_they_are_asked_for(admin):
+def test_blocked_tab_appears_only_if_nonempty_or_selected(admin):
     assert "blocked" not in tabs_of(admin.get(LIST + "?queue=default"))
     assert "blocked" in tabs_of(admin.get(LIST + "?status=blocked"))
     make_job("blocked")
@@ -60,7 +60,7 @@ def test_the_tab_of_blocked_jobs_stands_where_there_are_some_or_they_are_asked_f
     ("status", "column"),
     [("", "created"), ("pending", "available"), ("done", "finished"), ("failed", "finished")],
 )
-def test_a_list_shows_the_moment_that_its_status_is_about(admin, status, column):
+def test_timestamp_column_depends_on_status(admin, status, column):
     make_job(status or "pending")
 
     page = text_of(admin.get(f"{LIST}?status={status}" if status else LIST))
@@ -68,7 +68,7 @@ def test_a_list_shows_the_moment_that_its_status_is_about(admin, status, column)
     assert re.findall(r'<td class="field-(created|available|claimed|finished)', page) == [column]
 
 
-def test_running_jobs_are_shown_with_their_time_and_worker_the_longest_first(admin):
+def test_running_jobs_show_duration_and_worker_longest_first(admin):
     now = timezone.now()
     young = make_job("running", claimed_at=now - timedelta(seconds=90), claimed_by="web-1:12:1")
     old = make_job("running", claimed_at=now - timedelta(hours=3), claimed_by="web-2:13:1")
@@ -79,7 +79,7 @@ def test_running_jobs_are_shown_with_their_time_and_worker_the_longest_first(adm
     assert {"3 h", "90 s", "web-1", "web-2"} <= cells_of(text_of(response))
 
 
-def test_the_list_of_all_jobs_begins_with_what_runs_and_what_has_failed_today(admin):
+def test_unfiltered_list_pins_running_and_recently_failed_jobs(admin):
     now = timezone.now()
     [running, failed, long_failed] = [make_job(status) for status in ("running", "failed", "failed")]
     Job.objects.filter(pk=failed.pk).update(finished_at=now)
@@ -90,7 +90,7 @@ def test_the_list_of_all_jobs_begins_with_what_runs_and_what_has_failed_today(ad
     assert shown_ids(admin.get(LIST + "?queue=default")) == [*newest[::-1], long_failed.pk, failed.pk, running.pk]
 
 
-def test_many_urgent_jobs_do_not_push_the_newest_from_the_first_page(admin):
+def test_pinned_jobs_leave_room_for_newest(admin):
     make_jobs(100, "running")
     [newest] = make_jobs(1, "done")
 
@@ -100,7 +100,7 @@ def test_many_urgent_jobs_do_not_push_the_newest_from_the_first_page(admin):
     assert len({*first, *second, *third}) == 101
 
 
-def test_a_tab_leads_to_its_status_and_keeps_the_other_filters(admin):
+def test_tab_links_preserve_other_filters(admin):
     make_jobs(3)
 
     page = text_of(admin.get(LIST + "?queue=default&status=pending&p=2"))
@@ -111,13 +111,13 @@ def test_a_tab_leads_to_its_status_and_keeps_the_other_filters(admin):
 
 
 @pytest.mark.parametrize("query", ["queue=default", "task=tests.support.app.tasks.add", "since=hour", "q=1"])
-def test_tabs_have_no_numbers_where_these_would_be_about_other_jobs_than_the_list(admin, query):
+def test_tabs_hide_counts_when_other_filters_are_active(admin, query):
     make_jobs(3)
 
     assert set(tabs_of(admin.get(f"{LIST}?{query}")).values()) == {""}
 
 
-def test_a_number_that_may_be_too_low_has_a_plus(admin, monkeypatch):
+def test_capped_count_has_plus_sign(admin, monkeypatch):
     monkeypatch.setattr(changelist, "COUNTED_ROWS", 3)
     monkeypatch.setattr(changelist, "NEWEST_ROWS", 6)
     make_jobs(5, "done")
@@ -129,10 +129,10 @@ def test_a_number_that_may_be_too_low_has_a_plus(admin, monkeypatch):
     assert tabs["pending"] == "3+"
     assert tabs["failed"] == "1"
     assert tabs["done"] == "1+"  # one of the newest six jobs
-    assert tabs["blocked"] == ""  # nobody knows
+    assert tabs["blocked"] == ""  # unknown
 
 
-def test_all_numbers_come_from_one_statement_of_which_each_part_is_bounded(admin):
+def test_tab_counts_use_one_bounded_query(admin):
     make_job()
 
     with CaptureQueriesContext(connection) as statements:
@@ -146,7 +146,7 @@ def test_all_numbers_come_from_one_statement_of_which_each_part_is_bounded(admin
 
 
 @pytest.mark.parametrize(("since", "found"), [("hour", 1), ("day", 2), ("week", 3)])
-def test_jobs_are_found_by_when_they_were_created(admin, since, found):
+def test_time_filter_uses_creation_time(admin, since, found):
     ages = [timedelta(days=30), timedelta(days=2), timedelta(hours=2), timedelta(minutes=2)]
     ids = [make_job(created_at=timezone.now() - age).pk for age in ages]
 
@@ -155,7 +155,7 @@ def test_jobs_are_found_by_when_they_were_created(admin, since, found):
     assert shown_ids(response) == ids[::-1][:found]
 
 
-def test_dead_letters_are_found_by_when_they_failed(admin):
+def test_time_filter_uses_failure_time_for_dead_letters(admin):
     long_ago, now = timezone.now() - timedelta(days=3), timezone.now()
     make_job("failed", created_at=now, finished_at=long_ago)
     late = make_job("failed", created_at=long_ago, finished_at=now)
@@ -167,7 +167,7 @@ def test_dead_letters_are_found_by_when_they_failed(admin):
 
 
 @pytest.mark.parametrize("count", [0, 1, 2, 1_000])
-def test_the_first_job_of_a_period_is_found_by_halving(count, monkeypatch):
+def test_binary_search_finds_first_job_of_period(count, monkeypatch):
     monkeypatch.setattr(filters, "OUT_OF_ORDER_ROWS", 0)
     now = timezone.now()
     old = [new_job(created_at=now - timedelta(hours=2)) for _ in range(count)]
@@ -180,7 +180,7 @@ def test_the_first_job_of_a_period_is_found_by_halving(count, monkeypatch):
     assert list(Job.objects.filter(pk__gte=first_id).order_by("pk").values_list("pk", flat=True)) == ids[count:]
 
 
-def test_where_all_jobs_are_older_than_the_period_none_is_looked_at(admin):
+def test_time_filter_is_empty_if_all_jobs_are_older(admin):
     ids = make_jobs(3)
     Job.objects.update(created_at=timezone.now() - timedelta(days=1))
 
@@ -188,7 +188,7 @@ def test_where_all_jobs_are_older_than_the_period_none_is_looked_at(admin):
     assert shown_ids(admin.get(LIST + "?since=hour")) == []
 
 
-def test_a_period_is_looked_for_through_the_primary_key(admin):
+def test_time_filter_uses_primary_key(admin):
     make_jobs(3)
 
     with CaptureQueriesContext(connection) as statements:
@@ -199,7 +199,7 @@ def test_a_period_is_looked_for_through_the_primary_key(admin):
     assert all('"id" >= ' in sql for sql in lists_and_counts)
 
 
-def test_dead_letters_are_found_by_the_error_that_their_last_attempt_ended_with(admin):
+def test_error_filters_match_last_attempt(admin):
     first, second, third = [make_job("failed") for _ in range(3)]
     make_attempt(first, 1, error_class="shop.Declined")
     make_attempt(first, 2, error_class="builtins.OSError", fingerprint="b")
@@ -218,7 +218,7 @@ def test_dead_letters_are_found_by_the_error_that_their_last_attempt_ended_with(
 
 
 @pytest.mark.parametrize("apart", [0, 1])
-def test_errors_are_looked_for_among_the_newest_dead_letters_only(admin, monkeypatch, apart):
+def test_error_filter_covers_only_newest_dead_letters(admin, monkeypatch, apart):
     monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 2)
     now = timezone.now()
     jobs = [make_job("failed", finished_at=now + timedelta(seconds=number * apart)) for number in range(4)]
@@ -243,7 +243,7 @@ def test_errors_are_looked_for_among_the_newest_dead_letters_only(admin, monkeyp
         "q=key:x",
     ],
 )
-def test_a_senseless_value_finds_nothing(admin, query):
+def test_invalid_filter_value_matches_nothing(admin, query):
     job = make_job("failed")
     make_attempt(job)
 
@@ -257,7 +257,7 @@ def test_a_senseless_value_finds_nothing(admin, query):
 
 
 @pytest.mark.parametrize("term", ["order-7", "key:order-7", "key:123"])
-def test_a_job_is_found_by_its_key(admin, term):
+def test_search_by_job_key(admin, term):
     make_job(job_key="order-70")
     wanted = make_job(job_key=term.removeprefix("key:"))
 
@@ -265,7 +265,7 @@ def test_a_job_is_found_by_its_key(admin, term):
 
 
 @pytest.mark.parametrize("query", ["task=shop.tasks.rare", "q=shop.tasks.rare", "task=shop.tasks.rare&status=pending"])
-def test_what_no_index_finds_is_looked_for_among_the_newest_jobs_and_on_request_among_all(admin, monkeypatch, query):
+def test_unindexed_search_covers_newest_slice_until_asked_for_all(admin, monkeypatch, query):
     monkeypatch.setattr(search, "SLICE_ROWS", 3)
     ids = make_jobs(10)[::-1]
     rare = [ids[place] for place in (0, 2, 3, 5, 6, 9)]  # at both ends of each slice
@@ -281,7 +281,7 @@ def test_what_no_index_finds_is_looked_for_among_the_newest_jobs_and_on_request_
 
 
 @pytest.mark.parametrize("query", ["status=held", "status=held&queue=default", "q={id}"])
-def test_what_an_index_finds_is_found_however_old_it_is(admin, monkeypatch, query):
+def test_indexed_search_finds_old_jobs(admin, monkeypatch, query):
     monkeypatch.setattr(search, "SLICE_ROWS", 3)
     old = make_job("held")
     make_jobs(10, "done")
@@ -293,15 +293,15 @@ def test_what_an_index_finds_is_found_however_old_it_is(admin, monkeypatch, quer
 
 
 @pytest.mark.parametrize(
-    ("query", "way_back"), [("", ""), ("?queue=a/0/%22", "?_changelist_filters=queue%3Da%252F0%252F%2522")]
+    ("query", "preserved"), [("", ""), ("?queue=a/0/%22", "?_changelist_filters=queue%3Da%252F0%252F%2522")]
 )
-def test_a_row_leads_to_its_job_with_the_way_back(admin, query, way_back):
+def test_row_links_preserve_filters(admin, query, preserved):
     job = make_job(queue_name='a/0/"')
 
-    assert text_of(admin.get(LIST + query)).count(f'href="{LIST}{job.pk}/change/{way_back}"') == 2
+    assert text_of(admin.get(LIST + query)).count(f'href="{LIST}{job.pk}/change/{preserved}"') == 2
 
 
-def test_rows_have_what_the_search_of_a_subclass_adds(admin, monkeypatch):
+def test_rows_keep_annotations_from_subclass_search(admin, monkeypatch):
     def search_and_rank(self, request, jobs, term):
         return jobs.annotate(rank=Value(7)), False
 
@@ -311,20 +311,20 @@ def test_rows_have_what_the_search_of_a_subclass_adds(admin, monkeypatch):
     assert [job.rank for job in admin.get(LIST + "?q=x").context["cl"].result_list] == [7]
 
 
-def test_a_dead_letter_without_attempts_has_an_unknown_fingerprint_and_no_error(admin):
+def test_dead_letter_without_attempts_has_unknown_fingerprint(admin):
     job = make_job("failed")
 
     assert [shown_ids(admin.get(LIST, {name: "unknown"})) for name in ("fingerprint", "error")] == [[job.pk], []]
 
 
-def test_pending_jobs_are_listed_in_the_order_in_which_they_will_run(admin):
+def test_pending_jobs_are_listed_in_run_order(admin):
     first, second, urgent = make_job(), make_job(), make_job(priority=9)
 
     assert shown_ids(admin.get(LIST + "?status=pending")) == [urgent.pk, first.pk, second.pk]
 
 
 @pytest.mark.parametrize(("limit", "count"), [(50, "50+"), (100, "60")])
-def test_a_range_of_an_index_is_counted_and_paged_up_to_the_limit(admin, monkeypatch, limit, count):
+def test_index_range_is_counted_and_paged_up_to_limit(admin, monkeypatch, limit, count):
     monkeypatch.setattr(changelist.CappedPaginator, "limit", limit)
     ids = make_jobs(60)
     make_job("done")
@@ -335,7 +335,7 @@ def test_a_range_of_an_index_is_counted_and_paged_up_to_the_limit(admin, monkeyp
     assert str(response.context["cl"].result_count) == count
 
 
-def test_the_list_asks_few_statements_whatever_it_is_filtered_by(admin):
+def test_query_count_is_bounded_with_all_filters(admin):
     make_attempt(make_job("failed"))
     path = "tests.support.app.tasks.add"
     query = f"?status=failed&since=week&queue=default&task={path}&error=builtins.OSError&q={path}"

@@ -1,4 +1,4 @@
-"""Dead letters by their cause: one page that tells what fails, how often, and since when, and mends it at once."""
+"""The page that groups dead letters by cause, and its bulk actions."""
 
 from datetime import timedelta
 
@@ -12,13 +12,13 @@ from django_pgqueue.models import Job, managers
 from tests.support.admin_pages import (
     LIST,
     NOON,
-    act,
     history,
     make_attempt,
     make_job,
+    messages_of,
     new_job,
     rows_of,
-    said,
+    run_action,
     shown_ids,
     text_of,
 )
@@ -28,19 +28,19 @@ PAGE = f"{LIST}dead-letters/"
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 
 
-def make_letters(count, *, start=NOON, task_path="tests.support.app.tasks.add", **attempt):
+def make_dead_letters(count, *, start=NOON, task_path="tests.support.app.tasks.add", **attempt):
     """Make dead letters of one cause, a minute apart."""
-    moments = [start + timedelta(minutes=number) for number in range(count)]
-    letters = [make_job("failed", finished_at=moment, task_path=task_path) for moment in moments]
+    timestamps = [start + timedelta(minutes=number) for number in range(count)]
+    letters = [make_job("failed", finished_at=timestamp, task_path=task_path) for timestamp in timestamps]
     for letter in letters:
         make_attempt(letter, **attempt)
     return letters
 
 
-def test_dead_letters_of_one_task_and_one_fingerprint_stand_in_one_row(admin):
-    make_letters(3, fingerprint="a", error_class="shop.Declined", message="card 1")
-    make_letters(2, fingerprint="b", error_class="builtins.OSError", message="unplugged")
-    make_letters(
+def test_dead_letters_are_grouped_by_task_and_fingerprint(admin):
+    make_dead_letters(3, fingerprint="a", error_class="shop.Declined", message="card 1")
+    make_dead_letters(2, fingerprint="b", error_class="builtins.OSError", message="unplugged")
+    make_dead_letters(
         1, fingerprint="a", task_path="tests.support.app.tasks.nothing", error_class="shop.Declined", message="card 2"
     )
     make_job("done")
@@ -56,8 +56,8 @@ def test_dead_letters_of_one_task_and_one_fingerprint_stand_in_one_row(admin):
     ]
 
 
-def test_the_last_attempt_says_what_a_job_died_of_and_the_newest_job_gives_the_example(admin):
-    old, new = make_letters(2, fingerprint="a", message="earlier")
+def test_group_uses_last_attempt_of_newest_job(admin):
+    old, new = make_dead_letters(2, fingerprint="a", message="earlier")
     make_attempt(old, 2, fingerprint="b", message="of the old one")
     make_attempt(new, 2, fingerprint="b", message="of the new one")
 
@@ -66,9 +66,9 @@ def test_the_last_attempt_says_what_a_job_died_of_and_the_newest_job_gives_the_e
     assert [row[2:4] for row in rows[1:]] == [["of the new one", "2 jobs"]]
 
 
-def test_a_dead_letter_without_attempts_is_shown_and_linked_too(admin):
+def test_dead_letter_without_attempts_is_listed_and_linked(admin):
     job = make_job("failed")
-    make_letters(1)
+    make_dead_letters(1)
 
     [group] = [group for group in dead_letters.groups(connection)[0] if not group.error_class]
     response = admin.get(LIST + group.query)
@@ -76,9 +76,9 @@ def test_a_dead_letter_without_attempts_is_shown_and_linked_too(admin):
     assert shown_ids(response) == [job.pk]
 
 
-def test_a_row_leads_to_the_list_of_its_jobs(admin):
-    letters = make_letters(2, fingerprint="a", task_path="tests.support.app.tasks.zwölf & drei")
-    make_letters(1, fingerprint="b")
+def test_group_links_to_its_jobs(admin):
+    letters = make_dead_letters(2, fingerprint="a", task_path="tests.support.app.tasks.zwölf & drei")
+    make_dead_letters(1, fingerprint="b")
 
     page = text_of(admin.get(PAGE))
     [link] = [group.query for group in dead_letters.groups(connection)[0] if group.jobs == 2]
@@ -88,28 +88,28 @@ def test_a_row_leads_to_the_list_of_its_jobs(admin):
     assert shown_ids(response) == [letters[1].pk, letters[0].pk]
 
 
-def test_a_whole_group_is_requeued_after_a_question_in_batches(admin, monkeypatch):
+def test_group_is_requeued_in_batches_after_confirmation(admin, monkeypatch):
     monkeypatch.setattr(managers, "BATCH_ROWS", 50)
     letters = [new_job("failed") for _ in range(120)]
     for letter in Job.objects.bulk_create(letters):
         make_attempt(letter, fingerprint="a")
-    [other] = make_letters(1, fingerprint="b")
+    [other] = make_dead_letters(1, fingerprint="b")
     [group, _] = dead_letters.groups(connection)[0]
 
     asked = admin.post(LIST + group.query, {"action": "requeue", "_selected_action": "0", "select_across": "1"})
     with CaptureQueriesContext(connection) as statements:
-        done = act(admin, "requeue", Job(pk=0), query=group.query, select_across="1", confirmed="yes")
+        done = run_action(admin, "requeue", Job(pk=0), query=group.query, select_across="1", confirmed="yes")
 
     assert "120 jobs will be changed." in " ".join(text_of(asked).split())
-    assert said(done) == [("success", "120 jobs were requeued.")]
+    assert messages_of(done) == [("success", "120 jobs were requeued.")]
     assert Job.objects.filter(status="pending").count() == len(history()) == 120
     assert Job.objects.get(pk=other.pk).status == "failed"
     updates = [query["sql"] for query in statements if "UPDATE django_pgqueue_job" in query["sql"]]
     assert len(updates) == 3  # one for each batch
 
 
-def test_the_page_sends_what_the_question_needs(operator, viewer):
-    make_letters(2, fingerprint="a")
+def test_action_form_is_rendered_only_with_permission(operator, viewer):
+    make_dead_letters(2, fingerprint="a")
 
     allowed, not_allowed = text_of(operator.get(PAGE)), text_of(viewer.get(PAGE))
 
@@ -120,9 +120,9 @@ def test_the_page_sends_what_the_question_needs(operator, viewer):
     assert 'name="action"' not in not_allowed
 
 
-def test_the_page_looks_at_the_newest_dead_letters_only_and_says_so(admin, monkeypatch):
-    make_letters(3, fingerprint="old")
-    make_letters(2, fingerprint="new", start=NOON + timedelta(days=1))
+def test_page_covers_only_newest_dead_letters(admin, monkeypatch):
+    make_dead_letters(3, fingerprint="old")
+    make_dead_letters(2, fingerprint="new", start=NOON + timedelta(days=1))
     all_of_them = text_of(admin.get(PAGE))
     monkeypatch.setattr(dead_letters, "SCANNED_JOBS", 2)
 
@@ -133,10 +133,10 @@ def test_the_page_looks_at_the_newest_dead_letters_only_and_says_so(admin, monke
     assert [row[3] for row in rows_of(page, "pgqueue-groups")] == ["Jobs", "2 jobs"]
 
 
-def test_the_page_shows_the_largest_groups_and_says_that_there_are_more(admin, monkeypatch):
+def test_page_shows_only_largest_groups(admin, monkeypatch):
     monkeypatch.setattr(dead_letters, "SHOWN_GROUPS", 2)
     for number in range(4):
-        make_letters(number + 1, fingerprint=str(number))
+        make_dead_letters(number + 1, fingerprint=str(number))
 
     page = text_of(admin.get(PAGE))
 
@@ -144,9 +144,9 @@ def test_the_page_shows_the_largest_groups_and_says_that_there_are_more(admin, m
     assert "Less frequent causes are not shown." in page
 
 
-def test_the_page_asks_one_statement_of_our_tables_however_many_groups_there_are(admin):
+def test_page_runs_one_query_for_any_number_of_groups(admin):
     for number in range(30):
-        make_letters(2, fingerprint=str(number))
+        make_dead_letters(2, fingerprint=str(number))
 
     with CaptureQueriesContext(connection) as statements:
         admin.get(PAGE)
@@ -155,15 +155,15 @@ def test_the_page_asks_one_statement_of_our_tables_however_many_groups_there_are
     assert len(statements) <= 5
 
 
-def test_without_dead_letters_the_page_says_so(admin):
+def test_page_without_dead_letters(admin):
     make_job("done")
 
     assert "There are 0 dead letters." in text_of(admin.get(PAGE))
 
 
-def test_nothing_that_a_dead_letter_carries_becomes_markup(admin):
+def test_dead_letter_content_is_escaped(admin):
     evil = "</td><script>alert(1)</script>"
-    make_letters(1, task_path=f"{evil}.{evil}", error_class=evil, message=evil, fingerprint="\"'<script>")
+    make_dead_letters(1, task_path=f"{evil}.{evil}", error_class=evil, message=evil, fingerprint="\"'<script>")
 
     page = text_of(admin.get(PAGE))
 
@@ -171,19 +171,19 @@ def test_nothing_that_a_dead_letter_carries_becomes_markup(admin):
     assert page.count("&lt;script&gt;alert(1)&lt;/script&gt;") >= 3
 
 
-def test_the_list_leads_to_the_page(viewer):
+def test_changelist_links_to_page(viewer):
     assert f'href="{PAGE}"' in text_of(viewer.get(LIST))
 
 
-def test_only_those_who_may_view_jobs_may_look(make_staff, client):
-    blind = make_staff("requeue_job")
+def test_page_requires_view_permission(make_staff, client):
+    no_view_permission = make_staff("requeue_job")
 
-    assert blind.get(PAGE).status_code == 403
+    assert no_view_permission.get(PAGE).status_code == 403
     assert client.get(PAGE).status_code == 302  # to the login
-    assert blind.post(PAGE).status_code == 405
+    assert no_view_permission.post(PAGE).status_code == 405
 
 
-def test_dead_letters_are_read_where_the_backend_keeps_its_jobs(admin, settings, monkeypatch):
+def test_page_reads_backend_database(admin, settings, monkeypatch):
     asked = []
     monkeypatch.setattr(dead_letters, "groups", lambda connection: asked.append(connection.alias) or ([], 0))
     settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"DATABASE": "other"}}}

@@ -1,4 +1,4 @@
-"""The admin shows effects of which nobody knows whether they happened, and records what a person says."""
+"""The admin for effects: listing those in doubt and recording their outcome."""
 
 import pytest
 from django.contrib.admin.models import LogEntry
@@ -9,7 +9,7 @@ from django_pgqueue import once
 from django_pgqueue.db.effects import Execution, begin
 from django_pgqueue.models import Effect
 from tests.api.test_effects import Gateway, again, attempt_to
-from tests.support.admin_pages import said, text_of
+from tests.support.admin_pages import messages_of, text_of
 from tests.support.helpers import row
 
 LIST = reverse("admin:django_pgqueue_effect_changelist")
@@ -26,28 +26,30 @@ def answer(client, answer, result="null", key="charge", **changes):
 
 
 def held_job(gateway):
-    """A job whose charge got no answer, and which waits for a person."""
+    """Create a job that is held because its charge timed out."""
     job_id, _ = attempt_to(lambda: once("charge", gateway.charge, unknown="hold")["id"])
     again(job_id)
     assert row(job_id, "status") == ("held",)
     return job_id
 
 
-def test_a_person_says_that_it_happened_and_the_job_goes_on_with_the_result(admin):
+def test_recording_happened_resumes_job_with_result(admin):
     gateway = Gateway(TimeoutError("no answer"))
     job_id = held_job(gateway)
     assert "unknown" in text_of(admin.get(LIST)) and "TimeoutError: no answer" in text_of(admin.get(LIST))
 
     response = answer(admin, "happened", '{"id": 102}')
 
-    assert said(response) == [("success", "The outcome was recorded. Jobs that were held for this effect will resume.")]
+    assert messages_of(response) == [
+        ("success", "The outcome was recorded. Jobs that were held for this effect will resume.")
+    ]
     assert again(job_id).result == "102"
     assert gateway.calls == 1
     assert LogEntry.objects.get().get_change_message() == "It happened"
     assert "charge" not in text_of(admin.get(LIST, {})).partition("0 effects")[0].partition("search")[2]
 
 
-def test_a_person_says_that_it_did_not_happen_and_the_job_does_it(admin):
+def test_recording_not_happened_repeats_effect(admin):
     gateway = Gateway(TimeoutError("no answer"))
     job_id = held_job(gateway)
 
@@ -57,7 +59,7 @@ def test_a_person_says_that_it_did_not_happen_and_the_job_does_it(admin):
 
 
 @pytest.mark.parametrize("result", ["{", '"\\u0000"', "[" * 101 + "]" * 101])
-def test_a_result_that_cannot_be_stored_is_refused(admin, result):
+def test_unstorable_result_is_rejected(admin, result):
     held_job(Gateway(TimeoutError()))
 
     response = answer(admin, "happened", result)
@@ -66,16 +68,16 @@ def test_a_result_that_cannot_be_stored_is_refused(admin, result):
     assert Effect.objects.get().status == "unknown"
 
 
-def test_an_answer_to_what_has_changed_since_is_not_recorded(admin):
+def test_stale_form_is_not_recorded(admin):
     held_job(Gateway(TimeoutError()))
 
     response = answer(admin, "happened", "1", seen="another")
 
-    assert "The outcome was not recorded" in said(response)[0][1]
+    assert "The outcome was not recorded" in messages_of(response)[0][1]
     assert (Effect.objects.get().status, LogEntry.objects.count()) == ("unknown", 0)
 
 
-def test_an_effect_whose_result_is_missing_takes_only_a_result(admin):
+def test_unstored_effect_accepts_only_a_result(admin):
     with pytest.raises(Exception, match="cannot be stored"):
         once("charge", Gateway(object()).charge)
     assert "It did not happen" not in text_of(admin.get(page_of()))
@@ -86,7 +88,7 @@ def test_an_effect_whose_result_is_missing_takes_only_a_result(admin):
     assert once("charge", print) == "ch_102"
 
 
-def test_what_is_under_way_or_has_happened_is_shown_and_takes_no_answer(admin):
+def test_running_and_completed_effects_are_read_only(admin):
     begin(connection, Execution("charge", "a", None), None)
     assert "in progress" in text_of(admin.get(LIST))
     assert "Did the effect happen?" not in text_of(admin.get(page_of()))
@@ -99,15 +101,15 @@ def test_what_is_under_way_or_has_happened_is_shown_and_takes_no_answer(admin):
     assert admin.post(page_of("done"), {"answer": "happened"}).status_code == 403
 
 
-def test_each_needs_its_permission(make_staff, viewer):
+def test_viewing_and_recording_require_permissions(make_staff, viewer):
     held_job(Gateway(TimeoutError()))
 
     assert viewer.get(LIST).status_code == 403
     assert make_staff("view_effect").post(page_of(), {"answer": "happened"}).status_code == 403
-    assert said(answer(make_staff("answer_effect"), "not happened"))[0][0] == "success"
+    assert messages_of(answer(make_staff("answer_effect"), "not happened"))[0][0] == "success"
 
 
-def test_what_users_write_stays_text(admin):
+def test_effect_content_is_escaped(admin):
     with pytest.raises(ValueError, match="script"):
         once("<script>alert(1)</script>", Gateway(ValueError("<script>alert(2)</script>")).charge)
 

@@ -1,4 +1,4 @@
-"""The German translation: complete, up to date, compiled from what is read here, and right about one and many."""
+"""The German catalog is complete, current and compiled, and has correct plurals."""
 
 import ast
 import gettext
@@ -10,11 +10,21 @@ from django.utils.translation.template import templatize
 
 import django_pgqueue
 from django_pgqueue.models import Job
-from tests.support.admin_pages import LIST, act, actions_of, make_attempt, make_job, make_jobs, page_of, said, text_of
+from tests.support.admin_pages import (
+    LIST,
+    actions_of,
+    make_attempt,
+    make_job,
+    make_jobs,
+    messages_of,
+    page_of,
+    run_action,
+    text_of,
+)
 
 ROOT = Path(django_pgqueue.__file__).parent
 DIRECTORY = ROOT / "locale/de/LC_MESSAGES"
-# The functions that mark texts for translation, with their arguments: c a context, s a text, p its plural.
+# Translation functions and their arguments: c = context, s = singular, p = plural.
 MARKERS = {
     "_": "s",
     "gettext": "s",
@@ -27,18 +37,18 @@ MARKERS = {
 }
 
 
-def test_every_text_of_ours_is_translated_and_nothing_else():
+def test_catalog_matches_marked_strings():
     assert set(marked_in_code()) | set(marked_in_templates()) == set(po_file())
 
 
-def test_no_translation_is_empty_or_a_guess():
+def test_no_translation_is_empty_or_fuzzy():
     empty = [text for text, translations in po_file().items() if not all(translations)]
 
     assert empty == []
     assert "fuzzy" not in (DIRECTORY / "django.po").read_text()
 
 
-def test_a_text_and_its_translation_have_the_same_placeholders():
+def test_translations_keep_placeholders():
     def placeholders(text):
         return sorted(re.findall(r"%\(\w+\)[sd]", text))
 
@@ -52,7 +62,7 @@ def test_a_text_and_its_translation_have_the_same_placeholders():
     assert wrong == []
 
 
-def test_the_compiled_translation_is_that_of_its_source():
+def test_compiled_catalog_matches_source():
     with (DIRECTORY / "django.mo").open("rb") as file:
         compiled = gettext.GNUTranslations(file)._catalog
 
@@ -70,7 +80,7 @@ class TestPages:
     def _in_german(self, settings):
         settings.LANGUAGE_CODE = "de"
 
-    def test_pages_speak_german(self, admin):
+    def test_pages_are_translated(self, admin):
         job = make_job("failed", attempts=1)
         make_attempt(job)
 
@@ -80,7 +90,7 @@ class TestPages:
         assert "1 von 5" in page and "Versuche, der neueste zuerst" in page
         assert "Es gibt 1 fehlgeschlagenen Auftrag." in causes
 
-    def test_actions_speak_german(self, admin):
+    def test_actions_are_translated(self, admin):
         make_job()
 
         assert actions_of(admin) == {
@@ -93,24 +103,24 @@ class TestPages:
         }
 
     @pytest.mark.parametrize(
-        ("count", "sentence"),
+        ("count", "message"),
         [(1, "1 Auftrag wurde erneut eingereiht."), (2, "2 Aufträge wurden erneut eingereiht.")],
     )
-    def test_one_and_many_differ(self, admin, count, sentence):
+    def test_plurals_are_translated(self, admin, count, message):
         make_jobs(count, "failed")
 
-        response = act(admin, "requeue", Job(pk=0), select_across="1", confirmed="yes")
+        response = run_action(admin, "requeue", Job(pk=0), select_across="1", confirmed="yes")
 
-        assert said(response) == [("success", sentence)]
+        assert messages_of(response) == [("success", message)]
 
-    def test_numbers_are_written_as_germans_write_them(self, admin):
+    def test_numbers_are_localized(self, admin):
         job = make_job("done", args=["a" * 30_000])
 
         assert "die ersten 20.000 von 30.00" in text_of(admin.get(page_of(job)))
 
 
 def po_file():
-    """The translations of each text, by its context and itself."""
+    """The translations in the catalog, keyed by (context, msgid)."""
     entries = {}
     for block in (DIRECTORY / "django.po").read_text().split("\n\n"):
         fields, name = {}, None

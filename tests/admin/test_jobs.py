@@ -1,4 +1,4 @@
-"""The admin: cheap to look at, harmless to workers, and honest about what a requeue did."""
+"""The job list, the job page and the worker list: content, query cost, locking and escaping."""
 
 import re
 from datetime import datetime, timedelta
@@ -23,10 +23,10 @@ from tests.support.admin_pages import (
     make_attempt,
     make_job,
     make_jobs,
+    messages_of,
     page_of,
     requeue_selected,
     rows_of,
-    said,
     shown_ids,
     sql_of,
     text_of,
@@ -41,7 +41,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 # The list
 
 
-def test_the_list_says_what_each_job_is_and_how_it_stands(admin):
+def test_list_shows_task_status_and_error(admin):
     make_job("failed", attempts=2, queue_name="slow", priority=7, last_error="OSError: unplugged")
 
     page = text_of(admin.get(LIST))
@@ -51,13 +51,13 @@ def test_the_list_says_what_each_job_is_and_how_it_stands(admin):
     assert cells_of(page) >= {"slow", "7", "2 of 5", "OSError: unplugged"}
 
 
-def test_the_error_of_an_earlier_attempt_is_not_that_of_a_job_that_is_done(admin):
+def test_list_hides_earlier_error_of_done_job(admin):
     make_job("done", last_error="ValueError: at first")
 
     assert "at first" not in text_of(admin.get(LIST))
 
 
-def test_the_list_clips_a_long_error(admin):
+def test_list_truncates_long_error(admin):
     make_job("failed", last_error="x" * 500)
 
     page = text_of(admin.get(LIST))
@@ -66,7 +66,7 @@ def test_the_list_clips_a_long_error(admin):
     assert "x" * 81 not in page
 
 
-def test_the_list_asks_the_same_few_statements_however_many_jobs_it_shows(admin):
+def test_list_query_count_is_independent_of_rows(admin):
     admin.get(LIST)
     make_jobs(10)
     with CaptureQueriesContext(
@@ -82,7 +82,7 @@ def test_the_list_asks_the_same_few_statements_however_many_jobs_it_shows(admin)
     assert len(many) == len(few) <= 10
 
 
-def test_the_list_asks_few_statements_for_people_with_single_permissions_too(viewer):
+def test_list_query_count_is_bounded_for_non_superuser(viewer):
     make_jobs(10)
 
     with CaptureQueriesContext(connection) as statements:
@@ -91,7 +91,7 @@ def test_the_list_asks_few_statements_for_people_with_single_permissions_too(vie
     assert len(statements) <= 12
 
 
-def test_the_list_reads_no_arguments_results_or_tracebacks(admin):
+def test_list_defers_payload_columns(admin):
     job = make_job("done", args=["a" * 5_000_000], kwargs={"key": "k" * 5_000_000}, return_value="r" * 5_000_000)
     make_attempt(job)
 
@@ -102,7 +102,7 @@ def test_the_list_reads_no_arguments_results_or_tracebacks(admin):
     assert [column for column in BIG_COLUMNS if any(f'"{column}"' in sql_of(query) for query in statements)] == []
 
 
-def test_the_list_counts_to_its_limit_and_no_further(admin):
+def test_list_count_is_capped(admin):
     make_job()
 
     with CaptureQueriesContext(connection) as statements:
@@ -114,7 +114,7 @@ def test_the_list_counts_to_its_limit_and_no_further(admin):
     assert [sql for sql in listed if "LIMIT" not in sql and '"id" IN (' not in sql] == []
 
 
-def test_a_count_that_stopped_at_its_limit_says_so(admin, monkeypatch):
+def test_capped_count_has_plus_sign(admin, monkeypatch):
     monkeypatch.setattr(CappedPaginator, "limit", 100)
     make_jobs(120)
 
@@ -124,7 +124,7 @@ def test_a_count_that_stopped_at_its_limit_says_so(admin, monkeypatch):
     assert "Select all 100+ jobs" in page
 
 
-def test_a_count_that_stopped_stays_a_number_where_digits_are_grouped(admin, monkeypatch, settings):
+def test_capped_count_works_with_thousand_separator(admin, monkeypatch, settings):
     settings.USE_THOUSAND_SEPARATOR = True
     monkeypatch.setattr(CappedPaginator, "limit", 1_000)
     make_jobs(1_010)
@@ -134,7 +134,7 @@ def test_a_count_that_stopped_stays_a_number_where_digits_are_grouped(admin, mon
     assert re.search(r"1,000\s+jobs", page)
 
 
-def test_a_page_behind_the_counted_ones_is_the_last_of_them(admin, monkeypatch):
+def test_page_beyond_cap_shows_last_page(admin, monkeypatch):
     monkeypatch.setattr(CappedPaginator, "limit", 100)
     ids = make_jobs(120)
 
@@ -144,7 +144,7 @@ def test_a_page_behind_the_counted_ones_is_the_last_of_them(admin, monkeypatch):
     assert shown_ids(response) == ids[39:19:-1]
 
 
-def test_the_newest_job_comes_first_and_the_address_cannot_ask_for_another_order(admin):
+def test_list_is_newest_first_and_ignores_order_parameter(admin):
     ids = make_jobs(3)
 
     responses = [admin.get(LIST), admin.get(LIST + "?o=1"), admin.get(LIST + "?o=-4.5")]
@@ -152,7 +152,7 @@ def test_the_newest_job_comes_first_and_the_address_cannot_ask_for_another_order
     assert [shown_ids(response) for response in responses] == [ids[::-1]] * 3
 
 
-def test_of_dead_letters_the_last_to_fail_comes_first(admin):
+def test_failed_jobs_are_ordered_by_failure_time(admin):
     late = make_job("failed", finished_at=NOON)
     early = make_job("failed", finished_at=NOON - timedelta(hours=1))
     make_job("done")
@@ -165,7 +165,7 @@ def test_of_dead_letters_the_last_to_fail_comes_first(admin):
 @pytest.mark.parametrize(
     "query", ["status=cancelled", "queue=slow", "task=tests.support.app.tasks.other", "q=tests.support.app.tasks.other"]
 )
-def test_a_filter_or_search_keeps_the_jobs_it_names(admin, query):
+def test_filters_and_search_select_matching_jobs(admin, query):
     make_job("failed")
     wanted = make_job("cancelled", queue_name="slow", task_path="tests.support.app.tasks.other")
 
@@ -174,14 +174,14 @@ def test_a_filter_or_search_keeps_the_jobs_it_names(admin, query):
     assert shown_ids(response) == [wanted.pk]
 
 
-def test_a_search_for_an_id_finds_exactly_that_job(admin):
+def test_search_by_id_uses_exact_match(admin):
     ids = make_jobs(30)
 
     with CaptureQueriesContext(connection) as statements:
         response = admin.get(f"{LIST}?q={ids[2]}")
 
     assert shown_ids(response) == [ids[2]]
-    # A column as text is what no index serves; the sweep has arrays of texts.
+    # Casting a column to text defeats its index. The queue scan's text arrays are harmless.
     assert [sql for sql in map(sql_of, statements) if "::text" in sql.replace("::text[]", "")] == []
 
 
@@ -199,7 +199,7 @@ def test_a_search_for_an_id_finds_exactly_that_job(admin):
         "task=%00",
     ],
 )
-def test_a_senseless_filter_or_search_finds_nothing(admin, query):
+def test_invalid_filter_or_search_matches_nothing(admin, query):
     make_job()
 
     response = admin.get(f"{LIST}?{query}")
@@ -208,7 +208,7 @@ def test_a_senseless_filter_or_search_finds_nothing(admin, query):
     assert shown_ids(response) == []
 
 
-def test_the_filters_offer_every_status_all_known_queues_and_tasks_and_what_is_asked_for(admin):
+def test_filter_choices_include_known_and_requested_values(admin):
     make_job("pending", queue_name="unconfigured", task_path="gone.tasks.removed")
     make_job("done", queue_name="forgotten")
 
@@ -219,7 +219,7 @@ def test_the_filters_offer_every_status_all_known_queues_and_tasks_and_what_is_a
     assert {"add", "removed"} <= set(choices["task"])
 
 
-def test_tasks_of_the_same_name_are_offered_by_their_paths(admin):
+def test_tasks_with_same_name_are_listed_by_path(admin):
     make_job(task_path="one.tasks.mail")
     make_job(task_path="two.tasks.mail")
 
@@ -228,7 +228,7 @@ def test_tasks_of_the_same_name_are_offered_by_their_paths(admin):
     assert {"one.tasks.mail", "two.tasks.mail"} <= set(choices["task"])
 
 
-def test_no_statement_of_the_list_removes_duplicates(admin):
+def test_list_runs_no_distinct_or_group_by(admin):
     make_job()
 
     with CaptureQueriesContext(connection) as statements:
@@ -240,7 +240,7 @@ def test_no_statement_of_the_list_removes_duplicates(admin):
 # The page of one job
 
 
-def test_the_page_shows_arguments_and_result_as_readable_json(admin):
+def test_page_shows_payload_as_indented_json(admin):
     job = make_job("done", args=[1, "zwölf"], kwargs={"deep": {"key": None}}, return_value={"sum": [1, 2]})
 
     page = text_of(admin.get(page_of(job)))
@@ -250,7 +250,7 @@ def test_the_page_shows_arguments_and_result_as_readable_json(admin):
     assert "{\n  &quot;sum&quot;: [\n    1,\n    2\n  ]\n}" in page
 
 
-def test_the_page_tells_a_result_of_none_from_no_result(admin):
+def test_page_distinguishes_null_result_from_no_result(admin):
     done, pending = make_job("done"), make_job("pending")
 
     pages = [text_of(admin.get(page_of(job))) for job in (done, pending)]
@@ -258,7 +258,7 @@ def test_the_page_tells_a_result_of_none_from_no_result(admin):
     assert [">null</pre>" in page for page in pages] == [True, False]
 
 
-def test_the_page_clips_huge_values_and_says_so(admin):
+def test_page_truncates_large_values(admin):
     job = make_job("done", args=["a" * 300_000], return_value="r" * 300_000)
 
     page = text_of(admin.get(page_of(job)))
@@ -267,7 +267,7 @@ def test_the_page_clips_huge_values_and_says_so(admin):
     assert page.count("Showing the first 20,000 of 300,0") == 2
 
 
-def test_the_page_tells_what_happened_and_when_in_the_zone_it_names(admin):
+def test_timeline_uses_current_time_zone(admin):
     job = make_job(
         "running",
         created_at=NOON,
@@ -291,7 +291,7 @@ def test_the_page_tells_what_happened_and_when_in_the_zone_it_names(admin):
     assert '<time datetime="2026-03-01T17:30:30+05:30"' in page
 
 
-def test_the_page_shows_every_attempt_the_newest_first(admin):
+def test_page_lists_attempts_newest_first(admin):
     job = make_job("done", attempts=2, claimed_by="host-b", claimed_at=NOON, finished_at=NOON + timedelta(minutes=2))
     make_attempt(job, 1, attempt=1, counted=True, message="first")
     make_attempt(job, 2, attempt=2, counted=False, outcome="released", error_class="x.Interrupted", message="second")
@@ -311,7 +311,7 @@ def test_the_page_shows_every_attempt_the_newest_first(admin):
     assert rows[4][3:] == ["host-a", "03/01/2026 12:00:30 UTC", "03/01/2026 12:00:31 UTC", "1.500 s"]
 
 
-def test_the_page_of_a_job_with_very_many_attempts_shows_the_newest_and_says_so(admin):
+def test_page_shows_only_newest_attempts(admin):
     job = make_job("failed", attempts=40)
     for number in range(1, 41):
         make_attempt(job, number, attempt=number)
@@ -324,7 +324,7 @@ def test_the_page_of_a_job_with_very_many_attempts_shows_the_newest_and_says_so(
     assert len(statements) <= 10
 
 
-def test_nothing_that_a_job_carries_becomes_markup(admin):
+def test_job_content_is_escaped(admin):
     evil = "</pre><script>alert(1)</script>"
     job = make_job(
         "failed",
@@ -348,7 +348,7 @@ def test_nothing_that_a_job_carries_becomes_markup(admin):
     assert pages[2].count("&lt;script&gt;alert(1)&lt;/script&gt;") >= 9
 
 
-def test_our_pages_work_under_a_strict_content_security_policy(admin):
+def test_pages_work_with_strict_content_security_policy(admin):
     job = make_job("failed", attempts=1)
     make_attempt(job)
 
@@ -363,7 +363,7 @@ def test_our_pages_work_under_a_strict_content_security_policy(admin):
 
 @pytest.mark.parametrize("object_id", ["x", "", "0", "-1", str(2**63), str(2**70), "9" * 5_000, "1.5", "_00", "7/8"])
 @pytest.mark.parametrize("page", ["change", "history", "delete", "requeue"])
-def test_a_malformed_id_leads_away(admin, object_id, page):
+def test_malformed_id_is_not_a_server_error(admin, object_id, page):
     address = f"{LIST}{object_id}/{page}/"
 
     response = admin.post(address) if page == "requeue" else admin.get(address)
@@ -372,7 +372,7 @@ def test_a_malformed_id_leads_away(admin, object_id, page):
     assert (response.status_code == 403) <= (page == "delete")
 
 
-def test_jobs_are_not_added_edited_or_deleted_by_hand(admin):
+def test_jobs_cannot_be_added_edited_or_deleted(admin):
     job = make_job("failed")
 
     responses = [
@@ -388,7 +388,7 @@ def test_jobs_are_not_added_edited_or_deleted_by_hand(admin):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_looking_locks_no_rows(admin):
+def test_viewing_locks_no_rows(admin):
     job = make_job("failed", attempts=1)
     make_attempt(job)
 
@@ -401,7 +401,7 @@ def test_looking_locks_no_rows(admin):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_looking_waits_for_no_worker(admin):
+def test_viewing_does_not_wait_for_row_locks(admin):
     job = make_job("failed")
 
     with locked_elsewhere(job):
@@ -410,11 +410,11 @@ def test_looking_waits_for_no_worker(admin):
     assert [response.status_code for response in responses] == [200, 200]
 
 
-# Where jobs are in another database, and where times have no zone
+# Other databases and naive datetimes
 
 
 @pytest.mark.django_db(databases=["default", "other"], transaction=True)
-def test_jobs_are_looked_at_and_requeued_where_the_backend_keeps_them(admin, settings):
+def test_admin_uses_backend_database(admin, settings):
     settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"DATABASE": "other"}}}
     here = make_job("failed", id=1)
     make_job("pending", using="other", queue_name="there", id=1)
@@ -426,15 +426,15 @@ def test_jobs_are_looked_at_and_requeued_where_the_backend_keeps_them(admin, set
 
     assert shown_ids(listed) == [3, 2, 1]
     assert "there" in filter_choices(listed)["queue"]
-    assert said(one) == [("success", "Job 2 was requeued.")]
-    assert said(many) == [("success", "1 job was requeued.")]
+    assert messages_of(one) == [("success", "Job 2 was requeued.")]
+    assert messages_of(many) == [("success", "1 job was requeued.")]
     assert set(Job.objects.using("other").values_list("status", flat=True)) == {"pending"}
     assert [entry[0] for entry in history()] == [2, 3]
     here.refresh_from_db()
     assert here.status == "failed"
 
 
-def test_times_without_a_zone_are_those_of_the_projects_zone(settings):
+def test_naive_datetimes_use_default_time_zone(settings):
     settings.TIME_ZONE = "Europe/Berlin"
     settings.USE_TZ = False
 
@@ -446,10 +446,10 @@ def test_times_without_a_zone_are_those_of_the_projects_zone(settings):
 # Workers
 
 
-def test_workers_are_listed_and_not_edited(admin):
-    moments = {"started_at": NOON, "seen_at": NOON, "turned_at": NOON - timedelta(seconds=7)}
+def test_workers_are_listed_read_only(admin):
+    timestamps = {"started_at": NOON, "seen_at": NOON, "turned_at": NOON - timedelta(seconds=7)}
     worker = Worker.objects.create(
-        name="host:42:1", hostname="host", process_id=42, queues="email", concurrency=4, **moments
+        name="host:42:1", hostname="host", process_id=42, queues="email", concurrency=4, **timestamps
     )
     address = reverse("admin:django_pgqueue_worker_change", args=[worker.pk])
 
@@ -461,7 +461,7 @@ def test_workers_are_listed_and_not_edited(admin):
     assert [response.status_code for response in responses] == [200, 403, 403]
 
 
-def test_a_worker_that_has_been_silent_for_longer_than_health_allows_is_marked(admin):
+def test_worker_without_recent_heartbeat_is_not_alive(admin):
     for name, seconds in (("alive", 5), ("killed", 31)):
         seen_at = timezone.now() - timedelta(seconds=seconds)
         Worker.objects.create(name=name, hostname="host", process_id=1, queues="*", concurrency=4, seen_at=seen_at)

@@ -1,4 +1,4 @@
-"""The first page of the app in the admin: what it shows to whom, and what that costs."""
+"""The overview page: content, permissions and query cost."""
 
 import re
 import subprocess
@@ -31,7 +31,7 @@ def make_worker(name="web-1", **columns):
     return Worker.objects.create(name=name, **defaults | columns)
 
 
-def test_the_page_says_what_is_wrong_and_leads_to_what_helps(admin):
+def test_page_shows_problem_with_link_to_its_jobs(admin):
     make_worker()
     for _ in range(3):
         job = make_job("failed", task_path="shop.tasks.send_receipt", attempts=1, finished_at=timezone.now())
@@ -47,7 +47,7 @@ def test_the_page_says_what_is_wrong_and_leads_to_what_helps(admin):
     assert len(admin.get(url.replace("&amp;", "&")).context["cl"].result_list) == 3
 
 
-def test_all_well_is_a_sentence_too(admin):
+def test_page_reports_no_problems(admin):
     make_worker()
 
     page = text_of(admin.get(OVERVIEW))
@@ -56,7 +56,7 @@ def test_all_well_is_a_sentence_too(admin):
     assert "No problems found" in page
 
 
-def test_a_queue_has_its_figures(admin):
+def test_queue_table_shows_statistics(admin):
     make_worker(serves={"named": ["default", "email"], "excluded": []})
     waiting = make_job(queue_name="email")
     Job.objects.filter(pk=waiting.pk).update(available_at=timezone.now() - timedelta(minutes=12, seconds=5))
@@ -68,7 +68,7 @@ def test_a_queue_has_its_figures(admin):
     assert rows["slow"] == ["0", "\N{EN DASH}", "0", "0 of 0", "0", "0", "no workers Pause"]
 
 
-def test_a_worker_says_what_it_runs_and_one_that_is_gone_is_marked(admin):
+def test_worker_table_shows_running_jobs_and_lost_workers(admin):
     now = timezone.now()
     make_worker()
     make_worker("web-2", seen_at=now - timedelta(minutes=5, seconds=1))
@@ -92,7 +92,7 @@ def test_a_worker_says_what_it_runs_and_one_that_is_gone_is_marked(admin):
         (["view_schedule"], []),
     ],
 )
-def test_everybody_sees_what_they_may_see_elsewhere(make_staff, codenames, shown):
+def test_sections_require_view_permissions(make_staff, codenames, shown):
     make_job()
 
     page = text_of(make_staff(*codenames).get(OVERVIEW))
@@ -101,7 +101,7 @@ def test_everybody_sees_what_they_may_see_elsewhere(make_staff, codenames, shown
     assert headings == shown
 
 
-def test_a_visitor_is_led_only_to_pages_that_they_may_open(make_staff):
+def test_problem_links_require_view_permission(make_staff):
     Pause.objects.create(backend="default", queue_name="email", paused_by="Ada")
     make_worker()
 
@@ -113,7 +113,7 @@ def test_a_visitor_is_led_only_to_pages_that_they_may_open(make_staff):
     assert '/pause/">Show<' in for_both
 
 
-def test_only_those_who_may_pause_queues_have_buttons_for_it(make_staff):
+def test_pause_buttons_require_permission(make_staff):
     Pause.objects.create(backend="default", queue_name="email", paused_by="Ada")
 
     for_viewers = text_of(make_staff("view_job", "view_pause", "view_worker").get(OVERVIEW))
@@ -124,7 +124,7 @@ def test_only_those_who_may_pause_queues_have_buttons_for_it(make_staff):
     assert ">Resume</button>" in for_others and ">Pause</a>" in for_others
 
 
-def test_the_page_asks_few_statements_however_much_there_is(admin):
+def test_query_count_is_independent_of_rows(admin):
     def make_more(numbers):
         make_jobs(len(numbers), "running")
         make_jobs(len(numbers), "failed")
@@ -144,7 +144,7 @@ def test_the_page_asks_few_statements_however_much_there_is(admin):
     assert len(many) == len(few) <= 40
 
 
-def test_names_stay_text(admin):
+def test_names_are_escaped(admin):
     name = "<script>alert(1)</script>'\""
     make_worker(name)
     make_job(queue_name=name)
@@ -156,7 +156,7 @@ def test_names_stay_text(admin):
     assert "&lt;script&gt;alert" in page
 
 
-def test_a_project_without_the_admin_has_templates_all_the_same():
+def test_template_tags_load_without_admin_installed():
     code = """
 import django
 from django.conf import settings
@@ -173,7 +173,7 @@ print(engines["django"].from_string("served").render())
     assert (ran.stdout, ran.stderr) == ("served\n", "")
 
 
-def test_a_project_may_have_taken_pages_out_of_its_admin(admin_user, rf):
+def test_page_works_with_unregistered_models(admin_user, rf):
     site = AdminSite("sparse")
     site.register(Schedule, ScheduleAdmin)
     request = rf.get(OVERVIEW)
@@ -185,11 +185,11 @@ def test_a_project_may_have_taken_pages_out_of_its_admin(admin_user, rf):
     assert "<caption>Queues" not in page
 
 
-def test_the_page_has_no_address_of_its_own():
+def test_overview_is_the_app_index():
     assert reverse("admin:app_list", args=["django_pgqueue"]) == OVERVIEW
 
 
-def test_the_day_is_read_once_and_still_has_what_has_just_ended(django_assert_num_queries):
+def test_cached_day_includes_newest_minutes(django_assert_num_queries):
     for minutes_ago in (10, 44, 46, 59, 61, 600):
         append(minutes_ago, done=1)
     minutes = Job.objects.stats().times
@@ -203,7 +203,7 @@ def test_the_day_is_read_once_and_still_has_what_has_just_ended(django_assert_nu
     assert {later.at - earlier.at for earlier, later in pairwise(day)} == {timedelta(minutes=15)}
 
 
-def test_it_opens_in_a_project_without_time_zones(admin, settings):
+def test_page_works_without_use_tz(admin, settings):
     make_attempt(make_job("failed", attempts=1), ended_at=timezone.now())
     Pause.objects.create(backend="default", queue_name="email", paused_by="Ada")
     settings.USE_TZ = False
@@ -211,7 +211,7 @@ def test_it_opens_in_a_project_without_time_zones(admin, settings):
     assert "has failed 1 time" in text_of(admin.get(OVERVIEW))
 
 
-def test_job_due_since_minus_infinity_breaks_neither_page_nor_commands(admin, capsys):
+def test_infinite_wait_is_rendered(admin, capsys):
     make_worker()
     make_job()
     here("UPDATE django_pgqueue_job SET available_at = '-infinity'")
@@ -223,7 +223,7 @@ def test_job_due_since_minus_infinity_breaks_neither_page_nor_commands(admin, ca
     assert "∞" in capsys.readouterr().out
 
 
-def test_due_jobs_are_counted_once_for_the_sentence_and_the_table(admin):
+def test_due_jobs_are_counted_only_once(admin):
     make_worker(serves={"named": [], "excluded": ["default"]})
     make_jobs(7)
 

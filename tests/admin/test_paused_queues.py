@@ -1,10 +1,10 @@
-"""Queues that are paused and resumed in the admin."""
+"""Pausing and resuming queues in the admin."""
 
 import pytest
 
 from django_pgqueue.models import Pause, Worker
 from tests.support.admin_pages import LIST as JOBS
-from tests.support.admin_pages import said, text_of
+from tests.support.admin_pages import messages_of, text_of
 
 LIST = "/admin/django_pgqueue/pause/"
 
@@ -15,7 +15,7 @@ def pause(client, **changes):
     return client.post(f"{LIST}add/", {"queue_name": "email", "hours": "", "note": "provider is down"} | changes)
 
 
-def test_a_paused_queue_is_named_on_the_page_of_jobs(admin):
+def test_paused_queue_is_shown_on_job_list(admin):
     assert pause(admin, hours="2").status_code == 302
 
     held = Pause.objects.get()
@@ -27,18 +27,18 @@ def test_a_paused_queue_is_named_on_the_page_of_jobs(admin):
     assert "The queue <strong>email</strong> was paused by admin on" in page and "provider is down" in page
 
 
-def test_it_is_resumed_by_an_action(admin):
+def test_resume_action_removes_pause(admin):
     pause(admin)
 
     response = admin.post(LIST, {"action": "resume", "_selected_action": [Pause.objects.get().pk]}, follow=True)
 
-    assert said(response)[-1] == ("success", "1 pause was removed.")
+    assert messages_of(response)[-1] == ("success", "1 pause was removed.")
     assert not Pause.objects.exists()
     assert "was paused by" not in text_of(admin.get(JOBS))
 
 
-def test_workers_that_do_not_heed_a_pause_are_named_beside_it(admin):
-    """As those of earlier releases, which know nothing of pauses."""
+def test_list_names_workers_that_have_not_acknowledged(admin):
+    """Workers of earlier releases ignore pauses."""
     pause(admin)
     Pause.objects.update(heeded_by=["new"])
     for name, serves in {"new": None, "old": None, "elsewhere": {"named": ["slow"], "excluded": []}}.items():
@@ -47,20 +47,20 @@ def test_workers_that_do_not_heed_a_pause_are_named_beside_it(admin):
     assert '<td class="field-unacknowledged_by">old</td>' in text_of(admin.get(LIST))
 
 
-@pytest.mark.parametrize(("right", "status"), [("view_pause", 403), ("pause_queue", 302)])
-def test_pausing_has_its_right(make_staff, right, status):
-    client = make_staff(right)
+@pytest.mark.parametrize(("permission", "status"), [("view_pause", 403), ("pause_queue", 302)])
+def test_pausing_requires_permission(make_staff, permission, status):
+    client = make_staff(permission)
 
     assert pause(client).status_code == status
     assert client.get(LIST).status_code == 200
 
 
-def test_who_may_look_at_jobs_only_sees_no_page_of_pauses(viewer):
+def test_list_requires_its_own_view_permission(viewer):
     assert viewer.get(LIST).status_code == 403
 
 
-def test_a_queue_that_does_not_exist_is_not_paused(admin):
-    """Its name was mistyped, and the jobs would go on."""
+def test_unknown_queue_is_rejected(admin):
+    """Otherwise a typo would silently leave the intended queue running."""
     response = pause(admin, queue_name="emial")
 
     assert "emial is not one of the available choices" in text_of(response)

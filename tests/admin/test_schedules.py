@@ -1,11 +1,11 @@
-"""The page of schedules: who sees what, who may do what, and what a form accepts."""
+"""The admin for schedules: display, actions, permissions and form validation."""
 
 from datetime import timedelta
 
 import pytest
 
 from django_pgqueue.models import Job, Schedule, ScheduleProgress
-from tests.support.admin_pages import history, said, text_of
+from tests.support.admin_pages import history, messages_of, text_of
 from tests.support.helpers import here
 from tests.support.schedules import make_schedule
 
@@ -23,7 +23,7 @@ def page_of(schedule):
     return f"{LIST}{schedule.pk}/change/"
 
 
-def of_the_code(**columns):
+def schedule_from_code(**columns):
     return make_schedule(fingerprint="f", name="nightly", **columns)
 
 
@@ -32,10 +32,10 @@ def errors_of(response):
     return {name: list(errors) for name, errors in response.context["adminform"].form.errors.items()}
 
 
-# ---- looking
+# Display
 
 
-def test_the_list_says_what_runs_when_and_how_the_last_run_ended(admin):
+def test_list_shows_timing_and_last_run(admin):
     schedule = make_schedule(expression="30 2 * * mon-fri", time_zone="Europe/Berlin")
     [(now,)] = here("SELECT now()")
     job = Job.objects.create(backend="default", queue_name="default", task_path=TASK, status="failed", finished_at=now)
@@ -53,13 +53,13 @@ def test_the_list_says_what_runs_when_and_how_the_last_run_ended(admin):
     ("seconds", "text"),
     [(86_400, "every day"), (7_200, "every 2 hours"), (60, "every minute"), (90, "every 90 seconds")],
 )
-def test_an_interval_is_said_in_words(admin, seconds, text):
+def test_interval_is_described_in_words(admin, seconds, text):
     make_schedule(every_seconds=seconds)
 
     assert f">{text}</span>" in text_of(admin.get(LIST))
 
 
-def test_a_page_shows_the_next_ten_runs_before_a_worker_has_seen_the_schedule(admin):
+def test_page_shows_next_runs_before_scheduler_has_seen_schedule(admin):
     page = text_of(admin.get(page_of(make_schedule())))
 
     assert page.count("<time ") == 10
@@ -69,14 +69,14 @@ def test_a_page_shows_the_next_ten_runs_before_a_worker_has_seen_the_schedule(ad
     ("columns", "state"),
     [({}, "enabled"), ({"is_enabled": False}, "disabled"), ({"retired_at": "2026-01-01T00:00Z"}, "removed from code")],
 )
-def test_it_says_whether_a_schedule_is_on(admin, columns, state):
-    page = text_of(admin.get(page_of(of_the_code(**columns))))
+def test_page_shows_state(admin, columns, state):
+    page = text_of(admin.get(page_of(schedule_from_code(**columns))))
 
     assert f">{state}</span>" in page
     assert ("<time " in page) == (state == "enabled")
 
 
-def test_a_list_of_many_asks_as_often_as_one_of_few(admin, django_assert_max_num_queries):
+def test_list_query_count_is_bounded(admin, django_assert_max_num_queries):
     for number in range(20):
         make_schedule(name=f"schedule {number}")
 
@@ -84,34 +84,34 @@ def test_a_list_of_many_asks_as_often_as_one_of_few(admin, django_assert_max_num
         admin.get(LIST)
 
 
-# ---- verbs and rights
+# Actions and permissions
 
 
-@pytest.mark.parametrize(("verb", "before", "after"), [("switch_off", True, False), ("switch_on", False, True)])
-def test_a_schedule_is_switched_on_its_page(admin, verb, before, after):
-    schedule = of_the_code(is_enabled=before)
+@pytest.mark.parametrize(("action", "before", "after"), [("switch_off", True, False), ("switch_on", False, True)])
+def test_schedule_is_enabled_and_disabled_on_its_page(admin, action, before, after):
+    schedule = schedule_from_code(is_enabled=before)
 
-    response = admin.post(f"{LIST}{schedule.pk}/{verb}/", follow=True)
+    response = admin.post(f"{LIST}{schedule.pk}/{action}/", follow=True)
 
     assert Schedule.objects.get().is_enabled == after
-    assert said(response) == [("success", f"The schedule “nightly” was {'enabled' if after else 'disabled'}.")]
+    assert messages_of(response) == [("success", f"The schedule “nightly” was {'enabled' if after else 'disabled'}.")]
     assert [entry[1] for entry in history()] == ["nightly"]
 
 
-def test_run_now_makes_a_job_and_no_second_one(admin):
-    schedule = of_the_code()
+def test_run_now_enqueues_one_job_at_a_time(admin):
+    schedule = schedule_from_code()
 
     first = admin.post(f"{LIST}{schedule.pk}/run_now/", follow=True)
     second = admin.post(f"{LIST}{schedule.pk}/run_now/", follow=True)
 
     job = Job.objects.get()
-    assert said(first) == [("success", f"The schedule “nightly” enqueued job {job.pk}.")]
-    assert said(second) == [
+    assert messages_of(first) == [("success", f"The schedule “nightly” enqueued job {job.pk}.")]
+    assert messages_of(second) == [
         ("warning", f"The schedule “nightly” was not run because job {job.pk} has not finished yet.")
     ]
 
 
-def test_selected_schedules_are_switched_by_an_action(admin):
+def test_bulk_action_disables_schedules(admin):
     schedules = [make_schedule(name=name) for name in "ab"]
 
     admin.post(LIST, {"action": "switch_off", "_selected_action": [each.pk for each in schedules]})
@@ -120,7 +120,7 @@ def test_selected_schedules_are_switched_by_an_action(admin):
 
 
 @pytest.mark.parametrize(
-    ("right", "verbs"),
+    ("permission", "expected_actions"),
     [
         ("view_schedule", set()),
         ("switch_schedule", {"switch_off"}),
@@ -128,45 +128,45 @@ def test_selected_schedules_are_switched_by_an_action(admin):
         ("write_schedule", set()),
     ],
 )
-def test_each_verb_has_its_right(make_staff, right, verbs):
-    client = make_staff("view_schedule", right)
-    schedule = of_the_code()
+def test_each_action_requires_its_permission(make_staff, permission, expected_actions):
+    client = make_staff("view_schedule", permission)
+    schedule = schedule_from_code()
 
     page = text_of(client.get(page_of(schedule)))
     allowed = {
-        verb
-        for verb in ("switch_on", "switch_off", "run_now")
-        if client.post(f"{LIST}{schedule.pk}/{verb}/").status_code == 302
+        action
+        for action in ("switch_on", "switch_off", "run_now")
+        if client.post(f"{LIST}{schedule.pk}/{action}/").status_code == 302
     }
 
-    assert {verb for verb in ("switch_off", "run_now") if f"/{verb}/" in page} == verbs
-    assert allowed - {"switch_on"} == verbs
-    assert client.get(f"{LIST}add/").status_code == (200 if right == "write_schedule" else 403)
+    assert {action for action in ("switch_off", "run_now") if f"/{action}/" in page} == expected_actions
+    assert allowed - {"switch_on"} == expected_actions
+    assert client.get(f"{LIST}add/").status_code == (200 if permission == "write_schedule" else 403)
 
 
-def test_without_a_right_there_is_no_page(viewer):
+def test_list_requires_view_permission(viewer):
     assert viewer.get(LIST).status_code == 403
 
 
-def test_what_the_code_has_is_neither_edited_nor_deleted_here(admin):
-    schedule = of_the_code()
+def test_schedule_from_code_cannot_be_edited_or_deleted(admin):
+    schedule = schedule_from_code()
 
     assert admin.post(page_of(schedule), FORM).status_code == 403
     assert admin.post(f"{LIST}{schedule.pk}/delete/", {"post": "yes"}).status_code == 403
 
 
-def test_what_the_code_no_longer_has_can_be_deleted(admin):
-    schedule = of_the_code(retired_at="2026-01-01T00:00Z")
+def test_retired_schedule_can_be_deleted(admin):
+    schedule = schedule_from_code(retired_at="2026-01-01T00:00Z")
 
     admin.post(f"{LIST}{schedule.pk}/delete/", {"post": "yes"})
 
     assert not Schedule.objects.exists()
 
 
-# ---- making one
+# Creating and editing
 
 
-def test_a_schedule_is_made_of_a_known_task(admin):
+def test_schedule_is_created_for_known_task(admin):
     assert f'<option value="{TASK}">' in text_of(admin.get(f"{LIST}add/"))
 
     response = admin.post(f"{LIST}add/", FORM | {"task_path": "tests.support.app.tasks.send_receipt", "args": "[7]"})
@@ -183,7 +183,7 @@ def test_a_schedule_is_made_of_a_known_task(admin):
 
 
 @pytest.mark.parametrize(
-    ("changes", "field", "sentence"),
+    ("changes", "field", "message"),
     [
         ({"task_path": "tests.support.app.tasks.missing"}, "task_path", "is not a task there"),
         ({"task_path": "os.system"}, "task_path", "is not in a module of an installed app"),
@@ -197,16 +197,16 @@ def test_a_schedule_is_made_of_a_known_task(admin):
         ({"name": "taken"}, "name", "with this name already exists"),
     ],
 )
-def test_what_could_not_work_is_refused(admin, changes, field, sentence):
+def test_invalid_form_is_rejected(admin, changes, field, message):
     make_schedule(name="taken")
 
     errors = errors_of(admin.post(f"{LIST}add/", FORM | changes))
 
-    assert sentence in " ".join(errors[field])
+    assert message in " ".join(errors[field])
     assert Schedule.objects.count() == 1
 
 
-def test_of_an_edited_schedule_only_what_was_changed_is_written(admin):
+def test_edit_saves_only_changed_fields(admin):
     schedule = make_schedule(expression="@daily", time_zone="Europe/Berlin", task_path=TASK, args=[1, 2])
     before = schedule.changed_at
     form = FORM | {"name": "by hand", "expression": "@hourly"}

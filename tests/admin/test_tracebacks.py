@@ -1,4 +1,4 @@
-"""Tracebacks for people: the project's own frames set apart, and nothing of the text lost or believed."""
+"""Highlighting project frames in tracebacks, without losing text or rendering it as markup."""
 
 import re
 import traceback
@@ -37,7 +37,7 @@ def own_lines(text):
     return [line.strip() for part in tracebacks.parts(text) if part.is_own for line in part.text.splitlines()]
 
 
-def test_frames_of_the_project_are_told_from_those_of_libraries():
+def test_project_frames_are_distinguished_from_library_frames():
     assert own_lines(TRACEBACK) == [
         'File "/srv/shop/tasks.py", line 12, in send_receipt',
         "charge(",
@@ -51,7 +51,7 @@ def test_frames_of_the_project_are_told_from_those_of_libraries():
     ]
 
 
-def test_frames_that_follow_each_other_make_one_part():
+def test_consecutive_frames_form_one_part():
     assert [part.is_own for part in tracebacks.parts(TRACEBACK)] == [False, True, False, True, False]
 
 
@@ -83,11 +83,11 @@ def test_no_character_is_lost(text):
         (__file__, True),
     ],
 )
-def test_a_file_is_the_projects_unless_it_belongs_to_python_to_a_package_or_to_us(path, is_own):
+def test_is_own_file_excludes_stdlib_and_packages(path, is_own):
     assert tracebacks.is_own_file(path) == is_own
 
 
-def test_a_group_of_errors_is_read_like_any_other():
+def test_exception_groups_are_parsed():
     text = (
         "  + Exception Group Traceback (most recent call last):\n"
         '  |   File "/srv/shop/tasks.py", line 5, in work\n'
@@ -103,7 +103,7 @@ def test_a_group_of_errors_is_read_like_any_other():
 
 @pytest.mark.django_db
 @pytest.mark.usefixtures("in_english")
-def test_the_page_marks_the_projects_frames_by_an_element_and_says_so(admin):
+def test_page_highlights_project_frames(admin):
     job = make_job("failed", attempts=1)
     make_attempt(job, traceback=TRACEBACK)
 
@@ -119,7 +119,7 @@ def test_the_page_marks_the_projects_frames_by_an_element_and_says_so(admin):
 
 
 @pytest.mark.django_db
-def test_a_traceback_becomes_no_markup_in_any_frame(admin):
+def test_traceback_is_escaped(admin):
     evil = "</pre></strong><script>alert(1)</script>"
     job = make_job("failed", attempts=1)
     make_attempt(

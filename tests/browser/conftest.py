@@ -1,8 +1,7 @@
 """
-The system's Chromium, driven by Playwright; nothing is downloaded.
+Fixtures that drive the system's Chromium through Playwright. Nothing is downloaded.
 
-Every page fails its test when the browser reports an error, a breach of the Content-Security-Policy among
-them, or asks another host for anything.
+A test fails if a page reports an error, including a Content-Security-Policy violation, or requests another host.
 """
 
 import os
@@ -20,12 +19,12 @@ FLAGS = [
     "--disable-sync",
     "--no-first-run",
 ]
-PATIENCE_MILLISECONDS = 60_000  # a busy machine may need several seconds for a page
+TIMEOUT_MILLISECONDS = 60_000  # a busy machine may need several seconds for a page
 WCAG_AA = {"runOnly": ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa"]}
 
 
-# Of the package, not of the session: while Playwright runs, this thread has a running event loop, which other
-# tests must not meet.
+# Package scope, not session scope: Playwright keeps an event loop running in this thread, which would break other
+# tests.
 @pytest.fixture(scope="package")
 def browser():
     playwright_api = pytest.importorskip("playwright.sync_api", reason="pip install '.[browser]'")
@@ -33,7 +32,7 @@ def browser():
     path = os.environ.get("CHROMIUM") or next(filter(None, map(shutil.which, names)), None)
     if not path:
         pytest.skip("no Chromium: apt-get install chromium, or set CHROMIUM")
-    playwright_api.expect.set_options(timeout=PATIENCE_MILLISECONDS)
+    playwright_api.expect.set_options(timeout=TIMEOUT_MILLISECONDS)
     as_root = ["--no-sandbox"] if os.geteuid() == 0 else []
     with pytest.MonkeyPatch.context() as patch, playwright_api.sync_playwright() as playwright:
         patch.setenv("DJANGO_ALLOW_ASYNC_UNSAFE", "1")
@@ -44,7 +43,7 @@ def browser():
 
 @pytest.fixture
 def open_page(browser):
-    """Open pages of a site, each with a visitor of its own; what they report is looked at when the test ends."""
+    """Open pages, each in its own browser context. Their reported errors are checked at teardown."""
     contexts, problems = [], []
 
     def open_page(base_url, *, session=None, color_scheme="light", **options):
@@ -59,7 +58,7 @@ def open_page(browser):
         page.on("console", lambda message: problems.append(message.text) if message.type == "error" else None)
         page.on("request", lambda request: problems.extend(_foreign(request.url, base_url)))
         page.route("**/favicon.ico", lambda route: route.fulfill(status=204))
-        page.set_default_timeout(PATIENCE_MILLISECONDS)
+        page.set_default_timeout(TIMEOUT_MILLISECONDS)
         return page
 
     yield open_page
@@ -70,7 +69,7 @@ def open_page(browser):
 
 @pytest.fixture
 def visit(open_page, live_server, django_user_model):
-    """Open the admin as somebody with the permissions *codenames*, or as one who may do everything."""
+    """Open the admin as a user with the permissions *codenames*, or as a superuser if none are given."""
     from django.contrib.auth.models import Permission
     from django.test import Client
 
@@ -93,36 +92,36 @@ def _in_english_and_utc(settings):
 
 @pytest.fixture(autouse=True)
 def _no_thread_is_left():
-    """Instead of the check of that name: Playwright's threads end with it."""
+    """Override the thread leak check, because Playwright's threads outlive each test."""
 
 
 @pytest.fixture
-def take(request):
-    """Take a screenshot for the docs, where ``make screenshots`` asks for them."""
+def screenshot(request):
+    """Save a screenshot for the docs when run by ``make screenshots``."""
     directory = os.environ.get("SCREENSHOTS")
 
-    def take(page, name, height):
+    def screenshot(page, name, height):
         if directory:
             clip = {"x": 0, "y": 0, "width": page.viewport_size["width"], "height": height}
             page.screenshot(path=Path(directory) / f"{name}.png", clip=clip, animations="disabled")
 
-    return take
+    return screenshot
 
 
 def violations(page):
-    """What axe finds on *page* against WCAG 2.1 AA: the rule, and the elements that break it."""
+    """The WCAG 2.1 AA violations that axe finds on *page*, as (rule, elements) pairs."""
     from axe_playwright_python.sync_playwright import Axe
 
     found = Axe().run(page, options=WCAG_AA).response["violations"]
     return [(each["id"], [node["html"] for node in each["nodes"]]) for each in found]
 
 
-def press(page, verb, label):
-    """Run *verb* on the page of a job: from the page's actions on Django 6.1, and before that by a button."""
+def run_page_action(page, action, label):
+    """Run *action* on a job page: through the action form on Django 6.1+, otherwise through its button."""
     from django_pgqueue.admin.actions import ACTIONS_ARE_ON_PAGES
 
     if ACTIONS_ARE_ON_PAGES:
-        page.get_by_label("Action:").select_option(verb)
+        page.get_by_label("Action:").select_option(action)
         page.get_by_role("button", name="Run").click()
     else:
         page.get_by_role("button", name=label).click()

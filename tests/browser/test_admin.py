@@ -1,4 +1,4 @@
-"""The admin in a browser: what people see and click, as one who may act and as one who may look."""
+"""The job admin in a browser, as an operator and as a view-only user."""
 
 import re
 from datetime import timedelta
@@ -12,11 +12,11 @@ from django_pgqueue.models import Job
 from tests.support.admin_pages import LIST, locked_elsewhere, make_attempt, make_job, make_jobs, page_of
 from tests.support.helpers import claim_one, enqueue
 
-from .conftest import press, violations
+from .conftest import run_page_action, violations
 
 try:
     from playwright.sync_api import expect
-except ImportError:  # the fixture `browser` says what to install, and only where these tests are asked for
+except ImportError:  # the `browser` fixture skips these tests with installation instructions
     expect = None
 
 DEAD_LETTERS = f"{LIST}dead-letters/"
@@ -36,7 +36,7 @@ ConnectionRefusedError: [Errno 111] Connection refused
 pytestmark = [pytest.mark.browser, pytest.mark.django_db(transaction=True)]
 
 
-def test_somebody_logs_in_and_meets_the_jobs(live_server, open_page, admin_user):
+def test_login_leads_to_job_list(live_server, open_page, admin_user):
     make_job("failed")
     page = open_page(live_server.url)
 
@@ -49,7 +49,7 @@ def test_somebody_logs_in_and_meets_the_jobs(live_server, open_page, admin_user)
     expect(page.get_by_role("link", name="failed 1")).to_be_visible()
 
 
-def test_the_tabs_lead_through_the_list(visit):
+def test_tabs_filter_the_list(visit):
     make_jobs(3)
     make_job("held")
     page = visit()
@@ -62,7 +62,7 @@ def test_the_tabs_lead_through_the_list(visit):
 
 
 @pytest.mark.parametrize(
-    ("verb", "before", "label", "after", "said"),
+    ("action", "before", "label", "after", "message"),
     [
         ("requeue", "failed", "Requeue", "pending", "was requeued."),
         ("hold", "pending", "Hold", "held", "is held."),
@@ -71,20 +71,20 @@ def test_the_tabs_lead_through_the_list(visit):
         ("cancel", "pending", "Cancel", "cancelled", "was cancelled."),
     ],
 )
-def test_a_verb_is_done_on_the_page_of_a_job(visit, verb, before, label, after, said):
+def test_action_on_job_page(visit, action, before, label, after, message):
     job = make_job(before)
     page = visit()
 
     page.goto(page_of(job))
-    press(page, verb, label)
+    run_page_action(page, action, label)
 
-    expect(page.locator(".messagelist")).to_have_text(re.compile(f"Job {job.pk} {said}"))
+    expect(page.locator(".messagelist")).to_have_text(re.compile(f"Job {job.pk} {message}"))
     expect(page.locator(".field-status_label .pgqueue-state")).to_have_text(after)
     assert Job.objects.get().status == after
 
 
 @pytest.mark.parametrize("width", [1280, 390])
-def test_a_blocked_job_leads_to_the_one_that_it_waits_for(visit, width):
+def test_blocked_job_links_to_blocking_job(visit, width):
     first, second, third = (enqueue(lane=Lane("order:customer:7")) for _ in range(3))
     claim_one()
     page = visit(viewport={"width": width, "height": 900})
@@ -98,34 +98,34 @@ def test_a_blocked_job_leads_to_the_one_that_it_waits_for(visit, width):
     expect(page.get_by_text("running", exact=True).first).to_be_visible()
 
 
-def test_a_job_that_another_transaction_holds_is_said_to_be_busy(visit):
+def test_locked_job_shows_warning(visit):
     job = make_job("failed")
     page = visit()
 
     page.goto(page_of(job))
     with locked_elsewhere(job):
-        press(page, "requeue", "Requeue")
+        run_page_action(page, "requeue", "Requeue")
         expect(page.locator(".messagelist")).to_have_text(re.compile(f"Job {job.pk} is locked"))
 
     assert Job.objects.get().status == "failed"
 
 
-@pytest.mark.parametrize(("verb", "after"), [("hold", "held"), ("cancel", "cancelled")])
-def test_a_verb_is_done_to_selected_jobs(visit, verb, after):
+@pytest.mark.parametrize(("action", "after"), [("hold", "held"), ("cancel", "cancelled")])
+def test_action_on_selected_jobs(visit, action, after):
     ids = make_jobs(3)
     page = visit()
 
     page.goto(LIST)
     for job_id in ids[:2]:
         page.locator(f'input[name="_selected_action"][value="{job_id}"]').check()
-    page.get_by_label("Action:").select_option(verb)
+    page.get_by_label("Action:").select_option(action)
     page.get_by_role("button", name=re.compile("^(Go|Run)")).first.click()
 
     expect(page.locator(".messagelist")).to_have_text(re.compile("^\\s*2 jobs"))
     assert Job.objects.filter(status=after).count() == 2
 
 
-def test_all_that_match_the_filter_are_requeued_after_a_question(visit):
+def test_select_across_requeues_after_confirmation(visit):
     make_jobs(60, "failed")
     make_jobs(2)
     page = visit()
@@ -142,7 +142,7 @@ def test_all_that_match_the_filter_are_requeued_after_a_question(visit):
     assert Job.objects.filter(status="pending").count() == 62
 
 
-def test_the_question_leads_back_to_the_filtered_list(visit):
+def test_confirmation_links_back_to_filtered_list(visit):
     make_jobs(60, "failed")
     page = visit()
     page.goto(LIST + "?status=failed")
@@ -156,7 +156,7 @@ def test_the_question_leads_back_to_the_filtered_list(visit):
     assert Job.objects.filter(status="failed").count() == 60
 
 
-def test_a_whole_group_of_dead_letters_is_requeued(visit):
+def test_dead_letter_group_is_requeued(visit):
     make_groups()
     page = visit()
 
@@ -170,25 +170,25 @@ def test_a_whole_group_of_dead_letters_is_requeued(visit):
     assert Job.objects.filter(status="failed").count() == 2
 
 
-def test_a_dead_letter_is_discarded_on_its_page(visit):
+def test_dead_letter_is_discarded_on_its_page(visit):
     page = visit()
     page.goto(page_of(make_job("failed")))
 
-    press(page, "discard", "Discard")
+    run_page_action(page, "discard", "Discard")
 
     expect(page.locator(".messagelist")).to_have_text(re.compile("was discarded."))
     assert not Job.objects.exists()
 
 
-def test_the_keyboard_alone_leads_from_the_overview_to_discarding_a_group(visit):
+def test_group_can_be_discarded_by_keyboard(visit):
     def tab_to_and_enter(element):
         expect(element).to_be_visible()
         for _ in range(100):
-            page.keyboard.press("Tab")
+            page.keyboard.run_page_action("Tab")
             if element.evaluate("element => element === document.activeElement"):
                 break
         expect(element).to_be_focused()
-        page.keyboard.press("Enter")
+        page.keyboard.run_page_action("Enter")
 
     make_groups()
     page = visit()
@@ -202,7 +202,7 @@ def test_the_keyboard_alone_leads_from_the_overview_to_discarding_a_group(visit)
     assert Job.objects.filter(status="failed").count() == 2
 
 
-def test_somebody_who_may_only_look_sees_everything_and_no_button(visit):
+def test_viewer_sees_no_action_buttons(visit):
     [job, *_] = make_groups()
     page = visit("view_job")
 
@@ -216,10 +216,10 @@ def test_somebody_who_may_only_look_sees_everything_and_no_button(visit):
     expect(page.get_by_text("[Errno 111] Connection refused").first).to_be_visible()
 
 
-@pytest.mark.skipif(django.VERSION < (6, 1), reason="axe looks at Django's markup too, which is clean since 6.1")
+@pytest.mark.skipif(django.VERSION < (6, 1), reason="Django's own markup passes axe only since 6.1")
 @pytest.mark.parametrize("color_scheme", ["light", "dark"])
 @pytest.mark.parametrize("codenames", [(), ("view_job", "view_worker")], ids=["everything", "looking"])
-def test_axe_finds_nothing_to_complain_about(visit, color_scheme, codenames):
+def test_pages_have_no_axe_violations(visit, color_scheme, codenames):
     dead_letter = make_groups()[0]
     running, done = [make_job(status) for status in ("running", "done")]
     page = visit(*codenames, color_scheme=color_scheme)
@@ -240,7 +240,7 @@ def test_axe_finds_nothing_to_complain_about(visit, color_scheme, codenames):
         page.goto(DEAD_LETTERS)
         page.get_by_role("button", name="Requeue").first.click()
         expect(page.get_by_text("5 jobs will be changed.")).to_be_visible()
-        found["the question"] = violations(page)
+        found["confirmation"] = violations(page)
         page.get_by_role("button", name="Yes, I\u2019m sure").click()
         expect(page.locator(".messagelist")).to_be_visible()
         found["the messages"] = violations(page)
@@ -248,26 +248,26 @@ def test_axe_finds_nothing_to_complain_about(visit, color_scheme, codenames):
     assert {address: each for address, each in found.items() if each} == {}
 
 
-def test_dark_pages_take_their_colours_from_the_admin(visit):
+def test_dark_mode_uses_admin_colors(visit):
     job = make_job("failed")
     page = visit(color_scheme="dark")
 
     page.goto(page_of(job))
 
-    def colour(property_name):
+    def color(property_name):
         return page.locator(".field-status_label .pgqueue-state").evaluate(
             "(element, name) => getComputedStyle(element)[name]", property_name
         )
 
     assert page.evaluate("getComputedStyle(document.body).backgroundColor") == "rgb(18, 18, 18)"
-    assert colour("color") == page.evaluate("getComputedStyle(document.body).color")
+    assert color("color") == page.evaluate("getComputedStyle(document.body).color")
 
 
 def make_groups():
     """Make seven dead letters of two causes; return them."""
-    moment = timezone.now() - timedelta(hours=3)
+    timestamp = timezone.now() - timedelta(hours=3)
     jobs = [
-        make_job("failed", attempts=5, task_path="shop.tasks.send_receipt", last_error="…", finished_at=moment)
+        make_job("failed", attempts=5, task_path="shop.tasks.send_receipt", last_error="…", finished_at=timestamp)
         for _ in range(7)
     ]
     for job in jobs[:5]:

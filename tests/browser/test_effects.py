@@ -1,4 +1,4 @@
-"""The page on which a person says whether an effect has happened."""
+"""Recording the outcome of an effect in a browser."""
 
 import pytest
 
@@ -13,7 +13,7 @@ PAGES = "/admin/django_pgqueue/effect/"
 
 @pytest.mark.parametrize("color_scheme", ["light", "dark"])
 @pytest.mark.parametrize("width", [1440, 390])
-def test_an_answer_lets_the_job_go_on(visit, take, width, color_scheme):
+def test_recording_outcome_resumes_job(visit, screenshot, width, color_scheme):
     gateway = Gateway(TimeoutError("The read operation timed out"))
     job_id, _ = attempt_to(lambda: once("charge:order-102", gateway.charge, unknown="hold")["id"])
     again(job_id)
@@ -21,11 +21,11 @@ def test_an_answer_lets_the_job_go_on(visit, take, width, color_scheme):
 
     page.goto(PAGES)
     assert violations(page) == []
-    take(page, f"effects-{width}-{color_scheme}", 900)
+    screenshot(page, f"effects-{width}-{color_scheme}", 900)
     page.get_by_role("link", name="charge:order-102").click()
     assert violations(page) == []
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
-    take(page, f"effect-{width}-{color_scheme}", 900)
+    screenshot(page, f"effect-{width}-{color_scheme}", 900)
     page.get_by_label("It happened").check()
     page.get_by_label("Result").fill('{"id": 102}')
     page.get_by_role("button", name="Save", exact=True).click()

@@ -1,8 +1,8 @@
 """
-Three in the morning: much is wrong at once, the first page says what, and whoever follows it mends it.
+An incident drill: the overview reports several simultaneous problems, and following its remedies fixes them.
 
-1,010 jobs have failed for three reasons, a task hangs, nobody serves a queue, a worker was killed, and a session that
-idles in a transaction has locked a row that tasks want.
+1,010 jobs have failed for three reasons, a task is stuck, a queue has no worker, a worker was killed, and a session
+that is idle in a transaction has locked a row that tasks need.
 """
 
 import re
@@ -17,11 +17,11 @@ from tests.support.app import night_tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import here, wait_until
 
-from .conftest import press
+from .conftest import run_page_action
 
 try:
     from playwright.sync_api import expect
-except ImportError:  # the fixture `browser` says what to install, and only where these tests are asked for
+except ImportError:  # the `browser` fixture skips these tests with installation instructions
     expect = None
 
 OVERVIEW = "/admin/django_pgqueue/"
@@ -33,7 +33,7 @@ pytestmark = [pytest.mark.browser, pytest.mark.slow, pytest.mark.django_db(trans
 
 @pytest.fixture
 def night(start_worker, monkeypatch):
-    """Let all of it happen; return the session that has locked the row."""
+    """Cause the incident, and yield the session that holds the row lock."""
     monkeypatch.setattr(facts, "BUSY_AFTER_SECONDS", 0.5)
     monkeypatch.setattr(facts, "BLOCKED_AFTER_SECONDS", 0.5)
     worker = start_worker("--queue", "default", "--concurrency", "4").wait_ready()
@@ -63,7 +63,7 @@ def night(start_worker, monkeypatch):
     session.close()
 
 
-def test_the_first_page_says_what_is_wrong_and_whoever_follows_it_mends_it(visit, night, start_worker, take):
+def test_overview_guides_operator_through_incident(visit, night, start_worker, screenshot):
     page = visit(viewport={"width": 1440, "height": 900})
     page.goto(OVERVIEW)
     problems = page.locator(".pgqueue-problems li")
@@ -82,9 +82,9 @@ def test_the_first_page_says_what_is_wrong_and_whoever_follows_it_mends_it(visit
     stuck = problem(r"\(sum_up_stock\) has been running for 2 h")
     for each in (unserved, locked, *failing, gone, stuck):
         expect(each).to_be_visible(timeout=WITHIN)
-    take_pictures(page, take)
+    take_screenshots(page, screenshot)
 
-    # Start a worker that does, also in place of the one that was killed
+    # Start a worker for the unserved queue, which also replaces the killed one
     [queue] = re.findall(r"runworker --queue (\w+)", unserved.inner_text())
     start_worker("--queue", queue, "--queue", "email")
     expect(unserved).to_have_count(0, timeout=60_000)
@@ -94,16 +94,16 @@ def test_the_first_page_says_what_is_wrong_and_whoever_follows_it_mends_it(visit
     here(statement)
     expect(locked).to_have_count(0, timeout=WITHIN)
 
-    # Look at what hangs, and cancel it
+    # Inspect and cancel the stuck job
     stuck.get_by_role("link", name="Show").click()
     page.locator("#result_list").get_by_role("link", name="sum_up_stock").click()
     page.get_by_role("link", name="Current stack").click()
     expect(page.locator("pre")).to_have_text(re.compile("night_tasks.py.*sum_up_stock", re.DOTALL))
     page.get_by_role("link", name="Back to the job").click()
-    press(page, "cancel", "Cancel job")
+    run_page_action(page, "cancel", "Cancel job")
     expect(page.locator(".messagelist")).to_have_text(re.compile("was running. It was cancelled"))
 
-    # Mend the cause, and requeue
+    # Fix the cause and requeue
     Mark.objects.create(note=night_tasks.MENDED)
     for _cause in FAILURES:
         page.goto(OVERVIEW)
@@ -120,11 +120,11 @@ def test_the_first_page_says_what_is_wrong_and_whoever_follows_it_mends_it(visit
     expect(problems.filter(has_not_text="heartbeat")).to_have_count(0, timeout=WITHIN)
 
 
-def take_pictures(page, take):
+def take_screenshots(page, screenshot):
     for name, width, height in (("overview", 1440, 1080), ("overview-phone", 390, 844)):
         page.set_viewport_size({"width": width, "height": height})
         for color_scheme, suffix in (("light", ""), ("dark", "-dark")):
             page.emulate_media(color_scheme=color_scheme)
-            take(page, f"{name}{suffix}", height)
+            screenshot(page, f"{name}{suffix}", height)
     page.emulate_media(color_scheme="light")
     page.set_viewport_size({"width": 1440, "height": 900})

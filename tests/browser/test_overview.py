@@ -1,4 +1,4 @@
-"""The overview in a browser: it refreshes itself without getting in the way, and fits on a phone."""
+"""The overview in a browser: automatic refresh, pausing, and the phone layout."""
 
 import re
 
@@ -15,7 +15,7 @@ from .conftest import violations
 
 try:
     from playwright.sync_api import expect
-except ImportError:  # the fixture `browser` says what to install, and only where these tests are asked for
+except ImportError:  # the `browser` fixture skips these tests with installation instructions
     expect = None
 
 OVERVIEW = "/admin/django_pgqueue/"
@@ -30,7 +30,7 @@ def _fast(monkeypatch):
 
 
 @pytest.mark.usefixtures("_fast")
-def test_what_somebody_is_doing_stays_when_the_page_is_refreshed(visit):
+def test_refresh_preserves_focus_scroll_and_open_details(visit):
     make_job(queue_name="slow")
     page = visit()
     page.goto(OVERVIEW)
@@ -52,7 +52,7 @@ def test_what_somebody_is_doing_stays_when_the_page_is_refreshed(visit):
 
 
 @pytest.mark.usefixtures("_fast")
-def test_refreshing_can_be_stopped(visit):
+def test_refresh_can_be_stopped(visit):
     page = visit()
     page.goto(OVERVIEW)
 
@@ -66,7 +66,7 @@ def test_refreshing_can_be_stopped(visit):
 
 
 @pytest.mark.usefixtures("_fast")
-def test_old_figures_are_said_to_be_old_until_the_site_answers_again(visit):
+def test_stale_notice_is_shown_until_server_responds(visit):
     page = visit()
     page.goto(OVERVIEW)
 
@@ -74,7 +74,7 @@ def test_old_figures_are_said_to_be_old_until_the_site_answers_again(visit):
         """() => {
             const really = window.fetch;
             window.answerAgain = () => { window.fetch = really; };
-            window.fetch = () => Promise.reject(new TypeError("The site is away."));
+            window.fetch = () => Promise.reject(new TypeError("Failed to fetch"));
         }"""
     )
     expect(page.get_by_text("This page is out of date")).to_be_visible()
@@ -82,7 +82,7 @@ def test_old_figures_are_said_to_be_old_until_the_site_answers_again(visit):
     expect(page.get_by_text("This page is out of date")).to_be_hidden()
 
 
-def test_the_page_says_the_same_without_javascript(visit):
+def test_page_works_without_javascript(visit):
     make_job(queue_name="slow")
     page = visit(java_script_enabled=False)
 
@@ -92,7 +92,7 @@ def test_the_page_says_the_same_without_javascript(visit):
     expect(page.get_by_role("button", name="Stop refreshing")).to_have_count(0)
 
 
-def test_a_queue_is_paused_and_resumed(visit):
+def test_queue_is_paused_and_resumed(visit):
     page = visit()
     page.goto(OVERVIEW)
 
@@ -107,7 +107,7 @@ def test_a_queue_is_paused_and_resumed(visit):
     assert not Pause.objects.exists()
 
 
-def test_somebody_who_may_only_look_finds_nothing_to_press(visit):
+def test_viewer_sees_no_pause_buttons(visit):
     Pause.objects.create(backend="default", queue_name="email", paused_by="Ada")
     page = visit("view_job", "view_worker")
 
@@ -118,9 +118,9 @@ def test_somebody_who_may_only_look_finds_nothing_to_press(visit):
 
 
 @pytest.mark.parametrize("color_scheme", ["light", "dark"])
-def test_every_page_fits_on_a_phone_and_axe_has_no_complaint(visit, color_scheme):
+def test_pages_fit_phone_and_have_no_axe_violations(visit, color_scheme):
     dead_letter = make_job("failed", task_path="shop.tasks.capture_the_payment_of_an_order", last_error="…")
-    make_attempt(dead_letter, message="No route to host " * 10, error_class="shop.payments.PaymentProviderIsAway")
+    make_attempt(dead_letter, message="No route to host " * 10, error_class="shop.payments.ProviderUnavailable")
     make_jobs(3, "running")
     page = visit(viewport=PHONE, color_scheme=color_scheme)
     addresses = [OVERVIEW, LIST, f"{LIST}?status=running", f"{LIST}dead-letters/", page_of(dead_letter)]
@@ -135,14 +135,14 @@ def test_every_page_fits_on_a_phone_and_axe_has_no_complaint(visit, color_scheme
     assert {address: each for address, each in found.items() if each} == {}
 
 
-@pytest.mark.parametrize("look", [{}, {"viewport": PHONE, "color_scheme": "dark"}], ids=["wide", "phone"])
-def test_an_outage_is_named_and_an_old_job_can_be_searched_for(visit, monkeypatch, look):
+@pytest.mark.parametrize("options", [{}, {"viewport": PHONE, "color_scheme": "dark"}], ids=["wide", "phone"])
+def test_outage_notice_and_full_search_link(visit, monkeypatch, options):
     monkeypatch.setattr(search, "SLICE_ROWS", 2)
     make_job(task_path="shop.tasks.rare", queue_name="messages")
     make_jobs(3)
     reason = "The broker at amqp://shop:**@rabbit.example.org:5672// cannot be reached: ConnectionRefusedError"
     Pause.objects.create(backend="default", queue_name="messages", paused_by=BY_OUTAGE, note=reason)
-    page = visit(**look)
+    page = visit(**options)
 
     for url in (OVERVIEW, f"{LIST}?task=shop.tasks.rare"):
         page.goto(url)

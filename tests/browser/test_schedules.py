@@ -1,4 +1,4 @@
-"""The pages of schedules and of paused queues, as people use them."""
+"""The schedule and pause pages in a browser."""
 
 import re
 
@@ -11,7 +11,7 @@ from .conftest import violations
 
 try:
     from playwright.sync_api import expect
-except ImportError:  # the fixture `browser` says what to install, and only where these tests are asked for
+except ImportError:  # the `browser` fixture skips these tests with installation instructions
     expect = None
 
 LIST = "/admin/django_pgqueue/schedule/"
@@ -19,7 +19,7 @@ LIST = "/admin/django_pgqueue/schedule/"
 pytestmark = [pytest.mark.browser, pytest.mark.django_db(transaction=True)]
 
 
-def test_a_schedule_is_made_run_and_switched_off(visit):
+def test_schedule_is_created_run_and_disabled(visit):
     page = visit()
 
     page.goto(LIST)
@@ -28,7 +28,7 @@ def test_a_schedule_is_made_run_and_switched_off(visit):
     page.get_by_label("Positional arguments:").fill("[1, 2]")
     page.get_by_label("Cron expression:").fill("30 2 * * mon-fri")
     page.get_by_label("Time zone:").fill("Europe/Berlin")
-    assert django.VERSION < (6, 1) or violations(page) == []  # before, Django's own markup had some
+    assert django.VERSION < (6, 1) or violations(page) == []  # older Django markup has violations
     page.get_by_role("button", name="Save", exact=True).click()
     expect(page.get_by_text("At 02:30 on Monday through Friday (Europe/Berlin)")).to_be_visible()
 
@@ -44,7 +44,7 @@ def test_a_schedule_is_made_run_and_switched_off(visit):
     assert not Schedule.objects.get().is_enabled
 
 
-def test_a_paused_queue_is_named_on_the_page_of_jobs(visit):
+def test_paused_queue_is_shown_on_job_list(visit):
     page = visit()
 
     page.goto("/admin/django_pgqueue/pause/add/")

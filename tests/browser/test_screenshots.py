@@ -1,4 +1,4 @@
-"""The pictures in the docs, taken by ``make screenshots``; without it, one more look at the same pages."""
+"""The screenshots in the docs. ``make screenshots`` saves them; otherwise this is a smoke test."""
 
 import random
 from datetime import timedelta
@@ -24,14 +24,14 @@ pytestmark = [pytest.mark.browser, pytest.mark.django_db(transaction=True)]
 
 @pytest.fixture
 def dead_letter():
-    """A shop's morning: most went well, some things wait, a mail server was away. Return one of the failed jobs."""
-    dice = random.Random(7)
+    """Create a realistic mix of jobs, including a mail server outage, and return one failed job."""
+    rng = random.Random(7)
     tasks = list(ERRORS)
     statuses = ["done"] * 30 + ["pending"] * 6 + ["running"] * 2 + ["held"] + ["failed"] * 5 + ["cancelled"]
     now = timezone.now().replace(hour=10, minute=30, second=0)
     jobs = []
     for number in range(240):
-        status, task_path = dice.choice(statuses), dice.choice(tasks)
+        status, task_path = rng.choice(statuses), rng.choice(tasks)
         began = now - timedelta(seconds=20 * (240 - number))
         error_class, message = ERRORS[task_path]
         jobs.append(
@@ -69,25 +69,25 @@ def dead_letter():
     return next(job for job in failed if job.task_path == "shop.tasks.send_receipt")
 
 
-def test_pictures_of_the_admin(visit, take, dead_letter):
+def test_light_screenshots(visit, screenshot, dead_letter):
     page = visit(viewport=SIZE)
 
     page.goto(LIST)
-    take(page, "jobs", 620)
+    screenshot(page, "jobs", 620)
     page.goto(page_of(dead_letter))
-    take(page, "job", 900)
+    screenshot(page, "job", 900)
     page.goto(DEAD_LETTERS)
-    take(page, "dead-letters", 410)
+    screenshot(page, "dead-letters", 410)
     page.get_by_role("button", name="Requeue").first.click()
     page.get_by_role("button", name="Yes, I\u2019m sure").wait_for()
-    take(page, "question", 490)
+    screenshot(page, "question", 490)
 
 
-def test_pictures_in_the_dark(visit, take, dead_letter):
+def test_dark_screenshots(visit, screenshot, dead_letter):
     page = visit(color_scheme="dark", viewport=SIZE)
 
     page.goto(LIST)
-    take(page, "jobs-dark", 620)
+    screenshot(page, "jobs-dark", 620)
     page.goto(page_of(dead_letter))
     page.get_by_text("Attempts, newest first").evaluate("element => element.scrollIntoView()")
-    take(page, "attempts-dark", 620)
+    screenshot(page, "attempts-dark", 620)

@@ -17,11 +17,11 @@ from psycopg import sql
 from tests.support.helpers import wait_until
 
 from ..settings import ROOT, database_url
-from .conftest import press, violations
+from .conftest import run_page_action, violations
 
 try:
     from playwright.sync_api import expect
-except ImportError:  # the fixture `browser` says what to install, and only where these tests are asked for
+except ImportError:  # the `browser` fixture skips these tests with installation instructions
     expect = None
 
 MANAGE = ROOT / "example_project/manage.py"
@@ -29,7 +29,7 @@ MANAGE = ROOT / "example_project/manage.py"
 pytestmark = pytest.mark.browser
 
 
-def test_somebody_orders_and_staff_hold_the_receipt(shop, open_page):
+def test_order_is_placed_and_staff_hold_its_receipt(shop, open_page):
     page = open_page(shop)
 
     page.goto("/")
@@ -45,19 +45,19 @@ def test_somebody_orders_and_staff_hold_the_receipt(shop, open_page):
     page.get_by_role("button", name="Log in").click()
     page.goto(order_url)
     page.get_by_role("link", name=re.compile("Job .* in the admin")).click()
-    press(page, "hold", "Hold")
+    run_page_action(page, "hold", "Hold")
 
     expect(page.locator(".messagelist")).to_have_text(re.compile("is held"))
 
 
-def test_a_declined_card_leaves_no_order(shop, open_page):
+def test_declined_card_leaves_no_order(shop, open_page):
     page = open_page(shop)
     page.goto("/")
     page.get_by_label("Name").fill("Eve")
     page.get_by_label("E-mail").fill("eve@shop.example")
     page.get_by_label("Test card that is declined").check()
 
-    # The answer's status is 402, which Chromium would report as an error.
+    # The response has status 402, which Chromium would report as an error.
     page.route(f"{shop}/", lambda route: route.fulfill(response=route.fetch(), status=200))
     page.get_by_role("button", name="Place order").click()
 
@@ -66,7 +66,7 @@ def test_a_declined_card_leaves_no_order(shop, open_page):
 
 
 @pytest.mark.parametrize("color_scheme", ["light", "dark"])
-def test_axe_finds_nothing_to_complain_about_in_the_shop(shop, open_page, color_scheme):
+def test_shop_has_no_axe_violations(shop, open_page, color_scheme):
     page = open_page(shop, color_scheme=color_scheme)
 
     page.goto("/")

@@ -1,4 +1,4 @@
-"""Stored text stays text in suggested commands, in the output of commands, and in the log."""
+"""Stored strings are escaped in suggested commands, command output and logs."""
 
 import logging
 import re
@@ -52,7 +52,7 @@ def started(monkeypatch):
 
 @pytest.mark.parametrize("alias", ["default", "second one"])
 @pytest.mark.parametrize("name", ["email", "acme; echo hi", "it's $(echo x) *", "--all", "ü  b\\", HOSTILE], ids=ascii)
-def test_every_suggested_command_runs_and_does_what_it_says(settings, monkeypatch, capsys, started, alias, name):
+def test_every_suggested_command_runs_and_has_its_effect(settings, monkeypatch, capsys, started, alias, name):
     settings.TASKS = {alias: backend()}
     monkeypatch.setattr(Job, "stack", lambda job: f"the stack of {job.pk}")
     now = timezone.now()
@@ -95,7 +95,7 @@ def test_every_suggested_command_runs_and_does_what_it_says(settings, monkeypatc
         assert not Job.objects.exclude(status="cancelled")
 
 
-def test_suggested_commands_work_in_a_new_project_and_for_a_queue_that_was_removed_from_the_settings(started):
+def test_suggested_commands_work_for_new_project_and_removed_queue(started):
     run_remedy(*find_problems())
     register_fake_worker(named=["default", "email", "slow"])
     make_job(queue_name="removed")
@@ -112,7 +112,7 @@ def test_suggested_commands_work_in_a_new_project_and_for_a_queue_that_was_remov
 def test_no_command_prints_control_characters(capsys, command, flags):
     job = make_job("failed", attempts=1, queue_name=HOSTILE, task_path=HOSTILE, last_error=HOSTILE, args=[HOSTILE])
     make_attempt(job, worker=HOSTILE, error_class=HOSTILE, traceback="a\x1b\r\nb", ended_at=timezone.now())
-    register_fake_worker(HOSTILE, turned_for=100)
+    register_fake_worker(HOSTILE, seconds_since_loop=100)
     make_schedule(name=HOSTILE)
     paused_queues.pause(connection, "default", "email", HOSTILE, HOSTILE)
     outages.report(connection, "default", HOSTILE, HOSTILE)
@@ -129,7 +129,7 @@ def test_no_command_prints_control_characters(capsys, command, flags):
     assert_is_text(output)
 
 
-def test_the_log_of_a_worker_has_no_control_characters(start_worker):
+def test_worker_log_has_no_control_characters(start_worker):
     fail.enqueue(HOSTILE)
     Job.objects.update(max_attempts=1)
 
@@ -140,7 +140,7 @@ def test_the_log_of_a_worker_has_no_control_characters(start_worker):
     assert_is_text(worker.log)
 
 
-def test_nor_have_the_records_that_handlers_of_the_project_receive(caplog):
+def test_log_records_have_no_control_characters(caplog):
     with LogWriter().writing():
         logging.getLogger("django_pgqueue").error(
             "Job %d: %s", 7, HOSTILE, exc_info=ValueError("\x1b[2J"), extra={"queue_name": HOSTILE}

@@ -1,4 +1,4 @@
-"""``manage.py pgqueue``: the verbs of the admin from a shell."""
+"""The job subcommands of ``manage.py pgqueue``."""
 
 import json
 
@@ -26,7 +26,7 @@ def pgqueue(capsys):
     return call
 
 
-def test_jobs_are_listed_newest_first_by_what_is_asked_for(pgqueue):
+def test_list_is_filtered_and_newest_first(pgqueue):
     first = add.enqueue(1, 2)
     second = nothing.using(queue_name="email").enqueue()
     fail.enqueue("broken")
@@ -44,8 +44,8 @@ def test_jobs_are_listed_newest_first_by_what_is_asked_for(pgqueue):
     assert [job["id"] for job in adds] == [int(first.id)]
 
 
-def test_a_list_says_since_when_each_job_is_what_it_is(pgqueue):
-    """With its time and without an error that is over."""
+def test_list_shows_timestamp_relevant_to_status(pgqueue):
+    """The list also omits the earlier error of a done job."""
     done = nothing.enqueue()
     run_jobs()
     running = enqueue()
@@ -64,7 +64,7 @@ def test_a_list_says_since_when_each_job_is_what_it_is(pgqueue):
     assert "at first" not in lines[int(done.id)]
 
 
-def test_a_list_that_is_cut_off_or_empty_says_so(capsys):
+def test_list_reports_truncated_or_empty_result(capsys):
     enqueue()
     enqueue()
 
@@ -76,7 +76,7 @@ def test_a_list_that_is_cut_off_or_empty_says_so(capsys):
     assert "No matching jobs" in capsys.readouterr().err
 
 
-def test_one_job_is_shown_with_its_arguments_and_failed_attempts(pgqueue):
+def test_show_prints_arguments_and_failed_attempts(pgqueue):
     job_id = fail.enqueue("\N{FISH} broken").id
     run_jobs()
 
@@ -102,7 +102,7 @@ def test_show_labels_fields_and_omits_empty_and_internal_ones(pgqueue):
 
 
 @pytest.mark.parametrize("control", ["\x1b", "\r", "\x7f", "\x9b"])
-def test_stored_texts_move_no_cursor_and_pretend_to_be_no_other_line(pgqueue, control):
+def test_stored_control_characters_are_escaped(pgqueue, control):
     job_id = fail.enqueue(f"red{control}[31m").id
     run_jobs()
     Job.objects.update(task_path=f"shop{control}.tasks\n7")
@@ -116,7 +116,7 @@ def test_stored_texts_move_no_cursor_and_pretend_to_be_no_other_line(pgqueue, co
     assert json.loads(document)["args"] == [f"red{control}[31m"]
 
 
-def test_dead_letters_are_requeued_by_id(pgqueue):
+def test_requeue_by_id(pgqueue):
     job_id = fail.enqueue("broken").id
     run_jobs()
 
@@ -125,7 +125,7 @@ def test_dead_letters_are_requeued_by_id(pgqueue):
     assert row(int(job_id), "status", "attempts") == ("pending", 0)
 
 
-def test_jobs_are_held_put_back_and_cancelled_by_what_they_have_in_common(pgqueue):
+def test_hold_unhold_and_cancel_by_filter(pgqueue):
     for _ in range(3):
         nothing.using(queue_name="email").enqueue()
     other = enqueue()
@@ -140,7 +140,7 @@ def test_jobs_are_held_put_back_and_cancelled_by_what_they_have_in_common(pgqueu
     assert row(other, "status") == ("pending",)
 
 
-def test_all_means_all_that_the_verb_applies_to(pgqueue):
+def test_all_selects_only_applicable_jobs(pgqueue):
     running, pending = enqueue(), enqueue()
     claim_one()
 
@@ -150,18 +150,18 @@ def test_all_means_all_that_the_verb_applies_to(pgqueue):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_held_means_set_aside_and_never_locked(pgqueue):
+def test_summary_distinguishes_held_from_locked(pgqueue):
     locked, _ = enqueue(), enqueue()
 
     with second_connection() as other:
         sql(other, "BEGIN")
         sql(other, "SELECT 1 FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked])
-        said = pgqueue("hold", "--all")
+        output = pgqueue("hold", "--all")
 
-    assert said.strip() == "1 held, 1 busy (locked by another transaction; try again)"
+    assert output.strip() == "1 held, 1 busy (locked by another transaction; try again)"
 
 
-def test_cancelling_says_how_many_were_running(pgqueue):
+def test_cancel_counts_running_jobs(pgqueue):
     for _ in range(3):
         enqueue()
     claim_one()
@@ -169,7 +169,7 @@ def test_cancelling_says_how_many_were_running(pgqueue):
     assert pgqueue("cancel", "--all").strip() == "3 cancelled (1 of them running, being stopped)"
 
 
-def test_a_verb_without_jobs_asks_which(pgqueue):
+def test_action_requires_a_selection(pgqueue):
     enqueue()
 
     with pytest.raises(CommandError, match="Specify job IDs"):
@@ -178,7 +178,7 @@ def test_a_verb_without_jobs_asks_which(pgqueue):
     assert Job.objects.get().status == "pending"
 
 
-def test_a_job_that_was_named_and_not_changed_gives_exit_code_1(pgqueue):
+def test_unchanged_job_given_by_id_exits_with_1(pgqueue):
     job_id = enqueue()
     claim_one()
 
@@ -188,7 +188,7 @@ def test_a_job_that_was_named_and_not_changed_gives_exit_code_1(pgqueue):
     assert exit_code.value.code == 1
 
 
-def test_jobs_that_are_not_there_are_told_from_those_that_were_left(capsys):
+def test_summary_distinguishes_missing_from_skipped(capsys):
     job_id = enqueue()
 
     with pytest.raises(SystemExit):
@@ -199,7 +199,7 @@ def test_jobs_that_are_not_there_are_told_from_those_that_were_left(capsys):
     assert capsys.readouterr().out.startswith("No jobs were requeued")
 
 
-def test_tables_that_are_missing_are_named_without_a_traceback(pgqueue):
+def test_missing_tables_raise_command_error(pgqueue):
     here("ALTER TABLE django_pgqueue_job RENAME TO gone")
 
     with pytest.raises(CommandError, match=r"Run 'manage\.py migrate'"):
@@ -207,7 +207,7 @@ def test_tables_that_are_missing_are_named_without_a_traceback(pgqueue):
 
 
 @pytest.mark.parametrize("command", [["pgqueue", "list"], ["pgqueue_health"], ["runworker"]], ids=" ".join)
-def test_a_database_that_is_not_configured_is_named(settings, command):
+def test_unconfigured_database_raises_command_error(settings, command):
     settings.TASKS = {"default": backend(DATABASE="jobs")}
 
     with pytest.raises(CommandError, match="'jobs' is not in DATABASES"):
@@ -223,12 +223,12 @@ def test_a_database_that_is_not_configured_is_named(settings, command):
         (["list", "--status", "lost"], "invalid choice: 'lost'"),
     ],
 )
-def test_what_does_not_exist_is_said_plainly(pgqueue, arguments, message):
+def test_invalid_arguments_raise_command_error(pgqueue, arguments, message):
     with pytest.raises(CommandError, match=message):
         pgqueue(*arguments)
 
 
-def test_finished_jobs_of_one_status_are_pruned(pgqueue):
+def test_prune_deletes_old_jobs_of_one_status(pgqueue):
     for status in ("done", "failed", "cancelled"):
         make_job(status)
     fresh = make_job("failed", finished_at=here("SELECT now()")[0][0])
@@ -241,7 +241,7 @@ def test_finished_jobs_of_one_status_are_pruned(pgqueue):
 
 
 @pytest.mark.parametrize("arguments", [["--older-than", "soon"], [], ["--status", "pending", "--older-than", "1d"]])
-def test_what_is_not_finished_or_not_old_is_not_pruned(pgqueue, arguments):
+def test_prune_rejects_invalid_arguments(pgqueue, arguments):
     enqueue()
 
     with pytest.raises(CommandError):

@@ -1,4 +1,4 @@
-"""``call_command("runworker")``: in tests of projects, where it runs the jobs in their process, and elsewhere."""
+"""``call_command("runworker")`` in a project's tests, where it runs jobs in-process, and in scripts."""
 
 import os
 import subprocess
@@ -25,9 +25,9 @@ def run_burst(**flags):
 
 @pytest.mark.filterwarnings("ignore:Django 2028")  # wants MAILERS, which older releases do not know
 class WorkerInTestsMixin:
-    """What a test runner and a test set up holds for the tasks, too."""
+    """Tasks see the environment that the test runner and the test set up."""
 
-    def test_mail_arrives_in_the_outbox(self):
+    def test_mail_arrives_in_outbox(self):
         tasks.ACTS["action"] = lambda: mail.send_mail("Receipt", "Thank you", None, ["reader@example.com"])
         tasks.act.enqueue("action")
 
@@ -36,7 +36,7 @@ class WorkerInTestsMixin:
         assert [message.subject for message in mail.outbox] == ["Receipt"]
 
     @override_settings(DEFAULT_FROM_EMAIL="overridden@example.com")
-    def test_overridden_settings_hold(self):
+    def test_overridden_settings_apply(self):
         tasks.ACTS["action"] = lambda: mail.send_mail("Receipt", "Thank you", None, ["reader@example.com"])
         tasks.act.enqueue("action")
 
@@ -44,7 +44,7 @@ class WorkerInTestsMixin:
 
         assert mail.outbox[0].from_email == "overridden@example.com"
 
-    def test_jobs_that_jobs_enqueue_run_too(self):
+    def test_jobs_enqueued_by_jobs_also_run(self):
         tasks.enqueue_next.enqueue(2)
 
         run_burst()
@@ -77,7 +77,7 @@ class TestInTransactionTestCase(WorkerInTestsMixin, TransactionTestCase):
         ({"backend": "reports"}, {"reports", "removed"}),
     ],
 )
-def test_in_a_test_it_serves_the_queues_that_it_would_serve(settings, flags, served):
+def test_queue_flags_apply_in_tests(settings, flags, served):
     settings.TASKS = {"default": backend("default", "email", "slow"), "reports": backend("reports")}
     for name in ("default", "email", "removed", "reports"):
         enqueue(queue_name=name)
@@ -88,12 +88,12 @@ def test_in_a_test_it_serves_the_queues_that_it_would_serve(settings, flags, ser
 
 
 @pytest.mark.django_db
-def test_in_a_test_it_does_not_wait_for_jobs():
+def test_burst_is_required_in_tests():
     with pytest.raises(CommandError, match=r"requires --burst.*run_jobs\(\)"):
         call_command("runworker")
 
 
-# ---- elsewhere: a script
+# In a script
 
 CALL = """
 import signal, sys
@@ -124,8 +124,8 @@ def run_script(call):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_script_starts_a_worker_on_its_own_databases_and_has_its_signals_back():
-    """Those may not be the databases of the settings, where real jobs may wait."""
+def test_script_worker_uses_current_databases_and_restores_signals():
+    """The databases in the settings module may be different ones that contain real jobs."""
     leave_mark.enqueue("here")
 
     done = run_script("call_command('runworker', burst=True)")
@@ -136,14 +136,14 @@ def test_a_script_starts_a_worker_on_its_own_databases_and_has_its_signals_back(
 
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize(
-    ("surroundings", "message"),
+    ("context", "message"),
     [
         ("override_settings(USE_TZ=True)", "do not inherit settings from"),
         ("transaction.atomic()", "would not see uncommitted jobs"),
     ],
 )
-def test_a_script_is_told_what_a_worker_cannot_know(surroundings, message):
-    done = run_script(f"with {surroundings}: call_command('runworker', burst=True)")
+def test_script_worker_rejects_overridden_settings_and_atomic_block(context, message):
+    done = run_script(f"with {context}: call_command('runworker', burst=True)")
 
     assert done.returncode == 1
     assert message in done.stderr

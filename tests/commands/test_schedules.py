@@ -22,7 +22,7 @@ def pgqueue(capsys):
     return call
 
 
-def test_schedules_are_listed_with_their_next_run(pgqueue):
+def test_schedules_are_listed_with_next_run(pgqueue):
     assert pgqueue("schedules") == "There are no schedules.\n"
     make_schedule(name="nightly", expression="30 2 * * *", time_zone="Europe/Berlin")
     make_schedule(name="often", is_enabled=False)
@@ -33,7 +33,7 @@ def test_schedules_are_listed_with_their_next_run(pgqueue):
     assert often.startswith("off ") and often.endswith("often: every minute")
 
 
-def test_they_are_switched_and_run(pgqueue):
+def test_schedules_are_enabled_disabled_and_run(pgqueue):
     make_schedule(name="nightly")
 
     [row] = json.loads(pgqueue("schedules", "--off", "nightly", "--json"))
@@ -48,7 +48,7 @@ def test_they_are_switched_and_run(pgqueue):
         pgqueue("schedules", "--off", "daily")
 
 
-def test_a_job_is_enqueued_from_a_shell(pgqueue):
+def test_enqueue_creates_job(pgqueue):
     printed = pgqueue("enqueue", "tests.support.app.tasks.add", "--args", "[1]", "--kwargs", '{"b": 2}')
 
     job = Job.objects.get()
@@ -57,7 +57,7 @@ def test_a_job_is_enqueued_from_a_shell(pgqueue):
 
 
 @pytest.mark.parametrize(
-    ("arguments", "sentence"),
+    ("arguments", "message"),
     [
         (["os.system"], "not in a module of an installed app"),
         (["tests.support.app.tasks.add"], "cannot be called with these arguments"),
@@ -65,8 +65,8 @@ def test_a_job_is_enqueued_from_a_shell(pgqueue):
         (["tests.support.app.tasks.add", "--args", "one"], "invalid"),
     ],
 )
-def test_what_cannot_run_is_not_enqueued(pgqueue, arguments, sentence):
-    with pytest.raises(CommandError, match=sentence):
+def test_enqueue_rejects_invalid_call(pgqueue, arguments, message):
+    with pytest.raises(CommandError, match=message):
         pgqueue("enqueue", *arguments)
 
     assert not Job.objects.exists()

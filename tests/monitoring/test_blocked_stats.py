@@ -1,4 +1,4 @@
-"""Monitoring tells jobs that wait for their limit from those that could run, also while no worker admits them."""
+"""Monitoring distinguishes blocked jobs from due ones, even before a worker has admitted them."""
 
 import pytest
 from django.core.management import call_command
@@ -27,7 +27,7 @@ def due_and_blocked(queue_name="default"):
     [(distinct(500), (500, 0)), ([ORDER] * 500, (1, 499)), ([TWO] * 500, (2, 498)), ([RATE] * 500, (3, 497))],
     ids=["distinct keys", "order", "limit", "rate"],
 )
-def test_the_counts_are_the_same_before_and_after_admission(lanes, counts):
+def test_counts_are_equal_before_and_after_admission(lanes, counts):
     enqueue_in(lanes)
     assert due_and_blocked() == counts
 
@@ -36,7 +36,7 @@ def test_the_counts_are_the_same_before_and_after_admission(lanes, counts):
     assert due_and_blocked() == counts
 
 
-def test_a_job_of_a_dead_worker_does_not_hide_its_line():
+def test_expired_lease_makes_next_job_count_as_due():
     enqueue_in([ORDER] * 3)
     job = claim_one()
     assert due_and_blocked() == (0, 2)
@@ -46,7 +46,7 @@ def test_a_job_of_a_dead_worker_does_not_hide_its_line():
     assert due_and_blocked() == (1, 1)
 
 
-def test_each_queue_of_a_shared_limit_has_its_due_jobs():
+def test_shared_limit_counts_due_jobs_per_queue():
     for queue_name in ("email", "default"):
         enqueue_in([TWO] * 3, queue_name=queue_name)
     admit()
@@ -55,7 +55,7 @@ def test_each_queue_of_a_shared_limit_has_its_due_jobs():
 
 
 @pytest.mark.slow
-def test_counting_stops():
+def test_counts_are_capped():
     enqueue_in(distinct(15_000))
     assert due_and_blocked() == (10_000, 0)
 
@@ -65,7 +65,7 @@ def test_counting_stops():
     assert all(isinstance(count, AtLeast) for count in due_and_blocked())
 
 
-def test_views_metrics_commands_problems_and_the_overview_say_the_same(admin, capsys):
+def test_view_metrics_command_problems_and_overview_agree(admin, capsys):
     enqueue_in([TWO] * 5, queue_name="email")
     register_fake_worker(named=["default"])
 

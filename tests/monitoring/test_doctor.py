@@ -1,4 +1,4 @@
-"""``manage.py pgqueue doctor``: what a DBA would look at, each finding with what to do."""
+"""``manage.py pgqueue doctor``: its findings and their remedies."""
 
 import json
 
@@ -11,18 +11,18 @@ from django_pgqueue.db.diagnostics import Settings, Table
 from django_pgqueue.monitoring import doctor
 from tests.support.helpers import claim_one, enqueue, here, pid_of, second_connection, sql
 
-from .test_health import register_fake_worker, wait_for
+from .test_health import make_due_since, register_fake_worker
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def findings():
-    """What the doctor finds, by kind; the last one counts."""
+    """The doctor's findings by kind. The last of each kind wins."""
     return {problem.kind: problem for problem in doctor.examine("default")}
 
 
 @pytest.fixture
-def answer(capsys):
+def run_command(capsys):
     def call(*arguments):
         code = 0
         try:
@@ -34,14 +34,14 @@ def answer(capsys):
     return call
 
 
-def test_a_healthy_queue_has_nothing(answer):
+def test_healthy_queue_has_no_findings(run_command):
     register_fake_worker()
     enqueue()
 
-    assert answer() == (0, "No problems found.\n")
+    assert run_command() == (0, "No problems found.\n")
 
 
-def test_free_slots_are_named_while_jobs_wait_in_a_queue_that_their_worker_does_not_serve():
+def test_free_slots_are_reported_while_another_queue_waits():
     register_fake_worker("mailer", named=["email"])
     register_fake_worker("others", excluded=["email"])
     enqueue(queue_name="email")
@@ -49,19 +49,19 @@ def test_free_slots_are_named_while_jobs_wait_in_a_queue_that_their_worker_does_
     waiting = enqueue(queue_name="slow")
     assert "unused_slots" not in findings()
 
-    wait_for(waiting, 600)
+    make_due_since(waiting, 600)
 
     assert findings()["unused_slots"].text == (
         "Worker mailer has 3 of 4 slots free but does not serve queue 'slow', where a job has been waiting for 10 min."
     )
 
 
-def test_jobs_that_this_release_cannot_run_are_named_before_a_deploy(answer):
+def test_incompatible_jobs_are_reported(run_command):
     gone = enqueue(task_path="tests.support.app.tasks.deleted")
     unfit = [enqueue(args="[1]"), enqueue(args="[2]")]
     enqueue(args="[1]", kwargs='{"b": 2}')
 
-    code, printed = answer("--tasks", "--json")
+    code, printed = run_command("--tasks", "--json")
 
     assert code == 1
     assert [row["problem"].partition(": ")[0] for row in json.loads(printed)] == [
@@ -71,20 +71,20 @@ def test_jobs_that_this_release_cannot_run_are_named_before_a_deploy(answer):
     assert "missing a required argument: 'b'" in printed
 
 
-def test_who_holds_vacuum_back_is_named_only_if_it_matters(monkeypatch):
+def test_old_snapshot_is_reported_only_with_many_dead_rows(monkeypatch):
     register_fake_worker()
     enqueue()
     monkeypatch.setattr(doctor, "OLD_SNAPSHOT_SECONDS", 0)
-    with second_connection() as someone:
-        sql(someone, "SET application_name = 'shell'")
-        sql(someone, "BEGIN ISOLATION LEVEL REPEATABLE READ")
-        sql(someone, "SELECT 1")
+    with second_connection() as other_session:
+        sql(other_session, "SET application_name = 'shell'")
+        sql(other_session, "BEGIN ISOLATION LEVEL REPEATABLE READ")
+        sql(other_session, "SELECT 1")
         without_dead_rows = findings()
         monkeypatch.setattr(doctor, "MANY_DEAD_ROWS", 0)
         [vacuum] = [
             problem
             for problem in doctor.examine("default")
-            if problem.kind == "vacuum" and f"session {pid_of(someone)} " in problem.text
+            if problem.kind == "vacuum" and f"session {pid_of(other_session)} " in problem.text
         ]
 
     assert "vacuum" not in without_dead_rows
@@ -92,22 +92,22 @@ def test_who_holds_vacuum_back_is_named_only_if_it_matters(monkeypatch):
     assert "pg_terminate_backend" in vacuum.remedy
 
 
-def test_indexes_that_cost_and_do_not_serve_are_named():
+def test_missing_and_unused_indexes_are_reported():
     register_fake_worker()
     enqueue()
-    here("CREATE INDEX somebodys ON django_pgqueue_job (created_at)")
+    here("CREATE INDEX custom_index ON django_pgqueue_job (created_at)")
     here("ALTER INDEX pgqueue_job_dead RENAME TO pgqueue_job_dead_old")
     try:
         found = findings()
     finally:
         here("ALTER INDEX pgqueue_job_dead_old RENAME TO pgqueue_job_dead")
-        here("DROP INDEX somebodys")
+        here("DROP INDEX custom_index")
 
     assert "pgqueue_job_dead is missing" in found["missing_index"].text
     assert found["unused_index"].severity == "info"
 
 
-def test_an_index_whose_making_failed_is_invalid():
+def test_invalid_index_is_reported():
     register_fake_worker()
     enqueue()
     enqueue()
@@ -121,7 +121,7 @@ def test_an_index_whose_making_failed_is_invalid():
     assert found["invalid_index"].remedy == "REINDEX INDEX CONCURRENTLY half_made"
 
 
-def test_settings_of_autovacuum_that_are_not_in_force():
+def test_table_autovacuum_settings_are_reported():
     register_fake_worker()
     enqueue()
     here("ALTER TABLE django_pgqueue_job SET (autovacuum_enabled = false, autovacuum_vacuum_scale_factor = 0.2)")
@@ -137,7 +137,7 @@ def test_settings_of_autovacuum_that_are_not_in_force():
     ]
 
 
-def test_what_statistics_and_settings_can_say():
+def test_bloat_settings_and_clock_skew_are_reported():
     full = Table("django_pgqueue_job", 1_000, 50_000, 10**6, 7_200.0, False, 0.01)
     bloated = full._replace(dead=0, size=10**9)
     kinds = [problem.kind for problem in doctor._tables([full, bloated])]
@@ -152,7 +152,7 @@ def test_what_statistics_and_settings_can_say():
 
 
 @pytest.mark.parametrize("is_pooled", [True, False])
-def test_a_pooler_is_good_to_know(monkeypatch, is_pooled):
+def test_pooler_is_informational(monkeypatch, is_pooled):
     register_fake_worker()
     enqueue()
     monkeypatch.setattr(doctor, "is_pooled", lambda session: is_pooled)
@@ -163,7 +163,7 @@ def test_a_pooler_is_good_to_know(monkeypatch, is_pooled):
     assert not is_pooled or found["pooler"].severity == "info"
 
 
-def test_missing_migrations_are_all_that_is_said():
+def test_unapplied_migrations_suppress_other_checks():
     [(app, latest)] = MigrationLoader(connection).graph.leaf_nodes("django_pgqueue")
     here("DELETE FROM django_migrations WHERE app = %s AND name = %s", [app, latest])
     try:
@@ -175,7 +175,7 @@ def test_missing_migrations_are_all_that_is_said():
     assert problem.remedy == "Run manage.py migrate"
 
 
-def test_an_ordinary_role_may_ask_and_sees_less():
+def test_doctor_works_for_unprivileged_role():
     """As on a managed database: it owns nothing, and may only read and write the tables."""
     register_fake_worker()
     enqueue()

@@ -1,4 +1,4 @@
-"""``manage.py pgqueue_health`` and what stands behind it: it says what is wrong, in bounded time, and why."""
+"""The health checks and ``manage.py pgqueue_health``."""
 
 import json
 import os
@@ -48,25 +48,25 @@ def verdicts(*arguments, **options):
 
 
 def register_fake_worker(
-    name="w", *, named=(), excluded=(), backend="default", hostname="h", turned_for=0.0, seen_for=0.0
+    name="w", *, named=(), excluded=(), backend="default", hostname="h", seconds_since_loop=0.0, seconds_since_seen=0.0
 ):
-    """Leave the row that a worker would have written *seen_for* seconds ago."""
+    """Insert the row that a worker's heartbeat would have written *seconds_since_seen* seconds ago."""
     with actor() as connection:
         serves = json.dumps({"named": named, "excluded": excluded})
-        report_worker(connection, WorkerReport(name, hostname, 1, backend, "for people", serves, 4, turned_for))
+        report_worker(connection, WorkerReport(name, hostname, 1, backend, "*", serves, 4, seconds_since_loop))
     here(
         "UPDATE django_pgqueue_worker SET seen_at = seen_at - make_interval(secs => %s) WHERE name = %s",
-        [seen_for, name],
+        [seconds_since_seen, name],
     )
 
 
-def wait_for(job_id, seconds):
-    """Let a job have been available for so long."""
+def make_due_since(job_id, seconds):
+    """Make a job due since *seconds* ago."""
     here(DUE, [seconds, job_id])
 
 
 @pytest.fixture
-def answer(capsys):
+def run_command(capsys):
     """Call the command; return its exit code and what it printed."""
 
     def call(*arguments):
@@ -81,28 +81,28 @@ def answer(capsys):
 
 
 class TestWorkers:
-    def test_all_is_well_where_a_worker_serves_every_queue(self):
+    def test_passes_if_every_queue_is_served(self):
         register_fake_worker()
 
         assert verdicts() == {"database": True, "workers": True, "loops": True, "jobs": True}
 
-    def test_nobody_lives(self):
-        register_fake_worker(seen_for=31)
+    def test_fails_without_live_workers(self):
+        register_fake_worker(seconds_since_seen=31)
 
         checks = run_checks()
 
         assert {name: check.ok for name, check in checks.items()} == {"database": True, "workers": False, "jobs": True}
         assert "No workers are running" in checks["workers"].message
 
-    def test_those_that_were_killed_are_forgotten_a_day_later_by_the_next_that_reports(self):
-        register_fake_worker("killed long ago", seen_for=25 * 3_600)
-        register_fake_worker("killed today", seen_for=23 * 3_600)
+    def test_heartbeat_deletes_workers_silent_for_a_day(self):
+        register_fake_worker("killed long ago", seconds_since_seen=25 * 3_600)
+        register_fake_worker("killed today", seconds_since_seen=23 * 3_600)
 
         register_fake_worker("alive")
 
         assert set(Worker.objects.values_list("name", flat=True)) == {"killed today", "alive"}
 
-    def test_each_queue_of_the_settings_needs_one(self):
+    def test_every_configured_queue_needs_a_worker(self):
         register_fake_worker("a", named=["default"])
         register_fake_worker("b", excluded=["slow", "default"])
 
@@ -111,7 +111,7 @@ class TestWorkers:
         assert not workers.ok
         assert "'slow'" in workers.message and "email" not in workers.message and "default" not in workers.message
 
-    def test_so_does_a_queue_that_only_has_jobs(self):
+    def test_unconfigured_queue_with_due_jobs_needs_a_worker(self):
         register_fake_worker(named=["default", "email", "slow"])
         job_id = enqueue(queue_name="removed")
 
@@ -120,31 +120,31 @@ class TestWorkers:
         here("UPDATE django_pgqueue_job SET available_at = clock_timestamp() + interval '1 h' WHERE id = %s", [job_id])
         assert run_checks()["workers"].ok
 
-    def test_one_may_ask_for_some_queues_only(self):
-        register_fake_worker(named=["default"], turned_for=99)
+    def test_check_can_be_limited_to_queues(self):
+        register_fake_worker(named=["default"], seconds_since_loop=99)
         register_fake_worker("b", named=["email"])
 
         assert verdicts(queue_names=["email"]) == {"database": True, "workers": True, "loops": True, "jobs": True}
         assert not run_checks(queue_names=["email", "slow"])["workers"].ok
 
-    def test_workers_and_queues_of_other_backends_are_their_own_affair(self, settings):
+    def test_other_backends_are_ignored(self, settings):
         settings.TASKS = {"default": backend("default"), "letters": backend("letters")}
         register_fake_worker("a", backend="default", excluded=["letters"])
-        register_fake_worker("b", backend="letters", named=["letters"], turned_for=99)
-        wait_for(enqueue(queue_name="letters", backend="letters"), 999)
+        register_fake_worker("b", backend="letters", named=["letters"], seconds_since_loop=99)
+        make_due_since(enqueue(queue_name="letters", backend="letters"), 999)
 
         assert all(verdicts().values())
         assert verdicts("letters") == {"database": True, "workers": True, "loops": False, "jobs": False}
 
-    def test_a_worker_of_an_earlier_release_says_little_and_is_trusted(self):
+    def test_worker_of_earlier_release_is_assumed_healthy(self):
         Worker.objects.create(name="w", hostname="h", process_id=1, queues="*", concurrency=4)
 
         assert verdicts() == {"database": True, "workers": True, "jobs": True}
 
-    def test_a_host_answers_for_its_own_workers_alone(self):
+    def test_hostname_limits_check_to_its_workers(self):
         register_fake_worker("a", hostname="here", named=["default"])
-        register_fake_worker("b", hostname="there", turned_for=99)
-        wait_for(enqueue(queue_name="email"), 999)
+        register_fake_worker("b", hostname="there", seconds_since_loop=99)
+        make_due_since(enqueue(queue_name="email"), 999)
 
         assert verdicts(hostname="here") == {"database": True, "workers": True, "loops": True}
         assert verdicts(hostname="there") == {"database": True, "workers": True, "loops": False}
@@ -152,31 +152,31 @@ class TestWorkers:
 
 
 class TestLoops:
-    def test_the_slowest_counts(self):
-        register_fake_worker("quick", turned_for=1)
-        register_fake_worker("stuck", turned_for=31)
+    def test_slowest_loop_is_reported(self):
+        register_fake_worker("quick", seconds_since_loop=1)
+        register_fake_worker("stuck", seconds_since_loop=31)
 
         loops = run_checks()["loops"]
 
         assert not loops.ok
         assert "stuck" in loops.message and "quick" not in loops.message
 
-    def test_a_locked_table_stops_the_loops_and_not_the_worker(self, start_worker):
-        """The worker reports itself all the while, which is no sign of life."""
+    def test_locked_table_fails_loops_but_not_workers(self, start_worker):
+        """The worker keeps sending heartbeats, so they alone do not prove that it makes progress."""
         worker = start_worker(LEASE_SECONDS="2", POLL_SECONDS="0.1").wait_ready()
-        wait_until(lambda: verdicts(silent_after=5).get("loops"), "a first turn")
+        wait_until(lambda: verdicts(silent_after=5).get("loops"), "the first loop iteration")
 
-        with second_connection() as someone:
-            sql(someone, "BEGIN")
-            sql(someone, "LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE")
+        with second_connection() as other_session:
+            sql(other_session, "BEGIN")
+            sql(other_session, "LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE")
             locked = wait_until(
                 lambda: (checks := run_checks(silent_after=5)).get("loops") and not checks["loops"].ok and checks,
-                "the loops to be missed",
+                "the loops check to fail",
             )
 
         assert locked["workers"].ok
         assert "tables are locked" in locked["jobs"].message
-        wait_until(lambda: all(verdicts(silent_after=5).values()), "all to be well")
+        wait_until(lambda: all(verdicts(silent_after=5).values()), "all checks to pass")
         leave_mark.enqueue("probe")
         wait_until(lambda: row(Job.objects.get().pk, "status") == ("done",), "the probe to be done")
         assert worker.process.poll() is None
@@ -184,11 +184,11 @@ class TestLoops:
 
 
 class TestJobs:
-    def test_the_oldest_available_job_counts_whatever_its_queue_and_priority(self):
+    def test_oldest_due_job_is_found_across_queues_and_priorities(self):
         register_fake_worker()
-        wait_for(enqueue(priority=5), 10)
+        make_due_since(enqueue(priority=5), 10)
         oldest = enqueue(priority=-5, queue_name="email")
-        wait_for(oldest, 301)
+        make_due_since(oldest, 301)
 
         jobs = run_checks()["jobs"]
 
@@ -198,10 +198,10 @@ class TestJobs:
         assert run_checks(queue_names=["default"])["jobs"].ok
 
     @pytest.mark.parametrize("status", ["held", "running", "done", "future"])
-    def test_no_other_job_waits(self, status):
+    def test_only_due_pending_jobs_count_as_waiting(self, status):
         register_fake_worker()
         job_id = enqueue()
-        wait_for(job_id, 999)
+        make_due_since(job_id, 999)
         changes = {
             "held": "status = 'held'",
             "running": "status = 'running', claimed_by = 'w', claimed_at = now(), lease_until = now()",
@@ -222,7 +222,7 @@ class TestHangingTasks:
         here("UPDATE django_pgqueue_job SET claimed_at = claimed_at - interval '2 h'")
         return [claim.id for claim in claims]
 
-    def test_a_worker_whose_slots_hang_while_others_wait_is_told_at_once(self, all_slots):
+    def test_fails_if_all_slots_are_stuck_while_jobs_wait(self, all_slots):
         waiting = enqueue()
 
         jobs = run_checks()["jobs"]
@@ -231,10 +231,10 @@ class TestHangingTasks:
         assert "worker host:1:a" in jobs.message and f"job {all_slots[0]}," in jobs.message
         assert f"job {waiting} " in jobs.message
 
-    def test_it_is_well_while_nobody_waits(self, all_slots):
+    def test_passes_while_no_job_waits(self, all_slots):
         assert run_checks()["jobs"].ok
 
-    def test_it_is_well_while_one_slot_takes_new_jobs(self, all_slots):
+    def test_passes_while_one_slot_takes_new_jobs(self, all_slots):
         enqueue()
         here("UPDATE django_pgqueue_job SET claimed_at = now() WHERE id = %s", [all_slots[2]])
 
@@ -248,14 +248,14 @@ class TestHangingTasks:
 
 
 class TestUnknownTasks:
-    """What no worker can run is put off again and again, so that it is never available for long."""
+    """Jobs of unknown tasks are postponed repeatedly, so they never appear to have waited long."""
 
     @pytest.fixture(autouse=True)
-    def _a_worker_is_there(self):
+    def _live_worker(self):
         register_fake_worker()
 
-    def leave(self, created_for=999, **changes):
-        """Let a worker meet a job whose task it does not know, and which was enqueued so many seconds ago."""
+    def postpone_unknown_job(self, created_for=999, **changes):
+        """Have a worker postpone a job of an unknown task that was enqueued *created_for* seconds ago."""
         job_id = enqueue(task_path="tests.support.app.tasks.deleted", **changes)
         here(
             "UPDATE django_pgqueue_job SET created_at = created_at - make_interval(secs => %s) WHERE id = %s",
@@ -264,10 +264,10 @@ class TestUnknownTasks:
         run_jobs()
         return job_id
 
-    def test_a_job_that_no_worker_can_run_is_told_with_the_reason_and_what_to_do(self):
+    def test_unknown_task_is_reported_with_reason_and_remedy(self):
         for _ in range(3):
             enqueue(run_after=timezone.now() + timedelta(seconds=20))
-        job_id = self.leave(priority=7)
+        job_id = self.postpone_unknown_job(priority=7)
 
         jobs = run_checks()["jobs"]
 
@@ -276,14 +276,14 @@ class TestUnknownTasks:
         assert "manage.py pgqueue cancel --task tests.support.app.tasks.deleted" in jobs.message
         assert run_checks(queue_names=["email"])["jobs"].ok
 
-    def test_a_new_one_may_wait_for_the_rest_of_a_deploy(self):
-        self.leave(created_for=200)
+    def test_recent_job_is_tolerated_during_deploy(self):
+        self.postpone_unknown_job(created_for=200)
 
         assert run_checks()["jobs"].ok
         assert not run_checks(max_wait=100)["jobs"].ok
 
-    def test_one_that_a_worker_knew_afterwards_is_well(self):
-        job_id = self.leave()
+    def test_passes_once_a_worker_knows_the_task(self):
+        job_id = self.postpone_unknown_job()
         make_due(job_id)
         Job.objects.settle([Snoozed(claim_of(claim_one()), 60)])
 
@@ -291,21 +291,21 @@ class TestUnknownTasks:
 
 
 class TestDatabase:
-    def test_one_that_is_away_is_an_answer(self, answer, settings):
+    def test_unavailable_database_fails_check(self, run_command, settings):
         with socket.create_server(("127.0.0.1", 0)) as listener:
             port = listener.getsockname()[1]
 
-        with another_database(**at_port(port)) as alias:  # nobody listens there any more
+        with another_database(**at_port(port)) as alias:  # the port is closed again
             settings.TASKS = {"default": backend(DATABASE=alias)}
-            code, printed = answer("--json")
+            code, printed = run_command("--json")
 
         assert code == 1
         [check] = json.loads(printed)["checks"]
         assert (check["name"], check["ok"]) == ("database", False)
         assert "not available" in check["message"]
 
-    def test_one_that_never_answers_is_not_waited_for(self, monkeypatch, settings):
-        """A network that swallows packets: the connection is made, and nothing comes back."""
+    def test_unresponsive_database_fails_at_deadline(self, monkeypatch, settings):
+        """Simulates dropped packets: the connection succeeds, but there is never a response."""
         monkeypatch.setattr(health, "DEADLINE_SECONDS", 0.5)
         with (
             socket.create_server(("127.0.0.1", 0)) as listener,
@@ -318,7 +318,7 @@ class TestDatabase:
         assert [name for name, check in checks.items() if not check.ok] == ["database"]
         assert "did not respond" in checks["database"].message
 
-    def test_tables_that_are_missing_are_named(self, settings):
+    def test_missing_tables_are_reported(self, settings):
         options = connections["default"].settings_dict["OPTIONS"]
         with another_database(OPTIONS={**options, "options": "-c search_path=pg_catalog"}) as alias:
             settings.TASKS = {"default": backend(DATABASE=alias)}
@@ -327,10 +327,10 @@ class TestDatabase:
 
         assert "Run 'manage.py migrate --database another'." in checks["database"].message
 
-    def test_a_locked_table_of_workers_is_an_answer(self):
-        with second_connection() as someone:
-            sql(someone, "BEGIN")
-            sql(someone, "LOCK TABLE django_pgqueue_worker IN ACCESS EXCLUSIVE MODE")
+    def test_locked_worker_table_fails_check(self):
+        with second_connection() as other_session:
+            sql(other_session, "BEGIN")
+            sql(other_session, "LOCK TABLE django_pgqueue_worker IN ACCESS EXCLUSIVE MODE")
 
             checks = run_checks()
 
@@ -338,49 +338,49 @@ class TestDatabase:
 
 
 class TestCommand:
-    def test_it_says_each_check_in_a_line_and_its_exit_code_sums_them_up(self, answer):
-        unwell = answer()
+    def test_prints_one_line_per_check_and_sets_exit_status(self, run_command):
+        unhealthy = run_command()
         register_fake_worker()
-        well = answer()
+        healthy = run_command()
 
-        assert (unwell[0], well[0]) == (1, 0)
-        assert "FAILED  workers   No workers are running" in unwell[1]
-        assert [line.split()[:2] for line in well[1].splitlines()] == [
+        assert (unhealthy[0], healthy[0]) == (1, 0)
+        assert "FAILED  workers   No workers are running" in unhealthy[1]
+        assert [line.split()[:2] for line in healthy[1].splitlines()] == [
             ["ok", "database"],
             ["ok", "workers"],
             ["ok", "loops"],
             ["ok", "jobs"],
         ]
 
-    def test_it_prints_json(self, answer):
+    def test_json_output(self, run_command):
         register_fake_worker(named=["default"])
 
-        code, printed = answer("--json", "--queue", "default", "--max-wait", "10")
+        code, printed = run_command("--json", "--queue", "default", "--max-wait", "10")
 
         document = json.loads(printed)
         assert (code, document["ok"]) == (0, True)
         assert [set(check) for check in document["checks"]] == [{"name", "ok", "message"}] * 4
 
-    def test_this_host_is_the_one_that_a_worker_reports(self, answer):
+    def test_this_host_matches_worker_hostname(self, run_command):
         register_fake_worker(hostname=socket.gethostname())
 
-        assert answer("--this-host")[0] == 0
+        assert run_command("--this-host")[0] == 0
         Worker.objects.update(hostname=f"not {socket.gethostname()}")
-        assert answer("--this-host")[0] == 1
+        assert run_command("--this-host")[0] == 1
 
     @pytest.mark.parametrize("alias", ["missing", "immediate"])
-    def test_a_backend_without_jobs_is_refused(self, alias):
+    def test_unsupported_backend_is_rejected(self, alias):
         with pytest.raises(CommandError, match=alias):
             call_command("pgqueue_health", backend=alias)
 
-    def test_a_queue_that_the_backend_does_not_have_is_refused(self):
-        """A probe with a typo would be well for ever where a worker serves any queue."""
+    def test_unknown_queue_is_rejected(self):
+        """Otherwise a probe with a typo would always pass if some worker serves all queues."""
         register_fake_worker()
 
         with pytest.raises(CommandError, match="has no 'emial'; it has: default, email"):
             call_command("pgqueue_health", queues=["email", "emial"])
 
-    def test_it_leaves_nothing_behind(self):
+    def test_connection_is_closed_afterward(self):
         run_checks()
 
         name = f"pgqueue health {os.getpid()}"

@@ -1,4 +1,4 @@
-"""What is wrong now, in sentences: each kind of problem is named, with the way to mend it."""
+"""`find_problems()`: each kind of problem, with its message and remedy."""
 
 import re
 from concurrent.futures import ThreadPoolExecutor
@@ -34,21 +34,21 @@ from tests.support.helpers import (
     wait_until,
 )
 
-from .test_health import register_fake_worker, run_checks, wait_for
+from .test_health import make_due_since, register_fake_worker, run_checks
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def problems(kind=None):
-    """What is wrong, by kind; one kind may have several."""
+    """The current problems, optionally only those of one *kind*."""
     return [problem for problem in find_problems() if kind in (None, problem.kind)]
 
 
-def test_a_queue_that_nobody_serves_is_named_with_its_jobs(settings):
+def test_unserved_queue_is_reported_with_backlog(settings):
     settings.TASKS = {"default": backend()}
     register_fake_worker(named=["default", "email", "slow"])
     for _ in range(3):
-        wait_for(enqueue(queue_name="reports"), 750)
+        make_due_since(enqueue(queue_name="reports"), 750)
 
     [problem] = problems("unserved_queue")
 
@@ -56,10 +56,10 @@ def test_a_queue_that_nobody_serves_is_named_with_its_jobs(settings):
     assert problem.remedy == "Start a worker: manage.py runworker --queue reports"
 
 
-def test_the_jobs_of_a_queue_are_counted_however_many_priorities_they_have():
+def test_backlog_is_counted_across_priorities():
     register_fake_worker(named=["default", "email", "slow"])
     for priority in range(12):
-        wait_for(enqueue(queue_name="reports", priority=priority), 750)
+        make_due_since(enqueue(queue_name="reports", priority=priority), 750)
     enqueue(queue_name="exports")
 
     reports, exports = problems("unserved_queue")
@@ -68,7 +68,7 @@ def test_the_jobs_of_a_queue_are_counted_however_many_priorities_they_have():
     assert "'exports': 1 job has been waiting" in exports.text
 
 
-def test_all_is_well_is_a_sentence_too():
+def test_healthy_queue_reports_all_well():
     register_fake_worker()
     enqueue()
 
@@ -78,7 +78,7 @@ def test_all_is_well_is_a_sentence_too():
     assert here("SHOW enable_seqscan") == [("on",)]
 
 
-def test_a_task_that_fails_again_and_again_is_named_with_its_exception():
+def test_failing_task_is_reported_with_exception():
     register_fake_worker()
     for _ in range(3):
         enqueue(max_attempts=1, task_path="tests.support.app.tasks.refuse_order", args="[1]")
@@ -91,11 +91,11 @@ def test_a_task_that_fails_again_and_again_is_named_with_its_exception():
     assert problem.link.query["status"] == "failed"
 
 
-def test_failures_count_for_dead_letters_and_jobs_that_go_on_trying_but_not_for_those_that_are_over():
+def test_failures_count_only_for_dead_letters_and_retrying_jobs():
     register_fake_worker()
     for status, attempts in [("failed", 1), ("pending", 1), ("pending", 0), ("done", 2), ("cancelled", 1)]:
         make_attempt(make_job(status, attempts=attempts), ended_at=timezone.now())
-    make_job("failed")  # nothing says how
+    make_job("failed")  # has no attempts
     make_attempt(make_job("failed", attempts=1), ended_at=timezone.now() - timedelta(days=2))
 
     [task] = health.failing_tasks(connection, 3_600)
@@ -106,7 +106,7 @@ def test_failures_count_for_dead_letters_and_jobs_that_go_on_trying_but_not_for_
 
 
 @pytest.mark.parametrize(("status", "attempt"), [("failed", 1), ("pending", 1), ("pending", 3)])
-def test_a_task_that_fails_5000_times_hides_no_other(status, attempt):
+def test_frequently_failing_task_does_not_hide_others(status, attempt):
     now = timezone.now()
     for name in ("failed", "pending", "blocked", "done"):
         job = make_job(name, task_path=name, attempts=3, **({"finished_at": now} if name == "failed" else {}))
@@ -127,7 +127,7 @@ def test_a_task_that_fails_5000_times_hides_no_other(status, attempt):
     assert found == [f"{name} has failed 1 time" for name in ("blocked", "failed", "pending")]
 
 
-def test_failures_from_before_a_requeue_do_not_count():
+def test_failures_before_requeue_do_not_count():
     job = make_job("failed", attempts=2)
     for version, (attempt, error) in enumerate([(1, "Old"), (2, "Old"), (3, "Old"), (1, "New"), (2, "New")], 1):
         make_attempt(job, claim_version=version, attempt=attempt, error_class=error, ended_at=timezone.now())
@@ -136,22 +136,22 @@ def test_failures_from_before_a_requeue_do_not_count():
 
 
 @pytest.mark.parametrize(
-    ("minutes", "timeout", "is_named"), [(50, None, False), (130, None, True), (130, 10_000, False), (130, 60, True)]
+    ("minutes", "timeout", "is_reported"), [(50, None, False), (130, None, True), (130, 10_000, False), (130, 60, True)]
 )
-def test_a_job_that_runs_for_hours_is_named_unless_its_timeout_allows_that(monkeypatch, minutes, timeout, is_named):
+def test_long_job_is_reported_unless_timeout_allows_it(monkeypatch, minutes, timeout, is_reported):
     monkeypatch.setitem(registry._found, "shop.tasks.export", SimpleNamespace(timeout=timeout))
     register_fake_worker()
     first, _ = (enqueue(task_path="shop.tasks.export") for _ in range(2))
     claim_jobs(2)
     Job.objects.update(claimed_at=timezone.now() - timedelta(minutes=minutes))
 
-    said = [problem.text for problem in problems("long_job")]
+    output = [problem.text for problem in problems("long_job")]
 
-    assert said == ([f"Job {first} (export) has been running for 2 h."] if is_named else [])
+    assert output == ([f"Job {first} (export) has been running for 2 h."] if is_reported else [])
     assert run_checks()["jobs"].ok
 
 
-def test_a_long_job_is_named_without_its_task_but_not_without_its_worker():
+def test_long_job_needs_live_lease_but_not_known_task():
     job_id = enqueue(task_path="gone.export")
     claim_one()
     Job.objects.update(claimed_at=timezone.now() - timedelta(hours=3))
@@ -162,18 +162,18 @@ def test_a_long_job_is_named_without_its_task_but_not_without_its_worker():
     assert problems("long_job") == []
 
 
-def test_a_lock_that_fills_the_slots_of_a_worker_is_named_with_who_holds_it(start_worker, monkeypatch):
+def test_blocked_worker_names_lock_holder(start_worker, monkeypatch):
     monkeypatch.setattr(facts, "BLOCKED_AFTER_SECONDS", 0)
     monkeypatch.setattr(facts, "BUSY_AFTER_SECONDS", 0)
     start_worker("--concurrency", "2").wait_ready()
-    with second_connection() as someone:
-        sql(someone, "SET application_name = 'shell'")
-        sql(someone, "BEGIN")
-        sql(someone, "SELECT pg_advisory_xact_lock(8)")
+    with second_connection() as other_session:
+        sql(other_session, "SET application_name = 'shell'")
+        sql(other_session, "BEGIN")
+        sql(other_session, "SELECT pg_advisory_xact_lock(8)")
         mark_and_wait_for.enqueue("one", 8)
         mark_and_wait_for.enqueue("two", 8)
 
-        pid = pid_of(someone)
+        pid = pid_of(other_session)
         both = wait_until(
             lambda: next((found for found in problems("blocked_worker") if "; 2 of them" in found.text), None),
             "both to be noticed",
@@ -188,9 +188,9 @@ def test_a_lock_that_fills_the_slots_of_a_worker_is_named_with_who_holds_it(star
     assert both.remedy == f"If the session is not needed, terminate it: SELECT pg_terminate_backend({pid})"
 
 
-def test_a_worker_that_was_killed_is_named_with_the_jobs_that_it_had():
+def test_lost_worker_is_reported_with_its_jobs():
     register_fake_worker()
-    register_fake_worker("host:1:a", seen_for=65)
+    register_fake_worker("host:1:a", seconds_since_seen=65)
     enqueue()
     claim_one("host:1:a:2:b/1")
 
@@ -202,7 +202,7 @@ def test_a_worker_that_was_killed_is_named_with_the_jobs_that_it_had():
     )
 
 
-def test_a_schedule_that_does_not_run_says_why():
+def test_failing_and_overdue_schedules_are_reported():
     register_fake_worker()
     schedule = Schedule.objects.create(
         backend="default", name="nightly", task_path="t", queue_name="default", expression="@daily"
@@ -220,7 +220,7 @@ def test_a_schedule_that_does_not_run_says_why():
     ]
 
 
-def test_dead_letters_of_earlier_days_are_good_to_know_and_no_problem():
+def test_old_dead_letters_are_informational():
     register_fake_worker()
     enqueue(max_attempts=1, task_path="tests.support.app.tasks.refuse_order", args="[1]")
     run_jobs()
@@ -232,11 +232,11 @@ def test_dead_letters_of_earlier_days_are_good_to_know_and_no_problem():
     ]
 
 
-def test_an_empty_project_is_told_what_to_do_first():
+def test_empty_project_reports_first_steps():
     assert [problem.kind for problem in problems()] == ["first_steps"]
 
 
-def test_workers_that_are_all_busy_are_named_while_others_wait():
+def test_busy_worker_is_reported_while_jobs_wait():
     register_fake_worker("host:1:a")
     for _ in range(5):
         enqueue()
@@ -252,15 +252,15 @@ def test_workers_that_are_all_busy_are_named_while_others_wait():
 
 @pytest.fixture
 def lock():
-    """A migration that has locked the jobs, and is not done yet: its process id."""
-    with second_connection() as someone:
-        sql(someone, "SET application_name = 'migrate'")
-        sql(someone, "BEGIN")
-        sql(someone, "LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE")
-        yield pid_of(someone)
+    """Lock the job table like a running migration, and yield the session's process ID."""
+    with second_connection() as other_session:
+        sql(other_session, "SET application_name = 'migrate'")
+        sql(other_session, "BEGIN")
+        sql(other_session, "LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE")
+        yield pid_of(other_session)
 
 
-def test_an_effect_that_waits_for_a_person_is_named():
+def test_unresolved_effect_is_reported():
     register_fake_worker()
     job = Job.objects.get(pk=enqueue())
     job.hold()
@@ -274,7 +274,7 @@ def test_an_effect_that_waits_for_a_person_is_named():
     assert not problems("unanswered_effect")
 
 
-def test_a_lane_that_stands_still_is_named_with_the_job_that_blocks_it():
+def test_stalled_group_names_blocking_job():
     failed = StalledGroup("order-1", 7, "default", 5, "failed", "default", 7_300.0)
     running = failed._replace(name="order-2", holder_status="running")
 
@@ -289,7 +289,7 @@ def test_a_lane_that_stands_still_is_named_with_the_job_that_blocks_it():
     assert other.text.endswith("group 'order-2', where job 5 has been running for 2 h.")
 
 
-def test_who_locks_the_jobs_is_all_that_can_be_said(lock):
+def test_locked_tables_suppress_other_problems(lock):
     [problem] = problems()
 
     assert (problem.kind, problem.severity) == ("locked_tables", "error")
@@ -297,8 +297,8 @@ def test_who_locks_the_jobs_is_all_that_can_be_said(lock):
     assert problem.remedy.endswith(f"SELECT pg_terminate_backend({lock})")
 
 
-def test_an_ordinary_role_sees_who_holds_a_lock_and_not_what_it_does(lock):
-    """Of sessions of other roles, pg_stat_activity shows everybody the names; state and times are null."""
+def test_unprivileged_role_sees_lock_holder_but_not_its_state(lock):
+    """For sessions of other roles, pg_stat_activity shows the name but not the state or timestamps."""
     here("CREATE ROLE plain")
     try:
         here("SET ROLE plain")
@@ -310,7 +310,7 @@ def test_an_ordinary_role_sees_who_holds_a_lock_and_not_what_it_does(lock):
     assert f"session {lock} (state not visible to this role, application 'migrate')" in problem.text
 
 
-def test_a_migration_that_waits_for_a_reader_is_not_to_blame():
+def test_reader_blocking_a_migration_is_named_as_holder():
     with second_connection() as reader, second_connection() as migration:
         migration.inc_thread_sharing()
         sql(reader, "BEGIN")
@@ -329,14 +329,14 @@ def test_a_migration_that_waits_for_a_reader_is_not_to_blame():
     assert f"locked by session {pid} (idle in transaction" in problem.text
 
 
-def test_who_holds_a_lock_and_waits_for_another_is_not_to_blame():
+def test_lock_chain_is_followed_to_first_holder():
     blockers = {4: [3, 2], 3: [2], 2: [1], 6: [5]}
 
     assert locks._first_holders(4, blockers) == {1}
 
 
 @pytest.mark.usefixtures("in_english")
-def test_pages_answer_while_the_jobs_are_locked(admin, lock):
+def test_pages_respond_while_jobs_are_locked(admin, lock):
     register_fake_worker("host:1:a")
 
     page = text_of(admin.get("/admin/django_pgqueue/"))

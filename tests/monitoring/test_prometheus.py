@@ -1,4 +1,4 @@
-"""The page that Prometheus reads, the alert rules and the dashboard."""
+"""The metrics endpoint, the alert rules and the Grafana dashboard."""
 
 import base64
 import json
@@ -17,10 +17,10 @@ from django.urls import path
 from prometheus_client.parser import text_string_to_metric_families
 
 from django_pgqueue import views
-from django_pgqueue.core import counters as figures
-from django_pgqueue.db import statistics as statements
+from django_pgqueue.core import counters
+from django_pgqueue.db import statistics
 from django_pgqueue.models import Job
-from django_pgqueue.monitoring import prometheus as metrics
+from django_pgqueue.monitoring import prometheus as exporter
 from tests.models.test_stats import append, fail
 from tests.support.app.tasks import refuse_order
 from tests.support.documents import ROOT
@@ -37,7 +37,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.urls(__name__)]
 
 
 def samples(**headers):
-    """What a scraper reads: the value of each metric, by its name and its labels in their order."""
+    """Scrape the endpoint and return each value, keyed by metric name and sorted label values."""
     response = Client().get("/metrics/", headers={"Authorization": f"Bearer {TOKEN}", **headers})
     assert response.status_code == 200
     return {
@@ -51,7 +51,7 @@ def basic(password):
     return "Basic " + base64.b64encode(f"prometheus:{password}".encode()).decode()
 
 
-def test_it_tells_what_is_in_the_queues_and_what_has_ended():
+def test_exports_queue_gauges_and_attempt_counters():
     enqueue_jobs(3)
     claim_one()
     fail(2, queue_name="email")
@@ -68,9 +68,9 @@ def test_it_tells_what_is_in_the_queues_and_what_has_ended():
     assert found["pgqueue_wait_duration_seconds_bucket", "+Inf", "default"] == 0
 
 
-def test_labels_have_a_bound_and_no_attempt_is_lost_by_it(monkeypatch):
-    monkeypatch.setattr(figures, "MAX_TASKS", 2)
-    monkeypatch.setattr(metrics, "MAX_QUEUES", 2)
+def test_label_cardinality_is_bounded_without_losing_attempts(monkeypatch):
+    monkeypatch.setattr(counters, "MAX_TASKS", 2)
+    monkeypatch.setattr(exporter, "MAX_QUEUES", 2)
     for number in range(1, 6):
         append(queue_name=f"customer-{number}", done=number)
     enqueue_jobs(1, queue_name="customer-5")
@@ -99,35 +99,35 @@ def test_labels_have_a_bound_and_no_attempt_is_lost_by_it(monkeypatch):
         ("", 401),
     ],
 )
-def test_a_scraper_needs_the_token(header, status):
+def test_scraper_needs_token(header, status):
     assert Client().get("/metrics/", headers={"Authorization": header}).status_code == status
 
 
 @pytest.mark.parametrize("header", ["", "Bearer", "Bearer ", basic("")])
-def test_without_a_token_no_scraper_is_let_in(header):
+def test_scraper_is_rejected_if_no_token_is_configured(header):
     assert Client().get("/for-staff/", headers={"Authorization": header}).status_code == 401
 
 
-def test_the_token_is_enough_if_all_pages_require_a_login(settings):
+def test_token_works_with_login_required_middleware(settings):
     settings.MIDDLEWARE = [*settings.MIDDLEWARE, "django.contrib.auth.middleware.LoginRequiredMiddleware"]
 
     assert samples()
     assert Client().get("/metrics/").status_code == 401
 
 
-def test_the_page_is_unavailable_until_the_tables_are_migrated():
+def test_unavailable_until_migrated():
     here("DROP TABLE django_pgqueue_totals")
 
     assert Client().get("/metrics/", headers={"Authorization": f"Bearer {TOKEN}"}).status_code == 503
 
 
-def test_an_idle_site_without_named_queues_still_has_gauges(settings):
+def test_idle_site_without_named_queues_has_gauges(settings):
     settings.TASKS = {"default": backend()}
 
     assert samples()["pgqueue_due_jobs", "default"] == samples()["pgqueue_slots", "default"] == 0
 
 
-def counters():
+def counter_samples():
     return {key: value for key, value in samples().items() if key[0].endswith(("_total", "_bucket", "_sum", "_count"))}
 
 
@@ -141,29 +141,29 @@ def let_minutes_pass(minutes):
     )
 
 
-def test_no_counter_falls_whatever_is_appended_folded_or_deleted(monkeypatch):
-    monkeypatch.setattr(figures, "MAX_TASKS", 4)
-    chance, before, labels = random.Random(1), {}, set()
+def test_counters_never_decrease(monkeypatch):
+    monkeypatch.setattr(counters, "MAX_TASKS", 4)
+    rng, before, labels = random.Random(1), {}, set()
     for _ in range(40):
-        counted = figures.TaskCounters()
-        for _ in range(chance.randint(1, 6)):
-            counts = counted.of(chance.choice("ab"), chance.choice("tuvwx"))
+        counted = counters.TaskCounters()
+        for _ in range(rng.randint(1, 6)):
+            counts = counted.of(rng.choice("ab"), rng.choice("tuvwx"))
             counts.done += 1
-            counts.ran.observe(chance.random())
-            counts.waited.observe(chance.random())
-        statements.append(connection, counted)
-        after = counters()
+            counts.ran.observe(rng.random())
+            counts.waited.observe(rng.random())
+        statistics.append(connection, counted)
+        after = counter_samples()
         assert {key for key in after if after[key] < before.get(key, 0)} == set()
 
-        let_minutes_pass(chance.choice([0, 1, 5, 24 * 60, 30 * 24 * 60]))
-        statements.roll_up(connection)
+        let_minutes_pass(rng.choice([0, 1, 5, 24 * 60, 30 * 24 * 60]))
+        statistics.roll_up(connection)
 
-        assert (before := counters()) == after
+        assert (before := counter_samples()) == after
         labels |= {key for key in after if "done" in key}
-    assert len(labels) > 5  # idle tasks have made room
+    assert len(labels) > 5  # idle tasks were evicted
 
 
-def test_the_counter_of_a_nightly_task_begins_at_zero_and_outlasts_midnight():
+def test_scheduled_task_counter_starts_at_zero_and_survives_midnight():
     make_schedule(task_path="nightly")
     key = "pgqueue_attempts_total", "default", "failed", "nightly"
     seen = [samples()[key]]
@@ -171,13 +171,13 @@ def test_the_counter_of_a_nightly_task_begins_at_zero_and_outlasts_midnight():
     for _ in range(2):
         append(task_path="nightly", failed=50)
         let_minutes_pass(24 * 60)
-        statements.roll_up(connection)
+        statistics.roll_up(connection)
         seen.append(samples()[key])
 
     assert seen == [0, 50, 100]
 
 
-def test_staff_who_may_view_jobs_need_no_token(viewer, make_staff, client, django_user_model):
+def test_staff_with_view_permission_need_no_token(viewer, make_staff, client, django_user_model):
     client.force_login(django_user_model.objects.create_user("customer"))
 
     assert [each.get("/for-staff/").status_code for each in (viewer, make_staff("view_worker"), client)] == [
@@ -187,16 +187,16 @@ def test_staff_who_may_view_jobs_need_no_token(viewer, make_staff, client, djang
     ]
 
 
-def test_the_rules_and_the_dashboard_ask_for_metrics_that_there_are():
+def test_alert_rules_and_dashboard_use_existing_metrics():
     append(done=1)
     fail()
-    there = {name for name, *_ in samples()}
+    exported = {name for name, *_ in samples()}
     dashboard = json.loads(DASHBOARD.read_text())
-    questions = [target["expr"] for panel in dashboard["panels"] for target in panel["targets"]]
+    queries = [target["expr"] for panel in dashboard["panels"] for target in panel["targets"]]
 
-    requested_queues = set(re.findall(r"pgqueue_\w+", "\n".join([ALERTS.read_text(), *questions]))) - {"pgqueue_health"}
+    requested_queues = set(re.findall(r"pgqueue_\w+", "\n".join([ALERTS.read_text(), *queries]))) - {"pgqueue_health"}
 
-    assert requested_queues - there == set()
+    assert requested_queues - exported == set()
 
 
 # ---- a real Prometheus
@@ -214,7 +214,7 @@ scrape_configs:
 
 @pytest.fixture
 def prometheus(live_server, tmp_path):
-    """A Prometheus with our rules that reads the test's site; call it to ask its API."""
+    """Start a Prometheus that scrapes the live server with our rules, and yield a function that queries its API."""
     program = shutil.which("prometheus")
     assert program, "install Prometheus"
     with socket.socket() as free:
@@ -224,8 +224,8 @@ def prometheus(live_server, tmp_path):
     (tmp_path / "prometheus.yml").write_text(CONFIGURATION.format(alerts=ALERTS, token=TOKEN, site=site))
 
     def ask(path):
-        with urlopen(f"http://{address}/api/v1/{path}", timeout=10) as answer:
-            return json.load(answer)["data"]
+        with urlopen(f"http://{address}/api/v1/{path}", timeout=10) as response:
+            return json.load(response)["data"]
 
     def is_ready():
         with suppress(OSError):
@@ -250,7 +250,7 @@ def firing(prometheus):
 
 @pytest.mark.prometheus
 @pytest.mark.django_db(transaction=True)
-def test_prometheus_reads_the_site_and_its_alert_fires_for_a_dead_letter(prometheus, start_worker):
+def test_prometheus_scrapes_site_and_fires_dead_letter_alert(prometheus, start_worker):
     wait_until(lambda: prometheus("query?query=pgqueue_slots")["result"], "metrics")
     assert firing(prometheus) == []
 
@@ -266,12 +266,12 @@ def test_prometheus_reads_the_site_and_its_alert_fires_for_a_dead_letter(prometh
 
 
 @pytest.mark.prometheus
-def test_promtool_finds_no_mistake_in_the_rules():
+def test_promtool_accepts_alert_rules():
     subprocess.run(["promtool", "check", "rules", ALERTS], check=True)
 
 
 @pytest.mark.prometheus
-def test_promtool_finds_no_mistake_in_the_names_of_the_metrics():
+def test_promtool_accepts_metrics():
     append(done=1)
     fail()
     page = Client().get("/metrics/", headers={"Authorization": f"Bearer {TOKEN}"}).content

@@ -1,4 +1,4 @@
-"""Blocked jobs as people meet them: what they wait for, which lanes stand still, and how to start one anyway."""
+"""Blocked jobs: their wait reasons, stalled concurrency groups, and starting a job anyway."""
 
 import re
 from datetime import timedelta
@@ -19,83 +19,87 @@ from .test_health import register_fake_worker, run_checks
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 
 
-def told(job_id):
-    """What the newest of some jobs waits for, without its line."""
+def reason_of(job_id):
+    """The wait reason of a job, without its position in the group."""
     return str(wait_reason(Job.objects.get(pk=job_id)))
 
 
 def age(*job_ids, minutes):
-    """Let the jobs have begun, and others have waited, for so long."""
-    [(moment,)] = here("SELECT clock_timestamp() - make_interval(mins => %s)", [minutes])
-    Job.objects.update(created_at=moment, available_at=moment)
-    Job.objects.filter(pk__in=job_ids).update(claimed_at=moment)
+    """Backdate the claims of *job_ids*, and the creation of all jobs, by *minutes*."""
+    [(timestamp,)] = here("SELECT clock_timestamp() - make_interval(mins => %s)", [minutes])
+    Job.objects.update(created_at=timestamp, available_at=timestamp)
+    Job.objects.filter(pk__in=job_ids).update(claimed_at=timestamp)
 
 
-# ---- what a job waits for
+# Wait reasons
 
 
-def test_a_job_waits_for_the_one_that_runs():
+def test_waiting_for_earlier_job():
     first, second = enqueue(lane=ORDER), enqueue(lane=ORDER)
     admit()
-    assert told(second) == f"Waiting for job {first} of “customer:7”, which has not started yet."
+    assert reason_of(second) == f"Waiting for job {first} of “customer:7”, which has not started yet."
 
     claim = Claim(*claim_one().claim)  # without its token, which depends on claimed_at
     age(first, minutes=4)
-    assert told(second) == f"Waiting for job {first} of “customer:7”, which has been running for 4 min."
+    assert reason_of(second) == f"Waiting for job {first} of “customer:7”, which has been running for 4 min."
 
     end(claim, Retried, 3_600.0, ERROR)
-    assert re.fullmatch(rf"Waiting for job {first} of “customer:7”, which runs again in (60|59) min.", told(second))
+    assert re.fullmatch(
+        rf"Waiting for job {first} of “customer:7”, which runs again in (60|59) min.", reason_of(second)
+    )
 
 
-def test_a_job_waits_for_the_task_of_a_cancelled_one():
+def test_waiting_for_cancelled_job_to_stop():
     first, second = enqueue(lane=ORDER), enqueue(lane=ORDER)
     claim_one(lease_seconds=600)
     Job.objects.filter(pk=first).cancel()
 
-    assert "which was cancelled but may keep running for up to " in told(second)
+    assert "which was cancelled but may keep running for up to " in reason_of(second)
 
 
-def test_a_job_waits_until_somebody_has_seen_to_a_dead_letter():
+def test_waiting_for_dead_letter():
     first, second = (enqueue(lane=ORDER._replace(waits=True)) for _ in range(2))
     end(claim_one().claim, Failed, ERROR)
     admit()
 
-    assert told(second) == f"Waiting for failed job {first} of “customer:7” to be requeued or discarded."
+    assert reason_of(second) == f"Waiting for failed job {first} of “customer:7” to be requeued or discarded."
 
 
-def test_a_job_waits_for_one_of_several():
+def test_waiting_for_one_of_several_jobs():
     first, _, third = (enqueue(lane=TWO) for _ in range(3))
     admit()
     claim_jobs(2)
     age(first, minutes=4)
 
-    assert told(third) == (
+    assert reason_of(third) == (
         f"Waiting for one of 2 running jobs of “account:7”, such as job {first}, which started 4 min ago."
     )
 
 
-def test_a_job_waits_for_a_rate():
+def test_waiting_for_rate_limit():
     ids = [enqueue(lane=RATE) for _ in range(4)]
     admit()
     for claim in claim_jobs(3):
         end(claim)
     admit()
 
-    assert re.fullmatch(r"Waiting for the rate limit of “webhooks”. The next job can start in \d+ s.", told(ids[-1]))
+    assert re.fullmatch(
+        r"Waiting for the rate limit of “webhooks”. The next job can start in \d+ s.", reason_of(ids[-1])
+    )
 
 
-def test_a_job_says_if_it_waits_only_for_a_worker_or_for_its_time():
+def test_waiting_for_worker_or_due_time():
     ids = [enqueue(lane=TWO) for _ in range(4)]
     Job.objects.filter(pk=ids[3]).update(available_at=timezone.now() + timedelta(minutes=90))
 
-    assert [told(job_id) for job_id in ids[1:]] == [
+    assert [reason_of(job_id) for job_id in ids[1:]] == [
         "Waiting for a worker; “account:7” has free capacity.",
         "Waiting for earlier jobs of “account:7”.",
         "Due in 89 min.",
     ]
 
 
-def test_the_page_and_the_shell_mention_a_deferred_call(admin, capsys):
+def test_page_and_command_mention_deferred_call(admin, capsys):
     job_id = enqueue(job_key="k", if_exists="replace")
     claim_one()
     page = f"/admin/django_pgqueue/job/{job_id}/change/"
@@ -108,7 +112,7 @@ def test_the_page_and_the_shell_mention_a_deferred_call(admin, capsys):
     assert "A deferred call will be enqueued" in admin.get(page).text
 
 
-def test_texts_of_users_stay_texts(admin):
+def test_group_key_is_escaped(admin):
     ids = [enqueue(lane=Lane("order:{job} <b>%s")) for _ in range(2)]
     claim_one()
 
@@ -117,10 +121,10 @@ def test_texts_of_users_stay_texts(admin):
     assert "of “{job} &lt;b&gt;%s”" in page
 
 
-# ---- on the page, and in a shell
+# In the admin and on the command line
 
 
-def test_the_page_of_a_blocked_job_links_to_the_other_and_to_the_line(admin):
+def test_page_links_to_blocking_job_and_group(admin):
     first, second, third = (enqueue(lane=ORDER) for _ in range(3))
     claim_one()
 
@@ -133,20 +137,20 @@ def test_the_page_of_a_blocked_job_links_to_the_other_and_to_the_line(admin):
     assert "Waiting for" not in admin.get(f"/admin/django_pgqueue/job/{first}/change/").content.decode()
 
 
-def test_the_shell_shows_it_and_starts_a_job_anyway(capsys):
+def test_command_shows_reason_and_starts_job_anyway(capsys):
     first, second, third = (enqueue(lane=ORDER) for _ in range(3))
     claim_one()
     age(first, minutes=4)
 
     call_command("pgqueue", "show", third)
-    assert f"{told(third)}\n\n{queue_position(Job.objects.get(pk=third))}" in capsys.readouterr().out
+    assert f"{reason_of(third)}\n\n{queue_position(Job.objects.get(pk=third))}" in capsys.readouterr().out
     call_command("pgqueue", "start-anyway", third)
 
     assert "1 unblocked" in capsys.readouterr().out
     assert [row(job_id, "status")[0] for job_id in (first, second, third)] == ["running", "blocked", "pending"]
 
 
-def test_to_start_a_job_anyway_takes_a_right_of_its_own(make_staff):
+def test_start_anyway_requires_its_own_permission(make_staff):
     _, second = enqueue(lane=ORDER), enqueue(lane=ORDER)
     admit()
     data = {"action": "start_anyway", "_selected_action": [second]}
@@ -158,70 +162,70 @@ def test_to_start_a_job_anyway_takes_a_right_of_its_own(make_staff):
     assert row(second, "status") == ("pending",)
 
 
-# ---- lanes that stand still
+# Stalled groups
 
 
-def stand_still(*job_ids):
-    """Return what the health check says once all have waited for two hours."""
+def stall_for_two_hours(*job_ids):
+    """Return the message of the jobs check after all jobs have waited for two hours."""
     register_fake_worker()
     age(*job_ids, minutes=120)
     return run_checks()["jobs"].message
 
 
-def test_health_names_the_job_that_others_wait_for():
+def test_health_names_blocking_job():
     holder, waiting = enqueue(lane=ORDER), enqueue(lane=ORDER)
     claim_one()
     register_fake_worker()
     assert run_checks()["jobs"].ok
 
-    said = stand_still(holder)
+    output = stall_for_two_hours(holder)
 
-    assert f"Job {waiting} in queue 'default' is blocked in concurrency group 'order:customer:7', " in said
-    assert f"where job {holder} has been running" in said
-    assert f"manage.py pgqueue cancel {holder}" in said
+    assert f"Job {waiting} in queue 'default' is blocked in concurrency group 'order:customer:7', " in output
+    assert f"where job {holder} has been running" in output
+    assert f"manage.py pgqueue cancel {holder}" in output
     assert run_checks(queue_names=["email"])["jobs"].ok
 
 
-def test_health_names_a_dead_letter_that_others_wait_for():
+def test_health_names_blocking_dead_letter():
     for lane in (ORDER, Lane("order:customer:8")):
         for _ in range(2):
             enqueue(lane=lane._replace(waits=True))
         end(claim_one().claim, Failed, ERROR)
 
-    said = stand_still()
+    output = stall_for_two_hours()
 
-    assert "is requeued or discarded" in said
-    assert "Other stalled groups: 'order:customer:8'." in said
-    assert "manage.py pgqueue requeue" in said
+    assert "is requeued or discarded" in output
+    assert "Other stalled groups: 'order:customer:8'." in output
+    assert "manage.py pgqueue requeue" in output
 
 
-def test_health_does_not_suggest_requeueing_a_dead_letter_whose_job_key_is_held():
+def test_health_does_not_suggest_requeue_on_key_conflict():
     enqueue(lane=ORDER._replace(waits=True), job_key="k")
     end(claim_one().claim, Failed, ERROR)
     newer = enqueue(lane=ORDER._replace(waits=True), job_key="k")
 
-    assert f"cannot be requeued because job {newer} now has its key. Discard it" in stand_still()
+    assert f"cannot be requeued because job {newer} now has its key. Discard it" in stall_for_two_hours()
 
 
-def test_the_page_and_health_name_a_job_that_is_held_for_an_effect():
+def test_page_and_health_name_job_held_for_effect():
     held, waiting = (enqueue(lane=ORDER._replace(waits=True)) for _ in range(2))
     end(claim_one().claim, Held, "unknown")
     admit()
 
-    assert told(waiting).startswith(f"Waiting for job {held} of “customer:7”, which is held until its effect")
-    assert f"until the effect of job {held} is resolved" in stand_still()
+    assert reason_of(waiting).startswith(f"Waiting for job {held} of “customer:7”, which is held until its effect")
+    assert f"until the effect of job {held} is resolved" in stall_for_two_hours()
 
 
-def test_health_says_if_nobody_looks_at_a_lane():
+def test_health_reports_group_without_admission_check():
     enqueue(lane=ORDER)
-    assert stand_still().startswith("Queue 'default' has a backlog: 1 job has been waiting for 2 h.")
+    assert stall_for_two_hours().startswith("Queue 'default' has a backlog: 1 job has been waiting for 2 h.")
 
     LaneCall.objects.all().delete()
 
     assert "no other job is blocking it. Start a worker that runs the current release" in run_checks()["jobs"].message
 
 
-def test_a_lane_that_waits_for_its_rate_does_not_stand_still():
+def test_rate_limited_group_is_not_stalled():
     for _ in range(4):
         enqueue(lane=RATE._replace(seconds=86_400.0))
     admit()
@@ -229,22 +233,22 @@ def test_a_lane_that_waits_for_its_rate_does_not_stand_still():
         end(claim)
     assert LaneCall.objects.filter(is_start=True).count() == 3
 
-    assert stand_still() == "No jobs are ready to run. 1 job is blocked by an order key or a limit."
+    assert stall_for_two_hours() == "No jobs are ready to run. 1 job is blocked by an order key or a limit."
 
 
 @pytest.mark.parametrize("slow", [0, 1])
-def test_a_lane_moves_if_any_of_its_jobs_has_started_lately(slow):
+def test_group_with_recent_start_is_not_stalled(slow):
     ids = [enqueue(lane=TWO) for _ in range(3)]
     claim_jobs(2)
 
-    assert stand_still(ids[slow]) == "No jobs are ready to run. 1 job is blocked by an order key or a limit."
+    assert stall_for_two_hours(ids[slow]) == "No jobs are ready to run. 1 job is blocked by an order key or a limit."
     age(*ids[:2], minutes=120)
     assert "is blocked in concurrency group" in run_checks()["jobs"].message
 
 
-def test_a_job_that_has_just_joined_a_lane_does_not_make_it_move():
+def test_new_job_does_not_hide_stalled_group():
     first = enqueue(lane=ORDER)
-    stand_still()
+    stall_for_two_hours()
     enqueue(lane=ORDER)
     LaneCall.objects.all().delete()
 

@@ -1,4 +1,4 @@
-"""What the tests of the admin share: jobs in any state, rows that others hold, and what a page says."""
+"""Helpers for admin tests: create jobs in any status, lock their rows, run actions, and parse pages."""
 
 import re
 from contextlib import contextmanager
@@ -53,7 +53,7 @@ def make_attempt(job, claim_version=1, **columns):
 
 @contextmanager
 def locked_elsewhere(*jobs):
-    """Hold the rows of *jobs* in a transaction of another connection."""
+    """Lock the rows of *jobs* from another connection."""
     with second_connection() as other, other.cursor() as cursor:
         cursor.execute("BEGIN")
         cursor.execute("SELECT id FROM django_pgqueue_job WHERE id = ANY(%s) FOR UPDATE", [[job.pk for job in jobs]])
@@ -61,8 +61,8 @@ def locked_elsewhere(*jobs):
 
 
 @contextmanager
-def waiting_at_most(seconds):
-    """End a wait for a lock, which would be a fault, before the test run ends it."""
+def lock_timeout(seconds):
+    """Fail on an unexpected lock wait instead of hanging until the test times out."""
     with connection.cursor() as cursor:
         cursor.execute(f"SET lock_timeout = '{seconds}s'")
         yield
@@ -80,27 +80,27 @@ def lock_modes():
 
 
 def requeue_selected(client, *jobs, **options):
-    return act(client, "requeue", *jobs, **options)
+    return run_action(client, "requeue", *jobs, **options)
 
 
-def act(client, verb, *jobs, query="", select_across="0", **data):
-    """Run an action of the list on *jobs*; with confirmed="yes", as the page that asks first does it."""
-    data = {"action": verb, "_selected_action": [job.pk for job in jobs], "select_across": select_across} | data
+def run_action(client, action, *jobs, query="", select_across="0", **data):
+    """Run a change list action on *jobs*. Pass confirmed="yes" to submit the confirmation page."""
+    data = {"action": action, "_selected_action": [job.pk for job in jobs], "select_across": select_across} | data
     if "confirmed" not in data:
         data["index"] = 0
     return client.post(LIST + query, data, follow=True)
 
 
-def press(client, verb, job, *, filters=""):
-    """Run a verb on the page of *job*: by its action on Django 6.1, and before that by its button."""
+def run_page_action(client, action, job, *, filters=""):
+    """Run an action on the page of *job*: through the action form on Django 6.1+, otherwise through its button."""
     if ACTIONS_ARE_ON_PAGES:
-        data = {"CHANGE_FORM-action": verb, "_selected_action": job.pk, "index": 0}
+        data = {"CHANGE_FORM-action": action, "_selected_action": job.pk, "index": 0}
         return client.post(page_of(job) + filters, data, follow=True)
-    return client.post(f"{LIST}{job.pk}/{verb}/{filters}", follow=True)
+    return client.post(f"{LIST}{job.pk}/{action}/{filters}", follow=True)
 
 
-def offered(client, job):
-    """The verbs that the page of *job* offers."""
+def page_actions(client, job):
+    """The names of the actions that the page of *job* offers."""
     response = client.get(page_of(job))
     if ACTIONS_ARE_ON_PAGES:
         form = response.context["action_form"]
@@ -109,7 +109,7 @@ def offered(client, job):
 
 
 def actions_of(client):
-    """The verbs that the list offers, with what it calls them."""
+    """The labels of the actions that the change list offers, by name."""
     form = client.get(LIST).context["action_form"]
     return {name: str(label) for name, label in form.fields["action"].choices if name} if form else {}
 
@@ -127,7 +127,7 @@ def sql_of(query):
     return query["sql"]
 
 
-def said(response):
+def messages_of(response):
     return [(message.level_tag, str(message)) for message in response.context["messages"]]
 
 
