@@ -284,7 +284,7 @@ def test_a_queue_that_has_been_removed_since_is_refused_at_enqueue(db, settings)
 def test_invalid_task_derived_from_a_valid_one_is_rejected(db):
     tasks.add.enqueue(1, 2)
 
-    with pytest.raises(InvalidTask, match="an integer"):
+    with pytest.raises(InvalidTask, match="whole number"):
         rerouted(tasks.add, priority=101).enqueue(1, 2)
 
 
