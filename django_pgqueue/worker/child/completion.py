@@ -191,7 +191,7 @@ class CompletionHandler:
     def _count(self, queue_name: str, task_path: str, kind: type[Outcome], attempts: list[FinishedAttempt]) -> None:
         if kind not in (Succeeded, Retried, Failed):  # snoozed and released attempts are not counted
             return
-        counts = self._stats_sender.figures.of(queue_name, task_path)
+        counts = self._stats_sender.stats.of(queue_name, task_path)
         if kind is Succeeded:
             counts.done += len(attempts)
         elif kind is Retried:

@@ -207,7 +207,7 @@ class ControlLoop:
         session_pool.close_unused()
         if self._session.is_waiting:
             self._claim_table.set_vitals(loop_alive_at=now)  # waiting for the database is not a hang; it has a timeout
-        if self._deadlock.look(self._jobs.unfinished()):
+        if self._deadlock.check(self._jobs.unfinished()):
             self._wakeup.wake()
 
     # ---- one iteration

@@ -73,8 +73,8 @@ def _serve(commands: TextIO) -> int:
     config = start.config
     _restore_python_path(start.python_path)
     pipes = [start.status_pipe, start.wake_pipe]
-    if start.figures is not None:
-        pipes.append(start.figures)
+    if start.stats is not None:
+        pipes.append(start.stats)
     for descriptor in pipes:
         os.set_blocking(descriptor, False)
     stack_file = None if start.stack_file is None else StackFile(start.stack_file)
@@ -108,7 +108,7 @@ def _serve(commands: TextIO) -> int:
         commands,
         start.status_pipe,
         start.wake_pipe,
-        start.figures,
+        start.stats,
         stack_file,
         on_connect=schedule_sync.repeat,
     )

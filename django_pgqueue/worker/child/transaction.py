@@ -59,11 +59,11 @@ class LoopTransaction:
         After a database error the caller must call `recover_from`. Nothing is then lost, whether or not the transaction
         committed.
         """
-        done = self._run(wanted, in_flight)
+        result = self._run(wanted, in_flight)
         self._outage.recovered()
         self._names.confirmed()
         self._claimer.refusals.report(self._session, self._names.worker)
-        return done
+        return result
 
     def _run(self, wanted: int, in_flight: Collection[Claim]) -> TransactionResult:
         outcome_buffer, claimer, names = self._outcome_buffer, self._claimer, self._names
