@@ -12,7 +12,7 @@ from django.urls import reverse
 
 from django_pgqueue import once
 from django_pgqueue.models import Job
-from tests.api.test_effects import again, attempt_to, recorded
+from tests.api.test_effects import effect_status, run_attempt, run_next_attempt
 from tests.support.app import effect_tasks
 from tests.support.app.effect_tasks import ask, pay
 from tests.support.helpers import PATIENCE_SECONDS, here, row, wait_until
@@ -140,9 +140,9 @@ def test_remote_service_times_out(server, monkeypatch):
     found = {}
     for unknown in POLICIES:
         key = f"pay:{unknown}"
-        job_id, _ = attempt_to(lambda: once(key, ask, server.url, "pay", key, unknown=unknown))  # noqa: B023
-        again(job_id)
-        found[unknown] = server.payments[key], *row(job_id, "status"), recorded(key)
+        job_id, _ = run_attempt(lambda: once(key, ask, server.url, "pay", key, unknown=unknown))  # noqa: B023
+        run_next_attempt(job_id)
+        found[unknown] = server.payments[key], *row(job_id, "status"), effect_status(key)
 
     assert found == {
         "repeat": (2, "done", "happened"),
@@ -163,8 +163,8 @@ def test_refused_connection_proves_that_nothing_happened(server):
             "charge", call, server.url, "pay", "charge", unknown="hold", nothing_happened=ConnectionRefusedError
         )
 
-    job_id, _ = attempt_to(charge)
-    again(job_id)
+    job_id, _ = run_attempt(charge)
+    run_next_attempt(job_id)
 
     assert (server.payments["charge"], *row(job_id, "status")) == (1, "done")
 
