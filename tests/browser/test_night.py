@@ -121,10 +121,10 @@ def test_overview_guides_operator_through_incident(visit, night, start_worker, s
 
 
 def take_screenshots(page, screenshot):
-    for name, width, height in (("overview", 1440, 1080), ("overview-phone", 390, 844)):
+    for name, width, height, color_scheme in (
+        ("overview-phone-dark", 390, 844, "dark"),
+        ("overview", 1440, 1100, "light"),
+    ):
         page.set_viewport_size({"width": width, "height": height})
-        for color_scheme, suffix in (("light", ""), ("dark", "-dark")):
-            page.emulate_media(color_scheme=color_scheme)
-            screenshot(page, f"{name}{suffix}", height)
-    page.emulate_media(color_scheme="light")
-    page.set_viewport_size({"width": 1440, "height": 900})
+        page.emulate_media(color_scheme=color_scheme)
+        screenshot(page, name, height)

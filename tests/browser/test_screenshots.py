@@ -7,6 +7,7 @@ from hashlib import blake2b
 import pytest
 from django.utils import timezone
 
+from django_pgqueue.admin import filters
 from django_pgqueue.models import Job
 from tests.support.admin_pages import LIST, make_attempt, new_job, page_of
 
@@ -27,11 +28,13 @@ def dead_letter():
     """Create a realistic mix of jobs, including a mail server outage, and return one failed job."""
     rng = random.Random(7)
     tasks = list(ERRORS)
-    statuses = ["done"] * 30 + ["pending"] * 6 + ["running"] * 2 + ["held"] + ["failed"] * 5 + ["cancelled"]
+    statuses = ["done"] * 30 + ["pending"] * 6 + ["held"] + ["failed"] * 5 + ["cancelled"]
     now = timezone.now().replace(hour=10, minute=30, second=0)
     jobs = []
     for number in range(240):
         status, task_path = rng.choice(statuses), rng.choice(tasks)
+        if number in (231, 236):
+            status = "running"
         began = now - timedelta(seconds=20 * (240 - number))
         error_class, message = ERRORS[task_path]
         jobs.append(
@@ -69,15 +72,14 @@ def dead_letter():
     return next(job for job in failed if job.task_path == "shop.tasks.send_receipt")
 
 
-def test_light_screenshots(visit, screenshot, dead_letter):
+def test_light_screenshots(visit, screenshot, dead_letter, monkeypatch):
+    monkeypatch.setattr(filters, "_imported_task_paths", list)  # hide the test suite's own tasks
     page = visit(viewport=SIZE)
 
     page.goto(LIST)
-    screenshot(page, "jobs", 620)
-    page.goto(page_of(dead_letter))
-    screenshot(page, "job", 900)
+    screenshot(page, "jobs", 720)
     page.goto(DEAD_LETTERS)
-    screenshot(page, "dead-letters", 410)
+    screenshot(page, "dead-letters", 470)
     page.get_by_role("button", name="Requeue").first.click()
     page.get_by_role("button", name="Yes, I\u2019m sure").wait_for()
     screenshot(page, "question", 490)
@@ -86,8 +88,6 @@ def test_light_screenshots(visit, screenshot, dead_letter):
 def test_dark_screenshots(visit, screenshot, dead_letter):
     page = visit(color_scheme="dark", viewport=SIZE)
 
-    page.goto(LIST)
-    screenshot(page, "jobs-dark", 620)
     page.goto(page_of(dead_letter))
     page.get_by_text("Attempts, newest first").evaluate("element => element.scrollIntoView()")
     screenshot(page, "attempts-dark", 620)
