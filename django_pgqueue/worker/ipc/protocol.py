@@ -64,10 +64,6 @@ class StartMessage(NamedTuple):
     stats: int | None = None
     stack_file: int | None = None
 
-    @property
-    def figures(self) -> int | None:
-        return self.stats
-
     def to_line(self) -> bytes:
         values = self._asdict()
         values["config"] = self.config.to_json()

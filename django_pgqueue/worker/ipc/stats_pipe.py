@@ -27,10 +27,6 @@ class StatsSender:
         self._unsent = b""  # The remainder of a partially written line.
         self._next_at = 0.0  # monotonic
 
-    @property
-    def figures(self) -> TaskCounters:
-        return self.stats
-
     def send_due(self) -> None:
         """Send the counters, at most once per SEND_SECONDS."""
         if (self.stats or self._unsent) and time.monotonic() >= self._next_at:

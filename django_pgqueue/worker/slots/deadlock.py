@@ -82,8 +82,6 @@ class DeadlockDetector:
             )
         return self.is_deadlocked
 
-    look = check
-
 
 def _lock_waits(*, with_event_loop: bool) -> dict[str, str] | None:
     """
