@@ -1,9 +1,11 @@
 """
-Settings of the example shop.
+Settings for the example shop.
 
-Everything has a default, so that it runs on a bare machine. From the environment come ``DATABASE_URL``
-(unset: a private PostgreSQL under ``.postgres``), ``EMAIL_HOST`` and ``EMAIL_PORT`` (unset: mails are
-written to files under ``.mail``), ``RECEIPT_RETRY_SECONDS``, ``SALES_REPORT_SECONDS`` and ``DEBUG``.
+Every setting has a default, so the project runs without any setup. These environment variables override them:
+
+- ``DATABASE_URL``: by default, a private PostgreSQL server under ``.postgres``.
+- ``EMAIL_HOST`` and ``EMAIL_PORT``: by default, emails are written to files under ``.mail``.
+- ``RECEIPT_RETRY_SECONDS``, ``SALES_REPORT_SECONDS`` and ``DEBUG``.
 """
 
 import os
@@ -16,7 +18,7 @@ BASE_DIR = Path(__file__).resolve().parent
 env = environ.Env()
 
 DEBUG = env.bool("DEBUG", True)
-SECRET_KEY = "an example has no secrets"
+SECRET_KEY = "insecure-example-key"
 ALLOWED_HOSTS = ["localhost", "127.0.0.1", "[::1]"]
 
 INSTALLED_APPS = [
@@ -44,7 +46,7 @@ if django.VERSION >= (6, 0):
     MIDDLEWARE.insert(1, "django.middleware.csp.ContentSecurityPolicyMiddleware")
     SECURE_CSP = {
         "default-src": ["'self'"],
-        "img-src": ["'self'", "data:"],  # the admin's icons
+        "img-src": ["'self'", "data:"],  # For the admin's icons.
         "object-src": ["'none'"],
         "base-uri": ["'none'"],
         "frame-ancestors": ["'none'"],
@@ -66,8 +68,8 @@ TEMPLATES = [
     },
 ]
 
-# Each process that uses the private server asks for it here, and the server stops after the last of
-# them. So its URL is not put into os.environ: a child process must ask too.
+# The private server stops when the last process that called shared_url() exits. Don't export its URL to os.environ:
+# child processes must call shared_url() too.
 database_url = os.environ.get("DATABASE_URL")
 if not database_url:
     import private_postgres
@@ -107,7 +109,7 @@ else:
     EMAIL_PORT = email_port
     EMAIL_TIMEOUT = 10
     EMAIL_FILE_PATH = mail_directory
-RECEIPTS_GO_TO = f"the mail server at {email_host}:{email_port}" if email_host else f"files in {mail_directory}"
+RECEIPT_DESTINATION = f"the mail server at {email_host}:{email_port}" if email_host else f"files in {mail_directory}"
 DEFAULT_FROM_EMAIL = "The Teapot Shop <shop@shop.example>"
 
 STATIC_URL = "static/"

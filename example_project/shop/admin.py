@@ -15,7 +15,7 @@ class OrderAdmin(admin.ModelAdmin):
     readonly_fields = ("receipt", "created_at")
 
     def has_add_permission(self, request: HttpRequest) -> bool:
-        return False  # only the shop's page enqueues the receipt too
+        return False  # Only the order form enqueues a receipt.
 
     @admin.display(description="receipt")
     def receipt(self, order: Order) -> SafeString | str:

@@ -1,8 +1,8 @@
 """
-A stand-in for a payment provider, with one card that pays and one that does not.
+A fake payment provider with two test cards: one is accepted, the other declined.
 
-The shop charges inside its transaction to show what a late refusal undoes. With a real provider, whose
-charge no rollback can undo, charge in a task of its own.
+The shop charges the card inside its transaction to demonstrate a rollback. A real charge can't be rolled back, so a
+real project should make it in a separate task.
 """
 
 from decimal import Decimal
@@ -10,13 +10,13 @@ from decimal import Decimal
 GOOD_CARD = "good"
 DECLINED_CARD = "declined"
 CARDS = [
-    (GOOD_CARD, "Test card that pays"),
+    (GOOD_CARD, "Test card that is accepted"),
     (DECLINED_CARD, "Test card that is declined"),
 ]
 
 
 class CardDeclined(Exception):
-    """The provider refused the charge."""
+    """The provider declined the charge."""
 
 
 def charge(card: str, total: Decimal) -> None:

@@ -1,4 +1,4 @@
-"""Start the shop's worker beside another process, and stop it with that process."""
+"""Run a worker as a subprocess of a management command."""
 
 import os
 import signal
@@ -16,13 +16,13 @@ GRACE_SECONDS = 25
 @contextmanager
 def running_worker(*flags: str, log: Path | None = None, **environment: str) -> Iterator[subprocess.Popen[bytes]]:
     """
-    Run ``manage.py runworker`` with *flags* for the time of the block; afterwards its ``returncode`` is set.
+    Run ``manage.py runworker`` with *flags* until the block exits. The process's ``returncode`` is set afterward.
 
-    It writes to *log*, or where this process writes. *environment* is added to its environment.
+    Output goes to *log*, or is inherited from this process. *environment* adds environment variables.
     """
     command = [sys.executable, str(settings.BASE_DIR / "manage.py"), "runworker", "--grace", str(GRACE_SECONDS), *flags]
     output = log.open("wb") if log else None
-    # A session of its own: Ctrl-C reaches this process alone, which then stops the worker, once.
+    # In a new session the worker doesn't receive Ctrl-C, so it gets exactly one stop signal, from this process.
     worker = subprocess.Popen(
         command,
         env=os.environ | environment,
@@ -40,7 +40,7 @@ def running_worker(*flags: str, log: Path | None = None, **environment: str) -> 
 
 
 def interrupt_on_termination() -> None:
-    """Make SIGTERM and SIGHUP raise ``KeyboardInterrupt`` like Ctrl-C, so that blocks are left in order."""
+    """Make SIGTERM and SIGHUP raise ``KeyboardInterrupt``, like Ctrl-C, so that cleanup code runs."""
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
 

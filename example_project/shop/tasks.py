@@ -14,11 +14,12 @@ from .models import Order
 @task(queue_name="email", max_attempts=3)
 def send_receipt(order_id: int) -> None:
     """
-    Mail the receipt of an order.
+    Email the receipt for an order.
 
-    The address is read now, not when the order was placed, so correcting it in the admin is enough to
-    make a failed receipt succeed when it is requeued. A job may run twice, and then two mails go out:
-    they carry the same Message-ID, by which many mail programs show only one.
+    The task takes the order's ID and reads the address when it runs. To fix a failed receipt, correct the address in
+    the admin and requeue the job.
+
+    A job can run more than once. The fixed Message-ID lets mail clients hide the duplicate.
     """
     order = Order.objects.get(pk=order_id)
     EmailMessage(
@@ -29,9 +30,9 @@ def send_receipt(order_id: int) -> None:
     ).send()
 
 
-@schedule(every=timedelta(seconds=settings.SALES_REPORT_SECONDS), tick_argument="moment")
+@schedule(every=timedelta(seconds=settings.SALES_REPORT_SECONDS), tick_argument="until")
 @task
-def sum_up_sales(*, moment: str) -> str:
-    """Say what was sold until *moment*. The admin shows the answer as the job's return value."""
-    orders = Order.objects.filter(created_at__lt=moment)
+def report_sales(*, until: str) -> str:
+    """Summarize the sales before *until*, the scheduled time. The admin shows the return value."""
+    orders = Order.objects.filter(created_at__lt=until)
     return f"{orders.count()} orders, {orders.aggregate(total=Sum('total', default=0))['total']} euros"

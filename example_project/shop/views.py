@@ -1,8 +1,8 @@
 """
-The shop's pages: place an order, and watch its receipt.
+Views for placing an order and checking the status of its receipt.
 
-`place_order` is what the example is about. The order and the job that mails its receipt are two rows
-written in one transaction: they commit together, or neither was ever there.
+Start with `place_order`. It saves the order and enqueues its receipt in one transaction, so both are committed or
+neither is.
 """
 
 from django.db import transaction
@@ -23,10 +23,9 @@ PAYMENT_REQUIRED = 402
 @require_http_methods(["GET", "HEAD", "POST"])
 def shop(request: HttpRequest) -> HttpResponse:
     """
-    Show the order form and the newest orders; a POST places an order.
+    Show the order form and the newest orders, and place an order on POST.
 
-    A placed order redirects to its page. A declined card is answered with status 402, a form with
-    errors with 200.
+    A successful order redirects to its detail page. A declined card returns status 402.
     """
     form = OrderForm(request.POST or None, initial={"item": "Teapot", "total": "24.90"})
     status = 200
@@ -34,7 +33,7 @@ def shop(request: HttpRequest) -> HttpResponse:
         try:
             order = place_order(form.save(commit=False), form.cleaned_data["card"])
         except CardDeclined:
-            form.add_error("card", "The card was declined. There is no order, and no job to mail its receipt.")
+            form.add_error("card", "The card was declined. The order and its receipt job were rolled back.")
             status = PAYMENT_REQUIRED
         else:
             return redirect("order", order.pk)
@@ -42,7 +41,7 @@ def shop(request: HttpRequest) -> HttpResponse:
 
 
 def place_order(order: Order, card: str) -> Order:
-    """Save *order*, enqueue its receipt and charge *card*. Raises ``CardDeclined``; then nothing is left of either."""
+    """Save *order*, enqueue its receipt and charge *card*. ``CardDeclined`` rolls back the order and the job."""
     with transaction.atomic():
         order.save()
         order.receipt_id = send_receipt.enqueue(order.pk).id
@@ -53,10 +52,10 @@ def place_order(order: Order, card: str) -> Order:
 
 @require_GET
 def order_detail(request: HttpRequest, order_id: int) -> HttpResponse:
-    """Show an order, and how far the job that mails its receipt has come."""
+    """Show an order and the status of its receipt job."""
     order = get_object_or_404(Order, pk=order_id)
     try:
         receipt = send_receipt.get_result(order.receipt_id)
-    except TaskResultDoesNotExist:  # done long ago, and deleted by a worker
+    except TaskResultDoesNotExist:  # A worker has pruned the finished job.
         receipt = None
     return render(request, "shop/order.html", {"order": order, "receipt": receipt})

@@ -1,4 +1,4 @@
-"""A mail server on a free local port that writes each mail to a file and knows only one domain."""
+"""A local SMTP server for the demo. It accepts a single domain and writes each email to a file."""
 
 import asyncio
 import socket
@@ -14,24 +14,23 @@ from aiosmtpd.smtp import SMTP, Envelope, Session
 
 class MailServer:
     """
-    Serve SMTP for the time of a ``with`` block, in a thread.
+    Context manager that serves SMTP on a free port, in a thread.
 
-    Mails go to *directory* as 0001.eml, 0002.eml, …, each complete before its sender is told so. An
-    address outside *domain* is refused with 550.
+    Each email is written to *directory* (0001.eml, 0002.eml, …) before it is acknowledged. Recipients outside *domain*
+    are rejected with code 550.
 
-    To the sender of the receipt for the order `slow_goodbye_to` the server does not say goodbye, once: the
-    mail is accepted, and the task that sent it waits in the last line of its conversation. Then
-    `is_waiting` is set.
+    To stall a task after its email was delivered, set `stall_order_id`. The server accepts that order's receipt, sets
+    `is_stalled` and never answers QUIT. This happens only once.
     """
 
     def __init__(self, directory: Path, domain: str) -> None:
         self.directory = directory
         self.domain = domain
-        self.slow_goodbye_to: int | None = None
-        self.is_waiting = threading.Event()
-        self._orders: WeakKeyDictionary[Session, int] = WeakKeyDictionary()  # whose receipt a session brought
+        self.stall_order_id: int | None = None
+        self.is_stalled = threading.Event()
+        self._orders: WeakKeyDictionary[Session, int] = WeakKeyDictionary()  # The order ID of each session.
         self._numbers = count(1)
-        # The protocol is named so that asyncio turns Nagle's algorithm off; else each mail waits 40 ms.
+        # asyncio disables Nagle's algorithm only if the protocol is explicit. With it, each email takes 40 ms longer.
         self._listener = socket.socket(socket.AF_INET, socket.SOCK_STREAM, socket.IPPROTO_TCP)
         self._listener.bind(("127.0.0.1", 0))
         self.host, self.port = self._listener.getsockname()
@@ -43,7 +42,7 @@ class MailServer:
         return self
 
     def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+        self, exc_type: type[BaseException] | None, exc_value: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._thread.join()
@@ -57,14 +56,14 @@ class MailServer:
             self._loop.close()
 
     def _protocol(self) -> SMTP:
-        return SMTP(self, hostname="localhost", loop=self._loop)  # a host name, lest it ask DNS for one
+        return SMTP(self, hostname="localhost", loop=self._loop)  # An explicit hostname avoids a DNS lookup.
 
     async def handle_RCPT(
         self, server: SMTP, session: Session, envelope: Envelope, address: str, options: list[str]
     ) -> str:
         domain = address.rpartition("@")[2]
         if domain.lower() != self.domain:
-            return f"550 5.1.2 There is no domain {domain}"
+            return f"550 5.1.2 Unknown domain {domain}"
         envelope.rcpt_tos.append(address)
         return "250 OK"
 
@@ -76,8 +75,8 @@ class MailServer:
 
     async def handle_QUIT(self, server: SMTP, session: Session, envelope: Envelope) -> str:
         order = self._orders.pop(session, None)
-        if order is not None and order == self.slow_goodbye_to:
-            self.slow_goodbye_to = None
-            self.is_waiting.set()
-            await asyncio.Event().wait()  # until the sender is gone
+        if order is not None and order == self.stall_order_id:
+            self.stall_order_id = None
+            self.is_stalled.set()
+            await asyncio.Event().wait()  # Block until the client disconnects.
         return "221 Bye"

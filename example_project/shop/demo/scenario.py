@@ -1,8 +1,8 @@
 """
-The demo, told from the first order to the last mail, with a SELECT for every number it claims.
+The scenario behind ``make demo``: place orders, send their receipts, and verify each result with a query.
 
-Two tables of its own, ``demo_line`` and ``demo_mail``, say what became of each line of the file and what
-was in each mail that arrived. They stay until the next run, so that its SELECTs can be repeated by hand.
+Two extra tables record what happened: ``demo_line`` has the outcome of each CSV line, and ``demo_mail`` has each email
+received. They are kept until the next run, so you can repeat the queries yourself.
 """
 
 import csv
@@ -31,16 +31,16 @@ from django.urls import resolve, reverse
 from django_pgqueue.models import Job
 from shop.models import Order
 from shop.processes import running_worker
-from shop.tasks import send_receipt, sum_up_sales
+from shop.tasks import report_sales, send_receipt
 
 from .mail_server import MailServer
 
 ORDERS_FILE = Path(__file__).with_name("orders.csv")
 FIELDS = ("name", "email", "item", "total", "card")
 DOMAIN = "customer.example"
-MISSPELT_DOMAIN = "custmer.example"
+MISSPELLED_DOMAIN = "custmer.example"
 RETRY_SECONDS = "0.5"
-PATIENCE_SECONDS = 120
+TIMEOUT_SECONDS = 120
 
 TABLES_SQL = """
 DROP TABLE IF EXISTS demo_line, demo_mail;
@@ -100,21 +100,21 @@ SELECT count(*)
   FROM (SELECT order_id FROM demo_mail GROUP BY order_id, message_id HAVING count(*) = 2) AS repeated
 """
 REPEATED_REPORTS_SQL = """
-SELECT count(*) - count(DISTINCT kwargs ->> 'moment')
+SELECT count(*) - count(DISTINCT kwargs ->> 'until')
   FROM django_pgqueue_job
- WHERE task_path = 'shop.tasks.sum_up_sales'
+ WHERE task_path = 'shop.tasks.report_sales'
 """
 LAST_REPORT_SQL = """
-SELECT kwargs ->> 'moment', return_value
+SELECT kwargs ->> 'until', return_value
   FROM django_pgqueue_job
- WHERE status = 'done' AND task_path = 'shop.tasks.sum_up_sales'
+ WHERE status = 'done' AND task_path = 'shop.tasks.report_sales'
  ORDER BY id DESC
  LIMIT 1
 """
 MAILS_SQL = "SELECT count(*) FROM demo_mail"
-# The file says what a mail must hold, but the order has the corrected address. Some Python versions lose
-# a space where they fold a long name in a header.
-RIGHT_MAILS_SQL = """
+# The expected content comes from the CSV file, but the address comes from the order, where it was corrected. Spaces in
+# names are ignored because some Python versions drop one when folding a long header.
+CORRECT_MAILS_SQL = """
 SELECT count(DISTINCT o.id)
   FROM shop_order AS o
   JOIN demo_line AS line ON line.order_id = o.id AND line.outcome = 'placed'
@@ -134,23 +134,23 @@ SELECT count(*)
 
 
 class DemoFailed(Exception):
-    """Something was not as the story says."""
+    """A step of the demo had an unexpected result."""
 
 
-class Story:
-    """The demo; its files go to *directory*, its words to *say*."""
+class Demo:
+    """Run the scenario, saving files in *directory* and passing each line of output to *write*."""
 
-    def __init__(self, directory: Path, say: Callable[[str], Any]) -> None:
+    def __init__(self, directory: Path, write: Callable[[str], Any]) -> None:
         self.directory = directory
         self.mail_directory = directory / "mail"
         self.log = directory / "worker.log"
-        self.say = say
+        self.write = write
         self.counts: dict[str, int | float] = {}
 
-    def tell(self) -> None:
-        """Run the demo. Raises `DemoFailed` where it does not go as told."""
-        began = time.monotonic()
-        self._start_afresh()
+    def run(self) -> None:
+        """Run the demo. Raise `DemoFailed` if a result is unexpected."""
+        started = time.monotonic()
+        self._reset()
         self._place_orders()
         with MailServer(self.mail_directory, DOMAIN) as mail_server:
             environment = {
@@ -161,19 +161,19 @@ class Story:
             }
             last = Order.objects.order_by("pk").last()
             assert last is not None
-            mail_server.slow_goodbye_to = last.pk
+            mail_server.stall_order_id = last.pk
             with running_worker("--processes", "2", log=self.log, **environment) as worker:
                 self._send_receipts(worker, last)
-                self._kill_a_process(worker, last, mail_server)
-                self._requeue_the_dead_letter(worker)
-                self._look_at_the_schedule(worker)
-        self._expect(worker.returncode, 0, "exit code of the worker")
+                self._kill_process(worker, last, mail_server)
+                self._requeue_dead_letter(worker)
+                self._check_schedule(worker)
+        self._expect(worker.returncode, 0, "worker exit code")
         self._check_mails()
-        self.counts["seconds"] = round(time.monotonic() - began, 1)
+        self.counts["seconds"] = round(time.monotonic() - started, 1)
         self._write_counts()
 
-    def _start_afresh(self) -> None:
-        logging.getLogger("django.request").setLevel(logging.ERROR)  # a declined card is no news here
+    def _reset(self) -> None:
+        logging.getLogger("django.request").setLevel(logging.ERROR)  # Declined cards are expected.
         call_command("migrate", verbosity=0)
         shutil.rmtree(self.directory, ignore_errors=True)
         self.mail_directory.mkdir(parents=True)
@@ -182,21 +182,21 @@ class Story:
             cursor.execute("SHOW server_version")
             server_version = cursor.fetchone()[0]
         orders, _ = Order.objects.all().delete()
-        Job.objects.filter(task_path__in=[send_receipt.module_path, sum_up_sales.module_path]).delete()
-        self.say(f"PostgreSQL {server_version}. The shop is empty: {orders} orders of earlier runs were deleted.")
+        Job.objects.filter(task_path__in=[send_receipt.module_path, report_sales.module_path]).delete()
+        self.write(f"Using PostgreSQL {server_version}. Deleted {orders} orders from earlier runs.")
 
     def _place_orders(self) -> None:
-        self._headline("Orders and their jobs commit together, or not at all")
+        self._heading("An order and its job commit or roll back together")
         client = Client(SERVER_NAME="localhost")
         for line in _read_orders():
             if line.problem:
-                self.say(f"{ORDERS_FILE.name}, line {line.number}, is skipped: {line.problem}.")
+                self.write(f"Skipped line {line.number} of {ORDERS_FILE.name}: {line.problem}.")
                 _record(line, "malformed")
             else:
                 outcome, order_id = _place_order(client, line)
                 _record(line, outcome, order_id)
-        self.say("Every other line was sent to the shop's order page. Some cards were declined after the order")
-        self.say("and its job had been written; the rollback took both.")
+        self.write("All other lines were posted to the order form. Some cards were declined after the order and")
+        self.write("its job had been inserted, which rolled back both.")
         in_file = self._count("orders_in_file", ORDERS_IN_FILE_SQL)
         malformed = self._count("malformed", MALFORMED_SQL, 1)
         rolled_back = self._count("rolled_back", ROLLED_BACK_SQL)
@@ -204,131 +204,129 @@ class Story:
         pending = self._select(PENDING_SQL)
         if pending < placed:
             raise DemoFailed(
-                "Another worker takes the jobs of this database. Stop it (make run?), then run the demo again."
+                "Another worker is running jobs from this database. Stop it (is make run active?) and try again."
             )
         self._expect(pending, placed, "pending jobs")
         self._expect(self._select(ORDER_WITH_JOB_SQL), placed, "orders with their own job")
 
     def _send_receipts(self, worker: subprocess.Popen[bytes], last: Order) -> None:
-        self._headline("A worker of two processes runs the jobs; an SMTP server on this machine takes the mails")
-        self._wait_for(worker, but_for=last)
+        self._heading("A worker with two processes sends the receipts to a local SMTP server")
+        self._wait_for_receipts(worker, excluding=last)
         self._expect(self._select(DONE_SQL), self.counts["placed"] - 2, "done jobs")
-        self.say(f"One address is misspelt ({MISSPELT_DOMAIN}), and the mail server refuses it every time. When its")
-        self.say("attempts were used up, the job became a dead letter:")
+        self.write(f"One address is misspelled ({MISSPELLED_DOMAIN}), so the mail server always rejects it. After its")
+        self.write("last attempt, the job failed permanently and was kept as a dead letter:")
         self._count("dead_letters_before", DEAD_LETTERS_SQL, 1)
         self._show(DEAD_LETTER_SQL)
 
-    def _kill_a_process(self, worker: subprocess.Popen[bytes], last: Order, mail_server: MailServer) -> None:
-        self._headline("A process dies at the worst moment, and a mail goes out twice")
-        if not mail_server.is_waiting.wait(PATIENCE_SECONDS):
-            raise DemoFailed(f"The receipt for {last} did not arrive.\n{self._end_of_log()}")
-        self.say(f"The server has accepted the receipt for {last} and does not say goodbye. The mail is out;")
-        self.say("that its job is done is not written yet:")
+    def _kill_process(self, worker: subprocess.Popen[bytes], last: Order, mail_server: MailServer) -> None:
+        self._heading("A process is killed after sending an email, so the email is sent twice")
+        if not mail_server.is_stalled.wait(TIMEOUT_SECONDS):
+            raise DemoFailed(f"The receipt for {last} did not arrive.\n{self._log_tail()}")
+        self.write(f"The mail server accepted the receipt for {last}, then stopped responding. The email has been")
+        self.write("delivered, but its job is still running:")
         self._show(LAST_JOB_SQL)
         job = Job.objects.get(pk=last.receipt_id)
         process_id = int(str(job.claimed_by).split(":")[-2])
         os.kill(process_id, signal.SIGKILL)
-        self.say(f"Process {process_id} is killed. Its worker notices, starts another, and lets the job run again,")
-        self.say("because nobody can know whether it had done its work:")
-        self._wait_for(worker)
+        self.write(f"Killed process {process_id}. The worker starts a replacement and retries the job, because it")
+        self.write("can't know whether the task finished its work:")
+        self._wait_for_receipts(worker)
         self._show(LAST_JOB_SQL)
         self._show(CRASHED_SQL)
-        self.say("That is what 'at least once' means. The two mails carry the same Message-ID, by which many mail")
-        self.say("programs show only one.")
+        self.write("This is at-least-once execution. Both emails have the same Message-ID, which many mail clients")
+        self.write("use to hide duplicates.")
 
-    def _requeue_the_dead_letter(self, worker: subprocess.Popen[bytes]) -> None:
-        self._headline("The cause is fixed, and the dead letter requeued")
-        for order in Order.objects.filter(email__endswith=f"@{MISSPELT_DOMAIN}"):
-            order.email = order.email.replace(MISSPELT_DOMAIN, DOMAIN)
+    def _requeue_dead_letter(self, worker: subprocess.Popen[bytes]) -> None:
+        self._heading("The address is corrected and the dead letter is requeued")
+        for order in Order.objects.filter(email__endswith=f"@{MISSPELLED_DOMAIN}"):
+            order.email = order.email.replace(MISSPELLED_DOMAIN, DOMAIN)
             order.save()
-            self.say(f"The address of {order} is now {order.email}.")
+            self.write(f"The address of {order} is now {order.email}.")
         report = Job.objects.filter(task_path=send_receipt.module_path, status="failed").requeue()
         self._expect(report.changed, 1, "requeued jobs")
-        self._wait_for(worker)
+        self._wait_for_receipts(worker)
         self._count("dead_letters_after", DEAD_LETTERS_SQL, 0)
         self._count("jobs_done", DONE_SQL, self.counts["placed"])
 
-    def _look_at_the_schedule(self, worker: subprocess.Popen[bytes]) -> None:
-        self._headline("A schedule has run meanwhile, every second")
-        self.say(
-            "@schedule stands above the task sum_up_sales. The worker enqueues it; nothing else was started for that."
-        )
-        reports = Job.objects.filter(task_path=sum_up_sales.module_path, status="done")
+    def _check_schedule(self, worker: subprocess.Popen[bytes]) -> None:
+        self._heading("Meanwhile, a periodic task has run every second")
+        self.write("report_sales is decorated with @schedule. The worker enqueues it; there is no scheduler process.")
+        reports = Job.objects.filter(task_path=report_sales.module_path, status="done")
         self._wait_until(lambda: reports.count() >= 2, worker)
         self._show(LAST_REPORT_SQL)
         self._count("repeated_reports", REPEATED_REPORTS_SQL, 0)
 
     def _check_mails(self) -> None:
-        self._headline("Every committed order has its mail, and no other has one")
+        self._heading("Every committed order got a receipt, and no rolled-back order did")
         for path in sorted(self.mail_directory.glob("*.eml")):
             _record_mail(path)
         placed = self.counts["placed"]
         self._count("repeated", REPEATED_SQL, 1)
         self._count("mails", MAILS_SQL, placed + 1)
-        self._expect(self._select(RIGHT_MAILS_SQL), placed, "orders with the right mail")
-        self._expect(self._select(ROLLED_BACK_MAILS_SQL), 0, "mails of orders that were rolled back")
+        self._expect(self._select(CORRECT_MAILS_SQL), placed, "orders with a correct receipt")
+        self._expect(self._select(ROLLED_BACK_MAILS_SQL), 0, "receipts for rolled-back orders")
 
     def _write_counts(self) -> None:
         text = json.dumps(self.counts, indent=2)
         (self.directory / "demo.json").write_text(text + "\n")
-        self.say("")
-        self.say(f"All as it should be, in {self.counts['seconds']} s. .demo holds demo.json, mail/ and worker.log.")
+        self.write("")
+        self.write(f"All checks passed in {self.counts['seconds']} s. See demo.json, mail/ and worker.log in .demo/.")
 
-    def _wait_for(self, worker: subprocess.Popen[bytes], but_for: Order | None = None) -> None:
-        """Wait until every job has ended, but for the receipt of the order *but_for*."""
+    def _wait_for_receipts(self, worker: subprocess.Popen[bytes], excluding: Order | None = None) -> None:
+        """Wait for all receipt jobs to finish, except the one for the order *excluding*."""
         unfinished = Job.objects.filter(task_path=send_receipt.module_path, finished_at=None)
-        if but_for is not None:
-            unfinished = unfinished.exclude(pk=but_for.receipt_id)
+        if excluding is not None:
+            unfinished = unfinished.exclude(pk=excluding.receipt_id)
         self._wait_until(lambda: not unfinished.exists(), worker)
 
     def _wait_until(self, is_done: Callable[[], bool], worker: subprocess.Popen[bytes]) -> None:
-        deadline = time.monotonic() + PATIENCE_SECONDS
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         while not is_done():
             if worker.poll() is not None:
-                raise DemoFailed(f"The worker ended with exit code {worker.returncode}.\n{self._end_of_log()}")
+                raise DemoFailed(f"The worker exited with code {worker.returncode}.\n{self._log_tail()}")
             if time.monotonic() > deadline:
-                raise DemoFailed(f"Jobs are unfinished after {PATIENCE_SECONDS} s.\n{self._end_of_log()}")
+                raise DemoFailed(f"Jobs are still unfinished after {TIMEOUT_SECONDS} s.\n{self._log_tail()}")
             time.sleep(0.05)
 
-    def _end_of_log(self) -> str:
-        if not self.log.exists():  # the worker has not been started yet
+    def _log_tail(self) -> str:
+        if not self.log.exists():  # The worker hasn't started yet.
             return ""
         lines = self.log.read_text(errors="replace").splitlines()
-        return "\n".join([f"The end of {self.log}:", *lines[-20:]])
+        return "\n".join([f"Last lines of {self.log}:", *lines[-20:]])
 
-    def _headline(self, text: str) -> None:
-        self.say("")
-        self.say(f"== {text}")
+    def _heading(self, text: str) -> None:
+        self.write("")
+        self.write(f"== {text}")
 
     def _count(self, name: str, sql: str, expected: float | None = None) -> int:
-        """Show what *sql* counts and keep it for demo.json under *name*."""
-        answer = self._select(sql)
-        self.counts[name] = answer
+        """Print the count that *sql* returns and record it as *name* in demo.json."""
+        value = self._select(sql)
+        self.counts[name] = value
         if expected is not None:
-            self._expect(answer, expected, name)
-        return answer
+            self._expect(value, expected, name)
+        return value
 
     def _select(self, sql: str) -> int:
-        (answer,) = self._show(sql)[0]
-        return int(answer)
+        (value,) = self._show(sql)[0]
+        return int(value)
 
     def _show(self, sql: str) -> list[tuple[Any, ...]]:
         with connection.cursor() as cursor:
             cursor.execute(sql)
             rows = cursor.fetchall()
-        self.say(indent(f"{sql.strip()};", "  "))
+        self.write(indent(f"{sql.strip()};", "  "))
         for row in rows:
-            self.say("  -> " + " | ".join(str(value) for value in row))
+            self.write("  -> " + " | ".join(str(value) for value in row))
         return rows
 
-    def _expect(self, actual: float, expected: float, what: str) -> None:
+    def _expect(self, actual: float, expected: float, label: str) -> None:
         if actual != expected:
-            raise DemoFailed(f"{what}: {actual}, but there should be {expected}.\n{self._end_of_log()}")
+            raise DemoFailed(f"{label}: expected {expected}, got {actual}.\n{self._log_tail()}")
 
 
 @dataclass
 class Line:
-    """One line of the file: an order, or the problem with it."""
+    """A line of the CSV file. `problem` is set if it is malformed."""
 
     number: int
     order: dict[str, str]
@@ -338,7 +336,7 @@ class Line:
 def _read_orders() -> Iterator[Line]:
     with ORDERS_FILE.open(encoding="utf-8", newline="") as file:
         reader = csv.reader(file)
-        next(reader)  # the header
+        next(reader)  # Skip the header.
         for values in reader:
             order = dict(zip(FIELDS, values, strict=False))
             yield Line(reader.line_num, order, _problem(values))
@@ -356,13 +354,13 @@ def _problem(values: list[str]) -> str:
 
 
 def _place_order(client: Client, line: Line) -> tuple[str, int | None]:
-    """Send the order to the shop's page; return what became of it, and the order's id if there is one."""
+    """Post the order form. Return the outcome and, if the order was placed, its ID."""
     response = client.post(reverse("shop"), line.order)
     if response.status_code == 302:
         return "placed", resolve(response.headers["Location"]).kwargs["order_id"]
     if response.status_code == 402:
         return "declined", None
-    raise DemoFailed(f"{ORDERS_FILE.name}, line {line.number}: the shop answered {response.status_code}.")
+    raise DemoFailed(f"{ORDERS_FILE.name}, line {line.number}: the shop returned status {response.status_code}.")
 
 
 def _record(line: Line, outcome: str, order_id: int | None = None) -> None:
