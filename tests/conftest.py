@@ -16,7 +16,7 @@ def pytest_addoption(parser) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items) -> None:
-    # Modules that start workers come first, because they wait a lot. At the end they would leave the cores idle.
+    # Run modules that start workers first. They spend much time waiting and would leave cores idle at the end.
     workers = Counter(item.path for item in items if "start_worker" in item.fixturenames)
     items.sort(key=lambda item: (-workers[item.path], item.path))
     if config.getoption("--through-pgbouncer"):
@@ -26,13 +26,13 @@ def pytest_collection_modifyitems(config, items) -> None:
 
 
 def pytest_collection_finish() -> None:
-    """Modules and tests stay until the end, so the garbage collector need not look through them again and again."""
+    """Exclude modules and collected tests from garbage collection; they live until the end of the run."""
     gc.freeze()
 
 
 @pytest.fixture(scope="session")
 def django_db_setup(django_db_setup):
-    """Before it drops a database, Django closes the wrapper that created it. A test may have replaced that one."""
+    """Close all connections at the end. Django closes only the original wrapper, which a test may have replaced."""
     from django.db import connections
 
     yield
@@ -41,7 +41,7 @@ def django_db_setup(django_db_setup):
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_makereport():
-    """What a test has printed goes to another process, if there are several, as UTF-8; some print lone surrogates."""
+    """Replace lone surrogates in captured output, which pytest-xdist can't send between processes."""
     report = yield
     report.sections = [(title, text.encode("utf-8", "replace").decode()) for title, text in report.sections]
     return report
@@ -54,7 +54,7 @@ def _pooler(request):
         return
     from .support.pooler import pgbouncer
 
-    request.getfixturevalue("django_db_setup")  # the sessions that it keeps must end before the database does
+    request.getfixturevalue("django_db_setup")  # PgBouncer must disconnect before the database is dropped.
     with pgbouncer("transaction") as url:
         os.environ["WORKER_DATABASE_URL"] = url
         yield
@@ -63,12 +63,12 @@ def _pooler(request):
 
 @pytest.fixture(autouse=True)
 def _no_thread_is_left():
-    """Every thread has an owner that joins it."""
+    """Fail a test that leaves a thread running."""
     import threading
 
     before = set(threading.enumerate())
     yield
-    # asgiref's executors, which have no name of ours, end when they are collected.
+    # asgiref's executor threads exit when they are garbage collected.
     left = [
         thread.name
         for thread in threading.enumerate()
@@ -78,7 +78,7 @@ def _no_thread_is_left():
 
 
 @pytest.fixture(autouse=True)
-def _no_day_of_another_test():
+def _clear_period_cache():
     from django_pgqueue.admin.periods import quarters_before
 
     quarters_before.cache_clear()
@@ -88,12 +88,12 @@ def pytest_report_header() -> str:
     import django
 
     named = next((name for name in ("DATABASE_URL", "POSTGRES_PROGRAMS") if os.environ.get(name)), "a wheel")
-    return f"django {django.__version__}, PostgreSQL of {named}"
+    return f"django {django.__version__}, PostgreSQL from {named}"
 
 
 @pytest.fixture
 def make_driver():
-    """Make control loops that a test turns by hand; see `LoopDriver`."""
+    """Return a factory for control loops that the test steps manually; see `LoopDriver`."""
     from .support.drivers import LoopDriver
 
     made = []
@@ -109,7 +109,7 @@ def make_driver():
 
 @pytest.fixture
 def start_worker(tmp_path):
-    """Start real workers with flags and environment; whatever still runs at the end of the test is killed."""
+    """Return a function that starts a real worker. Workers still running at the end of the test are killed."""
     from .support.workers import worker_class_for
 
     started = []
@@ -126,7 +126,7 @@ def start_worker(tmp_path):
 
 @pytest.fixture
 def in_english(settings):
-    """Whatever language the suite runs in: the test states what pages say."""
+    """Force English, for tests that assert on page text."""
     settings.LANGUAGE_CODE = "en-us"
 
 
@@ -163,7 +163,7 @@ def operator(make_staff):
 
 @pytest.fixture
 def switching_often():
-    """Threads give way to each other at almost every step."""
+    """Make the interpreter switch threads as often as possible."""
     interval = sys.getswitchinterval()
     sys.setswitchinterval(0.00001)
     yield
@@ -172,11 +172,11 @@ def switching_often():
 
 @pytest.fixture
 def make_slots(caplog):
-    """Start so many slots in this process; every job that they were given must have ended with the test."""
+    """Return a function that starts *count* slots in this process. Their jobs must finish before the test ends."""
     from django_pgqueue.worker.ipc.claim_table import ClaimTable
     from django_pgqueue.worker.slots.slots import Slots
 
-    # As with Django's default LOGGING, nobody hears that a task starts. Otherwise pytest's own handler would.
+    # Match Django's default LOGGING, where no handler receives task_started records. Otherwise pytest's handler would.
     for name in ("django.tasks", "django_tasks"):
         caplog.set_level("WARNING", logger=name)
     caplog.handler.setLevel(0)
@@ -197,7 +197,7 @@ def make_slots(caplog):
 
 @pytest.fixture(scope="module")
 def rabbit():
-    """A RabbitMQ for the tests of a module."""
+    """Start a RabbitMQ server for the module's tests."""
     from .support.rabbit import private_rabbit
 
     with private_rabbit() as server:
@@ -206,7 +206,7 @@ def rabbit():
 
 @pytest.fixture
 def use_broker(settings):
-    """Let the default backend have the broker at a URL, and other options."""
+    """Return a function that sets BROKER_URL and other options on the default backend."""
     from django_pgqueue.messaging import broker
 
     from .support.helpers import backend

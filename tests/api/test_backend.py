@@ -1,4 +1,4 @@
-"""Django's contract of a backend, and what a TaskResult tells."""
+"""Django's task backend contract, and the contents of a TaskResult."""
 
 import subprocess
 import sys
@@ -50,7 +50,7 @@ SUCCESSFUL, FAILED, READY, RUNNING = (
 
 
 def retry(job, error=None):
-    """End a claim with an error, due again at once."""
+    """Finalize a claim with an error and make the job due immediately."""
     Job.objects.settle([Retried(claim_of(job), 0, ErrorRecord.of(error or ValueError("again")))])
 
 
@@ -58,10 +58,10 @@ def result_of(job):
     return tasks.add.get_result(str(job.id))
 
 
-# ---- what the backend says it can
+# ---- Backend features
 
 
-def test_a_backend_knows_the_others_on_its_database(settings):
+def test_sibling_backends_share_a_database(settings):
     settings.TASKS = {
         "default": backend("default"),
         "reports": backend("reports"),
@@ -73,7 +73,7 @@ def test_a_backend_knows_the_others_on_its_database(settings):
     assert task_backends["elsewhere"].sibling_backends() == []
 
 
-def test_the_backend_supports_everything_that_django_asks_for():
+def test_backend_supports_all_features():
     ours = task_backends["default"]
 
     assert isinstance(ours, BaseTaskBackend)
@@ -84,7 +84,7 @@ def test_the_backend_supports_everything_that_django_asks_for():
 
 
 def test_async_tasks_run(db):
-    """supports_async_task is honoured; the other three are by the tests of delays, results and priorities."""
+    """Covers supports_async_task. The tests of delays, results and priorities cover the other three flags."""
     tasks.add_async.enqueue(1, 2)
     tasks.confirm_order_async.enqueue(7)
 
@@ -92,7 +92,7 @@ def test_async_tasks_run(db):
     assert here("SELECT note FROM app_mark") == [("order 7 confirmed",)]
 
 
-def test_a_backend_with_wrong_options_can_be_made_but_not_used(db, settings):
+def test_invalid_options_raise_on_first_use(db, settings):
     settings.TASKS = {"default": backend(MAX_ATTEMPT=3)}
 
     assert task_backends["default"].alias == "default"
@@ -100,10 +100,10 @@ def test_a_backend_with_wrong_options_can_be_made_but_not_used(db, settings):
         tasks.add.enqueue(1, 2)
 
 
-# ---- a result, from its beginning to its end
+# ---- Result lifecycle
 
 
-def test_a_waiting_job_is_ready(db):
+def test_pending_job_is_ready(db):
     result = tasks.add.enqueue(1, 2)
 
     found = tasks.add.get_result(result.id)
@@ -111,7 +111,7 @@ def test_a_waiting_job_is_ready(db):
     assert found == result
 
 
-def test_a_claimed_job_is_running(db):
+def test_claimed_job_is_running(db):
     tasks.add.enqueue(1, b=2)
     job = claim_one("a worker")
 
@@ -126,7 +126,7 @@ def test_a_claimed_job_is_running(db):
 
 
 @pytest.mark.parametrize("value", [None, 0, "", [], {}, False, {"a": [1, None]}])
-def test_a_successful_job_has_its_return_value(db, value):
+def test_successful_job_has_return_value(db, value):
     result = tasks.echo.enqueue(value)
 
     run_jobs()
@@ -137,7 +137,7 @@ def test_a_successful_job_has_its_return_value(db, value):
     assert result.enqueued_at <= result.started_at == result.last_attempted_at <= result.finished_at
 
 
-def test_a_failed_job_has_no_return_value(db):
+def test_failed_job_has_no_return_value(db):
     result = tasks.send_receipt.enqueue(1)
     job = claim_one()
     Job.objects.settle([Failed(claim_of(job), ErrorRecord.of(ValueError("no")))])
@@ -150,7 +150,7 @@ def test_a_failed_job_has_no_return_value(db):
         result.return_value  # noqa: B018
 
 
-def test_a_result_tells_each_counted_attempt_oldest_first(db):
+def test_result_lists_counted_attempts_oldest_first(db):
     result = tasks.add.enqueue(1, 2)
     for number, error in enumerate([KeyError("first"), Retry(1, "second")], start=1):
         retry(claim_one(f"worker {number}"), error)
@@ -175,7 +175,7 @@ def test_a_result_tells_each_counted_attempt_oldest_first(db):
     ],
     ids=["succeeds", "fails", "retries"],
 )
-def test_however_the_last_attempt_ends_there_is_one_worker_for_each(db, end, status, errors):
+def test_result_has_one_worker_id_per_attempt(db, end, status, errors):
     result = tasks.add.enqueue(1, 2)
     retry(claim_one("worker 1"))
     Job.objects.settle([end(claim_of(claim_one("worker 2")))])
@@ -186,7 +186,7 @@ def test_however_the_last_attempt_ends_there_is_one_worker_for_each(db, end, sta
     assert [error.exception_class for error in result.errors] == errors
 
 
-def test_a_refunded_attempt_is_not_told(db):
+def test_result_omits_refunded_attempts(db):
     result = tasks.add.enqueue(1, 2)
     retry(claim_one("worker 1"))
     for number, started in enumerate([False, True, False, True]):
@@ -201,7 +201,7 @@ def test_a_refunded_attempt_is_not_told(db):
     assert (result.status, result.worker_ids, len(result.errors)) == (RUNNING, ["worker 1", "worker 2"], 1)
 
 
-def test_a_job_released_before_it_started_has_never_started(db):
+def test_job_released_before_start_has_no_start_time(db):
     result = tasks.add.enqueue(1, 2)
     Job.objects.release([claim_of(claim_one())])
 
@@ -210,7 +210,7 @@ def test_a_job_released_before_it_started_has_never_started(db):
     assert (result.started_at, result.last_attempted_at, result.attempts) == (None, None, 0)
 
 
-def test_a_lost_attempt_has_an_importable_error(db):
+def test_lost_attempt_has_importable_error(db):
     result = tasks.add.enqueue(1, 2)
     expire_lease(claim_one("dead").id)
     Job.objects.recover()
@@ -221,7 +221,7 @@ def test_a_lost_attempt_has_an_importable_error(db):
     assert [error.exception_class for error in result.errors] == [ClaimExpired]
 
 
-def test_an_interruption_that_counts_has_an_importable_error(db, monkeypatch):
+def test_counted_interruption_has_importable_error(db, monkeypatch):
     monkeypatch.setattr("django_pgqueue.db.finalize.MAX_REFUNDS", 1)
     result = tasks.add.enqueue(1, 2)
     for owner in ("refunded", "counted"):
@@ -233,7 +233,7 @@ def test_an_interruption_that_counts_has_an_importable_error(db, monkeypatch):
     assert [error.exception_class for error in result.errors] == [Interrupted]
 
 
-def test_a_requeued_job_starts_afresh(db):
+def test_requeue_resets_result(db):
     result = tasks.add.enqueue(1, 2)
     retry(claim_one("before"))
     Job.objects.settle([Failed(claim_of(claim_one("before")), ErrorRecord.of(OSError("no")))])
@@ -250,10 +250,10 @@ def test_a_requeued_job_starts_afresh(db):
 
 
 @pytest.mark.parametrize(
-    ("status", "told"),
+    ("status", "expected"),
     [("pending", READY), ("blocked", READY), ("held", READY), ("cancelled", FAILED)],
 )
-def test_every_status_has_its_name_in_django(db, status, told):
+def test_job_status_maps_to_result_status(db, status, expected):
     result = tasks.add.enqueue(1, 2)
     here(
         "UPDATE django_pgqueue_job SET status = %s, finished_at = CASE %s WHEN 'cancelled' THEN now() END",
@@ -262,21 +262,21 @@ def test_every_status_has_its_name_in_django(db, status, told):
 
     result.refresh()
 
-    assert result.status == told
+    assert result.status == expected
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_result_is_of_one_moment_even_when_the_job_goes_on_meanwhile():
+def test_result_is_consistent_while_job_changes():
     result = tasks.add.enqueue(1, 2)
     retry(claim_one("worker 1"), KeyError("first"))
     running = Retried(claim_of(claim_one("worker 2")), 0, ErrorRecord.of(OSError("second")))
 
-    def settle_before_attempts_are_read(execute, statement, *rest):
+    def finalize_before_attempts_are_read(execute, statement, *rest):
         if JobAttempt._meta.db_table in statement:
             Job.objects.db_manager("worker").settle([running])
         return execute(statement, *rest)
 
-    with database_alias("worker"), connection.execute_wrapper(settle_before_attempts_are_read):
+    with database_alias("worker"), connection.execute_wrapper(finalize_before_attempts_are_read):
         result.refresh()
 
     assert (result.status, result.worker_ids) == (RUNNING, ["worker 1", "worker 2"])
@@ -284,10 +284,10 @@ def test_a_result_is_of_one_moment_even_when_the_job_goes_on_meanwhile():
     assert JobAttempt.objects.count() == 2
 
 
-# ---- ways to ask
+# ---- Fetching results
 
 
-def test_a_result_can_be_awaited(db):
+def test_async_result_methods(db):
     result = async_to_sync(tasks.add.aenqueue)(1, 2)
     run_jobs()
 
@@ -298,25 +298,25 @@ def test_a_result_can_be_awaited(db):
     assert found == result
 
 
-UNKNOWN_TEXTS = ["x", "", " ", "1 ", "٣", "²", "-1", "+1", "1.0", "1e3", "0x1", "1_0", "1\x00", "\ud800", "9" * 5_000]
+UNKNOWN_STRINGS = ["x", "", " ", "1 ", "٣", "²", "-1", "+1", "1.0", "1e3", "0x1", "1_0", "1\x00", "\ud800", "9" * 5_000]
 UNKNOWN_IDS = [None, True, 1.0, -1, 0, MAX_ID, MAX_ID + 1, 2**70, b"1", [], {}, object()]
 
 
-@pytest.mark.parametrize("unknown", [*UNKNOWN_TEXTS, *UNKNOWN_IDS], ids=name_of)
-def test_an_id_that_no_job_has_does_not_exist(db, unknown):
+@pytest.mark.parametrize("unknown", [*UNKNOWN_STRINGS, *UNKNOWN_IDS], ids=name_of)
+def test_unknown_id_raises_does_not_exist(db, unknown):
     tasks.add.enqueue(1, 2)
 
-    for ask in (tasks.add.get_result, task_backends["default"].get_result):
+    for get_result in (tasks.add.get_result, task_backends["default"].get_result):
         with pytest.raises(TaskResultDoesNotExist):
-            ask(unknown)
+            get_result(unknown)
 
 
-def test_it_does_not_exist_when_awaited_either(db):
+def test_unknown_id_raises_does_not_exist_async(db):
     with pytest.raises(TaskResultDoesNotExist):
         async_to_sync(tasks.add.aget_result)("x")
 
 
-def test_a_question_about_an_unknown_id_leaves_the_transaction_intact(db):
+def test_unknown_id_does_not_break_transaction(db):
     for unknown in (2**70, "\x00", MAX_ID):
         with pytest.raises(TaskResultDoesNotExist):
             tasks.add.get_result(unknown)
@@ -324,7 +324,7 @@ def test_a_question_about_an_unknown_id_leaves_the_transaction_intact(db):
     assert here("SELECT 1") == [(1,)]
 
 
-def test_the_result_of_another_task_is_a_mismatch(db):
+def test_result_of_another_task_raises_mismatch(db):
     result = tasks.add.enqueue(1, 2)
 
     with pytest.raises(TaskResultMismatch, match=r"tests\.support\.app\.tasks\.add"):
@@ -333,7 +333,7 @@ def test_the_result_of_another_task_is_a_mismatch(db):
         async_to_sync(tasks.echo.aget_result)(result.id)
 
 
-def test_a_backend_knows_its_own_jobs_only(db, settings):
+def test_backend_finds_only_its_own_jobs(db, settings):
     result = tasks.add.enqueue(1, 2)
     settings.TASKS = {"default": backend("default"), "second": backend("second")}
 
@@ -341,20 +341,20 @@ def test_a_backend_knows_its_own_jobs_only(db, settings):
         task_backends["second"].get_result(result.id)
 
 
-# ---- reading checks no routing again
+# ---- Reading a result doesn't validate the task again
 
 
-def test_the_result_of_a_job_tells_the_routing_it_was_enqueued_with(db):
-    moment = timezone.now() + timedelta(hours=1)
-    result = tasks.add.using(priority=7, queue_name="slow", run_after=moment).enqueue(1, 2)
+def test_result_task_has_options_used_at_enqueue(db):
+    run_at = timezone.now() + timedelta(hours=1)
+    result = tasks.add.using(priority=7, queue_name="slow", run_after=run_at).enqueue(1, 2)
 
     task = tasks.add.get_result(result.id).task
 
-    assert (task.priority, task.queue_name, task.run_after) == (7, "slow", moment)
+    assert (task.priority, task.queue_name, task.run_after) == (7, "slow", run_at)
     assert type(task) is type(tasks.add)
 
 
-def test_a_result_can_be_read_after_its_queue_was_removed(db, settings):
+def test_result_is_readable_after_queue_is_removed(db, settings):
     result = tasks.send_receipt.enqueue(1)
     settings.TASKS = {"default": backend("default")}
 
@@ -375,7 +375,7 @@ def test_a_result_can_be_read_after_its_queue_was_removed(db, settings):
         "a.b.<locals>.c",
     ],
 )
-def test_a_result_can_be_read_after_its_task_was_deleted(db, path):
+def test_result_is_readable_after_task_is_deleted(db, path):
     result = tasks.add.enqueue(1, 2)
     run_jobs()
     here("UPDATE django_pgqueue_job SET task_path = %s", [path])
@@ -386,14 +386,14 @@ def test_a_result_can_be_read_after_its_task_was_deleted(db, path):
     assert (found.status, found.return_value, found.args) == (SUCCESSFUL, 3, [1, 2])
     assert isinstance(found.task, Task)
     assert path.endswith(found.task.name)
-    with pytest.raises(Exception, match="no task"):
+    with pytest.raises(Exception, match="no longer exists"):
         found.task.call()
     with pytest.raises(TaskResultMismatch):
         tasks.add.get_result(result.id)
 
 
 @pytest.mark.parametrize("args", ["null", '"x"', '{"a": 1}', "7", "[" * 500 + "]" * 500], ids=lambda text: text[:9])
-def test_a_result_can_be_read_though_its_arguments_were_spoilt(db, args):
+def test_result_is_readable_with_corrupt_arguments(db, args):
     result = tasks.add.enqueue(1, 2)
     here("UPDATE django_pgqueue_job SET args = %s::jsonb, kwargs = '[]'", [args])
 
@@ -402,45 +402,45 @@ def test_a_result_can_be_read_though_its_arguments_were_spoilt(db, args):
     assert (found.args, found.kwargs) == ([], {})
 
 
-def test_a_result_with_a_priority_of_old_can_be_read(db, settings):
+def test_result_is_readable_after_use_tz_changes(db, settings):
     result = tasks.add.enqueue(1, 2)
-    settings.USE_TZ = False  # so that checking its moment again would fail, too
+    settings.USE_TZ = False  # Validating run_after again would fail.
 
     assert tasks.add.get_result(result.id).task.priority == 0
 
 
-# ---- signals
+# ---- Signals
 
 
 @pytest.fixture
-def signalled():
-    """What task_started and task_finished have told, in order, as it was then."""
-    told = []
+def signals():
+    """Record each task_started and task_finished signal, with the result's state at that time."""
+    received = []
 
     def started(sender, task_result, **kwargs):
-        told.append(("started", sender, task_result, task_result.status, task_result.attempts))
+        received.append(("started", sender, task_result, task_result.status, task_result.attempts))
 
     def finished(sender, task_result, **kwargs):
-        told.append(("finished", sender, task_result, task_result.status, task_result.attempts))
+        received.append(("finished", sender, task_result, task_result.status, task_result.attempts))
 
     task_started.connect(started)
     task_finished.connect(finished)
-    yield told
+    yield received
     task_started.disconnect(started)
     task_finished.disconnect(finished)
 
 
-def names(signalled):
-    return [name for name, *_ in signalled]
+def names(signals):
+    return [name for name, *_ in signals]
 
 
-def test_a_success_is_signalled_with_one_result_for_the_attempt(db, signalled):
+def test_success_signals_share_one_result(db, signals):
     result = tasks.add.enqueue(1, 2)
 
     run_jobs()
 
-    [(_, sender, before, status_before, attempts), (_, _, after, status_after, _)] = signalled
-    assert names(signalled) == ["started", "finished"]
+    [(_, sender, before, status_before, attempts), (_, _, after, status_after, _)] = signals
+    assert names(signals) == ["started", "finished"]
     assert sender is PgQueueBackend
     assert before is after
     assert (status_before, attempts, status_after) == (RUNNING, 1, SUCCESSFUL)
@@ -448,34 +448,34 @@ def test_a_success_is_signalled_with_one_result_for_the_attempt(db, signalled):
     assert after.finished_at is not None
 
 
-def test_only_a_final_failure_is_signalled_as_finished(db, signalled):
+def test_task_finished_is_not_sent_for_retries(db, signals):
     result = tasks.send_receipt.using(queue_name="default").enqueue(1)
     here("UPDATE django_pgqueue_job SET task_path = 'tests.support.app.tasks.refuse_order'")
 
     run_jobs()
     make_due(int(result.id))
-    after_one = names(signalled)
+    after_one = names(signals)
     run_jobs()
 
-    told = signalled[-1][2]
+    received = signals[-1][2]
     assert after_one == ["started"]
-    assert names(signalled) == ["started", "started", "finished"]
-    assert (told.status, told.worker_ids) == (FAILED, [OWNER, OWNER])
-    assert [error.exception_class for error in told.errors] == [ValueError, ValueError]
+    assert names(signals) == ["started", "started", "finished"]
+    assert (received.status, received.worker_ids) == (FAILED, [OWNER, OWNER])
+    assert [error.exception_class for error in received.errors] == [ValueError, ValueError]
 
 
-def test_what_was_signalled_is_what_can_be_read(db, signalled):
+def test_signaled_result_matches_stored_result(db, signals):
     tasks.add.enqueue(1, 2)
 
     [ran] = run_jobs()
 
-    told = signalled[-1][2]
+    received = signals[-1][2]
     for field in ("id", "status", "started_at", "worker_ids", "args"):
-        assert getattr(told, field) == getattr(ran, field)
+        assert getattr(received, field) == getattr(ran, field)
 
 
 @pytest.mark.parametrize("error", [ValueError("no"), SystemExit(1), StopIteration(), GeneratorExit()], ids=repr)
-def test_receivers_of_a_failure_find_the_exception_as_if_in_its_handler(db, error):
+def test_failure_receivers_see_exception_in_exc_info(db, error):
     def action():
         raise error
 
@@ -500,7 +500,7 @@ def test_receivers_of_a_failure_find_the_exception_as_if_in_its_handler(db, erro
     assert sys.exc_info() == (None, None, None)
 
 
-def test_receivers_of_a_success_find_no_exception(db):
+def test_success_receivers_see_no_exception(db):
     seen = []
 
     def receiver(sender, task_result, **kwargs):
@@ -516,9 +516,9 @@ def test_receivers_of_a_success_find_no_exception(db):
     assert seen == [None]
 
 
-def test_a_receiver_that_raises_stops_nothing(db, caplog):
+def test_receiver_error_does_not_affect_job(db, caplog):
     def broken(sender, task_result, **kwargs):
-        raise LookupError("a receiver's own")
+        raise LookupError("receiver failed")
 
     tasks.add.enqueue(1, 2)
     task_started.connect(broken)
@@ -530,31 +530,31 @@ def test_a_receiver_that_raises_stops_nothing(db, caplog):
         task_finished.disconnect(broken)
 
     assert ran.status == SUCCESSFUL
-    assert "a receiver's own" in caplog.text
+    assert "receiver failed" in caplog.text
 
 
 class Derived(PgQueueBackend):
-    """A project's own backend."""
+    """A project's subclass of the backend."""
 
 
-def test_the_sender_of_every_signal_is_the_class_of_the_backend(db, settings, signalled):
+def test_signal_sender_is_backend_class(db, settings, signals):
     settings.TASKS = {"default": {"BACKEND": f"{__name__}.Derived"}}
     tasks.add.enqueue(1, 2)
 
     run_jobs()
 
-    assert [sender for _, sender, *_ in signalled] == [Derived, Derived]
+    assert [sender for _, sender, *_ in signals] == [Derived, Derived]
 
 
-# ---- while apps are loading
+# ---- Imports and app loading
 
 
 def run_python(code):
     return subprocess.run([sys.executable, "-W", "error", "-c", code], capture_output=True, text=True, timeout=60)
 
 
-def test_the_package_can_be_imported_without_settings_and_before_apps_are_ready():
-    done = run_python(
+def test_package_imports_without_settings_or_apps():
+    process = run_python(
         "import os; os.environ.pop('DJANGO_SETTINGS_MODULE', None)\n"
         "import django_pgqueue, sys\n"
         "assert 'django_pgqueue.models' not in sys.modules\n"
@@ -562,26 +562,26 @@ def test_the_package_can_be_imported_without_settings_and_before_apps_are_ready(
         "assert not settings.configured\n"
     )
 
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (process.returncode, process.stderr) == (0, "")
 
 
-def test_a_django_without_the_framework_is_told_what_to_install():
-    done = run_python(
+def test_missing_tasks_framework_suggests_backport():
+    process = run_python(
         "import sys; sys.modules['django.tasks'] = sys.modules['django_tasks'] = None\nimport django_pgqueue\n"
     )
 
-    assert done.returncode == 1
-    assert "Install its backport: pip install 'django-tasks>=0.12'" in done.stderr
+    assert process.returncode == 1
+    assert "Install its backport: pip install 'django-tasks>=0.12'" in process.stderr
 
 
 @pytest.mark.parametrize("name", ["InvalidTaskError", "InvalidTask"])
-def test_the_backports_error_is_found_by_its_old_name_and_its_new_one(name):
+def test_backport_exception_is_found_under_both_names(name):
     parts = ("", ".base", ".exceptions", ".signals", ".backends", ".backends.base")
-    done = run_python(f"""
+    process = run_python(f"""
 import sys
 from importlib import import_module
 
-for part in {parts}:  # Django's own framework stands for the backport where there is one
+for part in {parts}:  # Use django.tasks in place of the backport, if available.
     sys.modules[f"django_tasks{{part}}"] = import_module(f"{compat._FRAMEWORK}{{part}}")
 sys.modules["django.tasks"] = None
 from django_tasks import exceptions
@@ -594,7 +594,7 @@ assert compat.InvalidTask is error
 print(compat._FRAMEWORK)
 """)
 
-    assert (done.stdout, done.stderr) == ("django_tasks\n", "")
+    assert (process.stdout, process.stderr) == ("django_tasks\n", "")
 
 
 def test_tasks_can_be_defined_while_apps_are_loading(tmp_path):
@@ -604,7 +604,7 @@ def test_tasks_can_be_defined_while_apps_are_loading(tmp_path):
     )
     (tmp_path / "early" / "models.py").write_text("from early import send\nsend.using(priority=5)\n")
 
-    done = run_python(
+    process = run_python(
         f"import sys; sys.path.insert(0, {str(tmp_path)!r})\n"
         "from django.conf import settings\n"
         "settings.configure(\n"
@@ -616,11 +616,11 @@ def test_tasks_can_be_defined_while_apps_are_loading(tmp_path):
         "import early; assert registry.find('early.send') is early.send\n"
     )
 
-    assert (done.returncode, done.stderr) == (0, "")
+    assert (process.returncode, process.stderr) == (0, "")
 
 
-def test_the_frameworks_own_checks_and_signals_are_there_once_apps_are_ready():
-    done = run_python(
+def test_framework_checks_are_registered_after_setup():
+    process = run_python(
         "from django.conf import settings\n"
         "settings.configure(\n"
         "    INSTALLED_APPS=['django_pgqueue'],\n"
@@ -632,11 +632,11 @@ def test_the_frameworks_own_checks_and_signals_are_there_once_apps_are_ready():
         "print([message.id for message in run_checks()])\n"
     )
 
-    assert (done.returncode, done.stderr) == (0, "")
-    assert done.stdout.strip() == "['django_pgqueue.E001']"
+    assert (process.returncode, process.stderr) == (0, "")
+    assert process.stdout.strip() == "['django_pgqueue.E001']"
 
 
-def test_one_queue_may_be_named_without_a_list():
+def test_queues_setting_accepts_single_string():
     backend = PgQueueBackend("single", {"QUEUES": "email"})
 
     assert backend.queues == {"email"}

@@ -1,4 +1,4 @@
-"""One test at least for each id; what a check finds is read through Django's own ``run_checks``."""
+"""System checks. Each check ID has at least one test, which goes through Django's ``run_checks``."""
 
 import types
 
@@ -13,25 +13,25 @@ from django.db.backends.dummy.base import DatabaseWrapper as NoDatabase
 from tests.support.helpers import backend, database_alias
 
 
-def found():
-    """What our checks find, by id."""
+def check_messages():
+    """Return this package's check messages by ID."""
     return {message.id.removeprefix("django_pgqueue."): message for message in run_checks() if "pgqueue" in message.id}
 
 
-def test_a_project_that_is_right_has_nothing_found():
-    assert found() == {}
+def test_valid_project_passes():
+    assert check_messages() == {}
 
 
-def test_a_project_of_other_backends_has_nothing_found(settings):
+def test_project_with_other_backends_passes(settings):
     settings.TASKS = {"default": settings.TASKS["dummy"]}
 
-    assert found() == {}
+    assert check_messages() == {}
 
 
-# ---- E001, E002: the backend's settings
+# ---- E001, E002: backend settings
 
 
-def test_a_wrong_option_is_found(settings):
+def test_invalid_options(settings):
     settings.TASKS = {"default": backend(), "second": backend("second", LEASE_SECOND=5, MAX_ATTEMPTS=0)}
 
     messages = [message.msg for message in run_checks() if message.id == "django_pgqueue.E001"]
@@ -42,13 +42,13 @@ def test_a_wrong_option_is_found(settings):
     ]
 
 
-def test_options_that_are_no_dictionary_are_found(settings):
+def test_options_must_be_a_dict(settings):
     settings.TASKS = {"default": {**backend(), "OPTIONS": None}}
 
-    assert set(found()) == {"E001"}
+    assert set(check_messages()) == {"E001"}
 
 
-def test_a_wrong_option_stops_a_command(settings):
+def test_invalid_option_fails_check_command(settings):
     settings.TASKS = {"default": backend(MAX_ATTEMPT=3)}
 
     with pytest.raises(SystemCheckError, match=r"Did you mean 'MAX_ATTEMPTS'\?"):
@@ -56,46 +56,46 @@ def test_a_wrong_option_stops_a_command(settings):
 
 
 @pytest.mark.parametrize("name", ["", "q" * 129, "a\x00b", "\ud800", 5, None, b"bytes", ("tuple",)], ids=ascii)
-def test_a_queue_name_that_cannot_be_stored_is_found(settings, name):
+def test_invalid_queue_name(settings, name):
     settings.TASKS = {"default": backend("right", name)}
 
-    messages = found()
+    messages = check_messages()
 
     assert set(messages) == {"E002"}
     assert messages["E002"].msg == f"TASKS['default']['QUEUES']: {name!r:.80} is not a valid queue name."
     assert "1 to 128 characters" in messages["E002"].hint
 
 
-# ---- E003, E004, E005: where the jobs are
+# ---- E003, E004, E005: database
 
 
-def test_a_database_that_does_not_exist_is_found(settings):
+def test_unknown_database_alias(settings):
     settings.TASKS = {"default": backend(DATABASE="othr")}
 
-    messages = found()
+    messages = check_messages()
 
     assert set(messages) == {"E003"}
     assert messages["E003"].msg == "TASKS['default']: the database 'othr' is not in DATABASES."
 
 
-def test_a_database_that_is_not_postgresql_is_found(settings, monkeypatch):
+def test_database_is_not_postgresql(settings, monkeypatch):
     settings.TASKS = {"default": backend(DATABASE="elsewhere")}
     monkeypatch.setitem(connections.settings, "elsewhere", {"ENGINE": "django.db.backends.dummy"})
     connections["elsewhere"] = NoDatabase(connections["default"].settings_dict, "elsewhere")
 
-    messages = found()
+    messages = check_messages()
 
     del connections["elsewhere"]
     assert set(messages) == {"E003"}
     assert "jobs need PostgreSQL" in messages["E003"].msg
 
 
-def test_psycopg2_is_found(settings):
+def test_psycopg2_is_rejected(settings):
     settings.TASKS = {"default": backend(DATABASE="old_driver")}
     with database_alias("old_driver") as connection:
-        connection.Database = types.ModuleType("psycopg2")  # as the driver's name would be
+        connection.Database = types.ModuleType("psycopg2")  # The check reads the driver's name.
 
-        messages = found()
+        messages = check_messages()
 
     assert set(messages) == {"E004"}
     assert messages["E004"].msg == "TASKS['default']: Django uses psycopg2 for the database 'old_driver'."
@@ -103,7 +103,7 @@ def test_psycopg2_is_found(settings):
 
 
 class NoJobsHere:
-    """A router that keeps the tables away."""
+    """A router that disallows this app's migrations on the default database."""
 
     def allow_migrate(self, db, app_label, **hints):
         return False if app_label == "django_pgqueue" and db == "default" else None
@@ -112,10 +112,10 @@ class NoJobsHere:
         return "<NoJobsHere>"
 
 
-def test_a_router_that_keeps_the_tables_away_is_found(settings):
+def test_router_disallows_migrations(settings):
     settings.DATABASE_ROUTERS = [NoJobsHere()]
 
-    messages = found()
+    messages = check_messages()
 
     assert set(messages) == {"E005"}
     assert messages["E005"].msg == "TASKS['default']: the jobs' tables would not be created on the database 'default'."
@@ -132,20 +132,20 @@ class JobsOnOther:
         return (db == "other") if app_label == "django_pgqueue" else None
 
 
-def test_a_router_that_sends_all_of_it_elsewhere_is_right(settings):
+def test_router_for_second_database_passes(settings):
     settings.DATABASE_ROUTERS = [JobsOnOther()]
 
-    assert found() == {}
+    assert check_messages() == {}
 
 
-def test_an_option_that_contradicts_the_router_is_found(settings):
+def test_database_option_contradicts_router(settings):
     settings.DATABASE_ROUTERS = [JobsOnOther()]
     settings.TASKS = {"default": backend(DATABASE="default")}
 
-    assert set(found()) == {"E005"}
+    assert set(check_messages()) == {"E005"}
 
 
-# ---- E006: backends side by side
+# ---- E006: multiple backends
 
 
 @pytest.mark.parametrize(
@@ -157,16 +157,16 @@ def test_an_option_that_contradicts_the_router_is_found(settings):
         ([], [], "any queue"),
     ],
 )
-def test_backends_that_share_queues_on_one_database_are_found(settings, one, other, names):
+def test_backends_share_queues_on_one_database(settings, one, other, names):
     settings.TASKS = {"default": backend(*one), "second": backend(*other)}
 
-    messages = found()
+    messages = check_messages()
 
     assert set(messages) == {"E006"}
     assert messages["E006"].msg == f"TASKS['default'] and TASKS['second'] share queues on one database: {names}."
 
 
-def test_every_pair_that_shares_is_found(settings):
+def test_each_pair_sharing_queues_is_reported(settings):
     settings.TASKS = {"default": backend("a"), "second": backend("a"), "third": backend("b", "a")}
 
     pairs = [message.msg for message in run_checks() if message.id == "django_pgqueue.E006"]
@@ -174,17 +174,17 @@ def test_every_pair_that_shares_is_found(settings):
     assert len(pairs) == 3
 
 
-@pytest.mark.parametrize("settled", [backend("b"), backend("a", DATABASE="other")], ids=["queues", "database"])
-def test_backends_apart_are_right(settings, settled):
-    settings.TASKS = {"default": backend("a"), "second": settled}
+@pytest.mark.parametrize("second", [backend("b"), backend("a", DATABASE="other")], ids=["queues", "database"])
+def test_separate_backends_pass(settings, second):
+    settings.TASKS = {"default": backend("a"), "second": second}
 
-    assert found() == {}
+    assert check_messages() == {}
 
 
-def test_backends_that_cannot_be_compared_do_not_stop_the_checks(settings):
+def test_invalid_backends_do_not_stop_other_checks(settings):
     settings.TASKS = {"default": backend("a", 5), "second": backend("a", 5), "third": backend("a", WRONG=1)}
 
-    assert set(found()) == {"E001", "E002", "E006"}
+    assert set(check_messages()) == {"E001", "E002", "E006"}
 
 
 # ---- W001: isolation
@@ -203,10 +203,10 @@ def test_backends_that_cannot_be_compared_do_not_stop_the_checks(settings):
     ],
     ids=repr,
 )
-def test_an_isolation_level_above_read_committed_is_warned_of(settings, options):
+def test_isolation_above_read_committed_warns(settings, options):
     settings.TASKS = {"default": backend(DATABASE="strict")}
     with database_alias("strict", **options):
-        messages = found()
+        messages = check_messages()
 
     assert set(messages) == {"W001"}
     assert "40001" in messages["W001"].hint
@@ -219,23 +219,23 @@ def test_an_isolation_level_above_read_committed_is_warned_of(settings, options)
         {"isolation_level": psycopg.IsolationLevel.READ_COMMITTED},
         {"isolation_level": psycopg.IsolationLevel.READ_UNCOMMITTED},
         {"isolation_level": None},
-        {"isolation_level": "serializable"},  # Django refuses it when it connects
+        {"isolation_level": "serializable"},  # Django rejects this when it connects.
         {"options": "-c default_transaction_isolation=read\\ committed -c application_name=serializable"},
     ],
     ids=repr,
 )
-def test_read_committed_is_right(settings, options):
+def test_read_committed_passes(settings, options):
     settings.TASKS = {"default": backend(DATABASE="relaxed")}
     with database_alias("relaxed", **options):
-        assert found() == {}
+        assert check_messages() == {}
 
 
-# ---- W002: the command
+# ---- W002: runworker command
 
 
 @pytest.fixture
 def other_app_with_runworker(tmp_path, monkeypatch, settings):
-    """An app with a command of the same name, listed first."""
+    """Create an app that has its own runworker command."""
     commands = tmp_path / "impostor" / "management" / "commands"
     commands.mkdir(parents=True)
     for folder in (commands, commands.parent, commands.parent.parent):
@@ -246,34 +246,34 @@ def other_app_with_runworker(tmp_path, monkeypatch, settings):
     get_commands.cache_clear()
 
 
-def test_another_apps_runworker_is_warned_of(other_app_with_runworker, settings):
+def test_overridden_runworker_warns(other_app_with_runworker, settings):
     settings.INSTALLED_APPS = ["impostor", *settings.INSTALLED_APPS]
     get_commands.cache_clear()
 
-    messages = found()
+    messages = check_messages()
 
     assert set(messages) == {"W002"}
     assert messages["W002"].msg == "The 'runworker' command is overridden by 'impostor'."
     assert "pgqueue_worker" in messages["W002"].hint
 
 
-def test_another_apps_runworker_behind_ours_is_right(other_app_with_runworker, settings):
+def test_runworker_of_later_app_passes(other_app_with_runworker, settings):
     settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "impostor"]
     get_commands.cache_clear()
 
-    assert found() == {}
+    assert check_messages() == {}
 
 
-# ---- E007, E008: where the app is listed
+# ---- E007, E008: INSTALLED_APPS
 
 
-def test_an_app_that_is_not_installed_is_found(settings):
+def test_app_not_installed(settings):
     settings.TASKS = {"default": backend(), "second": backend("second")}
     settings.INSTALLED_APPS = [name for name in settings.INSTALLED_APPS if "pgqueue" not in name]
 
-    message = found()["E007"]
+    message = check_messages()["E007"]
 
-    assert set(found()) == {"E007"}
+    assert set(check_messages()) == {"E007"}
     assert message.hint.startswith("Add 'django_pgqueue' to INSTALLED_APPS")
 
 
@@ -285,13 +285,13 @@ def test_an_app_that_is_not_installed_is_found(settings):
         ("TENANT_TYPES", lambda names: {"public": {"APPS": ["django_pgqueue"]}, "shop": {"APPS": names}}),
     ],
 )
-def test_an_app_of_tenants_is_found(settings, name, setting, apps_of):
+def test_app_listed_as_tenant_app(settings, name, setting, apps_of):
     setattr(settings, setting, apps_of(["tests.support.app"]))
-    assert found() == {}
+    assert check_messages() == {}
 
     setattr(settings, setting, apps_of(["tests.support.app", name]))
 
-    assert found()["E008"].hint == "List it in SHARED_APPS only."
+    assert check_messages()["E008"].hint == "List it in SHARED_APPS only."
 
 
 @pytest.mark.parametrize(
@@ -308,7 +308,7 @@ def test_several_hosts_need_target_session_attrs(monkeypatch, host, options, war
     monkeypatch.setitem(connections["default"].settings_dict, "HOST", host)
     monkeypatch.setitem(connections["default"].settings_dict, "OPTIONS", options)
 
-    assert list(found()) == ["W004"] * warns
+    assert list(check_messages()) == ["W004"] * warns
 
 
 @pytest.mark.parametrize(
@@ -325,8 +325,8 @@ def test_several_hosts_need_target_session_attrs(monkeypatch, host, options, war
         ("login_method=EXTERNAL&ssl_certfile=/me.pem&ssl_cert_reqs=required", False),
     ],
 )
-def test_a_broker_url_with_which_kombu_cannot_connect_is_refused(settings, query, is_refused):
+def test_broker_url_with_invalid_kombu_options(settings, query, is_refused):
     settings.TASKS = {"default": backend(BROKER_URL=f"amqp://me:secret@one/;amqp://me:secret@two/?{query}")}
 
-    assert list(found()) == ["E001"] * is_refused
-    assert "secret" not in str(found())
+    assert list(check_messages()) == ["E001"] * is_refused
+    assert "secret" not in str(check_messages())

@@ -1,4 +1,4 @@
-"""Cron expressions across the clock changes of every time zone, compared with reading the clock every 15 minutes."""
+"""Cron expressions across every time zone's offset changes, compared with sampling the clock every 15 minutes."""
 
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo, available_timezones
@@ -26,21 +26,21 @@ def clock_changes():
     return list(changes.values())
 
 
-def offset(moment, zone):
-    return moment.astimezone(zone).utcoffset()
+def offset(timestamp, zone):
+    return timestamp.astimezone(zone).utcoffset()
 
 
-def test_every_zone_ticks_as_its_clocks_say():
+def test_ticks_follow_local_time_in_every_zone():
     changes = clock_changes()
     assert len(changes) > 20
 
     for zone, times in changes:
-        walls = {at: at.astimezone(zone).replace(tzinfo=None) for at in times}
-        expected = {"*/15 * * * *": times, "30 * * * *": [at for at in times if walls[at].minute == 30]}
-        for hour in {wall.hour for wall in walls.values()}:
-            expected[f"*/15 {hour} * * *"] = [at for at in times if walls[at].hour == hour]
-        for fixed in (walls[times[12]] + number * STEP for number in range(12)):
-            expected[f"{fixed.minute} {fixed.hour} * * *"] = [next(at for at in times if walls[at] >= fixed)]
+        local_times = {at: at.astimezone(zone).replace(tzinfo=None) for at in times}
+        expected = {"*/15 * * * *": times, "30 * * * *": [at for at in times if local_times[at].minute == 30]}
+        for hour in {local_time.hour for local_time in local_times.values()}:
+            expected[f"*/15 {hour} * * *"] = [at for at in times if local_times[at].hour == hour]
+        for fixed in (local_times[times[12]] + number * STEP for number in range(12)):
+            expected[f"{fixed.minute} {fixed.hour} * * *"] = [next(at for at in times if local_times[at] >= fixed)]
 
         for expression, ticks in expected.items():
             for at in times:
@@ -49,6 +49,6 @@ def test_every_zone_ticks_as_its_clocks_say():
                 assert (found if found <= times[-1] else None) == wanted, (zone, expression, at)
 
 
-def test_an_expression_whose_every_match_is_skipped_is_refused():
+def test_expression_matching_only_skipped_times_is_rejected():
     with pytest.raises(ValueError, match="does not happen in the next 50 years"):
         Timing("*/15 2 * 3 0L", None, "Europe/Berlin").check()

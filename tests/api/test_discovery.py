@@ -1,4 +1,4 @@
-"""The search for tasks in the installed apps."""
+"""Task discovery in installed apps."""
 
 import logging
 import sys
@@ -14,7 +14,7 @@ from tests.support.helpers import wait_until
 
 @pytest.fixture
 def install(tmp_path, monkeypatch):
-    """Returns a function that installs an app whose module ``tasks`` has the given text."""
+    """Return a function that installs an app whose ``tasks`` module has the given source."""
     monkeypatch.syspath_prepend(tmp_path)
 
     def install(name, text):
@@ -26,21 +26,21 @@ def install(tmp_path, monkeypatch):
     return install
 
 
-def test_tasks_of_another_queue_that_is_not_installed_are_no_problem(install, caplog):
+def test_tasks_module_for_missing_queue_library_is_ignored(install, caplog):
     with install("parcels_for_huey", "from huey import crontab"):
         assert import_task_modules()
 
     assert [record for record in caplog.records if record.levelno > logging.DEBUG] == []
 
 
-def test_tasks_that_cannot_be_imported_are_said_and_leave_the_search_incomplete(install, caplog):
+def test_import_error_is_logged_and_discovery_is_incomplete(install, caplog):
     with install("parcels_without_a_package", "import a_package_that_is_missing"):
         assert not import_task_modules()
 
     assert "The tasks of parcels_without_a_package cannot be imported" in caplog.text
 
 
-def test_so_are_those_whose_import_raises_what_is_no_exception(install, caplog):
+def test_base_exception_on_import_is_logged(install, caplog):
     with install("parcels_in_rust", "class Panic(BaseException): pass\nraise Panic('no GPU')"):
         assert not import_task_modules()
 
@@ -71,7 +71,7 @@ def write_app(folder, name, files):
         ({"tasks/nightly.py": "from django_pgqueue import ("}, []),
     ],
 )
-def test_a_check_names_the_import_that_a_schedule_lacks(tmp_path, monkeypatch, files, dormant):
+def test_check_suggests_missing_schedule_import(tmp_path, monkeypatch, files, dormant):
     write_app(tmp_path, "reports", files)
     monkeypatch.syspath_prepend(tmp_path)
 
@@ -83,7 +83,7 @@ def test_a_check_names_the_import_that_a_schedule_lacks(tmp_path, monkeypatch, f
     assert "reports.tasks" not in sys.modules
 
 
-def test_the_neighbours_of_an_app_that_is_one_module_are_not_its_schedules(tmp_path, monkeypatch):
+def test_check_ignores_siblings_of_single_module_app(tmp_path, monkeypatch):
     (tmp_path / "single.py").write_text("")
     (tmp_path / "cron.py").write_text(NIGHTLY)
     monkeypatch.syspath_prepend(tmp_path)
@@ -93,7 +93,7 @@ def test_the_neighbours_of_an_app_that_is_one_module_are_not_its_schedules(tmp_p
     del sys.modules["single"]
 
 
-def test_a_worker_warns_of_a_dormant_schedule_and_does_not_start_it(tmp_path, transactional_db, start_worker):
+def test_worker_warns_about_unimported_schedule(tmp_path, transactional_db, start_worker):
     write_app(tmp_path, "reports", {})
 
     worker = start_worker("--skip-checks", MORE_APPS="reports", PYTHONPATH=str(tmp_path))

@@ -1,4 +1,4 @@
-"""An effect outside of the database happens once, and where nobody knows whether it has, that is said and decided."""
+"""once() and aonce(): running an external effect once, and handling an unknown outcome."""
 
 import asyncio
 import json
@@ -35,14 +35,14 @@ from tests.support.helpers import (
     sql,
     wait_until,
 )
-from tests.worker.slots.test_event_loop import submit as give_async
+from tests.worker.slots.test_event_loop import submit as submit_async
 from tests.worker.slots.test_slots import ended, submit
 
 committing = pytest.mark.django_db(transaction=True)
 
 
 class Gateway:
-    """The other side: it counts what it is asked, and answers as it is told."""
+    """A fake payment gateway that counts calls and returns or raises the given answers."""
 
     def __init__(self, *answers):
         self.calls = 0
@@ -56,12 +56,12 @@ class Gateway:
         return answer
 
 
-def recorded(key="charge"):
+def effect_status(key="charge"):
     return Effect.objects.filter(key=key).values_list("status", flat=True).first()
 
 
-def attempt_to(action, task=tasks.act):
-    """Make one attempt of a new job that does *action*, and return its outcome."""
+def run_attempt(action, task=tasks.act):
+    """Run one attempt of a new job that calls *action*. Return the job ID and the outcome."""
     name = f"effect {id(action)}"
     tasks.ACTS[name] = action
     job_id = int(task.enqueue(name).id)
@@ -70,25 +70,25 @@ def attempt_to(action, task=tasks.act):
     return job_id, outcome
 
 
-def again(job_id):
+def run_next_attempt(job_id):
     make_due(job_id)
     outcome = attempt.run(claim_one(), 0).outcome
     Job.objects.settle([outcome])
     return outcome
 
 
-# ---- once
+# ---- Basics
 
 
 @pytest.mark.django_db
-def test_a_second_call_has_the_result_of_the_first():
+def test_second_call_returns_first_result():
     gateway = Gateway()
 
     first = once("charge", gateway.charge, cents=700)
     second = once("charge", gateway.charge, cents=700)
 
     assert first == second == {"id": 1, "cents": 700}
-    assert (gateway.calls, recorded()) == (1, "happened")
+    assert (gateway.calls, effect_status()) == (1, "happened")
 
 
 @pytest.mark.django_db
@@ -98,14 +98,14 @@ def test_both_calls_return_the_same_types(result):
 
 
 @pytest.mark.django_db
-def test_other_keys_are_other_effects():
+def test_keys_identify_separate_effects():
     gateway = Gateway()
 
     assert once("first", gateway.charge) != once("second", gateway.charge)
 
 
 @pytest.mark.parametrize(
-    ("call", "error", "said"),
+    ("call", "error", "message"),
     [
         (lambda: once("", print), ValueError, "1 to 255 characters"),
         (lambda: once("x" * 256, print), ValueError, "1 to 255 characters"),
@@ -118,13 +118,13 @@ def test_other_keys_are_other_effects():
         (lambda: async_to_sync(aonce)("a", print), TypeError, "sync_to_async"),
     ],
 )
-def test_a_wrong_call_is_refused_before_anything_happens(call, error, said):
-    with pytest.raises(error, match=said):
+def test_invalid_call_is_rejected(call, error, message):
+    with pytest.raises(error, match=message):
         call()
 
 
 @pytest.mark.django_db
-def test_a_result_that_cannot_be_stored_does_not_let_the_effect_happen_again():
+def test_unserializable_result_does_not_repeat_effect():
     gateway = Gateway(object())
 
     with pytest.raises(Fail, match="has happened, but its result cannot be stored"):
@@ -132,24 +132,24 @@ def test_a_result_that_cannot_be_stored_does_not_let_the_effect_happen_again():
     with pytest.raises(Fail, match="its result is missing"):
         once("charge", gateway.charge)
 
-    assert (gateway.calls, recorded()) == (1, "unstored")
+    assert (gateway.calls, effect_status()) == (1, "unstored")
 
 
-# ---- when nobody knows
+# ---- Unknown outcomes
 
 
 @committing
-def test_what_the_next_attempt_does_when_the_call_raised():
-    said = {}
+def test_unknown_policy_applies_to_next_attempt():
+    outcomes = {}
     for unknown in ("repeat", "hold", "fail"):
         gateway = Gateway(TimeoutError("no answer"))
-        job_id, first = attempt_to(lambda: once(unknown, gateway.charge, unknown=unknown)["id"])  # noqa: B023
+        job_id, first = run_attempt(lambda: once(unknown, gateway.charge, unknown=unknown)["id"])  # noqa: B023
         assert type(first) is Retried
-        assert recorded(unknown) == "unknown"
-        second = again(job_id)
-        said[unknown] = type(second), gateway.calls, *row(job_id, "status", "attempts"), recorded(unknown)
+        assert effect_status(unknown) == "unknown"
+        second = run_next_attempt(job_id)
+        outcomes[unknown] = type(second), gateway.calls, *row(job_id, "status", "attempts"), effect_status(unknown)
 
-    assert said == {
+    assert outcomes == {
         "repeat": (Succeeded, 2, "done", 2, "happened"),
         "hold": (Held, 1, "held", 1, "unknown"),  # the attempt is refunded
         "fail": (Failed, 1, "failed", 2, "unknown"),
@@ -162,9 +162,9 @@ def test_what_the_next_attempt_does_when_the_call_raised():
 
 @committing
 @pytest.mark.parametrize("answer", ["happened", "not happened", "not happened, and begun again"])
-def test_a_job_is_not_held_for_a_question_that_was_answered_a_moment_ago(answer):
+def test_job_is_not_held_if_outcome_was_just_resolved(answer):
     gateway = Gateway(TimeoutError())
-    job_id, _ = attempt_to(lambda: once("charge", gateway.charge, unknown="hold"))
+    job_id, _ = run_attempt(lambda: once("charge", gateway.charge, unknown="hold"))
     make_due(job_id)
     outcome = attempt.run(claim_one(), 0).outcome
     token = Effect.objects.get().token
@@ -181,7 +181,7 @@ def test_a_job_is_not_held_for_a_question_that_was_answered_a_moment_ago(answer)
 
 
 @pytest.mark.django_db
-def test_an_exception_may_prove_that_nothing_happened():
+def test_nothing_happened_exception_allows_retry():
     gateway = Gateway(ConnectionRefusedError(), TimeoutError())
 
     for error in (ConnectionRefusedError, TimeoutError, Hold):
@@ -192,11 +192,11 @@ def test_an_exception_may_prove_that_nothing_happened():
 
 
 @committing
-def test_the_process_died_in_between():
-    """Nothing records how it ended. While the lease lasts it is under way, and then nobody knows."""
-    job_id, _ = attempt_to(lambda: None)
-    make = statements.Execution("charge", "a", attempt.Claim(job_id, 1))
-    assert statements.begin(connection, make, None)
+def test_outcome_is_unknown_after_process_dies():
+    """No outcome is recorded. The effect is in progress while the claim lasts, and unknown afterward."""
+    job_id, _ = run_attempt(lambda: None)
+    execution = statements.Execution("charge", "a", attempt.Claim(job_id, 1))
+    assert statements.begin(connection, execution, None)
     here(
         "UPDATE django_pgqueue_job SET status = 'running', finished_at = NULL, lease_until = now() WHERE id = %s",
         [job_id],
@@ -210,11 +210,11 @@ def test_the_process_died_in_between():
         once("charge", Gateway().charge, unknown="fail")
 
 
-# ---- who may record the end
+# ---- Recording the outcome
 
 
 @committing
-def test_who_began_it_records_its_end_unless_another_has_begun_since():
+def test_only_latest_execution_records_outcome():
     first, second = (statements.Execution("charge", token, None) for token in ("first", "second"))
     assert statements.begin(connection, first, None)
     assert not statements.begin(connection, second, None)
@@ -229,18 +229,18 @@ def test_who_began_it_records_its_end_unless_another_has_begun_since():
 
 
 @committing
-def test_a_late_truth_is_kept_though_a_person_has_said_that_nothing_happened():
-    beginning = statements.Execution("charge", "first", None)
-    statements.begin(connection, beginning, None)
+def test_late_success_overrides_not_happened():
+    execution = statements.Execution("charge", "first", None)
+    statements.begin(connection, execution, None)
     assert statements.not_happened(connection, "charge", "first")
 
-    assert statements.happened(connection, beginning, "1")
+    assert statements.happened(connection, execution, "1")
 
-    assert recorded() == "happened"
+    assert effect_status() == "happened"
 
 
 @committing
-def test_the_end_is_recorded_again_and_again_while_the_database_is_away(monkeypatch):
+def test_recording_is_retried_during_database_outage(monkeypatch):
     happened, tries = statements.happened, []
 
     def fail_twice(*args, **kwargs):
@@ -254,12 +254,12 @@ def test_the_end_is_recorded_again_and_again_while_the_database_is_away(monkeypa
 
     once("charge", Gateway().charge)
 
-    assert recorded() == "happened"
+    assert effect_status() == "happened"
 
 
 @committing
-def test_a_value_is_returned_even_if_it_cannot_be_recorded(monkeypatch, caplog):
-    """To raise would only let the effect happen again."""
+def test_result_is_returned_if_recording_fails(monkeypatch, caplog):
+    """Raising would only cause the effect to be repeated."""
 
     def fail(*args, **kwargs):
         raise OperationalError("the server has gone away")
@@ -269,16 +269,16 @@ def test_a_value_is_returned_even_if_it_cannot_be_recorded(monkeypatch, caplog):
 
     assert once("charge", Gateway().charge)["id"] == 1
 
-    assert recorded() == "begun"
+    assert effect_status() == "begun"
     assert "Could not record the outcome of effect 'charge'" in caplog.text
 
 
-# ---- two that meet
+# ---- Concurrent calls
 
 
 @committing
 @pytest.mark.parametrize("times", [5, pytest.param(50, marks=pytest.mark.slow)])
-def test_of_two_that_meet_one_calls_and_the_other_has_its_result(times):
+def test_concurrent_calls_run_function_once(times):
     for number in range(times):
         gateway, barrier = Gateway(), threading.Barrier(2)
 
@@ -292,23 +292,23 @@ def test_of_two_that_meet_one_calls_and_the_other_has_its_result(times):
 
 
 @committing
-def test_who_has_waited_in_vain_is_run_later_without_an_attempt(monkeypatch):
+def test_job_snoozes_after_waiting_for_concurrent_call(monkeypatch):
     monkeypatch.setattr(effects, "WAIT_SECONDS", -1)
     statements.begin(connection, statements.Execution("charge", "first", None), None)
     gateway = Gateway()
 
-    _, outcome = attempt_to(lambda: once("charge", gateway.charge))
+    _, outcome = run_attempt(lambda: once("charge", gateway.charge))
 
     assert (type(outcome), gateway.calls) == (Snoozed, 0)
 
 
 @pytest.mark.direct
 @committing
-def test_nothing_is_open_while_the_function_runs():
-    """No transaction, and no session but the one that the thread has anyway."""
+def test_no_extra_transaction_or_connection_during_call():
+    """Only the caller's own connection and transaction are open while the function runs."""
     states = []
 
-    def look():
+    def observe():
         with second_connection() as observer:
             states.extend(
                 sql(
@@ -318,19 +318,19 @@ def test_nothing_is_open_while_the_function_runs():
                 )
             )
 
-    once("plain", look)
+    once("plain", observe)
     with transaction.atomic():
         Mark.objects.create(note="before")
-        once("atomic", look)
+        once("atomic", observe)
 
     assert states == [("idle",), ("idle in transaction",)]
 
 
-# ---- open transactions
+# ---- Open transactions
 
 
 @committing
-def test_the_record_stays_when_the_transaction_is_rolled_back():
+def test_record_survives_rollback():
     gateway = Gateway()
 
     with pytest.raises(ZeroDivisionError), transaction.atomic():
@@ -341,7 +341,7 @@ def test_the_record_stays_when_the_transaction_is_rolled_back():
 
 
 @committing
-def test_the_function_cannot_write_where_a_transaction_is_open():
+def test_function_cannot_write_in_open_transaction():
     def charge_and_save():
         gateway.charge()
         Mark.objects.create(note="paid")
@@ -351,15 +351,15 @@ def test_the_function_cannot_write_where_a_transaction_is_open():
         Mark.objects.create(note="before")
         with pytest.raises(Fail, match="cannot write to a database on which a transaction is open") as caught:
             once("charge", charge_and_save)
-        Mark.objects.create(note="after")  # the caller's transaction is as it was
+        Mark.objects.create(note="after")  # The caller's transaction is still usable.
 
     assert "read-only transaction" in str(caught.value.__cause__)
     assert set(Mark.objects.values_list("note", flat=True)) == {"before", "after"}
-    assert recorded() == "unknown"
+    assert effect_status() == "unknown"
 
 
 @committing
-def test_the_function_can_read_there_and_the_caller_saves_from_its_result():
+def test_function_can_read_in_open_transaction():
     with transaction.atomic():
         Mark.objects.create(note="before")
         once("count", Mark.objects.count)
@@ -369,7 +369,7 @@ def test_the_function_can_read_there_and_the_caller_saves_from_its_result():
 
 
 @committing
-def test_a_write_that_the_function_swallows_leaves_the_transaction_usable():
+def test_swallowed_write_error_leaves_transaction_usable():
     def swallow():
         try:
             Mark.objects.create(note="lost")
@@ -384,43 +384,43 @@ def test_a_write_that_the_function_swallows_leaves_the_transaction_usable():
 
 
 @committing
-def test_outside_of_a_transaction_the_function_writes_as_usual():
+def test_function_can_write_outside_transaction():
     once("charge", lambda: Mark.objects.create(note="paid").note)
 
     assert Mark.objects.get().note == "paid"
 
 
 @committing
-def test_a_transaction_that_django_rolls_back_still_is():
+def test_rollback_flag_is_preserved():
     with transaction.atomic():
         Mark.objects.create(note="lost")
         transaction.set_rollback(True)
         once("charge", Gateway().charge)
 
-    assert (Mark.objects.count(), recorded()) == (0, "happened")
+    assert (Mark.objects.count(), effect_status()) == (0, "happened")
 
 
 @committing
-def test_a_function_that_closes_the_connection_has_happened_all_the_same():
+def test_effect_is_recorded_if_function_closes_connection():
     here("BEGIN")
 
     once("charge", connection.close)
 
-    assert recorded() == "happened"
+    assert effect_status() == "happened"
 
 
 @committing
-def test_a_transaction_begun_by_sql_is_open_too():
+def test_raw_sql_transaction_counts_as_open():
     here("BEGIN")
     with pytest.raises(Fail):
         once("charge", lambda: Mark.objects.create(note="paid").pk)
     here("ROLLBACK")
 
-    assert recorded() == "unknown"
+    assert effect_status() == "unknown"
 
 
 @committing
-def test_a_broken_transaction_lets_nothing_begin():
+def test_aborted_transaction_prevents_effect():
     gateway = Gateway()
     with transaction.atomic():
         with pytest.raises(Exception, match="division by zero"):
@@ -429,11 +429,11 @@ def test_a_broken_transaction_lets_nothing_begin():
             once("charge", gateway.charge)
         transaction.set_rollback(True)
 
-    assert (gateway.calls, recorded()) == (0, None)
+    assert (gateway.calls, effect_status()) == (0, None)
 
 
 @committing
-def test_the_drivers_prepared_statements_do_not_matter(monkeypatch):
+def test_works_with_prepared_statements(monkeypatch):
     with database_alias("prepared", prepare_threshold=0) as prepared, transaction.atomic(using="prepared"):
         here("SELECT 1")
         monkeypatch.setattr(effects, "_default_database", lambda: "prepared")
@@ -441,13 +441,13 @@ def test_the_drivers_prepared_statements_do_not_matter(monkeypatch):
         assert pid_of(prepared) != pid_of(connection)
 
 
-# ---- tests, atomic tasks, async tasks
+# ---- TestCase, atomic tasks and async tasks
 
 
 class ShopTest(TestCase):
-    """As a project tests its tasks."""
+    """Use once() in a TestCase, as a project would."""
 
-    def test_a_task_in_a_test(self):
+    def test_task_in_test_case(self):
         gateway = Gateway()
         tasks.ACTS["charge"] = lambda: once("charge", gateway.charge)["id"] + Mark.objects.count()
         tasks.act.enqueue("charge")
@@ -457,15 +457,15 @@ class ShopTest(TestCase):
 
         self.assertEqual([(each.status, each.return_value) for each in ran], [("SUCCESSFUL", 1)] * 2)
         self.assertEqual(tasks.act.call("charge"), 1)
-        self.assertEqual((gateway.calls, recorded()), (1, "happened"))
+        self.assertEqual((gateway.calls, effect_status()), (1, "happened"))
 
-    def test_the_function_may_write_unless_the_task_itself_has_a_transaction_open(self):
+    def test_function_can_write_unless_task_opens_transaction(self):
         once("free", lambda: Mark.objects.create(note="paid").note)
         with transaction.atomic(), self.assertRaises(Fail):
             once("bound", lambda: Mark.objects.create(note="lost").note)
         self.assertEqual(Mark.objects.get().note, "paid")
 
-    def test_an_atomic_task(self):
+    def test_atomic_task(self):
         tasks.ACTS["charge"] = lambda: once("charge", lambda: Mark.objects.create(note="paid").pk)
         tasks.act_atomically.enqueue("charge")
 
@@ -475,16 +475,16 @@ class ShopTest(TestCase):
 
 
 @committing
-def test_a_test_leaves_nothing_behind():
+def test_test_case_rolls_back_effects():
     result = unittest.TestResult()
-    unittest.TestSuite([ShopTest("test_a_task_in_a_test")]).run(result)
+    unittest.TestSuite([ShopTest("test_task_in_test_case")]).run(result)
 
     assert (result.testsRun, result.errors, result.failures) == (1, [], [])
     assert not Effect.objects.exists()
 
 
 @committing
-def test_an_atomic_task_keeps_the_record_when_it_is_rolled_back(make_slots):
+def test_record_survives_atomic_task_rollback(make_slots):
     gateway = Gateway()
 
     def charge_and_fail():
@@ -500,7 +500,7 @@ def test_an_atomic_task_keeps_the_record_when_it_is_rolled_back(make_slots):
 
 
 @committing
-def test_an_async_task(make_slots):
+def test_async_task(make_slots):
     calls = []
 
     async def charge():
@@ -514,42 +514,42 @@ def test_an_async_task(make_slots):
             await sync_to_async(once)("sync", len, "ab"),
         ]
 
-    [job] = give_async(make_slots(1), act)
+    [job] = submit_async(make_slots(1), act)
 
     assert json.loads(ended(job).outcome.result) == [1, 1, 2]
 
 
 @committing
-def test_aonce_in_an_open_transaction_is_refused():
+def test_aonce_rejects_open_transaction():
     with transaction.atomic(), pytest.raises(RuntimeError, match="open transaction"):
         async_to_sync(aonce)("charge", asyncio.sleep, 0)
 
-    assert recorded() is None
+    assert effect_status() is None
 
 
-# ---- interruptions
+# ---- Interruptions
 
 
 @committing
-def test_an_interruption_that_comes_too_late_is_raised_after_the_end_is_recorded(make_slots, monkeypatch):
-    happened, is_ending, may_end = statements.happened, threading.Event(), threading.Event()
+def test_interruption_is_deferred_until_outcome_is_recorded(make_slots, monkeypatch):
+    happened, is_recording, may_record = statements.happened, threading.Event(), threading.Event()
 
     def stop(*args, **kwargs):
-        is_ending.set()
-        assert may_end.wait(30)
+        is_recording.set()
+        assert may_record.wait(30)
         return happened(*args, **kwargs)
 
     monkeypatch.setattr(statements, "happened", stop)
     job = submit(make_slots(1), lambda: (once("charge", Gateway().charge), spin()))
-    is_ending.wait(30)
+    is_recording.wait(30)
 
     job.code.interrupt(TaskTimeout)
-    may_end.set()
+    may_record.set()
     while job.attempted is None:
         job.code.interrupt(TaskTimeout)
         threading.Event().wait(0.05)
 
-    assert (job.attempted.outcome.attempt_outcome, recorded()) == ("timeout", "happened")
+    assert (job.attempted.outcome.attempt_outcome, effect_status()) == ("timeout", "happened")
 
 
 def spin():
@@ -558,35 +558,35 @@ def spin():
 
 
 @committing
-def test_an_interruption_of_the_function_leaves_the_effect_unknown(make_slots):
+def test_interrupted_function_leaves_outcome_unknown(make_slots):
     is_inside = threading.Event()
     job = submit(make_slots(1), lambda: once("charge", lambda: (is_inside.set(), spin())))
     is_inside.wait(30)
 
     job.code.interrupt(TaskTimeout)
 
-    assert (ended(job).outcome.attempt_outcome, recorded()) == ("timeout", "unknown")
+    assert (ended(job).outcome.attempt_outcome, effect_status()) == ("timeout", "unknown")
 
 
 @committing
-def test_an_async_function_that_is_cancelled_leaves_the_effect_unknown(make_slots):
+def test_canceled_async_function_leaves_outcome_unknown(make_slots):
     is_inside = threading.Event()
 
     async def charge():
         is_inside.set()
         await asyncio.Event().wait()
 
-    [job] = give_async(make_slots(1), lambda: aonce("charge", charge))
+    [job] = submit_async(make_slots(1), lambda: aonce("charge", charge))
     is_inside.wait(30)
 
     job.code.interrupt(TaskTimeout)
 
-    assert (ended(job).outcome.attempt_outcome, recorded()) == ("timeout", "unknown")
+    assert (ended(job).outcome.attempt_outcome, effect_status()) == ("timeout", "unknown")
 
 
 @committing
-def test_a_cancellation_does_not_keep_the_end_from_being_recorded(make_slots):
-    """The thread that records it is busy when the task is cancelled."""
+def test_cancellation_does_not_prevent_recording(make_slots):
+    """The thread that records the outcome is busy when the task is canceled."""
 
     async def charge():
         busy = asyncio.ensure_future(sync_to_async(threading.Event().wait)(0.1))
@@ -594,39 +594,39 @@ def test_a_cancellation_does_not_keep_the_end_from_being_recorded(make_slots):
         asyncio.current_task().cancel()
         return busy is None
 
-    [job] = give_async(make_slots(1), lambda: aonce("charge", charge))
+    [job] = submit_async(make_slots(1), lambda: aonce("charge", charge))
 
-    assert (type(ended(job).outcome), recorded()) == (Retried, "happened")
+    assert (type(ended(job).outcome), effect_status()) == (Retried, "happened")
 
 
 @committing
-def test_a_cancelled_async_task_records_the_end_first(make_slots, monkeypatch):
-    happened, is_ending, may_end = statements.happened, threading.Event(), threading.Event()
+def test_canceled_async_task_records_outcome_first(make_slots, monkeypatch):
+    happened, is_recording, may_record = statements.happened, threading.Event(), threading.Event()
 
     def stop(*args, **kwargs):
-        is_ending.set()
-        assert may_end.wait(30)
+        is_recording.set()
+        assert may_record.wait(30)
         return happened(*args, **kwargs)
 
     async def charge():
         return 1
 
     monkeypatch.setattr(statements, "happened", stop)
-    [job] = give_async(make_slots(1), lambda: aonce("charge", charge))
-    is_ending.wait(30)
+    [job] = submit_async(make_slots(1), lambda: aonce("charge", charge))
+    is_recording.wait(30)
 
     job.code.interrupt(TaskTimeout)
     job.code.interrupt(TaskTimeout)
-    may_end.set()
+    may_record.set()
 
-    assert (ended(job).outcome.attempt_outcome, recorded()) == ("timeout", "happened")
+    assert (ended(job).outcome.attempt_outcome, effect_status()) == ("timeout", "happened")
 
 
 @committing
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("times", [15, pytest.param(400, marks=pytest.mark.slow)])
-def test_wherever_an_interruption_falls_what_happened_is_recorded(make_slots, switching_often, times):
-    """The function returns at once, so most interruptions arrive around its return."""
+def test_completed_effect_is_recorded_wherever_interrupted(make_slots, switching_often, times):
+    """The function returns immediately, so most interruptions arrive around its return."""
     slots = make_slots(1)
     for number in range(times):
         done = []
@@ -645,24 +645,24 @@ def test_wherever_an_interruption_falls_what_happened_is_recorded(make_slots, sw
             job.code.interrupt(TaskTimeout)
             threading.Event().wait(0.05)
             if job.code._sent == 2 and job.attempted is None:
-                job.code._sent = 1  # a destructor swallowed it; the product would replace the process
+                job.code._sent = 1  # A destructor swallowed it; a real worker would replace the process.
 
-        status = recorded(f"charge {number}")
+        status = effect_status(f"charge {number}")
         assert status == "happened" if done else status in (None, "begun", "unknown"), (number, done, status)
 
 
-# ---- deleting old ones
+# ---- Pruning
 
 
 def old_effects(count, **changes):
-    """Effects that began 31 days ago and have happened."""
+    """Create effects that happened 31 days ago."""
     began = timezone.now() - timedelta(days=31)
     values = {"status": "happened", "began_at": began, "ended_at": began, **changes}
     return Effect.objects.bulk_create([Effect(key=f"old {uuid4()}", token="a", **values) for _ in range(count)])
 
 
 @pytest.mark.django_db
-def test_an_effect_stays_for_thirty_days_and_for_as_long_as_its_job():
+def test_effect_is_kept_for_thirty_days_and_while_job_exists():
     """A dead letter may be requeued at any time."""
     old_effects(3)
     old_effects(2, job_id=10**9)
@@ -679,9 +679,9 @@ def test_an_effect_stays_for_thirty_days_and_for_as_long_as_its_job():
 
 
 @committing
-def test_a_worker_deletes_old_effects(start_worker):
+def test_worker_prunes_old_effects(start_worker):
     old_effects(1_500)
 
     start_worker()
 
-    wait_until(lambda: not Effect.objects.exists(), "the effects to be gone")
+    wait_until(lambda: not Effect.objects.exists(), "the effects to be pruned")

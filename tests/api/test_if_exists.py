@@ -1,4 +1,4 @@
-"""What an enqueue does if a live job has the job key: keep, replace, debounce, error."""
+"""The if_exists policies for a job key that is in use: keep, replace, debounce and error."""
 
 from contextlib import suppress
 from datetime import timedelta
@@ -32,14 +32,14 @@ replacing = send_one_receipt.using(if_exists="replace")
 
 
 def seconds_until_due(result):
-    """From its enqueue."""
+    """Return the seconds from the job's creation until it is due."""
     available_at, created_at = row(int(result.id), "available_at", "created_at")
     return round((available_at - created_at).total_seconds())
 
 
 @pytest.mark.django_db
 class TestReplace:
-    def test_a_job_that_has_not_started_gets_the_newest_arguments_priority_and_time(self):
+    def test_unstarted_job_gets_new_arguments_priority_and_time(self):
         first = replacing.enqueue(1, text="old")
         tomorrow = timezone.now() + timedelta(days=1)
 
@@ -48,7 +48,7 @@ class TestReplace:
         assert (second.id, second.created, second.kwargs) == (first.id, False, {"text": "new"})
         assert row(int(first.id), "priority", "available_at") == (5, tomorrow)
 
-    def test_a_job_that_has_started_keeps_its_arguments_also_while_it_waits_for_a_retry(self):
+    def test_started_job_keeps_arguments_until_finished(self):
         replacing.enqueue(1, text="old")
         claim = claim_one().claim
 
@@ -57,17 +57,17 @@ class TestReplace:
         end(claim, Retried, 60.0, ErrorRecord.plain(ValueError, "no"))
         assert replacing.enqueue(1, text="new").kwargs == {"text": "old"}
 
-    def test_a_job_that_is_replaced_all_the_time_keeps_its_turn(self):
+    def test_replaced_job_keeps_queue_position(self):
         first = replacing.enqueue(1, text="old")
         due = row(int(first.id), "available_at")
 
         replacing.enqueue(1, text="new")
         assert row(int(first.id), "available_at") == due
 
-        replacing.using(priority=1).enqueue(1, text="new")  # among others whose turn is later
+        replacing.using(priority=1).enqueue(1, text="new")  # A new priority moves it to the back.
         assert row(int(first.id), "available_at") > due
 
-    def test_a_held_job_stays_held(self):
+    def test_held_job_stays_held(self):
         first = replacing.enqueue(1, text="old")
         Job.objects.hold()
 
@@ -78,7 +78,7 @@ class TestReplace:
 
 @pytest.mark.django_db
 class TestDebounce:
-    def test_a_job_runs_once_no_call_has_come_for_a_while(self):
+    def test_each_call_postpones_job(self):
         first = update_search.enqueue(7, "a")
         assert seconds_until_due(first) == 30
         Job.objects.update(created_at=timezone.now() - timedelta(seconds=100))
@@ -89,7 +89,7 @@ class TestDebounce:
         assert seconds_until_due(first) == 130
         assert run_jobs() == []
 
-    def test_it_waits_no_longer_than_the_longest_delay_after_the_first_call(self):
+    def test_max_delay_limits_postponement(self):
         first = update_search.enqueue(7, "a")
         Job.objects.update(created_at=timezone.now() - timedelta(seconds=290))
 
@@ -100,14 +100,14 @@ class TestDebounce:
         update_search.enqueue(7, "c")
         assert [ran.args for ran in run_jobs()] == [[7, "c"]]
 
-    def test_a_call_without_a_key_runs_at_once(self):
+    def test_call_without_key_is_not_delayed(self):
         update_search.enqueue(None, "a")
 
         assert len(run_jobs()) == 1
 
 
 @pytest.mark.django_db
-def test_an_enqueue_may_be_refused_while_a_live_job_has_the_key():
+def test_error_policy_raises_while_key_is_held():
     strict = send_one_receipt.using(if_exists="error")
     first = strict.enqueue(1)
 
@@ -120,41 +120,44 @@ def test_an_enqueue_may_be_refused_while_a_live_job_has_the_key():
 @pytest.mark.parametrize(
     ("settings", "message"),
     {
-        "unknown": ({"if_exists": "ignore"}, "if_exists must be 'keep', 'replace', 'debounce', 'error', not 'ignore'"),
+        "unknown policy": (
+            {"if_exists": "ignore"},
+            "if_exists must be 'keep', 'replace', 'debounce', 'error', not 'ignore'",
+        ),
         "no delay": ({"if_exists": "debounce"}, "needs a delay and a max_delay, such as delay=30"),
-        "no longest": ({"if_exists": "debounce", "delay": 30}, "needs a delay and a max_delay"),
+        "no max_delay": ({"if_exists": "debounce", "delay": 30}, "needs a delay and a max_delay"),
         "only a delay": ({"delay": 30}, "delay and max_delay require if_exists='debounce'"),
-        "shorter": ({"if_exists": "debounce", "delay": 30, "max_delay": 10}, "no greater than max_delay"),
-        "no time": ({"if_exists": "debounce", "delay": "30s", "max_delay": 60}, "must be seconds or a timedelta"),
+        "max_delay too short": ({"if_exists": "debounce", "delay": 30, "max_delay": 10}, "no greater than max_delay"),
+        "wrong type": ({"if_exists": "debounce", "delay": "30s", "max_delay": 60}, "must be seconds or a timedelta"),
     }.values(),
 )
-def test_what_cannot_work_is_refused_where_it_is_written(settings, message):
+def test_invalid_options_are_rejected_at_definition(settings, message):
     with pytest.raises(InvalidTask, match=message):
-        task(job_key="a", **settings)(print_nothing)
+        task(job_key="a", **settings)(noop)
 
 
-def test_a_debounced_task_takes_no_other_time():
+def test_debounce_rejects_run_after():
     with pytest.raises(InvalidTask, match="cannot be combined with run_after"):
         update_search.using(run_after=timezone.now())
 
 
-def test_without_a_job_key_there_is_nothing_to_look_for():
+def test_if_exists_requires_job_key():
     with pytest.raises(ValueError, match=r"tasks\.nothing: if_exists='error' needs a job_key"):
         nothing.using(if_exists="error").enqueue()
 
 
-def test_many_jobs_replace_nothing():
+def test_enqueue_many_rejects_replace():
     with pytest.raises(ValueError, match="enqueue_many\\(\\) keeps the jobs that exist"):
         replacing.enqueue_many([[1]])
 
 
-def print_nothing():
-    """A task needs a function."""
+def noop():
+    """A function to decorate."""
 
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("if_exists", ["keep", "replace", "debounce", "error"])
-def test_the_callers_transaction_goes_on_and_no_job_of_another_task_is_touched(if_exists):
+def test_conflict_leaves_transaction_and_other_tasks_intact(if_exists):
     delays = {"delay": 30, "max_delay": 60} if if_exists == "debounce" else {}
     other = add.using(job_key="k").enqueue(1, 2)
     mine = nothing.using(job_key="k", if_exists=if_exists, **delays)
@@ -171,7 +174,7 @@ def test_the_callers_transaction_goes_on_and_no_job_of_another_task_is_touched(i
 
 
 @pytest.mark.django_db
-def test_a_job_whose_worker_has_died_for_good_holds_no_key():
+def test_job_failed_by_recovery_releases_key():
     first = send_one_receipt.enqueue(1)
     Job.objects.update(max_attempts=1)
     claim_one()
@@ -184,13 +187,13 @@ def test_a_job_whose_worker_has_died_for_good_holds_no_key():
     assert send_one_receipt.enqueue(1).created
 
 
-# ---- beside others
+# ---- Concurrency and ordering
 
 
 @pytest.mark.django_db(transaction=True)
-class TestBesideOthers:
-    def test_of_two_callers_the_last_wins_and_neither_fails(self):
-        """The second waits for the transaction of the first."""
+class TestConcurrency:
+    def test_last_concurrent_replace_wins(self):
+        """The second caller waits for the first caller's transaction."""
         first = replacing.enqueue(1, text="old")
         with transaction.atomic():
             replacing.enqueue(1, text="mine")
@@ -200,8 +203,8 @@ class TestBesideOthers:
         assert other.result().id == first.id
         assert row(int(first.id), "kwargs") == ({"text": "theirs"},)
 
-    def test_a_job_that_ends_meanwhile_makes_room_for_another(self):
-        """The newest call would be lost if it were taken for that of a job that is over."""
+    def test_replace_creates_new_job_if_holder_finishes(self):
+        """Merging the call into a finished job would lose it."""
         first = replacing.enqueue(1, text="old")
         with second_connection() as worker:
             sql(worker, "BEGIN")
@@ -213,7 +216,7 @@ class TestBesideOthers:
         assert other.result().created
         assert other.result().id != first.id
 
-    def test_a_job_in_an_order_goes_back_into_its_line(self):
+    def test_postponed_ordered_job_is_blocked_again(self):
         ordered = replacing.using(order_key="customer:7")
         first, second = ordered.enqueue(1), ordered.enqueue(2)
         assert admit() == [int(first.id)]
@@ -224,7 +227,7 @@ class TestBesideOthers:
         make_due(int(first.id))
         assert [run_next(), run_next()] == [int(second.id), int(first.id)]
 
-    def test_a_job_may_move_to_another_line(self):
+    def test_replace_can_change_order_key(self):
         first = replacing.using(order_key="customer:7").enqueue(1)
         third = replacing.using(order_key="customer:7").enqueue(3)
         second = send_one_receipt.using(order_key="customer:7").enqueue(2)

@@ -1,4 +1,4 @@
-"""Job keys: a second enqueue with the key of a live job makes no second job."""
+"""Job keys: enqueueing with the key of a live job doesn't create a second job."""
 
 import pytest
 from django.db import connection, transaction
@@ -31,7 +31,7 @@ KEY = "send-receipt:order-123"
 
 @pytest.mark.django_db
 class TestOneKey:
-    def test_a_second_enqueue_returns_the_live_job_and_inserts_nothing(self):
+    def test_second_enqueue_returns_existing_job(self):
         first = add.using(job_key=KEY).enqueue(1, 2)
 
         second = add.using(job_key=KEY).enqueue(3, 4)
@@ -40,7 +40,7 @@ class TestOneKey:
         assert (second.id, second.args, second.status) == (first.id, [1, 2], "READY")
         assert Job.objects.count() == 1
 
-    def test_the_callers_transaction_goes_on(self):
+    def test_conflict_leaves_transaction_usable(self):
         nothing.using(job_key=KEY).enqueue()
 
         with transaction.atomic():
@@ -51,7 +51,7 @@ class TestOneKey:
         assert Mark.objects.count() == 2
         assert Job.objects.count() == 1
 
-    def test_only_a_job_that_was_made_is_signalled(self):
+    def test_task_enqueued_is_sent_only_for_new_job(self):
         seen = []
         receiver = lambda task_result, **kwargs: seen.append(task_result.id)  # noqa: E731
         task_enqueued.connect(receiver)
@@ -63,28 +63,28 @@ class TestOneKey:
 
         assert seen == [first.id]
 
-    def test_a_running_job_holds_its_key(self):
+    def test_running_job_holds_key(self):
         first = nothing.using(job_key=KEY).enqueue()
         claim_one()
 
         assert nothing.using(job_key=KEY).enqueue().id == first.id
 
-    @pytest.mark.parametrize("ending", ["done", "failed", "cancelled"])
-    def test_a_job_that_has_ended_holds_no_key(self, ending):
+    @pytest.mark.parametrize("status", ["done", "failed", "cancelled"])
+    def test_finished_job_releases_key(self, status):
         first = nothing.using(job_key=KEY).enqueue()
-        if ending == "cancelled":
+        if status == "cancelled":
             Job.objects.cancel()
         else:
             claim = claim_of(claim_one())
             error = ErrorRecord.plain(ValueError, "no")
-            Job.objects.settle([Succeeded(claim) if ending == "done" else Failed(claim, error)])
+            Job.objects.settle([Succeeded(claim) if status == "done" else Failed(claim, error)])
 
         second = nothing.using(job_key=KEY).enqueue()
 
         assert second.created
         assert second.id != first.id
 
-    def test_the_same_key_of_another_task_is_another_key(self):
+    def test_keys_are_scoped_by_task(self):
         add.using(job_key="1").enqueue(1, 2)
 
         other = nothing.using(job_key="1").enqueue()
@@ -92,12 +92,12 @@ class TestOneKey:
         assert other.created
         assert Job.objects.count() == 2
 
-    def test_the_queue_is_no_part_of_the_key(self):
+    def test_keys_are_not_scoped_by_queue(self):
         first = nothing.using(job_key="1", queue_name="email").enqueue()
 
         assert nothing.using(job_key="1", queue_name="slow").enqueue().id == first.id
 
-    def test_the_backend_is_no_part_of_the_key(self, settings):
+    def test_keys_are_not_scoped_by_backend(self, settings):
         settings.TASKS = {"default": backend("default"), "reports": backend("reports")}
         first = nothing.using(job_key="1", backend="reports", queue_name="reports").enqueue()
 
@@ -106,7 +106,7 @@ class TestOneKey:
 
         assert (second.id, second.created, second.backend) == (first.id, False, "reports")
 
-    def test_keys_are_compared_as_they_are_written(self):
+    def test_keys_are_compared_exactly(self):
         keys = ["1", "1.0", "true", "a:bc", "ab:c", "A:bc", "a:bc "]
 
         results = [nothing.using(job_key=key).enqueue() for key in keys]
@@ -114,11 +114,11 @@ class TestOneKey:
         assert all(result.created for result in results)
 
     @pytest.mark.parametrize("key", ["", "x" * 256, "a\x00b", "\ud800", 5, b"key"])
-    def test_a_key_that_cannot_be_stored_is_refused_before_any_sql(self, key):
+    def test_invalid_key_is_rejected(self, key):
         with pytest.raises(InvalidTask, match="job_key must be a string"):
             nothing.using(job_key=key)
 
-    def test_a_savepoint_that_is_rolled_back_gives_the_key_back(self):
+    def test_savepoint_rollback_releases_key(self):
         with transaction.atomic():
             sid = transaction.atomic()
             with pytest.raises(ZeroDivisionError), sid:
@@ -137,7 +137,7 @@ class TestOneKey:
 
 @pytest.mark.django_db
 class TestManyKeys:
-    def test_duplicates_and_held_keys_give_the_ids_of_the_jobs_that_hold_them(self):
+    def test_duplicate_and_held_keys_return_existing_ids(self):
         held = {f"key {number}": int(nothing.using(job_key=f"key {number}").enqueue().id) for number in range(5)}
         keys = [f"key {number}" for number in range(90)] + [f"key {number}" for number in range(10, 20)]
 
@@ -149,20 +149,20 @@ class TestManyKeys:
         assert ids[90:] == ids[10:20]
         assert dict(zip(keys, ids, strict=True)) == dict(Job.objects.values_list("job_key", "id"))
 
-    def test_of_two_calls_with_one_key_the_first_counts(self):
+    def test_first_call_wins_for_duplicate_key(self):
         [first, second] = add.enqueue_many([[1, 1], [2, 2]], job_keys=["k", "k"])
 
         assert first == second
         assert Job.objects.get().args == [1, 1]
 
-    def test_calls_without_a_key_are_inserted_each(self):
+    def test_calls_without_key_are_all_inserted(self):
         ids = add.enqueue_many([[1, 1], [2, 2], [3, 3], [4, 4]], job_keys=[None, "k", None, "k"])
 
         assert len(set(ids)) == 3
         assert ids[1] == ids[3]
         assert [Job.objects.get(pk=job_id).args for job_id in ids] == [[1, 1], [2, 2], [3, 3], [2, 2]]
 
-    def test_keys_that_do_not_fit_the_calls_are_refused_before_any_sql(self, django_assert_num_queries):
+    def test_invalid_job_keys_are_rejected_without_queries(self, django_assert_num_queries):
         with django_assert_num_queries(0):
             with pytest.raises(ValueError, match="2 calls and 1 job_keys"):
                 nothing.enqueue_many([[], []], job_keys=["k"])
@@ -174,7 +174,7 @@ class TestManyKeys:
 
 @pytest.mark.django_db(transaction=True)
 class TestTwoCallers:
-    def test_an_uncommitted_holder_is_waited_for_and_found(self):
+    def test_enqueue_waits_for_uncommitted_holder(self):
         waiting, holder_id = self.enqueue_behind_an_uncommitted_holder(end="COMMIT")
 
         result = waiting.result()
@@ -182,7 +182,7 @@ class TestTwoCallers:
         assert (result.created, int(result.id)) == (False, holder_id)
         assert Job.objects.count() == 1
 
-    def test_the_key_of_a_holder_that_rolls_back_is_taken(self):
+    def test_key_is_taken_after_holder_rolls_back(self):
         waiting, holder_id = self.enqueue_behind_an_uncommitted_holder(end="ROLLBACK")
 
         result = waiting.result()
@@ -191,7 +191,7 @@ class TestTwoCallers:
         assert int(result.id) != holder_id
         assert Job.objects.count() == 1
 
-    def test_a_bulk_waits_and_finds_as_well(self):
+    def test_enqueue_many_waits_for_uncommitted_holder(self):
         waiting, holder_id = self.enqueue_behind_an_uncommitted_holder(end="COMMIT", bulk=True)
 
         ids = waiting.result()
@@ -199,7 +199,7 @@ class TestTwoCallers:
         assert ids[1] == holder_id
         assert Job.objects.count() == 3
 
-    def test_two_bulks_with_the_same_keys_in_opposite_order_do_not_deadlock(self):
+    def test_bulk_enqueues_in_opposite_order_do_not_deadlock(self):
         keys = [f"{number}" for number in range(200)]
         for _ in range(5):
             Job.objects.all().delete()
@@ -210,7 +210,7 @@ class TestTwoCallers:
             assert one.result() == two.result()[::-1]
             assert Job.objects.count() == 200
 
-    def test_a_holder_that_ends_while_it_is_waited_for_frees_the_key(self):
+    def test_holder_finishing_during_wait_releases_key(self):
         first = nothing.using(job_key=KEY).enqueue()
         claim = claim_of(claim_one())
         with second_connection() as other, other.cursor() as cursor:
@@ -228,8 +228,8 @@ class TestTwoCallers:
         assert result.created
         assert result.id != first.id
 
-    def test_a_pending_job_that_was_found_begins_after_the_commit(self):
-        """It would run without the data that it is now wanted for, and nothing would run afterwards."""
+    def test_existing_job_is_not_claimed_until_caller_commits(self):
+        """Otherwise it would run without the caller's data, and no later job would process that data."""
         found = [int(nothing.using(job_key=key).enqueue().id) for key in "abc"]
         with transaction.atomic():
             nothing.using(job_key="a").enqueue()
@@ -239,8 +239,8 @@ class TestTwoCallers:
 
         assert [job.id for job in Job.objects.claim("worker", 2)] == found[:2]
 
-    def test_a_key_that_is_enqueued_all_the_time_does_not_keep_its_job_from_running(self):
-        """Of callers that overlap, one has it locked at any moment."""
+    def test_constant_enqueues_do_not_starve_job(self):
+        """With overlapping callers, the row could be locked at all times."""
         found = int(nothing.using(job_key=KEY).enqueue().id)
         here("UPDATE django_pgqueue_job SET available_at = clock_timestamp() - interval '6 s'")
         with transaction.atomic():
@@ -248,8 +248,8 @@ class TestTwoCallers:
 
             assert InThread(lambda: [job.id for job in Job.objects.claim("worker")]).result() == [found]
 
-    def test_outside_of_a_transaction_a_job_that_was_found_is_not_locked(self):
-        """What it is wanted for is committed; and to lock a row is to write it."""
+    def test_existing_job_is_not_locked_in_autocommit(self):
+        """The caller's data is already committed, and locking a row costs a write."""
         nothing.using(job_key=KEY).enqueue()
 
         with CaptureQueriesContext(connection) as queries:
@@ -257,18 +257,18 @@ class TestTwoCallers:
 
         assert not any("FOR SHARE" in query["sql"] for query in queries.captured_queries)
 
-    def test_two_bulks_do_not_deadlock_when_a_holder_ends_between_two_statements(self, monkeypatch):
-        """To take the key that is free now would be out of turn."""
+    def test_bulk_enqueues_do_not_deadlock_when_holder_finishes(self, monkeypatch):
+        """Taking the key that was just released would violate the lock order."""
         nothing.using(job_key="a").enqueue()
         running = claim_of(claim_one())
         fetch, others = enqueueing.fetch, []
 
-        def fetch_late(asked, sql, parameters):
+        def fetch_late(database, sql, parameters):
             if sql is enqueueing.HOLDERS_SQL and not others:
                 Job.objects.db_manager("second").settle([Succeeded(running)])
                 others.append(InThread(lambda: nothing.enqueue_many([[], []], job_keys=["a", "b"])))
                 wait_for_waiter(pid_of(connection))
-            return fetch(asked, sql, parameters)
+            return fetch(database, sql, parameters)
 
         monkeypatch.setattr(enqueueing, "fetch", fetch_late)
         with database_alias("second"):
@@ -276,7 +276,7 @@ class TestTwoCallers:
 
         assert others[0].result() == ids
 
-    def test_a_holder_that_ends_and_is_deleted_before_it_is_read_frees_the_key(self, monkeypatch):
+    def test_holder_deleted_before_it_is_read_releases_key(self, monkeypatch):
         first = nothing.using(job_key=KEY).enqueue()
         running = claim_of(claim_one())
         read = PgQueueBackend.result_of
@@ -313,7 +313,7 @@ class TestTwoCallers:
         return waiting, holder_id
 
     def enqueue_in_thread(self, enqueue):
-        """Start *enqueue* in a thread; return it and a call that waits for its backend's process id."""
+        """Start *enqueue* in a thread. Return the thread and a function that waits for its backend process ID."""
         from queue import Queue
 
         ids = Queue()

@@ -1,4 +1,4 @@
-"""Settings that ordinary projects have: a read replica, a backend that is not installed, SQLite for development."""
+"""Common project setups: a read replica, a backend that isn't installed, and SQLite for development."""
 
 import pytest
 from django.db import connection
@@ -22,7 +22,7 @@ class ReplicaRouter:
         return "default"
 
 
-def test_rows_that_were_read_from_a_replica_act_on_the_primary(transactional_db, settings, monkeypatch):
+def test_objects_read_from_replica_write_to_primary(transactional_db, settings, monkeypatch):
     enqueue()
     make_schedule()
     settings.DATABASE_ROUTERS = [ReplicaRouter()]
@@ -45,7 +45,7 @@ def test_rows_that_were_read_from_a_replica_act_on_the_primary(transactional_db,
         {"default": backend("default"), "broken": backend("reports", MISSPELT=1)},
     ],
 )
-def test_a_broken_backend_affects_only_its_own_users(db, settings, admin, backends):
+def test_broken_backend_does_not_affect_others(db, settings, admin, backends):
     settings.TASKS = backends
     add.enqueue(1, 2)
 
@@ -87,7 +87,7 @@ print([name for name in django.db.connection.introspection.table_names() if "pgq
 """
 
 
-def test_on_sqlite_everything_works_or_says_that_it_needs_postgresql(tmp_path):
+def test_sqlite_works_or_reports_that_postgresql_is_required(tmp_path):
     (tmp_path / "development.py").write_text(SQLITE_SETTINGS)
     environment = {
         "DATABASE_URL": "sqlite://:memory:",

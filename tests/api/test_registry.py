@@ -1,4 +1,4 @@
-"""Which tasks a stored path can reach: those of the packages that the installed apps stand for."""
+"""Resolving stored task paths, which is restricted to the packages of installed apps."""
 
 import sys
 from importlib import import_module
@@ -25,14 +25,14 @@ PACKAGES = {
     "engine/apps.py": "from django.apps import AppConfig\n\nclass EngineConfig(AppConfig):\n    name = 'engine'\n",
     "engine/tasks.py": TASK,
     "engine/jobs/nightly.py": TASK,
-    "engine_tools/tasks.py": TASK,  # of a similar name
+    "engine_tools/tasks.py": TASK,  # A similar name.
     "search/apps.py": SEARCH,
     "search/tasks.py": TASK,
     "search/panics.py": "class PanicException(BaseException): ...\n\nraise PanicException('no GPU')\n",
     "search/mute.py": "class Mute(Exception):\n    __str__ = None\n\nraise Mute\n",
     "search/slow.py": "from django_pgqueue.exceptions import TaskTimeout\n\nraise TaskTimeout\n",
     "search/typed.py": "raise KeyboardInterrupt\n",
-    "settled.py": "from django.apps import AppConfig\n\nclass Config(AppConfig):\n    name = 'search'\n",
+    "standalone.py": "from django.apps import AppConfig\n\nclass Config(AppConfig):\n    name = 'search'\n",
     "outsider/tasks.py": TASK,
     "outsider/jobs.py": TASK,
 }
@@ -40,7 +40,7 @@ PACKAGES = {
 
 @pytest.fixture
 def packages(tmp_path, monkeypatch):
-    """Packages that can be imported; what of them was is forgotten in the end."""
+    """Make PACKAGES importable, and remove them from sys.modules afterward."""
     before = set(sys.modules)
     monkeypatch.syspath_prepend(tmp_path)
     for name, text in PACKAGES.items():
@@ -56,13 +56,13 @@ def packages(tmp_path, monkeypatch):
 
 @pytest.fixture
 def search_app(packages, settings):
-    """An installed app whose config subclasses the one of a package that is not installed, as Wagtail's search."""
+    """Install an app whose AppConfig subclasses one from an uninstalled package, as Wagtail's search app does."""
     settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "search"]
 
 
 @pytest.mark.usefixtures("search_app")
 @pytest.mark.parametrize("module", ["search.tasks", "engine.tasks", "engine.jobs.nightly"])
-def test_a_task_is_found_in_the_package_that_defines_the_base_of_an_apps_config(module):
+def test_task_is_found_in_package_of_app_config_base_class(module):
     found = registry.find(f"{module}.index")
 
     assert found.call() == "indexed"
@@ -70,7 +70,7 @@ def test_a_task_is_found_in_the_package_that_defines_the_base_of_an_apps_config(
 
 @pytest.mark.usefixtures("search_app")
 @pytest.mark.parametrize("module", ["engine_tools.tasks", "outsider.tasks", "django.contrib.flatpages.models", "os"])
-def test_no_other_module_is_imported(module):
+def test_other_modules_are_not_imported(module):
     imported = module in sys.modules
 
     with pytest.raises(registry.UnknownTask, match="not in a module of an installed app"):
@@ -80,8 +80,8 @@ def test_no_other_module_is_imported(module):
 
 
 @pytest.mark.usefixtures("packages")
-def test_a_config_outside_of_packages_opens_no_other_module(settings):
-    settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "settled.Config"]
+def test_top_level_app_config_allows_no_other_modules(settings):
+    settings.INSTALLED_APPS = [*settings.INSTALLED_APPS, "standalone.Config"]
 
     assert registry.find("search.tasks.index").call() == "indexed"
     with pytest.raises(registry.UnknownTask, match="not in a module of an installed app"):
@@ -93,8 +93,8 @@ def test_a_config_outside_of_packages_opens_no_other_module(settings):
     ("module", "package"),
     [("outsider.tasks", "outsider"), ("outsider.jobs", "outsider"), ("engine.jobs.nightly", "engine.jobs")],
 )
-def test_what_is_out_of_reach_says_at_enqueue_what_to_add_to_which_setting(module, package, settings):
-    """Although it has been imported already: a worker may not have."""
+def test_unreachable_task_suggests_installed_apps_entry(module, package, settings):
+    """The module is imported in this process, but it may not be in a worker."""
     task = import_module(module).index
 
     with pytest.raises(InvalidTask, match=f"Add '{package}' to INSTALLED_APPS"):
@@ -105,29 +105,29 @@ def test_what_is_out_of_reach_says_at_enqueue_what_to_add_to_which_setting(modul
 
 
 class Task:
-    """Of another framework, such as django-tasks beside a Django that has its own."""
+    """A task from another framework, such as django-tasks on a Django version that has django.tasks."""
 
     module_path, func = "tests.support.app.tasks.foreign", tasks.add.func
 
 
 @pytest.mark.parametrize("foreign", [Task(), tasks.add.func], ids=["task", "function"])
-def test_what_is_no_task_says_how_to_make_it_one(monkeypatch, foreign):
+def test_non_task_error_suggests_decorator(monkeypatch, foreign):
     monkeypatch.setattr(tasks, "foreign", foreign, raising=False)
     kind = type(foreign)
 
-    with pytest.raises(InvalidTask) as refusal:
+    with pytest.raises(InvalidTask) as excinfo:
         registry.check_reachable(Task())
 
     framework = FrameworkTask.__module__.removesuffix(".base")
     assert f"is a {kind.__name__} of {kind.__module__}. Decorate the function with @task of {framework} or" in str(
-        refusal.value
+        excinfo.value
     )
 
 
 @pytest.mark.usefixtures("search_app", "db")
 @pytest.mark.parametrize("module", ["search.panics", "search.mute"])
-def test_a_job_waits_while_its_module_cannot_be_imported_whatever_that_raises(module):
-    """Extensions in Rust raise a BaseException of their own."""
+def test_job_stays_pending_whatever_import_raises(module):
+    """Rust extensions raise their own BaseException subclass."""
     job_id = enqueue(task_path=f"{module}.index", max_attempts=1)
 
     run_jobs()
@@ -138,14 +138,14 @@ def test_a_job_waits_while_its_module_cannot_be_imported_whatever_that_raises(mo
 
 @pytest.mark.usefixtures("search_app")
 @pytest.mark.parametrize(("module", "error"), [("search.slow", TaskTimeout), ("search.typed", KeyboardInterrupt)])
-def test_what_ends_the_caller_while_it_imports_a_module_is_no_fault_of_the_module(module, error):
+def test_interruption_during_import_propagates(module, error):
     with pytest.raises(error):
         registry.find(f"{module}.index")
 
 
 @pytest.mark.usefixtures("search_app")
-def test_no_ctrl_c_reaches_another_thread():
-    """Where only the module itself can have raised it: a slot must not end."""
+def test_keyboard_interrupt_outside_main_thread_is_import_error():
+    """Only the module itself can have raised it there, and it must not end a slot's thread."""
     finding = InThread(lambda: registry.find("search.typed.index"))
 
     with pytest.raises(registry.UnknownTask, match=r"cannot be imported: .*KeyboardInterrupt"):

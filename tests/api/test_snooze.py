@@ -1,4 +1,4 @@
-"""Snooze: a job that was too early runs again later and has used no attempt."""
+"""Snooze: the job runs again later without using an attempt."""
 
 from datetime import timedelta
 
@@ -14,7 +14,7 @@ pytestmark = pytest.mark.django_db
 
 
 @pytest.mark.parametrize(("delay", "seconds"), [(90, 90), (0.5, 0.5), (timedelta(hours=2), 7200), (-5, 0)])
-def test_a_snoozed_job_waits_for_the_delay_and_keeps_its_attempts(delay, seconds):
+def test_snoozed_job_is_delayed_and_keeps_attempts(delay, seconds):
     job_id = enqueue()
     claim = claim_of(claim_one())
 
@@ -28,7 +28,7 @@ def test_a_snoozed_job_waits_for_the_delay_and_keeps_its_attempts(delay, seconds
     assert not JobAttempt.objects.exists()
 
 
-def test_a_task_that_snoozes_is_run_again_when_it_is_due_with_all_its_attempts():
+def test_snoozing_task_runs_again_when_due():
     job_id = int(snooze.enqueue(3_600).id)
 
     for times in (1, 2, 3):
@@ -39,7 +39,7 @@ def test_a_task_that_snoozes_is_run_again_when_it_is_due_with_all_its_attempts()
         make_due(job_id)
 
 
-def test_a_job_that_snoozes_without_end_is_failed(caplog):
+def test_job_fails_after_max_snoozes(caplog):
     job_id = int(snooze.enqueue(0).id)
     Job.objects.filter(pk=job_id).update(snoozes=MAX_SNOOZES)
 
@@ -49,7 +49,7 @@ def test_a_job_that_snoozes_without_end_is_failed(caplog):
     assert "Snooze" in row(job_id, "last_error")[0]
 
 
-def test_a_requeued_job_may_snooze_afresh():
+def test_requeue_resets_snooze_count():
     job_id = int(snooze.enqueue(3_600).id)
     Job.objects.filter(pk=job_id).update(snoozes=MAX_SNOOZES)
     run_jobs()
@@ -61,7 +61,7 @@ def test_a_requeued_job_may_snooze_afresh():
 
 
 @pytest.mark.parametrize("delay", ["soon", None, float("nan")])
-def test_a_delay_that_is_none_is_said_in_the_log_and_costs_nothing(delay, caplog):
+def test_invalid_delay_is_logged_and_uses_no_attempt(delay, caplog):
     job_id = int(snooze.enqueue("soon" if delay == "soon" else None if delay is None else "nan").id)
 
     run_jobs()

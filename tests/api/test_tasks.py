@@ -1,4 +1,4 @@
-"""Defining and calling tasks: the decorator, using(), and the other backends of Django."""
+"""Defining and calling tasks: the decorator, using(), and Django's other backends."""
 
 import functools
 import pickle
@@ -23,78 +23,83 @@ EVERY_BACKEND = ["default", "immediate", "dummy"]
 
 
 def work():
-    """A function that can be a task."""
+    """A valid task function."""
 
 
 def work_in_context(context):
-    """One that takes the context."""
+    """A task function that takes the context."""
 
 
-async def wait_a_little(error, task_result):
-    """No rule: the worker does not await it."""
+async def async_backoff(error, task_result):
+    """Invalid as a backoff function, because the worker doesn't await it."""
 
 
 class Callable:
     def __call__(self):
-        """Looks like a function."""
+        """A callable that isn't a function."""
 
 
 anonymous = task(lambda: None)
 
 
-# ---- the decorator
+# ---- Decorator
 
 
 @pytest.mark.parametrize("decorate", [task, task()], ids=["bare", "called"])
-def test_a_task_without_settings_has_djangos_defaults_and_leaves_the_rest_to_the_backend(decorate):
-    made = decorate(work)
+def test_default_options(decorate):
+    decorated = decorate(work)
 
-    assert (made.func, made.priority, made.queue_name, made.backend) == (work, 0, "default", "default")
-    assert (made.run_after, made.takes_context) == (None, False)
-    assert (made.max_attempts, made.backoff, made.timeout) == (None, None, None)
+    assert (decorated.func, decorated.priority, decorated.queue_name, decorated.backend) == (
+        work,
+        0,
+        "default",
+        "default",
+    )
+    assert (decorated.run_after, decorated.takes_context) == (None, False)
+    assert (decorated.max_attempts, decorated.backoff, decorated.timeout) == (None, None, None)
 
 
-def test_a_task_keeps_its_settings():
-    made = task(
+def test_task_keeps_options():
+    decorated = task(
         priority=-100, queue_name="email", takes_context=True, max_attempts=1, backoff=default_delay, timeout=30
     )(work_in_context)
 
-    assert (made.priority, made.queue_name, made.takes_context) == (-100, "email", True)
-    assert (made.max_attempts, made.backoff, made.timeout) == (1, default_delay, 30)
+    assert (decorated.priority, decorated.queue_name, decorated.takes_context) == (-100, "email", True)
+    assert (decorated.max_attempts, decorated.backoff, decorated.timeout) == (1, default_delay, 30)
 
 
 @pytest.mark.parametrize("backend", EVERY_BACKEND)
-def test_the_decorator_makes_our_task_whatever_the_backend(backend):
-    made = task(backend=backend, max_attempts=3)(work)
+def test_decorator_returns_our_task_for_any_backend(backend):
+    decorated = task(backend=backend, max_attempts=3)(work)
 
-    assert type(made) is Task
-    assert made.max_attempts == 3
+    assert type(decorated) is Task
+    assert decorated.max_attempts == 3
 
 
-def test_a_task_has_the_name_and_path_of_its_function():
+def test_task_has_name_and_path_of_function():
     assert (tasks.add.name, tasks.add.module_path) == ("add", "tests.support.app.tasks.add")
 
 
-WRONG_SETTINGS = [
+INVALID_OPTIONS = [
     *[("max_attempts", value) for value in (0, -1, 1.5, True, "3", 2**31, float("inf"))],
-    *[("backoff", value) for value in (-1, timedelta(-1), "15", float("nan"), True, wait_a_little)],
+    *[("backoff", value) for value in (-1, timedelta(-1), "15", float("nan"), True, async_backoff)],
     *[("timeout", value) for value in (0, -1, 1.5, True, "60", timedelta(minutes=1))],
     *[("priority", value) for value in (True, 1.5, "3", None)],
     *[("queue_name", value) for value in ("", "q" * 129, None, 5)],
 ]
 
 
-@pytest.mark.parametrize(("name", "value"), WRONG_SETTINGS, ids=name_of)
+@pytest.mark.parametrize(("name", "value"), INVALID_OPTIONS, ids=name_of)
 @pytest.mark.parametrize("backend", EVERY_BACKEND)
-def test_a_wrong_setting_is_refused_where_the_task_is_defined(name, value, backend):
-    with pytest.raises(InvalidTask, match=f"^work: {name} must be") as refusal:
+def test_invalid_option_is_rejected_at_definition(name, value, backend):
+    with pytest.raises(InvalidTask, match=f"^work: {name} must be") as excinfo:
         task(backend=backend, **{name: value})(work)
 
-    assert isinstance(refusal.value, ValueError)
+    assert isinstance(excinfo.value, ValueError)
 
 
 @pytest.mark.parametrize("priority", [101, -101, 2**40])
-def test_a_priority_beyond_100_is_refused(priority):
+def test_priority_out_of_range_is_rejected(priority):
     with pytest.raises(InvalidTask, match="between -100 and 100"):
         task(priority=priority)(work)
 
@@ -102,54 +107,54 @@ def test_a_priority_beyond_100_is_refused(priority):
 @pytest.mark.parametrize(
     ("queues", "has"), [({}, "default"), ({"QUEUES": ["slow", "default"]}, "default, slow")], ids=["no QUEUES", "some"]
 )
-def test_a_queue_that_is_not_in_the_settings_is_refused_with_what_to_do(settings, queues, has):
+def test_unknown_queue_has_helpful_error(settings, queues, has):
     settings.TASKS = {"default": {"BACKEND": "django_pgqueue.PgQueueBackend", **queues}}
 
-    with pytest.raises(InvalidTask) as refusal:
+    with pytest.raises(InvalidTask) as excinfo:
         task(queue_name="email")(work)
 
-    assert str(refusal.value) == (
+    assert str(excinfo.value) == (
         f"TASKS['default']['QUEUES'] has no 'email'; it has: {has}. Add it there, or use one of these."
     )
 
 
 @pytest.mark.parametrize("name", ["a\x00b", "\ud800"], ids=ascii)
-def test_a_queue_whose_name_cannot_be_stored_is_refused(settings, name):
+def test_unstorable_queue_name_is_rejected(settings, name):
     settings.TASKS = {"default": {"BACKEND": "django_pgqueue.PgQueueBackend", "QUEUES": []}}
 
     with pytest.raises(InvalidTask, match="queue"):
         task(queue_name=name)(work)
 
 
-@pytest.mark.parametrize("misspelt", ["max_attempt", "retries", "run_after", "queue"])
-def test_a_setting_that_does_not_exist_is_refused(misspelt):
-    with pytest.raises(TypeError, match=misspelt):
-        task(**{misspelt: 1})(work)
+@pytest.mark.parametrize("misspelled", ["max_attempt", "retries", "run_after", "queue"])
+def test_unknown_option_is_rejected(misspelled):
+    with pytest.raises(TypeError, match=misspelled):
+        task(**{misspelled: 1})(work)
 
 
-@pytest.mark.parametrize("thing", [functools.partial(work), Callable(), task(work), 5], ids=name_of)
-def test_only_a_function_can_be_a_task(thing):
+@pytest.mark.parametrize("value", [functools.partial(work), Callable(), task(work), 5], ids=name_of)
+def test_task_must_be_a_function(value):
     with pytest.raises(InvalidTask, match="A task must be a function"):
-        task()(thing)
+        task()(value)
 
 
-@pytest.mark.parametrize("thing", [len, Callable, Callable().__call__], ids=name_of)
+@pytest.mark.parametrize("value", [len, Callable, Callable().__call__], ids=name_of)
 @pytest.mark.parametrize("backend", EVERY_BACKEND)
-def test_only_a_function_of_a_module_can_be_a_task(thing, backend):
+def test_task_must_be_module_level(value, backend):
     def inner():
-        """Nobody finds it by its path."""
+        """Not importable by its path."""
 
-    for function in (thing, inner):
+    for function in (value, inner):
         with pytest.raises(InvalidTask, match="module level"):
             task(backend=backend)(function)
 
 
-def test_a_task_that_takes_the_context_has_it_as_its_first_argument():
+def test_takes_context_requires_context_argument():
     with pytest.raises(InvalidTask, match="first argument of 'context'"):
         task(takes_context=True)(work)
 
 
-def test_a_path_that_is_longer_than_its_column_is_refused():
+def test_too_long_task_path_is_rejected():
     def longest():
         """Renamed below."""
 
@@ -161,7 +166,7 @@ def test_a_path_that_is_longer_than_its_column_is_refused():
         task(longest)
 
 
-def test_a_task_that_no_worker_could_find_is_refused_at_enqueue(db):
+def test_unreachable_task_is_rejected_at_enqueue(db):
     elsewhere = task(work)
 
     for unreachable in (elsewhere, anonymous):
@@ -173,9 +178,9 @@ def test_a_task_that_no_worker_could_find_is_refused_at_enqueue(db):
     assert not Job.objects.exists()
 
 
-def test_a_task_whose_path_names_another_one_by_now_is_refused_at_enqueue(db):
+def test_shadowed_task_is_rejected_at_enqueue(db):
     def impostor(a, b):
-        """Stands where add() stands."""
+        """Takes the path of add()."""
 
     impostor.__module__, impostor.__qualname__ = tasks.add.func.__module__, tasks.add.func.__qualname__
 
@@ -187,7 +192,7 @@ def test_a_task_whose_path_names_another_one_by_now_is_refused_at_enqueue(db):
 
 if django.VERSION >= (6, 1):
 
-    def test_a_task_can_be_pickled():
+    def test_task_can_be_pickled():
         urgent = tasks.send_receipt.using(priority=1)
 
         assert pickle.loads(pickle.dumps(urgent)) == replace(tasks.send_receipt, priority=1)
@@ -196,7 +201,7 @@ if django.VERSION >= (6, 1):
 # ---- using()
 
 
-def test_using_changes_djangos_four_settings_of_a_copy():
+def test_using_returns_modified_copy():
     changed = tasks.send_receipt.using(priority=1, queue_name="slow", run_after=NEXT_YEAR, backend="default")
 
     assert (changed.priority, changed.queue_name, changed.run_after) == (1, "slow", NEXT_YEAR)
@@ -204,12 +209,12 @@ def test_using_changes_djangos_four_settings_of_a_copy():
     assert (tasks.send_receipt.priority, tasks.send_receipt.queue_name) == (20, "email")
 
 
-def test_using_can_say_priority_zero():
+def test_using_accepts_priority_zero():
     assert tasks.send_receipt.using(priority=0).priority == 0
 
 
 @pytest.mark.parametrize("setting", ["max_attempts", "backoff", "timeout", "takes_context", "func"])
-def test_using_cannot_change_anything_else(setting):
+def test_using_rejects_definition_options(setting):
     with pytest.raises(TypeError, match=setting):
         tasks.add.using(**{setting: 1})
 
@@ -222,48 +227,48 @@ def test_using_cannot_change_anything_else(setting):
         timedelta(days=3),
         "2099-01-01",
         4_070_908_800,
-        datetime.max.replace(tzinfo=UTC),  # to the east, the year 10,000
+        datetime.max.replace(tzinfo=UTC),  # The year 10000 in zones east of UTC.
         datetime.max.replace(tzinfo=timezone(timedelta(hours=-1))),
         datetime.min.replace(tzinfo=timezone(timedelta(hours=1))),
     ],
     ids=name_of,
 )
-def test_run_after_is_an_aware_datetime_or_refused(run_after):
+def test_run_after_must_be_aware_datetime(run_after):
     with pytest.raises(InvalidTask, match="run_after must be"):
         tasks.add.using(run_after=run_after)
 
 
 @pytest.mark.parametrize("setting", [{"priority": 101}, {"priority": 1.5}, {"queue_name": "unknown"}])
-def test_using_is_checked_at_once(setting):
+def test_using_validates_immediately(setting):
     with pytest.raises(InvalidTask):
         tasks.add.using(**setting)
 
 
-def test_a_backend_that_does_not_exist_is_refused():
+def test_unknown_backend_is_rejected():
     with pytest.raises(Exception, match="'nowhere' doesn't exist"):
         tasks.add.using(backend="nowhere")
 
 
-# ---- calling
+# ---- Calling
 
 
-def test_a_task_can_be_called_without_a_queue():
+def test_task_can_be_called_directly():
     assert tasks.add.call(1, b=2) == 3
     assert tasks.add_async.call(1, b=2) == 3
     assert async_to_sync(tasks.add.acall)(1, b=2) == 3
     assert async_to_sync(tasks.add_async.acall)(1, b=2) == 3
 
 
-def test_a_task_that_takes_the_context_gets_ours_from_any_backend():
+def test_django_context_is_converted_to_ours():
     result = tasks.add.using(backend="dummy").enqueue(1, 2)
     plain = TaskContext(task_result=result)
 
-    told = [tasks.tell_context.call(plain), async_to_sync(tasks.tell_context_async.acall)(plain)]
+    reported = [tasks.tell_context.call(plain), async_to_sync(tasks.tell_context_async.acall)(plain)]
 
-    assert [(each["attempt"], each["cancelled"]) for each in told] == [(0, False), (0, False)]
+    assert [(each["attempt"], each["cancelled"]) for each in reported] == [(0, False), (0, False)]
 
 
-def test_a_context_of_ours_is_passed_on_as_it_is():
+def test_our_context_is_passed_unchanged():
     result = tasks.add.using(backend="dummy").enqueue(1, 2)
     cancelled = Context(task_result=result, is_cancelled=lambda: True)
 
@@ -273,23 +278,23 @@ def test_a_context_of_ours_is_passed_on_as_it_is():
 # ---- Django's ImmediateBackend and DummyBackend
 
 
-def test_our_tasks_run_under_the_immediate_backend(db):
+def test_immediate_backend_runs_our_tasks(db):
     result = tasks.send_receipt.using(backend="immediate").enqueue(7)
 
     assert (result.status, result.return_value) == (TaskResultStatus.SUCCESSFUL, "receipt 7")
     assert not Job.objects.exists()
 
 
-def test_async_tasks_and_the_context_work_under_the_immediate_backend():
+def test_immediate_backend_supports_async_and_context():
     assert tasks.add_async.using(backend="immediate").enqueue(1, 2).return_value == 3
     assert async_to_sync(tasks.add_async.using(backend="immediate").aenqueue)(1, 2).return_value == 3
     assert tasks.tell_context.using(backend="immediate").enqueue("seen").return_value["seen"] == ["seen"]
-    told = tasks.tell_context_async.using(backend="immediate").enqueue().return_value
-    assert told == {"attempt": 1, "cancelled": False}
+    reported = tasks.tell_context_async.using(backend="immediate").enqueue().return_value
+    assert reported == {"attempt": 1, "cancelled": False}
 
 
 @pytest.mark.parametrize("error", [Retry(5), Fail("no")], ids=name_of)
-def test_retry_and_fail_end_a_task_under_the_immediate_backend(error):
+def test_retry_and_fail_both_fail_on_immediate_backend(error):
     def end():
         raise error
 
@@ -300,7 +305,7 @@ def test_retry_and_fail_end_a_task_under_the_immediate_backend(error):
     assert result.errors[0].exception_class is type(error)
 
 
-def test_our_tasks_are_kept_by_the_dummy_backend():
+def test_dummy_backend_stores_our_tasks():
     dummy = tasks.send_receipt.using(backend="dummy")
 
     result = dummy.enqueue(7)
@@ -310,7 +315,7 @@ def test_our_tasks_are_kept_by_the_dummy_backend():
 
 
 @pytest.mark.parametrize("backend", ["immediate", "dummy"])
-def test_only_our_backend_enqueues_many_at_once(backend):
+def test_enqueue_many_requires_our_backend(backend):
     with pytest.raises(NotImplementedError, match="Backend cannot enqueue many"):
         tasks.add.using(backend=backend).enqueue_many([[1, 2]])
 
@@ -319,7 +324,7 @@ def test_only_our_backend_enqueues_many_at_once(backend):
 @pytest.mark.parametrize(
     ("value", "error"), [({1}, TypeError), ("\x00", ValueError), ({1: 2}, TypeError), ("x" * 2**20, ValueError)]
 )
-def test_every_backend_refuses_what_production_would_refuse(db, backend, value, error):
+def test_every_backend_validates_arguments(db, backend, value, error):
     confirm_order = tasks.confirm_order.using(backend=backend)
 
     with pytest.raises(error, match=r"[Aa]rgument.* of confirm_order\(\)"):
@@ -332,7 +337,7 @@ def test_every_backend_refuses_what_production_would_refuse(db, backend, value, 
 
 
 @pytest.mark.parametrize("backend", EVERY_BACKEND)
-def test_every_backend_refuses_it_when_awaited(backend):
+def test_every_backend_validates_arguments_async(backend):
     confirm_order = tasks.confirm_order.using(backend=backend)
 
     with pytest.raises(TypeError, match=r"^Argument 'number' of confirm_order\(\) contains a set"):
@@ -342,41 +347,41 @@ def test_every_backend_refuses_it_when_awaited(backend):
 # ---- Django's own decorator
 
 
-def test_a_task_of_djangos_own_decorator_runs_on_our_backend(db):
+def test_django_task_runs_on_our_backend(db):
     result = tasks.plain_add.enqueue(1, b=2)
-    told = tasks.plain_tell_attempt.enqueue()
+    reported = tasks.plain_tell_attempt.enqueue()
 
     ran = run_jobs()
 
     assert [each.return_value for each in ran] == [3, 1]
     assert result.task.priority == 5
     assert tasks.plain_add.get_result(result.id).status == TaskResultStatus.SUCCESSFUL
-    assert tasks.plain_tell_attempt.get_result(told.id).task == tasks.plain_tell_attempt
+    assert tasks.plain_tell_attempt.get_result(reported.id).task == tasks.plain_tell_attempt
 
 
 @pytest.mark.parametrize(("value", "error"), [({1}, TypeError), ("\x00", ValueError)])
-def test_a_task_of_djangos_own_decorator_has_its_arguments_checked(db, value, error):
+def test_django_task_arguments_are_validated(db, value, error):
     with pytest.raises(error, match=r"^Argument 'a' of plain_add\(\)"):
         tasks.plain_add.enqueue(value, 2)
 
     assert not Job.objects.exists()
 
 
-def test_djangos_own_decorator_makes_our_task():
+def test_django_decorator_returns_our_task():
     assert type(tasks.plain_add) is Task
 
 
 if (6, 0) <= django.VERSION < (6, 1):
 
-    def test_the_decorator_of_django_6_0_knows_no_further_settings():
+    def test_django_6_0_decorator_rejects_our_options():
         with pytest.raises(TypeError, match="max_attempts"):
             tasks.django_task(max_attempts=3)(work)
 
 else:
 
-    def test_djangos_own_decorator_takes_our_settings():
-        made = tasks.django_task(max_attempts=3, backoff=7)(work)
+    def test_django_decorator_accepts_our_options():
+        decorated = tasks.django_task(max_attempts=3, backoff=7)(work)
 
-        assert (made.max_attempts, made.backoff) == (3, 7)
+        assert (decorated.max_attempts, decorated.backoff) == (3, 7)
         with pytest.raises(InvalidTask, match="max_attempts"):
             tasks.django_task(max_attempts=0)(work)

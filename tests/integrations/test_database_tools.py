@@ -1,4 +1,4 @@
-"""Django's and PostgreSQL's own tools, on jobs in every status and with every kind of key."""
+"""Dumping, restoring and migrating with Django's and PostgreSQL's tools, with jobs of every status and key type."""
 
 import io
 import os
@@ -31,8 +31,8 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 def make_jobs_of_every_kind():
-    """Each argument says whether the job must run after a restore."""
-    for number, ending in enumerate([(), (Failed, ERROR), (Held, "unknown"), (Retried, 3_600.0, ERROR), None]):
+    """Create jobs whose argument identifies them, so that a test can tell which ones ran after a restore."""
+    for number, outcome in enumerate([(), (Failed, ERROR), (Held, "unknown"), (Retried, 3_600.0, ERROR), None]):
         for task in (tasks.strict_step, tasks.limited, tasks.rated, tasks.put, tasks.plain):
             keys = {"order_key": f"{task.name}{number}"} if task.order_key else {}
             keys |= {"limit_key": f"{task.name}{number}"} if task.max_running or task.rate_limit else {}
@@ -40,8 +40,8 @@ def make_jobs_of_every_kind():
             task = task.using(**keys)
             task.enqueue("first")
             claim = claim_one(queue_names=["default"], lease_seconds=3_600).claim
-            if ending is not None:
-                end(claim, *ending)
+            if outcome is not None:
+                end(claim, *outcome)
             task.using(queue_name="email").enqueue(f"after {task.name} {number}")
     tasks.limited.using(run_after=timezone.now() + timedelta(days=1)).enqueue("scheduled")
     Job.objects.filter(pk=tasks.step.enqueue("cancelled").id).cancel()
@@ -77,7 +77,7 @@ def by_fixture_of_jobs(tmp_path):
 
 
 @pytest.mark.parametrize("restore", [by_fixture, by_fixture_of_jobs, by_pg_dump])
-def test_restored_jobs_wait_and_run_as_before(tmp_path, restore):
+def test_restored_jobs_keep_order_and_limits(tmp_path, restore):
     make_jobs_of_every_kind()
     before = snapshot()
 
@@ -94,11 +94,11 @@ def test_restored_jobs_wait_and_run_as_before(tmp_path, restore):
     Job.objects.unhold()
     ran = {result.args[0] for result in run_jobs()}
     assert ran == {"first", "after strict_step 1", "after strict_step 2"} | (
-        set() if restore is by_fixture_of_jobs else {"after put 2"}  # a deferred call
+        set() if restore is by_fixture_of_jobs else {"after put 2"}  # A deferred call.
     )
 
 
-def test_sqlmigrate_prints_everything(empty_schema):  # noqa: F811
+def test_sqlmigrate_output_creates_complete_schema(empty_schema):  # noqa: F811
     for _, name in MigrationExecutor(connection).loader.graph.forwards_plan(*latest(connection)):
         text = call_command("sqlmigrate", APP, name, stdout=io.StringIO())
         for statement in sqlparse.split(text):
@@ -115,7 +115,7 @@ def latest(connection):
 
 
 @pytest.mark.parametrize("target", [FORMAT_2, "0006_discard_job"])
-def test_migrating_back_strands_no_job(empty_schema, target):  # noqa: F811
+def test_reverse_migration_leaves_no_job_blocked(empty_schema, target):  # noqa: F811
     MigrationExecutor(empty_schema).migrate(latest(empty_schema))
     jobs = Job.objects.db_manager(empty_schema.alias)
     replacing = new_job(job_key="k", if_exists="replace", lane=Lane("order:7", waits=True))
@@ -157,7 +157,7 @@ class Keys(TestCase):
 """
 
 
-def test_a_test_database_without_migrations_runs_jobs_with_keys(tmp_path):
+def test_keys_work_in_test_database_without_migrations(tmp_path):
     with new_database("unmigrated") as (name, server):
         (tmp_path / "unmigrated.py").write_text(SETTINGS.format(name=name))
         (tmp_path / "test_keys.py").write_text(TESTS)
@@ -170,7 +170,7 @@ def test_a_test_database_without_migrations_runs_jobs_with_keys(tmp_path):
     assert "Ran 1 test" in output
 
 
-def test_the_doctor_finds_a_missing_trigger_and_migrate_restores_it():
+def test_doctor_finds_missing_trigger_and_migrate_restores_it():
     here("DROP TRIGGER pgqueue_lane_insert ON django_pgqueue_job")
     try:
         problem = findings()["missing_trigger"]
@@ -182,7 +182,7 @@ def test_the_doctor_finds_a_missing_trigger_and_migrate_restores_it():
     assert [enqueue(lane=Lane("order:7"))] == admit()
 
 
-def test_the_doctor_finds_a_disabled_trigger():
+def test_doctor_finds_disabled_trigger():
     here("ALTER TABLE django_pgqueue_job DISABLE TRIGGER pgqueue_lane_update")
 
     here(findings()["disabled_trigger"].remedy)

@@ -1,4 +1,4 @@
-"""A project moves from django-tasks-db by its settings alone: docs/howto/from-django-tasks-db.md, run on a sample project."""
+"""Switching a sample project from django-tasks-db by changing only its settings, as the how-to guide describes."""
 
 import ast
 import json
@@ -35,38 +35,38 @@ with_django_tasks_db = pytest.mark.skipif(
 
 
 def sample(settings, database):
-    """The sample project with one of its settings modules, on *database*: a name and its environment."""
+    """Return the sample project with the module *settings*. *database* is a name and its environment."""
     name, environment = database
-    here = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": settings, "PYTHONPATH": str(ROOT)}
-    return Project(SAMPLE, {**environment, **here})
+    variables = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": settings, "PYTHONPATH": str(ROOT)}
+    return Project(SAMPLE, {**environment, **variables})
 
 
 def observe(settings, worker=None):
-    """What the sample project sees of its tasks, run by *worker* for both backends; see dropin/scenario.py."""
+    """Run dropin/scenario.py, with *worker* serving both backends, and return its observations."""
     workers = [worker, f"{worker} --backend reports"] if worker else []
     with new_database(settings) as database:
         project = sample(settings, database)
         project.run("python", "-m", "django", "migrate", "-v0")
-        # What workers print goes to the same place; the last line is the scenario's.
+        # Workers write to the same output; the last line is the scenario's.
         return json.loads(project.run("python", "scenario.py", *workers).splitlines()[-1])
 
 
 @pytest.fixture(scope="module")
 def observed(django_db_setup, django_db_blocker):
-    """What the sample sees with our settings."""
+    """Return the sample project's observations with this backend."""
     with django_db_blocker.unblock():
         return observe("settings_after", OUR_WORKER)
 
 
 @pytest.mark.slow
 @with_django_tasks_db
-def test_a_project_sees_no_difference_after_the_switch(observed):
+def test_behavior_matches_django_tasks_db(observed):
     before = observe("settings_before", OLD_WORKER)
 
     assert observed == before
 
 
-def test_tasks_come_to_what_the_framework_itself_makes_of_them(observed):
+def test_results_match_immediate_backend(observed):
     immediate = observe("settings_immediate")
 
     assert len(immediate["after"]) > 15
@@ -75,7 +75,7 @@ def test_tasks_come_to_what_the_framework_itself_makes_of_them(observed):
 
 @pytest.mark.slow
 @with_django_tasks_db
-def test_the_old_worker_finishes_what_waits_in_the_old_table():
+def test_old_worker_drains_old_table():
     with new_database("switch") as database:
         old, after, before = (sample(f"settings_{name}", database) for name in ("old", "after", "before"))
         old.run("python", "-m", "django", "migrate", "-v0")
@@ -87,14 +87,14 @@ def test_the_old_worker_finishes_what_waits_in_the_old_table():
             old.run("python", "-m", "django", *OLD_WORKER.split(), "--backend", backend)
 
         assert untouched.split() == ["READY"] * 2
-        assert old.run("python", "-c", STATUSES).split() == ["SUCCESSFUL"] * 3  # one enqueued another
+        assert old.run("python", "-c", STATUSES).split() == ["SUCCESSFUL"] * 3  # One task enqueued another.
 
 
-# ---- the guide
+# ---- The guide
 
 
 def tasks_setting(text):
-    """The value of TASKS in *text*, names replaced by what they stand for, backends of Django's own left out."""
+    """Return the value of TASKS in *text*, with names resolved and Django's built-in backends omitted."""
     values = {
         node.targets[0].id: ast.unparse(node.value) for node in ast.parse(text).body if isinstance(node, ast.Assign)
     }
@@ -102,7 +102,7 @@ def tasks_setting(text):
     return ast.literal_eval(setting.replace("'OPTIONS': OPTIONS", f"'OPTIONS': {values.get('OPTIONS')}"))
 
 
-def test_the_guide_shows_the_settings_of_the_sample():
+def test_guide_matches_sample_settings():
     shown = [tasks_setting(block.text) for block in blocks(GUIDE, "python") if "TASKS" in block.text]
 
     assert shown == [tasks_setting((SAMPLE / f"settings_{name}.py").read_text()) for name in ("before", "after", "old")]
@@ -110,7 +110,7 @@ def test_the_guide_shows_the_settings_of_the_sample():
 
 @with_django_tasks_db
 @pytest.mark.parametrize("command", ["db_worker", "prune_db_task_results"])
-def test_the_guide_has_every_flag_of_the_old_commands(command):
+def test_guide_lists_every_flag_of_old_commands(command):
     commands = Path(find_spec("django_tasks_db").submodule_search_locations[0], "management", "commands")
 
     flags = set(re.findall(r'"(--[\w-]+)"', (commands / f"{command}.py").read_text()))

@@ -1,4 +1,4 @@
-"""Databases as projects have them: roles with few rights or short limits, poolers, and other encodings than UTF-8."""
+"""Managed database setups: restricted roles, session timeouts, poolers, and encodings other than UTF-8."""
 
 from contextlib import closing, contextmanager
 from urllib.parse import urlsplit
@@ -44,7 +44,7 @@ TABLES = ("django_pgqueue_job", "django_pgqueue_jobattempt", "django_pgqueue_wor
 
 @contextmanager
 def as_role(role, name="as_role", **options):
-    """An alias of the test database for *role*."""
+    """Add an alias for the test database that connects as *role*."""
     with database_alias(name, **options) as connection:
         user = urlsplit(role.url)
         connection.settings_dict.update(USER=user.username, PASSWORD=user.password or "")
@@ -60,16 +60,14 @@ def session_of(alias):
         session.close()
 
 
-class TestRights:
-    def test_four_rights_on_the_tables_are_all_that_workers_and_commands_need(
-        self, start_worker, worker_role, settings, monkeypatch
-    ):
+class TestPrivileges:
+    def test_table_privileges_suffice_for_workers_and_commands(self, start_worker, worker_role, settings, monkeypatch):
         settings.TASKS = {"default": backend("default", "email", "slow", DATABASE="as_role")}
         with as_role(worker_role) as connection:
             connection.ensure_connection()
             monkeypatch.setitem(connections.settings, "as_role", connection.settings_dict)
             done = [leave_mark.enqueue("a"), tasks.add.using(job_key="key").enqueue(1, 2)]
-            failed = fail.enqueue("for good")
+            failed = fail.enqueue("permanent")
             fail_once.enqueue("twice")
             cancelled = leave_mark.enqueue_many([["b"], ["c"]])
             call_command("pgqueue", "hold", cancelled[0])
@@ -83,7 +81,7 @@ class TestRights:
             call_command("pgqueue", "requeue", failed.id)
             call_command("pgqueue", "list")
             call_command("pgqueue", "show", failed.id)
-            with pytest.raises(SystemExit):  # no worker runs
+            with pytest.raises(SystemExit):  # No worker is running.
                 call_command("pgqueue_health")
             assert Job.objects.using("as_role").filter(status="failed").prune(0, statuses=["failed"]) >= 0
         jobs, attempts, workers = (model.objects.using("default") for model in (Job, JobAttempt, Worker))
@@ -93,7 +91,7 @@ class TestRights:
         assert not workers.exists()
 
     @pytest.mark.parametrize("table", TABLES)
-    def test_one_that_is_missing_is_named_with_the_table(self, start_worker, worker_role, table):
+    def test_missing_privilege_is_logged_with_table(self, start_worker, worker_role, table):
         here(f"REVOKE UPDATE, INSERT ON {table} FROM {worker_role.name}")
         fail.enqueue("leaves a record")
 
@@ -105,15 +103,15 @@ class TestRights:
 
 
 class TestSessions:
-    def test_the_limit_of_a_role_on_idle_sessions_does_not_end_the_workers(self, worker_role):
+    def test_workers_override_idle_session_timeout(self, worker_role):
         worker_role.alter("SET idle_session_timeout = '1s'")
         with as_role(worker_role, "limited") as ordinary, session_of("limited") as session:
             limits = [sql(connection, "SHOW idle_session_timeout") for connection in (ordinary, session.connection)]
 
         assert limits == [[("1s",)], [("0",)]]
 
-    def test_a_session_with_another_role_is_known_and_can_be_ended(self, worker_role):
-        """Of a session whose role one does not have, the server tells nobody when it began."""
+    def test_session_with_assumed_role_can_be_terminated(self, worker_role):
+        """PostgreSQL hides a session's start time from users who don't have its role."""
         here(f"CREATE ROLE pgqueue_test_assumed; GRANT pgqueue_test_assumed TO {worker_role.name}")
         here(f"GRANT {worker_role.name} TO CURRENT_USER")
         try:
@@ -132,7 +130,7 @@ class TestSessions:
         finally:
             here("DROP ROLE pgqueue_test_assumed")
 
-    def test_a_schema_that_a_receiver_chooses_is_said_to_be_needed_in_the_settings(self):
+    def test_missing_table_error_mentions_search_path(self):
         def choose(connection, **signal):
             with connection.cursor() as cursor:
                 cursor.execute("SET search_path = elsewhere")
@@ -153,7 +151,7 @@ class TestSessions:
 
 @pytest.fixture
 def latin():
-    """An alias of a database whose encoding is LATIN1."""
+    """Yield a connection to a database with LATIN1 encoding."""
     here("CREATE DATABASE pgqueue_test_latin TEMPLATE template0 ENCODING LATIN1 LOCALE_PROVIDER libc LOCALE 'C'")
     try:
         with database_alias("latin") as connection:
@@ -169,7 +167,7 @@ class TestLatin1:
     STORED = "é costs 3 ??"
 
     @pytest.mark.parametrize("who", ["worker", "django"])
-    def test_what_the_database_cannot_store_of_an_error_is_replaced(self, latin, who):
+    def test_unencodable_characters_in_error_are_replaced(self, latin, who):
         class Costly(Exception):
             pass
 
@@ -177,31 +175,31 @@ class TestLatin1:
         jobs.enqueue_many(new_job(), [("[]", "{}")] * 5)
         claims = [Claim(job.id, job.claim_version) for job in jobs.claim("worker", 5)]
         error = ErrorRecord.plain(Costly, self.TEXT)
-        ends = [Retried(claims[0], 0.0, error), Failed(claims[1], error), Released(claims[2], reason=self.TEXT)]
-        ends += [Succeeded(claims[3], '"é"'), Held(claims[4], reason=self.TEXT)]
+        outcomes = [Retried(claims[0], 0.0, error), Failed(claims[1], error), Released(claims[2], reason=self.TEXT)]
+        outcomes += [Succeeded(claims[3], '"é"'), Held(claims[4], reason=self.TEXT)]
 
         with session_of("latin") as session:
-            settlement = finalize(session.connection if who == "worker" else latin, ends)
+            result = finalize(session.connection if who == "worker" else latin, outcomes)
 
-        assert len(settlement.finalized) == 5
+        assert len(result.finalized) == 5
         attempts = JobAttempt.objects.using("latin")
         assert set(attempts.values_list("message", flat=True)) == {self.STORED}
         errors = [text for text in jobs.values_list("last_error", flat=True) if text]
         assert len(errors) == 4 and all(self.STORED in text for text in errors)
 
-    def test_so_it_is_in_the_error_of_an_effect(self, latin):
-        for end in (effects.unknown, effects.happened_without_result):
-            beginning = effects.Execution(end.__name__, uuid4().hex, None)
-            effects.begin(latin, beginning, None)
+    def test_unencodable_characters_in_effect_error_are_replaced(self, latin):
+        for record in (effects.unknown, effects.happened_without_result):
+            execution = effects.Execution(record.__name__, uuid4().hex, None)
+            effects.begin(latin, execution, None)
 
-            end(latin, beginning, self.TEXT)
+            record(latin, execution, self.TEXT)
 
         assert [effect.error for effect in Effect.objects.using("latin")] == [self.STORED] * 2
 
 
 @pytest.mark.pgbouncer
 class TestThroughPgBouncer:
-    def test_a_worker_that_stops_does_not_wait_for_sessions_that_the_pooler_keeps(self, start_worker):
+    def test_shutdown_does_not_wait_for_pooled_sessions(self, start_worker):
         with pgbouncer("transaction") as url:
             worker = start_worker("--processes", "4", DATABASE_URL=url)
             wait_until(lambda: worker.log.count("is ready") == 4, "all children")
@@ -211,26 +209,26 @@ class TestThroughPgBouncer:
 
             assert worker.stop() == 0
 
-        assert not Worker.objects.exists(), "it has not come to say goodbye"
+        assert not Worker.objects.exists(), "the worker did not delete its row"
 
-    def test_a_session_that_the_pooler_keeps_under_a_dead_childs_name_is_not_waited_for(self):
-        """Which session keeps a name is chance with real workers. Here the pooler gives it to nobody else."""
+    def test_recovery_does_not_wait_for_pooled_session_of_dead_child(self):
+        """With real workers, which session keeps the name is random. Here the pooler doesn't reuse that session."""
         child = DeadChild("host:1:a", "pgqueue child dead", [], "exit code 0", 0.0, blames_tasks=False)
         with pgbouncer("transaction") as url, database_alias("pooled") as pooled:
             address = urlsplit(url)
             pooled.settings_dict.update(HOST=address.hostname, PORT=address.port)
             config = worker_config(database="pooled")
-            with closing(MaintenanceSession(config)) as upkeep:
-                # PgBouncer hands out the session that was given back last, which is then upkeep's.
-                with upkeep.transaction(), closing(Session("pooled", child.application_name)) as session:
+            with closing(MaintenanceSession(config)) as maintenance:
+                # PgBouncer reuses the most recently released session, which is the maintenance session.
+                with maintenance.transaction(), closing(Session("pooled", child.application_name)) as session:
                     sql(session.connection, "SELECT 1")
-                dead_children = DeadChildren(config, upkeep, Quarantine("taken back"), lambda jobs: None)
+                dead_children = DeadChildren(config, maintenance, Quarantine("taken back"), lambda jobs: None)
 
-                wait_until(lambda: dead_children.recover(child), "upkeep to be done with the child")
+                wait_until(lambda: dead_children.recover(child), "the child's jobs to be recovered")
 
             assert here("SELECT 1 FROM pg_stat_activity WHERE application_name = %s", [child.application_name])
 
-    def test_a_pool_that_is_used_up_is_named(self):
+    def test_timeout_error_mentions_exhausted_pool(self):
         with pgbouncer("transaction", pool_size=1) as url, database_alias("pooled") as pooled:
             address = urlsplit(url)
             pooled.settings_dict.update(HOST=address.hostname, PORT=address.port)

@@ -1,4 +1,4 @@
-"""Sentry, as it is on PyPI, but for its transport, which keeps the events instead of sending them."""
+"""The real Sentry SDK, with a transport that writes events to a file instead of sending them."""
 
 import pytest
 
@@ -58,12 +58,12 @@ each_sdk = pytest.mark.parametrize("sdk", ["sentry-sdk==2.*", "sentry-sdk==3.*"]
 
 
 @each_sdk
-def test_with_the_settings_of_our_docs_a_dead_letter_is_one_event(sdk, tmp_path):
+def test_documented_settings_give_one_event_per_dead_letter(sdk, tmp_path):
     assert events_of_two_dead_letters(sdk, SETTINGS + QUIET_FRAMEWORK, tmp_path) == [EVENT, EVENT]
 
 
 @each_sdk
-def test_with_djangos_logging_only_our_event_carries_the_exception(sdk, tmp_path):
+def test_only_our_event_has_exception_with_default_logging(sdk, tmp_path):
     events = events_of_two_dead_letters(sdk, SETTINGS, tmp_path)
 
     assert [event for event in events if "LookupError" in event] == [EVENT, EVENT]
@@ -75,8 +75,8 @@ def events_of_two_dead_letters(sdk, settings, tmp_path):
     (tmp_path / "shop" / "tasks.py").write_text(TASKS)
     (tmp_path / "settings.py").write_text(settings)
     with new_database("sentry") as (name, server):
-        here = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": str(tmp_path)}
-        project = Project(tmp_path, {**server, **here}, programs_with("django==6.*", sdk))
+        variables = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": str(tmp_path)}
+        project = Project(tmp_path, {**server, **variables}, programs_with("django==6.*", sdk))
         project.run("python", "-m", "django", "migrate", "-v0")
         project.run("python", "-c", ENQUEUE)
         project.run("python", "-m", "django", "runworker", "--burst")

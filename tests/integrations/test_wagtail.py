@@ -19,16 +19,16 @@ pytestmark = [pytest.mark.package, pytest.mark.django_db]
 
 
 def edit(settings, media, *workers):
-    """What the site knows after each step of its editors, and how its jobs have ended; see scenario.py there."""
+    """Run scenario.py. Return the site's state after each step, and the final statuses of its jobs."""
     with new_database(settings) as (name, server):
-        here = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": settings, "MEDIA_ROOT": str(media)}
-        site = Project(SITE, {**server, **here}, programs_with("wagtail==8.1.*"))
+        variables = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": settings, "MEDIA_ROOT": str(media)}
+        site = Project(SITE, {**server, **variables}, programs_with("wagtail==8.1.*"))
         site.run("python", "-m", "django", "migrate", "-v0")
         seen = json.loads(site.run("python", "scenario.py", *workers).splitlines()[-1])
         return seen, site.run("python", "-c", STATUSES).splitlines() if workers else []
 
 
-def test_pages_and_images_end_as_with_djangos_immediate_backend(tmp_path):
+def test_results_match_immediate_backend(tmp_path):
     expected, _ = edit("settings_immediate", tmp_path / "immediate")
 
     seen, jobs = edit("settings_pgqueue", tmp_path / "pgqueue", "runworker --burst")

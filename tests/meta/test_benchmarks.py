@@ -1,4 +1,4 @@
-"""The benchmarks themselves: they answer in the agreed form, and make no figure of a run that lost or doubled a job."""
+"""Tests for the benchmark harness: its output format, and that it rejects runs with lost or duplicated jobs."""
 
 import json
 import os
@@ -13,7 +13,7 @@ from tests.benchmarks import __main__ as benchmarks
 from tests.benchmarks.systems import PEERS, System, Variant
 from tests.support.workers import ROOT
 
-SLOPPY_WORKER = """
+FAULTY_WORKER = """
 import signal, sys
 from tests.benchmarks.record import record
 for number in {numbers}:
@@ -24,37 +24,37 @@ signal.pause()
 
 @pytest.fixture
 def server(transactional_db):
-    """The suite's server, for --server."""
+    """Return the conninfo of the test server, for --server."""
     parameters = connection.get_connection_params()
     return make_conninfo(
         **{name: parameters[name] for name in ("host", "port", "user", "password") if name in parameters}
     )
 
 
-def databases_of_benchmarks():
+def benchmark_databases():
     with connection.cursor() as cursor:
         cursor.execute("SELECT datname FROM pg_database WHERE datname LIKE 'pgqueue_bench_%'")
         return cursor.fetchall()
 
 
 @pytest.mark.slow
-def test_a_drain_answers_in_the_agreed_form_and_leaves_nothing_behind(server, tmp_path):
-    answer = tmp_path / "drain.json"
-    words = ("drain", "--server", server, "--jobs", "200", "--runs", "1", "--variants", "sync-1", "--json", answer)
+def test_drain_writes_json_and_cleans_up(server, tmp_path):
+    output = tmp_path / "drain.json"
+    arguments = ("drain", "--server", server, "--jobs", "200", "--runs", "1", "--variants", "sync-1", "--json", output)
 
-    subprocess.run([sys.executable, "-m", "tests.benchmarks", *words, "--data", tmp_path], cwd=ROOT, check=True)
+    subprocess.run([sys.executable, "-m", "tests.benchmarks", *arguments, "--data", tmp_path], cwd=ROOT, check=True)
 
-    run = json.loads(answer.read_text())
+    run = json.loads(output.read_text())
     ours = next(result for result in run["results"] if result["system"] == "django_pgqueue")
     assert (run["benchmark"], ours["variant"], ours["runs"], ours["jobs"]) == ("drain", "sync-1", 1, 200)
     assert ours["jobs_per_s"] > 0
     assert {"cpu", "cores", "postgresql", "settings"} <= run["machine"].keys()
     assert [path.name for path in tmp_path.iterdir()] == ["drain.json"]
-    assert databases_of_benchmarks() == []
+    assert benchmark_databases() == []
 
 
-class Sloppy(System):
-    """A system without tables, whose worker records what it is told to."""
+class Faulty(System):
+    """A system without tables whose worker records a fixed list of job numbers."""
 
     name = "sloppy"
     variants = {"careless": Variant()}
@@ -65,32 +65,32 @@ class Sloppy(System):
         return [sys.executable, "-c", "print('{}')"]
 
     def worker_commands(self, variant):
-        return [[sys.executable, "-c", SLOPPY_WORKER.format(numbers=self.numbers)]]
+        return [[sys.executable, "-c", FAULTY_WORKER.format(numbers=self.numbers)]]
 
 
 @pytest.mark.parametrize(
-    ("numbers", "words"),
+    ("numbers", "message"),
     [
         ("[*range(49), 7]", "1 of 50 jobs were lost."),
         ("[*range(50), 7]", "50 jobs were run 51 times."),
     ],
     ids=["lost", "doubled"],
 )
-def test_a_run_that_lost_or_doubled_a_job_is_an_error(server, tmp_path, monkeypatch, numbers, words):
-    monkeypatch.setitem(PEERS, "sloppy", Sloppy)
-    monkeypatch.setattr(Sloppy, "numbers", numbers)
+def test_lost_or_duplicated_job_is_an_error(server, tmp_path, monkeypatch, numbers, message):
+    monkeypatch.setitem(PEERS, "sloppy", Faulty)
+    monkeypatch.setattr(Faulty, "numbers", numbers)
     monkeypatch.setenv("PYTHONPATH", os.fspath(ROOT))
-    answer = tmp_path / "drain.json"
+    output = tmp_path / "drain.json"
     flags = ["--server", server, "--jobs", "50", "--variants", "careless", "--data", os.fspath(tmp_path)]
 
-    code = benchmarks.main(["drain", "--peers", "sloppy", *flags, "--json", os.fspath(answer)])
+    code = benchmarks.main(["drain", "--peers", "sloppy", *flags, "--json", os.fspath(output)])
 
-    [result] = json.loads(answer.read_text())["results"]
+    [result] = json.loads(output.read_text())["results"]
     assert code == 1
-    assert result == {"system": "sloppy", "variant": "careless", "runs": 0, "error": words}
+    assert result == {"system": "sloppy", "variant": "careless", "runs": 0, "error": message}
 
 
-def test_a_report_tells_figures_errors_and_goals(tmp_path):
+def test_report_shows_results_errors_and_goals(tmp_path):
     machine = {"cpu": "a cpu", "cores": 2, "memory_gb": 8, "system": "Linux", "postgresql": "18", "python": "3.13"}
     machine |= {"django": "6.1", "psycopg": "3.3", "fdatasync_per_s": 1_000, "settings": {"fsync": "on"}}
     ours = {"system": "django_pgqueue", "variant": "sync-1", "runs": 3, "jobs_per_s": 41_234.5}

@@ -1,4 +1,4 @@
-"""What is built from this tree, and what a project gets that installs it. Needs a package index."""
+"""Build the sdist and the wheel, and install the wheel in a new project. Requires a package index."""
 
 import sys
 import tarfile
@@ -16,10 +16,10 @@ pytestmark = pytest.mark.slow
 METADATA = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 
-# Of the session, since pytest-django runs the one test that has a database apart from the others.
+# Session-scoped, because pytest-django runs the test that uses a database separately from the others.
 @pytest.fixture(scope="session")
 def built(tmp_path_factory):
-    """The folder with the sdist, and the wheel that was built from it."""
+    """Return the directory that holds the sdist and the wheel built from it."""
     directory = tmp_path_factory.mktemp("built")
     programs = install(tmp_path_factory.mktemp("build-env"), "build")
     Project(ROOT, {}, programs).run("python", "-m", "build", "--outdir", str(directory))
@@ -40,7 +40,7 @@ def files_of(directory):
     }
 
 
-def test_the_wheel_has_the_whole_package_and_nothing_else(wheel):
+def test_wheel_contains_exactly_the_package(wheel):
     with zipfile.ZipFile(wheel) as archive:
         names = {name for name in archive.namelist() if not name.endswith("/")}
     dist_info = {name for name in names if ".dist-info/" in name}
@@ -60,14 +60,14 @@ def test_the_wheel_has_the_whole_package_and_nothing_else(wheel):
         "django_pgqueue/templates/admin/django_pgqueue/*/*.html",
     ],
 )
-def test_the_wheel_has_what_is_not_imported_by_name(wheel, pattern):
+def test_wheel_contains_data_files_and_discovered_modules(wheel, pattern):
     with zipfile.ZipFile(wheel) as archive:
         names = archive.namelist()
 
     assert [name for name in names if Path(name).match(pattern)]
 
 
-def test_the_sdist_has_what_is_needed_to_test_it(built):
+def test_sdist_contains_tests_and_docs(built):
     [path] = built.glob("*.tar.gz")
     with tarfile.open(path) as archive:
         names = {member.name.partition("/")[2] for member in archive.getmembers() if member.isfile()}
@@ -83,7 +83,7 @@ def test_the_sdist_has_what_is_needed_to_test_it(built):
     }
 
 
-def test_the_wheel_says_what_it_needs(wheel):
+def test_wheel_declares_dependencies(wheel):
     with zipfile.ZipFile(wheel) as archive:
         [name] = [name for name in archive.namelist() if name.endswith("/METADATA")]
         lines = archive.read(name).decode().splitlines()
@@ -99,7 +99,7 @@ def test_the_wheel_says_what_it_needs(wheel):
 
 
 @pytest.mark.django_db
-def test_a_project_in_a_clean_environment_runs_jobs_with_the_wheel(wheel, tmp_path):
+def test_tutorial_works_with_wheel_in_clean_environment(wheel, tmp_path):
     programs = install(tmp_path / "clean-env", str(wheel), "psycopg[binary]")
     (tmp_path / "site").mkdir()
 

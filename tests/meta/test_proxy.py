@@ -1,4 +1,4 @@
-"""The proxy does to connections what it says; tests of workers rely on it."""
+"""Tests for the fault-injecting TCP proxy that the worker tests rely on."""
 
 import psycopg
 import pytest
@@ -31,14 +31,14 @@ def leave_mark(client, note):
     client.execute("COMMIT")
 
 
-def test_it_forwards(client):
+def test_forwards_traffic(client):
     leave_mark(client, "forwarded")
 
     assert marks() == [("forwarded",)]
     assert len(client.execute("SELECT repeat('x', 1000000)").fetchone()[0]) == 1_000_000
 
 
-def test_a_deaf_connection_answers_nothing_and_stays_deaf(proxy, client):
+def test_blackholed_connection_stays_unresponsive(proxy, client):
     backend = client.execute("SELECT pg_backend_pid()").fetchone()[0]
 
     proxy.blackhole(new=False)
@@ -52,17 +52,17 @@ def test_a_deaf_connection_answers_nothing_and_stays_deaf(proxy, client):
     proxy.reset_blackholed()
     with pytest.raises(psycopg.OperationalError):
         asking.result()
-    wait_until(lambda: not here("SELECT 1 FROM pg_stat_activity WHERE pid = %s", [backend]), "the backend's end")
+    wait_until(lambda: not here("SELECT 1 FROM pg_stat_activity WHERE pid = %s", [backend]), "the backend to exit")
 
 
-def test_a_new_connection_to_a_deaf_server_gets_no_answer_in_time(proxy):
+def test_new_connection_to_blackhole_times_out(proxy):
     proxy.blackhole()
 
     with pytest.raises(psycopg.errors.ConnectionTimeout):
         psycopg.connect(proxy.url, connect_timeout=2)
 
 
-def test_cut_connections_are_noticed_and_refused_ones_are_not_made(proxy, client):
+def test_reset_and_refused_connections_raise(proxy, client):
     proxy.reset()
     with pytest.raises(psycopg.OperationalError):
         client.execute("SELECT 1")
@@ -77,7 +77,7 @@ def test_cut_connections_are_noticed_and_refused_ones_are_not_made(proxy, client
 
 
 @pytest.mark.parametrize("new", [True, False])
-def test_a_proxy_that_refuses_and_goes_deaf_can_forward_again(proxy, new):
+def test_forwarding_resumes_after_refuse_and_blackhole(proxy, new):
     proxy.refuse()
     proxy.blackhole(new=new)
     with pytest.raises(psycopg.OperationalError, match="refused"):
@@ -89,7 +89,7 @@ def test_a_proxy_that_refuses_and_goes_deaf_can_forward_again(proxy, new):
         assert again.execute("SELECT 1").fetchone() == (1,)
 
 
-def test_a_commit_whose_answer_is_lost_has_happened(proxy, client):
+def test_commit_with_dropped_reply_is_committed(proxy, client):
     lost = proxy.drop_commit_reply("INSERT INTO app_mark")
     client.execute("BEGIN")
     client.execute("SELECT 1")
@@ -105,7 +105,7 @@ def test_a_commit_whose_answer_is_lost_has_happened(proxy, client):
     assert marks() == [("next",), ("unknown",)]
 
 
-def test_the_answer_of_a_commit_that_was_refused_is_not_lost(proxy, client):
+def test_reply_to_failed_commit_is_not_dropped(proxy, client):
     lost = proxy.drop_commit_reply("INSERT INTO app_mark")
     client.execute("BEGIN")
     with pytest.raises(psycopg.errors.DivisionByZero):

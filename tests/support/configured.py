@@ -1,4 +1,4 @@
-"""The settings of the suite as projects with django-configurations have them: a class."""
+"""The test settings as a django-configurations class."""
 
 from configurations import Configuration
 

@@ -1,4 +1,4 @@
-"""Situations in one line each. Nothing clever."""
+"""Small helpers for setting up test situations."""
 
 import logging
 import re
@@ -22,20 +22,20 @@ from django_pgqueue.execution.attempt import Executor
 from django_pgqueue.models import Job
 from django_pgqueue.worker.config import WorkerConfig
 
-PATIENCE_SECONDS = 90  # how long a test waits for an event before it fails
+PATIENCE_SECONDS = 90  # How long a test waits for an event before it fails.
 
 
-def _limit_waiting(connection: Any, **signal: Any) -> None:
-    """A row that is never let go fails the test that waits for it; a round's own limit is far below this one."""
+def _set_lock_timeout(connection: Any, **signal: Any) -> None:
+    """Fail a test that waits forever for a lock. A worker transaction's own lock_timeout is much shorter."""
     with connection.cursor() as cursor:
         cursor.execute(f"SET lock_timeout = '{PATIENCE_SECONDS // 2}s'")
 
 
-connection_created.connect(_limit_waiting)
+connection_created.connect(_set_lock_timeout)
 
 
 def name_of(value: Any) -> str:
-    """What *value* is called in the name of a test, which must be the same in each process that collects it."""
+    """Return a test ID for *value* that is the same in every process that collects tests."""
     return re.sub(r" at 0x[0-9a-f]+", "", ascii(value))[:30]
 
 
@@ -64,10 +64,10 @@ def claim_one(owner: str = "worker", **options: Any) -> ClaimedJob:
 
 
 class Surrounded(Executor):
-    """An attempt's surroundings that answer as the test says."""
+    """An executor whose attributes are set by the test."""
 
-    def __init__(self, **answers: Any) -> None:
-        self.__dict__.update(answers)
+    def __init__(self, **attributes: Any) -> None:
+        self.__dict__.update(attributes)
 
 
 def claim_of(job: ClaimedJob) -> Claim:
@@ -75,7 +75,7 @@ def claim_of(job: ClaimedJob) -> Claim:
 
 
 def expire_lease(job_id: int) -> None:
-    """Let the lease of a running job have ended a second ago."""
+    """Make a running job's lease expire one second ago."""
     with connections["default"].cursor() as cursor:
         cursor.execute(
             "UPDATE django_pgqueue_job SET lease_until = clock_timestamp() - interval '1 s' WHERE id = %s", [job_id]
@@ -83,40 +83,40 @@ def expire_lease(job_id: int) -> None:
 
 
 def make_due(job_id: int) -> None:
-    """Let a pending job be available now."""
+    """Make a pending job due now."""
     with connections["default"].cursor() as cursor:
         cursor.execute("UPDATE django_pgqueue_job SET available_at = clock_timestamp() WHERE id = %s", [job_id])
 
 
 def row(job_id: int, *columns: str) -> tuple:
-    """Read some columns of a job as the database has them now."""
+    """Read the current values of a job's *columns* from the database."""
     return Job.objects.values_list(*columns).get(pk=job_id)
 
 
 def wait_until(condition: Callable[[], Any], what: str = "") -> Any:
-    """Return the first true answer of *condition*; fail after PATIENCE_SECONDS."""
+    """Return the first truthy result of *condition*. Fail after PATIENCE_SECONDS."""
     deadline = time.monotonic() + PATIENCE_SECONDS
-    while not (answer := condition()):
+    while not (result := condition()):
         if time.monotonic() > deadline:
-            raise AssertionError(f"waited {PATIENCE_SECONDS} s in vain for {what or condition}")
-        time.sleep(0.03)  # the only pause in the suite; shorter ones would take the CPU from what is waited for
-    return answer
+            raise AssertionError(f"timed out after {PATIENCE_SECONDS} s waiting for {what or condition}")
+        time.sleep(0.03)  # Polling more often would take CPU time from the code under test.
+    return result
 
 
 @contextmanager
 def second_connection(alias: str = "default") -> Iterator[Any]:
-    """A second real connection to the test database, in autocommit; whatever it holds ends with the block."""
+    """Open a second autocommit connection to the test database. Its locks are released when the block exits."""
     connection = connections[alias].copy()
     try:
         connection.ensure_connection()
         yield connection
     finally:
         if connection.connection is not None:
-            _let_go(connection.connection)
+            _release_and_close(connection.connection)
 
 
-def _let_go(connection: psycopg.Connection) -> None:
-    """Close a connection whose locks are gone when this returns; the server would take its time."""
+def _release_and_close(connection: psycopg.Connection) -> None:
+    """Release the connection's locks, then close it. Closing alone would release them asynchronously."""
     if not connection.closed:
         connection.rollback()
         connection.execute("SELECT pg_advisory_unlock_all()")
@@ -124,7 +124,7 @@ def _let_go(connection: psycopg.Connection) -> None:
 
 
 class InThread:
-    """A call in a thread of its own: ``result()`` joins it, and raises what it raised."""
+    """Run a call in a new thread. ``result()`` joins the thread and returns the value or raises the exception."""
 
     def __init__(self, call: Callable[[], Any]) -> None:
         self._call = call
@@ -147,25 +147,25 @@ class InThread:
 
     def result(self) -> Any:
         self._thread.join(PATIENCE_SECONDS)
-        assert not self._thread.is_alive(), "the second actor still waits"
+        assert not self._thread.is_alive(), "the thread is still running"
         if self._error is not None:
             raise self._error
         return self._value
 
 
 def wait_for_lock_wait(connection: Any, process_id: int) -> None:
-    """Return once the backend *process_id* waits for a lock; *connection* asks."""
+    """Poll on *connection* until the backend *process_id* is waiting for a lock."""
 
     def waits() -> bool:
         with connection.cursor() as cursor:
             cursor.execute("SELECT wait_event_type = 'Lock' FROM pg_stat_activity WHERE pid = %s", [process_id])
-            answer = cursor.fetchone()
-        return bool(answer and answer[0])
+            result = cursor.fetchone()
+        return bool(result and result[0])
 
     wait_until(waits, f"backend {process_id} to wait for a lock")
 
 
-# ---- what depends on locks: second actors, and where to make them wait
+# ---- Concurrent connections and locks
 
 
 def enqueue_jobs(count: int, **changes: Any) -> list[int]:
@@ -181,7 +181,7 @@ def claim_jobs(count: int, owner: str = "worker", **options: Any) -> list[Claim]
 
 
 def sql(connection: Any, statement: str, parameters: Any = None) -> list[tuple]:
-    """Run a statement on *connection*, Django's or psycopg's, and return its rows."""
+    """Run a statement on a Django or psycopg *connection* and return its rows."""
     with connection.cursor() as cursor:
         cursor.execute(statement, parameters)
         return cursor.fetchall() if cursor.description else []
@@ -195,9 +195,9 @@ def here(statement: str, parameters: Any = None) -> list[tuple]:
 @contextmanager
 def actor() -> Iterator[psycopg.Connection]:
     """
-    A worker's connection, in autocommit, for use from any thread; its transaction ends with the block.
+    Open an autocommit worker connection that any thread can use. It is rolled back when the block exits.
 
-    It has the settings of a round but for the lock_timeout, which only keeps a broken test from hanging.
+    It has the settings of a worker transaction, except for a long lock_timeout that keeps a broken test from hanging.
     """
     session = Session("default", "test actor")
     try:
@@ -205,26 +205,26 @@ def actor() -> Iterator[psycopg.Connection]:
         execute(session.connection, f"SET lock_timeout = '{PATIENCE_SECONDS // 2}s'")
         yield session.connection
     finally:
-        _let_go(session.connection)
+        _release_and_close(session.connection)
 
 
 @contextmanager
 def worker_session(alias: str = "default") -> Iterator[Session]:
-    """A worker's session."""
+    """Open a worker `Session`."""
     session = Session(alias, "test worker")
     try:
         yield session
     finally:
-        _let_go(session.connection)
+        _release_and_close(session.connection)
 
 
 def wait_patiently(connection: psycopg.Connection) -> None:
-    """Let a worker's *connection* wait for a lock until the test has seen that, however busy the machine is."""
+    """Raise the timeouts of a worker's *connection*, so that a test can observe a lock wait on a busy machine."""
     sql(connection, f"SET lock_timeout = '{PATIENCE_SECONDS // 2}s'; SET statement_timeout = 0")
 
 
 def worker_config(**changes: Any) -> WorkerConfig:
-    """What a worker of one child with four slots is told, which does not poll; or as *changes* say."""
+    """Return the configuration of a worker with one child, four slots and no polling, with *changes* applied."""
     values = {
         "backend": "default",
         "database": "default",
@@ -245,7 +245,7 @@ def worker_config(**changes: Any) -> WorkerConfig:
 
 
 def fall_asleep(connection: Any, key: int = ANY_KEY) -> None:
-    """Let enqueues on other connections see a worker that sleeps, for as long as *connection* lives."""
+    """Make other connections see an idle worker for as long as *connection* is open."""
     sql(connection, f"SELECT pg_advisory_lock({TABLE}, %s)", [key])
 
 
@@ -254,21 +254,23 @@ def pid_of(connection: Any) -> int:
 
 
 def wait_for_waiter(holder: int) -> None:
-    """Return once some backend waits for a lock that the backend *holder* has."""
-    question = "SELECT count(*) FROM pg_stat_activity WHERE %s = ANY(pg_blocking_pids(pid))"
+    """Wait until another backend is blocked by a lock that the backend *holder* holds."""
+    query = "SELECT count(*) FROM pg_stat_activity WHERE %s = ANY(pg_blocking_pids(pid))"
     with second_connection() as observer:
-        wait_until(lambda: sql(observer, question, [holder])[0][0], f"someone to wait for backend {holder}")
+        wait_until(lambda: sql(observer, query, [holder])[0][0], f"another backend to wait for backend {holder}")
 
 
 class Pause:
-    """A place where actors stop: see `pausing`."""
+    """A breakpoint for SQL statements; see `pausing`."""
 
     def __init__(self, control: Any) -> None:
         self._control = control
         sql(control, "SELECT pg_advisory_lock(4711)")
 
     def stop(self, connection: Any) -> None:
-        """Let the next statement of *connection* that updates jobs, or asks for the time, stop after its snapshot."""
+        """
+        Pause the next statement on *connection* that updates jobs or reads the clock, after its snapshot is taken.
+        """
         sql(connection, "SET search_path = pgqueue_test, pg_catalog, public")
 
     def wait_for_arrival(self) -> None:
@@ -278,9 +280,9 @@ class Pause:
         sql(self._control, "SELECT pg_advisory_unlock_all()")
 
 
-# A statement has its snapshot before its triggers fire and before it asks for the time. So what others commit
-# while it stops there is what it meets under its locks, and did not see. The names in our statements are
-# unqualified, and a schema in front of pg_catalog can answer them.
+# A statement takes its snapshot before its triggers fire and before it reads the clock. Changes committed while it is
+# paused there are therefore missing from its snapshot, but it encounters them when it locks rows. Our statements use
+# unqualified names, so a schema ahead of pg_catalog in search_path can override clock_timestamp().
 _PAUSE_SQL = """
 CREATE SCHEMA pgqueue_test;
 CREATE FUNCTION pgqueue_test.pause() RETURNS void LANGUAGE plpgsql AS $$
@@ -307,7 +309,7 @@ CREATE TRIGGER pause BEFORE UPDATE ON django_pgqueue_job
 
 @contextmanager
 def pausing() -> Iterator[Pause]:
-    """A `Pause` at which the statements of chosen connections stop until it says `go_on`. Opened before them."""
+    """Yield a `Pause` that blocks statements on chosen connections until `go_on`. Enter it before opening them."""
     with second_connection() as control:
         sql(control, _PAUSE_SQL)
         pause = Pause(control)
@@ -320,7 +322,7 @@ def pausing() -> Iterator[Pause]:
 
 @contextmanager
 def job_trigger(body: str, *, at_commit: bool = False) -> Iterator[None]:
-    """A trigger for each updated job that runs *body*, PL/pgSQL: before the update, or at its COMMIT."""
+    """Install a trigger that runs the PL/pgSQL *body* for each updated job, before the update or at COMMIT."""
     kind, when = ("CONSTRAINT TRIGGER", "AFTER") if at_commit else ("TRIGGER", "BEFORE")
     deferral = "DEFERRABLE INITIALLY DEFERRED" if at_commit else ""
     here(f"CREATE FUNCTION pgqueue_test_trigger() RETURNS trigger LANGUAGE plpgsql AS $$BEGIN {body} RETURN NEW; END$$")
@@ -335,19 +337,19 @@ def job_trigger(body: str, *, at_commit: bool = False) -> Iterator[None]:
         here("DROP FUNCTION pgqueue_test_trigger()")
 
 
-# ---- other databases, other backends
+# ---- Other databases and backends
 
 OURS = "django_pgqueue.PgQueueBackend"
 
 
 def backend(*queues: str, **options: Any) -> dict[str, Any]:
-    """The settings of one backend of ours: its queues, none for any, and its OPTIONS."""
+    """Return a TASKS entry for PgQueueBackend with *queues* (none allows any queue) and *options*."""
     return {"BACKEND": OURS, "QUEUES": list(queues), "OPTIONS": options}
 
 
 @contextmanager
 def database_alias(name: str, **options: Any) -> Iterator[Any]:
-    """Another alias of the test database, with *options* added to its OPTIONS; its connection is a second one."""
+    """Add an alias for the test database, with its own connection and *options* added to its OPTIONS."""
     connection = connections["default"].copy(name)
     connection.settings_dict["OPTIONS"].update(options)
     connections[name] = connection

@@ -1,8 +1,7 @@
 """
-Environments in which other people's packages are installed beside this one, as projects have them.
+Virtual environments that have third-party packages installed alongside this one.
 
-They are made in `.packages/` of this checkout, which may be deleted at any time, and serve later runs, too. Needs a
-package index.
+They are cached in `.packages/`, which is safe to delete. Creating one requires a package index.
 """
 
 import re
@@ -17,7 +16,7 @@ FOLDER = ROOT / ".packages"
 
 
 def programs_with(*requirements: str) -> Path:
-    """Return the folder of the programs of an environment that has *requirements*, such as ``wagtail==8.1.*``."""
+    """Return the bin directory of an environment with *requirements*, such as ``wagtail==8.1.*``."""
     name = re.sub(r"[^\w.-]", "_", "-".join(requirements))
     directory = FOLDER / f"python{sys.version_info[0]}.{sys.version_info[1]}-{name}"
     programs, complete = directory / "bin", directory / "complete"
@@ -28,7 +27,7 @@ def programs_with(*requirements: str) -> Path:
 
 
 def install(directory: Path, *requirements: str) -> Path:
-    """Make a new virtual environment in which *requirements* are installed; return the folder of its programs."""
+    """Create a virtual environment, install *requirements*, and return its bin directory."""
     venv.create(directory, with_pip=True, symlinks=True, clear=True)
     settings = {"PIP_DISABLE_PIP_VERSION_CHECK": "1", "PIP_CACHE_DIR": str(FOLDER / "cache")}
     pip = Project(directory, settings, directory / "bin")

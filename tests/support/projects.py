@@ -1,7 +1,7 @@
 """
-Projects of other people: a directory of their own, a database of their own, commands as they type them.
+Run commands in a separate Django project, with its own directory and database.
 
-The one of docs/tutorial.md is made from that page: every command is run, every file written.
+`follow_quickstart` builds such a project by running every command and writing every file in docs/tutorial.md.
 """
 
 import os
@@ -22,22 +22,23 @@ PATIENCE_SECONDS = 120
 
 class Project:
     """
-    A directory in which commands run. *environment* is added to what the machine has, *programs* is the
-    directory in which python is found.
+    A directory in which to run commands.
+
+    *environment* adds environment variables. *programs* is the directory that contains the python executable.
     """
 
     def __init__(
         self, directory: Path, environment: Mapping[str, str], programs: Path = Path(sys.executable).parent
     ) -> None:
         self.directory = directory
-        foreign = ("DATABASE_URL", "DJANGO_SETTINGS_MODULE", "PYTHONPATH", "TEST_DATABASE")
-        self._environment = {name: value for name, value in os.environ.items() if name not in foreign}
+        excluded = ("DATABASE_URL", "DJANGO_SETTINGS_MODULE", "PYTHONPATH", "TEST_DATABASE")
+        self._environment = {name: value for name, value in os.environ.items() if name not in excluded}
         self._environment |= environment
         self._environment["PATH"] = f"{programs}{os.pathsep}{os.environ['PATH']}"
 
     def run(self, *command: str, input: str | None = None) -> str:
-        """Run *command* to its end, which must be an orderly one, and return what it printed."""
-        ended = subprocess.run(
+        """Run *command*, assert that it succeeds, and return its output."""
+        process = subprocess.run(
             command,
             cwd=self.directory,
             env=self._environment,
@@ -47,12 +48,12 @@ class Project:
             text=True,
             timeout=PATIENCE_SECONDS,
         )
-        assert ended.returncode == 0, f"{' '.join(command)} ended with {ended.returncode}:\n{ended.stdout}"
-        return ended.stdout
+        assert process.returncode == 0, f"{' '.join(command)} exited with {process.returncode}:\n{process.stdout}"
+        return process.stdout
 
     @contextmanager
     def running(self, *command: str) -> Iterator[None]:
-        """Let *command* run beside the block, and stop it afterwards."""
+        """Run *command* in the background until the block exits."""
         with subprocess.Popen(command, cwd=self.directory, env=self._environment, stdin=subprocess.DEVNULL) as process:
             try:
                 yield
@@ -61,7 +62,7 @@ class Project:
 
 
 def server_environment() -> dict[str, str]:
-    """The environment in which libpq finds the server of the tests."""
+    """Return the libpq environment variables for the test server."""
     settings = connections["default"].settings_dict
     values = {
         "PGHOST": settings["OPTIONS"].get("host") or settings["HOST"],
@@ -74,7 +75,7 @@ def server_environment() -> dict[str, str]:
 
 @contextmanager
 def new_database(suffix: str) -> Iterator[tuple[str, dict[str, str]]]:
-    """A new database on the server of the tests: its name, and `server_environment`."""
+    """Create a database on the test server. Yield its name and `server_environment`."""
     name = f"{connections['default'].settings_dict['NAME']}_{suffix}"
     with second_connection() as connection:
         sql(connection, f'DROP DATABASE IF EXISTS "{name}" WITH (FORCE)')
@@ -85,9 +86,9 @@ def new_database(suffix: str) -> Iterator[tuple[str, dict[str, str]]]:
             sql(connection, f'DROP DATABASE "{name}" WITH (FORCE)')
 
 
-# What is done before: there is an environment, and a database.
-DONE_ALREADY = ("python3 -m venv ", ". ", "pip ", "createdb ")
-# Line by line, as a terminal passes on what is pasted into `manage.py shell`.
+# These commands are skipped, because the environment and the database already exist.
+SKIPPED_COMMANDS = ("python3 -m venv ", ". ", "pip ", "createdb ")
+# Feeds code line by line, as when it is pasted into `manage.py shell`.
 PASTE = """
 import code, sys
 import django
@@ -100,7 +101,7 @@ assert not is_incomplete
 
 
 def follow_quickstart(directory: Path, programs: Path = Path(sys.executable).parent, **environment: str) -> Project:
-    """Do all that docs/tutorial.md says, in *directory*; return the project."""
+    """Follow docs/tutorial.md in *directory* and return the project."""
     with new_database("quickstart") as (name, server):
         settings = {"DJANGO_SETTINGS_MODULE": "mysite.settings"}
         project = Project(directory, {**server, **settings, **environment}, programs)
@@ -112,11 +113,11 @@ def follow_quickstart(directory: Path, programs: Path = Path(sys.executable).par
 def _follow(block: Block, project: Project, database: str) -> None:
     if block.language == "sh":
         for command in block.text.splitlines():
-            if not command.startswith(DONE_ALREADY):
+            if not command.startswith(SKIPPED_COMMANDS):
                 project.run("bash", "-c", command)
     elif block.file_name is None:
-        said = re.findall(r"^print.*  # (.*)$", block.text, re.MULTILINE)
-        assert project.run("python", "-c", PASTE, input=block.text).splitlines() == said, block.place
+        expected = re.findall(r"^print.*  # (.*)$", block.text, re.MULTILINE)
+        assert project.run("python", "-c", PASTE, input=block.text).splitlines() == expected, block.place
     else:
         first_line, text = block.text.split("\n", 1)
         with (project.directory / block.file_name).open("a" if first_line.endswith("at the end") else "w") as file:

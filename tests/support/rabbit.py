@@ -1,4 +1,4 @@
-"""A private RabbitMQ on this machine, which can be stopped, killed, frozen and started again."""
+"""A private local RabbitMQ server that tests can stop, kill, freeze and restart."""
 
 import os
 import signal
@@ -14,7 +14,7 @@ from typing import Any
 import kombu
 from kombu.exceptions import OperationalError
 
-# Debian's commands in /usr/sbin change the user, and ignore the environment.
+# Debian's wrappers in /usr/sbin switch users and ignore the environment.
 PROGRAMS = Path(os.environ.get("RABBITMQ_PROGRAMS", "/usr/lib/rabbitmq/bin"))
 PATIENCE_SECONDS = 240
 
@@ -25,14 +25,14 @@ ssl_options.certfile = {folder}/certificate.pem
 ssl_options.keyfile = {folder}/key.pem
 ssl_options.verify = verify_none
 """
-_CERTIFY = (
+_CREATE_CERTIFICATE = (
     "openssl req -x509 -newkey rsa:2048 -nodes -days 2 -subj /CN=localhost -addext subjectAltName=DNS:localhost"
     " -keyout key.pem -out certificate.pem"
 )
 
 
 class Rabbit:
-    """A server with its files in *folder*. Its *certificate* is for the name localhost."""
+    """A server that keeps its files in *folder*. Its `certificate` is issued for localhost."""
 
     def __init__(self, folder: Path) -> None:
         self.port, self.tls_port, node_port, mapper_port = _free_ports(4)
@@ -53,7 +53,7 @@ class Rabbit:
             "RABBITMQ_CONFIG_FILE": str(folder / "rabbitmq.conf"),
             "RABBITMQ_CONF_ENV_FILE": os.devnull,
             "RABBITMQ_PID_FILE": str(folder / "pid"),
-            # Erlang's schedulers would spin while they wait, and take the cores from everything else.
+            # Stop Erlang's schedulers from busy-waiting, which would starve other processes.
             "RABBITMQ_SERVER_ADDITIONAL_ERL_ARGS": (
                 "-kernel inet_dist_use_interface {127,0,0,1} +sbwt none +sbwtdcpu none +sbwtdio none"
             ),
@@ -62,12 +62,12 @@ class Rabbit:
         (folder / "rabbitmq.conf").write_text(
             _CONFIGURATION.format(port=self.port, tls_port=self.tls_port, folder=folder)
         )
-        subprocess.run(_CERTIFY.split(), cwd=folder, check=True, capture_output=True)
-        self._mapper = self._spawn("epmd")  # the server would start one that outlives it
+        subprocess.run(_CREATE_CERTIFICATE.split(), cwd=folder, check=True, capture_output=True)
+        self._mapper = self._spawn("epmd")  # Otherwise the server starts an epmd that outlives it.
 
     def start(self) -> None:
         self._server = self._spawn(PROGRAMS / "rabbitmq-server")
-        self._wait_until(self._answers)
+        self._wait_until(self._accepts_connections)
 
     def _wait_until(self, condition: Callable[[], bool]) -> None:
         deadline = time.monotonic() + PATIENCE_SECONDS
@@ -88,21 +88,21 @@ class Rabbit:
 
     @contextmanager
     def frozen(self) -> Iterator[None]:
-        """Let connections be accepted, and nothing be answered."""
+        """Suspend the server: connections are accepted but get no response."""
         self._signal(signal.SIGSTOP)
         try:
-            self._wait_until(self._stands_still)  # its threads go on until one of them has taken the signal
+            self._wait_until(self._is_stopped)  # Its threads run until one of them receives the signal.
             yield
         finally:
             self._signal(signal.SIGCONT)
 
-    def control(self, *words: str) -> str:
-        command = [PROGRAMS / "rabbitmqctl", "--silent", *words]
+    def control(self, *arguments: str) -> str:
+        command = [PROGRAMS / "rabbitmqctl", "--silent", *arguments]
         return subprocess.check_output(command, env=self._environment, text=True, timeout=PATIENCE_SECONDS)
 
     @contextmanager
     def queue(self, topic: str, **arguments: Any) -> Iterator[str]:
-        """A durable queue that takes *topic* from amq.topic. Yields its name."""
+        """Declare a durable queue bound to *topic* on amq.topic, and yield its name."""
         with self._channel() as channel:
             channel.queue_declare(topic, durable=True, auto_delete=False, arguments=arguments)
             channel.queue_bind(topic, "amq.topic", topic)
@@ -111,7 +111,7 @@ class Rabbit:
             channel.queue_delete(topic)
 
     def take_all(self, queue: str) -> list[Any]:
-        """Return the messages in *queue*, in its order."""
+        """Consume and return all messages in *queue*, in order."""
         taken: list[Any] = []
         with self._channel() as channel:
             count = channel.queue_declare(queue, passive=True).message_count
@@ -125,12 +125,12 @@ class Rabbit:
         with kombu.Connection(self.url, connect_timeout=PATIENCE_SECONDS) as connection:
             yield connection.ensure_connection(max_retries=0).channel()
 
-    def _answers(self) -> bool:
+    def _accepts_connections(self) -> bool:
         with suppress(OperationalError), self._channel():
             return True
         return False
 
-    def _stands_still(self) -> bool:
+    def _is_stopped(self) -> bool:
         return all("(stopped)" in status.read_text() for status in Path(f"/proc/{self._pid}/task").glob("*/status"))
 
     def _signal(self, number: signal.Signals) -> None:
@@ -155,7 +155,7 @@ class Rabbit:
 
 @contextmanager
 def private_rabbit() -> Iterator[Rabbit]:
-    assert (PROGRAMS / "rabbitmq-server").exists(), "Install RabbitMQ, or name its folder in RABBITMQ_PROGRAMS."
+    assert (PROGRAMS / "rabbitmq-server").exists(), "Install RabbitMQ, or set RABBITMQ_PROGRAMS to its bin directory."
     with tempfile.TemporaryDirectory(prefix="pgqueue-rabbit-", ignore_cleanup_errors=True) as folder:
         rabbit = Rabbit(Path(folder))
         try:
@@ -166,7 +166,7 @@ def private_rabbit() -> Iterator[Rabbit]:
 
 
 def _free_ports(count: int) -> list[int]:
-    """Return ports below those that the system hands out, so that nobody gets one while the server is stopped."""
+    """Return ports below the ephemeral range, so that they aren't reassigned while the server is stopped."""
     ports: list[int] = []
     with ExitStack() as stack:
         for port in range(20_000 + os.getpid() % 1_000 * 10, 32_000):

@@ -1,4 +1,4 @@
-"""The tables: their migrations, back and forth and beneath running workers, their names, and which rows they refuse."""
+"""Migrations, including reversal and upgrades under running workers, and the schema's names and constraints."""
 
 import os
 import subprocess
@@ -17,7 +17,6 @@ from django_pgqueue.core.keys import Keys, Lane
 from django_pgqueue.core.outcomes import Succeeded
 from django_pgqueue.core.states import FINISHED, LIVE, Status
 from django_pgqueue.db import statistics
-from django_pgqueue.db import statistics as totals
 from django_pgqueue.db.enqueue import NewJob, insert_job
 from django_pgqueue.models import (
     Effect,
@@ -48,11 +47,11 @@ LONGEST_NAME = 30
 
 
 def names():
-    """Every index and constraint that the models name."""
+    """Return the name of every index and constraint on the models."""
     return [rule.name for model in MODELS for rule in (*model._meta.indexes, *model._meta.constraints)]
 
 
-# ---- the migrations themselves
+# ---- Migrations
 
 
 def test_no_migration_is_missing(db):
@@ -61,7 +60,7 @@ def test_no_migration_is_missing(db):
 
 @pytest.mark.parametrize("language", ["de", "ar"])
 def test_no_migration_is_missing_under_another_language(language):
-    done = subprocess.run(
+    process = subprocess.run(
         [sys.executable, "-m", "django", "makemigrations", APP, "--check", "--dry-run"],
         env={**os.environ, "LANGUAGE_CODE": language},
         capture_output=True,
@@ -69,12 +68,12 @@ def test_no_migration_is_missing_under_another_language(language):
         timeout=60,
     )
 
-    assert (done.returncode, done.stdout) == (0, f"No changes detected in app '{APP}'\n"), done.stderr
+    assert (process.returncode, process.stdout) == (0, f"No changes detected in app '{APP}'\n"), process.stderr
 
 
 @pytest.fixture
 def empty_schema():
-    """An alias whose connection sees an empty schema of the test database."""
+    """Yield a connection whose search_path is an empty schema in the test database."""
     here("CREATE SCHEMA migrating")
     with database_alias("migrating", options="-c search_path=migrating") as elsewhere:
         yield elsewhere
@@ -86,7 +85,7 @@ def tables():
 
 
 @pytest.mark.django_db(transaction=True)
-def test_all_migrations_can_be_undone_and_done_again(empty_schema):
+def test_migrations_can_be_reversed_and_reapplied(empty_schema):
     latest = MigrationExecutor(empty_schema).loader.graph.leaf_nodes(APP)
     counts = []
 
@@ -98,8 +97,8 @@ def test_all_migrations_can_be_undone_and_done_again(empty_schema):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_no_migration_names_a_schema(empty_schema):
-    """The tables of another schema are the same, down to their indexes, and none is elsewhere."""
+def test_migrations_do_not_hardcode_schema(empty_schema):
+    """Migrating another schema creates the same tables and indexes, all in that schema."""
     MigrationExecutor(empty_schema).migrate(MigrationExecutor(empty_schema).loader.graph.leaf_nodes(APP))
 
     described = [
@@ -114,7 +113,7 @@ def test_no_migration_names_a_schema(empty_schema):
     assert described[0] == described[1] != []
 
 
-def test_every_migration_has_one_for_the_way_back():
+def test_all_operations_are_reversible():
     folder = Path(import_module(f"{APP}.migrations").__path__[0])
     modules = [import_module(f"{APP}.migrations.{path.stem}") for path in folder.glob("0*.py")]
 
@@ -132,8 +131,8 @@ SELECT relname::text FROM pg_locks JOIN pg_class ON oid = relation
 
 
 @pytest.mark.django_db(transaction=True)
-def test_no_migration_waits_for_a_table_without_the_short_timeout(empty_schema):
-    """Every reader or writer would queue behind it, for as long as a backup takes."""
+def test_table_locks_use_short_lock_timeout(empty_schema):
+    """Otherwise all readers and writers would queue behind the migration, for as long as a backup takes."""
     MigrationExecutor(empty_schema).migrate([(APP, "0001_initial")])
     offenders = []
 
@@ -152,7 +151,7 @@ def test_no_migration_waits_for_a_table_without_the_short_timeout(empty_schema):
     assert offenders == []
 
 
-# ---- an upgrade while workers of the release before go on
+# ---- Upgrading while old workers are running
 
 
 FORMAT_1 = "0002_worker_turns"
@@ -165,12 +164,12 @@ OLD_STATEMENTS = dict(
 
 
 class OldWorker:
-    """What a worker of format 1 or 2 sends, on a connection of its own."""
+    """Sends the statements of a format 1 or 2 worker on its own connection."""
 
     def __init__(self, connection):
         self.connection = connection
 
-    def ask(self, name, /, **parameters):
+    def execute(self, name, /, **parameters):
         return sql(self.connection, OLD_STATEMENTS[name], parameters)
 
     def enqueue(self):
@@ -181,49 +180,51 @@ class OldWorker:
             "priority": 0,
         }
         others = {"args": "[1, 2]", "kwargs": "{}", "run_after": None, "max_attempts": 5, "notify": "asleep"}
-        return self.ask("enqueue", **values, **others)[0][0]
+        return self.execute("enqueue", **values, **others)[0][0]
 
     def claim(self):
         queue_range = {"queue_name": "default", "priority": 0, "floor_at": 0.0, "floor_id": 0}
-        [claimed] = self.ask("claim", **queue_range, owner="old:1:a:2:b/1", lease_seconds=60, limit=1)
+        [claimed] = self.execute("claim", **queue_range, owner="old:1:a:2:b/1", lease_seconds=60, limit=1)
         return claimed[:2]
 
     def admit(self):
         with transaction.atomic(using=self.connection.alias):
-            lanes = [lane for lane, is_ours, _ in self.ask("take checks", since=float("-inf"), limit=200) if is_ours]
-            return sorted(row[3] for row in self.ask("admit", lanes=lanes))
+            lanes = [
+                lane for lane, is_ours, _ in self.execute("take checks", since=float("-inf"), limit=200) if is_ours
+            ]
+            return sorted(row[3] for row in self.execute("admit", lanes=lanes))
 
     def report(self):
-        who = {"name": "old:1:a", "hostname": "old", "process_id": 1, "backend": "default", "queues": "*"}
-        self.ask("report worker", **who, serves='{"named": [], "excluded": []}', concurrency=4, turned_for=0.0)
+        identity = {"name": "old:1:a", "hostname": "old", "process_id": 1, "backend": "default", "queues": "*"}
+        self.execute("report worker", **identity, serves='{"named": [], "excluded": []}', concurrency=4, turned_for=0.0)
 
-    def go_on_with(self, job_id, version):
+    def retry_and_finish(self, job_id, version):
         """Renew, fail, claim again, succeed."""
         fences = [f"{job_id}:{version}:running"]
-        assert self.ask("renew", ids=[job_id], fences=fences, lease_seconds=60) == [(job_id,)]
+        assert self.execute("renew", ids=[job_id], fences=fences, lease_seconds=60) == [(job_id,)]
         texts = {name: ["x"] for name in ("summaries", "error_classes", "fingerprints", "messages", "tracebacks")}
-        [(retried, _)] = self.ask("retry", ids=[job_id], fences=fences, delays=[-1], endings=["error"], **texts)
+        [(retried, _)] = self.execute("retry", ids=[job_id], fences=fences, delays=[-1], endings=["error"], **texts)
         assert retried == job_id
         job_id, version = self.claim()
-        self.ask("succeed", ids=[job_id], version=version, results=f'{{"{job_id}": 3}}')
+        self.execute("succeed", ids=[job_id], version=version, results=f'{{"{job_id}": 3}}')
 
 
-def go_on_beside_the_migration(connection, another):
-    """Enqueue on *another* while the migration waits for the transaction of *connection*, then commit that."""
+def enqueue_during_migration(connection, another):
+    """Enqueue on *another* while the migration waits for the transaction on *connection*, then commit it."""
     is_waited_for = """
         SELECT 1 FROM pg_locks WHERE relation = to_regclass('migrating.django_pgqueue_job') AND NOT granted
     """
     try:
-        wait_until(lambda: here(is_waited_for), "the migration that needs the table for itself")
+        wait_until(lambda: here(is_waited_for), "the migration to request an exclusive lock")
         sql(another, "SET lock_timeout = '5s'")
-        OldWorker(another).enqueue()  # it does not queue behind the migration
+        OldWorker(another).enqueue()  # Must not queue behind the migration.
         sql(another, "SELECT count(*) FROM django_pgqueue_schedule")
     finally:
-        sql(connection, "COMMIT")  # the migration would wait for half an hour
+        sql(connection, "COMMIT")  # Otherwise the migration retries for half an hour.
 
 
 @pytest.mark.django_db(transaction=True)
-def test_workers_of_the_first_format_go_on_while_the_tables_are_migrated_and_after(empty_schema):
+def test_format_1_worker_runs_during_and_after_migration(empty_schema):
     MigrationExecutor(empty_schema).migrate([(APP, FORMAT_1)])
     tables = ("django_pgqueue_job", "django_pgqueue_jobattempt", "django_pgqueue_worker")
     files = "SELECT " + ", ".join(f"pg_relation_filenode('migrating.{table}')" for table in tables)
@@ -237,7 +238,7 @@ def test_workers_of_the_first_format_go_on_while_the_tables_are_migrated_and_aft
         old.enqueue()  # the migration waits for this transaction
         for shared in (connection, another):
             shared.inc_thread_sharing()
-        others = InThread(lambda: go_on_beside_the_migration(connection, another))
+        others = InThread(lambda: enqueue_during_migration(connection, another))
 
         latest = MigrationExecutor(empty_schema).loader.graph.leaf_nodes(APP)
         sql(empty_schema, "SET lock_timeout = '1s'")
@@ -245,9 +246,9 @@ def test_workers_of_the_first_format_go_on_while_the_tables_are_migrated_and_aft
 
         others.result()
         old.report()
-        old.go_on_with(*claim)
-        assert old.ask("live workers", seen_within=60, backend="default")[0][0] == "old:1:a"
-    assert here(files) == before, "a table was written anew"
+        old.retry_and_finish(*claim)
+        assert old.execute("live workers", seen_within=60, backend="default")[0][0] == "old:1:a"
+    assert here(files) == before, "a table was rewritten"
     jobs = Job.objects.using("migrating")
     assert sorted(jobs.values_list("status", flat=True)) == ["done", "pending", "pending"]
     assert [worker.name for worker in Worker.objects.using("migrating")] == ["old:1:a"]
@@ -256,7 +257,7 @@ def test_workers_of_the_first_format_go_on_while_the_tables_are_migrated_and_aft
 
 @pytest.mark.django_db(transaction=True)
 def test_new_code_enqueues_before_the_tables_are_migrated(empty_schema):
-    """A process may start between the installation of a release and its migrations."""
+    """A process may start after a release is installed but before its migrations are applied."""
     MigrationExecutor(empty_schema).migrate([(APP, FORMAT_1)])
     call = NewJob("default", "default", "tests.support.app.tasks.add", "[1, 2]", "{}", 0, 5, None)
 
@@ -274,7 +275,7 @@ def role(empty_schema):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_claims_counters_and_privileges_of_the_second_format_outlast_the_upgrade(empty_schema, role):
+def test_format_2_claims_counters_and_privileges_survive_upgrade(empty_schema, role):
     MigrationExecutor(empty_schema).migrate([(APP, FORMAT_2)])
     here(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA migrating TO {role}")
     old = OldWorker(empty_schema)
@@ -282,7 +283,7 @@ def test_claims_counters_and_privileges_of_the_second_format_outlast_the_upgrade
     claim = old.claim()
     counted = TaskCounters()
     counted.of("default", "task").done = 7
-    for age in ("2 days", "-1 hour"):  # the second is of today, even if midnight comes during the test
+    for age in ("2 days", "-1 hour"):  # The second is today, even if midnight passes during the test.
         insert = "INSERT INTO django_pgqueue_figures (at, tasks) VALUES (now() - %s::interval, %s)"
         sql(empty_schema, insert, [age, counted.to_json()])
 
@@ -291,14 +292,14 @@ def test_claims_counters_and_privileges_of_the_second_format_outlast_the_upgrade
 
     sql(empty_schema, f"SET ROLE {role}")
     old.report()
-    old.go_on_with(*claim)
+    old.retry_and_finish(*claim)
     statistics.roll_up(empty_schema)
     assert Job.objects.using("migrating").get().status == "done"
-    assert totals.read(empty_schema).counts["default", "task"].done == 7
+    assert statistics.read(empty_schema).counts["default", "task"].done == 7
 
 
 @pytest.mark.django_db(transaction=True)
-def test_orders_and_limits_of_the_second_format_outlast_the_upgrade(empty_schema, role):
+def test_format_2_ordering_and_limits_survive_upgrade(empty_schema, role):
     MigrationExecutor(empty_schema).migrate([(APP, FORMAT_2)])
     here(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA migrating TO {role}")
     jobs, old = Job.objects.db_manager("migrating"), OldWorker(empty_schema)
@@ -320,7 +321,7 @@ def test_orders_and_limits_of_the_second_format_outlast_the_upgrade(empty_schema
     assert (old.admit(), jobs.claim("new", 9)) == ([], [])
     assert jobs.get(pk=later).lane_state == "scheduled"
     assert [(queue.due, queue.blocked) for queue in jobs.stats().queues] == [(0, 3)]
-    old.go_on_with(running, claims[running])
+    old.retry_and_finish(running, claims[running])
     assert old.admit() == [after_running]
     jobs.requeue()
     [first, second] = jobs.claim("new", 9)
@@ -331,7 +332,7 @@ def test_orders_and_limits_of_the_second_format_outlast_the_upgrade(empty_schema
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_role_that_could_enqueue_can_defer_a_call_and_an_earlier_worker_enqueues_it(empty_schema, role):
+def test_deferred_call_works_with_old_privileges_and_old_worker(empty_schema, role):
     MigrationExecutor(empty_schema).migrate([(APP, FORMAT_2)])
     here(f"GRANT SELECT, INSERT, UPDATE ON migrating.django_pgqueue_job TO {role}")
     executor = MigrationExecutor(empty_schema)
@@ -342,13 +343,13 @@ def test_a_role_that_could_enqueue_can_defer_a_call_and_an_earlier_worker_enqueu
     insert_job(empty_schema, call)
     job_id, version = old.claim()
     insert_job(empty_schema, call._replace(args="[3, 4]"))
-    old.ask("succeed", ids=[job_id], version=version, results="{}")
+    old.execute("succeed", ids=[job_id], version=version, results="{}")
 
     assert Job.objects.using("migrating").get(status="pending").args == [3, 4]
 
 
 @pytest.mark.django_db(transaction=True)
-def test_a_role_needs_only_the_view_to_count_blocked_jobs(empty_schema, role):
+def test_view_privilege_suffices_to_count_blocked_jobs(empty_schema, role):
     executor = MigrationExecutor(empty_schema)
     executor.migrate(executor.loader.graph.leaf_nodes(APP))
     for _ in range(3):
@@ -362,7 +363,7 @@ def test_a_role_needs_only_the_view_to_count_blocked_jobs(empty_schema, role):
 
 
 @pytest.mark.django_db(transaction=True)
-def test_only_roles_that_may_enqueue_can_use_the_security_definer_functions(empty_schema, role):
+def test_security_definer_functions_require_enqueue_privilege(empty_schema, role):
     executor = MigrationExecutor(empty_schema)
     executor.migrate(executor.loader.graph.leaf_nodes(APP))
     sql(empty_schema, f"SET ROLE {role}")
@@ -380,15 +381,15 @@ def test_only_roles_that_may_enqueue_can_use_the_security_definer_functions(empt
     assert here("SELECT lane FROM migrating.django_pgqueue_lanecall") == [("order:7",)]
 
 
-# ---- names
+# ---- Names
 
 
-def test_every_index_and_constraint_is_named_by_us_within_the_limit():
+def test_index_and_constraint_names_are_prefixed_and_short():
     assert all(name.startswith("pgqueue_") and len(name) <= LONGEST_NAME for name in names())
     assert len(set(names())) == len(names())
 
 
-def test_the_database_knows_them_by_these_names(db):
+def test_index_and_constraint_names_exist_in_database(db):
     in_database = {
         name
         for (name,) in here(
@@ -400,11 +401,11 @@ def test_the_database_knows_them_by_these_names(db):
     assert set(names()) <= in_database
 
 
-def test_every_table_has_the_apps_name():
+def test_tables_have_default_names():
     assert {model._meta.db_table for model in MODELS} == {f"{APP}_{model._meta.model_name}" for model in MODELS}
 
 
-def test_ids_are_big_and_given_by_the_database(db):
+def test_ids_are_bigint_identity_columns(db):
     identities = here(
         "SELECT table_name::text, data_type::text, is_identity::text FROM information_schema.columns"
         " WHERE table_name LIKE 'django_pgqueue%%' AND column_name = 'id' AND data_type <> 'uuid'"
@@ -415,14 +416,14 @@ def test_ids_are_big_and_given_by_the_database(db):
     )
 
 
-def test_the_table_of_jobs_is_vacuumed_early(db):
+def test_job_table_has_autovacuum_settings(db):
     [(options,)] = here("SELECT reloptions FROM pg_class WHERE oid = 'django_pgqueue_job'::regclass")
 
     assert "autovacuum_vacuum_scale_factor=0.01" in options
     assert "autovacuum_analyze_scale_factor=0.05" in options
 
 
-def test_a_row_written_by_hand_has_the_moments_of_the_clock(db):
+def test_timestamp_defaults_use_clock_time(db):
     job = Job.objects.create(backend="default", queue_name="default", task_path="tests.support.app.tasks.add")
     job.refresh_from_db()
 
@@ -430,10 +431,10 @@ def test_a_row_written_by_hand_has_the_moments_of_the_clock(db):
     assert min(job.available_at, job.created_at) > began
 
 
-# ---- permissions and words
+# ---- Permissions and labels
 
 
-def test_only_what_a_person_may_do_is_a_permission():
+def test_permissions_match_admin_actions():
     assert {model._meta.default_permissions for model in MODELS} == {("view",)}
     assert {model: [name for name, _ in model._meta.permissions] for model in MODELS if model._meta.permissions} == {
         Job: ["requeue_job", "cancel_job", "hold_job", "start_job", "discard_job"],
@@ -443,26 +444,26 @@ def test_only_what_a_person_may_do_is_a_permission():
     }
 
 
-def test_every_word_that_people_see_can_be_translated():
+def test_all_model_labels_are_translatable():
     def is_lazy(text):
         return not text or hasattr(text, "__proxy__") or type(text).__name__ == "__proxy__"
 
-    words = [
+    labels = [
         (model._meta.model_name, getattr(field, "name", ""), text)
         for model in MODELS
         for field in model._meta.fields
         for text in (field.verbose_name, field.help_text)
     ]
-    words += [(model._meta.model_name, "", model._meta.verbose_name) for model in MODELS]
-    words += [(model._meta.model_name, "", model._meta.verbose_name_plural) for model in MODELS]
+    labels += [(model._meta.model_name, "", model._meta.verbose_name) for model in MODELS]
+    labels += [(model._meta.model_name, "", model._meta.verbose_name_plural) for model in MODELS]
 
-    assert [word for word in words if not is_lazy(word[-1])] == []
-
-
-# ---- what the database refuses
+    assert [label for label in labels if not is_lazy(label[-1])] == []
 
 
-def refused(constraint):
+# ---- Constraints
+
+
+def violates(constraint):
     return pytest.raises(IntegrityError, match=f'constraint "{constraint}"')
 
 
@@ -472,72 +473,72 @@ def update(job_id, **changes):
 
 
 @pytest.mark.parametrize("status", ["", "PENDING", "unknown", "succeeded"])
-def test_a_status_that_does_not_exist_is_refused(db, status):
-    with refused("pgqueue_job_status"):
+def test_unknown_status_is_rejected(db, status):
+    with violates("pgqueue_job_status"):
         update(enqueue(), status=status)
 
 
 @pytest.mark.parametrize("priority", [-101, 101, 32_767])
-def test_a_priority_beyond_100_is_refused(db, priority):
-    with refused("pgqueue_job_priority"):
+def test_priority_out_of_range_is_rejected(db, priority):
+    with violates("pgqueue_job_priority"):
         update(enqueue(), priority=priority)
 
 
 @pytest.mark.parametrize("changes", [{"attempts": -1}, {"max_attempts": 0}, {"max_attempts": -1}])
-def test_impossible_attempts_are_refused(db, changes):
-    with refused("pgqueue_job_attempts"):
+def test_invalid_attempt_counts_are_rejected(db, changes):
+    with violates("pgqueue_job_attempts"):
         update(enqueue(), **changes)
 
 
 @pytest.mark.parametrize("status", FINISHED)
-def test_a_finished_job_has_a_moment_of_its_end(db, status):
-    with refused("pgqueue_job_status"):
+def test_finished_job_requires_finished_at(db, status):
+    with violates("pgqueue_job_status"):
         update(enqueue(), status=status)
 
 
 @pytest.mark.parametrize("status", LIVE)
-def test_a_live_job_has_none(db, status):
+def test_live_job_rejects_finished_at(db, status):
     job_id = enqueue()
     claim_one()
     [(now,)] = here("SELECT now()")
     lease = {} if status == Status.RUNNING else {"lease_until": None}
 
-    with refused("pgqueue_job_status"):
+    with violates("pgqueue_job_status"):
         update(job_id, status=status, finished_at=now, **lease)
 
 
 @pytest.mark.parametrize("missing", ["lease_until", "claimed_by", "claimed_at"])
-def test_a_running_job_has_an_owner_and_a_lease(db, missing):
+def test_running_job_requires_owner_and_lease(db, missing):
     job_id = enqueue()
     claim_one()
 
-    with refused("pgqueue_job_status"):
+    with violates("pgqueue_job_status"):
         update(job_id, **{missing: None})
 
 
 @pytest.mark.parametrize("status", ["pending", "blocked", "held", "done", "failed", "cancelled"])
-def test_no_other_job_has_a_lease(db, status):
+def test_only_running_job_has_lease(db, status):
     job_id = enqueue()
     claim_one()
     [(now,)] = here("SELECT now()")
 
-    with refused("pgqueue_job_status"):
+    with violates("pgqueue_job_status"):
         update(job_id, status=status, finished_at=now if status in FINISHED else None)
 
 
-def test_a_key_belongs_to_one_live_job_of_a_task(db):
+def test_job_key_is_unique_among_live_jobs_of_task(db):
     first, second, third = (enqueue() for _ in range(3))
     update(first, job_key="order-1")
     [(now,)] = here("SELECT now()")
 
-    with refused("pgqueue_job_key"):
+    with violates("pgqueue_job_key"):
         update(second, job_key="order-1")
     update(second, job_key="order-1", task_path="tests.support.app.tasks.echo")
     update(first, status="failed", finished_at=now)
     update(third, job_key="order-1")
 
 
-def test_one_claim_has_one_record(db):
+def test_attempt_is_unique_per_claim(db):
     job_id = enqueue()
     record = {
         **{"job_id": job_id, "claim_version": 1, "attempt": 1, "outcome": "error", "counted": True},
@@ -550,14 +551,14 @@ def test_one_claim_has_one_record(db):
         JobAttempt.objects.create(**record, started_at=now, ended_at=now)
 
 
-def test_a_workers_name_is_its_own(db):
+def test_worker_name_is_unique(db):
     Worker.objects.create(name="w", hostname="h", process_id=1, queues="*", concurrency=1)
 
     with pytest.raises(IntegrityError, match='"pgqueue_worker_name"'), transaction.atomic():
         Worker.objects.create(name="w", hostname="h", process_id=2, queues="*", concurrency=1)
 
 
-def test_deleting_a_job_deletes_its_records(db):
+def test_deleting_job_deletes_attempts(db):
     job_id = enqueue()
     here(
         "INSERT INTO django_pgqueue_jobattempt (job_id, claim_version, attempt, outcome, counted, error_class,"

@@ -1,4 +1,4 @@
-"""What the settings of the sample project share, whichever backend runs its tasks."""
+"""Settings that the sample project uses with every backend."""
 
 import os
 
@@ -14,7 +14,7 @@ except ImportError:  # Django 5.2
 else:
     FRAMEWORK = "django.tasks"
 
-# Django's own two, which stay as they are.
+# Django's built-in backends, which the switch doesn't affect.
 OTHER_BACKENDS = {
     "immediate": {"BACKEND": f"{FRAMEWORK}.backends.immediate.ImmediateBackend"},
     "dummy": {"BACKEND": f"{FRAMEWORK}.backends.dummy.DummyBackend"},

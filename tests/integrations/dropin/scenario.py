@@ -1,11 +1,10 @@
 """
-Use every documented feature of Django's Tasks framework, and print what could be observed, as JSON.
+Exercise every documented feature of Django's Tasks framework and print the observations as JSON.
 
     python scenario.py 'db_worker --batch' 'db_worker --batch --backend reports'
 
-Each feature below is a generator: what it yields first is seen before the workers have run, what it yields
-next is seen after them. Nothing here knows which backend runs the tasks, but for what the framework itself
-lets a project ask: ``supports_defer`` and ``supports_get_result``.
+Each feature is a generator that yields twice: before and after the workers run. The scenario is independent of the
+backend, except for the ``supports_defer`` and ``supports_get_result`` flags.
 """
 
 import asyncio
@@ -42,7 +41,7 @@ FEATURES = []
 
 
 def feature(function=None, *, needs=()):
-    """Register a feature; it is left out if the default backend lacks one of *needs*."""
+    """Register a feature, unless the default backend lacks one of the flags in *needs*."""
     if function is None:
         return partial(feature, needs=needs)
     if all(getattr(default_task_backend, need) for need in needs):
@@ -51,16 +50,16 @@ def feature(function=None, *, needs=()):
 
 
 def describe(result):
-    """What of a result does not depend on chance."""
+    """Return the deterministic parts of a result."""
     try:
         value = result.return_value
     except ValueError:
         value = "raises ValueError"
-    moments = [result.enqueued_at, result.started_at, result.last_attempted_at, result.finished_at]
-    known = [moment for moment in moments if moment is not None]
+    timestamps = [result.enqueued_at, result.started_at, result.last_attempted_at, result.finished_at]
+    known = [timestamp for timestamp in timestamps if timestamp is not None]
     return {
         "is a TaskResult": isinstance(result, TaskResult),
-        "id is text": isinstance(result.id, str),
+        "id is a string": isinstance(result.id, str),
         "status": TaskResultStatus(result.status).value,
         "task": [result.task.name, result.task.module_path, result.task.priority, result.task.queue_name],
         "task's backend": result.task.backend,
@@ -72,8 +71,8 @@ def describe(result):
         "workers": len(result.worker_ids),
         "errors": [[error.exception_class_path, error.traceback.splitlines()[-1]] for error in result.errors],
         "return value": value,
-        "moments": [moment is not None for moment in moments],
-        "moments in order": known == sorted(known) and all(timezone.is_aware(moment) for moment in known),
+        "timestamps": [timestamp is not None for timestamp in timestamps],
+        "timestamps in order": known == sorted(known) and all(timezone.is_aware(timestamp) for timestamp in known),
     }
 
 
@@ -83,7 +82,7 @@ def fresh(result):
     return result
 
 
-RAISED = {  # the backport has other names for some
+RAISED = {  # The backport uses different names for some of these.
     "InvalidTask": InvalidTask,
     "InvalidTaskBackend": InvalidTaskBackend,
     "TaskResultDoesNotExist": TaskResultDoesNotExist,
@@ -94,7 +93,7 @@ RAISED = {  # the backport has other names for some
 
 
 def raised(call, *args, **kwargs):
-    """The name of what a call raises."""
+    """Return the name of the exception that a call raises."""
     try:
         call(*args, **kwargs)
     except tuple(RAISED.values()) as error:
@@ -107,25 +106,25 @@ def events(result):
     return [[event.signal, event.status] for event in found]
 
 
-# ---- enqueue
+# ---- Enqueueing
 
 
 @feature
-def a_bare_task():
+def bare_task():
     result = tasks.lend.enqueue("Emma", days=7)
     yield describe(result)
     yield describe(fresh(result)), Loan.objects.filter(title="Emma").count()
 
 
 @feature
-def a_task_without_arguments_or_result():
+def task_without_arguments_or_result():
     result = tasks.nothing.enqueue()
     yield describe(result)
     yield describe(fresh(result))
 
 
 @feature
-def a_task_with_queue_and_priority():
+def task_with_queue_and_priority():
     result = tasks.remind.enqueue("Ada")
     yield describe(result)
     yield describe(fresh(result))
@@ -161,14 +160,14 @@ def using():
 
 
 @feature
-def what_a_task_knows_of_itself():
+def task_attributes():
     known = tasks.remind
     yield known.name, known.module_path, known.queue_name, known.priority, known.backend, known.run_after
     yield known.takes_context, tasks.report.takes_context, known.get_backend().alias
 
 
 @feature
-def what_is_refused():
+def invalid_tasks():
     def nested():
         pass
 
@@ -198,7 +197,7 @@ def run_after():
 
 
 @feature(needs=["supports_defer"])
-def priority_decides_the_order():
+def priority_order():
     results = [tasks.lend.using(priority=n).enqueue(f"priority {n}") for n in (-100, 5, 100, -1, 5)]
     yield len(results)
     ids = {result.id: result.task.priority for result in results}
@@ -206,11 +205,11 @@ def priority_decides_the_order():
     yield [ids[event.result_id] for event in started]
 
 
-# ---- transactions
+# ---- Transactions
 
 
 @feature(needs=["supports_get_result"])
-def a_rollback_takes_the_task_along():
+def rollback_discards_task():
     try:
         with transaction.atomic():
             result = tasks.lend.enqueue("rolled back")
@@ -230,7 +229,7 @@ def enqueue_on_commit():
     yield Loan.objects.filter(title="on commit").count()
 
 
-# ---- results
+# ---- Results
 
 
 @feature(needs=["supports_get_result"])
@@ -247,7 +246,7 @@ def get_result():
 
 
 @feature(needs=["supports_get_result"])
-def results_that_are_not_there():
+def missing_results():
     result = tasks.lend.enqueue("Love and Freindship")
     yield [
         raised(tasks.lend.get_result, "no such id"),
@@ -269,7 +268,7 @@ def refresh():
     yield before, describe(first), describe(second)
 
 
-# ---- context, errors, async
+# ---- Context, errors and async tasks
 
 
 @feature
@@ -294,28 +293,28 @@ def errors():
 
 
 @feature
-def a_task_that_raises_what_is_no_exception():
-    result = tasks.end_the_process.enqueue()
+def task_raises_base_exception():
+    result = tasks.raise_system_exit.enqueue()
     yield None
     yield describe(fresh(result))
 
 
 @feature
-def a_result_that_is_no_json():
-    result = tasks.return_what_is_no_json.enqueue()
+def unserializable_result():
+    result = tasks.return_unserializable.enqueue()
     yield None
     yield fresh(result).status, len(result.errors), raised(lambda: result.return_value)
 
 
 @feature
 def async_tasks():
-    lent, told, refused = (
+    lent, attempt, refused = (
         tasks.lend_async.enqueue("Catharine"),
-        tasks.tell_attempt_async.enqueue(),
+        tasks.get_attempt_async.enqueue(),
         asyncio.run(tasks.refuse_async.aenqueue("Ada")),
     )
     yield None
-    yield [describe(fresh(result)) for result in (lent, told, refused)]
+    yield [describe(fresh(result)) for result in (lent, attempt, refused)]
 
 
 @feature
@@ -334,11 +333,11 @@ def calling_a_task():
 @feature
 def calling_a_task_that_takes_context():
     given = TaskContext(task_result=tasks.at_once.enqueue(1))
-    yield tasks.tell_attempt_async.call(given)
-    yield asyncio.run(tasks.tell_attempt_async.acall(given))
+    yield tasks.get_attempt_async.call(given)
+    yield asyncio.run(tasks.get_attempt_async.acall(given))
 
 
-# ---- signals, checks, backends
+# ---- Signals, checks and backends
 
 
 @feature
@@ -365,21 +364,21 @@ def several_backends():
 
 
 @feature(needs=["supports_get_result", "supports_defer"])
-def what_a_backend_can_do():
+def backend_features():
     names = ("supports_defer", "supports_async_task", "supports_get_result", "supports_priority")
     yield {name: getattr(default_task_backend, name) for name in names}
     yield None
 
 
 @feature
-def djangos_own_backends():
+def builtin_backends():
     ran, kept = tasks.at_once.enqueue(1), tasks.never.enqueue(1)
     yield describe(ran), describe(kept), [result.id for result in task_backends["dummy"].results] == [kept.id]
     task_backends["dummy"].clear()
     yield len(task_backends["dummy"].results)
 
 
-# ----
+# ---- Running the scenario
 
 
 def main(workers):

@@ -1,4 +1,4 @@
-"""For the old worker alone, while it finishes what was enqueued before the switch."""
+"""Settings for the old worker while it drains the tasks enqueued before the switch."""
 
 from settings_after import *  # noqa: F403
 from settings_after import INSTALLED_APPS, TASKS

@@ -1,4 +1,4 @@
-"""A project of django-tenants: orders are a tenant's own, jobs are shared."""
+"""A django-tenants project in which orders belong to tenants and jobs are shared."""
 
 import os
 

@@ -1,8 +1,8 @@
 """
-Click every verb in the admin, on the page of one job and in the list, and print what becomes of the jobs, as JSON.
+Trigger every admin action from the job page and the changelist, and print the resulting statuses as JSON.
 
-A click sends what a browser would send: a button belongs to the form that it names, else to the one that it stands in,
-and of a form within a form the parser of HTML leaves nothing.
+Clicks submit what a browser would: a button belongs to the form in its ``form`` attribute, or else to the enclosing
+form, and the HTML parser drops nested forms.
 """
 
 import json
@@ -24,25 +24,21 @@ LABELS = {"hold": "Hold", "unhold": "Unhold", "cancel": "Cancel job", "requeue":
 
 
 class Page:
-    """A page of the admin as *client* gets it."""
+    """An admin page fetched by *client*."""
 
     def __init__(self, client, url):
         self.client, self.url = client, url
-        answer = client.get(url)
-        assert answer.status_code == 200, f"{url}: {answer.status_code}"
-        self._root = html5lib.parse(answer.content.decode(), namespaceHTMLElements=False)
+        response = client.get(url)
+        assert response.status_code == 200, f"{url}: {response.status_code}"
+        self._root = html5lib.parse(response.content.decode(), namespaceHTMLElements=False)
         self._parents = {child: parent for parent in self._root.iter() for child in parent}
 
     def click(self, label=None, **values):
-        """
-        Press the button *label*, or the one that runs an action, after *values* were chosen.
-
-        Return the status code of where that leads.
-        """
+        """Submit *values* with the button *label*, or with the action list's button. Return the final status code."""
         buttons = [each for each in self._root.iter("button") if label in (None, "".join(each.itertext()).strip())]
         button = next(each for each in buttons if label or each.get("name") == "index")
         form = self._form_of(button)
-        if shown_with := button.get("x-show"):  # by the script of Unfold
+        if shown_with := button.get("x-show"):  # Unfold shows it with JavaScript.
             assert shown_with in [each.get("x-model") for each in form.iter("select")], "the button is never shown"
         inputs = [each for each in form.iter("input") if each.get("type") == "hidden"]
         fields = {each.get("name"): each.get("value", "") for each in (*inputs, button) if each.get("name")}
@@ -71,19 +67,19 @@ def main():
     client = Client(enforce_csrf_checks=True)
     client.force_login(user)
     seen = {}
-    for verb, status in STATUSES.items():
+    for action, status in STATUSES.items():
         job = new_job(status)
         page = Page(client, reverse("admin:django_pgqueue_job_change", args=[job.pk]))
         has_actions = django.VERSION >= (6, 1)
-        code = page.click(**{"CHANGE_FORM-action": verb}) if has_actions else page.click(LABELS[verb])
+        code = page.click(**{"CHANGE_FORM-action": action}) if has_actions else page.click(LABELS[action])
         job.refresh_from_db()
-        seen[f"{verb} on its page"] = [code, job.status]
-    for verb, status in STATUSES.items():
+        seen[f"{action} on its page"] = [code, job.status]
+    for action, status in STATUSES.items():
         job = new_job(status)
         page = Page(client, reverse("admin:django_pgqueue_job_changelist"))
-        code = page.click(action=verb, _selected_action=job.pk)
+        code = page.click(action=action, _selected_action=job.pk)
         job.refresh_from_db()
-        seen[f"{verb} in the list"] = [code, job.status]
+        seen[f"{action} in the list"] = [code, job.status]
     assert "pgqueue-live" in client.get(reverse("admin:app_list", args=["django_pgqueue"])).content.decode()
     for name in ("job_dead_letters", "worker_changelist"):
         Page(client, reverse(f"admin:django_pgqueue_{name}"))

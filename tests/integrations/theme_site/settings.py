@@ -1,11 +1,11 @@
-"""A project whose admin has the theme that THEME names."""
+"""A project that uses the admin theme named by THEME."""
 
 import os
 
 THEME = os.environ["THEME"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["DATABASE_NAME"]}}
 INSTALLED_APPS = [
-    THEME,  # before the admin, as both themes want it
+    THEME,  # Both themes must precede the admin.
     "django.contrib.admin",
     "django.contrib.auth",
     "django.contrib.contenttypes",

@@ -1,9 +1,9 @@
 """
-Do what editors do, and print what the site then knows of it, as JSON.
+Edit pages and images, and print the site's state after each step as JSON.
 
     python scenario.py 'runworker --burst'
 
-After each step the worker, if one is given, runs what the step has enqueued: Wagtail's tasks look their objects up.
+If a worker command is given, it runs after every step, because Wagtail's tasks load objects that a later step deletes.
 """
 
 import io
@@ -59,7 +59,7 @@ def delete():
 
 
 def observe():
-    """What the tasks of Wagtail are for: the search, which page uses which image, and the files."""
+    """Return the state that Wagtail's tasks maintain: the search index, image references and files."""
     references = ReferenceIndex.objects.order_by("model_path", "object_id", "to_object_id")
     return {
         "pages": [[page.url_path, page.live] for page in Page.objects.order_by("path")],

@@ -1,4 +1,4 @@
-"""A site as `wagtail start` makes it, in one file. Its tasks run where they are enqueued."""
+"""The settings of a `wagtail start` site in one file, with the immediate backend."""
 
 import os
 

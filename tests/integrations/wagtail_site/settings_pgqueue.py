@@ -1,4 +1,4 @@
-"""The same site with our backend, and nothing else."""
+"""The same site with this package's backend and no other changes."""
 
 from settings_immediate import *  # noqa: F403
 from settings_immediate import INSTALLED_APPS

@@ -1,4 +1,4 @@
-"""A task whose limits depend on the environment of its process, as if each worker had another release."""
+"""A task whose limits come from an environment variable, to simulate workers on different releases."""
 
 import json
 import os

@@ -1,4 +1,4 @@
-"""Tasks that pay at an HTTP server of the test, and stop where it says."""
+"""Tasks that make a payment to the test's HTTP server, which can pause them at chosen points."""
 
 from urllib.request import urlopen
 
@@ -16,7 +16,7 @@ def pay(url, key, unknown):
 
 
 def ask(url, what, key):
-    """Ask the server for *what*: ``pay`` is the effect, all else a place where the server can stop this process."""
+    """Request *what* from the server. ``pay`` is the effect; other values are points where the server can pause us."""
     if what == "pay":
         ask(url, "begun", key)
     with urlopen(f"{url}/{what}/{key}", timeout=TIMEOUT_SECONDS) as answer:

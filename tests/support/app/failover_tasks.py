@@ -1,4 +1,4 @@
-"""A mixed load. Each task writes its note to the database and returns it, so a job shows which task finalized it."""
+"""A mixed workload. Each task stores and returns its note, so a job's result shows which task produced it."""
 
 import time
 from pathlib import Path
@@ -11,7 +11,7 @@ from .models import Mark
 
 
 def _work(note, gate):
-    Mark.objects.exists()  # the connection is open before the gate
+    Mark.objects.exists()  # Open the connection before waiting at the gate.
     if gate:
         Path(f"{gate}.{note}").touch()
         while not Path(gate).exists():
@@ -47,7 +47,7 @@ async def awaiting(note):
 
 @task
 def offline(note, gate):
-    """It needs no connection, so it survives a failover, and it ignores that its claim is lost."""
+    """Survive a failover by not using the database, and ignore the loss of the claim."""
     Path(f"{gate}.{note}").touch()
     while not Path(gate).exists():
         try:

@@ -1,4 +1,4 @@
-"""What the trial of lanes runs: some milliseconds of work, which end in all ways."""
+"""Tasks for tests.chaos.limits_trial. Most take a few milliseconds and fail at random."""
 
 import random
 import time
@@ -13,7 +13,7 @@ PAUSE = (0.001, 0.01)
 def _work():
     time.sleep(random.uniform(*PAUSE))
     if random.random() < 0.1:
-        raise ValueError("tried again")
+        raise ValueError("random failure")
 
 
 @task(order_key="{key}", max_attempts=20, backoff=0.05)
@@ -48,7 +48,7 @@ def without_key():
 
 @task(max_running=10)
 def ten_at_once():
-    """It returns at once."""
+    """Return immediately."""
 
 
 @task(job_key="{key}", if_exists="replace", max_attempts=20, backoff=0.05)

@@ -1,4 +1,4 @@
-"""Handlers of the log as projects have them, on a bad day."""
+"""Log handlers that misbehave."""
 
 import fcntl
 import logging
@@ -7,15 +7,15 @@ from pathlib import Path
 
 
 class Refusing(logging.StreamHandler):
-    """As one that sends chat messages while the network is away."""
+    """Raise on every record, like a chat handler during a network outage."""
 
     def emit(self, record):
         super().emit(record)
-        raise ConnectionError("the chat is away")
+        raise ConnectionError("the chat service is unavailable")
 
 
 class Waiting(logging.StreamHandler):
-    """As one that sends mail by a server that is silent: it waits while the test has the lock of a file."""
+    """Block while the test holds a file lock, like a mail handler whose server doesn't respond."""
 
     def emit(self, record):
         with Path(os.environ["LOG_LOCK"]).open() as file:

@@ -1,4 +1,4 @@
-"""Tasks that do not end by themselves, each in a way of its own."""
+"""Tasks that hang or run for a long time in different ways."""
 
 import asyncio
 import ctypes
@@ -46,13 +46,13 @@ async def sleep_for_ever(note):
 
 @task(timeout=1, max_attempts=2, backoff=0)
 async def query_for_ever_async(note):
-    """As the async methods of a queryset do it, too: in the thread of the task's synchronous parts."""
+    """Block in the sync_to_async() thread, as async queryset methods do."""
     await sync_to_async(query_for_ever.func)(note)
 
 
 @task(timeout=1, max_attempts=2, backoff=0)
 def clean_up_and_return(note):
-    """It has seen the interruption, and what it had to do is done."""
+    """Catch the interruption and return normally."""
     try:
         while True:
             pass
@@ -62,14 +62,14 @@ def clean_up_and_return(note):
 
 @task(timeout=1, max_attempts=1)
 def wait_in_c(note, seconds):
-    """Nothing arrives in a thread that waits in C code."""
+    """Block in C code, where an exception can't be delivered to the thread."""
     _mark(note)
     time.sleep(seconds)
 
 
 @task(timeout=1, max_attempts=1)
 def hold_the_gil(note, seconds):
-    """As careless C code does: no other thread of this process runs."""
+    """Block without releasing the GIL, which stops all other threads in the process."""
     _mark(note)
     ctypes.PyDLL(None).sleep(seconds)
 
@@ -96,7 +96,7 @@ async def block_the_event_loop_for(note, seconds):
 
 @task(max_attempts=1)
 def wedge_the_control_loop(note):
-    """Whatever a defect in ours may do: the next turn of the child's loop never ends."""
+    """Simulate a bug that makes the next iteration of the child's loop hang."""
     _mark(note)
     if Mark.objects.filter(note=note).count() == 1:
         from django_pgqueue.worker.child.loop import ControlLoop
@@ -116,7 +116,7 @@ kept: list[bytearray] = []
 
 @task(max_attempts=5)
 def loop_until_interrupted(note):
-    """Without a timeout: only a person or the worker ends it."""
+    """Loop without a timeout, until an operator or the worker interrupts the task."""
     _mark(note)
     try:
         while True:

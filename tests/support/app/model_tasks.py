@@ -1,4 +1,4 @@
-"""One task for each kind of key, for the model test. They are never called."""
+"""One task for each kind of key, for the state machine test. They are never called."""
 
 from django_pgqueue import task
 

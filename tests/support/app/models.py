@@ -2,7 +2,7 @@ from django.db import models
 
 
 class Mark(models.Model):
-    """An effect that a task leaves: one row each time it runs."""
+    """A row that a task writes to show that it ran."""
 
     note = models.CharField(max_length=200)
     made_by = models.CharField(max_length=200, blank=True)

@@ -1,4 +1,4 @@
-"""Tasks of a night on which much goes wrong; see tests/browser/test_night.py. They work again once it is mended."""
+"""Failing tasks for the incident in tests/browser/test_night.py. They succeed once the MENDED mark exists."""
 
 import threading
 
@@ -33,7 +33,7 @@ def update_index(number):
 
 @task
 def sum_up_stock():
-    """Wait for what never comes."""
+    """Block forever."""
     threading.Event().wait()
 
 

@@ -1,4 +1,4 @@
-"""Tasks with telling names, and the effects they leave."""
+"""Simple tasks for tests that run jobs in the test process."""
 
 from collections.abc import Callable
 from typing import Any
@@ -33,7 +33,7 @@ def echo(value):
 
 @task(max_attempts=1)
 def spoil(order):
-    """It does to what it was given what no JSON could hold."""
+    """Make the argument unserializable, then fail."""
     order["file"] = object()
     raise ValueError("no")
 
@@ -45,13 +45,13 @@ def take_anything(*args, **kwargs):
 
 @task
 def confirm_order(number, *, note=""):
-    """Leave a row."""
+    """Write a row."""
     Mark.objects.create(note=f"order {number} confirmed{note}")
 
 
 @task
 def refuse_order(number):
-    """Leave a row, then fail."""
+    """Write a row, then fail."""
     Mark.objects.create(note=f"order {number} refused")
     raise ValueError(f"order {number} is refused")
 
@@ -88,7 +88,7 @@ async def tell_context_async(context):
 
 @task
 def enqueue_next(number):
-    """Enqueue itself for one less, down to zero."""
+    """Enqueue this task again with *number* - 1, down to zero."""
     if number:
         enqueue_next.enqueue(number - 1)
     return number
@@ -99,7 +99,7 @@ def enqueue_for_ever():
     enqueue_for_ever.enqueue()
 
 
-# What a test wants a task to do: a function of the test, found by the name that the job carries.
+# Tests register functions here by name, and the act*() tasks call them.
 ACTS: dict[str, Callable[..., Any]] = {}
 
 
@@ -123,7 +123,7 @@ def act_with_backoff(name):
     return ACTS[name]()
 
 
-# The same, as plain Django writes it.
+# Tasks that use Django's own decorator.
 @django_task(priority=5)
 def plain_add(a, b):
     return a + b
@@ -150,7 +150,7 @@ def act_atomically(name):
     return ACTS[name]()
 
 
-# ---- jobs that wait for each other
+# ---- Tasks with keys and limits
 
 
 @task(order_key="customer:{customer_id}")

@@ -1,4 +1,4 @@
-"""Tasks that tests run in real workers. Locks stand for whatever takes time."""
+"""Tasks that tests run in real workers. Advisory locks let a test control how long a task takes."""
 
 import asyncio
 import atexit
@@ -36,7 +36,7 @@ if "BREAK_RECEIVERS" in os.environ:
 
 
 def _mark_end(task_result, **kwargs):
-    """Say how a job has ended, and with which error."""
+    """Record the job's final status and error class."""
     error = task_result.errors[-1].exception_class_path.rpartition(".")[2] if task_result.errors else ""
     Mark.objects.create(note=f"{task_result.id} {task_result.status} {error}")
 
@@ -59,7 +59,7 @@ if "BEFORE_THE_DEPLOY" not in os.environ:
 
 @task
 def mark_and_wait_for(note, key):
-    """Leave a mark, then wait until the test lets go of the advisory lock *key*."""
+    """Write a mark, then wait until the test releases the advisory lock *key*."""
     Mark.objects.create(note=note, made_by=str(os.getpid()))
     _wait_for(key)
     Mark.objects.create(note=f"{note} ended")
@@ -78,7 +78,7 @@ async def async_leave_mark(note):
 
 @task
 async def async_mark_and_sleep(note):
-    """An async task that would never end by itself."""
+    """Write a mark, then wait forever."""
     await Mark.objects.acreate(note=note)
     await asyncio.Event().wait()
 
@@ -91,7 +91,7 @@ async def async_mark_and_wait_for(note, key):
 
 @task(takes_context=True)
 def wait_until_cancelled(context, note, key):
-    """Ask the context again and again; say so when it answers."""
+    """Poll ``context.cancelled`` and write a mark once it is true."""
     Mark.objects.create(note=note)
     while not context.cancelled:
         _wait_for(key)
@@ -146,13 +146,13 @@ async def async_exit_process(code):
 
 @task(max_attempts=1)
 def end_process_at_once(code):
-    """As C code may do it: nothing is cleaned up."""
+    """Exit without cleanup, as C code might."""
     os._exit(code)
 
 
 @task(max_attempts=2)
 def segfault():
-    """As a defect in C code does it."""
+    """Crash the process, as a bug in C code would."""
     ctypes.string_at(0)
 
 
@@ -164,7 +164,7 @@ def kill_own_process(note):
 
 @task
 def write_after_reading(pipe, path):
-    """Wait for someone to write into *pipe*, then add that to the file *path*. No database is needed."""
+    """Wait for input on *pipe*, then append it to the file *path*. Doesn't use the database."""
     text = Path(pipe).read_text()
     with Path(path).open("a") as file:
         file.write(f"{text}\n")
@@ -172,7 +172,7 @@ def write_after_reading(pipe, path):
 
 @task
 def leave_settings_behind():
-    """What a careless task leaves on its connection and in its thread."""
+    """Change connection and thread state without restoring it."""
     translation.activate("de")
     timezone.activate("Asia/Tokyo")
     with connection.cursor() as cursor:
@@ -205,7 +205,7 @@ def leave_connection_closed():
 
 @task(takes_context=True)
 def report_settings(context):
-    """Return what a task meets at its start."""
+    """Return the connection and thread state that a task starts with."""
     with connection.cursor() as cursor:
         cursor.execute(
             "SELECT current_setting('search_path'), current_setting('statement_timeout'),"
@@ -226,7 +226,7 @@ def report_settings(context):
 
 @task
 def report_connection():
-    """Return the processes at both ends of this task's connection."""
+    """Return the client and server process IDs of this task's connection."""
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_backend_pid()")
         return [os.getpid(), cursor.fetchone()[0]]
@@ -239,7 +239,7 @@ def report_environment(name):
 
 @task
 def leave_file_at_exit(path):
-    """As whatever buffers log lines or traces, and writes them at the end of the process."""
+    """Register an exit handler, as libraries that buffer logs or traces do."""
     atexit.register(Path(path).touch)
 
 
@@ -257,13 +257,13 @@ def enqueue_another(note):
 
 @task
 def read_all_input():
-    """Let a subprocess read its standard input, inherited from ours, to the end, as ffmpeg and ssh do."""
+    """Run a subprocess that reads the inherited standard input to the end, as ffmpeg and ssh do."""
     subprocess.run([sys.executable, "-c", "import sys; sys.stdin.read()"], check=True)
 
 
 @task
 def fork_and_terminate():
-    """What a pool of multiprocessing does at its end; return how the forked process ended."""
+    """Fork and terminate a process, as a multiprocessing pool does on exit. Return its exit code."""
     forked = multiprocessing.get_context("fork").Process(target=_wait_for_ever)
     forked.start()
     forked.terminate()
@@ -273,7 +273,7 @@ def fork_and_terminate():
 
 @task
 def break_control_loop():
-    """Whatever a defect in ours may do: the next turn of the child's loop raises."""
+    """Simulate a bug that makes the next iteration of the child's loop raise."""
     from django_pgqueue.worker.child.loop import ControlLoop
 
     ControlLoop.run_once = None
@@ -281,7 +281,7 @@ def break_control_loop():
 
 @task(max_attempts=1)
 def break_slots_once(note, step):
-    """Whatever a defect in ours may do: in the first process that runs this, a *step* after a job raises."""
+    """Simulate a bug that makes *step* raise after a job, only in the first process that runs this task."""
     from django_pgqueue.worker.slots import slots
 
     leave_mark.func(note)
@@ -289,7 +289,7 @@ def break_slots_once(note, step):
         setattr(slots if hasattr(slots, step) else slots.ClaimTable, step, None)
 
 
-shared = queue.Queue()  # by all tasks of a process, as a pool of clients, a cache, or a log handler
+shared = queue.Queue()  # Shared by all tasks in a process, like a client pool, a cache or a log handler.
 
 
 @task
@@ -312,7 +312,7 @@ def use_shared_queue_in_time(note):
 
 @task(max_attempts=1)
 def be_interrupted_with_the_lock(note):
-    """As between the lines that take it and those that would give it back."""
+    """Get interrupted between acquiring a lock and releasing it."""
     shared.mutex.acquire()
     Mark.objects.create(note=note)
     while True:
@@ -321,14 +321,14 @@ def be_interrupted_with_the_lock(note):
 
 @task
 def be_stuck(note):
-    """In C code, where nothing can interrupt it."""
+    """Block in C code, where the task can't be interrupted."""
     Mark.objects.create(note=note)
     time.sleep(3_600)
 
 
 @task
 def leave_orphans(count, directory):
-    """Start processes that outlive the process that started them, and say so by a file each."""
+    """Start processes that outlive their parent. Each creates a file when it finishes."""
     script = 'for number in $(seq "$1"); do (sleep 0.01; : > "$2/$number") & done'
     subprocess.run(["sh", "-c", script, "orphans", str(count), directory], check=True)
 
@@ -344,7 +344,7 @@ def _wait_for_ever():
 
 def _wait_for(key):
     with connection.cursor() as cursor:
-        # Of the transaction, so that a pooled session that outlives a killed process does not keep it.
+        # Use a transaction-level lock, because a pooled session can outlive a killed process.
         cursor.execute("SELECT pg_advisory_xact_lock_shared(%s)", [key])
 
 

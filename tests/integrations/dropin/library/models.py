@@ -9,7 +9,7 @@ class Loan(models.Model):
 
 
 class Event(models.Model):
-    """A signal of the framework, as a receiver has seen it."""
+    """A task signal, as recorded by a receiver."""
 
     signal = models.CharField(max_length=20)
     task_name = models.CharField(max_length=100)

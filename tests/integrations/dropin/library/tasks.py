@@ -45,12 +45,12 @@ def refuse(reader):
 
 
 @task
-def end_the_process():
+def raise_system_exit():
     raise SystemExit(3)
 
 
 @task
-def return_what_is_no_json():
+def return_unserializable():
     return Loan
 
 
@@ -61,7 +61,7 @@ async def lend_async(title):
 
 
 @task(takes_context=True)
-async def tell_attempt_async(context):
+async def get_attempt_async(context):
     return context.attempt
 
 

@@ -21,12 +21,12 @@ def note_order_too(note):
 
 @task
 def leave_schema(schema_name):
-    """Forget to go back."""
+    """Switch schemas without switching back."""
     connection.set_schema(schema_name)
 
 
 @task
-def tell_schema():
+def report_schema():
     with connection.cursor() as cursor:
         cursor.execute("SELECT current_schema()")
         return [connection.schema_name, *cursor.fetchone()]

@@ -1,7 +1,7 @@
 """
-Django's command of this name, which it calls after each test that commits, for a tenth of the price.
+A replacement for Django's flush command, which runs after each transactional test. It is about ten times faster.
 
-Only tables that have had rows since are emptied, and what `migrate` writes, content types and permissions, stays.
+It truncates only tables that have been written to, and keeps the content types and permissions created by `migrate`.
 """
 
 from typing import Any
