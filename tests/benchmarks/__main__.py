@@ -1,4 +1,4 @@
-"""``python -m tests.benchmarks``: see the package."""
+"""Command line of ``python -m tests.benchmarks``."""
 
 import argparse
 import json
@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-sys.path[:0] = [str(ROOT), str(ROOT / "example_project")]  # for private_postgres
+sys.path[:0] = [str(ROOT), str(ROOT / "example_project")]  # For private_postgres.
 
 from psycopg.conninfo import conninfo_to_dict  # noqa: E402
 
@@ -26,7 +26,7 @@ from .systems import PEERS, Ours, Revision, System  # noqa: E402
 
 
 class Benchmark(NamedTuple):
-    """What it measures, the settings of the server that it needs, and what it makes of all results together."""
+    """A benchmark's cases, the server settings it needs, and a function that adds ratios to its results."""
 
     cases: Callable[[Options], Sequence[Case]]
     settings: Callable[[Path | None], dict[str, str]] = lambda programs: {}
@@ -50,8 +50,8 @@ BENCHMARKS = {
 }
 
 
-def main(words: Sequence[str] | None = None) -> int:
-    arguments = _arguments(words)
+def main(argv: Sequence[str] | None = None) -> int:
+    arguments = _arguments(argv)
     if arguments.benchmark == "report":
         print(report(arguments.files, arguments.svg))
         return 0
@@ -74,12 +74,12 @@ def main(words: Sequence[str] | None = None) -> int:
         )
         Ours.flags = arguments.flags.split() if arguments.flags else None
         if options.pgbench is None:
-            print("pgbench is not on this machine: its reference is left out.", file=sys.stderr)
+            print("pgbench is not installed; skipping its baseline.", file=sys.stderr)
         options.systems = [system for system in options.systems if _is_ready(system)]
         machine = describe(databases)
         results = measure(benchmark.cases(options), options.runs)
     benchmark.add_ratios(results)
-    print(f"It took {time.monotonic() - began:.0f} s.", file=sys.stderr)
+    print(f"Finished in {time.monotonic() - began:.0f} s.", file=sys.stderr)
     text = json.dumps({"benchmark": arguments.benchmark, "machine": machine, "results": results}, indent=1)
     if arguments.json:
         arguments.json.write_text(text + "\n")
@@ -91,7 +91,7 @@ def main(words: Sequence[str] | None = None) -> int:
 @contextmanager
 def _databases(arguments: argparse.Namespace, settings: dict[str, str]) -> Iterator[Databases]:
     directory = Path(tempfile.mkdtemp(prefix="pgqueue-bench-", dir=arguments.data))
-    directory.chmod(0o755)  # the server may run as another user
+    directory.chmod(0o755)  # The server may run as another user.
     try:
         if arguments.server:
             databases = Databases({**conninfo_to_dict(arguments.server)}, directory)
@@ -110,72 +110,74 @@ def _databases(arguments: argparse.Namespace, settings: dict[str, str]) -> Itera
 def _is_ready(system: System) -> bool:
     try:
         system.prepare()
-    except (RuntimeError, OSError) as error:  # no npm, no package index
-        print(f"{system.name} is left out. {error}", file=sys.stderr)
+    except (RuntimeError, OSError) as error:  # For example, npm or the package index is unavailable.
+        print(f"Skipping {system.name}. {error}", file=sys.stderr)
         return False
     return True
 
 
-def _leave(number: int, frame: object) -> None:
+def _exit_on_signal(number: int, frame: object) -> None:
     for each in (signal.SIGTERM, signal.SIGINT):
         signal.signal(each, signal.SIG_IGN)
     raise SystemExit(128 + number)
 
 
-def _arguments(words: Sequence[str] | None) -> argparse.Namespace:
+def _arguments(argv: Sequence[str] | None) -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.benchmarks")
     commands = parser.add_subparsers(dest="benchmark", required=True, metavar="BENCHMARK")
     for name, benchmark in BENCHMARKS.items():
-        story = sys.modules[benchmark.cases.__module__].__doc__ or ""
-        command = commands.add_parser(name, help=story.strip().splitlines()[0].partition(": ")[2], description=story)
+        description = sys.modules[benchmark.cases.__module__].__doc__ or ""
+        command = commands.add_parser(
+            name, help=description.strip().splitlines()[0].partition(": ")[2], description=description
+        )
         command.formatter_class = argparse.RawDescriptionHelpFormatter
         _add_flags(command)
-    reporter = commands.add_parser("report", help="tables, and plots, from files that --json has written")
+    reporter = commands.add_parser("report", help="make tables and plots from --json files")
     reporter.add_argument("files", nargs="+", type=Path, metavar="FILE")
-    reporter.add_argument("--svg", type=Path, metavar="DIRECTORY", help="put the plots there")
-    return parser.parse_args(words)
+    reporter.add_argument("--svg", type=Path, metavar="DIRECTORY", help="write plots to this directory")
+    return parser.parse_args(argv)
 
 
 def _add_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
-        "--peers", type=_peers, default=[], metavar="NAME,...", help=f"measure these, too: {', '.join(PEERS)}"
+        "--peers", type=_peers, default=[], metavar="NAME,...", help=f"also measure these systems: {', '.join(PEERS)}"
     )
     parser.add_argument(
         "--revision",
         action="append",
         default=[],
         metavar="COMMIT",
-        help="measure this project as it was then, too; may be repeated",
+        help="also measure this project at COMMIT; may be repeated",
     )
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write the results there")
-    parser.add_argument("--runs", type=int, default=3, metavar="N", help="of each case (default: 3)")
-    parser.add_argument("--jobs", type=int, metavar="N", help="of each run (default: as many as take a second or two)")
+    parser.add_argument("--json", type=Path, metavar="FILE", help="write the results to FILE")
+    parser.add_argument("--runs", type=int, default=3, metavar="N", help="runs per case (default: 3)")
+    parser.add_argument("--jobs", type=int, metavar="N", help="jobs per run (default: enough for a second or two)")
     parser.add_argument(
-        "--variants", type=lambda text: text.split(","), default=(), metavar="NAME,...", help="only these"
+        "--variants", type=lambda text: text.split(","), default=(), metavar="NAME,...", help="run only these variants"
     )
-    parser.add_argument("--quick", action="store_true", help="a smaller size, for a look")
-    parser.add_argument("--minutes", type=float, default=0, metavar="N", help="horizon: produce for so long")
-    parser.add_argument("--data", type=Path, metavar="DIRECTORY", help="where the server's files go; a durable disk")
+    parser.add_argument("--quick", action="store_true", help="use smaller sizes")
+    parser.add_argument("--minutes", type=float, default=0, metavar="N", help="horizon only: soak test duration")
+    parser.add_argument("--data", type=Path, metavar="DIRECTORY", help="server data directory; use a durable disk")
     parser.add_argument(
         "--postgres",
         type=lambda text: None if text == "wheel" else Path(text),
         default=find_programs(),
         metavar="DIRECTORY",
-        help="the server's programs; 'wheel' for those of the wheel, which serve when the machine has none",
+        help="directory of the PostgreSQL binaries, or 'wheel' (the default if PostgreSQL isn't installed)",
     )
-    parser.add_argument("--flags", metavar="FLAGS", help="of runworker in every variant, to try what is best")
-    parser.add_argument("--server", metavar="CONNINFO", help="a server that runs, instead of a private one")
-    parser.add_argument("--keep", action="store_true", help="leave logs and the server's files behind")
+    parser.add_argument("--flags", metavar="FLAGS", help="runworker flags that override those of every variant")
+    parser.add_argument("--server", metavar="CONNINFO", help="use an existing server")
+    parser.add_argument("--keep", action="store_true", help="keep the logs and the server's files")
 
 
 def _peers(text: str) -> list[str]:
     names = [name for name in text.split(",") if name]
     if unknown := set(names) - PEERS.keys():
-        raise argparse.ArgumentTypeError(f"there is no {', '.join(sorted(unknown))}")
+        raise argparse.ArgumentTypeError(f"unknown peers: {', '.join(sorted(unknown))}")
     return names
 
 
 if __name__ == "__main__":
     for number in (signal.SIGTERM, signal.SIGINT):
-        signal.signal(number, _leave)
+        signal.signal(number, _exit_on_signal)
     raise SystemExit(main())

@@ -1,19 +1,21 @@
 """
-admin: how long its pages take on ten million jobs.
+admin: page load times with ten million jobs.
 
-Nine million are done, 900,000 wait, 50,000 are dead letters, 50,000 stand in a thousand lanes, and a few run, are held
-or were cancelled. Eight workers have left a day of figures for twenty tasks. `page_ms` is the median of eleven
-requests, rendering included, `statements` how many each sends, and `longest_ms` the longest of them all.
+Nine million jobs are done, 900,000 are pending, 50,000 are dead letters, 50,000 are blocked in a thousand concurrency
+groups, and a few are running, held or cancelled. Eight workers have left a day of statistics for twenty tasks.
+
+`page_ms` is the median of eleven requests, including rendering. `statements` is the number of queries per request, and
+`longest_ms` is the slowest query.
 """
 
 from collections.abc import Callable
 from functools import cache, partial
 
-from .bench import SCRIPTS, Case, Figures, Options, Stage
+from .bench import SCRIPTS, Case, Measurements, Options, Stage
 from .systems import System, Variant
 
 JOBS = 10_000_000
-QUICK = 20  # a twentieth
+QUICK = 20  # --quick divides the size by this.
 WITH_ADMIN = Variant(options={"admin": True})
 STATUSES = ("pending", "blocked", "held", "running", "done", "failed", "cancelled")
 PAGES = {
@@ -46,9 +48,9 @@ def _fill(system: System, jobs: int) -> str:
     stage.drive("install")
     system.databases.value(stage.database, (SCRIPTS / "admin.sql").read_text().replace(":jobs", str(jobs)))
     system.databases.value(stage.database, "VACUUM")
-    stage.settle_down()
+    stage.analyze_and_checkpoint()
     return stage.database
 
 
-def _open(system: System, filled: Callable[[], str], page: str) -> Figures:
+def _open(system: System, filled: Callable[[], str], page: str) -> Measurements:
     return Stage(system, WITH_ADMIN, filled()).drive("page", f"/django_pgqueue/{page}")

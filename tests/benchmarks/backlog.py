@@ -1,22 +1,22 @@
 """
-backlog: what a claim takes from seven million rows, against a table with hardly any.
+backlog: claim time in a table of seven million rows, compared with a nearly empty one.
 
-1,000,000 jobs wait, 1,000,000 are scheduled, 5,000,000 are done.
+1,000,000 jobs are due, 1,000,000 are scheduled and 5,000,000 are done.
 
-The worker's own claim, in a transaction with a worker's settings that is rolled back, three hundred times over:
-`claim_1_ms` and `claim_100_ms` are the medians for one job and for a hundred, `sweep_ms` that of looking for bands
-without floors. `over_empty` is the greater of the claims' two ratios.
+The worker's own claim runs 300 times, in a worker transaction that is rolled back. `claim_1_ms` and `claim_100_ms` are
+the medians for one and for a hundred jobs, and `sweep_ms` is the median of a queue scan without cursors. `over_empty`
+is the larger of the two claim ratios.
 """
 
 from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
-from .bench import BenchmarkError, Case, Figures, Options, Stage
+from .bench import BenchmarkError, Case, Measurements, Options, Stage
 from .systems import Ours, System
 
-SIZES = {"empty": (200, 0, 0), "full": (1_000_000, 1_000_000, 5_000_000)}  # pending, scheduled, done
-QUICK = 20  # a twentieth of each
+SIZES = {"empty": (200, 0, 0), "full": (1_000_000, 1_000_000, 5_000_000)}  # Pending, scheduled, done.
+QUICK = 20  # --quick divides the sizes by this.
 CLAIMS, LIMITS = 300, (1, 100)
 
 FILL_SQL = """
@@ -36,7 +36,7 @@ SELECT 'default', 'default', 'tests.benchmarks.project.tasks.noop', jsonb_build_
 def cases(options: Options) -> list[Case]:
     @cache
     def filled(system: System, name: str) -> str:
-        """A database for all runs: it takes a minute to fill."""
+        """Return a database that all runs share, because filling it takes a minute."""
         return _fill(system, name, QUICK if options.quick else 1)
 
     return [
@@ -67,11 +67,11 @@ def _fill(system: System, name: str, part: int) -> str:
     return database
 
 
-def _claims(system: System, filled: Callable[[System, str], str], name: str) -> Figures:
+def _claims(system: System, filled: Callable[[System, str], str], name: str) -> Measurements:
     stage = Stage(system, system.idle, filled(system, name))
     before = system.waiting(stage.database)
-    stage.settle_down()
-    figures = stage.drive("claims", CLAIMS, *LIMITS)
+    stage.analyze_and_checkpoint()
+    measurements = stage.drive("claims", CLAIMS, *LIMITS)
     if (after := system.waiting(stage.database)) != before:
-        raise BenchmarkError(f"{after} jobs wait, and {before} did before.")
-    return figures
+        raise BenchmarkError(f"The number of unfinished jobs changed from {before} to {after}.")
+    return measurements

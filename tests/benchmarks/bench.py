@@ -1,8 +1,8 @@
 """
-How a benchmark is run: its cases in turns, several times, each figure the median of its runs.
+Run a benchmark's cases several times and report the median of each measurement.
 
-A *case* is a system and a variant of it. The cases alternate, so that whatever else the machine does at some moment
-meets all of them. A run that lost a job, or ran one twice, makes no figure: it is an error.
+A *case* is one variant of one system. Cases are interleaved, so that background load affects all of them equally. A run
+that loses or duplicates a job is reported as an error instead of a result.
 """
 
 import sys
@@ -24,16 +24,16 @@ from .systems import Ours, System, Variant
 
 SCRIPTS = Path(__file__).parent / "pgbench"
 
-Figures = dict[str, float | list[float]]  # lists are for plots
+Measurements = dict[str, float | list[float]]  # Lists are used for plots.
 
 
 class BenchmarkError(Exception):
-    """A run that cannot be trusted."""
+    """A run's results can't be trusted."""
 
 
 @dataclass
 class Options:
-    """What the command line says to every benchmark; ``None`` for its own default."""
+    """The command-line options that all benchmarks share. ``None`` selects the benchmark's default."""
 
     systems: list[System]
     databases: Databases
@@ -46,7 +46,7 @@ class Options:
 
     @property
     def ours(self) -> list[System]:
-        """This project as it is, and then its other revisions."""
+        """The working tree, followed by any other revisions of this project."""
         return [system for system in self.systems if isinstance(system, Ours)]
 
     def wants(self, variant: str) -> bool:
@@ -57,7 +57,7 @@ class Options:
         return Pgbench(self.pgbench, self.databases, database)
 
     def reference_database(self, jobs: int = 0) -> str:
-        """Return the name of a fresh database for pgbench, with so many pending *jobs*."""
+        """Create a pgbench database with *jobs* pending jobs and return its name."""
         databases = self.databases
         database = databases.fresh("pgbench", lambda name: databases.value(name, (SCRIPTS / "schema.sql").read_text()))
         with databases.connect(database) as connection:
@@ -78,12 +78,12 @@ class Options:
 class Case:
     system: str
     variant: str
-    run: Callable[[], Figures]
+    run: Callable[[], Measurements]
 
 
 def measure(cases: Sequence[Case], runs: int) -> list[dict[str, Any]]:
-    """Run the *cases* in turns and return the results, with an ``error`` in place of figures where there was one."""
-    found: dict[Case, list[Figures]] = {case: [] for case in cases}
+    """Run *cases* interleaved and return their results. A failed case has ``error`` instead of measurements."""
+    found: dict[Case, list[Measurements]] = {case: [] for case in cases}
     errors: dict[Case, str] = {}
     for number in range(runs):
         for case in cases if number % 2 == 0 else reversed(cases):
@@ -91,55 +91,55 @@ def measure(cases: Sequence[Case], runs: int) -> list[dict[str, Any]]:
                 continue
             began = time.monotonic()
             try:
-                figures = case.run()
+                measurements = case.run()
             except (BenchmarkError, RuntimeError, psycopg.Error) as error:
                 errors[case] = str(error)
-                _say(f"{case.system} {case.variant}, run {number + 1}: ERROR: {error}")
+                _log(f"{case.system} {case.variant}, run {number + 1}: ERROR: {error}")
                 continue
-            found[case].append(figures)
+            found[case].append(measurements)
             seconds = time.monotonic() - began
-            _say(f"{case.system} {case.variant}, run {number + 1}, {seconds:.1f} s: {_shown(figures)}")
+            _log(f"{case.system} {case.variant}, run {number + 1}, {seconds:.1f} s: {_format(measurements)}")
     return [_result(case, found[case], errors.get(case)) for case in cases]
 
 
-def _result(case: Case, found: list[Figures], error: str | None) -> dict[str, Any]:
+def _result(case: Case, found: list[Measurements], error: str | None) -> dict[str, Any]:
     result: dict[str, Any] = {"system": case.system, "variant": case.variant, "runs": len(found)}
     if error:
         return {**result, "error": error}
-    each = {name: [figures[name] for figures in found] for name in found[0]}
+    each = {name: [measurements[name] for measurements in found] for name in found[0]}
     return {**result, **{name: _median(values) for name, values in each.items()}, "each": each}
 
 
 def _median(values: list[Any]) -> Any:
-    """Of lists, that of each place."""
+    """Return the median, element-wise for lists."""
     if isinstance(values[0], list):
-        return [_median(list(place)) for place in zip(*values, strict=False)]
-    middle = median(values)
-    return round(middle, 1) if abs(middle) >= 100 else round(middle, 4)
+        return [_median(list(column)) for column in zip(*values, strict=False)]
+    value = median(values)
+    return round(value, 1) if abs(value) >= 100 else round(value, 4)
 
 
 def percentile(values: Sequence[float], percent: float) -> float:
-    """The value below which *percent* of *values* are."""
+    """Return the given percentile of *values*."""
     ordered = sorted(values)
     return ordered[min(int(len(ordered) * percent / 100), len(ordered) - 1)]
 
 
-def _shown(figures: Figures) -> str:
-    numbers = {name: value for name, value in figures.items() if not isinstance(value, list)}
+def _format(measurements: Measurements) -> str:
+    numbers = {name: value for name, value in measurements.items() if not isinstance(value, list)}
     return ", ".join(
         f"{name} {value:,.0f}" if value >= 1_000 else f"{name} {value:.4g}" for name, value in numbers.items()
     )
 
 
-def _say(text: str) -> None:
+def _log(text: str) -> None:
     print(text, file=sys.stderr, flush=True)
 
 
-# ---- a system's workers, and what they did
+# ---- Running a system's workers
 
 
 class Stage:
-    """A *database* of a system, a fresh one unless named, and the record of what its workers do."""
+    """A system's *database* (a new one by default) and the record of the jobs that its workers run."""
 
     def __init__(self, system: System, variant: Variant, database: str | None = None) -> None:
         self.system = system
@@ -149,23 +149,23 @@ class Stage:
         self.records = Records(self.folder / "records")
         self.enqueued = Records(self.folder / "enqueued")
 
-    def drive(self, *words: object) -> Any:
-        """Let the system's driver do something, and return what it answers."""
-        with self.driving(*words) as driver:
-            return driver.answer()
+    def drive(self, *arguments: object) -> Any:
+        """Run a driver command and return its result."""
+        with self.driving(*arguments) as driver:
+            return driver.result()
 
     @contextmanager
-    def driving(self, *words: object) -> Iterator[Driver]:
-        """The same, while something else happens."""
+    def driving(self, *arguments: object) -> Iterator[Driver]:
+        """Run a driver command in the background."""
         environment = self._environment(self.enqueued)
-        driver = Driver([*self.system.driver(), *map(str, words)], environment)
+        driver = Driver([*self.system.driver(), *map(str, arguments)], environment)
         try:
             yield driver
         finally:
             driver.end()
 
-    def settle_down(self) -> None:
-        """Let statistics be those of the table as it is, and no checkpoint come soon."""
+    def analyze_and_checkpoint(self) -> None:
+        """Update the planner statistics, and run a checkpoint so that none starts during the measurement."""
         with self.system.databases.connect(self.database) as connection:
             connection.execute("ANALYZE")
             connection.execute("CHECKPOINT")
@@ -176,45 +176,45 @@ class Stage:
         with running(commands, self._environment(self.records), self.folder / "worker.log") as workers:
             yield workers
 
-    def wait_for(self, count: int, workers: Workers, patience: float = 60.0, pause: float = 0.002) -> None:
-        """Wait until *count* jobs have begun, looking every *pause*. Raise if none begins for *patience* seconds."""
+    def wait_for(self, count: int, workers: Workers, timeout: float = 60.0, pause: float = 0.002) -> None:
+        """Poll every *pause* seconds until *count* jobs have started. Raise if none starts for *timeout* seconds."""
         seen, since = 0, time.monotonic()
         while (now := self.records.count()) < count:
             if now > seen:
                 seen, since = now, time.monotonic()
-            if workers.have_ended or time.monotonic() - since > patience:
-                raise BenchmarkError(f"{now} of {count} jobs have begun, and no more do:\n{workers.log[-2000:]}")
+            if workers.any_exited or time.monotonic() - since > timeout:
+                raise BenchmarkError(f"Stalled after {now} of {count} jobs:\n{workers.log[-2000:]}")
             time.sleep(pause)
 
-    def wait_until_all_work(self, workers: Workers, jobs: int, patience: float = 60.0) -> None:
-        """Wait until every process of the worker has begun one of *jobs* jobs."""
-        deadline = time.monotonic() + patience
+    def wait_until_all_started(self, workers: Workers, jobs: int, timeout: float = 60.0) -> None:
+        """Wait until every worker process has started one of the *jobs* jobs."""
+        deadline = time.monotonic() + timeout
         while (working := self.records.processes()) < self.variant.processes:
             if self.records.count() >= jobs:
-                raise BenchmarkError(f"{jobs} jobs are so few that {working} of the processes began them all.")
-            if workers.have_ended or time.monotonic() > deadline:
-                raise BenchmarkError(f"{working} processes work:\n{workers.log[-2000:]}")
+                raise BenchmarkError(f"Too few jobs: {working} of the processes started all {jobs}.")
+            if workers.any_exited or time.monotonic() > deadline:
+                raise BenchmarkError(f"Only {working} processes are running jobs:\n{workers.log[-2000:]}")
             time.sleep(0.001)
 
-    def wait_until_none_waits(self, patience: float = 30.0) -> None:
-        """Wait until every job's end has been written."""
-        deadline = time.monotonic() + patience
+    def wait_until_finished(self, timeout: float = 30.0) -> None:
+        """Wait until every job's outcome is committed."""
+        deadline = time.monotonic() + timeout
         with self.system.databases.connect(self.database) as connection:
-            connection.execute("SET enable_seqscan = off")  # to look often, and cheaply
+            connection.execute("SET enable_seqscan = off")  # Keep the frequent polls cheap.
             while waiting := connection.execute(self.system.waiting_sql).fetchone()[0]:
                 if time.monotonic() > deadline:
-                    raise BenchmarkError(f"{waiting} jobs have no end.")
+                    raise BenchmarkError(f"{waiting} jobs did not finish.")
                 time.sleep(0.002)
 
     def check(self, jobs: int) -> None:
-        """Raise `BenchmarkError` unless each of *jobs* jobs ran exactly once, and its row says so."""
+        """Raise `BenchmarkError` unless each of the *jobs* jobs ran exactly once and was recorded as finished."""
         numbers = [number for number, _ in self.records.read()]
         if lost := set(range(jobs)).difference(numbers):
             raise BenchmarkError(f"{len(lost)} of {jobs} jobs were lost.")
         if len(numbers) > jobs:
             raise BenchmarkError(f"{jobs} jobs were run {len(numbers)} times.")
         if waiting := self.system.waiting(self.database):
-            raise BenchmarkError(f"{waiting} of {jobs} jobs have no end.")
+            raise BenchmarkError(f"{waiting} of {jobs} jobs did not finish.")
         done = self.system.done(self.database)
         if done not in (None, jobs):
             raise BenchmarkError(f"{done} of {jobs} jobs are done.")

@@ -1,21 +1,21 @@
 """
-drain: how many no-op jobs a second a worker runs that finds them all waiting.
+drain: no-op jobs per second for a worker that starts with a full queue.
 
-The clock begins when every process has begun its first job, so that their start does not count, and ends when
-the last job's end is written. `cpu_us_per_job` is what the worker's processes use in that time, the job's own record
-included. `python_us_per_job`, for this project, is that of the children alone, less what calling the function costs.
+Timing starts once every process has begun its first job, which excludes startup, and stops when the last outcome is
+committed. `cpu_us_per_job` is the CPU time of the worker's processes, including the benchmark's own record. For this
+project, `python_us_per_job` is that of the children alone, minus the cost of calling the function.
 """
 
 import time
 from functools import partial
 
-from .bench import SCRIPTS, Case, Figures, Options, Stage
+from .bench import SCRIPTS, Case, Measurements, Options, Stage
 from .processes import cpu_seconds
 from .systems import Ours, System, Variant
 
-BATCH = 200  # jobs of a transaction of the reference
-CALLS = 100_000  # of the function alone
-QUICK = 5  # a fifth of the jobs
+BATCH = 200  # Jobs per transaction in the pgbench baseline.
+CALLS = 100_000  # Calls used to time the bare function.
+QUICK = 5  # --quick divides the number of jobs by this.
 
 
 def cases(options: Options) -> list[Case]:
@@ -26,7 +26,7 @@ def cases(options: Options) -> list[Case]:
         if options.wants(name)
     ]
     names = [case.variant for case in found]
-    found.sort(key=lambda case: names.index(case.variant))  # those that are compared follow each other
+    found.sort(key=lambda case: names.index(case.variant))  # Run the cases that are compared back to back.
     if options.pgbench:
         for clients in (1, 2):
             jobs = max((options.jobs or 200_000) // BATCH // clients, 1) * BATCH * clients
@@ -39,41 +39,41 @@ def _jobs(options: Options, system: System, variant: Variant) -> int:
     return max(jobs // QUICK, 1) if options.quick else jobs
 
 
-def _drain(system: System, variant: Variant, jobs: int) -> Figures:
+def _drain(system: System, variant: Variant, jobs: int) -> Measurements:
     stage = Stage(system, variant)
-    figures = drain(stage, jobs)
-    below = figures.pop("below_us_per_job", None)
-    if below is not None and isinstance(system, Ours):
+    measurements = drain(stage, jobs)
+    children_us = measurements.pop("children_us_per_job", None)
+    if children_us is not None and isinstance(system, Ours):
         bare = stage.drive("call", CALLS)["cpu_seconds"] / CALLS
-        figures["python_us_per_job"] = below - bare * 1e6
-    return figures
+        measurements["python_us_per_job"] = children_us - bare * 1e6
+    return measurements
 
 
-def drain(stage: Stage, jobs: int, pause: float = 0.002) -> Figures:
-    """Enqueue *jobs* jobs, run them, and return how fast that was; *pause* is between two looks at it."""
+def drain(stage: Stage, jobs: int, pause: float = 0.002) -> Measurements:
+    """Enqueue and run *jobs* jobs, polling every *pause* seconds. Return the throughput and CPU time."""
     stage.drive("bulk", jobs)
-    stage.settle_down()
+    stage.analyze_and_checkpoint()
     with stage.workers() as workers:
-        stage.wait_until_all_work(workers, jobs)
+        stage.wait_until_all_started(workers, jobs)
         before = stage.records.count()
-        below, processes = workers.below, [*workers.roots, *workers.below]
-        cpu, cpu_below = cpu_seconds(processes), cpu_seconds(below)
+        descendants, processes = workers.descendants, [*workers.roots, *workers.descendants]
+        cpu, descendants_cpu = cpu_seconds(processes), cpu_seconds(descendants)
         stage.wait_for(jobs, workers, pause=pause)
-        stage.wait_until_none_waits()
+        stage.wait_until_finished()
         ended = time.monotonic_ns()
-        cpu, cpu_below = cpu_seconds(processes) - cpu, cpu_seconds(below) - cpu_below
+        cpu, descendants_cpu = cpu_seconds(processes) - cpu, cpu_seconds(descendants) - descendants_cpu
     stage.check(jobs)
     began = stage.records.first_of_each()[-1]
-    counted = sum(moment >= began for _, moment in stage.records.read())
-    figures: Figures = {"jobs_per_s": counted / (ended - began) * 1e9, "jobs": jobs}
-    if (rest := jobs - before) > jobs / 2:  # otherwise too few are left to divide by
-        figures["cpu_us_per_job"] = cpu / rest * 1e6
-        figures["below_us_per_job"] = cpu_below / rest * 1e6
-    return figures
+    counted = sum(timestamp >= began for _, timestamp in stage.records.read())
+    measurements: Measurements = {"jobs_per_s": counted / (ended - began) * 1e9, "jobs": jobs}
+    if (rest := jobs - before) > jobs / 2:  # Otherwise too few jobs remain for a reliable average.
+        measurements["cpu_us_per_job"] = cpu / rest * 1e6
+        measurements["children_us_per_job"] = descendants_cpu / rest * 1e6
+    return measurements
 
 
-def _reference(options: Options, clients: int, jobs: int) -> Figures:
-    """What PostgreSQL does when nothing but its own client asks: claim 200, settle 200."""
+def _reference(options: Options, clients: int, jobs: int) -> Measurements:
+    """Measure PostgreSQL's upper bound with pgbench: claim 200 jobs, then finalize them."""
     database = options.reference_database(jobs)
     rate, _ = options.pgbench_on(database).run(SCRIPTS / "batch.sql", clients, "-t", str(jobs // BATCH // clients))
     options.check_reference(database, jobs)

@@ -1,16 +1,16 @@
 """
-enqueue: how many jobs one client enqueues a second, one per transaction (`single`) and as fast as it can (`bulk`).
+enqueue: jobs per second from one client, one per transaction (`single`) or in bulk (`bulk`).
 
-`client_us_per_job` is the processor's time of that client. pgbench inserts a plain row, and a thousand rows at once.
+`client_us_per_job` is the client's CPU time. As baselines, pgbench inserts one plain row, or a thousand at a time.
 """
 
 from functools import partial
 
-from .bench import SCRIPTS, BenchmarkError, Case, Figures, Options, Stage
+from .bench import SCRIPTS, BenchmarkError, Case, Measurements, Options, Stage
 from .systems import System
 
-ROWS = 1_000  # of a statement of insert_many.sql
-QUICK = 5  # a fifth of the jobs
+ROWS = 1_000  # Rows per statement in insert_many.sql.
+QUICK = 5  # --quick divides the number of jobs by this.
 
 
 def cases(options: Options) -> list[Case]:
@@ -31,20 +31,20 @@ def _count(options: Options, jobs: int) -> int:
     return options.jobs or (jobs // QUICK if options.quick else jobs)
 
 
-def _enqueue(system: System, word: str, jobs: int) -> Figures:
+def _enqueue(system: System, mode: str, jobs: int) -> Measurements:
     stage = Stage(system, system.idle)
-    answer = stage.drive(word, jobs)
+    result = stage.drive(mode, jobs)
     waiting = system.waiting(stage.database)
     if waiting != jobs:
-        raise BenchmarkError(f"{waiting} jobs are there, and {jobs} were enqueued.")
-    return {"per_s": jobs / answer["seconds"], "client_us_per_job": answer["cpu_seconds"] / jobs * 1e6}
+        raise BenchmarkError(f"Enqueued {jobs} jobs but found {waiting}.")
+    return {"per_s": jobs / result["seconds"], "client_us_per_job": result["cpu_seconds"] / jobs * 1e6}
 
 
-def _insert(options: Options, word: str, jobs: int) -> Figures:
+def _insert(options: Options, mode: str, jobs: int) -> Measurements:
     database = options.reference_database()
-    script, rows = ("insert.sql", 1) if word == "single" else ("insert_many.sql", ROWS)
+    script, rows = ("insert.sql", 1) if mode == "single" else ("insert_many.sql", ROWS)
     times = max(jobs // rows, 1)
     rate, _ = options.pgbench_on(database).run(SCRIPTS / script, 1, "-t", str(times))
     if (found := options.databases.value(database, "SELECT count(*) FROM job")) != times * rows:
-        raise BenchmarkError(f"{found} rows are there, and {times * rows} were inserted.")
+        raise BenchmarkError(f"Inserted {times * rows} rows but found {found}.")
     return {"per_s": rate * rows}

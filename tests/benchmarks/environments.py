@@ -1,8 +1,8 @@
 """
-Where the other systems are installed: each in a folder of its own, made when it is first asked for.
+Install other systems, and old revisions of this one, each in its own directory on first use.
 
-The folders lie under $BENCH_HOME, else in .venv/benchmarks of this checkout, and may be deleted at any time. A folder
-whose list of packages has changed is made anew.
+The directories are under $BENCH_HOME, or .venv/benchmarks by default, and are safe to delete. A directory is rebuilt
+when its package list changes.
 """
 
 import os
@@ -23,7 +23,7 @@ def home() -> Path:
 
 
 def python_with(name: str, packages: Sequence[str]) -> str:
-    """Return the interpreter of the virtual environment *name*, in which *packages* are installed."""
+    """Return the interpreter of the virtual environment *name*, with *packages* installed."""
 
     def install(folder: Path) -> None:
         venv.create(folder, with_pip=True, symlinks=True)
@@ -34,7 +34,7 @@ def python_with(name: str, packages: Sequence[str]) -> str:
 
 
 def node_with(name: str, packages: Sequence[str]) -> tuple[str, Path]:
-    """Return Node and the folder ``node_modules`` with *packages*, among which is the npm package ``node``."""
+    """Return the Node binary and the ``node_modules`` directory. *packages* must include the npm package ``node``."""
 
     def install(folder: Path) -> None:
         folder.mkdir()
@@ -45,7 +45,7 @@ def node_with(name: str, packages: Sequence[str]) -> tuple[str, Path]:
 
 
 def package_at(revision: str) -> tuple[str, Path]:
-    """Return the short id of a *revision* of this repository, and a folder with the package as it was then."""
+    """Return the short hash of *revision* and a directory that contains the package at that revision."""
     commit = _run("git", "-C", ROOT, "rev-parse", "--short", f"{revision}^{{commit}}").strip()
 
     def install(folder: Path) -> None:
@@ -57,18 +57,18 @@ def package_at(revision: str) -> tuple[str, Path]:
 def _folder(name: str, packages: Sequence[str], install: Callable[[Path], None]) -> Path:
     folder = home() / name
     wanted = "\n".join(packages)
-    made = folder / "packages.txt"
-    if not made.exists() or made.read_text() != wanted:
+    marker = folder / "packages.txt"
+    if not marker.exists() or marker.read_text() != wanted:
         print(f"Installing {', '.join(packages)} into {folder}", file=sys.stderr, flush=True)
         shutil.rmtree(folder, ignore_errors=True)
         folder.parent.mkdir(parents=True, exist_ok=True)
         install(folder)
-        made.write_text(wanted)
+        marker.write_text(wanted)
     return folder
 
 
 def _run(*command: str | Path) -> str:
-    done = subprocess.run([*map(os.fspath, command)], capture_output=True, text=True)
-    if done.returncode:
-        raise RuntimeError(f"{' '.join(map(str, command))} failed:\n{done.stdout}{done.stderr}")
-    return done.stdout
+    process = subprocess.run([*map(os.fspath, command)], capture_output=True, text=True)
+    if process.returncode:
+        raise RuntimeError(f"{' '.join(map(str, command))} failed:\n{process.stdout}{process.stderr}")
+    return process.stdout

@@ -1,14 +1,13 @@
 """
-horizon: whether a worker stays as fast while vacuum can remove nothing.
+horizon: throughput while a long transaction prevents vacuum from removing dead rows.
 
-An idle ``REPEATABLE READ`` transaction with a snapshot pins the horizon (`pinned`; `free` is the same without it)
-while all jobs are run. `last_over_first` is the rate of the last tenth of the jobs over that of the first. The very
-first fiftieth is left out: in it processes get up to speed, and it would flatter the ratio. The claims' own times are
-read from the server's log, where it is the private one. pgbench claims 50 jobs at a time as every article about
-``SKIP LOCKED`` does.
+In `pinned`, an idle ``REPEATABLE READ`` transaction holds back the xmin horizon while all jobs run; `free` is the same
+without it. `last_over_first` is the throughput of the last tenth of the jobs divided by that of the first. The first 2%
+are excluded, because warm-up would inflate the ratio. Claim times come from the private server's log. As a baseline,
+pgbench claims 50 jobs at a time with the textbook ``SKIP LOCKED`` query.
 
-With ``--minutes``: four clients enqueue jobs one by one, 800 a second, the horizon pinned, and every second the
-backlog is counted: those that are enqueued and have not begun.
+With ``--minutes``, four clients enqueue a total of 800 jobs per second, one at a time, with the horizon pinned. The
+backlog of jobs that haven't started is sampled every second.
 """
 
 import tempfile
@@ -21,16 +20,16 @@ from statistics import median
 
 import psycopg
 
-from .bench import SCRIPTS, BenchmarkError, Case, Figures, Options, Stage, percentile
+from .bench import SCRIPTS, BenchmarkError, Case, Measurements, Options, Stage, percentile
 from .server import Databases
 from .statement_log import SETTINGS, StatementLog
 from .systems import Ours, System, Variant
 
 SOAK_PER_SECOND, SOAK_CLIENTS = 800, 4
-QUICK = 10  # a tenth of the jobs
+QUICK = 10  # --quick divides the number of jobs by this.
 TEXTBOOK_JOBS, TEXTBOOK_BATCH = 100_000, 50
-WINDOWS = 20  # of the plot
-WARM_UP = 50  # a fiftieth of the jobs, in which processes are still getting up to speed, is not counted
+WINDOWS = 20  # Points in the plot.
+WARM_UP = 50  # The first 1/50 of the jobs is excluded as warm-up.
 
 
 def settings(programs: Path | None) -> dict[str, str]:
@@ -56,26 +55,26 @@ def cases(options: Options) -> list[Case]:
     return found
 
 
-def _drain(system: System, variant: Variant, jobs: int, is_pinned: bool) -> Figures:
+def _drain(system: System, variant: Variant, jobs: int, is_pinned: bool) -> Measurements:
     stage = Stage(system, variant)
     stage.drive("bulk", jobs)
-    stage.settle_down()
+    stage.analyze_and_checkpoint()
     log = StatementLog(system.databases, stage.database)
     with pinned_horizon(system.databases, stage.database, is_pinned), stage.workers() as workers:
         stage.wait_for(jobs, workers)
-        stage.wait_until_none_waits(patience=120)
+        stage.wait_until_finished(timeout=120)
     stage.check(jobs)
-    starts = [moment for _, moment in stage.records.read()][jobs // WARM_UP :]
-    figures, first, last = rates(starts)
+    starts = [timestamp for _, timestamp in stage.records.read()][jobs // WARM_UP :]
+    measurements, first, last = rates(starts)
     for name, (since, until) in (("first", first), ("last", last)):
         if claims := log.milliseconds(system.claim_mark, since, until):
-            figures[f"claim_p50_{name}_ms"] = median(claims)
-            figures[f"claim_p99_{name}_ms"] = percentile(claims, 99)
-    return figures
+            measurements[f"claim_p50_{name}_ms"] = median(claims)
+            measurements[f"claim_p99_{name}_ms"] = percentile(claims, 99)
+    return measurements
 
 
-def _textbook(options: Options, jobs: int, is_pinned: bool) -> Figures:
-    """What becomes of the claim that every article has, by pgbench: it walks all dead entries each time."""
+def _textbook(options: Options, jobs: int, is_pinned: bool) -> Measurements:
+    """Run the textbook claim query with pgbench. It scans all dead index entries on every claim."""
     database = options.reference_database(jobs)
     with tempfile.TemporaryDirectory(dir=options.databases.directory) as folder:
         flags = ("-t", str(jobs // TEXTBOOK_BATCH), "-l", f"--log-prefix={folder}/log")
@@ -88,21 +87,21 @@ def _textbook(options: Options, jobs: int, is_pinned: bool) -> Figures:
     return rates(ends)[0]
 
 
-def rates(moments: Sequence[int]) -> tuple[Figures, tuple[int, int], tuple[int, int]]:
-    """The figures of jobs at these *moments*, and the moments between which their first and last tenth are."""
-    tenth = max(len(moments) // 10, 2)
-    first, last = (moments[0], moments[tenth - 1]), (moments[-tenth], moments[-1])
-    size = max(len(moments) // WINDOWS, 2)
-    parts = [moments[place : place + size] for place in range(0, len(moments) - size + 1, size)]
-    figures: Figures = {
-        "jobs_per_s": (len(moments) - 1) / (moments[-1] - moments[0]) * 1e9,
+def rates(timestamps: Sequence[int]) -> tuple[Measurements, tuple[int, int], tuple[int, int]]:
+    """Return the rates for jobs started at *timestamps*, and the time ranges of their first and last tenth."""
+    tenth = max(len(timestamps) // 10, 2)
+    first, last = (timestamps[0], timestamps[tenth - 1]), (timestamps[-tenth], timestamps[-1])
+    size = max(len(timestamps) // WINDOWS, 2)
+    parts = [timestamps[index : index + size] for index in range(0, len(timestamps) - size + 1, size)]
+    measurements: Measurements = {
+        "jobs_per_s": (len(timestamps) - 1) / (timestamps[-1] - timestamps[0]) * 1e9,
         "last_over_first": (first[1] - first[0]) / max(last[1] - last[0], 1),
         "rates": [(size - 1) / max(part[-1] - part[0], 1) * 1e9 for part in parts],
     }
-    return figures, first, last
+    return measurements, first, last
 
 
-def _soak(system: System, minutes: float) -> Figures:
+def _soak(system: System, minutes: float) -> Measurements:
     stage = Stage(system, system.idle)
     jobs = int(minutes * 60 * SOAK_PER_SECOND)
     backlogs = []
@@ -112,14 +111,14 @@ def _soak(system: System, minutes: float) -> Figures:
         with stage.driving("transactions", jobs, SOAK_PER_SECOND, 20, 0, SOAK_CLIENTS) as producer:
             while producer.is_running:
                 time.sleep(1)
-                if workers.have_ended:
-                    raise BenchmarkError(f"The worker has ended:\n{workers.log[-2000:]}")
+                if workers.any_exited:
+                    raise BenchmarkError(f"The worker exited:\n{workers.log[-2000:]}")
                 backlogs.append(max(stage.enqueued.count() - stage.records.count(), 0))
-            producer.answer()
+            producer.result()
         stage.wait_for(jobs + 20, workers)
-        stage.wait_until_none_waits(patience=120)
+        stage.wait_until_finished(timeout=120)
     stage.check(jobs + 20)
-    commits = [moment for number, moment in stage.enqueued.read() if number >= 20]
+    commits = [timestamp for number, timestamp in stage.enqueued.read() if number >= 20]
     return {
         "per_s": (jobs - 1) / (commits[-1] - commits[0]) * 1e9,
         "backlog_p50": median(backlogs),

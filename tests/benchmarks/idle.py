@@ -1,12 +1,12 @@
 """
-idle: what a worker costs that has nothing to do.
+idle: the resource usage of an idle worker.
 
-`statements_per_s` is what the server counts in its database (by pg_stat_statements, and where there is none, by
-transactions, as `transactions_per_s`), `cpu_percent` is of one core, `pss_mb` the memory of all its processes; for
-this project also the supervisor's and a child's alone.
+`statements_per_s` comes from pg_stat_statements; without that extension, `transactions_per_s` is reported instead.
+`cpu_percent` is relative to one core. `pss_mb` is the memory of all processes; for this project, the supervisor and one
+child are also reported separately.
 
-`20-children` is one worker of this project with that many idle processes, to which ten jobs a second come:
-`statements_per_job` are all that the server counts, the INSERT among them.
+`20-children` sends ten jobs per second to a worker with 20 idle processes. `statements_per_job` counts all statements,
+including the INSERT.
 """
 
 import time
@@ -14,13 +14,13 @@ from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
-from .bench import BenchmarkError, Case, Figures, Options, Stage
+from .bench import BenchmarkError, Case, Measurements, Options, Stage
 from .processes import cpu_seconds, pss_mb
 from .server import Databases, has_library
 from .systems import Ours, System, Variant
 
-SETTLING_SECONDS, SECONDS, QUICK_SECONDS = 6.0, 20.0, 8.0
-JOBS = 20  # that it has run before
+WARM_UP_SECONDS, SECONDS, QUICK_SECONDS = 6.0, 20.0, 8.0
+JOBS = 20  # Run before the measurement.
 CHILDREN, JOBS_PER_SECOND, START_SECONDS = 20, 10, 120.0
 
 STATEMENTS_SQL = """
@@ -45,54 +45,57 @@ def cases(options: Options) -> list[Case]:
     return found
 
 
-def _idle(system: System, seconds: float) -> Figures:
+def _idle(system: System, seconds: float) -> Measurements:
     what, count = _counter(system.databases)
     stage = Stage(system, system.idle)
     with stage.workers() as workers:
         stage.drive("paced", JOBS, 20, 0)
         stage.wait_for(JOBS, workers)
-        stage.wait_until_none_waits()
-        time.sleep(SETTLING_SECONDS)
-        processes = [*workers.roots, *workers.below]
+        stage.wait_until_finished()
+        time.sleep(WARM_UP_SECONDS)
+        processes = [*workers.roots, *workers.descendants]
         began, counted, cpu = time.monotonic(), count(stage.database), cpu_seconds(processes)
         time.sleep(seconds)
         took = time.monotonic() - began
-        figures = {
+        measurements = {
             f"{what}_per_s": (count(stage.database) - counted) / took,
             "cpu_percent": (cpu_seconds(processes) - cpu) / took * 100,
             "pss_mb": sum(map(pss_mb, processes)),
         }
         if isinstance(system, Ours):
-            figures |= {"supervisor_pss_mb": pss_mb(workers.roots[0]), "child_pss_mb": pss_mb(workers.below[0])}
+            measurements |= {
+                "supervisor_pss_mb": pss_mb(workers.roots[0]),
+                "child_pss_mb": pss_mb(workers.descendants[0]),
+            }
     stage.check(JOBS)
-    return figures
+    return measurements
 
 
-def _woken(system: System, seconds: float) -> Figures:
+def _woken(system: System, seconds: float) -> Measurements:
     what, count = _counter(system.databases)
     stage = Stage(system, Variant(CHILDREN, {"flags": ["--concurrency", "1"]}))
     jobs = int(seconds * JOBS_PER_SECOND)
     with stage.workers() as workers:
         deadline = time.monotonic() + START_SECONDS
         while workers.log.count(" is ready") < CHILDREN:
-            if workers.have_ended or time.monotonic() > deadline:
-                raise BenchmarkError(f"The children do not begin:\n{workers.log[-2000:]}")
+            if workers.any_exited or time.monotonic() > deadline:
+                raise BenchmarkError(f"The children did not start:\n{workers.log[-2000:]}")
             time.sleep(0.2)
         stage.drive("paced", JOBS, JOBS_PER_SECOND, 0)
         stage.wait_for(JOBS, workers)
-        time.sleep(SETTLING_SECONDS)
+        time.sleep(WARM_UP_SECONDS)
         counted = count(stage.database)
         stage.drive("paced", jobs, JOBS_PER_SECOND, JOBS)
         stage.wait_for(JOBS + jobs, workers)
-        time.sleep(0.5)  # for the last ends; asking for them would count
+        time.sleep(0.5)  # Wait for the last outcomes. Polling would add statements.
         counted = count(stage.database) - counted
-        stage.wait_until_none_waits()
+        stage.wait_until_finished()
     stage.check(JOBS + jobs)
     return {f"{what}_per_job": counted / jobs}
 
 
 def _counter(databases: Databases) -> tuple[str, Callable[[str], int]]:
-    """What the server counts, and how many there have been in a database."""
+    """Return what the server can count, and a function that reads that count for a database."""
     what, statement = "transactions", TRANSACTIONS_SQL
     if "pg_stat_statements" in databases.value("postgres", "SHOW shared_preload_libraries"):
         databases.value("postgres", "CREATE EXTENSION IF NOT EXISTS pg_stat_statements")

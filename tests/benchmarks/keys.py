@@ -1,17 +1,19 @@
 """
-keys: what jobs with keys cost, however many others wait.
+keys: the cost of jobs with keys, as the number of waiting jobs grows.
 
-`orm-keys` runs ORM tasks that each have an order key of their own, on four slots; `over_plain` is their rate over that
-of `orm-plain`, the same tasks without keys. The other variants count the rows of our tables that PostgreSQL reads for
-each no-op job, from the worker's start to its end: with few and many distinct keys, and for one key with
-`max_running=4` beside no future jobs and many. `over_least` compares each pair.
+`orm-keys` runs ORM tasks with distinct order keys on four slots. `over_plain` is its throughput divided by that of
+`orm-plain`, the same tasks without keys.
+
+The other variants count the rows that PostgreSQL reads per no-op job over the worker's lifetime: with few or many
+distinct keys, and for one key with `max_running=4` and no or many future jobs. `over_least` is the ratio within each
+pair.
 """
 
 import time
 from functools import partial
 from typing import Any
 
-from .bench import Case, Figures, Options, Stage
+from .bench import Case, Measurements, Options, Stage
 from .drain import drain
 from .systems import System, Variant
 
@@ -53,29 +55,29 @@ def add_ratios(results: list[dict[str, Any]]) -> None:
             result["over_least"] = round(result["rows_per_job"] / least["rows_per_job"], 3)
 
 
-def _orm(shape: str, jobs: int, system: System) -> Figures:
-    figures = drain(Stage(system, Variant(1, {**FLAGS, "logging": "default"}, shape)), jobs, pause=0.05)
-    return {"jobs_per_s": figures["jobs_per_s"]}
+def _orm(shape: str, jobs: int, system: System) -> Measurements:
+    measurements = drain(Stage(system, Variant(1, {**FLAGS, "logging": "default"}, shape)), jobs, pause=0.05)
+    return {"jobs_per_s": measurements["jobs_per_s"]}
 
 
-def _rows(shape: str, jobs: int, future: int, system: System) -> Figures:
+def _rows(shape: str, jobs: int, future: int, system: System) -> Measurements:
     stage = Stage(system, Variant(1, FLAGS, shape))
     if future:
         Stage(system, Variant(shape="limited-later"), stage.database).drive("bulk", future)
     stage.drive("bulk", jobs)
-    stage.settle_down()
+    stage.analyze_and_checkpoint()
     before = _rows_read(stage)
     with stage.workers() as workers:
         stage.wait_for(jobs, workers, pause=0.05)
-    moments = [moment for _, moment in stage.records.read()]
+    timestamps = [timestamp for _, timestamp in stage.records.read()]
     return {
         "rows_per_job": (_rows_read(stage) - before) / jobs,
-        "jobs_per_s": jobs / (max(moments) - min(moments)) * 1e9,
+        "jobs_per_s": jobs / (max(timestamps) - min(timestamps)) * 1e9,
     }
 
 
 def _rows_read(stage: Stage) -> float:
-    """A session reports its counters when it ends."""
+    """Return the rows read so far. Wait for sessions to exit first, because that flushes their counters."""
     databases = stage.system.databases
     while databases.value(stage.database, SESSIONS_SQL):
         time.sleep(0.05)

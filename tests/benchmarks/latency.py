@@ -1,21 +1,21 @@
 """
-latency: from the end of an enqueue's commit until the task begins, in milliseconds.
+latency: milliseconds from the commit of an enqueue to the start of the task.
 
-- `idle-worker`: 20 jobs a second, one by one, to a worker that has nothing else to do.
-- `loaded`: 300 a second, in transactions that last from 0 to 100 ms after the enqueue.
-- `long-enqueue`: 20 a second, while another transaction that has enqueued does not end.
+- `idle-worker`: 20 jobs per second, one at a time, to an otherwise idle worker.
+- `loaded`: 300 per second, in transactions that stay open for 0 to 100 ms after the enqueue.
+- `long-enqueue`: 20 per second, while another transaction that enqueued a job stays open.
 
-All with the system's default settings. The first also for other systems.
+Every system uses its default settings. Peers run only `idle-worker`.
 """
 
 from functools import partial
 
-from .bench import Case, Figures, Options, Stage, percentile
+from .bench import Case, Measurements, Options, Stage, percentile
 from .systems import Ours, System
 
-LONGEST_MS, CLIENTS = 100, 30  # twice as many as are busy at once, on the average
-WARM_UP = 20  # jobs that are not counted
-SHAPES = {  # jobs, when quick, a second
+LONGEST_MS, CLIENTS = 100, 30  # Twice as many clients as are busy on average.
+WARM_UP = 20  # Jobs excluded from the measurement.
+SHAPES = {  # Jobs, jobs with --quick, jobs per second.
     "idle-worker": (300, 60, 20),
     "loaded": (3_000, 600, 300),
     "long-enqueue": (200, 60, 20),
@@ -32,20 +32,20 @@ def cases(options: Options) -> list[Case]:
     return found
 
 
-def _latency(system: System, name: str, jobs: int, per_second: int) -> Figures:
+def _latency(system: System, name: str, jobs: int, per_second: int) -> Measurements:
     stage = Stage(system, system.idle)
-    words = {"idle-worker": "paced", "loaded": "transactions", "long-enqueue": "beside-a-long-one"}
-    more = 1 if name == "long-enqueue" else 0  # the long transaction's own job, which comes last
+    commands = {"idle-worker": "paced", "loaded": "transactions", "long-enqueue": "beside-a-long-one"}
+    extra_jobs = 1 if name == "long-enqueue" else 0  # The long transaction's own job, which runs last.
     with stage.workers() as workers:
         stage.drive("paced", WARM_UP, 20, 0)
         stage.wait_for(WARM_UP, workers)
-        stage.wait_until_none_waits()
-        more_words = (LONGEST_MS, CLIENTS) if name == "loaded" else ()
-        stage.drive(words[name], jobs, per_second, WARM_UP, *more_words)
-        stage.wait_for(WARM_UP + jobs + more, workers)
-        stage.wait_until_none_waits()
-    stage.check(WARM_UP + jobs + more)
-    enqueued, began = stage.enqueued.moments(), stage.records.moments()
-    # A task may begin before the commit's answer has reached its client.
+        stage.wait_until_finished()
+        extra_arguments = (LONGEST_MS, CLIENTS) if name == "loaded" else ()
+        stage.drive(commands[name], jobs, per_second, WARM_UP, *extra_arguments)
+        stage.wait_for(WARM_UP + jobs + extra_jobs, workers)
+        stage.wait_until_finished()
+    stage.check(WARM_UP + jobs + extra_jobs)
+    enqueued, began = stage.enqueued.timestamps(), stage.records.timestamps()
+    # A task may start before the client receives the reply to its COMMIT.
     waits = [max(began[number] - enqueued[number], 0) / 1e6 for number in range(WARM_UP, WARM_UP + jobs)]
     return {f"p{percent}_ms": percentile(waits, percent) for percent in (50, 95, 99)} | {"max_ms": max(waits)}

@@ -1,4 +1,4 @@
-"""The machine that a figure comes from."""
+"""Describe the machine that a benchmark ran on."""
 
 import os
 import platform
@@ -38,7 +38,7 @@ def _cpu_model() -> str:
 
 
 def _fdatasyncs(directory: Path, seconds: float = 0.5) -> int:
-    """How often a second 8 kB reach the disk on which the server's files are: the bound of one commit after another."""
+    """Return the 8 kB fdatasync rate of the server's disk, which bounds the rate of sequential commits."""
     path = directory / "fdatasync"
     file = os.open(path, os.O_WRONLY | os.O_CREAT)
     count, began = 0, time.monotonic()

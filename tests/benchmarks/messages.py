@@ -1,8 +1,8 @@
 """
-messages: how many a second a worker with four slots hands to RabbitMQ, which must be installed.
+messages: messages per second from a worker with four slots to RabbitMQ, which must be installed.
 
-`kombu` is a bare publisher of the same persistent messages into the same durable queue, each confirmed, in one thread
-and in four. `keyed` messages have a hundred keys. `over_kombu` is a worker's rate over that of four threads.
+The `kombu` baseline publishes the same persistent, confirmed messages to the same durable queue from one and from four
+threads. `keyed` uses a hundred message keys. `over_kombu` is the worker's rate divided by that of four threads.
 """
 
 import atexit
@@ -13,7 +13,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
-from .bench import BenchmarkError, Case, Figures, Options, Stage
+from .bench import BenchmarkError, Case, Measurements, Options, Stage
 from .drain import QUICK
 from .systems import System, Variant
 
@@ -26,7 +26,7 @@ SECONDS_SQL = "SELECT date_part('epoch', max(finished_at) - min(claimed_at)) FRO
 
 
 def cases(options: Options) -> list[Case]:
-    from tests.support.rabbit import private_rabbit  # the other benchmarks do without kombu
+    from tests.support.rabbit import private_rabbit  # The other benchmarks don't need kombu.
 
     stack = ExitStack()
     atexit.register(stack.close)
@@ -48,7 +48,7 @@ def add_ratios(results: list[dict[str, Any]]) -> None:
             found[name]["over_kombu"] = round(found[name]["messages_per_s"] / bare["messages_per_s"], 3)
 
 
-def _bare(rabbit: "Rabbit", count: int, threads: int) -> Figures:
+def _bare(rabbit: "Rabbit", count: int, threads: int) -> Measurements:
     import kombu
 
     def publish(first: int) -> None:
@@ -63,19 +63,21 @@ def _bare(rabbit: "Rabbit", count: int, threads: int) -> Figures:
         return _counted(rabbit, count, time.monotonic() - began)
 
 
-def _by_worker(rabbit: "Rabbit", system: System, count: int, keys: int) -> Figures:
+def _by_worker(rabbit: "Rabbit", system: System, count: int, keys: int) -> Measurements:
     backend = {"BROKER_URL": rabbit.url, "MESSAGE_QUEUE": "default"}
     flags = ["--concurrency", str(SLOTS), "--burst"]
     stage = Stage(system, Variant(1, {"flags": flags, "backend": backend, "logging": "default"}))
     stage.drive("publish", TOPIC, count, keys)
-    stage.settle_down()
+    stage.analyze_and_checkpoint()
     with rabbit.queue(TOPIC), stage.workers() as workers:
         workers.processes[0].wait()
         return _counted(rabbit, count, system.databases.value(stage.database, SECONDS_SQL))
 
 
-def _counted(rabbit: "Rabbit", count: int, seconds: float) -> Figures:
+def _counted(rabbit: "Rabbit", count: int, seconds: float) -> Measurements:
     bodies = [message.body for message in rabbit.take_all(TOPIC)]
     if not len(bodies) == len(set(bodies)) == count:
-        raise BenchmarkError(f"Of {count} messages {len(set(bodies))} have arrived, {len(bodies)} with repeats.")
+        raise BenchmarkError(
+            f"Sent {count} messages; received {len(bodies)}, of which {len(set(bodies))} are distinct."
+        )
     return {"messages_per_s": count / seconds}

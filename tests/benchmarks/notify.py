@@ -1,9 +1,9 @@
 """
-notify: what waking workers costs eight clients that commit enqueues as fast as they can.
+notify: the cost of waking workers, for eight clients that enqueue as fast as they can.
 
-pgbench sends the very statement that `enqueue` sends (`enqueue`; `always` with ``NOTIFY: "always"``), and an INSERT of
-the same row that wakes nobody (`plain`), while a worker is there whose slots are all taken. `over_plain` is the ratio
-of the medians.
+While all of a worker's slots are busy, pgbench sends the exact statement that `enqueue` sends (`enqueue`, or `always`
+with ``NOTIFY: "always"``), or an INSERT of the same row without a notification (`plain`). `over_plain` is the ratio of
+the medians.
 """
 
 from collections.abc import Iterator
@@ -13,13 +13,13 @@ from typing import Any
 
 from django_pgqueue.core.conf import problems
 
-from .bench import BenchmarkError, Case, Figures, Options, Stage
+from .bench import BenchmarkError, Case, Measurements, Options, Stage
 from .systems import Ours, System, Variant
 
 CLIENTS = 8
 SECONDS, QUICK_SECONDS = 8, 2
 SLOTS = 4
-HOLD = "hold"  # the file whose end is that of the tasks
+HOLD = "hold"  # The tasks run until this file is removed.
 
 PLAIN_SQL = """
 INSERT INTO django_pgqueue_job (
@@ -58,7 +58,7 @@ def add_ratios(results: list[dict[str, Any]]) -> None:
             result["over_plain"] = round(result["commits_per_s"] / plain["commits_per_s"], 3)
 
 
-def _commits(options: Options, system: System, name: str, seconds: int) -> Figures:
+def _commits(options: Options, system: System, name: str, seconds: int) -> Measurements:
     backend = {"NOTIFY": "always"} if name == "always" else {}
     stage = Stage(system, Variant(1, {"flags": ["--concurrency", str(SLOTS)], "backend": backend}, "held"))
     statement = " ".join(PLAIN_SQL.split()) if name == "plain" else stage.drive("statement")["statement"]
@@ -68,13 +68,13 @@ def _commits(options: Options, system: System, name: str, seconds: int) -> Figur
         rate, commits = options.pgbench_on(stage.database).run(script, CLIENTS, "-T", str(seconds))
         waiting = system.waiting(stage.database) - SLOTS
         if waiting != commits:
-            raise BenchmarkError(f"{waiting} jobs are there, and {commits} were enqueued.")
+            raise BenchmarkError(f"Enqueued {commits} jobs but found {waiting}.")
     return {"commits_per_s": rate}
 
 
 @contextmanager
 def _busy_worker(stage: Stage) -> Iterator[None]:
-    """A worker whose slots are all taken, by tasks that wait for their end."""
+    """Run a worker whose slots are all occupied until the block exits."""
     hold = stage.folder / HOLD
     hold.touch()
     with stage.workers() as workers:
@@ -85,5 +85,5 @@ def _busy_worker(stage: Stage) -> Iterator[None]:
         finally:
             stage.system.databases.value(stage.database, "DELETE FROM django_pgqueue_job WHERE status = 'pending'")
             hold.unlink()
-            stage.wait_until_none_waits()
+            stage.wait_until_finished()
     stage.check(SLOTS)

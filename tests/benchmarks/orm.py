@@ -1,15 +1,15 @@
 """
-orm: how many jobs a second a worker runs whose tasks read a row with the ORM and save it.
+orm: jobs per second for tasks that read and save a row with the ORM.
 
-With Django's default settings, logging included, and with CONN_MAX_AGE at 600; for 1 slot and for 4; as functions and
-as coroutines. `plain-loop` calls the same functions without a queue, in as many threads, whose connections stay open:
-that is the limit. `over_loop` is a worker's rate over that of the loop with as many slots.
+The variants combine CONN_MAX_AGE of 0 (`default`) or 600 (`kept`), 1 or 4 slots, and sync or async tasks, all with
+Django's default logging. `plain-loop` is the upper bound: it calls the same functions without a queue, in the same
+number of threads, with persistent connections. `over_loop` is a worker's throughput divided by the loop's.
 """
 
 from functools import partial
 from typing import Any
 
-from .bench import Case, Figures, Options, Stage
+from .bench import Case, Measurements, Options, Stage
 from .drain import QUICK, drain
 from .systems import Ours, System, Variant
 
@@ -41,23 +41,25 @@ def _is_compared(loop: Case, options: Options) -> bool:
     return any(variant.startswith(loop.variant) for variant in options.variants)
 
 
-def _drain(system: System, variant: Variant, jobs: int) -> Figures:
-    figures = drain(Stage(system, variant), jobs, pause=0.05)  # nobody looks on at the plain loop
-    figures.pop("below_us_per_job", None)
-    return figures
+def _drain(system: System, variant: Variant, jobs: int) -> Measurements:
+    measurements = drain(
+        Stage(system, variant), jobs, pause=0.05
+    )  # Poll rarely, because the plain loop isn't polled at all.
+    measurements.pop("children_us_per_job", None)
+    return measurements
 
 
-def _loop(system: System, shape: str, slots: int, jobs: int) -> Figures:
-    answer = Stage(system, Variant(shape=shape)).drive("loop", jobs, slots)
+def _loop(system: System, shape: str, slots: int, jobs: int) -> Measurements:
+    result = Stage(system, Variant(shape=shape)).drive("loop", jobs, slots)
     return {
-        "jobs_per_s": jobs / answer["seconds"],
+        "jobs_per_s": jobs / result["seconds"],
         "jobs": jobs,
-        "cpu_us_per_job": answer["cpu_seconds"] / jobs * 1e6,
+        "cpu_us_per_job": result["cpu_seconds"] / jobs * 1e6,
     }
 
 
 def add_ratios(results: list[dict[str, Any]]) -> None:
-    """Say for each worker what it comes to of the loop: as ratios of runs that followed each other."""
+    """Add each worker's throughput relative to the plain loop that ran next to it."""
     loops = {result["variant"]: result for result in results if result["system"] == LOOP and "error" not in result}
     for result in results:
         loop = loops.get(result["variant"].rpartition("-")[0])

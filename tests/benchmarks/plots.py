@@ -1,4 +1,4 @@
-"""Plain SVG, small enough to be written by hand, that can be read on a light and on a dark page."""
+"""Simple SVG charts that are legible on light and dark backgrounds."""
 
 from collections.abc import Sequence
 from html import escape
@@ -9,12 +9,12 @@ COLORS = ("#2f7d4f", "#b4542d", "#3f68a8", "#8d6bb0", "#a08a2c", "#4c9aa0", "#a0
 
 
 def bars(title: str, rows: Sequence[tuple[str, float, bool]]) -> str:
-    """One bar for each (label, value, whether it is ours), the greatest first."""
+    """Draw a bar for each (label, value, is_ours), largest first."""
     greatest = max(value for _, value, _ in rows)
     space = WIDTH - LABELS - 90
     parts = []
-    for place, (label, value, is_ours) in enumerate(sorted(rows, key=lambda row: -row[1])):
-        top = 34 + place * ROW
+    for index, (label, value, is_ours) in enumerate(sorted(rows, key=lambda row: -row[1])):
+        top = 34 + index * ROW
         width = max(value / greatest * space, 1)
         color = OURS if is_ours else OTHERS
         parts += [
@@ -26,7 +26,7 @@ def bars(title: str, rows: Sequence[tuple[str, float, bool]]) -> str:
 
 
 def lines(title: str, series: Sequence[tuple[str, Sequence[float]]]) -> str:
-    """One line for each (label, values), each in percent of its first value."""
+    """Draw a line for each (label, values), as a percentage of its first value."""
     height, left, right = 240, 50, WIDTH - 170
     greatest = max(110.0, *(value / values[0] * 100 for _, values in series for value in values))
     parts = []
@@ -36,8 +36,8 @@ def lines(title: str, series: Sequence[tuple[str, Sequence[float]]]) -> str:
             f'<line x1="{left}" y1="{y:.1f}" x2="{right}" y2="{y:.1f}" stroke="{INK}" stroke-opacity="0.3"/>',
             _text(left - 6, y + 4, str(percent), "end"),
         ]
-    for place, (label, values) in enumerate(series):
-        color = COLORS[place % len(COLORS)]
+    for index, (label, values) in enumerate(series):
+        color = COLORS[index % len(COLORS)]
         step = (right - left) / max(len(values) - 1, 1)
         points = " ".join(
             f"{left + number * step:.1f},{34 + height * (1 - value / values[0] * 100 / greatest):.1f}"
@@ -45,8 +45,8 @@ def lines(title: str, series: Sequence[tuple[str, Sequence[float]]]) -> str:
         )
         parts += [
             f'<polyline points="{points}" fill="none" stroke="{color}" stroke-width="2"/>',
-            f'<rect x="{right + 14}" y="{40 + place * 20}" width="12" height="4" fill="{color}"/>',
-            _text(right + 32, 46 + place * 20, label),
+            f'<rect x="{right + 14}" y="{40 + index * 20}" width="12" height="4" fill="{color}"/>',
+            _text(right + 32, 46 + index * 20, label),
         ]
     return _drawing(title, height + 50, parts)
 

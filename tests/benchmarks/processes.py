@@ -1,4 +1,4 @@
-"""Processes of a worker: started, ended, and what they use, as Linux tells it."""
+"""Start and stop worker processes, and read their resource usage from /proc."""
 
 import json
 import os
@@ -13,11 +13,11 @@ from typing import Any
 from .environments import ROOT
 
 TICKS_PER_SECOND = os.sysconf("SC_CLK_TCK")
-PATIENCE_SECONDS = 10.0  # for an orderly end
+STOP_TIMEOUT_SECONDS = 10.0
 
 
 class Workers:
-    """Started *commands*, each in a process group of its own. *log* is where they print."""
+    """Running *commands*, each in its own process group, with their output in *log*."""
 
     def __init__(self, commands: Sequence[Sequence[str]], environment: dict[str, str], log: Path) -> None:
         self.log_file = log
@@ -40,8 +40,8 @@ class Workers:
         return self.log_file.read_text(errors="replace")
 
     @property
-    def have_ended(self) -> bool:
-        """Whether one of them has, which none should."""
+    def any_exited(self) -> bool:
+        """Whether any process has exited, which is always unexpected."""
         return any(process.poll() is not None for process in self.processes)
 
     @property
@@ -49,16 +49,16 @@ class Workers:
         return [process.pid for process in self.processes]
 
     @property
-    def below(self) -> list[int]:
-        """The processes that those started have started in turn."""
+    def descendants(self) -> list[int]:
+        """The descendants of the started processes."""
         return [pid for root in self.roots for pid in tree(root) if pid != root]
 
     def stop(self) -> None:
-        """SIGTERM, and wait for the end; whoever does not end is killed."""
+        """Send SIGTERM and wait, then kill any remaining processes."""
         for process in self.processes:
             with suppress(ProcessLookupError):
                 process.send_signal(signal.SIGTERM)
-        deadline = time.monotonic() + PATIENCE_SECONDS
+        deadline = time.monotonic() + STOP_TIMEOUT_SECONDS
         for process in self.processes:
             with suppress(subprocess.TimeoutExpired):
                 process.wait(max(deadline - time.monotonic(), 0.1))
@@ -77,7 +77,7 @@ def running(commands: Sequence[Sequence[str]], environment: dict[str, str], log:
 
 
 class Driver:
-    """A *command* of a system's driver that has been started."""
+    """A running driver *command*."""
 
     def __init__(self, command: Sequence[str], environment: dict[str, str]) -> None:
         self._command = command
@@ -95,8 +95,8 @@ class Driver:
     def is_running(self) -> bool:
         return self._process.poll() is None
 
-    def answer(self) -> Any:
-        """Wait for its end, and return what it answered in its last line."""
+    def result(self) -> Any:
+        """Wait for the driver to exit and return the JSON on its last line of output."""
         output, _ = self._process.communicate()
         if self._process.returncode:
             raise RuntimeError(f"{' '.join(self._command)} failed:\n{output[-4000:]}")
@@ -109,7 +109,7 @@ class Driver:
 
 
 def tree(pid: int) -> list[int]:
-    """*pid* and all that descend from it."""
+    """Return *pid* and all its descendants."""
     found = [pid]
     with suppress(OSError):
         for task in Path(f"/proc/{pid}/task").iterdir():
@@ -119,7 +119,7 @@ def tree(pid: int) -> list[int]:
 
 
 def cpu_seconds(pids: Sequence[int]) -> float:
-    """What *pids* have used until now, and those of their children that have ended."""
+    """Return the CPU time used by *pids* and their exited children."""
     total = 0
     for pid in pids:
         with suppress(OSError):
@@ -129,6 +129,6 @@ def cpu_seconds(pids: Sequence[int]) -> float:
 
 
 def pss_mb(pid: int) -> float:
-    """The memory of a process, what it shares divided among those that share it."""
+    """Return a process's proportional set size in MB."""
     lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
     return next(int(line.split()[1]) for line in lines if line.startswith("Pss:")) / 1024

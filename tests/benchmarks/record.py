@@ -1,10 +1,11 @@
 """
-The record of what ran: each execution of a job appends its number and the moment to a file of its process.
+Record job executions: each appends its job number and a timestamp to a per-process file.
 
-It is the same few microseconds for every system that is measured, and it is what runs are checked against: a
-number that is missing was lost, one that is there twice was run twice. Those who enqueue at a steady rate record
-their commits in the same way, in another folder. The clock is the machine's monotonic one,
-which all its processes share. Nothing here needs a package, because the workers of other systems import it.
+This costs every system the same few microseconds. Runs are validated against the record: a missing number is a lost
+job, and a repeated number is a duplicate. Paced producers record their commits the same way, in another directory.
+Timestamps use the monotonic clock, which all processes share.
+
+The workers of other systems import this module, so it uses only the standard library.
 """
 
 import os
@@ -12,7 +13,7 @@ import struct
 import time
 from pathlib import Path
 
-RECORD = struct.Struct("<qq")  # the job's number, nanoseconds
+RECORD = struct.Struct("<qq")  # Job number, nanoseconds.
 
 _folder = os.environ.get("BENCH_RECORDS", "")
 _pack = RECORD.pack
@@ -20,7 +21,7 @@ _file = -1
 
 
 def record(number: int) -> None:
-    """Append that job *number* runs now."""
+    """Record that job *number* is running now."""
     if _file < 0:
         _open()
     os.write(_file, _pack(number, time.monotonic_ns()))
@@ -40,7 +41,7 @@ os.register_at_fork(after_in_child=_forget)
 
 
 class Records:
-    """What has been recorded in *folder*."""
+    """Reads the records in *folder*."""
 
     def __init__(self, folder: Path) -> None:
         self.folder = folder
@@ -50,18 +51,18 @@ class Records:
         return sum(entry.stat().st_size for entry in os.scandir(self.folder)) // RECORD.size
 
     def processes(self) -> int:
-        """How many processes have recorded something."""
+        """Return the number of processes that have written a record."""
         return sum(entry.stat().st_size > 0 for entry in os.scandir(self.folder))
 
     def read(self) -> list[tuple[int, int]]:
-        """Return every (number, nanoseconds), the earliest first."""
+        """Return all (number, nanoseconds) pairs in time order."""
         found = [pair for path in self.folder.iterdir() for pair in RECORD.iter_unpack(path.read_bytes())]
         return sorted(found, key=lambda pair: pair[1])
 
-    def moments(self) -> dict[int, int]:
-        """Return the nanoseconds of each number, of which none is there twice."""
+    def timestamps(self) -> dict[int, int]:
+        """Map each number to its timestamp. Numbers must be unique."""
         return dict(self.read())
 
     def first_of_each(self) -> list[int]:
-        """Return when each process recorded first."""
+        """Return the timestamp of each process's first record."""
         return sorted(RECORD.unpack(path.read_bytes()[: RECORD.size])[1] for path in self.folder.iterdir())

@@ -1,4 +1,4 @@
-"""Tables and plots, as Markdown and SVG, from the files that ``--json`` has written."""
+"""Make Markdown tables and SVG plots from the files written by ``--json``."""
 
 import json
 import os
@@ -11,16 +11,16 @@ from .environments import ROOT
 
 Result = dict[str, Any]
 
-# Heads of columns, in their order; what is not here is not in the tables.
-FIGURES = {
+# Column headings, in order. Other measurements are omitted from the tables.
+COLUMNS = {
     "page_ms": "ms",
     "statements": "statements",
-    "longest_ms": "the longest, ms",
+    "longest_ms": "slowest query, ms",
     "messages_per_s": "messages/s",
     "over_kombu": "of four threads",
     "jobs_per_s": "jobs/s",
     "cpu_us_per_job": "worker's CPU, µs/job",
-    "python_us_per_job": "child's CPU less the call, µs/job",
+    "python_us_per_job": "child's CPU excluding the task, µs/job",
     "last_over_first": "last / first tenth",
     "claim_p50_first_ms": "claim p50 first, ms",
     "claim_p50_last_ms": "last",
@@ -41,11 +41,11 @@ FIGURES = {
     "over_loop": "of the plain loop",
     "claim_1_ms": "claim of 1, ms",
     "claim_100_ms": "claim of 100, ms",
-    "sweep_ms": "sweep, ms",
+    "sweep_ms": "scan, ms",
     "over_empty": "of empty",
     "rows_per_job": "rows read/job",
     "over_least": "of the smaller case",
-    "over_none": "speed beside none",
+    "over_none": "speed relative to no blocked jobs",
     "statements_per_s": "statements/s",
     "transactions_per_s": "transactions/s",
     "statements_per_job": "statements/job",
@@ -61,13 +61,13 @@ TASKS_DB, OX = "django-tasks-db", "django-ox"
 
 class Goal(NamedTuple):
     """
-    What a *benchmark* should show: a figure of ours, or its ratio to *other*, at least or at most *bound*.
+    A target for a *benchmark*: a lower or upper *bound* on one of our measurements, or on its ratio to *other*.
 
-    Places are (system, variant, figure).
+    *other* is (system, variant, measurement).
     """
 
     benchmark: str
-    ours: tuple[str, str]  # variant, figure
+    ours: tuple[str, str]  # Variant, measurement.
     other: tuple[str, str, str] | None
     sign: str
     bound: float
@@ -90,7 +90,7 @@ GOALS = (
     Goal("horizon", ("pinned", "last_over_first"), None, "≥", 0.95),
     Goal("horizon", ("pinned", "claim_p99_last_ms"), (OURS, "pinned", "claim_p99_first_ms"), "≤", 1.5),
     Goal("horizon", ("soak", "per_s"), None, "≥", 790),
-    Goal("horizon", ("soak", "backlog_p99"), None, "≤", 80),  # a tenth of a second's
+    Goal("horizon", ("soak", "backlog_p99"), None, "≤", 80),  # A tenth of a second's worth of jobs.
     Goal("backlog", ("full", "over_empty"), None, "≤", 1.3),
     Goal("latency", ("idle-worker", "p50_ms"), None, "≤", 1.0),
     Goal("latency", ("idle-worker", "p99_ms"), None, "≤", 4.0),
@@ -115,7 +115,7 @@ GOALS = (
 
 
 def report(files: Sequence[Path], svg: Path | None = None) -> str:
-    """Return the tables of all *files*, what they show of the goals, and the machines; put plots into *svg*."""
+    """Return Markdown with the results, goals and machines in *files*. Write plots to the directory *svg*."""
     runs = [json.loads(path.read_text()) for path in files]
     parts = []
     for run in runs:
@@ -128,25 +128,25 @@ def report(files: Sequence[Path], svg: Path | None = None) -> str:
 
 
 def _draw(svg: Path, plots: Iterable[tuple[str, str]]) -> Iterator[str]:
-    """Put *plots* into the folder *svg*, and yield links to them from docs/."""
+    """Write *plots* to the directory *svg* and yield image links for docs/topics/performance.md."""
     svg.mkdir(parents=True, exist_ok=True)
-    for name, drawing in plots:
+    for name, image in plots:
         path = svg / f"{name}.svg"
-        path.write_text(drawing)
+        path.write_text(image)
         yield f"![{name}]({os.path.relpath(path, ROOT / 'docs')})"
 
 
 def _table(results: Sequence[Result]) -> str:
-    names = [name for name in FIGURES if any(name in result for result in results)]
+    names = [name for name in COLUMNS if any(name in result for result in results)]
     lines = [
-        f"| | | {' | '.join(FIGURES[name] for name in names)} | runs |",
+        f"| | | {' | '.join(COLUMNS[name] for name in names)} | runs |",
         f"|---|---|{'--:|' * (len(names) + 1)}",
     ]
     for result in results:
         if "error" in result:
             cells = ["an error", *[""] * (len(names) - 1)]
         else:
-            cells = [_cell(result, name, with_range=place == 0) for place, name in enumerate(names)]
+            cells = [_cell(result, name, with_range=index == 0) for index, name in enumerate(names)]
         lines.append(f"| {result['system']} | {result['variant']} | {' | '.join(cells)} | {result['runs']} |")
     return "\n".join(lines)
 
@@ -178,7 +178,7 @@ def _goals(runs: Sequence[dict[str, Any]]) -> str:
         other = found.get((goal.benchmark, *goal.other)) if goal.other else 1.0
         if ours is None or not other:
             continue
-        what = f"{FIGURES[goal.ours[1]]}" + (f", over {goal.other[0]} {goal.other[1]}" if goal.other else "")
+        what = f"{COLUMNS[goal.ours[1]]}" + (f", over {goal.other[0]} {goal.other[1]}" if goal.other else "")
         if goal.other and goal.other[:2] == (OURS, goal.ours[0]):
             what = f"{goal.ours[1]} / {goal.other[2]}"
         measured = ours / other
@@ -191,7 +191,7 @@ def _goals(runs: Sequence[dict[str, Any]]) -> str:
 
 
 def _machines(runs: Sequence[dict[str, Any]]) -> str:
-    """A line for each that is different in more than the speed of its disk at that moment."""
+    """Return one line per machine, combining runs that differ only in the measured disk speed."""
     disks: dict[str, list[int]] = {}
     for run in runs:
         machine = run["machine"]
@@ -203,7 +203,7 @@ def _machines(runs: Sequence[dict[str, Any]]) -> str:
         )
         disks.setdefault(line, []).append(machine["fdatasync_per_s"])
     return "\n\n".join(
-        f"{line} At the beginnings, 8 kB reached the disk {_range(rates)} times a second (`fdatasync`)."
+        f"{line} The disk completed {_range(rates)} `fdatasync` calls of 8 kB per second before each benchmark."
         for line, rates in disks.items()
     )
 
@@ -214,23 +214,32 @@ def _range(values: Sequence[int]) -> str:
 
 
 def _plots(benchmark: str, results: Sequence[Result]) -> Iterable[tuple[str, str]]:
-    """Yield names and drawings."""
-    sound = [result for result in results if "error" not in result]
-    for name, title in (("jobs_per_s", "jobs a second"), ("per_s", "jobs a second"), ("p50_ms", "p50, ms")):
-        if benchmark in ("drain", "enqueue", "latency") and (shown := [one for one in sound if name in one]):
+    """Yield (name, SVG) pairs."""
+    successful = [result for result in results if "error" not in result]
+    for name, title in (("jobs_per_s", "jobs per second"), ("per_s", "jobs per second"), ("p50_ms", "p50, ms")):
+        if benchmark in ("drain", "enqueue", "latency") and (
+            shown := [result for result in successful if name in result]
+        ):
             for variants in _groups(benchmark, shown):
-                rows = [(f"{one['system']} {one['variant']}", one[name], one["system"] == OURS) for one in variants]
+                rows = [
+                    (f"{result['system']} {result['variant']}", result[name], result["system"] == OURS)
+                    for result in variants
+                ]
                 label = benchmark if benchmark != "enqueue" else f"enqueue-{variants[0]['variant']}"
                 yield label, plots.bars(f"{label}: {title}", rows)
-    if lines := [(one["system"], one["rates"]) for one in sound if one["variant"] == "pinned" and "rates" in one]:
-        yield "horizon", plots.lines("horizon pinned: rate in percent of the first part, from first to last job", lines)
+    if lines := [
+        (result["system"], result["rates"])
+        for result in successful
+        if result["variant"] == "pinned" and "rates" in result
+    ]:
+        yield "horizon", plots.lines("horizon pinned: throughput over the run, in percent of its initial value", lines)
 
 
 def _groups(benchmark: str, results: Sequence[Result]) -> list[list[Result]]:
-    """What goes into one plot: enqueue has one for each variant, because their sizes are far apart."""
+    """Group results by plot. enqueue has one plot per variant, because their scales differ widely."""
     if benchmark == "latency":
-        return [[one for one in results if one["variant"] == "idle-worker"]]
+        return [[result for result in results if result["variant"] == "idle-worker"]]
     if benchmark == "drain":
         return [results]
-    variants = dict.fromkeys(one["variant"] for one in results)
-    return [[one for one in results if one["variant"] == variant] for variant in variants]
+    variants = dict.fromkeys(result["variant"] for result in results)
+    return [[result for result in results if result["variant"] == variant] for variant in variants]

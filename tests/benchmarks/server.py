@@ -1,7 +1,7 @@
 """
-The server that everything is measured on: private, durable, the same for all systems, reached by TCP.
+The benchmark server: private, durable, shared by all systems and reached over TCP.
 
-A system's tables are made once, in a template; each run gets a fresh copy of it.
+Each system's tables are created once in a template database, and each run gets a new copy.
 """
 
 import os
@@ -19,7 +19,7 @@ from psycopg.conninfo import make_conninfo
 
 from ..chaos.server import Server
 
-# What a server for production would have, on a machine of this size; nothing that makes a commit less durable.
+# Production settings for a machine of this size. Commits are fully durable.
 SETTINGS = {
     "fsync": "on",
     "synchronous_commit": "on",
@@ -31,7 +31,7 @@ CONNECTIONS = 200
 
 
 def find_programs() -> Path | None:
-    """The folder of the machine's PostgreSQL, ``None`` if there is none."""
+    """Return the directory of the installed PostgreSQL binaries, or ``None``."""
     found = shutil.which("initdb")
     candidates = [Path(found).resolve()] if found else []
     candidates += sorted(Path("/usr/lib/postgresql").glob("*/bin/initdb"), reverse=True)
@@ -42,7 +42,7 @@ def find_programs() -> Path | None:
 
 
 def find_pgbench(programs: Path | None) -> Path | None:
-    """Where pgbench is; wheels have none."""
+    """Return the path of pgbench, which the wheel doesn't include, or ``None``."""
     if programs and (programs / "pgbench").exists():
         return programs / "pgbench"
     found = shutil.which("pgbench")
@@ -50,7 +50,7 @@ def find_pgbench(programs: Path | None) -> Path | None:
 
 
 def has_library(programs: Path | None, name: str) -> bool:
-    """Whether the server whose *programs* these are can load *name*; that of a wheel is not asked."""
+    """Return whether the server in *programs* has the library *name*. Always false for the wheel."""
     return programs is not None and any((programs.parent / "lib").rglob(f"{name}.so"))
 
 
@@ -60,7 +60,7 @@ def memory_bytes() -> int:
 
 @contextmanager
 def private_server(directory: Path, programs: Path | None, settings: dict[str, str]) -> Iterator["Databases"]:
-    """A server under *directory*, stopped in the end."""
+    """Run a server under *directory* until the block exits."""
     buffers = min(1 << 30, memory_bytes() // 4) >> 20
     settings = {**SETTINGS, "shared_buffers": f"{buffers}MB", **settings}
     server = Server(directory, CONNECTIONS, settings, programs=programs)
@@ -72,20 +72,20 @@ def private_server(directory: Path, programs: Path | None, settings: dict[str, s
 
 
 class Databases:
-    """The databases of the server that *conninfo* leads to. *directory* is for what belongs to its runs."""
+    """The databases on the server at *conninfo*. *directory* holds the files of each run."""
 
     def __init__(self, conninfo: dict[str, str], directory: Path) -> None:
         self.conninfo = conninfo
         self.directory = directory
         self._templates: set[str] = set()
-        self._made: set[str] = set()
+        self._created: set[str] = set()
 
     def dsn(self, name: str) -> str:
-        """For libpq."""
+        """Return a libpq connection string."""
         return make_conninfo(**{**self.conninfo, "dbname": name})
 
     def url(self, name: str) -> str:
-        """For those that understand only URLs."""
+        """Return a connection URL, for clients that require one."""
         user, password = self.conninfo.get("user", ""), self.conninfo.get("password", "")
         login = quote(user, safe="") + (f":{quote(password, safe='')}" if password else "")
         return f"postgresql://{login}@{self.conninfo['host']}:{self.conninfo.get('port', '5432')}/{name}"
@@ -94,14 +94,14 @@ class Databases:
         return psycopg.connect(self.dsn(name), autocommit=True)
 
     def value(self, name: str, statement: str, parameters: Any = None) -> Any:
-        """Run one statement in database *name*; return the first value of its first row, if it has any."""
+        """Run one statement in the database *name* and return the first column of its first row, if any."""
         with self.connect(name) as connection:
             cursor = connection.execute(statement, parameters)
             row = cursor.fetchone() if cursor.description else None
             return row[0] if row else None
 
     def fresh(self, label: str, install: Callable[[str], None]) -> str:
-        """Return the name of a new database with what *install* puts into one; *label* names that."""
+        """Return the name of a new database, copied from a template that *install* populates once per *label*."""
         name = f"pgqueue_bench_{label}".replace("-", "_")
         template = f"{name}_template"
         if template not in self._templates:
@@ -112,11 +112,11 @@ class Databases:
         return name
 
     def drop_all(self) -> None:
-        for name in self._made:
+        for name in self._created:
             self._execute("DROP DATABASE IF EXISTS {} WITH (FORCE)", name)
 
     def _create(self, name: str, template: str = "template0") -> None:
-        self._made.add(name)
+        self._created.add(name)
         self._execute("DROP DATABASE IF EXISTS {} WITH (FORCE)", name)
         self._execute("CREATE DATABASE {} TEMPLATE {}", name, template)
 
@@ -126,25 +126,27 @@ class Databases:
 
 
 class Pgbench:
-    """The program, against one database."""
+    """Runs pgbench against one database."""
 
     def __init__(self, program: Path, databases: Databases, database: str) -> None:
-        place = databases.conninfo
-        self._command = [os.fspath(program), "-h", place["host"], "-U", place.get("user", "postgres"), "-n"]
-        self._command += ["-p", place.get("port", "5432"), "-M", "prepared"]
-        self._environment = {**os.environ, "PGPASSWORD": place.get("password", "")}
+        conninfo = databases.conninfo
+        self._command = [os.fspath(program), "-h", conninfo["host"], "-U", conninfo.get("user", "postgres"), "-n"]
+        self._command += ["-p", conninfo.get("port", "5432"), "-M", "prepared"]
+        self._environment = {**os.environ, "PGPASSWORD": conninfo.get("password", "")}
         self._database = database
 
     def run(self, script: Path, clients: int, *flags: str) -> tuple[float, int]:
-        """Return transactions per second, without the time to connect, and their number. None may have failed."""
-        done = subprocess.run(
+        """Return the transactions per second, excluding connection time, and their count. Raise if any failed."""
+        process = subprocess.run(
             [*self._command, "-c", str(clients), "-j", str(min(clients, 2)), *flags, "-f", script, self._database],
             env=self._environment,
             capture_output=True,
             text=True,
         )
-        if done.returncode or "aborted" in done.stderr:
-            raise RuntimeError(f"pgbench failed:\n{done.stdout}{done.stderr}")
-        said = {key.strip(): value for key, _, value in (line.partition(":") for line in done.stdout.splitlines())}
-        [rate] = [line.split()[2] for line in done.stdout.splitlines() if line.startswith("tps = ")]
-        return float(rate), int(said["number of transactions actually processed"].partition("/")[0])
+        if process.returncode or "aborted" in process.stderr:
+            raise RuntimeError(f"pgbench failed:\n{process.stdout}{process.stderr}")
+        summary = {
+            key.strip(): value for key, _, value in (line.partition(":") for line in process.stdout.splitlines())
+        }
+        [rate] = [line.split()[2] for line in process.stdout.splitlines() if line.startswith("tps = ")]
+        return float(rate), int(summary["number of transactions actually processed"].partition("/")[0])

@@ -1,4 +1,4 @@
-"""How long statements took, as the server itself has logged it."""
+"""Read statement durations from the server log."""
 
 import json
 import re
@@ -7,7 +7,7 @@ from datetime import datetime
 
 from .server import Databases
 
-# What the private server needs for it. The values of parameters are many and are not looked at.
+# Required server settings. Parameter values are large and not needed, so they aren't logged.
 SETTINGS = {
     "logging_collector": "on",
     "log_destination": "jsonlog",
@@ -22,7 +22,7 @@ DURATION = re.compile(r"duration: ([\d.]+) ms  (statement|parse|bind|execute)")
 
 
 class StatementLog:
-    """The log of what sessions do in *database* that begin from now on. Empty unless the server is private."""
+    """The statements of sessions that connect to *database* from now on. Empty unless the server is private."""
 
     def __init__(self, databases: Databases, database: str) -> None:
         self._file = databases.directory / "server/data/statements/all.json"
@@ -33,24 +33,24 @@ class StatementLog:
             databases.value("postgres", f"ALTER DATABASE {database} SET log_min_duration_statement = 0")
 
     def milliseconds(self, mark: str, since: int, until: int) -> list[float]:
-        """Return how long each statement took with *mark* in its text, between two moments of the monotonic clock."""
+        """Return the durations of statements containing *mark* between two monotonic timestamps."""
         if not self._file.exists():
             return []
-        clocks_apart = time.time() - time.monotonic()
-        begin, end = since / 1e9 + clocks_apart, until / 1e9 + clocks_apart
+        clock_offset = time.time() - time.monotonic()
+        begin, end = since / 1e9 + clock_offset, until / 1e9 + clock_offset
         found = []
-        before: dict[int, float] = {}  # of the session's statement that is parsed and bound, and not executed yet
+        partial: dict[int, float] = {}  # Parse and bind time of each session's pending statement.
         with self._file.open(encoding="utf-8", errors="replace") as lines:
             lines.seek(self._offset)
             for line in lines:
                 entry = json.loads(line)
                 if entry.get("dbname") != self._database or mark not in entry.get("message", "").lower():
                     continue
-                if not (told := DURATION.match(entry["message"])):
+                if not (match := DURATION.match(entry["message"])):
                     continue
-                took = before.pop(entry["pid"], 0.0) + float(told[1])
-                if told[2] in ("parse", "bind"):
-                    before[entry["pid"]] = took
+                took = partial.pop(entry["pid"], 0.0) + float(match[1])
+                if match[2] in ("parse", "bind"):
+                    partial[entry["pid"]] = took
                 elif begin <= _seconds(entry["timestamp"]) <= end:
                     found.append(took)
         return found

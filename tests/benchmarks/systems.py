@@ -1,8 +1,8 @@
 """
-What is measured: this project, and others, each at the best settings that a light search has found.
+The systems under test: this project and its peers, each with the best settings that a brief search found.
 
-A system is driven by a program of its own in `drivers`, run by the interpreter that has the system's packages. It
-installs the tables, enqueues, and is the worker where the system has no command for that.
+Each system has a program in `drivers`, run by an interpreter that has the system's packages. The driver creates the
+tables and enqueues jobs, and acts as the worker if the system has no worker command.
 """
 
 import json
@@ -20,7 +20,7 @@ from .processes import Driver
 from .server import Databases
 
 DRIVERS = Path(__file__).parent / "drivers"
-# Of the same versions as this project has. Django 5.2 needs the backport of Tasks.
+# The same versions as this project uses. Django 5.2 needs the Tasks backport.
 WITH_DJANGO = (
     *(f"django=={version('django')}", f"psycopg[binary]=={version('psycopg')}"),
     *(("django-tasks>=0.12",) if version("django") < "6" else ()),
@@ -30,9 +30,9 @@ WITH_DJANGO = (
 @dataclass(frozen=True)
 class Variant:
     """
-    One way to run a system: so many *processes*, its worker with *options*.
+    A configuration of a system: the number of *processes* and the worker's *options*.
 
-    *shape* is what the jobs are, where a system has a choice: a plain function unless named.
+    *shape* selects the task, for systems that have several. The default is a plain function.
     """
 
     processes: int = 1
@@ -41,7 +41,7 @@ class Variant:
 
 
 class System:
-    """*jobs* is how many make a run of a second or more; *idle* the variant at the system's defaults."""
+    """A system under test. `jobs` is enough for a run of at least a second, and `idle` uses default settings."""
 
     name: str
     jobs: int
@@ -49,11 +49,11 @@ class System:
     idle = Variant()
     single_jobs = 3_000
     bulk_jobs = 100_000
-    waiting_sql: str  # how many jobs have not ended
-    done_sql: str | None = None  # how many have ended well; None where they are deleted
-    claim_mark = "skip locked"  # what only the claim's text has, in lower case
-    pinned_jobs = 0  # for a run of a few seconds with the horizon pinned; as many as `jobs` unless given
-    orm_jobs = 250  # that use the ORM; a system that connects for each runs about a hundred a second
+    waiting_sql: str  # Counts unfinished jobs.
+    done_sql: str | None = None  # Counts successful jobs; None if the system deletes them.
+    claim_mark = "skip locked"  # Lowercase text that appears only in the claim statement.
+    pinned_jobs = 0  # Enough for a few seconds with the horizon pinned. Defaults to `jobs`.
+    orm_jobs = 250  # A system that reconnects for each job runs about a hundred per second.
 
     def __init__(self, databases: Databases) -> None:
         self.databases = databases
@@ -62,11 +62,11 @@ class System:
         raise NotImplementedError
 
     def prepare(self) -> None:
-        """Install what it needs, so that nothing is installed while something is measured."""
+        """Install the system's packages in advance, so that installation doesn't disturb a measurement."""
         self.driver()
 
     def worker_commands(self, variant: Variant) -> list[list[str]]:
-        """The programs that make up a worker."""
+        """Return the commands that start a worker."""
         return [[*self.driver(), "worker"]] * variant.processes
 
     def with_slots(self, count: int) -> Variant:
@@ -74,7 +74,7 @@ class System:
         raise NotImplementedError
 
     def environment(self, database: str, variant: Variant | None = None, **more: str) -> dict[str, str]:
-        """What the driver and the worker need to know; *more* goes on top."""
+        """Return the environment for the driver and the worker, updated with *more*."""
         variant = variant or self.idle
         return {
             **os.environ,
@@ -89,11 +89,11 @@ class System:
         }
 
     def fresh(self) -> str:
-        """Return the name of a new database with this system's tables and no job."""
+        """Return the name of a new database with this system's empty tables."""
         return self.databases.fresh(self.name, self.install)
 
     def install(self, database: str) -> None:
-        Driver([*self.driver(), "install"], self.environment(database)).answer()
+        Driver([*self.driver(), "install"], self.environment(database)).result()
 
     def waiting(self, database: str) -> int:
         return self.databases.value(database, self.waiting_sql)
@@ -120,12 +120,12 @@ class _OnDjango(_InPython):
 
 class Ours(_OnDjango):
     name = "django_pgqueue"
-    flags: list[str] | None = None  # instead of those of the variants
+    flags: list[str] | None = None  # Overrides the variants' flags.
     jobs = 100_000
     pinned_jobs = 500_000
     single_jobs = 5_000
     orm_jobs = 2_000
-    # One slot: threads of one interpreter do not run no-op jobs faster together.
+    # One slot, because more threads in one interpreter don't speed up no-op jobs.
     variants = {
         "sync-1": Variant(1, {"flags": ["--concurrency", "1"]}),
         "sync-2": Variant(2, {"flags": ["--concurrency", "1"]}),
@@ -133,7 +133,7 @@ class Ours(_OnDjango):
         "sync-1-results": Variant(1, {"flags": ["--concurrency", "1"]}, "result"),
         "sync-1-signals": Variant(1, {"flags": ["--concurrency", "1"], "logging": "default"}),
     }
-    # Each by the index that it has.
+    # One subquery per partial index.
     waiting_sql = """
     SELECT (SELECT count(*) FROM django_pgqueue_job WHERE status = 'pending')
          + (SELECT count(*) FROM django_pgqueue_job WHERE status = 'running')
@@ -156,14 +156,14 @@ class Ours(_OnDjango):
 
 
 class Revision(Ours):
-    """This project as it was at a *revision* of git, with today's benchmarks."""
+    """This project at a git *revision*, measured with the current benchmarks."""
 
     def __init__(self, databases: Databases, revision: str) -> None:
         super().__init__(databases)
         self.name, self._folder = package_at(revision)
 
     def environment(self, database: str, variant: Variant | None = None, **more: str) -> dict[str, str]:
-        # Without PYTHONSAFEPATH the working directory would come first, and with it today's package.
+        # Without PYTHONSAFEPATH, the package in the working directory would take precedence.
         paths = {"PYTHONPATH": f"{self._folder}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"}
         return super().environment(database, variant, BENCH_SYSTEM=Ours.name, **paths, **more)
 
@@ -188,7 +188,7 @@ class DjangoTasksDb(_OnDjango):
     done_sql = "SELECT count(*) FROM django_tasks_database_dbtaskresult WHERE status = 'SUCCESSFUL'"
 
     def with_slots(self, count: int) -> Variant:
-        return Variant(count, self.variants["sync-1"].options)  # a process runs one
+        return Variant(count, self.variants["sync-1"].options)  # Each process runs one job at a time.
 
     def worker_commands(self, variant: Variant) -> list[list[str]]:
         command = [self._python, "-m", "django", "db_worker", "--no-reload", "-v0", *variant.options["flags"]]

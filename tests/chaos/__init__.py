@@ -1,18 +1,20 @@
 """
-Jobs, workers and everything that goes wrong, for some minutes; and then the books must balance.
+Run jobs under random faults for a few minutes, then verify that the delivery guarantees held.
 
     python -m tests.chaos --minutes 1 [--json] [--seed 7]
 
-A private PostgreSQL server, producers some of whose transactions roll back, several workers, and faults at
-random. Each run of a task is recorded by a connection of its own that no fault but the server's own death
-touches: what stands there has happened, whatever the job's row says. When the time is over the faults end, the
-workers get what they need to finish, and a verdict counts. It exits with 0 only if nothing was lost, nothing is
-stuck, no blocked job was ever forgotten (`liveness`), no effect came of what was rolled back, nothing happened twice
-that must happen once, and no worker ended by itself.
-A *seed* repeats the choices, not the moments: what happens between processes is never the same again.
+The run starts a private PostgreSQL server, several workers, and producers that roll back some of their transactions.
+Tasks record each execution on a separate connection that only a server restart affects, so the record is independent of
+the job's row. When time is up, the faults stop and the workers drain the queue.
 
-With ``--json`` the last line is one JSON object; without, it tells as it goes, and ends with a table.
+The exit code is 0 only if:
 
-Reading order: `kinds` (what is enqueued and what each kind promises), `tasks`, `effects`, `producers`, `server`,
-`fleet` (the workers), `faults`, `handlers`, `verdict`, and `__main__`, which puts them together.
+- no job was lost or left unfinished,
+- no blocked job missed its admission check (see tests.support.liveness),
+- no rolled-back job had an effect,
+- no claim ran twice and no exactly-once effect was repeated, and
+- no worker exited unexpectedly or failed to stop.
+
+A seed reproduces the random choices, but not the timing between processes. With ``--json``, the last line of output is
+a JSON object. Without it, the run logs each fault and prints a table at the end.
 """

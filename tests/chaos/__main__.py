@@ -1,4 +1,4 @@
-"""``python -m tests.chaos``: see the package."""
+"""Command line and main loop of ``python -m tests.chaos``."""
 
 import argparse
 import json
@@ -17,22 +17,22 @@ from typing import Any
 import psycopg
 
 ROOT = Path(__file__).resolve().parent.parent.parent
-sys.path[:0] = [str(ROOT), str(ROOT / "example_project")]  # for private_postgres; workers inherit PYTHONPATH
+sys.path[:0] = [str(ROOT), str(ROOT / "example_project")]  # For private_postgres; workers inherit PYTHONPATH.
 
 from tests.support.liveness import FORGOTTEN_SQL  # noqa: E402
 
 from . import effects, lone_faults  # noqa: E402
 from .faults import CREATE_TRIGGER_SQL, Faults  # noqa: E402
 from .fleet import GRACE_SECONDS, Fleet  # noqa: E402
-from .producers import HIGH_TIDE, LIVE_SQL, Ledger, Producer  # noqa: E402
+from .producers import LIVE_SQL, MAX_BACKLOG, Ledger, Producer  # noqa: E402
 from .server import Server  # noqa: E402
 from .verdict import Verdict  # noqa: E402
 
 WORKERS = 3
 PRODUCERS = 2
 DRAIN_SECONDS = 120.0
-SETTLING_SECONDS = 10.0  # before the first fault
-LOGS_SHOWN, LINES_SHOWN = 5, 20  # of a run that went wrong
+WARMUP_SECONDS = 10.0  # Before the first fault.
+LOGS_SHOWN, LINES_SHOWN = 5, 20  # Printed after a failed run.
 
 
 def main() -> int:
@@ -42,49 +42,49 @@ def main() -> int:
         print(f"seed {seed}", flush=True)
     report = Report(silent=options.json)
     directory = Path(tempfile.mkdtemp(prefix="pgqueue-chaos-"))
-    directory.chmod(0o755)  # the server may run as another user
-    for number in (signal.SIGTERM, signal.SIGINT):  # also where a shell has told us to ignore it
-        signal.signal(number, _leave)
-    is_of_interest = True
+    directory.chmod(0o755)  # The server may run as another user.
+    for number in (signal.SIGTERM, signal.SIGINT):  # Even if the parent shell ignores them.
+        signal.signal(number, _exit_on_signal)
+    keep_directory = True
     try:
         if options.each:
-            answer = _each(options, directory, report)
-            is_of_interest = any(measured["trouble"] for measured in answer)
+            results = _each(options, directory, report)
+            keep_directory = any(measured["trouble"] for measured in results)
             if options.json:
-                print(json.dumps(answer))
-            return 1 if is_of_interest else 0
+                print(json.dumps(results))
+            return 1 if keep_directory else 0
         with _server(directory) as server, _proxy(server) as proxy:
             verdict = _run(seed, options.minutes * 60, server, proxy, directory, report)
-        is_of_interest = not verdict.is_good
-    except SystemExit:  # told to leave
-        is_of_interest = False
+        keep_directory = not verdict.passed
+    except SystemExit:  # Stopped by a signal.
+        keep_directory = False
         raise
     finally:
-        if is_of_interest:
-            print(f"The data and the logs of the server and the workers are in {directory}.", file=sys.stderr)
-            _print_last_words(directory)
+        if keep_directory:
+            print(f"The database and the server and worker logs are in {directory}.", file=sys.stderr)
+            _print_log_tails(directory)
         else:
             shutil.rmtree(directory)
-    if options.json and not verdict.is_good:
+    if options.json and not verdict.passed:
         print(*report.lines, sep="\n", file=sys.stderr)
-    for words in verdict.explanations():
-        print(words, file=sys.stderr)
+    for message in verdict.explanations():
+        print(message, file=sys.stderr)
     if options.json:
         print(json.dumps(verdict.numbers))
     else:
         report.table(verdict)
-    return 0 if verdict.is_good else 1
+    return 0 if verdict.passed else 1
 
 
-def _leave(number: int, frame: object) -> None:
-    """End what has been started, and then this process. Once is enough."""
+def _exit_on_signal(number: int, frame: object) -> None:
+    """Exit through the cleanup handlers, ignoring further signals."""
     for each in (signal.SIGTERM, signal.SIGINT):
         signal.signal(each, signal.SIG_IGN)
     raise SystemExit(128 + number)
 
 
-def _print_last_words(directory: Path) -> None:
-    """Of those who wrote last: the machine may be gone when someone wants to know more."""
+def _print_log_tails(directory: Path) -> None:
+    """Print the end of the newest logs, because a CI machine may be gone by the time they are needed."""
     newest = sorted(directory.glob("*.log"), key=lambda log: log.stat().st_mtime)[-LOGS_SHOWN:]
     for log in newest:
         lines = log.read_text(errors="replace").splitlines()[-LINES_SHOWN:]
@@ -96,23 +96,23 @@ def _each(options: argparse.Namespace, directory: Path, report: "Report") -> lis
         _server(directory, lone_faults.CONNECTIONS) as server,
         _proxy(server, for_producers=False) as proxy,
     ):
-        from . import each  # needs Django
+        from . import each  # Requires django.setup().
 
-        return list(each.run(options.only, server, proxy, directory, report.say))
+        return list(each.run(options.only, server, proxy, directory, report.log))
 
 
 def _run(seed: int, seconds: float, server: Server, proxy: Any, directory: Path, report: "Report") -> Verdict:
     ledger = Ledger()
     fleet = Fleet(WORKERS, directory)
     producers = [Producer(number, seed, ledger) for number in range(PRODUCERS)]
-    faults = Faults(seed, server, proxy, fleet, report.say)
+    faults = Faults(seed, server, proxy, fleet, report.log)
     try:
-        fleet.tend()
+        fleet.replace_workers()
         for producer in producers:
             producer.start()
         began = time.monotonic()
         forgotten = _chaos(seed, began + seconds, server, fleet, faults, producers, report)
-        report.say("the faults are over")
+        report.log("stopping all faults")
         faults.end()
         _drain(server, fleet, producers, report)
         fleet.stop(GRACE_SECONDS + 30)
@@ -124,9 +124,11 @@ def _run(seed: int, seconds: float, server: Server, proxy: Any, directory: Path,
             if producer.is_alive():
                 producer.join(10)
     verdict = Verdict(server, ledger)
-    verdict.blame("forgotten", [f"{lane} had room, and no check" for lane in sorted(forgotten)])
-    verdict.blame("workers_lost", [f"{worker} ended by itself" for worker in fleet.ended_by_themselves])
-    verdict.blame("workers_lost", [f"{worker} would not end" for worker in fleet.would_not_end])
+    verdict.add_violations(
+        "forgotten", [f"{lane} had free capacity but no admission check" for lane in sorted(forgotten)]
+    )
+    verdict.add_violations("workers_lost", [f"{worker} exited unexpectedly" for worker in fleet.exited_unexpectedly])
+    verdict.add_violations("workers_lost", [f"{worker} failed to stop" for worker in fleet.failed_to_stop])
     verdict.numbers |= {"faults": dict(sorted(faults.counts.items())), "seed": seed}
     return verdict
 
@@ -140,29 +142,29 @@ def _chaos(
     producers: list[Producer],
     report: "Report",
 ) -> set[str]:
-    """Let faults happen. Return the lanes in which a job was seen that could run and that nobody would admit."""
+    """Inject faults until *until*. Return the groups in which a runnable job had no admission check pending."""
     forgotten: set[str] = set()
     pauses = random.Random(f"{seed} pauses")
     live = 0
-    next_fault = time.monotonic() + min(SETTLING_SECONDS, (until - time.monotonic()) / 4)
+    next_fault = time.monotonic() + min(WARMUP_SECONDS, (until - time.monotonic()) / 4)
     while (now := time.monotonic()) < until:
-        faults.pass_time(now)
+        faults.revert_due(now)
         if now >= next_fault:
-            faults.happen()
+            faults.inject()
             next_fault = time.monotonic() + pauses.uniform(0.3, 3)
-        for words in fleet.tend():
-            report.say(words)
-        with suppress(psycopg.errors.LockNotAvailable):  # a fault of ours
+        for message in fleet.replace_workers():
+            report.log(message)
+        with suppress(psycopg.errors.LockNotAvailable):  # Caused by an injected fault.
             live = server.fetch(LIVE_SQL)[0][0]
             forgotten.update(lane for (lane,) in server.fetch(FORGOTTEN_SQL))
         for producer in producers:
-            producer.is_held_back = live > HIGH_TIDE
+            producer.is_paused = live > MAX_BACKLOG
         time.sleep(0.2)
     return forgotten
 
 
 def _drain(server: Server, fleet: Fleet, producers: list[Producer], report: "Report") -> None:
-    """Enqueue no more, and wait until everything has ended, or for DRAIN_SECONDS."""
+    """Stop the producers and wait up to DRAIN_SECONDS for all jobs to finish."""
     for producer in producers:
         producer.stop()
     for producer in producers:
@@ -170,10 +172,10 @@ def _drain(server: Server, fleet: Fleet, producers: list[Producer], report: "Rep
     deadline = time.monotonic() + DRAIN_SECONDS
     began = time.monotonic()
     while (live := server.fetch(LIVE_SQL)[0][0]) and time.monotonic() < deadline:
-        for words in fleet.tend():
-            report.say(words)
+        for message in fleet.replace_workers():
+            report.log(message)
         time.sleep(0.2)
-    report.say(f"{live} jobs are left after {time.monotonic() - began:.0f} s")
+    report.log(f"{live} jobs are left after {time.monotonic() - began:.0f} s")
 
 
 @contextmanager
@@ -203,19 +205,19 @@ def _server(directory: Path, connections: int = 300):
 
 @contextmanager
 def _proxy(server: Server, *, for_producers: bool = True):
-    """The network between the server and everyone else here, but those outside."""
+    """Route workers, and optionally producers, through a fault-injecting proxy."""
     from django.db import connections
 
-    from tests.support.proxy import Proxy  # needs Django
+    from tests.support.proxy import Proxy  # Requires django.setup().
 
     proxy = Proxy(("127.0.0.1", server.port), "postgres", dbname="postgres")
     try:
         connections["default"].close()
         if for_producers:
-            connections["default"].settings_dict["PORT"] = str(proxy.port)  # for all threads
+            connections["default"].settings_dict["PORT"] = str(proxy.port)  # For all threads.
         else:
             connections["default"].settings_dict["OPTIONS"]["application_name"] = "outside"
-        os.environ["CHAOS_PORT"] = str(proxy.port)  # for workers
+        os.environ["CHAOS_PORT"] = str(proxy.port)  # For workers.
         yield proxy
     finally:
         connections.close_all()
@@ -228,8 +230,8 @@ class Report:
         self._silent = silent
         self._began = time.monotonic()
 
-    def say(self, words: str) -> None:
-        self.lines.append(f"{time.monotonic() - self._began:7.1f} s  {words}")
+    def log(self, message: str) -> None:
+        self.lines.append(f"{time.monotonic() - self._began:7.1f} s  {message}")
         if not self._silent:
             print(self.lines[-1], flush=True)
 
@@ -246,13 +248,20 @@ class Report:
 def _options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(prog="python -m tests.chaos", description=sys.modules["tests.chaos"].__doc__)
     parser.formatter_class = argparse.RawDescriptionHelpFormatter
-    parser.add_argument("--minutes", type=float, default=1.0, metavar="N", help="how long faults happen (default: 1)")
-    parser.add_argument("--json", action="store_true", help="say nothing but the seed and, last, one JSON object")
-    parser.add_argument("--each", action="store_true", help="each fault alone, and what it costs, in about ten minutes")
     parser.add_argument(
-        "--only", action="append", default=[], choices=lone_faults.FAULTS, metavar="KIND", help="of those, this one"
+        "--minutes", type=float, default=1.0, metavar="N", help="how long to inject faults (default: 1)"
     )
-    parser.add_argument("--seed", type=int, metavar="S", help="repeat the choices of another run")
+    parser.add_argument("--json", action="store_true", help="print only the seed and a final JSON object")
+    parser.add_argument("--each", action="store_true", help="measure each fault separately (about ten minutes)")
+    parser.add_argument(
+        "--only",
+        action="append",
+        default=[],
+        choices=lone_faults.FAULTS,
+        metavar="KIND",
+        help="with --each, run only KIND",
+    )
+    parser.add_argument("--seed", type=int, metavar="S", help="random seed of a run to repeat")
     return parser.parse_args()
 
 

@@ -1,8 +1,8 @@
 """
-Each fault alone, on a steady stream of jobs, and what it costs: ``python -m tests.chaos --each``.
+Inject each fault separately into a steady stream of jobs and measure its impact: ``python -m tests.chaos --each``.
 
-The figures come from the rows: when each job was enqueued and done, by the server's clock, which is also ours.
-They are told, not judged. What is judged is what stands in the books: see `verdict`.
+The measurements come from the jobs' creation and finish times; the server shares this machine's clock. They are only
+reported. Passing or failing depends on the checks in `verdict`.
 """
 
 import re
@@ -25,13 +25,13 @@ from .verdict import Verdict
 if TYPE_CHECKING:
     from tests.support.proxy import Proxy
 
-RATE = 20  # jobs a second
+RATE = 20  # Jobs per second.
 STREAM = ("quick", "quick", "atomic", "quick", "quick", "quick", "quick", "atomic", "quick", "steady")
 FLAGS = ("--concurrency", "8", "--grace", str(GRACE_SECONDS))
-WINDOW_SECONDS = 5.0  # in which a rate is counted
-SETTLING_SECONDS = 1.5
-PATIENCE_SECONDS = 90.0 + 3 * LEASE_SECONDS  # for the backlog to be gone
-LATE_SECONDS = 2.0  # a job that is not done so long after its enqueue belongs to a backlog
+WINDOW_SECONDS = 5.0  # Throughput is measured over this window.
+WARMUP_SECONDS = 1.5
+TIMEOUT_SECONDS = 90.0 + 3 * LEASE_SECONDS  # For the backlog to drain.
+LATE_SECONDS = 2.0  # A job that is unfinished this long after its enqueue counts as backlog.
 
 CLEAR_SQL = """
 TRUNCATE django_pgqueue_job, django_pgqueue_jobattempt, django_pgqueue_worker, chaos_effect, chaos_once
@@ -57,14 +57,14 @@ OUTCOMES_SQL = "SELECT outcome, count(*) FROM django_pgqueue_jobattempt GROUP BY
 
 
 class Stream(Producer):
-    """Enqueues at a steady rate, by a way of its own to the server, and makes up for nothing that it could not."""
+    """Enqueues at a steady rate over a direct connection, without catching up after errors."""
 
     def run(self) -> None:
         kinds = cycle(STREAM)
         due = time.monotonic()
         while not self._stopping.wait(max(due - time.monotonic(), 0)):
             due = max(due + 1 / RATE, time.monotonic() - 0.5)
-            if self.is_held_back:
+            if self.is_paused:
                 continue
             try:
                 self.enqueue_one(next(kinds))
@@ -75,7 +75,7 @@ class Stream(Producer):
 
 
 class Times(NamedTuple):
-    """When a fault *began* and *ended*, and from when on no job was late any more."""
+    """When a fault began and ended, and when the backlog was cleared."""
 
     began: float
     ended: float
@@ -83,15 +83,15 @@ class Times(NamedTuple):
 
 
 def run(
-    kinds: list[str], server: Server, proxy: "Proxy", directory: Path, say: Callable[[str], None]
+    kinds: list[str], server: Server, proxy: "Proxy", directory: Path, log: Callable[[str], None]
 ) -> Iterator[dict[str, Any]]:
-    """Yield for each of these faults, or of all, what was measured; ``trouble`` is what must not be."""
+    """Yield the measurements for each fault in *kinds*, or for all faults. ``trouble`` lists any violations."""
     for kind in kinds or FAULTS:
         fault = FAULTS[kind]
         logs = directory / kind
         logs.mkdir(mode=0o755)
         measured = _measure(fault, server, proxy, logs)
-        say(_in_words(measured))
+        log(_describe(measured))
         yield measured
 
 
@@ -102,29 +102,29 @@ def _measure(fault: LoneFault, server: Server, proxy: "Proxy", logs: Path) -> di
     stream = Stream(0, 0, ledger)
     stage = Stage(server, proxy, fleet, ledger, stream)
     try:
-        fleet.tend()
+        fleet.replace_workers()
         stage.wait_until(lambda: all(worker.is_ready for worker in fleet.working))
         stream.start()
-        time.sleep(SETTLING_SECONDS + WINDOW_SECONDS)
+        time.sleep(WARMUP_SECONDS + WINDOW_SECONDS)
         workers = {worker: worker.children for worker in fleet.working}
-        said = sum(map(_warnings, fleet.all))
+        warnings = sum(map(_warnings, fleet.all))
         began = time.time()
         trouble = []
         try:
-            fault.happen(stage)
-        except (TimeoutError, AssertionError) as error:  # the other faults have their turn
-            trouble.append(f"It could not be brought about, or to its end: {error}")
+            fault.inject(stage)
+        except (TimeoutError, AssertionError) as error:  # Continue with the other faults.
+            trouble.append(f"Could not inject or revert the fault: {error}")
         ended = time.time()
         caught_up = _catch_up(server, ended)
         time.sleep(WINDOW_SECONDS)
-        said = sum(map(_warnings, fleet.all)) - said
+        warnings = sum(map(_warnings, fleet.all)) - warnings
         kept = {
             "supervisors": all(worker.is_alive for worker in workers),
             "children": all(set(before) <= set(worker.children) for worker, before in workers.items()),
         }
         stream.stop()
         stream.join(30)
-        deadline = time.monotonic() + PATIENCE_SECONDS
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         while server.fetch(LIVE_SQL)[0][0] and time.monotonic() < deadline:
             time.sleep(0.1)
         fleet.stop(GRACE_SECONDS + 30)
@@ -133,15 +133,15 @@ def _measure(fault: LoneFault, server: Server, proxy: "Proxy", logs: Path) -> di
         fleet.end()
         connection.close()
     verdict = Verdict(server, ledger)
-    verdict.blame("workers_lost", [*fleet.ended_by_themselves, *fleet.would_not_end])
-    figures = _figures(server.fetch(DONE_SQL), Times(began, ended, caught_up))
+    verdict.add_violations("workers_lost", [*fleet.exited_unexpectedly, *fleet.failed_to_stop])
+    measurements = _measurements(server.fetch(DONE_SQL), Times(began, ended, caught_up))
     numbers = verdict.numbers
     return {
         "fault": fault.kind,
-        "does": fault.does,
+        "does": fault.description,
         "workers": fault.workers,
-        **figures,
-        "warnings": said,
+        **measurements,
+        "warnings": warnings,
         "pid_kept": kept,
         "attempts": dict(server.fetch(OUTCOMES_SQL)),
         **{name: numbers[name] for name in ("done", "failed", "doubled", "lost", "stuck")},
@@ -151,8 +151,8 @@ def _measure(fault: LoneFault, server: Server, proxy: "Proxy", logs: Path) -> di
 
 
 def _catch_up(server: Server, ended: float) -> float:
-    """Wait until what was enqueued before the moment *ended* is done, and nothing else is late; return that moment."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
+    """Wait until jobs enqueued before *ended* are done and no other job is late. Return the current time."""
+    deadline = time.monotonic() + TIMEOUT_SECONDS
     while server.fetch(BACKLOG_SQL, {"ended": ended, "late": LATE_SECONDS})[0][0] and time.monotonic() < deadline:
         time.sleep(0.05)
     return time.time()
@@ -162,32 +162,36 @@ def _warnings(worker: Worker) -> int:
     return len(re.findall(r" (?:WARNING|ERROR|CRITICAL) \[", worker.log_file.read_text(errors="replace")))
 
 
-def _figures(jobs: list[tuple[float, float]], times: Times) -> dict[str, Any]:
+def _measurements(jobs: list[tuple[float, float]], times: Times) -> dict[str, Any]:
     done = [finished for _, finished in jobs]
     before = _rate(done, times.began - WINDOW_SECONDS)
     if not before or not any(finished > times.ended for finished in done):
         return {"rate_before": round(before, 1), "lasted": round(times.ended - times.began, 1)}
-    around = [moment for moment in done if times.began - 1 < moment < times.caught_up + 1]
-    hit = [(created, finished) for created, finished in jobs if times.began - LATE_SECONDS < created < times.caught_up]
-    late_until = max((finished for created, finished in hit if finished - created > LATE_SECONDS), default=times.ended)
+    around = [timestamp for timestamp in done if times.began - 1 < timestamp < times.caught_up + 1]
+    affected = [
+        (created, finished) for created, finished in jobs if times.began - LATE_SECONDS < created < times.caught_up
+    ]
+    late_until = max(
+        (finished for created, finished in affected if finished - created > LATE_SECONDS), default=times.ended
+    )
     after = _rate(done, times.caught_up)
     return {
         "rate_before": round(before, 1),
         "lasted": round(times.ended - times.began, 1),
         "longest_pause": round(max(later - earlier for earlier, later in pairwise(around)), 1),
-        "first_done_after": round(next(moment for moment in done if moment > times.ended) - times.ended, 1),
+        "first_done_after": round(next(timestamp for timestamp in done if timestamp > times.ended) - times.ended, 1),
         "caught_up_after": round(max(late_until - times.ended, 0.0), 1),
-        "longest_wait": round(max(finished - created for created, finished in hit), 1),
+        "longest_wait": round(max(finished - created for created, finished in affected), 1),
         "recovery_percent": round(100 * after / before),
     }
 
 
 def _rate(done: list[float], since: float) -> float:
-    return sum(since <= moment < since + WINDOW_SECONDS for moment in done) / WINDOW_SECONDS
+    return sum(since <= timestamp < since + WINDOW_SECONDS for timestamp in done) / WINDOW_SECONDS
 
 
-def _in_words(measured: dict[str, Any]) -> str:
-    figures = ", ".join(
+def _describe(measured: dict[str, Any]) -> str:
+    measurements = ", ".join(
         f"{name.replace('_', ' ')} {value}" for name, value in measured.items() if name not in ("does", "trouble")
     )
-    return "\n           ".join([f"{measured['does']}: {figures}", *measured["trouble"]])
+    return "\n           ".join([f"{measured['does']}: {measurements}", *measured["trouble"]])

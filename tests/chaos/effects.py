@@ -1,8 +1,8 @@
 """
-The record of what has really happened: one row for each time that a task came to its end.
+An independent record of task executions: one row each time a task runs to completion.
 
-It is written by a connection of its own, in autocommit, straight to the server. Where the server is away, the
-task waits for it. Nothing is written twice: a row has a number that was chosen before the first try.
+Rows are written on a separate autocommit connection that bypasses the proxy, and retried while the server is down. Each
+row's key is chosen before the first try, so a retry can't insert a duplicate.
 """
 
 import asyncio
@@ -21,11 +21,11 @@ CREATE TABLE chaos_effect (
     kind text NOT NULL,
     job_id bigint NOT NULL,
     attempt integer NOT NULL,
-    claimed_at timestamptz NOT NULL, -- names the claim, together with the job
+    claimed_at timestamptz NOT NULL, -- With job_id, identifies the claim.
     happened_at timestamptz NOT NULL DEFAULT clock_timestamp()
 );
 CREATE INDEX ON chaos_effect (token);
-CREATE TABLE chaos_once (token text NOT NULL, job_id bigint NOT NULL); -- written by the jobs' own transactions
+CREATE TABLE chaos_once (token text NOT NULL, job_id bigint NOT NULL); -- Written in the jobs' own transactions.
 """
 
 RECORD_SQL = """
@@ -39,7 +39,7 @@ OPTIONS = {
     "connect_timeout": 5,
     "options": "-c statement_timeout=10s -c default_transaction_read_only=off",
 }
-PAUSE_SECONDS = 0.1  # between two tries to reach the server
+PAUSE_SECONDS = 0.1  # Between connection attempts.
 
 
 def record(context: Any, kind: str, token: str) -> None:
@@ -64,8 +64,8 @@ async def arecord(context: Any, kind: str, token: str) -> None:
             await asyncio.sleep(PAUSE_SECONDS)
 
 
-def happen_with(context: Any, token: str) -> None:
-    """An effect in the transaction of the job itself, which is recorded by nobody else."""
+def record_in_transaction(context: Any, token: str) -> None:
+    """Record an effect in the job's own transaction."""
     with connection.cursor() as cursor:
         cursor.execute("INSERT INTO chaos_once (token, job_id) VALUES (%s, %s)", [token, int(context.task_result.id)])
 

@@ -1,7 +1,8 @@
 """
-The faults. Each is a function that does it, and returns what it has done in words.
+The faults of a random run. Each method injects one fault and returns a description, or None if it had no target.
 
-What lasts for a while is put to an end later, while other faults happen: `Faults.later`.
+A fault that lasts for a while schedules its own reversal, so faults overlap. The method names are the keys of
+``faults`` in the JSON output.
 """
 
 import os
@@ -20,7 +21,7 @@ from .kinds import LEASE_SECONDS
 from .server import Server
 
 if TYPE_CHECKING:
-    from tests.support.proxy import Proxy  # which needs Django, once it is set up
+    from tests.support.proxy import Proxy  # Requires django.setup().
 
 TERMINATE_SQL = """
 SELECT pg_terminate_backend(pid)
@@ -34,8 +35,8 @@ LOCK_ROWS_SQL = """
 SELECT id FROM django_pgqueue_job WHERE status IN ('pending', 'running') AND random() < 0.3 FOR UPDATE SKIP LOCKED
 """
 
-# Statements whose transaction's COMMIT is to be answered to nobody: claims, endings, effects, enqueues, anything.
-ANSWERS = (
+# Statements whose COMMIT reply may be dropped: claims, outcomes, effects, enqueues, or any statement.
+COMMIT_PATTERNS = (
     r"SET status = 'running'",
     r"SET status = 'done'",
     r"UPDATE django_pgqueue_job",
@@ -44,7 +45,7 @@ ANSWERS = (
     r"SELECT|INSERT|UPDATE",
 )
 
-# A trigger of the project, which refuses whatever is done to some rows.
+# Simulates a project's trigger that rejects every update of certain rows.
 CREATE_TRIGGER_SQL = """
 CREATE TABLE chaos_refused (id bigint PRIMARY KEY);
 CREATE FUNCTION chaos_refuse() RETURNS trigger LANGUAGE plpgsql AS $$
@@ -64,7 +65,7 @@ SELECT id FROM django_pgqueue_job WHERE status IN ('pending', 'running') ORDER B
 RETURNING id
 """
 
-END_UPKEEP_SQL = """
+TERMINATE_MAINTENANCE_SQL = """
 SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'pgqueue upkeep%'
 """
 
@@ -72,15 +73,15 @@ LOCK_TABLE_SQL = "LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE"
 
 
 class Faults:
-    """Does one after the other, at random, and counts them by kind."""
+    """Injects faults at random and counts them by kind."""
 
-    def __init__(self, seed: int, server: Server, proxy: "Proxy", fleet: Fleet, say: Callable[[str], None]) -> None:
+    def __init__(self, seed: int, server: Server, proxy: "Proxy", fleet: Fleet, log: Callable[[str], None]) -> None:
         self._random = random.Random(f"{seed} faults")
         self._server = server
         self._proxy = proxy
         self._fleet = fleet
-        self._say = say
-        self._later: list[tuple[float, str, Callable[[], object]]] = []
+        self._log = log
+        self._reversals: list[tuple[float, str, Callable[[], object]]] = []
         self.counts: Counter[str] = Counter()
         self._choices = {
             self._kill_child: 6,
@@ -106,33 +107,33 @@ class Faults:
             self._cut_upkeep: 4,
         }
 
-    def happen(self) -> None:
-        """Let one fault happen."""
+    def inject(self) -> None:
+        """Inject one random fault."""
         [fault] = self._random.choices([*self._choices], [*self._choices.values()])
-        done = fault()
-        if done:
+        description = fault()
+        if description:
             self.counts[fault.__name__.strip("_")] += 1
-            self._say(done)
+            self._log(description)
 
     def end(self) -> None:
-        """Put an end to everything that lasts."""
-        self.pass_time(float("inf"))
+        """Revert all active faults."""
+        self.revert_due(float("inf"))
         self._proxy.clear_traps()
-        self._hear_again()
+        self._restore_network()
 
-    def pass_time(self, until: float) -> None:
-        """Put an end to what should not last beyond the moment *until*."""
-        due = [entry for entry in self._later if entry[0] <= until]
+    def revert_due(self, until: float) -> None:
+        """Revert the faults that are due to end by the monotonic time *until*."""
+        due = [entry for entry in self._reversals if entry[0] <= until]
         for entry in due:
-            self._later.remove(entry)
-            _, words, end = entry
+            self._reversals.remove(entry)
+            _, message, end = entry
             end()
-            self._say(words)
+            self._log(message)
 
-    def _after(self, seconds: float, words: str, end: Callable[[], object]) -> None:
-        self._later.append((time.monotonic() + seconds, words, end))
+    def _after(self, seconds: float, message: str, end: Callable[[], object]) -> None:
+        self._reversals.append((time.monotonic() + seconds, message, end))
 
-    # ---- workers
+    # ---- Workers
 
     def _kill_child(self) -> str | None:
         worker, pid = self._child()
@@ -145,7 +146,7 @@ class Faults:
         worker = self._worker()
         if worker is None:
             return None
-        worker.is_ours_to_end = True
+        worker.is_expected_to_exit = True
         worker.signal_all(signal.SIGKILL)
         return f"kill -9 of the whole tree of {worker}"
 
@@ -153,7 +154,7 @@ class Faults:
         worker = self._worker()
         if worker is None:
             return None
-        worker.is_ours_to_end = True
+        worker.is_expected_to_exit = True
         worker.signal_supervisor(signal.SIGKILL)
         return f"kill -9 of the supervisor of {worker}"
 
@@ -163,7 +164,7 @@ class Faults:
             return None
         worker.signal_child(pid, signal.SIGSTOP)
         self._after(
-            self._longer_than_a_lease(), f"child {pid} goes on", lambda: worker.signal_child(pid, signal.SIGCONT)
+            self._longer_than_a_lease(), f"child {pid} is resumed", lambda: worker.signal_child(pid, signal.SIGCONT)
         )
         return f"child {pid} of {worker} is stopped"
 
@@ -172,7 +173,7 @@ class Faults:
         if worker is None:
             return None
         worker.signal_all(signal.SIGSTOP)
-        self._after(self._longer_than_a_lease(), f"{worker} goes on", lambda: worker.signal_all(signal.SIGCONT))
+        self._after(self._longer_than_a_lease(), f"{worker} is resumed", lambda: worker.signal_all(signal.SIGCONT))
         return f"the whole tree of {worker} is stopped"
 
     def _stop_supervisor(self) -> str | None:
@@ -182,7 +183,7 @@ class Faults:
         worker.signal_supervisor(signal.SIGSTOP)
         self._after(
             self._longer_than_a_lease(),
-            f"the supervisor of {worker} goes on",
+            f"the supervisor of {worker} is resumed",
             lambda: worker.signal_supervisor(signal.SIGCONT),
         )
         return f"the supervisor of {worker} is stopped"
@@ -191,7 +192,7 @@ class Faults:
         worker = self._worker()
         if worker is None:
             return None
-        worker.is_ours_to_end = True
+        worker.is_expected_to_exit = True
         worker.signal_supervisor(signal.SIGTERM)
         return f"deploy: SIGTERM to {worker}"
 
@@ -199,15 +200,15 @@ class Faults:
         worker = self._worker()
         if worker is None:
             return None
-        worker.is_ours_to_end = True
+        worker.is_expected_to_exit = True
         worker.signal_supervisor(signal.SIGTERM)
         self._after(
             self._random.uniform(0, 1), f"a second signal to {worker}", lambda: worker.signal_supervisor(signal.SIGINT)
         )
-        return f"SIGTERM to {worker}, by someone without patience"
+        return f"SIGTERM to {worker}, to be followed by a second signal"
 
     def _worker(self) -> Worker | None:
-        workers = [worker for worker in self._fleet.working if worker.is_ready and not worker.is_ours_to_end]
+        workers = [worker for worker in self._fleet.working if worker.is_ready and not worker.is_expected_to_exit]
         return self._random.choice(workers) if workers else None
 
     def _child(self) -> tuple[Worker, int] | tuple[None, None]:
@@ -222,21 +223,21 @@ class Faults:
         flag = Path(os.environ["CHAOS_SILENT_CHAT"])
         flag.touch()
         self._after(self._longer_than_a_lease(), "log handlers work again", lambda: flag.unlink(missing_ok=True))
-        return "a log handler raises now and then"
+        return "a log handler raises intermittently"
 
-    # ---- the database
+    # ---- Database
 
     def _refuse_rows(self) -> str | None:
         try:
             refused = self._server.fetch(REFUSE_SQL, [self._random.randint(1, 5)])
-        except psycopg.errors.LockNotAvailable:  # a fault of ours
+        except psycopg.errors.LockNotAvailable:  # Caused by another fault.
             return None
         self._after(
             self._longer_than_a_lease(),
-            "the trigger refuses nothing any more",
+            "the trigger accepts all rows again",
             lambda: self._server.fetch("DELETE FROM chaos_refused RETURNING id"),
         )
-        return f"a trigger refuses {len(refused)} rows" if refused else None
+        return f"a trigger rejects {len(refused)} rows" if refused else None
 
     def _terminate_backends(self) -> str:
         share = self._random.choice((0.1, 0.3, 1.0))
@@ -251,56 +252,52 @@ class Faults:
 
     def _restart(self, mode: str) -> str:
         self._server.stop(mode)
-        away = self._random.choice((0.0, 0.5, 3.0))
-        time.sleep(away)
+        downtime = self._random.choice((0.0, 0.5, 3.0))
+        time.sleep(downtime)
         self._server.start()
-        return f"the database was restarted ({mode}), and away for {away:g} s"
+        return f"the database was restarted ({mode}), and down for {downtime:g} s"
 
     def _lock_rows(self) -> str | None:
-        rows = self._hold(LOCK_ROWS_SQL, self._random.uniform(0.5, 4), "the locked rows are let go")
-        return None if rows is None else f"{rows} rows are locked by someone else"
+        rows = self._hold(LOCK_ROWS_SQL, self._random.uniform(0.5, 4), "the row locks are released")
+        return None if rows is None else f"{rows} rows are locked by another transaction"
 
     def _lock_table(self) -> str | None:
-        held = self._hold(LOCK_TABLE_SQL, self._random.uniform(1, LEASE_SECONDS), "the jobs' table is let go")
-        return None if held is None else "the jobs' table is locked by someone else"
+        held = self._hold(LOCK_TABLE_SQL, self._random.uniform(1, LEASE_SECONDS), "the table lock is released")
+        return None if held is None else "the job table is locked by another transaction"
 
-    def _hold(self, statement: str, seconds: float, words: str) -> int | None:
-        """Keep the locks that *statement* takes for a while; how many rows it found, ``None`` if it got none."""
+    def _hold(self, statement: str, seconds: float, message: str) -> int | None:
+        """Hold the locks that *statement* takes for *seconds*. Return its row count, or None on a lock timeout."""
         connection = self._server.connect()
         try:
-            connection.execute("BEGIN; SET LOCAL lock_timeout = '5s'")  # a busy table is not free at once
+            connection.execute("BEGIN; SET LOCAL lock_timeout = '5s'")  # A busy table takes time to lock.
             rows = connection.execute(statement).rowcount
         except psycopg.errors.LockNotAvailable:
             connection.close()
             return None
-        self._after(seconds, words, connection.close)
+        self._after(seconds, message, connection.close)
         return rows
 
-    # ---- the network
+    # ---- Network
 
     def _go_deaf(self) -> str:
         self._proxy.blackhole()
-        self._after(self._longer_than_a_lease() / 2, "the network delivers again", self._hear_again)
-        return "the network swallows everything"
+        self._after(self._longer_than_a_lease() / 2, "the network delivers again", self._restore_network)
+        return "the network drops all packets"
 
     def _forget_connections(self) -> str:
         self._proxy.blackhole(new=False)
-        self._after(
-            self._longer_than_a_lease(), "hosts hear that their connections are gone", self._proxy.reset_blackholed
-        )
-        return "the network has forgotten all connections, and tells nobody"
+        self._after(self._longer_than_a_lease(), "blackholed connections are reset", self._proxy.reset_blackholed)
+        return "all open connections are blackholed"
 
     def _cut_upkeep(self) -> str:
-        """The connections that renew leases, and no others."""
+        """Break only the maintenance connections, which renew leases."""
         if self._random.random() < 0.5:
-            return f"the upkeep of {len(self._server.fetch(END_UPKEEP_SQL))} workers has lost its connection"
+            return f"{len(self._server.fetch(TERMINATE_MAINTENANCE_SQL))} maintenance connections are terminated"
         self._proxy.blackhole(new=False, name="pgqueue upkeep")
-        self._after(
-            self._longer_than_a_lease(), "hosts hear that their connections are gone", self._proxy.reset_blackholed
-        )
-        return "the network has forgotten the connections of all workers' upkeep, and tells nobody"
+        self._after(self._longer_than_a_lease(), "blackholed connections are reset", self._proxy.reset_blackholed)
+        return "all maintenance connections are blackholed"
 
-    def _hear_again(self) -> None:
+    def _restore_network(self) -> None:
         self._proxy.forward()
         self._proxy.reset_blackholed()
 
@@ -310,17 +307,15 @@ class Faults:
 
     def _refuse_connections(self) -> str:
         self._proxy.refuse()
-        self._after(self._random.uniform(0.5, LEASE_SECONDS), "connections are taken again", self._proxy.forward)
+        self._after(self._random.uniform(0.5, LEASE_SECONDS), "connections are accepted again", self._proxy.forward)
         return "all connections are reset, and new ones refused"
 
     def _lose_commit_answers(self) -> str:
-        pattern = self._random.choice(ANSWERS)
+        pattern = self._random.choice(COMMIT_PATTERNS)
         silently = self._random.random() < 0.3
         count = self._random.randint(1, 3)
         for _ in range(count):
             self._proxy.drop_commit_reply(pattern, silently=silently)
         if silently:
-            self._after(
-                self._longer_than_a_lease(), "hosts hear that their connections are gone", self._proxy.reset_blackholed
-            )
-        return f"{count} COMMITs will get no answer{', nor an end' if silently else ''}: {pattern}"
+            self._after(self._longer_than_a_lease(), "blackholed connections are reset", self._proxy.reset_blackholed)
+        return f"{count} COMMIT replies will be dropped{' silently' if silently else ''}: {pattern}"

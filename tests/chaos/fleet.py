@@ -1,8 +1,7 @@
 """
-The workers: real ``runworker`` trees, each in a process group of its own, so that a whole tree can be hit at once.
+Real ``runworker`` process trees, each in its own process group so that a fault can signal the whole tree.
 
-The fleet keeps its number. A worker that a fault has ended, or told to end, is replaced; one that ended by itself is
-replaced, too, and counted, for that is what must not happen.
+The fleet keeps its size by replacing workers that exit. An exit that no fault caused is recorded as a violation.
 """
 
 import os
@@ -21,11 +20,11 @@ ROOT = Path(__file__).resolve().parent.parent.parent
 
 
 class Worker:
-    """One tree. *is_ours_to_end* is whether a fault has ended it or told it to end."""
+    """One process tree. `is_expected_to_exit` is set once a fault has killed it or asked it to stop."""
 
     def __init__(self, number: int, directory: Path, flags: Sequence[str] = FLAGS) -> None:
         self.number = number
-        self.is_ours_to_end = False
+        self.is_expected_to_exit = False
         self.log_file = directory / f"worker-{number}.log"
         with self.log_file.open("w") as log:
             self.process = subprocess.Popen(
@@ -50,21 +49,21 @@ class Worker:
 
     @property
     def children(self) -> list[int]:
-        """The process ids of its children that have said that they are ready."""
-        said = {int(pid) for pid in re.findall(r"Child (\d+) is ready", self.log_file.read_text(errors="replace"))}
-        return sorted(pid for pid in said if self._has(pid))
+        """The process IDs of the live children that have logged that they are ready."""
+        ready = {int(pid) for pid in re.findall(r"Child (\d+) is ready", self.log_file.read_text(errors="replace"))}
+        return sorted(pid for pid in ready if self._owns(pid))
 
     def signal_supervisor(self, number: signal.Signals) -> None:
-        """To the supervisor alone."""
+        """Signal only the supervisor."""
         self.process.send_signal(number)
 
     def signal_child(self, pid: int, number: signal.Signals) -> None:
-        if self._has(pid):
+        if self._owns(pid):
             with suppress(ProcessLookupError):
                 os.kill(pid, number)
 
     def signal_all(self, number: signal.Signals) -> None:
-        """To the whole tree; nothing happens if none of it is left."""
+        """Signal every remaining process in the tree."""
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(self.process.pid, number)
 
@@ -72,8 +71,8 @@ class Worker:
         self.signal_all(signal.SIGKILL)
         self.process.wait()
 
-    def _has(self, pid: int) -> bool:
-        """Whether *pid* is a process of this tree, and not one that came later under the same number."""
+    def _owns(self, pid: int) -> bool:
+        """Return whether *pid* belongs to this tree; process IDs can be reused."""
         try:
             return os.getpgid(pid) == self.process.pid
         except ProcessLookupError:
@@ -88,44 +87,44 @@ class Fleet:
         self._count = 0
         self.working: list[Worker] = []
         self._leaving: list[Worker] = []
-        self.ended_by_themselves: list[str] = []
-        self.would_not_end: list[str] = []
+        self.exited_unexpectedly: list[str] = []
+        self.failed_to_stop: list[str] = []
 
     @property
     def all(self) -> list[Worker]:
-        """Those that work, and those that have ended or are about to."""
+        """All workers, including those that have exited or are stopping."""
         return [*self.working, *self._leaving]
 
-    def tend(self) -> list[str]:
-        """Replace those that have ended, or begun to; say what was found that should not be."""
-        found = []
-        for worker in [worker for worker in self.working if worker.is_ours_to_end or not worker.is_alive]:
+    def replace_workers(self) -> list[str]:
+        """Replace workers that have exited or are stopping. Return a message for each unexpected exit."""
+        messages = []
+        for worker in [worker for worker in self.working if worker.is_expected_to_exit or not worker.is_alive]:
             self.working.remove(worker)
             self._leaving.append(worker)
-            if not worker.is_ours_to_end:
-                found.append(f"{worker} ended by itself with exit code {worker.process.returncode}")
-                self.ended_by_themselves.append(str(worker))
+            if not worker.is_expected_to_exit:
+                messages.append(f"{worker} exited unexpectedly with code {worker.process.returncode}")
+                self.exited_unexpectedly.append(str(worker))
         while len(self.working) < self._size:
             self._count += 1
             self.working.append(Worker(self._count, self._directory, self._flags))
-        return found
+        return messages
 
-    def stop(self, patience: float) -> None:
-        """SIGTERM to all, and wait for the orderly end of each."""
+    def stop(self, timeout: float) -> None:
+        """Send SIGTERM to all workers and wait for them to exit."""
         for worker in self.working:
-            if not worker.is_alive and not worker.is_ours_to_end:
-                self.ended_by_themselves.append(str(worker))
+            if not worker.is_alive and not worker.is_expected_to_exit:
+                self.exited_unexpectedly.append(str(worker))
             worker.signal_supervisor(signal.SIGTERM)
-        deadline = time.monotonic() + patience
+        deadline = time.monotonic() + timeout
         for worker in self.all:
             try:
                 worker.process.wait(max(deadline - time.monotonic(), 0.1))
             except subprocess.TimeoutExpired:
-                self.would_not_end.append(str(worker))
+                self.failed_to_stop.append(str(worker))
         self._leaving += self.working
         self.working = []
 
     def end(self) -> None:
-        """Whatever is left of any tree is gone when this returns."""
+        """Kill all remaining processes."""
         for worker in self.all:
             worker.end()

@@ -1,4 +1,4 @@
-"""A log handler as projects have them: it sends lines to a chat, and raises while that does not answer."""
+"""A log handler that simulates posting to a chat service that is sometimes down."""
 
 import logging
 import os
@@ -7,8 +7,8 @@ from pathlib import Path
 
 
 class Chat(logging.Handler):
-    """Raises now and then while the file CHAOS_SILENT_CHAT is there."""
+    """Raises for half of the records while the file named by CHAOS_SILENT_CHAT exists."""
 
     def emit(self, record: logging.LogRecord) -> None:
         if Path(os.environ["CHAOS_SILENT_CHAT"]).exists() and random.random() < 0.5:
-            raise ConnectionError("The chat does not answer.")
+            raise ConnectionError("The chat service is not responding.")

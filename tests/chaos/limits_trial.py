@@ -1,15 +1,17 @@
 """
-Whether lanes keep what they promise, whatever happens: ``python -m tests.chaos.limits_trial --seconds 60 --seed 1``.
+Verify ordering, concurrency limits and rate limits under faults.
 
-With ``--rate`` one key of ten starts a second always has jobs, a worker is killed, and the server is restarted. No
-second may have more starts, and over all there must be nine tenths of them.
+    python -m tests.chaos.limits_trial --seconds 60 --seed 1
 
-With ``--upgrade COMMIT`` the trial begins with the tables and workers of that release, and migrates under load.
+Real workers are killed, or stopped for longer than their leases, while producers enqueue (sometimes in long
+transactions) and an operator holds, cancels and requeues jobs. A trigger records the start and end of each claim within
+the statement that writes it. Each recorded interval therefore contains the job's execution: if the intervals respect a
+limit, so did the jobs. The trial prints any violations and exits with 1 if there are some.
 
-Real workers, killed or stopped for longer than their leases; enqueues, some in transactions that stay open; people who
-hold, cancel and requeue. A trigger notes each start and end of a claim by the server's clock, inside the statement
-that writes it. So an interval begins before the job does and ends after it: if these do not overlap more than a limit
-allows, the jobs did not. It prints what was wrong, and ends with 1 if anything was.
+With ``--rate``, a key limited to ten starts per second always has a backlog while a worker is killed and the server
+restarts. No second may exceed the limit, and overall throughput must reach 90% of it.
+
+With ``--upgrade COMMIT``, the trial starts with that release's schema and workers, and migrates under load.
 """
 
 import argparse
@@ -36,7 +38,7 @@ LEASE_SECONDS = 3
 RATE, PERIOD = 10, 1.0
 PAIRED = 3
 PAIRS = itertools.count()
-ROUND_SECONDS = 12.0  # in which each of those who enqueue has done so once
+CYCLE_SECONDS = 12.0  # Time for each producer to run once.
 TRACE_SQL = """
 CREATE TABLE trace (
     place bigint GENERATED ALWAYS AS IDENTITY, job bigint, lane text, lane_limit int, starts bool, at timestamptz,
@@ -71,7 +73,7 @@ SELECT DISTINCT ON (job_key) job_key, (args ->> 1)::int
 
 
 def enqueue_in_order():
-    """20 customers, 30 jobs each, in order, by one session; some at once."""
+    """Enqueue 30 ordered jobs for each of 20 customers from one session, half of them in bulk."""
     from tests.support.app import lane_tasks
 
     for _ in range(3):
@@ -83,7 +85,7 @@ def enqueue_in_order():
 
 
 def enqueue_slowly(seed):
-    """Transactions that stay open for up to a second, with the keys of others."""
+    """Enqueue with shared keys in transactions that stay open for up to a second."""
     from django.db import transaction
 
     from tests.support.app import lane_tasks as tasks
@@ -100,7 +102,7 @@ def enqueue_slowly(seed):
 
 
 def enqueue_in_pairs(priority, barrier):
-    """Jobs of a lane in which nobody waits, at the same moment: two workers may look, and see another job first."""
+    """Enqueue into an empty group simultaneously, so that two workers may each see a different job first."""
     from tests.support.app import lane_tasks
 
     task = lane_tasks.in_order.using(priority=priority)
@@ -124,7 +126,7 @@ def enqueue_limited():
 
 
 def enqueue_replacing(seed, until, last_calls):
-    """Calls for a few job keys, some in transactions that outlast the job. Note the last call of each key."""
+    """Enqueue replacing calls, some in transactions that outlast the job. Record the last call for each key."""
     from django.db import transaction
 
     from tests.support.app import lane_tasks
@@ -139,8 +141,8 @@ def enqueue_replacing(seed, until, last_calls):
         time.sleep(choice.uniform(0.0, 0.02))
 
 
-def people(seed, until):
-    """Hold, unhold, cancel and requeue jobs whose order is not checked; think for a while before the commit."""
+def operate(seed, until):
+    """Hold, unhold, cancel and requeue jobs whose order isn't checked, sometimes delaying the commit."""
     from django.db import transaction
 
     from django_pgqueue.models import Job
@@ -149,9 +151,9 @@ def people(seed, until):
     while time.monotonic() < until:
         jobs = Job.objects.exclude(lane__startswith="order:strict").filter(job_key=None).order_by("?")[:8]
         ids = list(jobs.values_list("pk", flat=True))
-        verb = choice.choice(["hold", "hold", "cancel", "requeue", "unhold"])
+        action = choice.choice(["hold", "hold", "cancel", "requeue", "unhold"])
         with transaction.atomic():
-            getattr(Job.objects.filter(pk__in=ids), verb)()
+            getattr(Job.objects.filter(pk__in=ids), action)()
             time.sleep(choice.choice([0.0, 0.0, 0.3]))
         time.sleep(0.1)
     while Job.objects.filter(status="held").exists():
@@ -173,33 +175,33 @@ def in_thread(function, *arguments, times=1):
     return thread
 
 
-def problems(rows):
-    """Return what was wrong, as texts, and how many ran at once in each lane."""
-    wrong, running, most, starts, turn, done_up_to = [], Counter(), Counter(), {}, {}, {}
+def find_violations(rows):
+    """Return the violations in the trace, and the peak concurrency of each group."""
+    violations, running, peak, starts, current_job, done_up_to = [], Counter(), Counter(), {}, {}, {}
     for job, lane, limit, is_start, at, claimed_at, status, may_be_refunded in rows:
         running[lane] += 1 if is_start else -1
-        most[lane] = max(most[lane], running[lane])
+        peak[lane] = max(peak[lane], running[lane])
         if running[lane] > (limit or 1):
-            wrong.append(f"{lane}: {running[lane]} at once, job {job}")
+            violations.append(f"{lane}: {running[lane]} at once, job {job}")
         if is_start:
             starts.setdefault(lane, {})[job, claimed_at] = at
         elif may_be_refunded:
             del starts[lane][job, claimed_at]
         if lane.startswith("order:strict"):
-            if is_start and turn.get(lane) not in (None, job):
-                wrong.append(f"{lane}: job {job} started in the turn of {turn[lane]}")
+            if is_start and current_job.get(lane) not in (None, job):
+                violations.append(f"{lane}: job {job} started before job {current_job[lane]} had finished")
             if is_start and job < done_up_to.get(lane, 0):
-                wrong.append(f"{lane}: job {job} started after {done_up_to[lane]}")
-            turn[lane] = job if is_start or status in ("pending", "failed") else None
+                violations.append(f"{lane}: job {job} started after {done_up_to[lane]}")
+            current_job[lane] = job if is_start or status in ("pending", "failed") else None
             done_up_to[lane] = max(done_up_to.get(lane, 0), job)
-    moments = sorted(starts.get("limit:rate", {}).values())
-    for first, last in zip(moments, moments[RATE:], strict=False):
+    start_times = sorted(starts.get("limit:rate", {}).values())
+    for first, last in zip(start_times, start_times[RATE:], strict=False):
         if (last - first).total_seconds() < PERIOD - 1e-6:
-            wrong.append(f"limit:rate: {RATE + 1} starts in {(last - first).total_seconds()} s, from {first}")
-    return wrong, most
+            violations.append(f"limit:rate: {RATE + 1} starts in {(last - first).total_seconds()} s, from {first}")
+    return violations, peak
 
 
-def ask(statement):
+def query(statement):
     from django.db import connection
 
     with connection.cursor() as cursor:
@@ -208,7 +210,7 @@ def ask(statement):
 
 
 def environment_of(release):
-    """The environment of a process that runs the package in the folder *release*, or today's."""
+    """Return the environment for running the package in the directory *release*, or the working tree's if None."""
     if release is None:
         return {"MORE_APPS": WITHOUT_REPAIR}
     return {"PYTHONPATH": f"{release}{os.pathsep}{ROOT}", "PYTHONSAFEPATH": "1"}
@@ -227,13 +229,13 @@ def start_worker(directory, number, release=None, **environment):
         *("--concurrency", "4", "--processes", "2"),
         LEASE_SECONDS=str(LEASE_SECONDS),
         POLL_SECONDS="0.5",
-        BACKOFF="0.05",  # also after the death of a process
+        BACKOFF="0.05",  # Also applies after a process dies.
         **environment_of(release) | environment,
     )
 
 
 def run_at_a_rate(seconds, workers_count, directory, server):
-    """Return whether anything was wrong."""
+    """Run the rate-limit trial. Return whether it failed."""
     from django.db import connection
 
     from tests.support.app import lane_tasks
@@ -252,18 +254,22 @@ def run_at_a_rate(seconds, workers_count, directory, server):
     time.sleep(seconds / 3)
     for worker in workers:
         worker.kill_all()
-    wrong, _ = problems(ask(TRACED_SQL))
-    [(starts, took)] = ask(
+    violations, _ = find_violations(query(TRACED_SQL))
+    [(starts, took)] = query(
         "SELECT count(*), date_part('epoch', max(claimed_at) - min(claimed_at)) FROM trace WHERE starts"
     )
     connection.close()
     share = starts / took / RATE * PERIOD
-    print(f"{starts} starts in {took:.0f} s: {share:.3f} of the rate; {len(wrong)} wrong", *wrong[:20], sep="\n")
-    return bool(wrong) or share < 0.9
+    print(
+        f"{starts} starts in {took:.0f} s: {share:.3f} of the rate; {len(violations)} violations",
+        *violations[:20],
+        sep="\n",
+    )
+    return bool(violations) or share < 0.9
 
 
 def run(seconds, seed, workers_count, directory, release):
-    """Return whether anything was wrong. The first worker runs *release*, if there is one, until the faults end."""
+    """Run the trial and return whether it failed. With *release*, the first worker stays on that release."""
     from django.db import connection
 
     from django_pgqueue.models import Job
@@ -271,13 +277,13 @@ def run(seconds, seed, workers_count, directory, release):
     from tests.support.app.models import Mark
 
     choice = random.Random(seed)
-    made = itertools.count()
-    workers = [start_worker(directory, next(made), release) for _ in range(workers_count)]
+    numbers = itertools.count()
+    workers = [start_worker(directory, next(numbers), release) for _ in range(workers_count)]
     for worker in workers:
         worker.wait_ready()
     began = time.monotonic()
     pairs = threading.Barrier(PAIRED)
-    times = max(int(seconds / ROUND_SECONDS), 1)
+    times = max(int(seconds / CYCLE_SECONDS), 1)
     lane_tasks.stops_its_order.enqueue_many(["strict-stopped", number == 1] for number in range(4))
     threads = [
         in_thread(enqueue_in_order, times=times),
@@ -287,11 +293,11 @@ def run(seconds, seed, workers_count, directory, release):
     ]
     if release:
         time.sleep(seconds / 4)
-        print(f"migrating beside {dict(ask(STATUSES_SQL))}", flush=True)
+        print(f"migrating with jobs {dict(query(STATUSES_SQL))}", flush=True)
         migrate(None)
     last_calls = {}
     threads += [
-        in_thread(people, seed, began + seconds),
+        in_thread(operate, seed, began + seconds),
         in_thread(enqueue_replacing, seed, began + seconds, last_calls),
     ]
     kills = stops = 0
@@ -301,13 +307,13 @@ def run(seconds, seed, workers_count, directory, release):
         time.sleep(choice.uniform(0.2, 1.0))
         number = choice.randrange(workers_count)
         if time.monotonic() < began + seconds:
-            what = choice.random()
-            if what < 0.7 and workers[number].children():
+            roll = choice.random()
+            if roll < 0.7 and workers[number].children():
                 os.kill(choice.choice(workers[number].children()), SIGKILL)
                 kills += 1
-            elif what < 0.85:
+            elif roll < 0.85:
                 workers[number].kill_all()
-                workers[number] = start_worker(directory, next(made), None if number else release)
+                workers[number] = start_worker(directory, next(numbers), None if number else release)
                 kills += 1
             else:
                 workers[number].signal_all(SIGSTOP)
@@ -316,30 +322,32 @@ def run(seconds, seed, workers_count, directory, release):
                 stops += 1
         elif not Mark.objects.exists():
             Mark.objects.create(note="fixed")
-            if release:  # its workers drop the checks of deferred calls, which only the repair finds then
-                workers.append(start_worker(directory, next(made), MORE_APPS=""))
+            if release:  # Old workers drop the checks of deferred calls; only the repair routine restores them.
+                workers.append(start_worker(directory, next(numbers), MORE_APPS=""))
         else:
             Job.objects.filter(task_path=lane_tasks.stops_its_order.module_path).requeue()
-        forgotten |= {lane for (lane,) in ask(FORGOTTEN_SQL) if not (release and lane.startswith("deferred"))}
-        [(left,)] = ask(LIVE_SQL)
+        forgotten |= {lane for (lane,) in query(FORGOTTEN_SQL) if not (release and lane.startswith("deferred"))}
+        [(left,)] = query(LIVE_SQL)
         left += any(thread.is_alive() for thread in threads)
     for worker in workers:
         worker.kill_all()
     for thread in threads:
         thread.join()
-    rows = ask(TRACED_SQL)
-    wrong, most = problems(rows)
-    wrong += [f"{lane}: forgotten" for lane in forgotten] + [f"{left} jobs left"] * bool(left)
-    wrong += [f"{key}: the last call was not the last to run" for key, _ in last_calls.items() - {*ask(LAST_CALLS_SQL)}]
-    jobs = dict(ask(STATUSES_SQL))
+    rows = query(TRACED_SQL)
+    violations, peak = find_violations(rows)
+    violations += [f"{lane}: no admission check" for lane in forgotten] + [f"{left} jobs left"] * bool(left)
+    violations += [
+        f"{key}: the last call was not the last to run" for key, _ in last_calls.items() - {*query(LAST_CALLS_SQL)}
+    ]
+    jobs = dict(query(STATUSES_SQL))
     limited = {
-        lane: count for lane, count in sorted(most.items()) if not lane.startswith(("order:strict", "order:pair"))
+        lane: count for lane, count in sorted(peak.items()) if not lane.startswith(("order:strict", "order:pair"))
     }
     took = time.monotonic() - began
     print(f"seed {seed}: {took:.0f} s, {kills} kills, {stops} stops, {len(rows)} starts and ends, {jobs}")
-    print(f"most at once: {limited}; {len(wrong)} wrong", *wrong[:20], sep="\n", flush=True)
+    print(f"peak concurrency: {limited}; {len(violations)} violations", *violations[:20], sep="\n", flush=True)
     connection.close()
-    return bool(wrong)
+    return bool(violations)
 
 
 def main():
@@ -349,7 +357,7 @@ def main():
     parser.add_argument("--workers", type=int, default=3)
     parser.add_argument("--rate", action="store_true")
     parser.add_argument("--pooled", action="store_true", help="workers connect through PgBouncer")
-    parser.add_argument("--upgrade", metavar="COMMIT", help="begin with this release")
+    parser.add_argument("--upgrade", metavar="COMMIT", help="start with this release")
     options = parser.parse_args()
     from private_postgres import Server
 
@@ -368,7 +376,7 @@ def main():
 
         release = options.upgrade and package_at(options.upgrade)[1]
         migrate(release)
-        ask(TRACE_SQL)
+        query(TRACE_SQL)
         with pgbouncer("transaction") if options.pooled else nullcontext(server.url) as url:
             os.environ["WORKER_DATABASE_URL"] = url
             if options.rate:
@@ -379,7 +387,7 @@ def main():
     finally:
         server.stop("immediate")
         if failed:
-            print(f"The logs of the workers are in {directory}.")
+            print(f"The worker logs are in {directory}.")
         else:
             shutil.rmtree(directory)
     return int(failed)

@@ -1,8 +1,8 @@
 """
-The faults that `each` lets happen alone, one at a time. Each returns when it is over; a kill is over at once.
+The faults that `each` injects one at a time.
 
-A fault happens to a `Stage`: workers on a steady stream of jobs. Its sentence says what is done, its number how many
-workers there are.
+Each function takes a `Stage` and returns when the fault is over. The function names are the values of ``--only`` and of
+``fault`` in the JSON output.
 """
 
 import itertools
@@ -21,10 +21,10 @@ from .producers import Ledger, Producer
 from .server import Server
 
 if TYPE_CHECKING:
-    from tests.support.proxy import Proxy  # which needs Django, once it is set up
+    from tests.support.proxy import Proxy  # Requires django.setup().
 
-CONNECTIONS = 80  # that the server takes at once
-PATIENCE_SECONDS = 60.0  # for what must happen
+CONNECTIONS = 80  # The server's max_connections.
+TIMEOUT_SECONDS = 60.0
 
 TERMINATE_SQL = """
 SELECT pg_terminate_backend(pid)
@@ -46,7 +46,7 @@ RUNNING_SLOW_SQL = "SELECT id FROM django_pgqueue_job WHERE status = 'running' A
 
 
 class Stage:
-    """Where a fault happens."""
+    """The server, proxy, workers and job stream that a fault acts on."""
 
     def __init__(self, server: Server, proxy: "Proxy", fleet: Fleet, ledger: Ledger, stream: Any) -> None:
         self.server = server
@@ -61,12 +61,12 @@ class Stage:
 
     @property
     def child(self) -> int:
-        """The first worker's, once it is ready."""
+        """The process ID of the first worker's child, once it is ready."""
         self.wait_until(lambda: self.worker.children)
         return self.worker.children[-1]
 
     def enqueue(self, kind: str) -> str:
-        """Enqueue one more job; its token."""
+        """Enqueue an extra job and return its token."""
         return self._extra.enqueue_one(kind)
 
     def wait_for_outcome(self, token: str, outcome: str, count: int = 1) -> None:
@@ -74,24 +74,24 @@ class Stage:
 
     @staticmethod
     def wait_until(condition: Callable[[], object]) -> None:
-        deadline = time.monotonic() + PATIENCE_SECONDS
+        deadline = time.monotonic() + TIMEOUT_SECONDS
         while not condition():
             if time.monotonic() > deadline:
-                raise TimeoutError("What the fault waits for does not happen.")
+                raise TimeoutError("Timed out waiting for the fault's condition.")
             time.sleep(0.02)
 
 
 class LoneFault(NamedTuple):
-    does: str  # in words
+    description: str
     workers: int
-    happen: Callable[[Stage], object]
+    inject: Callable[[Stage], object]
 
     @property
     def kind(self) -> str:
-        return self.happen.__name__
+        return self.inject.__name__
 
 
-# ---- workers
+# ---- Workers
 
 
 def kill_child(stage: Stage) -> None:
@@ -99,12 +99,12 @@ def kill_child(stage: Stage) -> None:
 
 
 def kill_supervisor(stage: Stage) -> None:
-    stage.worker.is_ours_to_end = True
+    stage.worker.is_expected_to_exit = True
     stage.worker.signal_supervisor(signal.SIGKILL)
 
 
 def kill_tree(stage: Stage) -> None:
-    stage.worker.is_ours_to_end = True
+    stage.worker.is_expected_to_exit = True
     stage.worker.signal_all(signal.SIGKILL)
 
 
@@ -116,14 +116,14 @@ def kill_child_repeatedly(stage: Stage) -> None:
 
 
 def kill_tree_repeatedly(stage: Stage) -> None:
-    """Of one of two, which is started again at once."""
+    """Kill one of two workers repeatedly, restarting it immediately each time."""
     survivor = stage.fleet.working[1]
     for _ in range(10):
         for worker in stage.fleet.working:
             if worker is not survivor:
-                worker.is_ours_to_end = True
+                worker.is_expected_to_exit = True
                 worker.signal_all(signal.SIGKILL)
-        stage.fleet.tend()
+        stage.fleet.replace_workers()
         time.sleep(2)
 
 
@@ -141,23 +141,23 @@ def stop_tree(stage: Stage) -> None:
 
 
 def deploy(stage: Stage) -> None:
-    """Over when the old worker is gone; then a new one is started."""
+    """Stop the worker gracefully, then start a new one."""
     worker = stage.worker
-    worker.is_ours_to_end = True
+    worker.is_expected_to_exit = True
     worker.signal_supervisor(signal.SIGTERM)
-    worker.process.wait(PATIENCE_SECONDS)
-    stage.fleet.tend()
+    worker.process.wait(TIMEOUT_SECONDS)
+    stage.fleet.replace_workers()
 
 
 def deploy_over_long_jobs(stage: Stage) -> None:
-    """With two that take longer than the grace period, in C code."""
+    """Deploy while two jobs block in C code for longer than the grace period."""
     for _ in range(2):
         stage.enqueue("slow")
     stage.wait_until(lambda: len(stage.server.fetch(RUNNING_SLOW_SQL)) == 2)
     deploy(stage)
 
 
-# ---- tasks
+# ---- Tasks
 
 
 def segfault(stage: Stage) -> None:
@@ -177,7 +177,7 @@ def timeout_in_c(stage: Stage) -> None:
     stage.wait_for_outcome(stage.enqueue("overdue_in_c"), "timeout")
 
 
-# ---- the database
+# ---- Database
 
 
 def restart_fast(stage: Stage) -> None:
@@ -201,12 +201,12 @@ def terminate_backends(stage: Stage) -> None:
 
 
 def terminate_idle_backends(stage: Stage) -> None:
-    """After a while without jobs."""
-    stage.stream.is_held_back = True
+    """Terminate all backends after the queue has been idle for a while."""
+    stage.stream.is_paused = True
     stage.wait_until(lambda: not stage.server.fetch(RUNNING_SQL))
     time.sleep(2)
     stage.server.fetch(TERMINATE_SQL)
-    stage.stream.is_held_back = False
+    stage.stream.is_paused = False
 
 
 def terminate_backends_repeatedly(stage: Stage) -> None:
@@ -216,7 +216,7 @@ def terminate_backends_repeatedly(stage: Stage) -> None:
 
 
 def no_free_connections(stage: Stage) -> None:
-    """Whoever had one, the worker included, has lost it."""
+    """Fill every connection slot, terminating existing sessions, including the worker's."""
     end = time.monotonic() + 10
     with ExitStack() as taken:
         killer = taken.enter_context(stage.server.connect())
@@ -246,7 +246,7 @@ def lock_table(stage: Stage) -> None:
         time.sleep(5)
 
 
-# ---- the network
+# ---- Network
 
 
 def half_open(stage: Stage) -> None:
@@ -257,23 +257,23 @@ def half_open(stage: Stage) -> None:
 
 
 def forgotten_connections(stage: Stage) -> None:
-    """As after the restart of a firewall: new ones work."""
+    """Blackhole open connections but allow new ones, as after a firewall restart."""
     stage.proxy.blackhole(new=False)
     time.sleep(20)
     stage.proxy.reset_blackholed()
 
 
 def lose_answers_of_claims(stage: Stage) -> None:
-    _lose_answers(stage, r"SET status = 'running'")
+    _drop_commit_replies(stage, r"SET status = 'running'")
 
 
 def lose_answers_of_endings(stage: Stage) -> None:
-    _lose_answers(stage, r"SET status = 'done'")
+    _drop_commit_replies(stage, r"SET status = 'done'")
 
 
-def _lose_answers(stage: Stage, pattern: str) -> None:
+def _drop_commit_replies(stage: Stage, pattern: str) -> None:
     for _ in range(5):
-        stage.proxy.drop_commit_reply(pattern).wait(PATIENCE_SECONDS)
+        stage.proxy.drop_commit_reply(pattern).wait(TIMEOUT_SECONDS)
         time.sleep(0.3)
 
 
@@ -295,16 +295,16 @@ FAULTS = {
         LoneFault("the same in C code", 1, timeout_in_c),
         LoneFault("database restart, fast", 1, restart_fast),
         LoneFault("database restart, immediate", 1, restart_immediately),
-        LoneFault("database away for 15 s", 1, away),
+        LoneFault("database down for 15 s", 1, away),
         LoneFault("all backends terminated, busy", 1, terminate_backends),
         LoneFault("all backends terminated, idle", 1, terminate_idle_backends),
         LoneFault("all backends terminated each second, for 10 s", 1, terminate_backends_repeatedly),
         LoneFault("no free connections for 10 s", 1, no_free_connections),
         LoneFault("read-only for 10 s", 1, read_only),
-        LoneFault("the jobs' table locked for 5 s", 1, lock_table),
-        LoneFault("the network swallows everything for 20 s", 1, half_open),
-        LoneFault("the network has forgotten what was open", 1, forgotten_connections),
-        LoneFault("five claims whose COMMIT is not answered", 1, lose_answers_of_claims),
-        LoneFault("five endings whose COMMIT is not answered", 1, lose_answers_of_endings),
+        LoneFault("job table locked for 5 s", 1, lock_table),
+        LoneFault("all packets dropped for 20 s", 1, half_open),
+        LoneFault("open connections blackholed", 1, forgotten_connections),
+        LoneFault("five claims whose COMMIT reply is lost", 1, lose_answers_of_claims),
+        LoneFault("five outcomes whose COMMIT reply is lost", 1, lose_answers_of_endings),
     )
 }

@@ -1,8 +1,8 @@
 """
-Producers: threads that enqueue jobs as applications do, and keep books about what they were told.
+Threads that enqueue jobs as an application would, and record the result of each enqueue.
 
-Each enqueue has a token of its own, which the job carries as its argument. A producer whose COMMIT got no answer
-does not know what it has done, and says so; the verdict looks afterwards whether the job is there.
+Each job carries a unique token as its argument. If a COMMIT gets no reply, the producer records the result as unknown,
+and the verdict later checks whether the job exists.
 """
 
 import enum
@@ -18,7 +18,7 @@ from django.db import connection, transaction
 from .kinds import KINDS
 
 PAUSE_AFTER_ERROR_SECONDS = 0.2
-HIGH_TIDE = 300  # jobs that wait or run; from here on producers wait
+MAX_BACKLOG = 300  # Producers pause above this many live jobs.
 
 LIVE_SQL = "SELECT count(*) FROM django_pgqueue_job WHERE status IN ('pending', 'blocked', 'running')"
 
@@ -26,7 +26,7 @@ LIVE_SQL = "SELECT count(*) FROM django_pgqueue_job WHERE status IN ('pending', 
 class Fate(enum.Enum):
     COMMITTED = "committed"
     ROLLED_BACK = "rolled back"
-    UNKNOWN = "unknown"  # a COMMIT was sent and not answered
+    UNKNOWN = "unknown"  # The COMMIT got no reply.
 
 
 class Entry(NamedTuple):
@@ -35,17 +35,17 @@ class Entry(NamedTuple):
 
 
 class Ledger:
-    """By token, what became of each enqueue as far as its producer knows."""
+    """The result of each enqueue as its producer saw it, by token."""
 
     def __init__(self) -> None:
         self.entries: dict[str, Entry] = {}
 
-    def note(self, tokens: list[str], kind: str, fate: Fate) -> None:
+    def record(self, tokens: list[str], kind: str, fate: Fate) -> None:
         self.entries.update(dict.fromkeys(tokens, Entry(kind, fate)))
 
 
 class RolledBack(Exception):
-    """Raised on purpose, to end a transaction."""
+    """Raised to roll back a transaction."""
 
 
 class Producer(threading.Thread):
@@ -56,20 +56,20 @@ class Producer(threading.Thread):
         self._ledger = ledger
         self._count = 0
         self._stopping = threading.Event()
-        self.is_held_back = False  # by too many jobs
+        self.is_paused = False  # Set while the backlog is too large.
 
     def stop(self) -> None:
         self._stopping.set()
 
     def run(self) -> None:
-        ways = (self.enqueue_one, self._in_transaction, self._many, self._rolled_back, self._savepoint)
+        methods = (self.enqueue_one, self._in_transaction, self._many, self._rolled_back, self._savepoint)
         while not self._stopping.wait(self._random.uniform(0, 0.05)):
-            if self.is_held_back:
+            if self.is_paused:
                 time.sleep(0.05)
                 continue
             kind = self._random.choices([*KINDS], [kind.share for kind in KINDS.values()])[0]
             try:
-                self._random.choices(ways, (50, 15, 10, 15, 10))[0](kind)
+                self._random.choices(methods, (50, 15, 10, 15, 10))[0](kind)
             except RolledBack:
                 pass
             except django.db.Error:
@@ -78,11 +78,11 @@ class Producer(threading.Thread):
         connection.close()
 
     def enqueue_one(self, kind: str) -> str:
-        """In autocommit: the statement is the transaction. Return the job's token."""
+        """Enqueue one job in autocommit mode and return its token."""
         tokens = self._tokens(1)
-        self._ledger.note(tokens, kind, Fate.UNKNOWN)
+        self._ledger.record(tokens, kind, Fate.UNKNOWN)
         self._enqueue(kind, tokens)
-        self._ledger.note(tokens, kind, Fate.COMMITTED)
+        self._ledger.record(tokens, kind, Fate.COMMITTED)
         return tokens[0]
 
     def _in_transaction(self, kind: str) -> None:
@@ -93,15 +93,15 @@ class Producer(threading.Thread):
 
     def _rolled_back(self, kind: str) -> None:
         tokens = self._tokens(self._random.randint(1, 5))
-        self._ledger.note(tokens, kind, Fate.ROLLED_BACK)
+        self._ledger.record(tokens, kind, Fate.ROLLED_BACK)
         with transaction.atomic():
             self._enqueue(kind, tokens)
             raise RolledBack
 
     def _savepoint(self, kind: str) -> None:
-        """What stands before and after an inner block that is rolled back is committed."""
+        """Commit the jobs enqueued before and after a savepoint that is rolled back."""
         before, inside, after = (self._tokens(self._random.randint(1, 2)) for _ in range(3))
-        self._ledger.note(inside, kind, Fate.ROLLED_BACK)
+        self._ledger.record(inside, kind, Fate.ROLLED_BACK)
 
         def enqueue(kind: str, tokens: list[str]) -> None:
             self._enqueue(kind, before)
@@ -115,11 +115,11 @@ class Producer(threading.Thread):
         self._transaction(kind, before + after, enqueue)
 
     def _transaction(self, kind: str, tokens: list[str], enqueue: Callable[[str, list[str]], None]) -> None:
-        self._ledger.note(tokens, kind, Fate.ROLLED_BACK)
+        self._ledger.record(tokens, kind, Fate.ROLLED_BACK)
         with transaction.atomic():
             enqueue(kind, tokens)
-            self._ledger.note(tokens, kind, Fate.UNKNOWN)  # from here on, the COMMIT may have been sent
-        self._ledger.note(tokens, kind, Fate.COMMITTED)
+            self._ledger.record(tokens, kind, Fate.UNKNOWN)  # From here on, the COMMIT may have been sent.
+        self._ledger.record(tokens, kind, Fate.COMMITTED)
 
     def _enqueue(self, kind: str, tokens: list[str]) -> None:
         for token in tokens:
@@ -134,6 +134,6 @@ class Producer(threading.Thread):
 
 
 def _task(kind: str):
-    from . import tasks  # once Django is set up
+    from . import tasks  # Requires django.setup().
 
     return getattr(tasks, kind)

@@ -1,4 +1,4 @@
-"""A PostgreSQL server that is there to be stopped and killed, and to be reached by TCP."""
+"""A PostgreSQL server that listens on TCP and can be stopped and killed."""
 
 import socket
 from collections.abc import Mapping
@@ -10,7 +10,7 @@ import psycopg
 
 
 class Server(private_postgres.Server):
-    """It takes as many *connections* at once, and has these *settings* besides."""
+    """A server with *connections* as its max_connections, plus any other *settings*."""
 
     def __init__(
         self,
@@ -32,16 +32,16 @@ class Server(private_postgres.Server):
 
     @property
     def outside(self) -> str:
-        """The way to the server that no fault but its own death touches, for psycopg."""
+        """A conninfo that bypasses the proxy. Only a server restart affects these connections."""
         return f"host=127.0.0.1 port={self.port} user=postgres dbname=postgres application_name=outside"
 
     def connect(self) -> psycopg.Connection:
-        """A connection from outside, in autocommit, that waits for no lock."""
+        """Open a direct autocommit connection with a short lock timeout."""
         options = "-c lock_timeout=500ms -c default_transaction_read_only=off"
         return psycopg.connect(self.outside, autocommit=True, connect_timeout=5, options=options)
 
     def fetch(self, statement: str, parameters: Any = None) -> list[tuple]:
-        """Run one statement from outside and return its rows."""
+        """Run one statement on a direct connection and return its rows."""
         with self.connect() as connection:
             cursor = connection.execute(statement, parameters)
             return cursor.fetchall() if cursor.description else []

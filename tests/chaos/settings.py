@@ -1,4 +1,4 @@
-"""Settings of the chaos: workers and producers reach the server as faults permit, the record of effects directly."""
+"""Settings for the chaos run. CHAOS_PORT points workers at the fault-injecting proxy."""
 
 import os
 
@@ -26,14 +26,14 @@ LOGGING = {
     },
     "loggers": {"django_pgqueue": {"handlers": ["console", "chat"], "level": "INFO"}},
 }
-SECRET_KEY = "chaos has no secrets"
+SECRET_KEY = "chaos"
 TASKS = {
     "default": {
         "BACKEND": "django_pgqueue.PgQueueBackend",
         "QUEUES": [],
         "OPTIONS": {
             "LEASE_SECONDS": LEASE_SECONDS,
-            # So many that no job is failed by bad luck alone, and every row is there to be counted in the end.
+            # High enough that faults alone never fail a job. Pruning is off so that all rows can be counted.
             "MAX_ATTEMPTS": 1_000,
             "BACKOFF": 0.3,
             "RETENTION_SECONDS": None,

@@ -1,4 +1,4 @@
-"""What the jobs do. *token* names the enqueue that a job comes from."""
+"""The tasks of the chaos run. *token* identifies the enqueue that created a job."""
 
 import asyncio
 import ctypes
@@ -14,7 +14,7 @@ from .kinds import LEASE_SECONDS, child_of
 LONGER_THAN_A_LEASE = LEASE_SECONDS * 1.5
 
 
-class Flaw(Exception):
+class ExpectedError(Exception):
     """Raised on purpose."""
 
 
@@ -39,13 +39,13 @@ async def in_the_loop(context, token):
 @task(takes_context=True)
 def flaky(context, token):
     if context.attempt <= 1 + len(token) % 3:
-        raise Flaw(token)
+        raise ExpectedError(token)
     effects.record(context, "flaky", token)
 
 
 @task(max_attempts=3)
 def hopeless(token):
-    raise Flaw(token)
+    raise ExpectedError(token)
 
 
 @task(takes_context=True)
@@ -97,30 +97,30 @@ def overdue_in_sql(context, token):
 
 @task(max_attempts=2)
 def deadly(token):
-    ctypes.string_at(0)  # at once, and in this thread; what kill() sends may arrive when the task has returned
+    ctypes.string_at(0)  # Crashes this thread immediately; a signal from kill() could arrive after the task returns.
 
 
 @task(takes_context=True, atomic=True)
 def atomic(context, token):
-    effects.happen_with(context, token)
+    effects.record_in_transaction(context, token)
 
 
 @task(takes_context=True, atomic=True)
 def atomic_flaky(context, token):
-    effects.happen_with(context, token)
+    effects.record_in_transaction(context, token)
     if context.attempt == 1:
-        raise Flaw(token)
+        raise ExpectedError(token)
 
 
 @task(takes_context=True, atomic=True)
 def atomic_slow(context, token):
-    effects.happen_with(context, token)
+    effects.record_in_transaction(context, token)
     time.sleep(LONGER_THAN_A_LEASE)
 
 
 @task(takes_context=True, atomic=True)
 def atomic_parent(context, token):
-    effects.happen_with(context, token)
+    effects.record_in_transaction(context, token)
     quick.enqueue(child_of(token))
 
 
@@ -135,13 +135,13 @@ def in_order(context, token):
 
 @task(takes_context=True, order_key=_one_of_ten, atomic=True)
 def atomic_in_order(context, token):
-    effects.happen_with(context, token)
+    effects.record_in_transaction(context, token)
 
 
 @task(takes_context=True, max_running=3, limit_key="shared", priority=1)
 def limited(context, token):
     if context.attempt == 1:
-        raise Flaw(token)
+        raise ExpectedError(token)
     effects.record(context, "limited", token)
 
 

@@ -1,4 +1,4 @@
-"""The books: what was enqueued, as the producers know it, against the rows and the effects that are there."""
+"""Compare the producers' ledger with the job rows and recorded effects."""
 
 from collections import Counter, defaultdict
 from typing import Any
@@ -20,14 +20,14 @@ MUST_BE_ZERO = (
     "claims_run_twice",
     "workers_lost",
 )
-SHOWN = 10  # examples of each kind of trouble
+SHOWN = 10  # Examples shown for each kind of violation.
 
 
 class Verdict:
-    """*numbers* is the answer, *trouble* what stands behind those that must be zero."""
+    """`numbers` holds the totals, and `violations` the details for those that must be zero."""
 
     def __init__(self, server: Server, ledger: Ledger) -> None:
-        self.trouble: dict[str, list[str]] = defaultdict(list)
+        self.violations: dict[str, list[str]] = defaultdict(list)
         self._jobs: dict[str, list[tuple[int, str, int]]] = defaultdict(list)
         for job_id, token, status, attempts in server.fetch(JOBS_SQL):
             self._jobs[token].append((job_id, status, attempts))
@@ -39,16 +39,16 @@ class Verdict:
         rolled_back = [token for token in entries if token not in set(enqueued)]
         for token in [*enqueued]:
             kind = KINDS[entries[token].kind]
-            self._look_at(token, kind)
+            self._check(token, kind)
             if kind.has_child and self._statuses(token) == ["done"]:
                 enqueued.append(child_of(token))
-                self._look_at(child_of(token), KINDS["quick"])
+                self._check(child_of(token), KINDS["quick"])
         for token in {*rolled_back, *self._jobs, *self._effects} - set(enqueued):
             if self._jobs[token] or self._effects[token]:
-                self._blame("rolled_back_effects", token, "was rolled back")
+                self._add_violation("rolled_back_effects", token, "was rolled back")
         for (token, _job, claimed_at), count in Counter(runs).items():
             if count > 1:
-                self._blame("claims_run_twice", token, f"the claim of {claimed_at} ran {count} times")
+                self._add_violation("claims_run_twice", token, f"the claim of {claimed_at} ran {count} times")
         statuses = Counter(status for jobs in self._jobs.values() for _, status, _ in jobs)
         doubled = [token for token in enqueued if self._effects[token] > 1]
         self.numbers: dict[str, Any] = {
@@ -58,19 +58,19 @@ class Verdict:
             "failed": statuses["failed"],
             "effects": self._effects.total(),
             "doubled": len(doubled),
-            **{name: len(self.trouble[name]) for name in MUST_BE_ZERO},
+            **{name: len(self.violations[name]) for name in MUST_BE_ZERO},
         }
 
-    def blame(self, name: str, words: list[str]) -> None:
-        self.trouble[name] += words
-        self.numbers[name] = len(self.trouble[name])
+    def add_violations(self, name: str, messages: list[str]) -> None:
+        self.violations[name] += messages
+        self.numbers[name] = len(self.violations[name])
 
     @property
-    def is_good(self) -> bool:
+    def passed(self) -> bool:
         return not any(self.numbers[name] for name in MUST_BE_ZERO)
 
     def explanations(self) -> list[str]:
-        return [f"{name}: {words}" for name in MUST_BE_ZERO for words in self.trouble[name][:SHOWN]]
+        return [f"{name}: {message}" for name in MUST_BE_ZERO for message in self.violations[name][:SHOWN]]
 
     def _is_enqueued(self, token: str, fate: Fate) -> bool:
         return fate is Fate.COMMITTED or (fate is Fate.UNKNOWN and token in self._jobs)
@@ -78,21 +78,21 @@ class Verdict:
     def _statuses(self, token: str) -> list[str]:
         return [status for _, status, _ in self._jobs[token]]
 
-    def _look_at(self, token: str, kind: Kind) -> None:
+    def _check(self, token: str, kind: Kind) -> None:
         name = kind.task
         effects = self._effects[token]
         statuses = self._statuses(token)
         if len(statuses) != 1:
-            self._blame("lost", token, f"{name}, was committed and has {len(statuses)} rows")
+            self._add_violation("lost", token, f"{name}, was committed and has {len(statuses)} rows")
         elif statuses[0] not in FINISHED:
-            self._blame("stuck", token, f"{name}, has not ended")
-        elif statuses[0] != kind.ends:
-            self._blame("lost", token, f"{name}, should be {kind.ends}")
+            self._add_violation("stuck", token, f"{name}, has not finished")
+        elif statuses[0] != kind.final_status:
+            self._add_violation("lost", token, f"{name}, should be {kind.final_status}")
         elif kind.has_effect and not effects:
-            self._blame("lost", token, f"{name}, left no effect")
+            self._add_violation("lost", token, f"{name}, left no effect")
         if kind.is_once and effects > (statuses == ["done"]):
-            self._blame("atomic_doubled", token, f"{name}, has more effects than it may")
+            self._add_violation("atomic_doubled", token, f"{name}, has too many effects")
 
-    def _blame(self, name: str, token: str, words: str) -> None:
+    def _add_violation(self, name: str, token: str, message: str) -> None:
         jobs = ", ".join(f"job {id} {status} after {attempts} attempts" for id, status, attempts in self._jobs[token])
-        self.trouble[name].append(f"{token} ({jobs or 'no job'}; {self._effects[token]} effects) {words}")
+        self.violations[name].append(f"{token} ({jobs or 'no job'}; {self._effects[token]} effects) {message}")

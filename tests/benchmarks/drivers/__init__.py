@@ -1,1 +1,1 @@
-"""Programs that drive one system each. They run in an environment that has that system, and maybe not this project."""
+"""One driver program per system. Each runs in that system's environment, where this project may not be installed."""

@@ -1,4 +1,4 @@
-"""Drives chancy."""
+"""Driver for chancy."""
 
 import asyncio
 import logging
@@ -7,7 +7,7 @@ import sys
 from chancy import Chancy, Queue, Worker, job
 
 from ..record import record
-from .common import OPTIONS, URL, answer, enqueue_async
+from .common import OPTIONS, URL, enqueue_async, print_result
 
 LOGGER = logging.getLogger("chancy")
 LOGGER.setLevel(logging.WARNING)
@@ -18,26 +18,26 @@ async def noop(*, number: int) -> None:
     record(number)
 
 
-async def main(words: list[str]) -> None:
+async def main(arguments: list[str]) -> None:
     async with Chancy(URL, log=LOGGER) as chancy:
-        match words:
+        match arguments:
             case ["install"]:
                 await chancy.migrate()
                 await _declare(chancy)
-                answer()
+                print_result()
             case ["worker"]:
                 await _declare(chancy)
                 async with Worker(chancy) as worker:
                     await worker.wait_for_shutdown()
             case _:
-                await _enqueue(words, chancy)
+                await _enqueue(arguments, chancy)
 
 
 async def _declare(chancy: Chancy) -> None:
     await chancy.declare(Queue("default", executor=Chancy.Executor.Async, **OPTIONS), upsert=True)
 
 
-async def _enqueue(words: list[str], chancy: Chancy) -> None:
+async def _enqueue(arguments: list[str], chancy: Chancy) -> None:
     async def single(number: int) -> None:
         await chancy.push(noop.job.with_kwargs(number=number))
 
@@ -46,7 +46,7 @@ async def _enqueue(words: list[str], chancy: Chancy) -> None:
         async for _ in chancy.push_many(jobs, batch_size=1_000):
             pass
 
-    await enqueue_async(words, single, bulk)
+    await enqueue_async(arguments, single, bulk)
 
 
 if __name__ == "__main__":

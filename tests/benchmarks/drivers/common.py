@@ -1,13 +1,13 @@
 """
-What the drivers in Python share: how they enqueue, in which rhythm, and how they answer.
+Code shared by the Python drivers, which accept these commands:
 
-    install                         make the tables
+    install                         create the tables
     single COUNT                    enqueue one job per transaction
     bulk COUNT                      enqueue as fast as the system can
-    paced COUNT PER_SECOND FIRST    one per transaction, at a steady rate, numbers from FIRST on; record each commit
+    paced COUNT PER_SECOND FIRST    like single, at a steady rate, numbered from FIRST; record each commit
     worker                          run jobs until SIGTERM
 
-The answer is a line of JSON: the seconds and the processor's seconds that enqueueing took.
+A driver prints one line of JSON with the wall-clock and CPU seconds that enqueueing took.
 """
 
 import asyncio
@@ -24,18 +24,18 @@ URL = os.environ.get("BENCH_URL", "")
 OPTIONS: dict[str, Any] = json.loads(os.environ.get("BENCH_OPTIONS", "{}"))
 
 
-def answer(**values: Any) -> None:
+def print_result(**values: Any) -> None:
     print(json.dumps(values))
 
 
-class Measured:
-    """The seconds, and the processor's seconds of this process, from here to `answer`."""
+class Timer:
+    """Measures this process's wall-clock and CPU time from creation until `print_result`."""
 
     def __init__(self) -> None:
         self._began, self._cpu = time.monotonic(), _cpu()
 
-    def answer(self) -> None:
-        answer(seconds=time.monotonic() - self._began, cpu_seconds=_cpu() - self._cpu)
+    def print_result(self) -> None:
+        print_result(seconds=time.monotonic() - self._began, cpu_seconds=_cpu() - self._cpu)
 
 
 def _cpu() -> float:
@@ -43,54 +43,54 @@ def _cpu() -> float:
     return used.ru_utime + used.ru_stime
 
 
-def enqueue(words: list[str], single: Callable[[int], Any], bulk: Callable[[range], Any]) -> None:
-    """Do what *words* say with a system that is called without await."""
-    match words:
+def enqueue(arguments: list[str], single: Callable[[int], Any], bulk: Callable[[range], Any]) -> None:
+    """Run the enqueue command *arguments* on a synchronous system."""
+    match arguments:
         case ["single", count]:
-            measured = Measured()
+            timer = Timer()
             for number in range(int(count)):
                 single(number)
-            measured.answer()
+            timer.print_result()
         case ["bulk", count]:
-            measured = Measured()
+            timer = Timer()
             bulk(range(int(count)))
-            measured.answer()
+            timer.print_result()
         case ["paced", count, per_second, first]:
-            measured = Measured()
+            timer = Timer()
             began = time.monotonic()
-            for place in range(int(count)):
-                time.sleep(max(began + place / float(per_second) - time.monotonic(), 0))
-                single(int(first) + place)
-                record(int(first) + place)
-            measured.answer()
+            for index in range(int(count)):
+                time.sleep(max(began + index / float(per_second) - time.monotonic(), 0))
+                single(int(first) + index)
+                record(int(first) + index)
+            timer.print_result()
         case _:
-            raise SystemExit(f"What is {words}?")
+            raise SystemExit(f"Unknown command: {arguments}")
 
 
 async def enqueue_async(
-    words: list[str], single: Callable[[int], Awaitable[Any]], bulk: Callable[[range], Awaitable[Any]]
+    arguments: list[str], single: Callable[[int], Awaitable[Any]], bulk: Callable[[range], Awaitable[Any]]
 ) -> None:
-    """The same with a system that is awaited."""
-    match words:
+    """Run the enqueue command *arguments* on an asynchronous system."""
+    match arguments:
         case ["single", count]:
-            measured = Measured()
+            timer = Timer()
             for number in range(int(count)):
                 await single(number)
-            measured.answer()
+            timer.print_result()
         case ["bulk", count]:
-            measured = Measured()
+            timer = Timer()
             await bulk(range(int(count)))
-            measured.answer()
+            timer.print_result()
         case ["paced", count, per_second, first]:
-            measured = Measured()
+            timer = Timer()
             began = time.monotonic()
-            for place in range(int(count)):
-                await asyncio.sleep(max(began + place / float(per_second) - time.monotonic(), 0))
-                await single(int(first) + place)
-                record(int(first) + place)
-            measured.answer()
+            for index in range(int(count)):
+                await asyncio.sleep(max(began + index / float(per_second) - time.monotonic(), 0))
+                await single(int(first) + index)
+                record(int(first) + index)
+            timer.print_result()
         case _:
-            raise SystemExit(f"What is {words}?")
+            raise SystemExit(f"Unknown command: {arguments}")
 
 
 def slices(numbers: range, size: int = 1_000) -> list[range]:

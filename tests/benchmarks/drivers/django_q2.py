@@ -1,4 +1,4 @@
-"""Drives django-q2 with its broker in the database."""
+"""Driver for django-q2 with its database broker."""
 
 import sys
 
@@ -10,18 +10,18 @@ from django.core.management import call_command  # noqa: E402
 from django.db import connection, transaction  # noqa: E402
 from django_q.tasks import async_task  # noqa: E402
 
-from .common import answer, enqueue  # noqa: E402
+from .common import enqueue, print_result  # noqa: E402
 
 PATH = "tests.benchmarks.project.tasks.noop"
 
 
-def main(words: list[str]) -> None:
-    if words == ["install"]:
+def main(arguments: list[str]) -> None:
+    if arguments == ["install"]:
         call_command("migrate", verbosity=0)
-        answer()
+        print_result()
         return
     connection.ensure_connection()
-    enqueue(words, lambda number: async_task(PATH, number), _bulk)
+    enqueue(arguments, lambda number: async_task(PATH, number), _bulk)
 
 
 def _bulk(numbers: range) -> None:

@@ -1,4 +1,4 @@
-"""Drives the backends of Django's Tasks framework: this project's, django-tasks-db, django-ox."""
+"""Driver for the backends of Django's Tasks framework: this project, django-tasks-db and django-ox."""
 
 import asyncio
 import os
@@ -17,39 +17,39 @@ from django.db import connection, transaction  # noqa: E402
 
 from ..project import models, tasks, work  # noqa: E402
 from ..record import record  # noqa: E402
-from .common import Measured, answer, enqueue  # noqa: E402
+from .common import Timer, enqueue, print_result  # noqa: E402
 
 TASK = tasks.BY_SHAPE[os.environ.get("BENCH_SHAPE") or "plain"]
 
 
-def main(words: list[str]) -> None:
-    match words:
+def main(arguments: list[str]) -> None:
+    match arguments:
         case ["install"]:
             install()
-            answer()
+            print_result()
         case ["loop", count, slots]:
             _loop(int(count), int(slots))
         case ["call", count]:
             _call(int(count))
         case ["statement"]:
-            answer(statement=_statement_of_enqueue())
+            print_result(statement=_statement_of_enqueue())
         case ["transactions", count, per_second, first, longest_ms, clients]:
             _in_transactions(int(count), float(per_second), int(first), float(longest_ms) / 1_000, int(clients))
         case ["beside-a-long-one", count, per_second, first]:
-            _beside_a_long_one(count, per_second, first)
+            _during_long_transaction(count, per_second, first)
         case ["claims", count, *limits]:
             from .claims import time_claims
 
-            answer(**time_claims(int(count), map(int, limits)))
+            print_result(**time_claims(int(count), map(int, limits)))
         case ["page", url]:
             from .pages import time_page
 
-            answer(**time_page(url))
+            print_result(**time_page(url))
         case ["publish", topic, count, keys]:
             _publish(topic, int(count), int(keys))
         case _:
             connection.ensure_connection()
-            enqueue(words, TASK.enqueue, _bulk)
+            enqueue(arguments, TASK.enqueue, _bulk)
 
 
 def install() -> None:
@@ -74,19 +74,19 @@ def _publish(topic: str, count: int, keys: int) -> None:
     with transaction.atomic():
         for number in range(count):
             publish(topic, {"order": number}, key=f"order:{number % keys}" if keys else None)
-    answer()
+    print_result()
 
 
 def _call(count: int) -> None:
-    """What calling the function costs by itself."""
-    measured = Measured()
+    """Time calling the task function directly."""
+    timer = Timer()
     for number in range(count):
         TASK.func(number)
-    measured.answer()
+    timer.print_result()
 
 
 def _loop(count: int, slots: int) -> None:
-    """Call the function *count* times, without a queue: in as many threads, or coroutines, as a worker has slots."""
+    """Call the function *count* times without a queue, spread over *slots* threads or coroutines."""
     parts = [range(slot, count, slots) for slot in range(slots)]
 
     def call_each(numbers: range) -> None:
@@ -101,7 +101,7 @@ def _loop(count: int, slots: int) -> None:
     async def await_all() -> None:
         await asyncio.gather(*map(await_each, parts))
 
-    measured = Measured()
+    timer = Timer()
     if asyncio.iscoroutinefunction(TASK.func):
         asyncio.run(await_all())
     else:
@@ -110,11 +110,11 @@ def _loop(count: int, slots: int) -> None:
             thread.start()
         for thread in threads:
             thread.join()
-    measured.answer()
+    timer.print_result()
 
 
 def _statement_of_enqueue() -> str:
-    """What `enqueue` sends, with its values in it."""
+    """Return the SQL that `enqueue` sends, with its parameters inlined."""
     sent = []
 
     def watch(execute, sql, parameters, many, context):
@@ -128,27 +128,27 @@ def _statement_of_enqueue() -> str:
 
 
 def _in_transactions(count: int, per_second: float, first: int, longest: float, clients: int) -> None:
-    """At a steady rate by many *clients*, each transaction open for up to *longest* seconds after it has enqueued."""
-    measured = Measured()
-    choose = random.Random(1)
-    waits = [choose.uniform(0, longest) for _ in range(count)]
-    places = iter(range(count))
-    choosing = threading.Lock()
-    began = time.monotonic() + 1  # when all are connected
+    """Enqueue at a steady rate from many *clients*, keeping each transaction open for up to *longest* seconds."""
+    timer = Timer()
+    rng = random.Random(1)
+    waits = [rng.uniform(0, longest) for _ in range(count)]
+    indexes = iter(range(count))
+    lock = threading.Lock()
+    began = time.monotonic() + 1  # Give all clients time to connect.
 
     def client() -> None:
         connection.ensure_connection()
         while True:
-            with choosing:
-                place = next(places, None)
-            if place is None:
+            with lock:
+                index = next(indexes, None)
+            if index is None:
                 break
-            time.sleep(max(began + place / per_second - time.monotonic(), 0))
+            time.sleep(max(began + index / per_second - time.monotonic(), 0))
             with transaction.atomic():
-                TASK.enqueue(first + place)
+                TASK.enqueue(first + index)
                 if longest:
-                    time.sleep(waits[place])
-            record(first + place)
+                    time.sleep(waits[index])
+            record(first + index)
         connection.close()
 
     threads = [threading.Thread(target=client) for _ in range(clients)]
@@ -156,11 +156,11 @@ def _in_transactions(count: int, per_second: float, first: int, longest: float, 
         thread.start()
     for thread in threads:
         thread.join()
-    measured.answer()
+    timer.print_result()
 
 
-def _beside_a_long_one(count: str, per_second: str, first: str) -> None:
-    """At a steady rate, while a transaction is open that has enqueued a job, too: the last one."""
+def _during_long_transaction(count: str, per_second: str, first: str) -> None:
+    """Enqueue at a steady rate while another transaction, which enqueued the last job, stays open."""
 
     def paced() -> None:
         enqueue(["paced", count, per_second, first], TASK.enqueue, _bulk)

@@ -1,4 +1,4 @@
-// Drives graphile-worker.
+// Driver for graphile-worker.
 const { Logger, makeWorkerUtils, run } = require("graphile-worker");
 const { Pool } = require("pg");
 const { record, enqueue } = require("./record.js");

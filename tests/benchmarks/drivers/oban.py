@@ -1,4 +1,4 @@
-"""Drives oban, with uvloop as its own command does."""
+"""Driver for oban. It uses uvloop, as oban's own command does."""
 
 import asyncio
 import signal
@@ -10,7 +10,7 @@ import uvloop
 from oban import Oban, worker
 
 from ..record import record
-from .common import OPTIONS, URL, answer, enqueue_async, slices
+from .common import OPTIONS, URL, enqueue_async, print_result, slices
 
 
 @worker(queue="default")
@@ -28,7 +28,7 @@ async def _work() -> None:
     await pool.close()
 
 
-async def _enqueue(words: list[str]) -> None:
+async def _enqueue(arguments: list[str]) -> None:
     pool = await Oban.create_pool(URL)
     oban = Oban(pool=pool)
 
@@ -36,7 +36,7 @@ async def _enqueue(words: list[str]) -> None:
         for part in slices(numbers):
             await oban.enqueue_many(Noop.new({"number": number}) for number in part)
 
-    await enqueue_async(words, lambda number: oban.enqueue(Noop.new({"number": number})), bulk)
+    await enqueue_async(arguments, lambda number: oban.enqueue(Noop.new({"number": number})), bulk)
     await pool.close()
 
 
@@ -44,8 +44,8 @@ if __name__ == "__main__":
     match sys.argv[1:]:
         case ["install"]:
             subprocess.run([Path(sys.executable).with_name("oban"), "install", "--dsn", URL], check=True)
-            answer()
+            print_result()
         case ["worker"]:
             uvloop.run(_work())
-        case words:
-            uvloop.run(_enqueue(words))
+        case arguments:
+            uvloop.run(_enqueue(arguments))

@@ -1,4 +1,4 @@
-"""How long a page of the admin takes."""
+"""Time an admin page."""
 
 import time
 from statistics import median

@@ -1,4 +1,4 @@
-// Drives pg-boss.
+// Driver for pg-boss.
 const { PgBoss } = require("pg-boss");
 const { record, enqueue } = require("./record.js");
 

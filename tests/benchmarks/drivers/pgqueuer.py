@@ -1,4 +1,4 @@
-"""Drives pgqueuer, with asyncpg and uvloop."""
+"""Driver for pgqueuer, with asyncpg and uvloop."""
 
 import asyncio
 import logging
@@ -12,22 +12,22 @@ from pgqueuer.db import AsyncpgDriver
 from pgqueuer.queries import Queries
 
 from ..record import record
-from .common import OPTIONS, URL, answer, enqueue_async, slices
+from .common import OPTIONS, URL, enqueue_async, print_result, slices
 
 logging.getLogger("pgqueuer").setLevel(logging.WARNING)
 
 
-async def main(words: list[str]) -> None:
+async def main(arguments: list[str]) -> None:
     connection = await asyncpg.connect(URL)
     driver = AsyncpgDriver(connection)
-    match words:
+    match arguments:
         case ["install"]:
             await Queries(driver).install()
-            answer()
+            print_result()
         case ["worker"]:
             await _work(PgQueuer(driver))
         case _:
-            await _enqueue(words, Queries(driver))
+            await _enqueue(arguments, Queries(driver))
     await connection.close()
 
 
@@ -40,7 +40,7 @@ async def _work(queue: PgQueuer) -> None:
     await queue.run(**OPTIONS)
 
 
-async def _enqueue(words: list[str], queries: Queries) -> None:
+async def _enqueue(arguments: list[str], queries: Queries) -> None:
     async def single(number: int) -> None:
         await queries.enqueue("noop", str(number).encode())
 
@@ -48,7 +48,7 @@ async def _enqueue(words: list[str], queries: Queries) -> None:
         for part in slices(numbers):
             await queries.enqueue(["noop"] * len(part), [str(number).encode() for number in part], [0] * len(part))
 
-    await enqueue_async(words, single, bulk)
+    await enqueue_async(arguments, single, bulk)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-// The record of what ran, as in record.py: (number, nanoseconds of the monotonic clock) for each execution.
+// Records each execution as in record.py: (job number, monotonic nanoseconds).
 const fs = require("fs");
 
 const pair = Buffer.alloc(16);
@@ -15,7 +15,7 @@ function record(number) {
   fs.writeSync(file, pair);
 }
 
-// What the drivers do with a queue that has single(number) and bulk(numbers); see common.py.
+// Runs an enqueue command on a queue that provides single(number) and bulk(numbers); see common.py.
 async function enqueue([word, ...rest], { single, bulk }) {
   const began = monotonic();
   const cpu = process.cpuUsage();
@@ -35,7 +35,7 @@ async function enqueue([word, ...rest], { single, bulk }) {
       record(first + place);
     }
   } else {
-    throw new Error(`What is ${word}?`);
+    throw new Error(`Unknown command: ${word}`);
   }
   const { user, system } = process.cpuUsage(cpu);
   console.log(JSON.stringify({ seconds: Number(monotonic() - began) / 1e9, cpu_seconds: (user + system) / 1e6 }));

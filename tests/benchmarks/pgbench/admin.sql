@@ -1,4 +1,4 @@
--- What the benchmark `admin` looks at. Jobs of each status are spread over the whole table.
+-- Data for the `admin` benchmark. Jobs of each status are spread over the whole table.
 INSERT INTO django_pgqueue_job (
     backend, queue_name, task_path, args, kwargs, status, priority, available_at, created_at, attempts, max_attempts,
     claim_version, lane, claimed_by, claimed_at, lease_until, finished_at, last_error
@@ -25,7 +25,7 @@ SELECT 'default', (ARRAY['default', 'email', 'reports'])[n % 3 + 1],
         OFFSET 0
        ) AS job(at, status);
 
--- Every lane moves, so whoever looks for one that stands still has to look at them all.
+-- Every concurrency group makes progress, so the search for a stalled one has to check them all.
 UPDATE django_pgqueue_job
    SET status = 'pending', claimed_at = now()
  WHERE id = ANY(ARRAY(SELECT min(id) FROM django_pgqueue_job WHERE status = 'blocked' AND lane IS NOT NULL GROUP BY lane));
@@ -43,7 +43,7 @@ SELECT id, 1, 1, 'error', true, 'builtins.ConnectionRefusedError', md5(task_path
 INSERT INTO django_pgqueue_worker (name, hostname, process_id, queues, concurrency, seen_at)
 SELECT 'web-' || n || ':1', 'web-' || n, 1, '*', 8, now() + interval '1 day' FROM generate_series(0, 7) AS n;
 
--- Folded as workers leave them: minutes for 135 minutes, quarters before.
+-- Rolled up as workers do: one row per minute for 135 minutes, and one per 15 minutes before that.
 INSERT INTO django_pgqueue_figures (at, step, tasks)
 SELECT now() - minute * interval '1 min', CASE WHEN minute <= 135 THEN 60 ELSE 900 END,
        jsonb_agg(

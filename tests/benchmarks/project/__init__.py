@@ -1,1 +1,1 @@
-"""A Django project whose tasks do nothing, for the systems that are Django apps."""
+"""A Django project with trivial tasks, for the systems that are Django apps."""

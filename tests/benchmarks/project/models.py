@@ -1,4 +1,4 @@
-"""What the tasks of the benchmark ``orm`` read and save."""
+"""The model that the tasks of the ``orm`` benchmark read and save."""
 
 from django.db import models
 

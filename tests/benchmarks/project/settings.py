@@ -1,4 +1,4 @@
-"""Settings of the project; the environment says which system it uses and where its database is."""
+"""Settings for the benchmark project. Environment variables select the system and the database."""
 
 import json
 import os
@@ -7,22 +7,22 @@ from psycopg.conninfo import conninfo_to_dict
 
 SYSTEM = os.environ["BENCH_SYSTEM"]
 OPTIONS = json.loads(os.environ.get("BENCH_OPTIONS", "{}"))
-_place = conninfo_to_dict(os.environ["BENCH_DSN"])
+_conninfo = conninfo_to_dict(os.environ["BENCH_DSN"])
 
 DATABASES = {
     "default": {
         "ENGINE": "django.db.backends.postgresql",
-        "NAME": _place.get("dbname"),
-        "USER": _place.get("user", ""),
-        "PASSWORD": _place.get("password", ""),
-        "HOST": _place.get("host", ""),
-        "PORT": _place.get("port", ""),
-        "CONN_MAX_AGE": OPTIONS.get("conn_max_age", 600),  # with 0, some systems mostly connect
+        "NAME": _conninfo.get("dbname"),
+        "USER": _conninfo.get("user", ""),
+        "PASSWORD": _conninfo.get("password", ""),
+        "HOST": _conninfo.get("host", ""),
+        "PORT": _conninfo.get("port", ""),
+        "CONN_MAX_AGE": OPTIONS.get("conn_max_age", 600),  # With 0, some systems spend most of their time connecting.
     }
 }
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 INSTALLED_APPS = ["django.contrib.contenttypes", "tests.benchmarks.project"]
-SECRET_KEY = "benchmarks have no secrets"
+SECRET_KEY = "benchmarks"
 USE_TZ = True
 
 if SYSTEM == "django_pgqueue":
@@ -76,7 +76,7 @@ if OPTIONS.get("admin"):
         }
     ]
 
-# Django logs the start and the end of each task at INFO. Only the variant that is about that leaves it on.
+# Django logs the start and end of each task at INFO. Only variants with "logging": "default" keep that.
 if OPTIONS.get("logging") != "default":
     LOGGING = {
         "version": 1,

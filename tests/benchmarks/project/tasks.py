@@ -9,11 +9,11 @@ from pathlib import Path
 from ..record import record
 from . import work
 
-PATTERN = json.loads(os.environ["BENCH_OPTIONS"]).get("pattern", [0])  # milliseconds
+PATTERN = json.loads(os.environ["BENCH_OPTIONS"]).get("pattern", [0])  # Milliseconds.
 
 if os.environ["BENCH_SYSTEM"] == "django_pgqueue":
     from django_pgqueue import task
-elif os.environ["BENCH_SYSTEM"] == "django-q2":  # it takes any function
+elif os.environ["BENCH_SYSTEM"] == "django-q2":  # django-q2 accepts plain functions.
 
     def task():
         return lambda function: function
@@ -43,14 +43,14 @@ def noop_with_result(number):
 
 @task()
 def sleep(number):
-    """For as long as the pattern says."""
+    """Sleep for the duration that PATTERN gives for *number*."""
     record(number)
     time.sleep(PATTERN[number % len(PATTERN)] / 1_000)
 
 
 @task()
 def wait(number):
-    """Until a file is gone that lies beside the records."""
+    """Wait until the benchmark removes the file "hold"."""
     record(number)
     hold = Path(os.environ["BENCH_RECORDS"]).parent / "hold"
     while hold.exists():

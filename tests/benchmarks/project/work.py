@@ -1,4 +1,4 @@
-"""What a task does that uses the ORM: it reads a row and saves it. Other systems and plain loops call the same."""
+"""The body of the ORM tasks, shared by all systems and the plain loop: read a row and save it."""
 
 from ..record import record
 from .models import Counter
