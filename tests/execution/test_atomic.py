@@ -91,7 +91,7 @@ def test_any_exception_rolls_back_writes(error):
 
     assert not ran.is_finalized
     assert count_marks() == 0
-    assert Job.objects.get().status == "running", "it is settled by the control loop, as every other"
+    assert Job.objects.get().status == "running", "the control loop finalizes it like any other failure"
     assert not connection.in_atomic_block
 
 
@@ -303,7 +303,7 @@ def test_finalizing_waits_for_a_locked_row():
         cursor.execute("BEGIN")
         cursor.execute("SELECT id FROM django_pgqueue_job FOR UPDATE")
         running = InThread(lambda: run(job))
-        wait_until(lambda: waiting_for_locks() == 1, "the settle to wait for the row")
+        wait_until(lambda: waiting_for_locks() == 1, "the final update to wait for the row")
 
         cursor.execute("ROLLBACK")
 
@@ -336,12 +336,12 @@ class TestUnknownCommit:
         assert Job.objects.get().status == "done"
         assert count_marks() == 1
 
-    @pytest.mark.parametrize("ending", [Retried, Failed])
-    def test_row_done_at_our_version_is_our_commit(self, ending):
+    @pytest.mark.parametrize("outcome_class", [Retried, Failed])
+    def test_row_done_at_our_version_is_our_commit(self, outcome_class):
         ran = run_one(lambda: 5)
         claim = ran.outcome.claim
         error = attempt.ErrorRecord.of(OSError("connection lost"))
-        uncertain = Retried(claim, 0, error) if ending is Retried else Failed(claim, error)
+        uncertain = Retried(claim, 0, error) if outcome_class is Retried else Failed(claim, error)
 
         settlement = Job.objects.settle([uncertain])
 

@@ -273,7 +273,7 @@ def test_broken_backoff_does_not_prevent_retry(caplog, backoff):
 
 class Unprintable:
     def __repr__(self):
-        raise AssertionError("nobody asks for it")
+        raise AssertionError("must not be called")
 
 
 class UnreadableMapping(dict):
@@ -611,7 +611,7 @@ def test_invalid_arguments_fail_with_a_reason_and_other_jobs_run(args, kwargs):
 UNKNOWN_PATHS = {
     "deleted": "tests.support.app.tasks.deleted",
     "module deleted": "tests.support.app.gone.task",
-    "module of nobody": "json.dumps",
+    "module outside the apps": "json.dumps",
     "not installed": "tests.execution.test_attempt.deep",
     "no task": "tests.support.app.tasks.Mark",
     "no function": "tests.support.app.tasks.ACTS",

@@ -28,7 +28,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 KEEPING = {"by default": {}, "with CONN_MAX_AGE": {"CONN_MAX_AGE": "600"}}
 
 
-@pytest.mark.direct("in transaction mode, what a task sets is set for whoever gets its session next")
+@pytest.mark.direct("in transaction mode, a setting leaks to the next client of the session")
 @pytest.mark.parametrize("environment", KEEPING.values(), ids=KEEPING.keys())
 def test_job_sees_default_settings_whatever_the_previous_job_left(start_worker, environment):
     clean = report_settings.enqueue()
@@ -117,7 +117,7 @@ def test_no_two_children_share_a_connection(start_worker):
     assert {len(children) for children in children_of.values()} == {1}
 
 
-@pytest.mark.direct("looks at the server's sessions, which a pooler keeps")
+@pytest.mark.direct("inspects the server's sessions, which a pooler keeps")
 def test_control_connection_is_idle_and_pins_no_horizon_while_a_task_runs(start_worker):
     with barrier(22):
         mark_and_wait_for.enqueue("long", 22)
@@ -129,7 +129,7 @@ def test_control_connection_is_idle_and_pins_no_horizon_while_a_task_runs(start_
             " WHERE application_name LIKE 'pgqueue%%' AND application_name NOT LIKE 'pgqueue task%%'"
             " AND datname = current_database() AND (state <> 'idle' OR backend_xmin IS NOT NULL)"
         )
-        wait_until(lambda: here(busy) == [(0,)], "all to be idle, after the claim or a look")
+        wait_until(lambda: here(busy) == [(0,)], "all to be idle, after the claim or a scan")
         worker.stop()
 
 

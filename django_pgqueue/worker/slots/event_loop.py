@@ -106,7 +106,7 @@ class _SlotThreadExecutor:
 
     async def _call(self) -> None:
         # The callback is only needed if the task is cancelled before it starts. It would cost a loop iteration.
-        cast(asyncio.Task[None], asyncio.current_task()).remove_done_callback(self._finish)
+        cast("asyncio.Task[None]", asyncio.current_task()).remove_done_callback(self._finish)
         context = ThreadSensitiveContext()
         try:
             async with context:

@@ -17,7 +17,9 @@ from django_pgqueue.worker.slots import deadlock
 from django_pgqueue.worker.slots.deadlock import DeadlockDetector
 from tests.support.helpers import PATIENCE_SECONDS, wait_until
 
-pytestmark = pytest.mark.skipif(not Path("/proc/self/task").exists(), reason="only Linux says what a thread waits for")
+pytestmark = pytest.mark.skipif(
+    not Path("/proc/self/task").exists(), reason="only Linux reports what a thread waits for"
+)
 
 GRACE = 25.0
 JOB = SimpleNamespace(code=None, row=SimpleNamespace(id=1, task_path="app.tasks.some"))

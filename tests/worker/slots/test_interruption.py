@@ -294,8 +294,8 @@ def test_randomly_timed_interruptions_never_arrive_after_user_code(switching_oft
     while (given := codes.get()) is not None:
         code, ends_at = given
         number += 1
-        moment = ends_at + (number % 41 - 20) * 0.00001
-        while time.monotonic() < moment:
+        interrupt_at = ends_at + (number % 41 - 20) * 0.00001
+        while time.monotonic() < interrupt_at:
             pass
         code.interrupt(TaskTimeout)
     thread.join()

@@ -153,7 +153,7 @@ class TestLocks:
             late = use_shared_queue_in_time.enqueue("late")
             wait_for_mark("late")
             is_over = time.monotonic() + 1.5
-            wait_until(lambda: time.monotonic() > is_over, "the timeout, of which nobody can tell yet")
+            wait_until(lambda: time.monotonic() > is_over, "the timeout to pass")
             lock.release()
 
         wait_for_status(late.id, "failed")
