@@ -225,7 +225,7 @@ def test_no_counters_are_lost_while_the_pipe_is_full():
         os.set_blocking(descriptor, False)
     sender, reader = StatsSender(write_to), StatsReader(read_from)
     for _ in range(1_000):  # the pipe buffers a few hundred
-        sender.figures.of("default", "shop.tasks.send_receipt").done += 1
+        sender.stats.of("default", "shop.tasks.send_receipt").done += 1
         sender.send()
 
     total = TaskCounters()
