@@ -18,7 +18,6 @@ from typing import Any, NamedTuple
 from django_pgqueue.core.counters import Counts, Histogram, Row, TaskCounters
 from django_pgqueue.core.formatting import DAY, HOUR, MINUTE, capped
 from django_pgqueue.core.formatting import AtLeast as AtLeast
-from django_pgqueue.core.formatting import format_count as format_count
 from django_pgqueue.db import statistics
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.statistics import COUNT_LIMIT, QueueNow

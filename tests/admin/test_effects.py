@@ -8,7 +8,7 @@ from django.urls import reverse
 from django_pgqueue import once
 from django_pgqueue.db.effects import Execution, begin
 from django_pgqueue.models import Effect
-from tests.api.test_effects import Gateway, again, attempt_to
+from tests.api.test_effects import Gateway, run_attempt, run_next_attempt
 from tests.support.admin_pages import messages_of, text_of
 from tests.support.helpers import row
 
@@ -27,8 +27,8 @@ def answer(client, answer, result="null", key="charge", **changes):
 
 def held_job(gateway):
     """Create a job that is held because its charge timed out."""
-    job_id, _ = attempt_to(lambda: once("charge", gateway.charge, unknown="hold")["id"])
-    again(job_id)
+    job_id, _ = run_attempt(lambda: once("charge", gateway.charge, unknown="hold")["id"])
+    run_next_attempt(job_id)
     assert row(job_id, "status") == ("held",)
     return job_id
 
@@ -43,7 +43,7 @@ def test_recording_happened_resumes_job_with_result(admin):
     assert messages_of(response) == [
         ("success", "The outcome was recorded. Jobs that were held for this effect will resume.")
     ]
-    assert again(job_id).result == "102"
+    assert run_next_attempt(job_id).result == "102"
     assert gateway.calls == 1
     assert LogEntry.objects.get().get_change_message() == "It happened"
     assert "charge" not in text_of(admin.get(LIST, {})).partition("0 effects")[0].partition("search")[2]
@@ -55,7 +55,7 @@ def test_recording_not_happened_repeats_effect(admin):
 
     answer(admin, "not happened")
 
-    assert (again(job_id).result, gateway.calls) == ("2", 2)
+    assert (run_next_attempt(job_id).result, gateway.calls) == ("2", 2)
 
 
 @pytest.mark.parametrize("result", ["{", '"\\u0000"', "[" * 101 + "]" * 101])

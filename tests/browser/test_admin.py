@@ -184,11 +184,11 @@ def test_group_can_be_discarded_by_keyboard(visit):
     def tab_to_and_enter(element):
         expect(element).to_be_visible()
         for _ in range(100):
-            page.keyboard.run_page_action("Tab")
+            page.keyboard.press("Tab")
             if element.evaluate("element => element === document.activeElement"):
                 break
         expect(element).to_be_focused()
-        page.keyboard.run_page_action("Enter")
+        page.keyboard.press("Enter")
 
     make_groups()
     page = visit()

@@ -3,7 +3,7 @@
 import pytest
 
 from django_pgqueue import once
-from tests.api.test_effects import Gateway, again, attempt_to
+from tests.api.test_effects import Gateway, run_attempt, run_next_attempt
 
 from .conftest import violations
 
@@ -15,8 +15,8 @@ PAGES = "/admin/django_pgqueue/effect/"
 @pytest.mark.parametrize("width", [1440, 390])
 def test_recording_outcome_resumes_job(visit, screenshot, width, color_scheme):
     gateway = Gateway(TimeoutError("The read operation timed out"))
-    job_id, _ = attempt_to(lambda: once("charge:order-102", gateway.charge, unknown="hold")["id"])
-    again(job_id)
+    job_id, _ = run_attempt(lambda: once("charge:order-102", gateway.charge, unknown="hold")["id"])
+    run_next_attempt(job_id)
     page = visit(viewport={"width": width, "height": 900}, color_scheme=color_scheme)
 
     page.goto(PAGES)
@@ -31,4 +31,4 @@ def test_recording_outcome_resumes_job(visit, screenshot, width, color_scheme):
     page.get_by_role("button", name="Save", exact=True).click()
 
     page.get_by_text("The outcome was recorded.").wait_for()
-    assert (again(job_id).result, gateway.calls) == ("102", 1)
+    assert (run_next_attempt(job_id).result, gateway.calls) == ("102", 1)
