@@ -133,7 +133,7 @@ def _draw(svg: Path, plots: Iterable[tuple[str, str]]) -> Iterator[str]:
     for name, image in plots:
         path = svg / f"{name}.svg"
         path.write_text(image)
-        yield f"![{name}]({os.path.relpath(path, ROOT / 'docs')})"
+        yield f"![{name}]({os.path.relpath(path, ROOT / 'docs' / 'topics')})"
 
 
 def _table(results: Sequence[Result]) -> str:
