@@ -1,8 +1,8 @@
 """
-The functions, triggers and views that Django's models cannot describe.
+The functions, triggers and views that Django's models can't describe.
 
-A released file never changes, because a migration runs it. To change one, copy it to the next number, run the copy in a
-new migration, and name it in CURRENT. Every file can be run more than once.
+The statements in a released file never change, because a migration runs them. To change one, copy the file to the next
+version number, run the copy in a new migration, and list it in CURRENT. Every file is idempotent.
 """
 
 from importlib.resources import files

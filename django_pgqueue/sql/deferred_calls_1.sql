@@ -32,7 +32,7 @@ BEGIN
     END IF;
 END $$;
 
--- A job has freed its key.
+-- Enqueue the deferred call, if there is one, when a job frees its key.
 CREATE OR REPLACE FUNCTION pgqueue_key_freed() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
 SET enable_seqscan = off
 AS $$

@@ -1,9 +1,10 @@
--- Record every change of a job that has a lane, in the transaction of the change. See db/limits/admission.py.
+-- Request an admission check whenever a job in a concurrency group (the lane column) changes, in the same transaction.
+-- See db/limits/admission.py.
 --
--- This is a trigger so that it also covers earlier releases, restores and handwritten SQL. It admits nothing.
+-- This is a trigger so that it also covers earlier releases, restores and handwritten SQL. It never admits a job.
 
--- Ask workers to check a lane at a given time. A check for a job that joins the lane has the job's position, which
--- resets the lane's cursor. A check without a position means that the lane may have more room.
+-- Request a check of a group at a given time. A check for a job that joins the group carries the job's position, which
+-- resets the group's cursor. A check without a position means that the group may have gained capacity.
 CREATE OR REPLACE FUNCTION pgqueue_request_check(
     name text, due timestamptz, job_rank int DEFAULT 32768, job bigint DEFAULT 0
 ) RETURNS void LANGUAGE plpgsql AS $$
@@ -136,8 +137,8 @@ BEGIN
     RETURN NULL;
 END $$;
 
--- AFTER, because a BEFORE trigger locks every row once more, also of jobs without a lane. The conditions are short,
--- because PostgreSQL parses them for every statement.
+-- These are AFTER triggers because a BEFORE trigger locks every row once more, even for jobs without a group. The
+-- conditions are short because PostgreSQL parses them for every statement.
 CREATE OR REPLACE TRIGGER pgqueue_lane_insert AFTER INSERT ON django_pgqueue_job FOR EACH ROW
     WHEN (NEW.lane IS NOT NULL) EXECUTE FUNCTION pgqueue_lane();
 

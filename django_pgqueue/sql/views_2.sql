@@ -1,13 +1,13 @@
 -- The views for monitoring. Each reads a limited number of rows, whatever the size of the tables.
 
--- The blocked jobs that are due, by queue and priority. Those that are *ready* could start if a worker came for them.
--- The others are *waiting* for their order or limit.
+-- Count the due blocked jobs by queue and priority. *ready* jobs could start if a worker checked their group. The
+-- others are *waiting* because of their order or limit.
 --
--- Workers admit ready jobs at once, so these exist only in lanes with an overdue check, an offer, or an expired lease.
--- The rule is that of admission.py, for each queue by itself.
+-- Workers admit ready jobs immediately, so these exist only in groups with an overdue check, an offer or an expired
+-- lease. The rule is the one in core/limits.py, applied to each queue separately.
 --
--- This is a function so that it has its own planner settings: compiling it would take seconds. It has its owner's
--- privileges, as a view would, and returns nothing to a role that can read neither the jobs nor the view below.
+-- This is a function so that it has its own planner settings: JIT compilation would take seconds. Like a view, it runs
+-- with its owner's privileges. It returns nothing to a role that can read neither the jobs nor the view below.
 CREATE OR REPLACE FUNCTION pgqueue_blocked_jobs()
 RETURNS TABLE (queue_name varchar, priority smallint, ready bigint, ready_since timestamptz, first_ready_id bigint,
                waiting bigint)
@@ -172,7 +172,7 @@ DO $$ BEGIN
     );
 END $$;
 
--- What is in each queue now. Counts stop at 10,000. See db/scan.py for the way through the index.
+-- The current contents of each queue. Counts stop at 10,000. db/scan.py explains the skip scan.
 CREATE OR REPLACE VIEW django_pgqueue_queues_now AS
 WITH RECURSIVE band AS (
     (
@@ -260,7 +260,7 @@ SELECT queue_name,
   FULL JOIN running USING (queue_name)
   FULL JOIN failed USING (queue_name);
 
--- What has ended, as workers have counted it. Sum over the rows of a period.
+-- Finished attempts, as counted by the workers. Sum the rows of a period to get its totals.
 CREATE OR REPLACE VIEW django_pgqueue_ended AS
 SELECT figures.at, task.*
   FROM django_pgqueue_figures AS figures

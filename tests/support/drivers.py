@@ -166,22 +166,22 @@ def _refuse() -> None:
 
 
 class ClaimerDriver:
-    """A claimer that claims for nobody, each time in a transaction of its own."""
+    """Drive a `Claimer` without a control loop. Each claim has its own transaction."""
 
     def __init__(self, session: Session, **changes: Any) -> None:
         self.claimer = Claimer(worker_config(**changes))
-        self.floors = self.claimer._cursors
-        self.pauses = self.claimer._throttle
+        self.cursors = self.claimer._cursors
+        self.throttle = self.claimer._throttle
         self._session = session
         self._names = OwnerNames("worker", 60.0)
 
     def claim(self, wanted: int = 10) -> list[int]:
-        """Claim now, whether the time has come or not, and return the ids of the jobs."""
+        """Claim now, even if no claim is due, and return the ids of the jobs."""
         with self._session.transaction() as connection:
             return [job.id for job in self.claimer.claim(connection, self._names, wanted)]
 
     def claim_all(self, count: int, wanted: int = 10) -> list[int]:
-        """Claim until *count* jobs have been claimed, with no pause but those that looks need."""
+        """Claim repeatedly until *count* jobs have been claimed."""
         ids: list[int] = []
 
         def claimed_all() -> bool:
@@ -198,12 +198,12 @@ class ClaimerDriver:
             raise _GivenUpError
         self.claimer.failed()
 
-    def rest(self) -> None:
-        """Claim until a look has seen nothing more."""
-        wait_until(lambda: not self.claim() and self.is_resting, "the claimer to rest")
+    def claim_until_idle(self) -> None:
+        """Claim until a scan finds nothing."""
+        wait_until(lambda: not self.claim() and self.is_idle, "the claimer to become idle")
 
     @property
-    def is_resting(self) -> bool:
+    def is_idle(self) -> bool:
         return self.claimer.is_drained
 
     @property
@@ -211,32 +211,32 @@ class ClaimerDriver:
         return time.monotonic() >= self.claimer.next_at
 
     def positions(self) -> dict[tuple[str, int], tuple[float, int]]:
-        """Where a claim would begin, by queue and priority."""
+        """Return where a claim would start, by queue and priority."""
         return {
             (queue_range.queue_name, queue_range.priority): (queue_range.cursor_at, queue_range.cursor_id)
-            for queue_range in self.floors.ranges()
+            for queue_range in self.cursors.ranges()
         }
 
-    def forbid_looks(self, monkeypatch: Any) -> None:
-        """Let a look fail the test."""
+    def forbid_scans(self, monkeypatch: Any) -> None:
+        """Make any scan fail the test."""
         monkeypatch.setattr(self.claimer._scanner, "scan", None)
 
-    # ---- how far looks reach
+    # ---- The lookback window
 
     @property
-    def reach_seconds(self) -> float:
+    def lookback_seconds(self) -> float:
         return self.claimer._scanner._lookback.seconds
 
-    @reach_seconds.setter
-    def reach_seconds(self, seconds: float) -> None:
+    @lookback_seconds.setter
+    def lookback_seconds(self, seconds: float) -> None:
         self.claimer._scanner._lookback.seconds = seconds
 
-    def limit_reach(self) -> None:
-        """Claim until looks reach back a second only. To be called where every look is dear."""
-        wait_until(lambda: not self.claim() and self.reach_seconds == 1.0, "two dear looks")
+    def limit_lookback(self) -> None:
+        """Claim until the window has shrunk to one second. Every scan must count as expensive."""
+        wait_until(lambda: not self.claim() and self.lookback_seconds == 1.0, "two expensive scans")
 
-    def look_behind_next(self) -> None:
-        """Let it be time to look at what looks do not reach."""
+    def make_slice_due(self) -> None:
+        """Make the next scan of older entries due."""
         self.claimer._scanner._lookback._next_slice_at = 0.0
 
 

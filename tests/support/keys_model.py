@@ -1,7 +1,7 @@
 """
-What the documentation promises about jobs with keys, in plain Python.
+A plain-Python model of what the documentation promises about jobs with keys.
 
-It knows no admission: a job waits, and the model says whether it could start. Times are seconds.
+The model has no admission step: a job waits, and the model says whether it could start. Times are in seconds.
 """
 
 from dataclasses import dataclass, field, replace
@@ -27,11 +27,11 @@ class Job:
     lease: float = 0.0
     claims: int = 0  # since it was enqueued or requeued, without releases of the first
     is_forced: bool = False  # started anyway
-    has_turn: bool = False  # it waits for a retry, and its order waits for it
+    is_head: bool = False  # its ordered group waits for its retry
     is_postponed: bool = False  # that retry waits for the rate
-    had_turn: bool = False  # its order has waited for it after a release
+    was_head: bool = False  # its ordered group has waited for it after a release
     stops_order: bool = False
-    is_first: bool = False  # it had stopped its order
+    is_first: bool = False  # it had stopped its ordered group
     start: "Start | None" = None  # of its last claim
 
 
@@ -43,7 +43,7 @@ class Start(NamedTuple):
 
 
 class Kept(NamedTuple):
-    """The place of a job that was cancelled while it ran."""
+    """The capacity reserved for a job that was cancelled while running."""
 
     lane: str
     until: float
@@ -58,7 +58,7 @@ class Model:
     starts: list[Start] = field(default_factory=list)
     kept: dict = field(default_factory=dict)  # by claim
     deferred: dict[str, Job] = field(default_factory=dict)  # by the name of the task
-    overridden: set[str] = field(default_factory=set)  # lanes in which a job was started anyway
+    overridden: set[str] = field(default_factory=set)  # groups in which a job was started anyway
     places: count = field(default_factory=count)
 
     def having(self, *statuses):
@@ -83,21 +83,22 @@ class Model:
     # ---- which jobs could start
 
     def window_ends(self, job):
-        """When the starts that count for the rate of *job* stop counting, the latest first."""
+        """Return when the starts that count for the rate of *job* expire, latest first."""
         _, period = self.rate(job)
         ends = [start.at + min(start.period, period) for start in self.starts if start.lane == self.lane(job)]
         return sorted((end for end in ends if end > self.now), reverse=True)
 
-    def room(self, job, *, is_strict, since_lease=float("-inf")):
+    def capacity(self, job, *, is_strict, since_lease=float("-inf")):
         """
-        How many jobs like *job* could start.
+        Return how many jobs like *job* could start.
 
-        A job that was started anyway takes a place, but not from one that was promised it. So it counts only if the
-        answer *is_strict*: that many must be able to start, and no more than the other answer may.
+        A job that was started anyway uses capacity, but doesn't take it from a job that was already admitted. It
+        therefore counts only if *is_strict*. The strict answer is how many must be able to start; the other is how many
+        may.
         """
         taken = [job for job in self.siblings(job, "running") if job.lease >= since_lease]
-        taken += [other for other in self.siblings(job, "waiting") if other.has_turn]
-        forced = [other for other in self.siblings(job, "waiting") if other.is_forced and not other.has_turn]
+        taken += [other for other in self.siblings(job, "waiting") if other.is_head]
+        forced = [other for other in self.siblings(job, "waiting") if other.is_forced and not other.is_head]
         kept = [each for each in self.kept.values() if each.lane == self.lane(job) and each.until > self.now]
         stopping = [other for other in self.siblings(job, "failed", "held") if other.stops_order]
         limit = 1 if self.is_ordered(job) else self.tasks[job.name].max_running or float("inf")
@@ -108,8 +109,8 @@ class Model:
         return max(min(limit - len(taken) - len(kept) - len(stopping), by_rate) - unstarted, 0)
 
     def line(self, job):
-        """The waiting jobs that compete with *job*, the first first."""
-        jobs = [other for other in self.siblings(job, "waiting") if not other.is_forced and not other.has_turn]
+        """Return the waiting jobs that compete with *job*, in the order they would start."""
+        jobs = [other for other in self.siblings(job, "waiting") if not other.is_forced and not other.is_head]
         if not self.is_ordered(job):
             jobs = [other for other in jobs if other.queue == job.queue and other.available <= self.now]
             return sorted(jobs, key=lambda other: -other.priority)
@@ -120,33 +121,33 @@ class Model:
         """Whether *job* is among those that could start now, if only its queue were served."""
         if job.status != "waiting" or job.available > self.now:
             return False
-        if self.lane(job) is None or job.is_forced or job.has_turn:
+        if self.lane(job) is None or job.is_forced or job.is_head:
             return True
-        line, room = self.line(job), self.room(job, is_strict=is_strict, **options)
+        line, capacity = self.line(job), self.capacity(job, is_strict=is_strict, **options)
         if not self.is_ordered(job):
             ahead = line.index(job) if is_strict else sum(other.priority > job.priority for other in line)
-            return ahead < room
-        # A job that has had the turn may or may not be overtaken once it is next.
+            return ahead < capacity
+        # A job that was once the head of its group may or may not be overtaken.
         if is_strict:
-            return room > 0 and line[0] is job and not any(other.claims or other.had_turn for other in line[1:])
-        return room > 0 and (line[0] is job or job.claims > 0 or job.had_turn)
+            return capacity > 0 and line[0] is job and not any(other.claims or other.was_head for other in line[1:])
+        return capacity > 0 and (line[0] is job or job.claims > 0 or job.was_head)
 
     def wait(self, seconds):
         self.now += seconds
         for job in self.having("waiting"):
             # A job that was released can be overtaken once it is due.
-            job.has_turn &= job.claims > 0 or (job.available > self.now and not self.tasks[job.name].delay)
-            job.is_postponed &= job.has_turn
-            job.had_turn |= job.has_turn
+            job.is_head &= job.claims > 0 or (job.available > self.now and not self.tasks[job.name].delay)
+            job.is_postponed &= job.is_head
+            job.was_head |= job.is_head
 
     def forget_overrides(self):
-        """Once a lane is quiet, it no longer matters that one of its jobs was started anyway."""
-        busy = [job for job in self.jobs if job.status == "running" or job.is_forced or job.has_turn]
+        """Once a group is idle, it no longer matters that one of its jobs was started anyway."""
+        busy = [job for job in self.jobs if job.status == "running" or job.is_forced or job.is_head]
         busy += [job for job in self.having("waiting") if self.window_ends(job)]
         kept = [each.lane for each in self.kept.values() if each.until > self.now]
         self.overridden &= {*map(self.lane, busy), *kept, *(self.lane(job) for job in self.jobs if job.stops_order)}
 
-    # ---- what happens
+    # ---- events
 
     def enqueue(self, name, version, queue, priority, delay):
         """Return the job that has the call or holds its key, and whether it is new."""
@@ -170,10 +171,10 @@ class Model:
     def _replace(self, job, call):
         job.version, job.queue, job.priority, job.place = call.version, call.queue, call.priority, call.place
         job.available = min(call.available, job.created + (self.tasks[job.name].max_delay or float("inf")))
-        job.is_forced = job.is_first = job.has_turn = job.had_turn = job.is_postponed = False
+        job.is_forced = job.is_first = job.is_head = job.was_head = job.is_postponed = False
 
     def start(self, job, lease):
-        job.status, job.lease, job.has_turn, job.is_postponed = "running", self.now + lease, False, False
+        job.status, job.lease, job.is_head, job.is_postponed = "running", self.now + lease, False, False
         job.attempts += 1
         job.claims += 1
         _, period = self.rate(job)
@@ -187,24 +188,24 @@ class Model:
     def run_again(self, job, delay=0.0, *, is_released=False):
         job.status, job.available = "waiting", self.now + delay
         job.is_forced &= is_released
-        job.has_turn = self.is_ordered(job)
+        job.is_head = self.is_ordered(job)
         self.postpone(job)
 
     def postpone(self, job):
-        """A job that has the turn of its order is due only when the rate allows."""
+        """Make the head of an ordered group due only when the rate allows."""
         ends, (rate, _) = self.window_ends(job), self.rate(job)
-        if job.has_turn and not job.is_forced and len(ends) >= rate and ends[rate - 1] > job.available:
+        if job.is_head and not job.is_forced and len(ends) >= rate and ends[rate - 1] > job.available:
             job.available, job.is_postponed = ends[rate - 1], True
 
     def leave(self, job, status, *, stops_order=False):
-        """Let *job* become held, or finish."""
+        """Hold or finish *job*."""
         job.status, job.stops_order = status, stops_order and self.tasks[job.name].on_failure == "wait"
-        job.is_forced = job.is_first = job.has_turn = job.had_turn = job.is_postponed = False
+        job.is_forced = job.is_first = job.is_head = job.was_head = job.is_postponed = False
         if status != "held" and self.holder(job.name) is None and (call := self.deferred.pop(job.name, None)):
             call.available = min(call.available, call.created + (self.tasks[job.name].max_delay or float("inf")))
             self.jobs.append(call)
 
-    def come_back(self, job):
+    def reactivate(self, job):
         """Unhold or requeue *job*."""
         if job.status != "held":
             job.attempts, job.claims, job.available = 0, 0, self.now
@@ -218,7 +219,7 @@ class Model:
             if self.holder(job.name) is None and (key not in by_key or task.if_exists in ("replace", "debounce")):
                 by_key[key] = job
         for job in by_key.values():
-            self.come_back(job)
+            self.reactivate(job)
 
     def deploy(self, name, task):
         has_changed = (task.max_running, task.rate_limit) != (self.tasks[name].max_running, self.tasks[name].rate_limit)

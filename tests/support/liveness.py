@@ -1,11 +1,11 @@
-"""For trials with real workers: find blocked jobs that nobody would admit, and keep workers from repairing that."""
+"""For trials with real workers: find blocked jobs that no worker would admit, and disable their repair."""
 
 from django.apps import AppConfig
 
 WITHOUT_REPAIR = "tests.support.liveness.WithoutRepair"  # for INSTALLED_APPS
 
-# Lanes with room for their first job that is due, and no check that would admit it. There must be none, at any time.
-# A check may be postponed by ten seconds if the database refuses to write a job.
+# Groups with capacity for their first due job but no check that would admit it. There must never be any. A check may be
+# postponed by ten seconds if the database refuses to write a job.
 FORGOTTEN_SQL = """
 SELECT lane
   FROM (
@@ -43,7 +43,7 @@ HAVING NOT bool_or(EXISTS (SELECT FROM django_pgqueue_lanecall WHERE lane = 'def
 
 
 class WithoutRepair(AppConfig):
-    """The repair would hide what the trials are looking for."""
+    """Disable the repair routine, which would hide the bugs that the trials search for."""
 
     name = "tests.support.liveness"
 

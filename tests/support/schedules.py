@@ -1,4 +1,4 @@
-"""What the tests of schedules share: workers that declare some, and ticks that are due."""
+"""Helpers for testing schedules: workers that declare them, and ticks that are due."""
 
 from contextlib import ExitStack
 from datetime import timedelta
@@ -14,11 +14,11 @@ from .app.tasks import nothing
 from .helpers import here, worker_config, worker_session
 
 MINUTE = timedelta(minutes=1)
-RARELY = timedelta(days=300)  # so that no tick comes while a test looks at the one before
+RARELY = timedelta(days=300)  # so that no tick becomes due during a test
 
 
 def definition(task=nothing, expression=None, **options):
-    """The columns of a schedule as a worker's code declares it, which ticks rarely unless *options* say otherwise."""
+    """Return the columns of a schedule declared in code. It ticks rarely unless *options* say otherwise."""
     before = dict(declared)
     if expression is None:
         options.setdefault("every", RARELY)
@@ -31,7 +31,7 @@ def definition(task=nothing, expression=None, **options):
 
 
 class SchedulingWorker:
-    """The part of a worker that serves schedules, on a session of its own; its code declares *definitions* by name."""
+    """A worker's scheduler with its own session. Its code declares *definitions*, by name."""
 
     def __init__(self, name, definitions=None, *, is_complete=True, **config):
         self.name = name
@@ -55,35 +55,35 @@ class SchedulingWorker:
     def declare(self, definitions, *, is_complete=True):
         declare(self.session.connection, self.name, definitions, is_complete=is_complete)
 
-    def leave(self):
-        """Say goodbye, as a worker that stops does."""
+    def shut_down(self):
+        """Deregister, as a worker does when it stops."""
         self.scheduler.end()
         delete_worker(self.session.connection, self.name)
 
-    def fall_silent(self):
-        """Be killed, or stand still, for longer than others wait."""
+    def miss_heartbeats(self):
+        """Appear dead to other workers, as if killed or suspended."""
         here("UPDATE django_pgqueue_worker SET seen_at = seen_at - interval '1 min' WHERE name = %s", [self.name])
 
     def work(self):
-        """Do all there is to do now; return the seconds until there may be more."""
+        """Run the scheduler until it is idle, and return the seconds until its next step."""
         before = 0.0
         for _ in range(2_000):
-            pause = self.scheduler.turn()
+            pause = self.scheduler.run_once()
             if before and pause:  # after a change there is one pause
                 return pause
             before = pause
-        raise AssertionError("it does not come to rest")
+        raise AssertionError("the scheduler never becomes idle")
 
 
 def make_schedule(**columns):
-    """One that a person has made."""
+    """Create a schedule as an operator would in the admin."""
     values = {"backend": "default", "queue_name": "default", "task_path": nothing.module_path, "name": "by hand"}
     timing = {} if "expression" in columns else {"every_seconds": 60}
     return Schedule.objects.create(**values | timing | columns)
 
 
 def make_tick(name, *, ago=timedelta(0)):
-    """Let the schedule's next tick be the newest one that was at least so long *ago*; return it."""
+    """Set the schedule's next tick to the latest one that is at least *ago* in the past, and return it."""
     chosen = Schedule.objects.get(name=name)
     [(now,)] = here("SELECT clock_timestamp()")
     tick = chosen.timing.latest(chosen.timing.next(now - ago - timedelta(days=800)), now - ago)

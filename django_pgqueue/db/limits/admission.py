@@ -1,14 +1,20 @@
 """
-Admission: let jobs with a key run one at a time in order, a few at once, or at a limited rate.
+Enforce rate limits, concurrency limits and ordering by deciding which jobs workers may claim.
 
-All jobs with one key are a *lane*. Those that wait in it are blocked. *Admitted* ones are pending, so claims, outcomes
-and recovery treat them like any other job. `admission` decides which jobs these are.
+Jobs that share a key form a *concurrency group* (the ``lane`` column). They are enqueued as ``blocked``. *Admitting* a
+job makes it ``pending``; from then on, claims, outcomes and recovery treat it like any other job.
 
-A trigger requests a *check* for every change of a lane, in the transaction of the change (``sql/lanes_2.sql``). A
-worker takes the checks that are due and locks their lanes. Only then does it read their state, at Read Committed, so it
-sees every earlier admission. If its transaction is rolled back, the checks are there again.
+1. Whenever a job in a group changes, a trigger (``sql/lanes_2.sql``) inserts an *admission check* for the group into
+   ``django_pgqueue_lanecall``, in the same transaction.
+2. A worker calls `admit`, which deletes the checks that are due and takes an advisory lock on each of their groups.
+3. It then reads the groups' state (`state.read`). At Read Committed, that includes every earlier admission.
+4. `core.limits.decide` picks the jobs that fit, and the worker admits them. A rollback restores the checks.
 
-Enqueues lock nothing: a transaction that stays open after an enqueue keeps nobody else from using the key.
+A rate limit is a sliding window. When a rate-limited job is claimed, the trigger records the *start* as a check that is
+due one period later. A job is admitted only while the unexpired starts plus the admitted, unclaimed jobs number fewer
+than the rate. When a start expires, its check becomes due and a worker admits the next job.
+
+Enqueuing takes no lock, so a transaction that stays open after an enqueue doesn't block other users of the key.
 
 Workers of earlier releases take the same checks and locks, and count the same rows.
 """
@@ -26,26 +32,28 @@ from django_pgqueue.db.batches import savepoint, write_isolating_errors
 from django_pgqueue.db.notifications import NOTIFY_IF_ASLEEP
 from django_pgqueue.db.scan import QueueRange
 
-from . import offers as lane_offers
-from . import state
+from . import offers, state
 
-CHECKS = 100  # of the oldest, and as many of the newest. Each may lock a lane; the server has some thousands of locks
-JOINED_JOBS = 1_000  # of one lane at a time
-PASSES = 4  # over a lane in one transaction
+# A batch has this many of the oldest checks and as many of the newest. Each may take an advisory lock, and the server's
+# lock table holds only a few thousand.
+CHECK_BATCH_SIZE = 100
+PROMOTE_BATCH_SIZE = 1_000  # scheduled jobs per group and pass
+MAX_PASSES = 4  # per group and transaction
 
-# After how many seconds a lane is checked again.
-LOCKED_LANE_SECONDS = 0.005
+# The delay before a check is retried, by reason.
+LOCKED_GROUP_SECONDS = 0.005
 LOCKED_JOB_SECONDS = 0.05
 REFUSED_SECONDS = 10.0
 
-# Tell the trigger that this worker checks the lanes it changes. For all others the trigger notifies sleeping workers.
-SESSION_LOOKS_SQL = "SET django_pgqueue.looks = 'on'"
-TRANSACTION_LOOKS_SQL = "SET LOCAL django_pgqueue.looks = 'on'"
+# Tell the trigger that this worker will check the groups it changes. Otherwise the trigger notifies sleeping workers.
+SESSION_WILL_CHECK_SQL = "SET django_pgqueue.looks = 'on'"
+TRANSACTION_WILL_CHECK_SQL = "SET LOCAL django_pgqueue.looks = 'on'"
 
-# In a backlog of checks the newest are taken, too, so that neither the next job of an order nor a new job waits for it.
+# When checks have piled up, the newest are taken too, so that a new job or the next job of an ordered group doesn't
+# wait for the whole backlog.
 #
-# A lane's lock is never waited for, because a worker may be stopped while it has one. The table's OID keeps these locks
-# apart from those of other schemas, and of the project.
+# The statement never waits for a group's lock, because its holder may be a suspended worker. Seeding the hash with the
+# table's OID separates these locks from those of other schemas and of the project.
 TAKE_SQL = f"""
 WITH oldest AS MATERIALIZED (
     SELECT id, due_at
@@ -74,7 +82,7 @@ WITH oldest AS MATERIALIZED (
      GROUP BY lane
 ), put_back AS (
     INSERT INTO django_pgqueue_lanecall (due_at, lane, rank, job_id)
-    SELECT DISTINCT ON (lane, rank = 32768) clock_timestamp() + interval '{LOCKED_LANE_SECONDS} s', lane, rank, job_id
+    SELECT DISTINCT ON (lane, rank = 32768) clock_timestamp() + interval '{LOCKED_GROUP_SECONDS} s', lane, rank, job_id
       FROM taken
      WHERE lane = ANY(ARRAY(SELECT lane FROM tried WHERE NOT is_ours))
      ORDER BY lane, rank = 32768, rank, job_id
@@ -86,6 +94,7 @@ WITH oldest AS MATERIALIZED (
 SELECT lane, is_ours, date_part('epoch', room_since), date_part('epoch', (TABLE backlog)) FROM tried
 """
 
+# Promote the scheduled jobs that have become due to ordinary waiting jobs (lane_state IS NULL).
 JOIN_LINE_SQL = f"""
 WITH joined AS (
     UPDATE django_pgqueue_job
@@ -99,7 +108,7 @@ WITH joined AS (
                      WHERE COALESCE(lane, '') = name AND status = 'blocked' AND lane_state = 'scheduled'
                        AND available_at <= (SELECT clock_timestamp())
                      ORDER BY available_at
-                     LIMIT {JOINED_JOBS}
+                     LIMIT {PROMOTE_BATCH_SIZE}
                        FOR NO KEY UPDATE SKIP LOCKED
                  ) AS job
            ))
@@ -112,6 +121,7 @@ WITH joined AS (
 SELECT DISTINCT lane FROM joined
 """
 
+# Block admitted jobs again to make room for more urgent ones.
 REVOKE_SQL = f"""
 UPDATE django_pgqueue_job
    SET status = 'blocked',
@@ -129,8 +139,9 @@ UPDATE django_pgqueue_job
 RETURNING id
 """
 
-# A job is available from the time when it could first have started. If it had to wait for its lane, it is "express";
-# see `claim`. A row that has changed since it was read stays blocked, and the change has requested another check.
+# available_at becomes the earliest time at which the job could have started. A job that had to wait for its group is
+# marked "express"; see `db.claim`. A row that has changed since it was read stays blocked: that change has requested
+# another check.
 ADMIT_SQL = """
 UPDATE django_pgqueue_job
    SET status = 'pending',
@@ -148,7 +159,7 @@ UPDATE django_pgqueue_job
 RETURNING queue_name, priority, date_part('epoch', available_at), id, lane, admission IS NOT NULL
 """
 
-# Rank 32768 says that the lane has gained room.
+# Rank 32768, which no priority maps to, means that the group has gained capacity.
 CHECK_AGAIN_SQL = """
 INSERT INTO django_pgqueue_lanecall (lane, due_at, rank)
 SELECT lane, COALESCE(to_timestamp(at), clock_timestamp() + make_interval(secs => delay)), 32767 + has_room::int
@@ -156,9 +167,9 @@ SELECT lane, COALESCE(to_timestamp(at), clock_timestamp() + make_interval(secs =
            AS again(lane, delay, at, has_room)
 """
 
-# An index keeps the entries of jobs that have left the line until vacuum removes them, which a long transaction
-# prevents. So a busy lane has a scan cursor, its *floor*, which is set under the lane's lock. A job that arrives before
-# it requests a check with its position, which removes the floor.
+# An index keeps the entries of finished jobs until vacuum removes them, and a long transaction holds vacuum back. A
+# busy group therefore gets a scan cursor (a row of django_pgqueue_lanefloor), set under the group's lock. A job that
+# arrives before the cursor requests a check with its position, which deletes the cursor.
 SET_FLOOR_SQL = """
 INSERT INTO django_pgqueue_lanefloor (lane, rank, job_id)
 SELECT name, first.rank, first.id
@@ -183,7 +194,7 @@ SELECT name, first.rank, first.id
     ON CONFLICT (lane) DO UPDATE SET rank = EXCLUDED.rank, job_id = EXCLUDED.job_id
 """
 
-RING_SQL = f"""
+NOTIFY_SQL = f"""
 SELECT {NOTIFY_IF_ASLEEP}
   FROM (SELECT DISTINCT queue_name, clock_timestamp() AS available_at FROM unnest(%(queue_names)s::text[]) AS queue_name
        ) AS changed
@@ -198,7 +209,7 @@ UPDATE django_pgqueue_lanecall
 
 
 class Admitted(NamedTuple):
-    """A job that its lane has just admitted. *available_at* is as in `QueueRange`."""
+    """A job that has just been admitted. *available_at* is a Unix timestamp by the database clock."""
 
     queue_name: str
     priority: int
@@ -209,17 +220,17 @@ class Admitted(NamedTuple):
 
     @property
     def queue_range(self) -> QueueRange:
-        """The band that the job is in now."""
+        """The queue range that the job has joined."""
         return QueueRange(self.queue_name, self.priority, self.available_at, self.id, 0.0)
 
 
 @dataclass(slots=True)
 class Admission:
     """
-    The *jobs* that were admitted, and the errors of jobs that the database has *refused* to write, by id.
+    The result of `admit`: the admitted *jobs*, and the errors for rows that the database *refused* to write, by id.
 
-    The next check is due in *again_in* seconds, as far as is known. If more checks are due than were taken, they begin
-    at *backlog_since*, by the database's clock.
+    The next known check is due in *next_check_in* seconds. If more checks were due than fit in the batch,
+    *backlog_since* is where the rest begin, by the database clock.
     """
 
     jobs: list[Admitted] = field(default_factory=list)
@@ -227,45 +238,47 @@ class Admission:
     next_check_in: float = float("inf")
     backlog_since: float | None = None
     has_offered: bool = False
-    scan_seconds: float = 0.0  # to find the checks
+    scan_seconds: float = 0.0  # time spent finding the checks
 
 
-def admit(connection: Connection, since: float = float("-inf"), *, carefully: bool = False) -> Admission:
+def admit(connection: Connection, since: float = float("-inf"), *, isolate_errors: bool = False) -> Admission:
     """
-    Check the lanes that are due, and admit the jobs for which they have room.
+    Run the admission checks that are due, and admit the jobs for which their groups have capacity.
 
-    To be called in a transaction at Read Committed. Checks before *since*, by the database's clock, stay. If it is done
-    *carefully*, a row that the database refuses to write keeps no other lane waiting.
+    Call this in a transaction at Read Committed. Checks that were due before *since* (database clock) are skipped. With
+    *isolate_errors*, a row that the database refuses to write doesn't hold up other groups.
     """
     began = time.monotonic()
-    taken = fetch(connection, TAKE_SQL, {"since": since, "limit": CHECKS})
+    taken = fetch(connection, TAKE_SQL, {"since": since, "limit": CHECK_BATCH_SIZE})
     scan_seconds = time.monotonic() - began
-    checker = _Checker(connection, {lane: room_since for lane, is_ours, room_since, _ in taken if is_ours}, carefully)
+    checker = _Checker(connection, {lane: freed_at for lane, is_ours, freed_at, _ in taken if is_ours}, isolate_errors)
     admission = checker.run()
     admission.scan_seconds = scan_seconds
     if not all(is_ours for _, is_ours, _, _ in taken):
-        admission.next_check_in = min(admission.next_check_in, LOCKED_LANE_SECONDS)
+        admission.next_check_in = min(admission.next_check_in, LOCKED_GROUP_SECONDS)
     if taken and (backlog_since := taken[0][-1]) is not None:
         admission.backlog_since, admission.next_check_in = backlog_since, 0.0
     return admission
 
 
 class _Checker:
-    """Checks locked lanes. *rooms* has their names, each with the time at which it last gained room, if it did."""
+    """
+    Check groups that this transaction has locked. *freed_at* maps each to when it last gained capacity, if it did.
+    """
 
-    def __init__(self, connection: Connection, rooms: dict[str, float | None], carefully: bool) -> None:
+    def __init__(self, connection: Connection, freed_at: dict[str, float | None], isolate_errors: bool) -> None:
         self._connection = connection
-        self._rooms = rooms
-        self._carefully = carefully
+        self._freed_at = freed_at
+        self._isolate_errors = isolate_errors
         self._admission = Admission()
         self._locked: set[int] = set()
-        self._delays: dict[str, float] = {}  # until a lane is checked again
-        self._times: dict[str, float] = {}  # the same by the database's clock
+        self._delays: dict[str, float] = {}  # seconds until a group's next check
+        self._recheck_at: dict[str, float] = {}  # time of a group's next check, by the database clock
 
     def run(self) -> Admission:
-        self._resolve_deferred([name for name in self._rooms if name.startswith(deferred_calls.PREFIX)])
-        lanes = [name for name in self._rooms if not name.startswith(deferred_calls.PREFIX)]
-        for _ in range(PASSES):
+        self._resolve_deferred([name for name in self._freed_at if name.startswith(deferred_calls.PREFIX)])
+        lanes = [name for name in self._freed_at if not name.startswith(deferred_calls.PREFIX)]
+        for _ in range(MAX_PASSES):
             lanes = lanes and self._pass(lanes)
         self._delays = dict.fromkeys(lanes, 0.0) | self._delays
         self._request_checks()
@@ -279,12 +292,12 @@ class _Checker:
                 self._admission.refused[call_id] = error
 
     def _pass(self, lanes: Sequence[str]) -> list[str]:
-        """Read *lanes* and write what is decided. Return those that have to be read again."""
+        """Read the state of *lanes* and write the decisions. Return the groups that need another pass."""
         snapshots = state.read(self._connection, lanes, self._locked)
-        again = self._join_lines([each.state.name for each in snapshots if each.has_due_scheduled])
+        again = self._promote_scheduled([each.state.name for each in snapshots if each.has_due_scheduled])
         decisions = {each.state.name: decide(each.state) for each in snapshots if each.state.name not in again}
-        self._times |= {each.state.name: each.recheck_at for each in snapshots if each.recheck_at is not None}
-        # While a scheduled job is locked, nobody knows who is first in its order.
+        self._recheck_at |= {each.state.name: each.recheck_at for each in snapshots if each.recheck_at is not None}
+        # While a due scheduled job is locked, it's unknown which job of an ordered group comes first.
         for each in snapshots:
             if each.has_due_scheduled and each.state.name not in again:
                 self._delays[each.state.name] = LOCKED_JOB_SECONDS
@@ -296,13 +309,13 @@ class _Checker:
         self._delays |= dict.fromkeys(decisions.keys() - ready.keys(), LOCKED_JOB_SECONDS)
         return [*again, *self._admit(ready)]
 
-    def _join_lines(self, lanes: list[str]) -> set[str]:
-        """Move the scheduled jobs that are due into the lines of *lanes*. Return the lanes in which any has moved."""
+    def _promote_scheduled(self, lanes: list[str]) -> set[str]:
+        """Promote the scheduled jobs of *lanes* that are due. Return the groups in which any job was promoted."""
         return {lane for (lane,) in self._write(JOIN_LINE_SQL, lanes, lambda part: {"lanes": part})}
 
     def _make_offers(self, decisions: dict[str, Decision]) -> None:
-        if offers := [(lane, *offer) for lane, each in decisions.items() for offer in each.offer.items()]:
-            lane_offers.make(self._connection, offers)
+        if new_offers := [(lane, *offer) for lane, each in decisions.items() for offer in each.offer.items()]:
+            offers.make(self._connection, new_offers)
             self._admission.has_offered = True
 
     def _revoke(self, decisions: dict[str, Decision]) -> set[int]:
@@ -315,12 +328,12 @@ class _Checker:
         return {job_id for (job_id,) in self._write(REVOKE_SQL, lanes, parameters)}
 
     def _admit(self, decisions: dict[str, Decision]) -> list[str]:
-        """Admit the jobs of *decisions*. Return the lanes in which other jobs may follow."""
+        """Admit the jobs in *decisions*. Return the groups that may have capacity for more."""
 
         def parameters(lanes: list[str]) -> dict[str, Any]:
             versions = {job.id: job.version for lane in lanes for job in decisions[lane].admit}
-            rooms = {job.id: self._rooms[lane] for lane in lanes for job in decisions[lane].admit}
-            return {"ids": list(versions), "versions": json.dumps(versions), "rooms": json.dumps(rooms)}
+            freed_at = {job.id: self._freed_at[lane] for lane in lanes for job in decisions[lane].admit}
+            return {"ids": list(versions), "versions": json.dumps(versions), "rooms": json.dumps(freed_at)}
 
         rows = self._write(ADMIT_SQL, [lane for lane, each in decisions.items() if each.admit], parameters, decisions)
         self._admission.jobs += map(Admitted._make, rows)
@@ -330,7 +343,8 @@ class _Checker:
             if locked := [job for job in decision.admit if job.id not in admitted]:
                 self._delays.setdefault(lane, LOCKED_JOB_SECONDS)
                 self._locked.update(job.id for job in locked)
-            if decision.is_partial or any(job.limit is not None for job in locked):  # nobody passes in an order
+            # Other jobs may overtake a locked one, except in an ordered group.
+            if decision.is_partial or any(job.limit is not None for job in locked):
                 again.append(lane)
         return again
 
@@ -342,7 +356,7 @@ class _Checker:
         decisions: dict[str, Decision] | None = None,
     ) -> list[tuple]:
         """Run *sql* with the *parameters* of *lanes*, and return its rows."""
-        if not self._carefully:
+        if not self._isolate_errors:
             return fetch(self._connection, sql, parameters(lanes)) if lanes else []
         rows: list[tuple] = []
 
@@ -359,24 +373,24 @@ class _Checker:
 
     def _request_checks(self) -> None:
         checks: list[tuple[str, float | None, float | None, bool]] = []
-        checks += [(lane, delay, None, self._rooms[lane] is not None) for lane, delay in self._delays.items()]
-        checks += [(lane, None, at, True) for lane, at in self._times.items()]
+        checks += [(lane, delay, None, self._freed_at[lane] is not None) for lane, delay in self._delays.items()]
+        checks += [(lane, None, at, True) for lane, at in self._recheck_at.items()]
         if checks:
             columns = zip(("lanes", "delays", "times", "rooms"), map(list, zip(*checks, strict=True)), strict=True)
             change(self._connection, CHECK_AGAIN_SQL, dict(columns))
             self._admission.next_check_in = min([self._admission.next_check_in, *self._delays.values()])
 
 
-def set_floors(connection: Connection, lanes: Sequence[str]) -> None:
-    """Let scans of *lanes* begin at the first live job. Only for lanes that this transaction has locked."""
+def set_cursors(connection: Connection, lanes: Sequence[str]) -> None:
+    """Move the scan cursors of *lanes* to their first live job. The transaction must hold these groups' locks."""
     change(connection, SET_FLOOR_SQL, {"lanes": list(lanes)})
 
 
 def notify_workers(connection: Connection, jobs: Sequence[Admitted]) -> None:
     """Notify sleeping workers of the admitted *jobs*."""
-    fetch(connection, RING_SQL, {"queue_names": sorted({job.queue_name for job in jobs})})
+    fetch(connection, NOTIFY_SQL, {"queue_names": sorted({job.queue_name for job in jobs})})
 
 
 def expire_waits(connection: Connection) -> bool:
     """Expire all rate-limit windows and offers, for tests. Return whether there were any."""
-    return (change(connection, EXPIRE_STARTS_SQL, {}) > 0) | lane_offers.expire(connection)
+    return (change(connection, EXPIRE_STARTS_SQL, {}) > 0) | offers.expire(connection)

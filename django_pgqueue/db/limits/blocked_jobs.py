@@ -1,16 +1,17 @@
-"""What blocked jobs wait for, told to people: on a job's page, and by the health check."""
+"""Queries that explain what blocked jobs are waiting for, used by the admin and the health check."""
 
 from typing import NamedTuple
 
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.db.scan import QueueRange
 
-COUNTED_JOBS = 1_000  # a longer line is not counted to its end
-LOOKED_AT_LANES = 10_000  # for those that stand still, so that a health check stays quick
-NAMED_LANES = 100
+COUNTED_JOBS = 1_000  # counting the jobs ahead stops here
+MAX_SCANNED_GROUPS = 10_000  # keeps the health check fast
+MAX_REPORTED_GROUPS = 100
 
-# Those that have a place in the lane. Some have ended and keep it: a job that has stopped its order, which
-# comes first here, and a cancelled job for its task. Then comes the longest running.
+# The jobs that use the group's capacity. Two kinds keep it after they have ended: a failed or held job that has stopped
+# its ordered group, which sorts first, and a cancelled job whose task may still be running. Among the others, the
+# longest-running job comes first.
 HOLDER_SQL = """
 SELECT id, status, date_part('epoch', clock_timestamp()) - date_part('epoch', claimed_at),
        date_part('epoch', until) - date_part('epoch', clock_timestamp()), count(*) OVER ()
@@ -29,7 +30,7 @@ SELECT id, status, date_part('epoch', clock_timestamp()) - date_part('epoch', cl
  LIMIT 1
 """
 
-# The starts that count for the rate of a lane, and when the first of them does not count any more.
+# The starts in the group's rate-limit window, and the seconds until the first of them expires.
 STARTS_SQL = """
 SELECT count(*), date_part('epoch', min(ends_at) - clock_timestamp())
   FROM django_pgqueue_lanecall, LEAST(due_at, started_at + make_interval(secs => %(seconds)s::float8)) AS ends_at
@@ -43,18 +44,18 @@ SELECT count(*)
       FROM django_pgqueue_job
      WHERE lane = %(lane)s
        AND status = 'blocked'
-       AND (priority * -1, id) < (%(priority)s * -1, %(id)s)  -- for the index; no place is before its job's id
+       AND (priority * -1, id) < (%(priority)s * -1, %(id)s)  -- for the index; lane_place is never below id
        AND (priority * -1, COALESCE(lane_place, id)) < (%(priority)s * -1, %(id)s)
        AND (available_at <= clock_timestamp() OR if_exists = 'debounce' AND lane_limit IS NULL)
      LIMIT %(limit)s
   ) AS ahead
 """
 
-# Lanes in which somebody waits, and nothing has started for long. One with starts that still count for its rate does
-# not stand still.
+# Groups in which a job is waiting and none has started for a long time. A group with unexpired rate-limit starts is not
+# stalled.
 #
-# Lanes are read off their index one by one, backwards, because a lane ends with its pending and running jobs. So one
-# row shows of most lanes that they move. In the others the holder is found as in `lane_state`.
+# The index is read backwards, one row per group, because a group's pending and running jobs sort last. For most groups,
+# that one row proves progress. For the rest, the holder is found as in `state.STATE_SQL`.
 STANDING_SQL = """
 WITH RECURSIVE lane AS (
     (
@@ -75,7 +76,7 @@ WITH RECURSIVE lane AS (
              LIMIT 1
          ) AS previous
      WHERE place < %(lanes)s
-), doubtful AS (
+), suspect AS (
     SELECT name
       FROM lane
      WHERE status = 'blocked' OR since < (SELECT clock_timestamp() - make_interval(secs => %(longer_than)s::float8))
@@ -93,7 +94,7 @@ SELECT name, waiting.id, waiting.queue_name, COALESCE(dead.job_id, holder.id),
              FROM django_pgqueue_job AS failed
             WHERE id = dead.job_id
        )
-  FROM doubtful
+  FROM suspect
   LEFT JOIN LATERAL (
         SELECT id, state AS status, queue_name,
                date_part('epoch', clock_timestamp()) - date_part('epoch', since) AS seconds
@@ -138,7 +139,7 @@ SELECT queue_name, priority, date_part('epoch', ready_since), first_ready_id,
 
 
 class Blocked(NamedTuple):
-    """The blocked jobs of a *band* that are due. *ready* ones could start; *waiting* ones wait for their lane."""
+    """The due blocked jobs of a queue range: *ready* ones could start, *waiting* ones wait for their group."""
 
     queue_range: QueueRange
     ready: int
@@ -147,10 +148,10 @@ class Blocked(NamedTuple):
 
 class Holder(NamedTuple):
     """
-    One of the *holders* that others in the lane wait for. All times are in seconds.
+    A job that uses its group's capacity, out of *holders* such jobs.
 
-    It was claimed *since* then. If it is pending, it is due after *more*; if it was cancelled, it keeps its place for
-    so long at most.
+    It was claimed *since* seconds ago. *more* is the number of seconds until it is due if it's pending, or until its
+    capacity is freed at the latest if it was cancelled.
     """
 
     id: int
@@ -162,11 +163,11 @@ class Holder(NamedTuple):
 
 class StalledGroup(NamedTuple):
     """
-    A lane in which job *waiting_id* waits.
+    A concurrency group in which the job *waiting_id* has waited for too long.
 
-    The holder is a failed or held job that has stopped the order, or else the last job that was admitted,
-    *seconds* ago. It is ``None`` if nobody keeps that job from running. A failed holder cannot be requeued while the
-    job *key_holder_id* has its job key.
+    The holder is the failed or held job that has stopped the group, or else the job that was last admitted, *seconds*
+    ago. It is ``None`` if no job is in the way. A failed holder can't be requeued while the job *key_holder_id* has its
+    job key.
     """
 
     name: str
@@ -180,31 +181,29 @@ class StalledGroup(NamedTuple):
 
 
 def blocked(connection: Connection) -> list[Blocked]:
-    """Return the blocked jobs that are due. A band's first job is the first that is ready, if any is."""
-    return [
-        Blocked(QueueRange(*queue_range), ready, waiting)
-        for *queue_range, ready, waiting in fetch(connection, BLOCKED_SQL, {})
-    ]
+    """Count the due blocked jobs by queue range. Each range points at its first ready job, if it has one."""
+    rows = fetch(connection, BLOCKED_SQL, {})
+    return [Blocked(QueueRange(*columns), ready, waiting) for *columns, ready, waiting in rows]
 
 
 def holder_of(connection: Connection, lane: str) -> Holder | None:
-    """Return the job that those of *lane* wait for, ``None`` if it has none."""
+    """Return the job that the other jobs of *lane* are waiting for, or ``None``."""
     rows = fetch(connection, HOLDER_SQL, {"lane": lane})
     return Holder(*rows[0]) if rows else None
 
 
 def starts_in(connection: Connection, lane: str, seconds: float | None) -> tuple[int, float | None]:
-    """Return how many starts of *lane* count for a period of *seconds*, and when there will be one less."""
+    """Return the number of starts of *lane* in a window of *seconds*, and the seconds until the first expires."""
     return fetch(connection, STARTS_SQL, {"lane": lane, "seconds": seconds})[0]
 
 
 def count_ahead(connection: Connection, lane: str, priority: int, place: int) -> int:
-    """Count the jobs of *lane* that stand in line before this one, COUNTED_JOBS at most."""
+    """Count the waiting jobs of *lane* that come before *priority* and *place*, up to COUNTED_JOBS."""
     parameters = {"lane": lane, "priority": priority, "id": place, "limit": COUNTED_JOBS}
     return fetch(connection, AHEAD_SQL, parameters)[0][0]
 
 
 def stalled_groups(connection: Connection, longer_than: float) -> list[StalledGroup]:
-    """Return up to NAMED_LANES lanes in which a job waits and none has started for *longer_than* seconds."""
-    parameters = {"longer_than": longer_than, "lanes": LOOKED_AT_LANES, "limit": NAMED_LANES}
+    """Return groups with a waiting job and no start for *longer_than* seconds, up to MAX_REPORTED_GROUPS."""
+    parameters = {"longer_than": longer_than, "lanes": MAX_SCANNED_GROUPS, "limit": MAX_REPORTED_GROUPS}
     return sorted(StalledGroup(*row) for row in fetch(connection, STANDING_SQL, parameters))

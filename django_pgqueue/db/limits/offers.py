@@ -1,4 +1,10 @@
-"""Offers, by which queues that share a limit show that they have a free slot. See `admission`."""
+"""
+Share one limit fairly between several queues.
+
+A job that is admitted to a paused, unserved or saturated queue would use up the limit without running. When queues
+compete for a limit, each therefore gets an *offer*, which a worker accepts when it has a free slot for that queue. A
+queue that leaves its offer unanswered loses precedence; see `core.limits`.
+"""
 
 from collections.abc import Iterable, Sequence
 from typing import Any
@@ -7,7 +13,8 @@ from django_pgqueue.core.limits import OFFER_SECONDS
 from django_pgqueue.db.base import Connection, change, fetch
 from django_pgqueue.db.notifications import notify_queues_sql
 
-# A worker accepts no younger offer. Otherwise it would accept the same one over and over while another queue has time.
+# The minimum age of an offer that a worker accepts. Without it, one queue's worker would accept offer after offer while
+# it waits for another queue's to expire.
 ACCEPT_AFTER_SECONDS = OFFER_SECONDS / 2
 
 MAKE_SQL = f"""
@@ -19,8 +26,7 @@ WITH made AS (
 {notify_queues_sql("made")}
 """
 
-# The time of the oldest offer in each queue that the caller serves. It skips from queue to queue, because the offers of
-# a paused queue stay.
+# The oldest offer of each queue that the caller serves. This is a skip scan because a paused queue accumulates offers.
 OLDEST_OFFERS_SQL = """
 WITH RECURSIVE oldest AS (
     (SELECT queue_name, made_at FROM django_pgqueue_laneoffer ORDER BY queue_name, made_at LIMIT 1)
@@ -67,7 +73,7 @@ UPDATE django_pgqueue_laneoffer SET made_at = made_at - interval '{OFFER_SECONDS
 
 
 def make(connection: Connection, offers: Sequence[tuple[str, str, int]]) -> None:
-    """Write *offers*, each a lane, a queue and a priority, and notify the workers of these queues."""
+    """Insert *offers*, given as (group, queue, priority), and notify the workers of these queues."""
     lanes, queue_names, priorities = map(list, zip(*offers, strict=True))
     fetch(connection, MAKE_SQL, {"lanes": lanes, "queue_names": queue_names, "priorities": priorities})
 
@@ -80,9 +86,9 @@ def accept(
     older_than: float = ACCEPT_AFTER_SECONDS,
 ) -> int:
     """
-    Replace up to *limit* offers with checks of their lanes, and return how many.
+    Replace up to *limit* offers with admission checks for their groups, and return how many.
 
-    They are those of *queue_names*, or without these of all queues but the *excluded*.
+    Accept offers to *queue_names* or, if that is ``None``, to all queues except the *excluded* ones.
     """
     return change(connection, ACCEPT_SQL, {**served(queue_names, excluded), "limit": limit, "older_than": older_than})
 
@@ -93,5 +99,5 @@ def served(queue_names: Iterable[str] | None, excluded: Iterable[str]) -> dict[s
 
 
 def expire(connection: Connection) -> bool:
-    """Let all offers count as unanswered, for tests. Return whether there are any."""
+    """Age all offers so that they count as unanswered, for tests. Return whether there were any."""
     return change(connection, EXPIRE_SQL, {}) > 0

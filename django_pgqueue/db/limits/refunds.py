@@ -1,4 +1,4 @@
-"""Give back what a claim has taken from its lane: a start that did not happen, and the place of a cancelled job."""
+"""Refund what a claim took from its group: a start that never happened, or the capacity of a cancelled job."""
 
 from collections.abc import Sequence
 
@@ -7,7 +7,11 @@ from django_pgqueue.db.base import Connection, change
 
 
 def refund_sql(claims: str) -> str:
-    """Return a statement that deletes the starts of *claims*: a table with *id* and *claimed_at*, and a condition."""
+    """
+    Return a statement that deletes the rate-limit starts of some claims.
+
+    *claims* is the SQL of a table with the columns ``id`` and ``claimed_at``, optionally followed by a WHERE clause.
+    """
     return f"""
     DELETE FROM django_pgqueue_lanecall
      WHERE id = ANY(ARRAY(
@@ -23,8 +27,9 @@ def refund_sql(claims: str) -> str:
 """
 
 
-# A job that is cancelled or deleted while it runs keeps its place until its lease ends, or until this.
-LEAVE_SQL = f"""
+# A job that is cancelled or deleted while running keeps its capacity reserved until its lease expires, or until its
+# worker runs this statement.
+FREE_RESERVED_SQL = f"""
 WITH vacated AS (
     UPDATE django_pgqueue_lanecall
        SET due_at = clock_timestamp()
@@ -39,11 +44,11 @@ WITH vacated AS (
 
 
 def free_reserved_capacity(connection: Connection, outcomes: Sequence[Outcome]) -> None:
-    """Free the places that were kept for the lost claims of *outcomes*, whose tasks have ended or never started."""
+    """Free the capacity reserved for the lost claims of *outcomes*, whose tasks have ended or never started."""
     claims = {f"{outcome.claim.job_id}:{outcome.claim.version}": outcome for outcome in outcomes}
     parameters = {
         "ids": [outcome.claim.job_id for outcome in outcomes],
         "claims": list(claims),
         "unstarted": [claim for claim, outcome in claims.items() if is_unstarted(outcome)],
     }
-    change(connection, LEAVE_SQL, parameters)
+    change(connection, FREE_RESERVED_SQL, parameters)

@@ -1,8 +1,8 @@
 """
-Find and release blocked jobs that could run, but that no worker would check.
+Find and release blocked jobs that could run but have no admission check.
 
-There are none unless the trigger was bypassed: by logical replication, a partial restore or handwritten SQL, or because
-a worker of an earlier release took a check that it did not understand.
+This only happens if the trigger was bypassed (by logical replication, a partial restore or handwritten SQL), or if a
+worker of an earlier release consumed a check that it didn't understand.
 """
 
 from collections.abc import Sequence
@@ -14,7 +14,8 @@ from django_pgqueue.db.notifications import notify_queues_sql
 
 from . import state
 
-# A pass reads every lane, so only the newest live worker makes it. Earlier releases report no max_connections.
+# A pass reads every group, so only the newest live worker runs it. Workers of earlier releases, which don't repair,
+# report no max_connections.
 IS_NEEDED_SQL = """
 SELECT (
            EXISTS (SELECT FROM django_pgqueue_job WHERE status = 'blocked' AND lane_state IS NULL)
@@ -30,8 +31,8 @@ SELECT (
        )
 """
 
-# Lanes are read off their index backwards, because a lane ends with its running and pending jobs. So one row shows that
-# an order has an admitted job.
+# The index is read backwards, one row per group, because a group's running and pending jobs sort last. That row shows
+# whether an ordered group has an admitted job.
 LANES_SQL = f"""
 WITH RECURSIVE lane AS (
     (
@@ -59,8 +60,8 @@ SELECT name,
  ORDER BY position
 """
 
-# A floor is deleted if a live job is before it, or if its lane is empty: a project may have a new key every day.
-FORGET_FLOORS_SQL = """
+# Delete a cursor if a live job lies before it, or if its group is empty: a project may use new keys every day.
+DELETE_CURSORS_SQL = """
 DELETE FROM django_pgqueue_lanefloor
  WHERE lane = ANY(ARRAY(
         SELECT lane
@@ -81,7 +82,7 @@ DELETE FROM django_pgqueue_lanefloor
      ))
 """
 
-FORGET_OFFERS_SQL = """
+DELETE_OFFERS_SQL = """
 DELETE FROM django_pgqueue_laneoffer
  WHERE id = ANY(ARRAY(
         SELECT id
@@ -95,7 +96,7 @@ DELETE FROM django_pgqueue_laneoffer
      ))
 """
 
-# A lane is stopped by a job that is gone, or neither failed nor held.
+# Restart groups that are stopped by a job that was deleted, or is no longer failed or held.
 RESTART_SQL = """
 UPDATE django_pgqueue_lanecall
    SET due_at = clock_timestamp()
@@ -128,8 +129,8 @@ WITH unblocked AS (
            ))
        AND COALESCE(lane, '') COLLATE "C" = ''
     RETURNING id, queue_name, available_at
-), rung AS ({notify_queues_sql("unblocked")})
-SELECT id, (SELECT count(*) FROM rung) FROM unblocked
+), notified AS ({notify_queues_sql("unblocked")})
+SELECT id, (SELECT count(*) FROM notified) FROM unblocked
 """
 
 DEFERRED_SQL = """
@@ -156,23 +157,25 @@ INSERT INTO django_pgqueue_lanecall (lane, due_at, rank) SELECT unnest(%(lanes)s
 
 
 class Scanned(NamedTuple):
-    """The lanes that were *repaired*. The scan continues before the *last* lane, which is ``None`` at its end."""
+    """
+    The groups that were *repaired*. The scan continues before the group *last*; ``None`` means that it's complete.
+    """
 
     repaired: list[str]
     last: str | None
 
 
 def is_needed(connection: Connection, worker: str) -> bool:
-    """Whether there may be something to repair, and it is up to *worker*."""
+    """Return whether there may be something to repair and *worker* is responsible for it."""
     return fetch(connection, IS_NEEDED_SQL, {"worker": worker})[0][0]
 
 
-def repair_lanes(connection: Connection, before: str | None, limit: int) -> Scanned:
-    """Request a check for each of the *limit* lanes *before* that one which needs one and has none."""
+def repair_groups(connection: Connection, before: str | None, limit: int) -> Scanned:
+    """Scan the *limit* groups that sort before *before*, and request a check for those that are missing one."""
     sql = LANES_SQL.format(before="true" if before is None else "lane < %(before)s")
     rows = fetch(connection, sql, {"before": before, "limit": limit})
-    doubtful = [name for name, is_doubtful in rows if is_doubtful]
-    snapshots = state.read(connection, doubtful, finds_checks=True) if doubtful else []
+    suspect = [name for name, is_suspect in rows if is_suspect]
+    snapshots = state.read(connection, suspect, finds_checks=True) if suspect else []
     repaired = [snapshot.state.name for snapshot in snapshots if _needs_check(snapshot)]
     request_checks(connection, repaired)
     return Scanned(repaired, rows[-1][0] if len(rows) == limit else None)
@@ -187,20 +190,20 @@ def _needs_check(snapshot: state.Snapshot) -> bool:
 
 
 def request_checks(connection: Connection, lanes: Sequence[str]) -> None:
-    """Have *lanes* checked now, from their beginning."""
+    """Request an immediate check of *lanes* that also resets their cursors."""
     if lanes:
         change(connection, REQUEST_CHECKS_SQL, {"lanes": list(lanes)})
 
 
-def restart_lanes(connection: Connection) -> list[str]:
-    """Delete cursors and offers that no longer apply. Restart and return the lanes that nothing stops any more."""
-    change(connection, FORGET_FLOORS_SQL, {})
-    change(connection, FORGET_OFFERS_SQL, {})
+def restart_groups(connection: Connection) -> list[str]:
+    """Delete stale cursors and offers. Restart the groups that are stopped for no reason, and return their names."""
+    change(connection, DELETE_CURSORS_SQL, {})
+    change(connection, DELETE_OFFERS_SQL, {})
     return [lane for (lane,) in fetch(connection, RESTART_SQL, {})]
 
 
-def unblock_without_lane(connection: Connection, limit: int) -> list[int]:
-    """Make up to *limit* blocked jobs pending that have no lane, and return their ids."""
+def unblock_ungrouped(connection: Connection, limit: int) -> list[int]:
+    """Make up to *limit* blocked jobs that have no group pending, and return their ids."""
     return sorted(job_id for job_id, _ in fetch(connection, UNBLOCK_SQL, {"limit": limit}))
 
 

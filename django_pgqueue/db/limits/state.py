@@ -1,4 +1,4 @@
-"""Read what `admission` needs to know about lanes. The cost does not depend on how many jobs wait in them."""
+"""Read the state of concurrency groups for `admission`, at a cost independent of the number of waiting jobs."""
 
 import json
 from collections.abc import Collection, Sequence
@@ -7,12 +7,16 @@ from typing import Any, NamedTuple
 from django_pgqueue.core.limits import Candidate, GroupState, Offer
 from django_pgqueue.db.base import Connection, fetch
 
-MOST_JOBS = 500  # of one lane and queue, to admit at a time
-SWAPPED_JOBS = 10  # to exchange for more urgent ones at a time
+MAX_ADMITTED_JOBS = 500  # per group, queue and pass
+MAX_SWAPPED_JOBS = 10  # admitted jobs that more urgent ones can replace in one pass
 
 
 def has_check(by: str) -> str:
-    """Return the condition that the lane ``name`` has a check that is due *by* then. Only one index has this order."""
+    """
+    Return the SQL condition that the group ``name`` has a check due no later than the expression *by*.
+
+    BETWEEN and the ORDER BY leave the planner a single index to choose.
+    """
     return f"""(
            SELECT call.due_at <= {by}
              FROM django_pgqueue_lanecall AS call
@@ -22,8 +26,8 @@ def has_check(by: str) -> str:
        ) IS TRUE"""
 
 
-# Whether a pending job can lose its place. In an order it cannot once it has started, nor while it waits to be claimed
-# again, because later jobs pass a blocked job that is not due, unless that is debounced.
+# Whether a pending job's admission can be revoked. In an ordered group it can't once the job has started or while it
+# isn't due, because later jobs would overtake a blocked job that isn't due (unless it is debounced).
 IS_REVOCABLE = """admission IS DISTINCT FROM 'forced' AND (
     lane_limit IS NOT NULL
     OR started_at IS NULL AND (available_at <= clock_timestamp() OR if_exists IS NOT DISTINCT FROM 'debounce')
@@ -32,10 +36,11 @@ IS_REVOCABLE = """admission IS DISTINCT FROM 'forced' AND (
 _CANDIDATE = """id, xmin::text AS version, queue_name, priority, COALESCE(lane_place, id) AS place,
                    lane_limit, lane_rate, lane_seconds, lane_state IS NOT DISTINCT FROM 'first' AS is_first"""
 
-# `queues` skips backwards from queue to queue, because the index keeps dead entries at the start of a line.
+# `queues` is a backward skip scan, because dead index entries accumulate before each queue's first waiting job.
 #
-# The admitted jobs are found by a `state` that the planner does not know. So it reads the index of the lane, and not
-# that of all pending or all running jobs. With both states in one condition, PostgreSQL before 17 reads the whole line.
+# Admitted jobs are selected by `state`, whose value the planner can't see. It therefore uses the group's index instead
+# of the index of all pending or all running jobs. With both states in one condition, PostgreSQL before 17 reads all of
+# the group's waiting jobs.
 STATE_SQL = f"""
 WITH lane AS MATERIALIZED (
     SELECT name, (SELECT clock_timestamp()) AS now,
@@ -95,7 +100,7 @@ SELECT name, 'scheduled' = ANY(states),
  CROSS JOIN LATERAL (
         SELECT COALESCE(sum(jobs), 0) AS jobs, COALESCE(sum(jobs) FILTER (WHERE state = 'pending'), 0) AS pending,
                json_agg(json_build_array(
-                   state, jobs, CASE WHEN is_revocable THEN ids[GREATEST(jobs - {SWAPPED_JOBS} + 1, 1):] END, place,
+                   state, jobs, CASE WHEN is_revocable THEN ids[GREATEST(jobs - {MAX_SWAPPED_JOBS} + 1, 1):] END, place,
                    queue_name, priority, lane_limit, lane_rate, lane_seconds, is_first
                )) AS groups
           FROM (
@@ -132,8 +137,8 @@ SELECT name, 'scheduled' = ANY(states),
              CROSS JOIN LATERAL (
                     SELECT CASE WHEN lane_limit IS NULL THEN 1 ELSE LEAST(
                                GREATEST(LEAST(lane_limit - admitted.jobs - kept, lane_rate - starts - pending), 0)
-                                   + LEAST(pending, {SWAPPED_JOBS}) + 1,
-                               {MOST_JOBS}
+                                   + LEAST(pending, {MAX_SWAPPED_JOBS}) + 1,
+                               {MAX_ADMITTED_JOBS}
                            ) END AS wanted
                       FROM django_pgqueue_job
                      WHERE COALESCE(lane, '') = name AND status = 'blocked' AND lane_state IS NULL
@@ -148,7 +153,7 @@ SELECT name, 'scheduled' = ANY(states),
                      WHERE COALESCE(lane, '') = name AND status = 'blocked' AND lane_state IS NULL
                        AND queue_name = queue
                        AND (priority * -1, COALESCE(lane_place, id)) >= (waiting.rank, waiting.job_id)
-                       -- In an order, a debounced job has its place before it is due.
+                       -- In an ordered group, a debounced job holds its position before it is due.
                        AND (available_at <= now OR if_exists = 'debounce' AND lane_limit IS NULL)
                        AND (lane_limit IS NULL OR id <> ALL((SELECT %(locked)s::bigint[])::bigint[]))
                      ORDER BY priority * -1, COALESCE(lane_place, id)
@@ -177,9 +182,9 @@ SELECT name, 'scheduled' = ANY(states),
 
 class Snapshot(NamedTuple):
     """
-    The *state* of a lane. If it *has_due_scheduled* jobs, these must join its line before a decision.
+    The *state* of a group. If it *has_due_scheduled* jobs, they must be promoted before a decision is made.
 
-    After its period was shortened, a start stops counting at *recheck_at*, for which there is no check yet.
+    If the rate's period was shortened, *recheck_at* is when the next start expires; no check exists for that time yet.
     """
 
     state: GroupState
@@ -192,9 +197,10 @@ def read(
     connection: Connection, lanes: Sequence[str], locked: Collection[int] = (), *, finds_checks: bool = False
 ) -> list[Snapshot]:
     """
-    Return the state of those *lanes* in which a job waits.
+    Return the state of those groups in *lanes* that have a waiting job.
 
-    Unless the lane is an order, jobs whose ids are *locked* are left out. *finds_checks* fills in ``has_check``.
+    Jobs with the ids in *locked* are skipped, except in ordered groups. ``has_check`` is only computed if
+    *finds_checks* is true.
     """
     rows = fetch(connection, STATE_SQL, {"lanes": list(lanes), "locked": list(locked), "finds_checks": finds_checks})
     return [_snapshot(name, has_due, has_check, *json.loads(state)) for name, has_due, has_check, state in rows]

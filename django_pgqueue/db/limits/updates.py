@@ -1,4 +1,4 @@
-"""Update the limits in the rows of live jobs after a deploy. See `worker.child.limit_updater`."""
+"""Update the limits stored in live jobs after a deploy. See `worker.child.limit_updater`."""
 
 import json
 from collections.abc import Sequence
@@ -8,7 +8,8 @@ from django_pgqueue.core.keys import Keys, Lane
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.db.notifications import notify_queues_sql
 
-# Which queues the live workers serve that started after this one. Only releases with max_connections update limits.
+# The queues served by live workers that started after this one. Only releases that report max_connections update
+# limits.
 NEWER_WORKERS_SQL = """
 SELECT serves::text
   FROM django_pgqueue_worker
@@ -21,7 +22,7 @@ SELECT serves::text
 _COLUMNS = """id, task_path, queue_name, args::text, kwargs::text,
            lane, lane_limit, lane_rate, lane_seconds, lane_waits, xmin::text"""
 
-# The jobs that a rate limit keeps from being claimed, one for each lane: the retry of an order, or the first in line.
+# The next jobs of each rate-limited group: its first pending job (a postponed retry) and its first blocked job.
 RATE_LIMITED_SQL = f"""
 WITH RECURSIVE lane AS (
     (
@@ -55,8 +56,8 @@ SELECT name, position, job.*
  ORDER BY position
 """
 
-# No index has the task, so this reads all live jobs. Each status is read off its own index.
-ALIKE_SQL = """
+# task_path isn't indexed, so this reads all live jobs, each status through its own partial index.
+SAME_LIMITS_SQL = """
 SELECT id
   FROM (
     SELECT * FROM django_pgqueue_job WHERE status = 'running'
@@ -81,8 +82,8 @@ READ_SQL = f"""
 SELECT {_COLUMNS} FROM django_pgqueue_job WHERE id = ANY(%(ids)s::bigint[]) AND finished_at IS NULL
 """
 
-# An admitted job has to be admitted again, unless it was started anyway or waits for a retry in its order. Such a retry
-# may have been postponed until the end of the old rate's window; the trigger postpones it again if need be.
+# An admitted job must be admitted again, unless an operator forced its start or it is a retry in an ordered group. Such
+# a retry may have been postponed to the end of the old rate's window; the trigger postpones it again if necessary.
 UPDATE_SQL = f"""
 WITH updated AS (
     UPDATE django_pgqueue_job AS job
@@ -123,13 +124,13 @@ WITH updated AS (
                FOR NO KEY UPDATE SKIP LOCKED
            ))
     RETURNING id, queue_name, available_at
-), rung AS ({notify_queues_sql("updated")})
-SELECT id, (SELECT count(*) FROM rung) FROM updated
+), notified AS ({notify_queues_sql("updated")})
+SELECT id, (SELECT count(*) FROM notified) FROM updated
 """
 
 
 class LiveJob(NamedTuple):
-    """What decides the lane of a job. *args* and *kwargs* are JSON; *version* identifies the row as it was read."""
+    """The columns that determine a job's group. *args* and *kwargs* are JSON; *version* is the row's ``xmin``."""
 
     id: int
     task_path: str
@@ -148,20 +149,24 @@ def newer_workers(connection: Connection, backend: str, name: str) -> list[dict[
 
 
 def rate_limited(connection: Connection, after: str, limit: int) -> tuple[list[LiveJob], str | None]:
-    """Return the next jobs of *limit* lanes with a rate *after* that one, and the last lane (``None`` at the end)."""
+    """
+    Return the next jobs of the *limit* rate-limited groups that sort after *after*.
+
+    Also return the last of these groups, or ``None`` if there are no more.
+    """
     rows = fetch(connection, RATE_LIMITED_SQL, {"after": after, "limit": limit})
     jobs = [_live_job(row[2:]) for row in rows if row[2] is not None]
     return jobs, rows[-1][0] if rows and rows[-1][1] == limit else None
 
 
 def with_same_limits(connection: Connection, job: LiveJob) -> list[int]:
-    """Return the ids of the live jobs that have the task and the limits of *job*."""
+    """Return the ids of the live jobs with the same task and limits as *job*."""
     parameters = {"task_path": job.task_path, **Keys(lane=job.lane).columns}
-    return [job_id for (job_id,) in fetch(connection, ALIKE_SQL, parameters)]
+    return [job_id for (job_id,) in fetch(connection, SAME_LIMITS_SQL, parameters)]
 
 
 def running(connection: Connection, jobs: Sequence[LiveJob]) -> list[int]:
-    """Return the ids of the running jobs that have the task of one of *jobs*."""
+    """Return the ids of the running jobs that have the same task as one of *jobs*."""
     return [job_id for (job_id,) in fetch(connection, RUNNING_SQL, {"task_paths": [job.task_path for job in jobs]})]
 
 
@@ -171,7 +176,7 @@ def read(connection: Connection, ids: Sequence[int]) -> list[LiveJob]:
 
 
 def update(connection: Connection, jobs: Sequence[LiveJob]) -> set[int]:
-    """Write the lanes of *jobs*. Return the ids of those that had not changed since they were read, nor were locked."""
+    """Write the groups and limits of *jobs*, skipping rows that are locked or have changed. Return the ids written."""
     parameters = {
         "ids": [job.id for job in jobs],
         "versions": json.dumps({job.id: job.version for job in jobs}),

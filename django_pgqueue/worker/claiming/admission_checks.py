@@ -1,9 +1,9 @@
 """
-When a child checks lanes; see `db.limits.admission`.
+Decide when a child process runs admission checks. `db.limits.admission` runs them.
 
-It does so in its rounds. One that writes the outcome of a job with a lane admits the next job and claims it, all in one
-transaction. For everything else, the child's polls tell it when a check or an offer is due. So jobs without a lane cost
-no additional statement.
+Checks are part of the control loop's transactions. The transaction that finalizes a job in a concurrency group also
+admits the group's next job and claims it. Other checks and offers are discovered by the child's scans, so jobs without
+a group cost no extra statement.
 """
 
 import time
@@ -13,124 +13,128 @@ from collections.abc import Sequence
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.base import Connection, execute
 from django_pgqueue.db.connection import WatchedConnection
-from django_pgqueue.db.limits import admission as lanes
-from django_pgqueue.db.limits import offers
+from django_pgqueue.db.limits import admission, offers
 from django_pgqueue.db.limits.offers import ACCEPT_AFTER_SECONDS
 from django_pgqueue.db.scan import ScanResult
 
 from .cursors import DatabaseClock
 
-FLOOR_JOBS = 200  # a lane gets a new floor each time this child has admitted so many of its jobs
-KNOWN_LANES = 1_000
-LONGEST_REFUSED_PAUSE_SECONDS = 5.0
-CAREFUL_SECONDS = 60.0  # after the database has refused to write a row
+CURSOR_INTERVAL_JOBS = 200  # a group's cursor advances each time this child has admitted this many of its jobs
+MAX_TRACKED_GROUPS = 1_000
+MAX_ERROR_BACKOFF_SECONDS = 5.0
+ISOLATE_ERRORS_SECONDS = 60.0  # after the database has refused to write a row
 
-# The index of checks keeps dead entries while vacuum is held back. So scans begin at a cursor: where the last one
-# stopped in a backlog, and otherwise OVERLAP_SECONDS before it. A check that commits later is found by a poll, or by a
-# full scan. If that is expensive, polls use the cursor too, for PAUSE_FACTOR times as long as the full scan took.
+# The index of checks keeps dead entries while vacuum is held back, so the search for checks starts at a cursor: where
+# the last batch stopped if there is a backlog, otherwise OVERLAP_SECONDS before the last search. A check that commits
+# later is found by the `Scanner` or by a full scan. After an expensive full scan, the `Scanner` uses the cursor too,
+# for PAUSE_FACTOR times as long as that scan took.
 OVERLAP_SECONDS = 1.0
 CHEAP_SECONDS = 0.004
 PAUSE_FACTOR = 50
-LONGEST_PAUSE_SECONDS = 5.0
+MAX_PAUSE_SECONDS = 5.0
 
 INFINITY = float("inf")
 
 
-class Lanes:
-    """For one control loop, whose polls set *clock*. It claims from *queues*, which change with the pauses."""
+class AdmissionChecker:
+    """
+    Schedule and run the admission checks of one control loop.
+
+    The loop's scans set *clock*. *queues* are the queues that it claims from; they change when a queue is paused.
+    """
 
     def __init__(self, clock: DatabaseClock, queues: Queues) -> None:
         self.queues = queues
         self.next_at = INFINITY  # when a check is due; monotonic, like all times ending in _at
         self.accept_at = INFINITY  # when an offer can be accepted
-        self.are_in_use = False  # whether the last poll has seen a check, due or not
+        self.are_in_use = False  # whether the last scan saw any check, due or not
         self._clock = clock
         self._admitted: Counter[str] = Counter()
-        self._cursor = -INFINITY  # by the database's clock
+        self._cursor = -INFINITY  # by the database clock
         self._full_scan_at = 0.0
         self._is_expensive = False
-        self._refused_pause = self._refused_until = 0.0
-        self._careful_until = 0.0
-        self._telling: WatchedConnection | None = None
-        self._told: WatchedConnection | None = None
+        self._error_backoff = self._backoff_until = 0.0
+        self._isolate_errors_until = 0.0
+        self._configuring: WatchedConnection | None = None
+        self._configured: WatchedConnection | None = None
 
     @property
     def since(self) -> float:
-        """Where a poll begins to search for checks, by the database's clock."""
+        """Where a scan starts searching for checks, by the database clock."""
         return self._cursor if self._is_expensive and time.monotonic() < self._full_scan_at else -INFINITY
 
-    def learn(self, seen: ScanResult) -> None:
-        """Note the first check and the first offer that a poll has *seen*."""
-        offset = time.monotonic() - seen.clock
-        self.are_in_use = seen.check_due_at < INFINITY
-        self.next_at = max(seen.check_due_at + offset, self._refused_until)
-        self.accept_at = seen.offered_at + ACCEPT_AFTER_SECONDS + offset
-        self._cursor = min(self._cursor, seen.check_due_at - 0.001)  # a float has no exact microseconds
+    def learn(self, scanned: ScanResult) -> None:
+        """Record the earliest check and the oldest offer that a scan found."""
+        offset = time.monotonic() - scanned.clock
+        self.are_in_use = scanned.check_due_at < INFINITY
+        self.next_at = max(scanned.check_due_at + offset, self._backoff_until)
+        self.accept_at = scanned.offered_at + ACCEPT_AFTER_SECONDS + offset
+        self._cursor = min(self._cursor, scanned.check_due_at - 0.001)  # allow for float rounding
 
     def is_due(self, wanted: int = 0) -> bool:
-        """Whether a round that claims *wanted* jobs should check lanes."""
+        """Return whether a transaction that claims *wanted* jobs should also run admission checks."""
         return time.monotonic() >= min(self.next_at, self.accept_at if wanted else INFINITY)
 
     def wake(self) -> None:
-        """Check in the next round: the claim of a job with a lane has ended."""
+        """Run checks in the next transaction, because a job in a concurrency group has ended."""
         self.next_at = 0.0
 
-    # ---- in a round
+    # ---- Called around and inside the control loop's transaction
 
     def begin(self, connection: WatchedConnection) -> None:
-        """Tell the database that this transaction will check the lanes that it changes, unless it knows."""
+        """Tell the trigger that this transaction checks the groups it changes. A direct connection needs this once."""
         if not connection.is_direct:
-            execute(connection, lanes.TRANSACTION_LOOKS_SQL)
-        elif connection is not self._told:
-            execute(connection, lanes.SESSION_LOOKS_SQL)
-        self._telling = connection
+            execute(connection, admission.TRANSACTION_WILL_CHECK_SQL)
+        elif connection is not self._configured:
+            execute(connection, admission.SESSION_WILL_CHECK_SQL)
+        self._configuring = connection
 
-    def check(self, connection: WatchedConnection, wanted: int) -> lanes.Admission:
-        """Admit the jobs for which there is room by now. If jobs are *wanted*, accept as many offers."""
+    def check(self, connection: WatchedConnection, wanted: int) -> admission.Admission:
+        """Accept up to *wanted* offers, then admit the jobs for which there is capacity."""
         if wanted and time.monotonic() >= self.accept_at:
             accepted = offers.accept(connection, wanted, self.queues.names_to_scan, self.queues.excluded)
             self.accept_at = 0.0 if accepted == wanted else INFINITY
         began, now = time.monotonic(), self._clock.now()
         is_full_scan = began >= self._full_scan_at
         since = -INFINITY if is_full_scan else self._cursor
-        admission = lanes.admit(connection, since, carefully=began < self._careful_until)
+        result = admission.admit(connection, since, isolate_errors=began < self._isolate_errors_until)
         if is_full_scan:
-            self._is_expensive = admission.scan_seconds > CHEAP_SECONDS
-            self._full_scan_at = began + min(PAUSE_FACTOR * admission.scan_seconds, LONGEST_PAUSE_SECONDS)
-        self._cursor = now - OVERLAP_SECONDS if admission.backlog_since is None else admission.backlog_since - 0.001
-        self._raise_floors(connection, admission.jobs)
-        self.next_at = time.monotonic() + admission.next_check_in
-        if admission.has_offered:
+            self._is_expensive = result.scan_seconds > CHEAP_SECONDS
+            self._full_scan_at = began + min(PAUSE_FACTOR * result.scan_seconds, MAX_PAUSE_SECONDS)
+        self._cursor = now - OVERLAP_SECONDS if result.backlog_since is None else result.backlog_since - 0.001
+        self._advance_cursors(connection, result.jobs)
+        self.next_at = time.monotonic() + result.next_check_in
+        if result.has_offered:
             self.accept_at = min(self.accept_at, time.monotonic() + ACCEPT_AFTER_SECONDS)
-        return admission
+        return result
 
-    def _raise_floors(self, connection: Connection, jobs: Sequence[lanes.Admitted]) -> None:
+    def _advance_cursors(self, connection: Connection, jobs: Sequence[admission.Admitted]) -> None:
         self._admitted.update(job.lane for job in jobs)
-        busy = [lane for lane in {job.lane for job in jobs} if self._admitted[lane] >= FLOOR_JOBS]
+        busy = [lane for lane in {job.lane for job in jobs} if self._admitted[lane] >= CURSOR_INTERVAL_JOBS]
         if busy:
-            lanes.set_floors(connection, busy)
-        if len(self._admitted) > KNOWN_LANES:
+            admission.set_cursors(connection, busy)
+        if len(self._admitted) > MAX_TRACKED_GROUPS:
             self._admitted.clear()
         for lane in busy:
             self._admitted.pop(lane, None)
 
     def done(self) -> None:
-        """The round is committed."""
-        self._refused_pause = self._refused_until = 0.0
-        self._told = self._telling  # after a rollback it would not know
+        """Record that the transaction has committed."""
+        self._error_backoff = self._backoff_until = 0.0
+        self._configured = self._configuring  # only now, because a rollback undoes SET
 
     def failed(self, *, is_refused: bool) -> None:
         """
-        Check again: the round was rolled back, or nobody knows.
+        Schedule the checks again, because the transaction was rolled back or its outcome is unknown.
 
-        If the database refuses to write a row (*is_refused*), the next checks are careful. If that does not help, there
-        is a pause, so that other jobs go on meanwhile.
+        If the database refused to write a row (*is_refused*), the next checks isolate errors. If they fail too, back
+        off so that other jobs keep running.
         """
         now = time.monotonic()
-        is_in_vain = is_refused and now < self._careful_until
-        self._refused_pause = min(self._refused_pause * 2 or 0.1, LONGEST_REFUSED_PAUSE_SECONDS) if is_in_vain else 0.0
+        is_repeated = is_refused and now < self._isolate_errors_until
+        self._error_backoff = min(self._error_backoff * 2 or 0.1, MAX_ERROR_BACKOFF_SECONDS) if is_repeated else 0.0
         if is_refused:
-            self._careful_until = now + CAREFUL_SECONDS
-        self.next_at = self._refused_until = now + self._refused_pause
-        self.accept_at = INFINITY  # until the next poll
+            self._isolate_errors_until = now + ISOLATE_ERRORS_SECONDS
+        self.next_at = self._backoff_until = now + self._error_backoff
+        self.accept_at = INFINITY  # until the next scan
         self._full_scan_at = 0.0

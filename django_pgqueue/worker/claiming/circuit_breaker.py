@@ -1,8 +1,9 @@
 """
-What a child does about the outages of queues (`db.outages`): it reports them, and takes turns at probing.
+Pause a queue whose tasks raise `Unavailable`, and probe it until it recovers. `db.outages` stores the state.
 
-While it knows of one, it looks up the pauses about once a second by itself. Its supervisor would not tell it of an
-outage that begins and ends between two of its own looks.
+A *probe* is a single job that is claimed from the paused queue; workers take turns sending one. While a child knows of
+an outage, it polls the paused queues itself, about once a second. Its supervisor would miss an outage that begins and
+ends between two of the supervisor's polls.
 """
 
 import logging
@@ -29,44 +30,45 @@ from .owner_names import OwnerNames
 
 logger = logging.getLogger("django_pgqueue")
 
-LOOK_SECONDS = 1.0  # or POLL_SECONDS, if that is less
-LONGEST_DELAY_SECONDS = 30.0
+POLL_INTERVAL_SECONDS = 1.0  # or POLL_SECONDS, if that is less
+MAX_DELAY_SECONDS = 30.0
 
 INFINITY = float("inf")
 
 
-class Probes:
+class CircuitBreaker:
     """
-    For one control loop. At the moment *look_at* it calls `report`, looks up the pauses and passes them to `learn`.
+    Track queue outages for one control loop.
 
-    *to_probe* are the queues for which its next claim asks whether it is time for a probe.
+    At *poll_at*, the loop calls `report`, reads the pauses and passes them to `learn`. *to_probe* holds the queues for
+    which the next claim checks whether a probe is due.
     """
 
     def __init__(self, config: WorkerConfig) -> None:
         self.poll_at = INFINITY  # monotonic
         self.to_probe: set[str] = set()
         self._config = config
-        self._probes: dict[Claim, str] = {}  # with their queues; a slow one still runs when the next begins
-        self._news: dict[str, str | None] = {}  # by queue: the reason of its outage, or None if that is over
+        self._probes: dict[Claim, str] = {}  # claim -> queue; a slow probe may overlap the next
+        self._unreported: dict[str, str | None] = {}  # queue -> reason for its outage, or None if it's over
 
     def collect(self, finished: Sequence[InFlightJob]) -> None:
-        """Learn from *finished* jobs which outages have begun, go on, or are over."""
+        """Record which outages have begun, continued or ended, judging by the *finished* jobs."""
         for job in finished:
             assert job.attempted is not None
             outcome = job.attempted.outcome
             is_probe = bool(self._probes and self._probes.pop(job.claim, None))
-            if type(outcome) is Released:  # for any other reason, this says nothing about an outage
+            if type(outcome) is Released:  # other releases say nothing about an outage
                 if isinstance(job.attempted.error, Unavailable):
-                    self._note(job.row.queue_name, outcome.reason)
+                    self._record(job.row.queue_name, outcome.reason)
                     if not is_probe:
                         job.attempted = job.attempted._replace(outcome=replace(outcome, delay_seconds=_delay(job.row)))
             elif is_probe:
-                self._note(job.row.queue_name, None)
+                self._record(job.row.queue_name, None)
 
     def report(self, session: Session) -> None:
-        """Write what `collect` has learnt. It is tried once, so that it never holds up the jobs of other queues."""
-        while self._news:
-            queue_name, reason = self._news.popitem()
+        """Write what `collect` recorded. Failures aren't retried, so that they never delay jobs of other queues."""
+        while self._unreported:
+            queue_name, reason = self._unreported.popitem()
             try:
                 with session.single() as connection:
                     if reason is None:
@@ -74,46 +76,47 @@ class Probes:
                     else:
                         outages.report(connection, self._config.backend, queue_name, reason)
             except psycopg.Error as error:
-                logger.warning("The outage of the queue %r cannot be written. %s", queue_name, describe(error))
+                logger.warning("Could not record the outage of queue %r. %s", queue_name, describe(error))
 
     def learn(self, pauses: Sequence[Pause]) -> None:
-        """Take note of the *pauses* that hold now. A queue that a person has paused, too, is not probed."""
-        away = {
+        """Record the current *pauses*. A queue that an operator has also paused isn't probed."""
+        unavailable = {
             pause.queue_name for pause in pauses if pause.is_outage and self._config.queues.serves(pause.queue_name)
         }
-        self._probes = {probe: queue_name for probe, queue_name in self._probes.items() if queue_name in away}
-        self.to_probe = away - {pause.queue_name for pause in pauses if not pause.is_outage}
-        self.poll_at = time.monotonic() + min(self._config.poll, LOOK_SECONDS) if away else INFINITY
+        self._probes = {probe: queue_name for probe, queue_name in self._probes.items() if queue_name in unavailable}
+        self.to_probe = unavailable - {pause.queue_name for pause in pauses if not pause.is_outage}
+        self.poll_at = time.monotonic() + min(self._config.poll, POLL_INTERVAL_SECONDS) if unavailable else INFINITY
 
-    def claim(self, connection: Connection, names: OwnerNames, left_out: Collection[int]) -> list[ClaimedJob]:
-        """Claim a probe, if it is time for one and no other child was first. Jobs that are *left_out* stay."""
+    def claim(self, connection: Connection, names: OwnerNames, excluded_ids: Collection[int]) -> list[ClaimedJob]:
+        """Claim a probe if one is due and no other child has taken it. Skip the jobs in *excluded_ids*."""
         while self.to_probe:
             queue_name = self.to_probe.pop()
             ranges = scan_queues(connection, [queue_name])
-            # Priority is ignored, so that jobs take turns: one that always fails must not be every probe.
-            due_bands = sorted(due(ranges), key=attrgetter("first_available_at"))
-            if not due_bands and any(queue_range.due_in <= LONGEST_DELAY_SECONDS for queue_range in ranges):
-                continue  # a job that met the outage will be due again soon
+            # Ignore priority so that probes rotate: a job that always fails must not be the probe every time.
+            due_ranges = sorted(due(ranges), key=attrgetter("first_available_at"))
+            if not due_ranges and any(queue_range.due_in <= MAX_DELAY_SECONDS for queue_range in ranges):
+                continue  # a job released during the outage will be due again soon
             if not outages.take_probe(connection, self._config.backend, queue_name):
                 continue
             names.claiming()
-            if jobs := claim(connection, due_bands, names.current, 1, self._config.lease, left_out):
+            if jobs := claim(connection, due_ranges, names.current, 1, self._config.lease, excluded_ids):
                 self._probes[jobs[0].claim] = queue_name
                 return jobs
-            # No job waits, so nobody could ever find out. A burst would be over before its next `report`.
+            # With no job to probe with, the outage could never end. End it here, because a burst worker would exit
+            # before its next `report`.
             outages.end(connection, self._config.backend, queue_name)
             self.poll_at = 0.0
         return []
 
-    def _note(self, queue_name: str, reason: str | None) -> None:
-        self._news[queue_name] = reason
+    def _record(self, queue_name: str, reason: str | None) -> None:
+        self._unreported[queue_name] = reason
         self.poll_at = 0.0
 
 
 def _delay(job: ClaimedJob) -> float:
     """
-    Return how long a job waits that has begun an outage. The delay doubles each time that the job was released.
+    Return the delay for a job that ran into an outage. It doubles each time the job is released.
 
-    If only this job is affected, another ends the outage, and the queue runs until this one is due again.
+    If only this job is affected, another job ends the outage, and the queue runs until this one is due again.
     """
-    return min(UNAVAILABLE_SECONDS * 2 ** min(job.releases, 10), LONGEST_DELAY_SECONDS)
+    return min(UNAVAILABLE_SECONDS * 2 ** min(job.releases, 10), MAX_DELAY_SECONDS)

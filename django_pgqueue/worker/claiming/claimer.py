@@ -1,14 +1,9 @@
 """
-How a child's control loop finds jobs: when it claims, when it looks first, and what it makes of the answer.
+Decide when a child claims jobs, when it scans for them first, and when it waits.
 
-Most claims know where to begin (`floors`), and are one statement. But a claim does not show whether there is more: a
-band may be new, or a job have come late. A look (`looks`) shows that, and costs a statement, too. So the `Claimer`
-looks when it is likely to have found all there was, and rests when a look has seen nothing.
-
-Which claims take express jobs first; see `db.claim`.
-
-Such jobs get up to half of a child's starts. So a key with a long line keeps moving through a backlog, and the backlog
-keeps moving however many such keys there are.
+Most claims start at a known cursor (see `cursors`) and take one statement (see `db.claim`). A claim can't reveal new
+queue ranges or jobs that committed late. A scan (see `scanner`) can, but costs another statement. The `Claimer`
+therefore scans when it has probably emptied the ranges it knows, and goes idle when a scan finds nothing.
 """
 
 import random
@@ -19,90 +14,83 @@ from enum import Enum, auto
 import psycopg
 
 from django_pgqueue.core.outcomes import ClaimedJob
-from django_pgqueue.db import claim as claiming
+from django_pgqueue.db.claim import claim, claim_isolating_errors
 from django_pgqueue.db.limits.admission import Admitted
 from django_pgqueue.db.paused_queues import Pause
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.quarantine import Quarantine
 
-from .circuit_breaker import Probes
+from .circuit_breaker import CircuitBreaker
 from .owner_names import OwnerNames
-from .scanner import Looks
+from .scanner import Scanner
 
-# A child that rests goes on after this time without being asked. The supervisor may always ask another child.
-LOOK_UNASKED_SECONDS = 10.0
-# To find a job that the database refuses takes two statements. If it refuses all, a claim takes twice this number.
+# An idle child claims after this long even if it isn't woken, because the supervisor may always wake a sibling instead.
+IDLE_POLL_SECONDS = 10.0
+# The largest claim in ISOLATING mode. If the database refuses every job, isolating them takes two statements per job.
 CAREFUL_JOBS = 100
-LONGEST_REFUSED_PAUSE_SECONDS = 5.0  # between two claims of which every job was refused
+MAX_ERROR_BACKOFF_SECONDS = 5.0  # between claims in which every job was refused
 
 
 class Mode(Enum):
-    """What a `Claimer` does next. The docstring of that class describes the modes, and how each is left."""
+    """What a `Claimer` does when its *next_at* time arrives."""
 
-    CALLED = auto()
-    BUSY = auto()
-    CHECKING = auto()
-    RESTING = auto()
-    CAREFUL = auto()
+    WOKEN = auto()  # claim: jobs were announced, or nothing is known yet
+    BUSY = auto()  # claim, because jobs keep coming; scan first if the last scan was a while ago
+    SCANNING = auto()  # scan, and claim if that finds a job; while scans are throttled, only claim
+    IDLE = auto()  # claim, after a long wait: no job was due
+    ISOLATING = auto()  # claim so that a row which the database refuses doesn't block the others
 
 
 class Claimer:
     """
-    Claims jobs for one control loop. Its mode says what it does when the moment *next_at* has come:
+    Claim jobs for one control loop.
 
-    CALLED    It claims. Somebody has said that there are jobs, or nothing is known yet.
-    BUSY      It claims, because jobs keep coming. If it has not looked for a while, it looks first.
-    CHECKING  It looks, and claims if it has seen a job. The last claim has perhaps taken the last one. While looks are
-              too expensive, it only claims.
-    RESTING   It claims. Until then it waits: there are no jobs, or none that are due.
-    CAREFUL   It claims in such a way that a job which the database refuses to write does not keep the others.
+    The result of a claim determines the next `Mode`:
 
-    What a claim has got decides about the next mode:
+        all jobs wanted   SCANNING after WOKEN or IDLE; BUSY after BUSY or SCANNING
+        fewer jobs        SCANNING
+        no jobs           IDLE after a scan; SCANNING if it was too early for one
+        an error          WOKEN, or ISOLATING if the database refused to write a job
 
-    all that was wanted   CHECKING after CALLED and RESTING, BUSY after BUSY and CHECKING
-    fewer jobs            CHECKING
-    none                  RESTING if a look has not helped, CHECKING if it was too early for a look
-    an error              CALLED, or CAREFUL if the database refuses to write a job
+    Regardless of the result, BUSY follows if `Scanner.scan_older` found a job. Claiming a probe (see `CircuitBreaker`)
+    doesn't change the mode.
 
-    Whatever it has got, BUSY follows if a look at old positions has found a job (`Looks.look_behind`). The claim of a
-    probe (`Probes`) leaves the mode as it is.
+    `wake` turns IDLE into WOKEN and SCANNING into BUSY. `request_scan` turns IDLE into SCANNING. ISOLATING gives way to
+    WOKEN after a claim in which no job was refused.
 
-    `wake` leads from RESTING to CALLED and from CHECKING to BUSY, `request_scan` from RESTING to CHECKING. CAREFUL
-    ends with CALLED, after a claim of which no job was refused.
-
-    *refusals* are the jobs that the database refuses to write.
+    `refusals` holds the jobs that the database refuses to write.
     """
 
     def __init__(self, config: WorkerConfig) -> None:
-        self.next_at = 0.0  # monotonic, as all moments here
-        self.idle_since = 0.0  # the moment before the last look that saw no job; zero after a claim got all it wanted
-        self.lease_expires_at = 0.0  # of the jobs that were claimed last, unless they are renewed
+        self.next_at = 0.0  # monotonic, like all times here
+        self.idle_since = 0.0  # the start of the last scan that found no job; zero after a full claim
+        self.lease_expires_at = 0.0  # for the last claim, unless it is renewed
         self.refusals = Quarantine("claimed")
-        self.circuit_breaker = Probes(config)
-        self._mode = Mode.CALLED
+        self.circuit_breaker = CircuitBreaker(config)
+        self._mode = Mode.WOKEN
         self._config = config
-        self._scanner = Looks(config.queues, config.processes, lambda: self.refusals.excluded_ids)
-        self._cursors = self._scanner.floors
-        self._throttle = self._scanner.pauses
+        self._scanner = Scanner(config.queues, config.processes, lambda: self.refusals.excluded_ids)
+        self._cursors = self._scanner.cursors
+        self._throttle = self._scanner.throttle
         self.admission_checker = self._scanner.admission_checker
         self._express = ExpressShare()
-        self._refused_pause = 0.0
+        self._error_backoff = 0.0
         self._paused: frozenset[str] = frozenset()
 
-    # ---- what others say
+    # ---- Events
 
     def wake(self) -> None:
-        """Claim at once: there are jobs, as far as the caller knows."""
-        if self._mode is not Mode.CAREFUL:
-            self._go_on(Mode.BUSY if self._mode in (Mode.BUSY, Mode.CHECKING) else Mode.CALLED)
+        """Claim immediately, because the caller expects jobs."""
+        if self._mode is not Mode.ISOLATING:
+            self._set_mode(Mode.BUSY if self._mode in (Mode.BUSY, Mode.SCANNING) else Mode.WOKEN)
 
     def request_scan(self) -> None:
-        """Look at once whether there are jobs. Where a claim comes next, a look will follow anyway."""
-        if self._mode in (Mode.RESTING, Mode.CHECKING):
-            self._go_on(Mode.CHECKING)
+        """Scan immediately. If a claim is next, do nothing: a scan follows it anyway."""
+        if self._mode in (Mode.IDLE, Mode.SCANNING):
+            self._set_mode(Mode.SCANNING)
 
     def set_pauses(self, pauses: Sequence[Pause]) -> bool:
-        """Claim only probes from the queues that have *pauses*. Return whether one of them was not paused before."""
+        """Stop claiming from queues with *pauses*, except for probes. Return whether any queue is newly paused."""
         self.circuit_breaker.learn(pauses)
         if self.circuit_breaker.to_probe:
             self.request_scan()
@@ -111,115 +99,114 @@ class Claimer:
         if paused != self._paused:
             self._paused = paused
             self._scanner.set_pauses(paused)
-            self.failed()  # other jobs may be the first now
+            self.failed()  # different jobs may come first now
         return is_new
 
     def expect_job(self, at: float) -> None:
-        """Claim at the moment *at*, if nothing happens before: a job will be due that no look has seen."""
-        if self._mode is not Mode.CAREFUL:
+        """Claim no later than *at*, when a job that no scan has seen becomes due."""
+        if self._mode is not Mode.ISOLATING:
             self.next_at = min(self.next_at, at)
 
     def request_admission_check(self) -> None:
-        """Look at lanes in the next round, and claim: perhaps a job with a lane has ended."""
+        """Run admission checks and claim in the next transaction: a job in a concurrency group may have ended."""
         self.admission_checker.wake()
         self.wake()
 
     def admitted(self, jobs: Sequence[Admitted]) -> None:
-        """Let the next claim find *jobs*, which a lane has just admitted."""
+        """Make sure that the next claim finds the newly admitted *jobs*."""
         for job in jobs:
             if self._config.queues.serves(job.queue_name) and job.queue_name not in self._paused:
-                self._cursors.lower(job.queue_range)
+                self._cursors.rewind(job.queue_range)
                 if job.is_express:
                     self._express.expect()
 
     def postpone(self, until: float) -> None:
-        """Do nothing before the moment *until*."""
+        """Do nothing before *until*."""
         self.next_at = max(self.next_at, until)
 
     def failed(self) -> None:
-        """Forget what the last claim or look has shown: it was rolled back, or nobody knows."""
-        if self._mode is not Mode.CAREFUL:
-            self._go_on(Mode.CALLED)
+        """Disregard the last claim or scan, because it was rolled back or its outcome is unknown."""
+        if self._mode is not Mode.ISOLATING:
+            self._set_mode(Mode.WOKEN)
 
     def refused(self) -> None:
-        """Find the jobs for which the database has refused the last claim."""
-        self._go_on(Mode.CAREFUL)
+        """Isolate the jobs that made the database refuse the last claim."""
+        self._set_mode(Mode.ISOLATING)
 
-    # ---- what comes next
+    # ---- Claiming
 
     @property
     def will_scan(self) -> bool:
-        """Whether a look comes next. It need not hurry, since nobody has said that there are jobs."""
-        return self._mode is Mode.CHECKING and self._throttle.may_look()
+        """Whether the next step is a scan, which isn't urgent because no jobs were announced."""
+        return self._mode is Mode.SCANNING and self._throttle.may_scan()
 
     @property
     def is_careful(self) -> bool:
-        return self._mode is Mode.CAREFUL
+        return self._mode is Mode.ISOLATING
 
     @property
     def is_drained(self) -> bool:
-        """Whether there is no job that may run now. Those that others have locked count as jobs."""
-        are_lanes_idle = (
-            self.admission_checker.next_at > time.monotonic() + 0.1 and self.admission_checker.accept_at == float("inf")
-        )
-        return self._mode is Mode.RESTING and not self._cursors.any_due() and are_lanes_idle
+        """Whether no job is due. Jobs locked by another transaction count as due."""
+        checker = self.admission_checker
+        is_admission_idle = checker.next_at > time.monotonic() + 0.1 and checker.accept_at == float("inf")
+        return self._mode is Mode.IDLE and not self._cursors.any_due() and is_admission_idle
 
-    def claim(self, connection: psycopg.Connection, names: OwnerNames, wanted: int) -> list[claiming.ClaimedJob]:
-        """Claim up to *wanted* jobs under the current one of *names*, unless a look shows that there are none."""
+    def claim(self, connection: psycopg.Connection, names: OwnerNames, wanted: int) -> list[ClaimedJob]:
+        """Claim up to *wanted* jobs under the current name in *names*, unless a scan shows that there are none."""
         began = time.monotonic()
         self.lease_expires_at = began + self._config.lease
-        if self._mode is Mode.CAREFUL:
-            return self._claim_carefully(connection, names, min(wanted, CAREFUL_JOBS))
+        if self._mode is Mode.ISOLATING:
+            return self._claim_isolating_errors(connection, names, min(wanted, CAREFUL_JOBS))
         if probe := self.circuit_breaker.claim(connection, names, self.refusals.excluded_ids):
             return probe
-        has_looked = self.will_scan or (self._mode is Mode.BUSY and self._throttle.must_look())
-        jobs = self._look_and_claim(connection, names, wanted) if has_looked else self._claim(connection, names, wanted)
-        if not jobs and not has_looked and self._throttle.may_look():
-            has_looked = True
-            jobs = self._look_and_claim(connection, names, wanted)
-        is_filled = len(jobs) == wanted
-        if is_filled:
+        has_scanned = self.will_scan or (self._mode is Mode.BUSY and self._throttle.must_scan())
+        jobs = (
+            self._scan_and_claim(connection, names, wanted) if has_scanned else self._claim(connection, names, wanted)
+        )
+        if not jobs and not has_scanned and self._throttle.may_scan():
+            has_scanned = True
+            jobs = self._scan_and_claim(connection, names, wanted)
+        is_full = len(jobs) == wanted
+        if is_full:
             self.idle_since = 0.0
 
-        has_found_behind = self._scanner.look_behind(connection)
-        is_backlog = is_filled and self._mode in (Mode.BUSY, Mode.CHECKING)
-        if has_found_behind or is_backlog:
-            self._go_on(Mode.BUSY)
-        elif is_filled:
-            # Perhaps there were just as many.
-            self._go_on(Mode.CHECKING, self._throttle.soon_at)
-        elif jobs or not has_looked:
-            # These jobs begin, and perhaps end, before it looks for more.
-            self._go_on(Mode.CHECKING, self._throttle.later_at)
+        has_found_late = self._scanner.scan_older(connection)
+        is_backlog = is_full and self._mode in (Mode.BUSY, Mode.SCANNING)
+        if has_found_late or is_backlog:
+            self._set_mode(Mode.BUSY)
+        elif is_full:
+            # The claim may have taken exactly the last jobs.
+            self._set_mode(Mode.SCANNING, self._throttle.soon_at)
+        elif jobs or not has_scanned:
+            # Let these jobs start, and possibly finish, before scanning for more.
+            self._set_mode(Mode.SCANNING, self._throttle.later_at)
         else:
             self.idle_since = began
-            self._go_on(Mode.RESTING, time.monotonic() + self._longest_rest())
+            self._set_mode(Mode.IDLE, time.monotonic() + self._idle_seconds())
         return jobs
 
-    def _go_on(self, mode: Mode, at: float = 0.0) -> None:
+    def _set_mode(self, mode: Mode, at: float = 0.0) -> None:
         self._mode = mode
         self.next_at = at
 
-    def _longest_rest(self) -> float:
-        """Return the seconds until it goes on by itself."""
-        unasked = self._config.poll
+    def _idle_seconds(self) -> float:
+        """Return how long to stay idle unless woken."""
+        interval = self._config.poll
         if not self._config.burst and not self._cursors.any_due():
-            unasked = max(unasked, LOOK_UNASKED_SECONDS)
-        called_in = max(min(self.admission_checker.next_at, self.admission_checker.accept_at) - time.monotonic(), 0.0)
-        return min(unasked * random.uniform(0.8, 1.2), self._cursors.next_due_in(), called_in)
+            interval = max(interval, IDLE_POLL_SECONDS)
+        check_in = max(min(self.admission_checker.next_at, self.admission_checker.accept_at) - time.monotonic(), 0.0)
+        return min(interval * random.uniform(0.8, 1.2), self._cursors.next_due_in(), check_in)
 
-    def _look_and_claim(
-        self, connection: psycopg.Connection, names: OwnerNames, wanted: int
-    ) -> list[claiming.ClaimedJob]:
-        has_seen_any = self._scanner.scan(connection, everywhere=self._config.burst)
+    def _scan_and_claim(self, connection: psycopg.Connection, names: OwnerNames, wanted: int) -> list[ClaimedJob]:
+        has_seen_any = self._scanner.scan(connection, full=self._config.burst)
         if self._mode is Mode.BUSY:
             self._express.expect()  # another worker may have admitted one behind this backlog
         return self._claim(connection, names, wanted) if has_seen_any else []
 
-    def _claim(self, connection: psycopg.Connection, names: OwnerNames, wanted: int) -> list[claiming.ClaimedJob]:
+    def _claim(self, connection: psycopg.Connection, names: OwnerNames, wanted: int) -> list[ClaimedJob]:
         began = time.monotonic()
         names.claiming()
-        jobs = claiming.claim(
+        jobs = claim(
             connection,
             self._cursors.ranges(),
             names.current,
@@ -228,37 +215,42 @@ class Claimer:
             self.refusals.excluded_ids,
             express_first=self._express.is_next,
         )
-        in_order = self._express.claimed(jobs, wanted)  # the others must not raise a floor
+        in_order = self._express.claimed(jobs, wanted)  # express jobs must not advance a cursor
         self._scanner.claimed(in_order, wanted - len(jobs) + len(in_order), time.monotonic() - began)
         self.refusals.written(job.id for job in jobs)
         return jobs
 
-    def _claim_carefully(
+    def _claim_isolating_errors(
         self, connection: psycopg.Connection, names: OwnerNames, wanted: int
-    ) -> list[claiming.ClaimedJob]:
+    ) -> list[ClaimedJob]:
         began = time.monotonic()
         names.claiming()
-        jobs, refused = claiming.claim_isolating_errors(
+        jobs, refused = claim_isolating_errors(
             connection, self._cursors.ranges(), names.current, wanted, self._config.lease, self.refusals.excluded_ids
         )
         self.refusals.add(refused)
         self._scanner.claimed(jobs, len(jobs), time.monotonic() - began)
         if refused and not jobs:
-            # A trigger that is broken refuses every job.
-            self._refused_pause = min(self._refused_pause * 2 or 0.1, LONGEST_REFUSED_PAUSE_SECONDS)
-            self._go_on(Mode.CAREFUL, time.monotonic() + self._refused_pause)
+            # Back off: a broken trigger refuses every job.
+            self._error_backoff = min(self._error_backoff * 2 or 0.1, MAX_ERROR_BACKOFF_SECONDS)
+            self._set_mode(Mode.ISOLATING, time.monotonic() + self._error_backoff)
         else:
-            self._refused_pause = 0.0
-            self._go_on(Mode.CAREFUL if refused else Mode.CALLED)  # there may be more where these were
+            self._error_backoff = 0.0
+            self._set_mode(Mode.ISOLATING if refused else Mode.WOKEN)  # more jobs may be waiting
         return jobs
 
 
 class ExpressShare:
-    """For one control loop."""
+    """
+    Decide which claims take express jobs first: those that had to wait for their group (see `db.claim`).
+
+    Express jobs get up to half of a child's starts. A key with many waiting jobs thus makes progress during a backlog,
+    and the backlog makes progress however many such keys there are.
+    """
 
     def __init__(self) -> None:
         self._are_expected = False
-        self._owed = 0  # starts in the order of the queue
+        self._owed = 0  # starts owed to jobs in normal queue order
 
     @property
     def is_next(self) -> bool:
@@ -266,11 +258,11 @@ class ExpressShare:
         return self._are_expected and self._owed <= 0
 
     def expect(self) -> None:
-        """Note that there may be express jobs."""
+        """Record that there may be express jobs."""
         self._are_expected = True
 
     def claimed(self, jobs: Sequence[ClaimedJob], wanted: int) -> Sequence[ClaimedJob]:
-        """Learn from a claim of *wanted* jobs. Return those of its *jobs* that came in the order of the queue."""
+        """Record a claim of *wanted* jobs. Return those of its *jobs* that were claimed in normal queue order."""
         if not self.is_next:
             self._owed = max(self._owed - wanted, 0)
             return jobs

@@ -1,8 +1,8 @@
 """
-The names under which a child claims jobs.
+The names under which a child claims jobs (the ``claimed_by`` column).
 
-When the connection is lost during a COMMIT, nobody knows whether the claim was committed. So the child claims under a
-new name from then on. Once the database answers again, all jobs that are claimed under the old name go back.
+If the connection is lost during COMMIT, the child can't know whether its claim was committed. It therefore switches to
+a new name and, once it has reconnected, releases the unconfirmed jobs that are claimed under the old one.
 """
 
 import time
@@ -11,18 +11,18 @@ from django_pgqueue.core.queues import worker_name_from_owner
 
 
 class OwnerNames:
-    """For the control loop. *base* is the beginning of every name, *lease* is the length of a lease in seconds."""
+    """The current and old names of one control loop. *base* is their common prefix; *lease* is in seconds."""
 
     def __init__(self, base: str, lease: float) -> None:
         self._base = base
         self._lease = lease
         self._number = 1
         self._is_claiming = False
-        self._old: dict[str, float] = {}  # each with the monotonic moment until which it may still have jobs
+        self._old: dict[str, float] = {}  # name -> monotonic time until which it may own jobs
 
     @property
     def worker(self) -> str:
-        """The name of the worker. Names of its children begin with it, see `ChildProcess`."""
+        """The worker's name, which is the prefix of its children's names; see `ChildProcess`."""
         return worker_name_from_owner(self._base)
 
     @property
@@ -30,15 +30,15 @@ class OwnerNames:
         return f"{self._base}/{self._number}"
 
     def claiming(self) -> None:
-        """Note that a claim is about to be sent under the current name."""
+        """Record that a claim is about to be sent under the current name."""
         self._is_claiming = True
 
     def confirmed(self) -> None:
-        """Note that the claim that was sent is committed or rolled back, for certain."""
+        """Record that the claim is known to have been committed or rolled back."""
         self._is_claiming = False
 
     def connection_lost(self) -> None:
-        """Change the name if a claim was sent. The connection is lost, so the claim may be committed, or may be yet."""
+        """Switch to a new name if a claim is unconfirmed: it may have been committed, or may still be."""
         if self._is_claiming:
             self._old[self.current] = 0.0
             self._number += 1
@@ -47,7 +47,7 @@ class OwnerNames:
         self._old = dict.fromkeys(self._old, time.monotonic() + self._lease)
 
     def old(self) -> list[str]:
-        """Return the old names whose jobs have to go back, if there are any."""
+        """Return the old names whose jobs must be released."""
         now = time.monotonic()
         self._old = {name: until for name, until in self._old.items() if until > now}
         return list(self._old)

@@ -1,18 +1,16 @@
 """
-How a child finds the jobs that its claims do not meet: it *looks* for them, now and then.
+Scan for pending jobs that claims miss: jobs in new queue ranges, and jobs that committed behind a cursor.
 
-A look asks for the first pending job of each known band, also below its floor (`floors`), and for bands that are not
-known. How often it may do so, and how far back, depends on how long that takes (`pauses`, `reach`).
+A scan reads the first pending job of each range, including the part before the range's cursor (see `cursors`). That is
+cheap until a long transaction holds vacuum back; then every scan has to skip all the dead index entries. Two mechanisms
+bound the cost:
 
-When a child may look for jobs below its floors: a look is paid for with a pause many times as long as it took.
+- `ScanThrottle` follows each scan with a pause proportional to its duration, so that a child spends at most about a
+  twentieth of its time scanning.
+- `Lookback` limits expensive scans to the last few seconds, where nearly all late commits are. Older entries are
+  scanned separately, one slice at a time.
 
-An idle child waits 20 times as long before it looks again, a busy one 100 times. So looks take a twentieth of a
-child's time at most, however many dead entries there are to walk over.
-
-How far back a child looks below its floors, and what it does about the rest.
-
-Jobs that commit late are rarely old. So once it takes long to walk over dead entries, a look reaches back some seconds
-only, as far as that is cheap. What is older is looked at behind it, a piece at a time, from new to old and again.
+Fixed intervals would either read every dead entry many times per second, or delay late commits when scans are cheap.
 """
 
 import time
@@ -24,250 +22,228 @@ from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.scan import ScanResult, ScanWindow, scan_windows
 
-from .admission_checks import Lanes
-from .cursors import Floors
+from .admission_checks import AdmissionChecker
+from .cursors import Cursors
 
-# A band that has been empty for this long is forgotten.
-FORGET_SECONDS = 2.0
-FORGET_DEAR_SECONDS = 600.0  # the same while looks are dear, because finding the band again would be dear, too
-MEASURE_AGAIN_SECONDS = 10.0
+# Scanner
+FORGET_SECONDS = 2.0  # a range that has been empty for this long is dropped
+FORGET_EXPENSIVE_SECONDS = 600.0  # keep empty ranges longer while scans are expensive, as rediscovering them is too
+MEASURE_AGAIN_SECONDS = 10.0  # between measurements of a scan's fixed overhead
+
+# ScanThrottle
+IDLE_FACTOR = 20  # an idle child's pause, as a multiple of the scan's cost
+BUSY_FACTOR = 100  # the same for a busy child
+MIN_IDLE_PAUSE_SECONDS = 0.004
+MIN_BUSY_PAUSE_SECONDS = 0.1
+FREE_SECONDS = 0.002  # the duration of a scan without dead entries, which doesn't count as cost
+MAX_COST_SECONDS = 0.25  # a longer scan may only mean that the machine was suspended
+
+# Lookback. The first three are compared with the time that a scan spends reading index entries.
+CHEAP_SECONDS = 0.004  # the window may grow after a faster scan
+EXPENSIVE_SECONDS = 0.008  # the window shrinks after two slower scans in a row
+SLICE_SECONDS = 0.02  # the target for one slice of older entries
+MIN_LOOKBACK_SECONDS = 1.0
+GROWTH = 4.0  # the largest factor by which the window or a slice changes in one step
+GROW_AGAIN_SECONDS = 30.0  # how long the window stays small after shrinking
 
 INFINITY = float("inf")
 
 
-class Looks:
+class Scanner:
     """
-    For one control loop.
+    Run the scans of one control loop and keep its *cursors* up to date.
 
-    *share* is the number of children that look for jobs in one worker. *left_out* returns the ids of jobs that are not
-    to be seen.
+    *processes* is the number of children in the worker. *excluded_ids* returns the ids of jobs to ignore.
     """
 
-    def __init__(self, queues: Queues, share: int = 1, left_out: Callable[[], Collection[int]] = tuple) -> None:
-        self.floors = Floors(share)
-        self.admission_checker = Lanes(self.floors.clock, queues)
-        self.pauses = LookPauses(share)
-        self._lookback = Reach(share)
+    def __init__(self, queues: Queues, processes: int = 1, excluded_ids: Callable[[], Collection[int]] = tuple) -> None:
+        self.cursors = Cursors(processes)
+        self.admission_checker = AdmissionChecker(self.cursors.clock, queues)
+        self.throttle = ScanThrottle(processes)
+        self._lookback = Lookback(processes)
         self._queues = self._served = queues
-        self._left_out = left_out
-        self._fixed_seconds = 0.0  # what a look takes that walks over nothing
-        self._measure_at = 0.0  # monotonic; when that may be measured again
+        self._excluded_ids = excluded_ids
+        self._overhead_seconds = 0.0  # the duration of a scan that reads no index entries
+        self._measure_at = 0.0  # when the overhead may be measured again; monotonic
 
     def set_pauses(self, paused: Collection[str]) -> None:
-        """Find no jobs of the queues *paused*, and know nothing of them; of all others that are served find them."""
+        """Stop scanning the *paused* queues and drop their cursors. Resume scanning all other served queues."""
         self._queues = replace(self._served, excluded=(*self._served.excluded, *paused))
         self.admission_checker.queues = self._queues
-        self.floors.forget_queues(paused)
+        self.cursors.forget_queues(paused)
 
     def claimed(self, jobs: Sequence[ClaimedJob], wanted: int, took: float) -> None:
-        """Learn from a claim of *wanted* jobs, which *took* so many seconds and got *jobs*, in the order of `claim`."""
-        if self.floors.are_lowered:
-            # Because of the last look, this claim has walked over as many entries as the look.
-            self.pauses.lengthen(took)
-        self.floors.claimed(jobs, wanted)
+        """Record that a claim of *wanted* jobs returned *jobs*, in claim order, and *took* this many seconds."""
+        if self.cursors.are_rewound:
+            # The last scan rewound a cursor, so this claim read as many entries as the scan did.
+            self.throttle.add_cost(took)
+        self.cursors.claimed(jobs, wanted)
 
-    def scan(self, connection: Connection, *, everywhere: bool = False) -> bool:
+    def scan(self, connection: Connection, *, full: bool = False) -> bool:
         """
-        Look for new bands, and for the first job of each: below all floors if *everywhere*, else as far as is cheap.
+        Find new ranges and the first job of each known range. Return whether any job is due.
 
-        Return whether a job was seen that may run now.
+        Known ranges are read within the lookback window, or from their beginning if *full* is true.
         """
-        floors = self.floors
+        cursors = self.cursors
         began = time.monotonic()
-        since = -INFINITY if everywhere else floors.clock.now() - self._lookback.seconds
-        seen = self._sweep(
-            connection,
-            [
-                ScanWindow(queue_range.queue_name, queue_range.priority, min(since, queue_range.cursor_at))
-                for queue_range in floors.known
-            ],
-        )
+        since = -INFINITY if full else cursors.clock.now() - self._lookback.seconds
+        windows = [ScanWindow(each.queue_name, each.priority, min(since, each.cursor_at)) for each in cursors.known]
+        scanned = self._query(connection, windows)
         took = time.monotonic() - began
-        floors.clock.set(seen.clock)
-        self.admission_checker.learn(seen)
-        walking_seconds = self._walking_seconds(connection, took)
-        are_dear = is_dear(walking_seconds)
-        forget_after = FORGET_DEAR_SECONDS if are_dear or self._lookback.is_limited else FORGET_SECONDS
-        floors.learn(seen, are_entries_dear=are_dear, forget_after=forget_after)
-        if not everywhere:
-            self._lookback.looked(walking_seconds, floors.clock.now() - floors.oldest)
-        self.pauses.looked(took)
-        return floors.any_due()
+        cursors.clock.set(scanned.clock)
+        self.admission_checker.learn(scanned)
+        index_seconds = self._index_seconds(connection, took)
+        is_expensive = index_seconds > EXPENSIVE_SECONDS
+        forget_after = FORGET_EXPENSIVE_SECONDS if is_expensive or self._lookback.is_limited else FORGET_SECONDS
+        cursors.learn(scanned, are_scans_expensive=is_expensive, forget_after=forget_after)
+        if not full:
+            self._lookback.record_scan(index_seconds, cursors.clock.now() - cursors.oldest)
+        self.throttle.record_scan(took)
+        return cursors.any_due()
 
-    def look_behind(self, connection: Connection) -> bool:
-        """
-        Look at the next piece of what looks do not reach, if there is any and it is time to.
-
-        Return whether a job was found that no claim would have met.
-        """
-        if not self._lookback.is_piece_due():
+    def scan_older(self, connection: Connection) -> bool:
+        """Scan the next slice before the lookback window, if one is due. Return whether a cursor was rewound."""
+        if not self._lookback.is_slice_due():
             return False
-        floors = self.floors
+        cursors = self.cursors
         began = time.monotonic()
-        since, until = self._lookback.next_piece(floors.clock.now(), floors.oldest)
-        seen = self._sweep(
-            connection,
-            [ScanWindow(queue_range.queue_name, queue_range.priority, since, until) for queue_range in floors.known],
-        )
-        are_below = [floors.lower(found) for found in seen.ranges]
+        since, until = self._lookback.next_slice(cursors.clock.now(), cursors.oldest)
+        windows = [ScanWindow(each.queue_name, each.priority, since, until) for each in cursors.known]
+        scanned = self._query(connection, windows)
+        are_late = [cursors.rewind(found) for found in scanned.ranges]
         took = time.monotonic() - began
-        self._lookback.looked_at_piece(since, took, self._walking_seconds(connection, took))
-        return any(are_below)
+        self._lookback.record_slice(since, took, self._index_seconds(connection, took))
+        return any(are_late)
 
-    def _sweep(self, connection: Connection, parts: Sequence[ScanWindow]) -> ScanResult:
+    def _query(self, connection: Connection, windows: Sequence[ScanWindow]) -> ScanResult:
         queues = self._queues
         return scan_windows(
             connection,
-            parts,
+            windows,
             queues.names_to_scan,
             queues.excluded,
-            self._left_out(),
+            self._excluded_ids(),
             checks_since=self.admission_checker.since,
         )
 
-    def _walking_seconds(self, connection: Connection, took: float) -> float:
+    def _index_seconds(self, connection: Connection, took: float) -> float:
         """
-        Return how many of the seconds that a look *took* were spent on walking over entries.
+        Return how much of the time that a scan *took* was spent reading index entries.
 
-        The rest does not depend on how far it reaches: the way to the database, and the number of bands. That part is
-        measured now and then by a look at nothing.
+        The rest is overhead that a shorter window wouldn't reduce: network latency and a cost per range. It is measured
+        occasionally by scanning empty windows.
         """
-        self._fixed_seconds = min(self._fixed_seconds, took)
+        self._overhead_seconds = min(self._overhead_seconds, took)
         now = time.monotonic()
-        if is_dear(took - self._fixed_seconds) and now >= self._measure_at:
+        if took - self._overhead_seconds > EXPENSIVE_SECONDS and now >= self._measure_at:
             self._measure_at = now + MEASURE_AGAIN_SECONDS
-            nothing = [
-                ScanWindow(queue_range.queue_name, queue_range.priority, since=INFINITY)
-                for queue_range in self.floors.known
-            ]
-            self._sweep(connection, nothing)
-            self._fixed_seconds = min(time.monotonic() - now, took)
-        return took - self._fixed_seconds
+            empty_windows = [ScanWindow(each.queue_name, each.priority, since=INFINITY) for each in self.cursors.known]
+            self._query(connection, empty_windows)
+            self._overhead_seconds = min(time.monotonic() - now, took)
+        return took - self._overhead_seconds
 
 
-IDLE_FACTOR = 20
-BUSY_FACTOR = 100
-SHORTEST_IDLE_PAUSE_SECONDS = 0.004
-SHORTEST_BUSY_PAUSE_SECONDS = 0.1
-
-FREE_SECONDS = 0.002  # a look takes about this long when there is nothing to walk over, and this part is not paid for
-DEAREST_SECONDS = 0.25  # what took longer is paid for as if it had taken this: the machine may have stood still
-
-
-class LookPauses:
+class ScanThrottle:
     """
-    For one control loop. *share* is the number of children that look for jobs in one worker.
+    Space out the scans of one control loop according to their cost.
 
-    Each child pauses as many times longer as there are children, so that together they look as often as one would.
+    Pauses are multiplied by *processes*, so that all children of a worker together scan as often as one would.
     """
 
-    def __init__(self, share: int = 1) -> None:
-        self._share = share
-        self._may_look_at = 0.0  # monotonic, as the next
-        self._must_look_at = 0.0
+    def __init__(self, processes: int = 1) -> None:
+        self._processes = processes
+        self._may_scan_at = 0.0  # monotonic, like all times here
+        self._must_scan_at = 0.0
         self._last_took = 0.0
 
-    def may_look(self) -> bool:
-        """Whether the pause of an idle child is over."""
-        return time.monotonic() >= self._may_look_at
+    def may_scan(self) -> bool:
+        """Return whether an idle child may scan again."""
+        return time.monotonic() >= self._may_scan_at
 
-    def must_look(self) -> bool:
-        """Whether also a busy child should look: a band may be new, or a job have come late."""
-        return time.monotonic() >= self._must_look_at
+    def must_scan(self) -> bool:
+        """Return whether even a busy child should scan, to find new ranges and late commits."""
+        return time.monotonic() >= self._must_scan_at
 
     @property
     def soon_at(self) -> float:
-        """When to look after a claim that has perhaps left jobs, monotonic. If no look is allowed then, claim again."""
-        return min(self._may_look_at, time.monotonic() + self._share * SHORTEST_IDLE_PAUSE_SECONDS)
+        """When to continue after a claim that may have left jobs. If it's too early to scan, the child claims again."""
+        return min(self._may_scan_at, time.monotonic() + self._processes * MIN_IDLE_PAUSE_SECONDS)
 
     @property
     def later_at(self) -> float:
-        """When to look after a claim that has probably left no jobs, monotonic. A look is allowed then."""
-        return max(self._may_look_at, time.monotonic() + self._share * SHORTEST_IDLE_PAUSE_SECONDS)
+        """When to continue after a claim that probably left no jobs. A scan is allowed by then."""
+        return max(self._may_scan_at, time.monotonic() + self._processes * MIN_IDLE_PAUSE_SECONDS)
 
-    def looked(self, seconds: float) -> None:
-        """Begin a pause after a look that took so many *seconds*."""
+    def record_scan(self, seconds: float) -> None:
+        """Start a pause after a scan that took *seconds*."""
         now = time.monotonic()
-        self._may_look_at = now + self._share * SHORTEST_IDLE_PAUSE_SECONDS
-        self._must_look_at = now + self._share * SHORTEST_BUSY_PAUSE_SECONDS
-        # The shorter of two looks counts, because a single one may be slow by accident.
-        self.lengthen(min(seconds, self._last_took))
+        self._may_scan_at = now + self._processes * MIN_IDLE_PAUSE_SECONDS
+        self._must_scan_at = now + self._processes * MIN_BUSY_PAUSE_SECONDS
+        # Use the faster of the last two scans, because a single one may be slow by chance.
+        self.add_cost(min(seconds, self._last_took))
         self._last_took = seconds
 
-    def lengthen(self, seconds: float) -> None:
-        """Let the pause pay for something that took so many *seconds*."""
+    def add_cost(self, seconds: float) -> None:
+        """Extend the pause to account for work that took *seconds*."""
         now = time.monotonic()
-        paid_for = min(max(seconds - FREE_SECONDS, 0.0), DEAREST_SECONDS)
-        self._may_look_at = max(self._may_look_at, now + self._share * IDLE_FACTOR * paid_for)
-        self._must_look_at = max(self._must_look_at, now + self._share * BUSY_FACTOR * paid_for)
+        cost = min(max(seconds - FREE_SECONDS, 0.0), MAX_COST_SECONDS)
+        self._may_scan_at = max(self._may_scan_at, now + self._processes * IDLE_FACTOR * cost)
+        self._must_scan_at = max(self._must_scan_at, now + self._processes * BUSY_FACTOR * cost)
 
 
-CHEAP_SECONDS = 0.004  # of walking; after such a look the next may reach further
-DEAR_SECONDS = 0.008  # of walking; after two such looks in a row the next reaches less far
-SHORTEST_REACH_SECONDS = 1.0
-GROWTH = 4.0  # a reach, or a piece, changes by this factor at most
-GROW_AGAIN_SECONDS = 30.0  # after a look that reached too far
-PIECE_SECONDS = 0.02  # of walking; a piece is made as wide as this allows
-
-
-def is_dear(walking_seconds: float) -> bool:
-    """Whether a look walked over so many dead entries that others should be spared that."""
-    return walking_seconds > DEAR_SECONDS
-
-
-class Reach:
+class Lookback:
     """
-    For one control loop. *share* is the number of children that look for jobs in one worker.
+    How far back the scans of one control loop read, and which slice of older entries is next.
 
-    *seconds* is how far before now a look begins; ``inf`` while it may walk over all there is.
+    *seconds* is the length of the window: ``inf`` while scans are cheap. Slices run from new to old and then start
+    over. *processes* is the number of children in the worker.
     """
 
-    def __init__(self, share: int = 1) -> None:
+    def __init__(self, processes: int = 1) -> None:
         self.seconds = INFINITY
-        self._share = share
-        self._was_dear = False  # the last look
+        self._processes = processes
+        self._was_expensive = False  # the previous scan
         self._may_grow_at = 0.0  # monotonic
-        self._piece_until: float | None = None  # by the database's clock; None for a piece that begins at the reach
-        self._piece_width = SHORTEST_REACH_SECONDS
+        self._slice_until: float | None = None  # by the database clock; None starts over at the window
+        self._slice_width = MIN_LOOKBACK_SECONDS
         self._next_slice_at = 0.0  # monotonic
 
     @property
     def is_limited(self) -> bool:
         return self.seconds < INFINITY
 
-    def looked(self, walking_seconds: float, age_of_oldest: float) -> None:
+    def record_scan(self, index_seconds: float, age_of_oldest: float) -> None:
         """
-        Learn from a look that took *walking_seconds* to walk over entries.
+        Resize the window after a scan that spent *index_seconds* reading index entries.
 
-        *age_of_oldest* is the seconds since the oldest moment at which there ever was a job. A reach that goes back
-        further becomes unlimited.
+        The window becomes unlimited once it exceeds *age_of_oldest*, the age in seconds of the earliest known position.
         """
         now = time.monotonic()
-        was_dear, self._was_dear = self._was_dear, is_dear(walking_seconds)
-        if was_dear and self._was_dear:
-            shorter = SHORTEST_REACH_SECONDS if self.seconds == INFINITY else self.seconds / GROWTH
-            self.seconds = max(shorter, SHORTEST_REACH_SECONDS)
+        was_expensive, self._was_expensive = self._was_expensive, index_seconds > EXPENSIVE_SECONDS
+        if was_expensive and self._was_expensive:
+            shorter = MIN_LOOKBACK_SECONDS if self.seconds == INFINITY else self.seconds / GROWTH
+            self.seconds = max(shorter, MIN_LOOKBACK_SECONDS)
             self._may_grow_at = now + GROW_AGAIN_SECONDS
-        elif walking_seconds < CHEAP_SECONDS and now > self._may_grow_at:
+        elif index_seconds < CHEAP_SECONDS and now > self._may_grow_at:
             self.seconds *= GROWTH
             if self.seconds > age_of_oldest:
                 self.seconds = INFINITY
 
-    # ---- the pieces behind
+    # ---- Slices before the window
 
-    def is_piece_due(self) -> bool:
-        """Whether there is something that looks do not reach, and it is time to look at the next piece of it."""
+    def is_slice_due(self) -> bool:
         return self.is_limited and time.monotonic() >= self._next_slice_at
 
-    def next_piece(self, now: float, oldest: float) -> tuple[float, float]:
-        """Return where the next piece begins and ends. These and the arguments are moments of the database's clock."""
-        until = now - self.seconds if self._piece_until is None else self._piece_until
-        since = until - self._piece_width
+    def next_slice(self, now: float, oldest: float) -> tuple[float, float]:
+        """Return the start and end of the next slice. All four times use the database clock."""
+        until = now - self.seconds if self._slice_until is None else self._slice_until
+        since = until - self._slice_width
         return (since if since > oldest else -INFINITY), until
 
-    def looked_at_piece(self, since: float, took: float, walking_seconds: float) -> None:
-        """Learn from the look at a piece that began at *since*, and *took* so many seconds, with walking and all."""
-        self._piece_until = None if since == -INFINITY else since
-        self._piece_width *= max(min(PIECE_SECONDS / max(walking_seconds, 1e-6), GROWTH), 1 / GROWTH)
-        pause = max(SHORTEST_BUSY_PAUSE_SECONDS, BUSY_FACTOR / 2 * took)
-        self._next_slice_at = time.monotonic() + self._share * pause
+    def record_slice(self, since: float, took: float, index_seconds: float) -> None:
+        """Schedule and size the next slice, after the one starting at *since* *took* this many seconds in total."""
+        self._slice_until = None if since == -INFINITY else since
+        self._slice_width *= max(min(SLICE_SECONDS / max(index_seconds, 1e-6), GROWTH), 1 / GROWTH)
+        pause = max(MIN_BUSY_PAUSE_SECONDS, BUSY_FACTOR / 2 * took)
+        self._next_slice_at = time.monotonic() + self._processes * pause

@@ -1,8 +1,8 @@
 """
-The leases of what this worker's children hold: they are renewed three times before they end.
+Renew the leases of the jobs that this worker's children hold, three times per lease.
 
-A renewal also shows which claims a child has lost, because its lease had ended or somebody has cancelled the job. The
-child is told, and ends these tasks.
+A renewal also reveals which claims a child has lost, because the lease expired or the job was cancelled. The child is
+notified and interrupts those tasks.
 """
 
 import random
@@ -22,7 +22,7 @@ from .session import MaintenanceSession
 
 
 class Heartbeat:
-    """*children* returns those that live now. *refusals* has the jobs that the database does not let it renew."""
+    """*children* returns the live child processes. `refusals` holds the jobs that the database refuses to renew."""
 
     def __init__(
         self, config: WorkerConfig, session: MaintenanceSession, children: Callable[[], list[ChildProcess]]
@@ -37,29 +37,29 @@ class Heartbeat:
     def renew(self) -> float:
         """Renew all leases. Return the seconds until the next renewal."""
         began = time.monotonic()
-        self._tell_how_long_to_claim()  # before anything can fail, because some children may have just started
+        self._publish_claim_deadline()  # before anything can fail: a child may have just started
         for child in self._children():
             self._renew_leases_of(child)
         self.renewed_at = time.monotonic()
-        if not self._session.is_away:  # without any claims the database was not asked, and may still be away
+        if not self._session.is_unavailable:  # with no claims, nothing was sent, so an outage may still be going on
             self._children_claim_until = began + self._config.lease
-            self._tell_how_long_to_claim()
+            self._publish_claim_deadline()
         return self._config.renewal_interval * random.uniform(0.8, 1.0)
 
     def check(self) -> None:
-        """Look for claims that are lost, without writing anything. Every worker does so when jobs are cancelled."""
+        """Detect lost claims without writing anything. Every worker does this when running jobs are cancelled."""
         for child in self._children():
             if claims := [held.claim for held in child.held()]:
                 with self._session.transaction() as connection:
-                    self._tell_lost(connection, child, claims)
+                    self._notify_lost(connection, child, claims)
 
-    def _tell_how_long_to_claim(self) -> None:
+    def _publish_claim_deadline(self) -> None:
         for child in self._children():
             child.set_vitals(claims_until=self._children_claim_until)
 
     def _renew_leases_of(self, child: ChildProcess) -> None:
         claims = [held.claim for held in child.held()]
-        # A child that a signal or a debugger has stopped does no work. Its leases end, so that others can do it.
+        # A child that is suspended by a signal or a debugger makes no progress. Let its leases expire.
         if not claims or child.is_stopped():
             return
         until = time.monotonic() + self._config.lease
@@ -67,16 +67,16 @@ class Heartbeat:
         # A child that lost a claim may claim the same id again. After a failover, either version can be lost.
         counts = Counter(claim.job_id for claim in claims)
         still_held: set[int] = set()
-        if doubtful := [claim for claim in claims if claim.job_id not in renewed or counts[claim.job_id] > 1]:
+        if suspect := [claim for claim in claims if claim.job_id not in renewed or counts[claim.job_id] > 1]:
             with self._session.transaction() as connection:
-                still_held = self._tell_lost(connection, child, doubtful) - renewed
-        # A claim whose row is locked was not renewed, so the child cannot count on *until*. But a claim that the
-        # database refuses to renew says nothing about the others.
+                still_held = self._notify_lost(connection, child, suspect) - renewed
+        # A claim whose row is locked wasn't renewed, so the child can't rely on *until*. A row that the database
+        # refuses to write, however, says nothing about the other leases.
         if all(job_id in self.refusals for job_id in still_held):
             child.set_vitals(leased_until=until)
 
     def _renew_claims(self, claims: Sequence[Claim], owner: str) -> set[int]:
-        """Renew the leases of *claims* where that is possible. Return the ids of these jobs."""
+        """Renew as many of *claims* as possible, and return the ids of the renewed jobs."""
         excluded_ids = {*self.refusals.excluded_ids}
         renewed: set[int] = set()
 
@@ -90,10 +90,10 @@ class Heartbeat:
         self.refusals.written(renewed)
         return renewed
 
-    def _tell_lost(self, connection: Connection, child: ChildProcess, claims: list[Claim]) -> set[int]:
-        """Tell *child* which of *claims* it has lost. Return the job ids of the others."""
+    def _notify_lost(self, connection: Connection, child: ChildProcess, claims: list[Claim]) -> set[int]:
+        """Tell *child* which of *claims* it has lost. Return the job ids of those it still holds."""
         still_held = leases.held_by(connection, claims, child.owner)
-        # Jobs that were settled since the claims were read are missing, too. The child ignores what it does not hold.
+        # Jobs finalized since the claims were read look lost too. The child ignores claims that it no longer holds.
         if lost := [claim for claim in claims if claim not in still_held]:
             cancelled = leases.cancelled(connection, lost)
             child.notify_lost([claim for claim in lost if claim.job_id not in cancelled])

@@ -1,14 +1,12 @@
 """
-The supervisor's thread that keeps the tables in order.
+The supervisor's maintenance thread.
 
-Its duties are, the most urgent first: renew the leases of what the children hold, and see which claims are lost
-(`renewals`); take back the jobs of dead children and dead workers (`deaths`); report this worker; delete old jobs and
-effects (`pruner`); append what was counted (`figures_writer`); enqueue the jobs of schedules (`scheduler`). It does one
-small part at a time, always of the most urgent duty that is due. So leases are renewed in time, however long a backlog
-is, and also when another duty fails.
+The thread runs a list of routines, from renewing leases (the most urgent) through recovering jobs and pruning to
+enqueuing scheduled jobs. Each routine does one short step at a time, and the most urgent one that is due always runs
+next. Leases are therefore renewed on time even if another routine has a long backlog or keeps failing.
 
-Every worker does all of this at the same time, and none is the leader. Each statement checks the rows that it changes,
-under their locks.
+There is no leader: every worker runs every routine. That is safe because each statement rechecks the rows it changes
+while holding their locks.
 """
 
 import json
@@ -33,9 +31,9 @@ from django_pgqueue.worker.ipc.process import ChildProcess
 from django_pgqueue.worker.quarantine import Quarantine
 from django_pgqueue.worker.threads import RestartingThread
 
-from .admission_repair import LaneRepair
+from .admission_repair import AdmissionRepair
 from .heartbeat import Heartbeat
-from .pause_watcher import PausedQueues
+from .pause_watcher import PauseWatcher
 from .pruner import EffectPruner, Pruner
 from .recovery import DeadChild, DeadChildren, DeadLetters, DeadWorkers
 from .scheduler import Scheduler
@@ -45,144 +43,140 @@ from .stats_writer import StatsWriter
 logger = logging.getLogger("django_pgqueue")
 
 LOCK_CONFLICT_PAUSE_SECONDS = 1.0
-CHECK_PAUSE_SECONDS = 0.1  # between two checks of the claims, however many jobs are cancelled
+CHECK_PAUSE_SECONDS = 0.1  # the minimum between two checks for lost claims, however many jobs are cancelled
 REPORT_SECONDS = 10.0  # `health` expects a report at least as often
 NEVER = float("inf")
 
 
 class Routine:
-    """Something to do again and again. *do* returns the seconds until it is due next."""
+    """A recurring maintenance step. *run* returns the seconds until it is due again."""
 
-    def __init__(self, do: Callable[[], float]) -> None:
-        self.do = do
+    def __init__(self, run: Callable[[], float]) -> None:
+        self.run = run
         self.next_at = 0.0
-        self.errors = Outage(logging.WARNING)  # while it fails, although the database is there
+        self.errors = Outage(logging.WARNING)  # failures other than an unavailable database
 
 
 class MaintenanceThread(RestartingThread):
-    """For the worker *name*. *children* returns those of its children that live now."""
+    """Run the maintenance routines of the worker *name*. *children* returns its live child processes."""
 
     def __init__(self, config: WorkerConfig, name: str, children: Callable[[], list[ChildProcess]]) -> None:
-        super().__init__("pgqueue-upkeep")
+        super().__init__("pgqueue-maintenance")
         self.session = MaintenanceSession(config)
         self._config = config
         self._worker_name = name
         self._children = children
         self._wake = threading.Event()
         self._is_stopping = False
-        self._deaths: SimpleQueue[DeadChild] = SimpleQueue()
-        self._was_told_to_check = False
+        self._reported_deaths: SimpleQueue[DeadChild] = SimpleQueue()
+        self._is_check_requested = False
         self._checked_at = 0.0
-        self._turned_at = time.monotonic()
+        self._loop_ok_at = time.monotonic()
 
         self.stats_writer = StatsWriter(self.session)
         self._dead_letters = DeadLetters(children)
         self._heartbeat = Heartbeat(config, self.session, children)
-        not_taken_back = Quarantine("taken back")
-        self._dead_children = DeadChildren(config, self.session, not_taken_back, self._note_failures)
-        self._dead_workers = DeadWorkers(config, self.session, self._heartbeat, not_taken_back, self._note_failures)
+        unrecoverable = Quarantine("recovered")
+        self._dead_children = DeadChildren(config, self.session, unrecoverable, self._record_failures)
+        self._dead_workers = DeadWorkers(config, self.session, self._heartbeat, unrecoverable, self._record_failures)
         pruner = Pruner(config, self.session)
-        self._refusals = (self._heartbeat.refusals, not_taken_back, pruner.refusals)
+        self._refusals = (self._heartbeat.refusals, unrecoverable, pruner.refusals)
 
         self._renewing = Routine(self._heartbeat.renew)
         self._checking = Routine(self._check_claims)
-        self._taking_back = Routine(self._dead_children.take_back_next)
+        self._recovering = Routine(self._dead_children.recover_next)
         self._scheduler = Scheduler(config, name, self.session)
-        paused_queues = PausedQueues(config, name, self.session, children)
+        pause_watcher = PauseWatcher(config, name, self.session, children)
         others = (
-            paused_queues.look,
+            pause_watcher.poll,
             self._dead_workers.recover,
             self._report_worker,
-            self._dead_letters.tell,
+            self._dead_letters.send,
             pruner.prune,
             EffectPruner(self.session).prune,
-            LaneRepair(name, self.session).repair,
+            AdmissionRepair(name, self.session).repair,
             self.stats_writer.append_due,
-            self._scheduler.turn,  # the last, because it makes no pause while ticks are due
+            self._scheduler.run_once,  # last, because it doesn't pause while ticks are due
         )
-        self._duties = [
-            self._renewing,
-            self._checking,
-            self._taking_back,
-            *map(Routine, others),
-        ]  # the most urgent first
+        # In order of urgency.
+        self._routines = [self._renewing, self._checking, self._recovering, *map(Routine, others)]
 
-    # ---- for other threads
+    # ---- Called by other threads
 
     def report(self, child: DeadChild) -> None:
-        """Have the jobs of a dead child taken back."""
-        self._deaths.put(child)
+        """Request recovery of a dead child's jobs."""
+        self._reported_deaths.put(child)
         self._wake.set()
 
     def check_claims(self) -> None:
-        """Have the claims of the children checked soon, because running jobs were cancelled somewhere."""
-        self._was_told_to_check = True
+        """Request a check for lost claims, because running jobs were cancelled on some worker."""
+        self._is_check_requested = True
         self._wake.set()
 
-    def stop(self, patience: float) -> None:
-        """Take back the jobs of dead children within *patience* seconds, remove the worker's row, and end."""
+    def stop(self, timeout: float) -> None:
+        """Finish recovering dead children's jobs and delete the worker's row. Wait up to *timeout* seconds."""
         self._is_stopping = True
         self._wake.set()
-        self.join(patience)
+        self.join(timeout)
 
-    # ---- the thread
+    # ---- The loop
 
     def work(self) -> None:
-        # An outage may just have ended, so that other workers are still on their way back.
-        self.session.back_at = time.monotonic()
-        while not self._is_stopping or self._dead_children or not self._deaths.empty():
-            self._heed_other_threads()
-            duties = [self._taking_back] if self._is_stopping else self._duties
+        # An outage may have just ended, in which case other workers are still reconnecting.
+        self.session.reconnected_at = time.monotonic()
+        while not self._is_stopping or self._dead_children or not self._reported_deaths.empty():
+            self._handle_requests()
+            routines = [self._recovering] if self._is_stopping else self._routines
             now = time.monotonic()
-            due = next((duty for duty in duties if duty.next_at <= now), None)
+            due = next((routine for routine in routines if routine.next_at <= now), None)
             if due is not None:
                 self._do(due)
             else:
-                self._sleep(min(duty.next_at for duty in duties) - now)
+                self._sleep(min(routine.next_at for routine in routines) - now)
         self._scheduler.end()
-        self._say_goodbye()
+        self._deregister()
         self.session.close()
 
-    def _heed_other_threads(self) -> None:
-        while not self._deaths.empty():
-            self._dead_children.add(self._deaths.get())
-            self._taking_back.next_at = 0.0
-        if self._was_told_to_check:
-            self._was_told_to_check = False
+    def _handle_requests(self) -> None:
+        while not self._reported_deaths.empty():
+            self._dead_children.add(self._reported_deaths.get())
+            self._recovering.next_at = 0.0
+        if self._is_check_requested:
+            self._is_check_requested = False
             self._checking.next_at = min(self._checking.next_at, self._checked_at + CHECK_PAUSE_SECONDS)
 
-    def _do(self, duty: Routine) -> None:
-        was_away = self.session.is_away
+    def _do(self, routine: Routine) -> None:
+        was_unavailable = self.session.is_unavailable
         try:
-            pause = duty.do()
-            duty.errors.recovered()
+            pause = routine.run()
+            routine.errors.recovered()
             for refusals in self._refusals:
                 refusals.report(self.session, self._worker_name)
         except UNAVAILABLE_ERRORS as error:
-            if not is_lock_conflict(error):  # no other duty can be done, either
+            if not is_lock_conflict(error):  # every other routine would fail too
                 self._sleep(min(self.session.failed(error), self._config.renewal_interval))
                 return
             pause = min(LOCK_CONFLICT_PAUSE_SECONDS, self._config.renewal_interval / 2)
-        except Exception as error:  # a thread begins here; the other duties are done all the same
+        except Exception as error:  # one failing routine must not stop the others
             self.session.close()
-            pause = duty.errors.failed(error)
-        if was_away and not self.session.is_away:
-            self._renewing.next_at = 0.0  # until then the children may claim nothing
-        duty.next_at = time.monotonic() + pause
+            pause = routine.errors.failed(error)
+        if was_unavailable and not self.session.is_unavailable:
+            self._renewing.next_at = 0.0  # the children can't claim until leases have been renewed
+        routine.next_at = time.monotonic() + pause
 
     def _sleep(self, seconds: float) -> None:
         self._wake.wait(seconds)
         self._wake.clear()
 
-    # ---- what has no module of its own
+    # ---- Routines without a module of their own
 
     def _check_claims(self) -> float:
         self._checked_at = time.monotonic()
         self._heartbeat.check()
-        return NEVER  # but when told to
+        return NEVER  # until check_claims() is called
 
-    def _note_failures(self, jobs: Sequence[Running]) -> None:
-        """Count the attempts of *jobs*, which failed with their process, and have the dead letters announced."""
+    def _record_failures(self, jobs: Sequence[Running]) -> None:
+        """Count the attempts of *jobs*, which failed with their process, and queue signals for the dead letters."""
         self.stats_writer.add_lost(jobs)
         self._dead_letters.add(jobs)
 
@@ -196,28 +190,28 @@ class MaintenanceThread(RestartingThread):
             queues=str(config.queues),
             serves=json.dumps(asdict(config.queues)),
             concurrency=config.slots,
-            seconds_since_loop=time.monotonic() - self._last_turn(),
+            seconds_since_loop=time.monotonic() - self._last_healthy_iteration(),
             max_connections=config.connections,
         )
         with self.session.single() as connection:
             maintenance.report_worker(connection, report)
         return min(config.renewal_interval * random.uniform(0.8, 1.0), REPORT_SECONDS)
 
-    def _last_turn(self) -> float:
+    def _last_healthy_iteration(self) -> float:
         """
-        Return when the slowest control loop last turned and the database did what it was asked, in monotonic time.
+        Return the monotonic time of the slowest control loop's last iteration without a database error.
 
-        That moment stands still while a child is missing or has not turned yet.
+        The time doesn't advance while a child is missing or hasn't completed an iteration yet.
         """
-        turns = [child.vitals().database_ok_at for child in self._children()]
-        if len(turns) >= (1 if self._config.burst else self._config.processes):
-            self._turned_at = max(self._turned_at, min(turns))
-        return self._turned_at
+        timestamps = [child.vitals().database_ok_at for child in self._children()]
+        if len(timestamps) >= (1 if self._config.burst else self._config.processes):
+            self._loop_ok_at = max(self._loop_ok_at, min(timestamps))
+        return self._loop_ok_at
 
-    def _say_goodbye(self) -> None:
+    def _deregister(self) -> None:
         try:
             self.stats_writer.append()
             with self.session.transaction() as connection:
                 maintenance.delete_worker(connection, self._worker_name)
         except psycopg.Error as error:
-            logger.debug("The worker's last figures are lost, or its row stays: %s", error)
+            logger.debug("Could not write the worker's final statistics or delete its row: %s", error)

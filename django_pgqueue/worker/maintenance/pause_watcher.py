@@ -1,4 +1,4 @@
-"""The part of upkeep that hears which queues are paused, and has the children look that up."""
+"""The maintenance routine that polls for paused queues and tells the children when they change."""
 
 import logging
 from collections.abc import Callable
@@ -13,15 +13,15 @@ from django_pgqueue.worker.ipc.process import ChildProcess
 
 logger = logging.getLogger("django_pgqueue")
 
-LOOK_SECONDS = 2.0  # whatever POLL_SECONDS says
+POLL_INTERVAL_SECONDS = 2.0  # independent of the POLL_SECONDS option
 NOT_READY_PAUSE_SECONDS = 60.0
 
 
-class PausedQueues:
+class PauseWatcher:
     """
-    For upkeep's thread, of the worker *name*. *children* returns those of its children that live now.
+    Watch the pauses for the worker *name*. *children* returns its live child processes.
 
-    A child looks by itself before its first claim, and after that whenever it is told to.
+    A child reads the pauses itself before its first claim, and afterwards whenever it is told to.
     """
 
     def __init__(
@@ -32,30 +32,30 @@ class PausedQueues:
         self._session = session
         self._children = children
         self._pauses: list[paused_queues.Pause] = []
-        self._untold: list[ChildProcess] = []  # their pipes were full
-        self._is_heeded = True  # by all children, and that is written
+        self._unnotified: list[ChildProcess] = []  # children whose pipe was full
+        self._is_acknowledged = True  # all children were notified, and the database records that
 
-    def look(self) -> float:
-        """Tell the children if a pause has begun or ended. Return the seconds until the next look."""
+    def poll(self) -> float:
+        """Notify the children if a pause has begun or ended. Return the seconds until the next poll."""
         try:
             with self._session.single() as connection:
                 pauses = paused_queues.pauses(connection, self._config.backend)
         except psycopg.Error as error:
-            if is_schema_missing(error) or is_privilege_missing(error):  # which the scheduler has said
+            if is_schema_missing(error) or is_privilege_missing(error):  # the scheduler logs this
                 return NOT_READY_PAUSE_SECONDS
             raise
         if pauses != self._pauses:
             self._log_changes(pauses)
             self._pauses = pauses
-            self._untold = self._children()
-            self._is_heeded = False
-        living = self._children()
-        self._untold = [child for child in self._untold if child in living and not child.refresh_pauses()]
-        if not self._is_heeded and not self._untold:
+            self._unnotified = self._children()
+            self._is_acknowledged = False
+        live = self._children()
+        self._unnotified = [child for child in self._unnotified if child in live and not child.refresh_pauses()]
+        if not self._is_acknowledged and not self._unnotified:
             with self._session.single() as connection:
                 paused_queues.acknowledge(connection, self._config.backend, self._name)
-            self._is_heeded = True
-        return LOOK_SECONDS
+            self._is_acknowledged = True
+        return POLL_INTERVAL_SECONDS
 
     def _log_changes(self, pauses: list[paused_queues.Pause]) -> None:
         for pause in pauses:

@@ -1,11 +1,12 @@
 """
-The parts of upkeep that delete old done jobs, and old effects.
+The maintenance routines that delete old done jobs and old effects.
 
-Each walks along the primary key, a slice at a time, and after a pause begins again.
+Each pruner walks the primary key one slice at a time, pauses at the end of the table, and starts over.
 
-A table of the project may refer to jobs by a foreign key. The database knows nothing of Django's ``on_delete``. It
-refuses to delete such a job, and with it the whole slice. From then on each slice is first searched for such jobs, and
-they stay. A trigger may refuse a job, too. Then the slice is halved until that job is alone, and it is left out.
+A project's table may have a foreign key to jobs. The database doesn't know about Django's ``on_delete``, so it refuses
+to delete a referenced job, and the whole slice fails. After that has happened once, each slice is first searched for
+referenced jobs, which are kept. If a trigger refuses a job, the slice is bisected to find that job, which is then
+quarantined.
 """
 
 import logging
@@ -27,15 +28,15 @@ PRUNE_ROWS = 1_000
 SLICE_PAUSE_SECONDS = 0.2  # after a slice whose rows were all deleted
 PRUNE_PAUSE_SECONDS = 60.0  # after the last slice of the table
 SKIP_FACTOR = 2  # the pause after a slice with nothing to delete, as a multiple of its duration
-REST_FACTOR = 50  # the same for the pause after the last slice, if that is longer than PRUNE_PAUSE_SECONDS
-LONGEST_REST_SECONDS = 1_800.0
+IDLE_FACTOR = 50  # the same for the pause after the last slice, if that is longer than PRUNE_PAUSE_SECONDS
+MAX_IDLE_SECONDS = 1_800.0
 
 
 class _Scan:
     """
-    The position of a pruner in the primary key: *after* this id.
+    A pruner's position in the primary key: the next slice starts *after* this id.
 
-    It skips quickly over rows that have to stay, such as future jobs, and rests longer if there were many.
+    It moves quickly past rows that must be kept, such as future jobs, and pauses longer at the end if there were many.
     """
 
     def __init__(self) -> None:
@@ -43,11 +44,11 @@ class _Scan:
         self._skipping_seconds = 0.0
 
     def advance(self, pruned: maintenance.Pruned | effects.Pruned, took: float) -> float:
-        """Move past a slice that *took* so many seconds. Return the seconds until the next."""
+        """Move past a slice that *took* this many seconds. Return the seconds until the next one."""
         if pruned.finished or pruned.last_id is None:
-            rest = min(max(PRUNE_PAUSE_SECONDS, REST_FACTOR * self._skipping_seconds), LONGEST_REST_SECONDS)
+            pause = min(max(PRUNE_PAUSE_SECONDS, IDLE_FACTOR * self._skipping_seconds), MAX_IDLE_SECONDS)
             self.after, self._skipping_seconds = 0, 0.0
-            return rest * random.uniform(0.5, 1.5)
+            return pause * random.uniform(0.5, 1.5)
         self.after = pruned.last_id
         deleted_share = pruned.deleted / PRUNE_ROWS
         self._skipping_seconds += took * (1 - deleted_share)
@@ -55,7 +56,7 @@ class _Scan:
 
 
 class Pruner:
-    """For upkeep's thread. *refusals* has the jobs that the database does not let it delete."""
+    """Delete done jobs after RETENTION_SECONDS. `refusals` holds the jobs that the database refuses to delete."""
 
     def __init__(self, config: WorkerConfig, session: MaintenanceSession) -> None:
         self.refusals = Quarantine("deleted")
@@ -66,7 +67,7 @@ class Pruner:
         self._has_references = False
 
     def prune(self) -> float:
-        """Delete the old jobs of the next slice. Return the seconds until the one after it is due."""
+        """Delete the old jobs in the next slice. Return the seconds until the following slice."""
         if self._config.retention is None:
             return PRUNE_PAUSE_SECONDS
         began = time.monotonic()
@@ -76,11 +77,11 @@ class Pruner:
             if not is_row_error(error):
                 raise
             if self._has_references or not isinstance(error, psycopg.errors.ForeignKeyViolation):
-                return self._narrow_down(error)
+                return self._bisect(error)
             self._has_references = True
             logger.warning(
-                "Old jobs to which table %r refers by a foreign key cannot be deleted, and stay. Keep a job's id in a "
-                "BigIntegerField, or give the key an on_delete that the database knows, such as DB_CASCADE.",
+                "Old jobs that table %r references with a foreign key cannot be deleted. Store the job's id in a "
+                "BigIntegerField instead, or use a database-level on_delete such as DB_CASCADE.",
                 error.diag.table_name,
             )
             return SLICE_PAUSE_SECONDS
@@ -100,8 +101,8 @@ class Pruner:
                 connection, self._scan.after, older_than, self._rows, self._config.foreign_backends, kept
             )
 
-    def _narrow_down(self, error: psycopg.Error) -> float:
-        """Halve the slice, since the database refuses to delete one of its jobs. Return as `prune`."""
+    def _bisect(self, error: psycopg.Error) -> float:
+        """Halve the slice to find the job that the database refuses to delete. Return the seconds to pause."""
         if self._rows > 1:
             self._rows //= 2
             return SLICE_PAUSE_SECONDS
@@ -114,20 +115,20 @@ class Pruner:
 
 
 class EffectPruner:
-    """For upkeep's thread. Effects have a time of their own, whatever RETENTION_SECONDS says."""
+    """Delete expired effects. They have their own retention period, independent of RETENTION_SECONDS."""
 
     def __init__(self, session: MaintenanceSession) -> None:
         self._session = session
         self._scan = _Scan()
 
     def prune(self) -> float:
-        """Delete the old effects of the next slice. Return the seconds until the one after it is due."""
+        """Delete the expired effects in the next slice. Return the seconds until the following slice."""
         began = time.monotonic()
         try:
             with self._session.single() as connection:
                 pruned = effects.prune(connection, self._scan.after, PRUNE_ROWS)
         except psycopg.Error as error:
-            if is_schema_missing(error) or is_privilege_missing(error):  # which the scheduler has said
+            if is_schema_missing(error) or is_privilege_missing(error):  # the scheduler logs this
                 return PRUNE_PAUSE_SECONDS
             raise
         if pruned.deleted:

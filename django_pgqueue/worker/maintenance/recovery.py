@@ -1,18 +1,16 @@
 """
-What happens to the jobs of a process that has died.
+Recover the jobs of a child process or a whole worker that has died.
 
-A child dies: its supervisor starts another (`restarts`), and has the jobs taken back at once (`DeadChildren`). The
-memory that the two shared tells how far each job had come, and `JobFate` what the death means for it.
+When a child dies, its supervisor starts a replacement (see `supervisor.restarts`) and `DeadChildren` recovers its jobs
+immediately. The shared claim table shows how far each job got, which determines its `RecoveryAction`: only tasks that
+timed out or may have caused the death lose an attempt. The child's last statement may still commit after its death, so
+recovery repeats until the server has no sessions and no claims left for that child.
 
-A whole worker dies: nobody renews its leases any more. All other workers look for leases that have ended, and take back
-these jobs (`DeadWorkers`). Nobody knows which tasks were running, so each job has used an attempt.
+When a whole worker dies, its heartbeat stops and its leases expire. `DeadWorkers`, which runs on every other worker,
+finds the expired leases. It can't tell which tasks had started, so every job loses an attempt.
 
-The last statement of a dead process may still be committed. So the jobs of a dead child are taken back again and again,
-until the server has none of its sessions any more, and no claim in its name.
-
-The part of upkeep that has a child announce the dead letters of dead processes.
-
-Receivers of ``task_finished`` are the project's code. They may be slow, and leases must be renewed meanwhile.
+A job that loses an attempt is retried after a delay. If it has none left, it becomes a dead letter, and `DeadLetters`
+has a live child send ``task_finished`` for it.
 """
 
 import logging
@@ -44,29 +42,31 @@ from .session import MaintenanceSession
 
 logger = logging.getLogger("django_pgqueue")
 
-FIRST_PAUSE_SECONDS = 0.1
-LONGEST_PAUSE_SECONDS = 5.0
-RECOVERY_ROWS = 500
-RECOVERY_PAUSE_SECONDS = 0.2  # while there are more rows than that
-ALL_LEASES_SECONDS = 60.0  # how often to look at all leases; in between, only at those that have ended lately
+FIRST_PAUSE_SECONDS = 0.1  # between two recoveries of the same dead child; doubles each time
+MAX_PAUSE_SECONDS = 5.0
+RECOVERY_ROWS = 500  # expired leases per transaction
+RECOVERY_PAUSE_SECONDS = 0.2  # between transactions while there are more
+FULL_SCAN_SECONDS = 60.0  # between scans of all leases; other scans read only recently expired ones
+DEAD_LETTER_INTERVAL_SECONDS = 2.0
+MAX_WAITING_DEAD_LETTERS = 1_000  # kept while no child is alive
 
-TIMEOUT_TEXT = "The task ran for longer than its timeout, and ended only with its process."
-CRASH_TEXT = "The worker process died while it ran this attempt ({})."
+TIMEOUT_TEXT = "The task exceeded its timeout and could only be stopped by ending its process."
+CRASH_TEXT = "The worker process died while running this attempt ({})."
 
-NoteFailures = Callable[[Sequence[leases.Running]], None]
+RecordFailures = Callable[[Sequence[Running]], None]
 
 
-class JobFate(Enum):
+class RecoveryAction(Enum):
     """
-    What the death of a child means for a job that it held.
+    How to treat a job that a dead child held.
 
-    UNTOUCHED: the task had not started. The attempt is refunded.
-    INTERRUPTED: the task did not cause the death, or had finished. The attempt is refunded, but only so many times.
-    TIMED_OUT: the task was over its deadline. The attempt has failed.
-    CRASHED: the task may have caused the death. The attempt has failed.
+    UNSTARTED: the task hadn't started. The attempt is refunded.
+    INTERRUPTED: the task had finished or didn't cause the death. The attempt is refunded, a limited number of times.
+    TIMED_OUT: the task was past its deadline. The attempt fails.
+    CRASHED: the task may have caused the death. The attempt fails.
     """
 
-    UNTOUCHED = auto()
+    UNSTARTED = auto()
     INTERRUPTED = auto()
     TIMED_OUT = auto()
     CRASHED = auto()
@@ -74,10 +74,10 @@ class JobFate(Enum):
 
 class DeadChild(NamedTuple):
     """
-    A child that died at the monotonic moment *at*, and the claims that it *held*.
+    A child that died *at* a monotonic time, and the claims that it *held*.
 
-    All names under which it claimed begin with *owner*; *application_name* is the one of its database sessions.
-    *blames_tasks*: any task that was running may have caused the death. *cause* is what the log says of it.
+    *owner* is the prefix of all names it claimed under, and *application_name* identifies its database sessions.
+    *cause* describes the death for the log. *blames_tasks* is true if any running task may have caused it.
     """
 
     owner: str
@@ -87,169 +87,166 @@ class DeadChild(NamedTuple):
     at: float
     blames_tasks: bool
 
-    def fates(self) -> dict[Claim, JobFate]:
-        """What to do about each claim that it held."""
-        return {held.claim: self._fate_of(held) for held in self.held}
+    def recovery_actions(self) -> dict[Claim, RecoveryAction]:
+        """Return the action for each claim that the child held."""
+        return {held.claim: self._action_for(held) for held in self.held}
 
-    def _fate_of(self, held: ClaimState) -> JobFate:
-        if held.finished:  # nobody knows how it ended, so it runs again
-            return JobFate.INTERRUPTED
+    def _action_for(self, held: ClaimState) -> RecoveryAction:
+        if held.finished:  # its outcome was lost, so it runs again
+            return RecoveryAction.INTERRUPTED
         if not held.started:
-            return JobFate.UNTOUCHED
+            return RecoveryAction.UNSTARTED
         if 0.0 < held.deadline < self.at:
-            return JobFate.TIMED_OUT
-        return JobFate.CRASHED if self.blames_tasks else JobFate.INTERRUPTED
+            return RecoveryAction.TIMED_OUT
+        return RecoveryAction.CRASHED if self.blames_tasks else RecoveryAction.INTERRUPTED
 
 
-class _Case:
-    """A dead child whose jobs are to be taken back: when to do so next, and until when."""
+class _PendingRecovery:
+    """A dead child whose jobs are being recovered, with the time of the next try and of the last."""
 
     def __init__(self, child: DeadChild, lease: float) -> None:
         self.child = child
-        self.until = time.monotonic() + lease  # from then on its leases have ended, and every worker recovers its jobs
+        self.until = time.monotonic() + lease  # after that, its leases have expired and DeadWorkers takes over
         self.next_at = 0.0
         self.pause = FIRST_PAUSE_SECONDS
 
 
 class DeadChildren:
     """
-    For upkeep's thread. *refusals* gets the jobs that the database does not let it take back.
+    Recover the jobs of this worker's dead children.
 
-    *note_failures* is called with the jobs whose attempts have failed.
+    Jobs that the database refuses to write go into *quarantine*. *record_failures* is called with the jobs whose
+    attempts failed.
     """
 
     def __init__(
-        self, config: WorkerConfig, session: MaintenanceSession, refusals: Quarantine, note_failures: NoteFailures
+        self, config: WorkerConfig, session: MaintenanceSession, quarantine: Quarantine, record_failures: RecordFailures
     ) -> None:
         self._config = config
         self._session = session
-        self._refusals = refusals
-        self._note_failures = note_failures
-        self._cases: list[_Case] = []
+        self._quarantine = quarantine
+        self._record_failures = record_failures
+        self._pending: list[_PendingRecovery] = []
 
     def __bool__(self) -> bool:
-        """Whether there are jobs to take back."""
-        return bool(self._cases)
+        """Return whether any recovery is unfinished."""
+        return bool(self._pending)
 
     def add(self, child: DeadChild) -> None:
-        self._cases.append(_Case(child, self._config.lease))
+        self._pending.append(_PendingRecovery(child, self._config.lease))
 
-    def take_back_next(self) -> float:
-        """Take back the jobs of the child that is due first. Return the seconds until the next is due."""
+    def recover_next(self) -> float:
+        """Recover the jobs of the child that is due first. Return the seconds until the next one is due."""
         now = time.monotonic()
-        self._cases = [case for case in self._cases if case.until > now]
-        if not self._cases:
-            return LONGEST_PAUSE_SECONDS
-        case = min(self._cases, key=lambda case: case.next_at)
-        if case.next_at <= now:
-            case.next_at = now + case.pause  # set before anything can fail, so that the others have their turn
-            case.pause = min(case.pause * 2, LONGEST_PAUSE_SECONDS)
-            if self.recover(case.child):
-                self._cases.remove(case)
-        return max(min((case.next_at for case in self._cases), default=now) - time.monotonic(), 0.0)
+        self._pending = [each for each in self._pending if each.until > now]
+        if not self._pending:
+            return MAX_PAUSE_SECONDS
+        pending = min(self._pending, key=lambda each: each.next_at)
+        if pending.next_at <= now:
+            pending.next_at = now + pending.pause  # set first, so that a failure doesn't starve the others
+            pending.pause = min(pending.pause * 2, MAX_PAUSE_SECONDS)
+            if self.recover(pending.child):
+                self._pending.remove(pending)
+        return max(min((each.next_at for each in self._pending), default=now) - time.monotonic(), 0.0)
 
     def recover(self, child: DeadChild) -> bool:
-        """End all claims of *child* that there are at this moment. Return whether there can be no others."""
+        """End all current claims of *child*. Return whether recovery is complete: no more claims can appear."""
         with self._session.transaction() as connection:
-            # Counted first: what a session has committed before it ended is seen by the statements that follow.
+            # Count sessions first: whatever a session committed before it ended is visible to the next statements.
             sessions_left = leases.count_backends(
                 connection, child.application_name, are_pooled=not connection.is_direct
             )
-            jobs = leases.lock_owned(connection, child.owner, self._refusals.excluded_ids)
+            jobs = leases.lock_owned(connection, child.owner, self._quarantine.excluded_ids)
             failures = self._end_claims(connection, child, jobs)
-            # Jobs that the database refuses to change are taken back when their leases have ended.
-            claims_left = leases.count_owned(connection, child.owner, self._refusals.excluded_ids)
+            # Quarantined jobs are recovered later, when their leases expire.
+            claims_left = leases.count_owned(connection, child.owner, self._quarantine.excluded_ids)
         if jobs:
             running = {held.claim for held in child.held if held.started}
             logger.info(
-                "A child has ended (%s) with %d jobs in its hands, %d of them running.",
+                "A child process exited (%s) with %d jobs in flight, %d of them running.",
                 child.cause,
                 len(jobs),
                 sum(job.claim in running for job in jobs),
             )
         for failed, error in failures:
-            self._note_failures(failed)
+            self._record_failures(failed)
             log_failures(failed, error)
         return not sessions_left and not claims_left
 
     def _end_claims(
-        self, connection: Connection, child: DeadChild, jobs: Sequence[leases.Running]
-    ) -> list[tuple[list[leases.Running], ErrorRecord]]:
-        """End the claims of *jobs*. Return those whose attempts have failed, grouped by the error."""
-        fates = child.fates()
+        self, connection: Connection, child: DeadChild, jobs: Sequence[Running]
+    ) -> list[tuple[list[Running], ErrorRecord]]:
+        """End the claims on *jobs*. Return the jobs whose attempts failed, grouped by error."""
+        recovery_actions = child.recovery_actions()
 
-        def end(fate: JobFate, write: Callable[[Sequence[leases.Running]], object]) -> list[leases.Running]:
-            jobs_of_fate = [job for job in jobs if fates.get(job.claim, JobFate.UNTOUCHED) is fate]
-            return self._refusals.write(connection, jobs_of_fate, write)
+        def end(action: RecoveryAction, write: Callable[[Sequence[Running]], object]) -> list[Running]:
+            matching = [job for job in jobs if recovery_actions.get(job.claim, RecoveryAction.UNSTARTED) is action]
+            return self._quarantine.write(connection, matching, write)
 
         timeout = ErrorRecord.plain(TaskTimeout, TIMEOUT_TEXT)
         crash = ErrorRecord.plain(WorkerCrashed, CRASH_TEXT.format(child.cause))
         out_of_refunds: set[Claim] = set()
-        end(JobFate.UNTOUCHED, partial(_release, connection))
-        interrupted = end(JobFate.INTERRUPTED, partial(_interrupt, connection, out_of_refunds))
+        end(RecoveryAction.UNSTARTED, partial(_release, connection))
+        interrupted = end(RecoveryAction.INTERRUPTED, partial(_interrupt, connection, out_of_refunds))
         return [
             ([job for job in interrupted if job.claim in out_of_refunds], INTERRUPTED),
-            (end(JobFate.TIMED_OUT, partial(self._fail, connection, AttemptOutcome.TIMEOUT, timeout)), timeout),
-            (end(JobFate.CRASHED, partial(self._fail, connection, AttemptOutcome.CRASHED, crash)), crash),
+            (end(RecoveryAction.TIMED_OUT, partial(self._fail, connection, AttemptOutcome.TIMEOUT, timeout)), timeout),
+            (end(RecoveryAction.CRASHED, partial(self._fail, connection, AttemptOutcome.CRASHED, crash)), crash),
         ]
 
     def _fail(
-        self, connection: Connection, outcome: AttemptOutcome, error: ErrorRecord, jobs: Sequence[leases.Running]
+        self, connection: Connection, outcome: AttemptOutcome, error: ErrorRecord, jobs: Sequence[Running]
     ) -> None:
         delays = [backoff.delay_after_loss(self._config.constant_delay, job.attempts) for job in jobs]
         leases.recover(connection, jobs, delays, outcome, error.class_path, error.message)
 
 
-def _release(connection: Connection, jobs: Sequence[leases.Running]) -> None:
+def _release(connection: Connection, jobs: Sequence[Running]) -> None:
     finalize(connection, [Released(job.claim) for job in jobs])
 
 
-def _interrupt(connection: Connection, out_of_refunds: set[Claim], jobs: Sequence[leases.Running]) -> None:
-    """Release *jobs* that had started. Those that fail, after too many refunds, are added to *out_of_refunds*."""
-    settlement = finalize(connection, [Released(job.claim, started=True) for job in jobs])
-    out_of_refunds.update(outcome.claim for outcome in settlement.finalized if isinstance(outcome, Failed))
+def _interrupt(connection: Connection, out_of_refunds: set[Claim], jobs: Sequence[Running]) -> None:
+    """Release *jobs* that had started. Add those that fail for having no refunds left to *out_of_refunds*."""
+    result = finalize(connection, [Released(job.claim, started=True) for job in jobs])
+    out_of_refunds.update(outcome.claim for outcome in result.finalized if isinstance(outcome, Failed))
 
 
 class DeadWorkers:
-    """
-    Takes back the jobs of workers that do not renew their leases any more.
-
-    For upkeep's thread. *refusals* and *note_failures* are as in `DeadChildren`.
-    """
+    """Recover the jobs of workers that have stopped renewing their leases. See `DeadChildren` for the arguments."""
 
     def __init__(
         self,
         config: WorkerConfig,
         session: MaintenanceSession,
-        renewals: Heartbeat,
-        refusals: Quarantine,
-        note_failures: NoteFailures,
+        heartbeat: Heartbeat,
+        quarantine: Quarantine,
+        record_failures: RecordFailures,
     ) -> None:
         self._config = config
         self._session = session
-        self._heartbeat = renewals
-        self._refusals = refusals
-        self._note_failures = note_failures
-        self._looked_at = self._looked_at_all_at = float("-inf")  # monotonic
+        self._heartbeat = heartbeat
+        self._quarantine = quarantine
+        self._record_failures = record_failures
+        self._scanned_at = self._full_scan_at = float("-inf")  # monotonic
 
     def recover(self) -> float:
-        """Take back jobs whose leases have ended. Return the seconds until the next look."""
+        """Recover jobs whose leases have expired. Return the seconds until the next scan."""
         if wait := self._seconds_to_wait():
             return wait
         began = time.monotonic()
-        # The jobs of leases that had ended at the last look were taken back then, unless their rows were locked.
-        looks_at_all = self._looked_at_all_at < max(began - ALL_LEASES_SECONDS, self._session.back_at)
-        reach = None if looks_at_all else began - self._looked_at + self._config.lease
-        expired, recovered = self._recover(reach)
+        # Leases that had expired by the last scan were recovered then, unless their rows were locked.
+        is_full_scan = self._full_scan_at < max(began - FULL_SCAN_SECONDS, self._session.reconnected_at)
+        lookback = None if is_full_scan else began - self._scanned_at + self._config.lease
+        expired, recovered = self._recover(lookback)
         is_complete = len(expired) < RECOVERY_ROWS
         if is_complete:
-            self._looked_at = began
-            self._looked_at_all_at = began if looks_at_all else self._looked_at_all_at
+            self._scanned_at = began
+            self._full_scan_at = began if is_full_scan else self._full_scan_at
         if recovered:
-            self._note_failures(recovered)
+            self._record_failures(recovered)
             failed = [job for job in recovered if not job.has_attempts_left]
             logger.warning(
-                "Recovered %d jobs whose lease had ended; %d of them have no attempts left and are failed.",
+                "Recovered %d jobs whose lease had expired; %d of them had no attempts left and failed.",
                 len(recovered),
                 len(failed),
             )
@@ -258,39 +255,39 @@ class DeadWorkers:
 
     def _seconds_to_wait(self) -> float:
         """
-        Return the seconds until a lease that has ended proves that its worker is dead.
+        Return the seconds until an expired lease proves that its worker is dead.
 
-        After an outage many leases have ended, and their workers live. This worker renews its own leases first, and
-        gives the others the time that they may need to come back.
+        After a database outage, the leases of live workers have expired too. This worker first renews its own leases,
+        and gives the others time to reconnect.
         """
         if time.monotonic() - self._heartbeat.renewed_at > self._config.renewal_interval * 1.5:
             return RECOVERY_PAUSE_SECONDS
-        if self._session.is_away:
-            with self._session.transaction():  # asks for nothing but whether the outage is over
+        if self._session.is_unavailable:
+            with self._session.transaction():  # only tests whether the outage is over
                 pass
-        return max(self._session.back_at + self._session.reconnect_seconds - time.monotonic(), 0.0)
+        return max(self._session.reconnected_at + self._session.reconnect_seconds - time.monotonic(), 0.0)
 
-    def _recover(self, reach: float | None) -> tuple[list[leases.Running], list[leases.Running]]:
-        """Return jobs whose leases have ended, RECOVERY_ROWS at most, and those of them that could be taken back."""
-        patience, excluded_ids = self._session.reconnect_seconds, self._refusals.excluded_ids
-        with self._session.single() as connection:  # most of the time there are none, and no transaction is needed
-            if not leases.lock_expired(connection, 1, patience, reach, excluded_ids):
+    def _recover(self, lookback: float | None) -> tuple[list[Running], list[Running]]:
+        """Return up to RECOVERY_ROWS jobs with expired leases, and those of them that were recovered."""
+        grace, excluded_ids = self._session.reconnect_seconds, self._quarantine.excluded_ids
+        with self._session.single() as connection:  # usually there are none, which needs no transaction
+            if not leases.lock_expired(connection, 1, grace, lookback, excluded_ids):
                 return [], []
         with self._session.transaction() as connection:
-            expired = leases.lock_expired(connection, RECOVERY_ROWS, patience, reach, excluded_ids)
+            expired = leases.lock_expired(connection, RECOVERY_ROWS, grace, lookback, excluded_ids)
             recover = partial(leases.recover_lost, connection, constant_delay=self._config.constant_delay)
-            return expired, self._refusals.write(connection, expired, recover)
+            return expired, self._quarantine.write(connection, expired, recover)
 
 
-def log_failures(jobs: Sequence[leases.Running], error: ErrorRecord) -> None:
-    """Log that the attempts of *jobs* have failed with *error*. Their own process would have done so."""
+def log_failures(jobs: Sequence[Running], error: ErrorRecord) -> None:
+    """Log that the attempts of *jobs* failed with *error*, as their own process would have."""
     for job in jobs:
         logger.log(
             logging.WARNING if job.has_attempts_left else logging.ERROR,
-            "Job %s (%s) failed%s in attempt %s of %s: %s",
+            "Job %s (%s) failed%s on attempt %s of %s: %s",
             job.id,
             job.task_path,
-            "" if job.has_attempts_left else " for good",
+            "" if job.has_attempts_left else " permanently",
             job.attempts,
             job.max_attempts,
             error.summary,
@@ -304,7 +301,7 @@ def log_failures(jobs: Sequence[leases.Running], error: ErrorRecord) -> None:
 
 
 def describe_exit(exit_code: int) -> str:
-    """Say how a process ended: its exit code, or the signal by name."""
+    """Describe how a process ended: its exit code, or the name of the signal that killed it."""
     if exit_code >= 0:
         return f"exit code {exit_code}"
     try:
@@ -313,23 +310,24 @@ def describe_exit(exit_code: int) -> str:
         return f"signal {-exit_code}"
 
 
-TELL_SECONDS = 2.0
-MOST_WAITING = 1_000  # while no child lives
-
-
 class DeadLetters:
-    """For upkeep's thread. *children* returns those that live now."""
+    """
+    Have a child send ``task_finished`` for the dead letters that recovery creates.
+
+    The signal's receivers are project code, which may be slow and must not delay the heartbeat. *children* returns the
+    live child processes.
+    """
 
     def __init__(self, children: Callable[[], list[ChildProcess]]) -> None:
         self._children = children
-        self._waiting: deque[int] = deque(maxlen=MOST_WAITING)  # ids of jobs
+        self._waiting: deque[int] = deque(maxlen=MAX_WAITING_DEAD_LETTERS)  # job ids
 
     def add(self, jobs: Iterable[Running]) -> None:
-        """Have those of *jobs* announced that have no attempts left."""
+        """Queue a signal for each of *jobs* that has no attempts left."""
         self._waiting.extend(job.id for job in jobs if not job.has_attempts_left)
 
-    def tell(self) -> float:
-        """Tell a child, if one takes orders. Return the seconds until the next time."""
+    def send(self) -> float:
+        """Pass the queued jobs to a child that is accepting work. Return the seconds until the next call."""
         for child in self._children():
             while self._waiting and child.takes_jobs:
                 job_ids = [*self._waiting][:MAX_CLAIMS_PER_LINE]
@@ -337,4 +335,4 @@ class DeadLetters:
                     break
                 for _ in job_ids:
                     self._waiting.popleft()
-        return TELL_SECONDS
+        return DEAD_LETTER_INTERVAL_SECONDS

@@ -1,18 +1,21 @@
 """
-The part of upkeep that enqueues the jobs of schedules. Any number of workers do this at the same time.
+Turn the ticks of cron and interval schedules into jobs. Every worker runs a scheduler; there is no leader.
 
-A worker that serves a tick locks the row with the schedule's progress. It writes the job and the moment of the next
-tick in one transaction. So each tick has one job, even if a worker dies in between.
+1. The scheduler polls for schedules whose next tick (``ScheduleProgress.next_at``) is due.
+2. It locks their progress rows, skipping those that another worker has locked.
+3. `tick_of` applies each schedule's policy for missed ticks and computes the following tick.
+4. One transaction inserts the job and advances ``next_at`` (see `db.schedules`). A tick therefore never creates two
+   jobs, and isn't lost if the worker dies.
 
-The row of a schedule has the definition that is in force. A worker serves it if its own code has the same definition,
-or if a person has created the schedule. Workers keep the rows up to date as follows:
+A schedule's row holds its active definition. A worker *serves* a schedule if its own code has the same definition, or
+if an operator created the schedule. Workers reconcile the rows with their code:
 
-    the code has a schedule without a row         its row is inserted
-    the row has another definition than the code  it is replaced once no live worker declares that definition
-    the function of a schedule was renamed        the new name takes over once no live worker declares the old one
-    no live worker declares the schedule          it retires, if this worker could import all modules with tasks
+    the code has a schedule with no row      the row is inserted
+    the row's definition differs             it is replaced once no live worker declares it
+    the schedule's function was renamed      the new name takes over once no live worker declares the old one
+    no live worker declares the schedule     it is retired, provided this worker could import all task modules
 
-This process runs no code of the project. Its children write to the database what the code declares.
+The supervisor runs no project code. Its children write the code's declarations to the database.
 """
 
 import logging
@@ -36,21 +39,23 @@ from django_pgqueue.worker.config import WorkerConfig
 
 logger = logging.getLogger("django_pgqueue")
 
-LOOK_SECONDS = 1.0  # between two looks at whether a schedule was changed
-IDLE_LOOK_SECONDS = 10.0  # the same while there is none
-BUSY_PAUSE_SECONDS = 0.2  # after changes, and while another worker serves what is due or makes changes
-LOCKED_PAUSE_SECONDS = 5.0  # before a job is inserted again whose key was locked
+POLL_INTERVAL_SECONDS = 1.0  # between polls for changed schedules
+IDLE_POLL_INTERVAL_SECONDS = 10.0  # the same while there are no schedules
+BUSY_PAUSE_SECONDS = 0.2  # after changes, and while another worker is enqueuing or reconciling
+LOCKED_PAUSE_SECONDS = 5.0  # before retrying a job whose key was locked
 NOT_READY_PAUSE_SECONDS = 60.0
-LIVE_WITHIN_SECONDS = 30.0  # workers report themselves every 10 s; one that has not done so for this long is gone
-SERVED_AT_ONCE = 50  # ticks in one transaction, during which upkeep renews no leases
-LATE = timedelta(minutes=1)  # a tick that is served later than this counts as missed
-ALL_WITHIN = timedelta(days=1)  # how far back missed="all" goes
+LIVE_WITHIN_SECONDS = 30.0  # workers report every 10 s; one that is silent for this long counts as dead
+TICK_BATCH_SIZE = 50  # per transaction, during which no leases are renewed
+LATE = timedelta(minutes=1)  # a tick that is handled later than this counts as missed
+MAX_BACKFILL = timedelta(days=1)  # how far back missed="all" goes
 
 
 class Changes(NamedTuple):
     """
-    What a worker has to write: the names of the definitions to adopt from its code, the schedules that retire, and
-    those whose next tick has to be planned. *predecessors* has the schedule that a renamed one continues, by name.
+    The writes needed to reconcile the schedules with this worker's code.
+
+    *adopted* names the definitions to copy from the code. *retired* schedules stop, and *planned* ones need their next
+    tick computed. *predecessors* maps the name of a renamed schedule to the schedule that it continues.
     """
 
     adopted: list[str]
@@ -63,70 +68,70 @@ class Changes(NamedTuple):
 
 
 class Scheduler:
-    """For upkeep's thread, of the worker *name*."""
+    """Reconcile schedules and enqueue their jobs on behalf of the worker *name*."""
 
     def __init__(self, config: WorkerConfig, name: str, session: Session) -> None:
         self._config = config
         self._name = name
         self._session = session
-        self._signs: object = None  # what the last look showed when nothing had to be changed
+        self._versions: object = None  # Poll.versions as of the last time that nothing needed reconciling
         self._has_declared = False  # whether a child has imported all tasks
-        self._declared: dict[str, str] = {}  # the fingerprints of the schedules in this worker's code, by name
+        self._declared: dict[str, str] = {}  # name -> fingerprint of the schedules in this worker's code
         self._served: list[int] = []  # ids of the schedules that it serves
-        self._backlog: list[int] = []  # those of them that were due at the last poll, and that it has not tried since
-        self._serve_at_once = SERVED_AT_ONCE
-        self._busy_until: dict[int, float] = {}  # monotonic; schedules whose jobs cannot be inserted before, by id
-        self._namesakes: set[str] = set()  # names that are in the log already, see `_state`
+        self._backlog: list[int] = []  # those that were due at the last poll and haven't been tried since
+        self._batch_size = TICK_BATCH_SIZE
+        self._busy_until: dict[int, float] = {}  # schedule id -> monotonic time of the next try after a lock conflict
+        self._logged_conflicts: set[str] = set()  # name conflicts that `_state` has already logged
         self._has_warned = False
 
-    def turn(self) -> float:
-        """Do what has to be done now. Return the seconds until the next turn."""
+    def run_once(self) -> float:
+        """Run one step. Return the seconds until the next."""
         if self._config.burst:
             return float("inf")
         try:
-            return self._turn()
+            return self._run_once()
         except psycopg.Error as error:
             if not (is_schema_missing(error) or is_privilege_missing(error)):
                 raise
             if not self._has_warned:
                 self._has_warned = True
-                logger.warning("Schedules do not run yet; jobs do. %s", describe(error))
+                logger.warning("Schedules cannot run yet. Jobs are not affected. %s", describe(error))
             return NOT_READY_PAUSE_SECONDS
 
     def end(self) -> None:
-        """Remove the worker's declaration, because the worker ends."""
+        """Delete this worker's declarations at shutdown."""
         try:
             with self._session.transaction() as connection:
                 delete_declaration(connection, self._name)
         except psycopg.Error as error:
-            logger.debug("What the worker has declared could not be removed: %s", error)
+            logger.debug("Could not delete the worker's schedule declarations: %s", error)
 
-    def _turn(self) -> float:
-        if self._backlog:  # a poll reads every schedule, so there is none between batches
-            return self._serve_backlog()
+    def _run_once(self) -> float:
+        if self._backlog:  # a poll reads every schedule, so skip it between batches
+            return self._enqueue_backlog()
         with self._session.single() as connection:
             poll = schedules.poll(connection, self._config.backend, self._served, LIVE_WITHIN_SECONDS)
         if self._has_warned:
             self._has_warned = False
-            logger.info("Schedules run now.")
-        if poll.versions != self._signs:
+            logger.info("Schedules are now running.")
+        if poll.versions != self._versions:
             return self._reconcile(poll)
         if poll.due_in is not None and poll.due_in <= 0:
             now = time.monotonic()
             ids = [schedule_id for schedule_id in self._served if self._busy_until.get(schedule_id, 0.0) <= now]
             with self._session.single() as connection:
                 self._backlog = schedules.backlog(connection, ids)
-            return self._serve_backlog()
-        pause = IDLE_LOOK_SECONDS if self._has_declared and not poll.has_schedules else LOOK_SECONDS
+            return self._enqueue_backlog()
+        pause = IDLE_POLL_INTERVAL_SECONDS if self._has_declared and not poll.has_schedules else POLL_INTERVAL_SECONDS
         return pause if poll.due_in is None else min(poll.due_in, pause)
 
-    # ---- which definitions are in force
+    # ---- Reconciling definitions
 
     def _reconcile(self, poll: Poll) -> float:
         """
-        Write the changes that are due. If there are none, remember which schedules this worker serves.
+        Write the necessary changes or, if there are none, record which schedules this worker serves.
 
-        Return the seconds until the next turn.
+        Return the seconds until the next step.
         """
         with self._session.transaction() as connection:
             states, declarations = self._state(connection)
@@ -134,12 +139,11 @@ class Scheduler:
                 self._has_declared = declarations.own is not None
                 self._declared = declarations.own or {}
                 self._served = [each.id for each in states if self._serves(each.name, each.fingerprint)]
-                self._signs = poll.versions
+                self._versions = poll.versions
                 return 0.0
             if not schedules.try_lock(connection):
                 return BUSY_PAUSE_SECONDS
-            # A worker that was silent for long may come back at this moment and serve a definition that is replaced
-            # here.
+            # A worker that was presumed dead may come back right now and serve a definition that is being replaced.
             schedules.lock_progress(connection, [each.id for each in states])
             states, declarations = self._state(connection)
             self._write(connection, states, changes_to(states, declarations))
@@ -150,10 +154,14 @@ class Scheduler:
         declarations = read_declarations(connection, backend, self._name, LIVE_WITHIN_SECONDS)
         states = schedules.states(connection, backend)
         for each in states:
-            if each.fingerprint is None and each.name in (declarations.own or {}) and each.name not in self._namesakes:
-                self._namesakes.add(each.name)
+            if (
+                each.fingerprint is None
+                and each.name in (declarations.own or {})
+                and each.name not in self._logged_conflicts
+            ):
+                self._logged_conflicts.add(each.name)
                 logger.error(
-                    "The schedule %r of the code does not run: someone has made one of that name in the admin.",
+                    "Schedule %r is declared in code but does not run: a schedule created in the admin has that name.",
                     each.name,
                 )
         return states, declarations
@@ -172,26 +180,26 @@ class Scheduler:
         plans += [_plan(each, partial(_timing(each).next, each.changed_at)) for each in changes.planned]
         schedules.plan(connection, plans)
         for name in changes.adopted:
-            logger.info("Schedule %r is now as the code of this worker says.", name)
+            logger.info("Schedule %r now uses the definition in this worker's code.", name)
         for each in changes.retired:
-            logger.info("Schedule %r has stopped: no worker has it in its code any more.", each.name)
+            logger.info("Schedule %r was retired: no worker declares it any more.", each.name)
         for plan in plans:
             if plan.problem:
                 logger.error("Schedule %d does not run: %s", plan.schedule_id, plan.problem)
 
-    # ---- serving
+    # ---- Enqueuing ticks
 
-    def _serve_backlog(self) -> float:
-        """Serve the next batch. Return the seconds until the next turn."""
-        batch = self._backlog[: self._serve_at_once]
+    def _enqueue_backlog(self) -> float:
+        """Enqueue the next batch of due ticks. Return the seconds until the next step."""
+        batch = self._backlog[: self._batch_size]
         del self._backlog[: len(batch)]
-        return 0.0 if self._serve(batch) or self._backlog else BUSY_PAUSE_SECONDS
+        return 0.0 if self._enqueue(batch) or self._backlog else BUSY_PAUSE_SECONDS
 
-    def _serve(self, ids: list[int]) -> bool:
-        """Serve the ticks of the schedules *ids*. Return whether there were any that no other worker is serving."""
+    def _enqueue(self, ids: list[int]) -> bool:
+        """Enqueue the due ticks of the schedules *ids*. Return whether any weren't already taken by another worker."""
         served: list[TickResult] = []
         with self._session.transaction() as connection:
-            locked = schedules.lock_due(connection, ids, self._serve_at_once)
+            locked = schedules.lock_due(connection, ids, self._batch_size)
             due = [each for each in schedules.due(connection, locked) if self._serves(each.name, each.fingerprint)]
 
             def enqueue_ticks(ticks: Sequence[Tick]) -> None:
@@ -203,30 +211,33 @@ class Scheduler:
             except psycopg.OperationalError as error:
                 if not is_lock_conflict(error):
                     raise
-                self._meet_lock(locked)
+                self._handle_lock_conflict(locked)
                 return False
             if refused:
-                enqueue_ticks([tick._replace(makes_job=False, problem=_text(error)) for tick, error in refused])
-        self._serve_at_once = SERVED_AT_ONCE if not due else self._serve_at_once
+                enqueue_ticks([tick._replace(makes_job=False, problem=_one_line(error)) for tick, error in refused])
+        self._batch_size = TICK_BATCH_SIZE if not due else self._batch_size
         _log(served, refused)
         return bool(due)
 
-    def _meet_lock(self, locked: list[int]) -> None:
+    def _handle_lock_conflict(self, locked: list[int]) -> None:
         """
-        Serve one schedule at a time for a while, and the one whose job cannot be made later: someone is about to
-        requeue another job of that schedule, perhaps, in a transaction that is open.
+        Switch to one schedule per transaction, and postpone the schedule that runs into the lock again.
+
+        An open transaction may be holding the job's key, for example by requeuing an earlier job of that schedule.
         """
-        if self._serve_at_once == 1:
+        if self._batch_size == 1:
             self._busy_until = {**self._busy_until, locked[0]: time.monotonic() + LOCKED_PAUSE_SECONDS}
-        self._serve_at_once = 1
+        self._batch_size = 1
 
 
 def changes_to(states: Iterable[ScheduleState], declarations: Declarations) -> Changes:
-    """Return what a worker has to change so that the schedules are as live workers declare them."""
+    """Return the changes that make the schedules match what the live workers declare."""
     own = declarations.own or {}
     existing = {each.name: each for each in states}
     names_of_all = {name for name, _ in declarations.all}
-    adopted = {name for name, fingerprint in own.items() if _is_free(existing.get(name), fingerprint, declarations)}
+    adopted = {
+        name for name, fingerprint in own.items() if _should_adopt(existing.get(name), fingerprint, declarations)
+    }
     predecessors = _predecessors(existing, declarations)
     adopted -= {name for name, each in predecessors.items() if not each.is_retired and each.name in names_of_all}
     predecessors = {name: each for name, each in predecessors.items() if name in adopted}
@@ -243,7 +254,7 @@ def changes_to(states: Iterable[ScheduleState], declarations: Declarations) -> C
 
 
 def _predecessors(existing: dict[str, ScheduleState], declarations: Declarations) -> dict[str, ScheduleState]:
-    """Return, for each schedule that is not in force, the one that it continues after a rename or its rollback."""
+    """Map the name of each inactive schedule to the schedule that it continues after a rename or its rollback."""
     rollbacks = {(each.successor, each.name) for each in existing.values() if each.successor}
     pairs = [
         (name, existing[other])
@@ -254,15 +265,15 @@ def _predecessors(existing: dict[str, ScheduleState], declarations: Declarations
     return dict(sorted(pairs, key=lambda pair: (not pair[1].is_retired, pair[1].changed_at)))  # the last one wins
 
 
-def _is_free(states: ScheduleState | None, fingerprint: str, declarations: Declarations) -> bool:
-    """Whether the definition with *fingerprint* should take the place of the *standing* one, if there is any."""
-    if states is None:
+def _should_adopt(current: ScheduleState | None, fingerprint: str, declarations: Declarations) -> bool:
+    """Return whether the definition with *fingerprint* should replace the *current* one."""
+    if current is None:
         return True
-    if states.fingerprint is None:
+    if current.fingerprint is None:
         return False
-    if states.fingerprint == fingerprint:
-        return states.is_retired
-    return (states.name, states.fingerprint) not in declarations.all
+    if current.fingerprint == fingerprint:
+        return current.is_retired
+    return (current.name, current.fingerprint) not in declarations.all
 
 
 def _timing(row: ScheduleState | Adopted | Due) -> Timing:
@@ -270,7 +281,7 @@ def _timing(row: ScheduleState | Adopted | Due) -> Timing:
 
 
 def _plan(row: ScheduleState | Adopted, find: Callable[[], datetime]) -> Plan:
-    """Plan the next tick, as *find* returns it, for a schedule that is on."""
+    """Plan the next tick, as computed by *find*, unless the schedule is disabled."""
     if not row.is_on:
         return Plan(row.id, row.changed_at, None)
     try:
@@ -280,7 +291,7 @@ def _plan(row: ScheduleState | Adopted, find: Callable[[], datetime]) -> Plan:
 
 
 def _first_tick(adopted: Adopted, before: ScheduleState | None) -> datetime:
-    """Return when the *adopted* definition ticks first: what is new makes up for nothing."""
+    """Return the first tick of the *adopted* definition. A new schedule doesn't backfill missed ticks."""
     new = _timing(adopted)
     if before is None or before.is_retired or before.next_at is None or before.planned_for != before.changed_at:
         return new.next(adopted.changed_at)
@@ -290,27 +301,27 @@ def _first_tick(adopted: Adopted, before: ScheduleState | None) -> datetime:
 
 
 def tick_of(due: Due) -> Tick:
-    """Return what a schedule that is due has to be served now, by what it says about ticks that were missed."""
+    """Return the tick to enqueue now for a *due* schedule, according to its policy for missed ticks."""
     timing = _timing(due)
     try:
         at = timing.latest(due.next_at, due.now)
         if due.missed == Missed.ALL:
-            at = min(at, max(due.next_at, timing.next(due.now - ALL_WITHIN)))
+            at = min(at, max(due.next_at, timing.next(due.now - MAX_BACKFILL)))
         makes_job = due.missed != Missed.SKIP or due.now - at < LATE
         return Tick(due.id, at, timing.label(at), makes_job, following=timing.next(at))
     except ValueError as error:
         return Tick(due.id, due.next_at, "", makes_job=False, following=None, problem=str(error))
 
 
-def _text(error: BaseException) -> str:
+def _one_line(error: BaseException) -> str:
     return " ".join(str(error).split())
 
 
 def _log(served: list[TickResult], refused: list[Refused]) -> None:
     for tick in served:
         if tick.job_id is not None:
-            logger.debug("Schedule %r has made job %d.", tick.name, tick.job_id)
+            logger.debug("Schedule %r enqueued job %d.", tick.name, tick.job_id)
         elif tick.makes_job:
-            logger.info("Schedule %r makes no job: that of an earlier run has not finished.", tick.name)
+            logger.info("Schedule %r skipped a run: the job of an earlier run has not finished.", tick.name)
     for tick, error in refused:
-        logger.error("The database refuses the job of schedule %d: %s", tick.schedule_id, _text(error))
+        logger.error("The database rejected the job of schedule %d: %s", tick.schedule_id, _one_line(error))

@@ -1,4 +1,4 @@
-"""The session that all duties of upkeep share: when the database is away for one of them, it is for all."""
+"""The database session that all maintenance routines share, along with its record of outages."""
 
 import logging
 import os
@@ -13,16 +13,16 @@ from django_pgqueue.worker.config import WorkerConfig
 
 class MaintenanceSession(Session):
     """
-    A `Session` that knows whether the database *is_away*, and at which monotonic moment it was *back_at* last.
+    A `Session` that tracks whether the database *is_unavailable*, and when it was last *reconnected_at* (monotonic).
 
-    *return_seconds* is how long the same session of another worker may need to come back after an outage.
+    *reconnect_seconds* is how long another worker's maintenance session may need to reconnect after an outage.
     """
 
     def __init__(self, config: WorkerConfig) -> None:
-        # A renewal without an answer is broken off while there is time to send it again before the lease ends.
+        # Abort an unanswered renewal early enough to retry it before the lease expires.
         super().__init__(config.database, f"pgqueue upkeep {os.getpid()}", config.renewal_interval / 2)
-        self.is_away = False
-        self.back_at = float("-inf")
+        self.is_unavailable = False
+        self.reconnected_at = float("-inf")
         self.reconnect_seconds = self.max_reconnect_seconds(config.renewal_interval)
         self._outage = Outage(logging.WARNING)
 
@@ -30,22 +30,22 @@ class MaintenanceSession(Session):
     def transaction(self, limit_seconds: float | None = None) -> Iterator[WatchedConnection]:
         with super().transaction(limit_seconds) as connection:
             yield connection
-        self._has_answered()
+        self._record_success()
 
     @contextmanager
     def single(self) -> Iterator[WatchedConnection]:
         with super().single() as connection:
             yield connection
-        self._has_answered()
+        self._record_success()
 
     def failed(self, error: BaseException) -> float:
-        """Note that the database is away, as *error* says. Return how many seconds to pause before the next try."""
-        self.is_away = True
+        """Record that *error* made the database unavailable. Return the seconds to wait before the next try."""
+        self.is_unavailable = True
         self.close()
         return self._outage.failed(error)
 
-    def _has_answered(self) -> None:
+    def _record_success(self) -> None:
         self._outage.recovered()
-        if self.is_away:
-            self.is_away = False
-            self.back_at = time.monotonic()
+        if self.is_unavailable:
+            self.is_unavailable = False
+            self.reconnected_at = time.monotonic()

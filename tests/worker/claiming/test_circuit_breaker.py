@@ -1,4 +1,4 @@
-"""While something is away that a queue needs, one job probes, the others wait, and other queues go on."""
+"""During a queue's outage, one job probes, the others wait, and other queues keep running."""
 
 import pytest
 from django.db import connection
@@ -16,17 +16,17 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("
 
 
 @pytest.fixture(autouse=True)
-def _no_probe_by_itself(monkeypatch):
+def _no_automatic_probes(monkeypatch):
     monkeypatch.setattr(outages, "SHORTEST_PROBE_PAUSE_SECONDS", 600.0)
     monkeypatch.setattr(outages, "MAX_PROBE_INTERVAL_SECONDS", 1_200.0)
 
 
 @pytest.fixture
 def mails(monkeypatch):
-    """Ten jobs whose provider is away."""
+    """Ten jobs whose provider is down."""
 
     def send():
-        raise Unavailable("The provider is away.")
+        raise Unavailable("The provider is down.")
 
     monkeypatch.setitem(tasks.ACTS, "send", send)
     return tasks.act.using(queue_name="email").enqueue_many([["send"]] * 10)
@@ -34,21 +34,21 @@ def mails(monkeypatch):
 
 def begin_outage():
     connection.ensure_connection()
-    outages.report(connection, "default", "email", "The provider is away.")
+    outages.report(connection, "default", "email", "The provider is down.")
 
 
-def let_a_probe_be_due():
+def make_probe_due():
     here("UPDATE django_pgqueue_pause SET probe_at = now()")
 
 
-def run_checks(driver):
-    """Let a loop look up the pauses, and claim what it then wants to."""
+def poll_and_claim(driver):
+    """Make a control loop read the pauses and then claim."""
     driver.claimer.circuit_breaker.poll_at = 0.0
     driver.run_once()
     driver.run_once()
 
 
-def test_the_first_job_that_meets_it_stops_its_queue_and_no_other(make_driver, mails):
+def test_unavailable_pauses_only_the_queue_of_its_job(make_driver, mails):
     driver = make_driver()
     driver.run_until(lambda: driver.claims_in_flight)
     other = enqueue()
@@ -58,37 +58,37 @@ def test_the_first_job_that_meets_it_stops_its_queue_and_no_other(make_driver, m
 
     assert set(Job.objects.filter(pk__in=mails).values_list("status", "attempts", "snoozes")) == {("pending", 0, 0)}
     assert not JobAttempt.objects.exists()
-    assert row(mails[0], "last_error") == (Pause.objects.get().note,) == ("The provider is away.",)
+    assert row(mails[0], "last_error") == (Pause.objects.get().note,) == ("The provider is down.",)
 
 
 @pytest.mark.parametrize("paused_by", [paused_queues.BY_OUTAGE, "anna"])
-def test_a_job_whose_key_admits_it_meanwhile_waits_too(make_driver, paused_by):
+def test_a_job_that_is_admitted_during_a_pause_waits_too(make_driver, paused_by):
     paused_queues.pause(connection, "default", "email", paused_by)
     job = tasks.add.using(queue_name="email", order_key="order:7").enqueue(1, 2)
     driver = make_driver()
 
     driver.run_until(lambda: row(job.id, "status") != ("blocked",))
-    run_checks(driver)
+    poll_and_claim(driver)
 
     assert not driver.claims_in_flight
 
 
-def test_of_all_children_one_claims_one_probe(make_driver, mails):
+def test_only_one_child_claims_a_probe(make_driver, mails):
     begin_outage()
     drivers = [make_driver() for _ in range(3)]
-    run_checks(drivers[0])
+    poll_and_claim(drivers[0])
     assert not drivers[0].claims_in_flight
 
-    let_a_probe_be_due()
+    make_probe_due()
     for driver in drivers * 2:
-        run_checks(driver)
+        poll_and_claim(driver)
 
     assert [driver.ids_in_flight for driver in drivers] == [{mails[0]}, set(), set()]
 
 
 def test_a_probe_that_is_being_taken_is_neither_taken_again_nor_waited_for():
     begin_outage()
-    let_a_probe_be_due()
+    make_probe_due()
 
     with actor() as first, first.transaction():
         assert outages.take_probe(first, "default", "email")
@@ -99,25 +99,25 @@ def test_after_a_probe_has_failed_the_next_job_is_tried(make_driver, mails):
     begin_outage()
     since = Pause.objects.get().paused_at
     driver = make_driver()
-    circuit_breaker = []
+    probes = []
 
     for _ in range(3):
-        let_a_probe_be_due()
-        run_checks(driver)
-        circuit_breaker += driver.ids_in_flight
+        make_probe_due()
+        poll_and_claim(driver)
+        probes += driver.ids_in_flight
         driver.run_next()
         driver.run_until(lambda: not driver.claims_in_flight)
 
-    assert circuit_breaker == mails[:3]
+    assert probes == mails[:3]
     assert Pause.objects.get().paused_at == since
 
 
 @pytest.mark.parametrize("send", [lambda: None, lambda: 1 / 0], ids=["success", "an error of its own"])
-def test_a_probe_that_gets_through_ends_it_for_all_children(make_driver, mails, send):
+def test_a_probe_that_gets_through_ends_the_outage_for_all_children(make_driver, mails, send):
     begin_outage()
-    let_a_probe_be_due()
+    make_probe_due()
     prober, other = make_driver(), make_driver(poll=0.01)
-    run_checks(prober)
+    poll_and_claim(prober)
     other.run_once()
     tasks.ACTS["send"] = send
 
@@ -128,12 +128,12 @@ def test_a_probe_that_gets_through_ends_it_for_all_children(make_driver, mails, 
     assert not Pause.objects.exists()
 
 
-def test_a_probe_ends_it_that_takes_so_long_that_the_next_has_begun(make_driver, mails):
+def test_a_slow_probe_ends_the_outage_after_the_next_has_started(make_driver, mails):
     begin_outage()
     driver = make_driver()
     for _ in range(2):
-        let_a_probe_be_due()
-        run_checks(driver)
+        make_probe_due()
+        poll_and_claim(driver)
     assert driver.ids_in_flight == set(mails[:2])
 
     driver.finish(1)
@@ -142,7 +142,7 @@ def test_a_probe_ends_it_that_takes_so_long_that_the_next_has_begun(make_driver,
     assert not Pause.objects.exists()
 
 
-def test_a_job_that_began_before_it_does_not_end_it(make_driver):
+def test_a_job_that_started_before_the_outage_does_not_end_it(make_driver):
     enqueue_jobs(1, queue_name="email")
     driver = make_driver()
     driver.run_until(lambda: driver.claims_in_flight)
@@ -154,27 +154,27 @@ def test_a_job_that_began_before_it_does_not_end_it(make_driver):
     assert Pause.objects.exists()
 
 
-def test_a_queue_that_a_person_has_paused_is_not_probed(make_driver, mails):
+def test_a_queue_paused_by_an_operator_is_not_probed(make_driver, mails):
     begin_outage()
     paused_queues.pause(connection, "default", "email", "anna")
-    let_a_probe_be_due()
+    make_probe_due()
     driver = make_driver()
 
-    run_checks(driver)
+    poll_and_claim(driver)
 
     assert not driver.claims_in_flight
 
 
-def test_it_ends_when_no_job_is_left_that_could_probe(make_driver):
+def test_the_outage_ends_when_no_job_is_left_to_probe_with(make_driver):
     begin_outage()
-    let_a_probe_be_due()
+    make_probe_due()
 
     make_driver().run_until(lambda: not Pause.objects.exists())
 
 
-def test_a_burst_that_finds_no_job_ends_it_too(make_driver):
+def test_a_burst_worker_without_jobs_ends_the_outage(make_driver):
     begin_outage()
-    let_a_probe_be_due()
+    make_probe_due()
     driver = make_driver(burst=True)
 
     driver.run_until(lambda: driver.is_finished)
@@ -192,7 +192,7 @@ def test_probes_become_rarer_up_to_a_limit(lasted, minutes):
     assert here("SELECT round(date_part('epoch', probe_at - now()) / 60) FROM django_pgqueue_pause") == [(minutes,)]
 
 
-def test_a_row_that_cannot_be_written_holds_up_no_ending(make_driver, mails, caplog):
+def test_failing_to_record_an_outage_does_not_delay_outcomes(make_driver, mails, caplog):
     driver = make_driver(concurrency=1)
     driver.run_until(lambda: driver.claims_in_flight)
     with actor() as other, other.transaction():
@@ -202,10 +202,10 @@ def test_a_row_that_cannot_be_written_holds_up_no_ending(make_driver, mails, cap
         driver.run_until(lambda: driver.ids_in_flight == {mails[1]})
 
     assert row(mails[0], "status", "attempts") == ("pending", 0)
-    assert "The outage of the queue 'email' cannot be written" in caplog.text
+    assert "Could not record the outage of queue 'email'" in caplog.text
 
 
-def test_the_health_check_the_overview_and_the_stats_say_so(mails):
+def test_health_problems_and_stats_report_the_outage(mails):
     begin_outage()
 
     checks = {check.name: check for check in health.run_checks(health.Scope.for_backend(task_backends["default"]))}
@@ -214,7 +214,7 @@ def test_the_health_check_the_overview_and_the_stats_say_so(mails):
 
     assert not checks["jobs"].ok
     assert checks["jobs"].message.startswith(problems["outage"].text)
-    assert problems["outage"].text.endswith(": The provider is away.")
+    assert problems["outage"].text.endswith(": The provider is down.")
     assert ("paused" in checks, "paused_queue" in problems, queue.is_paused) == (False, False, False)
 
 
@@ -222,15 +222,15 @@ def test_jobs_take_turns_as_the_probe_whatever_their_priority(make_driver):
     healthy = enqueue(queue_name="email")
     enqueue(queue_name="email", priority=5)  # as the last probe, which became available again later
     begin_outage()
-    let_a_probe_be_due()
+    make_probe_due()
     driver = make_driver()
 
-    run_checks(driver)
+    poll_and_claim(driver)
 
     assert driver.ids_in_flight == {healthy}
 
 
-def test_a_job_that_begins_one_outage_after_another_leaves_time_for_the_others(make_driver, mails):
+def test_a_job_that_causes_repeated_outages_backs_off(make_driver, mails):
     Job.objects.filter(pk=mails[0]).update(claim_version=8)  # released four times
     driver = make_driver()
     driver.run_until(lambda: driver.claims_in_flight)

@@ -1,4 +1,4 @@
-"""When a child claims, when it looks first, and when it rests."""
+"""When a child claims, when it scans first, and when it goes idle."""
 
 import time
 from datetime import timedelta
@@ -8,8 +8,7 @@ from django.utils import timezone
 
 from django_pgqueue.models import Job
 from django_pgqueue.worker.claiming import cursors, scanner
-from django_pgqueue.worker.claiming import scanner as reach
-from django_pgqueue.worker.claiming.scanner import Looks
+from django_pgqueue.worker.claiming.scanner import Scanner
 from tests.support.drivers import ClaimerDriver
 from tests.support.helpers import actor, enqueue, enqueue_jobs, sql, wait_until, worker_session
 
@@ -20,7 +19,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 @pytest.fixture
 def driver(monkeypatch):
-    """Its claims begin at their floors, so that what comes below is there for looks to find."""
+    """A driver whose claims start exactly at their cursors, so that only scans find earlier jobs."""
     monkeypatch.setattr(cursors, "OVERLAP_JOBS", 1)
     with worker_session() as session:
         yield ClaimerDriver(session)
@@ -32,83 +31,82 @@ def claimer(driver):
 
 
 @pytest.fixture
-def resting(driver):
-    """A claimer that knows its band, has seen that nothing is left, and may look again."""
+def idle(driver):
+    """A driver that knows its queue range, has found it empty, and may scan again."""
     enqueue()
     driver.claim_all(1)
-    driver.rest()
-    wait_until(driver.pauses.must_look, "the end of all pauses")
+    driver.claim_until_idle()
+    wait_until(driver.throttle.must_scan, "the end of all pauses")
     return driver
 
 
-# ---- after a call
+# ---- After being woken
 
 
-def test_a_claimer_that_is_called_claims_without_a_look(resting, monkeypatch):
-    assert not resting.is_due
-    resting.forbid_looks(monkeypatch)
+def test_a_woken_claimer_claims_without_scanning(idle, monkeypatch):
+    assert not idle.is_due
+    idle.forbid_scans(monkeypatch)
     [job_id] = enqueue_jobs(1)
 
-    resting.claimer.wake()
+    idle.claimer.wake()
 
-    assert resting.is_due
-    assert resting.claim() == [job_id]
+    assert idle.is_due
+    assert idle.claim() == [job_id]
 
 
-def test_what_was_claimed_is_not_kept_waiting_for_a_look(resting, monkeypatch):
-    """It begins first, though more may be there."""
-    resting.forbid_looks(monkeypatch)
+def test_claimed_jobs_start_before_the_next_scan(idle, monkeypatch):
+    idle.forbid_scans(monkeypatch)
     [job_id] = enqueue_jobs(1)
-    resting.claimer.wake()
+    idle.claimer.wake()
     before = time.monotonic()
 
-    assert resting.claim() == [job_id]
-    assert resting.claimer.next_at >= before + scanner.SHORTEST_IDLE_PAUSE_SECONDS, "nor for one at once after it"
+    assert idle.claim() == [job_id]
+    assert idle.claimer.next_at >= before + scanner.MIN_IDLE_PAUSE_SECONDS, "the scan doesn't follow immediately"
 
 
-def test_a_claim_that_was_filled_is_followed_by_a_look_and_a_second_one_by_a_third(resting):
-    """With one slot all are filled, and most of the time nothing is left; a backlog needs no looks."""
-    claimer = resting.claimer
+def test_one_full_claim_is_followed_by_a_scan_and_two_by_another_claim(idle):
+    """With one slot every claim is full, and usually nothing is left. A backlog, however, needs no scans."""
+    claimer = idle.claimer
     ids = enqueue_jobs(5)
     claimer.wake()
 
-    assert resting.claim(1) == ids[:1]
-    assert resting.is_due
+    assert idle.claim(1) == ids[:1]
+    assert idle.is_due
     assert claimer.will_scan
-    assert resting.claim(1) == ids[1:2]
-    assert resting.is_due
+    assert idle.claim(1) == ids[1:2]
+    assert idle.is_due
     assert not claimer.will_scan
-    assert resting.claim(3) == ids[2:]
+    assert idle.claim(3) == ids[2:]
 
 
-def test_where_nothing_is_left_behind_a_filled_claim_the_look_is_all(resting):
-    claimer = resting.claimer
+def test_the_claimer_goes_idle_when_the_scan_after_a_full_claim_finds_nothing(idle):
+    claimer = idle.claimer
     [job_id] = enqueue_jobs(1)
     claimer.wake()
-    assert resting.claim(1) == [job_id]
+    assert idle.claim(1) == [job_id]
     assert not claimer.idle_since
 
-    assert resting.claim(1) == []
+    assert idle.claim(1) == []
 
-    assert resting.is_resting
+    assert idle.is_idle
     assert claimer.idle_since
 
 
-def test_looks_that_are_dear_keep_no_claim_waiting(resting):
-    """Where one was filled there may be more, and whether there is has its price."""
+def test_throttled_scans_do_not_delay_claims(idle):
+    """After a full claim there may be more jobs, and claiming is cheaper than scanning for them."""
     ids = enqueue_jobs(2)
-    resting.pauses.lengthen(50.0)
-    resting.claimer.wake()
+    idle.throttle.add_cost(50.0)
+    idle.claimer.wake()
 
-    assert resting.claim(1) == ids[:1]
-    assert resting.claimer.next_at < time.monotonic() + 1
-    assert not resting.claimer.will_scan
-    assert resting.claim(1) == ids[1:]
-    assert resting.is_due
+    assert idle.claim(1) == ids[:1]
+    assert idle.claimer.next_at < time.monotonic() + 1
+    assert not idle.claimer.will_scan
+    assert idle.claim(1) == ids[1:]
+    assert idle.is_due
 
 
-def test_a_steady_stream_of_jobs_does_not_keep_a_child_from_looking_for_late_ones(driver):
-    """Called again and again, it finds a job each time, and not all that it could take."""
+def test_a_steady_stream_of_jobs_does_not_hide_a_late_commit(driver):
+    """The claimer is woken repeatedly and finds a job each time, but never a full claim."""
     with actor() as late:
         sql(late, "BEGIN")
         [(late_id,)] = sql(late, INSERT_SQL)
@@ -117,7 +115,7 @@ def test_a_steady_stream_of_jobs_does_not_keep_a_child_from_looking_for_late_one
         sql(late, "COMMIT")
 
     def claims_late_one_beside_others():
-        wait_until(driver.pauses.must_look, "the next look that cannot wait")
+        wait_until(driver.throttle.must_scan, "the next mandatory scan")
         enqueue()
         driver.claimer.wake()
         return late_id in driver.claim()
@@ -125,8 +123,8 @@ def test_a_steady_stream_of_jobs_does_not_keep_a_child_from_looking_for_late_one
     assert [claims_late_one_beside_others() for _ in range(2)].count(True) == 1
 
 
-def test_a_busy_child_finds_new_bands_too(driver):
-    """One that always finds as many jobs as it asks for would never look otherwise."""
+def test_a_busy_child_finds_new_ranges(driver):
+    """A child whose claims are always full would otherwise never scan."""
     enqueue_jobs(5)
     driver.claim(1)
     enqueue_jobs(2_000)
@@ -139,77 +137,77 @@ def test_a_busy_child_finds_new_bands_too(driver):
     wait_until(claims_it, "the urgent job to be claimed before the backlog")
 
 
-# ---- while it rests
+# ---- While idle
 
 
-def test_a_claimer_that_is_asked_for_a_look_claims_only_what_it_sees(resting):
-    resting.claimer.request_scan()
-    assert resting.is_due
-    assert resting.claimer.will_scan
-    assert resting.claim() == []
-    assert resting.is_resting
+def test_a_requested_scan_claims_only_if_it_finds_a_job(idle):
+    idle.claimer.request_scan()
+    assert idle.is_due
+    assert idle.claimer.will_scan
+    assert idle.claim() == []
+    assert idle.is_idle
 
     [job_id] = enqueue_jobs(1)
-    wait_until(resting.pauses.may_look, "the next look")
-    resting.claimer.request_scan()
+    wait_until(idle.throttle.may_scan, "the next scan")
+    idle.claimer.request_scan()
 
-    assert resting.claim() == [job_id]
+    assert idle.claim() == [job_id]
 
 
-def test_a_job_that_a_look_found_does_not_hide_when_the_next_one_is_due(driver, claimer):
-    """What follows it is looked at before the child rests."""
+def test_a_due_job_does_not_hide_when_the_next_one_is_due(driver, claimer):
+    """The claimer scans once more before it goes idle."""
     due = enqueue()
     enqueue(run_after=timezone.now() + timedelta(seconds=50))
 
     assert driver.claim_all(1) == [due]
-    wait_until(lambda: driver.is_due and not driver.claim(), "the next look")
+    wait_until(lambda: driver.is_due and not driver.claim(), "the next scan")
 
     assert time.monotonic() + 40 < claimer.next_at < time.monotonic() + 50
 
 
-def test_a_job_that_someone_has_locked_does_not_keep_a_claimer_awake(resting):
-    """It is seen by each look, and claimed by none."""
+def test_a_locked_job_does_not_cause_a_busy_loop(idle):
+    """Every scan sees the job, and no claim gets it."""
     job_id = enqueue()
     with actor() as holder:
         sql(holder, "BEGIN")
         sql(holder, "SELECT 1 FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [job_id])
-        resting.claimer.request_scan()
+        idle.claimer.request_scan()
 
-        assert resting.claim() == []
+        assert idle.claim() == []
 
-        assert resting.claimer.next_at > time.monotonic() + 100
-        assert not resting.is_resting, "a burst waits for it"
+        assert idle.claimer.next_at > time.monotonic() + 100
+        assert not idle.is_idle, "a burst waits for it"
 
 
-def test_a_look_at_new_jobs_is_made_whatever_lies_behind(driver, monkeypatch):
-    """What looks do not reach has a look of its own, after which the child would neither rest nor know of new jobs."""
-    monkeypatch.setattr(reach, "DEAR_SECONDS", 0.0)
-    monkeypatch.setattr(Looks, "_walking_seconds", lambda self, connection, took: took)
+def test_a_due_slice_does_not_replace_the_scan_for_new_jobs(driver, monkeypatch):
+    """After scanning only a slice of older entries, the child would neither go idle nor know about new jobs."""
+    monkeypatch.setattr(scanner, "EXPENSIVE_SECONDS", 0.0)
+    monkeypatch.setattr(Scanner, "_index_seconds", lambda self, connection, took: took)
     enqueue_jobs(1)
     driver.claim_all(1)
-    driver.limit_reach()
-    driver.rest()
+    driver.limit_lookback()
+    driver.claim_until_idle()
     [job_id] = enqueue_jobs(1)
-    wait_until(driver.pauses.may_look, "the next look")
-    driver.look_behind_next()
+    wait_until(driver.throttle.may_scan, "the next scan")
+    driver.make_slice_due()
 
     driver.claimer.request_scan()
 
     assert driver.claim() == [job_id]
 
 
-# ---- when something fails
+# ---- After a failure
 
 
-def test_what_a_claim_has_shown_is_forgotten_when_it_is_rolled_back(resting):
-    """It has shown that there are no jobs, and perhaps the failure is why."""
-    resting.claim_and_roll_back(10)
+def test_a_rolled_back_claim_is_repeated(idle):
+    """Its empty result may have been caused by the failure."""
+    idle.claim_and_roll_back(10)
 
-    assert resting.is_due
-    assert not resting.is_resting
+    assert idle.is_due
+    assert not idle.is_idle
 
 
-def test_nobody_shortens_the_pause_after_a_claim_of_which_every_job_was_refused(claimer):
+def test_no_event_shortens_the_backoff_after_every_job_was_refused(claimer):
     claimer.refused()
     claimer.postpone(time.monotonic() + 100)
 

@@ -1,4 +1,4 @@
-"""Where a child begins to look for jobs, and that nothing is missed below: what commits late, comes back, is new."""
+"""Where claims start, and that jobs before a cursor are still found: late commits, rollbacks and retries."""
 
 import itertools
 import random
@@ -10,12 +10,10 @@ from django.utils import timezone
 
 from django_pgqueue.core.outcomes import Claim, ErrorRecord, Retried, Snoozed
 from django_pgqueue.db import claim as claiming
-from django_pgqueue.db import scan as scan
+from django_pgqueue.db import scan
 from django_pgqueue.models import Job
-from django_pgqueue.worker.claiming import cursors as floors_module
-from django_pgqueue.worker.claiming import scanner
-from django_pgqueue.worker.claiming import scanner as reach
-from django_pgqueue.worker.claiming.cursors import Floors
+from django_pgqueue.worker.claiming import cursors, scanner
+from django_pgqueue.worker.claiming.cursors import Cursors
 from tests.support.drivers import ClaimerDriver
 from tests.support.helpers import (
     PATIENCE_SECONDS,
@@ -30,37 +28,37 @@ from tests.support.helpers import (
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-OVERLAP_JOBS = floors_module.OVERLAP_JOBS
+OVERLAP_JOBS = cursors.OVERLAP_JOBS
 
 
 @pytest.fixture(autouse=True)
-def at_the_floor(monkeypatch):
-    """Let claims begin at their floors, so that what comes below is there for looks to find."""
-    monkeypatch.setattr(floors_module, "OVERLAP_JOBS", 1)
+def no_overlap(monkeypatch):
+    """Start claims exactly at their cursors, so that only scans find earlier jobs."""
+    monkeypatch.setattr(cursors, "OVERLAP_JOBS", 1)
 
 
 @pytest.fixture
-def below_the_floor(monkeypatch, at_the_floor):
-    """Let claims begin where they do."""
-    monkeypatch.setattr(floors_module, "OVERLAP_JOBS", OVERLAP_JOBS)
+def with_overlap(monkeypatch, no_overlap):
+    """Restore the normal overlap."""
+    monkeypatch.setattr(cursors, "OVERLAP_JOBS", OVERLAP_JOBS)
 
 
 @pytest.fixture
-def driver(at_the_floor):
+def driver(no_overlap):
     with worker_session() as session:
         yield ClaimerDriver(session)
 
 
 @pytest.fixture
 def cheap(monkeypatch):
-    """Let no look take too long, however busy this machine is."""
-    monkeypatch.setattr(reach, "DEAR_SECONDS", 1e9)
+    """Make every scan count as cheap, however busy the machine is."""
+    monkeypatch.setattr(scanner, "EXPENSIVE_SECONDS", 1e9)
 
 
-# ---- where claims begin
+# ---- Where claims start
 
 
-def test_a_claim_raises_the_floor_of_each_band_to_the_last_job_it_took(driver):
+def test_a_claim_advances_each_cursor_to_its_last_job(driver):
     high, low = enqueue_jobs(3, priority=5), enqueue_jobs(3)
 
     driver.claim_all(4, wanted=4)
@@ -74,17 +72,16 @@ def test_a_claim_raises_the_floor_of_each_band_to_the_last_job_it_took(driver):
     }
 
 
-def test_a_claim_at_its_floor_finds_what_comes_later_without_looking(driver, monkeypatch):
-    """The walk over what has ended is spared, not the jobs behind it."""
+def test_a_claim_finds_jobs_after_its_cursor_without_a_scan(driver, monkeypatch):
     enqueue_jobs(3)
-    driver.rest()
-    driver.forbid_looks(monkeypatch)
+    driver.claim_until_idle()
+    driver.forbid_scans(monkeypatch)
     ids = enqueue_jobs(3)
 
     assert driver.claim(3) == ids
 
 
-def test_a_claim_that_finds_nothing_leaves_the_floors_where_they_are(driver, cheap):
+def test_an_empty_claim_does_not_move_the_cursors(driver, cheap):
     enqueue_jobs(3)
     driver.claim_all(3)
     before = driver.positions()
@@ -94,20 +91,20 @@ def test_a_claim_that_finds_nothing_leaves_the_floors_where_they_are(driver, che
     assert driver.positions() == before
 
 
-def test_a_floor_is_never_in_the_future(driver, monkeypatch):
-    """A job of next year must not hide those of today, not even until the next look."""
+def test_a_cursor_is_never_in_the_future(driver, monkeypatch):
+    """A future job must not hide jobs that are due now, not even until the next scan."""
     tomorrow = enqueue(run_after=timezone.now() + timedelta(days=1))
     driver.claim()
     today = enqueue()
 
     with monkeypatch.context() as patch:
-        driver.forbid_looks(patch)
+        driver.forbid_scans(patch)
         assert driver.claim(1) == [today]
     make_due(tomorrow)
     assert driver.claim_all(1) == [tomorrow]
 
 
-def test_the_bands_of_one_priority_are_served_from_the_lowest_floor(driver):
+def test_ranges_of_equal_priority_are_served_from_the_earliest_cursor(driver):
     """A long backlog in one queue does not keep another waiting."""
     enqueue_jobs(6, queue_name="long")
     other = enqueue(queue_name="other")
@@ -119,63 +116,62 @@ def test_the_bands_of_one_priority_are_served_from_the_lowest_floor(driver):
 
 
 @pytest.mark.parametrize(
-    "ending",
+    "outcome",
     [lambda claim: Retried(claim, 0.0, ErrorRecord.plain(ValueError, "no")), lambda claim: Snoozed(claim, 0.0)],
     ids=["retried", "snoozed"],
 )
-def test_what_becomes_pending_again_lands_above_the_floor(driver, ending, monkeypatch):
-    """It is put behind those that wait, and needs no look."""
+def test_a_retried_or_snoozed_job_lands_after_the_cursor(driver, outcome, monkeypatch):
+    """It goes behind the waiting jobs, so no scan is needed."""
     first = enqueue_jobs(3)[0]
-    driver.rest()
-    driver.forbid_looks(monkeypatch)
-    Job.objects.settle([ending(Claim(first, 1))])
+    driver.claim_until_idle()
+    driver.forbid_scans(monkeypatch)
+    Job.objects.settle([outcome(Claim(first, 1))])
 
     assert driver.claim(1) == [first]
 
 
-def test_a_job_that_becomes_due_right_after_the_look_that_saw_it_is_not_slept_over(monkeypatch):
+def test_a_job_that_becomes_due_right_after_a_scan_is_not_missed(monkeypatch):
     clock = SimpleNamespace(now=1_000.0, monotonic=lambda: clock.now)
-    monkeypatch.setattr(floors_module, "time", clock)
-    floors = Floors()
-    floors.clock.set(5_000.0)
+    monkeypatch.setattr(cursors, "time", clock)
+    tracked = Cursors()
+    tracked.clock.set(5_000.0)
     queue_range = scan.QueueRange("default", 0, first_available_at=5_000.001, first_id=1, due_in=0.001)
     locked = scan.QueueRange("default", 1, first_available_at=4_000.0, first_id=2, due_in=-1_000.0)
-    floors.learn(scan.ScanResult([queue_range, locked], 5_000.0), are_entries_dear=False, forget_after=2.0)
-    assert floors.next_due_in() == pytest.approx(0.001)
+    tracked.learn(scan.ScanResult([queue_range, locked], 5_000.0), are_scans_expensive=False, forget_after=2.0)
+    assert tracked.next_due_in() == pytest.approx(0.001)
 
     clock.now += 0.002
 
-    assert floors.next_due_in() == 0.0
+    assert tracked.next_due_in() == 0.0
 
 
-# ---- what comes close below a floor
+# ---- Jobs just before a cursor
 
 
-def test_a_job_that_commits_behind_later_ones_is_claimed_without_a_look(below_the_floor, driver, monkeypatch):
-    """Its transaction is short."""
-    monkeypatch.setattr(floors_module, "SHORT_TRANSACTION_SECONDS", PATIENCE_SECONDS)
+def test_a_late_commit_of_a_short_transaction_is_claimed_without_a_scan(with_overlap, driver, monkeypatch):
+    monkeypatch.setattr(cursors, "SHORT_TRANSACTION_SECONDS", PATIENCE_SECONDS)
     enqueue_jobs(3)
-    driver.rest()
+    driver.claim_until_idle()
     with actor() as late:
         sql(late, "BEGIN")
         [(late_id,)] = sql(late, INSERT_SQL)
         later = enqueue_jobs(OVERLAP_JOBS - 1)
         assert sorted(driver.claim_all(len(later), wanted=50)) == later
-        driver.rest()
-        driver.forbid_looks(monkeypatch)
+        driver.claim_until_idle()
+        driver.forbid_scans(monkeypatch)
         sql(late, "COMMIT")
 
     assert driver.claim(1) == [late_id]
-    [floor] = driver.floors.known
-    assert floor.cursor_id == later[-1], "the floor does not fall behind"
+    [cursor] = driver.cursors.known
+    assert cursor.cursor_id == later[-1], "the cursor does not move back"
 
 
-@pytest.mark.parametrize("share", [1, 4])
+@pytest.mark.parametrize("processes", [1, 4])
 @pytest.mark.parametrize("size", [1, 30, 500])
-def test_a_claim_walks_over_a_limited_number_of_ended_jobs(below_the_floor, share, size):
-    """Of a second and of its child's own, whatever the size of its claims; children of a worker share them."""
-    floors = Floors(share)
-    floors.lower(scan.QueueRange("default", 0, 0.0, 0, 0.0))
+def test_the_overlap_is_bounded(with_overlap, processes, size):
+    """It covers at most a second and OVERLAP_JOBS jobs, divided between the children, whatever the claim size."""
+    tracked = Cursors(processes)
+    tracked.rewind(scan.QueueRange("default", 0, 0.0, 0, 0.0))
     ids = itertools.count(1)
 
     def claim_jobs(count, available_at):
@@ -184,18 +180,18 @@ def test_a_claim_walks_over_a_limited_number_of_ended_jobs(below_the_floor, shar
                 SimpleNamespace(queue_name="default", priority=0, available_at=available_at, id=next(ids))
                 for _ in range(size)
             ]
-            floors.claimed(jobs, size)
-        [queue_range] = floors.ranges()
+            tracked.claimed(jobs, size)
+        [queue_range] = tracked.ranges()
         return jobs[-1].id + 1 - queue_range.cursor_id
 
-    assert claim_jobs(1_500, 10.0) == OVERLAP_JOBS // share
-    assert claim_jobs(size, 11.5) == min(size, OVERLAP_JOBS // share)
+    assert claim_jobs(1_500, 10.0) == OVERLAP_JOBS // processes
+    assert claim_jobs(size, 11.5) == min(size, OVERLAP_JOBS // processes)
 
 
-# ---- what comes below, and looks find
+# ---- Jobs that only a scan finds
 
 
-def test_a_job_whose_transaction_was_open_while_later_ones_were_claimed_is_found(driver):
+def test_a_late_commit_of_a_long_transaction_is_found(driver):
     with actor() as late:
         sql(late, "BEGIN")
         sql(late, INSERT_SQL)
@@ -208,8 +204,8 @@ def test_a_job_whose_transaction_was_open_while_later_ones_were_claimed_is_found
     assert job_id < later[0]
 
 
-def test_a_claim_that_was_rolled_back_beside_the_floor_is_found_again(driver):
-    """What another worker held when this one passed comes back below its floor."""
+def test_jobs_of_a_rolled_back_claim_are_found_again(driver):
+    """They were locked when this worker passed them, so they reappear before its cursor."""
     ids = enqueue_jobs(5)
     with actor() as other:
         sql(other, "BEGIN")
@@ -221,8 +217,8 @@ def test_a_claim_that_was_rolled_back_beside_the_floor_is_found_again(driver):
     assert driver.claim_all(2) == ids[:2]
 
 
-def test_a_job_that_someone_holds_below_the_floor_lets_no_claim_begin_there_but_the_one_after_a_look(driver, cheap):
-    """Somebody who holds it for long keeps vacuum from working, too, and all between would be walked each time."""
+def test_a_locked_job_rewinds_the_cursor_for_one_claim_only(driver, cheap):
+    """A long-held lock also holds vacuum back, so every claim would read all the dead entries in between."""
     held, *others = enqueue_jobs(5)
     with actor() as holder:
         sql(holder, "BEGIN")
@@ -230,7 +226,7 @@ def test_a_job_that_someone_holds_below_the_floor_lets_no_claim_begin_there_but_
         assert driver.claim_all(4) == others
         above = driver.positions()
         for _ in range(5):
-            wait_until(driver.pauses.may_look, "the next look")
+            wait_until(driver.throttle.may_scan, "the next scan")
             assert driver.claim() == []
             assert driver.positions() == above
         [late] = enqueue_jobs(1)
@@ -238,43 +234,42 @@ def test_a_job_that_someone_holds_below_the_floor_lets_no_claim_begin_there_but_
         sql(holder, "ROLLBACK")
 
     assert driver.claim_all(1) == [held]
-    assert driver.positions()["default", 0][1] == late, "and the floor does not fall behind"
+    assert driver.positions()["default", 0][1] == late, "and the cursor does not move back"
 
 
 def test_nothing_is_missed_whatever_commits_late_or_is_rolled_back(monkeypatch):
-    """Random transactions, some of which take long; each committed job is claimed, once."""
-    dice = random.Random(20)
-    monkeypatch.setattr(scanner, "SHORTEST_BUSY_PAUSE_SECONDS", 0.0)
-    monkeypatch.setattr(reach, "SHORTEST_BUSY_PAUSE_SECONDS", 0.0)
-    monkeypatch.setattr(floors_module, "OVERLAP_JOBS", 4)
+    """With random transactions, some of them long, each committed job is claimed exactly once."""
+    rng = random.Random(20)
+    monkeypatch.setattr(scanner, "MIN_BUSY_PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr(cursors, "OVERLAP_JOBS", 4)
     committed, claimed = [], []
     with actor() as a, actor() as b, actor() as c, worker_session() as session, worker_session() as other:
         mine, theirs = ClaimerDriver(session), ClaimerDriver(other)
         open_on = {}
         for step in range(400):
-            connection = dice.choice([a, b, c])
+            connection = rng.choice([a, b, c])
             if connection in open_on:
-                if dice.random() < 0.5:
+                if rng.random() < 0.5:
                     continue
                 ids = open_on.pop(connection)
-                if dice.random() < 0.2:
+                if rng.random() < 0.2:
                     sql(connection, "ROLLBACK")
                 else:
                     sql(connection, "COMMIT")
                     committed += ids
             else:
                 sql(connection, "BEGIN")
-                open_on[connection] = [sql(connection, INSERT_SQL)[0][0] for _ in range(dice.randint(1, 3))]
-            if dice.random() < 0.7:
-                claimed += mine.claim(dice.randint(1, 4))
-            if dice.random() < 0.3:
+                open_on[connection] = [sql(connection, INSERT_SQL)[0][0] for _ in range(rng.randint(1, 3))]
+            if rng.random() < 0.7:
+                claimed += mine.claim(rng.randint(1, 4))
+            if rng.random() < 0.3:
                 theirs.claim_and_roll_back(3)
             if step % 100 == 50:
-                mine.reach_seconds = dice.choice([1.0, float("inf")])
+                mine.lookback_seconds = rng.choice([1.0, float("inf")])
         for connection, ids in open_on.items():
             sql(connection, "COMMIT")
             committed += ids
-        mine.reach_seconds = float("inf")
+        mine.lookback_seconds = float("inf")
         claimed += mine.claim_all(len(committed) - len(claimed))
 
     assert sorted(claimed) == sorted(committed)

@@ -1,4 +1,4 @@
-"""What workers make of schedules: each tick has one job, and one definition is in force."""
+"""How workers turn schedules into jobs: one job per tick, and one active definition per schedule."""
 
 import logging
 import threading
@@ -48,7 +48,7 @@ def now():
 # ---- one tick, one job
 
 
-def test_a_tick_makes_a_job_and_the_next_tick_is_known(worker):
+def test_a_tick_enqueues_a_job_and_plans_the_next_tick(worker):
     only = worker(declares={"sum": definition(add, args=[1, 2], queue_name="slow", priority=7)})
     only.work()
     tick = make_tick("sum")
@@ -64,7 +64,7 @@ def test_a_tick_makes_a_job_and_the_next_tick_is_known(worker):
     assert (state.last_at, state.last_job_id, state.next_at) == (tick, job.pk, tick + RARELY)
 
 
-def test_what_is_new_waits_for_its_first_tick(worker):
+def test_a_new_schedule_waits_for_its_first_tick(worker):
     began = now()
 
     worker(declares={"new": definition(every=2 * MINUTE)}).work()
@@ -73,7 +73,7 @@ def test_what_is_new_waits_for_its_first_tick(worker):
     assert began < progress("new").next_at <= now() + 2 * MINUTE
 
 
-def test_of_several_workers_one_serves_a_tick(worker):
+def test_only_one_of_several_workers_serves_a_tick(worker):
     workers = [worker(name, declares={"one": definition()}) for name in "abcd"]
     for each in workers:
         each.work()
@@ -81,13 +81,13 @@ def test_of_several_workers_one_serves_a_tick(worker):
         make_tick("one")
         Job.objects.all().delete()
 
-        for turn in [InThread(each.work) for each in workers]:
-            turn.result()
+        for thread in [InThread(each.work) for each in workers]:
+            thread.result()
 
         assert jobs().count() == 1
 
 
-def test_what_another_worker_serves_is_neither_waited_for_nor_made_twice(worker):
+def test_a_tick_locked_by_another_worker_is_skipped_without_waiting(worker):
     first, second = (worker(name, declares={"one": definition()}) for name in "ab")
     first.work()
     second.work()
@@ -103,7 +103,7 @@ def test_what_another_worker_serves_is_neither_waited_for_nor_made_twice(worker)
     assert jobs().count() == 1
 
 
-def test_the_task_can_be_told_for_which_moment_it_runs(worker):
+def test_tick_argument_passes_the_tick_time_to_the_task(worker):
     daily = definition(confirm_order, "@daily", args=[7], tick_argument="note", timezone="Asia/Tokyo")
     only = worker(declares={"night": daily})
     only.work()
@@ -121,7 +121,7 @@ def test_the_task_can_be_told_for_which_moment_it_runs(worker):
 
 @pytest.mark.parametrize("missed", ["latest", "all", "skip"])
 def test_after_an_outage(worker, missed):
-    """What is missed by less than a minute is only late."""
+    """A tick that is less than a minute late doesn't count as missed."""
     only = worker(declares={"often": definition(every=MINUTE, missed=missed, overlap=True)})
     only.work()
     first = make_tick("often", ago=10 * MINUTE)
@@ -155,7 +155,7 @@ def test_days_of_missed_ticks_are_one_job_by_default(worker):
     assert jobs().count() == 1
 
 
-def test_all_missed_ticks_are_those_of_a_day_and_the_latest_if_there_is_none(worker):
+def test_missed_all_backfills_one_day_or_else_the_latest_tick(worker):
     definitions = {
         "hourly": definition(every=timedelta(hours=1), missed="all", overlap=True),
         "yearly": definition(expression="@yearly", missed="all", overlap=True),
@@ -173,7 +173,7 @@ def test_all_missed_ticks_are_those_of_a_day_and_the_latest_if_there_is_none(wor
 # ---- overlap
 
 
-def test_while_a_job_is_live_its_schedule_makes_no_other_and_says_so(worker, caplog):
+def test_a_tick_is_skipped_and_logged_while_the_previous_job_is_live(worker, caplog):
     only = worker(declares={"slow": definition()})
     only.work()
     make_tick("slow")
@@ -186,7 +186,7 @@ def test_while_a_job_is_live_its_schedule_makes_no_other_and_says_so(worker, cap
     state = progress("slow")
     assert jobs().count() == 1
     assert (state.skipped_at, state.skipped_for) == (tick, "overlap")
-    assert "that of an earlier run has not finished" in caplog.text
+    assert "the job of an earlier run has not finished" in caplog.text
 
 
 @pytest.mark.parametrize("overlap", [False, True])
@@ -201,14 +201,14 @@ def test_with_overlap_each_tick_has_its_job(worker, overlap):
     assert jobs().filter(status="pending").count() == (ticks if overlap else 1)
 
 
-# ---- which definition is in force
+# ---- the active definition
 
 
 def changed(**options):
     return {"report": definition(add, "0 3 * * *", args=[3, 4], **options)}
 
 
-def test_the_old_definition_holds_until_the_last_old_worker_has_gone(worker):
+def test_the_old_definition_stays_active_until_the_last_old_worker_stops(worker):
     old = worker("old", declares={"report": definition(add, "30 2 * * *", args=[1, 2])})
     old.work()
     new = worker("new", declares=changed())
@@ -220,7 +220,7 @@ def test_the_old_definition_holds_until_the_last_old_worker_has_gone(worker):
     old.work()
     assert [job.args for job in jobs()] == [[1, 2]]
 
-    old.leave()
+    old.shut_down()
     new.work()
     Job.objects.all().delete()
     make_tick("report")
@@ -228,29 +228,29 @@ def test_the_old_definition_holds_until_the_last_old_worker_has_gone(worker):
     assert [job.args for job in jobs()] == [[3, 4]]
 
 
-def test_a_worker_that_comes_back_from_the_dead_does_not_serve_what_was_replaced(worker):
+def test_a_worker_presumed_dead_does_not_serve_a_replaced_definition(worker):
     old = worker("old", declares={"report": definition(add, "30 2 * * *", args=[1, 2])})
     old.work()
     new = worker("new", declares=changed())
-    old.fall_silent()
+    old.miss_heartbeats()
     new.work()
     make_tick("report")
 
-    old.scheduler._serve(old.scheduler._served)
+    old.scheduler._enqueue(old.scheduler._served)
 
     assert not jobs().exists()
     new.work()
     assert [job.args for job in jobs()] == [[3, 4]]
 
 
-def test_what_is_no_longer_in_the_code_stops_with_the_last_worker_that_has_it(worker):
+def test_a_removed_schedule_is_retired_with_the_last_worker_that_declares_it(worker):
     old = worker("old", declares={"gone": definition(), "stays": definition()})
     old.work()
     new = worker("new", declares={"stays": definition()})
     new.work()
     assert progress("gone").next_at is not None
 
-    old.leave()
+    old.shut_down()
     new.work()
 
     assert progress("gone").next_at is None
@@ -258,11 +258,11 @@ def test_what_is_no_longer_in_the_code_stops_with_the_last_worker_that_has_it(wo
     assert Schedule.objects.get(name="gone").retired_at
 
 
-def test_what_comes_back_into_the_code_makes_up_for_nothing(worker):
+def test_a_restored_schedule_does_not_backfill(worker):
     first = worker("first", declares={"gone": definition()})
     first.work()
     second = worker("second", declares={})
-    first.leave()
+    first.shut_down()
     second.work()
 
     third = worker("third", declares={"gone": definition()})
@@ -272,23 +272,23 @@ def test_what_comes_back_into_the_code_makes_up_for_nothing(worker):
     assert progress("gone").next_at > now()
 
 
-def test_a_module_that_cannot_be_imported_stops_no_schedule_for_good(worker):
+def test_an_import_error_does_not_retire_a_schedule(worker):
     old = worker("old", declares={"report": definition()})
     old.work()
-    old.leave()
+    old.shut_down()
     make_tick("report")
 
     worker("broken", declares={}, is_complete=False).work()
     assert not jobs().exists()
-    worker("mended", declares={"report": definition()}).work()
+    worker("fixed", declares={"report": definition()}).work()
 
     assert jobs().count() == 1
 
 
-def test_while_no_worker_lives_no_tick_is_lost(worker):
+def test_no_tick_is_lost_while_no_worker_is_running(worker):
     old = worker("old", declares={"report": definition(expression="@daily")})
     old.work()
-    old.leave()
+    old.shut_down()
     tick = make_tick("report")
 
     worker("new", declares={"report": definition(expression="@daily")}).work()
@@ -300,7 +300,7 @@ def test_while_no_worker_lives_no_tick_is_lost(worker):
 def test_a_deploy_that_changes_the_arguments_leaves_the_next_tick_as_it_is(worker):
     old = worker("old", declares={"report": definition(add, "@daily", args=[1, 2])})
     old.work()
-    old.leave()
+    old.shut_down()
     tick = make_tick("report")
 
     worker("new", declares={"report": definition(add, "@daily", args=[3, 4])}).work()
@@ -309,13 +309,13 @@ def test_a_deploy_that_changes_the_arguments_leaves_the_next_tick_as_it_is(worke
     assert progress("report").last_at == tick
 
 
-def test_what_was_switched_off_stays_off(worker):
+def test_a_disabled_schedule_stays_disabled_after_a_deploy(worker):
     old = worker("old", declares={"report": definition()})
     old.work()
     Schedule.objects.get().switch(on=False)
     old.work()
     assert progress("report").next_at is None
-    old.leave()
+    old.shut_down()
 
     worker("new", declares=changed()).work()
 
@@ -323,10 +323,10 @@ def test_what_was_switched_off_stays_off(worker):
     assert progress("report").next_at is None
 
 
-# ---- what people do
+# ---- operator actions
 
 
-def test_what_is_switched_on_again_makes_up_for_nothing(worker):
+def test_enabling_a_schedule_does_not_backfill(worker):
     only = worker(declares={"report": definition()})
     only.work()
     make_tick("report", ago=5 * MINUTE)
@@ -339,7 +339,7 @@ def test_what_is_switched_on_again_makes_up_for_nothing(worker):
     assert progress("report").next_at > now()
 
 
-def test_a_schedule_made_by_hand_is_served_by_any_worker(worker):
+def test_a_schedule_created_in_the_admin_is_served_by_any_worker(worker):
     make_schedule(name="mine", args=[])
     only = worker()
     only.work()
@@ -362,7 +362,7 @@ def test_an_edited_schedule_follows_its_new_time_within_a_second(worker):
     assert progress("mine").next_at <= now() + MINUTE < before
 
 
-def test_a_form_that_was_open_for_long_puts_no_old_moment_back(worker):
+def test_saving_a_stale_form_does_not_repeat_a_tick(worker):
     make_schedule(name="mine")
     only = worker()
     only.work()
@@ -376,7 +376,7 @@ def test_a_form_that_was_open_for_long_puts_no_old_moment_back(worker):
     assert jobs().count() == 1
 
 
-def test_deleted_and_made_anew_it_begins_anew(worker):
+def test_a_recreated_schedule_starts_afresh(worker):
     make_schedule(name="mine", expression="0 0 1 1 *")
     only = worker()
     only.work()
@@ -388,7 +388,7 @@ def test_deleted_and_made_anew_it_begins_anew(worker):
     assert progress("mine").next_at <= now() + MINUTE
 
 
-def test_run_now_makes_one_job_at_a_time(worker):
+def test_run_now_enqueues_one_job_at_a_time(worker):
     make_schedule(name="mine", tick_argument="moment")
     worker().work()
     mine = Schedule.objects.get()
@@ -400,21 +400,21 @@ def test_run_now_makes_one_job_at_a_time(worker):
     assert datetime.fromisoformat(jobs().get().kwargs["moment"])
 
 
-def test_with_overlap_runs_by_hand_are_in_nobodys_way():
-    """A tick in the same second has a job of its own, too."""
+def test_with_overlap_run_now_always_enqueues():
+    """A tick in the same second gets its own job too."""
     mine = make_schedule(overlap=True)
 
     assert [mine.run_now().is_new for _ in range(3)] == [True] * 3
     assert not jobs().exclude(job_key=None).exists()
 
 
-def test_a_schedule_of_the_code_yields_to_one_that_was_made_by_hand(worker, caplog):
+def test_a_schedule_created_in_the_admin_wins_a_name_conflict(worker, caplog):
     make_schedule(name="report")
 
     worker(declares=changed()).work()
 
     assert Schedule.objects.get().every_seconds == 60
-    assert caplog.text.count("someone has made one of that name") == 1
+    assert caplog.text.count("a schedule created in the admin has that name") == 1
 
 
 # ---- one broken schedule
@@ -444,7 +444,7 @@ def test_one_broken_schedule_stops_no_other(worker, caplog):
     assert caplog.text.count("does not run") == 3
 
 
-def test_a_job_that_the_database_refuses_keeps_no_other(worker, caplog):
+def test_a_refused_job_does_not_block_other_schedules(worker, caplog):
     definitions = {name: definition(add, args=[number, 0]) for number, name in enumerate("abcde")}
     only = worker(declares=definitions)
     only.work()
@@ -458,10 +458,10 @@ def test_a_job_that_the_database_refuses_keeps_no_other(worker, caplog):
 
     assert sorted(job.args[0] for job in jobs()) == [0, 1, 3, 4]
     assert "pgqueue_test" in progress("c").problem
-    assert caplog.text.count("The database refuses the job") == 1
+    assert caplog.text.count("The database rejected the job") == 1
 
 
-def test_a_job_whose_key_is_being_taken_keeps_no_other(worker):
+def test_a_locked_job_key_does_not_block_other_schedules(worker):
     only = worker(declares={"held up": definition(), "free": definition()})
     only.work()
     make_tick("held up", ago=MINUTE)
@@ -473,7 +473,7 @@ def test_a_job_whose_key_is_being_taken_keeps_no_other(worker):
         make_tick("held up", ago=MINUTE)
         make_tick("free")
 
-        wait_until(lambda: only.scheduler.turn() is not None and jobs().count() == 2, "the job of the free one")
+        wait_until(lambda: only.scheduler.run_once() is not None and jobs().count() == 2, "the job of the free one")
 
         sql(other, "ROLLBACK")
     assert progress("held up").next_at < now()
@@ -512,53 +512,53 @@ def test_a_crash_between_lock_and_commit_neither_loses_nor_doubles_a_tick(worker
     assert progress("one").last_at == tick
 
 
-# ---- what it costs, and what it can do without
+# ---- cost and missing prerequisites
 
 
-def test_an_idle_worker_of_a_thousand_schedules_asks_once_a_second(worker):
+def test_an_idle_worker_with_a_thousand_schedules_runs_one_query_per_second(worker):
     yearly = definition(expression="@yearly")
     only = worker(declares={f"schedule {number}": yearly for number in range(1_000)})
     only.work()
-    asked = []
-    only.session.connection.cursor_factory = _counting(only.session.connection.cursor_factory, asked)
+    statements = []
+    only.session.connection.cursor_factory = _counting(only.session.connection.cursor_factory, statements)
 
-    pauses = [only.scheduler.turn() for _ in range(5)]
+    pauses = [only.scheduler.run_once() for _ in range(5)]
 
     assert pauses == [1.0] * 5
-    assert len(asked) == 5
+    assert len(statements) == 5
 
 
-def _counting(factory, asked):
+def _counting(factory, statements):
     class Counting(factory):
         def execute(self, query, *args, **kwargs):
-            asked.append(query)
+            statements.append(query)
             return super().execute(query, *args, **kwargs)
 
     return Counting
 
 
-def test_without_schedules_it_asks_every_ten_seconds(worker):
+def test_without_schedules_the_poll_interval_is_ten_seconds(worker):
     assert worker(declares={}).work() == 10
 
 
-def test_a_burst_serves_none(worker):
+def test_a_burst_worker_serves_no_schedules(worker):
     make_schedule()
 
     assert worker(burst=True).work() == float("inf")
     assert not ScheduleProgress.objects.exists()
 
 
-def test_without_the_tables_it_says_so_once_and_the_worker_goes_on(worker, caplog):
+def test_missing_tables_are_logged_once_and_do_not_stop_the_worker(worker, caplog):
     only = worker(declares={})
     here("ALTER TABLE django_pgqueue_schedule RENAME TO not_migrated_yet")
     try:
-        pauses = [only.scheduler.turn(), only.scheduler.turn()]
+        pauses = [only.scheduler.run_once(), only.scheduler.run_once()]
     finally:
         here("ALTER TABLE not_migrated_yet RENAME TO django_pgqueue_schedule")
 
     assert pauses == [60, 60]
     [line] = caplog.records
-    assert "Schedules do not run yet" in line.getMessage() and "manage.py migrate" in line.getMessage()
+    assert "Schedules cannot run yet" in line.getMessage() and "manage.py migrate" in line.getMessage()
     assert only.work() == 10
 
 
@@ -566,7 +566,7 @@ def test_without_the_tables_it_says_so_once_and_the_worker_goes_on(worker, caplo
 
 
 @pytest.mark.parametrize("place", ["America/Bogota", "Asia/Shanghai"])
-def test_without_use_tz_runs_are_no_further_away(worker, settings, place):
+def test_next_runs_are_correct_without_use_tz(worker, settings, place):
     settings.USE_TZ, settings.TIME_ZONE = False, place
     make_schedule(name="mine", expression="0 0 1 1 *", time_zone=place)
     only = worker()
@@ -584,8 +584,8 @@ def test_without_use_tz_runs_are_no_further_away(worker, settings, place):
 
 
 def test_a_child_waits_for_hanging_imports_a_while_and_then_runs_jobs(monkeypatch, caplog):
-    goes_on = threading.Event()
-    monkeypatch.setattr(schedule_sync, "import_task_modules", lambda: goes_on.wait())
+    imports_done = threading.Event()
+    monkeypatch.setattr(schedule_sync, "import_task_modules", lambda: imports_done.wait())
     monkeypatch.setattr(schedule_sync, "IMPORT_SECONDS", 0.01)
     hanging = schedule_sync.ScheduleSync(worker_config(), "a")
     hanging.start()
@@ -593,7 +593,7 @@ def test_a_child_waits_for_hanging_imports_a_while_and_then_runs_jobs(monkeypatc
     hanging.wait_for_imports()
 
     assert "still being imported" in caplog.text
-    goes_on.set()
+    imports_done.set()
     hanging.stop()
     hanging.join()
     assert [each.worker for each in Declaration.objects.all()] == ["a"]
@@ -614,7 +614,7 @@ def releases(monkeypatch):
     return {OLD_NAME: {**definition(), "task_path": OLD_NAME, "fingerprint": "old"}}, after
 
 
-def in_force():
+def active_schedules():
     return dict(Schedule.objects.filter(retired_at=None).values_list("name", "is_enabled"))
 
 
@@ -624,31 +624,31 @@ def test_a_renamed_schedule_takes_over_with_the_state_and_the_next_tick_of_the_o
     old.work()
     Schedule.objects.get().switch(on=is_enabled)
     new.work()
-    assert in_force() == {OLD_NAME: is_enabled}
+    assert active_schedules() == {OLD_NAME: is_enabled}
 
-    old.leave()
+    old.shut_down()
     make_tick(OLD_NAME)
     new.work()  # retires the old one
     new.work()
 
-    assert in_force() == {NEW_NAME: is_enabled}
+    assert active_schedules() == {NEW_NAME: is_enabled}
     assert [job.task_path for job in jobs()] == [NEW_NAME] * is_enabled
 
 
-def test_the_rollback_of_a_rename_never_has_both_schedules_in_force(worker, releases):
+def test_rolling_back_a_rename_never_activates_both_schedules(worker, releases):
     old, new = worker("old", declares=releases[0]), worker("new", declares=releases[1])
     old.work()
-    old.leave()
+    old.shut_down()
     new.work()
 
     back = worker("back", declares=releases[0])
     back.work()
-    assert in_force() == {NEW_NAME: True}
+    assert active_schedules() == {NEW_NAME: True}
 
     Schedule.objects.get(name=NEW_NAME).switch(on=False)
-    new.leave()
+    new.shut_down()
     back.work()
-    assert in_force() == {OLD_NAME: False}
+    assert active_schedules() == {OLD_NAME: False}
     assert Schedule.objects.get(name=OLD_NAME).task_path == OLD_NAME
 
 

@@ -41,8 +41,8 @@ def start_release(start_worker, tmp_path):
     return start
 
 
-def moments(**conditions):
-    """For which moments there are jobs, in their order."""
+def tick_times(**conditions):
+    """Return the sorted tick times of the jobs that match *conditions*."""
     return sorted(datetime.fromisoformat(job.kwargs["moment"]) for job in jobs().filter(**conditions))
 
 
@@ -57,7 +57,7 @@ def test_a_tick_is_served_while_every_slot_is_busy(start_release, tmp_path):
     wait_until(lambda: Job.objects.filter(status="pending", args=["only"]).count() >= 3, "three ticks")
 
     busy.finish()
-    assert_each_second_once(moments(args=["only"]))
+    assert_each_second_once(tick_times(args=["only"]))
 
 
 def test_in_a_rolling_deploy_each_tick_runs_once_and_the_new_release_takes_over(start_release):
@@ -73,11 +73,11 @@ def test_in_a_rolling_deploy_each_tick_runs_once_and_the_new_release_takes_over(
     wait_until(lambda: jobs().filter(args=["new"]).count() >= 2, "the new release to take over")
     new.stop()
 
-    assert_each_second_once(moments(task_path="nightly.tasks.report"))
+    assert_each_second_once(tick_times(task_path="nightly.tasks.report"))
     assert Schedule.objects.get(name="nightly.tasks.gone").retired_at
 
 
-def test_a_broken_module_is_reported_and_stops_nobody(start_release):
+def test_a_broken_module_is_reported_and_does_not_stop_the_worker(start_release):
     worker = start_release("broken", "import a_module_that_is_missing").wait_ready()
 
     worker.wait_for_log("The tasks of nightly cannot be imported, so their schedules do not run: ModuleNotFoundError")
@@ -85,21 +85,21 @@ def test_a_broken_module_is_reported_and_stops_nobody(start_release):
     assert not declaration.is_complete
 
 
-def test_who_is_killed_between_lock_and_commit_leaves_the_tick_to_others(start_release):
+def test_a_worker_killed_before_commit_leaves_the_tick_to_others(start_release):
     with (
         trigger_barrier(4711) as lock,
         progress_trigger("WHILE pgqueue_test_is_held() LOOP PERFORM pg_sleep(0.01); END LOOP;"),
     ):
         for _ in range(2):
             start_release("both", RELEASE.format(release="both"))
-        [(name,)] = wait_until(who_serves, "a worker in its transaction")
+        [(name,)] = wait_until(sessions_serving_a_tick, "a worker in its transaction")
 
         os.kill(int(name.split()[-1]), SIGKILL)
         assert not jobs().exists()
         lock.release()
 
         wait_until(lambda: jobs().count() >= 3, "the other worker to serve what was due")
-    assert_each_second_once(moments())
+    assert_each_second_once(tick_times())
 
 
 WRONG_CLOCK = """
@@ -110,8 +110,8 @@ time.time = lambda: right() + random.uniform(-600, 600)
 
 
 @pytest.mark.slow
-def test_ten_minutes_of_ticks_are_served_once_each_whatever_dies(start_release):
-    """Four workers whose clocks jump; every now and then one is killed, or the database."""
+def test_ten_minutes_of_ticks_are_served_once_each_despite_crashes(start_release):
+    """Four workers have erratic clocks. Every so often, one of them or the database is killed."""
     with servers(1) as [server]:
 
         def start():
@@ -119,42 +119,42 @@ def test_ten_minutes_of_ticks_are_served_once_each_whatever_dies(start_release):
             worker = start_release("any", text, DATABASE_URL=server.url, TEST_DATABASE="postgres", at_start=WRONG_CLOCK)
             return worker.wait_ready()
 
-        def ask(statement):
+        def query(statement):
             with psycopg.connect(server.url) as connection:
                 return connection.execute(statement).fetchall()
 
         def made():
-            return ask("SELECT count(*) FROM django_pgqueue_job")[0][0]
+            return query("SELECT count(*) FROM django_pgqueue_job")[0][0]
 
         first = start()
         wait_until(lambda: made() > 0, "the first tick")
         first.stop()
-        ask("DELETE FROM django_pgqueue_job RETURNING id")
-        ask("UPDATE django_pgqueue_scheduleprogress SET next_at = next_at - interval '10 min' RETURNING id")
+        query("DELETE FROM django_pgqueue_job RETURNING id")
+        query("UPDATE django_pgqueue_scheduleprogress SET next_at = next_at - interval '10 min' RETURNING id")
 
         workers = [start() for _ in range(4)]
-        dice = random.Random(7)
+        rng = random.Random(7)
         for number in range(6):
             before = made()
             wait_until(lambda before=before: made() > before, "another tick")
-            workers.pop(dice.randrange(len(workers))).kill_all()
+            workers.pop(rng.randrange(len(workers))).kill_all()
             if number % 3 == 1:
                 server.stop("immediate")
                 server.start()
             workers.append(start())
         wait_until(
-            lambda: ask("SELECT max(next_at) > now() FROM django_pgqueue_scheduleprogress")[0][0], "the last tick"
+            lambda: query("SELECT max(next_at) > now() FROM django_pgqueue_scheduleprogress")[0][0], "the last tick"
         )
         for worker in workers:
             worker.kill_all()
-        found = ask("SELECT (kwargs ->> 'moment')::timestamptz FROM django_pgqueue_job ORDER BY 1")
+        found = query("SELECT (kwargs ->> 'moment')::timestamptz FROM django_pgqueue_job ORDER BY 1")
 
     assert len(found) > 600
     assert_each_second_once([moment for (moment,) in found])
 
 
-def who_serves():
-    """The name of the session that waits in a transaction in which it serves a tick."""
+def sessions_serving_a_tick():
+    """Return the application names of the sessions that are paused while serving a tick."""
     return here(
         "SELECT application_name FROM pg_stat_activity WHERE datname = current_database() AND wait_event = 'PgSleep'"
     )
