@@ -1,139 +1,52 @@
-"""Orders and limits together with priorities, other queues, prefetching and backlogs: never too few jobs start."""
+"""Admission under priorities, open transactions and backlogs: every job that could start does."""
 
 from datetime import timedelta
 
 import pytest
 from django.db import connection, transaction
-from django.db.models import F
 from django.utils import timezone
 
-from django_pgqueue import Unavailable
-from django_pgqueue.core.keys import Keys, Lane
-from django_pgqueue.core.limits import OFFER_SECONDS
-from django_pgqueue.core.outcomes import Held, Released, outcome_for_error
-from django_pgqueue.core.queues import Queues
-from django_pgqueue.db import paused_queues
-from django_pgqueue.db.limits import admission as lanes
-from django_pgqueue.db.limits import offers
-from django_pgqueue.models import Job, LaneCall, LaneOffer
-from django_pgqueue.testing import run_jobs
-from tests.support.app import lane_tasks
+from django_pgqueue.core.keys import Lane
+from django_pgqueue.core.outcomes import Released
+from django_pgqueue.db.limits import admission, offers, repair
+from django_pgqueue.models import Job, LaneFloor
+from tests.support.app import tasks
 from tests.support.app.tasks import add
 from tests.support.helpers import (
-    claim_jobs,
     claim_one,
     enqueue,
     enqueue_jobs,
     here,
-    new_job,
     row,
     second_connection,
     sql,
-    wait_until,
 )
-
-from .test_limits import ORDER, TWO, admit, end, run_next
+from tests.support.limits import (
+    DAILY,
+    ONE,
+    ORDER,
+    TWO,
+    admit,
+    call_all,
+    distinct,
+    end,
+    enqueue_in,
+    run_next,
+)
+from tests.upgrade.test_migrations import OldWorker
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
-ONE = Lane("limit:one", limit=1)
-DAILY = Lane("limit:daily", limit=100, rate=1, seconds=86_400.0)
 ROWS_READ_SQL = """
 SELECT sum(idx_tup_fetch + seq_tup_read) FROM pg_stat_xact_user_tables WHERE relname LIKE 'django_pgqueue%%'
 """
 
 
-def enqueue_in(lanes, **changes):
-    return Job.objects.enqueue_many(
-        new_job(**changes), [("[1, 2]", "{}")] * len(lanes), [Keys(lane=each) for each in lanes]
-    )
-
-
-def distinct(count):
-    return [Lane(f"order:{number}") for number in range(count)]
-
-
-def starts():
-    return LaneCall.objects.filter(is_start=True).count()
-
-
-# ---- only a real start uses the rate
-
-
-def test_a_job_that_was_prefetched_and_released_can_start_again(make_driver):
-    driver = make_driver()
-    driver.expect_short_jobs()
-    ids = enqueue_in([DAILY._replace(name=f"limit:{number}") for number in range(12)])
-    driver.run_until(lambda: len(driver.claims_in_flight) == 12)
-
-    driver.loop.stop(60)
-    driver.run_until(lambda: not driver.claims_in_flight)
-
-    assert starts() == 0
-    assert [claim.job_id for claim in claim_jobs(12)] == ids
-
-
-@pytest.mark.parametrize("is_told", [True, False])
-@pytest.mark.parametrize("verb", ["cancel", "delete"])
-def test_a_prefetched_job_that_is_cancelled_gives_back_its_start_and_its_place(make_driver, verb, is_told):
-    first, second = (enqueue(lane=DAILY._replace(limit=1)) for _ in range(2))
-    driver = make_driver()
-    [claim] = driver.run_until(lambda: driver.claims_in_flight)
-    getattr(Job.objects.filter(pk=first), verb)()
-    if is_told:
-        driver.lose(claim)
-        driver.run_once()
-
-    driver.loop.stop(60)
-    driver.run_until(lambda: not driver.claims_in_flight)
-
-    assert claim_one().id == second
-
-
-@pytest.mark.parametrize("change", [{"task_path": "tests.support.app.tasks.not_deployed"}, {"args": "{}"}])
-def test_a_job_whose_task_cannot_be_called_does_not_use_the_rate(make_driver, change):
-    enqueue(lane=DAILY, **change)
-    second = enqueue(lane=DAILY)
-    driver = make_driver()
-    driver.run_until(lambda: driver.claims_in_flight)
-
-    driver.run_next()
-
-    driver.run_until(lambda: driver.ids_in_flight == {second})
-
-
-def test_a_task_that_meets_an_outage_or_is_interrupted_has_used_the_rate():
-    enqueue_in([DAILY._replace(rate=2)] * 3)
-    first, second = Job.objects.claim("worker", 2)
-
-    Job.objects.settle(
-        [outcome_for_error(first, Unavailable(), None, None, list), Released(second.claim, started=True)]
-    )
-
-    assert (starts(), admit()) == (2, [])
-
-
-def test_starts_count_for_the_current_period_only():
-    enqueue(lane=DAILY)
-    run_next()
-    here("UPDATE django_pgqueue_lanecall SET started_at = started_at - interval '59 min' WHERE is_start")
-    hourly = enqueue(lane=DAILY._replace(seconds=3_600.0))
-
-    assert admit() == []
-    recheck = LaneCall.objects.get(is_start=False)
-    assert timedelta(0) < recheck.due_at - timezone.now() <= timedelta(minutes=1)
-
-    LaneCall.objects.update(
-        started_at=F("started_at") - timedelta(minutes=1), due_at=F("due_at") - timedelta(minutes=1)
-    )
-    assert admit() == [hourly]
-
-
-# ---- priority
+# ---- Priority
 
 
 @pytest.mark.parametrize("lane", [ORDER, ONE, DAILY], ids=lambda lane: lane.name)
-def test_an_urgent_job_takes_the_place_of_one_that_has_not_started(lane):
+def test_an_urgent_job_replaces_an_admitted_one_that_has_not_started(lane):
     low = enqueue(lane=lane, priority=-10)
     admit()
     urgent = enqueue(lane=lane, priority=100)
@@ -142,7 +55,7 @@ def test_an_urgent_job_takes_the_place_of_one_that_has_not_started(lane):
     assert row(low, "status") == ("blocked",)
 
 
-def test_many_urgent_jobs_take_the_places_of_as_many_others():
+def test_many_urgent_jobs_replace_as_many_admitted_ones():
     wide = Lane("limit:wide", limit=60)
     enqueue_in([wide] * 60)
     admit()
@@ -153,7 +66,7 @@ def test_many_urgent_jobs_take_the_places_of_as_many_others():
     assert (len(claimed), [job.id for job in claimed[:50]]) == (60, urgent)
 
 
-def test_a_job_that_is_being_claimed_keeps_its_place():
+def test_a_job_that_is_being_claimed_stays_admitted():
     low = enqueue(lane=ONE)
     admit()
     with second_connection() as other:
@@ -175,7 +88,7 @@ def test_a_job_that_was_started_anyway_is_not_blocked_again():
     assert claim_one().id == forced
 
 
-def test_a_job_that_was_started_anyway_does_not_wait_for_the_rate_of_its_order():
+def test_start_anyway_bypasses_the_rate_of_an_ordered_group():
     _, forced = enqueue_in([DAILY._replace(name="order:daily", limit=None)] * 2)
     run_next()
     Job.objects.filter(pk=forced).start_anyway()
@@ -186,7 +99,7 @@ def test_a_job_that_was_started_anyway_does_not_wait_for_the_rate_of_its_order()
     assert claim_one().id == forced
 
 
-def test_a_job_that_was_released_with_a_delay_keeps_its_place_in_an_order():
+def test_a_job_released_with_a_delay_stays_first_in_an_ordered_group():
     enqueue_in([ORDER] * 2)
     end(claim_one().claim, Released, 3_600.0)
 
@@ -195,7 +108,7 @@ def test_a_job_that_was_released_with_a_delay_keeps_its_place_in_an_order():
     assert admit() == []
 
 
-def test_an_urgent_job_passes_a_debounced_one_that_was_admitted_before_it_is_due():
+def test_an_urgent_job_overtakes_a_debounced_one_that_was_admitted_early():
     job_id = enqueue(lane=ORDER, job_key="k", if_exists="debounce")
     Job.objects.filter(pk=job_id).update(available_at=timezone.now() + timedelta(hours=1))
     admit()
@@ -206,7 +119,7 @@ def test_an_urgent_job_passes_a_debounced_one_that_was_admitted_before_it_is_due
     assert claim_one().id == urgent
 
 
-def test_a_locked_job_does_not_hold_up_its_limit():
+def test_a_locked_job_is_overtaken_under_a_concurrency_limit():
     locked, _, third, fourth = enqueue_in([TWO] * 4)
     with second_connection() as other:
         sql(other, "BEGIN")
@@ -215,93 +128,114 @@ def test_a_locked_job_does_not_hold_up_its_limit():
         assert admit() == [third, fourth]
 
 
-# ---- an unknown effect
+# ---- Transactions
 
 
-@pytest.mark.parametrize(("waits", "first_to_run"), [(True, 0), (None, 1)])
-def test_an_order_that_waits_for_failures_also_waits_for_an_unknown_effect(waits, first_to_run):
-    ids = [enqueue(lane=ORDER._replace(waits=waits))]
-    end(claim_one().claim, Held, "unknown")
-    ids.append(enqueue(lane=ORDER, priority=100))
-    assert admit() == ([] if waits else ids[1:])
+def test_an_enqueue_in_an_open_transaction_blocks_no_other_job():
+    with second_connection() as other:
+        sql(other, "BEGIN")
+        sql(
+            other,
+            "INSERT INTO django_pgqueue_job (backend, queue_name, task_path, args, kwargs, status, priority, attempts,"
+            " max_attempts, claim_version, lane) VALUES ('default', 'default',"
+            " 'tests.support.app.tasks.nothing', '[]', '{}', 'blocked', 0, 0, 5, 0, %s)",
+            [ORDER.name],
+        )
+        mine = enqueue(lane=ORDER)
+        assert run_next() == mine
+        assert admit() == []
 
-    Job.objects.unhold()
+        sql(other, "COMMIT")
 
-    assert run_next() == ids[first_to_run]
-
-
-# ---- queues that share a limit
-
-
-def test_a_queue_that_does_not_answer_its_offer_gives_way():
-    enqueue_in([ONE] * 3, queue_name="bulk", priority=5)
-    others = enqueue_in([ONE] * 2)
-    assert Job.objects.claim("worker", queue_names=["default"]) == []
-
-    offers.expire(connection)
-
-    for job_id in others:  # the second one does not wait again
-        job = claim_one(queue_names=["default"])
-        assert job.id == job_id
-        end(job.claim)
+    assert len(admit()) == 1
 
 
-def test_a_queue_that_answers_again_has_its_priority_again():
-    urgent = enqueue(lane=ONE, queue_name="bulk", priority=5)
-    enqueue_in([ONE] * 3)
+def test_a_rollback_restores_the_checks():
+    job_id = enqueue(lane=ORDER)
+    with transaction.atomic():
+        assert admission.admit(connection).jobs
+        transaction.set_rollback(True)
+
+    assert admit() == [job_id]
+
+
+def test_only_one_worker_at_a_time_checks_a_group():
+    """The second worker wouldn't see what the first has admitted."""
+    first = enqueue(lane=ORDER)
+    with second_connection() as other:
+        sql(other, "BEGIN")
+        assert [job.id for job in admission.admit(other).jobs] == [first]
+        enqueue(lane=ORDER)
+
+        with transaction.atomic():
+            result = admission.admit(connection)
+        assert (result.jobs, result.next_check_in) == ([], admission.LOCKED_GROUP_SECONDS)
+
+        sql(other, "COMMIT")
+    call_all()
+    assert admit() == []
+
+
+def test_a_locked_job_is_not_overtaken_in_an_ordered_group():
+    first, _ = enqueue(lane=ORDER), enqueue(lane=ORDER)
+    with second_connection() as other:
+        sql(other, "BEGIN")
+        sql(other, "SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [first])
+
+        assert admit() == []
+
+    call_all()
+    assert admit() == [first]
+
+
+def test_a_deduplicated_job_waits_for_the_enqueuing_transaction():
+    """Otherwise it could run without the data that this transaction writes."""
+    task = tasks.add.using(job_key="k", order_key="customer:7")
+    first = task.enqueue(1, 2)
+    with second_connection() as other, transaction.atomic():
+        assert not task.enqueue(3, 4).created
+
+        sql(other, "BEGIN")
+        assert admission.admit(other).jobs == []
+        sql(other, "COMMIT")
+
+    call_all()
+    assert admit() == [int(first.id)]
+
+
+# ---- Cursors
+
+
+def test_the_cursor_starts_at_the_first_live_job_and_is_reset_by_an_earlier_one():
+    first, second = enqueue(lane=ORDER), enqueue(lane=ORDER)
+    run_next()
+
     admit()
-    offers.expire(connection)
-    running = claim_one(queue_names=["default"])
+    admission.set_cursors(connection, [ORDER.name])
 
-    assert Job.objects.claim("worker", queue_names=["bulk"]) == []
-    end(running.claim)
+    assert LaneFloor.objects.get().job_id == second
+    Job.objects.filter(pk=first).update(status="held", finished_at=None)
+    Job.objects.filter(pk=first).unhold()  # it now lies before the cursor
+    assert [run_next(), run_next()] == [first, second]
+    assert not LaneFloor.objects.exists()
 
-    assert admit() == [urgent]
 
-
-def test_an_order_waits_for_its_next_job_in_whatever_queue():
-    enqueue(lane=ORDER, queue_name="bulk")
-    enqueue(lane=ORDER)
+def test_the_cursor_of_an_empty_group_is_deleted():
+    for _ in range(2):
+        enqueue(lane=ORDER)
+    run_next()
     admit()
+    with transaction.atomic():
+        admission.set_cursors(connection, [ORDER.name])
 
-    assert not LaneOffer.objects.exists()
-    assert run_jobs(queue_names=["default"]) == []
-
-
-def test_run_jobs_does_not_wait_for_another_queue():
-    lane_tasks.one_at_once.using(queue_name="slow").enqueue("shared")
-    lane_tasks.one_at_once.enqueue("shared")
-
-    assert run_jobs(queue_names=["default"])
+    repair.restart_groups(connection)
+    assert LaneFloor.objects.count() == 1
+    run_next()
+    repair.restart_groups(connection)
+    assert not LaneFloor.objects.exists()
 
 
-def test_a_saturated_worker_leaves_its_share_to_another(make_driver):
-    busy, idle = make_driver(queues=Queues(("slow",)), concurrency=1), make_driver(queues=Queues(("default",)))
-    enqueue(queue_name="slow")
-    busy.run_until(lambda: busy.claims_in_flight)
-    enqueue(lane=ONE, queue_name="slow")
-    other = enqueue(lane=ONE)
-    began = timezone.now()
-
-    idle.run_until(lambda: busy.run_once() is not None and idle.ids_in_flight == {other})
-
-    assert row(other, "claimed_at")[0] - began >= timedelta(seconds=OFFER_SECONDS)
-
-
-@pytest.mark.parametrize("flags", [(), ("--queue", "default"), ("--burst", "--queue", "default")])
-def test_jobs_of_a_paused_or_unserved_queue_do_not_hold_a_shared_limit(start_worker, flags):
-    if not flags:
-        paused_queues.pause(connection, "default", "slow", "alice")
-    lane_tasks.ten_a_second.using(queue_name="slow", priority=1).enqueue_many([["mail"]] * 50)
-    admit()
-    lane_tasks.ten_a_second.enqueue_many([["mail"]] * 3)
-
-    start_worker(*flags, POLL_SECONDS="3600")
-
-    wait_until(lambda: Job.objects.filter(status="done").count() == 3, "the jobs of the other queue")
-
-
-# ---- backlogs
+# ---- Backlogs
 
 
 def run_in_order(driver, count):
@@ -318,7 +252,7 @@ def run_in_order(driver, count):
 
 
 @pytest.mark.parametrize("queue_name", ["default", "email"])
-def test_an_order_keeps_moving_through_a_backlog_of_younger_jobs(make_driver, monkeypatch, queue_name):
+def test_an_ordered_group_makes_progress_during_a_backlog_of_newer_jobs(make_driver, monkeypatch, queue_name):
     monkeypatch.setattr("django_pgqueue.worker.claiming.prefetch.MAX_BUFFERED", 0)
     steps = enqueue_in([ORDER] * 10)
     enqueue_jobs(200, queue_name=queue_name)
@@ -329,7 +263,7 @@ def test_an_order_keeps_moving_through_a_backlog_of_younger_jobs(make_driver, mo
     assert [job_id for job_id in ran if job_id in steps] == steps
 
 
-def test_long_lines_do_not_starve_newcomers(make_driver, monkeypatch):
+def test_long_groups_do_not_starve_new_jobs(make_driver, monkeypatch):
     monkeypatch.setattr("django_pgqueue.worker.claiming.prefetch.MAX_BUFFERED", 0)
     enqueue_in(distinct(5) * 100)
     driver = make_driver(concurrency=1)
@@ -339,7 +273,7 @@ def test_long_lines_do_not_starve_newcomers(make_driver, monkeypatch):
     assert newcomers <= {*run_in_order(driver, 2 * (5 + len(newcomers)) + 2)}
 
 
-def test_a_worker_finds_the_next_job_of_an_order_that_another_has_admitted(make_driver):
+def test_a_busy_worker_finds_an_express_job_that_another_worker_admitted(make_driver):
     enqueue(lane=ORDER, queue_name="email")
     second = enqueue(lane=ORDER)
     enqueue_jobs(5_000)
@@ -360,14 +294,14 @@ def test_a_worker_without_a_free_slot_admits_a_whole_backlog_of_keys(make_driver
 
 
 def test_the_newest_check_does_not_wait_for_a_backlog_of_checks():
-    enqueue_in(distinct(10 * lanes.CHECKS))
+    enqueue_in(distinct(10 * admission.CHECK_BATCH_SIZE))
     newest = enqueue(lane=ONE)
 
     assert newest in admit()
 
 
-def test_scheduled_jobs_join_an_order_at_their_place_however_many_are_due(monkeypatch):
-    ids = enqueue_in([ORDER] * (lanes.JOINED_JOBS + 5), run_after=timezone.now() + timedelta(days=1))
+def test_scheduled_jobs_keep_their_order_however_many_become_due(monkeypatch):
+    ids = enqueue_in([ORDER] * (admission.PROMOTE_BATCH_SIZE + 5), run_after=timezone.now() + timedelta(days=1))
     enqueue(lane=ORDER)
     here("UPDATE django_pgqueue_job SET available_at = clock_timestamp() - id * interval '1 ms'")
 
@@ -388,22 +322,46 @@ def test_admission_does_not_read_future_jobs(lane):
     enqueue_in([lane] * 3)
     here("ANALYZE django_pgqueue_job, django_pgqueue_lanecall")
 
-    assert rows_read(lambda: lanes.admit(connection)) < 30
+    assert rows_read(lambda: admission.admit(connection)) < 30
 
 
-@pytest.mark.parametrize("lanes_", [distinct(1_000), [ORDER] * 1_000], ids=["distinct keys", "one key"])
-def test_enqueueing_reads_a_constant_number_of_rows_for_each_job(lanes_):
+@pytest.mark.parametrize("groups", [distinct(1_000), [ORDER] * 1_000], ids=["distinct keys", "one key"])
+def test_enqueueing_reads_a_constant_number_of_rows_for_each_job(groups):
     enqueue_in([TWO] * 500, run_after=timezone.now() + timedelta(days=1))
     here("ANALYZE django_pgqueue_lanecall")
 
-    assert rows_read(transaction.atomic()(lambda: enqueue_in(lanes_))) <= 2_000
+    assert rows_read(transaction.atomic()(lambda: enqueue_in(groups))) <= 2_000
 
 
-def test_jobs_without_keys_cause_no_statement_about_lanes(make_driver, monkeypatch):
-    monkeypatch.setattr(lanes, "admit", None)
+def test_jobs_without_keys_cause_no_admission_statements(make_driver, monkeypatch):
+    monkeypatch.setattr(admission, "admit", None)
     monkeypatch.setattr(offers, "accept", None)
     add.enqueue_many([[1, 2]] * 20)
     driver = make_driver()
     monkeypatch.setattr(driver.limits, "scan_soon", None)
 
     driver.run_until(lambda: driver.finish_all() or Job.objects.filter(status="done").count() == 20)
+
+
+# ---- Workers of an earlier release
+
+
+def test_a_worker_of_the_first_release_obeys_ordering_and_limits():
+    """It knows nothing about groups; the triggers enforce them."""
+    ids = [enqueue(lane=ORDER) for _ in range(2)]
+    limited = [enqueue(lane=TWO._replace(limit=1), priority=-1) for _ in range(2)]
+    assert admit() == [ids[0], limited[0]]
+    old = OldWorker(connection)
+
+    for job_id in ids:
+        claim = old.claim()
+        assert claim[0] == job_id
+        old.go_on_with(*claim)
+        assert row(job_id, "status") == ("done",)
+        admit()
+    Job.objects.filter(pk=limited[0]).hold()
+    admit()
+    with connection.cursor() as cursor:  # how that release unholds and requeues
+        cursor.execute("UPDATE django_pgqueue_job SET status = 'pending' WHERE id = %s", [limited[0]])
+
+    assert (row(limited[0], "status"), row(limited[1], "status")) == (("blocked",), ("pending",))

@@ -1,4 +1,4 @@
-"""No job is forgotten in its lane, however it came there, and whatever is done to it before it is admitted."""
+"""Every change to a concurrency group requests an admission check, so that no job stays blocked by mistake."""
 
 import pytest
 from django.db import connection, transaction
@@ -9,8 +9,7 @@ from django_pgqueue.db.limits import admission
 from django_pgqueue.models import Job, LaneCall
 from tests.support.app import tasks
 from tests.support.helpers import claim_jobs, claim_one, enqueue, here, row, second_connection, sql
-
-from .test_limits import ORDER, RATE, TWO, admit, call_all, end, run_next
+from tests.support.limits import ORDER, RATE, TWO, admit, call_all, end, run_next
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -23,11 +22,11 @@ VALUES ('default', 'default', 'tests.support.app.tasks.nothing', '[]', '{}', 'bl
 """
 
 
-def test_a_transaction_calls_a_lane_once_for_all_that_it_does():
+def test_a_bulk_change_requests_one_check():
     with transaction.atomic():
         ids = [enqueue(lane=ORDER) for _ in range(10)]
         assert LaneCall.objects.count() == 1
-        enqueue(lane=ORDER, priority=5)  # which comes to stand before the others
+        enqueue(lane=ORDER, priority=5)  # sorts before the others
         assert LaneCall.objects.count() == 2
     assert len(admit()) == 1
 
@@ -36,7 +35,7 @@ def test_a_transaction_calls_a_lane_once_for_all_that_it_does():
     assert LaneCall.objects.count() == 1
 
 
-def test_the_call_of_a_savepoint_that_was_rolled_back_is_made_anew():
+def test_a_check_is_requested_again_after_a_savepoint_rollback():
     with transaction.atomic():
         with transaction.atomic():
             enqueue(lane=ORDER)
@@ -47,7 +46,7 @@ def test_the_call_of_a_savepoint_that_was_rolled_back_is_made_anew():
 
 
 @pytest.mark.parametrize(("old", "new"), [((3, 1.0), (1, 60.0)), ((1, 60.0), (3, 1.0))], ids=["slower", "faster"])
-def test_a_lane_goes_on_after_its_rate_has_changed(old, new):
+def test_a_group_continues_after_its_rate_changes(old, new):
     first = enqueue(lane=RATE._replace(rate=old[0], seconds=old[1]))
     run_next()
     second = enqueue(lane=RATE._replace(rate=new[0], seconds=new[1]))
@@ -60,7 +59,7 @@ def test_a_lane_goes_on_after_its_rate_has_changed(old, new):
     assert row(first, "status") == ("done",)
 
 
-def test_a_blocked_job_may_be_put_off_and_brought_forward():
+def test_a_blocked_job_can_be_postponed_and_brought_forward():
     first, second = enqueue(lane=ORDER), enqueue(lane=ORDER)
 
     here(f"UPDATE django_pgqueue_job SET available_at = {TOMORROW} WHERE id = %s RETURNING 1", [first])
@@ -72,11 +71,11 @@ def test_a_blocked_job_may_be_put_off_and_brought_forward():
     assert admit() == [first]
 
 
-def test_a_job_that_is_started_before_it_is_due_has_a_place_also_before_the_floor():
+def test_start_anyway_counts_against_the_limit_even_before_the_cursor():
     first, second = enqueue(lane=ORDER), enqueue(lane=ORDER)
     assert admit() == [first]
     with transaction.atomic():
-        admission.set_floors(connection, [ORDER.name])
+        admission.set_cursors(connection, [ORDER.name])
     urgent = enqueue(lane=ORDER, priority=10, run_after=here(f"SELECT {TOMORROW}")[0][0])
     run_next()
 
@@ -86,7 +85,7 @@ def test_a_job_that_is_started_before_it_is_due_has_a_place_also_before_the_floo
     assert [run_next(), run_next()] == [urgent, second]
 
 
-def test_a_job_that_is_put_off_while_a_worker_looks_is_not_admitted():
+def test_a_job_that_is_postponed_during_a_check_is_not_admitted():
     first = enqueue(lane=ORDER)
     with second_connection() as other:
         sql(other, "BEGIN")
@@ -100,8 +99,8 @@ def test_a_job_that_is_put_off_while_a_worker_looks_is_not_admitted():
     assert admit() == []
 
 
-def test_a_job_may_change_its_lane():
-    """As when an enqueue with another customer replaces it."""
+def test_a_job_can_change_its_group():
+    """This happens when an enqueue with a different key replaces the job."""
     first, second = enqueue(lane=ORDER), enqueue(lane=ORDER)
     assert admit() == [first]
 
@@ -114,8 +113,8 @@ def test_a_job_may_change_its_lane():
     assert admit() == [third]
 
 
-def test_whoever_is_stricter_and_leaves_the_line_makes_room():
-    """The first in line would not run beside another. The second would."""
+def test_removing_a_job_with_a_stricter_limit_admits_the_next():
+    """The first waiting job can't run alongside another, but the second can."""
     running = enqueue(lane=TWO)
     admit()
     strict, other = enqueue(lane=TWO._replace(limit=1)), enqueue(lane=TWO)
@@ -127,7 +126,7 @@ def test_whoever_is_stricter_and_leaves_the_line_makes_room():
     assert row(running, "status") == ("pending",)
 
 
-def test_the_projects_own_locks_on_the_same_text_are_others():
+def test_advisory_locks_of_the_project_on_the_same_key_do_not_conflict():
     job_id = enqueue(lane=ORDER)
     with second_connection() as other:
         sql(other, "BEGIN")
@@ -140,7 +139,7 @@ def test_the_projects_own_locks_on_the_same_text_are_others():
 
 
 def test_jobs_can_be_restored_without_a_search_path():
-    """As by ``pg_dump --data-only``."""
+    """``pg_dump --data-only`` restores them this way."""
     with second_connection() as other:
         sql(other, "SET search_path = ''")
         sql(other, INSERT_SQL)
@@ -148,8 +147,8 @@ def test_jobs_can_be_restored_without_a_search_path():
     assert len(admit()) == 1
 
 
-def test_a_role_that_may_only_write_jobs_writes_calls_and_nothing_else():
-    """The trigger has its owner's rights, so it must not take a table of the caller for that of the calls."""
+def test_a_role_that_may_only_insert_jobs_requests_checks_in_the_real_table():
+    """The trigger has its owner's privileges, so it must not use a table of the caller with the same name."""
     here("CREATE ROLE enqueuer")
     try:
         here("GRANT INSERT ON django_pgqueue_job TO enqueuer")
@@ -163,15 +162,15 @@ def test_a_role_that_may_only_write_jobs_writes_calls_and_nothing_else():
     assert len(admit()) == 1
 
 
-def test_jobs_with_both_keys_run_in_the_order_of_the_calls():
-    """Whatever the order of their job keys is."""
+def test_jobs_with_both_keys_run_in_enqueue_order():
+    """The sort order of their job keys doesn't matter."""
     task = tasks.add.using(order_key="customer:7")
     ids = task.enqueue_many([[1, 2], [3, 4], [5, 6]], job_keys=["c", "b", "a"])
 
     assert [run_next() for _ in ids] == ids == sorted(ids)
 
 
-def test_several_queues_may_share_a_lane():
+def test_several_queues_can_share_a_group():
     first, second = enqueue(lane=ORDER, queue_name="imports"), enqueue(lane=ORDER, queue_name="mails")
 
     assert admit() == [first]
@@ -181,8 +180,7 @@ def test_several_queues_may_share_a_lane():
     assert admit() == [second]
 
 
-def test_whatever_happens_there_is_somebody_who_runs_or_a_call():
-    """A job of a limit is tried again, in the same moment as another ends."""
+def test_an_immediate_retry_under_a_limit_leaves_no_job_blocked():
     lane = Lane("limit:one", limit=1)
     ids = [enqueue(lane=lane) for _ in range(2)]
     admit()
@@ -198,10 +196,10 @@ def test_whatever_happens_there_is_somebody_who_runs_or_a_call():
     assert sorted(done) == ids
 
 
-def test_an_old_call_is_found_by_a_child_that_looks_at_new_ones_only_after_its_jobs(make_driver, monkeypatch):
-    """A transaction that has lasted an hour leaves such a call."""
+def test_a_child_finds_a_check_that_committed_behind_its_cursor(make_driver, monkeypatch):
+    """A transaction that was open for an hour leaves such a check."""
     monkeypatch.setattr("django_pgqueue.worker.claiming.admission_checks.PAUSE_FACTOR", 1e9)
-    monkeypatch.setattr("django_pgqueue.worker.claiming.admission_checks.LONGEST_PAUSE_SECONDS", 1e9)
+    monkeypatch.setattr("django_pgqueue.worker.claiming.admission_checks.MAX_PAUSE_SECONDS", 1e9)
     monkeypatch.setattr("django_pgqueue.worker.claiming.admission_checks.CHEAP_SECONDS", 600)
     driver = make_driver()
     enqueue(lane=ORDER)

@@ -1,4 +1,4 @@
-"""A blocked job that could run is found and released, whatever the cause, and that is logged."""
+"""The repair routine finds, releases and logs blocked jobs that could run, whatever the cause."""
 
 from contextlib import closing, contextmanager
 
@@ -15,9 +15,8 @@ from tests.monitoring.test_health import register_fake_worker
 from tests.support.app.model_tasks import price
 from tests.support.app.worker_tasks import leave_mark
 from tests.support.helpers import claim_jobs, claim_one, enqueue, here, worker_config
+from tests.support.limits import ERROR, ORDER, RATE, TWO, admit, end
 from tests.support.workers import wait_for_mark
-
-from .test_limits import ERROR, ORDER, RATE, TWO, admit, end
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -33,14 +32,14 @@ def without_triggers():
 
 @pytest.fixture
 def repair(caplog, monkeypatch):
-    """Make one pass, and return what it has logged."""
+    """Return a function that runs one pass and returns what it logged."""
     monkeypatch.setattr(admission_repair, "BATCH", 3)
     monkeypatch.setattr(admission_repair, "PAUSE_SECONDS", 1e6)
 
     def make_pass():
         caplog.clear()
         with closing(MaintenanceSession(worker_config())) as session:
-            routine = admission_repair.LaneRepair("this", session)
+            routine = admission_repair.AdmissionRepair("this", session)
             while routine.repair() < 1e5:
                 pass
         return caplog.text
@@ -48,7 +47,7 @@ def repair(caplog, monkeypatch):
     return make_pass
 
 
-def test_lanes_without_a_check(repair):
+def test_groups_without_a_check(repair):
     with without_triggers():
         ids = [enqueue(lane=Lane(f"order:{number}")) for number in range(7)]
     assert admit() == []
@@ -57,7 +56,7 @@ def test_lanes_without_a_check(repair):
     assert admit() == ids
 
 
-def test_room_beside_a_running_job(repair):
+def test_unused_capacity_beside_a_running_job(repair):
     enqueue(lane=TWO)
     claim_one()
     with without_triggers():
@@ -67,7 +66,7 @@ def test_room_beside_a_running_job(repair):
     assert admit() == [second]
 
 
-def test_a_cursor_behind_a_job(repair):
+def test_a_cursor_that_has_passed_a_job(repair):
     job_id = enqueue(lane=ORDER)
     LaneCall.objects.all().delete()
     LaneFloor.objects.create(lane=ORDER.name, rank=0, job_id=job_id + 1)
@@ -76,7 +75,7 @@ def test_a_cursor_behind_a_job(repair):
     assert admit() == [job_id]
 
 
-def test_an_order_that_waits_for_a_dead_letter_which_is_gone(repair):
+def test_a_group_that_waits_for_a_deleted_dead_letter(repair):
     first, second = (enqueue(lane=ORDER._replace(waits=True)) for _ in range(2))
     end(claim_one().claim, Failed, ERROR)
     admit()
@@ -99,7 +98,7 @@ def test_lost_offers(repair):
     assert claim_one(queue_names=["default"]).id == other
 
 
-def test_blocked_jobs_without_a_lane(repair):
+def test_blocked_jobs_without_a_group(repair):
     ids = [enqueue() for _ in range(4)]
     Job.objects.update(status="blocked")
 
@@ -135,10 +134,10 @@ def test_nothing_is_logged_about_jobs_that_have_to_wait(repair):
     assert repair() == ""
 
 
-@pytest.mark.parametrize(("seen_for", "is_mine"), [(0, False), (20, True)])
-def test_it_is_left_to_the_newest_live_worker(repair, seen_for, is_mine):
+@pytest.mark.parametrize(("seconds_since_seen", "is_mine"), [(0, False), (20, True)])
+def test_only_the_newest_live_worker_repairs(repair, seconds_since_seen, is_mine):
     register_fake_worker("this")
-    register_fake_worker("newer", seen_for=seen_for)
+    register_fake_worker("newer", seconds_since_seen=seconds_since_seen)
     Worker.objects.update(max_connections=8)
     with without_triggers():
         enqueue(lane=ORDER)
@@ -146,7 +145,7 @@ def test_it_is_left_to_the_newest_live_worker(repair, seen_for, is_mine):
     assert bool(repair()) == is_mine
 
 
-def test_a_worker_repairs_by_itself(start_worker):
+def test_a_worker_repairs_automatically(start_worker):
     with without_triggers():
         leave_mark.using(order_key="customer:7").enqueue("ran")
 

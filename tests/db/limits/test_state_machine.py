@@ -1,8 +1,8 @@
 """
-All features of jobs with keys together, against `keys_model`: safety, liveness, and what the statistics report.
+Check all features of jobs with keys together against `keys_model`: safety, liveness and the reported statistics.
 
-The tables are in a schema of their own, where the clock only moves when the test says so. Nothing repairs lanes here.
-``MODEL_MINUTES=20`` tries new examples for that long.
+The tables are in a separate schema whose clock only moves when the test advances it. The repair routine doesn't run.
+Set ``MODEL_MINUTES=20`` to generate new examples for 20 minutes.
 """
 
 import os
@@ -292,7 +292,7 @@ class KeysMachine(RuleBasedStateMachine):
     @rule()
     def unhold(self):
         for job in self.model.having("held"):
-            self.model.come_back(job)
+            self.model.reactivate(job)
 
         assert self.jobs.unhold()
 
@@ -375,7 +375,7 @@ class KeysMachine(RuleBasedStateMachine):
     # ---- after every step
 
     @invariant()
-    def all_is_as_the_model_says(self):
+    def matches_the_model(self):
         self.wait(TICK)
         self.model.forget_overrides()
         self.rows_are_right()
@@ -395,13 +395,13 @@ class KeysMachine(RuleBasedStateMachine):
         }
 
     def statistics_are_right(self):
-        """Between two checks of an order, its next job may be counted in the queue of the one that was next before."""
+        """Until an ordered group is checked again, its next job may be counted in its previous next job's queue."""
         model = self.model
         reported = {queue.queue_name: queue for queue in self.jobs.stats().queues}
         due = [job for job in model.having("waiting") if job.available <= model.now]
         least = Counter(job.queue for job in due if model.could_start(job, is_strict=True, since_lease=model.now))
         unsure = [job for job in due if model.lane(job) in model.overridden or (model.is_ordered(job) and job.claims)]
-        unsure += [job for job in due if job.had_turn]
+        unsure += [job for job in due if job.was_head]
         total = sum(queue.due for queue in reported.values())
         spans_queues = len({job.queue for job in model.having("waiting") if model.is_ordered(job)}) > 1
         is_debounced = any(model.tasks[job.name].delay and job not in due for job in model.having("waiting"))
@@ -424,7 +424,7 @@ def run(connection, examples, **changes):
     )
 
 
-def test_jobs_with_keys_do_what_the_model_does(connection):
+def test_jobs_with_keys_match_the_model(connection):
     until = time.monotonic() + 60 * float(os.environ.get("MODEL_MINUTES", "0"))
     run(connection, 16, derandomize=True)
     while time.monotonic() < until:

@@ -1,4 +1,4 @@
-"""A limit that is changed in the code applies to the jobs that wait already."""
+"""A limit that is changed in the code applies to the jobs that are already waiting."""
 
 import json
 from dataclasses import replace
@@ -14,9 +14,8 @@ from tests.support.app.model_tasks import paced_step
 from tests.support.app.models import Mark
 from tests.support.drivers import update_limits
 from tests.support.helpers import claim_one, wait_until
+from tests.support.limits import ERROR, admit, end, run_next
 from tests.support.workers import barrier, wait_for_mark
-
-from .test_limits import ERROR, admit, end, run_next
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -98,7 +97,7 @@ def test_an_older_worker_obeys_the_limits_of_a_newer_one(start_worker):
     assert not LaneCall.objects.filter(is_start=True).exists()
 
 
-def test_a_requeued_dead_letter_stays_the_first_of_its_order():
+def test_a_requeued_dead_letter_stays_first_in_its_ordered_group():
     earlier = replace(paced_step, rate_limit="100/s")
     failed = int(earlier.enqueue(1).id)
     end(claim_one().claim, Failed, ERROR)
@@ -130,5 +129,5 @@ def send(account):
         ({"order_key": "{account}"}, Lane("order:from using"), Lane("order:from using")),
     ],
 )
-def test_a_stored_key_stays_if_the_task_can_have_it(options, stored, expected):
+def test_a_stored_key_is_kept_if_the_task_supports_it(options, stored, expected):
     assert current_lane(task(**options)(send), stored, lambda: ([7], {})) == expected

@@ -1,4 +1,4 @@
-"""Jobs of schedules have the keys of their task, whoever enqueues them: a worker, a person, a command."""
+"""A schedule's jobs have the keys of their task, whether a worker, an operator or a command enqueues them."""
 
 from datetime import timedelta
 
@@ -10,14 +10,13 @@ from django_pgqueue.compat import InvalidTask
 from django_pgqueue.models import Job, Schedule
 from tests.support.app.tasks import import_orders, send_one_receipt, update_search
 from tests.support.helpers import row
+from tests.support.limits import admit, run_next
 from tests.support.schedules import SchedulingWorker, definition, jobs, make_tick, progress
-
-from .test_limits import admit, run_next
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def test_a_scheduled_job_waits_for_others_of_its_order():
+def test_a_scheduled_job_waits_for_its_ordered_group():
     running = import_orders.enqueue(7, "by hand")
     admit()
     with SchedulingWorker("a", {"import": definition(import_orders, args=[7, "nightly"])}) as worker:
@@ -28,13 +27,13 @@ def test_a_scheduled_job_waits_for_others_of_its_order():
         scheduled = progress("import").last_job_id
         assert row(scheduled, "lane", "status") == ("order:customer:7", "blocked")
         by_hand = Schedule.objects.get(name="import").run_now()
-        assert not by_hand.is_new  # its job of the last tick has not finished
+        assert not by_hand.is_new  # the job of the last tick hasn't finished
 
     assert [run_next(), run_next()] == [int(running.id), scheduled]
 
 
-def test_a_tick_makes_no_job_while_another_job_has_the_key_of_the_task():
-    """Of another task, the same key is another one."""
+def test_a_tick_is_skipped_while_another_job_has_the_job_key():
+    """The same job key doesn't conflict across tasks."""
     definitions = {
         "receipt": definition(send_one_receipt, args=[1], overlap=True),
         "other": definition(task(job_key="receipt:1")(nothing_at_all)),
@@ -52,8 +51,8 @@ def test_a_tick_makes_no_job_while_another_job_has_the_key_of_the_task():
     assert jobs().count() == 2
 
 
-def test_a_schedule_without_keys_has_the_definition_that_it_had_before():
-    """Otherwise workers of two releases would take it for two."""
+def test_a_schedule_without_keys_keeps_the_definition_of_earlier_releases():
+    """Otherwise workers of two releases would see two different definitions."""
     assert "keys" not in definition()
     assert "keys" not in definition(send_one_receipt, args=[None])
 
@@ -66,23 +65,23 @@ def test_a_schedule_made_in_the_admin_has_the_keys_of_its_task(admin):
     assert Schedule.objects.get().keys == {"lane": "order:customer:7"}
 
 
-def test_a_key_cannot_depend_on_the_moment_of_the_run():
+def test_a_key_cannot_depend_on_the_tick_time():
     with pytest.raises(InvalidTask, match="a key must be the same for each run, so it cannot be made from 'order_id'"):
         definition(send_one_receipt, tick_argument="order_id", every=timedelta(days=1))
 
 
-def test_the_command_says_that_a_live_job_has_the_key(capsys):
+def test_the_command_reports_a_live_job_with_the_same_key(capsys):
     call_command("pgqueue", "enqueue", send_one_receipt.module_path, "--args", "[1]")
     call_command("pgqueue", "enqueue", send_one_receipt.module_path, "--args", "[1]")
 
     job_id = Job.objects.get().pk
     assert capsys.readouterr().out.splitlines() == [
         f"Job {job_id}.",
-        f"Job {job_id} has the same key and has not finished yet: no other was made.",
+        f"Job {job_id} has the same key and has not finished yet. No new job was enqueued.",
     ]
 
 
-def test_the_command_refuses_what_enqueue_refuses():
+def test_the_command_validates_like_enqueue():
     with pytest.raises(CommandError, match="update_search"):
         call_command("pgqueue", "enqueue", update_search.module_path, "--args", "[1]")
 

@@ -1,4 +1,4 @@
-"""Workers and jobs with keys: nobody who could run is left standing, whoever dies."""
+"""Jobs with keys in real workers: no job that could run stays blocked, even if a process dies."""
 
 from concurrent.futures import ThreadPoolExecutor
 from signal import SIGKILL
@@ -12,15 +12,14 @@ from tests.support.app.models import Mark
 from tests.support.app.tasks import add
 from tests.support.app.worker_tasks import leave_mark, mark_and_wait_for
 from tests.support.helpers import claim_jobs, enqueue, row, wait_until
+from tests.support.limits import ORDER, end, run_next
 from tests.support.workers import barrier, wait_for_mark
-
-from .test_limits import ORDER, end, run_next
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
-def test_a_worker_passes_those_that_wait_and_forgets_none(start_worker):
-    """It has room for other jobs, loses a process in the middle, and is left alone with a long line."""
+def test_a_worker_skips_blocked_jobs_and_runs_them_later(start_worker):
+    """It runs other jobs meanwhile, loses a child process, and then drains a long group."""
     worker = start_worker("--concurrency", "4", LEASE_SECONDS="2", BACKOFF="0")
     with barrier(41) as lock:
         first = mark_and_wait_for.using(order_key="customer:7").enqueue("first", 41)
@@ -50,7 +49,7 @@ def test_a_worker_passes_those_that_wait_and_forgets_none(start_worker):
     assert worker.stop() == 0
 
 
-def test_many_that_wait_are_not_in_the_way_of_a_claim():
+def test_many_blocked_jobs_do_not_obstruct_a_claim():
     running = enqueue(lane=ORDER, priority=100)
     claim_jobs(1)
     add.using(order_key="customer:7", priority=100).enqueue_many([[1, 2]] * 5_000)
@@ -61,7 +60,7 @@ def test_many_that_wait_are_not_in_the_way_of_a_claim():
     assert row(running, "status") == ("running",)
 
 
-def test_the_urgent_one_is_next_when_the_place_is_free():
+def test_the_most_urgent_job_is_next_when_capacity_is_freed():
     enqueue(lane=ORDER)
     [running] = claim_jobs(1)
     low = add.using(order_key="customer:7", priority=-5).enqueue_many([[1, 2]] * 100)

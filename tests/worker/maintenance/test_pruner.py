@@ -1,6 +1,8 @@
-"""Old done jobs go, in batches, without waiting for anybody; everything else stays."""
+"""Pruning deletes old done jobs in batches, without waiting for locks, and keeps everything else."""
 
+import logging
 from datetime import timedelta
+from types import SimpleNamespace
 
 import pytest
 from django.db import connections, transaction
@@ -11,6 +13,8 @@ from django_pgqueue.core.states import FINISHED
 from django_pgqueue.db import maintenance
 from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.models.managers import BATCH_ROWS
+from django_pgqueue.worker.maintenance import pruner
+from django_pgqueue.worker.maintenance.pruner import Pruner
 from tests.support.helpers import (
     InThread,
     actor,
@@ -24,6 +28,7 @@ from tests.support.helpers import (
     pausing,
     second_connection,
     sql,
+    worker_config,
     worker_session,
 )
 
@@ -34,23 +39,23 @@ WEEK = 7 * 24 * 3600.0
 
 
 def done_jobs(count, age=timedelta(days=8)):
-    """Done jobs that were created and finished *age* ago; return their ids."""
+    """Create done jobs that were enqueued and finished *age* ago, and return their ids."""
     return finished_jobs(count, age, "done")
 
 
 def finished_jobs(count, age=timedelta(days=8), status="done"):
     ids = enqueue_jobs(count)
-    moment = timezone.now() - age
-    Job.objects.filter(pk__in=ids).update(status=status, finished_at=moment, created_at=moment)
+    timestamp = timezone.now() - age
+    Job.objects.filter(pk__in=ids).update(status=status, finished_at=timestamp, created_at=timestamp)
     return ids
 
 
-def left():
+def remaining_ids():
     return list(Job.objects.order_by("pk").values_list("pk", flat=True))
 
 
 def walk(connection, limit=1_000):
-    """Walk the table once from its beginning, as a worker does; return how many were deleted in each step."""
+    """Walk the table once as a worker does, and return how many jobs each step deleted."""
     steps, after = [], 0
     while True:
         pruned = maintenance.prune(connection, after, WEEK, limit)
@@ -70,7 +75,7 @@ PRUNERS = {
 @pytest.mark.django_db
 @pytest.mark.parametrize("prune", PRUNERS.values(), ids=PRUNERS)
 def test_only_done_jobs_that_are_old_enough_are_deleted(prune):
-    """Whatever their age, jobs that live or have failed stay."""
+    """Live and failed jobs are kept whatever their age."""
     old = done_jobs(3)
     fresh = done_jobs(2, timedelta(days=6))
     long_ago = timezone.now() - timedelta(days=999)
@@ -92,24 +97,24 @@ def test_only_done_jobs_that_are_old_enough_are_deleted(prune):
     deleted = prune()
 
     assert deleted == len(old) + len(more)
-    assert left() == fresh + others
+    assert remaining_ids() == fresh + others
     assert prune() == 0
 
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("prune", PRUNERS.values(), ids=PRUNERS)
-def test_the_attempts_of_deleted_jobs_go_with_them_and_no_others(prune):
+def test_only_the_attempts_of_deleted_jobs_are_deleted(prune):
     old, kept = enqueue(), enqueue()
     for _ in range(2):
         claims = claim_jobs(2)
         Job.objects.settle([Retried(claims[0], 0, ERROR), Released(claims[1], started=True)])
     Job.objects.settle([Succeeded(claim) for claim in claim_jobs(2)])
-    moment = timezone.now() - timedelta(days=8)
-    Job.objects.filter(pk=old).update(finished_at=moment, created_at=moment)
+    timestamp = timezone.now() - timedelta(days=8)
+    Job.objects.filter(pk=old).update(finished_at=timestamp, created_at=timestamp)
 
     assert prune() == 1
 
-    assert left() == [kept]
+    assert remaining_ids() == [kept]
     assert list(JobAttempt.objects.values_list("job", flat=True)) == [kept, kept]
 
 
@@ -120,8 +125,7 @@ def test_an_empty_table_is_walked_at_once():
 
 
 @pytest.mark.django_db
-def test_a_walk_looks_at_so_many_rows_in_each_step_and_goes_on_from_there():
-    """In small batches, by the primary key."""
+def test_each_step_reads_a_limited_slice_of_the_primary_key():
     ids = done_jobs(7)
     connection = connections["default"]
 
@@ -130,12 +134,12 @@ def test_a_walk_looks_at_so_many_rows_in_each_step_and_goes_on_from_there():
         steps.append(maintenance.prune(connection, steps[-1].last_id, WEEK, 3))
 
     assert [tuple(step) for step in steps] == [(3, ids[2], False), (3, ids[5], False), (1, ids[6], True)]
-    assert left() == []
+    assert remaining_ids() == []
 
 
 @pytest.mark.django_db
-def test_a_walk_ends_where_the_jobs_become_too_young():
-    """Behind a batch that was created within the retention nothing can be old enough."""
+def test_a_walk_ends_at_recently_created_jobs():
+    """No job after a slice that was created within the retention period can be old enough."""
     done_jobs(2)
     enqueue_jobs(2)
     young = enqueue_jobs(6)
@@ -143,65 +147,65 @@ def test_a_walk_ends_where_the_jobs_become_too_young():
     steps = walk(connections["default"], 2)
 
     assert steps == [2, 0]
-    assert left()[-6:] == young
+    assert remaining_ids()[-6:] == young
 
 
 @pytest.mark.django_db
-def test_a_walk_goes_on_over_old_jobs_that_it_may_not_delete():
-    """Dead letters at the beginning of the table hide nothing behind them."""
+def test_a_walk_continues_past_old_jobs_that_it_must_keep():
+    """Dead letters at the start of the table don't hide the jobs after them."""
     blocked_by = done_jobs(5)
     Job.objects.filter(pk__in=blocked_by).update(status="failed")
     old = done_jobs(2)
 
     assert walk(connections["default"], 2) == [0, 0, 1, 1]
-    assert left() == blocked_by
+    assert remaining_ids() == blocked_by
     assert not Job.objects.filter(pk__in=old).exists()
 
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("prune", PRUNERS.values(), ids=PRUNERS)
-def test_a_job_that_took_long_is_as_old_as_its_end(prune):
-    """Created before the retention, finished within it."""
+def test_age_is_measured_from_finished_at(prune):
+    """The job was created before the retention period and finished within it."""
     [job_id] = done_jobs(1)
     Job.objects.filter(pk=job_id).update(finished_at=timezone.now())
 
     assert prune() == 0
-    assert left() == [job_id]
+    assert remaining_ids() == [job_id]
 
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("prune", PRUNERS.values(), ids=PRUNERS)
 @pytest.mark.parametrize("column", ["created_at", "finished_at", "available_at"])
-@pytest.mark.parametrize("moment", ["infinity", "-infinity", "10000-01-01"])
-def test_moments_without_a_datetime_stop_no_pruning(prune, column, moment):
-    """Set by hand."""
+@pytest.mark.parametrize("timestamp", ["infinity", "-infinity", "10000-01-01"])
+def test_timestamps_outside_the_datetime_range_do_not_break_pruning(prune, column, timestamp):
+    """Only handwritten SQL can set these."""
     ids = done_jobs(3)
-    here(f"UPDATE django_pgqueue_job SET {column} = %s WHERE id = %s", [moment, ids[1]])
+    here(f"UPDATE django_pgqueue_job SET {column} = %s WHERE id = %s", [timestamp, ids[1]])
 
     prune()
 
-    assert left() == (ids[1:2] if column == "finished_at" and moment != "-infinity" else [])
+    assert remaining_ids() == (ids[1:2] if column == "finished_at" and timestamp != "-infinity" else [])
 
 
 @pytest.mark.django_db
 def test_a_queryset_prunes_only_its_own_jobs():
     mail = enqueue(queue_name="mail")
     other = done_jobs(2)
-    moment = timezone.now() - timedelta(days=8)
-    Job.objects.filter(pk=mail).update(status="done", finished_at=moment)
+    timestamp = timezone.now() - timedelta(days=8)
+    Job.objects.filter(pk=mail).update(status="done", finished_at=timestamp)
 
     assert Job.objects.filter(queue_name="mail").order_by("-finished_at").prune(WEEK) == 1
-    assert left() == other
+    assert remaining_ids() == other
     assert Job.objects.filter(pk__in=other, failed_attempts__isnull=True).prune(0) == 2
 
 
 @pytest.mark.django_db
-def test_of_a_slice_its_own_jobs_are_pruned_if_they_are_old_enough():
+def test_a_sliced_queryset_prunes_only_its_own_old_jobs():
     old = done_jobs(3)
     fresh = done_jobs(2, timedelta(days=6))
 
     assert Job.objects.order_by("-pk")[:3].prune(timedelta(seconds=WEEK)) == 1
-    assert left() == [*old[:2], *fresh]
+    assert remaining_ids() == [*old[:2], *fresh]
 
 
 @pytest.mark.django_db
@@ -210,13 +214,13 @@ def test_more_jobs_than_a_batch_are_all_pruned(order):
     done_jobs(BATCH_ROWS + 3)
 
     assert order(Job.objects.all()).prune(WEEK) == BATCH_ROWS + 3
-    assert left() == []
+    assert remaining_ids() == []
 
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("statuses", [["failed"], ["cancelled"], ["done", "failed", "cancelled"]], ids=str)
 def test_finished_jobs_of_other_statuses_are_deleted_when_asked_for(statuses):
-    """So that each can have an age of its own."""
+    """This lets each status have its own retention period."""
     old = {status: finished_jobs(2, status=status) for status in FINISHED}
     for status in FINISHED:
         finished_jobs(1, timedelta(days=6), status)
@@ -230,8 +234,7 @@ def test_finished_jobs_of_other_statuses_are_deleted_when_asked_for(statuses):
 
 @pytest.mark.django_db
 @pytest.mark.parametrize("statuses", [["pending"], ["done", "running"], ["lost"], "failed"])
-def test_only_finished_jobs_can_be_asked_for(statuses):
-    """Whatever their age, jobs that live stay."""
+def test_only_finished_statuses_can_be_pruned(statuses):
     done_jobs(1)
 
     with pytest.raises(ValueError, match="done, failed, cancelled"):
@@ -241,14 +244,14 @@ def test_only_finished_jobs_can_be_asked_for(statuses):
 
 
 @pytest.mark.django_db
-def test_pruning_goes_with_its_caller_s_transaction():
+def test_pruning_joins_the_callers_transaction():
     ids = done_jobs(2)
 
     with transaction.atomic():
         assert Job.objects.all().prune(WEEK) == 2
         transaction.set_rollback(True)
 
-    assert left() == ids
+    assert remaining_ids() == ids
 
 
 @pytest.mark.django_db
@@ -260,14 +263,14 @@ def test_dead_letters_are_never_pruned():
     assert [prune() for prune in PRUNERS.values()] == [0, 0, 0]
 
 
-# ---- with others at work
+# ---- Concurrency
 
 
 @two_connections
 @pytest.mark.parametrize("prune", PRUNERS.values(), ids=PRUNERS)
 @pytest.mark.parametrize("lock", ["FOR UPDATE", "FOR KEY SHARE"])
-def test_a_row_that_someone_holds_stays_and_keeps_no_other(prune, lock):
-    """A reader's foreign key holds it, too."""
+def test_a_locked_row_is_skipped(prune, lock):
+    """A foreign key check locks the row too."""
     ids = done_jobs(5)
     with second_connection() as reader:
         sql(reader, "BEGIN")
@@ -275,13 +278,13 @@ def test_a_row_that_someone_holds_stays_and_keeps_no_other(prune, lock):
         during = prune()
 
     assert during == 4
-    assert left() == [ids[2]]
+    assert remaining_ids() == [ids[2]]
     assert prune() == 1
 
 
 @two_connections
 def test_two_pruners_share_the_jobs_and_neither_waits():
-    """No deadlock, whatever order each found them in."""
+    """They don't deadlock, whatever order each finds the jobs in."""
     ids = done_jobs(10)
     with actor() as a, actor() as b:
         for connection in (a, b):
@@ -293,7 +296,7 @@ def test_two_pruners_share_the_jobs_and_neither_waits():
             sql(connection, "COMMIT")
 
     assert (first, second, third) == (6, 4, 0)
-    assert left() == []
+    assert remaining_ids() == []
 
 
 @two_connections
@@ -314,14 +317,14 @@ def test_many_pruners_at_once_delete_every_job_once():
     actors = [InThread(prune_as_a_worker) for _ in range(3)]
     actors.append(InThread(lambda: Job.objects.all().prune(WEEK)))
 
-    assert sum(pruner.result() for pruner in actors) == 600
-    assert left() == []
+    assert sum(each.result() for each in actors) == 600
+    assert remaining_ids() == []
 
 
 @two_connections
 @pytest.mark.slow
-def test_a_large_table_is_pruned_in_steps_none_of_which_takes_long():
-    """Under a statement_timeout that one delete for all of them would exceed."""
+def test_a_large_table_is_pruned_in_short_steps():
+    """A single DELETE of all rows would exceed the statement_timeout."""
     ids = done_jobs(300_000)
     keep = enqueue()
 
@@ -337,24 +340,24 @@ def test_a_large_table_is_pruned_in_steps_none_of_which_takes_long():
             after = pruned.last_id
 
     assert deleted == len(ids)
-    assert left() == [keep]
+    assert remaining_ids() == [keep]
 
 
 @two_connections
 @pytest.mark.parametrize("how", ["walk", "ids"])
-def test_a_job_that_comes_back_to_life_meanwhile_is_not_deleted(how):
+def test_a_job_that_is_requeued_meanwhile_is_not_deleted(how):
     """Status and age are checked again under the row's lock, not only in the snapshot."""
     revived, younger, old = done_jobs(3)
-    with pausing() as pause, actor() as pruner:
-        # The statement that deletes has no updates to stop at; it stops at the clock, or at its first DELETE.
+    with pausing() as pause, actor() as other:
+        # The statement has no UPDATE to pause at, so pause it at its DELETE.
         here(
             "CREATE TRIGGER pause_delete BEFORE DELETE ON django_pgqueue_job"
             " FOR EACH STATEMENT EXECUTE FUNCTION pgqueue_test.pause_update()"
         )
-        pause.stop(pruner)
+        pause.stop(other)
         prune = {
-            "walk": lambda: maintenance.prune(pruner, 0, WEEK, 1_000).deleted,
-            "ids": lambda: maintenance.delete_finished(pruner, [revived, younger, old], ["done"], WEEK),
+            "walk": lambda: maintenance.prune(other, 0, WEEK, 1_000).deleted,
+            "ids": lambda: maintenance.delete_finished(other, [revived, younger, old], ["done"], WEEK),
         }[how]
         pruning = InThread(prune)
         pause.wait_for_arrival()
@@ -364,4 +367,57 @@ def test_a_job_that_comes_back_to_life_meanwhile_is_not_deleted(how):
         pause.go_on()
         deleted = pruning.result()
 
-    assert (deleted, left()) == (1, [revived, younger])
+    assert (deleted, remaining_ids()) == (1, [revived, younger])
+
+
+# ---- The maintenance routine
+
+
+@two_connections
+def test_a_worker_prunes_jobs_of_its_own_and_of_removed_backends_only(session):
+    """RETENTION_SECONDS is an option of one backend."""
+    for alias in ("default", "reports", "removed"):
+        enqueue(backend=alias)
+    here("UPDATE django_pgqueue_job SET status = 'done', finished_at = now() - interval '1 h'")
+
+    Pruner(worker_config(retention=60.0, foreign_backends=("reports",)), session).prune()
+
+    assert list(Job.objects.values_list("backend", flat=True)) == ["reports"]
+
+
+@pytest.fixture
+def exports():
+    """A project's table with a foreign key to jobs, as Django creates it."""
+    reference = "job_id bigint REFERENCES django_pgqueue_job DEFERRABLE INITIALLY DEFERRED"
+    here(f'CREATE TABLE "100% exports" (id int, {reference})')
+    yield lambda job_id: here('INSERT INTO "100%% exports" VALUES (1, %s)', [job_id])
+    here('DROP TABLE "100% exports"')
+
+
+@two_connections
+def test_pruning_skips_jobs_referenced_by_a_foreign_key_and_warns_once(session, exports, caplog):
+    """on_delete only exists in Django, so the database refuses the whole statement."""
+    pruning = Pruner(worker_config(retention=60.0), session)
+    kept, *others = enqueue_jobs(5)
+    exports(kept), exports(kept), exports(others[-1])
+    here("UPDATE django_pgqueue_job SET status = 'done', finished_at = now() - interval '1 h'")
+
+    with caplog.at_level(logging.WARNING, "django_pgqueue"):
+        for _ in range(4):
+            pruning.prune()
+
+    assert set(Job.objects.values_list("pk", flat=True)) == {kept, others[-1]}
+    [warning] = caplog.records
+    assert "'100% exports'" in warning.getMessage() and "BigIntegerField" in warning.getMessage()
+
+
+@two_connections
+def test_the_pruner_does_not_pause_for_jobs_that_it_keeps(session, monkeypatch):
+    monkeypatch.setattr(pruner, "PRUNE_ROWS", 2)
+    monkeypatch.setattr(pruner, "time", SimpleNamespace(monotonic=lambda: 0.0))
+    ids = enqueue_jobs(8)
+    here("UPDATE django_pgqueue_job SET status = 'done', finished_at = now() WHERE id >= %s", [ids[-2]])
+    pruning = Pruner(worker_config(retention=0), session)
+
+    assert [pruning.prune() for _ in range(4)] == [0, 0, 0, pruner.SLICE_PAUSE_SECONDS]
+    assert Job.objects.count() == 6

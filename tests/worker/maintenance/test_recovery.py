@@ -1,22 +1,246 @@
-"""What a process takes with it when it dies, and what it does not."""
+"""What happens to the jobs of a dead worker or a dead child process."""
 
+import logging
+import time
+
+import psycopg
 import pytest
 from django.db import transaction
 
+from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.db import claim as claiming
+from django_pgqueue.db import scan
+from django_pgqueue.db.base import execute
+from django_pgqueue.db.connection import Session
 from django_pgqueue.models import Job, JobAttempt
+from django_pgqueue.worker.ipc.claim_table import ClaimState
+from django_pgqueue.worker.maintenance import recovery
+from django_pgqueue.worker.maintenance.heartbeat import Heartbeat
+from django_pgqueue.worker.maintenance.loop import MaintenanceThread
+from django_pgqueue.worker.maintenance.recovery import DeadChild, DeadChildren, DeadWorkers, RecoveryAction
+from django_pgqueue.worker.quarantine import Quarantine
 from tests.support.app.tasks import nothing
 from tests.support.app.worker_tasks import segfault
-from tests.support.helpers import make_due, row, wait_until
+from tests.support.helpers import (
+    claim_one,
+    enqueue,
+    enqueue_jobs,
+    expire_lease,
+    here,
+    make_due,
+    row,
+    wait_until,
+    worker_config,
+)
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 QUICK = 200
 
 
-def test_a_job_whose_task_segfaults_is_a_dead_letter_after_its_attempts_and_costs_those_beside_it_none(start_worker):
-    """Twice at the head of a batch; those behind it are put back as if they were never claimed."""
+@pytest.fixture
+def heartbeat(session):
+    return Heartbeat(worker_config(), session, children=list)
+
+
+@pytest.fixture
+def dead_workers(session, heartbeat):
+    return DeadWorkers(worker_config(), session, heartbeat, Quarantine("recovered"), lambda jobs: None)
+
+
+@pytest.fixture
+def dead_children(session):
+    return DeadChildren(worker_config(), session, Quarantine("recovered"), lambda jobs: None)
+
+
+def dead_child(held=(), *, blames_tasks=True):
+    return DeadChild("host:1:abc", "pgqueue child abc", list(held), "SIGKILL", time.monotonic(), blames_tasks)
+
+
+# ---- Dead workers
+
+
+def expire(job_id, seconds_ago):
+    here(
+        "UPDATE django_pgqueue_job SET lease_until = clock_timestamp() - make_interval(secs => %s) WHERE id = %s",
+        [seconds_ago, job_id],
+    )
+
+
+def test_recovery_scans_recent_leases_and_all_leases_once_a_minute(dead_workers, monkeypatch):
+    """Dead index entries are read once. Rows that were locked at the last scan are seen again."""
+    recent, old = enqueue_jobs(2)
+    claim_one(), claim_one()
+    dead_workers.recover()
+
+    expire(recent, 59)
+    expire(old, 3_600)
+    dead_workers.recover()
+    assert [row(job_id, "status") for job_id in (recent, old)] == [("pending",), ("running",)]
+
+    monkeypatch.setattr(recovery, "FULL_SCAN_SECONDS", 0.0)
+    dead_workers.recover()
+    assert row(old, "status") == ("pending",)
+
+
+def test_recovery_scans_all_leases_after_an_outage(dead_workers, session):
+    """Any lease may have expired while the database was unavailable."""
+    [job_id] = enqueue_jobs(1)
+    claim_one()
+    dead_workers.recover()
+    expire(job_id, 3_600)
+
+    session.failed(psycopg.OperationalError("connection refused"))
+    assert dead_workers.recover() > 0
+    assert row(job_id, "status") == ("running",), "other workers had no time to reconnect"
+
+    wait_until(lambda: dead_workers.recover() and row(job_id, "status") == ("pending",))
+
+
+def test_recovery_gives_other_workers_time_to_reconnect_after_an_outage(dead_workers, session):
+    session.reconnect_seconds = 7_200.0
+    session.failed(psycopg.OperationalError("connection refused"))
+
+    assert dead_workers.recover() > 3_600
+
+
+def test_recovery_continues_after_a_full_batch(dead_workers, monkeypatch):
+    """A scan only counts as complete when nothing is left."""
+    monkeypatch.setattr(recovery, "RECOVERY_ROWS", 2)
+    ids = enqueue_jobs(3)
+    for _ in ids:
+        claim_one()
+    for job_id in ids:
+        expire(job_id, 3_600)
+
+    dead_workers.recover()
+    dead_workers.recover()
+
+    assert set(Job.objects.values_list("status", flat=True)) == {"pending"}
+
+
+def test_expired_leases_are_not_recovered_before_our_own_were_renewed(dead_workers, heartbeat):
+    """After an outage longer than a lease, this worker's own jobs look as if it were dead."""
+    enqueue()
+    job = claim_one()
+    expire_lease(job.id)
+    heartbeat.renewed_at -= 1_000
+
+    dead_workers.recover()
+    assert row(job.id, "status") == ("running",)
+    heartbeat.renew()
+    dead_workers.recover()
+
+    assert row(job.id, "status") == ("pending",)
+
+
+def test_a_new_worker_gives_others_time_to_reconnect(monkeypatch):
+    """It may have been waiting for the same database as they were."""
+    enqueue()
+    job = claim_one()
+    expire_lease(job.id)
+    pauses = []
+    recover = DeadWorkers.recover
+    monkeypatch.setattr(DeadWorkers, "recover", lambda self: pauses.append(recover(self)) or pauses[-1])
+    thread = MaintenanceThread(worker_config(lease=6.0), "test", children=list)
+
+    thread.start()
+    wait_until(lambda: pauses, "the first recovery step")
+    thread.stop(10.0)
+
+    assert 0 < pauses[0] <= thread.session.reconnect_seconds
+    assert row(job.id, "status") == ("running",)
+
+
+# ---- Dead children
+
+
+@pytest.mark.parametrize(
+    ("state", "blames_tasks", "action"),
+    [
+        ({"started": False}, True, RecoveryAction.UNSTARTED),
+        ({"started": True}, True, RecoveryAction.CRASHED),
+        ({"started": True}, False, RecoveryAction.INTERRUPTED),
+        ({"started": True, "deadline": 1.0}, False, RecoveryAction.TIMED_OUT),
+        ({"started": False, "finished": True, "deadline": 1.0}, True, RecoveryAction.INTERRUPTED),
+    ],
+    ids=["buffered", "running", "running when the supervisor ended it", "past its deadline", "finished, not finalized"],
+)
+def test_the_recovery_action_depends_on_how_far_the_task_got(state, blames_tasks, action):
+    claim = Claim(1, 1)
+
+    assert dead_child([ClaimState(claim, **state)], blames_tasks=blames_tasks).recovery_actions() == {claim: action}
+
+
+def test_a_claim_that_commits_after_the_childs_death_is_recovered(dead_children):
+    """The process is gone but its backend hasn't noticed, so one pass isn't enough."""
+    child = dead_child()
+    job_id = enqueue()
+    backend = Session("default", child.application_name)
+    execute(backend.connection, "BEGIN")
+    ranges = claiming.due(scan.scan_queues(backend.connection, None))
+    assert claiming.claim(backend.connection, ranges, f"{child.owner}/1", 1, 60.0)
+
+    is_over = [dead_children.recover(child)]
+    execute(backend.connection, "COMMIT")
+    is_over.append(dead_children.recover(child))
+    status_and_attempts = row(job_id, "status", "attempts")
+    backend.close()
+    wait_until(lambda: dead_children.recover(child), "the backend to end")
+
+    assert is_over == [False, False]
+    assert status_and_attempts == ("pending", 0)
+
+
+@pytest.mark.parametrize(
+    ("how", "why"), [("crash", "WorkerCrashed"), ("timeout", "TaskTimeout"), ("lease", "ClaimExpired")]
+)
+def test_recovery_logs_an_error_for_each_dead_letter(dead_children, dead_workers, caplog, how, why):
+    last, other = enqueue(max_attempts=1, queue_name="email"), enqueue()
+    jobs = [claim_one("host:1:abc/1"), claim_one("host:1:abc/1")]
+    deadline = 1.0 if how == "timeout" else 0.0
+    held = [ClaimState(job.claim, started=True, deadline=deadline) for job in jobs]
+
+    with caplog.at_level(logging.WARNING, "django_pgqueue"):
+        if how == "lease":
+            expire_lease(last), expire_lease(other)
+            dead_workers.recover()
+        else:
+            dead_children.recover(dead_child(held))
+
+    assert [row(job_id, "status") for job_id in (last, other)] == [("failed",), ("pending",)]
+    [error] = [record for record in caplog.records if record.levelname == "ERROR"]
+    expected = f"Job {last} (tests.support.app.tasks.add) failed permanently on attempt 1 of 1: {why}: "
+    assert expected in error.getMessage()
+    assert (error.job_id, error.task_path, error.queue_name, error.attempt) == (
+        last,
+        "tests.support.app.tasks.add",
+        "email",
+        1,
+    )
+
+
+def test_a_job_that_runs_out_of_refunds_is_logged_as_an_error(dead_children, caplog, monkeypatch):
+    """Its child was killed because it didn't stop when told to."""
+    monkeypatch.setattr("django_pgqueue.db.finalize.MAX_REFUNDS", 1)
+    job_id = enqueue(max_attempts=1)
+
+    for _ in range(2):
+        held = [ClaimState(claim_one("host:1:abc/1").claim, started=True)]
+        dead_children.recover(dead_child(held, blames_tasks=False))
+
+    assert row(job_id, "status") == ("failed",)
+    [error] = [record for record in caplog.records if record.levelname == "ERROR"]
+    assert (error.job_id, error.attempt) == (job_id, 1)
+
+
+# ---- A real crash
+
+
+def test_segfault_exhausts_attempts_and_spares_prefetched_jobs(start_worker):
+    """The job crashes twice at the head of a batch. The jobs behind it are released as if never claimed."""
     worker = start_worker("--concurrency", "1").wait_ready()
-    let_it_learn_that_jobs_are_short()
+    warm_up_prefetch()
 
     with transaction.atomic():
         poison = int(segfault.enqueue().id)
@@ -29,13 +253,13 @@ def test_a_job_whose_task_segfaults_is_a_dead_letter_after_its_attempts_and_cost
     wait_until(lambda: row(poison, "status", "attempts") == ("failed", 2), "the second death")
     wait_until_others_are_done(poison)
 
-    worker.wait_for_log(r"(SIGSEGV\) with ([2-9]|\d\d+) jobs in its hands, 1 of them running[\s\S]*){2}")
+    worker.wait_for_log(r"(SIGSEGV\) with ([2-9]|\d\d+) jobs in flight, 1 of them running[\s\S]*){2}")
     attempts = JobAttempt.objects.filter(job=poison).order_by("attempt")
     assert [(each.attempt, each.outcome, each.counted) for each in attempts] == [
         (1, "crashed", True),
         (2, "crashed", True),
     ]
-    # Those of the others that had run and were not settled yet have run again.
+    # Other jobs that had run but weren't finalized yet have run again.
     others = JobAttempt.objects.exclude(job=poison)
     assert set(others.values_list("outcome", "counted")) <= {("released", False)}
     assert all("SIGSEGV" in text for text in (attempts[0].message, attempts[1].message, row(poison, "last_error")[0]))
@@ -44,8 +268,8 @@ def test_a_job_whose_task_segfaults_is_a_dead_letter_after_its_attempts_and_cost
     assert worker.stop() == 0
 
 
-def let_it_learn_that_jobs_are_short():
-    """Then it claims many at a time."""
+def warm_up_prefetch():
+    """Run short jobs, so that the child claims many at a time."""
     nothing.enqueue_many([[]] * QUICK)
     wait_until_others_are_done(0)
 

@@ -1,0 +1,140 @@
+"""No more than max_running jobs with the same key run at once, even across queues."""
+
+from datetime import timedelta
+
+import pytest
+from django.db import connection
+from django.utils import timezone
+
+from django_pgqueue.core.limits import OFFER_SECONDS
+from django_pgqueue.core.outcomes import Retried
+from django_pgqueue.core.queues import Queues
+from django_pgqueue.db import paused_queues
+from django_pgqueue.db.limits import offers
+from django_pgqueue.models import Job, LaneOffer
+from django_pgqueue.testing import run_jobs
+from tests.support.app import lane_tasks
+from tests.support.helpers import (
+    claim_jobs,
+    claim_one,
+    enqueue,
+    row,
+    wait_until,
+)
+from tests.support.limits import (
+    ERROR,
+    ONE,
+    ORDER,
+    TWO,
+    admit,
+    end,
+    enqueue_in,
+)
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def test_no_more_than_the_limit_run_at_once():
+    ids = [enqueue(lane=TWO) for _ in range(5)]
+
+    assert admit() == ids[:2]
+    first, _ = claim_jobs(2)
+    assert admit() == []
+    end(first)
+    assert admit() == ids[2:3]
+
+
+def test_a_limit_does_not_wait_for_a_retry():
+    retried, _, third, fourth = (enqueue(lane=TWO) for _ in range(4))
+    admit()
+    first, second = claim_jobs(2)
+    end(first, Retried, 3_600.0, ERROR)
+
+    assert admit() == [third]
+    assert row(retried, "status") == ("blocked",)
+    end(second)
+    assert admit() == [fourth]
+
+
+def test_each_job_obeys_its_own_limit():
+    """A limit that is changed in the code applies to the jobs enqueued from then on."""
+    old = [enqueue(lane=TWO._replace(limit=3)) for _ in range(3)]
+    new = [enqueue(lane=TWO) for _ in range(3)]
+
+    assert admit() == old
+    claims = claim_jobs(3)
+    end(claims[0])
+    assert admit() == []
+    end(claims[1])
+    assert admit() == new[:1]
+
+
+# ---- Queues that share a limit
+
+
+def test_a_queue_that_ignores_its_offer_loses_precedence():
+    enqueue_in([ONE] * 3, queue_name="bulk", priority=5)
+    others = enqueue_in([ONE] * 2)
+    assert Job.objects.claim("worker", queue_names=["default"]) == []
+
+    offers.expire(connection)
+
+    for job_id in others:  # the second one does not wait again
+        job = claim_one(queue_names=["default"])
+        assert job.id == job_id
+        end(job.claim)
+
+
+def test_a_queue_that_accepts_its_offer_regains_precedence():
+    urgent = enqueue(lane=ONE, queue_name="bulk", priority=5)
+    enqueue_in([ONE] * 3)
+    admit()
+    offers.expire(connection)
+    running = claim_one(queue_names=["default"])
+
+    assert Job.objects.claim("worker", queue_names=["bulk"]) == []
+    end(running.claim)
+
+    assert admit() == [urgent]
+
+
+def test_an_ordered_group_waits_for_its_next_job_in_any_queue():
+    enqueue(lane=ORDER, queue_name="bulk")
+    enqueue(lane=ORDER)
+    admit()
+
+    assert not LaneOffer.objects.exists()
+    assert run_jobs(queue_names=["default"]) == []
+
+
+def test_run_jobs_does_not_wait_for_another_queue():
+    lane_tasks.one_at_once.using(queue_name="slow").enqueue("shared")
+    lane_tasks.one_at_once.enqueue("shared")
+
+    assert run_jobs(queue_names=["default"])
+
+
+def test_a_saturated_worker_leaves_its_share_to_another(make_driver):
+    busy, idle = make_driver(queues=Queues(("slow",)), concurrency=1), make_driver(queues=Queues(("default",)))
+    enqueue(queue_name="slow")
+    busy.run_until(lambda: busy.claims_in_flight)
+    enqueue(lane=ONE, queue_name="slow")
+    other = enqueue(lane=ONE)
+    began = timezone.now()
+
+    idle.run_until(lambda: busy.run_once() is not None and idle.ids_in_flight == {other})
+
+    assert row(other, "claimed_at")[0] - began >= timedelta(seconds=OFFER_SECONDS)
+
+
+@pytest.mark.parametrize("flags", [(), ("--queue", "default"), ("--burst", "--queue", "default")])
+def test_jobs_of_a_paused_or_unserved_queue_do_not_hold_a_shared_limit(start_worker, flags):
+    if not flags:
+        paused_queues.pause(connection, "default", "slow", "alice")
+    lane_tasks.ten_a_second.using(queue_name="slow", priority=1).enqueue_many([["mail"]] * 50)
+    admit()
+    lane_tasks.ten_a_second.enqueue_many([["mail"]] * 3)
+
+    start_worker(*flags, POLL_SECONDS="3600")
+
+    wait_until(lambda: Job.objects.filter(status="done").count() == 3, "the jobs of the other queue")

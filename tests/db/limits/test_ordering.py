@@ -1,0 +1,181 @@
+"""Jobs with the same order_key run one at a time, in order."""
+
+import pytest
+
+from django_pgqueue.core.keys import Lane
+from django_pgqueue.core.outcomes import Failed, Held, Retried, Succeeded
+from django_pgqueue.models import Job, LaneCall
+from tests.support.helpers import (
+    claim_jobs,
+    claim_one,
+    enqueue,
+    expire_lease,
+    here,
+    make_due,
+    row,
+)
+from tests.support.limits import (
+    ERROR,
+    ORDER,
+    admit,
+    call_all,
+    end,
+    run_next,
+)
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def test_jobs_with_one_key_run_one_at_a_time_in_order():
+    ids = [enqueue(lane=ORDER) for _ in range(5)]
+
+    assert admit() == ids[:1]
+    assert admit() == []
+    assert [run_next() for _ in ids] == ids
+
+
+def test_jobs_run_by_priority_then_by_enqueue_order():
+    admitted = enqueue(lane=ORDER)
+    admit()
+    first, second, urgent, soon = (enqueue(lane=ORDER, priority=priority) for priority in (0, 0, 10, 5))
+
+    assert [run_next() for _ in range(5)] == [urgent, soon, admitted, first, second]
+
+
+def test_other_keys_and_jobs_without_one_do_not_wait():
+    first, _ = enqueue(lane=ORDER), enqueue(lane=ORDER)
+    other, plain = enqueue(lane=Lane("order:customer:8")), enqueue()
+
+    assert sorted(claim.job_id for claim in claim_jobs(3)) == [first, other, plain]
+
+
+def test_later_jobs_wait_for_a_retry():
+    first, second = enqueue(lane=ORDER), enqueue(lane=ORDER)
+    end(claim_one().claim, Retried, 3_600.0, ERROR)
+
+    assert admit() == []
+    assert (row(first, "status"), row(second, "status")) == (("pending",), ("blocked",))
+    make_due(first)
+    assert [run_next(), run_next()] == [first, second]
+
+
+def test_later_jobs_run_after_a_permanent_failure():
+    first, second = enqueue(lane=ORDER), enqueue(lane=ORDER)
+    end(claim_one().claim, Failed, ERROR)
+
+    assert admit() == [second]
+    assert row(first, "status") == ("failed",)
+
+
+@pytest.mark.parametrize("action", ["requeue", "discard"])
+def test_on_failure_wait_stops_the_group_until_an_operator_acts(action):
+    first, second = (enqueue(lane=ORDER._replace(waits=True)) for _ in range(2))
+    end(claim_one().claim, Failed, ERROR)
+    assert admit() == []
+    assert Job.objects.filter(pk=first).prune(0, statuses=["failed"]) == 0
+    assert admit() == []
+
+    getattr(Job.objects.filter(pk=first), action)()
+
+    left = [second] if action == "discard" else [first, second]
+    assert [run_next() for _ in left] == left
+
+
+def test_start_anyway_bypasses_the_order():
+    first, second, third = (enqueue(lane=ORDER) for _ in range(3))
+    admit()
+
+    assert Job.objects.filter(pk__in=[first, third]).start_anyway()[:3] == (1, 0, 1)
+
+    assert [claim.job_id for claim in claim_jobs(2)] == [first, third]
+    assert (admit(), row(second, "status")) == ([], ("blocked",))
+
+
+def test_a_future_job_does_not_block_the_others():
+    later, now = enqueue(lane=ORDER, run_after=here("SELECT now() + interval '1 day'")[0][0]), enqueue(lane=ORDER)
+
+    assert admit() == [now]
+    assert row(later, "status") == ("blocked",)
+
+
+def test_a_recovered_job_runs_again_before_the_others():
+    first, second = enqueue(lane=ORDER), enqueue(lane=ORDER)
+    claim_one()
+    expire_lease(first)
+    Job.objects.recover()
+
+    assert admit() == []
+    make_due(first)
+    assert [run_next(), run_next()] == [first, second]
+
+
+# ---- Operator actions
+
+
+@pytest.mark.parametrize("action", ["cancel", "delete"])
+def test_a_cancelled_running_job_blocks_its_group_until_its_task_ends(action):
+    first, second = enqueue(lane=ORDER), enqueue(lane=ORDER)
+    claim = claim_one().claim
+    getattr(Job.objects.filter(pk=first), action)()
+    enqueue(lane=ORDER)  # requests a check
+    assert admit() == []
+
+    assert Job.objects.settle([Succeeded(claim)]).lost
+
+    assert admit() == [second]
+
+
+@pytest.mark.parametrize("action", ["cancel", "delete"])
+def test_a_cancelled_running_job_blocks_its_group_no_longer_than_its_lease(action):
+    first, second = enqueue(lane=ORDER), enqueue(lane=ORDER)
+    claim_one()
+    [lease_until] = row(first, "lease_until")
+
+    getattr(Job.objects.filter(pk=first), action)()
+
+    assert LaneCall.objects.get().due_at == lease_until
+    call_all()
+    assert admit() == [second]
+
+
+@pytest.mark.parametrize("action", ["hold", "cancel", "delete"])
+@pytest.mark.parametrize("which", ["first", "second"])
+def test_removing_a_waiting_job_lets_the_others_run(action, which):
+    first, second, third = (enqueue(lane=ORDER) for _ in range(3))
+    admit()
+    left = first if which == "first" else second
+
+    assert getattr(Job.objects.filter(pk=left), action)()
+
+    admit()
+    assert [run_next(), run_next()] == [job_id for job_id in (first, second, third) if job_id != left]
+
+
+def test_an_unheld_or_requeued_job_is_blocked_again():
+    first, second, third = (enqueue(lane=ORDER) for _ in range(3))
+    Job.objects.filter(pk=first).cancel()
+    Job.objects.filter(pk=second).hold()
+    running = claim_one()
+
+    assert Job.objects.filter(pk=first).requeue()
+    assert Job.objects.filter(pk=second).unhold()
+
+    assert [row(job_id, "status") for job_id in (first, second)] == [("blocked",)] * 2
+    assert admit() == []
+    end(running.claim)
+    assert [running.id, run_next(), run_next()] == [third, first, second]
+
+
+# ---- Unknown effects
+
+
+@pytest.mark.parametrize(("waits", "first_to_run"), [(True, 0), (None, 1)])
+def test_on_failure_wait_also_waits_for_an_unknown_effect(waits, first_to_run):
+    ids = [enqueue(lane=ORDER._replace(waits=waits))]
+    end(claim_one().claim, Held, "unknown")
+    ids.append(enqueue(lane=ORDER, priority=100))
+    assert admit() == ([] if waits else ids[1:])
+
+    Job.objects.unhold()
+
+    assert run_next() == ids[first_to_run]

@@ -1,0 +1,161 @@
+"""No more jobs start per period than rate_limit allows."""
+
+from datetime import timedelta
+
+import pytest
+from django.db.models import F
+from django.utils import timezone
+
+from django_pgqueue import Unavailable
+from django_pgqueue.core.outcomes import Released, Retried, outcome_for_error
+from django_pgqueue.models import Job, LaneCall
+from tests.support.helpers import (
+    claim_jobs,
+    claim_one,
+    enqueue,
+    here,
+    make_due,
+    row,
+)
+from tests.support.limits import (
+    DAILY,
+    ERROR,
+    ORDER,
+    RATE,
+    admit,
+    call_all,
+    end,
+    enqueue_in,
+    run_next,
+)
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+
+def starts():
+    return LaneCall.objects.filter(is_start=True).count()
+
+
+def test_starts_per_period_do_not_exceed_the_rate():
+    ids = [enqueue(lane=RATE) for _ in range(7)]
+
+    assert admit() == ids[:3]
+    for claim in claim_jobs(3):
+        end(claim)
+    assert admit() == []
+    call_all()  # the period has passed
+    assert admit() == ids[3:6]
+
+
+def test_a_retry_counts_as_another_start():
+    ids = [enqueue(lane=RATE) for _ in range(5)]
+    admit()
+    for claim in claim_jobs(3):
+        end(claim, Retried, -1.0, ERROR)
+    starts = LaneCall.objects.filter(is_start=True)
+
+    assert (admit(), starts.count()) == ([], 3)
+    starts.first().delete()  # one start has expired
+    LaneCall.objects.create(lane=RATE.name, due_at=here("SELECT clock_timestamp()")[0][0])
+    assert admit() == ids[:1]
+    end(claim_one().claim)
+    assert (admit(), starts.count()) == ([], 3)
+
+
+def test_admitted_jobs_count_for_the_rate_before_they_start():
+    ids = [enqueue(lane=RATE) for _ in range(2)]
+    assert admit() == ids
+    more = [enqueue(lane=RATE) for _ in range(2)]
+
+    assert admit() == more[:1]
+
+
+@pytest.mark.parametrize("first", [RATE._replace(rate=50), RATE._replace(rate=None)], ids=["faster", "no rate"])
+def test_each_job_obeys_its_own_rate(first):
+    """The rate was lowered in the code, or only some of the tasks that share the key have one."""
+    ids = [enqueue(lane=first), *(enqueue(lane=RATE) for _ in range(5))]
+
+    assert admit() == ids[:3]
+
+
+def test_a_retry_in_an_ordered_group_waits_for_the_rate():
+    first, _ = (enqueue(lane=ORDER._replace(rate=2, seconds=3_600.0)) for _ in range(2))
+    end(claim_one().claim, Retried, -1.0, ERROR)
+    end(claim_one().claim, Retried, -1.0, ERROR)
+
+    assert (Job.objects.claim("worker", 1), admit()) == ([], [])
+    assert row(first, "available_at")[0] == min(LaneCall.objects.filter(is_start=True).values_list("due_at"))[0]
+    make_due(first)
+    assert run_next() == first
+
+
+# ---- Only real starts use the rate
+
+
+def test_a_released_prefetched_job_is_refunded_its_start(make_driver):
+    driver = make_driver()
+    driver.expect_short_jobs()
+    ids = enqueue_in([DAILY._replace(name=f"limit:{number}") for number in range(12)])
+    driver.run_until(lambda: len(driver.claims_in_flight) == 12)
+
+    driver.loop.stop(60)
+    driver.run_until(lambda: not driver.claims_in_flight)
+
+    assert starts() == 0
+    assert [claim.job_id for claim in claim_jobs(12)] == ids
+
+
+@pytest.mark.parametrize("is_notified", [True, False])
+@pytest.mark.parametrize("action", ["cancel", "delete"])
+def test_a_cancelled_prefetched_job_is_refunded_its_start_and_capacity(make_driver, action, is_notified):
+    first, second = (enqueue(lane=DAILY._replace(limit=1)) for _ in range(2))
+    driver = make_driver()
+    [claim] = driver.run_until(lambda: driver.claims_in_flight)
+    getattr(Job.objects.filter(pk=first), action)()
+    if is_notified:
+        driver.lose(claim)
+        driver.run_once()
+
+    driver.loop.stop(60)
+    driver.run_until(lambda: not driver.claims_in_flight)
+
+    assert claim_one().id == second
+
+
+@pytest.mark.parametrize("change", [{"task_path": "tests.support.app.tasks.not_deployed"}, {"args": "{}"}])
+def test_a_job_whose_task_cannot_be_called_does_not_use_the_rate(make_driver, change):
+    enqueue(lane=DAILY, **change)
+    second = enqueue(lane=DAILY)
+    driver = make_driver()
+    driver.run_until(lambda: driver.claims_in_flight)
+
+    driver.run_next()
+
+    driver.run_until(lambda: driver.ids_in_flight == {second})
+
+
+def test_an_unavailable_or_interrupted_task_has_used_the_rate():
+    enqueue_in([DAILY._replace(rate=2)] * 3)
+    first, second = Job.objects.claim("worker", 2)
+
+    Job.objects.settle(
+        [outcome_for_error(first, Unavailable(), None, None, list), Released(second.claim, started=True)]
+    )
+
+    assert (starts(), admit()) == (2, [])
+
+
+def test_starts_count_for_the_current_period_only():
+    enqueue(lane=DAILY)
+    run_next()
+    here("UPDATE django_pgqueue_lanecall SET started_at = started_at - interval '59 min' WHERE is_start")
+    hourly = enqueue(lane=DAILY._replace(seconds=3_600.0))
+
+    assert admit() == []
+    recheck = LaneCall.objects.get(is_start=False)
+    assert timedelta(0) < recheck.due_at - timezone.now() <= timedelta(minutes=1)
+
+    LaneCall.objects.update(
+        started_at=F("started_at") - timedelta(minutes=1), due_at=F("due_at") - timedelta(minutes=1)
+    )
+    assert admit() == [hourly]

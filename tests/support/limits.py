@@ -1,0 +1,53 @@
+"""Concurrency groups and helpers for the tests of ordering, concurrency limits and rate limits."""
+
+from django.db import connection, transaction
+
+from django_pgqueue.core.keys import Keys, Lane
+from django_pgqueue.core.outcomes import ErrorRecord, Succeeded
+from django_pgqueue.db.limits import admission
+from django_pgqueue.models import Job, LaneCall
+from tests.support.helpers import (
+    claim_one,
+    here,
+    new_job,
+)
+
+ORDER = Lane("order:customer:7")
+ONE = Lane("limit:one", limit=1)
+TWO = Lane("limit:account:7", limit=2)
+RATE = Lane("limit:webhooks", limit=100, rate=3, seconds=60.0)
+DAILY = Lane("limit:daily", limit=100, rate=1, seconds=86_400.0)
+ERROR = ErrorRecord.plain(ValueError, "no")
+
+
+def enqueue_in(groups, **changes):
+    return Job.objects.enqueue_many(
+        new_job(**changes), [("[1, 2]", "{}")] * len(groups), [Keys(lane=each) for each in groups]
+    )
+
+
+def distinct(count):
+    return [Lane(f"order:{number}") for number in range(count)]
+
+
+def admit(using=connection):
+    """Run the due admission checks as a worker does, and return the sorted ids of the admitted jobs."""
+    with transaction.atomic() if using is connection else using.transaction():
+        return sorted(job.id for job in admission.admit(using).jobs)
+
+
+def end(claim, outcome=Succeeded, *details):
+    result = Job.objects.settle([outcome(claim, *details)])
+    assert not result.lost
+
+
+def run_next():
+    """Run the next job of any group, and return its id."""
+    job = claim_one()
+    end(job.claim)
+    return job.id
+
+
+def call_all():
+    """Make all future admission checks due now."""
+    LaneCall.objects.update(due_at=here("SELECT clock_timestamp()")[0][0])
