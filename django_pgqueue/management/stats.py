@@ -97,14 +97,22 @@ def _table(titles: Sequence[str], rows: Any) -> list[str]:
 
 
 def _as_object(row: Any) -> dict[str, Any]:
-    return {name: _durations(value) if isinstance(value, Histogram) else value for name, value in row._asdict().items()}
+    return {
+        name: _durations(value) if isinstance(value, Histogram) else _finite(value)
+        for name, value in row._asdict().items()
+    }
 
 
 def _durations(histogram: Histogram) -> dict[str, Any]:
-    """Summarize *histogram* in seconds. Missing and infinite quantiles become ``None``."""
-    quantiles = {"median": histogram.quantile(0.5), "p95": histogram.quantile(0.95)}
+    """Summarize *histogram* in seconds."""
     return {
         "count": histogram.count,
         "mean": histogram.mean,
-        **{name: None if value is None or math.isinf(value) else value for name, value in quantiles.items()},
+        "median": _finite(histogram.quantile(0.5)),
+        "p95": _finite(histogram.quantile(0.95)),
     }
+
+
+def _finite(value: Any) -> Any:
+    """Replace infinity, which JSON can't represent, with ``None``."""
+    return None if isinstance(value, float) and math.isinf(value) else value

@@ -221,6 +221,8 @@ def test_infinite_wait_is_rendered(admin, capsys):
 
     assert "has a backlog" in page
     assert "∞" in capsys.readouterr().out
+    call_command("pgqueue", "stats", "--json")
+    assert '"oldest_seconds": null' in capsys.readouterr().out
 
 
 def test_due_jobs_are_counted_only_once(admin):
