@@ -198,7 +198,7 @@ class _Effect:
                 if self._unknown == "fail":
                     raise Fail(text)
                 if self._execution.claim is not None:
-                    self._record(partial(effects.hold_for, beginning=self._execution))
+                    self._record(partial(effects.hold_for, execution=self._execution))
                 raise Hold(text, key)
             self._seen = found.token
 
@@ -242,16 +242,16 @@ class _Effect:
             )
             refusal.__cause__ = error
             error = refusal
-        self._record(partial(effects.unknown, beginning=self._execution, error=ErrorRecord.of(error).summary))
+        self._record(partial(effects.unknown, execution=self._execution, error=ErrorRecord.of(error).summary))
         raise error
 
     def _end_happened(self, returned: Any) -> Any:
         try:
             result = serialization.encode_result(returned)
-            is_recorded = self._record(partial(effects.happened, beginning=self._execution, result=result))
+            is_recorded = self._record(partial(effects.happened, execution=self._execution, result=result))
         except (TypeError, ValueError, *ERRORS) as error:
             reason = ErrorRecord.of(error).summary
-            self._record(partial(effects.happened_without_result, beginning=self._execution, error=reason))
+            self._record(partial(effects.happened_without_result, execution=self._execution, error=reason))
             raise Fail(
                 f"The effect {self._execution.key!r} has happened, but its result cannot be stored. {error}"
             ) from error

@@ -197,18 +197,18 @@ class Found(NamedTuple):
     is_in_progress: bool
 
 
-def begin(connection: Connection, beginning: Execution, seen: str | None) -> bool:
+def begin(connection: Connection, execution: Execution, seen: str | None) -> bool:
     """
     Record the start of an effect, and return whether it was recorded.
 
     It is recorded if the key has no row, or if the row still has the token *seen*.
     """
-    return bool(fetch(connection, BEGIN_EFFECT_SQL, {**beginning._parameters(), "seen": seen}))
+    return bool(fetch(connection, BEGIN_EFFECT_SQL, {**execution._parameters(), "seen": seen}))
 
 
-def is_superseded(connection: Connection, beginning: Execution) -> bool:
+def is_superseded(connection: Connection, execution: Execution) -> bool:
     """Return whether the attempt's job was deleted or claimed again, in which case `begin` records nothing."""
-    return fetch(connection, f"SELECT NOT {_IS_LAST_CLAIM}", beginning._parameters())[0][0]
+    return fetch(connection, f"SELECT NOT {_IS_LAST_CLAIM}", execution._parameters())[0][0]
 
 
 def find(connection: Connection, key: str) -> Found | None:
@@ -217,27 +217,27 @@ def find(connection: Connection, key: str) -> Found | None:
     return Found(*rows[0]) if rows else None
 
 
-def happened(connection: Connection, beginning: Execution, result: str | None) -> bool:
+def happened(connection: Connection, execution: Execution, result: str | None) -> bool:
     """Record that an effect happened, unless another execution has taken over. Return whether it was recorded."""
-    parameters = {**beginning._parameters(), "status": "happened", "result": result, "error": ""}
+    parameters = {**execution._parameters(), "status": "happened", "result": result, "error": ""}
     return _write_and_unhold(connection, HAPPENED_SQL, parameters)
 
 
-def happened_without_result(connection: Connection, beginning: Execution, error: str) -> bool:
+def happened_without_result(connection: Connection, execution: Execution, error: str) -> bool:
     """Like `happened`, for an effect whose result could not be stored because of *error*."""
     error = text_for(connection)(error)
-    parameters = {**beginning._parameters(), "status": "unstored", "result": None, "error": error}
+    parameters = {**execution._parameters(), "status": "unstored", "result": None, "error": error}
     return _write_and_unhold(connection, HAPPENED_SQL, parameters)
 
 
-def unknown(connection: Connection, beginning: Execution, error: str) -> None:
+def unknown(connection: Connection, execution: Execution, error: str) -> None:
     """Record that an effect raised *error* and may or may not have happened."""
-    change(connection, UNKNOWN_SQL, {**beginning._parameters(), "error": text_for(connection)(error)})
+    change(connection, UNKNOWN_SQL, {**execution._parameters(), "error": text_for(connection)(error)})
 
 
-def hold_for(connection: Connection, beginning: Execution) -> None:
+def hold_for(connection: Connection, execution: Execution) -> None:
     """Record that the attempt's job is held until an operator resolves the effect."""
-    change(connection, HOLD_FOR_SQL, beginning._parameters())
+    change(connection, HOLD_FOR_SQL, execution._parameters())
 
 
 def unhold_answered(connection: Connection, held: dict[int, str]) -> None:

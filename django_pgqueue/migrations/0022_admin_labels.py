@@ -6,6 +6,38 @@ from django.db import migrations, models
 from django_pgqueue.functions import ClockTimestamp
 
 LABELS = [
+    migrations.AlterModelOptions(
+        name="figures",
+        options={
+            "default_permissions": ("view",),
+            "verbose_name": "worker statistics",
+            "verbose_name_plural": "worker statistics",
+        },
+    ),
+    migrations.AlterModelOptions(
+        name="lanecall",
+        options={
+            "default_permissions": ("view",),
+            "verbose_name": "admission check",
+            "verbose_name_plural": "admission checks",
+        },
+    ),
+    migrations.AlterModelOptions(
+        name="lanefloor",
+        options={
+            "default_permissions": ("view",),
+            "verbose_name": "admission cursor",
+            "verbose_name_plural": "admission cursors",
+        },
+    ),
+    migrations.AlterModelOptions(
+        name="laneoffer",
+        options={
+            "default_permissions": ("view",),
+            "verbose_name": "admission offer",
+            "verbose_name_plural": "admission offers",
+        },
+    ),
     migrations.AlterField(
         model_name="effect",
         name="began_at",

@@ -25,8 +25,8 @@ class Figures(models.Model):
 
     class Meta:
         db_table = "django_pgqueue_figures"
-        verbose_name = _("figures")
-        verbose_name_plural = _("figures")
+        verbose_name = _("worker statistics")
+        verbose_name_plural = _("worker statistics")
         default_permissions = ("view",)
         indexes = [models.Index(fields=["at"], name="pgqueue_figures_at")]
 

@@ -31,8 +31,8 @@ class LaneCall(models.Model):
 
     class Meta:
         db_table = "django_pgqueue_lanecall"
-        verbose_name = _("call of a lane")
-        verbose_name_plural = _("calls of lanes")
+        verbose_name = _("admission check")
+        verbose_name_plural = _("admission checks")
         default_permissions = ("view",)
         indexes = [
             models.Index(fields=["due_at"], name="pgqueue_lanecall_due"),
@@ -64,8 +64,8 @@ class LaneFloor(models.Model):
 
     class Meta:
         db_table = "django_pgqueue_lanefloor"
-        verbose_name = _("floor of a lane")
-        verbose_name_plural = _("floors of lanes")
+        verbose_name = _("admission cursor")
+        verbose_name_plural = _("admission cursors")
         default_permissions = ("view",)
 
     def __str__(self) -> str:
@@ -85,8 +85,8 @@ class LaneOffer(models.Model):
 
     class Meta:
         db_table = "django_pgqueue_laneoffer"
-        verbose_name = _("offer of a lane")
-        verbose_name_plural = _("offers of lanes")
+        verbose_name = _("admission offer")
+        verbose_name_plural = _("admission offers")
         default_permissions = ("view",)
         indexes = [
             models.Index(fields=["lane"], name="pgqueue_laneoffer_lane"),
