@@ -246,7 +246,7 @@ def test_recording_is_retried_during_database_outage(monkeypatch):
     def fail_twice(*args, **kwargs):
         tries.append(1)
         if len(tries) < 3:
-            raise OperationalError("the server has gone away")
+            raise OperationalError("server closed the connection")
         return happened(*args, **kwargs)
 
     monkeypatch.setattr(statements, "happened", fail_twice)
@@ -262,7 +262,7 @@ def test_result_is_returned_if_recording_fails(monkeypatch, caplog):
     """Raising would only cause the effect to be repeated."""
 
     def fail(*args, **kwargs):
-        raise OperationalError("the server has gone away")
+        raise OperationalError("server closed the connection")
 
     monkeypatch.setattr(statements, "happened", fail)
     monkeypatch.setattr(effects, "RECORD_SECONDS", -1)

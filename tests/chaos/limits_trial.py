@@ -182,7 +182,7 @@ def find_violations(rows):
         running[lane] += 1 if is_start else -1
         peak[lane] = max(peak[lane], running[lane])
         if running[lane] > (limit or 1):
-            violations.append(f"{lane}: {running[lane]} at once, job {job}")
+            violations.append(f"{lane}: {running[lane]} running concurrently, job {job}")
         if is_start:
             starts.setdefault(lane, {})[job, claimed_at] = at
         elif may_be_refunded:

@@ -24,12 +24,12 @@ async function work() {
   await runner.promise;
 }
 
-async function main([word, ...rest]) {
-  if (word === "install") return install();
-  if (word === "worker") return work();
+async function main([command, ...rest]) {
+  if (command === "install") return install();
+  if (command === "worker") return work();
   const pgPool = new Pool({ connectionString, max: 10 });
   const utils = await makeWorkerUtils({ pgPool, logger });
-  await enqueue([word, ...rest], {
+  await enqueue([command, ...rest], {
     single: (number) => utils.addJob("noop", { number }),
     bulk: (numbers) => utils.addJobs(numbers.map((number) => ({ identifier: "noop", payload: { number } }))),
   });

@@ -5,8 +5,8 @@ const { record, enqueue } = require("./record.js");
 const QUEUE = "noop";
 const { notify, ...options } = JSON.parse(process.env.BENCH_OPTIONS || "{}");
 
-async function main([word, ...rest]) {
-  const isWorker = word === "worker";
+async function main([command, ...rest]) {
+  const isWorker = command === "worker";
   const boss = new PgBoss({
     connectionString: process.env.BENCH_URL,
     useListenNotify: Boolean(notify),
@@ -20,11 +20,11 @@ async function main([word, ...rest]) {
     });
     return;
   }
-  if (word === "install") {
+  if (command === "install") {
     await boss.createQueue(QUEUE, { notify: true });
     console.log("{}");
   } else {
-    await enqueue([word, ...rest], {
+    await enqueue([command, ...rest], {
       single: (number) => boss.send(QUEUE, { number }),
       bulk: (numbers) => boss.insert(QUEUE, numbers.map((number) => ({ data: { number } }))),
     });

@@ -16,17 +16,17 @@ function record(number) {
 }
 
 // Runs an enqueue command on a queue that provides single(number) and bulk(numbers); see common.py.
-async function enqueue([word, ...rest], { single, bulk }) {
+async function enqueue([command, ...rest], { single, bulk }) {
   const began = monotonic();
   const cpu = process.cpuUsage();
   const count = Number(rest[0]);
-  if (word === "single") {
+  if (command === "single") {
     for (let number = 0; number < count; number++) await single(number);
-  } else if (word === "bulk") {
+  } else if (command === "bulk") {
     for (let start = 0; start < count; start += 1000) {
       await bulk(Array.from({ length: Math.min(1000, count - start) }, (_, place) => start + place));
     }
-  } else if (word === "paced") {
+  } else if (command === "paced") {
     const [, perSecond, first] = rest.map(Number);
     for (let place = 0; place < count; place++) {
       const due = (place / perSecond) * 1000 - Number(monotonic() - began) / 1e6;
@@ -35,7 +35,7 @@ async function enqueue([word, ...rest], { single, bulk }) {
       record(first + place);
     }
   } else {
-    throw new Error(`Unknown command: ${word}`);
+    throw new Error(`Unknown command: ${command}`);
   }
   const { user, system } = process.cpuUsage(cpu);
   console.log(JSON.stringify({ seconds: Number(monotonic() - began) / 1e9, cpu_seconds: (user + system) / 1e6 }));
