@@ -356,7 +356,7 @@ def test_a_worker_of_the_first_release_obeys_ordering_and_limits():
     for job_id in ids:
         claim = old.claim()
         assert claim[0] == job_id
-        old.go_on_with(*claim)
+        old.retry_and_finish(*claim)
         assert row(job_id, "status") == ("done",)
         admit()
     Job.objects.filter(pk=limited[0]).hold()
