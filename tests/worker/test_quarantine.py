@@ -304,7 +304,7 @@ class TestRecovering:
 
         assert set(Job.objects.filter(status="running").values_list("id", flat=True)) == {ids[3]}
         assert JobAttempt.objects.filter(outcome="lost").count() == 9
-        assert [f"job {ids[3]}, which could not be taken back" in message for message in errors(caplog)] == [True]
+        assert [f"job {ids[3]}, which could not be recovered" in message for message in errors(caplog)] == [True]
 
     def test_many_unrecoverable_jobs_do_not_starve_others(self, maintenance, monkeypatch):
         monkeypatch.setattr("django_pgqueue.worker.maintenance.recovery.RECOVERY_ROWS", 5)
