@@ -12,7 +12,7 @@ from .base import Connection, change, text_for
 from .paused_queues import BY_OUTAGE, resume
 
 # The interval between probes is a tenth of the outage's duration so far, within these bounds.
-SHORTEST_PROBE_PAUSE_SECONDS = 1.0
+MIN_PROBE_INTERVAL_SECONDS = 1.0
 MAX_PROBE_INTERVAL_SECONDS = 30.0
 MAX_REASON_CHARS = 500
 
@@ -69,6 +69,6 @@ def _parameters(backend: str, queue_name: str) -> dict[str, str | float]:
         "backend": backend,
         "queue_name": queue_name,
         "paused_by": BY_OUTAGE,
-        "shortest": SHORTEST_PROBE_PAUSE_SECONDS,
+        "shortest": MIN_PROBE_INTERVAL_SECONDS,
         "longest": MAX_PROBE_INTERVAL_SECONDS,
     }

@@ -13,7 +13,6 @@ from django_pgqueue.core.outcomes import ErrorRecord, Retried
 from django_pgqueue.exceptions import JobKeyHeld
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
-from tests.db.limits.test_limits import admit, end, run_next
 from tests.support.app.models import Mark
 from tests.support.app.tasks import add, nothing, send_one_receipt, update_search
 from tests.support.helpers import (
@@ -27,6 +26,7 @@ from tests.support.helpers import (
     sql,
     wait_for_waiter,
 )
+from tests.support.limits import admit, end, run_next
 
 replacing = send_one_receipt.using(if_exists="replace")
 

@@ -9,9 +9,9 @@ from django_pgqueue.compat import InvalidTask
 from django_pgqueue.core.keys import CallKey, resolve_keys
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.models import Job
-from tests.db.limits.test_limits import run_next
 from tests.support.app import tasks
 from tests.support.helpers import InThread, backend, row
+from tests.support.limits import run_next
 
 
 def importing(customer_id, file="a.csv", *, note=None):

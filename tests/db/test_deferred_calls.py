@@ -25,9 +25,8 @@ from tests.support.helpers import (
     sql,
     wait_for_waiter,
 )
+from tests.support.limits import ERROR, admit, end, make_checks_due
 from tests.support.workers import barrier, wait_for_mark
-
-from .limits.test_limits import ERROR, admit, call_all, end
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -216,7 +215,7 @@ def test_call_is_not_lost_if_the_job_is_finalized_concurrently(running):
         admit()
         sql(ender, "COMMIT")
 
-    call_all()
+    make_checks_due()
 
     assert ran() == [2]
 
@@ -232,7 +231,7 @@ def test_a_worker_does_not_wait_for_a_caller_that_is_taking_the_key(running):
             with transaction.atomic(using="worker"):
                 assert admission.admit(worker).next_check_in == admission.LOCKED_JOB_SECONDS
 
-    call_all()
+    make_checks_due()
     assert ran() == [3]
 
 
@@ -246,7 +245,7 @@ def test_a_job_ends_even_if_the_database_refuses_its_deferred_call(running):
     finally:
         here("ALTER TABLE django_pgqueue_job DROP CONSTRAINT not_two")
 
-    call_all()
+    make_checks_due()
     assert (row(running.job_id, "status"), ran()) == (("done",), [2])
 
 

@@ -471,9 +471,9 @@ def test_admission_check_reads_only_the_head_of_each_group(lines):
     parameters = {"lanes": [f"order:{number}" for number in range(5)]}
     state = {**parameters, "locked": [], "finds_checks": True}
     check(lines, lane_state.STATE_SQL, state, job=[LANE, LINE, OFF_LINE], buffers=400, sort=True, join=True)
-    check(lines, admission.JOIN_LINE_SQL, parameters, job=[OFF_LINE, PRIMARY_KEY], buffers=100, join=True)
-    check(lines, admission.SET_FLOOR_SQL, parameters, job=[LANE], buffers=200, sort=True, join=True)
-    scan = repair.LANES_SQL.format(before="true")
+    check(lines, admission.PROMOTE_SQL, parameters, job=[OFF_LINE, PRIMARY_KEY], buffers=100, join=True)
+    check(lines, admission.SET_CURSOR_SQL, parameters, job=[LANE], buffers=200, sort=True, join=True)
+    scan = repair.GROUPS_SQL.format(before="true")
     check(lines, scan, {"limit": 5}, job=[LANE], buffers=200, sort=True, join=True)
     check(lines, repair.UNBLOCK_SQL, {"limit": 5}, job=[LINE, OFF_LINE, PRIMARY_KEY], buffers=100, sort=True)
 
@@ -492,7 +492,7 @@ def test_wait_reason_uses_the_group_index(lines):
     allowed = {LANE, PRIMARY_KEY, "pgqueue_job_key"}
     for statement, parameters in (
         (blocked_jobs.HOLDER_SQL, {"lane": "order:3"}),
-        (blocked_jobs.STANDING_SQL, stalled),
+        (blocked_jobs.STALLED_SQL, stalled),
     ):
         for plan in lines.plans(statement, parameters):
             assert {index for _, index in plan.scans_of("django_pgqueue_job")} <= allowed, plan

@@ -19,11 +19,11 @@ from django_pgqueue.core.outcomes import Failed, Held, Retried
 from django_pgqueue.db import schema
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
-from tests.db.limits.test_limits import ERROR, admit, end
 from tests.monitoring.test_doctor import findings
 from tests.support.app import model_tasks as tasks
 from tests.support.documents import ROOT
 from tests.support.helpers import claim_one, enqueue, here, new_job, sql
+from tests.support.limits import ERROR, admit, end
 from tests.support.projects import Project, new_database, server_environment
 from tests.upgrade.test_migrations import APP, FORMAT_2, empty_schema  # noqa: F401 (a fixture)
 

@@ -222,7 +222,7 @@ class TestThroughPgBouncer:
                 # PgBouncer reuses the most recently released session, which is the maintenance session.
                 with maintenance.transaction(), closing(Session("pooled", child.application_name)) as session:
                     sql(session.connection, "SELECT 1")
-                dead_children = DeadChildren(config, maintenance, Quarantine("taken back"), lambda jobs: None)
+                dead_children = DeadChildren(config, maintenance, Quarantine("recovered"), lambda jobs: None)
 
                 wait_until(lambda: dead_children.recover(child), "the child's jobs to be recovered")
 

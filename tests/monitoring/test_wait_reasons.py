@@ -11,8 +11,8 @@ from django_pgqueue.core.keys import Lane
 from django_pgqueue.core.outcomes import Claim, Failed, Held, Retried
 from django_pgqueue.models import Job, LaneCall
 from django_pgqueue.monitoring.wait_reasons import queue_position, wait_reason
-from tests.db.limits.test_limits import ERROR, ORDER, RATE, TWO, admit, end
 from tests.support.helpers import claim_jobs, claim_one, enqueue, here, row
+from tests.support.limits import ERROR, ORDER, RATE, TWO, admit, end
 
 from .test_health import register_fake_worker, run_checks
 

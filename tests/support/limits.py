@@ -48,6 +48,6 @@ def run_next():
     return job.id
 
 
-def call_all():
+def make_checks_due():
     """Make all future admission checks due now."""
     LaneCall.objects.update(due_at=here("SELECT clock_timestamp()")[0][0])

@@ -13,7 +13,7 @@ from django_pgqueue.monitoring import health
 from django_pgqueue.worker import quarantine
 from django_pgqueue.worker.child.completion import OutcomeBuffer
 from django_pgqueue.worker.child.transaction import LoopTransaction
-from django_pgqueue.worker.claiming.claimer import CAREFUL_JOBS, Claimer
+from django_pgqueue.worker.claiming.claimer import MAX_ISOLATING_JOBS, Claimer
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
 from django_pgqueue.worker.ipc.claim_table import ClaimState
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread, Routine
@@ -192,7 +192,7 @@ class TestClaiming:
         assert statements_that_fail() == before > 0
 
     def test_claims_back_off_when_every_job_is_refused(self, make_transaction):
-        refuse_by_trigger(",".join(map(str, enqueue_jobs(CAREFUL_JOBS * 3))))
+        refuse_by_trigger(",".join(map(str, enqueue_jobs(MAX_ISOLATING_JOBS * 3))))
         transaction = make_transaction()
         claimer = transaction._claimer
         pauses = []
@@ -224,7 +224,7 @@ class TestClaiming:
         undo()
         assert claim(transaction) == []
 
-        transaction._claimer.refusals._next_at[ids[2]] = 0.0
+        transaction._claimer.quarantine._next_at[ids[2]] = 0.0
 
         claimed = []
         wait_until(lambda: claimed.extend(claim(transaction, times=1)) or sorted(claimed) == ids, "a scan")
@@ -242,10 +242,10 @@ class TestClaiming:
         refuse_by_trigger(",".join(map(str, bad)))
         transaction = make_transaction()
 
-        claimed = claim(transaction, wanted=500, times=len(ids) // CAREFUL_JOBS * 3)
+        claimed = claim(transaction, wanted=500, times=len(ids) // MAX_ISOLATING_JOBS * 3)
 
         assert sorted(claimed) == sorted({*ids} - {*bad})
-        assert len(errors(caplog)) <= len(ids) / CAREFUL_JOBS + 1
+        assert len(errors(caplog)) <= len(ids) / MAX_ISOLATING_JOBS + 1
 
     def test_unreleasable_unconfirmed_claim_does_not_block_others(self, make_transaction):
         transaction = make_transaction()
@@ -342,7 +342,7 @@ class TestPruning:
         here(f"UPDATE django_pgqueue_job SET status = 'done', created_at = {long_ago}, finished_at = {long_ago}")
         refuse_by_trigger(f"{ids[3]},{ids[1_050]}", to="DELETE")
         pruner = Pruner(worker_config(retention=7 * 24 * 3_600.0), maintenance.session)
-        maintenance._refusals = [pruner.refusals]
+        maintenance._quarantines = [pruner.quarantine]
 
         wait_until(
             lambda: run_routine(maintenance, pruner.prune) or Job.objects.count() == 2, "all others to be deleted"

@@ -95,7 +95,7 @@ SELECT lane, is_ours, date_part('epoch', room_since), date_part('epoch', (TABLE 
 """
 
 # Promote the scheduled jobs that have become due to ordinary waiting jobs (lane_state IS NULL).
-JOIN_LINE_SQL = f"""
+PROMOTE_SQL = f"""
 WITH joined AS (
     UPDATE django_pgqueue_job
        SET lane_state = NULL
@@ -170,7 +170,7 @@ SELECT lane, COALESCE(to_timestamp(at), clock_timestamp() + make_interval(secs =
 # An index keeps the entries of finished jobs until vacuum removes them, and a long transaction holds vacuum back. A
 # busy group therefore gets a scan cursor (a row of django_pgqueue_lanefloor), set under the group's lock. A job that
 # arrives before the cursor requests a check with its position, which deletes the cursor.
-SET_FLOOR_SQL = """
+SET_CURSOR_SQL = """
 INSERT INTO django_pgqueue_lanefloor (lane, rank, job_id)
 SELECT name, first.rank, first.id
   FROM unnest((SELECT %(lanes)s::text[])) AS name
@@ -311,7 +311,7 @@ class _Checker:
 
     def _promote_scheduled(self, lanes: list[str]) -> set[str]:
         """Promote the scheduled jobs of *lanes* that are due. Return the groups in which any job was promoted."""
-        return {lane for (lane,) in self._write(JOIN_LINE_SQL, lanes, lambda part: {"lanes": part})}
+        return {lane for (lane,) in self._write(PROMOTE_SQL, lanes, lambda part: {"lanes": part})}
 
     def _make_offers(self, decisions: dict[str, Decision]) -> None:
         if new_offers := [(lane, *offer) for lane, each in decisions.items() for offer in each.offer.items()]:
@@ -383,7 +383,7 @@ class _Checker:
 
 def set_cursors(connection: Connection, lanes: Sequence[str]) -> None:
     """Move the scan cursors of *lanes* to their first live job. The transaction must hold these groups' locks."""
-    change(connection, SET_FLOOR_SQL, {"lanes": list(lanes)})
+    change(connection, SET_CURSOR_SQL, {"lanes": list(lanes)})
 
 
 def notify_workers(connection: Connection, jobs: Sequence[Admitted]) -> None:

@@ -56,7 +56,7 @@ SELECT count(*)
 #
 # The index is read backwards, one row per group, because a group's pending and running jobs sort last. For most groups,
 # that one row proves progress. For the rest, the holder is found as in `state.STATE_SQL`.
-STANDING_SQL = """
+STALLED_SQL = """
 WITH RECURSIVE lane AS (
     (
         SELECT lane AS name, status, GREATEST(claimed_at, created_at) AS since, 1 AS place
@@ -206,4 +206,4 @@ def count_ahead(connection: Connection, lane: str, priority: int, place: int) ->
 def stalled_groups(connection: Connection, longer_than: float) -> list[StalledGroup]:
     """Return groups with a waiting job and no start for *longer_than* seconds, up to MAX_REPORTED_GROUPS."""
     parameters = {"longer_than": longer_than, "lanes": MAX_SCANNED_GROUPS, "limit": MAX_REPORTED_GROUPS}
-    return sorted(StalledGroup(*row) for row in fetch(connection, STANDING_SQL, parameters))
+    return sorted(StalledGroup(*row) for row in fetch(connection, STALLED_SQL, parameters))

@@ -33,7 +33,7 @@ SELECT (
 
 # The index is read backwards, one row per group, because a group's running and pending jobs sort last. That row shows
 # whether an ordered group has an admitted job.
-LANES_SQL = f"""
+GROUPS_SQL = f"""
 WITH RECURSIVE lane AS (
     (
         SELECT lane AS name, status, lane_limit, 1 AS position
@@ -172,7 +172,7 @@ def is_needed(connection: Connection, worker: str) -> bool:
 
 def repair_groups(connection: Connection, before: str | None, limit: int) -> Scanned:
     """Scan the *limit* groups that sort before *before*, and request a check for those that are missing one."""
-    sql = LANES_SQL.format(before="true" if before is None else "lane < %(before)s")
+    sql = GROUPS_SQL.format(before="true" if before is None else "lane < %(before)s")
     rows = fetch(connection, sql, {"before": before, "limit": limit})
     suspect = [name for name, is_suspect in rows if is_suspect]
     snapshots = state.read(connection, suspect, finds_checks=True) if suspect else []

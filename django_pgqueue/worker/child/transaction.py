@@ -62,7 +62,7 @@ class LoopTransaction:
         result = self._run(wanted, in_flight)
         self._outage.recovered()
         self._names.confirmed()
-        self._claimer.refusals.report(self._session, self._names.worker)
+        self._claimer.quarantine.report(self._session, self._names.worker)
         return result
 
     def _run(self, wanted: int, in_flight: Collection[Claim]) -> TransactionResult:
@@ -73,7 +73,7 @@ class LoopTransaction:
         is_one_statement = (
             outcome_buffer.is_one_statement
             and not (has_outcomes and wanted)
-            and not (names.has_old or claimer.is_careful or checks_admission)
+            and not (names.has_old or claimer.is_isolating or checks_admission)
         )
         admitted: Sequence[Admitted] = ()
         claimed: list[claiming.ClaimedJob] = []
@@ -89,7 +89,7 @@ class LoopTransaction:
                     admission = admission_checker.check(connection, wanted)
                     admitted = admission.jobs
                     claimer.admitted(admitted)
-                    claimer.refusals.add(admission.refused.items())
+                    claimer.quarantine.add(admission.refused.items())
                 if wanted:
                     claimed = claimer.claim(connection, names, wanted)
                     earlier = claiming.earlier_attempts(connection, claimed)
@@ -103,7 +103,7 @@ class LoopTransaction:
             if is_one_statement:
                 # The claim may have committed before a later query failed. Changing the name releases its jobs.
                 names.connection_lost()
-            is_claim_refused = is_row_error(error) and wanted > 0 and not claimer.is_careful
+            is_claim_refused = is_row_error(error) and wanted > 0 and not claimer.is_isolating
             is_outcome_error = has_outcomes and (is_lock_conflict(error) or is_refusal(error))
             if not is_claim_refused and not is_outcome_error:
                 raise

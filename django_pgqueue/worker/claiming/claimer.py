@@ -27,7 +27,7 @@ from .scanner import Scanner
 # An idle child claims after this long even if it isn't woken, because the supervisor may always wake a sibling instead.
 IDLE_POLL_SECONDS = 10.0
 # The largest claim in ISOLATING mode. If the database refuses every job, isolating them takes two statements per job.
-CAREFUL_JOBS = 100
+MAX_ISOLATING_JOBS = 100
 MAX_ERROR_BACKOFF_SECONDS = 5.0  # between claims in which every job was refused
 
 
@@ -58,18 +58,18 @@ class Claimer:
     `wake` turns IDLE into WOKEN and SCANNING into BUSY. `request_scan` turns IDLE into SCANNING. ISOLATING gives way to
     WOKEN after a claim in which no job was refused.
 
-    `refusals` holds the jobs that the database refuses to write.
+    `quarantine` holds the jobs that the database refuses to write.
     """
 
     def __init__(self, config: WorkerConfig) -> None:
         self.next_at = 0.0  # monotonic, like all times here
         self.idle_since = 0.0  # the start of the last scan that found no job; zero after a full claim
         self.lease_expires_at = 0.0  # for the last claim, unless it is renewed
-        self.refusals = Quarantine("claimed")
+        self.quarantine = Quarantine("claimed")
         self.circuit_breaker = CircuitBreaker(config)
         self._mode = Mode.WOKEN
         self._config = config
-        self._scanner = Scanner(config.queues, config.processes, lambda: self.refusals.excluded_ids)
+        self._scanner = Scanner(config.queues, config.processes, lambda: self.quarantine.excluded_ids)
         self._cursors = self._scanner.cursors
         self._throttle = self._scanner.throttle
         self.admission_checker = self._scanner.admission_checker
@@ -141,7 +141,7 @@ class Claimer:
         return self._mode is Mode.SCANNING and self._throttle.may_scan()
 
     @property
-    def is_careful(self) -> bool:
+    def is_isolating(self) -> bool:
         return self._mode is Mode.ISOLATING
 
     @property
@@ -156,8 +156,8 @@ class Claimer:
         began = time.monotonic()
         self.lease_expires_at = began + self._config.lease
         if self._mode is Mode.ISOLATING:
-            return self._claim_isolating_errors(connection, names, min(wanted, CAREFUL_JOBS))
-        if probe := self.circuit_breaker.claim(connection, names, self.refusals.excluded_ids):
+            return self._claim_isolating_errors(connection, names, min(wanted, MAX_ISOLATING_JOBS))
+        if probe := self.circuit_breaker.claim(connection, names, self.quarantine.excluded_ids):
             return probe
         has_scanned = self.will_scan or (self._mode is Mode.BUSY and self._throttle.must_scan())
         jobs = (
@@ -212,12 +212,12 @@ class Claimer:
             names.current,
             wanted,
             self._config.lease,
-            self.refusals.excluded_ids,
+            self.quarantine.excluded_ids,
             express_first=self._express.is_next,
         )
         in_order = self._express.claimed(jobs, wanted)  # express jobs must not advance a cursor
         self._scanner.claimed(in_order, wanted - len(jobs) + len(in_order), time.monotonic() - began)
-        self.refusals.written(job.id for job in jobs)
+        self.quarantine.written(job.id for job in jobs)
         return jobs
 
     def _claim_isolating_errors(
@@ -226,9 +226,9 @@ class Claimer:
         began = time.monotonic()
         names.claiming()
         jobs, refused = claim_isolating_errors(
-            connection, self._cursors.ranges(), names.current, wanted, self._config.lease, self.refusals.excluded_ids
+            connection, self._cursors.ranges(), names.current, wanted, self._config.lease, self.quarantine.excluded_ids
         )
-        self.refusals.add(refused)
+        self.quarantine.add(refused)
         self._scanner.claimed(jobs, len(jobs), time.monotonic() - began)
         if refused and not jobs:
             # Back off: a broken trigger refuses every job.

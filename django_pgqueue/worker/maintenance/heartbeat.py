@@ -22,12 +22,12 @@ from .session import MaintenanceSession
 
 
 class Heartbeat:
-    """*children* returns the live child processes. `refusals` holds the jobs that the database refuses to renew."""
+    """*children* returns the live child processes. `quarantine` holds the jobs that the database refuses to renew."""
 
     def __init__(
         self, config: WorkerConfig, session: MaintenanceSession, children: Callable[[], list[ChildProcess]]
     ) -> None:
-        self.refusals = Quarantine("renewed")
+        self.quarantine = Quarantine("renewed")
         self.renewed_at = time.monotonic()
         self._config = config
         self._session = session
@@ -72,12 +72,12 @@ class Heartbeat:
                 still_held = self._notify_lost(connection, child, suspect) - renewed
         # A claim whose row is locked wasn't renewed, so the child can't rely on *until*. A row that the database
         # refuses to write, however, says nothing about the other leases.
-        if all(job_id in self.refusals for job_id in still_held):
+        if all(job_id in self.quarantine for job_id in still_held):
             child.set_vitals(leased_until=until)
 
     def _renew_claims(self, claims: Sequence[Claim], owner: str) -> set[int]:
         """Renew as many of *claims* as possible, and return the ids of the renewed jobs."""
-        excluded_ids = {*self.refusals.excluded_ids}
+        excluded_ids = {*self.quarantine.excluded_ids}
         renewed: set[int] = set()
 
         def renew(part: Sequence[Claim]) -> None:
@@ -86,8 +86,8 @@ class Heartbeat:
             renewed.update(done)
 
         refused = write_isolating_errors([claim for claim in claims if claim.job_id not in excluded_ids], renew)
-        self.refusals.add((claim.job_id, error) for claim, error in refused)
-        self.refusals.written(renewed)
+        self.quarantine.add((claim.job_id, error) for claim, error in refused)
+        self.quarantine.written(renewed)
         return renewed
 
     def _notify_lost(self, connection: Connection, child: ChildProcess, claims: list[Claim]) -> set[int]:

@@ -80,7 +80,7 @@ class MaintenanceThread(RestartingThread):
         self._dead_children = DeadChildren(config, self.session, unrecoverable, self._record_failures)
         self._dead_workers = DeadWorkers(config, self.session, self._heartbeat, unrecoverable, self._record_failures)
         pruner = Pruner(config, self.session)
-        self._refusals = (self._heartbeat.refusals, unrecoverable, pruner.refusals)
+        self._quarantines = (self._heartbeat.quarantine, unrecoverable, pruner.quarantine)
 
         self._renewing = Routine(self._heartbeat.renew)
         self._checking = Routine(self._check_claims)
@@ -150,8 +150,8 @@ class MaintenanceThread(RestartingThread):
         try:
             pause = routine.run()
             routine.errors.recovered()
-            for refusals in self._refusals:
-                refusals.report(self.session, self._worker_name)
+            for quarantine in self._quarantines:
+                quarantine.report(self.session, self._worker_name)
         except UNAVAILABLE_ERRORS as error:
             if not is_lock_conflict(error):  # every other routine would fail too
                 self._sleep(min(self.session.failed(error), self._config.renewal_interval))

@@ -56,10 +56,10 @@ class _Scan:
 
 
 class Pruner:
-    """Delete done jobs after RETENTION_SECONDS. `refusals` holds the jobs that the database refuses to delete."""
+    """Delete done jobs after RETENTION_SECONDS. `quarantine` holds the jobs that the database refuses to delete."""
 
     def __init__(self, config: WorkerConfig, session: MaintenanceSession) -> None:
-        self.refusals = Quarantine("deleted")
+        self.quarantine = Quarantine("deleted")
         self._config = config
         self._session = session
         self._scan = _Scan()
@@ -92,7 +92,7 @@ class Pruner:
         return self._scan.advance(pruned, time.monotonic() - began)
 
     def _prune_slice(self, older_than: float) -> maintenance.Pruned:
-        kept = [*self.refusals.excluded_ids]
+        kept = [*self.quarantine.excluded_ids]
         if self._has_references:
             with self._session.single() as connection:
                 kept += maintenance.referred_to(connection, self._scan.after, self._rows)
@@ -109,7 +109,7 @@ class Pruner:
         with self._session.single() as connection:
             culprit = maintenance.next_job(connection, self._scan.after)
         if culprit is not None:
-            self.refusals.add([(culprit, error)])
+            self.quarantine.add([(culprit, error)])
         self._rows = PRUNE_ROWS
         return SLICE_PAUSE_SECONDS
 

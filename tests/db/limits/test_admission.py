@@ -27,10 +27,10 @@ from tests.support.limits import (
     ORDER,
     TWO,
     admit,
-    call_all,
     distinct,
     end,
     enqueue_in,
+    make_checks_due,
     run_next,
 )
 from tests.upgrade.test_migrations import OldWorker
@@ -172,7 +172,7 @@ def test_only_one_worker_at_a_time_checks_a_group():
         assert (result.jobs, result.next_check_in) == ([], admission.LOCKED_GROUP_SECONDS)
 
         sql(other, "COMMIT")
-    call_all()
+    make_checks_due()
     assert admit() == []
 
 
@@ -184,7 +184,7 @@ def test_a_locked_job_is_not_overtaken_in_an_ordered_group():
 
         assert admit() == []
 
-    call_all()
+    make_checks_due()
     assert admit() == [first]
 
 
@@ -199,7 +199,7 @@ def test_a_deduplicated_job_waits_for_the_enqueuing_transaction():
         assert admission.admit(other).jobs == []
         sql(other, "COMMIT")
 
-    call_all()
+    make_checks_due()
     assert admit() == [int(first.id)]
 
 

@@ -9,7 +9,7 @@ from django_pgqueue.db.limits import admission
 from django_pgqueue.models import Job, LaneCall
 from tests.support.app import tasks
 from tests.support.helpers import claim_jobs, claim_one, enqueue, here, row, second_connection, sql
-from tests.support.limits import ORDER, RATE, TWO, admit, call_all, end, run_next
+from tests.support.limits import ORDER, RATE, TWO, admit, end, make_checks_due, run_next
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -53,7 +53,7 @@ def test_a_group_continues_after_its_rate_changes(old, new):
 
     admitted = admit()
     assert admitted or LaneCall.objects.exists()
-    call_all()
+    make_checks_due()
 
     assert admitted + admit() == [second]
     assert row(first, "status") == ("done",)
@@ -94,7 +94,7 @@ def test_a_job_that_is_postponed_during_a_check_is_not_admitted():
         assert admit() == []
 
         sql(other, "COMMIT")
-    call_all()
+    make_checks_due()
     LaneCall.objects.create(lane=ORDER.name, due_at=here("SELECT clock_timestamp()")[0][0])
     assert admit() == []
 
@@ -188,7 +188,7 @@ def test_an_immediate_retry_under_a_limit_leaves_no_job_blocked():
     done = []
 
     for _ in range(2):
-        call_all()
+        make_checks_due()
         claim = claim_one().claim
         end(claim, Succeeded)
         done.append(claim.job_id)

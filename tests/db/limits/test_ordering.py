@@ -18,8 +18,8 @@ from tests.support.limits import (
     ERROR,
     ORDER,
     admit,
-    call_all,
     end,
+    make_checks_due,
     run_next,
 )
 
@@ -134,7 +134,7 @@ def test_a_cancelled_running_job_blocks_its_group_no_longer_than_its_lease(actio
     getattr(Job.objects.filter(pk=first), action)()
 
     assert LaneCall.objects.get().due_at == lease_until
-    call_all()
+    make_checks_due()
     assert admit() == [second]
 
 

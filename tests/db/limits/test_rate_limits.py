@@ -23,9 +23,9 @@ from tests.support.limits import (
     ORDER,
     RATE,
     admit,
-    call_all,
     end,
     enqueue_in,
+    make_checks_due,
     run_next,
 )
 
@@ -43,7 +43,7 @@ def test_starts_per_period_do_not_exceed_the_rate():
     for claim in claim_jobs(3):
         end(claim)
     assert admit() == []
-    call_all()  # the period has passed
+    make_checks_due()  # the period has passed
     assert admit() == ids[3:6]
 
 

@@ -17,7 +17,7 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("
 
 @pytest.fixture(autouse=True)
 def _no_automatic_probes(monkeypatch):
-    monkeypatch.setattr(outages, "SHORTEST_PROBE_PAUSE_SECONDS", 600.0)
+    monkeypatch.setattr(outages, "MIN_PROBE_INTERVAL_SECONDS", 600.0)
     monkeypatch.setattr(outages, "MAX_PROBE_INTERVAL_SECONDS", 1_200.0)
 
 

@@ -213,5 +213,5 @@ def test_no_event_shortens_the_backoff_after_every_job_was_refused(claimer):
 
     claimer.wake(), claimer.request_scan(), claimer.expect_job(0.0), claimer.failed()
 
-    assert claimer.is_careful
+    assert claimer.is_isolating
     assert claimer.next_at > time.monotonic() + 90
