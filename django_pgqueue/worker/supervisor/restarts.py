@@ -103,7 +103,10 @@ class ChildManager:
         if self.child.takes_jobs or self._config.burst or self._is_stopping:
             return False
         self.has_successor = True
-        reason = "one of its tasks was interrupted" if self.child.is_suspect else "it reached its limit"
+        if self.child.is_suspect:
+            reason = "one of its tasks was interrupted"
+        else:
+            reason = "it is being stopped" if self.child.stop_requested else "it reached its limit"
         logger.info("Child %s stopped claiming because %s; starting a replacement.", self.child.pid, reason)
         return True
 
