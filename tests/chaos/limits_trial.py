@@ -54,9 +54,14 @@ END $$;
 CREATE TRIGGER note AFTER UPDATE ON django_pgqueue_job FOR EACH ROW
     WHEN ((OLD.status = 'running') <> (NEW.status = 'running')) EXECUTE FUNCTION note()
 """
+# A rate window starts when the trigger fires. Until migration 0020 it started at claimed_at, which can be several
+# milliseconds earlier, so --upgrade must check the starts from before that migration by the old rule.
 TRACED_SQL = """
-SELECT job, lane, lane_limit, starts, at, claimed_at, status, may_be_refunded
+SELECT job, lane, lane_limit, starts, CASE WHEN at < migration.applied THEN claimed_at ELSE at END AS counted_at,
+       claimed_at, status, may_be_refunded
   FROM trace
+  LEFT JOIN django_migrations AS migration
+         ON migration.app = 'django_pgqueue' AND migration.name = '0020_admission_triggers'
  WHERE lane IS NOT NULL
  ORDER BY at, starts
 """
@@ -178,13 +183,13 @@ def in_thread(function, *arguments, times=1):
 def find_violations(rows):
     """Return the violations in the trace, and the peak concurrency of each group."""
     violations, running, peak, starts, current_job, done_up_to = [], Counter(), Counter(), {}, {}, {}
-    for job, lane, limit, is_start, at, claimed_at, status, may_be_refunded in rows:
+    for job, lane, limit, is_start, counted_at, claimed_at, status, may_be_refunded in rows:
         running[lane] += 1 if is_start else -1
         peak[lane] = max(peak[lane], running[lane])
         if running[lane] > (limit or 1):
             violations.append(f"{lane}: {running[lane]} running concurrently, job {job}")
         if is_start:
-            starts.setdefault(lane, {})[job, claimed_at] = at
+            starts.setdefault(lane, {})[job, claimed_at] = counted_at
         elif may_be_refunded:
             del starts[lane][job, claimed_at]
         if lane.startswith("order:strict"):
