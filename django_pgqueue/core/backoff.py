@@ -34,7 +34,7 @@ UNKNOWN_TASK_DELAY_SECONDS = 30.0
 MAX_UNKNOWN_TASK_DELAY_SECONDS = 600.0  # also how far ahead the health check searches for these jobs
 
 Delay = float | Decimal | timedelta | None
-Backoff = float | Decimal | timedelta | Callable[[BaseException, Any], Delay]
+Backoff = float | Decimal | timedelta | Callable[[Any, Any], Delay]  # called with the exception and the TaskResult
 
 
 def default_delay(attempt: int) -> float:

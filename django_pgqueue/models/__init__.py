@@ -9,6 +9,7 @@ from .counters import Figures, Totals
 from .effects import Effect
 from .jobs import Job, JobAttempt
 from .limits import DeferredCall, LaneCall, LaneFloor, LaneOffer
+from .managers import JobQuerySet
 from .messages import ConsumedMessage
 from .pauses import Pause
 from .schedules import Declaration, Schedule, ScheduleProgress
@@ -23,6 +24,7 @@ __all__ = [
     "Figures",
     "Job",
     "JobAttempt",
+    "JobQuerySet",
     "LaneCall",
     "LaneFloor",
     "LaneOffer",

@@ -9,7 +9,7 @@ Attempts see the columns of `core.outcomes.ClaimedJob`, and tasks see those that
 the previous release keep running during a deployment, so a new column must be nullable or have a ``db_default``.
 """
 
-from typing import ClassVar, Self
+from typing import TYPE_CHECKING, ClassVar, Self
 
 from django.core.validators import MinValueValidator
 from django.db import connections, models
@@ -97,6 +97,8 @@ class Job(models.Model):
     finished_at = models.DateTimeField(_("finished at"), null=True, blank=True)
 
     objects: ClassVar[JobManager[Self]] = JobManager()
+    if TYPE_CHECKING:
+        failed_attempts: models.Manager["JobAttempt"]
 
     class Meta:
         db_table = "django_pgqueue_job"

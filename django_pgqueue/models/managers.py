@@ -206,7 +206,12 @@ class JobQuerySet(QueueQuerySet[M]):
 
 if TYPE_CHECKING:
     # Type checkers can't follow from_queryset(). This describes the class that it creates.
-    class _JobManagerBase(JobQuerySet[M], models.Manager[M]): ...
+    class _JobManagerBase(JobQuerySet[M], models.Manager[M]):
+        def all(self) -> JobQuerySet[M]: ...  # type: ignore[override]
+        def filter(self, *args: Any, **kwargs: Any) -> JobQuerySet[M]: ...  # type: ignore[override]
+        def exclude(self, *args: Any, **kwargs: Any) -> JobQuerySet[M]: ...  # type: ignore[override]
+        def order_by(self, *field_names: Any) -> JobQuerySet[M]: ...  # type: ignore[override]
+        def using(self, alias: str | None) -> JobQuerySet[M]: ...  # type: ignore[override]
 else:
     _JobManagerBase = models.Manager.from_queryset(JobQuerySet)
 

@@ -8,7 +8,7 @@ Run jobs in a test, in the test's own transaction.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any
+from typing import Any, TypeVar, cast
 
 from asgiref.sync import sync_to_async
 from django.db import connections
@@ -27,9 +27,15 @@ from django_pgqueue.execution.connections import check_no_open_transactions, is_
 from .autocommit import AutocommitEmulator, emulate_autocommit
 
 OWNER = "run_jobs"
+F = TypeVar("F", bound=Callable[..., Any])
 
 
-@async_unsafe("Use `await arun_jobs()` in an async test.")
+def _sync_only(function: F) -> F:
+    # The cast keeps the signature for type checkers that don't have django-stubs.
+    return cast(Any, async_unsafe("Use `await arun_jobs()` in an async test."))(function)
+
+
+@_sync_only
 def run_jobs(
     *, queue_names: Sequence[str] | None = None, backend: str = "default", limit: int = 1_000
 ) -> list[TaskResult]:

@@ -4,7 +4,8 @@ from datetime import timedelta
 from typing import Any, assert_type
 
 from django_pgqueue import Context, JobResult, Task, schedule, task
-from django_pgqueue.models import Job
+from django_pgqueue.models import Job, JobQuerySet
+from django_pgqueue.testing import run_jobs
 
 
 @task
@@ -98,3 +99,20 @@ def jobs() -> None:
     assert_type(Job.objects.prune(timedelta(days=7)), int)
     assert_type(Job.objects.claim("me")[0].task_path, str)
     Job.objects.filter(status="failed").reqeue()  # error
+    Job.objects.filter(status="failed").claim("me")  # error
+    assert_type(Job.objects.get(pk=1).failed_attempts.count(), int)
+    requeue(Job.objects.filter(status="failed"))
+
+
+def requeue(jobs: JobQuerySet[Job]) -> int:
+    return jobs.requeue().changed
+
+
+def backoff(exception: Exception, task_result: JobResult[Any]) -> float:
+    return task_result.attempts
+
+
+def in_a_test() -> None:
+    task(backoff=backoff)
+    assert_type(run_jobs(limit=1)[0].id, str)
+    run_jobs(limt=1)  # error
