@@ -97,8 +97,8 @@ class PgQueueBackend(BaseTaskBackend):
             )
         if self.queues and task.queue_name not in self.queues:
             raise InvalidTaskOption(
-                f"TASKS[{self.alias!r}]['QUEUES'] has no {task.queue_name!r}; "
-                f"it has: {', '.join(sorted(map(str, self.queues)))}. Add it there, or use one of these."
+                f"The queue {task.queue_name!r} is not in TASKS[{self.alias!r}]['QUEUES']. "
+                f"Add it there, or use one of: {', '.join(sorted(map(str, self.queues)))}."
             )
         super().validate_task(task)
         if len(task.module_path) > MAX_TASK_PATH_LENGTH:
@@ -128,9 +128,7 @@ class PgQueueBackend(BaseTaskBackend):
         self._check(task)
         keyed = task if isinstance(task, OurTask) and task.has_keys else None
         if keyed and keyed.if_exists != "keep":
-            raise ValueError(
-                f"enqueue_many() keeps the jobs that exist; if_exists={keyed.if_exists!r} is for enqueue()."
-            )
+            raise ValueError(f"enqueue_many() only supports if_exists='keep'. Use enqueue() for {keyed.if_exists!r}.")
         if keyed and job_keys is None and isinstance(keyed.job_key, str):
             raise ValueError("With a single job_key, all calls would become one job. Pass job_keys, one for each call.")
         encoded = [self._encode(task, call, index, has_keys=keyed is not None) for index, call in enumerate(calls)]

@@ -80,7 +80,7 @@ def _is_interruption(error: BaseException) -> bool:
 
 def _explain_not_a_task(candidate: object) -> str:
     if candidate is None:
-        return "is not a task there."
+        return "does not exist: its module has no such task."
     kind = type(candidate)
     return (
         f"is a {kind.__name__} of {kind.__module__}. Decorate the function with @task of "

@@ -103,7 +103,7 @@ class Timing(NamedTuple):
         try:
             tick = _next_cron_tick(self._cron, _zone(self.time_zone), after.astimezone(UTC))
         except (CronSimError, OverflowError) as error:
-            raise ValueError(f"{self.expression!r} never happens or cannot be read: {error}.") from None
+            raise ValueError(f"{self.expression!r} is invalid or never matches: {error}.") from None
         if tick is None:
             raise ValueError(f"{self.expression!r} does not happen in the next {SEARCHED_YEARS} years.")
         return tick
@@ -355,7 +355,7 @@ def stored_keys(
 
 def _timing(expression: str | None, every: timedelta | None, time_zone: str | None) -> Timing:
     if (expression is None) == (every is None):
-        raise ValueError("give a cron expression, or every=timedelta(...), and not both.")
+        raise ValueError("specify either a cron expression or every=timedelta(...).")
     if every is None:
         if not isinstance(expression, str):
             raise TypeError(f"a cron expression must be a string, not {expression!r:.80}.")

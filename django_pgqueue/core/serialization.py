@@ -203,7 +203,8 @@ def _normalize(value: Any, name: str, depth: int = 0) -> Any:
     if isinstance(value, Promise):
         return _normalize_string(str(value), name)
     raise TypeError(
-        f"{name} contains a {type(value).__qualname__}, which cannot be stored as JSON. Pass a key or a string instead."
+        f"{name} contains a value of type {type(value).__qualname__}, which cannot be stored as JSON. "
+        "Use a primary key or a string instead."
     )
 
 

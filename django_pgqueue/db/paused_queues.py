@@ -67,7 +67,7 @@ class Pause(NamedTuple):
 
     def __str__(self) -> str:
         end = "" if self.until is None else f" until {self.until:%Y-%m-%d %H:%M %Z}"
-        note = f": {' '.join(self.note.split())}" if self.note else ""
+        note = f": {' '.join(self.note.split()).rstrip('.')}" if self.note else ""
         since = f"{self.paused_at:%Y-%m-%d %H:%M %Z}"
         by = "an outage" if self.is_outage else self.paused_by
         return f"{self.queue_name!r} has been paused by {by} since {since}{end}{note}"

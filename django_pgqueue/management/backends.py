@@ -32,6 +32,6 @@ def check_queues(backend: PgQueueBackend, named: AbstractSet[str]) -> None:
     unknown = sorted(named - backend.queues) if backend.queues else []
     if unknown:
         raise CommandError(
-            f"TASKS[{backend.alias!r}]['QUEUES'] has no {', '.join(map(repr, unknown))}; "
-            f"it has: {', '.join(sorted(backend.queues))}."
+            f"Unknown queue {', '.join(map(repr, unknown))}. "
+            f"TASKS[{backend.alias!r}]['QUEUES'] contains: {', '.join(sorted(backend.queues))}."
         )

@@ -30,7 +30,7 @@ GAUGES = {
     "pgqueue_running_jobs": ("Running jobs, capped at 10000.", lambda queue: queue.running),
     "pgqueue_slots": ("Total slots of the live workers that serve the queue.", lambda queue: queue.slots),
     "pgqueue_paused": ("1 if an operator has paused the queue, otherwise 0.", lambda queue: int(queue.is_paused)),
-    "pgqueue_outage": ("1 if the queue is suspended by an outage, otherwise 0.", lambda queue: int(queue.has_outage)),
+    "pgqueue_outage": ("1 if the queue is paused by an outage, otherwise 0.", lambda queue: int(queue.has_outage)),
     "pgqueue_dead_letters": (
         "Failed jobs that have not been requeued or discarded, among the newest 10000.",
         lambda q: q.dead_letters,

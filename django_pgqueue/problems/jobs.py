@@ -89,7 +89,7 @@ def late_queues(scope: Scope, due: Sequence[QueueRange], counts: dict[str, int])
 
 
 def outage(pause: Pause) -> Problem:
-    text = gettext("Queue %(queue)s has been suspended by an outage since %(since)s: %(reason)s.") % {
+    text = gettext("Queue %(queue)s has been paused by an outage since %(since)s: %(reason)s.") % {
         "queue": quoted(pause.queue_name),
         "since": _format_timestamp(pause.paused_at),
         "reason": " ".join(pause.note.split()).rstrip("."),
@@ -114,7 +114,8 @@ def paused_queue(pause: Pause, backend: str) -> Problem:
 
 
 def _format_timestamp(timestamp: datetime) -> str:
-    return date_format(to_local_time(timestamp), "SHORT_DATETIME_FORMAT").rstrip(".")  # "p.m." may end a sentence
+    local = to_local_time(timestamp)
+    return f"{date_format(local, 'SHORT_DATE_FORMAT')} {local:%H:%M}"  # "p.m." would clash with the punctuation
 
 
 def unanswered_effects(effects: Sequence[Unanswered]) -> Iterator[Problem]:

@@ -185,11 +185,11 @@ def test_schedule_is_created_for_known_task(admin):
 @pytest.mark.parametrize(
     ("changes", "field", "message"),
     [
-        ({"task_path": "tests.support.app.tasks.missing"}, "task_path", "is not a task there"),
+        ({"task_path": "tests.support.app.tasks.missing"}, "task_path", "has no such task"),
         ({"task_path": "os.system"}, "task_path", "is not in a module of an installed app"),
         ({"args": "[1]"}, "args", "cannot be called with these arguments"),
         ({"args": '{"a": 1}'}, "args", "must be a JSON array"),
-        ({"expression": "0 0 30 2 *"}, "expression", "never happens"),
+        ({"expression": "0 0 30 2 *"}, "expression", "never matches"),
         ({"time_zone": "Mars/Base"}, "expression", "There is no time zone"),
         ({"every_seconds": "60"}, "__all__", "and not both"),
         ({"expression": ""}, "__all__", "and not both"),

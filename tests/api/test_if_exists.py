@@ -147,7 +147,7 @@ def test_if_exists_requires_job_key():
 
 
 def test_enqueue_many_rejects_replace():
-    with pytest.raises(ValueError, match="enqueue_many\\(\\) keeps the jobs that exist"):
+    with pytest.raises(ValueError, match="enqueue_many\\(\\) only supports if_exists='keep'"):
         replacing.enqueue_many([[1]])
 
 

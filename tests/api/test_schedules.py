@@ -302,8 +302,8 @@ def test_django_task_can_be_scheduled():
         ({"args": [1, 2], "timezone": "Mars/Base"}, "There is no time zone 'Mars/Base'"),
         ({"args": [1, 2], "missed": "never"}, "missed must be"),
         ({"args": [1, 2], "name": ""}, "name must be a string"),
-        ({"args": [1, 2], "every": timedelta(minutes=1)}, "and not both"),
-        ({"args": [1, 2], "queue_name": "unheard-of"}, "has no 'unheard-of'"),
+        ({"args": [1, 2], "every": timedelta(minutes=1)}, "specify either"),
+        ({"args": [1, 2], "queue_name": "unheard-of"}, "queue 'unheard-of' is not in"),
     ],
 )
 def test_invalid_schedule_is_rejected(options, message):

@@ -114,7 +114,7 @@ def test_unknown_queue_has_helpful_error(settings, queues, has):
         task(queue_name="email")(work)
 
     assert str(excinfo.value) == (
-        f"TASKS['default']['QUEUES'] has no 'email'; it has: {has}. Add it there, or use one of these."
+        f"The queue 'email' is not in TASKS['default']['QUEUES']. Add it there, or use one of: {has}."
     )
 
 
@@ -340,7 +340,7 @@ def test_every_backend_validates_arguments(db, backend, value, error):
 def test_every_backend_validates_arguments_async(backend):
     confirm_order = tasks.confirm_order.using(backend=backend)
 
-    with pytest.raises(TypeError, match=r"^Argument 'number' of confirm_order\(\) contains a set"):
+    with pytest.raises(TypeError, match=r"^Argument 'number' of confirm_order\(\) contains a value of type set"):
         async_to_sync(confirm_order.aenqueue)({1})
 
 

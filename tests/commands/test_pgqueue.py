@@ -5,6 +5,7 @@ import json
 import pytest
 from django.core.management import CommandError, call_command
 
+from django_pgqueue.core.keys import UNLIMITED
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.admin_pages import make_job
@@ -88,6 +89,21 @@ def test_show_prints_arguments_and_failed_attempts(pgqueue):
     assert "Traceback (most recent call last)" in text
     assert document["status"] == "failed"
     assert document["failed_attempts"][0]["error_class"] == "builtins.ValueError"
+
+
+def test_status_filter_accepts_both_spellings_of_cancelled(pgqueue):
+    make_job("done")
+    job = make_job("cancelled")
+
+    assert [found["id"] for found in json.loads(pgqueue("list", "--status", "canceled", "--json"))] == [job.pk]
+
+
+def test_show_omits_the_concurrency_limit_of_a_job_that_only_has_a_rate_limit(pgqueue):
+    unlimited = make_job("done", lane="limit:a", lane_limit=UNLIMITED, lane_rate=1, lane_seconds=60)
+    limited = make_job("done", lane="limit:b", lane_limit=2)
+
+    assert "concurrency limit" not in pgqueue("show", unlimited.pk)
+    assert "concurrency limit" in pgqueue("show", limited.pk)
 
 
 def test_show_labels_fields_and_omits_empty_and_internal_ones(pgqueue):
@@ -233,7 +249,7 @@ def test_prune_deletes_old_jobs_of_one_status(pgqueue):
         make_job(status)
     fresh = make_job("failed", finished_at=here("SELECT now()")[0][0])
 
-    assert pgqueue("prune", "--status", "failed", "--older-than", "30d") == "1 failed jobs deleted.\n"
+    assert pgqueue("prune", "--status", "failed", "--older-than", "30d") == "1 failed job(s) deleted.\n"
     assert json.loads(pgqueue("prune", "--older-than", "12h", "--json"))[0]["deleted"] == 1
 
     assert {job.status for job in Job.objects.exclude(pk=fresh.pk)} == {"cancelled"}

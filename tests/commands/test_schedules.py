@@ -23,7 +23,7 @@ def pgqueue(capsys):
 
 
 def test_schedules_are_listed_with_next_run(pgqueue):
-    assert pgqueue("schedules") == "There are no schedules.\n"
+    assert pgqueue("schedules") == "There are no schedules. Those defined in code appear when a worker starts.\n"
     make_schedule(name="nightly", expression="30 2 * * *", time_zone="Europe/Berlin")
     make_schedule(name="often", is_enabled=False)
 

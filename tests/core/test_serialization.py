@@ -273,7 +273,7 @@ def test_signature_of_the_wrapper_applies():
 
 
 def test_unnamed_argument_is_reported_by_position():
-    with pytest.raises(TypeError, match=r"^Argument 2 of anything\(\) contains a set"):
+    with pytest.raises(TypeError, match=r"^Argument 2 of anything\(\) contains a value of type set"):
         encode_call(anything, False, [1, set()], {})
 
 

@@ -273,9 +273,9 @@ def test_a_queue_that_has_been_removed_since_is_refused_at_enqueue(db, settings)
     tasks.add.enqueue(1, 2)
 
     for _ in range(2):
-        with pytest.raises(InvalidTask, match="has no 'email'"):
+        with pytest.raises(InvalidTask, match="queue 'email' is not in"):
             tasks.send_receipt.enqueue(1)
-        with pytest.raises(InvalidTask, match="has no 'email'"):
+        with pytest.raises(InvalidTask, match="queue 'email' is not in"):
             tasks.send_receipt.enqueue_many([[1]])
 
     assert [job.queue_name for job in Job.objects.all()] == ["default"]
@@ -633,7 +633,7 @@ def test_a_call_is_a_list_a_tuple_or_a_dictionary(db, call):
     [
         ([1], TypeError, r"^Call 1: add\(\) cannot be called with these arguments"),
         ([1, "\x00"], ValueError, r"^Call 1: Argument 'b' of add\(\) contains a NUL"),
-        ({"a": 1, "b": {1}}, TypeError, r"^Call 1: Argument 'b' of add\(\) contains a set"),
+        ({"a": 1, "b": {1}}, TypeError, r"^Call 1: Argument 'b' of add\(\) contains a value of type set"),
     ],
 )
 def test_one_invalid_call_rejects_the_batch(db, call, error, complaint):

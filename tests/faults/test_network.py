@@ -49,7 +49,7 @@ class TestUnknownOutcomes:
         # Claimed, released by the child itself long before the lease ends, and claimed once more.
         assert row(job_id, "attempts", "claim_version") == (1, 3)
         assert Mark.objects.count() == 1
-        assert "Released 1 jobs whose claim was never confirmed" in worker.log
+        assert "Released 1 job(s) whose claim was never confirmed" in worker.log
         assert worker.child_pid == child
         assert worker.stop() == 0
 

@@ -134,7 +134,7 @@ def test_another_backend_has_its_own_exchange_and_queue(sent, settings):
         ({"headers": {"a": "\ud800"}}, "lone surrogate"),
         ({"headers": {"a": "x" * 65_536}}, "Move the data to the body"),
         ({"headers": dict.fromkeys(map(str, range(101)), "")}, "100 headers"),
-        ({"body": Decimal(1)}, "'body' .* contains a Decimal"),
+        ({"body": Decimal(1)}, "'body' .* contains a value of type Decimal"),
         ({"body": "x" * 2**20}, "Store the data elsewhere"),
         ({"on_failure": "stop"}, "'continue' or 'wait'"),
         ({"on_failure": "wait"}, "requires a key"),

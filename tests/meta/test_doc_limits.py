@@ -88,7 +88,7 @@ CONNECTIONS = {
     "Listener liveness check": [listener.CHECK_SECONDS],
 }
 INTERRUPTIONS = {
-    "Canceling the task's query": [query_cancel.CANCEL_SECONDS],
+    "Cancelling the task's query": [query_cancel.CANCEL_SECONDS],
     "Time to notice a lost claim through `context.cancelled`": [job.NOTICE_SECONDS],
     "Repeating an ignored interruption": [interrupter.REPEAT_SECONDS],
     "Overrunning `timeout` before the child is replaced (`--grace`)": [GRACE_SECONDS],

@@ -272,7 +272,10 @@ class TestUnknownTasks:
         jobs = run_checks()["jobs"]
 
         assert not jobs.ok
-        assert f"job {job_id} in queue 'default' (UnknownTask: 'tests.support.app.tasks.deleted' is not" in jobs.message
+        assert (
+            f"job {job_id} in queue 'default' (UnknownTask: 'tests.support.app.tasks.deleted' does not exist"
+            in jobs.message
+        )
         assert "manage.py pgqueue cancel --task tests.support.app.tasks.deleted" in jobs.message
         assert run_checks(queue_names=["email"])["jobs"].ok
 
@@ -377,7 +380,7 @@ class TestCommand:
         """Otherwise a probe with a typo would always pass if some worker serves all queues."""
         register_fake_worker()
 
-        with pytest.raises(CommandError, match="has no 'emial'; it has: default, email"):
+        with pytest.raises(CommandError, match=r"Unknown queue 'emial'.* contains: default, email"):
             call_command("pgqueue_health", queues=["email", "emial"])
 
     def test_connection_is_closed_afterward(self):

@@ -279,7 +279,7 @@ class TestCrashes:
         expire_lease(int(result.id))
 
         second = start_worker(LEASE_SECONDS="3")
-        second.wait_for_log("Recovered 1 jobs")
+        second.wait_for_log("Recovered 1 job")
         make_due(int(result.id))
 
         wait_for_status(int(result.id), "done")
@@ -310,7 +310,9 @@ class TestDeploying:
         """The jobs record the reason, use no attempts, and cause one warning."""
         before = start_worker(BEFORE_THE_DEPLOY="1").wait_ready()
         added_since.enqueue_many([[f"{number}"] for number in range(20)])
-        reason = "UnknownTask: 'tests.support.app.worker_tasks.added_since' is not a task there."
+        reason = (
+            "UnknownTask: 'tests.support.app.worker_tasks.added_since' does not exist: its module has no such task."
+        )
         wait_until(lambda: Job.objects.filter(last_error=reason).count() == 20, "all to have been met")
         assert set(Job.objects.values_list("status", "attempts")) == {("pending", 0)}
 
@@ -338,7 +340,7 @@ class TestCancelling:
 
             assert Job.objects.get(pk=unwanted.id).cancel().running
 
-            worker.wait_for_log(rf"Job {unwanted.id} was cancelled; its task is being ended")
+            worker.wait_for_log(rf"Job {unwanted.id} was cancelled; stopping its task")
             # The barrier is still held.
             wait_until(lambda: waiting_for(18) == 1, "the cancelled task to end")
             lock.release()
@@ -445,7 +447,7 @@ class TestInvalidFlags:
         [
             (["--backend", "nope"], "no backend 'nope'"),
             (["--backend", "immediate"], "needs PgQueueBackend"),
-            (["--queue", "emial"], "has no 'emial'"),
+            (["--queue", "emial"], "Unknown queue 'emial'"),
             (["--concurrency", "0"], "from 1 to 1000"),
             (["--grace", "-1"], "from 0 to 86400"),
         ],

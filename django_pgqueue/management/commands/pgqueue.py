@@ -11,6 +11,7 @@ from django.core.management.base import BaseCommand, CommandError, CommandParser
 from django.core.serializers.json import DjangoJSONEncoder
 from django.db import Error
 
+from django_pgqueue.core.keys import UNLIMITED
 from django_pgqueue.core.states import FINISHED, STATUS_TIME_FIELDS, Status
 from django_pgqueue.core.text import escape_line, escape_lines, escaped_json
 from django_pgqueue.db import actions
@@ -141,7 +142,11 @@ class Command(BaseCommand):
                 case "doctor":
                     self._doctor(backend.database, options)
                 case "schedules":
-                    self._print(schedules.run(backend, options), options, "There are no schedules.")
+                    self._print(
+                        schedules.run(backend, options),
+                        options,
+                        "There are no schedules. Those defined in code appear when a worker starts.",
+                    )
                 case "enqueue":
                     self._print([schedules.enqueue(options)], options)
                 case "pause" | "resume":
@@ -238,7 +243,7 @@ class Command(BaseCommand):
         if status not in FINISHED:
             raise CommandError(f"Cannot prune {status} jobs. --status must be one of: {', '.join(FINISHED)}.")
         deleted = _filtered(jobs, options).prune(options["older_than"], statuses=[status])
-        self._print([{"text": f"{deleted} {status} jobs deleted.", "deleted": deleted}], options)
+        self._print([{"text": f"{deleted} {status} job(s) deleted.", "deleted": deleted}], options)
 
     def _stack(self, jobs: JobQuerySet, options: dict[str, Any]) -> None:
         job = _get_job(jobs, options["id"])
@@ -279,7 +284,13 @@ class Command(BaseCommand):
 
 
 def _add_filters(parser: CommandParser) -> None:
-    parser.add_argument("--status", choices=Status.values, metavar="STATUS", help=f"one of {', '.join(Status.values)}")
+    parser.add_argument(
+        "--status",
+        type=lambda name: Status.CANCELLED.value if name == "canceled" else name,
+        choices=Status.values,
+        metavar="STATUS",
+        help=f"one of {', '.join(Status.values)}",
+    )
     parser.add_argument("--queue", metavar="NAME", help="only this queue")
     parser.add_argument("--task", metavar="PATH", help="only this task, as a dotted path")
 
@@ -301,7 +312,7 @@ def _labeled_fields(job: Job) -> Iterator[tuple[str, Any]]:
     for field in job._meta.concrete_fields:
         value = getattr(job, field.attname)
         is_set = value is not None or (field.name == "return_value" and job.status == Status.DONE)
-        if is_set and field.name not in INTERNAL_COLUMNS:
+        if is_set and field.name not in INTERNAL_COLUMNS and (field.name, value) != ("lane_limit", UNLIMITED):
             yield (
                 str(field.verbose_name),
                 json.dumps(value, ensure_ascii=False) if field.name in JSON_COLUMNS else value,

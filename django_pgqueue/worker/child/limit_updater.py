@@ -124,7 +124,7 @@ class LimitUpdater:
                 outdated += self._serve_requests(session) if not self._requests.empty() else ()
             self._may_search_at[kind] = time.monotonic() + SEARCH_PAUSE_FACTOR * search_seconds
             if count:
-                logger.info("Applied the current limits of %s to its backlog of %d jobs.", job.task_path, count)
+                logger.info("Applied the current limits of %s to its backlog of %d job(s).", job.task_path, count)
 
     def _take_requests(self) -> list[tuple[LiveJob, threading.Event]]:
         return [self._requests.get() for _ in range(self._requests.qsize())]

@@ -418,7 +418,7 @@ class ControlLoop:
             return False
         if self._has_interrupted:
             return True
-        logger.info("The grace period expired with %d jobs unfinished.", len(self._jobs))
+        logger.info("The grace period expired with %d job(s) unfinished.", len(self._jobs))
         self._has_interrupted = True
         self._interrupter.interrupt_all(Interrupted)
         self._stop_by = time.monotonic() + INTERRUPT_GRACE_SECONDS

@@ -126,7 +126,7 @@ class LoopTransaction:
                 # A job whose row cannot be written is recovered when its lease expires.
                 refused = write_isolating_errors(jobs, partial(_release, connection))
                 self._claimer.request_admission_check()
-                logger.info("Released %d jobs whose claim was never confirmed.", len(jobs) - len(refused))
+                logger.info("Released %d job(s) whose claim was never confirmed.", len(jobs) - len(refused))
 
     def read_pauses(self, backend: str) -> list[Pause]:
         """Return the queue pauses of *backend*, or none if their table is missing or not readable."""

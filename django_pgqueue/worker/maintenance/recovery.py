@@ -163,7 +163,7 @@ class DeadChildren:
         if jobs:
             running = {held.claim for held in child.held if held.started}
             logger.info(
-                "A child process exited (%s) with %d jobs in flight, %d of them running.",
+                "A child process exited (%s) with %d job(s) in flight, %d of them running.",
                 child.cause,
                 len(jobs),
                 sum(job.claim in running for job in jobs),
@@ -246,7 +246,7 @@ class DeadWorkers:
             self._record_failures(recovered)
             failed = [job for job in recovered if not job.has_attempts_left]
             logger.warning(
-                "Recovered %d jobs whose lease had expired; %d of them had no attempts left and failed.",
+                "Recovered %d job(s) whose lease had expired; %d of them had no attempts left and failed.",
                 len(recovered),
                 len(failed),
             )

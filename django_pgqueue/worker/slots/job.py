@@ -52,7 +52,7 @@ def log_lost(claim: Claim, reason: type[Interruption]) -> None:
     """Log that *claim* ended for *reason* while its task was still running."""
     extra = {"job_id": claim.job_id}
     if reason is TaskCancelled:
-        logger.info("Job %s was cancelled; its task is being ended.", claim.job_id, extra=extra)
+        logger.info("Job %s was cancelled; stopping its task.", claim.job_id, extra=extra)
     else:
         logger.warning(
             "The claim of job %s (version %s) is lost: its lease expired or the job was changed. "

@@ -106,7 +106,7 @@ class ChildManager:
         if self.child.is_suspect:
             reason = "one of its tasks was interrupted"
         else:
-            reason = "it is being stopped" if self.child.stop_requested else "it reached its limit"
+            reason = "the supervisor told it to exit" if self.child.stop_requested else "it reached its limit"
         logger.info("Child %s stopped claiming because %s; starting a replacement.", self.child.pid, reason)
         return True
 
@@ -169,8 +169,10 @@ class ChildManager:
 
         if is_clean_exit:
             self._burst_is_over = self._config.burst
+        elif self.has_successor and has_retired:
+            logger.info("Child %s exited after finishing its jobs.", child.pid)
         elif self.has_successor:
-            logger.log(logging.INFO if has_retired else logging.ERROR, "Child %s exited (%s).", child.pid, cause)
+            logger.error("Child %s exited (%s).", child.pid, cause)
         elif has_retired or has_left_jobs or hang is not None:
             logger.info("Child %s exited; starting a replacement.", child.pid)
         elif not self._is_stopping:

@@ -71,7 +71,7 @@ class Supervisor:
     def _work(self) -> int:
         self._signals.watch()
         logger.info(
-            "Worker %s starting: queues %s, %d slots in %d processes, database %r.",
+            "Worker %s starting: queues %s, %d slot(s) in %d process(es), database %r.",
             os.getpid(),
             self._config.queues,
             self._config.slots,

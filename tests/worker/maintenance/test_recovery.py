@@ -253,7 +253,7 @@ def test_segfault_exhausts_attempts_and_spares_prefetched_jobs(start_worker):
     wait_until(lambda: row(poison, "status", "attempts") == ("failed", 2), "the second death")
     wait_until_others_are_done(poison)
 
-    worker.wait_for_log(r"(SIGSEGV\) with ([2-9]|\d\d+) jobs in flight, 1 of them running[\s\S]*){2}")
+    worker.wait_for_log(r"(SIGSEGV\) with ([2-9]|\d\d+) job\(s\) in flight, 1 of them running[\s\S]*){2}")
     attempts = JobAttempt.objects.filter(job=poison).order_by("attempt")
     assert [(each.attempt, each.outcome, each.counted) for each in attempts] == [
         (1, "crashed", True),
