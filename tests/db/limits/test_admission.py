@@ -273,17 +273,17 @@ def test_long_groups_do_not_starve_new_jobs(make_driver, monkeypatch):
     assert newcomers <= {*run_in_order(driver, 2 * (5 + len(newcomers)) + 2)}
 
 
-def test_a_busy_worker_finds_an_express_job_that_another_worker_admitted(make_driver):
+def test_a_busy_worker_finds_an_express_job_that_another_worker_admitted(make_driver, monkeypatch):
+    monkeypatch.setattr("django_pgqueue.worker.claiming.prefetch.MAX_BUFFERED", 0)
     enqueue(lane=ORDER, queue_name="email")
     second = enqueue(lane=ORDER)
-    enqueue_jobs(5_000)
+    enqueue_jobs(200)
     end(claim_one(queue_names=["email"]).claim)
     admit()
     driver = make_driver(concurrency=1)
+    monkeypatch.setattr(driver.claimer._throttle, "must_scan", lambda: True)  # the periodic scan is due
 
-    driver.run_until(lambda: driver.finish_all() or row(second, "status") == ("done",))
-
-    assert Job.objects.filter(status="pending").exists()
+    assert second in run_in_order(driver, 10)
 
 
 def test_a_worker_without_a_free_slot_admits_a_whole_backlog_of_keys(make_driver):
