@@ -28,7 +28,7 @@ from django_pgqueue.worker.threads import RestartingThread
 logger = logging.getLogger("django_pgqueue")
 
 IMPORT_SECONDS = 10.0
-RETRY_SECONDS = 30.0  # the tables may not exist yet
+REPEAT_SECONDS = 30.0  # the tables may not exist yet, or a restore may have lost the declaration
 
 
 class ScheduleSync(RestartingThread):
@@ -74,7 +74,6 @@ class ScheduleSync(RestartingThread):
         has_declared = False
         while True:
             self._is_due.clear()
-            pause: float | None = RETRY_SECONDS
             try:
                 with session.single() as connection:
                     existing = named_after_tasks(connection, self._config.backend)
@@ -82,13 +81,14 @@ class ScheduleSync(RestartingThread):
                 with session.transaction() as connection:
                     # A repeated declaration must not replace one from a newer child.
                     declare(connection, self._worker, definitions, is_complete=is_complete, replace=not has_declared)
-                has_declared, pause = True, None
+                has_declared = True
             except psycopg.Error as error:  # the supervisor logs database problems
                 logger.debug("Could not declare schedules: %s", error)
             finally:
                 session.close()
             if not self._is_stopping:
-                self._is_due.wait(pause)
+                # Without its declaration, a worker's schedules would stop silently. Without schedules, nothing can.
+                self._is_due.wait(None if has_declared and not definitions else REPEAT_SECONDS)
             if self._is_stopping:
                 return
 
