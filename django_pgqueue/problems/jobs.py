@@ -1,9 +1,7 @@
 """Problems that delay jobs in a served queue: rejected writes, busy workers, outages, pauses, effects and schedules."""
 
 from collections.abc import Iterator, Sequence
-from datetime import datetime
 
-from django.utils.formats import date_format
 from django.utils.translation import gettext, ngettext
 
 from django_pgqueue.core.formatting import format_count, format_duration
@@ -14,7 +12,16 @@ from django_pgqueue.db.paused_queues import Pause
 from django_pgqueue.db.scan import QueueRange
 
 from .facts import HUNG_AFTER_SECONDS, JobFacts
-from .problem import Link, Problem, Severity, describe_backlog, jobs_page, names, quoted, to_local_time
+from .problem import (
+    Link,
+    Problem,
+    Severity,
+    describe_backlog,
+    format_timestamp,
+    jobs_page,
+    names,
+    quoted,
+)
 from .scope import Scope, serves
 
 BUSY_FOR_LONG_SECONDS = 300.0
@@ -91,7 +98,7 @@ def late_queues(scope: Scope, due: Sequence[QueueRange], counts: dict[str, int])
 def outage(pause: Pause) -> Problem:
     text = gettext("Queue %(queue)s has been paused by an outage since %(since)s: %(reason)s.") % {
         "queue": quoted(pause.queue_name),
-        "since": _format_timestamp(pause.paused_at),
+        "since": format_timestamp(pause.paused_at),
         "reason": " ".join(pause.note.split()).rstrip("."),
     }
     remedy = gettext(
@@ -104,18 +111,13 @@ def paused_queue(pause: Pause, backend: str) -> Problem:
     text = gettext("Queue %(queue)s was paused by %(name)s on %(since)s%(note)s.") % {
         "queue": quoted(pause.queue_name),
         "name": pause.paused_by,
-        "since": _format_timestamp(pause.paused_at),
+        "since": format_timestamp(pause.paused_at),
         "note": f" ({' '.join(pause.note.split())})" if pause.note else "",
     }
     remedy = gettext("To resume it, run: %(command)s") % {
         "command": manage_command("pgqueue resume", pause.queue_name, by=pause.paused_by, backend=backend)
     }
     return Problem("paused_queue", Severity.INFO, text, remedy, Link("django_pgqueue_pause_changelist", {}))
-
-
-def _format_timestamp(timestamp: datetime) -> str:
-    local = to_local_time(timestamp)
-    return f"{date_format(local, 'SHORT_DATE_FORMAT')} {local:%H:%M}"  # "p.m." would clash with the punctuation
 
 
 def unanswered_effects(effects: Sequence[Unanswered]) -> Iterator[Problem]:

@@ -5,6 +5,7 @@ from datetime import datetime
 from enum import StrEnum
 from typing import NamedTuple
 
+from django.utils.formats import date_format
 from django.utils.timezone import is_aware, localtime
 from django.utils.translation import gettext, ngettext
 
@@ -66,6 +67,12 @@ def names(values: Sequence[str]) -> str:
 def to_local_time(timestamp: datetime) -> datetime:
     """Convert *timestamp* to the current time zone. Naive values (USE_TZ = False) are already local."""
     return localtime(timestamp) if is_aware(timestamp) else timestamp
+
+
+def format_timestamp(timestamp: datetime) -> str:
+    """Return the local date and time. It uses the 24-hour clock, because "p.m." would clash with punctuation."""
+    local = to_local_time(timestamp)
+    return f"{date_format(local, 'SHORT_DATE_FORMAT')} {local:%H:%M}"
 
 
 def describe_backlog(count: int, seconds: float) -> str:

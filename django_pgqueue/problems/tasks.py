@@ -4,7 +4,6 @@ from collections.abc import Iterator, Sequence
 from datetime import datetime
 
 from django.utils import timezone
-from django.utils.formats import date_format, time_format
 from django.utils.translation import gettext, ngettext
 
 from django_pgqueue import registry
@@ -12,7 +11,7 @@ from django_pgqueue.core.formatting import AtLeast, capped, format_count, format
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.health import COUNT_LIMIT, FailingTask, JobOfUnknownTask, LongJob
 
-from .problem import Link, Problem, Severity, jobs_page, quoted, to_local_time
+from .problem import Link, Problem, Severity, format_timestamp, jobs_page, quoted, to_local_time
 
 
 def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
@@ -45,11 +44,9 @@ def _page(task: FailingTask) -> Link:
 
 
 def _format_time(timestamp: datetime) -> str:
-    timestamp = to_local_time(timestamp)
-    time = time_format(timestamp.time(), "H:i")
-    if timestamp.date() == to_local_time(timezone.now()).date():
-        return time
-    return f"{date_format(timestamp, 'SHORT_DATE_FORMAT')} {time}"
+    local = to_local_time(timestamp)
+    is_today = local.date() == to_local_time(timezone.now()).date()
+    return f"{local:%H:%M}" if is_today else format_timestamp(timestamp)
 
 
 def long_jobs(jobs: Sequence[LongJob]) -> Iterator[Problem]:
