@@ -1,7 +1,9 @@
 """Pausing and resuming queues in the admin."""
 
 import pytest
+from django.db import connection
 
+from django_pgqueue.db import outages
 from django_pgqueue.models import Pause, Worker
 from tests.support.admin_pages import LIST as JOBS
 from tests.support.admin_pages import messages_of, text_of
@@ -25,6 +27,14 @@ def test_paused_queue_is_shown_on_job_list(admin):
     )
     page = text_of(admin.get(JOBS))
     assert "The queue <strong>email</strong> was paused by admin on" in page and "provider is down" in page
+
+
+def test_outage_is_shown_on_job_list(admin):
+    outages.report(connection, "default", "email", "The provider is down.")
+
+    page = text_of(admin.get(JOBS))
+
+    assert "The queue <strong>email</strong> was paused by an outage on" in page and "The provider is down." in page
 
 
 def test_resume_action_removes_pause(admin):
