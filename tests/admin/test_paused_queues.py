@@ -1,5 +1,7 @@
 """Pausing and resuming queues in the admin."""
 
+import re
+
 import pytest
 from django.db import connection
 
@@ -35,6 +37,7 @@ def test_outage_is_shown_on_job_list(admin):
     page = text_of(admin.get(JOBS))
 
     assert "The queue <strong>email</strong> was paused by an outage on" in page and "The provider is down." in page
+    assert re.search(r"outage on \d\d/\d\d/\d{4} \d\d:\d\d\.", page)
 
 
 def test_resume_action_removes_pause(admin):
