@@ -15,15 +15,15 @@ This module only computes delays. `core.outcomes` decides whether a job is retri
 as the job's ``available_at``.
 """
 
+import math
 import random
 from collections.abc import Callable
-from datetime import timedelta
-from decimal import Decimal
 from inspect import iscoroutinefunction
-from numbers import Real
 from typing import Any
 
 from django_pgqueue.exceptions import Retry
+
+from .parsing import Duration, parse_duration
 
 FIRST_DELAY_SECONDS = 15.0
 MULTIPLIER = 4
@@ -33,8 +33,8 @@ MAX_DELAY_SECONDS = 366 * 24 * 3600.0
 UNKNOWN_TASK_DELAY_SECONDS = 30.0
 MAX_UNKNOWN_TASK_DELAY_SECONDS = 600.0  # also how far ahead the health check searches for these jobs
 
-Delay = float | Decimal | timedelta | None
-Backoff = float | Decimal | timedelta | Callable[[Any, Any], Delay]  # called with the exception and the TaskResult
+Delay = Duration | None
+Backoff = Duration | Callable[[Any, Any], Delay]  # called with the exception and the TaskResult
 
 
 def default_delay(attempt: int) -> float:
@@ -44,32 +44,20 @@ def default_delay(attempt: int) -> float:
     return delay * (1 + random.uniform(0, JITTER))
 
 
-def seconds(delay: float | Decimal | timedelta) -> float:
-    """
-    Convert *delay* to seconds, clamped to the range from 0 to MAX_DELAY_SECONDS.
-
-    Raises ``TypeError`` unless it is a number or a ``timedelta``, and ``ValueError`` for NaN.
-    """
-    if isinstance(delay, timedelta):
-        delay = delay.total_seconds()
-    elif isinstance(delay, Decimal):
-        delay = float(delay)
-    if isinstance(delay, bool) or not isinstance(delay, Real):
-        raise TypeError(f"A delay must be seconds or a timedelta, not {delay!r}.")
-    if delay != delay:
-        raise ValueError("A delay must be a number of seconds, not NaN.")
-    return float(min(max(delay, 0), MAX_DELAY_SECONDS))
+def seconds(delay: Duration, name: str = "A delay") -> float:
+    """Convert *delay* to seconds, clamped to the range from 0 to MAX_DELAY_SECONDS. See `parse_duration`."""
+    return min(max(parse_duration(delay, name, minimum=-math.inf, maximum=math.inf), 0.0), MAX_DELAY_SECONDS)
 
 
 def is_backoff(value: object) -> bool:
-    """Return whether *value* is a valid backoff: non-negative seconds or ``timedelta``, or a synchronous callable."""
+    """Return whether *value* is a valid backoff: a duration that is not negative, or a synchronous callable."""
     if callable(value):
         return not iscoroutinefunction(value)
     try:
-        seconds(value)  # type: ignore[arg-type]
-    except (TypeError, ValueError):
+        parse_duration(value, maximum=math.inf)
+    except ValueError:
         return False
-    return not (value < timedelta(0) if isinstance(value, timedelta) else value < 0)  # type: ignore[operator]
+    return True
 
 
 def delay_after_error(rule: Backoff | None, attempt: int, error: BaseException, task_result: Any) -> float | None:
@@ -77,7 +65,7 @@ def delay_after_error(rule: Backoff | None, attempt: int, error: BaseException, 
     Return the delay in seconds after *error* failed attempt number *attempt*, or ``None`` if the job is not retried.
 
     *rule* is the backoff of the task or the backend, or ``None`` for the default. A callable is called as ``rule(error,
-    task_result)`` and returns seconds, a ``timedelta`` or ``None``. Its exceptions propagate. The signature follows the
+    task_result)`` and returns a duration or ``None``. Its exceptions propagate. The signature follows the
     proposal for retries in Django's Tasks framework.
     """
     if isinstance(error, Retry) and error.delay is not None:

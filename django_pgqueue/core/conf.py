@@ -4,15 +4,15 @@ Parse and validate a backend's ``TASKS[alias]["OPTIONS"]``.
 Options hold what web processes and workers must agree on. Anything that may differ between workers is a flag of
 ``runworker``. Only this module reads settings, and never at import time.
 
-To add an option, add a documented field to `Options` and a case to `_option_error`.
+To add an option, add a documented field to `Options` and a case to `_parse_option`.
 """
 
+import math
 import re
 import sys
 from collections.abc import Mapping
 from dataclasses import dataclass, field, fields
 from datetime import UTC, datetime
-from difflib import get_close_matches
 from importlib.util import find_spec
 from typing import Any, Literal, get_args
 from urllib.parse import parse_qsl, urlsplit
@@ -21,6 +21,7 @@ from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.utils.module_loading import import_string
 
+from . import parsing
 from .backoff import Backoff, is_backoff
 from .errors import storable_text
 
@@ -32,6 +33,8 @@ MAX_JOB_KEY_LENGTH = 255  # also applies to order, limit and effect keys
 MAX_LANE_LENGTH = MAX_TASK_PATH_LENGTH + 8  # a task path or a key, plus a prefix such as "order:"
 MAX_BROKER_NAME_BYTES = 255  # AMQP's limit for exchange names, routing keys and header names
 MAX_ATTEMPTS_LIMIT = 2**31 - 2
+MAX_CAPTURED_LOG_LINES = 10_000
+TOP_LEVEL_OPTIONS = ("MAX_ATTEMPTS", "BACKOFF")  # also read beside BACKEND, as in Django's proposal for retries
 # One day inside the range of datetime, so that both can be converted to any time zone.
 MIN_DATETIME, MAX_DATETIME = datetime(1, 1, 2, tzinfo=UTC), datetime(9999, 12, 30, tzinfo=UTC)
 
@@ -60,6 +63,9 @@ class Options:
     - *reuse_connections*: if false, every job opens a new database session.
     - *message_queue*: the queue of the jobs that send messages to *broker_exchange* at *broker_url*.
     - *broker_password*: overrides the password in the URL. Its name makes Django's error reports hide it.
+    - *max_json_bytes*: the size limit of a job's arguments, and of its result, as JSON.
+    - *middleware*: the dotted paths of the middleware classes, outermost first. They are not imported here.
+    - *capture_log_lines*: how many of a task's last log lines are stored with a failed attempt.
     """
 
     database: str | None = None
@@ -74,61 +80,94 @@ class Options:
     broker_exchange: str = "amq.topic"
     message_queue: str = "messages"
     reuse_connections: bool = True
+    max_json_bytes: int = parsing.MEGABYTE
+    middleware: tuple[str, ...] = ()
+    capture_log_lines: int = 0
 
     @classmethod
     def parse(cls, alias: str, options: Mapping[str, Any]) -> "Options":
         """Return the options of backend *alias*, or raise ``ImproperlyConfigured`` with every error in them."""
-        if errors := problems(options):
+        values, errors = _parse_options(options)
+        if errors:
             raise ImproperlyConfigured(f"TASKS[{alias!r}]['OPTIONS']: {' '.join(errors)}")
-        values = {name.lower(): value for name, value in options.items()}
-        if isinstance(values.get("backoff"), str):
-            values["backoff"] = import_string(values["backoff"])
         return cls(**values)
+
+
+OPTION_NAMES = tuple(option.name.upper() for option in fields(Options))
+
+
+def backend_options(params: Mapping[str, Any]) -> Any:
+    """Return the unvalidated ``OPTIONS`` of an entry of ``TASKS``, completed by its TOP_LEVEL_OPTIONS."""
+    options = params.get("OPTIONS", {})
+    top_level = {name: params[name] for name in TOP_LEVEL_OPTIONS if name in params}
+    if not top_level or not isinstance(options, Mapping):
+        return options
+    return {**options, **{name: value for name, value in top_level.items() if _is_unset(name, options.get(name, ""))}}
 
 
 def problems(options: Mapping[str, Any]) -> list[str]:
     """Return an error message for each unknown or invalid entry of *options*."""
+    return _parse_options(options)[1]
+
+
+def _parse_options(options: Mapping[str, Any]) -> tuple[dict[str, Any], list[str]]:
     if not isinstance(options, Mapping):
-        return [f"The options must be a dictionary, not {options!r}."]
-    known = [option.name.upper() for option in fields(Options)]
-    errors = []
+        return {}, [f"The options must be a dictionary, not {options!r}."]
+    values, errors = {}, []
     for name, value in options.items():
-        if name not in known:
-            matches = get_close_matches(str(name).upper(), known, n=1)
-            hint = f"Did you mean {matches[0]!r}?" if matches else f"The options are {', '.join(known)}."
-            errors.append(f"Unknown option {name!r}. {hint}")
-        elif error := _option_error(name, value):
-            errors.append(error)
-    return errors
+        if name not in OPTION_NAMES:
+            hint = parsing.did_you_mean(name, OPTION_NAMES) or f" The options are {', '.join(OPTION_NAMES)}."
+            errors.append(f"Unknown option {name!r}.{hint}")
+        elif not _is_unset(name, value):
+            try:
+                values[name.lower()] = _parse_option(name, value)
+            except ValueError as error:
+                errors.append(str(error))
+    return values, errors
 
 
-def _option_error(name: str, value: Any) -> str | None:
+def _is_unset(name: str, value: object) -> bool:
+    """Whether *value* is an empty environment variable, which selects the default."""
+    return isinstance(value, str) and not value.strip() and name not in ("BROKER_EXCHANGE", "BROKER_PASSWORD")
+
+
+def _parse_option(name: str, value: Any) -> Any:
+    label = repr(name)
     match name:
-        case "DATABASE" if value is not None and (not isinstance(value, str) or not value):
-            return f"'DATABASE' must be an alias of DATABASES, not {value!r}."
-        case "MAX_ATTEMPTS" if not is_attempt_count(value):
-            return f"'MAX_ATTEMPTS' must be an integer of at least 1, not {value!r}."
+        case "DATABASE" if not isinstance(value, str | None):
+            raise ValueError(f"'DATABASE' must be an alias of DATABASES, not {value!r}.")
+        case "MAX_ATTEMPTS":
+            return parsing.parse_integer(value, label, minimum=1, maximum=MAX_ATTEMPTS_LIMIT)
         case "BACKOFF":
-            return _backoff_error(value)
-        case "LEASE_SECONDS" if not _is_number(value) or not 1 <= value <= 86_400:
-            return f"'LEASE_SECONDS' must be a number from 1 to 86400, not {value!r}."
-        case "POLL_SECONDS" if not _is_number(value) or not 0.01 <= value <= 3_600:
-            return f"'POLL_SECONDS' must be a number from 0.01 to 3600, not {value!r}."
-        case "RETENTION_SECONDS" if value is not None and not (_is_number(value) and 0 <= value <= 3_000_000_000):
-            return f"'RETENTION_SECONDS' must be a number from 0 to 3000000000, or None to keep jobs, not {value!r}."
-        case "NOTIFY" if value not in get_args(Notify):
-            return f"'NOTIFY' must be 'asleep', 'always' or 'never', not {value!r}."
-        case "REUSE_CONNECTIONS" if not isinstance(value, bool):
-            return f"'REUSE_CONNECTIONS' must be True or False, not {value!r}."
+            return _parse_backoff(value)
+        case "LEASE_SECONDS":
+            return parsing.parse_duration(value, label, minimum=1, maximum=86_400)
+        case "POLL_SECONDS":
+            return parsing.parse_duration(value, label, minimum=0.01, maximum=3_600)
+        case "RETENTION_SECONDS":
+            return None if value in (None, "None", "none") else parsing.parse_duration(value, label)
+        case "NOTIFY":
+            return parsing.parse_choice(value, get_args(Notify), label)
+        case "REUSE_CONNECTIONS":
+            return parsing.parse_boolean(value, label)
+        case "MAX_JSON_BYTES":
+            return parsing.parse_size(value, label, minimum=1_024, maximum=64 * parsing.MEGABYTE)
+        case "MIDDLEWARE":
+            if not isinstance(value, list | tuple) or not all(isinstance(path, str) for path in value):
+                raise ValueError(f"'MIDDLEWARE' must be a list of dotted paths, not {value!r:.80}.")
+            return tuple(value)
+        case "CAPTURE_LOG_LINES":
+            return parsing.parse_integer(value, label, maximum=MAX_CAPTURED_LOG_LINES)
         case "BROKER_URL" if value is not None:
-            return _broker_url_error(value if isinstance(value, str) else "")
+            if error := _broker_url_error(value if isinstance(value, str) else ""):
+                raise ValueError(error)
         case "BROKER_PASSWORD" if not isinstance(value, str | None):
-            return f"'BROKER_PASSWORD' must be a string, not {type(value).__name__}."
+            raise ValueError(f"'BROKER_PASSWORD' must be a string, not {type(value).__name__}.")
         case "BROKER_EXCHANGE" if not is_broker_name(value):
-            return f"'BROKER_EXCHANGE' must be a string of up to {MAX_BROKER_NAME_BYTES} bytes, not {value!r:.80}."
+            raise ValueError(f"{label} must be a string of up to {MAX_BROKER_NAME_BYTES} bytes, not {value!r:.80}.")
         case "MESSAGE_QUEUE" if not is_queue_name(value):
-            return f"'MESSAGE_QUEUE' must be the name of a queue, not {value!r:.80}."
-    return None
+            raise ValueError(f"'MESSAGE_QUEUE' must be the name of a queue, not {value!r:.80}.")
+    return value
 
 
 def _broker_url_error(url: str) -> str | None:
@@ -165,16 +204,16 @@ def _is_url(text: str) -> bool:
         return False
 
 
-def _backoff_error(value: Any) -> str | None:
+def _parse_backoff(value: Any) -> Backoff | None:
     rule = value
-    if isinstance(value, str):
+    if isinstance(value, str) and "." in value and not is_backoff(value):
         try:
             rule = import_string(value)
         except Exception as error:  # importing a module can raise anything
-            return f"'BACKOFF' names {value!r}, which cannot be imported: {error}."
+            raise ValueError(f"'BACKOFF' names {value!r}, which cannot be imported: {error}.") from error
     if rule is not None and not is_backoff(rule):
-        return f"'BACKOFF' must be seconds, a timedelta, a synchronous callable or its dotted path, not {value!r}."
-    return None
+        raise ValueError(f"'BACKOFF' must be a duration, a synchronous callable or its dotted path, not {value!r}.")
+    return parsing.parse_duration(rule, maximum=math.inf) if isinstance(rule, str) else rule
 
 
 def is_attempt_count(value: object) -> bool:
@@ -203,10 +242,6 @@ def is_broker_name(value: object) -> bool:
     return isinstance(value, str) and storable_text(value) == value and len(value.encode()) <= MAX_BROKER_NAME_BYTES
 
 
-def _is_number(value: object) -> bool:
-    return isinstance(value, int | float) and not isinstance(value, bool) and value == value
-
-
 def uses_time_zones() -> bool:
     """Return whether the project uses aware datetimes."""
     return settings.USE_TZ
@@ -219,7 +254,7 @@ def shared_notify_mode() -> Notify:
     It is ``"never"`` if any backend is configured that way, because a transaction that notifies cannot take part in a
     two-phase commit.
     """
-    return "never" if "never" in option_values("NOTIFY") else "asleep"
+    return "never" if any(str(value).strip().lower() == "never" for value in option_values("NOTIFY")) else "asleep"
 
 
 def option_values(name: str) -> list[Any]:

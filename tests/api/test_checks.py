@@ -38,7 +38,7 @@ def test_invalid_options(settings):
 
     assert messages == [
         "TASKS['second']['OPTIONS']: Unknown option 'LEASE_SECOND'. Did you mean 'LEASE_SECONDS'?",
-        "TASKS['second']['OPTIONS']: 'MAX_ATTEMPTS' must be an integer of at least 1, not 0.",
+        "TASKS['second']['OPTIONS']: 'MAX_ATTEMPTS' must be an integer from 1 to 2147483646, not 0.",
     ]
 
 

@@ -128,7 +128,7 @@ def test_error_policy_raises_while_key_is_held():
         "no max_delay": ({"if_exists": "debounce", "delay": 30}, "needs a delay and a max_delay"),
         "only a delay": ({"delay": 30}, "delay and max_delay require if_exists='debounce'"),
         "max_delay too short": ({"if_exists": "debounce", "delay": 30, "max_delay": 10}, "no greater than max_delay"),
-        "wrong type": ({"if_exists": "debounce", "delay": "30s", "max_delay": 60}, "must be seconds or a timedelta"),
+        "wrong type": ({"if_exists": "debounce", "delay": "soon", "max_delay": 60}, "must be seconds, a timedelta"),
     }.values(),
 )
 def test_invalid_options_are_rejected_at_definition(settings, message):

@@ -69,15 +69,15 @@ def test_delay_is_clamped_between_zero_and_a_year(delay, expected):
     assert isinstance(seconds(delay), float)
 
 
-@pytest.mark.parametrize("delay", ["15", None, True, b"1", [1], object(), 1j], ids=name_of)
+@pytest.mark.parametrize("delay", ["soon", None, True, b"1", [1], object(), 1j], ids=name_of)
 def test_non_duration_is_rejected_as_a_delay(delay):
-    with pytest.raises(TypeError, match="must be seconds or a timedelta"):
+    with pytest.raises(ValueError, match="A delay must be seconds, a timedelta or a duration"):
         seconds(delay)
 
 
 @pytest.mark.parametrize("delay", [float("nan"), Decimal("nan"), Decimal("snan")], ids=name_of)
 def test_nan_is_rejected_as_a_delay(delay):
-    with pytest.raises(ValueError, match="NaN"):
+    with pytest.raises(ValueError, match="(?i)not .*nan"):
         seconds(delay)
 
 
@@ -91,7 +91,7 @@ async def _asynchronous_rule(error, task_result):
 
 
 @pytest.mark.parametrize(
-    "rule", ["15", -1, -0.5, timedelta(seconds=-1), float("nan"), True, None, [], 1j, _asynchronous_rule], ids=name_of
+    "rule", ["soon", -1, -0.5, timedelta(seconds=-1), float("nan"), True, None, [], 1j, _asynchronous_rule], ids=name_of
 )
 def test_other_values_are_invalid_backoff_rules(rule):
     assert not is_backoff(rule)

@@ -83,17 +83,17 @@ def test_boundary_values_are_valid(name, value):
     assert problems({name: value}) == []
 
 
-NOT_A_NUMBER = ["60", True, None, float("nan"), float("inf"), -1, timedelta(1), Decimal(5), [5], 10**400]
+NOT_A_NUMBER = ["sixty", True, None, float("nan"), float("inf"), -1, timedelta(-1), Decimal(-5), [5], 10**400]
 
 INVALID = [
-    *[("DATABASE", value) for value in (5, b"other", "", ["other"])],
+    *[("DATABASE", value) for value in (5, b"other", ["other"])],
     *[("MAX_ATTEMPTS", value) for value in (0, 1.5, 2**31, *NOT_A_NUMBER)],
     *[("LEASE_SECONDS", value) for value in (0, 0.5, 86_401, *NOT_A_NUMBER)],
     *[("POLL_SECONDS", value) for value in (0, 0.001, 3_601, *NOT_A_NUMBER)],
     *[("RETENTION_SECONDS", value) for value in NOT_A_NUMBER if value is not None],
-    *[("NOTIFY", value) for value in ("sometimes", "ASLEEP", "", None, True, False, 1, ["never"], {"never"})],
+    *[("NOTIFY", value) for value in ("sometimes", None, True, False, 1, ["never"], {"never"})],
     *[("BACKOFF", value) for value in (-1, timedelta(-1), True, float("nan"), [15], b"15", asynchronous)],
-    *[("BACKOFF", path) for path in ("", "15", "nowhere.rule", "json.nothing", "json.__name__", f"{__name__}.INVALID")],
+    *[("BACKOFF", path) for path in ("soon", "-15", "nowhere.rule", "json.nothing", "json.__name__", f"{__name__}.INVALID")],
 ]
 
 
@@ -102,7 +102,7 @@ def test_invalid_value_error_names_option_and_value(name, value):
     [message] = problems({name: value})
 
     assert message.startswith(f"'{name}' ")
-    assert repr(value) in message
+    assert repr(value)[:80] in message
     assert message.endswith(".")
 
 
@@ -135,7 +135,8 @@ def test_unknown_option_error_lists_all_options(name):
     assert problems({name: 5}) == [
         f"Unknown option {name!r}. "
         "The options are DATABASE, MAX_ATTEMPTS, BACKOFF, LEASE_SECONDS, POLL_SECONDS, RETENTION_SECONDS, NOTIFY, "
-        "BROKER_URL, BROKER_PASSWORD, BROKER_EXCHANGE, MESSAGE_QUEUE, REUSE_CONNECTIONS."
+        "BROKER_URL, BROKER_PASSWORD, BROKER_EXCHANGE, MESSAGE_QUEUE, REUSE_CONNECTIONS, "
+        "MAX_JSON_BYTES, MIDDLEWARE, CAPTURE_LOG_LINES."
     ]
 
 
@@ -154,13 +155,13 @@ def test_commands_report_invalid_options_of_any_backend(settings, command, alias
 
 
 def test_all_errors_are_reported_together(settings):
-    settings.TASKS = {"default": backend(MAX_ATTEMPTS=0, LEASE_SECOND=5, POLL_SECONDS="1")}
+    settings.TASKS = {"default": backend(MAX_ATTEMPTS=0, LEASE_SECOND=5, POLL_SECONDS="2h")}
 
     with pytest.raises(ImproperlyConfigured) as raised:
         task_backends["default"].settings  # noqa: B018
 
     assert str(raised.value) == (
-        "TASKS['default']['OPTIONS']: 'MAX_ATTEMPTS' must be an integer of at least 1, not 0. "
+        "TASKS['default']['OPTIONS']: 'MAX_ATTEMPTS' must be an integer from 1 to 2147483646, not 0. "
         "Unknown option 'LEASE_SECOND'. Did you mean 'LEASE_SECONDS'? "
-        "'POLL_SECONDS' must be a number from 0.01 to 3600, not '1'."
+        "'POLL_SECONDS' must be from 0.01 to 3600 seconds, not '2h'."
     )
