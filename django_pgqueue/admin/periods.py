@@ -57,8 +57,8 @@ def _quarter_of(time: TimeStats) -> int:
 def _sum(times: Sequence[TimeStats]) -> TimeStats:
     total = Counts()
     for time in times:
-        total.add(Counts(time.done, time.retried, time.failed, time.waited, time.ran))
-    return TimeStats(times[0].at, total.done, total.retried, total.failed, total.waited, total.ran)
+        total.add(Counts(time.done, time.retried, time.failed, time.waited, time.ran, time.expired))
+    return TimeStats(times[0].at, total.done, total.retried, total.failed, total.waited, total.ran, total.expired)
 
 
 def period(title: str, times: Sequence[TimeStats]) -> Period:

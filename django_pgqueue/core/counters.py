@@ -1,5 +1,5 @@
 """
-Per-task counters: attempts by outcome, and histograms of their wait and run times.
+Per-task counters: attempts by outcome, histograms of their wait and run times, and expired jobs.
 
 Counters are additive. Each child process sends its counters to the supervisor, which sums them and appends a row to the
 statistics table once a minute. Readers sum the rows.
@@ -10,10 +10,20 @@ from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import pairwise
 from typing import Any
 
-# Upper bounds of the histogram buckets, in seconds. Each row stores its own bounds, so a release may change them.
+# Upper bounds of the buckets that Prometheus and the SQL view expose, in seconds. Earlier releases count in these.
 BUCKET_BOUNDS = (0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0, 30.0, 60.0, 300.0, 900.0, 3600.0, 14400.0, float("inf"))
+
+# The bounds that workers count in: round numbers of seconds, minutes or hours from 1 ms on, each at most 25% above the
+# previous one. They include BUCKET_BOUNDS, and each row names its bounds, so every release can sum any rows.
+_STEPS = (1, 1.2, 1.5, 1.8, 2, 2.5, 3, 3.5, 4, 5, 6, 7, 8)
+_UNITS = (0.001, 0.01, 0.1, 1.0, 10.0, 60.0, 600.0, 3_600.0, 36_000.0, 360_000.0, 3_600_000.0)
+FINE_BOUNDS = (
+    *(round(step * unit, 4) for unit, end in pairwise(_UNITS) for step in _STEPS if step < end / unit),
+    float("inf"),
+)
 
 MAX_SECONDS = 1e9  # clamps the sum: available_at may be '-infinity', and JSON cannot represent infinity
 
@@ -49,7 +59,7 @@ class Histogram:
         """
         Return the upper bound of the bucket that contains the quantile *share*, or ``None`` if there is no data.
 
-        The bound of the last bucket is ``inf``.
+        From 1 ms on, that is at most 25% above the exact value. The bound of the last bucket is ``inf``.
         """
         remaining = self.count * share
         for bound in sorted(self.counts):
@@ -63,7 +73,7 @@ class Histogram:
         ordered = sorted(durations)
         start = 0
         while start < len(ordered):
-            bound = BUCKET_BOUNDS[bisect_left(BUCKET_BOUNDS, ordered[start])]
+            bound = FINE_BOUNDS[bisect_left(FINE_BOUNDS, ordered[start])]
             end = bisect_right(ordered, bound, start + 1)
             self.counts[bound] = self.counts.get(bound, 0) + end - start
             start = end
@@ -74,6 +84,12 @@ class Histogram:
         for bound, count in other.counts.items():
             self.counts[bound] = self.counts.get(bound, 0) + count
         self.seconds += other.seconds
+
+    def coarsen(self) -> None:
+        """Merge the buckets into those of BUCKET_BOUNDS."""
+        for bound in self.counts.keys() - set(BUCKET_BOUNDS):
+            coarse = BUCKET_BOUNDS[bisect_left(BUCKET_BOUNDS, bound)]
+            self.counts[coarse] = self.counts.get(coarse, 0) + self.counts.pop(bound)
 
     def serialize(self) -> dict[str, int]:
         """Return *counts* with string keys, for JSON."""
@@ -95,7 +111,7 @@ class Counts:
     Finished attempts by outcome: *done*, *retried*, or *failed* permanently.
 
     *waited* is the time from when a job became available until its claim, and *ran* is the run time of its task.
-    Neither includes attempts whose process died.
+    Neither includes attempts whose process died. Jobs that *expired* are counted too, but not as attempts.
     """
 
     done: int = 0
@@ -103,6 +119,7 @@ class Counts:
     failed: int = 0
     waited: Histogram = field(default_factory=Histogram)
     ran: Histogram = field(default_factory=Histogram)
+    expired: int = 0
 
     @classmethod
     def of(cls, rows: Sequence[Row]) -> "Counts":
@@ -115,11 +132,17 @@ class Counts:
                 [row["waited"] for row in rows], sum([row["waited_seconds"] for row in rows])
             ),
             ran=Histogram.from_serialized([row["ran"] for row in rows], sum([row["ran_seconds"] for row in rows])),
+            expired=sum([row.get("expired", 0) for row in rows]),
         )
 
     @property
     def attempts(self) -> int:
         return self.done + self.retried + self.failed
+
+    @property
+    def failure_rate(self) -> float | None:
+        """The share of the attempts that were retried or failed, or ``None`` if there were no attempts."""
+        return (self.retried + self.failed) / self.attempts if self.attempts else None
 
     def add(self, other: "Counts") -> None:
         self.done += other.done
@@ -127,6 +150,7 @@ class Counts:
         self.failed += other.failed
         self.waited.add(other.waited)
         self.ran.add(other.ran)
+        self.expired += other.expired
 
 
 class TaskCounters:
@@ -155,7 +179,7 @@ class TaskCounters:
         """
         entries = [*self]
         if len(entries) > MAX_TASKS:
-            entries.sort(key=lambda item: item[1].attempts, reverse=True)
+            entries.sort(key=lambda item: item[1].attempts + item[1].expired, reverse=True)
             others = Counts()
             for _, counts in entries[MAX_TASKS:]:
                 others.add(counts)
@@ -198,7 +222,10 @@ class Totals:
             self._seen_at[key] = at
         else:
             key = OTHERS, OTHERS
-        self.counts.setdefault(key, Counts()).add(Counts.of([row]))
+        counts = Counts.of([row])
+        counts.waited.coarsen()
+        counts.ran.coarsen()
+        self.counts.setdefault(key, Counts()).add(counts)
 
     def _reserve_entry(self, new: tuple[str, str], at: float) -> bool:
         if len(self._seen_at) < MAX_TASKS:
@@ -225,4 +252,5 @@ def _as_row(key: tuple[str, str], counts: Counts) -> Row:
         "waited_seconds": round(counts.waited.seconds, 3),
         "ran": counts.ran.serialize(),
         "ran_seconds": round(counts.ran.seconds, 3),
+        **({"expired": counts.expired} if counts.expired else {}),
     }

@@ -45,6 +45,23 @@ def format_duration(seconds: float) -> str:
     return gettext("%(count)s days") % {"count": int(seconds // DAY)}
 
 
+def format_quantile(seconds: float | None) -> str:
+    """Return a result of `Histogram.quantile` without rounding it: "< 1 ms", "35 ms", "2.5 min". ``None`` gives ""."""
+    if seconds is None:
+        return ""
+    if seconds == math.inf:  # earlier releases had no bucket above four hours
+        return f"> {format_quantile(4 * HOUR)}"
+    if seconds < 1:
+        text, count = gettext("%(count)s ms"), seconds * 1_000
+    elif seconds < 2 * MINUTE:
+        text, count = gettext("%(count)s s"), seconds
+    elif seconds < 2 * HOUR:
+        text, count = gettext("%(count)s min"), seconds / MINUTE
+    else:
+        text, count = gettext("%(count)s h"), seconds / HOUR
+    return ("< " if seconds <= 0.001 else "") + text % {"count": number_format(f"{count:g}")}
+
+
 def format_exact_duration(duration: timedelta) -> str:
     """Return *duration* to the millisecond below one minute ("1.500 s"), and otherwise to the second ("0:02:00")."""
     seconds = duration.total_seconds()

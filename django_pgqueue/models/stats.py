@@ -10,7 +10,7 @@ index omits dead letters that were requeued or discarded. For each task and queu
 
 import json
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from datetime import datetime
 from functools import lru_cache
 from typing import Any, NamedTuple
@@ -34,7 +34,7 @@ class QueueStats(NamedTuple):
     *due*, *blocked*, *running* and *dead_letters* are current job counts, and are `AtLeast` if counting stopped at its
     limit. *due* jobs are ready to run; the oldest has waited for *oldest_seconds*. *blocked* jobs are due but held back
     by an order key or a limit. *slots* is the total of all live workers that serve the queue. *done*, *retried*,
-    *failed*, *waited* and *ran* describe the attempts that finished in the period.
+    *failed*, *waited* and *ran* describe the attempts that finished in the period, in which *expired* jobs expired.
     """
 
     queue_name: str
@@ -52,6 +52,7 @@ class QueueStats(NamedTuple):
     waited: Histogram
     ran: Histogram
     blocked: int = 0
+    expired: int = 0
 
 
 class TaskStats(NamedTuple):
@@ -64,6 +65,7 @@ class TaskStats(NamedTuple):
     failed: int
     waited: Histogram
     ran: Histogram
+    expired: int = 0
 
 
 class TimeStats(NamedTuple):
@@ -75,6 +77,16 @@ class TimeStats(NamedTuple):
     failed: int
     waited: Histogram
     ran: Histogram
+    expired: int = 0
+
+
+class TaskSummary(NamedTuple):
+    """The *counts* of one task in all of its queues. *trend* has its attempts in equal parts of the period."""
+
+    task_path: str
+    queue_names: list[str]
+    counts: Counts
+    trend: list[Counts]
 
 
 class Stats(NamedTuple):
@@ -98,12 +110,8 @@ def step_seconds(hours: int) -> int:
 
 def read(connection: Connection, hours: int, queue_names: Iterable[str] = ()) -> Stats:
     """Return the statistics of the last *hours*. The queues in *queue_names* are included even if empty."""
-    step = step_seconds(hours)
     now = statistics.clock(connection)
-    last = int(now // step)  # steps are numbered from the Unix epoch
-    first = last + 1 - hours * HOUR // step
-    finished = _FinishedAttempts(statistics.appended_since(connection, first * step), step)
-    finished.reconcile_failures(statistics.failed_since(connection, first * step, step))
+    step, numbers, finished = _read_period(connection, now, hours)
     return Stats(
         to_datetime(now),
         _queues(connection, finished.by_queue(), queue_names),
@@ -111,11 +119,34 @@ def read(connection: Connection, hours: int, queue_names: Iterable[str] = ()) ->
             (TaskStats(*key, *_values(counts)) for key, counts in finished.by_task.items()),
             key=lambda task: (-task.failed, -task.ran.seconds, task.queue_name, task.task_path),
         ),
-        [
-            TimeStats(to_datetime(number * step), *_values(finished.by_step[number]))
-            for number in range(first, last + 1)
-        ],
+        [TimeStats(to_datetime(number * step), *_values(finished.by_step[number])) for number in numbers],
     )
+
+
+def read_tasks(connection: Connection, hours: int, parts: int = 12) -> list[TaskSummary]:
+    """Return the statistics of each task in the last *hours*, sorted by path. Each trend has *parts* entries."""
+    _, numbers, finished = _read_period(connection, statistics.clock(connection), hours)
+    summaries: dict[str, TaskSummary] = {}
+    for queue_name, task_path in sorted(finished.by_task, key=lambda key: key[::-1]):
+        summary = summaries.setdefault(
+            task_path, TaskSummary(task_path, [], Counts(), [Counts() for _ in range(parts)])
+        )
+        summary.queue_names.append(queue_name)
+        summary.counts.add(finished.by_task[queue_name, task_path])
+        for number, counts in finished.steps_of(queue_name, task_path):
+            # A row that was appended after the clock was read may belong to the next step.
+            summary.trend[min((number - numbers.start) * parts // len(numbers), parts - 1)].add(counts)
+    return list(summaries.values())
+
+
+def _read_period(connection: Connection, now: float, hours: int) -> tuple[int, range, "_FinishedAttempts"]:
+    """Return the length of a step, the numbers of the steps of the last *hours*, and their counters."""
+    step = step_seconds(hours)
+    last = int(now // step)  # steps are numbered from the Unix epoch
+    first = last + 1 - hours * HOUR // step
+    finished = _FinishedAttempts(statistics.appended_since(connection, first * step), step)
+    finished.reconcile_failures(statistics.failed_since(connection, first * step, step))
+    return step, range(first, last + 1), finished
 
 
 def counted_today(connection: Connection) -> TaskCounters:
@@ -142,6 +173,7 @@ class _FinishedAttempts:
 
     def __init__(self, appended: Iterable[tuple[float, str]], step: int) -> None:
         self._rows: dict[tuple[str, str], list[tuple[int, Row]]] = defaultdict(list)  # with their step numbers
+        self._dead_letters: dict[tuple[str, str], dict[int, int]] = {}  # by step, where they replace the counters
         self.by_step: dict[int, Counts] = defaultdict(Counts)
         parse = _parse_minute if step == MINUTE else _parse
         for at, text in appended:
@@ -162,10 +194,19 @@ class _FinishedAttempts:
         for key, by_step in found.items():
             if (failed := sum(by_step.values())) > self.by_task[key].failed:
                 self.by_task[key].failed = failed
+                self._dead_letters[key] = by_step
                 for number, row in self._rows[key]:
                     self.by_step[number].failed -= row["failed"]
                 for number, count in by_step.items():
                     self.by_step[number].failed += count
+
+    def steps_of(self, queue_name: str, task_path: str) -> Iterator[tuple[int, Counts]]:
+        """Yield the counts of one task, without durations, and their step numbers. A number may repeat."""
+        dead_letters = self._dead_letters.get((queue_name, task_path), {})
+        for number, row in self._rows[queue_name, task_path]:
+            yield number, Counts(row["done"], row["retried"], 0 if dead_letters else row["failed"])
+        for number, count in dead_letters.items():
+            yield number, Counts(failed=count)
 
     def by_queue(self) -> dict[str, Counts]:
         sums: dict[str, Counts] = defaultdict(Counts)
@@ -188,11 +229,13 @@ def _queues(connection: Connection, finished: dict[str, Counts], queue_names: It
                 name,
                 *_current_values(now.get(name)),
                 *service,
-                *_values(finished.get(name) or Counts()),
+                *attempts,
                 capped(now[name].blocked, COUNT_LIMIT) if name in now else 0,
+                expired,
             )
         )
         for name, service in served.items()
+        for *attempts, expired in [_values(finished.get(name) or Counts())]
     ]
 
 
@@ -207,4 +250,4 @@ def _current_values(queue: QueueNow | None) -> tuple[Any, ...]:
 
 
 def _values(counts: Counts) -> tuple[Any, ...]:
-    return counts.done, counts.retried, counts.failed, counts.waited, counts.ran
+    return counts.done, counts.retried, counts.failed, counts.waited, counts.ran, counts.expired

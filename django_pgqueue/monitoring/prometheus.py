@@ -88,6 +88,9 @@ def _counters(counted: dict[tuple[str, str], Counts]) -> Iterator[Metric]:
         "Finished attempts by outcome: done, retried or failed.",
         labels=["queue", "task", "outcome"],
     )
+    expired = CounterMetricFamily(
+        "pgqueue_expired_jobs", "Jobs that expired before an attempt could start.", labels=["queue", "task"]
+    )
     ran = HistogramMetricFamily("pgqueue_attempt_duration_seconds", "Run time of attempts.", labels=["queue", "task"])
     waited = HistogramMetricFamily(
         "pgqueue_wait_duration_seconds", "Time between a job becoming due and its attempt starting.", labels=["queue"]
@@ -97,11 +100,12 @@ def _counters(counted: dict[tuple[str, str], Counts]) -> Iterator[Metric]:
     for (queue_name, task_path), counts in sorted(counted.items()):
         for outcome in ("done", "retried", "failed"):
             attempts.add_metric([queue_name, task_path, outcome], getattr(counts, outcome))
+        expired.add_metric([queue_name, task_path], counts.expired)
         ran.add_metric([queue_name, task_path], _buckets(counts.ran), round(counts.ran.seconds, 3))
         by_queue[queue_name].add(counts.waited)
     for queue_name, histogram in by_queue.items():
         waited.add_metric([queue_name], _buckets(histogram), round(histogram.seconds, 3))
-    yield from (attempts, ran, waited)
+    yield from (attempts, expired, ran, waited)
 
 
 def _buckets(histogram: Histogram) -> list[tuple[str, float]]:

@@ -7,10 +7,11 @@ import pytest
 from django.core.management import call_command
 from django.db import connections
 
-from django_pgqueue.core.counters import MAX_TASKS, OTHERS, Histogram, TaskCounters
+from django_pgqueue.core.counters import BUCKET_BOUNDS, MAX_TASKS, OTHERS, Histogram, TaskCounters
 from django_pgqueue.core.formatting import AtLeast, format_count
 from django_pgqueue.db import paused_queues, statistics
 from django_pgqueue.models import Figures, Job, Worker
+from django_pgqueue.models.stats import read_tasks
 from django_pgqueue.worker.ipc.stats_pipe import StatsReader, StatsSender
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from django_pgqueue.worker.maintenance.stats_writer import StatsWriter
@@ -163,13 +164,55 @@ def test_histogram_mean_and_quantiles():
 
     assert (histogram.count, histogram.quantile(0.5), histogram.quantile(0.8), histogram.quantile(1)) == (
         5,
-        0.03,
-        0.3,
-        float("inf"),
+        0.02,
+        0.2,
+        21_600,
     )
     histogram.observe(float("inf"))  # a job that has been available since '-infinity'
     assert json.loads(json.dumps(histogram.seconds, allow_nan=False)) > 0
     assert (Histogram().mean, Histogram().quantile(0.5)) == (None, None)
+
+
+def test_a_quantile_is_at_most_a_quarter_above_the_exact_value():
+    for exponent in range(-600, 1_290):  # from 1 ms to a month
+        seconds = 10 ** (exponent / 200)
+        histogram = Histogram()
+        histogram.observe(seconds)
+
+        assert seconds <= histogram.quantile(0.5) <= 1.25 * seconds
+
+
+def test_fine_buckets_add_up_to_the_released_ones():
+    durations = [bound * factor for bound in BUCKET_BOUNDS[:-1] for factor in (0.9, 1, 1.001)]
+    histogram = Histogram()
+    histogram.observe(*durations)
+    stored = Histogram.from_serialized([histogram.serialize()], 0)
+
+    stored.coarsen()
+
+    assert stored.counts == {**dict.fromkeys(BUCKET_BOUNDS, 3), 0.01: 2, float("inf"): 1}
+
+
+def test_expired_jobs_are_counted_apart_from_attempts(db):
+    append(minutes_ago=5, done=2, expired=3)
+    append(minutes_ago=5, expired=4)
+    statistics.roll_up(connections["default"])
+
+    stats = Job.objects.stats()
+
+    for parts in (stats.queues, stats.tasks, stats.times):
+        assert [(part.done, part.failed, part.expired) for part in parts if part.expired] == [(2, 0, 7)]
+
+
+def test_a_task_is_summarized_over_its_queues(db):
+    append(minutes_ago=52, done=5, retried=1)
+    append(minutes_ago=2, queue_name="email", done=1, failed=1)
+    fail(3, minutes_ago=2, queue_name="email", task_path="shop.tasks.send_receipt")  # two are missing above
+
+    [task] = read_tasks(connections["default"], hours=1, parts=3)
+
+    assert (task.queue_names, task.counts.attempts, task.counts.failure_rate) == (["default", "email"], 10, 0.4)
+    assert [(part.done, part.retried, part.failed) for part in task.trend] == [(5, 1, 0), (0, 0, 0), (1, 0, 3)]
 
 
 def test_counters_merge_excess_tasks_into_others():

@@ -3,7 +3,7 @@
 import pytest
 from django.utils import translation
 
-from django_pgqueue.core.formatting import capped, format_count, format_duration
+from django_pgqueue.core.formatting import capped, format_count, format_duration, format_quantile
 
 
 @pytest.mark.parametrize(
@@ -26,6 +26,12 @@ from django_pgqueue.core.formatting import capped, format_count, format_duration
 def test_duration_uses_largest_unit_that_fits_twice(language, seconds, text):
     with translation.override(language):
         assert format_duration(seconds) == text
+
+
+def test_quantiles_are_not_rounded(in_english):
+    texts = [format_quantile(seconds) for seconds in (None, 0.001, 0.0012, 0.035, 3.5, 108, 150, 9_000, float("inf"))]
+
+    assert texts == ["", "< 1 ms", "1.2 ms", "35 ms", "3.5 s", "108 s", "2.5 min", "2.5 h", "> 4 h"]
 
 
 @pytest.mark.parametrize(

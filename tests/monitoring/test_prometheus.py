@@ -55,7 +55,7 @@ def test_exports_queue_gauges_and_attempt_counters():
     enqueue_jobs(3)
     claim_one()
     fail(2, queue_name="email")
-    append(task_path="shop.tasks.send_receipt", done=7, retried=1)
+    append(task_path="shop.tasks.send_receipt", done=7, retried=1, expired=4)
 
     found = samples()
 
@@ -65,6 +65,8 @@ def test_exports_queue_gauges_and_attempt_counters():
     assert found["pgqueue_dead_letters", "email"] == 2
     assert found["pgqueue_last_dead_letter_timestamp_seconds", "email"] > 1_700_000_000
     assert found["pgqueue_attempts_total", "default", "done", "shop.tasks.send_receipt"] == 7
+    assert found["pgqueue_expired_jobs_total", "default", "shop.tasks.send_receipt"] == 4
+    assert sum(count for key, count in found.items() if key[0] == "pgqueue_attempts_total") == 8
     assert found["pgqueue_wait_duration_seconds_bucket", "+Inf", "default"] == 0
 
 
