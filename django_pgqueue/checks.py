@@ -10,11 +10,13 @@ System checks.
     E007  the app isn't in INSTALLED_APPS
     E008  the app is in TENANT_APPS of django-tenants
     E009  the message queue isn't in QUEUES
+    E010  a middleware can't be loaded
     W001  the jobs' database uses a stricter isolation level than Read Committed
     W002  another app's ``runworker`` command overrides this app's
     W003  the broker's transport doesn't guarantee confirmations and order
     W004  the jobs' database has several hosts, and connections may reach a standby
     W005  a module has a schedule, but workers don't import it
+    W006  a key of TASKS[alias] is misplaced or misspelled, and has no effect
 
 Django's check of TASKS calls each backend's ``check()``, which calls `check_backend`. E008, W002 and W005 are
 registered separately.
@@ -30,7 +32,7 @@ from django.core.management import get_commands
 from django.db import connections, router
 from django.utils.connection import ConnectionDoesNotExist
 
-from .core.conf import MAX_QUEUE_NAME_LENGTH, Options, is_queue_name, problems, tenant_apps
+from .core.conf import MAX_QUEUE_NAME_LENGTH, Options, ignored_keys, is_queue_name, problems, tenant_apps
 from .db.base import may_reach_standby
 from .registry import dormant_schedule_modules
 
@@ -60,7 +62,11 @@ def check_backend(backend: Backend, others: Iterable[Backend]) -> list[CheckMess
                 id=f"{PREFIX}.E007",
             )
         ]
-    return [*_check_configuration(where, backend), *_check_queues_are_not_shared(backend, others)]
+    return [
+        *_check_configuration(where, backend),
+        *_check_ignored_keys(where, backend),
+        *_check_queues_are_not_shared(backend, others),
+    ]
 
 
 def _check_configuration(where: str, backend: Backend) -> list[CheckMessage]:
@@ -77,6 +83,11 @@ def _check_configuration(where: str, backend: Backend) -> list[CheckMessage]:
                 )
             )
     return found or [*_check_database(where, backend.database), *_check_messages(where, backend)]
+
+
+def _check_ignored_keys(where: str, backend: Backend) -> Iterable[CheckMessage]:
+    for key, advice in ignored_keys(backend.alias).items():
+        yield Warning(f"{where}[{key!r}] has no effect.", hint=advice, id=f"{PREFIX}.W006")
 
 
 def _check_messages(where: str, backend: Backend) -> Iterable[CheckMessage]:

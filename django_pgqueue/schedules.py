@@ -6,7 +6,8 @@ calculates ticks from a cron expression or an interval. `worker.maintenance.sche
 """
 
 import json
-from collections.abc import Callable, Iterator, Mapping, Sequence
+import warnings
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta, tzinfo
 from hashlib import blake2b
@@ -14,30 +15,22 @@ from itertools import islice
 from typing import Any, Literal, NamedTuple, TypeVar
 from zoneinfo import ZoneInfo
 
-from cronsim import CronSim, CronSimError
+from cronsim import CronSimError
 from django.db import models
 from django.utils import timezone as django_timezone
 from django.utils.translation import get_language, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 
 from .compat import Task
-from .core import serialization
+from .core import cron, serialization
 from .core.conf import MAX_TASK_PATH_LENGTH
 from .core.errors import storable_text
 from .core.keys import resolve_keys
+from .core.parsing import Duration, parse_choice, parse_duration, parse_time_zone
 from .tasks import InvalidTaskOption
 
 AnyTask = TypeVar("AnyTask", bound=Task)
 
-ALIASES = {
-    "@yearly": "0 0 1 1 *",
-    "@annually": "0 0 1 1 *",
-    "@monthly": "0 0 1 * *",
-    "@weekly": "0 0 * * 0",
-    "@daily": "0 0 * * *",
-    "@midnight": "0 0 * * *",
-    "@hourly": "0 * * * *",
-}
 UNITS = (  # seconds, singular, plural
     (86_400, _("every day"), _("every %(count)d days")),
     (3_600, _("every hour"), _("every %(count)d hours")),
@@ -48,7 +41,6 @@ FIRST_TICK = datetime(2001, 1, 1, tzinfo=UTC)  # intervals are counted from this
 MAX_EVERY_SECONDS = 366 * 24 * 3600
 MAX_EXPRESSION_LENGTH = 255
 MAX_ARGUMENT_LENGTH = 255
-SEARCHED_YEARS = 50  # as in cronsim
 
 
 class Missed(models.TextChoices):
@@ -85,13 +77,13 @@ class Timing(NamedTuple):
                 raise ValueError("An interval must be from 1 second to 366 days.")
             return
         _zone(self.time_zone)
-        fields = self._cron.split()
+        fields = cron.fields_of(self.expression)
         if len(fields) == 6:
             raise ValueError(f"{self.expression!r} has six fields. For less than a minute, give an interval.")
         if len(fields) != 5 or len(self.expression) > MAX_EXPRESSION_LENGTH:
             raise ValueError(
                 f"{self.expression!r:.80} is not a cron expression: it needs five fields (minute, hour, day of month, "
-                f"month, day of week), or is one of {', '.join(ALIASES)}."
+                f"month, day of week), or is one of {', '.join(cron.ALIASES)}."
             )
         self.next(FIRST_TICK)
 
@@ -101,11 +93,11 @@ class Timing(NamedTuple):
             step = timedelta(seconds=self.every_seconds)
             return FIRST_TICK + ((after - FIRST_TICK) // step + 1) * step
         try:
-            tick = _next_cron_tick(self._cron, _zone(self.time_zone), after.astimezone(UTC))
+            tick = cron.next_match(self.expression, _zone(self.time_zone), after.astimezone(UTC))
         except (CronSimError, OverflowError) as error:
             raise ValueError(f"{self.expression!r} is invalid or never matches: {error}.") from None
         if tick is None:
-            raise ValueError(f"{self.expression!r} does not happen in the next {SEARCHED_YEARS} years.")
+            raise ValueError(f"{self.expression!r} does not happen in the next {cron.SEARCHED_YEARS} years.")
         return tick
 
     def upcoming(self, after: datetime, count: int) -> list[datetime]:
@@ -143,46 +135,18 @@ class Timing(NamedTuple):
         text = self.expression
         if (get_language() or "en").startswith("en"):
             with suppress(CronSimError):  # an invalid expression was written with SQL
-                text = CronSim(self._cron, FIRST_TICK).explain()
+                text = cron.describe(self.expression)
         return f"{text} ({self.time_zone})"
 
     @property
-    def _cron(self) -> str:
-        return ALIASES.get(self.expression.lower(), self.expression)
+    def misleading_step(self) -> str | None:
+        """A term of the cron expression that looks like an interval and is not one, such as ``*/90``."""
+        return cron.misleading_step(self.expression) if self.every_seconds is None else None
 
     def _ticks_after(self, after: datetime) -> Iterator[datetime]:
         while True:
             after = self.next(after)
             yield after
-
-
-def _next_cron_tick(expression: str, zone: tzinfo, after: datetime) -> datetime | None:
-    """
-    Return the first tick of *expression* in *zone* that is later than *after*; both are in UTC.
-
-    cronsim gets wall-clock times only. Given a time zone, it assumes that clocks change on the hour and by an hour,
-    and elsewhere loses ticks or never returns.
-    """
-    # As in Debian's cron: a fixed time comes once a day, and with a wildcard every real time counts.
-    is_fixed = not any(field.startswith("*") for field in expression.split()[:2])
-    start = after.astimezone(zone).replace(tzinfo=None)
-    start -= _instants(start, zone)[-1] - after  # in a period that clocks will repeat, earlier times come again
-    found: list[datetime] = []
-    for wall in CronSim(expression, start):
-        if wall.year > start.year + SEARCHED_YEARS:  # clocks skip every match
-            break
-        while not (instants := _instants(wall, zone)) and is_fixed:
-            wall += timedelta(minutes=1)
-        found += [instant for instant in instants[: 1 if is_fixed else 2] if instant > after]
-        if instants and instants[0] > after:
-            break
-    return min(found, default=None)
-
-
-def _instants(wall: datetime, zone: tzinfo) -> list[datetime]:
-    """Return the first and the last time, in UTC, at which clocks in *zone* show *wall*; none if they skip it."""
-    first, last = (wall.replace(tzinfo=zone, fold=fold).astimezone(UTC) for fold in (0, 1))
-    return [first, last] if first <= last else []
 
 
 def _interval_in_words(seconds: int) -> str:
@@ -254,8 +218,8 @@ def schedule(
     expression: str | None = None,
     /,
     *,
-    every: timedelta | None = None,
-    timezone: str | None = None,
+    every: Duration | None = None,
+    timezone: str | tzinfo | None = None,
     name: str | None = None,
     args: Sequence[Any] = (),
     kwargs: Mapping[str, Any] | None = None,
@@ -280,7 +244,8 @@ def schedule(
     *missed* selects which ticks run after no worker was running: the ``"latest"``, ``"all"`` of the last day, or none
     (``"skip"``). Without *overlap*, a tick is skipped while the job of an earlier tick is live.
 
-    Raise ``InvalidTask`` if the schedule is invalid.
+    Raise ``InvalidTask`` if the schedule is invalid. An option that is valid but probably a mistake, such as the step
+    in ``*/90 * * * *``, causes a ``RuntimeWarning``.
     """
 
     def declare(task: AnyTask) -> AnyTask:
@@ -295,8 +260,9 @@ def schedule(
             timing = _timing(expression, every, timezone)
             timing.check()
             _check_name(own_name)
-            if missed not in Missed.values:
-                raise ValueError(f"missed must be 'latest', 'all' or 'skip', not {missed!r}.")
+            policy = parse_choice(missed, Missed.values, "missed")
+            for mistake in _likely_mistakes(task, timing, args, overlap):
+                warnings.warn(f"The schedule of {task.module_path}: {mistake}", RuntimeWarning, stacklevel=2)
             stored_args, stored_kwargs = stored_call(task, args, kwargs or {}, tick_argument)
             keys = stored_keys(routed, stored_args, stored_kwargs, tick_argument)
         except (TypeError, ValueError) as error:
@@ -309,7 +275,7 @@ def schedule(
                 "@schedule(..., name=...)."
             )
         declared[own_name] = Declared(
-            own_name, routed, stored_args, stored_kwargs, timing, tick_argument, missed, bool(overlap), keys
+            own_name, routed, stored_args, stored_kwargs, timing, tick_argument, policy, bool(overlap), keys
         )
         return task
 
@@ -324,6 +290,10 @@ def stored_call(
 
     Raise ``TypeError`` or ``ValueError`` if *task* can't be called with them.
     """
+    if not isinstance(args, Iterable):
+        raise TypeError(f"args must be a list, such as [{args!r:.80}].")
+    if not isinstance(kwargs, Mapping):
+        raise TypeError(f"kwargs must be a dictionary, not {kwargs!r:.80}.")
     tick = {tick_argument: ""} if tick_argument else {}
     if len(tick_argument or "") > MAX_ARGUMENT_LENGTH:
         raise ValueError(f"The name of an argument may have at most {MAX_ARGUMENT_LENGTH} characters.")
@@ -353,18 +323,47 @@ def stored_keys(
     return {column: value for column, value in keys.columns.items() if value is not None} or None
 
 
-def _timing(expression: str | None, every: timedelta | None, time_zone: str | None) -> Timing:
+def _timing(expression: str | None, every: Duration | None, time_zone: str | tzinfo | None) -> Timing:
     if (expression is None) == (every is None):
-        raise ValueError("specify either a cron expression or every=timedelta(...).")
-    if every is None:
-        if not isinstance(expression, str):
-            raise TypeError(f"a cron expression must be a string, not {expression!r:.80}.")
-        return Timing(expression.strip(), None, time_zone or django_timezone.get_default_timezone_name())
-    if not isinstance(every, timedelta) or every % timedelta(seconds=1):
-        raise TypeError(f"every must be a timedelta of whole seconds, not {every!r:.80}.")
-    if time_zone is not None:
-        raise ValueError("an interval is the same in every time zone; a timezone is for cron expressions.")
-    return Timing("", int(every.total_seconds()), "UTC")
+        raise ValueError("specify either a cron expression or an interval, such as every='5m'.")
+    if every is not None:
+        if time_zone is not None:
+            raise ValueError("an interval is the same in every time zone; a timezone is for cron expressions.")
+        return Timing("", parse_interval(every, "every"), "UTC")
+    if not isinstance(expression, str):
+        raise TypeError(f"a cron expression must be a string, not {expression!r:.80}. For an interval, use every=.")
+    expression, prefix = cron.normalize(expression)
+    zones = {parse_time_zone(zone, name) for name, zone in (("CRON_TZ", prefix), ("timezone", time_zone)) if zone}
+    if len(zones) > 1:
+        raise ValueError(f"CRON_TZ and timezone differ: {prefix!r} and {str(time_zone)!r}.")
+    return Timing(expression, None, zones.pop() if zones else django_timezone.get_default_timezone_name())
+
+
+def parse_interval(value: object, name: str) -> int:
+    """Return the seconds in the interval *value*. See `parse_duration`."""
+    seconds = parse_duration(value, name, minimum=1, maximum=MAX_EVERY_SECONDS)
+    if not seconds.is_integer():
+        raise ValueError(f"{name} must be whole seconds, not {value!r:.80}.")
+    return int(seconds)
+
+
+def _likely_mistakes(task: Task, timing: Timing, args: object, overlap: object) -> Iterator[str]:
+    """Describe the options that work, but probably not as intended."""
+    if step := timing.misleading_step:
+        yield (
+            f"the step in {step!r} is not an interval. {timing.expression!r} means "
+            f"{cron.describe(timing.expression)!r}. For an interval, use every=, such as every='90m'."
+        )
+    if isinstance(args, str | bytes):
+        yield f"args={args!r:.80} passes each character as an argument. Write args=[{args!r:.80}]."
+    elif isinstance(args, Mapping):
+        yield "args is a dictionary, so only its keys are passed. Use kwargs=."
+    elif isinstance(args, set | frozenset):
+        yield "args is a set, so the order of the arguments is undefined. Use a list."
+    if overlap not in (True, False, None):
+        yield f"overlap={overlap!r:.80} counts as {bool(overlap)}. Write overlap=True or overlap=False."
+    if task.run_after is not None:
+        yield "run_after has no effect on scheduled jobs."
 
 
 def _check_name(name: object) -> None:

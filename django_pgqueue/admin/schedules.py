@@ -8,31 +8,24 @@ The admin never writes a schedule's progress, and saves only the fields that the
 """
 
 from collections.abc import Callable
-from functools import cache
 from typing import Any, NamedTuple
 
-from django import forms
 from django.contrib import admin, messages
-from django.contrib.admin.widgets import AdminTextInputWidget
 from django.core.exceptions import PermissionDenied
 from django.db import models
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
 from django.urls import URLPattern, path, reverse
-from django.utils import timezone
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
-from django_pgqueue import registry
-from django_pgqueue.backend import our_backends
 from django_pgqueue.core.states import Status
 from django_pgqueue.models import Job, Schedule
-from django_pgqueue.registry import import_task_modules, known_task_paths
-from django_pgqueue.schedules import Timing, stored_call, stored_keys
 
 from .job_detail import datetime_html, json_html
 from .readonly import ReadOnlyAdmin
+from .schedule_form import ScheduleForm
 
 SHOWN_RUNS = 10
 
@@ -73,95 +66,6 @@ ACTIONS = {
         ScheduleAction("run_now", "run", _("Run now"), _("Run manually."), _run_now),
     )
 }
-
-
-class TaskInput(forms.TextInput):
-    """A text input that suggests the project's task paths."""
-
-    def render(self, name: str, value: Any, attrs: Any = None, renderer: Any = None) -> SafeString:
-        _import_tasks_once()
-        options = format_html_join("", '<option value="{}"></option>', ((path,) for path in known_task_paths()))
-        text_input = super().render(name, value, {**(attrs or {}), "list": "pgqueue-tasks"}, renderer)
-        return format_html('{}<datalist id="pgqueue-tasks">{}</datalist>', text_input, options)
-
-
-@cache
-def _import_tasks_once() -> None:
-    import_task_modules()
-
-
-class ScheduleForm(forms.ModelForm):
-    class Meta:
-        model = Schedule
-        fields = (
-            *("name", "task_path", "args", "kwargs", "tick_argument"),
-            *("expression", "time_zone", "every_seconds", "missed", "overlap"),
-        )
-        widgets = {
-            "name": AdminTextInputWidget,
-            "task_path": TaskInput(attrs={"class": "vTextField"}),
-            "args": forms.Textarea(attrs={"rows": 2}),
-            "kwargs": forms.Textarea(attrs={"rows": 2}),
-        }
-
-    def __init__(self, *args: Any, **kwargs: Any) -> None:
-        super().__init__(*args, **kwargs)
-        if not self.fields:  # view-only page
-            return
-        self.fields["name"].required = False
-        self.fields["name"].help_text = _("Defaults to the task path.")
-        self.fields["time_zone"].initial = timezone.get_default_timezone_name()
-
-    def clean(self) -> dict[str, Any]:
-        values = super().clean() or self.cleaned_data
-        if self.errors:
-            return values
-        values["name"] = values["name"] or values["task_path"]
-        values["args"] = values["args"] or []
-        values["kwargs"] = values["kwargs"] or {}
-        self._check_timing(values)
-        self._check_call(values)
-        return values
-
-    def _check_timing(self, values: dict[str, Any]) -> None:
-        if bool(values["expression"]) == (values["every_seconds"] is not None):
-            return  # reported by the model's constraint
-        try:
-            Timing(values["expression"], values["every_seconds"], values["time_zone"]).check()
-        except ValueError as error:
-            self.add_error("expression" if values["expression"] else "every_seconds", str(error))
-
-    def _check_call(self, values: dict[str, Any]) -> None:
-        """Validate the arguments, and store the task's routing, which the scheduler cannot look up by itself."""
-        try:
-            task = registry.find(values["task_path"])
-        except registry.UnknownTask as error:
-            self.add_error("task_path", str(error))
-            return
-        backend = next((each for each in our_backends() if each.alias == task.backend), None)
-        if backend is None:
-            self.add_error("task_path", _("This task does not use PgQueueBackend."))
-            return
-        keys = None
-        try:
-            if not isinstance(values["args"], list) or not isinstance(values["kwargs"], dict):
-                raise TypeError(
-                    gettext("Positional arguments must be a JSON array, and keyword arguments a JSON object.")
-                )
-            call = stored_call(task, values["args"], values["kwargs"], values["tick_argument"])
-            keys = stored_keys(task, *call, values["tick_argument"])
-        except (TypeError, ValueError) as error:
-            self.add_error("args", str(error))
-        duplicates = Schedule.objects.filter(backend=backend.alias, name=values["name"]).exclude(pk=self.instance.pk)
-        if duplicates.exists():
-            self.add_error("name", _("A schedule with this name already exists."))
-        self.routing = {
-            "backend": backend.alias,
-            "queue_name": task.queue_name,
-            "priority": task.priority,
-            "max_attempts": getattr(task, "max_attempts", None) or backend.settings.max_attempts,
-            "keys": keys,
-        }
 
 
 @admin.register(Schedule)
@@ -260,9 +164,15 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
     def save_model(self, request: HttpRequest, obj: Schedule, form: Any, change: bool) -> None:
         changed = form.changed_data if change else form.cleaned_data
-        values = {name: form.cleaned_data[name] for name in changed} | form.routing
+        values = {name: form.cleaned_data[name] for name in changed} | form.derived
         obj._state.db = self.database
         obj.write(**values)
+        if step := obj.timing.misleading_step:
+            text = gettext(
+                "The step in “%(step)s” is not an interval: it starts again in each hour, day, week, month or year. "
+                "Check the next runs, or give an interval instead."
+            )
+            self.message_user(request, text % {"step": step}, messages.WARNING)
 
     def _url(self, schedule_id: int, page: str) -> str:
         return reverse(f"admin:django_pgqueue_schedule_{page}", args=[schedule_id], current_app=self.admin_site.name)

@@ -105,6 +105,20 @@ def backend_options(params: Mapping[str, Any]) -> Any:
     return {**options, **{name: value for name, value in top_level.items() if _is_unset(name, options.get(name, ""))}}
 
 
+def ignored_keys(alias: str) -> dict[str, str]:
+    """Return advice for each key of ``TASKS[alias]`` that has no effect, and is a misplaced or misspelled setting."""
+    known = ("BACKEND", "QUEUES", "OPTIONS", *TOP_LEVEL_OPTIONS)
+    advice = {}
+    for key in getattr(settings, "TASKS", {}).get(alias, ()):
+        # Other keys may be meant for a subclass of the backend.
+        if key not in known and (meant := parsing.nearest(key, {*known, *OPTION_NAMES})):
+            if meant in known:
+                advice[key] = f"Did you mean {meant!r}?"
+            else:
+                advice[key] = "Move it into 'OPTIONS'." if key == meant else f"Did you mean {meant!r}, in 'OPTIONS'?"
+    return advice
+
+
 def problems(options: Mapping[str, Any]) -> list[str]:
     """Return an error message for each unknown or invalid entry of *options*."""
     return _parse_options(options)[1]
@@ -115,7 +129,9 @@ def _parse_options(options: Mapping[str, Any]) -> tuple[dict[str, Any], list[str
         return {}, [f"The options must be a dictionary, not {options!r}."]
     values, errors = {}, []
     for name, value in options.items():
-        if name not in OPTION_NAMES:
+        if name == "QUEUES":
+            errors.append("'QUEUES' belongs beside 'BACKEND', not in 'OPTIONS'.")
+        elif name not in OPTION_NAMES:
             hint = parsing.did_you_mean(name, OPTION_NAMES) or f" The options are {', '.join(OPTION_NAMES)}."
             errors.append(f"Unknown option {name!r}.{hint}")
         elif not _is_unset(name, value):

@@ -10,13 +10,12 @@ job has no key if a template argument is ``None`` or the function returns ``None
 
 import inspect
 import json
-import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from string import Formatter
 from typing import Any, Literal, NamedTuple, get_args
 
-from . import backoff
+from . import backoff, parsing
 from .conf import MAX_JOB_KEY_LENGTH, is_job_key
 from .serialization import bind_arguments
 
@@ -25,7 +24,7 @@ OnFailure = Literal["continue", "wait"]
 
 UNLIMITED = 32_767  # the concurrency limit of a group that only has a rate limit
 MAX_RATE = 10_000  # each start keeps a row until its period ends
-PERIODS = {"s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
+MAX_PERIOD_DAYS = 31
 IF_EXISTS: tuple[IfExists, ...] = get_args(IfExists)
 REPLACING = ("replace", "debounce")  # the modes in which the latest call wins
 ON_FAILURE: tuple[OnFailure, ...] = get_args(OnFailure)
@@ -163,13 +162,13 @@ def validate_key(key: Any, label: str) -> str | None:
 
 def parse_rate(text: str) -> tuple[int, float]:
     """Parse a rate limit such as ``"10/s"`` into starts and seconds. Raises ``ValueError`` if it is invalid."""
-    match = re.fullmatch(r"([1-9][0-9]{0,4})/([smhd])", text) if isinstance(text, str) else None
-    if match is None or int(match[1]) > MAX_RATE:
+    starts, seconds = parsing.parse_rate(text, "rate_limit")
+    if starts > MAX_RATE or not 1 <= seconds <= MAX_PERIOD_DAYS * 86_400:
         raise ValueError(
-            f"rate_limit must be a number up to {MAX_RATE:,} and a period, such as '10/s', '100/m', '5/h' or '1/d', "
-            f"not {text!r:.80}"
+            f"rate_limit must be a number up to {MAX_RATE:,} and a period from 1 second to {MAX_PERIOD_DAYS} days, "
+            f"not {text!r:.80}."
         )
-    return int(match[1]), PERIODS[match[2]]
+    return starts, seconds
 
 
 def problem(task: Any) -> str | None:
@@ -210,8 +209,8 @@ def _if_exists_problem(task: Any) -> str | None:
     if None in delays:
         return "if_exists='debounce' needs a delay and a max_delay, such as delay=30, max_delay=300"
     try:
-        delay, max_delay = map(backoff.seconds, delays)
-    except (TypeError, ValueError) as error:
+        delay, max_delay = map(backoff.seconds, delays, ("delay", "max_delay"))
+    except ValueError as error:
         return str(error).rstrip(".")
     if not 0 < delay <= max_delay:
         return f"delay must be positive and no greater than max_delay, not {task.delay!r} and {task.max_delay!r}"

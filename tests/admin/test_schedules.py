@@ -190,10 +190,14 @@ def test_schedule_is_created_for_known_task(admin):
         ({"args": "[1]"}, "args", "cannot be called with these arguments"),
         ({"args": '{"a": 1}'}, "args", "must be a JSON array"),
         ({"expression": "0 0 30 2 *"}, "expression", "never matches"),
-        ({"time_zone": "Mars/Base"}, "expression", "There is no time zone"),
+        ({"time_zone": "Mars/Base"}, "time_zone", "IANA database, not 'Mars/Base'"),
+        ({"time_zone": "Berlin", "expression": "", "every_seconds": "60"}, "time_zone", "mean 'Europe/Berlin'?"),
+        ({"expression": "CRON_TZ=Mars @daily"}, "expression", "CRON_TZ must be a name"),
+        ({"kwargs": "{“a”: 1}"}, "kwargs", "smart quote (“) at line 1, column 2"),
+        ({"kwargs": "[" * 100_000}, "kwargs", "nested too deeply"),
         ({"every_seconds": "60"}, "__all__", "and not both"),
         ({"expression": ""}, "__all__", "and not both"),
-        ({"expression": "", "every_seconds": "0"}, "every_seconds", "from 1 second"),
+        ({"expression": "", "every_seconds": "0"}, "every_seconds", "from 1 to 31622400 seconds"),
         ({"name": "taken"}, "name", "with this name already exists"),
     ],
 )
@@ -217,3 +221,35 @@ def test_edit_saves_only_changed_fields(admin):
     schedule.refresh_from_db()
     assert (schedule.expression, schedule.is_enabled) == ("@hourly", False)
     assert schedule.changed_at - before < timedelta(minutes=1) and schedule.changed_at > before
+
+
+@pytest.mark.parametrize(
+    ("changes", "timing"),
+    [
+        ({"expression": "0 9 ? * SAT-SUN", "time_zone": "utc"}, ("0 9 * * SAT-7", None, "UTC")),
+        ({"expression": "CRON_TZ=asia/tokyo 0 9 * * mon, wed"}, ("0 9 * * mon,wed", None, "Asia/Tokyo")),
+        ({"expression": "", "every_seconds": "1h30m", "args": "\ufeff[1, 2]"}, ("", 5400, "Europe/Berlin")),
+    ],
+)
+def test_form_stores_normalized_input(admin, changes, timing):
+    schedule = make_schedule(expression="@daily", time_zone="Europe/Berlin", task_path=TASK, args=[1, 2])
+
+    assert admin.post(page_of(schedule), FORM | changes).status_code == 302
+
+    schedule.refresh_from_db()
+    assert (schedule.timing, schedule.args) == (timing, [1, 2])
+
+
+def test_misleading_step_is_saved_with_a_warning(admin):
+    response = admin.post(f"{LIST}add/", FORM | {"expression": "*/90 * * * *"}, follow=True)
+
+    [warning] = [text for level, text in messages_of(response) if level == "warning"]
+    assert "“*/90” is not an interval" in warning
+    assert "At the start of every hour (Europe/Berlin)" in text_of(response)
+
+
+def test_viewer_sees_no_inputs(make_staff):
+    page = text_of(make_staff("view_schedule").get(page_of(make_schedule())))
+
+    assert "every minute" in page
+    assert 'name="every_seconds"' not in page

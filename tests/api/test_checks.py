@@ -330,3 +330,30 @@ def test_broker_url_with_invalid_kombu_options(settings, query, is_refused):
 
     assert list(check_messages()) == ["E001"] * is_refused
     assert "secret" not in str(check_messages())
+
+
+# ---- W006: keys beside BACKEND
+
+
+@pytest.mark.parametrize(
+    ("key", "hint"),
+    [
+        ("LEASE_SECONDS", "Move it into 'OPTIONS'."),
+        ("RETENTION", "Did you mean 'RETENTION_SECONDS', in 'OPTIONS'?"),
+        ("QUEUE", "Did you mean 'QUEUES'?"),
+        ("options", "Did you mean 'OPTIONS'?"),
+        ("MAX_ATTEMPT", "Did you mean 'MAX_ATTEMPTS'?"),
+    ],
+)
+def test_misplaced_key(settings, key, hint):
+    settings.TASKS = {"default": backend() | {key: 5}}
+
+    warning = check_messages()["W006"]
+
+    assert (warning.msg, warning.hint) == (f"TASKS['default'][{key!r}] has no effect.", hint)
+
+
+def test_retry_options_and_keys_of_subclasses_may_be_beside_backend(settings):
+    settings.TASKS = {"default": backend() | {"MAX_ATTEMPTS": 1, "BACKOFF": 5, "REGION": "eu"}}
+
+    assert check_messages() == {}

@@ -1,13 +1,14 @@
 """Schedule tick times, and validation in the @schedule decorator."""
 
 import random
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from itertools import pairwise
+from zoneinfo import ZoneInfo
 
 import pytest
 from cronsim import CronSim
 
-from django_pgqueue import schedule, schedules, task
+from django_pgqueue import schedule, task
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.schedules import Timing, declared, first_tick_of_successor
 from tests.support.app.tasks import add, confirm_order, django_task, nothing, send_receipt
@@ -187,7 +188,7 @@ def test_latest_missed_tick(timing, first, newest):
 def test_latest_missed_tick_takes_few_steps(monkeypatch):
     """While this runs, the maintenance thread renews no leases and the schedule's row is locked."""
     steps = []
-    monkeypatch.setattr(schedules, "CronSim", lambda *args: steps.append(args) or CronSim(*args))
+    monkeypatch.setattr("django_pgqueue.core.cron.CronSim", lambda *args: steps.append(args) or CronSim(*args))
     office_hours = cron("* 9-17 * * mon-fri", BERLIN)
 
     newest = office_hours.latest(utc("2026-03-02T08:00"), utc("2026-05-04T05:00"))
@@ -299,7 +300,9 @@ def test_django_task_can_be_scheduled():
         ({"args": [1, object()]}, "cannot be stored as JSON"),
         ({"args": [1], "kwargs": {"b": 2}, "tick_argument": "b"}, "'b' is given twice"),
         ({"args": [1, 2], "tick_argument": "day"}, "add() cannot be called with these arguments"),
-        ({"args": [1, 2], "timezone": "Mars/Base"}, "There is no time zone 'Mars/Base'"),
+        ({"args": [1, 2], "timezone": "Mars/Base"}, "timezone must be a name from the IANA database, not 'Mars/Base'"),
+        ({"args": 7}, "args must be a list, such as [7]"),
+        ({"kwargs": [1, 2]}, "kwargs must be a dictionary"),
         ({"args": [1, 2], "missed": "never"}, "missed must be"),
         ({"args": [1, 2], "name": ""}, "name must be a string"),
         ({"args": [1, 2], "every": timedelta(minutes=1)}, "specify either"),
@@ -314,7 +317,7 @@ def test_invalid_schedule_is_rejected(options, message):
 
 
 @pytest.mark.parametrize(
-    "every", [timedelta(0), timedelta(milliseconds=1500), timedelta(days=400), timedelta(seconds=-5), 300]
+    "every", [timedelta(0), timedelta(milliseconds=1500), timedelta(days=400), timedelta(seconds=-5), 1.5, "soon", True]
 )
 def test_interval_must_be_whole_seconds_up_to_a_year(every):
     with pytest.raises(InvalidTask):
@@ -332,3 +335,90 @@ def test_tick_argument_can_be_keyword_only():
     schedule("@daily", args=[7], tick_argument="note")(confirm_order)
 
     assert declared[confirm_order.module_path].kwargs == {}
+
+
+# ---- Input as people type it
+
+
+def timing_of(*args, **options):
+    schedule(*args, **options)(nothing)
+    return declared[nothing.module_path].timing
+
+
+@pytest.mark.parametrize("every", [5400, 5400.0, "5400", "1h30m", "90 minutes", timedelta(minutes=90)])
+def test_interval_is_any_duration(every):
+    assert timing_of(every=every) == Timing("", 5400, "UTC")
+
+
+@pytest.mark.parametrize(
+    ("expression", "zone", "stored"),
+    [
+        ("@daily", "utc", "UTC"),
+        ("@daily", UTC, "UTC"),
+        ("@daily", "europe/berlin", BERLIN),
+        ("@daily", ZoneInfo(BERLIN), BERLIN),
+        ("CRON_TZ=europe/berlin @daily", None, BERLIN),
+        ("TZ=Europe/Berlin  @daily", ZoneInfo(BERLIN), BERLIN),
+    ],
+)
+def test_time_zone_is_stored_by_its_name(expression, zone, stored):
+    assert timing_of(expression, timezone=zone) == Timing("@daily", None, stored)
+
+
+def test_two_different_time_zones_are_rejected():
+    with pytest.raises(InvalidTask, match="CRON_TZ and timezone differ: 'UTC' and 'Europe/Berlin'"):
+        timing_of("CRON_TZ=UTC @daily", timezone=BERLIN)
+
+
+def test_misleading_step_warns_and_keeps_its_meaning():
+    with pytest.warns(RuntimeWarning, match=r"'\*/90' is not an interval.*start of every hour.*use every=") as caught:
+        timing = timing_of("*/90 * * * *", timezone="UTC")
+
+    assert caught[0].filename == __file__
+    assert ticks(timing, "2026-05-05T05:01", 2) == ["05-05T06:00", "05-05T07:00"]
+    assert timing.words == "At the start of every hour (UTC)"
+
+
+def test_overlap_as_text_warns_and_keeps_its_meaning():
+    with pytest.warns(RuntimeWarning, match="overlap='False' counts as True"):
+        schedule("@daily", overlap="False")(nothing)
+
+    assert declared[nothing.module_path].overlap is True
+
+
+@pytest.mark.parametrize(
+    ("args", "message"),
+    [("ab", r"args='ab' passes each character.*args=\['ab'\]"), ({"a": 1, "b": 2}, "args is a dictionary.*kwargs=")],
+)
+def test_args_that_are_not_a_list_warn_and_keep_their_meaning(args, message):
+    with pytest.warns(RuntimeWarning, match=message):
+        schedule("@daily", args=args)(add)
+
+    assert declared[add.module_path].args == ["a", "b"]
+
+
+def test_run_after_warns():
+    with pytest.warns(RuntimeWarning, match="run_after has no effect"):
+        schedule("@daily")(nothing.using(run_after=utc("2030-01-01T00:00")))
+
+
+@pytest.mark.parametrize(
+    ("expression", "options", "fingerprint"),
+    [
+        (
+            "30  2 * * MON-fri",
+            {"timezone": BERLIN, "args": [1, "é"], "missed": "all", "overlap": 1},
+            "74c5cd8b1c25e575ab6eef0cdb3787bc",
+        ),
+        (
+            None,
+            {"every": timedelta(minutes=5), "args": (1.0,), "kwargs": {"b": {"c": [None]}}},
+            "b7d53800e5e0f054a71728936c5275e6",
+        ),
+    ],
+)
+def test_fingerprint_is_that_of_earlier_releases(expression, options, fingerprint):
+    """Otherwise, each deploy of a new release would replace every definition."""
+    schedule(expression, **options)(add)
+
+    assert declared[add.module_path].definition(max_attempts=5)["fingerprint"] == fingerprint

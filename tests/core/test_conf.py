@@ -1,6 +1,6 @@
 """A backend's OPTIONS: defaults, valid ranges and error messages."""
 
-from dataclasses import FrozenInstanceError
+from dataclasses import FrozenInstanceError, fields
 from datetime import timedelta
 from decimal import Decimal
 
@@ -10,7 +10,7 @@ from django.core.management import CommandError, call_command
 
 from django_pgqueue.compat import task_backends
 from django_pgqueue.core.backoff import default_delay
-from django_pgqueue.core.conf import Options, problems
+from django_pgqueue.core.conf import Options, problems, shared_notify_mode
 from tests.support.helpers import backend, name_of
 
 
@@ -91,9 +91,14 @@ INVALID = [
     *[("LEASE_SECONDS", value) for value in (0, 0.5, 86_401, *NOT_A_NUMBER)],
     *[("POLL_SECONDS", value) for value in (0, 0.001, 3_601, *NOT_A_NUMBER)],
     *[("RETENTION_SECONDS", value) for value in NOT_A_NUMBER if value is not None],
+    *[("MAX_JSON_BYTES", value) for value in (0, "1000", "65M", "much", None)],
+    *[("MIDDLEWARE", value) for value in ("shop.Tenant", [object], None)],
+    *[("CAPTURE_LOG_LINES", value) for value in (-1, 10_001, True)],
+    *[("REUSE_CONNECTIONS", value) for value in ("maybe", 2, None)],
     *[("NOTIFY", value) for value in ("sometimes", None, True, False, 1, ["never"], {"never"})],
     *[("BACKOFF", value) for value in (-1, timedelta(-1), True, float("nan"), [15], b"15", asynchronous)],
-    *[("BACKOFF", path) for path in ("soon", "-15", "nowhere.rule", "json.nothing", "json.__name__", f"{__name__}.INVALID")],
+    *[("BACKOFF", path) for path in ("soon", "-15")],
+    *[("BACKOFF", path) for path in ("nowhere.rule", "json.nothing", "json.__name__", f"{__name__}.INVALID")],
 ]
 
 
@@ -165,3 +170,40 @@ def test_all_errors_are_reported_together(settings):
         "Unknown option 'LEASE_SECOND'. Did you mean 'LEASE_SECONDS'? "
         "'POLL_SECONDS' must be from 0.01 to 3600 seconds, not '2h'."
     )
+
+
+@pytest.mark.parametrize(
+    ("name", "given", "parsed"),
+    [
+        ("MAX_ATTEMPTS", "30", 30),
+        ("BACKOFF", "1.5", 1.5),
+        ("BACKOFF", "5m", 300),
+        ("LEASE_SECONDS", timedelta(minutes=2), 120),
+        ("POLL_SECONDS", "500ms", 0.5),
+        ("RETENTION_SECONDS", "1w", 604_800),
+        ("RETENTION_SECONDS", "None", None),
+        ("NOTIFY", "NEVER", "never"),
+        ("REUSE_CONNECTIONS", "False", False),
+        ("MAX_JSON_BYTES", "4M", 4 * 1024 * 1024),
+        ("MIDDLEWARE", ["shop.Tenant"], ("shop.Tenant",)),
+        ("CAPTURE_LOG_LINES", "50", 50),
+    ],
+)
+def test_options_accept_ordinary_spellings(name, given, parsed):
+    assert getattr(Options.parse("default", {name: given}), name.lower()) == parsed
+
+
+def test_empty_environment_variable_selects_the_default_unless_it_is_a_value():
+    options = Options.parse("default", {field.name.upper(): "" for field in fields(Options)})
+
+    assert options == Options(broker_exchange="", broker_password="")
+
+
+def test_notify_never_is_shared_in_any_spelling(settings):
+    settings.TASKS = {"default": backend(NOTIFY="Never")}
+
+    assert shared_notify_mode() == "never"
+
+
+def test_queues_inside_options_is_named():
+    assert problems({"QUEUES": ["a"]}) == ["'QUEUES' belongs beside 'BACKEND', not in 'OPTIONS'."]

@@ -177,7 +177,7 @@ class Scheduler:
         )
         adopted = schedules.adopt(connection, self._config.backend, self._name, changes.adopted, former_names)
         plans = [_plan(each, partial(_first_tick, each, before.get(each.name))) for each in adopted]
-        plans += [_plan(each, partial(_timing(each).next, each.changed_at)) for each in changes.planned]
+        plans += [_plan(each, partial(_next_tick, each)) for each in changes.planned]
         schedules.plan(connection, plans)
         for name in changes.adopted:
             logger.info("Schedule %r now uses the definition in this worker's code.", name)
@@ -249,7 +249,7 @@ def changes_to(states: Iterable[ScheduleState], declarations: Declarations) -> C
         and (declarations.is_complete or each.name in replaced)
         and not (each.fingerprint is None or each.is_retired or each.name in names_of_all)
     ]
-    planned = [each for each in existing.values() if each.planned_for != each.changed_at and each.name not in adopted]
+    planned = [each for each in existing.values() if each.name not in adopted and _needs_plan(each)]
     return Changes(sorted(adopted), retired, planned, predecessors)
 
 
@@ -274,6 +274,20 @@ def _should_adopt(current: ScheduleState | None, fingerprint: str, declarations:
     if current.fingerprint == fingerprint:
         return current.is_retired
     return (current.name, current.fingerprint) not in declarations.all
+
+
+def _needs_plan(state: ScheduleState) -> bool:
+    """Whether the schedule has changed, or stopped because another worker could not read its timing."""
+    if state.planned_for != state.changed_at:
+        return True
+    return state.next_at is None and _plan(state, partial(_next_tick, state)).next_at is not None
+
+
+def _next_tick(state: ScheduleState) -> datetime:
+    """Return the first tick since the schedule changed or, if it stopped without a change, since its last tick."""
+    if state.planned_for == state.changed_at and state.last_at is not None:
+        return _timing(state).next(max(state.changed_at, state.last_at))
+    return _timing(state).next(state.changed_at)
 
 
 def _timing(row: ScheduleState | Adopted | Due) -> Timing:
