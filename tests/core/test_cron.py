@@ -33,7 +33,7 @@ def test_spelling_is_rewritten_for_plain_cronsim(typed, stored):
 
 @pytest.mark.parametrize(
     "expression",
-    ["@Daily", "30  2\t* * MON-fri", "*/90 * L * 5L", "0 0 LW JAN-mar fri#2", "0 0 * * sun-sat", "0 0 * * 0-7/2"],,
+    ["@Daily", "30  2\t* * MON-fri", "*/90 * L * 5L", "0 0 LW JAN-mar fri#2", "0 0 * * sun-sat", "0 0 * * 0-7/2"],
 )
 def test_valid_expression_is_stored_as_it_is(expression):
     assert cron.normalize(f" {expression}\n") == (expression, None)
