@@ -11,17 +11,20 @@ that happen to be imported don't count, because another process may not have imp
 
 Workers import the ``tasks`` modules at startup to discover schedules, as Celery does. A task can be defined in another
 module, but its schedule runs only if a ``tasks`` module imports it.
+
+A path of the form ``prefix:name`` imports nothing. It belongs to the app whose config is a `TaskSource` for the prefix.
 """
 
 import ast
 import logging
 import sys
 import threading
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager, suppress
 from importlib import import_module
 from importlib.util import resolve_name
 from pathlib import Path
+from typing import Protocol, cast
 
 from django.apps import AppConfig, apps
 from django.core.signals import setting_changed
@@ -46,6 +49,18 @@ class UnknownTask(PgQueueError):
     """
 
 
+class TaskSource(Protocol):
+    """An ``AppConfig`` that provides the tasks whose ``module_path`` is ``f"{task_prefix}:{name}"``."""
+
+    task_prefix: str
+
+    def find_task(self, name: str) -> Task | None:
+        """Return the task with this name, or ``None``. The name is read from a row, so it must not be imported."""
+
+    def task_names(self) -> Iterable[str]:
+        """Return the names of the tasks to offer to operators."""
+
+
 def find(task_path: str) -> Task:
     """
     Return the task at *task_path*, such as ``"shop.tasks.send_receipt"``.
@@ -54,20 +69,46 @@ def find(task_path: str) -> Task:
     """
     if (task := _found.get(task_path)) is not None:
         return task
+    task = _found[task_path] = _find_in_source(task_path) if ":" in task_path else _find_in_module(task_path)
+    return task
+
+
+def _find_in_module(task_path: str) -> Task:
     module_name, _, name = task_path.rpartition(".")
     if not _is_in_installed_app(module_name):
         raise UnknownTask(f"{task_path!r} is not in a module of an installed app.")
-    try:
+    with _importing(task_path):
         candidate = getattr(import_module(module_name), name, None)
+    if not isinstance(candidate, Task):
+        raise UnknownTask(f"{task_path!r} {_explain_not_a_task(candidate)}")
+    return candidate
+
+
+def _find_in_source(task_path: str) -> Task:
+    prefix, _, name = task_path.partition(":")
+    if (source := _sources().get(prefix)) is None:
+        raise UnknownTask(f"{task_path!r} is not in a module of an installed app, and no app has {prefix!r} tasks.")
+    with _importing(task_path):
+        task = source.find_task(name)
+    if task is None:
+        raise UnknownTask(f"{task_path!r} does not exist: no {prefix} task is registered under this name.")
+    return task
+
+
+def _sources() -> dict[str, TaskSource]:
+    sources = [cast(TaskSource, config) for config in apps.get_app_configs() if hasattr(config, "task_prefix")]
+    return {source.task_prefix: source for source in sources}
+
+
+@contextmanager
+def _importing(task_path: str) -> Iterator[None]:
+    try:
+        yield
     except BaseException as error:  # Rust extensions raise their own BaseException
         if _is_interruption(error):
             raise
         cause = ErrorRecord.of(error).summary
         raise UnknownTask(f"The module of {task_path!r} cannot be imported: {cause}") from error
-    if not isinstance(candidate, Task):
-        raise UnknownTask(f"{task_path!r} {_explain_not_a_task(candidate)}")
-    _found[task_path] = candidate
-    return candidate
 
 
 def _is_interruption(error: BaseException) -> bool:
@@ -106,13 +147,22 @@ def _packages_of_configs() -> Iterator[str]:
 
 def name_of(task_path: str) -> str:
     """Return the function name without its module, for compact display."""
-    return task_path.rpartition(".")[2]
+    prefix, is_prefixed, name = task_path.partition(":")
+    return (name if is_prefixed and prefix.isidentifier() else task_path).rpartition(".")[2]
+
+
+def paths_named(name: str) -> list[str]:
+    """Return the stored paths that an operator may mean by *name*, which can lack the prefix of a `TaskSource`."""
+    return [name, *(f"{prefix}:{name}" for prefix in _sources())]
 
 
 def check_reachable(task: Task) -> None:
     """Raise ``InvalidTask`` unless workers will find this *task* at its path."""
     known = _found.get(task.module_path)
     if known is not None and known.func is task.func:
+        return
+    prefix, is_prefixed, _ = task.module_path.partition(":")
+    if is_prefixed and prefix in _sources():  # a source may enqueue tasks that only workers have loaded
         return
     try:
         known = find(task.module_path)
@@ -163,10 +213,11 @@ def import_task_modules() -> bool:
 
 
 def known_task_paths() -> list[str]:
-    """Return the paths of the tasks in the modules that `import_task_modules` has imported, in alphabetical order."""
+    """Return the paths of the tasks that `import_task_modules` has imported or a source has, in alphabetical order."""
     modules = [sys.modules.get(f"{config.name}.tasks") for config in apps.get_app_configs()]
     tasks = [value for module in modules if module is not None for value in vars(module).values()]
-    return sorted({task.module_path for task in tasks if isinstance(task, Task)})
+    provided = {f"{prefix}:{name}" for prefix, source in _sources().items() for name in source.task_names()}
+    return sorted({task.module_path for task in tasks if isinstance(task, Task)} | provided)
 
 
 # ---- schedules in modules that no worker imports
