@@ -29,8 +29,8 @@ from django_pgqueue.core.formatting import AtLeast, capped, format_count
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, Connection, execute, fetch
 from django_pgqueue.functions import ClockTimestamp
+from django_pgqueue.models import slices
 
-from . import search
 from .filters import with_status
 from .job_detail import LANE_PREFIX
 
@@ -103,9 +103,9 @@ def count_in(parts: Iterable[models.QuerySet], statuses: Collection[str]) -> tup
     total = wanted = 0
     for part in parts:
         # Once the total is capped, only check whether this part is empty.
-        if found := search.count(part.order_by(), max(1, COUNTED_ROWS - total)):
+        if found := slices.count(part.order_by(), max(1, COUNTED_ROWS - total)):
             total += found
-            wanted += search.count(part.order_by().filter(status__in=statuses), COUNTED_ROWS - wanted)
+            wanted += slices.count(part.order_by().filter(status__in=statuses), COUNTED_ROWS - wanted)
         if wanted == COUNTED_ROWS:
             break
     return capped(total, COUNTED_ROWS), capped(wanted, COUNTED_ROWS)
@@ -147,9 +147,9 @@ def access_for(jobs: models.QuerySet, query: Mapping[str, Any]) -> Access:
     if has_index:
         # Scattered rows cost more to fetch than a slice does, unless the index covers all filtered columns.
         is_covered = status == Status.FAILED and filters <= {"queue", "task", "since"}
-        threshold = search.SLICE_ROWS if is_covered else min(search.SLICE_ROWS, COUNTED_ROWS)
+        threshold = slices.SLICE_ROWS if is_covered else min(slices.SLICE_ROWS, COUNTED_ROWS)
         if (
-            search.count(jobs.filter(with_status(query["status"])).order_by(*ORDERINGS.get(status, ())), threshold + 1)
+            slices.count(jobs.filter(with_status(query["status"])).order_by(*ORDERINGS.get(status, ())), threshold + 1)
             <= threshold
         ):
             return Access.FILTERED_INDEX
@@ -173,7 +173,7 @@ class CappedPaginator(Paginator):
 
     @cached_property
     def count(self) -> int:
-        return search.count(self._rows, self.limit) if self.access is Access.INDEX_RANGE else len(self._found.ids)
+        return slices.count(self._rows, self.limit) if self.access is Access.INDEX_RANGE else len(self._found.ids)
 
     def page(self, number: Any) -> Page:
         number = self.validate_number(number)
@@ -190,19 +190,19 @@ class CappedPaginator(Paginator):
         """Return the IDs of all matching rows, or ``None`` if there may be more than the list shows."""
         if self.access in (Access.NEWEST, Access.EVERYWHERE):
             return None if self.is_capped else self._found.ids
-        ids = search.first_ids(self._rows, self.limit + 1)
+        ids = slices.first_ids(self._rows, self.limit + 1)
         return ids if len(ids) <= self.limit else None
 
     def _ids(self, end: int) -> list[int]:
         end = min(end, self.limit)
-        found = search.first_ids(self._rows, end) if self.access is Access.INDEX_RANGE else self._found.ids[:end]
+        found = slices.first_ids(self._rows, end) if self.access is Access.INDEX_RANGE else self._found.ids[:end]
         return list(dict.fromkeys([*self.pinned_ids, *found]))[:end]
 
     @cached_property
-    def _found(self) -> search.SearchResult:
+    def _found(self) -> slices.SearchResult:
         if self.access is Access.FILTERED_INDEX:
-            return search.SearchResult(search.first_ids(self._rows, self.limit))
-        return search.search(self._rows, self.limit, everywhere=self.access is Access.EVERYWHERE)
+            return slices.SearchResult(slices.first_ids(self._rows, self.limit))
+        return slices.search(self._rows, self.limit, everywhere=self.access is Access.EVERYWHERE)
 
     @property
     def is_partial(self) -> bool:
@@ -262,7 +262,7 @@ class JobChangeList(ChangeList):
         """Return the number of jobs *searched* and the *url* of a full search, or ``None`` if all were searched."""
         if not self._paginator.is_partial:
             return None
-        return {"searched": format_count(search.SLICE_ROWS), "url": self.get_query_string({EVERYWHERE_VAR: "1"})}
+        return {"searched": format_count(slices.SLICE_ROWS), "url": self.get_query_string({EVERYWHERE_VAR: "1"})}
 
     def get_results(self, request: HttpRequest) -> None:
         with self._planner_settings():
@@ -280,7 +280,7 @@ class JobChangeList(ChangeList):
         with self._planner_settings():
             ids = self._paginator.all_ids()
         if ids is None:
-            yield from (jobs.filter(piece.ids) for piece in search.slices(jobs))
+            yield from (jobs.filter(piece.ids) for piece in slices.slices(jobs))
         else:
             yield jobs.filter(pk__in=ids)
 
@@ -289,7 +289,7 @@ class JobChangeList(ChangeList):
         if self._paginator.access is not Access.INDEX_RANGE:
             return count_in(self.parts(jobs), statuses)
         with self._planner_settings():
-            count = capped(search.count(jobs, COUNTED_ROWS), COUNTED_ROWS)
+            count = capped(slices.count(jobs, COUNTED_ROWS), COUNTED_ROWS)
         return count, count if self.params["status"] in statuses else 0
 
     def tabs(self) -> Iterator[Tab]:

@@ -8,8 +8,8 @@ from django.db import connection
 from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
-from django_pgqueue.admin import JobAdmin, actions, changelist, search
-from django_pgqueue.models import Job, managers
+from django_pgqueue.admin import JobAdmin, actions, changelist
+from django_pgqueue.models import Job, managers, slices
 from tests.support.admin_pages import (
     LIST,
     actions_of,
@@ -340,7 +340,7 @@ def test_confirmed_select_across_runs_in_batches(admin, monkeypatch):
 
 @pytest.mark.parametrize("query", ["?task=shop.tasks.rare", "?task=shop.tasks.rare&everywhere=1", "?status=failed"])
 def test_select_across_covers_all_slices_beyond_the_list(admin, monkeypatch, query):
-    monkeypatch.setattr(search, "SLICE_ROWS", 3)
+    monkeypatch.setattr(slices, "SLICE_ROWS", 3)
     monkeypatch.setattr(changelist.CappedPaginator, "limit", 4)
     ids = make_jobs(10, "cancelled")
     rare = [ids[place] for place in (0, 3, 4, 6, 7, 9)]  # at both ends of each slice

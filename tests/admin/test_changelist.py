@@ -10,8 +10,8 @@ from django.db.models import Value
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from django_pgqueue.admin import changelist, dead_letters, filters, search
-from django_pgqueue.models import Job
+from django_pgqueue.admin import changelist, dead_letters, filters
+from django_pgqueue.models import Job, slices
 from tests.support.admin_pages import (
     LIST,
     cells_of,
@@ -266,7 +266,7 @@ def test_search_by_job_key(admin, term):
 
 @pytest.mark.parametrize("query", ["task=shop.tasks.rare", "q=shop.tasks.rare", "task=shop.tasks.rare&status=pending"])
 def test_unindexed_search_covers_newest_slice_until_asked_for_all(admin, monkeypatch, query):
-    monkeypatch.setattr(search, "SLICE_ROWS", 3)
+    monkeypatch.setattr(slices, "SLICE_ROWS", 3)
     ids = make_jobs(10)[::-1]
     rare = [ids[place] for place in (0, 2, 3, 5, 6, 9)]  # at both ends of each slice
     Job.objects.filter(pk__in=rare).update(task_path="shop.tasks.rare")
@@ -282,7 +282,7 @@ def test_unindexed_search_covers_newest_slice_until_asked_for_all(admin, monkeyp
 
 @pytest.mark.parametrize("query", ["status=held", "status=held&queue=default", "q={id}"])
 def test_indexed_search_finds_old_jobs(admin, monkeypatch, query):
-    monkeypatch.setattr(search, "SLICE_ROWS", 3)
+    monkeypatch.setattr(slices, "SLICE_ROWS", 3)
     old = make_job("held")
     make_jobs(10, "done")
 

@@ -5,10 +5,9 @@ import re
 import django
 import pytest
 
-from django_pgqueue.admin import search
 from django_pgqueue.admin.overview import Overview
 from django_pgqueue.db.paused_queues import BY_OUTAGE
-from django_pgqueue.models import Job, Pause
+from django_pgqueue.models import Job, Pause, slices
 from tests.support.admin_pages import LIST, make_attempt, make_job, make_jobs, page_of
 
 from .conftest import violations
@@ -137,7 +136,7 @@ def test_pages_fit_phone_and_have_no_axe_violations(visit, color_scheme):
 
 @pytest.mark.parametrize("options", [{}, {"viewport": PHONE, "color_scheme": "dark"}], ids=["wide", "phone"])
 def test_outage_notice_and_full_search_link(visit, monkeypatch, options):
-    monkeypatch.setattr(search, "SLICE_ROWS", 2)
+    monkeypatch.setattr(slices, "SLICE_ROWS", 2)
     make_job(task_path="shop.tasks.rare", queue_name="messages")
     make_jobs(3)
     reason = "The broker at amqp://shop:**@rabbit.example.org:5672// cannot be reached: ConnectionRefusedError"

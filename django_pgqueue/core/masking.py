@@ -1,0 +1,109 @@
+"""
+Hide secrets in the arguments, metadata and result of a job before they are shown to a person.
+
+A value is a secret if its name matches ``hidden_settings`` of the project's exception reporter filter, as in Django's
+error reports, or if the task names it in ``@sensitive_variables``. Stored data is never changed.
+"""
+
+import inspect
+import json
+from collections.abc import Callable, Iterator
+from functools import lru_cache
+from typing import Any
+
+from django.views.debug import SafeExceptionReporterFilter, get_default_exception_reporter_filter
+from django.views.decorators import debug
+
+from .serialization import MAX_DEPTH
+
+MASK = "********"
+ALL = "__ALL__"  # Django's marker for @sensitive_variables() without names
+MIN_SCRUBBED_CHARS = 4  # shorter strings occur in any text by chance
+MAX_SCRUBBED_SECRETS = 1_000
+
+
+class Masker:
+    """Masks the values of one call of *function*, and remembers them so that they can be removed from text."""
+
+    def __init__(self, function: Callable[..., Any] | None = None) -> None:
+        reporter_filter = get_default_exception_reporter_filter()
+        self._pattern = getattr(reporter_filter, "hidden_settings", SafeExceptionReporterFilter.hidden_settings)
+        self._variables = sensitive_variables_of(function)
+        self._secrets: set[str] = set()
+
+    def mask_argument(self, value: Any, *names: str) -> Any:
+        """Mask an argument known by any of *names*: its keyword, and the parameter that receives it."""
+        return self._hide(value) if ALL in self._variables or any(map(self._is_sensitive, names)) else self.mask(value)
+
+    def mask(self, value: Any, depth: int = 0) -> Any:
+        """Return a copy of *value* in which the values of sensitive keys are `MASK`, at any depth."""
+        if not isinstance(value, dict | list):
+            return value
+        if depth > MAX_DEPTH:
+            return MASK
+        if isinstance(value, list):
+            return [self.mask(item, depth + 1) for item in value]
+        return {
+            key: self._hide(item) if self._is_sensitive(key) else self.mask(item, depth + 1)
+            for key, item in value.items()
+        }
+
+    def scrub(self, text: str) -> str:
+        """Return *text*, such as an error message, without the values that were masked so far."""
+        for secret in sorted(self._secrets, key=len, reverse=True):  # one secret may contain another
+            text = text.replace(secret, MASK)
+        return text
+
+    def _is_sensitive(self, name: str) -> bool:
+        return name in self._variables or bool(self._pattern.search(name))
+
+    def _hide(self, value: Any) -> str:
+        for leaf in leaves(value):
+            if len(self._secrets) >= MAX_SCRUBBED_SECRETS:
+                break
+            if leaf is not None and not isinstance(leaf, bool) and len(text := str(leaf)) >= MIN_SCRUBBED_CHARS:
+                # Messages often quote a value with repr() or as JSON.
+                self._secrets |= {text, repr(text)[1:-1], json.dumps(text)[1:-1]}
+        return MASK
+
+
+def mask(value: Any) -> Any:
+    """Return a copy of *value* in which the values of sensitive keys are `MASK`."""
+    return Masker().mask(value)
+
+
+def leaves(value: Any) -> Iterator[Any]:
+    """Yield the values in *value* that are neither lists nor dictionaries."""
+    pending = [value]
+    while pending:
+        item = pending.pop()
+        if isinstance(item, dict | list):
+            pending += item.values() if isinstance(item, dict) else item
+        else:
+            yield item
+
+
+@lru_cache(maxsize=4096)
+def sensitive_variables_of(function: Callable[..., Any] | None) -> frozenset[str]:
+    """Return the names in each ``@sensitive_variables`` around *function*, and `ALL` if one has no names."""
+    names: set[str] = set()
+    for layer in wrapped_functions(function):
+        if (code := getattr(layer, "__code__", None)) is None:
+            continue
+        if code.co_name == "sensitive_variables_wrapper":
+            # The wrapper's attribute is set only once it has been called, which a web process never does.
+            variables = inspect.getclosurevars(layer).nonlocals.get("variables") or ALL
+        else:
+            key = hash(f"{code.co_filename}:{code.co_firstlineno}")
+            variables = debug.coroutine_functions_to_sensitive_variables.get(key, ())  # type: ignore[attr-defined]
+        names.update([ALL] if variables == ALL else variables)
+    return frozenset(names)
+
+
+def wrapped_functions(function: Callable[..., Any] | None) -> Iterator[Callable[..., Any]]:
+    """Yield *function*, then the function that it decorates, and so on."""
+    for _layer in range(MAX_DEPTH):  # __wrapped__ may form a cycle
+        if function is None:
+            return
+        yield function
+        function = getattr(function, "__wrapped__", None)

@@ -1,0 +1,234 @@
+"""
+A job as the call that it stands for, such as ``send_receipt(order_id=123)``, with its secrets masked.
+
+The admin, its search and history, and human-readable command output all read jobs through `Call`, so they hide the same
+values. Rows are untrusted: any JSON may be in any column, and the task may no longer exist.
+"""
+
+import inspect
+import json
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from datetime import date, time
+from functools import lru_cache
+from itertools import chain, repeat
+from typing import Any, NamedTuple
+
+from django.db import models
+
+from django_pgqueue import registry
+from django_pgqueue.core.masking import MASK, Masker, wrapped_functions
+from django_pgqueue.core.serialization import restore_call, restore_value
+from django_pgqueue.core.text import escape_line
+
+CALL_COLUMNS = ("args", "kwargs", "arg_types", "metadata")
+JSON_COLUMNS = (*CALL_COLUMNS, "return_value", "return_types", "progress")
+PREVIEW_BYTES = 32_000  # lists and searches skip values that take more than this in storage
+MAX_CALL_CHARS = 2_000
+
+
+class _Unreadable:
+    def __repr__(self) -> str:
+        return "…"
+
+
+UNREADABLE = _Unreadable()  # stands for a value that was too large to load, or that Python cannot parse
+
+
+class Argument(NamedTuple):
+    """A masked argument. *name* is ``None`` for a positional argument whose parameter is unknown or ``*args``."""
+
+    name: str | None
+    value: Any
+
+
+class Parameters(NamedTuple):
+    """The names of a task's *positional* parameters, and of its ``*args`` and ``**kwargs`` if it has them."""
+
+    positional: tuple[str, ...] = ()
+    keyword_only: tuple[str, ...] = ()
+    var_positional: str = ""
+    var_keyword: str = ""
+
+
+class Call:
+    """
+    The masked values of a job, from the parsed JSON of its columns.
+
+    *args*, *kwargs*, *metadata* and *return_value* have the stored shape, with typed values restored. *arguments* lists
+    both kinds of arguments by name. Unless *is_complete*, some values were unreadable, and `scrub` may miss secrets.
+    *is_wrapped* is true if the job's task only passes the call on, as for a Celery task.
+    """
+
+    def __init__(
+        self,
+        task_path: str,
+        args: Any,
+        kwargs: Any,
+        arg_types: Any = None,
+        metadata: Any = None,
+        return_value: Any = None,
+        return_types: Any = None,
+    ) -> None:
+        self.is_complete = not any(value is UNREADABLE for value in (args, kwargs, metadata))
+        self.path, self.is_wrapped = task_path, False
+        function, takes_context = _find_function(task_path)
+        if arg_types is not None:
+            with suppress(ValueError):
+                args, kwargs = restore_call(args, kwargs, arg_types)
+        if return_types is not None:
+            with suppress(ValueError):
+                return_value = restore_value(return_value, return_types)
+        if unwrap := getattr(function, "unwrap_call", None):
+            with suppress(Exception):  # an invalid row is shown as it is stored
+                self.path, function, args, kwargs = unwrap(args, kwargs)
+                self.is_wrapped, takes_context = True, False
+        self.name = registry.name_of(self.path)
+        self.parameters = parameters_of(function, takes_context)
+        self._masker = Masker(function)
+        self.args, self.kwargs = self._mask_args(args), self._mask_kwargs(kwargs)
+        self.metadata = self._masker.mask(metadata)
+        self.return_value = self._masker.mask(return_value)
+
+    def __str__(self) -> str:
+        return self.format(MAX_CALL_CHARS)
+
+    @property
+    def arguments(self) -> list[Argument]:
+        """The arguments in the order of the task's parameters. ``jsonb`` does not keep the order of keywords."""
+        names = self.parameters.positional
+        if isinstance(self.args, list):
+            found = list(map(Argument, chain(names, repeat(None)), self.args))
+        else:
+            found = [Argument(None, self.args)]
+        if not isinstance(self.kwargs, dict):
+            return [*found, Argument(None, self.kwargs)]
+        declared = [name for name in (*names, *self.parameters.keyword_only) if name in self.kwargs]
+        return [*found, *(Argument(name, self.kwargs[name]) for name in dict.fromkeys([*declared, *self.kwargs]))]
+
+    def format(self, max_chars: int) -> str:
+        """Return the call as one line without control characters. The arguments take at most *max_chars*."""
+        return f"{escape_line(self.name)}({self.format_arguments(max_chars)})"
+
+    def format_arguments(self, max_chars: int) -> str:
+        arguments = self.arguments[:max_chars]
+        # Share the space, so that one long value doesn't displace the others.
+        share = max(max_chars // max(len(arguments), 1), 40)
+        texts = [
+            ("" if name is None else f"{escape_line(name)}=") + format_value(value, share) for name, value in arguments
+        ]
+        return _shorten(", ".join(texts), max_chars)
+
+    def scrub(self, text: str) -> str:
+        """Return *text*, such as an error, a log or a key, without the values that this call masks."""
+        return self._masker.scrub(text)
+
+    def _mask_args(self, args: Any) -> Any:
+        if not isinstance(args, list):
+            return args if args is UNREADABLE else self._masker.mask_argument(args, *self.parameters.positional)
+        names = chain(self.parameters.positional, repeat(self.parameters.var_positional))
+        return list(map(self._masker.mask_argument, args, names))
+
+    def _mask_kwargs(self, kwargs: Any) -> Any:
+        if not isinstance(kwargs, dict):
+            return kwargs if kwargs is UNREADABLE else self._masker.mask_argument(kwargs)
+        declared = (*self.parameters.positional, *self.parameters.keyword_only)
+        return {
+            name: self._masker.mask_argument(value, name, "" if name in declared else self.parameters.var_keyword)
+            for name, value in kwargs.items()
+        }
+
+
+def call_of(job: Any) -> Call:
+    """Return the call of *job*, which may come from `with_json_text`. Runs no query."""
+    columns = (*CALL_COLUMNS, "return_value", "return_types")
+    return Call(job.task_path, *(stored_json(job, column) for column in columns))
+
+
+def with_json_text(
+    jobs: models.QuerySet, max_bytes: int | None = None, columns: Sequence[str] = JSON_COLUMNS
+) -> models.QuerySet:
+    """
+    Make *jobs* read the JSON *columns* as text, for `stored_json`, and defer the other JSON columns.
+
+    Django would fail the whole query for one value that Python cannot parse. Values that take more than *max_bytes* in
+    storage are not read.
+    """
+    template = "%(expressions)s::text"
+    if max_bytes is not None:
+        template = f"CASE WHEN pg_column_size(%(expressions)s) > {max_bytes:d} THEN '' ELSE {template} END"
+    texts = {f"{name}_text": models.Func(name, template=template, output_field=models.TextField()) for name in columns}
+    return jobs.defer(*JSON_COLUMNS).annotate(**texts)
+
+
+def stored_json(job: Any, column: str) -> Any:
+    """Return the value of a JSON *column* of *job*: `UNREADABLE` if it was skipped or invalid, ``None`` if deferred."""
+    loaded = vars(job)
+    if (text := loaded.get(f"{column}_text")) is None:
+        return loaded.get(column)
+    try:
+        return json.loads(text)
+    except (ValueError, RecursionError):
+        return UNREADABLE
+
+
+def format_value(value: Any, max_chars: int = MAX_CALL_CHARS) -> str:
+    """Return a masked *value* in Python's notation, on one line. Dates, UUIDs and decimals have no quotes."""
+    text = ""
+    for piece in _pieces(value, max_chars):
+        text += piece
+        if len(text) > max_chars:
+            break
+    return _shorten(text, max_chars)
+
+
+def _pieces(value: Any, max_chars: int) -> Iterator[str]:
+    if isinstance(value, dict):
+        yield "{"
+        for index, (key, item) in enumerate(value.items()):
+            yield f"{', ' if index else ''}{key[:max_chars]!r}: "
+            yield from _pieces(item, max_chars)
+        yield "}"
+    elif isinstance(value, list):
+        yield "["
+        for index, item in enumerate(value):
+            yield ", " if index else ""
+            yield from _pieces(item, max_chars)
+        yield "]"
+    elif isinstance(value, str) and value is not MASK:
+        yield repr(value[:max_chars])
+    else:
+        yield value.isoformat() if isinstance(value, date | time) else str(value)
+
+
+def _shorten(text: str, max_chars: int) -> str:
+    return text if len(text) <= max_chars else f"{text[: max_chars - 1]}…"
+
+
+@lru_cache(maxsize=4096)
+def _find_function(task_path: str) -> tuple[Callable[..., Any] | None, bool]:
+    """Return the task's function and whether it takes a context. Failures are cached too: imports can be slow."""
+    try:
+        task = registry.find(task_path)
+    except registry.UnknownTask:
+        return None, False
+    return task.func, task.takes_context
+
+
+@lru_cache(maxsize=4096)
+def parameters_of(function: Callable[..., Any] | None, takes_context: bool) -> Parameters:
+    """Return the parameters of *function*, looking through decorators that accept only ``*args`` and ``**kwargs``."""
+    found = Parameters()
+    for layer in wrapped_functions(function):
+        with suppress(TypeError, ValueError):  # not every callable has a signature
+            parameters = inspect.signature(layer, follow_wrapped=False).parameters.values()
+            positional = tuple(each.name for each in parameters if each.kind < each.VAR_POSITIONAL)
+            found = Parameters(
+                positional[takes_context:],
+                tuple(each.name for each in parameters if each.kind is each.KEYWORD_ONLY),
+                next((each.name for each in parameters if each.kind is each.VAR_POSITIONAL), ""),
+                next((each.name for each in parameters if each.kind is each.VAR_KEYWORD), ""),
+            )
+            if found.positional:
+                break
+    return found

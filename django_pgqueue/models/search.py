@@ -1,0 +1,215 @@
+"""
+Find jobs by what an operator knows about them: an argument, a key, the task's name or the text of an error.
+
+The database picks the rows whose text contains every word. Each of those is then compared as a masked `Call`, so a
+search finds only what the job's page shows, and cannot confirm a secret. No index supports this; see `slices`.
+"""
+
+import re
+import sys
+from collections.abc import Iterator
+from datetime import date, time
+from functools import cache
+from itertools import islice
+from typing import Any
+
+from django.apps import apps
+from django.db import models
+from django.db.models import Q
+from django.db.models.expressions import RawSQL
+from django.db.models.lookups import IRegex
+from django.utils.text import smart_split
+
+from django_pgqueue import registry
+from django_pgqueue.compat import Task
+from django_pgqueue.core.errors import storable_text
+from django_pgqueue.core.masking import MASK, leaves
+from django_pgqueue.core.states import Status
+
+from .calls import CALL_COLUMNS, PREVIEW_BYTES, UNREADABLE, Call, call_of, with_json_text
+from .slices import SearchResult, slices
+
+ID_PREFIX = "#"
+KEY_PREFIX = "key:"
+LANE_PREFIX = "lane:"
+MAX_SEARCH_CHARS = 1_000
+MAX_WORDS = 10
+BATCH_ROWS = 1_000
+
+CALL = re.compile(r"([\w.]+)\((.*)\)")  # as the list shows a job
+NAMED = re.compile(r"([\w-]+)[:=](.+)")
+ESCAPED_IN_JSON = re.compile(r'["\\\x00-\x1f]')
+
+
+class Search:
+    """
+    A parsed search *text*. A job matches if each word does:
+
+    - ``123`` or ``alice`` is part of an argument, the metadata, the job key, the task's name or the last error, in any
+      case. A number is not found inside a longer one. On its own, it also finds the job with that ID.
+    - ``order_id:123`` or ``order_id=123`` is the value of that argument, nested key or metadata key.
+
+    ``#123``, ``key:order-7``, ``lane:order:7`` and the name or path of a task, each on its own, select exactly that.
+    """
+
+    def __init__(self, text: str) -> None:
+        self.text = storable_text(text.strip())
+        self._key = self.text.removeprefix(KEY_PREFIX)
+        call = CALL.fullmatch(self.text)
+        words = [word.rstrip(",") for word in smart_split(" ".join(call.groups()) if call else self.text)]
+        self._words = [] if self.text.startswith(KEY_PREFIX) else [_Word(word) for word in words if _unquote(word)]
+
+    @property
+    def is_indexed(self) -> bool:
+        """Whether an index finds the matches, however old they are."""
+        return self.text.startswith(LANE_PREFIX) or (self.text.startswith(ID_PREFIX) and is_id(self.text[1:]))
+
+    def exact(self, jobs: models.QuerySet) -> models.QuerySet | None:
+        """Return the matches among *jobs* if SQL alone can select them, otherwise ``None``."""
+        if not self.text:
+            return jobs
+        if len(self.text) > MAX_SEARCH_CHARS:
+            return jobs.none()
+        if self.text.startswith(LANE_PREFIX):
+            return _in_lane(jobs, self.text.removeprefix(LANE_PREFIX))
+        if self.is_indexed:
+            return jobs.filter(pk=int(self.text[1:]))
+        if paths := [path for path in task_paths() if self.text in (path, registry.name_of(path))]:
+            return jobs.filter(Q(task_path__in=paths) | Q(job_key=self.text))
+        return None
+
+    def first_ids(self, jobs: models.QuerySet, limit: int | None, *, everywhere: bool = False) -> SearchResult:
+        """Return up to *limit* matches among *jobs*, from the newest slice of the table or *everywhere*."""
+        ids = self._by_id(jobs)
+        for piece in [] if self.is_indexed else slices(jobs):
+            ids += self._scan(jobs.filter(piece.ids), None if limit is None else limit - len(ids))
+            if len(ids) == limit:
+                break
+            if not everywhere:
+                return SearchResult(sorted(ids, reverse=True), is_partial=not piece.is_oldest)
+        return SearchResult(self._scan(jobs, limit) if self.is_indexed else sorted(ids, reverse=True))
+
+    def ids_in(self, jobs: models.QuerySet, limit: int | None) -> list[int]:
+        """Return up to *limit* matches among *jobs*, which must be few enough to read in one statement."""
+        return sorted([*self._by_id(jobs), *self._scan(jobs, limit)], reverse=True)[:limit]
+
+    def parts(self, jobs: models.QuerySet) -> Iterator[models.QuerySet]:
+        """Yield all matches among *jobs* as querysets that are each quick to read, newest first."""
+        for piece in [Q()] if self.is_indexed else (each.ids for each in slices(jobs)):
+            rows = jobs.filter(piece)
+            exact = self.exact(rows)
+            yield with_ids(jobs, self.ids_in(rows, None)) if exact is None else exact
+
+    def _by_id(self, jobs: models.QuerySet) -> list[int]:
+        return list(jobs.filter(pk=int(self.text)).values_list("pk", flat=True)) if is_id(self.text) else []
+
+    def _scan(self, jobs: models.QuerySet, limit: int | None) -> list[int]:
+        """Return the newest *limit* matches among *jobs*, except the job that `_by_id` finds."""
+        if (exact := self.exact(jobs)) is not None:
+            return sorted(exact.order_by().values_list("pk", flat=True), reverse=True)[:limit]
+        return list(islice((job.pk for job in self._candidates(jobs) if self._matches(job)), limit))
+
+    def _candidates(self, jobs: models.QuerySet) -> Iterator[Any]:
+        has_words = Q(*(IRegex(_searched_text(), word.sql_pattern) for word in self._words[:MAX_WORDS]))
+        rows = jobs.filter(has_words | Q(job_key=self._key)).order_by()
+        ids = sorted((pk for pk in rows.values_list("pk", flat=True) if str(pk) != self.text.lstrip("0")), reverse=True)
+        table = jobs.model.objects.using(jobs.db).only("task_path", "job_key", "last_error").order_by("-pk")
+        for start in range(0, len(ids), BATCH_ROWS):
+            yield from with_json_text(with_ids(table, ids[start : start + BATCH_ROWS]), PREVIEW_BYTES, CALL_COLUMNS)
+
+    def _matches(self, job: Any) -> bool:
+        call = call_of(job)
+        if job.job_key == self._key and call.scrub(self._key) == self._key:
+            return True
+        values = [call.args, call.kwargs, call.metadata]
+        texts = [call.name, *(_as_text(leaf) for leaf in leaves(values) if _is_shown(leaf))]
+        if call.is_complete:
+            texts += [call.scrub(text) for text in (job.job_key, job.last_error) if text]
+        return bool(self._words) and all(word.matches(call, texts) for word in self._words)
+
+
+class _Word:
+    def __init__(self, word: str) -> None:
+        self._text = _unquote(word)
+        named = NAMED.fullmatch(word)
+        self._name, self._value = (named[1], _unquote(named[2])) if named else (None, self._text)
+        before = r"(?<![^\W_])(?<!\d\.)" if self._text.isdigit() else ""
+        after = r"(?![^\W_]|\.\d)" if re.search(r"(?<![^\W_])\d+$", self._text) else ""
+        self._pattern = re.compile(before + re.escape(self._text) + after, re.IGNORECASE)
+
+    @property
+    def sql_pattern(self) -> str:
+        """A regular expression that the stored text of every match satisfies."""
+        if self._value.isascii() and self._value.isdigit():
+            return f"[^0-9]{self._value}[^0-9]"
+        return re.escape(max(ESCAPED_IN_JSON.split(self._value), key=len))
+
+    def matches(self, call: Call, texts: list[str]) -> bool:
+        if self._text == call.path or any(map(self._pattern.search, texts)):
+            return True
+        return self._name is not None and any(
+            _as_text(leaf).lower() == self._value.lower()
+            for value in _values_named(self._name, call)
+            for leaf in leaves(value)
+            if _is_shown(leaf)
+        )
+
+
+def is_id(text: str) -> bool:
+    return text.isascii() and text.isdigit() and len(text) <= 19
+
+
+def with_ids(jobs: models.QuerySet, ids: list[int]) -> models.QuerySet:
+    """Filter *jobs* by *ids*. One array is much faster to send than a parameter for each ID."""
+    return jobs.filter(pk__in=RawSQL("SELECT unnest(%s::bigint[])", [f"{{{','.join(map(str, ids))}}}"]))
+
+
+@cache
+def task_paths() -> frozenset[str]:
+    """Return the paths of the tasks in the installed apps' ``tasks`` modules and packages, importing those."""
+    registry.import_task_modules()
+    prefixes = tuple(f"{config.name}.tasks." for config in apps.get_app_configs())
+    modules = [module for name, module in list(sys.modules.items()) if module and f"{name}.".startswith(prefixes)]
+    values = [value for module in modules for value in list(vars(module).values())]
+    # isinstance() would evaluate lazy objects.
+    return frozenset(value.module_path for value in values if issubclass(type(value), Task))
+
+
+def _in_lane(jobs: models.QuerySet, lane: str) -> models.QuerySet:
+    # The index on lane covers only these statuses.
+    rows = jobs.filter(lane=lane, status__in=(Status.PENDING, Status.BLOCKED, Status.RUNNING))
+    # A group may be named after a secret, such as the API key that its rate limit is for.
+    sample = with_json_text(rows.only("task_path").order_by("lane"), columns=CALL_COLUMNS)[:1]
+    return jobs.none() if any(call_of(job).scrub(lane) != lane for job in sample) else rows
+
+
+def _searched_text() -> models.Func:
+    template = f"CASE WHEN pg_column_size(%(expressions)s) <= {PREVIEW_BYTES} THEN %(expressions)s END"
+    documents = [models.Func(column, template=template) for column in ("args", "kwargs", "metadata")]
+    columns = ("task_path", "job_key", "last_error", *documents)
+    return models.Func(*columns, template="concat_ws(' ', '', %(expressions)s, '')", output_field=models.TextField())
+
+
+def _values_named(name: str, call: Call) -> Iterator[Any]:
+    yield from (argument.value for argument in call.arguments if argument.name == name)
+    pending = [call.args, call.kwargs, call.metadata]
+    while pending:
+        value = pending.pop()
+        if isinstance(value, dict):
+            pending += value.values()
+            if name in value:
+                yield value[name]
+        elif isinstance(value, list):
+            pending += value
+
+
+def _is_shown(leaf: Any) -> bool:
+    return leaf is not MASK and leaf is not UNREADABLE and leaf is not None
+
+
+def _as_text(leaf: Any) -> str:
+    return leaf.isoformat() if isinstance(leaf, date | time) else str(leaf)
+
+
+def _unquote(text: str) -> str:
+    return text[1:-1] if len(text) >= 2 and text[0] == text[-1] and text[0] in "\"'" else text

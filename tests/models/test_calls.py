@@ -1,0 +1,109 @@
+"""A job as a call: its format, and the secrets that it masks."""
+
+import re
+from datetime import date, timedelta
+from decimal import Decimal
+from uuid import UUID
+
+import pytest
+from django.views.debug import SafeExceptionReporterFilter, get_default_exception_reporter_filter
+
+from django_pgqueue.models import Job
+from django_pgqueue.models.calls import Call, call_of, with_json_text
+from tests.support.admin_pages import make_job
+from tests.support.app import admin_tasks
+from tests.support.helpers import here
+
+
+def call(name, *args, **kwargs):
+    return Call(f"tests.support.app.admin_tasks.{name}", list(args), kwargs)
+
+
+@pytest.mark.parametrize(
+    ("made", "text"),
+    [
+        (call("send_receipt", 123), "send_receipt(order_id=123)"),
+        (
+            call("send_receipt", options={"a": [None, True]}, email="x", order_id=1),
+            "send_receipt(order_id=1, email='x', options={'a': [None, True]})",
+        ),
+        (call("removed", 1, a=2), "removed(1, a=2)"),
+        (call("send_receipt", "a\n\x1b\u202e", **{"b\n": 1}), r"send_receipt(order_id='a\n\x1b\u202e', b\x0a=1)"),
+        (call("log_in", "ann", "hunter2", 3), "log_in(user='ann', password=********, 3)"),
+        (call("log_in", password="hunter2", api_key=1), "log_in(password=********, api_key=********)"),
+        (call("removed", [{"a": {"Token": [1]}}]), "removed([{'a': {'Token': ********}}])"),
+        (call("charge_card", 7, "4111"), "charge_card(order_id=7, card=********)"),
+        (call("charge_card", order_id=7, card="4111"), "charge_card(order_id=7, card=********)"),
+        (call("refund_card", 7, "4111"), "refund_card(order_id=7, card=********)"),
+        (call("store_diagnosis", 1, 2, a=3), "store_diagnosis(patient=********, ********, a=********)"),
+    ],
+    ids=lambda value: "" if isinstance(value, Call) else value,
+)
+def test_call_is_one_line_with_names_and_without_secrets(made, text):
+    assert str(made) == text
+
+
+def test_long_value_leaves_room_for_the_others():
+    text = call("send_receipt", list(range(100_000)), "ann@example.com").format(80)
+
+    assert text == "send_receipt(order_id=[0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, …, email='ann@example.com')"
+
+
+def test_metadata_and_result_are_masked():
+    made = Call("gone.task", [], {}, metadata={"tenant": "a", "auth": "b"}, return_value=[{"token": "c"}])
+
+    assert (made.metadata, made.return_value) == ({"tenant": "a", "auth": "********"}, [{"token": "********"}])
+
+
+def test_secrets_are_removed_from_text_however_they_are_quoted():
+    secret = 'hün\nt"er'
+    made = call("log_in", "anna", secret, token={"pin": 4711, "short": 1})
+
+    text = made.scrub(f'anna: {secret} {secret!r} "h\\u00fcn\\nt\\"er" 4711, line 1')
+
+    assert text == "anna: ******** '********' \"********\" ********, line 1"
+
+
+class CardFilter(SafeExceptionReporterFilter):
+    hidden_settings = re.compile("iban", re.IGNORECASE)
+
+
+def test_project_chooses_the_pattern(settings, request):
+    settings.DEFAULT_EXCEPTION_REPORTER_FILTER = f"{__name__}.CardFilter"
+    get_default_exception_reporter_filter.cache_clear()
+    request.addfinalizer(get_default_exception_reporter_filter.cache_clear)
+
+    assert str(call("removed", iban="DE02", author_id=7)) == "removed(iban=********, author_id=7)"
+
+
+@pytest.mark.django_db
+def test_typed_values_are_readable():
+    admin_tasks.book.enqueue(date(2026, 1, 2), Decimal("12.50"), [UUID(int=1), timedelta(hours=1)])
+
+    assert str(call_of(Job.objects.get())) == (
+        "book(day=2026-01-02, amount=12.50, reference=[00000000-0000-0000-0000-000000000001, 1:00:00])"
+    )
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize("column", ["args", "kwargs", "arg_types", "metadata", "return_value", "return_types"])
+def test_any_json_can_be_read(column):
+    make_job(task_path=admin_tasks.log_in.module_path, args=["ann", "hunter2"], return_value="x")
+    documents = ["null", "1", '"text"', "[[1], {}]", '{"a": [1]}', "9" * 5_000, "[" * 3_000 + "]" * 3_000]
+
+    for document in documents:
+        here(f"UPDATE django_pgqueue_job SET {column} = %s", [document])
+        text = str(call_of(with_json_text(Job.objects.all()).get()))
+
+        assert text.startswith("log_in(")
+        assert "hunter2" not in text
+
+
+@pytest.mark.django_db
+def test_large_values_are_not_loaded(django_assert_num_queries):
+    make_job(args=list(range(1_000)), kwargs={"b": 1})
+
+    with django_assert_num_queries(1):
+        made = call_of(with_json_text(Job.objects.all(), max_bytes=100).get())
+
+    assert (str(made), made.is_complete) == ("add(…, b=1)", False)
