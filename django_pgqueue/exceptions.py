@@ -5,6 +5,8 @@ The exceptions that this package raises or records.
     ├── JobBusy              another transaction has locked the job
     ├── JobKeyHeld           a live job has the job key
     ├── NoStack              the stack of a job's task isn't available
+    ├── WorkerBusy           another transaction has locked the worker
+    ├── DrainNotSupported    the worker's release can't be drained
     ├── WorkerCrashed        recorded: the process that ran the attempt died
     ├── ClaimExpired         recorded: the lease expired
     ├── UnstorableResult     recorded: the return value can't be stored
@@ -45,6 +47,14 @@ class JobKeyHeld(PgQueueError):
 
 class NoStack(PgQueueError):
     """The stack of the job's task isn't available: the job isn't running, or its worker didn't respond."""
+
+
+class WorkerBusy(PgQueueError):
+    """Another transaction has locked the worker's row. Nothing was changed; try again."""
+
+
+class DrainNotSupported(PgQueueError):
+    """The worker runs an earlier release, which can't be drained."""
 
 
 class WorkerCrashed(PgQueueError):
