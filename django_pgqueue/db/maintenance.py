@@ -1,10 +1,9 @@
-"""Prune old jobs, and maintain the worker table."""
+"""Prune old jobs."""
 
-import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Sequence
 from typing import NamedTuple
 
-from .base import Connection, change, fetch, text_for
+from .base import Connection, fetch
 
 # Done jobs are only in the primary key index, so pruning scans that from the lowest id. Each row is rechecked under its
 # lock. The last column is true if no later job can be old enough.
@@ -74,53 +73,6 @@ WITH old AS MATERIALIZED (
 DELETE FROM django_pgqueue_job WHERE id = ANY(ARRAY(SELECT id FROM old)) RETURNING id
 """
 
-# A worker deletes its row when it shuts down. Other workers delete the row of a killed worker after a day.
-REPORT_WORKER_SQL = """
-WITH stale AS (
-    DELETE FROM django_pgqueue_worker
-     WHERE seen_at < clock_timestamp() - interval '1 day'
-       AND name <> %(name)s
-)
-INSERT INTO django_pgqueue_worker (
-    name, hostname, process_id, backend, queues, serves, concurrency, max_connections, started_at, seen_at, turned_at
-)
-VALUES (
-    %(name)s, %(hostname)s, %(process_id)s, %(backend)s, %(queues)s, %(serves)s::jsonb, %(concurrency)s,
-    %(max_connections)s,
-    clock_timestamp(), clock_timestamp(), clock_timestamp() - make_interval(secs => %(seconds_since_loop)s::float8)
-)
-    ON CONFLICT (name) DO UPDATE SET seen_at = EXCLUDED.seen_at, turned_at = EXCLUDED.turned_at
-RETURNING id
-"""
-
-# Each job is reported with its row's xmin. A later write changes the xmin and so invalidates the report. Valid reports
-# from the worker's other processes are kept.
-REPORT_REFUSED_SQL = """
-UPDATE django_pgqueue_worker AS worker
-   SET refused = (
-           SELECT jsonb_object_agg(id, jsonb_build_object('row', row_version, 'reason', reason))
-             FROM (
-               SELECT id, xmin::text AS row_version, %(reasons)s::jsonb ->> id::text AS reason
-                 FROM django_pgqueue_job
-                WHERE id = ANY(%(ids)s::bigint[])
-               UNION ALL
-               SELECT job.id, job.row_version, entry.value ->> 'reason'
-                 FROM jsonb_each(worker.refused) AS entry
-                CROSS JOIN LATERAL (
-                       SELECT id, xmin::text AS row_version FROM django_pgqueue_job WHERE id = entry.key::bigint
-                      ) AS job
-                WHERE job.row_version = entry.value ->> 'row'
-                  AND job.id <> ALL(%(ids)s::bigint[])
-                LIMIT %(limit)s
-             ) AS report
-       )
- WHERE name = %(name)s
-"""
-
-DELETE_WORKER_SQL = """
-DELETE FROM django_pgqueue_worker WHERE name = %(name)s
-"""
-
 
 class Pruned(NamedTuple):
     deleted: int
@@ -187,43 +139,3 @@ def delete_finished(
         "keep_blocking": keep_blocking,
     }
     return len(fetch(connection, DELETE_FINISHED_SQL, parameters))
-
-
-class WorkerReport(NamedTuple):
-    """
-    A worker's heartbeat. *queues* describes its queues for display, and *serves* is the same as JSON.
-
-    *seconds_since_loop* is the time since the last iteration of its slowest control loop.
-    """
-
-    name: str
-    hostname: str
-    process_id: int
-    backend: str
-    queues: str
-    serves: str
-    concurrency: int
-    seconds_since_loop: float
-    max_connections: int | None = None
-
-
-def report_worker(connection: Connection, report: WorkerReport) -> None:
-    """Write a worker's heartbeat, and delete workers that have not sent one for a day."""
-    fetch(connection, REPORT_WORKER_SQL, report._asdict())
-
-
-def report_refused(connection: Connection, name: str, reasons: Mapping[int, str], limit: int) -> None:
-    """
-    Record in the row of worker *name* which jobs the database refuses to write. *reasons* is keyed by job id.
-
-    The row keeps up to *limit* jobs; new ones displace old ones.
-    """
-    storable = text_for(connection)
-    texts = json.dumps({job_id: storable(reason) for job_id, reason in reasons.items()})
-    parameters = {"name": name, "ids": list(reasons), "reasons": texts, "limit": limit}
-    change(connection, REPORT_REFUSED_SQL, parameters)
-
-
-def delete_worker(connection: Connection, name: str) -> None:
-    """Delete the row of worker *name*, which is shutting down."""
-    change(connection, DELETE_WORKER_SQL, {"name": name})

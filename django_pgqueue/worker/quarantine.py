@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 
 import psycopg
 
-from django_pgqueue.db import maintenance
+from django_pgqueue.db import workers
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.batches import savepoint, write_isolating_errors
 from django_pgqueue.db.connection import Session
@@ -97,7 +97,7 @@ class Quarantine:
         listed = dict(list(unreported.items())[:MAX_LISTED_JOBS])
         try:
             with session.single() as connection:
-                maintenance.report_refused(connection, worker_name, listed, MAX_LISTED_JOBS)
+                workers.report_refused(connection, worker_name, listed, MAX_LISTED_JOBS)
         except psycopg.Error as error:
             logger.debug("Could not record quarantined jobs in the worker's row: %s", error)
 

@@ -22,7 +22,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import JobBusy
 from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Held, Released, Retried, Snoozed, Succeeded
-from django_pgqueue.db import actions, leases, maintenance
+from django_pgqueue.db import actions, leases, maintenance, workers
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db import finalize as finalizing
@@ -239,7 +239,7 @@ def test_every_statement_that_locks_or_changes_jobs_is_covered():
     """Fails until a new operation is added above."""
     texts = {
         f"{module.__name__}.{name}": text
-        for module in (claiming, finalizing, leases, actions, maintenance)
+        for module in (claiming, finalizing, leases, actions, maintenance, workers)
         for name, text in getmembers(module)
         if name.endswith("_SQL") and re.search(r"UPDATE django_pgqueue_job\b|FOR (NO KEY )?UPDATE", text)
     }
@@ -379,10 +379,10 @@ READERS = {
     "left of an owner": lambda connection: leases.count_owned(connection, "worker"),
     "count unchanged": lambda connection: actions.count_unchanged(connection, [1], actions.HOLD.from_statuses),
     "lock one": lambda connection: actions.lock_one(connection, 1),
-    "report worker": lambda connection: maintenance.report_worker(
-        connection, maintenance.WorkerReport("w", "host", 1, "default", "*", "{}", 1, 0.0)
+    "report worker": lambda connection: workers.report_worker(
+        connection, workers.WorkerReport("w", "host", 1, "default", "*", "{}", 1, 0.0)
     ),
-    "forget worker": lambda connection: maintenance.delete_worker(connection, "w"),
+    "forget worker": lambda connection: workers.delete_worker(connection, "w"),
     "enqueue": lambda connection: enqueueing.insert_job(connection, new_job()),
 }
 

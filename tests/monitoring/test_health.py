@@ -13,7 +13,7 @@ from django.utils import timezone
 
 from django_pgqueue.compat import task_backends
 from django_pgqueue.core.outcomes import Snoozed
-from django_pgqueue.db.maintenance import WorkerReport, report_worker
+from django_pgqueue.db.workers import WorkerReport, report_worker
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.monitoring import health
 from django_pgqueue.testing import run_jobs

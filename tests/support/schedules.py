@@ -5,7 +5,7 @@ from datetime import timedelta
 
 from django_pgqueue import schedule
 from django_pgqueue.db.declarations import declare
-from django_pgqueue.db.maintenance import WorkerReport, delete_worker, report_worker
+from django_pgqueue.db.workers import WorkerReport, delete_worker, report_worker
 from django_pgqueue.models import Job, Schedule, ScheduleProgress
 from django_pgqueue.schedules import declared
 from django_pgqueue.worker.maintenance.scheduler import Scheduler

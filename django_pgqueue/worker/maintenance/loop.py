@@ -22,7 +22,7 @@ from queue import SimpleQueue
 
 import psycopg
 
-from django_pgqueue.db import maintenance
+from django_pgqueue.db import workers
 from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.db.leases import Running
 from django_pgqueue.db.reconnect import UNAVAILABLE_ERRORS, Outage
@@ -182,7 +182,7 @@ class MaintenanceThread(RestartingThread):
 
     def _report_worker(self) -> float:
         config = self._config
-        report = maintenance.WorkerReport(
+        report = workers.WorkerReport(
             name=self._worker_name,
             hostname=socket.gethostname(),
             process_id=os.getpid(),
@@ -194,7 +194,7 @@ class MaintenanceThread(RestartingThread):
             max_connections=config.connections,
         )
         with self.session.single() as connection:
-            maintenance.report_worker(connection, report)
+            workers.report_worker(connection, report)
         return min(config.renewal_interval * random.uniform(0.8, 1.0), REPORT_SECONDS)
 
     def _last_healthy_iteration(self) -> float:
@@ -212,6 +212,6 @@ class MaintenanceThread(RestartingThread):
         try:
             self.stats_writer.append()
             with self.session.transaction() as connection:
-                maintenance.delete_worker(connection, self._worker_name)
+                workers.delete_worker(connection, self._worker_name)
         except psycopg.Error as error:
             logger.debug("Could not write the worker's final statistics or delete its row: %s", error)
