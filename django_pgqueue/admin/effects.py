@@ -26,7 +26,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.models.effects import Effect, EffectStatus
 
 from .changelist import CappedPaginator
-from .job_detail import datetime_html, json_html
+from .display import datetime_html, json_html
 from .readonly import ReadOnlyAdmin
 
 HAPPENED, NOT_HAPPENED = "happened", "not happened"
@@ -75,9 +75,6 @@ class EffectAdmin(ReadOnlyAdmin):
     sortable_by = ()
     shown = (("state", "job"), ("began", "ended"), "error")
     readonly_fields = ("state", "job", "began", "ended", "error", "shown_result")
-
-    class Media:
-        css = {"all": ("django_pgqueue/admin.css",)}
 
     def get_queryset(self, request: HttpRequest) -> models.QuerySet:
         running = Job.objects.using(self.database).filter(

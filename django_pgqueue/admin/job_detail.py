@@ -1,12 +1,8 @@
 """Content for the job page: the timeline, the attempts, formatted JSON, and the reason a job is blocked."""
 
-import json
-from datetime import datetime
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from urllib.parse import urlencode
 
-from django.utils import timezone
-from django.utils.formats import date_format, number_format
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext, pgettext
@@ -17,9 +13,9 @@ from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.monitoring.wait_reasons import queue_position, wait_reason
 
 from . import tracebacks
+from .display import datetime_html, json_html  # noqa: F401
 
 LANE_PREFIX = "lane:"  # searches the job list by concurrency group
-SHOWN_CHARS = 20_000  # per JSON value
 SHOWN_ATTEMPTS = 25  # each can have a traceback of 64,000 characters
 
 
@@ -106,35 +102,6 @@ def _failed_attempt(attempt: JobAttempt) -> AttemptRow:
         duration=format_exact_duration(attempt.ended_at - attempt.started_at),
         traceback=tracebacks.parts(attempt.traceback),
     )
-
-
-def json_html(value: Any) -> SafeString:
-    """Return *value* as indented JSON, truncated with a note if it is long."""
-    text = json.dumps(value, indent=2, ensure_ascii=False)
-    # tabindex makes the block scrollable by keyboard.
-    shown = format_html('<pre class="pgqueue-text" tabindex="0">{}</pre>', text[:SHOWN_CHARS])
-    if len(text) <= SHOWN_CHARS:
-        return shown
-    note = gettext("Showing the first %(shown)s of %(all)s characters.") % {
-        "shown": number_format(SHOWN_CHARS, force_grouping=True),
-        "all": number_format(len(text), force_grouping=True),
-    }
-    return format_html('{}<p class="pgqueue-note">{}</p>', shown, note)
-
-
-def datetime_html(timestamp: datetime) -> SafeString:
-    """Return a ``<time>`` element in the current time zone, to the second, with the exact value as a tooltip."""
-    if timezone.is_naive(timestamp):
-        timestamp = timezone.make_aware(timestamp, timezone.get_default_timezone())
-    try:
-        local = timezone.localtime(timestamp)
-    except OverflowError:  # a manually stored value near datetime.min or datetime.max
-        local = timestamp
-    exact = local.isoformat()
-    # Django's English formats omit seconds. The no-break space keeps the time and its zone together.
-    time_and_zone = f"{local:%H:%M:%S}\N{NO-BREAK SPACE}{local.tzname()}"
-    text = f"{date_format(local, 'SHORT_DATE_FORMAT')} {time_and_zone}"
-    return format_html('<time datetime="{}" title="{}">{}</time>', exact, exact, text)
 
 
 def wait_reason_html(job: Job, page_url: str, list_url: str) -> SafeString:

@@ -88,9 +88,6 @@ class JobAdmin(JobActionsAdmin):
         "shown_return_value",
     )
 
-    class Media:
-        css = {"all": ("django_pgqueue/admin.css",)}
-
     def get_urls(self) -> list[URLPattern]:
         name = self.url_name("dead_letters").removeprefix("admin:")
         view = self.admin_site.admin_view(self.dead_letters_view)

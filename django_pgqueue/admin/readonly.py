@@ -38,6 +38,10 @@ class ReadOnlyAdmin(admin.ModelAdmin):
     show_facets = admin.ShowFacets.NEVER
     show_full_result_count = False
 
+    class Media:
+        css = {"all": ("django_pgqueue/admin.css",)}
+        js = ("django_pgqueue/admin.js",)
+
     @property
     def database(self) -> str:
         return self.using or jobs_database(Job)

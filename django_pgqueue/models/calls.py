@@ -18,7 +18,6 @@ from django.db import models
 
 from django_pgqueue import registry
 from django_pgqueue.core.masking import MASK, Masker, wrapped_functions
-from django_pgqueue.core.serialization import restore_call, restore_value
 from django_pgqueue.core.text import escape_line
 
 CALL_COLUMNS = ("args", "kwargs", "arg_types", "metadata")
@@ -57,7 +56,6 @@ class Call:
 
     *args*, *kwargs*, *metadata* and *return_value* have the stored shape, with typed values restored. *arguments* lists
     both kinds of arguments by name. Unless *is_complete*, some values were unreadable, and `scrub` may miss secrets.
-    *is_wrapped* is true if the job's task only passes the call on, as for a Celery task.
     """
 
     def __init__(
@@ -71,22 +69,13 @@ class Call:
         return_types: Any = None,
     ) -> None:
         self.is_complete = not any(value is UNREADABLE for value in (args, kwargs, metadata))
-        self.path, self.is_wrapped = task_path, False
         function, takes_context = _find_function(task_path)
-        if arg_types is not None:
-            with suppress(ValueError):
-                args, kwargs = restore_call(args, kwargs, arg_types)
-        if return_types is not None:
-            with suppress(ValueError):
-                return_value = restore_value(return_value, return_types)
-        if unwrap := getattr(function, "unwrap_call", None):
-            with suppress(Exception):  # an invalid row is shown as it is stored
-                self.path, function, args, kwargs = unwrap(args, kwargs)
-                self.is_wrapped, takes_context = True, False
-        self.name = registry.name_of(self.path)
+        self.name = registry.name_of(task_path)
         self.parameters = parameters_of(function, takes_context)
         self._masker = Masker(function)
         self.args, self.kwargs = self._mask_args(args), self._mask_kwargs(kwargs)
+        if isinstance(metadata, dict):  # an extension's private keys may repeat secrets in a form of its own
+            metadata = {key: value for key, value in metadata.items() if not key.startswith("_")}
         self.metadata = self._masker.mask(metadata)
         self.return_value = self._masker.mask(return_value)
 

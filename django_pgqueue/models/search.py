@@ -9,7 +9,7 @@ import re
 import sys
 from collections.abc import Iterator
 from datetime import date, time
-from functools import cache
+from functools import cache, lru_cache
 from itertools import islice
 from typing import Any
 
@@ -55,6 +55,7 @@ class Search:
     def __init__(self, text: str) -> None:
         self.text = storable_text(text.strip())
         self._key = self.text.removeprefix(KEY_PREFIX)
+        self._paths = registry.paths_named(self.text)
         call = CALL.fullmatch(self.text)
         words = [word.rstrip(",") for word in smart_split(" ".join(call.groups()) if call else self.text)]
         self._words = [] if self.text.startswith(KEY_PREFIX) else [_Word(word) for word in words if _unquote(word)]
@@ -74,7 +75,7 @@ class Search:
             return _in_lane(jobs, self.text.removeprefix(LANE_PREFIX))
         if self.is_indexed:
             return jobs.filter(pk=int(self.text[1:]))
-        if paths := [path for path in task_paths() if self.text in (path, registry.name_of(path))]:
+        if paths := [path for path in task_paths() if path in self._paths or registry.name_of(path) == self.text]:
             return jobs.filter(Q(task_path__in=paths) | Q(job_key=self.text))
         return None
 
@@ -125,12 +126,15 @@ class Search:
         texts = [call.name, *(_as_text(leaf) for leaf in leaves(values) if _is_shown(leaf))]
         if call.is_complete:
             texts += [call.scrub(text) for text in (job.job_key, job.last_error) if text]
-        return bool(self._words) and all(word.matches(call, texts) for word in self._words)
+        return bool(self._words) and all(
+            job.task_path in word.paths or word.matches(call, texts) for word in self._words
+        )
 
 
 class _Word:
     def __init__(self, word: str) -> None:
         self._text = _unquote(word)
+        self.paths = registry.paths_named(self._text)
         named = NAMED.fullmatch(word)
         self._name, self._value = (named[1], _unquote(named[2])) if named else (None, self._text)
         before = r"(?<![^\W_])(?<!\d\.)" if self._text.isdigit() else ""
@@ -145,7 +149,7 @@ class _Word:
         return re.escape(max(ESCAPED_IN_JSON.split(self._value), key=len))
 
     def matches(self, call: Call, texts: list[str]) -> bool:
-        if self._text == call.path or any(map(self._pattern.search, texts)):
+        if any(map(self._pattern.search, texts)):
             return True
         return self._name is not None and any(
             _as_text(leaf).lower() == self._value.lower()
@@ -164,15 +168,23 @@ def with_ids(jobs: models.QuerySet, ids: list[int]) -> models.QuerySet:
     return jobs.filter(pk__in=RawSQL("SELECT unnest(%s::bigint[])", [f"{{{','.join(map(str, ids))}}}"]))
 
 
-@cache
 def task_paths() -> frozenset[str]:
-    """Return the paths of the tasks in the installed apps' ``tasks`` modules and packages, importing those."""
-    registry.import_task_modules()
-    prefixes = tuple(f"{config.name}.tasks." for config in apps.get_app_configs())
-    modules = [module for name, module in list(sys.modules.items()) if module and f"{name}.".startswith(prefixes)]
-    values = [value for module in modules for value in list(vars(module).values())]
+    """Return the paths of the installed apps' tasks: in ``tasks`` modules, and in others that have been imported."""
+    _import_task_modules()
+    return _imported_task_paths(len(sys.modules))
+
+
+_import_task_modules = cache(registry.import_task_modules)
+
+
+@lru_cache(maxsize=1)
+def _imported_task_paths(_module_count: int) -> frozenset[str]:
+    prefixes = tuple(f"{config.name}." for config in apps.get_app_configs() if not config.name.startswith("django."))
+    modules = [module for name, module in list(sys.modules.items()) if f"{name}.".startswith(prefixes)]
+    values = [value for module in modules for value in list(getattr(module, "__dict__", {}).values())]
     # isinstance() would evaluate lazy objects.
-    return frozenset(value.module_path for value in values if issubclass(type(value), Task))
+    imported = {value.module_path for value in values if issubclass(type(value), Task)}
+    return frozenset({*imported, *registry.known_task_paths()})
 
 
 def _in_lane(jobs: models.QuerySet, lane: str) -> models.QuerySet:

@@ -241,12 +241,12 @@ def test_list_runs_no_distinct_or_group_by(admin):
 
 
 def test_page_shows_payload_as_indented_json(admin):
-    job = make_job("done", args=[1, "zwölf"], kwargs={"deep": {"key": None}}, return_value={"sum": [1, 2]})
+    job = make_job("done", args=[1, "zwölf"], kwargs={"deep": {"leaf": None}}, return_value={"sum": [1, 2]})
 
     page = text_of(admin.get(page_of(job)))
 
     assert "[\n  1,\n  &quot;zwölf&quot;\n]" in page
-    assert "{\n  &quot;deep&quot;: {\n    &quot;key&quot;: null\n  }\n}" in page
+    assert "{\n  &quot;deep&quot;: {\n    &quot;leaf&quot;: null\n  }\n}" in page
     assert "{\n  &quot;sum&quot;: [\n    1,\n    2\n  ]\n}" in page
 
 
