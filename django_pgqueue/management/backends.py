@@ -1,6 +1,6 @@
 """Validate the ``--backend`` and ``--queue`` options that the commands share."""
 
-from collections.abc import Set as AbstractSet
+from collections.abc import Iterable
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError
@@ -8,6 +8,9 @@ from django.db import connections
 
 from django_pgqueue.backend import PgQueueBackend, our_backends
 from django_pgqueue.compat import task_backends
+from django_pgqueue.core.parsing import did_you_mean, parse_queue_names
+
+from .arguments import as_list
 
 
 def get_backend(alias: str) -> PgQueueBackend:
@@ -27,11 +30,16 @@ def get_backend(alias: str) -> PgQueueBackend:
     return backend
 
 
-def check_queues(backend: PgQueueBackend, named: AbstractSet[str]) -> None:
+def served_queue_names(backend: PgQueueBackend, values: str | Iterable[str] | None) -> list[str]:
+    """Return the queues that *values* name for a worker. An empty value, as from an unset variable, names none."""
+    return parse_queue_names([value for value in as_list(values) if value], backend.queues)
+
+
+def check_queues(backend: PgQueueBackend, named: Iterable[str]) -> None:
     """Raise ``CommandError`` if *named* has a queue that is not in QUEUES. An empty QUEUES allows any name."""
-    unknown = sorted(named - backend.queues) if backend.queues else []
+    unknown = sorted(set(named) - backend.queues) if backend.queues else []
     if unknown:
         raise CommandError(
-            f"Unknown queue {', '.join(map(repr, unknown))}. "
+            f"Unknown queue {', '.join(map(repr, unknown))}.{did_you_mean(unknown[0], backend.queues)} "
             f"TASKS[{backend.alias!r}]['QUEUES'] contains: {', '.join(sorted(backend.queues))}."
         )

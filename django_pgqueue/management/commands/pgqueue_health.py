@@ -1,15 +1,17 @@
 """``manage.py pgqueue_health``: run the checks in `monitoring.health`, for probes and operators."""
 
-import argparse
+import math
 import socket
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandParser, no_translations
 
+from django_pgqueue.core.parsing import parse_duration
 from django_pgqueue.core.text import escape_line, escaped_json
 from django_pgqueue.monitoring import health
 
-from ..backends import check_queues, get_backend
+from ..arguments import add_option, parsed_by
+from ..backends import check_queues, get_backend, served_queue_names
 
 
 class Command(BaseCommand):
@@ -20,7 +22,9 @@ class Command(BaseCommand):
     requires_system_checks = ()  # they are slow and unrelated to worker health
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument("--backend", default="default", metavar="ALIAS", help="backend in TASKS (default: default)")
+        add_option(
+            parser, "--backend", str, default="default", metavar="ALIAS", help="backend in TASKS (default: default)"
+        )
         parser.add_argument(
             "--queue",
             action="append",
@@ -29,12 +33,13 @@ class Command(BaseCommand):
             metavar="NAME",
             help="check only this queue; may be repeated (default: all)",
         )
-        parser.add_argument(
+        add_option(
+            parser,
             "--max-wait",
-            type=_seconds,
+            parsed_by(parse_duration, maximum=math.inf),
             default=health.MAX_WAIT_SECONDS,
-            metavar="SECONDS",
-            help="maximum time a due job may wait (default: 300)",
+            metavar="TIME",
+            help="maximum time a due job may wait, such as 90 or 5m (default: 300)",
         )
         parser.add_argument(
             "--this-host",
@@ -46,10 +51,11 @@ class Command(BaseCommand):
     @no_translations
     def handle(self, *args: Any, **options: Any) -> None:
         backend = get_backend(options["backend"])
-        check_queues(backend, set(options["queues"]))
+        queue_names = served_queue_names(backend, options["queues"])
+        check_queues(backend, queue_names)
         scope = health.Scope.for_backend(
             backend,
-            options["queues"],
+            queue_names,
             hostname=socket.gethostname() if options["this_host"] else None,
             max_wait=options["max_wait"],
         )
@@ -63,10 +69,3 @@ class Command(BaseCommand):
                 self.stdout.write(f"{'ok' if check.ok else 'FAILED':<7} {check.name:<9} {escape_line(check.message)}")
         if not is_healthy:
             raise SystemExit(1)
-
-
-def _seconds(text: str) -> float:
-    number = float(text)
-    if not number >= 0:
-        raise argparse.ArgumentTypeError("must be at least 0")
-    return number

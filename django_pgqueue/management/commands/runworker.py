@@ -11,6 +11,7 @@ from django.db import connections
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.core.backoff import constant_seconds
 from django_pgqueue.core.conf import has_settings_module
+from django_pgqueue.core.parsing import MEGABYTE, parse_duration, parse_integer, parse_size
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.scan import waiting_queues
 from django_pgqueue.testing import run_jobs
@@ -19,7 +20,9 @@ from django_pgqueue.worker.logs import configure_logging
 from django_pgqueue.worker.supervisor.os_signals import ShutdownSignals
 from django_pgqueue.worker.supervisor.supervisor import Supervisor
 
-from ..backends import check_queues, get_backend
+from .. import reloader
+from ..arguments import add_option, parsed_by
+from ..backends import check_queues, get_backend, served_queue_names
 
 EXAMPLES = """
 examples:
@@ -28,6 +31,7 @@ examples:
   manage.py runworker --processes 4                    4 child processes with 4 slots each
   manage.py runworker --exclude-queue slow             all queues but one
   manage.py runworker --burst                          run the jobs that are due, then exit
+  manage.py runworker --reload                         in development: restart when the code changes
 
 On SIGTERM or Ctrl-C, the worker stops claiming jobs, waits up to --grace seconds for running jobs, and
 releases the rest. A second signal stops it immediately. The exit status is 0 after a graceful shutdown,
@@ -35,6 +39,8 @@ releases the rest. A second signal stops it immediately. The exit status is 0 af
 """
 
 LOG_LEVELS = {0: logging.WARNING, 1: logging.INFO}
+GRACE_SECONDS = 25.0
+RELOAD_GRACE_SECONDS = 1.0  # a reload waits for it
 
 
 class Command(BaseCommand):
@@ -56,8 +62,12 @@ class Command(BaseCommand):
         return parser
 
     def add_arguments(self, parser: CommandParser) -> None:
-        parser.add_argument(
+        count = parsed_by(parse_integer, minimum=1, maximum=1_000)
+        positive = parsed_by(parse_integer, minimum=1)
+        add_option(
+            parser,
             "--backend",
+            str,
             default="default",
             metavar="ALIAS",
             help="Alias of the backend in TASKS (default: default).",
@@ -77,47 +87,67 @@ class Command(BaseCommand):
             metavar="NAME",
             help="Do not run the jobs of this queue; may be repeated.",
         )
-        parser.add_argument(
+        add_option(
+            parser,
             "--concurrency",
-            type=_count_up_to_1000,
+            count,
             default=4,
             metavar="N",
             help="Number of jobs that each child process runs concurrently (default: 4).",
         )
-        parser.add_argument(
+        add_option(
+            parser,
             "--processes",
-            type=_count_up_to_1000,
+            count,
             default=1,
             metavar="N",
             help="Number of child processes, each with --concurrency slots (default: 1).",
         )
-        parser.add_argument(
+        add_option(
+            parser,
             "--max-connections",
-            type=_positive,
+            positive,
             metavar="N",
             help="Maximum number of task connections per child process and database; further tasks wait (default: a "
             "limit that leaves 10%% of the server's connections free).",
         )
-        parser.add_argument(
+        add_option(
+            parser,
             "--max-jobs",
-            type=_positive,
+            positive,
             metavar="N",
             help="Replace a child process after it has run this many jobs (default: never).",
         )
-        parser.add_argument(
+        add_option(
+            parser,
             "--max-memory",
-            type=_positive,
-            metavar="MB",
-            help="Replace a child process when it uses more than this many megabytes (default: never).",
+            parsed_by(_parse_megabytes),
+            metavar="SIZE",
+            help="Replace a child process when it uses more memory than this: megabytes, or a size such as 512M or 2G "
+            "(default: never).",
         )
         parser.add_argument("--burst", action="store_true", help="Exit when no jobs are due.")
-        parser.add_argument(
+        add_option(
+            parser,
             "--grace",
-            type=_seconds,
-            default=25.0,
-            metavar="SECONDS",
-            help="Time that running jobs get to finish after SIGTERM (default: 25).",
+            parsed_by(parse_duration, maximum=86_400),
+            metavar="TIME",
+            help="Time that running jobs get to finish after SIGTERM: seconds, or a duration such as 2m (default: 25, "
+            "or 1 with --reload).",
         )
+        parser.add_argument(
+            "--reload", action="store_true", help="Restart the worker when the code changes. For development only."
+        )
+
+    def execute(self, *args: Any, **options: Any) -> str | None:
+        # Not in handle(), because the system checks run first and fail on the errors that a reloader has to outlive.
+        if options["reload"] and options["burst"]:
+            raise CommandError("--reload cannot be combined with --burst.")
+        if options["reload"] and not _is_running_tests():
+            if not reloader.is_reloaded_worker():
+                raise SystemExit(reloader.Reloader().run())
+            reloader.stop_with_reloader()
+        return super().execute(*args, **options)
 
     def handle(self, *args: Any, **options: Any) -> None:
         config = _worker_config(options)
@@ -166,17 +196,18 @@ def _worker_config(flags: dict[str, Any]) -> WorkerConfig:
     """Combine the flags with the backend's options. Raises ``CommandError`` if either is invalid."""
     backend = get_backend(flags["backend"])
     options = backend.settings
+    default_grace = RELOAD_GRACE_SECONDS if flags["reload"] else GRACE_SECONDS
     return WorkerConfig(
         backend=backend.alias,
         database=backend.database,
-        queues=_queues(backend, flags["queues"] or [], flags["excluded"]),
+        queues=_queues(backend, flags),
         concurrency=flags["concurrency"],
         processes=flags["processes"],
         max_connections=flags["max_connections"],
         max_jobs=flags["max_jobs"],
         max_memory=flags["max_memory"],
         burst=flags["burst"],
-        grace=flags["grace"],
+        grace=default_grace if flags["grace"] is None else flags["grace"],
         lease=options.lease_seconds,
         poll=options.poll_seconds,
         retention=options.retention_seconds,
@@ -188,29 +219,13 @@ def _worker_config(flags: dict[str, Any]) -> WorkerConfig:
     )
 
 
-def _queues(backend: PgQueueBackend, named: list[str], excluded: list[str]) -> Queues:
+def _queues(backend: PgQueueBackend, flags: dict[str, Any]) -> Queues:
+    named, excluded = served_queue_names(backend, flags["queues"]), served_queue_names(backend, flags["excluded"])
     check_queues(backend, {*named, *excluded} - {"*"})
     if named and "*" not in named:
-        return Queues(tuple(dict.fromkeys(named)), tuple(excluded))
+        return Queues(tuple(named), tuple(excluded))
     return Queues((), tuple(dict.fromkeys([*excluded, *sorted(backend.foreign_queues())])))
 
 
-def _count_up_to_1000(text: str) -> int:
-    number = int(text)
-    if not 1 <= number <= 1_000:
-        raise argparse.ArgumentTypeError("must be from 1 to 1000")
-    return number
-
-
-def _positive(text: str) -> int:
-    number = int(text)
-    if number < 1:
-        raise argparse.ArgumentTypeError("must be at least 1")
-    return number
-
-
-def _seconds(text: str) -> float:
-    number = float(text)
-    if not 0 <= number <= 86_400:
-        raise argparse.ArgumentTypeError("must be from 0 to 86400")
-    return number
+def _parse_megabytes(text: str, name: str) -> int:
+    return parse_size(text, name, unit=MEGABYTE, minimum=MEGABYTE) // MEGABYTE
