@@ -2,11 +2,11 @@
 
 from .backend import PgQueueBackend
 from .effects import aonce, once
-from .exceptions import Fail, JobBusy, JobKeyHeld, NoStack, PgQueueError, Retry, Snooze, Unavailable
+from .exceptions import Fail, JobBusy, JobKeyHeld, NoStack, PgQueueError, Retry, Snooze, Unavailable, UnknownDependency
 from .messaging.consuming import consume_once
 from .messaging.publishing import apublish, publish
 from .schedules import schedule
-from .tasks import Context, JobResult, Task, task
+from .tasks import Context, JobResult, Progress, Task, task
 
 __all__ = [
     "Context",
@@ -17,10 +17,12 @@ __all__ = [
     "NoStack",
     "PgQueueBackend",
     "PgQueueError",
+    "Progress",
     "Retry",
     "Snooze",
     "Task",
     "Unavailable",
+    "UnknownDependency",
     "aonce",
     "apublish",
     "consume_once",

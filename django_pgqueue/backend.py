@@ -6,25 +6,38 @@ instance for each thread, and new ones when settings change, so instances hold o
 """
 
 import logging
-from collections.abc import Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager, nullcontext, suppress
+from copy import deepcopy
+from datetime import datetime
 from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
 from django.core.checks import CheckMessage
-from django.db import connections, router
+from django.db import connections, router, transaction
+from django.db.transaction import TransactionManagementError
 
 from . import registry
 from .checks import check_backend
-from .compat import BaseTaskBackend, Task, TaskResultDoesNotExist, loadable_backends, should_send, task_enqueued
+from .compat import (
+    BaseTaskBackend,
+    Task,
+    TaskResult,
+    TaskResultDoesNotExist,
+    loadable_backends,
+    should_send,
+    task_backends,
+    task_enqueued,
+)
 from .core import serialization
-from .core.conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, Options, is_queue_name
+from .core.conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, Options, backend_options, is_queue_name
 from .core.keys import NO_KEYS, Keys, resolve_keys, validate_key
-from .core.states import Status
-from .db.claim import EarlierAttempt
+from .core.serialization import EncodedCall, NormalizedCall
+from .db.dependencies import enqueue as dependencies
 from .db.enqueue import Inserted, NewJob, insert_job
-from .exceptions import JobKeyHeld
-from .execution import results, tracing
+from .db.waiting import why_waiting_is_endless
+from .exceptions import JobKeyHeld, UnknownDependency
+from .execution import middleware, results, tracing
 from .tasks import InvalidTaskOption, JobResult
 from .tasks import Task as OurTask
 
@@ -49,6 +62,7 @@ class PgQueueBackend(BaseTaskBackend):
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
+        self.options = backend_options(params)
         self._valid: dict[int, Task] = {}  # by id()
         if isinstance(given := params.get("QUEUES"), str):
             self.queues = {given}  # Django would split the string into characters
@@ -109,16 +123,17 @@ class PgQueueBackend(BaseTaskBackend):
     def enqueue(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> JobResult:
         """See `Task.enqueue`. Send ``task_enqueued`` if a job was created."""
         self._check(task)
-        call = serialization.normalize_call(task.func, task.takes_context, args, kwargs)
-        job = self._new_job(task, *serialization.dump_arguments(task.func, *call))
+        normalized = self._normalize(task, args, kwargs)
+        job = self._new_job(task, normalized.encode(task.func, self.settings.max_json_bytes))
+        call = normalized.restored()
         if isinstance(task, OurTask) and task.has_keys:
             job = job._replace(**resolve_keys(task, *call)._asdict(), **task.if_exists_options)
-        while not (inserted := self._insert(job)).is_new:
+        while not (inserted := self._insert(task, job)).is_new:
             if job.if_exists == "error":
                 raise JobKeyHeld(f"Job {inserted.id} has the key {job.job_key!r} and has not finished yet.")
             with suppress(TaskResultDoesNotExist):  # the job with the key was deleted in the meantime
                 return self.result_of(inserted.id, created=False)
-        result = results.from_new_job(task, self.alias, inserted.id, inserted.created_at, *call)
+        result = results.from_new_job(task, job, inserted.id, inserted.created_at, *call)
         if should_send(task_enqueued, logging.DEBUG):
             task_enqueued.send(type(self), task_result=result)
         return result
@@ -131,7 +146,13 @@ class PgQueueBackend(BaseTaskBackend):
             raise ValueError(f"enqueue_many() only supports if_exists='keep'. Use enqueue() for {keyed.if_exists!r}.")
         if keyed and job_keys is None and isinstance(keyed.job_key, str):
             raise ValueError("With a single job_key, all calls would become one job. Pass job_keys, one for each call.")
-        encoded = [self._encode(task, call, index, has_keys=keyed is not None) for index, call in enumerate(calls)]
+
+        def encode(args: Sequence[Any], kwargs: dict[str, Any]) -> tuple[EncodedCall, Keys]:
+            call = self._normalize(task, args, kwargs)
+            keys = resolve_keys(task, *call.restored()) if keyed else NO_KEYS
+            return call.encode(task.func, self.settings.max_json_bytes), keys
+
+        encoded = serialization.map_calls(encode, calls)
         if not encoded:
             return []
         keys = [keys for _, keys in encoded] if keyed or job_keys is not None else []
@@ -141,17 +162,50 @@ class PgQueueBackend(BaseTaskBackend):
                 raise ValueError(f"There are {len(keys)} calls and {len(given)} job_keys.")
             keys = [each._replace(job_key=key) for each, key in zip(keys, given, strict=True)]
         texts = [texts for texts, _ in encoded]
-        template = self._new_job(task, "[]", "{}")
-        if not tracing.is_enabled():
-            return self.jobs.enqueue_many(template, texts, keys, self.settings.notify)
-        with tracing.enqueueing(task.module_path, task.queue_name) as trace:
-            return self.jobs.enqueue_many(template._replace(trace=trace), texts, keys, self.settings.notify)
+        template = self._new_job(task, EncodedCall("[]", "{}"))
+        with (
+            tracing.enqueueing(task.module_path, task.queue_name) if tracing.is_enabled() else nullcontext() as trace,
+            self._depending(task, len(texts), [each.job_key for each in keys]) as inserted,
+        ):
+            inserted += self.jobs.enqueue_many(template._replace(trace=trace), texts, keys, self.settings.notify)
+        return inserted
 
-    def _insert(self, job: NewJob) -> Inserted:
-        if not tracing.is_enabled():
-            return insert_job(connections[self.database], job, self.settings.notify)
-        with tracing.enqueueing(job.task_path, job.queue_name) as trace:
-            return insert_job(connections[self.database], job._replace(trace=trace), self.settings.notify)
+    def _insert(self, task: Task, job: NewJob) -> Inserted:
+        connection, notify = connections[self.database], self.settings.notify
+        if job.on_dependency_failure is None and not tracing.is_enabled():
+            return insert_job(connection, job, notify)
+        with (
+            tracing.enqueueing(job.task_path, job.queue_name) if tracing.is_enabled() else nullcontext() as trace,
+            self._depending(task, 1, [job.job_key]) as ids,
+        ):
+            inserted = insert_job(connection, job._replace(trace=trace), notify)
+            ids.append(inserted.id)
+        return inserted
+
+    @contextmanager
+    def _depending(self, task: Task, count: int, job_keys: Sequence[str | None]) -> Iterator[list[int]]:
+        """Yield a list for the ids of the *count* jobs that the block inserts, and add the dependencies of *task*."""
+        ids: list[int] = []
+        if not (given := getattr(task, "depends_on", ())):
+            yield ids
+            return
+        connection = connections[self.database]
+        depends_on = sorted({self._dependency_id(each) for each in given})
+        with transaction.atomic(using=self.database):
+            dependencies.lock(connection, depends_on, count, task.module_path, [key for key in job_keys if key])
+            yield ids
+            dependencies.insert(connection, ids, depends_on)
+
+    def _dependency_id(self, dependency: Any) -> int:
+        if isinstance(dependency, TaskResult):
+            other = task_backends[dependency.backend]
+            if not isinstance(other, PgQueueBackend) or other.database != self.database:
+                raise ValueError(f"depends_on names a job of the backend {other.alias!r}, which is stored elsewhere.")
+            return int(dependency.id)
+        try:
+            return _job_id(dependency)
+        except TaskResultDoesNotExist:
+            raise UnknownDependency(f"depends_on names {dependency!r:.80}, which is not the id of a job.") from None
 
     def get_result(self, result_id: str) -> JobResult:
         """Return the current result of the job *result_id*, or raise ``TaskResultDoesNotExist``."""
@@ -163,21 +217,40 @@ class PgQueueBackend(BaseTaskBackend):
 
         Raise ``TaskResultDoesNotExist`` unless the job exists and matches *conditions*.
         """
-        from .models import JobAttempt
-
         try:
             job = self._job.objects.using(self.database).get(pk=job_id, **conditions)
         except self._job.DoesNotExist:
             raise TaskResultDoesNotExist(str(job_id)) from None
-        # The job may have changed since it was read, so only attempts up to that version are consistent with it.
-        # A running or successful attempt has no row.
-        version = job.claim_version - (job.status in (Status.RUNNING, Status.DONE))
-        earlier = JobAttempt.objects.using(self.database).filter(
-            job_id=job_id, counted=True, claim_version__lte=version
-        )
-        rows = earlier.order_by("claim_version").values_list("worker", "error_class", "traceback")
-        attempts = [EarlierAttempt(*row) for row in rows] if job.attempts else []
-        return results.from_row(job, attempts, created=created)
+        return results.from_rows(self.database, [job], created=created)[0]
+
+    def check_can_finish(self, result: JobResult) -> None:
+        """Raise ``TransactionManagementError`` if the caller's transaction would make `JobResult.wait` endless."""
+        if reason := why_waiting_is_endless(connections[self.database], int(result.id), is_kept=not result.created):
+            raise TransactionManagementError(
+                f"Cannot wait for job {result.id}: {reason}. Wait after the transaction has committed. "
+                "In a test, call run_jobs() first."
+            )
+
+    def metadata_for(self, task: Task) -> str | None:
+        """Return the metadata for a new job of *task* as JSON, after the middleware has processed it."""
+        given, options = getattr(task, "metadata", None), self.settings
+        if not given and not options.middleware:
+            return None
+        metadata = deepcopy(given or {})
+        middleware.process_enqueue(options.middleware, task, metadata)
+        return serialization.encode_metadata(metadata, options.max_json_bytes)
+
+    def job_options(self, task: Task) -> dict[str, Any]:
+        """Return the fields of `NewJob` for the attempts, the timeout and the expiry of *task*."""
+        timeout, expires = getattr(task, "timeout", None), getattr(task, "expires", None)
+        # A job follows the timeout of the deployed code, unless using() has set another.
+        if timeout is not None and timeout == getattr(registry.find(task.module_path), "timeout", None):
+            timeout = None
+        return {
+            "max_attempts": getattr(task, "max_attempts", None) or self.settings.max_attempts,
+            "timeout": timeout,
+            "expires_at" if isinstance(expires, datetime) else "expires_in": expires,
+        }
 
     def check(self, **kwargs: Any) -> list[CheckMessage]:
         return [*super().check(**kwargs), *check_backend(self, self._others())]
@@ -188,41 +261,29 @@ class PgQueueBackend(BaseTaskBackend):
             self.validate_task(task)
             if len(self._valid) == MAX_VALIDATED_TASKS:
                 self._valid.clear()
-            self._valid[id(task)] = task
+            if not getattr(task, "depends_on", None) and not getattr(task, "metadata", None):  # these may be large
+                self._valid[id(task)] = task
 
-    def _new_job(self, task: Task, args: str, kwargs: str) -> NewJob:
+    def _normalize(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> NormalizedCall:
+        typed, limit = getattr(task, "keeps_types", False), self.settings.max_json_bytes
+        return serialization.normalize_call(task.func, task.takes_context, args, kwargs, typed=typed, max_bytes=limit)
+
+    def _new_job(self, task: Any, call: EncodedCall) -> NewJob:
         registry.check_reachable(task)
         return NewJob(
             backend=self.alias,
             queue_name=task.queue_name,
             task_path=task.module_path,
-            args=args,
-            kwargs=kwargs,
+            args=call.args,
+            kwargs=call.kwargs,
+            arg_types=call.arg_types,
             priority=task.priority,
-            max_attempts=getattr(task, "max_attempts", None) or self.settings.max_attempts,
             run_after=task.run_after,
+            run_in=getattr(task, "run_in", None),
+            metadata=self.metadata_for(task),
+            on_dependency_failure=task.on_dependency_failure if getattr(task, "depends_on", None) else None,
+            **self.job_options(task),
         )
-
-    def _encode(self, task: Task, call: Any, index: int, *, has_keys: bool) -> tuple[tuple[str, str], Keys]:
-        """Return the JSON arguments and the keys of one of many calls. Error messages include the call's *index*."""
-        args: Sequence[Any] = ()
-        kwargs: dict[str, Any] = {}
-        if isinstance(call, dict):
-            kwargs = call
-        elif isinstance(call, (list, tuple)):
-            args = call
-        else:
-            raise TypeError(
-                f"Call {index} must be a list or tuple of arguments, or a dictionary of keyword ones, not {call!r:.80}."
-            )
-        try:
-            stored = serialization.normalize_call(task.func, task.takes_context, args, kwargs)
-            return serialization.dump_arguments(task.func, *stored), resolve_keys(
-                task, *stored
-            ) if has_keys else NO_KEYS
-        except (TypeError, ValueError) as error:
-            kind = TypeError if isinstance(error, TypeError) else ValueError  # a subclass may need other arguments
-            raise kind(f"Call {index}: {error}") from None
 
 
 def our_backends() -> list[PgQueueBackend]:

@@ -16,7 +16,9 @@ from django.utils.log import RequireDebugTrue
 if TYPE_CHECKING or find_spec("django.tasks") is not None:
     from django.tasks import TaskContext, TaskResult, TaskResultStatus, task_backends
     from django.tasks.backends.base import BaseTaskBackend
-    from django.tasks.base import Task, TaskError
+    from django.tasks.backends.dummy import DummyBackend
+    from django.tasks.backends.immediate import ImmediateBackend
+    from django.tasks.base import TASK_REFRESH_ATTRS, Task, TaskError
     from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist, TaskResultMismatch
     from django.tasks.signals import (
         task_enqueued,
@@ -28,7 +30,9 @@ if TYPE_CHECKING or find_spec("django.tasks") is not None:
 elif find_spec("django_tasks") is not None:
     from django_tasks import TaskContext, TaskResult, TaskResultStatus, task_backends
     from django_tasks.backends.base import BaseTaskBackend
-    from django_tasks.base import Task, TaskError
+    from django_tasks.backends.dummy import DummyBackend
+    from django_tasks.backends.immediate import ImmediateBackend
+    from django_tasks.base import TASK_REFRESH_ATTRS, Task, TaskError
     from django_tasks.exceptions import TaskResultDoesNotExist, TaskResultMismatch
     from django_tasks.signals import (
         task_enqueued,
@@ -49,7 +53,10 @@ _SIGNALS = import_module(f"{_FRAMEWORK}.signals")
 _OWN_RECEIVERS = frozenset(id(value) for value in vars(_SIGNALS).values() if callable(value))
 
 __all__ = [
+    "TASK_REFRESH_ATTRS",
     "BaseTaskBackend",
+    "DummyBackend",
+    "ImmediateBackend",
     "InvalidTask",
     "Task",
     "TaskContext",

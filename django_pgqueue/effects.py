@@ -15,8 +15,8 @@ import logging
 import random
 import time
 import uuid
-from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 from inspect import iscoroutinefunction
 from typing import Any, Literal, get_args
@@ -30,18 +30,16 @@ from .core.errors import exception_chain
 from .core.outcomes import ErrorRecord
 from .db import effects
 from .db.base import (
-    BEGIN_WITH_SETTINGS_SQL,
     ERRORS,
-    IN_TEST,
     Connection,
     is_in_transaction,
     is_lock_conflict,
     is_read_only,
     is_refusal,
-    require_postgresql,
 )
 from .exceptions import ClaimLost, Fail, Hold, Snooze
-from .execution.attempt import current, is_recording_effect
+from .execution.attempt import current
+from .execution.committing import committing, is_in_test, run_statements
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -172,7 +170,7 @@ class _Effect:
         key = self._execution.key
         while True:
             try:
-                with _committing(self._alias) as connection:
+                with committing(self._alias) as connection:
                     if effects.begin(connection, self._execution, self._seen):
                         return 0.0
                     found = effects.find(connection, key)
@@ -212,7 +210,7 @@ class _Effect:
         """Make the caller's open transactions read-only."""
         try:
             for connection in _open_transactions():
-                _run(connection, READ_ONLY_SQL)
+                run_statements(connection, READ_ONLY_SQL)
                 self._read_only.append((connection, connection.needs_rollback))
         except BaseException:  # the transaction was already aborted
             self._allow_writing()
@@ -224,7 +222,7 @@ class _Effect:
             if connection.connection is None:  # the function has closed it, and the transaction is gone
                 continue
             with suppress(*ERRORS):  # the connection is lost
-                _run(connection, READ_WRITE_SQL)
+                run_statements(connection, READ_WRITE_SQL)
                 connection.needs_rollback = needed_rollback  # the savepoint undid any error in the function
 
     def end(self, returned: Any, error: BaseException | None) -> Any:
@@ -273,77 +271,16 @@ class _Effect:
         has_failed = False
         while True:
             try:
-                with _committing(self._alias, reconnect=has_failed) as connection:
+                with committing(self._alias, reconnect=has_failed) as connection:
                     return write(connection)
             except ERRORS as error:
                 if is_refusal(error):
                     raise
-                if time.monotonic() > until or _is_in_test(connections[self._alias]):
+                if time.monotonic() > until or is_in_test(connections[self._alias]):
                     logger.exception("Could not record the outcome of effect %r.", self._execution.key)
                     return None
                 has_failed = True  # the thread's connection may lead to a former primary
             time.sleep(random.uniform(0.5, 1.0) * MAX_PAUSE_SECONDS)
-
-
-@contextmanager
-def _committing(alias: str, *, reconnect: bool = False) -> Iterator[Any]:
-    """
-    Yield a connection to the database *alias*, and commit when the block ends.
-
-    In a test, this is the test's connection, so that everything is rolled back. Otherwise it is the thread's
-    connection, unless that one is in a transaction, was interrupted, or *reconnect* is set.
-    """
-    connection = connections[alias]
-    require_postgresql(connection)
-    if _is_in_test(connection):
-        yield connection
-        return
-    is_free = (
-        not (reconnect or connection.in_atomic_block)
-        and connection.get_autocommit()
-        and not is_in_transaction(connection)
-    )
-    session = connection if is_free else _second_connection(connection)
-    try:
-        _run(session, BEGIN_WITH_SETTINGS_SQL)
-        yield session
-        _run(session, "COMMIT")
-    except BaseException:
-        if session.connection is not None:
-            with suppress(*ERRORS):
-                _run(session, "ROLLBACK")
-        raise
-    finally:
-        if session is not connection:
-            session.close()
-
-
-def _run(connection: Any, statements: str) -> None:
-    """Run several statements at once. They can't be prepared, whatever DATABASES says."""
-    with connection.wrap_database_errors:
-        connection.connection.execute(statements, prepare=False)
-
-
-def _second_connection(connection: Any) -> Any:
-    """
-    Open another connection to the same database, bypassing Django's pool: the caller may hold its last connection.
-    """
-    copy = connection.copy()
-    copy.settings_dict["OPTIONS"].pop("pool", None)
-    before = is_recording_effect.set(True)
-    try:
-        copy.ensure_connection()
-    except BaseException:
-        copy.close()
-        raise
-    finally:
-        is_recording_effect.reset(before)
-    return copy
-
-
-def _is_in_test(connection: Any) -> bool:
-    """Whether *connection* is in the transaction of a ``TestCase``."""
-    return hasattr(connection, IN_TEST) or any(block._from_testcase for block in connection.atomic_blocks)
 
 
 def _open_transactions() -> list[Any]:
@@ -356,7 +293,7 @@ def _open_transactions() -> list[Any]:
 
 
 def _is_open(connection: Any) -> bool:
-    if _is_in_test(connection):
+    if is_in_test(connection):
         return any(not block._from_testcase for block in connection.atomic_blocks)
     return not connection.get_autocommit() or is_in_transaction(connection)
 

@@ -7,6 +7,7 @@ The exceptions that this package raises or records.
     ├── NoStack              the stack of a job's task isn't available
     ├── WorkerBusy           another transaction has locked the worker
     ├── DrainNotSupported    the worker's release can't be drained
+    ├── UnknownDependency    depends_on names a job that doesn't exist
     ├── WorkerCrashed        recorded: the process that ran the attempt died
     ├── ClaimExpired         recorded: the lease expired
     ├── UnstorableResult     recorded: the return value can't be stored
@@ -55,6 +56,10 @@ class WorkerBusy(PgQueueError):
 
 class DrainNotSupported(PgQueueError):
     """The worker runs an earlier release, which can't be drained."""
+
+
+class UnknownDependency(PgQueueError, ValueError):
+    """``depends_on`` names a job that doesn't exist, or that another transaction hasn't committed yet."""
 
 
 class WorkerCrashed(PgQueueError):
@@ -128,7 +133,7 @@ class Retry(Exception):
     last one, the job becomes a dead letter.
     """
 
-    def __init__(self, delay: float | timedelta | None = None, reason: str = "") -> None:
+    def __init__(self, delay: float | timedelta | str | None = None, reason: str = "") -> None:
         super().__init__(reason or "the task asked to be retried")
         self.delay = delay
 
@@ -140,7 +145,7 @@ class Snooze(Exception):
     *delay* is in seconds, or a ``timedelta``. A job that is snoozed more than 1,000 times fails.
     """
 
-    def __init__(self, delay: float | timedelta, reason: str = "") -> None:
+    def __init__(self, delay: float | timedelta | str, reason: str = "") -> None:
         super().__init__(reason or "the task asked to be run later")
         self.delay = delay
 

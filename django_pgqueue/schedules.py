@@ -299,8 +299,8 @@ def stored_call(
         raise ValueError(f"The name of an argument may have at most {MAX_ARGUMENT_LENGTH} characters.")
     if clash := tick.keys() & kwargs.keys():
         raise ValueError(f"{clash.pop()!r} is given twice: in kwargs, and as the tick's argument.")
-    array, members = serialization.normalize_call(task.func, task.takes_context, args, {**kwargs, **tick})
-    serialization.dump_arguments(task.func, array, members)  # raises if they are too long
+    call = array, members, _ = serialization.normalize_call(task.func, task.takes_context, args, {**kwargs, **tick})
+    call.encode(task.func)  # raises if they are too long
     return array, {key: value for key, value in members.items() if key not in tick}
 
 

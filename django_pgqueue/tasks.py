@@ -1,15 +1,16 @@
 """
-The ``@task`` decorator, and the `Task`, `JobResult` and `Context` classes.
+The ``@task`` decorator and the `Task` class.
 
-These extend the classes of Django's Tasks framework. The decorator returns this `Task` for every backend, so the same
+`Task` extends the class of Django's Tasks framework. The decorator returns it for every backend, so the same
 code also runs with Django's ImmediateBackend and DummyBackend, and on Django 6.0, whose decorator accepts no extra
 options.
 """
 
-from collections.abc import Callable, Coroutine, Iterable, Sequence
-from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
-from inspect import iscoroutinefunction
+import warnings
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
+from dataclasses import FrozenInstanceError, dataclass, field, replace
+from datetime import datetime
+from functools import partial
 from typing import (
     TYPE_CHECKING,
     Any,
@@ -27,20 +28,17 @@ from typing import (
 
 from asgiref.sync import sync_to_async
 
-from .compat import BaseTaskBackend, InvalidTask, TaskContext, TaskResult, task_backends
+from .compat import BaseTaskBackend, InvalidTask, TaskContext, task_backends
 from .compat import Task as DjangoTask
-from .core import serialization
-from .core.backoff import Backoff, is_backoff, seconds
-from .core.conf import (
-    MAX_DATETIME,
-    MAX_QUEUE_NAME_LENGTH,
-    MAX_TASK_PATH_LENGTH,
-    MIN_DATETIME,
-    is_attempt_count,
-    is_queue_name,
-)
+from .core import django_backends, hints, serialization, task_options
+from .core.backoff import Backoff, seconds
+from .core.context import Context
+from .core.job_result import JobResult, Progress
 from .core.keys import CallKey, IfExists, OnFailure, compile_key
-from .core.keys import problem as problem_of_keys
+from .core.parsing import Duration
+from .core.task_options import MAX_TIMEOUT_SECONDS, Dependency, OnDependencyFailure
+
+__all__ = ["MAX_TIMEOUT_SECONDS", "Context", "InvalidTaskOption", "JobResult", "Progress", "Task", "rerouted", "task"]
 
 DEFAULT = "default"
 Key = str | Callable[..., str | None]  # on the decorator
@@ -61,24 +59,28 @@ class Task(DjangoTask, Generic[P, R]):
     *max_attempts* and *backoff* default to the backend's options. *backoff* is a number of seconds, a ``timedelta``, or
     a function ``backoff(exception, task_result)`` that returns one of these, or ``None`` to stop retrying. A job keeps
     the *max_attempts* it was enqueued with, but uses the *backoff* of the deployed code. A task that runs longer than
-    *timeout* seconds is interrupted with `TaskTimeout`, and the attempt counts.
+    *timeout* is interrupted with `TaskTimeout`, and the attempt counts.
+
+    No attempt starts after the job *expires*. That is a datetime, or a duration from when the job is first due.
 
     An *atomic* task runs in a transaction on the jobs' database. Its writes and the job's completion commit together.
 
     While a live job of the task has the *job_key*, `enqueue` doesn't insert another. *if_exists* selects what it does
     instead: ``"keep"`` the existing job, ``"replace"`` its call, or raise `JobKeyHeld` (``"error"``). ``"debounce"``
     replaces the call and postpones the job until *delay* after the last call, but no later than *max_delay* after the
-    first. Both are seconds or a ``timedelta``.
+    first.
 
     Jobs with the same *order_key* run one at a time, in order. After a dead letter, the order goes on (*on_failure* is
     ``"continue"``) or waits until the job is requeued or discarded (``"wait"``). *max_running* and *rate_limit*, such
     as ``"10/s"``, apply to the jobs with the same *limit_key*, or to all jobs of the task if it has none. A key is a
     string, or a `CallKey` that is evaluated for each call.
+
+    A duration is a number of seconds, a ``timedelta`` or a string such as ``"1h30m"``.
     """
 
     max_attempts: int | None = None
     backoff: Backoff | None = None
-    timeout: int | None = None
+    timeout: float | None = None
     atomic: bool = False
     job_key: str | CallKey | None = None
     order_key: str | CallKey | None = None
@@ -87,12 +89,39 @@ class Task(DjangoTask, Generic[P, R]):
     rate_limit: str | None = None
     on_failure: OnFailure = "continue"
     if_exists: IfExists = "keep"
-    delay: float | timedelta | None = None
-    max_delay: float | timedelta | None = None
+    delay: Duration | None = hints.DelayAttribute()  # type: ignore[assignment]  # noqa: RUF009
+    max_delay: Duration | None = None
+    expires: datetime | float | None = None
+    # Only using() sets these.
+    run_in: float | None = None  # a run_after that was given as a duration
+    metadata: dict[str, Any] | None = field(default=None, hash=False, repr=False)
+    depends_on: tuple[Dependency, ...] = field(default=(), hash=False, repr=False)
+    on_dependency_failure: OnDependencyFailure = "wait"
+    # Django's decorator may build this class too, and its tasks accept only JSON.
+    keeps_types: bool = False
 
     def __post_init__(self) -> None:
-        _validate_options(self)
+        try:
+            for name, value in task_options.parse(self).items():
+                object.__setattr__(self, name, value)
+            task_options.validate(self)
+        except ValueError as error:
+            name = getattr(self.func, "__qualname__", None)
+            raise InvalidTaskOption(f"{name:.200}: {error}" if name else str(error)) from None
         super().__post_init__()
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> Any:
+            hint = f" {hints.CELERY_ATTRIBUTES[name].format(name=self.name)}" if name in hints.CELERY_ATTRIBUTES else ""
+            raise AttributeError(
+                f"{type(self).__name__!r} object has no attribute {name!r}.{hint}", name=name, obj=self
+            )
+
+    @property
+    def expires_seconds(self) -> float | None:
+        """*expires*, if it is a duration."""
+        return None if isinstance(self.expires, datetime) else self.expires
 
     @property
     def has_keys(self) -> bool:
@@ -116,13 +145,23 @@ class Task(DjangoTask, Generic[P, R]):
         Raise ``TypeError`` or ``ValueError``, before running any SQL, if the arguments don't match the signature or
         can't be stored as JSON.
         """
-        backend = self._backend_for_call(args, kwargs)
-        return backend.enqueue(self, args, kwargs)
+        backend: Any = self.get_backend()
+        if getattr(backend, "checks_calls", False):
+            return backend.enqueue(self, args, kwargs)
+        call = django_backends.normalize(backend, self, args, kwargs)
+        if django_backends.is_in_memory(backend):
+            return django_backends.enqueue_in_memory(backend, self, call)
+        return backend.enqueue(django_backends.with_run_after(self), args, kwargs)
 
     async def aenqueue(self, *args: P.args, **kwargs: P.kwargs) -> "JobResult[R]":
         """See enqueue()."""
-        backend = self._backend_for_call(args, kwargs)
-        return await backend.aenqueue(self, args, kwargs)
+        backend: Any = self.get_backend()
+        if getattr(backend, "checks_calls", False):
+            return await backend.aenqueue(self, args, kwargs)
+        call = django_backends.normalize(backend, self, args, kwargs)
+        if django_backends.is_in_memory(backend):
+            return await sync_to_async(django_backends.enqueue_in_memory)(backend, self, call)
+        return await backend.aenqueue(django_backends.with_run_after(self), args, kwargs)
 
     def enqueue_many(
         self, calls: Iterable[Sequence[Any] | dict[str, Any]], *, job_keys: Iterable[str | None] | None = None
@@ -136,12 +175,16 @@ class Task(DjangoTask, Generic[P, R]):
         ``None`` for each call. If a live job or an earlier call already has the key, the id is that job's. Either all
         jobs are inserted or none. Like ``bulk_create()``, this method sends no signals.
 
-        Raise the errors of `enqueue`, with the index of the call, and ``NotImplementedError`` for other backends.
+        Raise the errors of `enqueue`, with the index of the call. Django's ImmediateBackend and DummyBackend enqueue
+        the calls one by one, and their ids are strings. Other backends raise ``NotImplementedError``.
         """
         backend = self.get_backend()
-        if not hasattr(backend, "enqueue_many"):
+        if hasattr(backend, "enqueue_many"):
+            return backend.enqueue_many(self, calls, job_keys)
+        if not django_backends.is_in_memory(backend):
             raise NotImplementedError(f"{type(backend).__name__} cannot enqueue many jobs at once.")
-        return backend.enqueue_many(self, calls, job_keys)
+        normalized = serialization.map_calls(partial(django_backends.normalize, backend, self), calls)
+        return [django_backends.enqueue_in_memory(backend, self, call).id for call in normalized]
 
     async def aenqueue_many(
         self, calls: Iterable[Sequence[Any] | dict[str, Any]], *, job_keys: Iterable[str | None] | None = None
@@ -179,18 +222,32 @@ class Task(DjangoTask, Generic[P, R]):
         *,
         priority: int | None = None,
         queue_name: str | None = None,
-        run_after: datetime | None = None,
+        run_after: datetime | Duration | None = None,
         backend: str | None = None,
         job_key: str | None = None,
         order_key: str | None = None,
         limit_key: str | None = None,
         if_exists: IfExists | None = None,
-        delay: float | timedelta | None = None,
-        max_delay: float | timedelta | None = None,
+        delay: Duration | None = None,
+        max_delay: Duration | None = None,
+        timeout: Duration | None = None,
+        max_attempts: int | None = None,
+        expires: datetime | Duration | None = None,
+        metadata: Mapping[str, Any] | None = None,
+        depends_on: Dependency | Iterable[Dependency] | None = None,
+        on_dependency_failure: OnDependencyFailure | None = None,
     ) -> Self:
         """
-        Return a copy of the task with other options, which are validated immediately. Keys are literal strings here,
-        not templates.
+        Return a copy of the task with other options, which are validated immediately::
+
+            send_reminder.using(run_after=timedelta(hours=1), expires=timedelta(minutes=10)).enqueue(order.pk)
+
+        Keys are literal strings here, not templates. A duration in *run_after* counts from each enqueue. *metadata* is
+        added to that of earlier calls of this method.
+
+        The job waits until the jobs in *depends_on*, given as results or ids, have succeeded. If one of them fails,
+        *on_dependency_failure* selects whether the job goes on to ``"wait"``, is cancelled (``"cancel"``), or starts
+        when all have finished (``"run"``).
         """
         given: dict[str, Any] = {
             "priority": priority,
@@ -203,63 +260,42 @@ class Task(DjangoTask, Generic[P, R]):
             "if_exists": if_exists,
             "delay": delay,
             "max_delay": max_delay,
+            "timeout": timeout,
+            "max_attempts": max_attempts,
+            "expires": expires,
+            "metadata": {**(self.metadata or {}), **metadata} if isinstance(metadata, Mapping) else metadata,
+            "depends_on": depends_on,
+            "on_dependency_failure": on_dependency_failure,
         }
-        return replace(self, **{name: value for name, value in given.items() if value is not None})
+        changes = {name: value for name, value in given.items() if value is not None}
+        if run_after is not None:
+            changes["run_in"] = None
+        return replace(self, **changes)
 
     def get_backend(self) -> BaseTaskBackend:
         return task_backends[self.backend]  # Django's own method imports task_backends at each call
 
-    def _backend_for_call(self, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        backend = self.get_backend()
-        if not getattr(backend, "checks_calls", False):  # Django's backends accept what PgQueueBackend would refuse
-            serialization.encode_call(self.func, self.takes_context, args, kwargs)
-        return backend
-
     def _wrap_context(self, args: tuple[Any, ...]) -> tuple[Any, ...]:
         if self.takes_context and args and isinstance(args[0], TaskContext) and not isinstance(args[0], Context):
-            return (Context(task_result=args[0].task_result), *args[1:])
+            return (Context.without_job(args[0].task_result), *args[1:])
         return args
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class JobResult(TaskResult, Generic[R]):  # type: ignore[misc]  # the stubs omit frozen=True
-    """
-    The result of a job. *created* is False if ``enqueue()`` found a live job with the same job key.
-
-    Django's other backends return a plain ``TaskResult``, which has no *created*.
-    """
-
-    created: bool = True
-
-    if TYPE_CHECKING:
-
-        @property
-        def return_value(self) -> R: ...
-
-    def __post_init__(self) -> None:
-        """Skip Django's normalization of the arguments, which `core.serialization` has already done."""
+def _set_attribute(task: Task, name: str, value: Any) -> None:
+    if name in task.__dataclass_fields__:
+        raise FrozenInstanceError(f"cannot assign to field {name!r}")
+    object.__setattr__(task, name, value)
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class Context(TaskContext):  # type: ignore[misc]  # the stubs omit frozen=True
-    """
-    The first argument of a task with ``takes_context=True``.
+def _delete_attribute(task: Task, name: str) -> None:
+    if name in task.__dataclass_fields__:
+        raise FrozenInstanceError(f"cannot delete field {name!r}")
+    object.__delattr__(task, name)
 
-    ``task_result`` is the result of the current attempt, and ``attempt`` is its number, starting at 1.
-    """
 
-    is_cancelled: Callable[[], bool] = bool
-
-    @property
-    def cancelled(self) -> bool:
-        """
-        Whether the job was cancelled or its claim was lost, so that the attempt's outcome won't be recorded.
-
-        It is also True once the database has been unavailable for the length of a lease, because another worker may be
-        running the job by then. A long task should check this periodically and return. Otherwise it is interrupted five
-        seconds after the claim is known to be lost.
-        """
-        return self.is_cancelled()
+# Only the options are frozen, so that tests can patch a task's methods. @dataclass refuses these in the class body.
+Task.__setattr__ = _set_attribute  # type: ignore[assignment,method-assign]
+Task.__delattr__ = _delete_attribute  # type: ignore[assignment,method-assign]
 
 
 class _Options(TypedDict, total=False):
@@ -270,7 +306,8 @@ class _Options(TypedDict, total=False):
     backend: str
     max_attempts: int | None
     backoff: Backoff | None
-    timeout: int | None
+    timeout: Duration | None
+    expires: datetime | Duration | None
     atomic: bool
     job_key: Key | None
     order_key: Key | None
@@ -279,8 +316,8 @@ class _Options(TypedDict, total=False):
     rate_limit: str | None
     on_failure: OnFailure
     if_exists: IfExists
-    delay: float | timedelta | None
-    max_delay: float | timedelta | None
+    delay: Duration | None
+    max_delay: Duration | None
 
 
 class _Decorator(Protocol):
@@ -343,7 +380,8 @@ def task(
     takes_context: bool = False,
     max_attempts: int | None = None,
     backoff: Backoff | None = None,
-    timeout: int | None = None,
+    timeout: Duration | None = None,
+    expires: datetime | Duration | None = None,
     atomic: bool = False,
     job_key: Key | None = None,
     order_key: Key | None = None,
@@ -352,8 +390,8 @@ def task(
     rate_limit: str | None = None,
     on_failure: OnFailure = "continue",
     if_exists: IfExists = "keep",
-    delay: float | timedelta | None = None,
-    max_delay: float | timedelta | None = None,
+    delay: Duration | None = None,
+    max_delay: Duration | None = None,
 ) -> Any:
     """
     Turn a module-level function, sync or async, into a `Task`::
@@ -363,8 +401,13 @@ def task(
 
     A key is a template of the call's arguments, such as ``"customer:{customer_id}"``, or a function of them.
 
+    Besides JSON, arguments and results may contain UUID, date, datetime, time, timedelta and Decimal values.
+
     Raise ``InvalidTask`` for invalid options.
     """
+    if isinstance(takes_context, str):
+        message = f"takes_context={takes_context!r} is a string, which counts as {bool(takes_context)}."
+        warnings.warn(message, RuntimeWarning, stacklevel=2)
 
     def decorate(func: Callable[..., Any]) -> Task:
         def key_for(setting: str, key: Key | None) -> Any:
@@ -382,7 +425,8 @@ def task(
             takes_context=takes_context,
             max_attempts=max_attempts,
             backoff=backoff,
-            timeout=timeout,
+            timeout=timeout,  # type: ignore[arg-type]  # __post_init__() converts both to seconds
+            expires=expires,  # type: ignore[arg-type]
             atomic=atomic,
             job_key=key_for("job_key", job_key),
             order_key=key_for("order_key", order_key),
@@ -393,6 +437,7 @@ def task(
             if_exists=if_exists,
             delay=delay,
             max_delay=max_delay,
+            keeps_types=True,
         )
 
     return decorate if function is None else decorate(function)
@@ -406,48 +451,3 @@ def rerouted(task: DjangoTask, **changes: Any) -> DjangoTask:
     for name in task.__dataclass_fields__:
         object.__setattr__(copy, name, changes[name] if name in changes else getattr(task, name))
     return copy
-
-
-def _validate_options(task: Task) -> None:
-    if not callable(task.func) or not hasattr(task.func, "__module__") or not hasattr(task.func, "__qualname__"):
-        raise InvalidTaskOption(f"A task must be a function, not {task.func!r}.")
-    name = task.func.__qualname__
-    if isinstance(task.priority, bool) or not isinstance(task.priority, int):
-        raise InvalidTaskOption(f"{name}: priority must be an integer from -100 to 100, not {task.priority!r}.")
-    if not is_queue_name(task.queue_name):
-        raise InvalidTaskOption(
-            f"{name}: queue_name must be a string of 1 to {MAX_QUEUE_NAME_LENGTH} characters, "
-            f"not {task.queue_name!r:.80}."
-        )
-    if len(task.module_path) > MAX_TASK_PATH_LENGTH:
-        raise InvalidTaskOption(
-            f"{task.module_path:.60}…: a task's path may have at most {MAX_TASK_PATH_LENGTH} characters."
-        )
-    if task.run_after is not None and not isinstance(task.run_after, datetime):
-        raise InvalidTaskOption(f"{name}: run_after must be a datetime, not {task.run_after!r}.")
-    if task.run_after is not None and not _is_representable(task.run_after):
-        raise InvalidTaskOption(
-            f"{name}: run_after must be from {MIN_DATETIME:%Y-%m-%d} to {MAX_DATETIME:%Y-%m-%d} UTC, "
-            f"not {task.run_after!r}."
-        )
-    if task.max_attempts is not None and not is_attempt_count(task.max_attempts):
-        raise InvalidTaskOption(f"{name}: max_attempts must be an integer of at least 1, not {task.max_attempts!r}.")
-    if task.backoff is not None and not is_backoff(task.backoff):
-        raise InvalidTaskOption(
-            f"{name}: backoff must be seconds, a timedelta or a callable that is not async, not {task.backoff!r}."
-        )
-    if problem := problem_of_keys(task):
-        raise InvalidTaskOption(f"{name}: {problem}.")
-    if task.timeout is not None and not is_attempt_count(task.timeout):
-        raise InvalidTaskOption(
-            f"{name}: timeout must be an integer number of seconds, at least 1, not {task.timeout!r}."
-        )
-    if not isinstance(task.atomic, bool):
-        raise InvalidTaskOption(f"{name}: atomic must be True or False, not {task.atomic!r}.")
-    if task.atomic and iscoroutinefunction(task.func):
-        raise InvalidTaskOption(f"{name}: an async task cannot be atomic; Django's transactions belong to a thread.")
-
-
-def _is_representable(value: datetime) -> bool:
-    """Whether *value* can be converted to every time zone. A naive datetime is never converted."""
-    return value.tzinfo is None or MIN_DATETIME <= value <= MAX_DATETIME

@@ -9,6 +9,7 @@ Claims and their outcomes: which outcome an attempt has, and how it is logged.
     Held        the task raised `Hold`                              waits until an operator unholds it
     Released    the task was not called, was interrupted by the     runs again; the attempt does not count
                 worker, or raised `Unavailable`
+    Expired     the job's time to start had passed                  cancelled, as expired
 
 To add an outcome, define its class here, return it from `outcome_for_error`, handle it in `log`, and add its statement
 to `db.finalize`.
@@ -90,6 +91,10 @@ class ClaimedJob(NamedTuple):
     trace: str | None
     limits: list[float | None] | None = None  # the limit, rate and seconds of its `Lane`
     is_express: bool | None = None
+    arg_types: str | None = None
+    metadata: str | None = None
+    timeout: float | None = None  # seconds, if the call overrides the task's timeout
+    start_by: float | None = None  # the monotonic time at which the job expires
 
     @property
     def id(self) -> int:
@@ -114,6 +119,7 @@ class ErrorRecord:
     message: str
     traceback: str
     fingerprint: str
+    log: str = ""  # the attempt's last log lines, if they are captured
 
     @classmethod
     def of(cls, error: BaseException) -> "ErrorRecord":
@@ -146,10 +152,11 @@ class ErrorRecord:
 
 
 class Succeeded(NamedTuple):  # the most common outcome; a tuple is faster to create than a frozen dataclass
-    """The task returned. *result* is JSON, or ``None`` if the task returned ``None``."""
+    """The task returned. *result* is JSON, or ``None`` if the task returned ``None``; so are its *types*."""
 
     claim: Claim
     result: str | None = None
+    types: str | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -208,6 +215,11 @@ class Released:
     started: bool = False
     reason: str = ""
     was_called: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Expired(Released):
+    """The job expired before this attempt could start. Its claim is released, and it is cancelled."""
 
 
 Outcome = Succeeded | Retried | Snoozed | Held | Failed | Released
@@ -294,7 +306,7 @@ def _retry_seconds(
 def _snooze_seconds(job: ClaimedJob, snooze: Snooze) -> float:
     try:
         return seconds(snooze.delay)
-    except (TypeError, ValueError) as error:
+    except ValueError as error:
         logger.error(
             "Job %s (%s) has an invalid snooze delay %r. %s Using the default delay.",
             job.id,
@@ -337,6 +349,8 @@ def log(job: ClaimedJob, outcome: Outcome, ran_seconds: float, error: BaseExcept
             logger.info("Job %s (%s) is snoozed for %.1f s.", job.id, job.task_path, delay, extra=extra)
         case Held(reason=reason):
             logger.warning("Job %s (%s) is held: %s", job.id, job.task_path, reason, extra=extra)
+        case Expired():
+            logger.info("Job %s (%s) expired before it could start.", job.id, job.task_path, extra=extra)
         case Released(reason=reason) if isinstance(error, Unavailable):  # the supervisor logs one warning per outage
             logger.debug("Job %s (%s) is postponed by an outage: %s", job.id, job.task_path, reason, extra=extra)
         case Released(started=False, delay_seconds=delay) if error is not None:

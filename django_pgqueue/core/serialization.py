@@ -2,9 +2,10 @@
 Convert task arguments and results between Python and ``jsonb``.
 
 Django's rules apply (``django.utils.json.normalize_json``): mappings, sequences and UTF-8 ``bytes`` are accepted. Lazy
-translations are stored in the active language, as ``DjangoJSONEncoder`` does. Values that JSON or PostgreSQL cannot
-store are rejected: NaN, infinity, NUL, lone surrogates, non-string keys, and excessive integers, depth or size.
-Validation runs before any SQL, so an error leaves the caller's transaction usable.
+translations are stored in the active language, as ``DjangoJSONEncoder`` does. With *typed*, the values of
+`typed_values` are accepted too. Values that JSON or PostgreSQL cannot store are rejected: NaN, infinity, NUL, lone
+surrogates, non-string keys, and excessive integers, depth or size. Validation runs before any SQL, so an error leaves
+the caller's transaction usable.
 
 Accepted values round-trip with two exceptions. ``jsonb`` stores numbers as decimals, so a float of 1e16 or more comes
 back as an integer, and it does not preserve the order of keys.
@@ -13,15 +14,22 @@ back as an integer, and it does not preserve the order of keys.
 import inspect
 import json
 import math
-from collections.abc import Callable, Mapping, Sequence
+import sys
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
-from typing import Any
+from typing import Any, NamedTuple, TypeVar
 
+from django.db.models import Model, QuerySet
 from django.utils.functional import Promise
 
-MAX_JSON_BYTES = 1_048_576
+from . import typed_values
+from .typed_values import TypedString
+
+MAX_JSON_BYTES = 1_048_576  # the default of the option
 MAX_DEPTH = 100
 MAX_INTEGER_BITS = 10_000  # Python refuses to print more than 4,300 digits
+
+T = TypeVar("T")
 
 _CONTEXT = object()  # placeholder for the context argument when a call is bound
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
@@ -30,18 +38,61 @@ _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_O
 _encode = json.JSONEncoder(ensure_ascii=False).encode
 
 
+class EncodedCall(NamedTuple):
+    """The JSON strings of a job's columns. *arg_types* is ``None`` unless there are typed values."""
+
+    args: str
+    kwargs: str
+    arg_types: str | None = None
+
+
+class NormalizedCall(NamedTuple):
+    """Copies of a call's arguments that contain only JSON types, and the *arg_types* of their typed values."""
+
+    args: list[Any]
+    kwargs: dict[str, Any]
+    arg_types: dict[str, Any] | None = None
+
+    def restored(self) -> tuple[list[Any], dict[str, Any]]:
+        """Return the arguments as the task will receive them."""
+        if self.arg_types is None:
+            return self.args, self.kwargs
+        call = typed_values.restore({"args": self.args, "kwargs": self.kwargs}, self.arg_types)
+        return call["args"], call["kwargs"]
+
+    def encode(self, function: Callable[..., Any], max_bytes: int = MAX_JSON_BYTES) -> EncodedCall:
+        """Serialize a call of *function*. Raises ``ValueError`` if it exceeds *max_bytes*."""
+        args, kwargs = _encode(self.args), _encode(self.kwargs) if self.kwargs else "{}"
+        if (size := len(args.encode()) + len(kwargs.encode())) > max_bytes:
+            raise _too_large(f"The arguments of {function.__qualname__}() take {size:,}", max_bytes)
+        return EncodedCall(args, kwargs, None if self.arg_types is None else _encode(self.arg_types))
+
+
 def encode_call(
-    function: Callable[..., Any], takes_context: bool, args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> tuple[str, str]:
+    function: Callable[..., Any],
+    takes_context: bool,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    *,
+    typed: bool = False,
+    max_bytes: int = MAX_JSON_BYTES,
+) -> EncodedCall:
     """Return *args* as a JSON array and *kwargs* as a JSON object. See `normalize_call` for the exceptions."""
-    return dump_arguments(function, *normalize_call(function, takes_context, args, kwargs))
+    call = normalize_call(function, takes_context, args, kwargs, typed=typed, max_bytes=max_bytes)
+    return call.encode(function, max_bytes)
 
 
 def normalize_call(
-    function: Callable[..., Any], takes_context: bool, args: Sequence[Any], kwargs: Mapping[str, Any]
-) -> tuple[list[Any], dict[str, Any]]:
+    function: Callable[..., Any],
+    takes_context: bool,
+    args: Sequence[Any],
+    kwargs: Mapping[str, Any],
+    *,
+    typed: bool = False,
+    max_bytes: int = MAX_JSON_BYTES,
+) -> NormalizedCall:
     """
-    Return copies of *args* and *kwargs* that contain only JSON types, as the task will receive them.
+    Validate and copy the arguments of a call.
 
     Raises ``TypeError`` if the call does not match the signature of *function* or contains an unsupported type, and
     ``ValueError`` for an unsupported value. The message names the argument.
@@ -49,66 +100,113 @@ def normalize_call(
     signature = _get_signature(function, takes_context)
     if kwargs or not signature.min_positional <= len(args) <= signature.max_positional:
         signature.check(args, kwargs)
-    name = function.__qualname__
+    elif all(map(_is_simple, args)):
+        return NormalizedCall(list(args), {})
+    name, normalize = function.__qualname__, _Normalizer(typed, max_bytes)
     array = [
-        value if _is_simple(value) else _normalize(value, f"Argument {signature.describe_argument(index)} of {name}()")
+        normalize(value, f"Argument {signature.describe_argument(index)} of {name}()")
         for index, value in enumerate(args)
     ]
     members = {}
     for key, value in kwargs.items():
         plain_key = _normalize_string(key, f"The name of an argument of {name}()")
-        members[plain_key] = _normalize(value, f"Argument {key!r} of {name}()")
-    return array, members
+        members[plain_key] = normalize(value, f"Argument {key!r} of {name}()")
+    types = typed_values.types_of({"args": array, "kwargs": members}) if normalize.has_typed_values else None
+    return NormalizedCall(array, members, types)
 
 
-def dump_arguments(function: Callable[..., Any], array: list[Any], members: dict[str, Any]) -> tuple[str, str]:
-    """Serialize the result of `normalize_call`. Raises ``ValueError`` if it exceeds MAX_JSON_BYTES."""
-    args, kwargs = _encode(array), _encode(members) if members else "{}"
-    if (size := len(args.encode()) + len(kwargs.encode())) > MAX_JSON_BYTES:
-        raise ValueError(
-            f"The arguments of {function.__qualname__}() take {size:,} bytes as JSON, more than the limit of "
-            f"{MAX_JSON_BYTES:,}. Store the data elsewhere and pass its key."
-        )
-    return args, kwargs
+def map_calls(function: Callable[[Sequence[Any], dict[str, Any]], T], calls: Iterable[Any]) -> list[T]:
+    """Call *function* with the args and kwargs of each call of ``enqueue_many()``. Errors name the call's index."""
+    mapped = []
+    for index, call in enumerate(calls):
+        if not isinstance(call, list | tuple | dict):
+            raise TypeError(
+                f"Call {index} must be a list or tuple of arguments, or a dictionary of keyword ones, not {call!r:.80}."
+            )
+        try:
+            mapped.append(function((), call) if isinstance(call, dict) else function(call, {}))
+        except (TypeError, ValueError) as error:
+            kind = TypeError if isinstance(error, TypeError) else ValueError  # a subclass may need other arguments
+            raise kind(f"Call {index}: {error}") from None
+    return mapped
 
 
 def encode_result(value: Any) -> str | None:
     """
-    Return a task's return value as JSON, or ``None`` for ``None``.
+    Return *value* as plain JSON, or ``None`` for ``None``.
 
     Raises ``TypeError`` or ``ValueError`` like `encode_call`.
     """
+    return encode_value(value, "The return value")[0]
+
+
+def encode_value(
+    value: Any, name: str, *, typed: bool = False, max_bytes: int = MAX_JSON_BYTES
+) -> tuple[str | None, str | None]:
+    """Return *value* and its types as JSON, or ``None`` for ``None``. Error messages start with *name*."""
     if value is None:
-        return None
-    text = _encode(_normalize(value, "The return value"))
-    if (size := len(text.encode())) > MAX_JSON_BYTES:
-        raise ValueError(f"The return value takes {size:,} bytes as JSON, more than the limit of {MAX_JSON_BYTES:,}.")
-    return text
+        return None, None
+    normalize = _Normalizer(typed, max_bytes)
+    text = _encode(value := normalize(value, name))
+    if (size := len(text.encode())) > max_bytes:
+        raise _too_large(f"{name} takes {size:,}", max_bytes)
+    return text, _encode(typed_values.types_of(value)) if normalize.has_typed_values else None
 
 
-def decode_call(args: str, kwargs: str) -> tuple[list[Any], dict[str, Any]]:
+def encode_metadata(metadata: Any, max_bytes: int = MAX_JSON_BYTES) -> str | None:
+    """Return a job's *metadata* as a JSON object, or ``None`` if it is empty. Raises like `encode_call`."""
+    if not isinstance(metadata, Mapping):
+        raise TypeError(f"The metadata must be a dictionary, not {metadata!r:.80}.")
+    return encode_value(metadata or None, "The metadata", max_bytes=max_bytes)[0]
+
+
+def decode_call(args: str, kwargs: str, arg_types: str | None = None) -> tuple[list[Any], dict[str, Any]]:
     """
-    Parse the JSON of a job's *args* and *kwargs*.
+    Parse the JSON of a job's *args* and *kwargs*, and restore their typed values.
 
     Raises ``ValueError`` if the row was edited to contain something that could not have been enqueued.
     """
     try:
-        array, members = json.loads(args), json.loads(kwargs)
+        return restore_call(json.loads(args), json.loads(kwargs), arg_types and json.loads(arg_types))
     except RecursionError:
         raise ValueError("The stored arguments are invalid: they are nested too deeply.") from None
-    return validate_stored_call(array, members)
 
 
-def validate_stored_call(array: Any, members: Any) -> tuple[list[Any], dict[str, Any]]:
-    """Validate and return arguments that were read from a row. Raises ``ValueError`` like `decode_call`."""
-    if not isinstance(array, list) or not isinstance(members, dict):
+def restore_call(args: Any, kwargs: Any, arg_types: Any = None) -> tuple[list[Any], dict[str, Any]]:
+    """Like `decode_call`, for JSON that has been parsed, such as the fields of a ``Job``."""
+    if not isinstance(args, list) or not isinstance(kwargs, dict):
         raise ValueError(
             f"The stored arguments are invalid: args must be a JSON array and kwargs an object, "
-            f"not {type(array).__name__} and {type(members).__name__}."
+            f"not {type(args).__name__} and {type(kwargs).__name__}."
         )
-    name = "A stored argument"
-    args = [_normalize(value, name) for value in array]
-    return args, {key: _normalize(value, name) for key, value in members.items()}
+    args = [value if _is_simple(value) else _validate_stored(value) for value in args]
+    kwargs = {key: _validate_stored(value) for key, value in kwargs.items()}
+    if arg_types is None:
+        return args, kwargs
+    try:
+        return NormalizedCall(args, kwargs, arg_types).restored()
+    except ValueError as error:
+        raise ValueError(f"The stored arguments are invalid. {error}") from None
+
+
+def restore_value(value: Any, types: Any) -> Any:
+    """Return a stored return *value* with its typed values, or unchanged if its *types* don't fit."""
+    try:
+        return typed_values.restore(value, types)
+    except (ValueError, RecursionError):
+        return value
+
+
+def plain(value: Any) -> Any:
+    """Return the JSON *value* that would be stored for an argument. Raises like `encode_call`."""
+    return _Normalizer(typed=True)(value, "The value")
+
+
+def parse_like(example: Any, text: str) -> Any:
+    """Parse *text* as the type of *example*, if that is a typed value. Raises ``ValueError`` if it is invalid."""
+    if not isinstance(example, typed_values.TYPES):
+        return text
+    return typed_values.parse(text, TypedString.of(example).type_name)
 
 
 def check_call(
@@ -176,44 +274,98 @@ def _is_simple(value: Any) -> bool:
     return kind is bool or value is None
 
 
-def _normalize(value: Any, name: str, depth: int = 0) -> Any:
-    if _is_simple(value):
-        return value
-    if isinstance(value, str):
-        return _normalize_string(value, name)
-    if isinstance(value, int):
-        if value.bit_length() > MAX_INTEGER_BITS:
-            raise ValueError(f"{name} contains an integer of more than {MAX_INTEGER_BITS:,} bits.")
-        return int(value)
-    if isinstance(value, float):
-        if not math.isfinite(value):
-            raise ValueError(f"{name} contains {value}, which JSON cannot represent.")
-        return float(value)
-    if depth >= MAX_DEPTH:
-        raise ValueError(f"{name} is nested more than {MAX_DEPTH} levels deep.")
-    if isinstance(value, bytes):
+def _validate_stored(value: Any) -> Any:
+    return _Normalizer(typed=False)(value, "A stored argument")
+
+
+class _Normalizer:
+    """
+    Copy values, converting them to JSON types.
+
+    It adds up a lower bound of their size as JSON, so that a huge value is refused before it has been copied.
+    """
+
+    __slots__ = ("_max_bytes", "_size", "_typed", "has_typed_values")
+
+    def __init__(self, typed: bool, max_bytes: float = math.inf) -> None:
+        self.has_typed_values = False
+        self._typed = typed
+        self._max_bytes = max_bytes
+        self._size = 0
+
+    def __call__(self, value: Any, name: str, depth: int = 0) -> Any:
+        if isinstance(value, str):
+            self._count(len(value), name)
+            return _normalize_string(value, name)
+        if _is_simple(value):
+            return value
+        if isinstance(value, int):
+            if value.bit_length() > MAX_INTEGER_BITS:
+                raise ValueError(f"{name} contains an integer of more than {MAX_INTEGER_BITS:,} bits.")
+            self._count(value.bit_length() // 4, name)
+            return int(value)
+        if isinstance(value, float):
+            if not math.isfinite(value):
+                raise ValueError(f"{name} contains {value}, which JSON cannot represent.")
+            return float(value)
+        if self._typed and isinstance(value, typed_values.TYPES):
+            self.has_typed_values = True
+            self._count(len(text := TypedString.of(value)), name)
+            return text
+        if depth >= MAX_DEPTH:
+            raise ValueError(f"{name} is nested more than {MAX_DEPTH} levels deep.")
+        if isinstance(value, bytes):
+            self._count(len(value), name)
+            try:
+                return _normalize_string(value.decode("utf-8"), name)
+            except UnicodeDecodeError:
+                raise ValueError(f"{name} contains bytes that are not valid UTF-8.") from None
+        if isinstance(value, Mapping):
+            self._count_items(value, name)
+            return {self._key(key, name): self(item, name, depth + 1) for key, item in value.items()}
+        if isinstance(value, Sequence):
+            self._count_items(value, name)
+            return [self(item, name, depth + 1) for item in value]
+        if isinstance(value, Promise):
+            return self(str(value), name)
+        raise TypeError(
+            f"{name} contains a value of type {value.__class__.__qualname__}, which cannot be stored as JSON. "
+            + _advice_for(value)
+        )
+
+    def _key(self, key: Any, name: str) -> str:
+        if not isinstance(key, str | Promise):
+            raise TypeError(f"{name} has the key {key!r}; the keys of a mapping must be strings.")
+        return self(str(key) if isinstance(key, Promise) else key, name)
+
+    def _count_items(self, items: Mapping | Sequence, name: str) -> None:
         try:
-            return _normalize_string(value.decode("utf-8"), name)
-        except UnicodeDecodeError:
-            raise ValueError(f"{name} contains bytes that are not valid UTF-8.") from None
-    if isinstance(value, Mapping):
-        return {_normalize_key(key, name): _normalize(item, name, depth + 1) for key, item in value.items()}
-    if isinstance(value, Sequence):
-        return [_normalize(item, name, depth + 1) for item in value]
-    if isinstance(value, Promise):
-        return _normalize_string(str(value), name)
-    raise TypeError(
-        f"{name} contains a value of type {type(value).__qualname__}, which cannot be stored as JSON. "
-        "Use a primary key or a string instead."
+            count = len(items)
+        except OverflowError:
+            count = sys.maxsize
+        self._count(3 * count, name)  # at least one character and a separator each
+
+    def _count(self, size: int, name: str) -> None:
+        self._size += size
+        if self._size > self._max_bytes:
+            raise _too_large(f"{name} brings the size to at least {self._size:,}", self._max_bytes)
+
+
+def _advice_for(value: Any) -> str:
+    if isinstance(value, Model):
+        return "Instead of a model instance, pass its pk."
+    if isinstance(value, QuerySet):
+        return "Instead of a queryset, pass a list of pks."
+    if isinstance(value, typed_values.TYPES):
+        return "Use a string. Only the arguments and results of django_pgqueue's @task keep this type."
+    return "Use a primary key or a string instead."
+
+
+def _too_large(what: str, max_bytes: float) -> ValueError:
+    return ValueError(
+        f"{what} bytes as JSON, more than the limit of {max_bytes:,}. "
+        "Store the data elsewhere and pass its key, or raise the option MAX_JSON_BYTES."
     )
-
-
-def _normalize_key(key: Any, name: str) -> str:
-    if isinstance(key, Promise):
-        key = str(key)
-    if not isinstance(key, str):
-        raise TypeError(f"{name} has the key {key!r}; the keys of a mapping must be strings.")
-    return _normalize_string(key, name)
 
 
 def _normalize_string(text: str, name: str) -> str:

@@ -29,6 +29,13 @@ class AttemptOutcome(models.TextChoices):
     CANCELLED = "cancelled", pgettext_lazy("attempt outcome", "cancelled")
 
 
+class CancelReason(models.TextChoices):
+    """Why a job was cancelled, unless an operator did it. Earlier releases would raise on further statuses."""
+
+    EXPIRED = "expired", pgettext_lazy("cancel reason", "expired")
+    DEPENDENCY = "dependency", pgettext_lazy("cancel reason", "dependency failed")
+
+
 WAITING = (Status.PENDING, Status.BLOCKED, Status.HELD)
 LIVE = (*WAITING, Status.RUNNING)
 FINISHED = (Status.DONE, Status.FAILED, Status.CANCELLED)

@@ -13,14 +13,15 @@ from .base import Connection, text_for
 RECORD_SQL = """
     INSERT INTO django_pgqueue_jobattempt (
         job_id, claim_version, attempt, counted, worker, started_at, ended_at,
-        outcome, error_class, fingerprint, message, traceback
+        outcome, error_class, fingerprint, message, traceback, log
     )
     SELECT id, claim_version, attempt, counted, claimed_by, claimed_at, clock_timestamp(),
            (%(outcomes)s::text[])[ordinal],
            (%(error_classes)s::text[])[ordinal],
            (%(fingerprints)s::text[])[ordinal],
            (%(messages)s::text[])[ordinal],
-           (%(tracebacks)s::text[])[ordinal]
+           (%(tracebacks)s::text[])[ordinal],
+           NULLIF((%(logs)s::text[])[ordinal], '')
       FROM ended
 """
 
@@ -33,6 +34,7 @@ class Record(NamedTuple):
     fingerprint: str
     message: str
     traceback: str = ""
+    log: str = ""
 
 
 def record_parameters(connection: Connection, records: Sequence[Record]) -> dict[str, Any]:
@@ -44,4 +46,5 @@ def record_parameters(connection: Connection, records: Sequence[Record]) -> dict
         "fingerprints": [record.fingerprint for record in records],
         "messages": [storable(record.message) for record in records],
         "tracebacks": [storable(record.traceback) for record in records],
+        "logs": [storable(record.log) for record in records],
     }

@@ -15,6 +15,7 @@ A job that had to wait for its concurrency group is admitted as *express*. It jo
 claims take express jobs first. Otherwise each job with the same order key would wait for the queue's whole backlog.
 """
 
+import time
 from collections.abc import Collection, Sequence
 from itertools import groupby
 from operator import attrgetter
@@ -33,7 +34,8 @@ CLAIMED_COLUMNS = f"""
           id, claim_version, {TOKEN}, backend, queue_name, task_path, args::text, kwargs::text, priority,
           attempts, max_attempts, snoozes, date_part('epoch', available_at), date_part('epoch', created_at),
           date_part('epoch', started_at), date_part('epoch', claimed_at), lane, trace,
-          CASE WHEN lane IS NOT NULL THEN ARRAY[lane_limit, lane_rate, lane_seconds] END, admission = 'express'
+          CASE WHEN lane IS NOT NULL THEN ARRAY[lane_limit, lane_rate, lane_seconds] END, admission = 'express',
+          arg_types::text, metadata::text, timeout, date_part('epoch', expires_at)
 """
 
 # statement_timestamp() gives all timestamps of a claim the same value. Unlike clock_timestamp(), it can also be used in
@@ -292,6 +294,9 @@ def _to_jobs(rows: list[tuple], owner: str) -> list[ClaimedJob]:
     """Return the jobs in *rows* in claim order, which RETURNING does not guarantee."""
     # _make() raises TypeError if the number of columns differs from the number of fields.
     jobs = [ClaimedJob._make((Claim.with_token(*row[:3]), owner, *row[3:])) for row in rows]
+    # A prefetched job may expire before it starts, so convert the database's time to this process's clock.
+    now = time.monotonic()
+    jobs = [job if job.start_by is None else job._replace(start_by=now + job.start_by - job.claimed_at) for job in jobs]
     jobs.sort(key=attrgetter("available_at", "claim.job_id"))
     jobs.sort(key=attrgetter("priority"), reverse=True)
     return jobs

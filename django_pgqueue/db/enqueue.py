@@ -19,7 +19,9 @@ from typing import Any, NamedTuple
 
 from django_pgqueue.core.conf import Notify
 from django_pgqueue.core.keys import NO_KEYS, Keys, Lane
+from django_pgqueue.core.serialization import EncodedCall
 
+from . import expiry
 from .base import CHANNEL, Connection, execute, fetch, is_in_transaction
 from .job_columns import ON_KEY_CONFLICT_SQL, OPTIONAL, REQUIRED, NewJob, new_row
 from .notifications import IS_WORKER_ASLEEP, NOTIFY, notify_queues_sql
@@ -47,13 +49,16 @@ class Variant(NamedTuple):
 
     optional: tuple[str, ...]
     is_scheduled: bool  # see `new_row`
+    is_relative: bool = False  # whether it has *run_in*
 
     @classmethod
     def of(cls, job: NewJob, parameters: dict[str, Any]) -> "Variant":
-        lane = job.lane
+        lane, is_relative = job.lane, job.run_in is not None
         # With an order key, a debounced job takes its position in the group immediately.
-        is_scheduled = lane is not None and (job.run_after is not None or None not in (job.delay, lane.limit))
-        return cls(tuple([name for name in OPTIONAL if parameters.get(name) is not None]), is_scheduled)
+        is_scheduled = lane is not None and (
+            job.run_after is not None or is_relative or None not in (job.delay, lane.limit)
+        )
+        return cls(tuple([name for name in OPTIONAL if parameters.get(name) is not None]), is_scheduled, is_relative)
 
     @property
     def replaces(self) -> bool:
@@ -68,10 +73,16 @@ class Variant(NamedTuple):
     @property
     def due(self) -> str:
         """The SQL expression for the time at which the job is due."""
-        run_after = "%(run_after)s::timestamptz"
         if self.replaces:
-            return f"GREATEST({run_after}, clock_timestamp() + make_interval(secs => %(delay)s::float8))"
-        return run_after
+            return f"GREATEST({self.run_after}, clock_timestamp() + make_interval(secs => %(delay)s::float8))"
+        return self.run_after
+
+    @property
+    def run_after(self) -> str:
+        """The same without a debounce delay."""
+        if self.is_relative:
+            return "(SELECT clock_timestamp() + make_interval(secs => %(run_in)s::float8))"
+        return "%(run_after)s::timestamptz"
 
 
 _PLAIN = Variant(optional=(), is_scheduled=False)
@@ -111,6 +122,8 @@ def insert_many_sql(variant: Variant, *, has_keys: bool = False) -> str:
     so the caller assigns the ids.
     """
     per_call = {name: f"jsonb_array_elements(%({name})s::jsonb)" for name in ("args", "kwargs")}
+    if "arg_types" in variant.optional:
+        per_call["arg_types"] = "jsonb_array_elements_text(%(arg_types)s::jsonb)"
     if "lane" in variant.optional:
         per_call["lane"] = "unnest(%(lanes)s::text[])"
     if has_keys:
@@ -139,8 +152,8 @@ IDS_SQL = """
 SELECT id FROM pgqueue_job_ids(%(count)s::int) AS id ORDER BY id
 """
 
-HOLDERS_SQL = """
-SELECT id, job_key, date_part('epoch', created_at)
+HOLDERS_SQL = f"""
+SELECT id, job_key, date_part('epoch', created_at), {expiry.IS_OVERDUE}
   FROM django_pgqueue_job
  WHERE task_path = %(task_path)s
    AND job_key = ANY(%(job_keys)s::text[])
@@ -179,8 +192,9 @@ def replace_sql(variant: Variant) -> str:
     The job must be admitted again, and with an order key it moves to the end of its group. A concurrent claim wins,
     because the conditions are rechecked under the row lock.
     """
-    # All optional columns are written, to clear those that only the earlier call had.
+    # All optional columns are written, to clear those that only the earlier call had. The job keeps its dependencies.
     sources = variant._replace(optional=OPTIONAL).sources
+    del sources["on_dependency_failure"]
     row = {"lane_state": "NULL", **new_row(sources, due=variant.due, is_scheduled=variant.is_scheduled)}
     for unchanged in ("task_path", "job_key", "created_at", "attempts", "claim_version"):
         del row[unchanged]
@@ -191,10 +205,10 @@ def replace_sql(variant: Variant) -> str:
         # An overdue job keeps its due time. Otherwise a job that is replaced continuously would never reach the front
         # of a busy queue. A job that moves to another range becomes due now, so that it does not appear behind that
         # range's cursor (see `scan`).
-        "available_at": """GREATEST(
+        "available_at": f"""GREATEST(
                CASE WHEN priority = %(priority)s AND queue_name = %(queue_name)s
                     THEN LEAST(available_at, clock_timestamp()) ELSE clock_timestamp() END,
-               %(run_after)s::timestamptz,
+               {variant.run_after},
                LEAST(
                    clock_timestamp() + make_interval(secs => %(delay)s::float8),
                    created_at + make_interval(secs => %(max_delay)s::float8)
@@ -243,7 +257,7 @@ def insert_job(connection: Connection, job: NewJob, notify: Notify = "asleep") -
     If that job is waiting, it does not start before the caller's transaction ends; see MAX_POSTPONE_SECONDS.
     """
     variant, parameters = _prepare(job, notify)
-    sql = insert_sql(variant, job.run_after is None and job.delay is None and notify == "asleep")
+    sql = insert_sql(variant, job.run_after is job.run_in is job.delay is None and notify == "asleep")
     while True:
         for job_id, created_at, _ in fetch(connection, sql, parameters):
             return Inserted(job_id, created_at)
@@ -254,9 +268,10 @@ def insert_job(connection: Connection, job: NewJob, notify: Notify = "asleep") -
             for job_id, created_at, _ in holders:
                 return Inserted(job_id, created_at, is_new=False)
         else:
-            for job_id, _, created_at in _holders(connection, job, [job.job_key], notify):
-                return Inserted(job_id, created_at, is_new=False)
-        # The holder finished or was released in the meantime. Try again.
+            holders_by_key, _ = _holders(connection, job, [job.job_key], notify)
+            for holder in holders_by_key.values():
+                return holder
+        # The holder finished, expired or was released in the meantime. Try again.
 
 
 def _prepare(job: NewJob, notify: Notify) -> tuple[Variant, dict[str, Any]]:
@@ -294,17 +309,17 @@ def _replace(connection: Connection, variant: Variant, parameters: dict[str, Any
 def insert_jobs(
     connection: Connection,
     template: NewJob,
-    calls: Sequence[tuple[str, str]],
+    calls: Sequence[EncodedCall],
     notify: Notify = "asleep",
     lanes: Sequence[Lane | None] = (),
 ) -> list[int]:
     """
-    Insert a job like *template* for each pair of JSON strings in *calls*, and return the ids in that order.
+    Insert a job like *template* for each of *calls*, and return the ids in that order.
 
     *lanes* is empty or has the concurrency group of each call; the groups may differ only in name. Call this in a
     transaction, because large batches take several statements.
     """
-    variant, shared = _for_bulk(template, lanes, notify)
+    variant, shared = _for_bulk(template, calls, lanes, notify)
     sql = insert_many_sql(variant)
     names = iter([lane and lane.name for lane in lanes])
     ids: list[int] = []
@@ -324,7 +339,7 @@ class KeyedCall(NamedTuple):
     """One job of a bulk insert: its *id*, its arguments as JSON strings, and its keys."""
 
     id: int
-    texts: tuple[str, str]
+    texts: EncodedCall
     keys: Keys = NO_KEYS
 
 
@@ -339,9 +354,10 @@ def insert_jobs_with_keys(
     """
     ids: dict[str, int] = {}
     rest = iter(ordered := sorted(calls, key=lambda call: (call.keys.job_key or "", call.id)))
-    variant, shared = _for_bulk(template, (call.keys.lane for call in calls), notify)
+    texts = [call.texts for call in ordered]
+    variant, shared = _for_bulk(template, texts, (call.keys.lane for call in calls), notify)
     sql = insert_many_sql(variant, has_keys=True)
-    for batch in _batches([call.texts for call in ordered]):
+    for batch in _batches(texts):
         taken = list(islice(rest, len(batch)))
         keys = [call.keys.job_key for call in taken]
         parameters = {
@@ -353,42 +369,58 @@ def insert_jobs_with_keys(
         }
         ids |= {key: job_id for job_id, key, _ in fetch(connection, sql, parameters) if key}
         if held := [key for key in dict.fromkeys(keys) if key and key not in ids]:
-            ids |= {key: job_id for job_id, key, _ in _holders(connection, template, held, notify)}
+            holders, expired = _holders(connection, template, held, notify)
+            ids |= {key: holder.id for key, holder in holders.items()}
+            # Take the keys of expired jobs now, because a rollback would revive these jobs.
+            if again := [call for call in taken if call.keys.job_key in expired]:
+                if (inserted := insert_jobs_with_keys(connection, template, again, notify)) is None:
+                    return None
+                ids |= inserted
             if any(key not in ids for key in held):
                 return None
     return ids
 
 
-def _holders(connection: Connection, job: NewJob, job_keys: list[str], notify: Notify) -> list[tuple[int, str, float]]:
+def _holders(
+    connection: Connection, job: NewJob, job_keys: list[str], notify: Notify
+) -> tuple[dict[str, Inserted], set[str]]:
     """
-    Return the id, key and creation time of each live job of the same task that has one of *job_keys*.
+    Return the live jobs of the same task that have *job_keys*, by key, and the keys of jobs that have expired.
 
     In a transaction, also keep the waiting ones from starting.
     """
-    holders = fetch(connection, HOLDERS_SQL, {"task_path": job.task_path, "job_keys": job_keys})
+    rows = fetch(connection, HOLDERS_SQL, {"task_path": job.task_path, "job_keys": job_keys})
+    # A job that will never start must not absorb a new call, so don't wait for a worker to cancel it.
+    expired = expiry.expire(connection, [job_id for job_id, _, _, is_overdue in rows if is_overdue])
+    holders = {key: Inserted(job_id, at, is_new=False) for job_id, key, at, is_overdue in rows if not is_overdue}
     if holders and is_in_transaction(connection):
-        fetch(connection, POSTPONE_SQL, {"ids": [job_id for job_id, _, _ in holders], "notify": notify})
-    return holders
+        fetch(connection, POSTPONE_SQL, {"ids": [holder.id for holder in holders.values()], "notify": notify})
+    return holders, {key for job_id, key, _, _ in rows if job_id in expired}
 
 
-def _for_bulk(template: NewJob, lanes: Iterable[Lane | None], notify: Notify) -> tuple[Variant, dict[str, Any]]:
+def _for_bulk(
+    template: NewJob, calls: Sequence[EncodedCall], lanes: Iterable[Lane | None], notify: Notify
+) -> tuple[Variant, dict[str, Any]]:
     """Return the variant of a bulk insert, and the parameters that all its jobs share."""
-    return _prepare(template._replace(job_key=None, lane=next(filter(None, lanes), None)), notify)
+    arg_types = next((call.arg_types for call in calls if call.arg_types), None)
+    return _prepare(template._replace(job_key=None, lane=next(filter(None, lanes), None), arg_types=arg_types), notify)
 
 
-def _documents(calls: Sequence[tuple[str, str]]) -> dict[str, str]:
-    """Return the positional arguments of all *calls* as one JSON array, and their keyword arguments as another."""
+def _documents(calls: Sequence[EncodedCall]) -> dict[str, str]:
+    """Return a JSON array for each field of *calls*."""
+    args, kwargs, arg_types = zip(*calls, strict=True)
     return {
-        "args": f"[{','.join([args for args, _ in calls])}]",
-        "kwargs": f"[{','.join([kwargs for _, kwargs in calls])}]",
+        "args": f"[{','.join(args)}]",
+        "kwargs": f"[{','.join(kwargs)}]",
+        "arg_types": f"[{','.join([types or 'null' for types in arg_types])}]",
     }
 
 
-def _batches(calls: Sequence[tuple[str, str]]) -> Iterator[Sequence[tuple[str, str]]]:
+def _batches(calls: Sequence[EncodedCall]) -> Iterator[Sequence[EncodedCall]]:
     """Split *calls* into batches of at most BULK_ROWS calls and BULK_CHARS characters, but at least one call."""
     start = chars = 0
-    for index, (args, kwargs) in enumerate(calls):
-        size = len(args) + len(kwargs)
+    for index, (args, kwargs, arg_types) in enumerate(calls):
+        size = len(args) + len(kwargs) + len(arg_types or "")
         if index > start and (index - start == BULK_ROWS or chars + size > BULK_CHARS):
             yield calls[start:index]
             start, chars = index, 0

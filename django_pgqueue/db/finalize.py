@@ -1,5 +1,5 @@
 """
-Finalize claims by writing their outcomes: succeed, retry, snooze, hold, fail or release.
+Finalize claims by writing their outcomes: succeed, retry, snooze, hold, fail, release or expire.
 
 Each kind of outcome has one statement, without joins. Per-job values are passed in arrays parallel to the ids and
 looked up with ``array_position``. That is a linear search, so a statement writes at most BATCH_ROWS rows. Results,
@@ -23,6 +23,7 @@ from typing import Any
 from django_pgqueue.core.outcomes import (
     Claim,
     ErrorRecord,
+    Expired,
     Failed,
     FinalizeResult,
     Held,
@@ -35,7 +36,7 @@ from django_pgqueue.core.outcomes import (
 )
 from django_pgqueue.exceptions import Interrupted, UnstorableResult
 
-from . import effects
+from . import effects, expiry
 from .attempts import RECORD_SQL, Record, record_parameters
 from .base import ERRORS, Connection, fetch, is_lock_conflict, is_refusal, text_for
 from .batches import write_isolating_errors
@@ -157,6 +158,7 @@ _STATUSES_AFTER = {
     Held: ("held", "pending", "blocked", "cancelled"),
     Failed: ("failed",),
     Released: (),  # increments the version, unless the job fails
+    Expired: (),
 }
 
 MISSING_SQL = f"""
@@ -193,7 +195,7 @@ def _classify(connection: Connection, missing: Outcomes, result: FinalizeResult)
 
 def _statements_for(outcomes: Outcomes) -> list[tuple[Write, list]]:
     """Return the write functions to call, each with its batch of outcomes."""
-    by_kind: dict[type[Outcome], list] = {Succeeded: [], Retried: [], Snoozed: [], Held: [], Failed: [], Released: []}
+    by_kind: dict[type[Outcome], list] = {kind: [] for kind in _STATUSES_AFTER}
     for outcome in outcomes:
         by_kind[type(outcome)].append(outcome)
     calls: list[tuple[Write, list]] = []
@@ -202,6 +204,7 @@ def _statements_for(outcomes: Outcomes) -> list[tuple[Write, list]]:
     calls += [(_snooze, part) for part in _batches(by_kind[Snoozed])]
     calls += [(_hold, part) for part in _batches(by_kind[Held])]
     calls += [(_fail, part) for part in _batches(by_kind[Failed])]
+    calls += [(_expire, part) for part in _batches(by_kind[Expired])]
     for (started, *_), group in groupby(sorted(by_kind[Released], key=_release_group), key=_release_group):
         calls.append((_interrupt if started else _release, list(group)))
     return calls
@@ -214,7 +217,7 @@ def _batches(outcomes: list) -> Iterable[list]:
 def _success_batches(outcomes: list[Succeeded]) -> Iterable[list[Succeeded]]:
     """Split *outcomes* into batches within SUCCESS_BATCH_ROWS and BATCH_CHARS, but of at least one outcome."""
     start = chars = 0
-    for index, (_, result) in enumerate(outcomes):
+    for index, (_, result, _) in enumerate(outcomes):
         if index - start == SUCCESS_BATCH_ROWS or (result and index > start and chars + len(result) > BATCH_CHARS):
             yield outcomes[start:index]
             start, chars = index, 0
@@ -232,7 +235,8 @@ UPDATE django_pgqueue_job
    SET status = 'done',
        finished_at = clock_timestamp(),
        lease_until = NULL,
-       return_value = %(results)s::jsonb -> id::text
+       return_value = %(results)s::jsonb -> id::text,
+       return_types = %(types)s::jsonb -> id::text
  WHERE id = ANY(%(ids)s::bigint[])
    AND {FENCE}
 RETURNING id
@@ -244,7 +248,8 @@ UPDATE django_pgqueue_job
    SET status = 'done',
        finished_at = clock_timestamp(),
        lease_until = NULL,
-       return_value = %(result)s::jsonb
+       return_value = %(result)s::jsonb,
+       return_types = %(types)s::jsonb
  WHERE id = %(id)s::bigint
    AND {FENCE_OF_ONE}
 RETURNING id
@@ -253,13 +258,15 @@ RETURNING id
 
 def _succeed(connection: Connection, outcomes: list[Succeeded]) -> Outcomes:
     if len(outcomes) == 1:
-        [(claim, result)] = outcomes
+        [(claim, result, types)] = outcomes
         [fence] = fences([claim])
-        return _change_each(
-            connection, SUCCEED_ONE_SQL, {"id": claim.job_id, "fence": fence, "result": result}, outcomes
-        )
-    results = [f'"{outcome.claim.job_id}":{outcome.result}' for outcome in outcomes if outcome.result is not None]
-    parameters = {**_claims(outcomes), "results": f"{{{','.join(results)}}}"}
+        parameters = {"id": claim.job_id, "fence": fence, "result": result, "types": types}
+        return _change_each(connection, SUCCEED_ONE_SQL, parameters, outcomes)
+    parameters = {
+        **_claims(outcomes),
+        "results": _array([f'"{claim.job_id}":{result}' for claim, result, _ in outcomes if result is not None]),
+        "types": _array([f'"{claim.job_id}":{types}' for claim, _, types in outcomes if types is not None]),
+    }
     return _change_each(connection, SUCCEED_SQL, parameters, outcomes)
 
 
@@ -384,6 +391,13 @@ def _release(connection: Connection, outcomes: list[Released]) -> Outcomes:
     return _change_each(connection, RELEASE_SQL, parameters, outcomes)
 
 
+def _expire(connection: Connection, outcomes: list[Released]) -> Outcomes:
+    # Cancelling a job that is running would keep its place in its concurrency group until the lease ends.
+    missing = _release(connection, outcomes)
+    expiry.expire(connection, _ids(outcome for outcome in outcomes if outcome not in missing))
+    return missing
+
+
 # The task was interrupted. The attempt is recorded, and refunded unless the job has used all its refunds. If the last
 # attempt counts, the job fails and keeps its version, as with any other failure. Failed jobs are not returned, so
 # `_classify` reads their rows and reports them as `Failed`.
@@ -397,7 +411,7 @@ WITH ended AS MATERIALIZED (
                 WHERE earlier.job_id = job.id
                   AND NOT earlier.counted
                   AND earlier.started_at >= job.started_at
-           ) >= %(refunds)s AS counted,
+           ) >= COALESCE(max_refunds, %(refunds)s) AS counted,
            attempts >= max_attempts AS is_last
       FROM django_pgqueue_job AS job
      WHERE id = ANY(%(ids)s::bigint[])
@@ -449,7 +463,7 @@ def _claims(outcomes: Outcomes) -> dict[str, Any]:
 
 
 def _array(values: Iterable[object]) -> str:
-    """Format *values* as an unquoted PostgreSQL array literal. psycopg takes 30 times as long to adapt a list."""
+    """Join *values* in braces, as an array literal or a JSON object. psycopg takes 30 times as long to adapt a list."""
     return f"{{{','.join(map(str, values))}}}"
 
 
@@ -463,7 +477,9 @@ def _errors(connection: Connection, outcomes: Sequence[Retried | Failed]) -> dic
 
 def _record(outcome: Retried | Failed) -> Record:
     error = outcome.error
-    return Record(outcome.attempt_outcome, error.class_path, error.fingerprint, error.message, error.traceback)
+    return Record(
+        outcome.attempt_outcome, error.class_path, error.fingerprint, error.message, error.traceback, error.log
+    )
 
 
 def _ids(outcomes: Iterable[Outcome]) -> list[int]:

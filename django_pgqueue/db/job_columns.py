@@ -17,9 +17,10 @@ from django_pgqueue.core.keys import REPLACING, Keys, Lane
 
 class NewJob(NamedTuple):
     """
-    A job to insert. *args* and *kwargs* are JSON strings. Without *run_after*, the job is due immediately.
+    A job to insert. *args*, *kwargs*, *arg_types* and *metadata* are JSON strings. Durations are in seconds.
 
-    *if_exists*, *delay* and *max_delay* are the options of `Task`; the delays are in seconds.
+    The job is due at *run_after*, or *run_in* from now, or immediately. It expires at *expires_at*, or *expires_in*
+    after it is due. The other fields are options of `Task`.
     """
 
     backend: str
@@ -36,6 +37,13 @@ class NewJob(NamedTuple):
     delay: float | None = None
     max_delay: float | None = None
     trace: str | None = None  # see `execution.tracing`
+    arg_types: str | None = None
+    metadata: str | None = None
+    timeout: float | None = None
+    run_in: float | None = None
+    expires_at: datetime | None = None
+    expires_in: float | None = None
+    on_dependency_failure: str | None = None  # only if the job has dependencies
 
     def parameters(self) -> dict[str, Any]:
         """Return the fields as query parameters. Those of optional columns that are not set are ``None`` or missing."""
@@ -77,6 +85,12 @@ COLUMNS = (
     Column("lane_rate", "int", optional=True),
     Column("lane_seconds", "float8", optional=True),
     Column("lane_waits", "bool", optional=True),
+    Column("arg_types", "jsonb", optional=True),
+    Column("metadata", "jsonb", optional=True),
+    Column("timeout", "float8", optional=True),
+    Column("expires_at", "timestamptz", optional=True),
+    Column("expires_in", "float8", optional=True),  # stored as expires_at
+    Column("on_dependency_failure", "text", optional=True),
 )
 REQUIRED = tuple(column.name for column in COLUMNS if not column.optional)
 OPTIONAL = tuple(column.name for column in COLUMNS if column.optional)
@@ -108,7 +122,13 @@ def new_row(
         "attempts": "0",
         "claim_version": "0",
     }
-    if lane := row.get("lane"):
+    if expires_in := row.pop("expires_in", None):
+        relative = f"{row['available_at']} + make_interval(secs => {expires_in})"
+        row["expires_at"] = f"COALESCE({row.get('expires_at', 'NULL')}, {relative})"
+    if "on_dependency_failure" in row:  # the job joins its concurrency group later; see `dependencies`
+        wait = f"jsonb_build_object('lane', {row.pop('lane', 'NULL')})"
+        row |= {"status": "'blocked'", "lane_state": "'dependencies'", "dependency_wait": wait}
+    elif lane := row.get("lane"):
         row["status"] = f"CASE WHEN {lane} IS NULL THEN 'pending' ELSE 'blocked' END"
         if is_scheduled:
             row["lane_state"] = f"CASE WHEN {lane} IS NOT NULL AND {due} > {now} THEN 'scheduled' END"

@@ -6,7 +6,7 @@ from typing import NamedTuple
 from .base import Connection, fetch
 
 # Done jobs are only in the primary key index, so pruning scans that from the lowest id. Each row is rechecked under its
-# lock. The last column is true if no later job can be old enough.
+# lock. Expired jobs go too, because they need no operator. The last column is true if no later job can be old enough.
 PRUNE_SQL = """
 WITH scanned AS MATERIALIZED (
     SELECT id, status, created_at
@@ -14,16 +14,18 @@ WITH scanned AS MATERIALIZED (
      WHERE id > %(after)s
      ORDER BY id
      LIMIT %(limit)s
-), old AS MATERIALIZED (
+), locked AS MATERIALIZED (
     SELECT id
       FROM django_pgqueue_job
-     WHERE id = ANY(ARRAY(SELECT id FROM scanned WHERE status = 'done'))
-       AND status = 'done'
+     WHERE id = ANY(ARRAY(SELECT id FROM scanned WHERE status IN ('done', 'cancelled')))
+       AND (status = 'done' OR status = 'cancelled' AND cancel_reason = 'expired')
        AND finished_at < clock_timestamp() - make_interval(secs => %(older_than)s::float8)
        AND backend <> ALL(%(foreign_backends)s::text[])
        AND id <> ALL(%(kept)s::bigint[])
      ORDER BY id
        FOR UPDATE SKIP LOCKED
+), old AS MATERIALIZED (
+    TABLE locked EXCEPT SELECT unnest(pgqueue_needed_jobs(ARRAY(TABLE locked)))
 ), deleted_attempts AS (
     DELETE FROM django_pgqueue_jobattempt WHERE job_id = ANY(ARRAY(SELECT id FROM old))
 ), deleted AS (
@@ -56,7 +58,7 @@ SELECT DISTINCT {column}
 """
 
 DELETE_FINISHED_SQL = """
-WITH old AS MATERIALIZED (
+WITH locked AS MATERIALIZED (
     SELECT id
       FROM django_pgqueue_job
      WHERE id = ANY(%(ids)s::bigint[])
@@ -67,6 +69,8 @@ WITH old AS MATERIALIZED (
        AND (NOT %(keep_blocking)s::bool OR lane_waits IS NOT TRUE OR status COLLATE "C" <> 'failed')
      ORDER BY id
        FOR UPDATE SKIP LOCKED
+), old AS MATERIALIZED (
+    TABLE locked EXCEPT SELECT unnest(pgqueue_needed_jobs(ARRAY(TABLE locked))) WHERE %(keep_blocking)s::bool
 ), deleted_attempts AS (
     DELETE FROM django_pgqueue_jobattempt WHERE job_id = ANY(ARRAY(SELECT id FROM old))
 )
@@ -89,9 +93,9 @@ def prune(
     kept: Sequence[int] = (),
 ) -> Pruned:
     """
-    Scan *limit* jobs after the id *after*, and delete those that succeeded more than *older_than* seconds ago.
+    Scan *limit* jobs after the id *after*, and delete those that succeeded or expired over *older_than* seconds ago.
 
-    Jobs of *foreign_backends* and the ids in *kept* are not deleted.
+    Jobs of *foreign_backends*, the ids in *kept* and the dependencies of unfinished or failed jobs are not deleted.
     """
     parameters = {
         "after": after,
@@ -130,7 +134,7 @@ def delete_finished(
     Delete the jobs among *ids* that reached one of *statuses* more than *older_than* seconds ago, and count them.
 
     Their attempts are deleted too. Locked jobs are skipped and, with *keep_blocking*, so are dead letters that block
-    their concurrency group.
+    their concurrency group and the dependencies of unfinished or failed jobs.
     """
     parameters = {
         "ids": list(ids),

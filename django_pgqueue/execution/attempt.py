@@ -14,12 +14,13 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 from contextvars import ContextVar
-from dataclasses import dataclass
-from functools import partial
+from dataclasses import dataclass, replace
+from functools import cache, partial
 from typing import Any, NamedTuple
 
 import psycopg
-from django.dispatch import Signal
+from django.core.signals import setting_changed
+from django.dispatch import Signal, receiver
 from django.utils.module_loading import import_string
 
 from django_pgqueue import registry
@@ -29,6 +30,7 @@ from django_pgqueue.compat import (
     TaskResultDoesNotExist,
     TaskResultStatus,
     call_in_handler,
+    loadable_backends,
     should_send,
     task_backends,
     task_finished,
@@ -36,14 +38,27 @@ from django_pgqueue.compat import (
 )
 from django_pgqueue.core import outcomes, serialization
 from django_pgqueue.core.backoff import Backoff, unknown_task_delay
+from django_pgqueue.core.conf import Options
+from django_pgqueue.core.context import Context, JobChanges
 from django_pgqueue.core.errors import exception_chain, is_keyboard_interrupt, sanitize_exception
+from django_pgqueue.core.job_result import JobResult, Progress
 from django_pgqueue.core.keys import has_concurrency_group
-from django_pgqueue.core.outcomes import Claim, ClaimedJob, ErrorRecord, Failed, Outcome, Released, Succeeded
+from django_pgqueue.core.outcomes import (
+    Claim,
+    ClaimedJob,
+    ErrorRecord,
+    Expired,
+    Failed,
+    Outcome,
+    Released,
+    Retried,
+    Succeeded,
+)
 from django_pgqueue.db.claim import EarlierAttempt
 from django_pgqueue.exceptions import DECISIONS, Interruption, TaskTimeout, UnstorableResult
-from django_pgqueue.tasks import Context
+from django_pgqueue.tasks import MAX_TIMEOUT_SECONDS, rerouted
 
-from . import results, tracing
+from . import job_updates, middleware, results, tracing
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -89,6 +104,13 @@ class Executor:
         """Return the reason for which the worker interrupted the task, or ``None`` if it didn't."""
         return None
 
+    def report_progress(self, progress: Progress) -> None:
+        """Arrange for *progress* to be written. Called from any thread, and must not block."""
+
+    def captured_log(self) -> str:
+        """Return the last lines that the attempt has logged, to be stored if it fails."""
+        return ""
+
 
 _DIRECT_EXECUTOR = Executor()
 
@@ -109,7 +131,7 @@ def call_and_finalize(function: Callable[[], Any], finalize: Callable[[Any, Base
 @dataclass(slots=True)
 class CurrentAttempt:
     """
-    The attempt that the calling code runs in. Outside a job, *claim* and *database* are ``None``.
+    The attempt that the calling code runs in. Outside a job, its fields are ``None``.
 
     *call_and_finalize* behaves like the function above. In a slot it also defers interruptions from the moment the
     first call returns until the second has returned.
@@ -117,6 +139,8 @@ class CurrentAttempt:
 
     claim: Claim | None = None
     database: str | None = None
+    task_path: str | None = None
+    attempt: int | None = None
     call_and_finalize: Callable[[Callable[[], Any], Callable[[Any, BaseException | None], Any]], Any] = (
         call_and_finalize
     )
@@ -127,9 +151,6 @@ _NO_ATTEMPT = CurrentAttempt()
 # The event loop and an async task's sync calls get a copy of the context. The loop may keep its copy until the next
 # task, so the value must not refer to the job.
 current: ContextVar[CurrentAttempt] = ContextVar("django_pgqueue_current", default=_NO_ATTEMPT)
-
-# True while `once` opens a second connection for one short transaction, which may use the connection limit's reserve.
-is_recording_effect: ContextVar[bool] = ContextVar("django_pgqueue_is_recording", default=False)
 
 
 class FinishedAttempt(NamedTuple):
@@ -171,6 +192,8 @@ def run(
 def _run(
     job: ClaimedJob, backoff: Backoff | None, earlier: Sequence[EarlierAttempt], executor: Executor
 ) -> FinishedAttempt:
+    if job.start_by is not None and time.monotonic() >= job.start_by:
+        return FinishedAttempt(job, Expired(job.claim), None, None, 0.0)
     try:
         task = registry.find(job.task_path)
     except registry.UnknownTask as error:
@@ -178,21 +201,35 @@ def _run(
         outcome = Released(job.claim, unknown_task_delay(job.releases), reason=ErrorRecord.of(error).summary)
         return FinishedAttempt(job, outcome, None, error, 0.0)
     try:
-        args, kwargs = serialization.decode_call(job.args, job.kwargs)
+        args, kwargs = serialization.decode_call(job.args, job.kwargs, job.arg_types)
     except ValueError as error:
         return FinishedAttempt(job, Failed(job.claim, ErrorRecord.of(error), was_called=False), None, error, 0.0)
     if (job.lane is not None or has_concurrency_group(task)) and executor.is_outdated(task):
         return FinishedAttempt(job, Released(job.claim), None, None, 0.0)
-    running = RunningAttempt(job, task, args, kwargs, earlier, time.monotonic())
+    if job.timeout is not None and 0 < job.timeout < MAX_TIMEOUT_SECONDS and hasattr(task, "timeout"):
+        task = rerouted(task, timeout=job.timeout)
+    running = RunningAttempt(job, task, args, kwargs, earlier, time.monotonic(), executor)
     if should_send(task_started, logging.INFO):
         _send(task_started, "task_started", running.result)
     try:
-        if getattr(task, "atomic", False):
-            perform = partial(running.perform, executor)
-            return running.finish(executor.atomically(perform), is_finalized=executor.finalizes)
-        return running.finish(running.perform(executor))
+        return running.perform()
     except BaseException as error:  # Even SystemExit ends only this attempt.
         return running.finish_with_error(error, executor.reason(), backoff)
+    finally:
+        running.detach()
+
+
+@cache
+def _backend(alias: str) -> Any:
+    """Return the backend that enqueued a job or, if its alias has been removed, the first PgQueueBackend."""
+    ours = {backend.alias: backend for backend in loadable_backends() if hasattr(type(backend), "jobs")}
+    return ours.get(alias) or next(iter(ours.values()))
+
+
+@receiver(setting_changed)
+def _clear_backends(*, setting: str, **kwargs: object) -> None:
+    if setting == "TASKS":
+        _backend.cache_clear()
 
 
 @dataclass(slots=True)
@@ -205,29 +242,110 @@ class RunningAttempt:
     kwargs: dict[str, Any]
     earlier: Sequence[EarlierAttempt]
     started_at: float  # monotonic
-    _result: TaskResult | None = None
+    executor: Executor = _DIRECT_EXECUTOR
+    _result: JobResult | None = None
+    _updated: dict[str, Any] | None = None  # the columns that the task has changed
 
     @property
-    def result(self) -> TaskResult:
+    def result(self) -> JobResult:
         # Built lazily, because for most successful jobs nothing reads it.
         if self._result is None:
             self._result = results.from_claim(self.job, self.task, self.earlier)
         return self._result
 
-    def perform(self, executor: Executor) -> Succeeded:
-        """Call the task and return the outcome. Pass any exception to `finish_with_error`."""
-        token = current.set(CurrentAttempt(self.job.claim, executor.database))
+    def perform(self) -> FinishedAttempt:
+        """Call the task inside its middleware. Pass any exception to `finish_with_error`."""
+        options = _backend(self.job.backend).settings
+        context = None
+        if self.task.takes_context or options.middleware:
+            result = self.result
+            context = Context(
+                task_result=result, is_cancelled=self.executor.is_lost, metadata=result.metadata, _attempt=self
+            )
+        if getattr(self.task, "atomic", False):
+            return self._perform_atomically(context, options)
+        if context is None or not options.middleware:
+            return self.finish(self._succeed(self._call_task(context), options))
+        returned = self._as_current(middleware.wrap, options.middleware, context, partial(self._call_task, context))
+        return self.finish(self._succeed(returned, options))
+
+    def _perform_atomically(self, context: Context | None, options: Options) -> FinishedAttempt:
+        """Middleware runs outside the transaction, so it can change neither the result nor a committed outcome."""
+        committed: list[Succeeded] = []
+        returned = None
+
+        def call() -> Succeeded:
+            nonlocal returned
+            return self._succeed(returned := self._call_task(context), options)
+
+        def transact() -> Any:
+            token = current.set(_NO_ATTEMPT)  # on_commit() callbacks run when the claim has ended
+            try:
+                committed.append(self.executor.atomically(call))
+            finally:
+                current.reset(token)
+            return returned
+
         try:
-            args = self.args
-            if self.task.takes_context:
-                args = [Context(task_result=self.result, is_cancelled=executor.is_lost), *args]
-            returned = executor.call(self.task, args, self.kwargs)
+            if context is None or not options.middleware:
+                transact()
+            else:
+                returned = self._as_current(middleware.wrap, options.middleware, context, transact)
+        except Exception:
+            if not (committed and self.executor.finalizes):
+                raise
+            logger.exception("A middleware failed after job %s was committed; the job is done.", self.job.id)
+        if not committed:
+            return self.finish(self._succeed(returned, options))
+        return self.finish(committed[0], is_finalized=self.executor.finalizes)
+
+    def _call_task(self, context: Context | None) -> Any:
+        args = [context, *self.args] if self.task.takes_context else self.args
+        return self._as_current(self.executor.call, self.task, args, self.kwargs)
+
+    def _as_current(self, function: Callable[..., Any], *args: Any) -> Any:
+        job = self.job
+        token = current.set(CurrentAttempt(job.claim, self.executor.database, job.task_path, job.attempts))
+        try:
+            return function(*args)
         finally:
             current.reset(token)
+
+    def _succeed(self, returned: Any, options: Options) -> Succeeded:
+        if returned is None:
+            return Succeeded(self.job.claim)
+        typed, max_bytes = getattr(self.task, "keeps_types", False), options.max_json_bytes
         try:
-            return Succeeded(self.job.claim, serialization.encode_result(returned))
+            encoded = serialization.encode_value(returned, "The return value", typed=typed, max_bytes=max_bytes)
         except Exception as error:
             raise _Unstorable from error
+        return Succeeded(self.job.claim, *encoded)
+
+    def detach(self) -> None:
+        """Drop the executor. It refers to the slot's job, which will refer to this attempt: a reference cycle."""
+        self.executor = _DIRECT_EXECUTOR
+
+    # ---- for Context
+
+    def report_progress(self, progress: Progress) -> None:
+        object.__setattr__(self.result, "progress", progress)
+        self.executor.report_progress(progress)
+
+    def update_job(self, changes: JobChanges) -> None:
+        columns = job_updates.to_columns(self.task, changes, _backend(self.job.backend).settings.max_json_bytes)
+        if columns:
+            job_updates.write(self._database, self.job.claim, columns)
+            self._updated = (self._updated or {}) | columns
+            self.job = self.job._replace(max_attempts=columns.get("max_attempts", self.job.max_attempts))
+
+    def dependencies(self) -> Sequence[TaskResult]:
+        return results.DependencyResults(self._database, self.job.id)
+
+    @property
+    def _database(self) -> str:
+        return self.executor.database or _backend(self.job.backend).database
+
+    # ---- outcomes
 
     def finish_with_error(
         self, error: BaseException, reason: type[Interruption] | None, backoff: Backoff | None
@@ -256,11 +374,16 @@ class RunningAttempt:
     def finish(
         self, outcome: Outcome, error: BaseException | None = None, is_finalized: bool = False
     ) -> FinishedAttempt:
+        if self._updated:
+            job_updates.repeat_in_test(self._database, self.job.claim, self._updated)
+        if error is not None and isinstance(outcome, Retried | Failed) and (lines := self.executor.captured_log()):
+            outcome = replace(outcome, error=replace(outcome.error, log=lines))
         return FinishedAttempt(self.job, outcome, self, error, time.monotonic() - self.started_at, is_finalized)
 
     def _as_timeout(self, error: BaseException) -> TaskTimeout:
         """Return a `TaskTimeout` that states the time limit, and either replaces *error* or is caused by it."""
-        timeout = TaskTimeout(f"The task ran for longer than its timeout of {getattr(self.task, 'timeout', '?')} s.")
+        seconds = getattr(self.task, "timeout", None) or 0
+        timeout = TaskTimeout(f"The task ran for longer than its timeout of {seconds:.10g} s.")
         if isinstance(error, TaskTimeout):
             timeout.__traceback__, timeout.__cause__ = error.__traceback__, error.__cause__
         else:
@@ -302,12 +425,8 @@ def send_task_finished(attempted: FinishedAttempt, written: Outcome) -> None:
     if not should_send(task_finished, logging.INFO if isinstance(written, Succeeded) else logging.ERROR):
         return
     send = partial(_send, task_finished, "task_finished", attempted.running.result)
-    if isinstance(written, Succeeded):
-        results.finish(attempted.running.result, None, written.result)
-        send()
-        return
-    results.finish(attempted.running.result, written.error)
-    if attempted.error is not None and not written.error.is_truncated:
+    results.finish(attempted.running.result, written)
+    if isinstance(written, Failed) and attempted.error is not None and not written.error.is_truncated:
         call_in_handler(attempted.error, send)
     else:
         send()

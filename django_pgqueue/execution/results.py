@@ -6,33 +6,40 @@ over, so ``worker_ids`` and ``errors`` only cover the counted attempts since the
 """
 
 import json
-from collections.abc import Sequence
+from collections import defaultdict
+from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import fields
+from functools import cached_property
 from typing import TYPE_CHECKING, Any
 
+from asgiref.sync import sync_to_async
 from django.utils import timezone
 
 from django_pgqueue import registry
 from django_pgqueue.compat import Task as DjangoTask
-from django_pgqueue.compat import TaskError, TaskResult, TaskResultStatus
+from django_pgqueue.compat import TaskError, TaskResult, TaskResultDoesNotExist, TaskResultStatus
 from django_pgqueue.core import serialization
-from django_pgqueue.core.outcomes import ClaimedJob, ErrorRecord
+from django_pgqueue.core.job_result import JobResult, Progress
+from django_pgqueue.core.outcomes import ClaimedJob, Failed, Succeeded
 from django_pgqueue.core.states import RESULT_STATUS, Status
 from django_pgqueue.db.claim import EarlierAttempt
+from django_pgqueue.db.job_columns import NewJob
 from django_pgqueue.functions import to_datetime
-from django_pgqueue.tasks import JobResult, rerouted
+from django_pgqueue.tasks import rerouted
 
 if TYPE_CHECKING:
     from django_pgqueue.models import Job
 
+BATCH_ROWS = 200
+
 
 def from_new_job(
-    task: DjangoTask, backend: str, job_id: int, created_at: float, args: list[Any], kwargs: dict[str, Any]
+    task: DjangoTask, job: NewJob, job_id: int, created_at: float, args: list[Any], kwargs: dict[str, Any]
 ) -> JobResult:
     """
-    Return the result of a job that was just enqueued.
+    Return the result of a *job* that was just enqueued.
 
-    *created_at* is a Unix timestamp. *args* and *kwargs* come from `serialization.normalize_call`.
+    *created_at* is a Unix timestamp. *args* and *kwargs* are copies, as the task will receive them.
     """
     return JobResult(
         task=task,
@@ -44,10 +51,66 @@ def from_new_job(
         finished_at=None,
         args=args,
         kwargs=kwargs,
-        backend=backend,
+        backend=job.backend,
         errors=[],
         worker_ids=[],
+        metadata=_decode_metadata(job.metadata),
     )
+
+
+def from_rows(database: str, jobs: Sequence["Job"], *, created: bool = True) -> list[JobResult]:
+    """Return the current results of *jobs*, reading their failed attempts from *database*."""
+    from django_pgqueue.models import JobAttempt
+
+    # A job may have changed since it was read, so only attempts up to that version are consistent with it.
+    # A running or successful attempt has no row.
+    versions = {job.pk: job.claim_version - (job.status in (Status.RUNNING, Status.DONE)) for job in jobs}
+    rows = JobAttempt.objects.using(database).filter(job__in=[job.pk for job in jobs if job.attempts], counted=True)
+    earlier = defaultdict(list)
+    for job_id, version, *attempt in rows.order_by("claim_version").values_list(
+        "job_id", "claim_version", "worker", "error_class", "traceback"
+    ):
+        if version <= versions[job_id]:
+            earlier[job_id].append(EarlierAttempt(*attempt))
+    return [from_row(job, earlier[job.pk], created=created) for job in jobs]
+
+
+class DependencyResults(Sequence[JobResult]):
+    """The results of the dependencies of the job *job_id*, which are read when they are needed."""
+
+    def __init__(self, database: str, job_id: int) -> None:
+        self._database = database
+        self._job_id = job_id
+
+    def __len__(self) -> int:
+        return len(self._ids)
+
+    def __getitem__(self, index: Any) -> Any:
+        return self._read(self._ids[index]) if isinstance(index, slice) else self._read([self._ids[index]])[0]
+
+    def __iter__(self) -> Iterator[JobResult]:
+        for start in range(0, len(self), BATCH_ROWS):
+            yield from self[start : start + BATCH_ROWS]
+
+    async def __aiter__(self) -> AsyncIterator[JobResult]:
+        for start in range(0, await sync_to_async(len)(self), BATCH_ROWS):
+            for result in await sync_to_async(self.__getitem__)(slice(start, start + BATCH_ROWS)):
+                yield result
+
+    @cached_property
+    def _ids(self) -> list[int]:
+        from django_pgqueue.models import JobDependency
+
+        dependencies = JobDependency.objects.using(self._database).filter(job=self._job_id)
+        return list(dependencies.order_by("depends_on_id").values_list("depends_on_id", flat=True))
+
+    def _read(self, ids: list[int]) -> list[JobResult]:
+        from django_pgqueue.models import Job
+
+        jobs = Job.objects.using(self._database).in_bulk(ids)
+        if missing := set(ids) - jobs.keys():
+            raise TaskResultDoesNotExist(f"Job {min(missing)}, a dependency of job {self._job_id}, has been deleted.")
+        return from_rows(self._database, [jobs[job_id] for job_id in ids])
 
 
 def from_row(job: "Job", earlier: Sequence[EarlierAttempt], *, created: bool = True) -> JobResult:
@@ -81,16 +144,20 @@ def from_row(job: "Job", earlier: Sequence[EarlierAttempt], *, created: bool = T
         errors=_errors(recent),
         worker_ids=[attempt.worker for attempt in recent] + unrecorded,
         created=created,
+        metadata=job.metadata if isinstance(job.metadata, dict) else {},
+        progress=Progress.from_json(job.progress),
+        cancel_reason=job.cancel_reason if status == Status.CANCELLED else None,
     )
     if status == Status.DONE:
-        object.__setattr__(result, "_return_value", job.return_value)  # The constructor has no argument for it.
+        # The constructor has no argument for it.
+        object.__setattr__(result, "_return_value", serialization.restore_value(job.return_value, job.return_types))
     return result
 
 
 def from_claim(job: ClaimedJob, task: DjangoTask, earlier: Sequence[EarlierAttempt]) -> JobResult:
     """Return the result of a claimed *job* whose attempt is running."""
     # Decode them again, because the task may have mutated its arguments.
-    args, kwargs = serialization.decode_call(job.args, job.kwargs)
+    args, kwargs = serialization.decode_call(job.args, job.kwargs, job.arg_types)
     recent = _most_recent(earlier, job.attempts - 1)
     return JobResult(
         task=rerouted(task, backend=job.backend, priority=job.priority, queue_name=job.queue_name, run_after=None),
@@ -105,24 +172,35 @@ def from_claim(job: ClaimedJob, task: DjangoTask, earlier: Sequence[EarlierAttem
         backend=job.backend,
         errors=_errors(recent),
         worker_ids=[*(attempt.worker for attempt in recent), job.claimed_by],
+        metadata=_decode_metadata(job.metadata),
     )
 
 
-def finish(result: TaskResult, error: ErrorRecord | None, return_value: str | None = None) -> None:
+def finish(result: TaskResult, outcome: Succeeded | Failed) -> None:
     """Mark a running *result* as finished. ``TaskResult`` is frozen, and Django has no API for this."""
     object.__setattr__(result, "finished_at", timezone.now())
-    if error is None:
+    if isinstance(outcome, Succeeded):
+        value, types = (json.loads(text or "null") for text in (outcome.result, outcome.types))
         object.__setattr__(result, "status", TaskResultStatus.SUCCESSFUL)
-        object.__setattr__(result, "_return_value", None if return_value is None else json.loads(return_value))
+        object.__setattr__(result, "_return_value", serialization.restore_value(value, types))
     else:
         object.__setattr__(result, "status", TaskResultStatus.FAILED)
+        error = outcome.error
         result.errors.append(TaskError(exception_class_path=error.class_path, traceback=error.traceback))
+
+
+def _decode_metadata(text: str | None) -> dict[str, Any]:
+    """Parse a job's metadata. Ignore anything but an object, since the column can be edited."""
+    try:
+        return json.loads(text) if text is not None and text.startswith("{") else {}
+    except (ValueError, RecursionError):
+        return {}
 
 
 def _arguments_of(job: "Job") -> tuple[list[Any], dict[str, Any]]:
     """Return the arguments of *job*, or empty ones if the stored values are invalid."""
     try:
-        return serialization.validate_stored_call(job.args, job.kwargs)
+        return serialization.restore_call(job.args, job.kwargs, job.arg_types)
     except ValueError:
         return [], {}
 

@@ -29,7 +29,7 @@ from psycopg.pq import ConnStatus, ExecStatus, PGconn, PipelineStatus, Transacti
 from django_pgqueue.db import capacity
 from django_pgqueue.db.connection import is_pooled
 
-from .attempt import is_recording_effect
+from .committing import is_recording_effect
 from .connection_limit import Address, ConnectionLimit, Permit, borrower
 
 MAX_IDLE_SECONDS = 3.0

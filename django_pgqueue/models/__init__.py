@@ -6,6 +6,7 @@ from django_pgqueue.core.states import AttemptOutcome, Status
 from django_pgqueue.functions import clamp_timestamp
 
 from .counters import Figures, Totals
+from .dependencies import DependencyCheck, JobDependency
 from .effects import Effect
 from .jobs import Job, JobAttempt
 from .limits import DeferredCall, LaneCall, LaneFloor, LaneOffer
@@ -20,10 +21,12 @@ __all__ = [
     "ConsumedMessage",
     "Declaration",
     "DeferredCall",
+    "DependencyCheck",
     "Effect",
     "Figures",
     "Job",
     "JobAttempt",
+    "JobDependency",
     "JobQuerySet",
     "LaneCall",
     "LaneFloor",

@@ -19,7 +19,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue import registry
 from django_pgqueue.core.conf import MAX_JOB_KEY_LENGTH, MAX_LANE_LENGTH, MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH
-from django_pgqueue.core.states import FINISHED, LIVE, WAITING, AttemptOutcome, Status
+from django_pgqueue.core.states import FINISHED, LIVE, WAITING, AttemptOutcome, CancelReason, Status
 from django_pgqueue.db import actions
 from django_pgqueue.db.stacks import request_stack
 from django_pgqueue.exceptions import NoStack
@@ -95,6 +95,23 @@ class Job(models.Model):
         _("started at"), null=True, blank=True, help_text=_("When the first attempt started.")
     )
     finished_at = models.DateTimeField(_("finished at"), null=True, blank=True)
+    # Which strings in the arguments and the return value are UUIDs, dates and so on; see `core.typed_values`.
+    arg_types = models.JSONField(_("argument types"), null=True, blank=True)
+    return_types = models.JSONField(_("return types"), null=True, blank=True)
+    metadata = models.JSONField(_("metadata"), null=True, blank=True)
+    progress = models.JSONField(_("progress"), null=True, blank=True)
+    # NULL unless the call overrides the timeout of its task.
+    timeout = models.FloatField(_("timeout in seconds"), null=True, blank=True)
+    # How many interruptions don't use an attempt, if the task has lowered that number.
+    max_refunds = models.SmallIntegerField(_("max refunds"), null=True, blank=True)
+    expires_at = models.DateTimeField(
+        _("expires at"), null=True, blank=True, help_text=_("No attempt starts after this time.")
+    )
+    cancel_reason = models.CharField(_("cancel reason"), max_length=16, choices=CancelReason, null=True, blank=True)  # noqa: DJ001
+    # NULL unless the job has dependencies. See `db.dependencies.checks` for these three fields.
+    on_dependency_failure = models.CharField(_("if a dependency fails"), max_length=16, null=True, blank=True)  # noqa: DJ001
+    dependency_wait = models.JSONField(_("wait for dependencies"), null=True, blank=True)
+    is_watched = models.BooleanField(_("watched by a dependent job"), null=True, blank=True)
 
     objects: ClassVar[JobManager[Self]] = JobManager()
     if TYPE_CHECKING:
@@ -189,6 +206,11 @@ class Job(models.Model):
                 fields=["queue_name", "priority", "available_at", "id"],
                 name="pgqueue_job_express",
                 condition=Q(admission="express", lease_until__isnull=True, finished_at__isnull=True),
+            ),
+            models.Index(
+                fields=["expires_at"],
+                name="pgqueue_job_expiring",
+                condition=Q(expires_at__isnull=False, finished_at__isnull=True),
             ),
         ]
 
@@ -295,6 +317,7 @@ class JobAttempt(models.Model):
     )
     message = models.TextField(_("message"))
     traceback = models.TextField(_("traceback"))
+    log = models.TextField(_("log"), null=True, blank=True)  # noqa: DJ001 (only with CAPTURE_LOG_LINES)
     worker = models.CharField(_("worker"), max_length=255)
     started_at = models.DateTimeField(_("started at"))
     ended_at = models.DateTimeField(_("ended at"))

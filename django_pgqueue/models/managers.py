@@ -19,6 +19,7 @@ from django_pgqueue.core.conf import Notify, option_values
 from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.core.keys import Keys
 from django_pgqueue.core.outcomes import Claim, FinalizeResult, Outcome, Released
+from django_pgqueue.core.serialization import EncodedCall
 from django_pgqueue.core.states import FINISHED, Status
 from django_pgqueue.db import actions, leases, maintenance
 from django_pgqueue.db import claim as claiming
@@ -236,21 +237,22 @@ class JobManager(_JobManagerBase[M]):
     def enqueue_many(
         self,
         template: enqueueing.NewJob,
-        calls: Sequence[tuple[str, str]],
+        calls: Sequence[EncodedCall | tuple[str, str]],
         keys: Sequence[Keys] = (),
         notify: Notify = "asleep",
     ) -> list[int]:
         """
-        Insert a job like *template* for each (args, kwargs) of *calls*, atomically, and return their ids.
+        Insert a job like *template* for each of *calls*, atomically, and return their ids.
 
         *keys* has the keys of each call, or is empty. If a live job or an earlier call already has a job key, the id is
         that job's.
         """
+        texts = [call if isinstance(call, EncodedCall) else EncodedCall(*call) for call in calls]
         with transaction.atomic(using=self._alias, savepoint=False):
             if not any(each.job_key for each in keys):
-                return enqueueing.insert_jobs(self._connection, template, calls, notify, [each.lane for each in keys])
+                return enqueueing.insert_jobs(self._connection, template, texts, notify, [each.lane for each in keys])
             ids = enqueueing.take_ids(self._connection, len(calls))
-            keyed = [enqueueing.KeyedCall(*call) for call in zip(ids, calls, keys, strict=True)]
+            keyed = [enqueueing.KeyedCall(*call) for call in zip(ids, texts, keys, strict=True)]
             held = self._enqueue_with_keys(template, keyed, notify)
             return [call.id if call.keys.job_key is None else held[call.keys.job_key] for call in keyed]
 

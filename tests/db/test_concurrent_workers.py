@@ -7,8 +7,11 @@ import pytest
 
 from django_pgqueue.core.outcomes import ErrorRecord, Failed, Released, Retried, Succeeded
 from django_pgqueue.core.states import AttemptOutcome
+from django_pgqueue.core.serialization import EncodedCall
 from django_pgqueue.db import actions, leases, maintenance
+from django_pgqueue.core.serialization import EncodedCall
 from django_pgqueue.db import claim as claiming
+from django_pgqueue.core.serialization import EncodedCall
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db.finalize import finalize
 from django_pgqueue.models import Job, JobAttempt
@@ -105,7 +108,7 @@ def test_concurrent_operations_never_deadlock_or_lose_a_job():
         leases.renew(connection, list(claims_held), 60)
 
     def enqueue_some(connection, iteration):
-        enqueueing.insert_jobs(connection, new_job(priority=iteration % 3), [("[]", "{}")] * 10)
+        enqueueing.insert_jobs(connection, new_job(priority=iteration % 3), [EncodedCall("[]", "{}")] * 10)
 
     def recover(connection, iteration):
         connection.execute(

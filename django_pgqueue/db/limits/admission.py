@@ -29,6 +29,7 @@ from django_pgqueue.core.limits import Decision, decide
 from django_pgqueue.db import deferred_calls
 from django_pgqueue.db.base import Connection, change, fetch
 from django_pgqueue.db.batches import savepoint, write_isolating_errors
+from django_pgqueue.db.dependencies import checks as dependency_checks
 from django_pgqueue.db.notifications import NOTIFY_IF_ASLEEP
 from django_pgqueue.db.scan import QueueRange
 
@@ -278,6 +279,9 @@ class _Checker:
     def run(self) -> Admission:
         self._resolve_deferred([name for name in self._freed_at if name.startswith(deferred_calls.PREFIX)])
         lanes = [name for name in self._freed_at if not name.startswith(deferred_calls.PREFIX)]
+        if dependency_checks.GROUP in lanes:
+            lanes.remove(dependency_checks.GROUP)
+            self._check_dependencies()
         for _ in range(MAX_PASSES):
             lanes = lanes and self._pass(lanes)
         self._delays = dict.fromkeys(lanes, 0.0) | self._delays
@@ -290,6 +294,18 @@ class _Checker:
             self._delays[f"{deferred_calls.PREFIX}{call_id}"] = REFUSED_SECONDS if error else LOCKED_JOB_SECONDS
             if error:
                 self._admission.refused[call_id] = error
+
+    def _check_dependencies(self) -> None:
+        name = dependency_checks.GROUP
+        result = dependency_checks.run(self._connection, isolate_errors=self._isolate_errors)
+        self._admission.refused |= result.refused
+        self._admission.jobs += [Admitted(*job[:4], name, False) for job in result.released if not job.has_group]
+        if any(job.has_group for job in result.released):
+            self._admission.next_check_in = 0.0  # the trigger requests a check
+        if result.has_more or result.was_locked or result.refused:
+            self._delays[name] = (
+                0.0 if result.has_more else LOCKED_JOB_SECONDS if result.was_locked else REFUSED_SECONDS
+            )
 
     def _pass(self, lanes: Sequence[str]) -> list[str]:
         """Read the state of *lanes* and write the decisions. Return the groups that need another pass."""

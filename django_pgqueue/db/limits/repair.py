@@ -21,6 +21,7 @@ SELECT (
            EXISTS (SELECT FROM django_pgqueue_job WHERE status = 'blocked' AND lane_state IS NULL)
            OR EXISTS (SELECT FROM django_pgqueue_job WHERE status = 'blocked' AND lane_state IS NOT NULL)
            OR EXISTS (TABLE django_pgqueue_deferredcall)
+           OR EXISTS (TABLE django_pgqueue_dependencycheck)
            OR EXISTS (TABLE django_pgqueue_lanefloor)
            OR EXISTS (TABLE django_pgqueue_laneoffer)
        ) AND NOT EXISTS (
@@ -151,6 +152,11 @@ WITH overdue AS (
 SELECT job_key FROM overdue
 """
 
+DEPENDENCIES_SQL = """
+INSERT INTO django_pgqueue_lanecall (lane, due_at)
+SELECT 'dependencies', clock_timestamp() WHERE EXISTS (TABLE django_pgqueue_dependencycheck)
+"""
+
 REQUEST_CHECKS_SQL = """
 INSERT INTO django_pgqueue_lanecall (lane, due_at, rank) SELECT unnest(%(lanes)s::text[]), clock_timestamp(), -32768
 """
@@ -210,3 +216,8 @@ def unblock_ungrouped(connection: Connection, limit: int) -> list[int]:
 def repair_deferred(connection: Connection) -> list[str]:
     """Request a check for the deferred calls whose job key is free, and return these keys."""
     return [job_key for (job_key,) in fetch(connection, DEFERRED_SQL, {})]
+
+
+def repair_dependencies(connection: Connection) -> None:
+    """Request the admission check that runs dependency checks, if any of these are pending."""
+    change(connection, DEPENDENCIES_SQL, {})

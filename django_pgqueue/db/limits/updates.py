@@ -19,7 +19,7 @@ SELECT serves::text
    AND started_at > (SELECT started_at FROM django_pgqueue_worker WHERE name = %(name)s)
 """
 
-_COLUMNS = """id, task_path, queue_name, args::text, kwargs::text,
+_COLUMNS = """id, task_path, queue_name, args::text, kwargs::text, arg_types::text,
            lane, lane_limit, lane_rate, lane_seconds, lane_waits, xmin::text"""
 
 # The next jobs of each rate-limited group: its first pending job (a postponed retry) and its first blocked job.
@@ -66,7 +66,7 @@ SELECT id
     UNION ALL
     SELECT * FROM django_pgqueue_job WHERE status = 'blocked' AND lane IS NOT NULL
     UNION ALL
-    SELECT * FROM django_pgqueue_job WHERE status = 'held'
+    SELECT * FROM django_pgqueue_job WHERE status = 'held' AND dependency_wait IS NULL
   ) AS job
  WHERE task_path = %(task_path)s
    AND (split_part(lane, ':', 1), lane_limit, lane_rate, lane_seconds) IS NOT DISTINCT FROM
@@ -139,6 +139,7 @@ class LiveJob(NamedTuple):
     kwargs: str
     lane: Lane | None
     version: str = ""
+    arg_types: str | None = None
 
 
 def newer_workers(connection: Connection, backend: str, name: str) -> list[dict[str, list[str]]]:
@@ -186,5 +187,6 @@ def update(connection: Connection, jobs: Sequence[LiveJob]) -> set[int]:
 
 
 def _live_job(row: Sequence[Any]) -> LiveJob:
-    job_id, task_path, queue_name, args, kwargs, name, *limits, version = row
-    return LiveJob(job_id, task_path, queue_name, args, kwargs, None if name is None else Lane(name, *limits), version)
+    job_id, task_path, queue_name, args, kwargs, arg_types, name, *limits, version = row
+    lane = None if name is None else Lane(name, *limits)
+    return LiveJob(job_id, task_path, queue_name, args, kwargs, lane, version, arg_types)

@@ -46,6 +46,7 @@ class AdmissionRepair:
         with self._session.transaction() as connection:
             restarted = repair.restart_groups(connection)
             deferred = repair.repair_deferred(connection)
+            repair.repair_dependencies(connection)
             unblocked = repair.unblock_ungrouped(connection, BATCH)
         _log("Released blocked jobs that waited for a job which is no longer failed or held, in %s.", restarted)
         _log("Released deferred calls whose job key is free: %s.", deferred)

@@ -1,0 +1,125 @@
+"""`Context`, through which a task or a middleware reads and changes its own job."""
+
+from collections.abc import Callable, Sequence
+from copy import deepcopy
+from dataclasses import dataclass, field
+from datetime import datetime
+from decimal import Decimal
+from numbers import Integral, Real
+from typing import Any, Protocol, TypedDict, Unpack
+
+from asgiref.sync import sync_to_async
+
+from django_pgqueue.compat import TaskContext, TaskResult
+
+from . import serialization
+from .errors import storable_text
+from .job_result import JobResult, Progress, is_amount
+from .parsing import Duration
+
+MAX_PROGRESS_MESSAGE_CHARS = 500
+
+
+class JobChanges(TypedDict, total=False):
+    """The arguments of `Context.update_job`."""
+
+    args: Sequence[Any]
+    kwargs: dict[str, Any]
+    metadata: dict[str, Any]
+    queue_name: str
+    priority: int
+    max_attempts: int
+    max_refunds: int | None
+    timeout: Duration | None
+    expires_at: datetime | None
+
+
+class Attempt(Protocol):
+    """The attempt behind a `Context`."""
+
+    def report_progress(self, progress: Progress) -> None: ...
+
+    def update_job(self, changes: JobChanges) -> None: ...
+
+    def dependencies(self) -> Sequence[TaskResult]: ...
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Context(TaskContext):  # type: ignore[misc]  # the stubs omit frozen=True
+    """
+    The first argument of a task with ``takes_context=True``.
+
+    ``task_result`` is the result of the current attempt, and ``attempt`` is its number, starting at 1. *metadata* is
+    the job's, as it was enqueued or last saved. If the task is called without a job, nothing is stored.
+    """
+
+    is_cancelled: Callable[[], bool] = bool
+    metadata: dict[str, Any] = field(default_factory=dict)
+    _attempt: Attempt | None = field(default=None, repr=False, compare=False)
+
+    @classmethod
+    def without_job(cls, result: TaskResult) -> "Context":
+        """Return the context for a task that another backend runs."""
+        return cls(task_result=result, metadata=deepcopy(getattr(result.task, "metadata", None) or {}))
+
+    @property
+    def cancelled(self) -> bool:
+        """
+        Whether the job was cancelled or its claim was lost, so that the attempt's outcome won't be recorded.
+
+        It is also True once the database has been unavailable for the length of a lease, because another worker may be
+        running the job by then. A long task should check this periodically and return. Otherwise it is interrupted five
+        seconds after the claim is known to be lost.
+        """
+        return self.is_cancelled()
+
+    @property
+    def dependencies(self) -> Sequence[JobResult]:
+        """
+        The results of the jobs in ``depends_on``, in the order of their ids. They are read in batches as needed.
+
+        In an async task, iterate with ``async for``. A job that has been deleted raises ``TaskResultDoesNotExist``.
+        """
+        results: Any = () if self._attempt is None else self._attempt.dependencies()
+        return results
+
+    def progress(self, done: float | Decimal, total: float | Decimal | None = None, message: str = "") -> None:
+        """Report how far the task has come. This never blocks: the latest value is written about once a second."""
+        text = storable_text(str(message)[:MAX_PROGRESS_MESSAGE_CHARS]) if message else ""
+        progress = Progress(_amount(done, "done"), None if total is None else _amount(total, "total"), text)
+        if self._attempt is not None:
+            self._attempt.report_progress(progress)
+
+    def save_metadata(self) -> None:
+        """Store *metadata* in the job, so that a later attempt can resume from it. See `update_job`."""
+        self.update_job(metadata=self.metadata)
+
+    async def asave_metadata(self) -> None:
+        """See save_metadata()."""
+        await sync_to_async(self.save_metadata)()
+
+    def update_job(self, **changes: Unpack[JobChanges]) -> None:
+        """
+        Change the job that is running. The change commits at once, even if the task has a transaction open.
+
+        *max_attempts* and *max_refunds* also apply to this attempt, and the other values to later ones. *max_refunds*
+        is how often a worker may interrupt the job without using an attempt. Raise `ClaimLost` if the job was cancelled
+        or its claim was lost, and ``TypeError`` or ``ValueError`` for invalid values.
+        """
+        if unknown := changes.keys() - JobChanges.__annotations__.keys():
+            raise TypeError(f"update_job() got an unexpected keyword argument {min(unknown)!r}.")
+        if self._attempt is not None:
+            self._attempt.update_job(changes)
+        else:
+            serialization.encode_metadata(changes.get("metadata", {}))
+        if (metadata := changes.get("metadata", self.metadata)) is not self.metadata:
+            self.metadata.clear()
+            self.metadata.update(metadata)
+
+
+def _amount(value: Any, name: str) -> float:
+    if type(value) is not int and isinstance(value, Real | Decimal) and not isinstance(value, bool):
+        value = int(value) if isinstance(value, Integral) else float(value)
+    if not is_amount(value):
+        raise ValueError(f"{name} must be a number of at least 0, not {value!r:.80}.")
+    return value

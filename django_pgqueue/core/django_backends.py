@@ -1,0 +1,66 @@
+"""
+Enqueue on the backends of other packages, most often Django's ImmediateBackend and DummyBackend in tests.
+
+These two keep their results in memory, so typed values can be restored in them. Other backends would turn such values
+into strings, so they are refused. No other backend applies keys, limits, expiry, dependencies or middleware.
+"""
+
+from collections.abc import Sequence
+from datetime import timedelta
+from typing import Any
+
+from django.utils import timezone
+
+from django_pgqueue.compat import DummyBackend, ImmediateBackend
+
+from . import serialization, typed_values
+from .serialization import NormalizedCall
+
+
+def is_in_memory(backend: Any) -> bool:
+    return isinstance(backend, ImmediateBackend | DummyBackend)
+
+
+def normalize(backend: Any, task: Any, args: Sequence[Any], kwargs: dict[str, Any]) -> NormalizedCall:
+    """Return a call of *task*. Raise for what PgQueueBackend would refuse, so that tests notice it."""
+    typed = task.keeps_types and is_in_memory(backend)
+    call = serialization.normalize_call(task.func, task.takes_context, args, kwargs, typed=typed)
+    call.encode(task.func)
+    return call
+
+
+def with_run_after(task: Any) -> Any:
+    """Return *task* with the only kind of *run_after* that Django knows, a datetime."""
+    return task if task.run_in is None else task.using(run_after=timezone.now() + timedelta(seconds=task.run_in))
+
+
+def enqueue_in_memory(backend: Any, task: Any, call: NormalizedCall) -> Any:
+    """Enqueue *call* on a backend that `is_in_memory`."""
+    task = with_run_after(task)
+    if not task.keeps_types:
+        return backend.enqueue(task, call.args, call.kwargs)
+    result = backend.enqueue(_with_typed_call(task), call.args, call.kwargs)
+    # DummyBackend returns a copy of the result that it keeps.
+    for each in [result, *getattr(backend, "results", [])[-1:]]:
+        args, kwargs = call.restored() if each.id == result.id else (each.args, each.kwargs)
+        object.__setattr__(each, "args", args)
+        object.__setattr__(each, "kwargs", kwargs)
+    object.__setattr__(result, "task", task)
+    object.__setattr__(result, "_return_value", _restored(result._return_value))
+    return result
+
+
+def _with_typed_call(task: Any) -> Any:
+    """Return an equal task whose ``call()`` takes and returns JSON, as ImmediateBackend expects."""
+
+    def call(*args: Any, **kwargs: Any) -> Any:
+        return serialization.plain(task.call(*_restored(list(args)), **_restored(kwargs)))
+
+    copy = task.using()
+    copy.call = call
+    return copy
+
+
+def _restored(value: Any) -> Any:
+    # Django's normalize_json() passes each `TypedString` through unchanged.
+    return typed_values.restore(value, typed_values.types_of(value))

@@ -1,0 +1,122 @@
+"""`JobResult`, the ``TaskResult`` of a job, and the `Progress` that it reports."""
+
+import asyncio
+import math
+import time
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Self, TypeVar
+
+from asgiref.sync import sync_to_async
+
+from django_pgqueue.compat import TASK_REFRESH_ATTRS, TaskResult
+
+from .parsing import Duration, parse_duration
+
+R = TypeVar("R")  # the task's return value
+
+FIRST_POLL_SECONDS = 0.01
+MAX_POLL_SECONDS = 0.25
+
+
+class Progress(NamedTuple):
+    """What a task last passed to ``context.progress()``. *total* is ``None`` if it is unknown."""
+
+    done: float
+    total: float | None
+    message: str = ""
+
+    @property
+    def percent(self) -> int | None:
+        """The share that is done, from 0 to 100, or ``None`` without a total."""
+        if self.total is None:
+            return None
+        return 100 if self.done >= self.total else int(100 * self.done // self.total)
+
+    @classmethod
+    def from_json(cls, value: Any) -> Self | None:
+        """Read a job's column. Return ``None`` for anything that a task could not have reported."""
+        if not isinstance(value, dict):
+            return None
+        done, total, message = value.get("done"), value.get("total"), value.get("message", "")
+        is_valid = is_amount(done) and (total is None or is_amount(total)) and isinstance(message, str)
+        return cls(value["done"], total, message) if is_valid else None
+
+
+def is_amount(value: object) -> bool:
+    """Return whether *value* is valid as *done* or *total*."""
+    return isinstance(value, int | float) and not isinstance(value, bool) and 0 <= value < 1e30
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class JobResult(TaskResult, Generic[R]):  # type: ignore[misc]  # the stubs omit frozen=True
+    """
+    The result of a job. *created* is False if ``enqueue()`` found a live job with the same job key.
+
+    A cancelled job has the status FAILED. Its *cancel_reason* is ``"expired"`` or ``"dependency"``, unless an operator
+    cancelled it. Django's other backends return a plain ``TaskResult``, which has none of these additions.
+    """
+
+    created: bool = True
+    metadata: dict[str, Any] = field(default_factory=dict)
+    progress: Progress | None = None
+    cancel_reason: str | None = None
+
+    if TYPE_CHECKING:
+
+        @property
+        def return_value(self) -> R: ...
+
+    def __post_init__(self) -> None:
+        """Skip Django's normalization of the arguments, which `serialization` has already done."""
+
+    def refresh(self) -> None:
+        """Reload the job's current state."""
+        current = self.task.get_backend().get_result(self.id)
+        for name in (*TASK_REFRESH_ATTRS, "metadata", "progress", "cancel_reason"):
+            object.__setattr__(self, name, getattr(current, name))
+
+    async def arefresh(self) -> None:
+        """See refresh()."""
+        await sync_to_async(self.refresh)()
+
+    def wait(self, timeout: Duration | None = None) -> Self:
+        """
+        Poll until the job has succeeded or failed, and return this result::
+
+            total = add.enqueue(1, 2).wait(timeout=10).return_value
+
+        Raise ``TimeoutError`` after *timeout*; the job is not affected. Raise ``TransactionManagementError`` at once if
+        the job can't finish before the caller's transaction ends.
+        """
+        pauses = self._pauses(timeout)
+        while not self._poll():
+            time.sleep(next(pauses))
+        return self
+
+    async def await_finished(self, timeout: Duration | None = None) -> Self:
+        """See wait()."""
+        pauses = self._pauses(timeout)
+        while not await sync_to_async(self._poll)():
+            await asyncio.sleep(next(pauses))
+        return self
+
+    def _poll(self) -> bool:
+        self.refresh()
+        if not self.is_finished:
+            backend: Any = self.task.get_backend()
+            backend.check_can_finish(self)
+        return self.is_finished
+
+    def _pauses(self, timeout: Duration | None) -> Iterator[float]:
+        seconds = math.inf if timeout is None else parse_duration(timeout, "timeout")
+        deadline = time.monotonic() + seconds
+
+        def pauses() -> Iterator[float]:
+            pause = FIRST_POLL_SECONDS
+            while (remaining := deadline - time.monotonic()) > 0:
+                yield min(pause, remaining)
+                pause = min(pause * 1.5, MAX_POLL_SECONDS)
+            raise TimeoutError(f"Job {self.id} did not finish within {seconds:g} s.")
+
+        return pauses()

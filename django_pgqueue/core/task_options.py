@@ -1,0 +1,170 @@
+"""Parse and validate the options of a `Task`. Errors are a ``ValueError`` that names the option."""
+
+import json
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from datetime import datetime
+from inspect import iscoroutinefunction, isfunction
+from itertools import islice
+from math import inf
+from typing import Any, Literal, get_args
+
+from django.utils import timezone
+
+from django_pgqueue.compat import TaskResult
+
+from . import keys, serialization
+from .backoff import is_backoff
+from .conf import (
+    MAX_ATTEMPTS_LIMIT,
+    MAX_DATETIME,
+    MAX_QUEUE_NAME_LENGTH,
+    MAX_TASK_PATH_LENGTH,
+    MIN_DATETIME,
+    is_attempt_count,
+    is_queue_name,
+    uses_time_zones,
+)
+from .parsing import parse_boolean, parse_duration, parse_integer
+
+Dependency = TaskResult | int | str  # a result or its id
+OnDependencyFailure = Literal["wait", "cancel", "run"]
+
+MAX_DEPENDENCIES = 100_000  # of one job
+MAX_METADATA_BYTES = 64 * 2**20  # the backend applies its own limit when the job is enqueued
+MIN_SECONDS = 0.001
+MAX_TIMEOUT_SECONDS = MAX_ATTEMPTS_LIMIT
+
+
+def parse(task: Any) -> dict[str, Any]:
+    """Return the options of *task* that were given in another form than their fields have."""
+    # An empty string comes from an environment variable that is not set.
+    optional = ("max_attempts", "max_running", "rate_limit", "backoff", "timeout", "expires")
+    values: dict[str, Any] = {
+        name: None for name in optional if isinstance(getattr(task, name), str) and not getattr(task, name)
+    }
+
+    def given(name: str) -> bool:
+        return name not in values and getattr(task, name) is not None
+
+    for name in ("priority", "max_attempts", "max_running"):
+        if given(name) and isinstance(text := getattr(task, name), str):
+            values[name] = parse_integer(text, name, minimum=-100)
+    if isinstance(task.atomic, str):
+        values["atomic"] = parse_boolean(task.atomic, "atomic")
+    if given("timeout"):
+        seconds = parse_duration(task.timeout, "timeout", minimum=MIN_SECONDS, maximum=MAX_TIMEOUT_SECONDS)
+        values["timeout"] = int(seconds) if seconds.is_integer() else seconds
+    if given("expires") and not isinstance(task.expires, datetime):
+        values["expires"] = _parse_offset(task.expires, "expires", MIN_SECONDS)
+    if given("run_after") and not isinstance(task.run_after, datetime):
+        values |= {"run_after": None, "run_in": max(_parse_offset(task.run_after, "run_after", -inf), 0.0)}
+    if given("metadata"):
+        values["metadata"] = _copy_metadata(task.metadata)
+    if task.depends_on != ():
+        values["depends_on"] = _parse_dependencies(task.depends_on)
+    return values
+
+
+def _parse_offset(value: Any, name: str, minimum: float) -> float:
+    try:
+        seconds = parse_duration(value, name, minimum=minimum, maximum=inf)
+    except ValueError:
+        kind = "a positive duration" if minimum > 0 else "a duration"
+        raise ValueError(f"{name} must be a datetime or {kind}, not {value!r:.80}.") from None
+    # A Unix timestamp must not be misread as a duration of decades.
+    if seconds > 1e9:
+        raise ValueError(f"{name} is a duration of more than 30 years. For a point in time, pass a datetime.")
+    return seconds
+
+
+def _copy_metadata(metadata: Any) -> dict[str, Any]:
+    try:
+        return json.loads(serialization.encode_metadata(metadata, MAX_METADATA_BYTES) or "{}")
+    except TypeError as error:
+        raise ValueError(str(error)) from None
+
+
+def _parse_dependencies(given: Any) -> tuple[Dependency, ...]:
+    is_one = isinstance(given, str | bytes | Mapping) or not isinstance(given, Iterable)
+    dependencies = (given,) if is_one else tuple(islice(given, MAX_DEPENDENCIES + 1))
+    if len(dependencies) > MAX_DEPENDENCIES:
+        raise ValueError(f"depends_on may name at most {MAX_DEPENDENCIES:,} jobs. Split them among several jobs.")
+    for each in dependencies:
+        if isinstance(each, bool) or not isinstance(each, TaskResult | int | str):
+            raise ValueError(f"depends_on takes the results or ids of enqueued jobs, not {each!r:.80}.")
+    return dependencies
+
+
+def validate(task: Any) -> None:
+    """Validate the parsed options of *task*."""
+    _validate_function(task)
+    if isinstance(task.priority, bool) or not isinstance(task.priority, int):
+        raise ValueError(f"priority must be an integer from -100 to 100, not {task.priority!r}.")
+    if not is_queue_name(task.queue_name):
+        raise ValueError(
+            f"queue_name must be a string of 1 to {MAX_QUEUE_NAME_LENGTH} characters, not {task.queue_name!r:.80}."
+        )
+    if task.max_attempts is not None and not is_attempt_count(task.max_attempts):
+        raise ValueError(f"max_attempts must be an integer of at least 1, not {task.max_attempts!r}.")
+    if task.backoff is not None and not is_backoff(task.backoff):
+        raise ValueError(f"backoff must be seconds, a timedelta or a callable that is not async, not {task.backoff!r}.")
+    if problem := keys.problem(task):
+        raise ValueError(f"{problem}.")
+    if not isinstance(task.atomic, bool):
+        raise ValueError(f"atomic must be True or False, not {task.atomic!r}.")
+    if task.atomic and iscoroutinefunction(task.func):
+        raise ValueError("an async task cannot be atomic; Django's transactions belong to a thread.")
+    _validate_times(task)
+    _validate_dependencies(task)
+
+
+def _validate_function(task: Any) -> None:
+    if not callable(task.func) or not hasattr(task.func, "__module__") or not hasattr(task.func, "__qualname__"):
+        raise ValueError(f"A task must be a function, not {task.func!r}.")
+    if len(task.module_path) > MAX_TASK_PATH_LENGTH:
+        raise ValueError(f"a task's path may have at most {MAX_TASK_PATH_LENGTH} characters.")
+    name = task.func.__qualname__
+    # A wrapper is a local function that refers to the function it wraps.
+    if "<locals>" in name and (wrapped := _wrapped_function(task.func)):
+        raise ValueError(
+            f"the decorator between @task and {wrapped}() hides the function's name, by which workers find the task. "
+            f"Apply @functools.wraps to {task.func.__name__}() in that decorator."
+        )
+
+
+def _wrapped_function(function: Any) -> str | None:
+    for cell in getattr(function, "__closure__", None) or ():
+        with suppress(ValueError):  # an empty cell
+            if isfunction(inner := cell.cell_contents) and "<locals>" not in inner.__qualname__:
+                return inner.__qualname__
+    return None
+
+
+def _validate_times(task: Any) -> None:
+    for name in ("run_after", "expires"):
+        value = getattr(task, name)
+        # A naive datetime is never converted to another time zone.
+        if isinstance(value, datetime) and value.tzinfo is not None and not MIN_DATETIME <= value <= MAX_DATETIME:
+            raise ValueError(
+                f"{name} must be from {MIN_DATETIME:%Y-%m-%d} to {MAX_DATETIME:%Y-%m-%d} UTC, not {value!r}."
+            )
+    if not isinstance(task.expires, datetime):
+        return
+    if uses_time_zones() and timezone.is_naive(task.expires):
+        raise ValueError("expires must be an aware datetime.")
+    run_after = task.run_after
+    if run_after and timezone.is_naive(run_after) == timezone.is_naive(task.expires) and task.expires <= run_after:
+        raise ValueError("expires must be later than run_after, or the job could never start.")
+
+
+def _validate_dependencies(task: Any) -> None:
+    if task.on_dependency_failure not in get_args(OnDependencyFailure):
+        raise ValueError(
+            f"on_dependency_failure must be 'wait', 'cancel' or 'run', not {task.on_dependency_failure!r:.80}."
+        )
+    if task.depends_on and task.if_exists in keys.REPLACING:
+        raise ValueError(
+            f"depends_on cannot be combined with if_exists={task.if_exists!r}, because the dependencies of an "
+            "existing job cannot be replaced."
+        )

@@ -1,0 +1,74 @@
+"""Commit a short transaction from inside a task, whether or not the task has a transaction of its own open."""
+
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar
+from typing import Any
+
+from django.db import connections
+
+from django_pgqueue.db.base import BEGIN_WITH_SETTINGS_SQL, ERRORS, IN_TEST, is_in_transaction, require_postgresql
+
+# True while a second connection is opened for one short transaction, which may use the connection limit's reserve.
+is_recording_effect: ContextVar[bool] = ContextVar("django_pgqueue_is_recording", default=False)
+
+
+@contextmanager
+def committing(alias: str, *, reconnect: bool = False) -> Iterator[Any]:
+    """
+    Yield a connection to the database *alias*, and commit when the block ends.
+
+    In a test, this is the test's connection, so that everything is rolled back. Otherwise it is the thread's
+    connection, unless that one is in a transaction, was interrupted, or *reconnect* is set.
+    """
+    connection = connections[alias]
+    require_postgresql(connection)
+    if is_in_test(connection):
+        yield connection
+        return
+    is_free = (
+        not (reconnect or connection.in_atomic_block)
+        and connection.get_autocommit()
+        and not is_in_transaction(connection)
+    )
+    session = connection if is_free else _second_connection(connection)
+    try:
+        run_statements(session, BEGIN_WITH_SETTINGS_SQL)
+        yield session
+        run_statements(session, "COMMIT")
+    except BaseException:
+        if session.connection is not None:
+            with suppress(*ERRORS):
+                run_statements(session, "ROLLBACK")
+        raise
+    finally:
+        if session is not connection:
+            session.close()
+
+
+def run_statements(connection: Any, statements: str) -> None:
+    """Run several statements at once. They can't be prepared, whatever DATABASES says."""
+    with connection.wrap_database_errors:
+        connection.connection.execute(statements, prepare=False)
+
+
+def _second_connection(connection: Any) -> Any:
+    """
+    Open another connection to the same database, bypassing Django's pool: the caller may hold its last connection.
+    """
+    copy = connection.copy()
+    copy.settings_dict["OPTIONS"].pop("pool", None)
+    before = is_recording_effect.set(True)
+    try:
+        copy.ensure_connection()
+    except BaseException:
+        copy.close()
+        raise
+    finally:
+        is_recording_effect.reset(before)
+    return copy
+
+
+def is_in_test(connection: Any) -> bool:
+    """Whether *connection* is in the transaction of a ``TestCase``."""
+    return hasattr(connection, IN_TEST) or any(block._from_testcase for block in connection.atomic_blocks)

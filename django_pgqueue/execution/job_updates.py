@@ -1,0 +1,62 @@
+"""Validate and write what a task changes in its own job; see `Context.update_job`."""
+
+from typing import Any
+
+from django.db import connections
+
+from django_pgqueue.core import serialization
+from django_pgqueue.core.context import JobChanges
+from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.core.parsing import parse_integer
+from django_pgqueue.db import running
+from django_pgqueue.db.finalize import MAX_REFUNDS
+from django_pgqueue.exceptions import ClaimLost
+from django_pgqueue.tasks import Task
+
+from .committing import committing, is_in_test
+
+
+def to_columns(task: Any, changes: JobChanges, max_bytes: int) -> dict[str, Any]:
+    """Return the column values for *changes* to a job of *task*. Raise ``TypeError`` or ``ValueError`` if invalid."""
+    columns: dict[str, Any] = {}
+    if "args" in changes or "kwargs" in changes:
+        args, kwargs, typed = changes.get("args", ()), changes.get("kwargs", {}), getattr(task, "keeps_types", False)
+        call = serialization.encode_call(task.func, task.takes_context, args, kwargs, typed=typed, max_bytes=max_bytes)
+        columns |= call._asdict()
+    if "metadata" in changes:
+        columns["metadata"] = serialization.encode_metadata(changes["metadata"], max_bytes)
+    if "max_refunds" in changes:
+        count = changes["max_refunds"]
+        columns["max_refunds"] = None if count is None else parse_integer(count, "max_refunds", maximum=MAX_REFUNDS)
+    given: dict[str, Any] = dict(changes)
+    if names := given.keys() & {"queue_name", "priority", "max_attempts", "timeout", "expires_at"}:
+        columns |= _validated_options(task, {name: given[name] for name in names})
+    return columns
+
+
+def _validated_options(task: Any, options: dict[str, Any]) -> dict[str, Any]:
+    """Validate *options* as ``using()`` does."""
+    if not isinstance(task, Task):  # Django 6.0 builds its own class
+        task = Task(func=task.func, backend=task.backend, queue_name=task.queue_name, takes_context=task.takes_context)
+    for name in options.keys() - {"timeout", "expires_at"}:
+        if options[name] is None:
+            raise ValueError(f"{name} must not be None.")
+    names = {name: name.removesuffix("_at") for name in options}
+    changed = task.using(**{names[name]: value for name, value in options.items()})
+    if options.get("expires_at") is not None and changed.expires_seconds is not None:
+        raise ValueError(f"expires_at must be a datetime, not {options['expires_at']!r:.80}.")
+    return {name: None if value is None else getattr(changed, names[name]) for name, value in options.items()}
+
+
+def write(database: str, claim: Claim, columns: dict[str, Any]) -> None:
+    """Write and commit *columns*, or raise `ClaimLost`."""
+    with committing(database) as connection:
+        is_held = running.update(connection, claim, columns)
+    if not is_held:
+        raise ClaimLost
+
+
+def repeat_in_test(database: str, claim: Claim, columns: dict[str, Any]) -> None:
+    """Write *columns* again if they went through a test's transaction, where the task may have rolled them back."""
+    if is_in_test(connections[database]):
+        running.update(connections[database], claim, columns)

@@ -1,0 +1,92 @@
+"""Which jobs wait for which. See `db.dependencies.checks`."""
+
+from django.db import connections, models
+from django.utils.translation import gettext_lazy as _
+
+from django_pgqueue.core.states import Status
+from django_pgqueue.db.dependencies import reports
+from django_pgqueue.db.dependencies.reports import DependencyCounts
+
+from .jobs import Job
+from .managers import JobQuerySet, QueueQuerySet, database_of
+
+
+class JobDependency(models.Model):
+    """*job* waits for *depends_on*. A trigger takes the place of foreign key constraints."""
+
+    id = models.BigAutoField(_("id"), primary_key=True)
+    job = models.ForeignKey(
+        Job, models.DO_NOTHING, db_constraint=False, db_index=False, related_name="+", verbose_name=_("job")
+    )
+    depends_on = models.ForeignKey(
+        Job, models.DO_NOTHING, db_constraint=False, db_index=False, related_name="+", verbose_name=_("depends on")
+    )
+    # Set when *depends_on* is deleted after it has succeeded.
+    had_succeeded = models.BooleanField(_("had succeeded"), null=True, blank=True)
+
+    objects = QueueQuerySet.as_manager()
+
+    class Meta:
+        db_table = "django_pgqueue_jobdependency"
+        verbose_name = _("dependency")
+        verbose_name_plural = _("dependencies")
+        default_permissions = ("view",)
+        constraints = [models.UniqueConstraint(fields=["job", "depends_on"], name="pgqueue_dependency")]
+        indexes = [models.Index(fields=["depends_on", "job"], name="pgqueue_dependency_reverse")]
+
+    def __str__(self) -> str:
+        return f"{self.job_id} → {self.depends_on_id}"
+
+
+class DependencyCheck(models.Model):
+    """A request for a worker to check a job's dependencies or dependents."""
+
+    id = models.BigAutoField(_("id"), primary_key=True)
+    kind = models.CharField(_("kind"), max_length=16)
+    job_id = models.BigIntegerField(_("job"))
+    after = models.BigIntegerField(_("after"), db_default=0)
+
+    objects = QueueQuerySet.as_manager()
+
+    class Meta:
+        db_table = "django_pgqueue_dependencycheck"
+        verbose_name = _("dependency check")
+        verbose_name_plural = _("dependency checks")
+        default_permissions = ("view",)
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.job_id}"
+
+
+def dependencies_of(job: Job) -> JobQuerySet[Job]:
+    """Return the jobs on which *job* depends, except deleted ones."""
+    ids = JobDependency.objects.using(database_of(job)).filter(job=job.pk).values("depends_on")
+    return Job.objects.using(database_of(job)).filter(pk__in=ids)
+
+
+def failed_dependencies_of(job: Job) -> JobQuerySet[Job]:
+    """Return the dependencies of *job* that can be requeued."""
+    return dependencies_of(job).filter(status__in=[Status.FAILED, Status.CANCELLED])
+
+
+def dependents_of(job: Job) -> JobQuerySet[Job]:
+    """Return the jobs that depend on *job*."""
+    ids = JobDependency.objects.using(database_of(job)).filter(depends_on=job.pk).values("job")
+    return Job.objects.using(database_of(job)).filter(pk__in=ids)
+
+
+def dependency_counts(job: Job) -> DependencyCounts:
+    """Return how many dependencies *job* has, and how many of them are done and have failed."""
+    if job.on_dependency_failure is None:
+        return DependencyCounts(0, 0, 0)
+    return reports.counts(connections[database_of(job)], job.pk)
+
+
+def waits_for_dependencies(job: Job) -> bool:
+    """Return whether *job* is blocked or held, and has not been released by its dependencies yet."""
+    return job.dependency_wait is not None and job.status in (Status.BLOCKED, Status.HELD)
+
+
+def stuck_behind_dead_letters(using: str, limit: int) -> list[int]:
+    """Return the ids of up to *limit* jobs that wait for a job that has failed. The search is bounded."""
+    return reports.stuck(connections[using], limit)

@@ -1,0 +1,119 @@
+-- Keep a job blocked until its dependencies have finished, and request checks of them. See db/dependencies/.
+--
+-- These are triggers so that they also cover earlier releases, restores and handwritten SQL.
+
+-- Have a worker read the table of dependency checks. *queue* selects the sleeping workers to notify.
+CREATE OR REPLACE FUNCTION pgqueue_request_dependency_checks(queue text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    jobs int := 'django_pgqueue_job'::regclass::oid::int;
+BEGIN
+    PERFORM pgqueue_request_check('dependencies', clock_timestamp());
+    -- As in db/notifications.py.
+    IF queue IS NOT NULL AND NOT (
+        pg_try_advisory_xact_lock_shared(jobs, hashtext(queue) & 63) AND pg_try_advisory_xact_lock_shared(jobs, 64)
+    ) THEN
+        PERFORM pg_notify('django_pgqueue', queue);
+    END IF;
+END $$;
+
+CREATE OR REPLACE FUNCTION pgqueue_dependencies_added() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+SET enable_seqscan = off
+AS $$
+BEGIN
+    INSERT INTO django_pgqueue_dependencycheck (kind, job_id) SELECT DISTINCT 'job', job_id FROM added ORDER BY job_id;
+    IF FOUND THEN
+        PERFORM pgqueue_request_dependency_checks(NULL);  -- the enqueue notifies
+    END IF;
+    RETURN NULL;
+END $$;
+
+CREATE OR REPLACE FUNCTION pgqueue_dependency_changed() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+SET enable_seqscan = off
+AS $$
+BEGIN
+    IF NEW.finished_at IS NOT NULL THEN
+        -- A watcher's rows may have been committed after this snapshot, so the mark is enough.
+        IF OLD.finished_at IS NULL
+           AND (NEW.is_watched OR EXISTS (SELECT FROM django_pgqueue_jobdependency WHERE depends_on_id = NEW.id)) THEN
+            INSERT INTO django_pgqueue_dependencycheck (kind, job_id) VALUES ('dependents', NEW.id);
+            PERFORM pgqueue_request_dependency_checks(NEW.queue_name);
+        END IF;
+    ELSIF NEW.dependency_wait IS NULL OR NEW.status NOT IN ('pending', 'blocked') THEN
+        NULL;
+    ELSIF OLD.status = 'blocked' AND NEW.status = 'pending' AND NEW.admission = 'forced' THEN
+        UPDATE django_pgqueue_job  -- start_anyway()
+           SET lane = dependency_wait ->> 'lane', lane_state = NULL, dependency_wait = NULL
+         WHERE id = NEW.id;
+    ELSIF NEW.status = 'pending' OR NEW.lane IS NOT NULL OR NEW.lane_state IS DISTINCT FROM 'dependencies' THEN
+        -- Unheld, requeued or replaced. Without a lane, the admission of earlier releases can't find the job.
+        UPDATE django_pgqueue_job
+           SET status = 'blocked',
+               lane = NULL,
+               lane_state = 'dependencies',
+               admission = NULL,
+               dependency_wait = jsonb_build_object('lane', COALESCE(lane, dependency_wait ->> 'lane'))
+         WHERE id = NEW.id;
+        INSERT INTO django_pgqueue_dependencycheck (kind, job_id) VALUES ('job', NEW.id);
+        PERFORM pgqueue_request_dependency_checks(NULL);  -- the action notifies
+    END IF;
+    RETURN NULL;
+END $$;
+
+-- Foreign keys would make the pruning and discarding of earlier releases fail.
+CREATE OR REPLACE FUNCTION pgqueue_jobs_deleted() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER
+SET enable_seqscan = off
+AS $$
+BEGIN
+    DELETE FROM django_pgqueue_jobdependency
+     WHERE job_id = ANY(ARRAY(SELECT id FROM deleted WHERE on_dependency_failure IS NOT NULL));
+    UPDATE django_pgqueue_jobdependency
+       SET had_succeeded = true
+     WHERE depends_on_id = ANY(ARRAY(SELECT id FROM deleted WHERE status = 'done'));
+    INSERT INTO django_pgqueue_dependencycheck (kind, job_id)
+    SELECT DISTINCT 'dependents', depends_on_id
+      FROM django_pgqueue_jobdependency
+     WHERE depends_on_id = ANY(ARRAY(SELECT id FROM deleted WHERE finished_at IS NULL));
+    IF FOUND THEN
+        PERFORM pgqueue_request_dependency_checks(NULL);
+    END IF;
+    RETURN NULL;
+END $$;
+
+-- Return those of *ids* on which a live job or a dead letter depends. As a volatile function, this has its own snapshot,
+-- so it also sees a dependent that was committed just before the caller locked these jobs.
+CREATE OR REPLACE FUNCTION pgqueue_needed_jobs(ids bigint[]) RETURNS bigint[] LANGUAGE plpgsql AS $$
+BEGIN
+    RETURN ARRAY(
+        SELECT needed.id
+          FROM unnest(ids) AS needed(id)
+         CROSS JOIN LATERAL (
+                SELECT FROM django_pgqueue_jobdependency
+                 WHERE depends_on_id = needed.id
+                   AND (SELECT status FROM django_pgqueue_job WHERE id = job_id) NOT IN ('done', 'cancelled')
+                 LIMIT 1
+             ) AS dependent
+    );
+END $$;
+
+CREATE OR REPLACE TRIGGER pgqueue_dependencies_added AFTER INSERT ON django_pgqueue_jobdependency
+    REFERENCING NEW TABLE AS added EXECUTE FUNCTION pgqueue_dependencies_added();
+
+-- The success of a job that nothing watches doesn't call the function.
+CREATE OR REPLACE TRIGGER pgqueue_dependency_changed AFTER UPDATE OF status, lane, lane_state ON django_pgqueue_job
+    FOR EACH ROW WHEN (NEW.dependency_wait IS NOT NULL OR NEW.is_watched OR NEW.status IN ('failed', 'cancelled'))
+    EXECUTE FUNCTION pgqueue_dependency_changed();
+
+CREATE OR REPLACE TRIGGER pgqueue_jobs_deleted AFTER DELETE ON django_pgqueue_job
+    REFERENCING OLD TABLE AS deleted EXECUTE FUNCTION pgqueue_jobs_deleted();
+
+-- As in lanes_2.sql.
+REVOKE EXECUTE ON FUNCTION pgqueue_dependencies_added(), pgqueue_dependency_changed(), pgqueue_jobs_deleted() FROM PUBLIC;
+
+DO $$ BEGIN
+    EXECUTE format(
+        'ALTER FUNCTION pgqueue_dependencies_added() SET search_path = %1$s, pg_temp;
+         ALTER FUNCTION pgqueue_dependency_changed() SET search_path = %1$s, pg_temp;
+         ALTER FUNCTION pgqueue_jobs_deleted() SET search_path = %1$s, pg_temp',
+        (SELECT relnamespace::regnamespace FROM pg_class WHERE oid = 'django_pgqueue_job'::regclass)
+    );
+END $$;

@@ -1,0 +1,176 @@
+"""UUIDs, dates and decimals in arguments and results, and the limit on their size."""
+
+import tracemalloc
+from datetime import UTC, date, datetime, timedelta, timezone
+from datetime import time as clock_time
+from decimal import Decimal
+from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from django_pgqueue import Task
+from django_pgqueue.compat import DummyBackend, ImmediateBackend
+from django_pgqueue.core import serialization
+from django_pgqueue.models import Job
+from django_pgqueue.testing import run_jobs
+from tests.support.app import option_tasks as tasks
+from tests.support.helpers import backend, row
+
+pytestmark = pytest.mark.django_db
+
+ID = UUID("12345678-1234-5678-1234-567812345678")
+BERLIN = ZoneInfo("Europe/Berlin")
+VALUES = [
+    ID,
+    date(2026, 1, 2),
+    datetime(2026, 1, 2, 3, 4, 5, 678901, tzinfo=UTC),
+    datetime(2026, 10, 25, 2, 30, fold=1, tzinfo=BERLIN),
+    datetime(2026, 3, 29, 2, 30, tzinfo=BERLIN),
+    datetime(2026, 1, 2, tzinfo=timezone(timedelta(hours=5, minutes=30))),
+    datetime(2026, 1, 2),
+    clock_time(1, 2, 3, 4),
+    clock_time(9, tzinfo=BERLIN),
+    timedelta(days=-3, microseconds=1),
+    Decimal("19.90"),
+    {"lines": [{"price": Decimal("1E+3"), "n": 1}, {"price": Decimal("0.10"), "n": 2}], "0": [ID, str(ID), None]},
+    [[], {}, "2026-01-02", {"uuid": "uuid"}],
+]
+
+
+def test_values_make_the_round_trip_in_arguments_and_results():
+    tasks.calls.clear()
+    enqueued = tasks.echo.enqueue(*VALUES, when=VALUES[3])
+
+    [result] = run_jobs()
+
+    assert tasks.calls == [(tuple(VALUES), {"when": VALUES[3]})]
+    assert [repr(value) for value in tasks.calls[0][0][:-2]] == [repr(value) for value in VALUES[:-2]]
+    assert enqueued.args == result.args == VALUES
+    assert result.return_value == [VALUES, {"when": VALUES[3]}]
+    assert repr(result.return_value[0][:-2]) == repr(VALUES[:-2])
+
+
+@pytest.mark.parametrize("task", [tasks.aecho, tasks.atomic_echo], ids=["async", "atomic"])
+def test_async_and_atomic_tasks_in_bulk(task):
+    task.enqueue_many([[ID], [str(ID)], {"value": [Decimal(1)]}])
+
+    assert [result.return_value for result in run_jobs()] == [ID, str(ID), [Decimal(1)]]
+
+
+leaves = st.one_of(
+    st.none(),
+    st.integers(),
+    st.text("a0-:"),
+    st.uuids(),
+    st.dates(),
+    st.times(),
+    st.timedeltas(),
+    st.datetimes(timezones=st.sampled_from([None, UTC, BERLIN])),
+    st.decimals(allow_nan=False),
+)
+
+
+@settings(max_examples=150, derandomize=True, database=None, deadline=None)
+@given(st.recursive(leaves, lambda inner: st.lists(inner) | st.dictionaries(st.text("01a"), inner), max_leaves=12))
+def test_any_nesting_is_restored(value):
+    call = serialization.encode_call(tasks.echo.func, False, [value], {}, typed=True)
+
+    [restored], _ = serialization.decode_call(*call)
+
+    assert restored == value
+    assert serialization.plain(restored) == serialization.plain(value)
+
+
+def test_arguments_are_plain_json_with_the_types_beside_them():
+    typed = tasks.echo.enqueue(ID, prices=[Decimal("1.50")] * 1_000)
+    plain = tasks.echo.enqueue(str(ID))
+
+    assert Job.objects.filter(args__0=str(ID)).count() == 2
+    assert row(typed.id, "arg_types") == ({"args": {"0": "uuid"}, "kwargs": {"prices": ["decimal"]}},)
+    assert Job.objects.filter(arg_types__isnull=True).get().pk == int(plain.id)
+
+
+@pytest.mark.parametrize(
+    "types", [{"args": {"0": "os.system"}}, {"args": {"0": "uuid"}}, {"args": ["date", "date"]}, "uuid", 7, [[[]]]]
+)
+def test_a_row_with_invalid_types_fails_only_its_job(types):
+    Job.objects.filter(pk=tasks.echo.enqueue("text").id).update(arg_types=types)
+    tasks.echo.enqueue(ID)
+
+    bad, good = run_jobs()
+
+    assert (bad.status, good.status) == ("FAILED", "SUCCESSFUL")
+    assert "The stored arguments are invalid" in bad.errors[0].traceback
+
+
+def test_keys_are_computed_from_typed_values():
+    first, second, other = tasks.keyed.enqueue(ID), tasks.keyed.enqueue(order_id=ID), tasks.keyed.enqueue(uuid4())
+
+    assert first.id == second.id != other.id
+    assert row(first.id, "job_key", "lane") == (f"order:{ID}", f"order:order:{ID.hex}")
+
+
+def test_a_replaced_call_gets_the_types_of_the_new_one():
+    replacing = tasks.aecho.using(job_key="k", if_exists="replace")
+    replacing.enqueue(ID)
+    replacing.enqueue(str(ID))
+
+    assert [result.return_value for result in run_jobs()] == [str(ID)]
+
+
+def test_a_task_of_djangos_decorator_accepts_only_json():
+    # This is what Django's decorator builds.
+    with pytest.raises(TypeError, match="Only the arguments and results of django_pgqueue's @task"):
+        Task(func=tasks.echo.func).enqueue(ID)
+
+
+def test_a_model_instance_is_refused(admin_user):
+    with pytest.raises(TypeError, match=r"User, which cannot be stored .* pass its pk"):
+        tasks.echo.enqueue({"user": admin_user})
+
+
+@pytest.mark.parametrize("backend_class", [ImmediateBackend, DummyBackend])
+def test_djangos_test_backends_keep_the_types(settings, backend_class):
+    settings.TASKS = {"default": {"BACKEND": f"{backend_class.__module__}.{backend_class.__name__}"}}
+
+    result = tasks.echo.enqueue(ID, price=[Decimal("1.50")])
+
+    assert (result.task, result.args, result.kwargs) == (tasks.echo, [ID], {"price": [Decimal("1.50")]})
+    if backend_class is ImmediateBackend:
+        assert result.return_value == [[ID], {"price": [Decimal("1.50")]}]
+    else:
+        assert tasks.echo.get_backend().results == [result]
+
+
+def shared_list():
+    value = [0] * 100
+    for _ in range(8):
+        value = [value] * 100
+    return value
+
+
+@pytest.mark.parametrize(
+    "value", [[0] * 2_000_000, range(10**10), range(10**30), shared_list()], ids=["list", "range", "huge", "shared"]
+)
+def test_a_huge_argument_is_refused_before_it_is_copied(value):
+    tracemalloc.start()
+    try:
+        with pytest.raises(ValueError, match="more than the limit of 1,048,576"):
+            tasks.echo.enqueue(value)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+
+    assert peak < 8_000_000
+
+
+def test_the_size_limit_is_an_option(settings):
+    settings.TASKS = {"default": backend("default", MAX_JSON_BYTES="2M")}
+    tasks.aecho.enqueue("x" * 1_500_000)
+
+    with pytest.raises(ValueError, match=r"2,097,152.*MAX_JSON_BYTES"):
+        tasks.aecho.enqueue_many([["x" * 2_100_000]])
+    assert [len(result.return_value) for result in run_jobs()] == [1_500_000]

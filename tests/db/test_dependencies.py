@@ -1,0 +1,443 @@
+"""Jobs that wait for other jobs."""
+
+from datetime import timedelta
+
+import pytest
+from django.db import connection, transaction
+from django.test.utils import CaptureQueriesContext
+from django.utils import timezone
+
+from django_pgqueue import UnknownDependency
+from django_pgqueue.compat import DummyBackend, InvalidTask, TaskResultDoesNotExist
+from django_pgqueue.core.outcomes import ErrorRecord, Failed, Succeeded
+from django_pgqueue.db import expiry, leases, maintenance
+from django_pgqueue.db.dependencies import checks
+from django_pgqueue.db.finalize import finalize
+from django_pgqueue.db.limits import admission, repair
+from django_pgqueue.models import DependencyCheck, Job, JobDependency, LaneCall
+from django_pgqueue.models.dependencies import (
+    dependencies_of,
+    dependency_counts,
+    dependents_of,
+    failed_dependencies_of,
+    stuck_behind_dead_letters,
+)
+from django_pgqueue.testing import run_jobs
+from tests.support.app import option_tasks as tasks
+from tests.support.helpers import InThread, actor, backend, claim_one, expire_lease, here, row, sql
+
+pytestmark = pytest.mark.django_db
+
+ERROR = ErrorRecord.plain(ValueError, "failed")
+WIDE = checks.WINDOW_ROWS * 2 + 10
+
+
+def job(result):
+    return Job.objects.get(pk=getattr(result, "id", result))
+
+
+def after(depends_on, policy=None, **options):
+    return tasks.collect.using(depends_on=depends_on, on_dependency_failure=policy, **options).enqueue()
+
+
+def check():
+    """Run the pending checks, as a worker does."""
+    while True:
+        with transaction.atomic():
+            if admission.admit(connection).next_check_in > 0:
+                return
+
+
+def status(result):
+    check()
+    return job(result).status
+
+
+def finish(ids, to="done"):
+    Job.objects.filter(pk__in=ids).update(status=to, finished_at=timezone.now())
+
+
+def test_a_diamond_runs_in_order_and_passes_results():
+    top = tasks.step.enqueue()
+    left, right = after(top, priority=5), after([top.id], priority=5)
+    bottom = tasks.acollect.using(depends_on=(int(right.id), left, left), priority=9).enqueue()
+
+    results = run_jobs()
+
+    assert [result.id for result in results] == [top.id, left.id, right.id, bottom.id]
+    assert results[-1].return_value == [["ok"], ["ok"]]
+    assert {each.pk for each in dependents_of(job(top))} == {each.pk for each in dependencies_of(job(bottom))}
+    assert not DependencyCheck.objects.exists()
+
+
+def test_finished_and_empty_dependencies_cause_no_wait():
+    done = tasks.step.enqueue()
+    run_jobs()
+    after(done)
+    after([])
+
+    assert sorted(result.return_value for result in run_jobs()) == [[], ["ok"]]
+
+
+def test_jobs_without_dependencies_cost_no_check():
+    with CaptureQueriesContext(connection) as queries:
+        tasks.step.enqueue()
+        tasks.step.enqueue(fails=True)
+        run_jobs()
+
+    assert not [query for query in queries if "jobdependency" in query["sql"] or "dependencycheck" in query["sql"]]
+    assert not LaneCall.objects.exists()
+
+
+class TestRefusals:
+    @pytest.mark.parametrize("unknown", [999_999_999, "999999999", "abc", -1, 2**70])
+    def test_an_unknown_id_leaves_the_transaction_usable(self, unknown):
+        known = tasks.step.enqueue()
+
+        with pytest.raises(UnknownDependency, match=str(unknown)):
+            after([known, unknown])
+
+        assert Job.objects.count() == 1
+
+    @pytest.mark.parametrize(
+        ("options", "message"),
+        [
+            ({"depends_on": [tasks.step]}, "results or ids"),
+            ({"depends_on": [None]}, "results or ids"),
+            ({"depends_on": range(10**10)}, "at most 100,000"),
+            ({"depends_on": 1, "on_dependency_failure": "ignore"}, "'wait', 'cancel' or 'run'"),
+            ({"depends_on": 1, "job_key": "k", "if_exists": "replace"}, "cannot be combined"),
+        ],
+    )
+    def test_invalid_options(self, options, message):
+        with pytest.raises(InvalidTask, match=message):
+            tasks.step.using(**options)
+
+    def test_a_result_of_another_backend(self, settings):
+        dummy = {"BACKEND": f"{DummyBackend.__module__}.DummyBackend"}
+        settings.TASKS = {"default": backend("default"), "dummy": dummy}
+
+        with pytest.raises(ValueError, match="stored elsewhere"):
+            after(tasks.step.using(backend="dummy").enqueue())
+
+    def test_a_dependency_with_the_same_job_key(self):
+        keyed = tasks.step.using(job_key="k")
+
+        with pytest.raises(ValueError, match="same job key"):
+            keyed.using(depends_on=keyed.enqueue()).enqueue()
+
+    def test_too_many_pairs(self):
+        with pytest.raises(ValueError, match="limit of 1,000,000"):
+            tasks.step.using(depends_on=range(1, 1_002)).enqueue_many([[]] * 1_000)
+
+
+def fail(result):
+    Job.objects.settle([Failed(claim_one().claim, ERROR)])
+
+
+def recover(result):
+    claim_one()
+    expire_lease(int(result.id))
+    Job.objects.recover()
+
+
+def cancel(result):
+    job(result).cancel()
+
+
+def expire(result):
+    Job.objects.filter(pk=result.id).update(expires_at=timezone.now() - timedelta(1))
+    expiry.expire_due(connection, 1)
+
+
+def discard(result):
+    finish([result.id], "failed")
+    job(result).discard()
+
+
+def delete(result):
+    job(result).delete()
+
+
+@pytest.mark.parametrize("is_watched", [False, True])
+@pytest.mark.parametrize("end", [fail, recover, cancel, expire, discard, delete])
+def test_every_kind_of_failure_counts(end, is_watched):
+    dependency = tasks.step.enqueue()
+    waits, cancels, runs = (after(dependency, policy) for policy in ("wait", "cancel", "run"))
+    cascades = after(cancels, "cancel")
+    if is_watched:
+        check()
+
+    end(dependency)
+
+    assert [status(each) for each in (waits, cancels, cascades, runs)] == [
+        "blocked",
+        "cancelled",
+        "cancelled",
+        "pending",
+    ]
+    assert job(cascades).cancel_reason == "dependency"
+    assert dependency_counts(job(waits)) == (1, 0, 1)
+    assert stuck_behind_dead_letters("default", 10) == [int(waits.id)]
+
+
+def test_a_waiting_job_continues_when_the_dead_letter_succeeds():
+    good, bad = tasks.step.enqueue_many([[False], [True]])
+    result = after([good, bad])
+    run_jobs()
+    assert dependency_counts(job(result)) == (2, 1, 1)
+
+    Job.objects.filter(pk=bad).update(args=[False])
+    failed_dependencies_of(job(result)).requeue()
+
+    assert run_jobs()[-1].return_value == ["ok", "ok"]
+
+
+def test_any_failure_cancels_at_once_while_others_are_still_waiting():
+    first, last = tasks.step.using(run_after="1d").enqueue_many([[], []])
+    result = after([first, last], "cancel")
+    check()
+
+    job(first).cancel()
+
+    assert status(result) == "cancelled"
+
+
+class TestActions:
+    @pytest.mark.parametrize("order_key", [None, "k"])
+    @pytest.mark.parametrize("actions", [("hold", "unhold"), ("cancel", "requeue")])
+    @pytest.mark.parametrize("finishes_between", [False, True])
+    def test_do_not_override_the_wait(self, actions, order_key, finishes_between):
+        dependency = tasks.step.using(run_after="1d").enqueue()
+        result = after(dependency, order_key=order_key)
+        check()
+
+        getattr(job(result), actions[0])()
+        if finishes_between:
+            finish([dependency.id])
+            check()
+        getattr(job(result), actions[1])()
+
+        if not finishes_between:
+            assert (status(result), job(result).lane) == ("blocked", None)
+            finish([dependency.id])
+        assert (status(result), job(result).lane) == ("pending", order_key and "order:k")
+
+    @pytest.mark.parametrize("order_key", [None, "k"])
+    def test_start_anyway_does(self, order_key):
+        result = after(tasks.step.using(run_after="1d").enqueue(), order_key=order_key)
+
+        job(result).start_anyway()
+
+        assert [each.id for each in run_jobs()] == [result.id]
+        assert job(result).lane == (order_key and "order:k")
+
+    def test_repair_and_handwritten_sql_do_not(self):
+        result = after(tasks.step.using(run_after="1d").enqueue())
+
+        assert repair.unblock_ungrouped(connection, 10) == []
+        Job.objects.filter(pk=result.id).update(status="pending")
+
+        assert status(result) == "blocked"
+
+    def test_repair_restores_a_check_that_an_earlier_release_discarded(self):
+        dependency = tasks.step.enqueue()
+        result = after(dependency)
+        finish([dependency.id])
+        LaneCall.objects.all().delete()
+        assert status(result) == "blocked"
+
+        assert repair.is_needed(connection, "worker")
+        repair.repair_dependencies(connection)
+
+        assert status(result) == "pending"
+
+
+class TestKeys:
+    def test_a_waiting_job_holds_no_place_in_its_order(self):
+        dependency = tasks.step.using(queue_name="email").enqueue()
+        waiting = after(dependency, order_key="k")
+        first, second = (tasks.step.using(order_key="k").enqueue() for _ in range(2))
+        running = claim_one(queue_names=["default"])
+        assert running.id == int(first.id)
+
+        run_jobs(queue_names=["email"])
+        Job.objects.settle([Succeeded(running.claim)])
+
+        assert [each.id for each in run_jobs()] == [second.id, waiting.id]
+
+    def test_jobs_that_are_released_together_keep_their_order(self):
+        ids = tasks.step.using(depends_on=tasks.step.enqueue(), order_key="k").enqueue_many([[]] * 5)
+
+        assert [int(each.id) for each in run_jobs()][1:] == ids
+
+    def test_a_job_with_the_key_keeps_its_own_dependencies(self):
+        first, second = tasks.step.using(run_after="1d").enqueue_many([[], []])
+        plain, waiting = after([], job_key="plain"), after(first, job_key="waiting")
+
+        assert not after(second, job_key="plain").created
+        ids = tasks.collect.using(depends_on=second).enqueue_many([[]] * 2, job_keys=["waiting", "new"])
+
+        assert set(JobDependency.objects.values_list("job", "depends_on")) == {(ids[0], first), (ids[1], second)}
+        assert (ids[0], status(plain)) == (int(waiting.id), "pending")
+
+    def test_a_replaced_job_goes_on_waiting(self):
+        dependency = tasks.step.using(run_after="1d").enqueue()
+        keyed = tasks.aecho.using(job_key="k", order_key="o")
+        result = keyed.using(depends_on=dependency).enqueue("old")
+
+        keyed.using(if_exists="replace").enqueue("new")
+
+        assert status(result) == "blocked"
+        finish([dependency.id])
+        assert [each.return_value for each in run_jobs()] == ["new"]
+
+
+class TestManyDependencies:
+    @pytest.mark.parametrize("straggler", [0, WIDE // 2, -1])
+    def test_the_last_one_releases_the_job(self, straggler):
+        ids = tasks.step.enqueue_many([[]] * WIDE)
+        result = after(ids)
+        last = ids.pop(straggler)
+
+        for start in range(0, WIDE, 700):
+            finish(ids[start : start + 700])
+            assert status(result) == "blocked"
+        finish([last])
+
+        assert status(result) == "pending"
+        assert Job.objects.filter(is_watched=True).count() < 8
+
+    @pytest.mark.parametrize("is_early", [False, True])
+    def test_a_failure_beyond_the_window_cancels(self, is_early):
+        ids = tasks.step.enqueue_many([[]] * WIDE)
+        finish(ids[-1:] if is_early else [], "failed")
+        result = after(ids, "cancel")
+        check()
+
+        finish(ids[-1:], "failed")
+
+        assert status(result) == "cancelled"
+
+    def test_run_waits_for_a_dead_letter_that_was_requeued_in_the_meantime(self):
+        ids = tasks.step.enqueue_many([[]] * WIDE)
+        result = after(ids, "run")
+        finish(ids[:1], "failed")
+        finish(ids[1:-1])
+        check()
+
+        job(ids[0]).requeue()
+        finish(ids[-1:])
+
+        assert status(result) == "blocked"
+        finish(ids[:1])
+        assert status(result) == "pending"
+
+    def test_one_job_releases_many(self):
+        dependency = tasks.step.enqueue()
+        tasks.step.using(depends_on=dependency).enqueue_many([[]] * (checks.WINDOW_ROWS + 1))
+        check()
+
+        finish([dependency.id])
+        check()
+
+        assert Job.objects.filter(status="pending").count() == checks.WINDOW_ROWS + 1
+
+
+class TestPruning:
+    @pytest.mark.parametrize(
+        "prune", [lambda: maintenance.prune(connection, 0, 0, 100), lambda: Job.objects.prune(0)], ids=["worker", "api"]
+    )
+    def test_keeps_what_a_live_job_or_a_dead_letter_depends_on(self, prune):
+        dependency = tasks.step.enqueue()
+        run_jobs()
+        result = after(dependency)
+
+        prune()
+        finish([result.id], "failed")
+        prune()
+        assert Job.objects.count() == 2
+        finish([result.id])
+        prune()
+
+        assert not Job.objects.exists()
+        assert not JobDependency.objects.exists()
+
+    def test_a_success_that_was_deleted_anyway_still_counts(self):
+        done, other = tasks.step.enqueue_many([[], []])
+        result = after([done, other], max_attempts=1)
+        finish([done])
+
+        job(done).delete()
+
+        assert dependency_counts(job(result)) == (2, 1, 0)
+        assert run_jobs()[-1].errors[0].exception_class is TaskResultDoesNotExist
+
+
+@pytest.mark.django_db(transaction=True)
+class TestConcurrency:
+    def test_two_last_dependencies_that_finish_together_release_the_job(self):
+        result = after(tasks.step.enqueue_many([[], []]))
+        first, second = Job.objects.claim("worker", 2)
+
+        with actor() as one, actor() as other:
+            with one.transaction():
+                finalize(one, [Succeeded(first.claim)])
+                with other.transaction():
+                    finalize(other, [Succeeded(second.claim)])
+                assert status(result) == "blocked"
+            LaneCall.objects.update(due_at=timezone.now())  # the row was locked, so the check is repeated later
+
+        assert status(result) == "pending"
+
+    def test_an_open_transaction_blocks_neither_claim_nor_heartbeat_nor_outcome(self):
+        dependency = tasks.step.enqueue()
+
+        def work():
+            claimed = claim_one()
+            assert leases.renew(connection, [claimed.claim], 60) == {claimed.id}
+            assert Job.objects.settle([Succeeded(claimed.claim)]).finalized
+            assert maintenance.prune(connection, 0, 0, 100).deleted == 0
+
+        with transaction.atomic():
+            result = after(dependency)
+            InThread(work).result()
+
+        assert status(result) == "pending"
+
+    def test_a_watched_job_that_finishes_before_a_new_dependent_commits_releases_it(self):
+        dependency = tasks.step.enqueue()
+        after(dependency)
+        claimed = claim_one()
+
+        with actor() as worker, worker.transaction():
+            finalize(worker, [Succeeded(claimed.claim)])
+            late = after(dependency)
+            assert status(late) == "blocked"
+
+        assert status(late) == "pending"
+
+    def test_a_locked_job_delays_no_other(self):
+        dependency = tasks.step.enqueue()
+        locked, free = after(dependency), after(dependency)
+        finish([dependency.id])
+
+        with actor() as other, other.transaction():
+            sql(other, "SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked.id])
+            assert (status(free), status(locked)) == ("pending", "blocked")
+        LaneCall.objects.update(due_at=timezone.now())
+
+        assert status(locked) == "pending"
+
+
+def test_a_row_that_the_database_refuses_delays_no_other():
+    dependency = tasks.step.enqueue()
+    refused, free = after(dependency), after(dependency)
+    finish([dependency.id])
+    here(f"ALTER TABLE django_pgqueue_job ADD CHECK (id <> {refused.id} OR status = 'blocked')")
+
+    result = admission.admit(connection, isolate_errors=True)
+
+    assert ([each.id for each in result.jobs], list(result.refused)) == ([int(free.id)], [int(refused.id)])
+    assert row(refused.id, "status") == ("blocked",)
+    assert DependencyCheck.objects.filter(job_id=refused.id).exists()
