@@ -34,6 +34,7 @@ from django.utils.connection import ConnectionDoesNotExist
 
 from .core.conf import MAX_QUEUE_NAME_LENGTH, Options, ignored_keys, is_queue_name, problems, tenant_apps
 from .db.base import may_reach_standby
+from .execution import middleware
 from .registry import dormant_schedule_modules
 
 PREFIX = "django_pgqueue"
@@ -82,7 +83,21 @@ def _check_configuration(where: str, backend: Backend) -> list[CheckMessage]:
                     id=f"{PREFIX}.E002",
                 )
             )
-    return found or [*_check_database(where, backend.database), *_check_messages(where, backend)]
+    if found:
+        return found
+    options = Options.parse(backend.alias, backend.options)
+    return [
+        *_check_database(where, backend.database),
+        *_check_messages(where, backend, options),
+        *_check_middleware(where, options),
+    ]
+
+
+def _check_middleware(where: str, options: Options) -> Iterable[CheckMessage]:
+    try:
+        middleware.load(options.middleware)
+    except ImproperlyConfigured as error:
+        yield Error(f"{where}['OPTIONS']['MIDDLEWARE']: {error}", id=f"{PREFIX}.E010")
 
 
 def _check_ignored_keys(where: str, backend: Backend) -> Iterable[CheckMessage]:
@@ -90,8 +105,7 @@ def _check_ignored_keys(where: str, backend: Backend) -> Iterable[CheckMessage]:
         yield Warning(f"{where}[{key!r}] has no effect.", hint=advice, id=f"{PREFIX}.W006")
 
 
-def _check_messages(where: str, backend: Backend) -> Iterable[CheckMessage]:
-    options = Options.parse(backend.alias, backend.options)
+def _check_messages(where: str, backend: Backend, options: Options) -> Iterable[CheckMessage]:
     if options.broker_url is None:
         return
     if backend.queues and options.message_queue not in backend.queues:

@@ -7,7 +7,7 @@ calculates ticks from a cron expression or an interval. `worker.maintenance.sche
 
 import json
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta, tzinfo
 from hashlib import blake2b
@@ -21,12 +21,13 @@ from django.utils import timezone as django_timezone
 from django.utils.translation import get_language, pgettext_lazy
 from django.utils.translation import gettext_lazy as _
 
+from . import registry
 from .compat import Task
-from .core import cron, serialization
+from .core import cron
 from .core.conf import MAX_TASK_PATH_LENGTH
 from .core.errors import storable_text
-from .core.keys import resolve_keys
 from .core.parsing import Duration, parse_choice, parse_duration, parse_time_zone
+from .core.scheduled_calls import ScheduledCall, scheduled_call
 from .tasks import InvalidTaskOption
 
 AnyTask = TypeVar("AnyTask", bound=Task)
@@ -40,7 +41,6 @@ UNITS = (  # seconds, singular, plural
 FIRST_TICK = datetime(2001, 1, 1, tzinfo=UTC)  # intervals are counted from this Monday
 MAX_EVERY_SECONDS = 366 * 24 * 3600
 MAX_EXPRESSION_LENGTH = 255
-MAX_ARGUMENT_LENGTH = 255
 
 
 class Missed(models.TextChoices):
@@ -63,12 +63,33 @@ class Timing(NamedTuple):
     """
     When a schedule is due: by a cron *expression* in *time_zone*, or every *every_seconds* since FIRST_TICK.
 
-    Call `check` before using it. Methods take aware datetimes and return them in UTC.
+    Create it with `parse`, or call `check` before using it. Methods take aware datetimes and return them in UTC.
     """
 
     expression: str
     every_seconds: int | None
     time_zone: str
+
+    @classmethod
+    def parse(
+        cls, expression: str | None, every: Duration | None = None, time_zone: str | tzinfo | None = None
+    ) -> "Timing":
+        """Return the timing for these options of `schedule`, or raise ``TypeError`` or ``ValueError``."""
+        if (expression is None) == (every is None):
+            raise ValueError("specify either a cron expression or an interval, such as every='5m'.")
+        if every is not None:
+            if time_zone is not None:
+                raise ValueError("an interval is the same in every time zone; a timezone is for cron expressions.")
+            return cls("", parse_interval(every, "every"), "UTC")
+        if not isinstance(expression, str):
+            raise TypeError(f"a cron expression must be a string, not {expression!r:.80}. For an interval, use every=.")
+        expression, prefix = cron.normalize(expression)
+        zones = {parse_time_zone(zone, name) for name, zone in (("CRON_TZ", prefix), ("timezone", time_zone)) if zone}
+        if len(zones) > 1:
+            raise ValueError(f"CRON_TZ and timezone differ: {prefix!r} and {str(time_zone)!r}.")
+        timing = cls(expression, None, zones.pop() if zones else django_timezone.get_default_timezone_name())
+        timing.check()
+        return timing
 
     def check(self) -> None:
         """Raise ``ValueError`` if the timing is invalid or never due."""
@@ -176,17 +197,15 @@ def first_tick_of_successor(
 
 
 class Declared(NamedTuple):
-    """A schedule that is declared in code. *task* has the routing of its jobs."""
+    """A schedule that is declared in code. *task* has the options of its jobs."""
 
     name: str
     task: Task
-    args: list[Any]
-    kwargs: dict[str, Any]
+    call: ScheduledCall
     timing: Timing
     tick_argument: str | None
     missed: str
     overlap: bool
-    keys: dict[str, Any] | None
 
     def definition(self, max_attempts: int) -> dict[str, Any]:
         """
@@ -195,17 +214,11 @@ class Declared(NamedTuple):
         *fingerprint* is a hash of the other columns, by which workers tell whether a row matches their code.
         """
         columns = {
-            "task_path": self.task.module_path,
-            "args": self.args,
-            "kwargs": self.kwargs,
-            "queue_name": self.task.queue_name,
-            "priority": self.task.priority,
-            "max_attempts": getattr(self.task, "max_attempts", None) or max_attempts,
+            **_job_columns(self.task, self.call, max_attempts),
             **self.timing._asdict(),
             "tick_argument": self.tick_argument or "",
             "missed": self.missed,
             "overlap": self.overlap,
-            **({"keys": self.keys} if self.keys else {}),
         }
         text = json.dumps(columns, sort_keys=True)
         return {**columns, "fingerprint": blake2b(text.encode(), digest_size=16).hexdigest()}
@@ -229,6 +242,10 @@ def schedule(
     priority: int | None = None,
     queue_name: str | None = None,
     backend: str | None = None,
+    max_attempts: int | None = None,
+    timeout: Duration | None = None,
+    expires: Duration | None = None,
+    metadata: Mapping[str, Any] | None = None,
 ) -> Callable[[AnyTask], AnyTask]:
     """
     Enqueue a task periodically, by a cron *expression* or at the interval *every*. The decorator can be repeated::
@@ -244,27 +261,36 @@ def schedule(
     *missed* selects which ticks run after no worker was running: the ``"latest"``, ``"all"`` of the last day, or none
     (``"skip"``). Without *overlap*, a tick is skipped while the job of an earlier tick is live.
 
+    The options from *priority* on are those of ``Task.using()``. *expires* counts from when each job is enqueued.
+
     Raise ``InvalidTask`` if the schedule is invalid. An option that is valid but probably a mistake, such as the step
     in ``*/90 * * * *``, causes a ``RuntimeWarning``.
     """
+
+    options: dict[str, Any] = {
+        "priority": priority,
+        "queue_name": queue_name,
+        "backend": backend,
+        "max_attempts": max_attempts,
+        "timeout": timeout,
+        "expires": expires,
+        "metadata": metadata,
+    }
 
     def declare(task: AnyTask) -> AnyTask:
         if not isinstance(task, Task):
             raise InvalidTaskOption(
                 f"@schedule(...) must be placed above @task, with parentheses; it was given {task!r:.80}."
             )
-        routing: dict[str, Any] = {"priority": priority, "queue_name": queue_name, "backend": backend}
-        routed = task.using(**{option: value for option, value in routing.items() if value is not None})
         own_name = task.module_path if name is None else name
         try:
-            timing = _timing(expression, every, timezone)
-            timing.check()
+            routed = task.using(**{option: value for option, value in options.items() if value is not None})
+            timing = Timing.parse(expression, every, timezone)
             _check_name(own_name)
             policy = parse_choice(missed, Missed.values, "missed")
             for mistake in _likely_mistakes(task, timing, args, overlap):
                 warnings.warn(f"The schedule of {task.module_path}: {mistake}", RuntimeWarning, stacklevel=2)
-            stored_args, stored_kwargs = stored_call(task, args, kwargs or {}, tick_argument)
-            keys = stored_keys(routed, stored_args, stored_kwargs, tick_argument)
+            call = scheduled_call(routed, args, kwargs or {}, tick_argument)
         except (TypeError, ValueError) as error:
             raise InvalidTaskOption(f"The schedule of {task.module_path}: {error}") from error
         known = declared.get(own_name)
@@ -274,69 +300,45 @@ def schedule(
                 f"There are two schedules {own_name!r}. Give this one, of {task.module_path}, a name of its own: "
                 "@schedule(..., name=...)."
             )
-        declared[own_name] = Declared(
-            own_name, routed, stored_args, stored_kwargs, timing, tick_argument, policy, bool(overlap), keys
-        )
+        declared[own_name] = Declared(own_name, routed, call, timing, tick_argument, policy, bool(overlap))
         return task
 
     return declare
 
 
-def stored_call(
-    task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], tick_argument: str | None
-) -> tuple[list[Any], dict[str, Any]]:
+def job_columns(
+    task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], tick_argument: str | None = None
+) -> dict[str, Any]:
     """
-    Return a schedule's arguments as they are stored, without *tick_argument*, which is added to each job.
+    Return the columns that describe the jobs of a schedule that isn't declared in code. *task* uses PgQueueBackend.
 
-    Raise ``TypeError`` or ``ValueError`` if *task* can't be called with them.
+    Raise ``TypeError`` or ``ValueError`` if it can't be scheduled with these arguments.
     """
-    if not isinstance(args, Iterable):
-        raise TypeError(f"args must be a list, such as [{args!r:.80}].")
-    if not isinstance(kwargs, Mapping):
-        raise TypeError(f"kwargs must be a dictionary, not {kwargs!r:.80}.")
-    tick = {tick_argument: ""} if tick_argument else {}
-    if len(tick_argument or "") > MAX_ARGUMENT_LENGTH:
-        raise ValueError(f"The name of an argument may have at most {MAX_ARGUMENT_LENGTH} characters.")
-    if clash := tick.keys() & kwargs.keys():
-        raise ValueError(f"{clash.pop()!r} is given twice: in kwargs, and as the tick's argument.")
-    call = array, members, _ = serialization.normalize_call(task.func, task.takes_context, args, {**kwargs, **tick})
-    call.encode(task.func)  # raises if they are too long
-    return array, {key: value for key, value in members.items() if key not in tick}
+    backend: Any = task.get_backend()
+    call = scheduled_call(task, args, kwargs, tick_argument)
+    return {"keys": None, **_job_columns(task, call, backend.settings.max_attempts)}
 
 
-def stored_keys(
-    task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], tick_argument: str | None
-) -> dict[str, Any] | None:
-    """
-    Return the keys of the schedule's jobs as they are stored, or ``None`` if *task* has none.
-
-    Raise ``ValueError`` if they depend on the tick: the scheduler inserts jobs without running the project's code.
-    """
-    if not getattr(task, "has_keys", False):
-        return None
-    ticks = (FIRST_TICK.isoformat(), (FIRST_TICK + timedelta(days=400, hours=1)).isoformat())
-    keys, others = (
-        resolve_keys(task, args, {**kwargs, tick_argument: at} if tick_argument else kwargs) for at in ticks
-    )
-    if keys != others:
-        raise ValueError(f"a key must be the same for each run, so it cannot be made from {tick_argument!r}.")
-    return {column: value for column, value in keys.columns.items() if value is not None} or None
+def _job_columns(task: Task, call: ScheduledCall, max_attempts: int) -> dict[str, Any]:
+    keys = call.keys if (timeout := _own_timeout(task)) is None else {**call.keys, "timeout": timeout}
+    return {
+        "task_path": task.module_path,
+        "args": call.args,
+        "kwargs": call.kwargs,
+        "queue_name": task.queue_name,
+        "priority": task.priority,
+        "max_attempts": getattr(task, "max_attempts", None) or max_attempts,
+        **({"keys": keys} if keys else {}),  # left out of the fingerprint, as before there were keys
+    }
 
 
-def _timing(expression: str | None, every: Duration | None, time_zone: str | tzinfo | None) -> Timing:
-    if (expression is None) == (every is None):
-        raise ValueError("specify either a cron expression or an interval, such as every='5m'.")
-    if every is not None:
-        if time_zone is not None:
-            raise ValueError("an interval is the same in every time zone; a timezone is for cron expressions.")
-        return Timing("", parse_interval(every, "every"), "UTC")
-    if not isinstance(expression, str):
-        raise TypeError(f"a cron expression must be a string, not {expression!r:.80}. For an interval, use every=.")
-    expression, prefix = cron.normalize(expression)
-    zones = {parse_time_zone(zone, name) for name, zone in (("CRON_TZ", prefix), ("timezone", time_zone)) if zone}
-    if len(zones) > 1:
-        raise ValueError(f"CRON_TZ and timezone differ: {prefix!r} and {str(time_zone)!r}.")
-    return Timing(expression, None, zones.pop() if zones else django_timezone.get_default_timezone_name())
+def _own_timeout(task: Task) -> float | None:
+    """Return the timeout of *task*, unless it is the decorator's: jobs take that from the deployed code."""
+    timeout = getattr(task, "timeout", None)
+    with suppress(registry.UnknownTask):
+        if timeout is not None and timeout == getattr(registry.find(task.module_path), "timeout", None):
+            return None
+    return timeout
 
 
 def parse_interval(value: object, name: str) -> int:

@@ -14,11 +14,15 @@ from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue import registry
 from django_pgqueue.backend import our_backends
+from django_pgqueue.compat import Task
 from django_pgqueue.core import cron
+from django_pgqueue.core.annotations import with_annotated_types
 from django_pgqueue.core.parsing import parse_json, parse_time_zone
 from django_pgqueue.models import Schedule
 from django_pgqueue.registry import import_task_modules, known_task_paths
-from django_pgqueue.schedules import Timing, parse_interval, stored_call, stored_keys
+from django_pgqueue.schedules import Timing, job_columns, parse_interval
+
+KEPT_OPTIONS = ("metadata", "timeout")
 
 
 class TaskInput(forms.TextInput):
@@ -129,7 +133,7 @@ class ScheduleForm(forms.ModelForm):
             self.derived |= timing._asdict()
 
     def _check_call(self, values: dict[str, Any]) -> None:
-        """Validate the arguments, and store the task's routing, which the scheduler cannot look up by itself."""
+        """Validate the arguments, and store the task's options, which the scheduler cannot look up by itself."""
         try:
             task = registry.find(values["task_path"])
         except registry.UnknownTask as error:
@@ -139,23 +143,21 @@ class ScheduleForm(forms.ModelForm):
         if backend is None:
             self.add_error("task_path", _("This task does not use PgQueueBackend."))
             return
-        keys = None
         try:
-            if not isinstance(values["args"], list) or not isinstance(values["kwargs"], dict):
-                raise TypeError(
-                    gettext("Positional arguments must be a JSON array, and keyword arguments a JSON object.")
-                )
-            call = stored_call(task, values["args"], values["kwargs"], values["tick_argument"])
-            keys = stored_keys(task, *call, values["tick_argument"])
+            self.derived |= {"backend": backend.alias, **self._job_columns(task, values)}
         except (TypeError, ValueError) as error:
             self.add_error("args", str(error))
         duplicates = Schedule.objects.filter(backend=backend.alias, name=values["name"]).exclude(pk=self.instance.pk)
         if duplicates.exists():
             self.add_error("name", _("A schedule with this name already exists."))
-        self.derived |= {
-            "backend": backend.alias,
-            "queue_name": task.queue_name,
-            "priority": task.priority,
-            "max_attempts": getattr(task, "max_attempts", None) or backend.settings.max_attempts,
-            "keys": keys,
-        }
+
+    def _job_columns(self, task: Task, values: dict[str, Any]) -> dict[str, Any]:
+        args, kwargs = values["args"], values["kwargs"]
+        if not isinstance(args, list) or not isinstance(kwargs, dict):
+            raise TypeError(gettext("Positional arguments must be a JSON array, and keyword arguments a JSON object."))
+        if getattr(task, "keeps_types", False):
+            args, kwargs = with_annotated_types(task.func, task.takes_context, args, kwargs)
+        # A schedule that a program created may have options for which the form has no field.
+        if kept := {name: value for name, value in self.instance.job_options.items() if name in KEPT_OPTIONS}:
+            task = task.using(**kept)
+        return {**job_columns(task, args, kwargs, values["tick_argument"]), "task_path": values["task_path"]}

@@ -22,8 +22,9 @@ from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.core.states import Status
 from django_pgqueue.models import Job, Schedule
+from django_pgqueue.models.calls import Call
 
-from .job_detail import datetime_html, json_html
+from .display import datetime_html, json_html
 from .readonly import ReadOnlyAdmin
 from .schedule_form import ScheduleForm
 
@@ -87,9 +88,6 @@ class ScheduleAdmin(ReadOnlyAdmin):
         "missed",
         "overlap",
     )
-
-    class Media:
-        css = {"all": ("django_pgqueue/admin.css",)}
 
     def get_queryset(self, request: HttpRequest) -> models.QuerySet:
         jobs = Job.objects.using(self.database).filter(pk=models.OuterRef("progress__last_job_id"))
@@ -262,8 +260,8 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("positional arguments"))
     def shown_args(self, schedule: Schedule) -> SafeString:
-        return json_html(schedule.args)
+        return json_html(Call(schedule.task_path, schedule.args, schedule.kwargs).args)
 
     @admin.display(description=_("keyword arguments"))
     def shown_kwargs(self, schedule: Schedule) -> SafeString:
-        return json_html(schedule.kwargs)
+        return json_html(Call(schedule.task_path, schedule.args, schedule.kwargs).kwargs)

@@ -105,6 +105,12 @@ def backend_options(params: Mapping[str, Any]) -> Any:
     return {**options, **{name: value for name, value in top_level.items() if _is_unset(name, options.get(name, ""))}}
 
 
+def max_json_bytes(options: Any) -> int:
+    """Return the option MAX_JSON_BYTES alone. Parsing BACKOFF may import the module that is defining a schedule."""
+    given = {"MAX_JSON_BYTES": options.get("MAX_JSON_BYTES", "")} if isinstance(options, Mapping) else {}
+    return Options(**_parse_options(given)[0]).max_json_bytes
+
+
 def ignored_keys(alias: str) -> dict[str, str]:
     """Return advice for each key of ``TASKS[alias]`` that has no effect, and is a misplaced or misspelled setting."""
     known = ("BACKEND", "QUEUES", "OPTIONS", *TOP_LEVEL_OPTIONS)

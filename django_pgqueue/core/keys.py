@@ -11,13 +11,17 @@ job has no key if a template argument is ``None`` or the function returns ``None
 import inspect
 import json
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
+from datetime import UTC, datetime
+from decimal import MAX_EMAX, MAX_PREC, MIN_EMIN, Context, Decimal
 from string import Formatter
 from typing import Any, Literal, NamedTuple, get_args
 
 from . import backoff, parsing
 from .conf import MAX_JOB_KEY_LENGTH, is_job_key
-from .serialization import bind_arguments
+from .serialization import bind_arguments, plain
+from .typed_values import TYPES
 
 IfExists = Literal["keep", "replace", "debounce", "error"]
 OnFailure = Literal["continue", "wait"]
@@ -30,6 +34,7 @@ REPLACING = ("replace", "debounce")  # the modes in which the latest call wins
 ON_FAILURE: tuple[OnFailure, ...] = get_args(OnFailure)
 KEY_NAMES = ("order_key", "limit_key", "job_key")
 
+_EXACT = Context(MAX_PREC, Emin=MIN_EMIN, Emax=MAX_EMAX)
 _NAMED_KINDS = (
     inspect.Parameter.POSITIONAL_OR_KEYWORD,
     inspect.Parameter.KEYWORD_ONLY,
@@ -114,7 +119,11 @@ class CallKey:
     def _render(self, template: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:
         arguments = bind_arguments(self.function, self.takes_context, args, kwargs)
         values = {name: _template_value(arguments[name]) for name in self.fields}
-        return None if any(value is None for value in values.values()) else template.format_map(values)
+        if any(value is None for value in values.values()):
+            return None
+        if any(isinstance(value, TYPES) for value in values.values()):
+            return _TypedFormatter().vformat(template, (), values)
+        return template.format_map(values)  # faster
 
 
 def compile_key(name: str, key: Any, function: Callable[..., Any], takes_context: bool) -> Any:
@@ -150,7 +159,26 @@ def _template_fields(template: str) -> list[str]:
 
 def _template_value(value: Any) -> Any:
     """Render lists and dictionaries as JSON, sorted so that equal dictionaries produce equal keys."""
-    return json.dumps(value, ensure_ascii=False, sort_keys=True) if isinstance(value, dict | list | tuple) else value
+    if isinstance(value, dict | list | tuple):
+        return json.dumps(value, ensure_ascii=False, sort_keys=True, default=_canonical)
+    return value
+
+
+class _TypedFormatter(Formatter):
+    def format_field(self, value: Any, format_spec: str) -> str:
+        return _canonical(value) if isinstance(value, TYPES) and not format_spec else format(value, format_spec)
+
+
+def _canonical(value: Any) -> str:
+    """Return the text of a typed value, which is the same for equal values."""
+    if isinstance(value, datetime) and value.utcoffset() is not None:
+        with suppress(OverflowError):
+            value = value.astimezone(UTC)
+    elif isinstance(value, Decimal) and value.is_finite():
+        value = value.normalize(_EXACT) or Decimal(0)
+        if abs(value.adjusted()) < MAX_JOB_KEY_LENGTH:
+            return f"{value:f}"
+    return plain(value)
 
 
 def validate_key(key: Any, label: str) -> str | None:
@@ -214,7 +242,7 @@ def _if_exists_problem(task: Any) -> str | None:
         return str(error).rstrip(".")
     if not 0 < delay <= max_delay:
         return f"delay must be positive and no greater than max_delay, not {task.delay!r} and {task.max_delay!r}"
-    if task.run_after is not None:
+    if task.run_after is not None or task.run_in is not None:
         return "if_exists='debounce' sets the run time itself and cannot be combined with run_after"
     return None
 

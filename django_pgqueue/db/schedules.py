@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 from django_pgqueue.core.conf import Notify
 from django_pgqueue.core.keys import NO_KEYS
+from django_pgqueue.core.scheduled_calls import JOB_OPTIONS
 
 from .base import Connection, change, fetch
 from .job_columns import ON_KEY_CONFLICT_SQL, REQUIRED, new_row
@@ -165,11 +166,11 @@ SELECT schedule.id, name, fingerprint, expression, every_seconds, time_zone, mis
    AND planned_for = changed_at
 """
 
-# A schedule has a column of the same name for each required column of a job, and stores `Keys.columns` as JSON.
+# A schedule has a column of the same name for each required column of a job, and stores the optional ones as JSON.
 _JOB_ROW = new_row(
     {
         **{name: name for name in REQUIRED},
-        **{name: f"(keys ->> '{name}')" for name in NO_KEYS.columns},
+        **{name: f"(keys ->> '{name}')" for name in (*NO_KEYS.columns, *JOB_OPTIONS)},
         "kwargs": "CASE tick_argument WHEN '' THEN kwargs ELSE kwargs || jsonb_build_object(tick_argument, label) END",
         "job_key": "job_key",
     }

@@ -17,10 +17,11 @@ from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, shared_notify_mode
 from django_pgqueue.core.keys import Keys
+from django_pgqueue.core.scheduled_calls import MAX_ARGUMENT_LENGTH
 from django_pgqueue.db.base import fetch
 from django_pgqueue.db.enqueue import Inserted, NewJob, insert_job
 from django_pgqueue.functions import ClockTimestamp
-from django_pgqueue.schedules import MAX_ARGUMENT_LENGTH, MAX_EXPRESSION_LENGTH, Missed, Skipped, Timing
+from django_pgqueue.schedules import MAX_EXPRESSION_LENGTH, Missed, Skipped, Timing
 
 from .managers import QueueQuerySet, database_of
 
@@ -67,7 +68,7 @@ class Schedule(models.Model):
     overlap = models.BooleanField(
         _("may overlap"), default=False, help_text=_("Whether to enqueue a job while an earlier one is unfinished.")
     )
-    # `Keys.columns` for its jobs; NULL if they have no keys.
+    # The optional columns of its jobs (see `core.scheduled_calls`); NULL if they have none.
     keys = models.JSONField(_("keys"), null=True, blank=True, editable=False)
     is_enabled = models.BooleanField(_("enabled"), default=True)
     changed_at = models.DateTimeField(_("changed at"), db_default=ClockTimestamp(), editable=False)
@@ -102,6 +103,11 @@ class Schedule(models.Model):
     @property
     def timing(self) -> Timing:
         return Timing(self.expression, self.every_seconds, self.time_zone)
+
+    @property
+    def job_options(self) -> dict[str, Any]:
+        """The optional columns of the schedule's jobs."""
+        return self.keys if isinstance(self.keys, dict) else {}
 
     @property
     def known_progress(self) -> "ScheduleProgress | None":
@@ -145,7 +151,8 @@ class Schedule(models.Model):
         using = database_of(self)
         now = fetch(connections[using], "SELECT clock_timestamp()", {})[0][0]
         label = self.timing.label(now)
-        keys = Keys.from_columns(self.keys or {})
+        options = self.job_options
+        keys = Keys.from_columns(options)
         job = NewJob(
             backend=self.backend,
             queue_name=self.queue_name,
@@ -157,6 +164,10 @@ class Schedule(models.Model):
             run_after=None,
             job_key=keys.job_key or (None if self.overlap else f"schedule {self.pk}"),
             lane=keys.lane,
+            arg_types=_json_or_none(options.get("arg_types")),
+            metadata=_json_or_none(options.get("metadata")),
+            timeout=options.get("timeout"),
+            expires_in=options.get("expires_in"),
         )
         inserted = insert_job(connections[using], job, shared_notify_mode())
         if inserted.is_new:
@@ -213,6 +224,10 @@ class Declaration(models.Model):
 
     def __str__(self) -> str:
         return self.worker
+
+
+def _json_or_none(value: Any) -> str | None:
+    return None if value is None else json.dumps(value)
 
 
 def _make_aware(value: datetime) -> datetime:

@@ -253,3 +253,10 @@ def test_viewer_sees_no_inputs(make_staff):
 
     assert "every minute" in page
     assert 'name="every_seconds"' not in page
+
+
+def test_secrets_in_arguments_are_masked(admin):
+    page = text_of(admin.get(page_of(schedule_from_code(kwargs={"password": "hunter2", "user": "ada"}))))
+
+    assert "ada" in page
+    assert "hunter2" not in page

@@ -357,3 +357,18 @@ def test_retry_options_and_keys_of_subclasses_may_be_beside_backend(settings):
     settings.TASKS = {"default": backend() | {"MAX_ATTEMPTS": 1, "BACKOFF": 5, "REGION": "eu"}}
 
     assert check_messages() == {}
+
+
+# ---- E010: middleware
+
+
+@pytest.mark.parametrize(
+    ("path", "cause"), [("nowhere.Tenant", "No module named 'nowhere'"), ("builtins.object", "process_enqueue()")]
+)
+def test_middleware_that_cannot_be_loaded(settings, path, cause):
+    settings.TASKS = {"default": backend(MIDDLEWARE=[path])}
+
+    message = check_messages()["E010"].msg
+
+    assert message.startswith(f"TASKS['default']['OPTIONS']['MIDDLEWARE']: The middleware {path!r}")
+    assert cause in message

@@ -252,7 +252,7 @@ def test_timezone_defaults_to_time_zone_setting(settings):
 def test_named_schedules_can_be_stacked():
     schedule("@daily", args=[1, 2])(schedule(every=timedelta(minutes=5), name="often", args=[3, 4])(add))
 
-    assert {name: each.args for name, each in declared.items() if each.task.func is add.func} == {
+    assert {name: each.call.args for name, each in declared.items() if each.task.func is add.func} == {
         "often": [3, 4],
         add.module_path: [1, 2],
     }
@@ -334,7 +334,7 @@ def test_misplaced_decorator_has_helpful_error():
 def test_tick_argument_can_be_keyword_only():
     schedule("@daily", args=[7], tick_argument="note")(confirm_order)
 
-    assert declared[confirm_order.module_path].kwargs == {}
+    assert declared[confirm_order.module_path].call.kwargs == {}
 
 
 # ---- Input as people type it
@@ -394,7 +394,7 @@ def test_args_that_are_not_a_list_warn_and_keep_their_meaning(args, message):
     with pytest.warns(RuntimeWarning, match=message):
         schedule("@daily", args=args)(add)
 
-    assert declared[add.module_path].args == ["a", "b"]
+    assert declared[add.module_path].call.args == ["a", "b"]
 
 
 def test_run_after_warns():

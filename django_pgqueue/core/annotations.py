@@ -1,0 +1,57 @@
+"""Convert arguments that a person typed as JSON to the types in the task's annotations, such as ``UUID``."""
+
+import inspect
+from collections.abc import Callable, Collection, Iterable, Sequence
+from datetime import date, datetime, time, timedelta
+from decimal import Decimal
+from types import NoneType, SimpleNamespace, UnionType
+from typing import Any, Union, get_args, get_origin, get_type_hints
+from uuid import UUID
+
+from . import typed_values
+from .parsing import MAX_SECONDS, parse_duration
+
+TYPES = {kind.__name__: kind for kind in (UUID, date, datetime, time, timedelta, Decimal)}
+
+
+def with_annotated_types(
+    function: Callable[..., Any], takes_context: bool, args: list[Any], kwargs: dict[str, Any]
+) -> tuple[list[Any], dict[str, Any]]:
+    """
+    Return *args* and *kwargs*, converted where *function* annotates one of TYPES, alone, optional or in a list.
+
+    Raise ``ValueError`` if a value is not valid for its type. The call need not match the signature.
+    """
+    parameters = inspect.signature(function, follow_wrapped=False).parameters
+
+    def convert(name: str, value: Any) -> Any:
+        try:
+            return _convert(value, _resolve(parameters[name].annotation, function)) if name in parameters else value
+        except ValueError as error:
+            raise ValueError(f"Argument {name!r} of {function.__qualname__}(): {error}") from None
+
+    names = [name for name, each in parameters.items() if each.kind <= each.POSITIONAL_OR_KEYWORD]
+    named = list(map(convert, names[bool(takes_context) :], args))
+    return [*named, *args[len(named) :]], {name: convert(name, value) for name, value in kwargs.items()}
+
+
+def _resolve(annotation: Any, function: Callable[..., Any]) -> Any:
+    """Evaluate one annotation, whose names may have been imported for type checkers only."""
+    names = TYPES | getattr(inspect.unwrap(function), "__globals__", {})
+    try:
+        return get_type_hints(SimpleNamespace(__annotations__={"hint": annotation}), names)["hint"]
+    except Exception:  # an annotation is an arbitrary expression
+        return None
+
+
+def _convert(value: Any, hint: Any) -> Any:
+    origin, members = get_origin(hint), [each for each in get_args(hint) if each is not NoneType]
+    if origin in (Union, UnionType) and len(members) == 1:
+        return _convert(value, members[0])
+    if origin in (list, Sequence, Collection, Iterable) and members and isinstance(value, list):
+        return [_convert(item, members[0]) for item in value]
+    if value is None or hint not in TYPES.values():
+        return value
+    if hint is timedelta:
+        return timedelta(seconds=parse_duration(value, minimum=-MAX_SECONDS))
+    return typed_values.parse(str(value), hint.__name__.lower())

@@ -1,0 +1,165 @@
+"""Typed arguments, metadata, timeouts and expiry in schedules, and typed values in keys."""
+
+from datetime import UTC, date, datetime, timedelta
+from decimal import Decimal
+from uuid import UUID
+from zoneinfo import ZoneInfo
+
+import pytest
+
+from django_pgqueue import task
+from django_pgqueue.compat import InvalidTask
+from django_pgqueue.core.annotations import with_annotated_types
+from django_pgqueue.core.keys import resolve_keys
+from django_pgqueue.models import Job, Schedule
+from django_pgqueue.schedules import job_columns
+from django_pgqueue.testing import run_jobs
+from tests.support.app.schedule_tasks import bill, keyed, wait
+from tests.support.app.tasks import add, django_task, nothing
+from tests.support.helpers import backend
+from tests.support.schedules import SchedulingWorker, definition, make_schedule, make_tick, progress
+
+ACCOUNT = UUID(int=7)
+ARGS = [ACCOUNT, Decimal("9.90")]
+KWARGS = {"days": [date(2026, 1, 2)], "note": "2026-01-02"}
+RECEIVED = [*ARGS, *KWARGS.values()]
+FORM = {
+    "task_path": bill.module_path,
+    "args": f'["{ACCOUNT}", "9.90"]',
+    "kwargs": '{"days": ["2026-01-02"], "note": "2026-01-02"}',
+    **{"name": "bill", "every_seconds": "300 days", "time_zone": "UTC", "missed": "latest"},
+}
+
+
+def fire(worker, how):
+    worker.work()
+    if how == "tick":
+        make_tick("bill")
+        worker.work()
+    else:
+        Schedule.objects.get().run_now()
+    return Job.objects.get()
+
+
+def seconds_to_expiry(job):
+    return round((job.expires_at - job.available_at).total_seconds(), -1)
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("how", ["tick", "run now"])
+def test_job_of_declared_schedule_has_types_and_options(how):
+    options = {"timeout": "2m", "max_attempts": 9, "expires": "10m", "metadata": {"tenant": "a"}}
+    columns = definition(bill, args=ARGS, kwargs=KWARGS, tick_argument="at", **options)
+
+    with SchedulingWorker("a", {"bill": columns}) as worker:
+        job = fire(worker, how)
+
+    assert (job.args, job.timeout, job.max_attempts, seconds_to_expiry(job)) == ([str(ACCOUNT), "9.90"], 120, 9, 600)
+    assert run_jobs()[0].return_value == [*RECEIVED, {"tenant": "a"}]
+
+
+@pytest.mark.django_db(transaction=True)
+@pytest.mark.parametrize("how", ["tick", "run now"])
+def test_job_of_schedule_from_the_admin_has_annotated_types_and_expiry(admin, how):
+    assert admin.post("/admin/django_pgqueue/schedule/add/", FORM).status_code == 302
+
+    with SchedulingWorker("a") as worker:
+        job = fire(worker, how)
+
+    assert (job.timeout, seconds_to_expiry(job)) == (None, 3600)
+    assert run_jobs()[0].return_value == [*RECEIVED, {}]
+
+
+@pytest.mark.django_db
+def test_edit_keeps_options_that_the_form_does_not_show(admin):
+    schedule = make_schedule(**job_columns(bill.using(timeout=5, metadata={"tenant": "a"}), ARGS, {}))
+
+    assert admin.post(f"/admin/django_pgqueue/schedule/{schedule.pk}/change/", FORM).status_code == 302
+
+    schedule.refresh_from_db()
+    assert (schedule.name, schedule.keys["timeout"], schedule.keys["metadata"]) == ("bill", 5, {"tenant": "a"})
+
+
+@pytest.mark.django_db(transaction=True)
+def test_invalid_stored_option_affects_only_its_schedule():
+    make_schedule(name="bad", keys={"expires_in": "soon"})
+    make_schedule(name="odd", keys=[1])
+    with SchedulingWorker("a") as worker:
+        worker.work()
+        for name in ("bad", "odd"):
+            make_tick(name)
+
+        worker.work()
+
+    assert "soon" in progress("bad").problem
+    assert progress("odd").last_job_id == Job.objects.get().pk
+
+
+def test_timeout_of_the_decorator_is_not_stored():
+    """Jobs follow the deployed code, and the fingerprint stays that of earlier releases."""
+    assert "timeout" not in definition(bill, args=ARGS)["keys"]
+
+
+@pytest.mark.parametrize(
+    ("scheduled", "message"),
+    [
+        (nothing.using(depends_on=1), "depends_on names particular jobs"),
+        (nothing.using(expires=datetime(2030, 1, 1, tzinfo=UTC)), "expires must be a duration"),
+        (nothing.using(run_after=60), "run_after cannot delay scheduled jobs"),
+    ],
+    ids=["depends_on", "expires", "run_after"],
+)
+def test_option_without_meaning_is_refused(scheduled, message):
+    with pytest.raises(InvalidTask, match=message):
+        definition(scheduled)
+
+
+def test_task_of_djangos_decorator_takes_only_json():
+    with pytest.raises(InvalidTask, match="cannot be stored as JSON"):
+        definition(django_task(add.func), args=ARGS)
+
+
+def test_size_limit_is_the_backends_and_other_options_are_not_read(settings):
+    settings.TASKS = {"default": backend(MAX_JSON_BYTES="1K", BACKOFF="module.being.imported")}
+
+    with pytest.raises(InvalidTask, match="limit of 1,024"):
+        definition(add, args=["a" * 2000, ""])
+
+
+def test_only_unambiguous_annotations_convert():
+    kwargs = {"other": "1", "either": str(ACCOUNT), "unknown": 1}
+
+    assert with_annotated_types(wait.func, False, ["1h30m"], kwargs) == ([timedelta(minutes=90)], kwargs)
+    assert with_annotated_types(bill.func, True, [None, 9.9, 3], {}) == ([None, Decimal("9.9"), 3], {})
+    with pytest.raises(ValueError, match=r"Argument 'account' of bill\(\): '7' is not a valid uuid"):
+        with_annotated_types(bill.func, True, [7], {})
+
+
+NOON = datetime(2026, 1, 2, 12, tzinfo=UTC)
+
+
+@pytest.mark.parametrize(
+    ("values", "key"),
+    [
+        ([ACCOUNT, str(ACCOUNT)], str(ACCOUNT)),
+        ([NOON, NOON.astimezone(ZoneInfo("Asia/Tokyo"))], "2026-01-02T12:00:00+00:00"),
+        ([Decimal("100"), Decimal("100.00"), Decimal("1E2"), 100], "100"),
+        ([Decimal("0.0"), Decimal("-0")], "0"),
+        ([Decimal("1" * 40)], "1" * 40),
+        ([Decimal("1E999999999")], "1E+999999999"),
+        ([{"a": [Decimal("1.50")]}, {"a": (Decimal("1.5"),)}], '{"a": ["1.5"]}'),
+    ],
+)
+def test_equal_typed_values_have_the_same_key(values, key):
+    assert {resolve_keys(keyed, [value], {}).job_key for value in values} == {key}
+
+
+def test_format_spec_in_a_key_applies_to_the_typed_value():
+    monthly = task(job_key="{value:%Y-%m}")(keyed.func)
+
+    assert resolve_keys(monthly, [NOON], {}).job_key == "2026-01"
+
+
+def test_debounce_cannot_have_a_relative_run_after():
+    with pytest.raises(InvalidTask, match="cannot be combined with run_after"):
+        keyed.using(if_exists="debounce", delay="1m", max_delay="5m", run_after=60)
