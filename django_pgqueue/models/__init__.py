@@ -10,9 +10,9 @@ from .dependencies import DependencyCheck, JobDependency
 from .effects import Effect
 from .jobs import Job, JobAttempt
 from .limits import DeferredCall, LaneCall, LaneFloor, LaneOffer
-from .managers import JobQuerySet
 from .messages import ConsumedMessage
 from .pauses import Pause
+from .querysets import JobQuerySet
 from .schedules import Declaration, Schedule, ScheduleProgress
 from .workers import Worker
 

@@ -8,7 +8,7 @@ from django.utils.translation import pgettext_lazy
 from django_pgqueue.core.conf import MAX_JOB_KEY_LENGTH
 from django_pgqueue.functions import ClockTimestamp
 
-from .managers import QueueQuerySet
+from .databases import QueueQuerySet
 
 
 class EffectStatus(models.TextChoices):

@@ -6,7 +6,7 @@ from django.utils.translation import gettext_lazy as _
 from django_pgqueue.core.conf import MAX_JOB_KEY_LENGTH, MAX_LANE_LENGTH, MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH
 from django_pgqueue.functions import ClockTimestamp, RandomUUID
 
-from .managers import QueueQuerySet
+from .databases import QueueQuerySet
 
 LAST_RANK = 32_768  # a rank is a negated priority, and this one sorts after every job
 

@@ -6,7 +6,7 @@ from django.utils.translation import gettext_lazy as _
 from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH
 from django_pgqueue.functions import ClockTimestamp
 
-from .managers import QueueQuerySet
+from .databases import QueueQuerySet
 
 
 class Pause(models.Model):

@@ -9,7 +9,7 @@ from django.test import Client
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue.admin import JobAdmin, actions, changelist
-from django_pgqueue.models import Job, managers, slices
+from django_pgqueue.models import Job, querysets, slices
 from tests.support.admin_pages import (
     LIST,
     actions_of,
@@ -321,7 +321,7 @@ def test_any_truthy_select_across_requires_confirmation(admin, yes):
 
 
 def test_confirmed_select_across_runs_in_batches(admin, monkeypatch):
-    monkeypatch.setattr(managers, "BATCH_ROWS", 50)
+    monkeypatch.setattr(querysets, "BATCH_ROWS", 50)
     ids = make_jobs(120, "failed")
     others = [make_job("cancelled"), make_job("failed", queue_name="slow")]
     query = "?status=failed&queue=default"
@@ -375,7 +375,7 @@ def test_select_across_respects_queryset_narrowed_by_subclass(admin, monkeypatch
 
 
 def test_cancel_all_pending_spares_job_that_starts_meanwhile(admin, monkeypatch):
-    monkeypatch.setattr(managers, "BATCH_ROWS", 1)
+    monkeypatch.setattr(querysets, "BATCH_ROWS", 1)
     monkeypatch.setattr(actions, "log_many", lambda *batch: Job.objects.claim("worker", 1))
     make_jobs(2)
 
@@ -386,7 +386,7 @@ def test_cancel_all_pending_spares_job_that_starts_meanwhile(admin, monkeypatch)
 
 def test_select_across_reads_only_applicable_statuses(admin, monkeypatch):
     """There may be millions of done jobs, and the confirmation page has already reported them as skipped."""
-    monkeypatch.setattr(managers, "BATCH_ROWS", 10)
+    monkeypatch.setattr(querysets, "BATCH_ROWS", 10)
     make_jobs(100, "done")
     make_jobs(3, "failed")
 

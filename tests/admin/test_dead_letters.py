@@ -8,7 +8,7 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from django_pgqueue.admin import dead_letters
-from django_pgqueue.models import Job, managers
+from django_pgqueue.models import Job, querysets
 from tests.support.admin_pages import (
     LIST,
     NOON,
@@ -89,7 +89,7 @@ def test_group_links_to_its_jobs(admin):
 
 
 def test_group_is_requeued_in_batches_after_confirmation(admin, monkeypatch):
-    monkeypatch.setattr(managers, "BATCH_ROWS", 50)
+    monkeypatch.setattr(querysets, "BATCH_ROWS", 50)
     letters = [new_job("failed") for _ in range(120)]
     for letter in Job.objects.bulk_create(letters):
         make_attempt(letter, fingerprint="a")

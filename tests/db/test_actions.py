@@ -23,7 +23,7 @@ from django_pgqueue.core.outcomes import (
 from django_pgqueue.db import actions
 from django_pgqueue.db.base import CANCEL_CHANNEL
 from django_pgqueue.exceptions import TaskCancelled
-from django_pgqueue.models import Job, JobAttempt, managers
+from django_pgqueue.models import Job, JobAttempt, querysets
 from django_pgqueue.models.managers import Changed
 from django_pgqueue.testing import run_jobs
 from tests.support.app.models import Mark
@@ -367,8 +367,8 @@ class TestKeysAtRequeue:
 @pytest.mark.django_db(transaction=True)
 def test_key_taken_during_a_requeue_affects_only_that_job(monkeypatch):
     """The requeue waits for the other transaction, conflicts with its key, and skips that job."""
-    monkeypatch.setattr(managers, "KEY_TIMEOUT_MILLISECONDS", PATIENCE_SECONDS * 1_000)
-    monkeypatch.setattr(managers, "BATCH_TIMEOUT_SECONDS", PATIENCE_SECONDS)
+    monkeypatch.setattr(querysets, "KEY_TIMEOUT_MILLISECONDS", PATIENCE_SECONDS * 1_000)
+    monkeypatch.setattr(querysets, "BATCH_TIMEOUT_SECONDS", PATIENCE_SECONDS)
     taken, *free = [dead_letter(f"key {number}") for number in range(4)]
     with taking_the_key_of(taken) as cursor:
         requeuing = InThread(lambda: Job.objects.filter(status="failed").requeue())
@@ -421,7 +421,7 @@ def lock_on(job_id):
 
 @pytest.mark.django_db(transaction=True)
 def test_uncommitted_key_makes_its_job_busy_without_a_long_wait(monkeypatch):
-    monkeypatch.setattr(managers, "BATCH_TIMEOUT_SECONDS", PATIENCE_SECONDS)  # let the bisection finish
+    monkeypatch.setattr(querysets, "BATCH_TIMEOUT_SECONDS", PATIENCE_SECONDS)  # let the bisection finish
     taken, *free = [dead_letter(f"key {number}") for number in range(3)]
     with taking_the_key_of(taken), transaction.atomic():
         with pytest.raises(JobBusy):

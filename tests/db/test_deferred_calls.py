@@ -9,7 +9,7 @@ from django.utils import timezone
 from django_pgqueue.core.outcomes import Claim, Failed, Released, Retried, Succeeded
 from django_pgqueue.db.finalize import finalize
 from django_pgqueue.db.limits import admission
-from django_pgqueue.models import DeferredCall, Job, managers
+from django_pgqueue.models import DeferredCall, Job, querysets
 from django_pgqueue.testing import run_jobs
 from tests.support.app.model_tasks import price, put, put_later, receipt, step
 from tests.support.app.worker_tasks import mark_and_wait_for
@@ -269,7 +269,7 @@ def test_a_worker_runs_the_deferred_call_without_polling(start_worker):
     ids=["replace", "by an earlier release", "using()", "keep"],
 )
 def test_requeueing_dead_letters_of_one_key_picks_the_call_that_counts(monkeypatch, task, is_old, version):
-    monkeypatch.setattr(managers, "BATCH_ROWS", 2)
+    monkeypatch.setattr(querysets, "BATCH_ROWS", 2)
     for each in (1, 2, 3):
         task.enqueue(each)
         end(claim_one().claim, Failed, ERROR)

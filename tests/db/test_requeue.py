@@ -9,7 +9,7 @@ from django_pgqueue.core.outcomes import ErrorRecord, Failed, Retried, Succeeded
 from django_pgqueue.db import actions
 from django_pgqueue.exceptions import JobBusy, PgQueueError
 from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.models.managers import BATCH_ROWS, Changed
+from django_pgqueue.models.querysets import BATCH_ROWS, Changed
 from tests.support.helpers import (
     InThread,
     actor,

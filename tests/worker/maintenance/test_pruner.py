@@ -12,7 +12,7 @@ from django_pgqueue.core.outcomes import ErrorRecord, Failed, Released, Retried,
 from django_pgqueue.core.states import FINISHED
 from django_pgqueue.db import maintenance
 from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.models.managers import BATCH_ROWS
+from django_pgqueue.models.querysets import BATCH_ROWS
 from django_pgqueue.worker.maintenance import pruner
 from django_pgqueue.worker.maintenance.pruner import Pruner
 from tests.support.helpers import (
