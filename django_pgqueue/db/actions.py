@@ -1,32 +1,55 @@
 """
-Operator actions on jobs: hold, unhold, start anyway, cancel, requeue and discard.
+Operator actions on jobs: hold, unhold, start anyway, run now, move, cancel, requeue, run again and discard.
 
 The statements lock rows in id order and skip locked ones, so an admin action never waits for a worker or blocks one.
 Jobs in a status that the action does not apply to are neither changed nor returned. For a single job, call `lock_one`
-first: it raises immediately if the row is locked.
+first: it raises immediately if the row is locked. Each statement appends to the history of the jobs that it changes
+(see `core.history`); *by* names the operator.
 
 Canceling a running job invalidates its claim, so the task's outcome is never recorded. A notification tells the worker
 to interrupt the task.
 """
 
+import json
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, NamedTuple
 
 from django_pgqueue import registry
 from django_pgqueue.core.conf import shared_notify_mode
-from django_pgqueue.core.errors import get_class_path
+from django_pgqueue.core.errors import get_class_path, truncate
+from django_pgqueue.core.history import MAX_HISTORY_ENTRIES, MAX_OPERATOR_CHARS
 from django_pgqueue.core.keys import REPLACING
-from django_pgqueue.core.states import LIVE, Status
+from django_pgqueue.core.states import LIVE, WAITING, Status
 from django_pgqueue.exceptions import TaskCancelled
 
 from .attempts import RECORD_SQL, Record, record_parameters
-from .base import CANCEL_CHANNEL, Connection, fetch
+from .base import CANCEL_CHANNEL, Connection, change, fetch, text_for
+from .enqueue import take_ids
+from .job_columns import COLUMNS, ON_KEY_CONFLICT_SQL, new_row
 from .notifications import NOTIFY, notify_queues_sql
 
 CANCELLED_TEXT = "The job was cancelled while this attempt was running."
 
-HOLD_SQL = """
+# A job's concurrency group, which it may not have joined yet; see `dependencies.checks`.
+LANE_SQL = "COALESCE(lane, dependency_wait ->> 'lane')"
+
+
+def _entry_sql(action: str, details: str) -> str:
+    return f"""jsonb_build_array(jsonb_build_object(
+               'at', clock_timestamp(), 'action', '{action}', 'by', %(by)s::text{details and f", 'details', {details}"}
+           ))"""
+
+
+def history_sql(action: str, details: str = "") -> str:
+    """Return the assignment that appends *action* to a job's history. *details* is an expression for a JSON object."""
+    return f"""history = CASE WHEN jsonb_typeof(history) IS DISTINCT FROM 'array' THEN '[]'
+                          WHEN jsonb_array_length(history) < {MAX_HISTORY_ENTRIES} THEN history
+                          ELSE history - 0 END || {_entry_sql(action, details)}"""
+
+
+HOLD_SQL = f"""
 WITH locked AS MATERIALIZED (
     SELECT id
       FROM django_pgqueue_job
@@ -39,7 +62,8 @@ WITH locked AS MATERIALIZED (
 UPDATE django_pgqueue_job
    SET status = 'held',
        lane_state = NULL,
-       admission = NULL
+       admission = NULL,
+       {history_sql("hold")}
  WHERE id = ANY(ARRAY(SELECT id FROM locked))
 RETURNING id, false AS was_running
 """
@@ -57,7 +81,8 @@ WITH locked AS MATERIALIZED (
     UPDATE django_pgqueue_job
        SET status = 'pending',
            admission = 'forced',
-           available_at = clock_timestamp()
+           available_at = clock_timestamp(),
+           {history_sql("start_anyway")}
      WHERE id = ANY(ARRAY(SELECT id FROM locked))
     RETURNING id, queue_name, available_at
 ), notified AS ({notify_queues_sql("started", NOTIFY)})
@@ -76,11 +101,86 @@ WITH locked AS MATERIALIZED (
     UPDATE django_pgqueue_job
        SET status = 'pending',
            -- Never in the past: claims start at a scan cursor (see `scan`) and would miss a job behind it.
-           available_at = GREATEST(available_at, clock_timestamp())
+           available_at = GREATEST(available_at, clock_timestamp()),
+           {history_sql("unhold")}
      WHERE id = ANY(ARRAY(SELECT id FROM locked))
     RETURNING id, queue_name, available_at
 ), notified AS ({notify_queues_sql("unheld", NOTIFY)})
 SELECT id, false AS was_running, (SELECT count(*) FROM notified) FROM unheld
+"""
+
+# When a job could be due. A retry in an ordered group stays admitted, so only its due time keeps it within the group's
+# rate; see sql/lanes_2.sql.
+_EARLIEST_SQL = """GREATEST(clock_timestamp(), (
+               SELECT LEAST(call.due_at, call.started_at + make_interval(secs => job.lane_seconds)) AS ends_at
+                 FROM django_pgqueue_lanecall AS call
+                WHERE job.status = 'pending' AND job.lane_rate IS NOT NULL
+                  AND call.lane = job.lane AND call.is_start AND call.due_at > (SELECT clock_timestamp())
+                ORDER BY ends_at DESC
+               OFFSET job.lane_rate - 1
+                LIMIT 1
+           ))"""
+
+_IS_EARLY_SQL = f"""status COLLATE "C" IN ('pending', 'blocked') AND available_at > {_EARLIEST_SQL}"""
+
+# A blocked job stays blocked. The trigger requests an admission check for it.
+RUN_NOW_SQL = f"""
+WITH locked AS MATERIALIZED (
+    SELECT id
+      FROM django_pgqueue_job AS job
+     WHERE id = ANY(%(ids)s::bigint[])
+       AND {_IS_EARLY_SQL}
+     ORDER BY id
+       FOR NO KEY UPDATE OF job SKIP LOCKED
+), advanced AS (
+    UPDATE django_pgqueue_job AS job
+       SET available_at = {_EARLIEST_SQL},
+           {history_sql("run_now")}
+     WHERE id = ANY(ARRAY(SELECT id FROM locked))
+    RETURNING id, queue_name, available_at
+), notified AS ({notify_queues_sql("advanced", NOTIFY)})
+SELECT id, false AS was_running, (SELECT count(*) FROM notified) FROM advanced
+"""
+
+# In an ordered group, the priority is part of a job's position, so changing it would let jobs overtake each other. A
+# job that was started anyway can't be admitted again, and with a higher priority its group's cursor would hide it.
+_IS_MOVABLE_SQL = f"""status COLLATE "C" IN ('pending', 'blocked', 'held')
+       AND CASE WHEN priority <> %(priority)s::smallint
+                THEN {LANE_SQL} IS NULL
+                     OR lane_limit IS NOT NULL AND admission IS DISTINCT FROM 'forced'
+                ELSE queue_name <> %(queue_name)s::text END"""
+
+_MOVES_SQL = """jsonb_strip_nulls(jsonb_build_object(
+                   'queue_name', CASE WHEN queue_name <> %(queue_name)s::text
+                                      THEN ARRAY[queue_name, %(queue_name)s::text] END,
+                   'priority', CASE WHEN priority <> %(priority)s::smallint
+                                    THEN ARRAY[priority, %(priority)s::smallint] END
+               ))"""
+
+# A job that its group's limit has admitted must be admitted again, because it now ranks differently.
+_LOSES_ADMISSION_SQL = "status = 'pending' AND lane_limit IS NOT NULL AND admission IS DISTINCT FROM 'forced'"
+
+MOVE_SQL = f"""
+WITH locked AS MATERIALIZED (
+    SELECT id
+      FROM django_pgqueue_job
+     WHERE id = ANY(%(ids)s::bigint[])
+       AND {_IS_MOVABLE_SQL}
+     ORDER BY id
+       FOR NO KEY UPDATE SKIP LOCKED
+), moved AS (
+    UPDATE django_pgqueue_job
+       SET queue_name = COALESCE(%(queue_name)s::text, queue_name),
+           priority = COALESCE(%(priority)s::smallint, priority),
+           -- Not behind the new range's scan cursor. The overdue jobs get the same time, so they run in id order.
+           available_at = GREATEST(available_at, (SELECT clock_timestamp())),
+           status = CASE WHEN {_LOSES_ADMISSION_SQL} THEN 'blocked' ELSE status END,
+           admission = CASE WHEN {_LOSES_ADMISSION_SQL} THEN NULL ELSE admission END,
+           {history_sql("move", _MOVES_SQL)}
+     WHERE id = ANY(ARRAY(SELECT id FROM locked))
+    RETURNING id, queue_name, available_at
+), notified AS ({notify_queues_sql("moved", NOTIFY)})
+SELECT id, false AS was_running, (SELECT count(*) FROM notified) FROM moved
 """
 
 # `locked` reads each row under its lock, so the job cannot be claimed or finalized concurrently. Incrementing the
@@ -99,7 +199,8 @@ WITH locked AS MATERIALIZED (
            last_error = CASE WHEN status = 'running' THEN %(last_error)s ELSE last_error END,
            status = 'cancelled',
            finished_at = clock_timestamp(),
-           lease_until = NULL
+           lease_until = NULL,
+           {history_sql("cancel")}
      WHERE id = ANY(ARRAY(SELECT id FROM locked))
     RETURNING id
 ), ended AS (
@@ -114,6 +215,18 @@ WITH locked AS MATERIALIZED (
 )
 SELECT id, id = ANY(ARRAY(SELECT id FROM ended)) AS was_running, (SELECT count(*) FROM notified) FROM cancelled
 """
+
+# What a requeue forgets about the earlier run. The metadata stays, so that a task can resume from what it has saved.
+RESET_SQL = """attempts = 0,
+           snoozes = 0,
+           claim_version = claim_version + 1,
+           started_at = NULL,
+           finished_at = NULL,
+           return_value = NULL,
+           return_types = NULL,
+           progress = NULL,
+           expires_at = NULL,
+           cancel_reason = NULL"""
 
 # Skips jobs whose key a live job holds, and all but the first of several jobs with the same key. Fails with a unique
 # violation if another transaction takes a key concurrently.
@@ -141,17 +254,69 @@ WITH locked AS MATERIALIZED (
 ), requeued AS (
     UPDATE django_pgqueue_job
        SET status = 'pending',
-           attempts = 0,
-           snoozes = 0,
-           claim_version = claim_version + 1,
-           available_at = clock_timestamp(),
-           started_at = NULL,
-           finished_at = NULL,
-           return_value = NULL
+           available_at = GREATEST(clock_timestamp(), to_timestamp((%(due_times)s::jsonb ->> id::text)::float8)),
+           {RESET_SQL},
+           {history_sql("requeue")}
      WHERE id = ANY(ARRAY(SELECT id FROM first))
     RETURNING id, queue_name, available_at
 ), notified AS ({notify_queues_sql("requeued", NOTIFY)})
 SELECT id, false AS was_running, (SELECT count(*) FROM notified) FROM requeued
+"""
+
+_COPY_ID_SQL = "(%(copies)s::jsonb ->> id::text)::bigint"
+
+
+def _copy_row() -> dict[str, str]:
+    """Return the columns of a copy. It has its original's call, options and keys, but not its expiry or its trace."""
+    sources = {each.name: each.name for each in COLUMNS if each.name not in ("expires_at", "expires_in", "trace")}
+    dependent = new_row(sources)
+    del sources["on_dependency_failure"]
+    row = new_row(sources)
+    for name in ("status", "lane", "lane_state", "dependency_wait", "on_dependency_failure"):
+        without, with_them = row.get(name, "NULL"), dependent.get(name, "NULL")
+        row[name] = f"CASE WHEN on_dependency_failure IS NULL THEN {without} ELSE {with_them} END"
+    return row | {"id": _COPY_ID_SQL, "history": _entry_sql("copy", "jsonb_build_object('job', id)")}
+
+
+_COPY = _copy_row()
+
+# *copies* maps each id to that of its copy. Of several jobs with the same key, the first is copied.
+RUN_AGAIN_SQL = f"""
+WITH locked AS MATERIALIZED (
+    SELECT *
+      FROM django_pgqueue_job
+     WHERE id = ANY(%(ids)s::bigint[])
+       AND status = 'done'
+     ORDER BY id
+       FOR NO KEY UPDATE SKIP LOCKED
+), copied AS (
+    INSERT INTO django_pgqueue_job ({", ".join(_COPY)})
+    SELECT {", ".join(_COPY.values())}
+      FROM locked
+     ORDER BY locked.id {ON_KEY_CONFLICT_SQL}
+    RETURNING (history #>> '{{0,details,job}}')::bigint AS original_id, queue_name, available_at, on_dependency_failure
+), noted AS (
+    UPDATE django_pgqueue_job
+       SET {history_sql("run_again", f"jsonb_build_object('job', {_COPY_ID_SQL})")}
+     WHERE id = ANY(ARRAY(SELECT original_id FROM copied))
+), notified AS ({notify_queues_sql("copied", NOTIFY)})
+SELECT original_id, on_dependency_failure IS NOT NULL, (SELECT count(*) FROM notified) FROM copied
+"""
+
+# As for an enqueue, the lock keeps the dependencies from being pruned until the copies are committed.
+LOCK_DEPENDENCIES_SQL = """
+SELECT
+  FROM django_pgqueue_job
+ WHERE id = ANY(ARRAY(SELECT depends_on_id FROM django_pgqueue_jobdependency WHERE job_id = ANY(%(ids)s::bigint[])))
+ ORDER BY id
+   FOR KEY SHARE
+"""
+
+COPY_DEPENDENCIES_SQL = """
+INSERT INTO django_pgqueue_jobdependency (job_id, depends_on_id, had_succeeded)
+SELECT (%(copies)s::jsonb ->> job_id::text)::bigint, depends_on_id, had_succeeded
+  FROM django_pgqueue_jobdependency
+ WHERE job_id = ANY(%(ids)s::bigint[])
 """
 
 LOCK_DEAD_LETTERS_SQL = """
@@ -190,40 +355,71 @@ SELECT count(*) FILTER (WHERE NOT key_is_held),
   ) AS unchanged
 """
 
+# The same for the actions that have further conditions. They take no key.
+STILL_EARLY_SQL = f"""
+SELECT count(*), 0 FROM django_pgqueue_job AS job WHERE id = ANY(%(ids)s::bigint[]) AND {_IS_EARLY_SQL}
+"""
+
+STILL_MOVABLE_SQL = f"""
+SELECT count(*), 0 FROM django_pgqueue_job WHERE id = ANY(%(ids)s::bigint[]) AND {_IS_MOVABLE_SQL}
+"""
+
 
 # Maps the id of each changed job to whether it was running.
 ChangedJobs = dict[int, bool]
 
 
-def hold(connection: Connection, ids: Sequence[int]) -> ChangedJobs:
+def hold(connection: Connection, ids: Sequence[int], by: str = "") -> ChangedJobs:
     """Hold the pending and blocked jobs among *ids*."""
-    return _apply(connection, HOLD_SQL, ids)
+    return apply(connection, HOLD_SQL, ids, by)
 
 
-def start_anyway(connection: Connection, ids: Sequence[int]) -> ChangedJobs:
+def start_anyway(connection: Connection, ids: Sequence[int], by: str = "") -> ChangedJobs:
     """Make the blocked jobs among *ids* due now, regardless of their limits and ordering."""
-    return _apply(connection, START_ANYWAY_SQL, ids)
+    return apply(connection, START_ANYWAY_SQL, ids, by)
 
 
-def unhold(connection: Connection, ids: Sequence[int]) -> ChangedJobs:
+def unhold(connection: Connection, ids: Sequence[int], by: str = "") -> ChangedJobs:
     """Return the held jobs among *ids* to the queue."""
-    return _apply(connection, UNHOLD_SQL, ids)
+    return apply(connection, UNHOLD_SQL, ids, by)
 
 
-def cancel(connection: Connection, ids: Sequence[int]) -> ChangedJobs:
+def run_now(connection: Connection, ids: Sequence[int], by: str = "") -> ChangedJobs:
+    """Make the pending and blocked jobs among *ids* that are due later due now, or as soon as their rate allows."""
+    return apply(connection, RUN_NOW_SQL, ids, by)
+
+
+def cancel(connection: Connection, ids: Sequence[int], by: str = "") -> ChangedJobs:
     """Cancel the live jobs among *ids*. The attempt of a running job counts and is recorded as cancelled."""
     record = Record("cancelled", get_class_path(TaskCancelled), "cancelled", CANCELLED_TEXT)
     parameters = record_parameters(connection, [record])
-    return _apply(connection, CANCEL_SQL, ids, cancel_channel=CANCEL_CHANNEL, last_error=CANCELLED_TEXT, **parameters)
+    return apply(
+        connection, CANCEL_SQL, ids, by, cancel_channel=CANCEL_CHANNEL, last_error=CANCELLED_TEXT, **parameters
+    )
 
 
-def requeue(connection: Connection, ids: Sequence[int]) -> ChangedJobs:
+def requeue(
+    connection: Connection, ids: Sequence[int], by: str = "", due_times: Mapping[int, float] | None = None
+) -> ChangedJobs:
     """
-    Make the failed and cancelled jobs among *ids* due now, with their attempts reset.
+    Make the failed and cancelled jobs among *ids* due, with their attempts reset.
+
+    They are due now, except those that have a Unix timestamp in *due_times*.
 
     Raise a unique violation (23505) if another transaction takes one of their keys concurrently.
     """
-    return _apply(connection, REQUEUE_SQL, ids)
+    times = {job_id: due_times.get(job_id) for job_id in ids} if due_times else {}
+    return apply(connection, REQUEUE_SQL, ids, by, due_times=json.dumps(times))
+
+
+def run_again(connection: Connection, ids: Sequence[int], by: str = "") -> ChangedJobs:
+    """Enqueue a copy of each done job among *ids*, in the same order, unless a live job has its key."""
+    copies = json.dumps(dict(zip(sorted(ids), take_ids(connection, len(ids)), strict=True)))
+    copied = apply(connection, RUN_AGAIN_SQL, ids, by, copies=copies)
+    if dependents := [job_id for job_id, has_dependencies in copied.items() if has_dependencies]:
+        change(connection, LOCK_DEPENDENCIES_SQL, {"ids": dependents})
+        change(connection, COPY_DEPENDENCIES_SQL, {"ids": dependents, "copies": copies})
+    return dict.fromkeys(copied, False)
 
 
 def superseded(jobs: Iterable[tuple[int, str, str, str | None]]) -> set[int]:
@@ -246,9 +442,9 @@ def _declared_if_exists(task_path: str) -> str | None:
         return None
 
 
-def lock_dead_letters(connection: Connection, ids: Sequence[int]) -> ChangedJobs:
+def lock_dead_letters(connection: Connection, ids: Sequence[int], by: str = "") -> ChangedJobs:
     """Lock the failed jobs among *ids* for deletion."""
-    return _apply(connection, LOCK_DEAD_LETTERS_SQL, ids)
+    return apply(connection, LOCK_DEAD_LETTERS_SQL, ids, by)
 
 
 class Action(NamedTuple):
@@ -256,19 +452,48 @@ class Action(NamedTuple):
     One of the functions above, and the statuses of the jobs that it applies to.
 
     If the action *deletes*, the function only locks the jobs, so the caller can read the rows before deleting them.
+    *explain* replaces `count_unchanged` if a job's status and key don't tell why it wasn't changed.
     """
 
-    change: Callable[[Connection, Sequence[int]], ChangedJobs]
+    change: Callable[[Connection, Sequence[int], str], ChangedJobs]
     from_statuses: tuple[Status, ...]
     deletes: bool = False
+    explain: Callable[[Connection, Sequence[int]], tuple[int, int]] | None = None
+
+    def count_unchanged(self, connection: Connection, ids: Sequence[int]) -> tuple[int, int]:
+        """Return how many of the unchanged jobs *ids* were locked, and how many need a key that another job holds."""
+        return self.explain(connection, ids) if self.explain else count_unchanged(connection, ids, self.from_statuses)
+
+
+def count_unchanged(connection: Connection, ids: Sequence[int], statuses: Sequence[Status]) -> tuple[int, int]:
+    """Like `Action.count_unchanged`, for an action that applies to all jobs in *statuses*."""
+    return _count(connection, ids, sql=UNCHANGED_SQL, statuses=[status.value for status in statuses])
+
+
+def _count(connection: Connection, ids: Sequence[int], *, sql: str, **parameters: Any) -> tuple[int, int]:
+    [(busy, key_held)] = fetch(connection, sql, {"ids": list(ids), **parameters})
+    return busy, key_held
 
 
 HOLD = Action(hold, (Status.PENDING, Status.BLOCKED))
 START_ANYWAY = Action(start_anyway, (Status.BLOCKED,))
 UNHOLD = Action(unhold, (Status.HELD,))
+RUN_NOW = Action(run_now, (Status.PENDING, Status.BLOCKED), explain=partial(_count, sql=STILL_EARLY_SQL))
 CANCEL = Action(cancel, LIVE)
 REQUEUE = Action(requeue, (Status.FAILED, Status.CANCELLED))
+RUN_AGAIN = Action(run_again, (Status.DONE,))
 DISCARD = Action(lock_dead_letters, (Status.FAILED,), deletes=True)
+MOVE_STATUSES = WAITING
+
+
+def move_to(queue_name: str | None, priority: int | None) -> Action:
+    """Return the action that gives waiting jobs *queue_name* and *priority*. ``None`` keeps a job's value."""
+
+    def move(connection: Connection, ids: Sequence[int], by: str = "") -> ChangedJobs:
+        return apply(connection, MOVE_SQL, ids, by, queue_name=queue_name, priority=priority)
+
+    explain = partial(_count, sql=STILL_MOVABLE_SQL, queue_name=queue_name, priority=priority)
+    return Action(move, MOVE_STATUSES, explain=explain)
 
 
 def lock_one(connection: Connection, job_id: int) -> str | None:
@@ -277,17 +502,8 @@ def lock_one(connection: Connection, job_id: int) -> str | None:
     return rows[0][0] if rows else None
 
 
-def count_unchanged(connection: Connection, ids: Sequence[int], statuses: Sequence[Status]) -> tuple[int, int]:
-    """
-    Return how many of the unchanged jobs *ids* were locked, and how many have a key that another job holds.
-
-    Only jobs in the action's *statuses* are counted.
-    """
-    parameters = {"ids": list(ids), "statuses": [status.value for status in statuses]}
-    busy, key_held = fetch(connection, UNCHANGED_SQL, parameters)[0]
-    return busy, key_held
-
-
-def _apply(connection: Connection, sql: str, ids: Sequence[int], **parameters: Any) -> ChangedJobs:
-    rows = fetch(connection, sql, {"ids": list(ids), "notify": shared_notify_mode(), **parameters})
-    return {job_id: was_running for job_id, was_running, *_ in rows}
+def apply(connection: Connection, sql: str, ids: Sequence[int], by: str, **parameters: Any) -> ChangedJobs:
+    """Run the statement *sql* of an action. Return its second column by id."""
+    by = by and text_for(connection)(truncate(str(by), MAX_OPERATOR_CHARS))
+    rows = fetch(connection, sql, {"ids": list(ids), "by": by, "notify": shared_notify_mode(), **parameters})
+    return {job_id: flag for job_id, flag, *_ in rows}

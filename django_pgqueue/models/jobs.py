@@ -1,7 +1,7 @@
 """
 Jobs and their failed attempts.
 
-Constraints enforce what the database can check. A job changes status only through the queryset actions in `managers`
+Constraints enforce what the database can check. A job changes status only through the queryset actions in `querysets`
 and the statements in `db`, never through ``save()``.
 
 To add a column, add the field, run ``makemigrations``, and update the statements in `db` that read or write it.
@@ -9,23 +9,28 @@ Attempts see the columns of `core.outcomes.ClaimedJob`, and tasks see those that
 the previous release keep running during a deployment, so a new column must be nullable or have a ``db_default``.
 """
 
-from typing import TYPE_CHECKING, ClassVar, Self
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, ClassVar, Self
 
 from django.core.validators import MinValueValidator
-from django.db import connections, models
+from django.db import connections, models, transaction
 from django.db.models import F, Q, Value
 from django.db.models.functions import Coalesce
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue import registry
 from django_pgqueue.core.conf import MAX_JOB_KEY_LENGTH, MAX_LANE_LENGTH, MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH
+from django_pgqueue.core.edits import positional_names
+from django_pgqueue.core.history import HistoryEntry, read_history
 from django_pgqueue.core.states import FINISHED, LIVE, WAITING, AttemptOutcome, CancelReason, Status
 from django_pgqueue.db import actions
 from django_pgqueue.db.stacks import request_stack
 from django_pgqueue.exceptions import NoStack
 from django_pgqueue.functions import ClockTimestamp
 
-from .managers import Changed, JobManager, QueueQuerySet, database_of
+from .databases import QueueQuerySet, database_of
+from .managers import JobManager
+from .querysets import Changed, editor_for
 
 
 class Job(models.Model):
@@ -112,6 +117,7 @@ class Job(models.Model):
     on_dependency_failure = models.CharField(_("if a dependency fails"), max_length=16, null=True, blank=True)  # noqa: DJ001
     dependency_wait = models.JSONField(_("wait for dependencies"), null=True, blank=True)
     is_watched = models.BooleanField(_("watched by a dependent job"), null=True, blank=True)
+    history = models.JSONField(_("history"), null=True, blank=True, editable=False)  # see `core.history`
 
     objects: ClassVar[JobManager[Self]] = JobManager()
     if TYPE_CHECKING:
@@ -128,6 +134,10 @@ class Job(models.Model):
             ("hold_job", "Can hold job"),
             ("start_job", "Can start blocked job anyway"),
             ("discard_job", "Can discard job"),
+            ("expedite_job", "Can run scheduled job now"),
+            ("move_job", "Can change queue and priority of job"),
+            ("edit_job", "Can edit arguments of job and requeue it"),
+            ("repeat_job", "Can run job again"),
         ]
         constraints = [
             # One constraint covers all statuses. PostgreSQL parses and plans check constraints for every write, and
@@ -227,27 +237,53 @@ class Job(models.Model):
         """The name of the task function, without its module."""
         return registry.name_of(self.task_path)
 
-    def hold(self) -> Changed:
+    @property
+    def arguments(self) -> dict[str, Any] | None:
+        """The stored arguments by parameter name, or ``None`` if the task is unknown or they don't all have names."""
+        try:
+            names = positional_names(registry.find(self.task_path))
+        except registry.UnknownTask:
+            return None
+        if not isinstance(self.args, list) or not isinstance(self.kwargs, dict):
+            return None
+        arguments = dict(zip(names, self.args, strict=False)) | self.kwargs
+        return arguments if len(arguments) == len(self.args) + len(self.kwargs) else None
+
+    @property
+    def history_entries(self) -> list[HistoryEntry]:
+        """The most recent actions on this job, oldest first."""
+        return read_history(self.history)
+
+    def hold(self, *, by: str = "") -> Changed:
         """Keep this pending or blocked job from running until `unhold`. See `requeue` for the result and exceptions."""
-        return self._change(actions.HOLD)
+        return self._change(actions.HOLD, by)
 
-    def start_anyway(self) -> Changed:
+    def start_anyway(self, *, by: str = "") -> Changed:
         """Let this blocked job run now, ignoring its order and limits. See `requeue` for the result and exceptions."""
-        return self._change(actions.START_ANYWAY)
+        return self._change(actions.START_ANYWAY, by)
 
-    def unhold(self) -> Changed:
+    def unhold(self, *, by: str = "") -> Changed:
         """Let this held job run when it is due. See `requeue` for the result and exceptions."""
-        return self._change(actions.UNHOLD)
+        return self._change(actions.UNHOLD, by)
 
-    def cancel(self) -> Changed:
+    def run_now(self, *, by: str = "") -> Changed:
+        """Make this scheduled or retrying job due now. See `JobQuerySet.run_now`, and `requeue` for the result."""
+        return self._change(actions.RUN_NOW, by)
+
+    def move(self, *, queue_name: str | None = None, priority: int | None = None, by: str = "") -> Changed:
+        """Change this waiting job's queue or priority. See `JobQuerySet.move`, and `requeue` for the result."""
+        job = type(self).objects.using(database_of(self)).filter(pk=self.pk)
+        return self._change(job._move_action(queue_name, priority), by)
+
+    def cancel(self, *, by: str = "") -> Changed:
         """
         Cancel this job, and interrupt its task if it is running.
 
         In that case *running* is 1 in the result. See `requeue` for the rest of the result and for exceptions.
         """
-        return self._change(actions.CANCEL)
+        return self._change(actions.CANCEL, by)
 
-    def requeue(self) -> Changed:
+    def requeue(self, *, by: str = "") -> Changed:
         """
         Reset the attempts of this failed or cancelled job and make it available now::
 
@@ -255,17 +291,52 @@ class Job(models.Model):
                 job.refresh_from_db()
 
         The result is true if the job was changed, and false if the action does not apply to its status. The instance is
-        not refreshed.
+        not refreshed. *by* names the operator in the job's history.
 
         Raises `JobBusy` immediately if another transaction has locked the row, or after half a second if one is
         inserting the same job key. Raises `JobKeyHeld` if a live job has that key. The caller's transaction remains
         usable.
         """
-        return self._change(actions.REQUEUE)
+        return self._change(actions.REQUEUE, by)
 
-    def discard(self) -> Changed:
+    def edit_and_requeue(
+        self,
+        changes: Mapping[str, Any] | None = None,
+        *,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        by: str = "",
+    ) -> Changed:
+        """
+        Change the arguments of this failed or cancelled job, and `requeue` it::
+
+            job.edit_and_requeue({"order_id": 124})
+
+        *changes* has new values by parameter name, also for arguments that were passed by position. *args* and *kwargs*
+        replace all positional or keyword arguments first. Text in the place of a UUID, date or other typed value is
+        read as that type. Keys that were computed from the arguments are computed again. The history keeps the old
+        call.
+
+        Raises ``ValueError`` if the task is unknown or the new call is invalid, and the exceptions of `requeue`.
+        """
+        return self._change(editor_for(changes, args, kwargs).action, by)
+
+    def run_again(self, *, by: str = "") -> Self | None:
+        """
+        Enqueue a copy of this job and return it, or return ``None`` if this job isn't done.
+
+        The copy has the same arguments, options, keys, metadata and dependencies, but is due now and doesn't expire.
+        Raises like `requeue`.
+        """
+        jobs = type(self).objects.using(alias := database_of(self))
+        with transaction.atomic(using=alias):  # keeps the row locked, so that the last entry is this one
+            if not self._change(actions.RUN_AGAIN, by):
+                return None
+            return jobs.get(pk=jobs.values_list("history", flat=True).get(pk=self.pk)[-1]["details"]["job"])
+
+    def discard(self, *, by: str = "") -> Changed:
         """Delete this dead letter. Raises ``IntegrityError`` if another table references it. See also `requeue`."""
-        return self._change(actions.DISCARD)
+        return self._change(actions.DISCARD, by)
 
     def stack(self) -> str:
         """
@@ -292,9 +363,9 @@ class Job(models.Model):
             )
         raise NoStack(f"The task of job {self.pk} is starting or finishing. Try again.")
 
-    def _change(self, action: actions.Action) -> Changed:
+    def _change(self, action: actions.Action, by: str) -> Changed:
         # using() would return a queryset, which does not have this method of the manager.
-        return type(self).objects.db_manager(database_of(self)).change_one(action, self.pk)
+        return type(self).objects.db_manager(database_of(self)).change_one(action, self.pk, by)
 
 
 class JobAttempt(models.Model):

@@ -16,6 +16,7 @@ from django_pgqueue.core.conf import Notify
 from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.core.keys import Keys
 from django_pgqueue.core.outcomes import Claim, FinalizeResult, Outcome, Released
+from django_pgqueue.core.parsing import MAX_SECONDS, Duration, parse_duration
 from django_pgqueue.core.serialization import EncodedCall
 from django_pgqueue.db import actions, leases, maintenance
 from django_pgqueue.db import claim as claiming
@@ -95,7 +96,7 @@ class JobManager(_JobManagerBase[M]):
                 transaction.set_rollback(True, using=self._alias)  # to the savepoint, which releases all keys
 
     def claim(
-        self, owner: str, limit: int = 1, *, queue_names: Sequence[str] | None = None, lease_seconds: float = 60
+        self, owner: str, limit: int = 1, *, queue_names: Sequence[str] | None = None, lease_seconds: Duration = 60
     ) -> list[claiming.ClaimedJob]:
         """
         Claim up to *limit* due jobs for *owner*, from all queues or from *queue_names*::
@@ -110,13 +111,15 @@ class JobManager(_JobManagerBase[M]):
         out jobs that are scheduled or locked. Outside a transaction, the claim commits immediately. Above Read
         Committed, concurrent claims may raise ``OperationalError`` (40001).
         """
+        seconds = _lease(lease_seconds)
+        queue_names = [queue_names] if isinstance(queue_names, str) else queue_names
         # Jobs with an order or a limit have to be admitted before they can be claimed.
         with self._transaction() as connection:
             offers.accept(connection, limit, queue_names, older_than=0)
         while True:
             with self._transaction() as connection:  # one per batch, because checks lock their groups
                 if admission.admit(connection).next_check_in > 0:
-                    return claiming.scan_and_claim(connection, queue_names, owner, limit, lease_seconds)
+                    return claiming.scan_and_claim(connection, queue_names, owner, limit, seconds)
 
     @contextmanager
     def _transaction(self) -> Iterator[Any]:
@@ -142,13 +145,13 @@ class JobManager(_JobManagerBase[M]):
                 raise
             return finalize_isolating_errors(self._connection, outcomes, self._atomic)
 
-    def renew(self, claims: Sequence[Claim], lease_seconds: float = 60) -> set[int]:
+    def renew(self, claims: Sequence[Claim], lease_seconds: Duration = 60) -> set[int]:
         """
         Extend the leases of *claims* to *lease_seconds* from now, by the database's clock.
 
         Return the ids of the renewed jobs. The other claims are no longer held, or their rows are locked.
         """
-        return leases.renew(self._connection, claims, lease_seconds)
+        return leases.renew(self._connection, claims, _lease(lease_seconds))
 
     def release(self, claims: Sequence[Claim]) -> FinalizeResult:
         """Release *claims* whose tasks haven't started. The jobs become pending, and their attempts are refunded."""
@@ -184,22 +187,24 @@ class JobManager(_JobManagerBase[M]):
         """Return the queues that TASKS names for this database."""
         return {name for backend in our_backends() if backend.uses_database(self._alias) for name in backend.queues}
 
-    def change_one(self, action: actions.Action, job_id: int) -> Changed:
+    def change_one(self, action: actions.Action, job_id: int, by: str = "") -> Changed:
         """
-        Apply *action* to one job. The job is skipped if the action doesn't apply to its status.
+        Apply *action* to one job. The job is skipped if the action doesn't apply to it.
 
         Raise `JobBusy` immediately if the row is locked, or after half a second if the table is. Raise `JobKeyHeld` if
-        a live job has the key of a job to be requeued. The caller's transaction stays usable.
+        a live job has the key that the action needs. The caller's transaction stays usable.
         """
         try:
             # The row is locked with NOWAIT, but that would still wait for a table that is locked, as by a migration.
             with self._atomic(), bounded_waits(self._connection):
                 if actions.lock_one(self._connection, job_id) not in action.from_statuses:
                     return Changed(changed=0, busy=0, skipped=1)
-                if done := action.change(self._connection, [job_id]):
+                if done := action.change(self._connection, [job_id], by):
                     if action.deletes:
                         maintenance.delete_finished(self._connection, [job_id], action.from_statuses, 0)
                     return Changed(changed=1, busy=0, skipped=0, running=sum(done.values()))
+                if action.count_unchanged(self._connection, [job_id]) == (0, 0):
+                    return Changed(changed=0, busy=0, skipped=1)
         except OperationalError as error:
             if is_conflict(error):
                 raise JobBusy(f"Job {job_id} is locked by another transaction. Try again.") from error
@@ -208,7 +213,8 @@ class JobManager(_JobManagerBase[M]):
             if action.deletes:  # another table refers to the job
                 raise
             # Another transaction took the key in the meantime.
-        raise JobKeyHeld(f"Job {job_id} cannot be requeued while another job has its key.")
+        verb = "run again" if action is actions.RUN_AGAIN else "requeued"
+        raise JobKeyHeld(f"Job {job_id} cannot be {verb} while another job has its key.")
 
     @property
     def _alias(self) -> str:
@@ -221,3 +227,7 @@ class JobManager(_JobManagerBase[M]):
     @property
     def _atomic(self) -> Callable[[], AbstractContextManager[Any]]:
         return partial(transaction.atomic, using=self._alias)
+
+
+def _lease(value: Duration) -> float:
+    return parse_duration(value, "lease_seconds", minimum=-MAX_SECONDS)

@@ -1,19 +1,23 @@
 """The queryset of jobs, which applies the actions of `db.actions` in batches, in the caller's transaction."""
 
 import time
-from collections.abc import Callable, Collection, Iterable, Sequence
-from datetime import timedelta
-from typing import Any, NamedTuple
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from functools import partial
+from typing import Any, NamedTuple, Self
 
 from django.db import connections, models, transaction
 from django.db.utils import IntegrityError, OperationalError
 
+from django_pgqueue.compat import Task
+from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH, is_queue_name
+from django_pgqueue.core.edits import Edit
+from django_pgqueue.core.parsing import MAX_SECONDS, Duration, parse_duration, parse_integer, parse_status
 from django_pgqueue.core.states import FINISHED, Status
-from django_pgqueue.db import actions, maintenance
-from django_pgqueue.db.base import execute, is_lock_conflict, sqlstate_of
+from django_pgqueue.db import actions, edits, maintenance
+from django_pgqueue.db.base import execute, fetch, is_lock_conflict, sqlstate_of
 from django_pgqueue.db.batches import bounded_waits
 
-from .databases import M, QueueQuerySet, jobs_database
+from .databases import M, QueueQuerySet, jobs_database, our_backends
 
 BATCH_ROWS = 1_000  # how many jobs an action changes in one transaction
 
@@ -28,8 +32,8 @@ class Changed(NamedTuple):
     """
     The result of an action, as numbers of jobs. It is true if any job was changed.
 
-    *busy* jobs were locked by another transaction. *skipped* jobs have a status to which the action doesn't apply.
-    *key_held* jobs weren't requeued because a live job has their key. *running* counts the *changed* jobs whose tasks
+    *busy* jobs were locked by another transaction. *skipped* jobs are those to which the action doesn't apply.
+    *key_held* jobs weren't changed because a live job has their key. *running* counts the *changed* jobs whose tasks
     are being interrupted.
     """
 
@@ -54,49 +58,128 @@ class JobQuerySet(QueueQuerySet[M]):
 
     Actions work in batches, each in its own transaction unless the caller has one open. They don't wait for locks: jobs
     that another transaction has locked are counted as busy. *each_batch* is called in each batch's transaction with the
-    ids of the changed jobs, so that its writes commit together with the change.
+    ids of the changed jobs, so that its writes commit together with the change. *by* names the operator in the jobs'
+    history.
     """
 
-    def hold(self, each_batch: EachBatch | None = None) -> Changed:
+    def for_task(self, task: Task | str) -> Self:
+        """Return the jobs of *task*, which is a task or its dotted path."""
+        if not isinstance(task, Task | str):
+            raise TypeError(f"for_task() takes a task or its dotted path, not {task!r:.80}.")
+        return self.filter(task_path=task if isinstance(task, str) else task.module_path)
+
+    def hold(self, each_batch: EachBatch | None = None, *, by: str = "") -> Changed:
         """Hold the pending and blocked jobs, so that they don't run until `unhold`."""
-        return self._change(actions.HOLD, each_batch)
+        return self._change(actions.HOLD, each_batch, by)
 
-    def start_anyway(self, each_batch: EachBatch | None = None) -> Changed:
-        """Let the blocked jobs run now, regardless of their order or limit."""
-        return self._change(actions.START_ANYWAY, each_batch)
+    def start_anyway(self, each_batch: EachBatch | None = None, *, by: str = "") -> Changed:
+        """Let the blocked jobs run now, regardless of their order, limit or dependencies."""
+        return self._change(actions.START_ANYWAY, each_batch, by)
 
-    def unhold(self, each_batch: EachBatch | None = None) -> Changed:
+    def unhold(self, each_batch: EachBatch | None = None, *, by: str = "") -> Changed:
         """Let the held jobs run again when they are due."""
-        return self._change(actions.UNHOLD, each_batch)
+        return self._change(actions.UNHOLD, each_batch, by)
 
-    def cancel(self, each_batch: EachBatch | None = None) -> Changed:
+    def run_now(self, each_batch: EachBatch | None = None, *, by: str = "") -> Changed:
+        """
+        Make the pending and blocked jobs that are due later, such as scheduled jobs and retries, due now.
+
+        They keep their attempts, and still wait for their order, limits and dependencies.
+        """
+        return self._change(actions.RUN_NOW, each_batch, by)
+
+    def move(
+        self,
+        *,
+        queue_name: str | None = None,
+        priority: int | None = None,
+        each_batch: EachBatch | None = None,
+        by: str = "",
+    ) -> Changed:
+        """
+        Move the pending, blocked and held jobs to *queue_name*, give them *priority*, or both.
+
+        Jobs with an order key are skipped if their priority would change, because it is part of their position. Raise
+        ``ValueError`` for an invalid priority, or a queue that the jobs' backend doesn't have.
+        """
+        return self._change(self._move_action(queue_name, priority), each_batch, by)
+
+    def cancel(self, each_batch: EachBatch | None = None, *, by: str = "") -> Changed:
         """
         Cancel the jobs that haven't finished.
 
         The outcome of a running job is no longer recorded. Its worker interrupts the task when it is notified, or at
         its next heartbeat. What the task has already done isn't undone.
         """
-        return self._change(actions.CANCEL, each_batch)
+        return self._change(actions.CANCEL, each_batch, by)
 
-    def requeue(self, each_batch: EachBatch | None = None) -> Changed:
+    def requeue(
+        self,
+        each_batch: EachBatch | None = None,
+        *,
+        limit: int | None = None,
+        spread: Duration | None = None,
+        by: str = "",
+    ) -> Changed:
         """
-        Make the failed and cancelled jobs available now, with their attempts reset.
+        Make the failed and cancelled jobs available now, with their attempts reset. They no longer expire.
+
+        With *limit*, stop after that many jobs, by priority and then age. With *spread*, they become due in that order
+        at even intervals over this period, except those with ``on_failure="wait"``, for which other jobs are waiting.
 
         A job is left out if a live job has its job key. Of several jobs with the same key, only one is requeued: the
         last with ``if_exists="replace"`` or ``"debounce"``, otherwise the first. A job whose key an uncommitted
         transaction has inserted counts as busy, and so may other jobs of its batch.
         """
-        return self._change(actions.REQUEUE, each_batch, self._superseded())
+        if limit is None and spread is None:
+            return self._change(actions.REQUEUE, each_batch, by, self._superseded(actions.REQUEUE))
+        limit = None if limit is None else parse_integer(limit, "limit", minimum=1)
+        return self._requeue_gently(limit, 0 if spread is None else parse_duration(spread, "spread"), each_batch, by)
 
-    def discard(self, each_batch: EachBatch | None = None) -> Changed:
+    def edit_and_requeue(
+        self,
+        changes: Mapping[str, Any] | None = None,
+        *,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
+        each_batch: EachBatch | None = None,
+        by: str = "",
+    ) -> Changed:
+        """
+        Change the arguments of the failed and cancelled jobs, and `requeue` them. See `Job.edit_and_requeue`.
+
+        Raise ``ValueError``, before changing any job, if the new call of one of them is invalid.
+        """
+        using = self._write_alias
+        editor = editor_for(changes, args, kwargs)
+        keyed = [
+            (job.id, job.task_path, job.keys.job_key, job.if_exists)
+            for ids in self.using(using)._batches_of_ids(status__in=actions.REQUEUE.from_statuses)
+            for job in editor.preview(connections[using], ids)
+            if job.keys.job_key is not None
+        ]
+        return self._change(editor.action, each_batch, by, actions.superseded(keyed))
+
+    def run_again(self, each_batch: EachBatch | None = None, *, by: str = "") -> Changed:
+        """
+        Enqueue a copy of each done job. *each_batch* gets the ids of the originals.
+
+        Job keys are respected as by `requeue`. See `Job.run_again` for what is copied.
+        """
+        jobs = self._filterable()
+        # A copy may finish before the last batch is read, and must not be copied in turn.
+        jobs = jobs.filter(pk__lte=self._all().order_by("-pk").values_list("pk", flat=True).first() or 0)
+        return jobs._change(actions.RUN_AGAIN, each_batch, by, jobs._superseded(actions.RUN_AGAIN))
+
+    def discard(self, each_batch: EachBatch | None = None, *, by: str = "") -> Changed:
         """
         Delete the dead letters. *each_batch* is called before the rows are deleted.
 
         Raise ``IntegrityError`` if another table references one of them.
         """
-        return self._change(actions.DISCARD, each_batch)
+        return self._change(actions.DISCARD, each_batch, by)
 
-    def prune(self, older_than: float | timedelta, *, statuses: Collection[str] = (Status.DONE,)) -> int:
+    def prune(self, older_than: Duration, *, statuses: Collection[str] = (Status.DONE,)) -> int:
         """
         Delete the jobs that finished more than *older_than* ago, and return their number.
 
@@ -104,10 +187,11 @@ class JobQuerySet(QueueQuerySet[M]):
         status raises ``ValueError``. Locked jobs are kept, and so are dead letters that block an order
         (``on_failure="wait"``).
         """
+        statuses = statuses if isinstance(statuses, str) else [parse_status(each) for each in statuses]
         if isinstance(statuses, str) or not set(statuses) <= set(FINISHED):
             raise ValueError(f"Only finished jobs are pruned: {', '.join(FINISHED)}; not {statuses!r}.")
         using = self._write_alias
-        seconds = older_than.total_seconds() if isinstance(older_than, timedelta) else older_than
+        seconds = parse_duration(older_than, "older_than", minimum=-MAX_SECONDS)
         age = models.Func(
             models.Value(seconds),
             template="clock_timestamp() - make_interval(secs => %(expressions)s)",
@@ -119,40 +203,78 @@ class JobQuerySet(QueueQuerySet[M]):
                 deleted += maintenance.delete_finished(connections[using], ids, statuses, seconds, keep_blocking=True)
         return deleted
 
-    def _superseded(self) -> set[int]:
-        """Return the ids of the jobs whose call is replaced by a later job of this queryset."""
-        jobs = self.using(self._write_alias)
-        if jobs.query.is_sliced:
-            jobs = type(self)(self.model, using=self._write_alias).filter(
-                pk__in=list(jobs.values_list("pk", flat=True))
-            )
-        keyed = jobs.filter(status__in=actions.REQUEUE.from_statuses, job_key__isnull=False).order_by()
+    def _move_action(self, queue_name: str | None, priority: int | None) -> actions.Action:
+        """Validate the arguments of `move`."""
+        if queue_name is None and priority is None:
+            raise ValueError("Give a queue or a priority to move the jobs to.")
+        if priority is not None:
+            priority = parse_integer(priority, "The priority", minimum=-100, maximum=100)
+        if queue_name is not None:
+            self._validate_queue(queue_name)
+        return actions.move_to(queue_name, priority)
+
+    def _validate_queue(self, name: str) -> None:
+        if not is_queue_name(name):
+            raise ValueError(f"A queue name must have 1 to {MAX_QUEUE_NAME_LENGTH} characters, not {name!r:.80}.")
+        backends = [backend for backend in our_backends() if backend.uses_database(self._write_alias)]
+        lacking = [backend for backend in backends if backend.queues and name not in backend.queues]
+        for backend in lacking:
+            jobs = self._filterable().filter(backend=backend.alias, status__in=actions.MOVE_STATUSES)
+            if lacking == backends or jobs.exists():
+                raise ValueError(
+                    f"The queue {name!r} is not in TASKS[{backend.alias!r}]['QUEUES']. "
+                    f"Use one of: {', '.join(sorted(map(str, backend.queues)))}."
+                )
+
+    def _requeue_gently(self, limit: int | None, seconds: float, each_batch: EachBatch | None, by: str) -> Changed:
+        using = self._write_alias
+        jobs = self._filterable().filter(status__in=actions.REQUEUE.from_statuses).order_by()
+        superseded = jobs._superseded(actions.REQUEUE)
+        # Sorted like an ordered group, so that no job becomes due before one that it should follow.
+        rows = sorted(
+            set(jobs.values_list("pk", "priority", "lane_place", "lane_waits")),
+            key=lambda row: (-row[1], row[2] or row[0]),
+        )
+        waits = {job_id: waits for job_id, _, _, waits in rows if job_id not in superseded}
+        ids = list(waits)
+        wanted = min(limit or len(ids), len(ids))
+        [(start,)] = fetch(connections[using], "SELECT date_part('epoch', clock_timestamp())", {})
+        total = Changed(0, 0, 0, 0 if limit else len(rows) - len(ids))
+        while ids and total.changed < wanted:
+            size = min(BATCH_ROWS, wanted - total.changed)
+            batch, ids = ids[:size], ids[size:]
+            due_times = {
+                job_id: start + seconds * index / wanted
+                for index, job_id in enumerate(batch, total.changed)
+                if not waits[job_id]
+            }
+            action = actions.REQUEUE._replace(change=partial(actions.requeue, due_times=due_times))
+            total = _add(total, _change_batch(action, using, batch, each_batch, by))
+        return total
+
+    def _superseded(self, action: actions.Action) -> set[int]:
+        """Return the ids of the jobs for *action* whose call is replaced by a later job of this queryset."""
+        keyed = self._filterable().filter(status__in=action.from_statuses, job_key__isnull=False).order_by()
         return actions.superseded(keyed.values_list("pk", "task_path", "job_key", "if_exists"))
 
     def _change(
-        self, action: actions.Action, each_batch: EachBatch | None, superseded: Collection[int] = ()
+        self, action: actions.Action, each_batch: EachBatch | None, by: str, superseded: Collection[int] = ()
     ) -> Changed:
         using = self._write_alias
-        connection = connections[using]
-        changed = busy = key_held = total = running = 0
+        total = Changed(0, 0, 0)
         for batch in self.using(using)._batches_of_ids():
             ids = [job_id for job_id in batch if job_id not in superseded]
-            total += len(batch)
-            key_held += len(batch) - len(ids)
-            with transaction.atomic(using=using, savepoint=False):
-                until = time.monotonic() + BATCH_TIMEOUT_SECONDS
-                done = _change_some(action, using, ids, until) if _may_write(using) else {}
-                if left := [job_id for job_id in ids if job_id not in done]:
-                    more_busy, more_held = actions.count_unchanged(connection, left, action.from_statuses)
-                    busy += more_busy
-                    key_held += more_held
-                if each_batch is not None and done:
-                    each_batch(set(done))
-                if action.deletes and done:
-                    maintenance.delete_finished(connection, list(done), action.from_statuses, 0)
-            changed += len(done)
-            running += sum(done.values())
-        return Changed(changed, busy, total - changed - busy - key_held, key_held, running)
+            left_out = Changed(0, 0, 0, key_held=len(batch) - len(ids))
+            total = _add(total, left_out, _change_batch(action, using, ids, each_batch, by))
+        return total
+
+    def _all(self) -> Self:
+        return type(self)(self.model, using=self._write_alias)
+
+    def _filterable(self) -> Self:
+        """Return these jobs on the database for writes. Django can't filter a slice, so its ids are read first."""
+        jobs = self.using(self._write_alias)
+        return self._all().filter(pk__in=list(jobs.values_list("pk", flat=True))) if jobs.query.is_sliced else jobs
 
     @property
     def _write_alias(self) -> str:
@@ -177,6 +299,34 @@ class JobQuerySet(QueueQuerySet[M]):
             last = ids[-1]
 
 
+def editor_for(
+    changes: Mapping[str, Any] | None, args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
+) -> edits.Editor:
+    """Validate the arguments of ``edit_and_requeue()``."""
+    max_bytes = {backend.alias: backend.settings.max_json_bytes for backend in our_backends()}
+    return edits.Editor(Edit(changes, args, kwargs), max_bytes)
+
+
+def _add(*results: Changed) -> Changed:
+    return Changed._make(map(sum, zip(*results, strict=True)))
+
+
+def _change_batch(
+    action: actions.Action, using: str, ids: Sequence[int], each_batch: EachBatch | None, by: str
+) -> Changed:
+    connection = connections[using]
+    with transaction.atomic(using=using, savepoint=False):
+        until = time.monotonic() + BATCH_TIMEOUT_SECONDS
+        done = _change_some(action, using, ids, by, until) if _may_write(using) else {}
+        left = [job_id for job_id in ids if job_id not in done]
+        busy, key_held = action.count_unchanged(connection, left) if left else (0, 0)
+        if each_batch is not None and done:
+            each_batch(set(done))
+        if action.deletes and done:
+            maintenance.delete_finished(connection, list(done), action.from_statuses, 0)
+    return Changed(len(done), busy, len(left) - busy - key_held, key_held, sum(done.values()))
+
+
 def _may_write(using: str) -> bool:
     """
     Whether the jobs table can be written now.
@@ -193,7 +343,7 @@ def _may_write(using: str) -> bool:
     return True
 
 
-def _change_some(action: actions.Action, using: str, ids: Sequence[int], until: float) -> actions.ChangedJobs:
+def _change_some(action: actions.Action, using: str, ids: Sequence[int], by: str, until: float) -> actions.ChangedJobs:
     """
     Apply *action* to the jobs with *ids*, leaving out those whose job key an uncommitted transaction has inserted.
 
@@ -201,14 +351,14 @@ def _change_some(action: actions.Action, using: str, ids: Sequence[int], until: 
     """
     try:
         with transaction.atomic(using=using), bounded_waits(connections[using], KEY_TIMEOUT_MILLISECONDS):
-            return action.change(connections[using], ids)
+            return action.change(connections[using], ids, by)
     except (IntegrityError, OperationalError) as error:
         if isinstance(error, OperationalError) and not is_conflict(error):
             raise
         if len(ids) == 1 or time.monotonic() > until:
             return {}
     half = len(ids) // 2
-    return _change_some(action, using, ids[:half], until) | _change_some(action, using, ids[half:], until)
+    return _change_some(action, using, ids[:half], by, until) | _change_some(action, using, ids[half:], by, until)
 
 
 def is_conflict(error: OperationalError) -> bool:

@@ -442,8 +442,8 @@ def test_bulk_requeue_never_makes_an_enqueue_the_deadlock_victim(monkeypatch):
     wanted, *taken = [dead_letter(f"key {number}") for number in range(41)]
     change, is_taken = actions.REQUEUE.change, threading.Event()
 
-    def change_and_tell(asked, ids):
-        done = change(asked, ids)
+    def change_and_tell(asked, ids, by):
+        done = change(asked, ids, by)
         if wanted.pk in done:
             is_taken.set()
         return done

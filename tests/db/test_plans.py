@@ -544,7 +544,7 @@ def test_a_recovery_finds_its_rows_by_the_primary_key_without_a_join(table, coun
 
 @pytest.mark.parametrize("count", [1, 50, 1000])
 def test_a_requeue_finds_its_rows_by_the_primary_key(table, count):
-    parameters = {"ids": table.ids("failed", count), "notify": "asleep"}
+    parameters = {"ids": table.ids("failed", count), "notify": "asleep", "by": "", "due_times": "{}"}
     check(table, actions.REQUEUE_SQL, parameters, job=[PRIMARY_KEY, JOB_KEY], buffers=40 + 30 * count)
     left = {"ids": parameters["ids"], "statuses": ["failed", "cancelled"]}
     check(table, actions.UNCHANGED_SQL, left, job=[PRIMARY_KEY, JOB_KEY], buffers=40 + 30 * count)
@@ -552,9 +552,10 @@ def test_a_requeue_finds_its_rows_by_the_primary_key(table, count):
 
 
 @pytest.mark.parametrize("count", [1, 50, 1000])
-def test_hold_unhold_and_cancel_use_the_primary_key(table, count):
+def test_actions_on_live_jobs_use_the_primary_key(table, count):
     constants = {**values_for(table, 1), "last_error": "m", "cancel_channel": CANCEL_CHANNEL, "notify": "asleep"}
-    for statement in (actions.HOLD_SQL, actions.UNHOLD_SQL, actions.CANCEL_SQL):
+    constants |= {"by": "", "queue_name": "other", "priority": 5}
+    for statement in (actions.HOLD_SQL, actions.UNHOLD_SQL, actions.CANCEL_SQL, actions.RUN_NOW_SQL, actions.MOVE_SQL):
         for status in ("pending", "running"):
             values = used_by(statement, {**constants, "ids": table.ids(status, count)})
             check(table, statement, values, job=[PRIMARY_KEY], buffers=40 + 30 * count)

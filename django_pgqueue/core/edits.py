@@ -1,0 +1,112 @@
+"""Apply an operator's edit to the stored call of a job, and work out the keys of the new call."""
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from decimal import Decimal
+from typing import Any, TypeVar
+
+from . import serialization
+from .keys import CallKey, Keys, current_lane
+
+Call = tuple[list[Any], dict[str, Any]]
+Key = TypeVar("Key")
+
+
+@dataclass(frozen=True)
+class Edit:
+    """New *args* and *kwargs* for a call, where ``None`` keeps the old ones, and then *changes* by parameter name."""
+
+    changes: Mapping[str, Any] | None = None
+    args: Sequence[Any] | None = None
+    kwargs: Mapping[str, Any] | None = None
+
+    def __post_init__(self) -> None:
+        if self.changes is None and self.args is None and self.kwargs is None:
+            raise ValueError("Give the arguments to change, or new args or kwargs.")
+        if not isinstance(self.args, list | tuple | None):
+            raise ValueError(f"args must be a list, not {type(self.args).__name__}.")
+        for name, value in (("changes", self.changes), ("kwargs", self.kwargs)):
+            if value is not None and not (isinstance(value, Mapping) and all(isinstance(key, str) for key in value)):
+                raise ValueError(f"{name} must be a dictionary of arguments by name.")
+
+    @property
+    def replaces_call(self) -> bool:
+        return self.args is not None and self.kwargs is not None
+
+    def apply(self, task: Any, old: Call) -> Call:
+        """Return the call of *task* that this edit makes of *old*. Arguments keep their types; see `_keep_types`."""
+        names = positional_names(task)
+        args = list(old[0] if self.args is None else self.args)
+        kwargs = dict(old[1] if self.kwargs is None else self.kwargs)
+        for name, value in (self.changes or {}).items():
+            if name in names[: len(args)]:
+                args[names.index(name)] = value
+            else:
+                kwargs[name] = value
+        labels: list[str | int] = [*names, *range(len(names) + 1, max(len(args), len(old[0])) + 1)]
+        before = dict(zip(labels, old[0], strict=False)) | old[1]
+
+        def typed(label: str | int, value: Any) -> Any:
+            try:
+                return _keep_types(before.get(label), value)
+            except ValueError as error:
+                raise ValueError(f"Argument {label!r} of {task.func.__qualname__}(): {error}") from None
+
+        return list(map(typed, labels, args)), {name: typed(name, value) for name, value in kwargs.items()}
+
+
+def positional_names(task: Any) -> list[str]:
+    """Return the names of the parameters of *task* that can be passed by position, without its context."""
+    parameters = inspect.signature(task.func, follow_wrapped=False).parameters.values()
+    names = [each.name for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
+    return names[bool(task.takes_context) :]
+
+
+def _keep_types(old: Any, new: Any) -> Any:
+    """
+    Return *new*, with text in the place of a UUID, date or other typed value of *old* read as that type.
+
+    Forms and commands can only supply JSON. Items added to a list are read like its last item.
+    """
+    if isinstance(old, dict) and isinstance(new, dict):
+        return {key: _keep_types(old.get(key), item) for key, item in new.items()}
+    if isinstance(old, list) and old and isinstance(new, list | tuple):
+        # An item that has only moved must not be read like the one whose place it took.
+        texts = [serialization.plain(item) for item in old]
+        by_text = {text: item for text, item in zip(texts, old, strict=True) if isinstance(text, str)}
+
+        def model(index: int, item: Any) -> Any:
+            index = min(index, len(old) - 1)
+            return by_text.get(item, old[index]) if isinstance(item, str) and item != texts[index] else old[index]
+
+        return [_keep_types(model(index, item), item) for index, item in enumerate(new)]
+    if isinstance(old, Decimal) and type(new) in (int, float):
+        new = str(new)
+    return serialization.parse_like(old, new) if isinstance(new, str) else new
+
+
+def edited_keys(task: Any, stored: Keys, old: Call | None, new: Call) -> Keys:
+    """
+    Return the keys of a job of *task* whose call changes from *old*, if that is readable, to *new*.
+
+    A *stored* key that wasn't computed from the old arguments, such as one from ``using()`` or a schedule, is kept.
+    """
+
+    def recomputed(key: Key, compute: Callable[[Call], Key], identify: Callable[[Key], Any] = lambda key: key) -> Key:
+        with suppress(Exception):  # the old call may be what the edit corrects
+            if old is not None and identify(compute(old)) != identify(key):
+                return key
+        try:
+            computed = compute(new)
+        except Exception as error:
+            raise ValueError(f"The keys of the new call cannot be computed: {type(error).__name__}: {error}") from error
+        return key if identify(computed) == identify(key) else computed
+
+    job_key, lane = stored
+    if isinstance(getattr(task, "job_key", None), CallKey):
+        job_key = recomputed(job_key, lambda call: task.job_key.of(*call))
+    if any(isinstance(getattr(task, name, None), CallKey) for name in ("order_key", "limit_key")):
+        lane = recomputed(lane, lambda call: current_lane(task, None, lambda: call), lambda each: each and each.name)
+    return Keys(job_key, lane)

@@ -1,0 +1,90 @@
+"""
+The history of a job: which actions were applied to it, when and by whom.
+
+It is a JSON array in the job's row. The statement that changes the job appends the entry (see `db.actions`), so every
+entry point records one, and the history is deleted with the job.
+"""
+
+from contextlib import suppress
+from datetime import UTC, datetime
+from typing import Any, NamedTuple
+
+from django.utils.translation import gettext
+from django.utils.translation import gettext_lazy as _
+
+MAX_HISTORY_ENTRIES = 50  # the oldest entry is dropped beyond this
+MAX_OPERATOR_CHARS = 255
+
+DESCRIPTIONS = {
+    "hold": _("Held."),
+    "unhold": _("Unheld."),
+    "start_anyway": _("Started anyway."),
+    "run_now": _("Made due now."),
+    "cancel": _("Cancelled."),
+    "requeue": _("Requeued."),
+    "edit_and_requeue": _("Edited and requeued."),
+    "run_again": _("Run again as job %(job)s."),
+    "copy": _("Created as a copy of job %(job)s."),
+}
+
+
+class HistoryEntry(NamedTuple):
+    """
+    One *action* on a job: the name of the method, or ``"copy"`` for the creation of a job by ``run_again()``.
+
+    *by* names the operator and may be empty. *details* is plain JSON whose keys depend on the action.
+    """
+
+    at: datetime | None
+    action: str
+    by: str
+    details: dict[str, Any]
+
+    @property
+    def description(self) -> str:
+        """What happened, as a sentence in the active language. It contains no argument values."""
+        if self.action == "move":
+            return " ".join(self._moves())
+        text = DESCRIPTIONS.get(self.action)
+        return self.action if text is None else str(text) % {"job": self.other_job_id or "?"}
+
+    def _moves(self) -> list[str]:
+        texts = {
+            "queue_name": gettext("Moved from queue %(old)s to %(new)s."),
+            "priority": gettext("Changed the priority from %(old)s to %(new)s."),
+        }
+        return [
+            text % {"old": values[0], "new": values[1]}
+            for name, text in texts.items()
+            if isinstance(values := self.details.get(name), list) and len(values) == 2
+        ]
+
+    @property
+    def old_call(self) -> tuple[list[Any], dict[str, Any]] | None:
+        """The positional and keyword arguments before an edit, as they were stored."""
+        args, kwargs = self.details.get("args"), self.details.get("kwargs")
+        return (args, kwargs) if isinstance(args, list) and isinstance(kwargs, dict) else None
+
+    @property
+    def other_job_id(self) -> int | None:
+        """The id of the copy that ``run_again()`` created, or in that copy's history, of the original."""
+        job_id = self.details.get("job")
+        return job_id if type(job_id) is int else None
+
+
+def read_history(stored: Any) -> list[HistoryEntry]:
+    """Return the entries in a job's *stored* history, oldest first. Anything that isn't an entry is left out."""
+    entries = [item for item in stored if isinstance(item, dict)] if isinstance(stored, list) else []
+    return [_entry(**{key: entry.get(key) for key in HistoryEntry._fields}) for entry in entries if "action" in entry]
+
+
+def _entry(at: Any, action: Any, by: Any, details: Any) -> HistoryEntry:
+    return HistoryEntry(_timestamp(at), str(action), str(by or ""), details if isinstance(details, dict) else {})
+
+
+def _timestamp(text: Any) -> datetime | None:
+    with suppress(TypeError, ValueError, OverflowError):
+        at = datetime.fromisoformat(text).astimezone(UTC)
+        if 1 < at.year < 9999:  # so that it can be shown in any time zone
+            return at
+    return None

@@ -1,0 +1,144 @@
+"""Edit the arguments of failed and cancelled jobs and requeue them, in one statement. See `actions` for the locking."""
+
+import json
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from django_pgqueue import registry
+from django_pgqueue.core import serialization
+from django_pgqueue.core.edits import Call, Edit, edited_keys
+from django_pgqueue.core.keys import REPLACING, Keys, Lane
+
+from . import actions
+from .base import Connection, fetch
+from .enqueue import HOLDERS_SQL
+from .notifications import NOTIFY, notify_queues_sql
+
+READ_SQL = f"""
+SELECT id, backend, task_path, args::text, kwargs::text, arg_types::text, if_exists,
+       job_key, {actions.LANE_SQL}, lane_limit, lane_rate, lane_seconds, lane_waits
+  FROM django_pgqueue_job
+ WHERE id = ANY(%(ids)s::bigint[])
+   AND status IN ('failed', 'cancelled')
+ ORDER BY id
+"""
+
+LOCK_SQL = f"{READ_SQL} FOR NO KEY UPDATE SKIP LOCKED"
+
+# The trigger blocks a job that returns to its group, but not one that enters another. For a job that still waits
+# for dependencies, their trigger then sets the group aside again.
+EDIT_SQL = f"""
+WITH requeued AS (
+    UPDATE django_pgqueue_job AS job
+       SET (
+               args, kwargs, arg_types, if_exists, job_key, lane, lane_limit, lane_rate, lane_seconds, lane_waits,
+               status, lane_state, admission, dependency_wait
+           ) = (
+               SELECT new.args::jsonb, new.kwargs::jsonb, new.arg_types::jsonb, new.if_exists, new.job_key,
+                      new.lane, new.lane_limit, new.lane_rate, new.lane_seconds, new.lane_waits,
+                      CASE WHEN new.lane IS NULL OR new.lane = job.lane THEN 'pending' ELSE 'blocked' END, NULL, NULL,
+                      CASE WHEN job.dependency_wait IS NOT NULL THEN '{{}}'::jsonb END
+                 FROM jsonb_to_record(%(jobs)s::jsonb -> id::text) AS new(
+                          args text, kwargs text, arg_types text, if_exists text, job_key text,
+                          lane text, lane_limit smallint, lane_rate int, lane_seconds float8, lane_waits bool
+                      )
+           ),
+           available_at = clock_timestamp(),
+           {actions.RESET_SQL},
+           {actions.history_sql("edit_and_requeue", "jsonb_build_object('args', args, 'kwargs', kwargs)")}
+     WHERE id = ANY(%(ids)s::bigint[])
+    RETURNING id, queue_name, available_at
+), notified AS ({notify_queues_sql("requeued", NOTIFY)})
+SELECT id, false AS was_running, (SELECT count(*) FROM notified) FROM requeued
+"""
+
+
+class StoredCall(NamedTuple):
+    """The columns of a job that an edit reads and writes. *args*, *kwargs* and *arg_types* are JSON."""
+
+    id: int
+    backend: str
+    task_path: str
+    args: str
+    kwargs: str
+    arg_types: str | None
+    if_exists: str | None
+    keys: Keys
+
+
+@dataclass(frozen=True)
+class Editor:
+    """Applies *edit* to jobs. *max_bytes* has the size limit for arguments by backend."""
+
+    edit: Edit
+    max_bytes: Mapping[str, int]
+
+    @property
+    def action(self) -> actions.Action:
+        return actions.Action(self._change, actions.REQUEUE.from_statuses, explain=self._explain)
+
+    def preview(self, connection: Connection, ids: Sequence[int], sql: str = READ_SQL) -> list[StoredCall]:
+        """Return the failed and cancelled jobs among *ids* as edited. Raise ``ValueError`` if one would be invalid."""
+        edited = []
+        for row in fetch(connection, sql, {"ids": list(ids)}):
+            job_key, name, *limits = row[7:]
+            job = StoredCall._make([*row[:7], Keys(job_key, None if name is None else Lane(name, *limits))])
+            try:
+                edited.append(self._edited(job))
+            except (TypeError, ValueError, registry.UnknownTask) as error:
+                raise ValueError(f"Job {job.id}: {error}") from error
+        return edited
+
+    def _edited(self, job: StoredCall) -> StoredCall:
+        task = registry.find(job.task_path)
+        old = self._old_call(job)
+        new = self.edit.apply(task, old or ([], {}))
+        max_bytes = self.max_bytes.get(job.backend, serialization.MAX_JSON_BYTES)
+        typed = getattr(task, "keeps_types", False)
+        call = serialization.normalize_call(task.func, task.takes_context, *new, typed=typed, max_bytes=max_bytes)
+        args, kwargs, arg_types = call.encode(task.func, max_bytes)
+        keys = edited_keys(task, job.keys, old, call.restored())
+        if_exists = job.if_exists if job.keys.job_key else getattr(task, "if_exists", None)
+        if_exists = if_exists if keys.job_key and if_exists in REPLACING else None
+        return job._replace(args=args, kwargs=kwargs, arg_types=arg_types, if_exists=if_exists, keys=keys)
+
+    def _old_call(self, job: StoredCall) -> Call | None:
+        """Return the call with its types restored, or ``None`` if it is unreadable and the edit doesn't need it."""
+        try:
+            return serialization.decode_call(job.args, job.kwargs, job.arg_types)
+        except ValueError as error:
+            if self.edit.replaces_call:
+                return None
+            raise ValueError(f"{error} Replace both args and kwargs.") from error
+
+    def _change(self, connection: Connection, ids: Sequence[int], by: str = "") -> actions.ChangedJobs:
+        """Raise a unique violation (23505) if another transaction takes one of the new keys concurrently."""
+        jobs = self.preview(connection, ids, LOCK_SQL)
+        taken = _held_keys(connection, jobs)
+        values = {}
+        for job in jobs:
+            if (key := (job.task_path, job.keys.job_key)) not in taken or job.keys.job_key is None:
+                taken.add(key)
+                values[job.id] = job._asdict() | job.keys.columns
+        return actions.apply(connection, EDIT_SQL, list(values), by, jobs=json.dumps(values))
+
+    def _explain(self, connection: Connection, ids: Sequence[int]) -> tuple[int, int]:
+        jobs = self.preview(connection, ids)
+        taken = _held_keys(connection, jobs)
+        key_held = sum((job.task_path, job.keys.job_key) in taken for job in jobs)
+        return len(jobs) - key_held, key_held
+
+
+def _held_keys(connection: Connection, jobs: Sequence[StoredCall]) -> set[tuple[str, str | None]]:
+    """Return the task path and job key of each of *jobs* whose key a live job has."""
+    by_task = defaultdict(list)
+    for job in jobs:
+        if job.keys.job_key is not None:
+            by_task[job.task_path].append(job.keys.job_key)
+    return {
+        (task_path, job_key)
+        for task_path, job_keys in by_task.items()
+        for _, job_key, *_ in fetch(connection, HOLDERS_SQL, {"task_path": task_path, "job_keys": job_keys})
+    }
