@@ -27,15 +27,15 @@ SEARCHED_YEARS = 50  # as in cronsim
 
 
 class Field(NamedTuple):
-    """One of the five fields. It has *count* values from *first*, which may have *names*."""
+    """One of the five fields. It has *size* values from *first*, which may have *names*."""
 
     first: int
-    count: int
+    size: int
     names: tuple[str, ...] = ()
 
     @property
     def last(self) -> int:
-        return 7 if self is WEEKDAY else self.first + self.count - 1  # Sunday is 0 and 7
+        return 7 if self is WEEKDAY else self.first + self.size - 1  # Sunday is 0 and 7
 
     def number(self, text: str) -> int | None:
         """Return the value that *text* gives by number or by name, or ``None`` if the field has no such value."""
@@ -45,8 +45,8 @@ class Field(NamedTuple):
 
     def values(self, start: int, stop: int, step: int) -> str:
         """Return the list of the values from *start* to *stop*, starting again after the field's last value."""
-        numbers = range(start, stop + 1 + (self.count if stop < start else 0), step)
-        return ",".join(dict.fromkeys(str(self.first + (each - self.first) % self.count) for each in numbers))
+        numbers = range(start, stop + 1 + (self.size if stop < start else 0), step)
+        return ",".join(dict.fromkeys(str(self.first + (each - self.first) % self.size) for each in numbers))
 
 
 MINUTE, HOUR, DAY = Field(0, 60), Field(0, 24), Field(1, 31)
@@ -153,8 +153,8 @@ def _list_uneven_steps(field: Field, text: str) -> str:
         step = int(term[3])
         start = field.first if term[1] == "*" else field.number(term[1])
         stop = field.number(term[2]) if term[2] else field.last
-        is_uneven = term[1] == "*" and field is not DAY and field.count % step
-        if start is None or stop is None or not (is_uneven or step * 2 > field.count):
+        is_uneven = term[1] == "*" and field is not DAY and field.size % step
+        if start is None or stop is None or not (is_uneven or step * 2 > field.size):
             return term[0]
         return field.values(start, stop, step)
 
@@ -165,6 +165,6 @@ def misleading_step(expression: str) -> str | None:
     """Return a term of the valid *expression* that looks like an interval and is far from one, such as ``*/90``."""
     for field, text in zip(FIELDS, fields_of(expression), strict=True):
         for term in _STEP.finditer(text):
-            if field.count != int(term[3]) > field.count / 2:
+            if field.size != int(term[3]) > field.size / 2:
                 return term[0]
     return None

@@ -13,7 +13,8 @@ from .conf import max_json_bytes
 from .keys import resolve_keys
 
 MAX_ARGUMENT_LENGTH = 255
-JOB_OPTIONS = ("arg_types", "metadata", "timeout", "expires_in")  # stored in a schedule's *keys*, beside `Keys.columns`
+# Stored in the column *keys* of a schedule, beside `Keys.columns`. `schedules` adds the timeout.
+JOB_OPTIONS = ("arg_types", "metadata", "timeout", "expires_in")
 SAMPLE_TICKS = ("2001-01-01T00:00:00+00:00", "2002-02-05T01:00:00+00:00")
 
 

@@ -11,6 +11,8 @@ from django.core.management import CommandError, call_command
 from django_pgqueue.compat import task_backends
 from django_pgqueue.core.backoff import default_delay
 from django_pgqueue.core.conf import Options, problems, shared_notify_mode
+from django_pgqueue.models import Job
+from tests.support.app.tasks import nothing
 from tests.support.helpers import backend, name_of
 
 
@@ -207,3 +209,17 @@ def test_notify_never_is_shared_in_any_spelling(settings):
 
 def test_queues_inside_options_is_named():
     assert problems({"QUEUES": ["a"]}) == ["'QUEUES' belongs beside 'BACKEND', not in 'OPTIONS'."]
+
+
+@pytest.mark.django_db
+@pytest.mark.parametrize(
+    ("options", "attempts", "backoff"),
+    [({}, 1, 300), ({"MAX_ATTEMPTS": 3, "BACKOFF": None}, 3, None), ({"MAX_ATTEMPTS": ""}, 1, 300)],
+)
+def test_retry_options_beside_backend_apply_unless_options_has_them(settings, options, attempts, backoff):
+    settings.TASKS = {"default": backend(**options) | {"MAX_ATTEMPTS": 1, "BACKOFF": "5m"}}
+
+    nothing.enqueue()
+
+    assert Job.objects.get().max_attempts == attempts
+    assert Options.parse("default", task_backends["default"].options).backoff == backoff  # as workers read it

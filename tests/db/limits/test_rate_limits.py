@@ -6,9 +6,11 @@ import pytest
 from django.db.models import F
 from django.utils import timezone
 
-from django_pgqueue import Unavailable
+from django_pgqueue import Unavailable, task
+from django_pgqueue.core.keys import resolve_keys
 from django_pgqueue.core.outcomes import Released, Retried, outcome_for_error
 from django_pgqueue.models import Job, LaneCall
+from tests.support.app.tasks import nothing
 from tests.support.helpers import (
     claim_jobs,
     claim_one,
@@ -45,6 +47,18 @@ def test_starts_per_period_do_not_exceed_the_rate():
     assert admit() == []
     make_checks_due()  # the period has passed
     assert admit() == ids[3:6]
+
+
+def test_a_period_may_have_several_units():
+    limited = task(rate_limit="2/2w")(nothing.func)
+    ids = [enqueue(lane=resolve_keys(limited, (), {}).lane) for _ in range(3)]
+
+    assert admit() == ids[:2]
+    for claim in claim_jobs(2):
+        end(claim)
+    assert admit() == []
+    start = LaneCall.objects.filter(is_start=True).first()
+    assert round((start.due_at - start.started_at) / timedelta(days=1)) == 14
 
 
 def test_a_retry_counts_as_another_start():
