@@ -6,12 +6,10 @@ import psycopg
 import pytest
 
 from django_pgqueue.core.outcomes import ErrorRecord, Failed, Released, Retried, Succeeded
+from django_pgqueue.core.serialization import EncodedCall
 from django_pgqueue.core.states import AttemptOutcome
-from django_pgqueue.core.serialization import EncodedCall
 from django_pgqueue.db import actions, leases, maintenance
-from django_pgqueue.core.serialization import EncodedCall
 from django_pgqueue.db import claim as claiming
-from django_pgqueue.core.serialization import EncodedCall
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db.finalize import finalize
 from django_pgqueue.models import Job, JobAttempt
