@@ -1,8 +1,8 @@
 """
 Admin pages for jobs, dead letters, workers, schedules, paused queues and effects.
 
-Pages stay cheap at any table size and never block workers: lists count at most 10,000 rows, load no arguments, results
-or tracebacks, and run no DISTINCT over the job table. Viewing a page locks no rows.
+Pages stay cheap at any table size and never block workers: lists count at most 10,000 rows, load only small
+arguments and no results or tracebacks, and never read the whole job table. Viewing a page locks no rows.
 """
 
 from . import effects, paused_queues, schedules  # noqa: F401 (registers their admin classes)

@@ -31,6 +31,7 @@ class ActionLabels(NamedTuple):
     history: Any
     running: Any = None
     running_one: Any = None
+    style: str = ""  # of its button: "primary" or "danger"
 
 
 REQUEUE = ActionLabels(
@@ -40,8 +41,8 @@ REQUEUE = ActionLabels(
     button=_("Requeue"),
     title=_("Requeue jobs"),
     description=_(
-        "Failed and cancelled jobs return to their queue immediately, with their attempt count reset. Their tasks "
-        "run again from the beginning."
+        "Failed and cancelled jobs return to their queue, with their attempt count reset. Their tasks run again from "
+        "the beginning."
     ),
     done=ngettext_lazy("%(count)d job was requeued.", "%(count)d jobs were requeued.", "count"),
     done_one=_("Job %(id)d was requeued."),
@@ -52,6 +53,7 @@ REQUEUE = ActionLabels(
     ),
     skipped_one=_("Job %(id)d was skipped because it is neither failed nor cancelled."),
     history=_("Requeued."),
+    style="primary",
 )
 HOLD = ActionLabels(
     name="hold",
@@ -86,6 +88,7 @@ UNHOLD = ActionLabels(
     ),
     skipped_one=_("Job %(id)d was skipped because it is not held."),
     history=_("Unheld."),
+    style="primary",
 )
 CANCEL = ActionLabels(
     name="cancel",
@@ -106,6 +109,7 @@ CANCEL = ActionLabels(
     ),
     skipped_one=_("Job %(id)d was skipped because it has already finished."),
     history=_("Cancelled."),
+    style="danger",
     running=ngettext_lazy(
         "%(count)d of them was running; its task is being stopped.",
         "%(count)d of them were running; their tasks are being stopped.",
@@ -120,7 +124,8 @@ START_ANYWAY = ActionLabels(
     button=_("Start now anyway"),
     title=_("Start jobs anyway"),
     description=_(
-        "Blocked jobs become pending immediately. They may run out of order or exceed their concurrency or rate limit."
+        "Blocked jobs become pending immediately. They may run out of order, exceed their concurrency or rate limit, "
+        "or start before their dependencies have finished."
     ),
     done=ngettext_lazy("%(count)d job was unblocked.", "%(count)d jobs were unblocked.", "count"),
     done_one=_("Job %(id)d was unblocked."),
@@ -148,8 +153,83 @@ DISCARD = ActionLabels(
     ),
     skipped_one=_("Job %(id)d was skipped because it has not failed."),
     history=_("Discarded."),
+    style="danger",
 )
-ACTIONS = {action.name: action for action in (REQUEUE, HOLD, UNHOLD, START_ANYWAY, CANCEL, DISCARD)}
+RUN_NOW = ActionLabels(
+    name="run_now",
+    permission="expedite",
+    from_statuses=actions.RUN_NOW.from_statuses,
+    button=_("Run now"),
+    title=_("Run jobs now"),
+    description=_(
+        "Scheduled and retrying jobs become due now. They keep their attempts, their order and their limits."
+    ),
+    done=ngettext_lazy("%(count)d job is due now.", "%(count)d jobs are due now.", "count"),
+    done_one=_("Job %(id)d is due now."),
+    skipped=ngettext_lazy(
+        "%(count)d job was skipped because it is neither scheduled nor retrying.",
+        "%(count)d jobs were skipped because they are neither scheduled nor retrying.",
+        "count",
+    ),
+    skipped_one=_("Job %(id)d was skipped because it is neither scheduled nor retrying."),
+    history=_("Made due now."),
+    style="primary",
+)
+RUN_AGAIN = ActionLabels(
+    name="run_again",
+    permission="repeat",
+    from_statuses=actions.RUN_AGAIN.from_statuses,
+    button=_("Run again"),
+    title=_("Run jobs again"),
+    description=_("Each done job is enqueued again as a new job, with the same arguments. The original is kept."),
+    done=ngettext_lazy("%(count)d job was enqueued again.", "%(count)d jobs were enqueued again.", "count"),
+    done_one=_("Job %(id)d was enqueued again as job %(new_id)d."),
+    skipped=ngettext_lazy(
+        "%(count)d job was skipped because it is not done.",
+        "%(count)d jobs were skipped because they are not done.",
+        "count",
+    ),
+    skipped_one=_("Job %(id)d was skipped because it is not done."),
+    history=_("Run again."),
+)
+MOVE = ActionLabels(
+    name="move",
+    permission="move",
+    from_statuses=actions.MOVE_STATUSES,
+    button=_("Move"),
+    title=_("Change queue or priority"),
+    description=_("Waiting jobs get the queue and the priority below. Jobs with an order key keep their priority."),
+    done=ngettext_lazy("%(count)d job was moved.", "%(count)d jobs were moved.", "count"),
+    done_one=_("Job %(id)d was moved."),
+    skipped=ngettext_lazy(
+        "%(count)d job was skipped: it is not waiting, is already there, or has an order key that fixes its priority.",
+        "%(count)d jobs were skipped: they are not waiting, are already there, or have an order key that fixes their "
+        "priority.",
+        "count",
+    ),
+    skipped_one=_(
+        "Job %(id)d was skipped: it is not waiting, is already there, or has an order key that fixes its priority."
+    ),
+    history=_("Moved."),
+)
+EDIT = REQUEUE._replace(
+    name="edit_and_requeue",
+    permission="edit",
+    button=_("Edit and requeue"),
+    title=_("Edit and requeue"),
+    description=_(
+        "Values are JSON, so text is in double quotes. A value that you leave as ******** is kept. The old arguments "
+        "stay in the history."
+    ),
+    done_one=_("Job %(id)d was edited and requeued."),
+    history=_("Edited and requeued. Before: %(call)s"),
+    style="",
+)
+# In the order of their buttons.
+ACTIONS = {
+    action.name: action
+    for action in (RUN_NOW, REQUEUE, EDIT, RUN_AGAIN, UNHOLD, START_ANYWAY, MOVE, HOLD, CANCEL, DISCARD)
+}
 
 BUSY_ONE = _("Job %(id)d is locked by another transaction. Try again.")
 BUSY = ngettext_lazy(
@@ -157,11 +237,15 @@ BUSY = ngettext_lazy(
     "%(count)d jobs are locked by other transactions. Try again.",
     "count",
 )
+TOO_MANY_MATCHES = _(
+    "Nothing was changed, because the search matches more than %(limit)s jobs. Narrow it with a filter."
+)
 REFERENCED = _("The jobs could not be discarded because another table references them.")
 KEY_HELD_ONE = _(
     "Job %(id)d was skipped because an unfinished job has the same key, “%(job_key)s”. Wait for that job to finish "
     "or cancel it, then try again."
 )
+NEW_KEY_HELD = _("Job %(id)d was not changed because an unfinished job has the key of these arguments.")
 KEY_HELD = ngettext_lazy(
     "%(count)d job was skipped because an unfinished or just requeued job has the same key.",
     "%(count)d jobs were skipped because unfinished or just requeued jobs have the same keys.",

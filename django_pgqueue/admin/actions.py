@@ -1,17 +1,17 @@
 """
-The admin actions for jobs: requeue, hold, unhold, start anyway, cancel and discard.
+The admin actions for jobs.
 
-Actions are available in the change list and on the job page. An action on more than CONFIRMATION_THRESHOLD selected
-jobs, or on all jobs that match the filters, first shows a confirmation page. Jobs locked by another transaction are
-skipped and counted. Every change is recorded in the admin history.
+The change list offers them for the selected jobs and for all that match, and the job page has a button for each that
+applies. An action on more than CONFIRMATION_THRESHOLD selected jobs, or on all that match, first shows a confirmation
+page. Jobs locked by another transaction are skipped and counted. Every change is recorded in the admin history.
 
 Permissions are checked both when an action is offered and when it is submitted. The changes themselves are methods of
-`JobQuerySet`; the messages are in `action_labels`.
+`JobQuerySet`; the messages are in `action_labels`, and the forms in `action_forms`.
 """
 
 from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
 from django import forms
 from django.contrib import admin, messages
@@ -21,41 +21,65 @@ from django.contrib.admin.utils import unquote
 from django.contrib.auth import get_permission_codename
 from django.core.exceptions import PermissionDenied
 from django.db import IntegrityError, models, transaction
+from django.db.models.functions import Now
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
 from django.template.response import TemplateResponse
-from django.urls import URLPattern, path, reverse
+from django.urls import URLPattern, path
+from django.utils import timezone
+from django.utils.decorators import method_decorator
 from django.utils.translation import gettext_lazy as _
+from django.views.decorators.debug import sensitive_post_parameters
 
+from django_pgqueue.backend import our_backends
 from django_pgqueue.exceptions import JobBusy, JobKeyHeld
 from django_pgqueue.models import Job
+from django_pgqueue.models.calls import call_of
+from django_pgqueue.models.dependencies import failed_dependencies_of
 from django_pgqueue.models.managers import Changed, JobQuerySet
 
+from .action_forms import ActionForm, EditForm, MoveForm, RequeueForm
 from .action_labels import (
     ACTIONS,
     BUSY,
     BUSY_ONE,
     CANCEL,
     DISCARD,
+    EDIT,
     HOLD,
     KEY_HELD,
     KEY_HELD_ONE,
+    MOVE,
+    NEW_KEY_HELD,
     REFERENCED,
     REQUEUE,
+    RUN_AGAIN,
+    RUN_NOW,
     START_ANYWAY,
     UNHOLD,
     ActionLabels,
 )
 from .changelist import JobChangeList, count_in
+from .display import seconds_between
 from .history import log_many
+from .job_detail import load_job
 from .readonly import ReadOnlyAdmin
 
 CONFIRMATION_THRESHOLD = 20  # more selected jobs than this require confirmation
 ACTION_FIELDS = ("action", "CHANGE_FORM-action")  # in the change list, and on the job page (Django 6.1+)
 ACTIONS_ARE_ON_PAGES = hasattr(admin, "ActionLocation")
+HAVE_FORMS = (EDIT, MOVE)
+
+
+class Button(NamedTuple):
+    """A button on the job page. It is a link to *url* if the action *has_form*, and otherwise posts to it."""
+
+    action: ActionLabels
+    url: str
+    has_form: bool
 
 
 def job_action(*, permissions: list[str], one: Any, many: Any) -> Callable[[Callable], Callable]:
-    """Register an action for the change list and, on Django 6.1 and later, for the job page."""
+    """Register an action for the change list and, on Django 6.1 and later, for posts to the job page."""
     if not ACTIONS_ARE_ON_PAGES:
         return admin.action(permissions=permissions, description=many)
     location = [admin.ActionLocation.CHANGE_LIST, admin.ActionLocation.CHANGE_FORM]
@@ -65,7 +89,22 @@ def job_action(*, permissions: list[str], one: Any, many: Any) -> Callable[[Call
 class JobActionsAdmin(ReadOnlyAdmin):
     """Adds the job actions, each subject to its permission."""
 
-    actions = tuple(ACTIONS)
+    actions = tuple(name for name in ACTIONS if name != EDIT.name)
+
+    @admin.action(permissions=["expedite"], description=_("Run selected %(verbose_name_plural)s now"))
+    def run_now(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
+        return self._run_action(request, queryset, RUN_NOW)
+
+    @admin.action(permissions=["repeat"], description=_("Run selected %(verbose_name_plural)s again"))
+    def run_again(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
+        return self._run_action(request, queryset, RUN_AGAIN)
+
+    @admin.action(permissions=["move"], description=_("Change queue or priority of selected %(verbose_name_plural)s"))
+    def move(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
+        return self._run_action(request, queryset, MOVE)
+
+    def edit_and_requeue(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
+        return self._run_action(request, queryset, EDIT)
 
     @job_action(permissions=["requeue"], one=_("Requeue this job"), many=_("Requeue selected %(verbose_name_plural)s"))
     def requeue(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
@@ -110,32 +149,59 @@ class JobActionsAdmin(ReadOnlyAdmin):
     def has_discard_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
         return self._has_permission(request, "discard")
 
+    def has_expedite_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
+        return self._has_permission(request, "expedite")
+
+    def has_repeat_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
+        return self._has_permission(request, "repeat")
+
+    def has_move_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
+        return self._has_permission(request, "move")
+
+    def has_edit_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
+        return self._has_permission(request, "edit")
+
     def has_action_permission(self, request: HttpRequest, action: ActionLabels) -> bool:
         return getattr(self, f"has_{action.permission}_permission")(request)
 
     # Views
 
     def get_urls(self) -> list[URLPattern]:
-        view = self.admin_site.admin_view(self.action_view)
+        views: dict[str, Any] = {name: partial(self.action_view, name=name) for name in ACTIONS}
+        views["requeue_dependencies"] = self.requeue_dependencies_view
         return [
-            path(f"<path:object_id>/{name}/", view, {"name": name}, name=self.url_name(name).removeprefix("admin:"))
-            for name in ACTIONS
+            path(
+                f"<path:object_id>/{name}/",
+                self.admin_site.admin_view(view),
+                name=self.url_name(name).removeprefix("admin:"),
+            )
+            for name, view in views.items()
         ] + super().get_urls()
 
+    @method_decorator(sensitive_post_parameters())
     def action_view(self, request: HttpRequest, object_id: str, name: str) -> HttpResponse:
-        """Apply the action *name* to one job and redirect to the job's page."""
+        """Apply the action *name* to one job and redirect to the job's page, or show the action's form."""
+        action = ACTIONS[name]
+        methods = ["GET", "POST"] if action in HAVE_FORMS else ["POST"]
+        if request.method not in methods:
+            return HttpResponseNotAllowed(methods)
+        job = self._job_for_action(request, object_id, action)
+        response = job and getattr(self, name)(request, self.get_queryset(request).filter(pk=job.pk))
+        # If the job does not exist, Django's change view reports that.
+        return response or HttpResponseRedirect(self._job_url(request, object_id))
+
+    def requeue_dependencies_view(self, request: HttpRequest, object_id: str) -> HttpResponse:
         if request.method != "POST":
             return HttpResponseNotAllowed(["POST"])
-        action = ACTIONS[name]
+        if job := self._job_for_action(request, object_id, REQUEUE):
+            failed = self.get_queryset(request).filter(pk__in=failed_dependencies_of(job).values("pk"))
+            self._change_many(request, [failed], REQUEUE, {})
+        return HttpResponseRedirect(self._job_url(request, object_id))
+
+    def _job_for_action(self, request: HttpRequest, object_id: str, action: ActionLabels) -> Job | None:
         if not (self.has_view_permission(request) and self.has_action_permission(request, action)):
             raise PermissionDenied
-        job = self.get_object(request, unquote(object_id))
-        if job is not None:
-            self._change_one(request, job, action)
-        # If the job does not exist, Django's change view reports that.
-        return self._redirect_if_deleted(request, action, job) or HttpResponseRedirect(
-            self._job_url(request, object_id)
-        )
+        return self.get_object(request, unquote(object_id))
 
     def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
         self._check_action_permissions(request)
@@ -161,22 +227,24 @@ class JobActionsAdmin(ReadOnlyAdmin):
         obj: Any = None,
     ) -> HttpResponse:
         if obj is not None:
-            available = [
-                action
-                for action in ACTIONS.values()
-                if obj.status in action.from_statuses and self.has_action_permission(request, action)
+            _remove_action_choices(context)
+            context["action_buttons"] = [
+                Button(action, self._job_url(request, str(obj.pk), action.name), action in HAVE_FORMS)
+                for action in self.offered_actions(request, ACTIONS.values())
+                if _applies(action, obj)
             ]
-            if ACTIONS_ARE_ON_PAGES:
-                _limit_action_choices(context, [action.name for action in available])
-            else:
-                context["action_buttons"] = [
-                    {"label": action.button, "url": self._job_url(request, str(obj.pk), action.name)}
-                    for action in available
-                ]
+            if self.offered_actions(request, [REQUEUE]):
+                context["requeue_dependencies_url"] = self._job_url(request, str(obj.pk), "requeue_dependencies")
         return super().render_change_form(request, context, add, change, form_url, obj)
 
-    def url_name(self, page: str) -> str:
-        return f"admin:{self.opts.app_label}_{self.opts.model_name}_{page}"
+    def offered_actions(self, request: HttpRequest, actions: Iterable[ActionLabels]) -> list[ActionLabels]:
+        """Return those of *actions* that the user may apply and that a subclass has not removed."""
+        names = set(self.actions or ())
+        return [
+            action
+            for action in actions
+            if (REQUEUE if action is EDIT else action).name in names and self.has_action_permission(request, action)
+        ]
 
     def _check_action_permissions(self, request: HttpRequest) -> None:
         # Django silently ignores an action that the user lacks permission for. Respond with 403 instead.
@@ -193,44 +261,103 @@ class JobActionsAdmin(ReadOnlyAdmin):
 
     def _run_action(self, request: HttpRequest, queryset: JobQuerySet, action: ActionLabels) -> HttpResponse | None:
         if request.resolver_match is not None and "object_id" in request.resolver_match.kwargs:
-            for job in queryset:  # contains only the job of this page
-                self._change_one(request, job, action)
-                return self._redirect_if_deleted(request, action, job)
-        elif _needs_confirmation(request):
-            return self._confirmation(request, queryset, action)
-        else:
-            parts = self._applicable_jobs(request, queryset, action) if _selects_across(request) else [queryset]
-            log = partial(self._log_many, request, action)
-            try:
-                outcomes = [getattr(part, action.name)(log) for part in parts]
-                self._report(request, action, Changed(*map(sum, zip(*outcomes, strict=True))))
-            except IntegrityError:
-                self.message_user(request, REFERENCED, messages.ERROR)
+            job = load_job(queryset)  # it contains only the job of this page
+            return job and self._run_on_job(request, job, action)
+        is_confirmed = request.POST.get("confirmed") == "yes"
+        form = self._bulk_form(action, request.POST if is_confirmed else None)
+        if (not form.is_valid()) if is_confirmed else _needs_confirmation(request, action):
+            return self._confirmation(request, queryset, action, form)
+        options = form.options() if is_confirmed else {}
+        try:
+            self._change_many(request, self._parts(request, queryset, action, options), action, options)
+        except ValueError as error:
+            self.message_user(request, str(error), messages.ERROR)
         return None
 
-    def _applicable_jobs(
-        self, request: HttpRequest, queryset: JobQuerySet, action: ActionLabels
-    ) -> Sequence[models.QuerySet]:
-        """Return the jobs in the action's source statuses, oldest slice first. Millions may be in other statuses."""
-        return list(self._changelist(request).parts(queryset.filter(status__in=action.from_statuses)))[::-1]
+    def _run_on_job(self, request: HttpRequest, job: Job, action: ActionLabels) -> HttpResponse | None:
+        if action in HAVE_FORMS:
+            return self._job_form(request, job, action)
+        try:
+            result = self._change_one(request, job, action, {})
+        except ValueError as error:
+            self.message_user(request, call_of(job).scrub(str(error)), messages.ERROR)
+            return None
+        if isinstance(result, Job):
+            return HttpResponseRedirect(self._job_url(request, str(result.pk)))
+        if action is DISCARD and result:
+            return HttpResponseRedirect(self._with_filters(request, self.url("changelist")))
+        return None
 
-    def _change_one(self, request: HttpRequest, job: Job, action: ActionLabels) -> None:
-        values = {"id": job.pk, "job_key": job.job_key}
+    def _job_form(self, request: HttpRequest, job: Job, action: ActionLabels) -> HttpResponse | None:
+        """Show the form of *action* until it has been applied to *job*, so that no input is lost."""
+        data, call = request.POST if request.method == "POST" else None, call_of(job)
+        form = EditForm(data, job, is_raw="raw" in request.GET) if action is EDIT else self._bulk_form(action, data)
+        if form.is_valid():
+            try:
+                if self._change_one(request, job, action, form.options()) is not None:
+                    return None
+            except ValueError as error:
+                form.add_error(None, call.scrub(str(error)))
+        context = {
+            **self.page_context(request, action.title),
+            "action": action,
+            "form": form,
+            "job": job,
+            "call": call,
+            "last_error": call.scrub(job.last_error or "") if action is EDIT else "",
+            "job_url": self._job_url(request, str(job.pk)),
+        }
+        return TemplateResponse(request, "admin/django_pgqueue/job/action_form.html", context)
+
+    def _bulk_form(self, action: ActionLabels, data: Any) -> ActionForm:
+        if action is not MOVE:
+            return RequeueForm(data) if action is REQUEUE else ActionForm(data)
+        queues = [backend.queues for backend in our_backends() if backend.uses_database(self.database)]
+        return MoveForm(data, set().union(*queues) if queues and all(queues) else None)
+
+    def _parts(
+        self, request: HttpRequest, queryset: JobQuerySet, action: ActionLabels, options: dict[str, Any]
+    ) -> Sequence[models.QuerySet]:
+        """Return the jobs to change, oldest slice first. Millions that match may be in other statuses."""
+        if not selects_across(request):
+            return [queryset]
+        applicable = queryset.filter(status__in=action.from_statuses)
+        # A limit or a period applies to all jobs together, and a later slice could contain the copies of earlier jobs.
+        if action is RUN_AGAIN or (action is REQUEUE and options):
+            return [applicable]
+        return list(self._changelist(request).parts(applicable))[::-1]
+
+    def _change_many(
+        self, request: HttpRequest, parts: Sequence[models.QuerySet], action: ActionLabels, options: dict[str, Any]
+    ) -> None:
+        options = {**options, "each_batch": partial(self._log_many, request, action), "by": request.user.get_username()}
+        try:
+            outcomes = [getattr(part, action.name)(**options) for part in parts]
+            self._report(request, action, Changed(*map(sum, zip(*outcomes, strict=True))))
+        except IntegrityError:
+            self.message_user(request, REFERENCED, messages.ERROR)
+
+    def _change_one(self, request: HttpRequest, job: Job, action: ActionLabels, options: dict[str, Any]) -> Any:
+        """Apply *action* and report it. Return the method's result, or ``None`` if it is worth trying again."""
+        call = call_of(job)
+        values = {"id": job.pk, "job_key": call.scrub(job.job_key or ""), "call": call}
         try:
             with transaction.atomic(using=job._state.db):
-                changed = getattr(job, action.name)()
-                if changed:
-                    self.log_change(request, job, str(action.history))
+                result = getattr(job, action.name)(**options, by=request.user.get_username())
+                if result:
+                    self.log_change(request, job, action.history % values)
         except JobBusy:
             self.message_user(request, BUSY_ONE % values, messages.WARNING)
         except JobKeyHeld:
-            self.message_user(request, KEY_HELD_ONE % values, messages.WARNING)
+            self.message_user(request, (NEW_KEY_HELD if action is EDIT else KEY_HELD_ONE) % values, messages.WARNING)
         except IntegrityError:
             self.message_user(request, REFERENCED, messages.ERROR)
         else:
-            done_one = action.running_one if changed.running else action.done_one
-            text, level = (done_one, messages.SUCCESS) if changed else (action.skipped_one, messages.WARNING)
-            self.message_user(request, text % values, level)
+            done_one = action.running_one if getattr(result, "running", 0) else action.done_one
+            text, level = (done_one, messages.SUCCESS) if result else (action.skipped_one, messages.WARNING)
+            self.message_user(request, text % {**values, "new_id": getattr(result, "pk", None)}, level)
+            return result
+        return None
 
     def _report(self, request: HttpRequest, action: ActionLabels, outcome: Changed) -> None:
         no_jobs_found = not any(outcome)
@@ -248,8 +375,12 @@ class JobActionsAdmin(ReadOnlyAdmin):
 
     # Confirmation and redirects
 
-    def _confirmation(self, request: HttpRequest, queryset: models.QuerySet, action: ActionLabels) -> HttpResponse:
-        changelist = self._changelist(request) if _selects_across(request) else None
+    def _confirmation(
+        self, request: HttpRequest, queryset: models.QuerySet, action: ActionLabels, form: ActionForm
+    ) -> HttpResponse:
+        if action is RUN_NOW:
+            queryset = queryset.filter(available_at__gt=Now())
+        changelist = self._changelist(request) if selects_across(request) else None
         matching, changing = (
             changelist.count(queryset, action.from_statuses)
             if changelist
@@ -258,8 +389,9 @@ class JobActionsAdmin(ReadOnlyAdmin):
         context = {
             **self.page_context(request, action.title),
             "action": action,
-            "select_across": _selects_across(request),
-            "selected": _selected(request)[:1] if _selects_across(request) else _selected(request),
+            "form": form,
+            "select_across": selects_across(request),
+            "selected": _selected(request)[:1] if selects_across(request) else _selected(request),
             "matching": matching,
             "changing": changing,
             "conditions": changelist.conditions() if changelist else [],
@@ -270,37 +402,37 @@ class JobActionsAdmin(ReadOnlyAdmin):
     def _changelist(self, request: HttpRequest) -> JobChangeList:
         return cast(JobChangeList, self.get_changelist_instance(request))
 
-    def _redirect_if_deleted(self, request: HttpRequest, action: ActionLabels, job: Job | None) -> HttpResponse | None:
-        """Return a redirect to the change list if *action* deleted *job*."""
-        if action is not DISCARD or job is None or self.get_object(request, str(job.pk)) is not None:
-            return None
-        return HttpResponseRedirect(self._with_filters(request, self.url_name("changelist"), []))
-
     def _job_url(self, request: HttpRequest, object_id: str, page: str = "change") -> str:
-        return self._with_filters(request, self.url_name(page), [object_id])
+        return self._with_filters(request, self.url(page, object_id))
 
-    def _with_filters(self, request: HttpRequest, name: str, args: list[str]) -> str:
-        url = reverse(name, args=args, current_app=self.admin_site.name)
+    def _with_filters(self, request: HttpRequest, url: str) -> str:
         return add_preserved_filters({"preserved_filters": self.get_preserved_filters(request), "opts": self.opts}, url)
 
 
-def _limit_action_choices(context: dict[str, Any], names: list[str]) -> None:
-    """Remove the job actions that are not in *names* from the job page. Actions added by subclasses are kept."""
+def _applies(action: ActionLabels, job: Job) -> bool:
+    if job.status not in action.from_statuses:
+        return False
+    if action is RUN_NOW:
+        return seconds_between(timezone.now(), job.available_at) > 0
+    return action is not EDIT or call_of(job).is_known
+
+
+def _remove_action_choices(context: dict[str, Any]) -> None:
+    """Remove the actions that have buttons from the job page's action list. Actions added by subclasses are kept."""
     form = context.get("action_form")
     if form is None:
         return
     field = form.fields["action"]
-    field.choices = [(name, label) for name, label in field.choices if name in names or name not in ACTIONS]
+    field.choices = [(name, label) for name, label in field.choices if name not in ACTIONS]
     if not any(name for name, _label in field.choices):
         context["action_form"] = None
 
 
-def _needs_confirmation(request: HttpRequest) -> bool:
-    is_confirmed = request.POST.get("confirmed") == "yes"
-    return not is_confirmed and (_selects_across(request) or len(_selected(request)) > CONFIRMATION_THRESHOLD)
+def _needs_confirmation(request: HttpRequest, action: ActionLabels) -> bool:
+    return action is MOVE or selects_across(request) or len(_selected(request)) > CONFIRMATION_THRESHOLD
 
 
-def _selects_across(request: HttpRequest) -> bool:
+def selects_across(request: HttpRequest) -> bool:
     """Whether the action applies to all jobs that match the filters rather than to the selected ones."""
     return forms.BooleanField(required=False).clean(request.POST.get("select_across"))
 

@@ -20,9 +20,10 @@ from django.contrib.admin.views.main import ALL_VAR, PAGE_VAR, SEARCH_VAR, Chang
 from django.core.paginator import EmptyPage, Page, Paginator
 from django.db import connections, models, transaction
 from django.db.models.expressions import Combinable
-from django.db.models.functions import Now
+from django.db.models.functions import Coalesce, Now
 from django.http import HttpRequest
 from django.utils.formats import number_format
+from django.utils.html import format_html_join
 from django.utils.translation import gettext
 
 from django_pgqueue.core.formatting import AtLeast, capped, format_count
@@ -30,14 +31,16 @@ from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, Connection, execute, fetch
 from django_pgqueue.functions import ClockTimestamp
 from django_pgqueue.models import slices
+from django_pgqueue.models.calls import CALL_COLUMNS, PREVIEW_BYTES, with_json_text
+from django_pgqueue.models.search import LANE_PREFIX, Search
 
-from .filters import with_status
-from .job_detail import LANE_PREFIX
+from .filters import MenuFilter, StatusFilter
+from .statuses import AWAITS_DEPENDENCIES, SUBSTATUSES, stored_status, with_status
 
 COUNTED_ROWS = 10_000
 NEWEST_ROWS = 10_000
 PINNED_ROWS = 15  # per status, leaving room for the newest jobs on the first page
-PAYLOAD_COLUMNS = ("args", "kwargs", "return_value")  # up to 1 MB each
+INDEXED_FILTERS = {"error", "fingerprint", "dependencies_of", "depends_on"}
 EVERYWHERE_VAR = "everywhere"  # query parameter: search all jobs, not only the newest
 
 # These match the partial indexes. Ordering by primary key would scan every done job in between. Running jobs are few
@@ -137,27 +140,23 @@ def pinned_job_ids(jobs: models.QuerySet) -> list[int]:
 
 def access_for(jobs: models.QuerySet, query: Mapping[str, Any]) -> Access:
     """Choose the access path for the request's *query* parameters."""
-    status, term = query.get("status"), query.get(SEARCH_VAR, "").strip()
+    status = stored_status(query.get("status"))
     filters = {name for name, value in query.items() if value} - {"status", PAGE_VAR, ALL_VAR, EVERYWHERE_VAR}
+    if query.get("status") in SUBSTATUSES:
+        filters.add("substatus")
     has_index = status in (*INDEXED, Status.BLOCKED)
     if (has_index and not filters) or (status == Status.PENDING and filters == {"queue"}):
         return Access.INDEX_RANGE
-    if not (status or filters) or is_id(term) or term.startswith(LANE_PREFIX) or filters & {"error", "fingerprint"}:
+    if not (status or filters) or Search(query.get(SEARCH_VAR, "")).is_indexed or filters & INDEXED_FILTERS:
         return Access.FILTERED_INDEX
     if has_index:
         # Scattered rows cost more to fetch than a slice does, unless the index covers all filtered columns.
         is_covered = status == Status.FAILED and filters <= {"queue", "task", "since"}
         threshold = slices.SLICE_ROWS if is_covered else min(slices.SLICE_ROWS, COUNTED_ROWS)
-        if (
-            slices.count(jobs.filter(with_status(query["status"])).order_by(*ORDERINGS.get(status, ())), threshold + 1)
-            <= threshold
-        ):
+        rows = jobs.filter(with_status(status)).order_by(*ORDERINGS.get(status, ()))
+        if _count(rows, threshold + 1, status == Status.BLOCKED) <= threshold:
             return Access.FILTERED_INDEX
     return Access.EVERYWHERE if EVERYWHERE_VAR in query else Access.NEWEST
-
-
-def is_id(term: str) -> bool:
-    return term.isascii() and term.isdigit() and len(term) <= 19
 
 
 class CappedPaginator(Paginator):
@@ -170,10 +169,14 @@ class CappedPaginator(Paginator):
     limit = COUNTED_ROWS
     pinned_ids: Sequence[int] = ()
     access = Access.FILTERED_INDEX
+    lists_blocked_jobs = False
+    has_partial_matches = False  # a text search, which finds its matches in advance, left out older jobs
 
     @cached_property
     def count(self) -> int:
-        return slices.count(self._rows, self.limit) if self.access is Access.INDEX_RANGE else len(self._found.ids)
+        if self.access is Access.INDEX_RANGE:
+            return _count(self._rows, self.limit, self.lists_blocked_jobs)
+        return len(self._found.ids)
 
     def page(self, number: Any) -> Page:
         number = self.validate_number(number)
@@ -190,24 +193,31 @@ class CappedPaginator(Paginator):
         """Return the IDs of all matching rows, or ``None`` if there may be more than the list shows."""
         if self.access in (Access.NEWEST, Access.EVERYWHERE):
             return None if self.is_capped else self._found.ids
-        ids = slices.first_ids(self._rows, self.limit + 1)
+        ids = self._first_ids(self.limit + 1)
         return ids if len(ids) <= self.limit else None
 
     def _ids(self, end: int) -> list[int]:
         end = min(end, self.limit)
-        found = slices.first_ids(self._rows, end) if self.access is Access.INDEX_RANGE else self._found.ids[:end]
+        found = self._first_ids(end) if self.access is Access.INDEX_RANGE else self._found.ids[:end]
         return list(dict.fromkeys([*self.pinned_ids, *found]))[:end]
+
+    def _first_ids(self, limit: int) -> list[int]:
+        ids: list[int] = []
+        for rows in _index_ranges(self._rows, self.lists_blocked_jobs):
+            if len(ids) < limit:
+                ids += slices.first_ids(rows, limit - len(ids))
+        return ids
 
     @cached_property
     def _found(self) -> slices.SearchResult:
         if self.access is Access.FILTERED_INDEX:
-            return slices.SearchResult(slices.first_ids(self._rows, self.limit))
+            return slices.SearchResult(self._first_ids(self.limit))
         return slices.search(self._rows, self.limit, everywhere=self.access is Access.EVERYWHERE)
 
     @property
     def is_partial(self) -> bool:
         """Whether older jobs that were not searched may also match."""
-        return self.access is Access.NEWEST and self._found.is_partial
+        return self.has_partial_matches or (self.access is Access.NEWEST and self._found.is_partial)
 
     @property
     def _rows(self) -> models.QuerySet:
@@ -229,7 +239,7 @@ class CappedPaginator(Paginator):
 
 
 class JobChangeList(ChangeList):
-    """Defers the payload columns and ignores any ordering requested in the URL."""
+    """Loads only small arguments and no results, and ignores any ordering requested in the URL."""
 
     preserved_filters: str
 
@@ -238,6 +248,8 @@ class JobChangeList(ChangeList):
         # Django reverses and then re-resolves a URL for each link to add the preserved filters, which is a third of the
         # cost of a row. url_for_result() appends them instead.
         self._filters_query, self.preserved_filters = self.preserved_filters, ""
+        # The sidebar is needed only for the filters of a subclass.
+        self.has_filters = any(not isinstance(spec, MenuFilter) for spec in self.filter_specs)
 
     def url_for_result(self, result: models.Model) -> str:
         before, _, after = self._url_template.rpartition("/0/")
@@ -248,12 +260,17 @@ class JobChangeList(ChangeList):
         return super().url_for_result(self.model(pk=0))
 
     def get_queryset(self, request: HttpRequest, exclude_parameters: Any = None) -> models.QuerySet:
-        rows = super().get_queryset(request, exclude_parameters).defer(*PAYLOAD_COLUMNS)
-        return rows.annotate(read_at=ClockTimestamp())
+        rows = super().get_queryset(request, exclude_parameters)
+        return with_json_text(rows, PREVIEW_BYTES, (*CALL_COLUMNS, "progress")).annotate(read_at=ClockTimestamp())
+
+    @property
+    def status(self) -> Any:
+        """The stored status of the listed jobs, or ``None`` if they may have any."""
+        return stored_status(self.params.get("status"))
 
     def get_ordering(self, request: HttpRequest, queryset: models.QuerySet) -> list[str | Combinable]:
         is_group_search = self.query.strip().startswith(LANE_PREFIX)
-        return ORDERINGS.get(Status.BLOCKED if is_group_search else self.params.get("status"), ["-pk"])
+        return ORDERINGS.get(Status.BLOCKED if is_group_search else self.status, ["-pk"])
 
     def get_filters_params(self, params: Any = None) -> dict[str, Any]:
         return {name: value for name, value in super().get_filters_params(params).items() if name != EVERYWHERE_VAR}
@@ -289,20 +306,41 @@ class JobChangeList(ChangeList):
         if self._paginator.access is not Access.INDEX_RANGE:
             return count_in(self.parts(jobs), statuses)
         with self._planner_settings():
-            count = capped(slices.count(jobs, COUNTED_ROWS), COUNTED_ROWS)
-        return count, count if self.params["status"] in statuses else 0
+            count = capped(_count(jobs, COUNTED_ROWS, self.status == Status.BLOCKED), COUNTED_ROWS)
+        return count, count if self.status in statuses else 0
 
     def tabs(self) -> Iterator[Tab]:
         """Yield the "All" tab and one tab per status. Counts are shown only if no other filter is active."""
-        current = self.params.get("status")
-        others = [spec for spec in self._active_filters() if spec.parameter_name != "status"]
+        current = self.status
+        others = [spec for spec in self._active_filters() if not isinstance(spec, StatusFilter)]
         counts = {} if others or self.query else status_counts(connections[self.root_queryset.db])
         yield Tab(gettext("All"), "", self.get_query_string(remove=["status", "p"]), current is None)
         for status in Status:
             if status == Status.BLOCKED and current != status and not counts.get(status):
-                continue  # most projects use no concurrency groups
+                continue  # most projects use neither concurrency groups nor dependencies
             url = self.get_query_string({"status": status.value}, remove=["p"])
             yield Tab(str(status.label), _tab_count(counts.get(status)), url, current == status)
+
+    def subtabs(self) -> list[Tab]:
+        """Return a tab for each way to narrow the listed status, after one for all its jobs."""
+        labels = {name: each.label for name, each in SUBSTATUSES.items() if each.status == self.status}
+        return [
+            Tab(str(label), "", self.get_query_string({"status": name}, remove=["p"]), self.params["status"] == name)
+            for name, label in ({str(self.status): gettext("All"), **labels} if labels else {}).items()
+        ]
+
+    def menus(self) -> list[tuple[MenuFilter, str]]:
+        """Return the filters that are shown as menus, each with the links to its choices."""
+        specs = [spec for spec in self.filter_specs if isinstance(spec, MenuFilter)]
+        return [(spec, self._links(spec)) for spec in specs if not isinstance(spec, StatusFilter)]
+
+    def _links(self, spec: MenuFilter) -> str:
+        # A template would take several times as long for hundreds of tasks.
+        links = (
+            (choice["query_string"], "true" if choice["selected"] else "false", choice["display"])
+            for choice in spec.choices(self)
+        )
+        return format_html_join("", '<a href="{}" aria-current="{}">{}</a>', links)
 
     def conditions(self) -> list[tuple[str, str]]:
         """Return the active filters and the search term as (title, value) pairs."""
@@ -319,10 +357,23 @@ class JobChangeList(ChangeList):
 
     def _planner_settings(self) -> AbstractContextManager[None]:
         """Force an index scan for blocked jobs. The planner underestimates them and would fetch and sort them all."""
-        return _force_index_scans(self.queryset.db) if self.params.get("status") == Status.BLOCKED else nullcontext()
+        return _force_index_scans(self.queryset.db) if self.status == Status.BLOCKED else nullcontext()
 
     def _active_filters(self) -> list[SimpleListFilter]:
-        return [spec for spec in cast(list[SimpleListFilter], self.filter_specs) if spec.value() is not None]
+        return [spec for spec in self.filter_specs if isinstance(spec, SimpleListFilter) and spec.value() is not None]
+
+
+def _index_ranges(jobs: models.QuerySet, are_blocked: bool) -> list[models.QuerySet]:
+    """Split *jobs* by the index that orders them. Jobs that wait for dependencies are not in the index of groups."""
+    if not are_blocked:
+        return [jobs]
+    waiting = jobs.filter(AWAITS_DEPENDENCIES, lane__isnull=True)
+    ordering = ("lane_state", Coalesce("lane", models.Value("")), "available_at")
+    return [waiting.order_by(*ordering), jobs.filter(lane__isnull=False)]
+
+
+def _count(jobs: models.QuerySet, limit: int, are_blocked: bool) -> int:
+    return min(sum(slices.count(rows, limit) for rows in _index_ranges(jobs, are_blocked)), limit)
 
 
 @contextmanager

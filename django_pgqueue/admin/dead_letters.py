@@ -18,9 +18,10 @@ from django.utils.text import Truncator
 from django_pgqueue import registry
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import Connection, fetch
-from django_pgqueue.models import JobAttempt
+from django_pgqueue.models import Job, JobAttempt
+from django_pgqueue.models.calls import CALL_COLUMNS, call_of, with_json_text
 
-from . import job_detail
+from .display import relative_time
 
 SCANNED_JOBS = 10_000
 RECENT_JOBS = 1_000  # dead letters sampled for the choices of the error filter
@@ -65,6 +66,7 @@ SELECT task_path,
        jobs,
        last_at,
        first_at,
+       example_id,
        (SELECT count(*) FROM newest) AS scanned
   FROM grouped
   LEFT JOIN LATERAL (
@@ -108,7 +110,7 @@ SELECT last.error_class
 
 
 class Group(NamedTuple):
-    """The dead letters with one cause. The newest failed at *last_at*, the oldest at *first_at*."""
+    """The dead letters with one cause. The newest, *example_id*, failed at *last_at*, the oldest at *first_at*."""
 
     task_path: str
     fingerprint: str
@@ -117,6 +119,7 @@ class Group(NamedTuple):
     jobs: int
     last_at: datetime
     first_at: datetime
+    example_id: int
 
     @property
     def task_name(self) -> str:
@@ -132,11 +135,11 @@ class Group(NamedTuple):
 
     @property
     def last(self) -> SafeString:
-        return job_detail.datetime_html(self.last_at)
+        return relative_time(self.last_at)
 
     @property
     def first(self) -> SafeString:
-        return job_detail.datetime_html(self.first_at)
+        return relative_time(self.first_at)
 
     @property
     def query(self) -> str:
@@ -149,7 +152,16 @@ def groups(connection: Connection) -> tuple[list[Group], int]:
     """Return up to SHOWN_GROUPS + 1 groups, largest first, and the number of dead letters scanned."""
     parameters = {"scanned": SCANNED_JOBS, "groups": SHOWN_GROUPS + 1, "unknown": UNKNOWN}
     rows = fetch(connection, GROUPS_SQL, parameters)
-    return [Group(*row[:-1]) for row in rows], rows[0][-1] if rows else 0
+    return _without_secrets(connection.alias, [Group(*row[:-1]) for row in rows]), rows[0][-1] if rows else 0
+
+
+def _without_secrets(alias: str, found: list[Group]) -> list[Group]:
+    examples = Job.objects.using(alias).filter(pk__in=[group.example_id for group in found]).only("task_path")
+    calls = {job.pk: call_of(job) for job in with_json_text(examples, columns=CALL_COLUMNS)}
+    return [
+        group._replace(message=calls[group.example_id].scrub(group.message) if group.example_id in calls else "")
+        for group in found
+    ]
 
 
 def filter_by_last_attempt(jobs: models.QuerySet, column: str, value: str) -> models.QuerySet:

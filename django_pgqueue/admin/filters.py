@@ -1,19 +1,18 @@
 """
 Filters for the job list.
 
-No filter runs DISTINCT over the job table. Choices come from settings, imported tasks, indexes and the newest jobs; any
+No filter reads the whole job table. Choices come from settings, the apps' tasks, indexes and the newest jobs; any
 other value can still be given in the URL.
 
 Errors are stored with the attempts, so the two error filters consider only the newest dead letters, as the dead letter
 page does.
 """
 
-import sys
-from collections.abc import Collection, Iterable, Iterator
+from collections import Counter, defaultdict
+from collections.abc import Collection, Iterable
 from datetime import timedelta
 from typing import Any, NamedTuple
 
-from django.apps import apps
 from django.contrib import admin
 from django.db import connections, models
 from django.db.models.functions import Now
@@ -23,16 +22,40 @@ from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue import registry
 from django_pgqueue.backend import our_backends
-from django_pgqueue.compat import Task
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.db.scan import scan_queues
-from django_pgqueue.models import Job
+from django_pgqueue.models import Job, slices
+from django_pgqueue.models.dependencies import dependencies_of, dependents_of
+from django_pgqueue.models.search import is_id, task_paths
 
 from . import dead_letters
+from .statuses import SUBSTATUSES, with_status
 
-RECENT_ROWS = 1_000  # jobs sampled for the choices of the task filter
+MAX_STORED_TASKS = 1_000
 OUT_OF_ORDER_ROWS = 1_000  # margin for concurrent inserts, whose IDs may be out of order
+
+# Only a process's first call reads many rows. Later ones read the jobs added since then, and a margin. The newest ID is
+# part of the bound because IDs start again after a restore.
+TASK_PATHS_SQL = """
+SELECT task_path, max(id)
+  FROM (
+    (SELECT task_path, id
+       FROM django_pgqueue_job
+      WHERE id > LEAST(%(last_id)s, (SELECT max(id) FROM django_pgqueue_job)) - %(margin)s
+      ORDER BY id DESC
+      LIMIT %(newest)s)
+    UNION ALL
+    (SELECT task_path, id
+       FROM django_pgqueue_job
+      WHERE status = 'failed'
+      ORDER BY finished_at DESC, id DESC
+      LIMIT %(dead)s)
+  ) AS sampled
+ GROUP BY task_path
+ ORDER BY max(id) DESC
+ LIMIT %(limit)s
+"""
 
 # created_at is not indexed, but IDs increase with time, apart from concurrent inserts. A binary search over the primary
 # key finds the first ID of a period in about twenty steps.
@@ -57,7 +80,18 @@ SELECT max(low) FROM search
 """
 
 
-class ExactFilter(admin.SimpleListFilter):
+class MenuFilter(admin.SimpleListFilter):
+    """A filter that the list renders above the jobs, where it is within reach on a phone, instead of in the sidebar."""
+
+    template = "admin/django_pgqueue/job/no_filter.html"
+
+    @property
+    def current_label(self) -> str:
+        value = self.value()
+        return "" if value is None else str(dict(self.lookup_choices).get(value, value))
+
+
+class ExactFilter(MenuFilter):
     """An exact-match filter on *field_name*. Its choices are the known values plus the one in the URL."""
 
     field_name: str
@@ -65,13 +99,13 @@ class ExactFilter(admin.SimpleListFilter):
     def known_values(self, model_admin: Any) -> Iterable[str]:
         raise NotImplementedError
 
-    def label(self, value: str, others: Collection[str]) -> str:
-        return value
+    def labels(self, values: Collection[str]) -> dict[str, str]:
+        return {value: value for value in values}
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
         requested = self.value()
         values = {*self.known_values(model_admin), *([] if requested is None else [requested])}
-        return sorted(((value, self.label(value, values)) for value in values), key=lambda pair: (pair[1], pair[0]))
+        return sorted(self.labels(values).items(), key=lambda pair: (pair[1], pair[0]))
 
     def queryset(self, request: HttpRequest, queryset: models.QuerySet) -> models.QuerySet | None:
         value = self.value()
@@ -85,22 +119,16 @@ class ExactFilter(admin.SimpleListFilter):
 
 
 class StatusFilter(ExactFilter):
-    """Rendered as tabs above the list instead of in the sidebar."""
+    """Rendered as tabs instead of a menu."""
 
     title = _("status")
     parameter_name = field_name = "status"
-    template = "admin/django_pgqueue/job/no_filter.html"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> Any:
-        return Status.choices
+        return [*Status.choices, *((name, substatus.label) for name, substatus in SUBSTATUSES.items())]
 
     def matching(self, queryset: models.QuerySet, value: str) -> models.QuerySet:
         return queryset.filter(with_status(value))
-
-
-def with_status(status: str) -> models.Q:
-    """Return a condition on *status* that matches its partial index. Blocked jobs always have a lane."""
-    return models.Q(status=status, lane__isnull=False) if status == Status.BLOCKED else models.Q(status=status)
 
 
 class QueueFilter(ExactFilter):
@@ -120,24 +148,46 @@ class QueueFilter(ExactFilter):
 
 
 class TaskFilter(ExactFilter):
-    """
-    Offers the tasks that this process has imported and those of the newest jobs.
-
-    Older jobs of a removed task can be found by searching for its path.
-    """
+    """Offers the tasks of the installed apps, and any others that have recent jobs or dead letters."""
 
     title = _("task")
     parameter_name = "task"
-    field_name = "task_path"
 
     def known_values(self, model_admin: Any) -> Iterable[str]:
-        yield from _imported_task_paths()
-        newest = Job.objects.using(model_admin.database).order_by("-pk")
-        yield from newest.values_list("task_path", flat=True)[:RECENT_ROWS]
+        return {*task_paths(), *_stored_tasks[model_admin.database].refresh(connections[model_admin.database])}
 
-    def label(self, value: str, others: Collection[str]) -> str:
-        name = registry.name_of(value)
-        return name if sum(registry.name_of(other) == name for other in others) == 1 else value
+    def labels(self, values: Collection[str]) -> dict[str, str]:
+        names = {path: registry.name_of(path) for path in values}
+        uses = Counter(names.values())
+        return {path: name if uses[name] == 1 else path for path, name in names.items()}
+
+    def matching(self, queryset: models.QuerySet, value: str) -> models.QuerySet:
+        return queryset.filter(task_path__in=registry.paths_named(value))
+
+
+class StoredTasks:
+    """The task paths that this process has seen in jobs. It keeps them, so that a bulk enqueue doesn't hide any."""
+
+    def __init__(self) -> None:
+        self._paths: frozenset[str] = frozenset()
+        self._last_id: int | None = None
+
+    def refresh(self, connection: Connection) -> frozenset[str]:
+        parameters = {
+            "last_id": self._last_id or 0,
+            "margin": OUT_OF_ORDER_ROWS,
+            "newest": slices.SLICE_ROWS,
+            "dead": dead_letters.SCANNED_JOBS if self._last_id is None else 0,
+            "limit": MAX_STORED_TASKS,
+        }
+        rows = fetch(connection, TASK_PATHS_SQL, parameters)
+        kept = self._paths if len(self._paths) < MAX_STORED_TASKS else frozenset()
+        self._paths = kept | {path for path, _last_id in rows}
+        self._last_id = max((last_id for _path, last_id in rows), default=0)
+        return self._paths
+
+
+_stored_tasks: defaultdict[str, StoredTasks] = defaultdict(StoredTasks)
 
 
 class Period(NamedTuple):
@@ -145,7 +195,7 @@ class Period(NamedTuple):
     length: timedelta
 
 
-class TimeFilter(admin.SimpleListFilter):
+class TimeFilter(MenuFilter):
     """Filters by creation time, or by failure time when listing failed jobs."""
 
     parameter_name = "since"
@@ -190,8 +240,8 @@ class ErrorFilter(ExactFilter):
     def known_values(self, model_admin: Any) -> Iterable[str]:
         return dead_letters.error_classes(connections[model_admin.database]) if self.lists_failed_jobs else ()
 
-    def label(self, value: str, others: Collection[str]) -> str:
-        return value.removeprefix("builtins.")
+    def labels(self, values: Collection[str]) -> dict[str, str]:
+        return {value: value.removeprefix("builtins.") for value in values}
 
     def matching(self, queryset: models.QuerySet, value: str) -> models.QuerySet:
         return dead_letters.filter_by_last_attempt(queryset, self.column, value)
@@ -208,18 +258,32 @@ class FingerprintFilter(ErrorFilter):
         return ()
 
 
+class DependenciesFilter(ExactFilter):
+    """Used by a link from a job's page. The value is that job's ID."""
+
+    title = _("dependencies of job")
+    parameter_name = "dependencies_of"
+
+    def known_values(self, model_admin: Any) -> Iterable[str]:
+        return ()
+
+    def related(self, job: Job) -> models.QuerySet:
+        return dependencies_of(job)
+
+    def matching(self, queryset: models.QuerySet, value: str) -> models.QuerySet:
+        job = queryset.model.objects.using(queryset.db).only("pk").filter(pk=value).first() if is_id(value) else None
+        return queryset.none() if job is None else queryset.filter(pk__in=self.related(job).values("pk"))
+
+
+class DependentsFilter(DependenciesFilter):
+    title = _("depends on job")
+    parameter_name = "depends_on"
+
+    def related(self, job: Job) -> models.QuerySet:
+        return dependents_of(job)
+
+
 def _first_id_within(connection: Connection, length: timedelta) -> int:
     """Return a close lower bound for the IDs of the jobs created within the last *length*."""
     first_id = fetch(connection, FIRST_ID_SQL, {"age": length})[0][0]
     return max(0, (first_id or 0) - OUT_OF_ORDER_ROWS)
-
-
-def _imported_task_paths() -> Iterator[str]:
-    """Yield the paths of the tasks in the installed apps' ``tasks`` modules that are already imported."""
-    app_names = {config.name for config in apps.get_app_configs()}
-    for module_name, module in list(sys.modules.items()):
-        app_name, found, rest = module_name.partition(".tasks")
-        if found and app_name in app_names and rest[:1] in ("", "."):
-            for value in list(vars(module).values()):
-                if issubclass(type(value), Task):  # isinstance() would evaluate lazy objects
-                    yield value.module_path

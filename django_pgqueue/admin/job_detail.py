@@ -1,27 +1,48 @@
-"""Content for the job page: the timeline, the attempts, formatted JSON, and the reason a job is blocked."""
+"""The content of the job page below its summary. Stored text passes through the job's `Call`, which masks secrets."""
 
-from typing import NamedTuple
+import json
+from collections.abc import Iterator
+from datetime import datetime
+from typing import Any, NamedTuple
 from urllib.parse import urlencode
 
-from django.utils.html import format_html, format_html_join
-from django.utils.safestring import SafeString
+from django.db import models
+from django.utils.html import format_html
 from django.utils.translation import gettext, pgettext
 
-from django_pgqueue.core.formatting import format_exact_duration
+from django_pgqueue.core.formatting import format_duration, format_exact_duration
 from django_pgqueue.core.states import Status
+from django_pgqueue.core.typed_values import TYPES
 from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.monitoring.wait_reasons import queue_position, wait_reason
+from django_pgqueue.models.calls import (
+    CALL_COLUMNS,
+    PREVIEW_BYTES,
+    UNREADABLE,
+    Call,
+    call_of,
+    format_value,
+    json_columns,
+    stored_json,
+    with_json_text,
+)
+from django_pgqueue.models.dependencies import dependencies_of, dependency_counts, dependents_of, failed_dependencies_of
+from django_pgqueue.monitoring.wait_reasons import deferred_call
 
 from . import tracebacks
-from .display import datetime_html, json_html  # noqa: F401
+from .display import datetime_html, json_html, relative_time, text_html
+from .job_summary import job_link
+from .statuses import status_html
 
-LANE_PREFIX = "lane:"  # searches the job list by concurrency group
+ONE_LINE_CHARS = 100  # longer values are shown as indented JSON
+SHOWN_VALUES = 50  # arguments, or metadata keys
 SHOWN_ATTEMPTS = 25  # each can have a traceback of 64,000 characters
+SHOWN_RELATED_JOBS = 5
+SHOWN_CALL_CHARS = 120
 
 
-class TimelineEvent(NamedTuple):
+class Fact(NamedTuple):
     label: str
-    time: str
+    value: Any
 
 
 class AttemptRow(NamedTuple):
@@ -30,17 +51,125 @@ class AttemptRow(NamedTuple):
     number: int
     outcome: str
     style: str
-    counted: str
+    refunded: str
     error_class: str
     message: str
     worker: str
     started: str
-    ended: str
     duration: str
     traceback: list[tracebacks.Part]
+    log: str
 
 
-def timeline(job: Job) -> list[TimelineEvent]:
+def load_job(jobs: models.QuerySet) -> Job | None:
+    """Return the first of *jobs*. A JSON field that Python cannot parse is ``None``."""
+    if job := with_json_text(jobs).first():
+        for column in json_columns(Job):
+            value = stored_json(job, column)
+            setattr(job, column, None if value is UNREADABLE else value)
+    return job
+
+
+def arguments(call: Call) -> list[Fact]:
+    named = [(name or f"#{number}", value) for number, (name, value) in enumerate(call.arguments, start=1)]
+    return _values(named)
+
+
+def metadata(call: Call) -> list[Fact]:
+    if isinstance(call.metadata, dict):
+        return _values(list(call.metadata.items()))
+    return [] if call.metadata is None else _values([("", call.metadata)])
+
+
+def _values(named: list[tuple[str, Any]]) -> list[Fact]:
+    if len(named) > SHOWN_VALUES:
+        named = [*named[:SHOWN_VALUES], ("…", dict(named[SHOWN_VALUES:]))]
+    return [Fact(name[:ONE_LINE_CHARS], value_html(value)) for name, value in named]
+
+
+def value_html(value: Any) -> str:
+    """Return a masked *value* on one line if it fits, with the type of a date, UUID or decimal."""
+    text = format_value(value, ONE_LINE_CHARS + 1)
+    if len(text) > ONE_LINE_CHARS:
+        return text_html(value) if isinstance(value, str) else json_html(value)
+    if isinstance(value, TYPES):
+        return format_html('<code>{}</code> <span class="pgqueue-note">{}</span>', text, type(value).__name__)
+    return format_html("<code>{}</code>", text)
+
+
+def result(job: Job, call: Call) -> str:
+    """Return the result of a done *job*. It may repeat a secret argument under another name."""
+    if job.status != Status.DONE:
+        return ""
+    text = format_value(call.return_value, ONE_LINE_CHARS + 1)
+    if len(text) > ONE_LINE_CHARS:
+        text = json.dumps(call.return_value, indent=2, ensure_ascii=False, default=str)
+    return text_html(call.scrub(text))
+
+
+def details(job: Job, call: Call, list_url: str) -> Iterator[Fact]:
+    """Yield the options of *job*, except those that it doesn't have."""
+
+    def link(name: str, value: str) -> str:
+        return format_html('<a href="{}?{}">{}</a>', list_url, urlencode({name: value}), value)
+
+    yield Fact(gettext("ID"), str(job.pk))
+    unknown = format_html(
+        '<p class="pgqueue-note">{}</p>', gettext("This task is not in the code that serves this page.")
+    )
+    yield Fact(gettext("Task"), format_html("{}{}", link("task", job.task_path), "" if call.is_known else unknown))
+    yield Fact(gettext("Queue"), link("queue", job.queue_name))
+    yield Fact(gettext("Priority"), job.priority)
+    counts = {"attempts": job.attempts, "max_attempts": job.max_attempts}
+    yield Fact(gettext("Attempts"), gettext("%(attempts)d of %(max_attempts)d") % counts)
+    optional = [
+        Fact(gettext("Snoozes"), job.snoozes),
+        Fact(gettext("Timeout"), job.timeout is not None and format_duration(job.timeout)),
+        Fact(gettext("Job key"), call.scrub(job.job_key or "")),
+        Fact(gettext("Concurrency group"), call.scrub(job.lane or "")),
+        Fact(gettext("Deferred call"), deferred_call(job)),
+        Fact(gettext("Worker"), job.claimed_by),
+        Fact(gettext("Backend"), job.backend != "default" and job.backend),
+    ]
+    yield from (fact for fact in optional if fact.value)
+
+
+def dependencies(job: Job, list_url: str, now: datetime) -> dict[str, Any] | None:
+    """Return the *counts* of the jobs that *job* depends on, and some of those *jobs*, failed ones first."""
+    if job.on_dependency_failure is None:
+        return None
+    counts = dependency_counts(job)
+    failed = _related(failed_dependencies_of(job), list_url, now) if counts.failed else []
+    return {"counts": counts, "jobs": failed or _related(dependencies_of(job), list_url, now)}
+
+
+def dependents(job: Job, list_url: str, now: datetime) -> list[Fact]:
+    return _related(dependents_of(job), list_url, now)
+
+
+def _related(jobs: models.QuerySet, list_url: str, now: datetime) -> list[Fact]:
+    rows = with_json_text(jobs.order_by(), PREVIEW_BYTES, CALL_COLUMNS)[:SHOWN_RELATED_JOBS]
+    return [
+        Fact(status_html(job, now), job_link(list_url, job.pk, call_of(job).format(SHOWN_CALL_CHARS))) for job in rows
+    ]
+
+
+def history(job: Job, list_url: str, now: datetime) -> list[dict[str, Any]]:
+    """Return the actions on *job*, newest first."""
+    return [
+        {
+            "time": entry.at and relative_time(entry.at, now),
+            "by": entry.by,
+            "text": job_link(list_url, entry.other_job_id, entry.description)
+            if entry.other_job_id
+            else entry.description,
+            "old_call": entry.old_call and Call(job.task_path, *entry.old_call),
+        }
+        for entry in reversed(job.history_entries)
+    ]
+
+
+def timeline(job: Job) -> list[Fact]:
     """Return the events of *job* in chronological order, followed by the expiry of its lease."""
     candidates = [
         (job.created_at, gettext("Created")),
@@ -48,6 +177,7 @@ def timeline(job: Job) -> list[TimelineEvent]:
         (job.started_at, gettext("First attempt started")),
         (job.claimed_at, gettext("Last claimed")),
         (job.finished_at, gettext("Finished")),
+        (job.expires_at, gettext("Expiry")),
     ]
     # Sort by timestamp only, so that simultaneous events keep the order above.
     events = sorted(
@@ -55,14 +185,14 @@ def timeline(job: Job) -> list[TimelineEvent]:
     )
     if job.lease_until is not None:
         events.append((job.lease_until, gettext("Lease expires unless renewed")))
-    return [TimelineEvent(label, datetime_html(timestamp)) for timestamp, label in events]
+    return [Fact(label, datetime_html(timestamp)) for timestamp, label in events]
 
 
-def attempts(job: Job) -> tuple[list[AttemptRow], bool]:
+def attempts(job: Job, call: Call) -> tuple[list[AttemptRow], bool]:
     """Return the newest SHOWN_ATTEMPTS attempts of *job*, newest first, and whether the list is complete."""
     rows = JobAttempt.objects.using(job._state.db).filter(job_id=job.pk).order_by("-claim_version")
     failed = list(rows[: SHOWN_ATTEMPTS + 1])
-    shown = [*_unrecorded_attempt(job), *map(_failed_attempt, failed[:SHOWN_ATTEMPTS])]
+    shown = [*_unrecorded_attempt(job), *(_failed_attempt(each, call) for each in failed[:SHOWN_ATTEMPTS])]
     return shown, len(failed) <= SHOWN_ATTEMPTS
 
 
@@ -76,48 +206,29 @@ def _unrecorded_attempt(job: Job) -> list[AttemptRow]:
             number=job.attempts,
             outcome=pgettext("attempt outcome", "running") if is_running else pgettext("attempt outcome", "succeeded"),
             style=job.status,
-            counted=gettext("counted"),
+            refunded="",
             error_class="",
             message="",
             worker=job.claimed_by or "",
             started=datetime_html(job.claimed_at),
-            ended=datetime_html(job.finished_at) if job.finished_at else "",
             duration=format_exact_duration(job.finished_at - job.claimed_at) if job.finished_at else "",
             traceback=[],
+            log="",
         )
     ]
 
 
-def _failed_attempt(attempt: JobAttempt) -> AttemptRow:
+def _failed_attempt(attempt: JobAttempt, call: Call) -> AttemptRow:
     return AttemptRow(
         number=attempt.attempt,
         outcome=attempt.get_outcome_display(),
         style="failed" if attempt.counted else "refunded",
-        counted=gettext("counted") if attempt.counted else gettext("refunded"),
+        refunded="" if attempt.counted else gettext("refunded"),
         error_class=attempt.error_class,
-        message=attempt.message,
+        message=call.scrub(attempt.message),
         worker=attempt.worker,
         started=datetime_html(attempt.started_at),
-        ended=datetime_html(attempt.ended_at),
         duration=format_exact_duration(attempt.ended_at - attempt.started_at),
-        traceback=tracebacks.parts(attempt.traceback),
+        traceback=tracebacks.parts(call.scrub(attempt.traceback)),
+        log=call.scrub(attempt.log or ""),
     )
-
-
-def wait_reason_html(job: Job, page_url: str, list_url: str) -> SafeString:
-    """
-    Describe why *job* is blocked, with links to the blocking job and to the jobs ahead of it.
-
-    *page_url* is the URL of the page of job 0, used as a template. The result is empty if the job is not blocked.
-    """
-    sentences = []
-    if reason := wait_reason(job):
-        values = dict(reason.values)
-        if "job" in values:
-            url = page_url.replace("/0/", f"/{values['job']}/")
-            values["job"] = format_html('<a href="{}">{}</a>', url, values["job"])
-        sentences.append(format_html(reason.template, **values))
-    if position := queue_position(job):
-        query = urlencode({"q": f"{LANE_PREFIX}{job.lane}", "status": Status.BLOCKED.value})
-        sentences.append(format_html('<a href="{}?{}">{}</a>', list_url, query, position))
-    return format_html_join(" ", "{}", ((sentence,) for sentence in sentences))

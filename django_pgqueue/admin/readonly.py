@@ -10,7 +10,7 @@ from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.db import connections, models
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
-from django.urls import URLPattern
+from django.urls import URLPattern, reverse
 from django.utils.text import capfirst
 from django.utils.translation import gettext
 
@@ -81,6 +81,12 @@ class ReadOnlyAdmin(admin.ModelAdmin):
             "checkbox_name": ACTION_CHECKBOX_NAME,
             "breadcrumbs_are_a_list": django.VERSION >= (6, 1),
         }
+
+    def url_name(self, page: str) -> str:
+        return f"admin:{self.opts.app_label}_{self.opts.model_name}_{page}"
+
+    def url(self, page: str, *args: Any) -> str:
+        return reverse(self.url_name(page), args=args, current_app=self.admin_site.name)
 
     def get_queryset(self, request: HttpRequest) -> models.QuerySet:
         return super().get_queryset(request).using(self.database)

@@ -9,8 +9,10 @@ import inspect
 import json
 from collections.abc import Callable, Iterator
 from functools import lru_cache
+from itertools import zip_longest
 from typing import Any
 
+from django.utils.translation import gettext
 from django.views.debug import SafeExceptionReporterFilter, get_default_exception_reporter_filter
 from django.views.decorators import debug
 
@@ -70,6 +72,25 @@ class Masker:
 def mask(value: Any) -> Any:
     """Return a copy of *value* in which the values of sensitive keys are `MASK`."""
     return Masker().mask(value)
+
+
+def unmask(edited: Any, shown: Any, stored: Any) -> Any:
+    """
+    Return *edited* with the *stored* values in the places where it still has the masks of the value that was *shown*.
+
+    Raises ``ValueError`` if a mask has moved, because it is then unclear which value it stands for.
+    """
+    if MASK not in leaves(edited):
+        return edited
+    if edited == shown and not isinstance(shown, dict | list):
+        return stored
+    if isinstance(edited, dict) and isinstance(shown, dict):
+        return {key: unmask(item, shown.get(key), stored.get(key)) for key, item in edited.items()}
+    if isinstance(edited, list) and isinstance(shown, list) and len(edited) >= len(shown):
+        pairs = list(zip_longest(edited, shown, stored))
+        if not any(item != old and item in shown and MASK in leaves(item) for item, old, _stored in pairs):
+            return [unmask(*each) for each in pairs]
+    raise ValueError(gettext("A masked value cannot be moved. Leave it in its place, or type the value."))
 
 
 def leaves(value: Any) -> Iterator[Any]:

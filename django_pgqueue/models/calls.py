@@ -10,18 +10,19 @@ import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from datetime import date, time
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import chain, repeat
 from typing import Any, NamedTuple
 
 from django.db import models
 
 from django_pgqueue import registry
+from django_pgqueue.core.history import read_history
 from django_pgqueue.core.masking import MASK, Masker, wrapped_functions
+from django_pgqueue.core.serialization import restore_call, restore_value
 from django_pgqueue.core.text import escape_line
 
-CALL_COLUMNS = ("args", "kwargs", "arg_types", "metadata")
-JSON_COLUMNS = (*CALL_COLUMNS, "return_value", "return_types", "progress")
+CALL_COLUMNS = ("args", "kwargs", "arg_types", "metadata", "history")
 PREVIEW_BYTES = 32_000  # lists and searches skip values that take more than this in storage
 MAX_CALL_CHARS = 2_000
 
@@ -49,6 +50,10 @@ class Parameters(NamedTuple):
     var_positional: str = ""
     var_keyword: str = ""
 
+    @property
+    def names(self) -> tuple[str, ...]:
+        return (*self.positional, *self.keyword_only)
+
 
 class Call:
     """
@@ -56,6 +61,7 @@ class Call:
 
     *args*, *kwargs*, *metadata* and *return_value* have the stored shape, with typed values restored. *arguments* lists
     both kinds of arguments by name. Unless *is_complete*, some values were unreadable, and `scrub` may miss secrets.
+    *is_known* is whether this process has the task.
     """
 
     def __init__(
@@ -70,6 +76,10 @@ class Call:
     ) -> None:
         self.is_complete = not any(value is UNREADABLE for value in (args, kwargs, metadata))
         function, takes_context = _find_function(task_path)
+        self.is_known = function is not None
+        if arg_types is not None:
+            with suppress(ValueError):
+                args, kwargs = restore_call(args, kwargs, arg_types)
         self.name = registry.name_of(task_path)
         self.parameters = parameters_of(function, takes_context)
         self._masker = Masker(function)
@@ -77,7 +87,7 @@ class Call:
         if isinstance(metadata, dict):  # an extension's private keys may repeat secrets in a form of its own
             metadata = {key: value for key, value in metadata.items() if not key.startswith("_")}
         self.metadata = self._masker.mask(metadata)
-        self.return_value = self._masker.mask(return_value)
+        self.return_value = self._masker.mask(restore_value(return_value, return_types))
 
     def __str__(self) -> str:
         return self.format(MAX_CALL_CHARS)
@@ -92,7 +102,7 @@ class Call:
             found = [Argument(None, self.args)]
         if not isinstance(self.kwargs, dict):
             return [*found, Argument(None, self.kwargs)]
-        declared = [name for name in (*names, *self.parameters.keyword_only) if name in self.kwargs]
+        declared = [name for name in self.parameters.names if name in self.kwargs]
         return [*found, *(Argument(name, self.kwargs[name]) for name in dict.fromkeys([*declared, *self.kwargs]))]
 
     def format(self, max_chars: int) -> str:
@@ -112,6 +122,11 @@ class Call:
         """Return *text*, such as an error, a log or a key, without the values that this call masks."""
         return self._masker.scrub(text)
 
+    def hide_too(self, args: Any, kwargs: Any) -> None:
+        """Make `scrub` also remove the secrets of another call of the same task."""
+        self._mask_args(args)
+        self._mask_kwargs(kwargs)
+
     def _mask_args(self, args: Any) -> Any:
         if not isinstance(args, list):
             return args if args is UNREADABLE else self._masker.mask_argument(args, *self.parameters.positional)
@@ -121,7 +136,7 @@ class Call:
     def _mask_kwargs(self, kwargs: Any) -> Any:
         if not isinstance(kwargs, dict):
             return kwargs if kwargs is UNREADABLE else self._masker.mask_argument(kwargs)
-        declared = (*self.parameters.positional, *self.parameters.keyword_only)
+        declared = self.parameters.names
         return {
             name: self._masker.mask_argument(value, name, "" if name in declared else self.parameters.var_keyword)
             for name, value in kwargs.items()
@@ -130,15 +145,19 @@ class Call:
 
 def call_of(job: Any) -> Call:
     """Return the call of *job*, which may come from `with_json_text`. Runs no query."""
-    columns = (*CALL_COLUMNS, "return_value", "return_types")
-    return Call(job.task_path, *(stored_json(job, column) for column in columns))
+    columns = ("args", "kwargs", "arg_types", "metadata", "return_value", "return_types")
+    call = Call(job.task_path, *(stored_json(job, column) for column in columns))
+    for entry in read_history(stored_json(job, "history")):
+        if entry.old_call:  # the errors of earlier attempts may quote the arguments before an edit
+            call.hide_too(*entry.old_call)
+    return call
 
 
 def with_json_text(
-    jobs: models.QuerySet, max_bytes: int | None = None, columns: Sequence[str] = JSON_COLUMNS
+    jobs: models.QuerySet, max_bytes: int | None = None, columns: Sequence[str] | None = None
 ) -> models.QuerySet:
     """
-    Make *jobs* read the JSON *columns* as text, for `stored_json`, and defer the other JSON columns.
+    Make *jobs* read their JSON columns as text, for `stored_json`. If *columns* are given, the others are deferred.
 
     Django would fail the whole query for one value that Python cannot parse. Values that take more than *max_bytes* in
     storage are not read.
@@ -146,8 +165,13 @@ def with_json_text(
     template = "%(expressions)s::text"
     if max_bytes is not None:
         template = f"CASE WHEN pg_column_size(%(expressions)s) > {max_bytes:d} THEN '' ELSE {template} END"
-    texts = {f"{name}_text": models.Func(name, template=template, output_field=models.TextField()) for name in columns}
-    return jobs.defer(*JSON_COLUMNS).annotate(**texts)
+    names = json_columns(jobs.model)
+    as_text = partial(models.Func, template=template, output_field=models.TextField())
+    return jobs.defer(*names).annotate(**{f"{name}_text": as_text(name) for name in columns or names})
+
+
+def json_columns(model: type[models.Model]) -> list[str]:
+    return [field.name for field in model._meta.fields if isinstance(field, models.JSONField)]
 
 
 def stored_json(job: Any, column: str) -> Any:

@@ -65,6 +65,16 @@ def test_action_on_job_page_changes_job_and_logs_history(admin, admin_user, acti
     assert entry in text_of(admin.get(f"{LIST}{job.pk}/history/"))
 
 
+def test_action_list_of_job_page_is_hidden_but_still_accepted(admin):
+    job = make_job("failed")
+
+    page = text_of(admin.get(page_of(job)))
+    admin.post(page_of(job), {"CHANGE_FORM-action": "requeue", "_selected_action": job.pk, "index": 0})
+
+    assert "CHANGE_FORM-action" not in page
+    assert Job.objects.get().status == ("pending" if actions.ACTIONS_ARE_ON_PAGES else "failed")
+
+
 def test_requeue_resets_attempts(admin):
     job = make_job("failed", attempts=5)
 
@@ -117,7 +127,7 @@ def test_cancelling_running_job_reports_interruption(admin):
     assert [entry[-1] for entry in history()] == ["Cancelled."]
     [attempt] = rows_of(text_of(admin.get(page_of(job))), "pgqueue-attempts")[1:]
     assert attempt[1:4] == [
-        "cancelled counted",
+        "cancelled",
         "django_pgqueue.exceptions.TaskCancelled The job was cancelled while this attempt was running.",
         "host-a",
     ]
@@ -155,12 +165,10 @@ def test_action_on_locked_job_returns_without_waiting(admin, action):
 
     with locked_elsewhere(job), lock_timeout(seconds=10):
         began = time.monotonic()
-        responses = [run_page_action(admin, action, job), admin.post(f"{LIST}{job.pk}/{action}/", follow=True)]
+        response = run_page_action(admin, action, job)
         took = time.monotonic() - began
 
-    assert [messages_of(response) for response in responses] == [
-        [("warning", f"Job {job.pk} is locked by another transaction. Try again.")]
-    ] * 2
+    assert messages_of(response) == [("warning", f"Job {job.pk} is locked by another transaction. Try again.")]
     assert took < 5
     assert Job.objects.get().status == before
     assert history() == []
@@ -259,7 +267,7 @@ def test_select_across_shows_counts_before_changing(admin, action):
 
     page = " ".join(text_of(response).split())
     assert messages_of(response) == []
-    assert "<p> 3 jobs will be changed. " in page
+    assert "> 3 jobs will be changed. " in page
     assert '<th scope="row">Queue</th> <td>default</td>' in page
     assert '<th scope="row">Matching jobs</th> <td>5</td>' in page
     assert '<th scope="row">Jobs that will be changed</th> <td>3</td>' in page
@@ -418,7 +426,7 @@ def test_view_permission_shows_everything_but_no_actions(viewer, status):
     page, jobs = text_of(viewer.get(page_of(job))), text_of(viewer.get(LIST))
     causes = text_of(viewer.get(f"{LIST}dead-letters/"))
 
-    assert all(text in page for text in ("&quot;argument&quot;", "the error", "the traceback"))
+    assert all(text in page for text in ("&#x27;argument&#x27;", "the error", "the traceback"))
     assert page_actions(viewer, job) == set(actions_of(viewer)) == set()
     for markup in (page, jobs, causes):
         # The only forms left are logout, the empty change list form, and the job form without buttons.

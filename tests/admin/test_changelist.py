@@ -1,6 +1,7 @@
 """The tabs, filters and search of the job list, and the bounds on their queries."""
 
 import re
+from collections import defaultdict
 from datetime import timedelta
 from html import unescape
 
@@ -10,7 +11,7 @@ from django.db.models import Value
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
-from django_pgqueue.admin import changelist, dead_letters, filters
+from django_pgqueue.admin import JobAdmin, changelist, dead_letters, filters
 from django_pgqueue.models import Job, slices
 from tests.support.admin_pages import (
     LIST,
@@ -56,16 +57,46 @@ def test_blocked_tab_appears_only_if_nonempty_or_selected(admin):
     assert tabs_of(admin.get(LIST))["blocked"] == "1"
 
 
-@pytest.mark.parametrize(
-    ("status", "column"),
-    [("", "created"), ("pending", "available"), ("done", "finished"), ("failed", "finished")],
-)
-def test_timestamp_column_depends_on_status(admin, status, column):
-    make_job(status or "pending")
+def test_substatuses_tell_waiting_and_cancelled_jobs_apart(admin):
+    later = timezone.now() + timedelta(hours=1)
+    jobs = {
+        "due": make_job(attempts=1),
+        "scheduled": make_job(available_at=later),
+        "retrying": make_job(available_at=later, attempts=1),
+        "expired": make_job("cancelled", cancel_reason="expired"),
+    }
+    make_job("cancelled")
 
-    page = text_of(admin.get(f"{LIST}?status={status}" if status else LIST))
+    for name, job in jobs.items():
+        response = admin.get(LIST, {"status": name})
+        label = "pending" if name == "due" else name
 
-    assert re.findall(r'<td class="field-(created|available|claimed|finished)', page) == [column]
+        assert shown_ids(response) == [job.pk]
+        assert f'<span class="pgqueue-state {label}">{label}</span>' in text_of(response)
+        assert f'<a href="?status={job.status}" aria-current="page">' in text_of(response)
+
+
+def test_task_filter_survives_a_bulk_enqueue_and_a_restart(admin, monkeypatch):
+    monkeypatch.setattr(slices, "SLICE_ROWS", 3)
+    monkeypatch.setattr(filters, "_stored_tasks", defaultdict(filters.StoredTasks))
+    make_job("failed", task_path="gone.tasks.dead")
+    make_jobs(5)
+    make_job("done", task_path="gone.tasks.recent")
+
+    before = filter_choices(admin.get(LIST))["task"]
+    make_jobs(5)
+
+    assert {"dead", "recent", "echo", "notify_merchant"} <= set(before)
+    assert filter_choices(admin.get(LIST))["task"] == before
+
+
+def test_filter_of_a_subclass_keeps_the_sidebar(admin, monkeypatch):
+    make_job()
+    assert 'id="changelist-filter"' not in text_of(admin.get(LIST))
+
+    monkeypatch.setattr(JobAdmin, "list_filter", (*JobAdmin.list_filter, "created_at"))
+
+    assert 'id="changelist-filter"' in text_of(admin.get(LIST + "?queue=default"))
 
 
 def test_running_jobs_show_duration_and_worker_longest_first(admin):
@@ -163,7 +194,7 @@ def test_time_filter_uses_failure_time_for_dead_letters(admin):
     response = admin.get(LIST + "?status=failed&since=hour")
 
     assert shown_ids(response) == [late.pk]
-    assert "time of failure" in text_of(response)
+    assert "Time of failure" in text_of(response)
 
 
 @pytest.mark.parametrize("count", [0, 1, 2, 1_000])
@@ -280,7 +311,7 @@ def test_unindexed_search_covers_newest_slice_until_asked_for_all(admin, monkeyp
     assert "were searched" not in text_of(everywhere)
 
 
-@pytest.mark.parametrize("query", ["status=held", "status=held&queue=default", "q={id}"])
+@pytest.mark.parametrize("query", ["status=held", "status=held&queue=default", "q=%23{id}"])
 def test_indexed_search_finds_old_jobs(admin, monkeypatch, query):
     monkeypatch.setattr(slices, "SLICE_ROWS", 3)
     old = make_job("held")

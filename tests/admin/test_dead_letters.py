@@ -1,5 +1,6 @@
 """The page that groups dead letters by cause, and its bulk actions."""
 
+import re
 from datetime import timedelta
 
 import pytest
@@ -46,13 +47,13 @@ def test_dead_letters_are_grouped_by_task_and_fingerprint(admin):
     make_job("done")
 
     with timezone.override("UTC"):
-        rows = rows_of(text_of(admin.get(PAGE)), "pgqueue-groups")
+        page = re.sub(r'<time [^>]*title="(.*?)">.*?</time>', r"\1", text_of(admin.get(PAGE)))
 
-    assert [row[:6] for row in rows] == [
+    assert [row[:6] for row in rows_of(page, "pgqueue-groups")] == [
         ["Task", "Error", "Latest message", "Jobs", "Newest", "Oldest"],
-        ["add", "shop.Declined", "card 1", "3 jobs", "03/01/2026 12:02:30 UTC", "03/01/2026 12:00:30 UTC"],
-        ["add", "OSError", "unplugged", "2 jobs", "03/01/2026 12:01:30 UTC", "03/01/2026 12:00:30 UTC"],
-        ["nothing", "shop.Declined", "card 2", "1 job", "03/01/2026 12:00:30 UTC", "03/01/2026 12:00:30 UTC"],
+        ["add", "shop.Declined", "card 1", "3 jobs", "2026-03-01 12:02:30 UTC", "2026-03-01 12:00:30 UTC"],
+        ["add", "OSError", "unplugged", "2 jobs", "2026-03-01 12:01:30 UTC", "2026-03-01 12:00:30 UTC"],
+        ["nothing", "shop.Declined", "card 2", "1 job", "2026-03-01 12:00:30 UTC", "2026-03-01 12:00:30 UTC"],
     ]
 
 
@@ -144,14 +145,14 @@ def test_page_shows_only_largest_groups(admin, monkeypatch):
     assert "Less frequent causes are not shown." in page
 
 
-def test_page_runs_one_query_for_any_number_of_groups(admin):
+def test_page_runs_two_queries_for_any_number_of_groups(admin):
     for number in range(30):
         make_dead_letters(2, fingerprint=str(number))
 
     with CaptureQueriesContext(connection) as statements:
         admin.get(PAGE)
 
-    assert len([query for query in statements if "django_pgqueue_" in query["sql"]]) == 1
+    assert len([query for query in statements if "django_pgqueue_" in query["sql"]]) == 2
     assert len(statements) <= 5
 
 

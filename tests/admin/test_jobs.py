@@ -9,13 +9,16 @@ from django.test.utils import CaptureQueriesContext
 from django.urls import reverse
 from django.utils import timezone
 
+from django_pgqueue.admin import JobAdmin
 from django_pgqueue.admin.changelist import CappedPaginator
-from django_pgqueue.admin.job_detail import datetime_html
+from django_pgqueue.admin.display import datetime_html
 from django_pgqueue.models import Job, Worker
+from django_pgqueue.models.calls import json_columns
 from tests.support.admin_pages import (
     LIST,
     NOON,
     cells_of,
+    facts_of,
     filter_choices,
     history,
     lock_modes,
@@ -32,8 +35,7 @@ from tests.support.admin_pages import (
     text_of,
     without_tags,
 )
-
-BIG_COLUMNS = ("args", "kwargs", "return_value", "traceback")
+from tests.support.helpers import here
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 
@@ -42,13 +44,15 @@ pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 
 
 def test_list_shows_task_status_and_error(admin):
-    make_job("failed", attempts=2, queue_name="slow", priority=7, last_error="OSError: unplugged")
+    make_job(
+        "failed", args=[1, 2], timeout=30, attempts=2, queue_name="slow", priority=7, last_error="OSError: unplugged"
+    )
 
     page = text_of(admin.get(LIST))
 
-    assert '<span title="tests.support.app.tasks.add">add</span>' in page
+    assert '<b title="tests.support.app.tasks.add">add</b>(a=1, b=2)' in page
     assert '<span class="pgqueue-state failed">failed</span>' in page
-    assert cells_of(page) >= {"slow", "7", "2 of 5", "OSError: unplugged"}
+    assert cells_of(page) >= {"slow", "7", "2 of 5", "add (a=1, b=2) OSError: unplugged timeout 30 s"}
 
 
 def test_list_hides_earlier_error_of_done_job(admin):
@@ -91,15 +95,13 @@ def test_list_query_count_is_bounded_for_non_superuser(viewer):
     assert len(statements) <= 12
 
 
-def test_list_defers_payload_columns(admin):
-    job = make_job("done", args=["a" * 5_000_000], kwargs={"key": "k" * 5_000_000}, return_value="r" * 5_000_000)
+def test_list_loads_no_large_values(admin):
+    job = make_job("done", args=["a" * 5_000_000], kwargs={"b": "k" * 5_000_000}, return_value="r" * 5_000_000)
     make_attempt(job)
 
-    with CaptureQueriesContext(connection) as statements:
-        response = admin.get(LIST)
+    [row] = admin.get(LIST).context["cl"].result_list
 
-    assert response.status_code == 200
-    assert [column for column in BIG_COLUMNS if any(f'"{column}"' in sql_of(query) for query in statements)] == []
+    assert max(len(str(value)) for value in vars(row).values()) < 100
 
 
 def test_list_count_is_capped(admin):
@@ -178,11 +180,10 @@ def test_search_by_id_uses_exact_match(admin):
     ids = make_jobs(30)
 
     with CaptureQueriesContext(connection) as statements:
-        response = admin.get(f"{LIST}?q={ids[2]}")
+        response = admin.get(LIST, {"q": f"#{ids[2]}"})
 
     assert shown_ids(response) == [ids[2]]
-    # Casting a column to text defeats its index. The queue scan's text arrays are harmless.
-    assert [sql for sql in map(sql_of, statements) if "::text" in sql.replace("::text[]", "")] == []
+    assert [sql for sql in map(sql_of, statements) if '"id"::text' in sql or "~*" in sql] == []
 
 
 @pytest.mark.parametrize(
@@ -214,7 +215,7 @@ def test_filter_choices_include_known_and_requested_values(admin):
 
     choices = filter_choices(admin.get(LIST + "?queue=asked"))
 
-    assert choices["status"] == ["All", "pending", "blocked", "held", "running", "done", "failed", "cancelled"]
+    assert choices["status"][:8] == ["All", "pending", "blocked", "held", "running", "done", "failed", "cancelled"]
     assert choices["queue"] == ["All", "asked", "default", "email", "slow", "unconfigured"]
     assert {"add", "removed"} <= set(choices["task"])
 
@@ -228,26 +229,118 @@ def test_tasks_with_same_name_are_listed_by_path(admin):
     assert {"one.tasks.mail", "two.tasks.mail"} <= set(choices["task"])
 
 
-def test_list_runs_no_distinct_or_group_by(admin):
+def test_list_groups_only_a_limited_number_of_rows(admin):
     make_job()
 
     with CaptureQueriesContext(connection) as statements:
         admin.get(LIST + "?status=done&queue=default&task=tests.support.app.tasks.add")
 
-    assert [sql for sql in map(sql_of, statements) if "DISTINCT" in sql or "GROUP BY" in sql] == []
+    assert [sql for sql in map(sql_of, statements) if re.search("DISTINCT|GROUP BY", sql.split("LIMIT")[0])] == []
 
 
 # The page of one job
 
 
-def test_page_shows_payload_as_indented_json(admin):
-    job = make_job("done", args=[1, "zwölf"], kwargs={"deep": {"leaf": None}}, return_value={"sum": [1, 2]})
+@pytest.mark.parametrize(
+    ("status", "columns", "summary"),
+    [
+        ("pending", {"available_at": -240}, "pending Waiting for a worker for 4 minutes."),
+        ("pending", {"available_at": 7_200}, "scheduled Scheduled to run in 2 hours."),
+        (
+            "pending",
+            {"available_at": 250, "attempts": 3},
+            "retrying Attempt 3 of 5 failed with ConnectionError. Next attempt in 4 minutes.",
+        ),
+        ("running", {"claimed_at": -200}, "running Attempt 1 of 5 has been running for 3 min on host-a."),
+        (
+            "done",
+            {"claimed_at": -603, "finished_at": -600, "attempts": 2},
+            "done Succeeded 10 minutes ago. Attempt 2 took 3 s.",
+        ),
+        (
+            "failed",
+            {"finished_at": -600, "attempts": 5},
+            "failed Attempt 5 of 5 failed with ConnectionError 10 minutes ago. It runs again only if you requeue it.",
+        ),
+        (
+            "cancelled",
+            {"finished_at": -600, "cancel_reason": "expired"},
+            "expired Expired 10 minutes ago, before its next attempt could start.",
+        ),
+    ],
+)
+def test_page_opens_with_the_call_and_a_summary(admin, status, columns, summary):
+    now = timezone.now()
+    times = {name: now + timedelta(seconds=value) for name, value in columns.items() if name.endswith("_at")}
+    job = make_job(status, args=[1, 2], last_error="ConnectionError: no", **columns | times)
 
     page = text_of(admin.get(page_of(job)))
 
-    assert "[\n  1,\n  &quot;zwölf&quot;\n]" in page
-    assert "{\n  &quot;deep&quot;: {\n    &quot;leaf&quot;: null\n  }\n}" in page
-    assert "{\n  &quot;sum&quot;: [\n    1,\n    2\n  ]\n}" in page
+    assert "<h1>add(a=1, b=2)</h1>" in page
+    assert (
+        without_tags(re.search(r'<p class="pgqueue-summary">.*', page)[0]).replace(" .", ".").replace(" ,", ",")
+        == summary
+    )
+
+
+def test_page_shows_what_the_job_has_and_nothing_empty(admin):
+    plain = make_job()
+    job = make_job(
+        "running",
+        args=["zwölf"],
+        kwargs={"b": "2026-01-02"},
+        arg_types={"kwargs": {"b": "date"}},
+        metadata={"tenant": "acme", "_private": 1},
+        timeout=90,
+        expires_at=NOON,
+        progress={"done": 3, "total": 4, "message": "rows"},
+    )
+
+    page, plain_page = (text_of(admin.get(page_of(each))) for each in (job, plain))
+
+    assert facts_of(page, "arguments") == {"a": "'zwölf'", "b": "2026-01-02 date"}
+    assert facts_of(page, "metadata") == {"tenant": "'acme'"}
+    assert facts_of(page, "details")["Timeout"] == "90 s"
+    assert "Expiry" in facts_of(page, "timeline")
+    assert 'value="75" aria-label="Progress"></progress> 3 of 4 · rows' in page
+    assert list(facts_of(plain_page, "details")) == ["ID", "Task", "Queue", "Priority", "Attempts"]
+    assert re.findall(r'<section class="pgqueue-section ?([\w-]*)', plain_page) == [
+        "pgqueue-timeline",
+        "pgqueue-details",
+    ]
+
+
+@pytest.mark.parametrize(
+    "document",
+    ["null", '"x"', "[[1], {}]", '{"done": 1e999, "total": 1, "message": []}', "9" * 5_000, "[" * 3_000 + "]" * 3_000],
+    ids=lambda document: document[:9],
+)
+def test_any_json_in_any_column_breaks_no_page(admin, document):
+    job = make_job("failed", last_error="OSError: unplugged", on_dependency_failure="wait")
+    here(
+        f"UPDATE django_pgqueue_job SET {', '.join(f'{name} = %(json)s' for name in json_columns(Job))}",
+        {"json": document},
+    )
+    pages = ["", "?q=unplugged", "dead-letters/", *(f"{job.pk}/{name}/" for name in ("change", "edit_and_requeue"))]
+
+    responses = [admin.get(LIST + page) for page in pages]
+    responses.append(admin.post(f"{LIST}{job.pk}/requeue/", follow=True))
+
+    assert {response.status_code for response in responses} == {200}
+    assert "OSError: unplugged" in text_of(responses[3])
+
+
+def test_subclass_can_add_columns_and_fieldsets(admin, monkeypatch):
+    columns = ("created", "available", "claimed", "finished", "short_error")
+    monkeypatch.setattr(JobAdmin, "list_display", (*JobAdmin.list_display, *columns))
+    monkeypatch.setattr(JobAdmin, "fieldsets", [("Mine", {"fields": ["claim_version", *JobAdmin.readonly_fields]})])
+    job = make_job("done", kwargs={"password": "hunter2"})
+
+    jobs, page = text_of(admin.get(LIST)), text_of(admin.get(page_of(job)))
+
+    assert "field-finished" in jobs
+    assert "field-claim_version" in page
+    assert "hunter2" not in page
 
 
 def test_page_distinguishes_null_result_from_no_result(admin):
@@ -255,7 +348,7 @@ def test_page_distinguishes_null_result_from_no_result(admin):
 
     pages = [text_of(admin.get(page_of(job))) for job in (done, pending)]
 
-    assert [">null</pre>" in page for page in pages] == [True, False]
+    assert [">None</pre>" in page for page in pages] == [True, False]
 
 
 def test_page_truncates_large_values(admin):
@@ -280,13 +373,12 @@ def test_timeline_uses_current_time_zone(admin):
     with timezone.override("Asia/Kolkata"):
         page = text_of(admin.get(page_of(job)))
 
-    assert rows_of(page, "pgqueue-timeline") == [
-        ["Event", "Time"],
-        ["Created", "03/01/2026 17:30:30 IST"],
-        ["Available", "03/01/2026 17:30:31 IST"],
-        ["First attempt started", "03/01/2026 17:30:32 IST"],
-        ["Last claimed", "03/01/2026 17:30:33 IST"],
-        ["Lease expires unless renewed", "03/01/2026 17:31:33 IST"],
+    assert list(facts_of(page, "timeline").items()) == [
+        ("Created", "03/01/2026 17:30:30 IST"),
+        ("Available", "03/01/2026 17:30:31 IST"),
+        ("First attempt started", "03/01/2026 17:30:32 IST"),
+        ("Last claimed", "03/01/2026 17:30:33 IST"),
+        ("Lease expires unless renewed", "03/01/2026 17:31:33 IST"),
     ]
     assert '<time datetime="2026-03-01T17:30:30+05:30"' in page
 
@@ -301,14 +393,14 @@ def test_page_lists_attempts_newest_first(admin):
 
     assert [row[:3] for row in rows] == [
         ["Attempt", "Outcome", "Error"],
-        ["2", "succeeded counted", ""],
+        ["2", "succeeded", ""],
         ["2", "released refunded", "x.Interrupted second"],
-        ["Traceback of attempt 2 Traceback: …"],
-        ["1", "error counted", "builtins.OSError first"],
-        ["Traceback of attempt 1 Traceback: …"],
+        ["Traceback of attempt 2 Traceback Traceback: …"],
+        ["1", "error", "builtins.OSError first"],
+        ["Traceback of attempt 1 Traceback Traceback: …"],
     ]
-    assert rows[1][3:] == ["host-b", "03/01/2026 12:00:30 UTC", "03/01/2026 12:02:30 UTC", "0:02:00"]
-    assert rows[4][3:] == ["host-a", "03/01/2026 12:00:30 UTC", "03/01/2026 12:00:31 UTC", "1.500 s"]
+    assert rows[1][3:] == ["host-b", "03/01/2026 12:00:30 UTC", "0:02:00"]
+    assert rows[4][3:] == ["host-a", "03/01/2026 12:00:30 UTC", "1.500 s"]
 
 
 def test_page_shows_only_newest_attempts(admin):
@@ -319,7 +411,7 @@ def test_page_shows_only_newest_attempts(admin):
     with CaptureQueriesContext(connection) as statements:
         page = text_of(admin.get(page_of(job)))
 
-    assert [number for number in range(1, 41) if f"Traceback of attempt {number}<" in page] == list(range(16, 41))
+    assert [number for number in range(1, 41) if f"Traceback of attempt {number}<" in page] == list(range(16, 40))
     assert "Older attempts are not shown." in page
     assert len(statements) <= 10
 
@@ -333,18 +425,29 @@ def test_job_content_is_escaped(admin):
         task_path=f"{evil}.{evil}",
         queue_name=evil,
         last_error=evil,
+        metadata={evil: evil},
+        progress={"done": 1, "total": 2, "message": evil},
+        history=[{"action": evil, "by": evil, "details": {"args": [evil], "kwargs": {}}}],
+        job_key=evil,
         claimed_by=evil,
         attempts=1,
     )
-    make_attempt(job, error_class=evil, message=evil, traceback=evil, worker=evil)
+    make_attempt(job, error_class=evil, message=evil, traceback=evil, log=evil, worker=evil)
     Worker.objects.create(name=evil, hostname=evil, process_id=1, queues=evil, concurrency=1)
 
     pages = [
         text_of(admin.get(address))
-        for address in (LIST, LIST + f"?queue={evil}&task={evil}", page_of(job), "/admin/django_pgqueue/worker/")
+        for address in (
+            LIST,
+            LIST + f"?queue={evil}&task={evil}",
+            page_of(job),
+            f"{LIST}dead-letters/",
+            f"{LIST}{job.pk}/edit_and_requeue/",
+            "/admin/django_pgqueue/worker/",
+        )
     ]
 
-    assert [page.count("<script>") for page in pages] == [0, 0, 0, 0]
+    assert [page.count("<script>") for page in pages] == [0] * 6
     assert pages[2].count("&lt;script&gt;alert(1)&lt;/script&gt;") >= 9
 
 

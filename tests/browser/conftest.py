@@ -84,6 +84,20 @@ def visit(open_page, live_server, django_user_model):
     return visit
 
 
+@pytest.fixture
+def shop(monkeypatch, request):
+    """The jobs of `shop_jobs`, whose tasks appear to be in ``shop.tasks``."""
+    from django_pgqueue import registry
+    from django_pgqueue.models import calls
+    from tests.support.shop_jobs import TASKS, make_shop_jobs
+
+    for path, task in TASKS.items():
+        monkeypatch.setitem(registry._found, path, task)
+    calls._find_function.cache_clear()
+    request.addfinalizer(calls._find_function.cache_clear)
+    return make_shop_jobs()
+
+
 @pytest.fixture(autouse=True)
 def _in_english_and_utc(settings):
     settings.LANGUAGE_CODE = "en-us"
@@ -114,17 +128,6 @@ def violations(page):
 
     found = Axe().run(page, options=WCAG_AA).response["violations"]
     return [(each["id"], [node["html"] for node in each["nodes"]]) for each in found]
-
-
-def run_page_action(page, action, label):
-    """Run *action* on a job page: through the action form on Django 6.1+, otherwise through its button."""
-    from django_pgqueue.admin.actions import ACTIONS_ARE_ON_PAGES
-
-    if ACTIONS_ARE_ON_PAGES:
-        page.get_by_label("Action:").select_option(action)
-        page.get_by_role("button", name="Run").click()
-    else:
-        page.get_by_role("button", name=label).click()
 
 
 def _foreign(url, base_url):

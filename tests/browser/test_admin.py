@@ -9,10 +9,19 @@ from django.utils import timezone
 
 from django_pgqueue.core.keys import Lane
 from django_pgqueue.models import Job
-from tests.support.admin_pages import LIST, locked_elsewhere, make_attempt, make_job, make_jobs, page_of
+from tests.support.admin_pages import (
+    LIST,
+    locked_elsewhere,
+    make_attempt,
+    make_failed_dependencies,
+    make_job,
+    make_jobs,
+    page_of,
+)
 from tests.support.helpers import claim_one, enqueue
+from tests.support.shop_jobs import TRACEBACK
 
-from .conftest import run_page_action, violations
+from .conftest import violations
 
 try:
     from playwright.sync_api import expect
@@ -20,18 +29,6 @@ except ImportError:  # the `browser` fixture skips these tests with installation
     expect = None
 
 DEAD_LETTERS = f"{LIST}dead-letters/"
-TRACEBACK = """\
-Traceback (most recent call last):
-  File "/usr/lib/python3.13/asyncio/runners.py", line 195, in run
-    return runner.run(main)
-  File "/srv/shop/shop/tasks.py", line 12, in send_receipt
-    message.send()
-  File "/srv/shop/.venv/lib/python3.13/site-packages/django/core/mail/message.py", line 300, in send
-    return self.get_connection(fail_silently).send_messages([self])
-  File "/usr/lib/python3.13/socket.py", line 839, in create_connection
-    sock.connect(sa)
-ConnectionRefusedError: [Errno 111] Connection refused
-"""
 
 pytestmark = [pytest.mark.browser, pytest.mark.django_db(transaction=True)]
 
@@ -45,7 +42,7 @@ def test_login_leads_to_job_list(live_server, open_page, admin_user):
     page.get_by_label("Password").fill("password")
     page.get_by_role("button", name="Log in").click()
 
-    expect(page).to_have_title(re.compile("Select job"))
+    expect(page).to_have_title(re.compile("^Jobs"))
     expect(page.get_by_role("link", name="failed 1")).to_be_visible()
 
 
@@ -61,26 +58,23 @@ def test_tabs_filter_the_list(visit):
     expect(page.locator(".pgqueue-tabs [aria-current=page]")).to_have_text(re.compile("held"))
 
 
-@pytest.mark.parametrize(
-    ("action", "before", "label", "after", "message"),
-    [
-        ("requeue", "failed", "Requeue", "pending", "was requeued."),
-        ("hold", "pending", "Hold", "held", "is held."),
-        ("unhold", "held", "Unhold", "pending", "is no longer held."),
-        ("start_anyway", "blocked", "Start now anyway", "pending", "was unblocked."),
-        ("cancel", "pending", "Cancel", "cancelled", "was cancelled."),
-    ],
-)
-def test_action_on_job_page(visit, action, before, label, after, message):
-    job = make_job(before)
+def test_buttons_on_job_page(visit):
+    job = make_job("blocked")
     page = visit()
-
     page.goto(page_of(job))
-    run_page_action(page, action, label)
 
-    expect(page.locator(".messagelist")).to_have_text(re.compile(f"Job {job.pk} {message}"))
-    expect(page.locator(".field-status_label .pgqueue-state")).to_have_text(after)
-    assert Job.objects.get().status == after
+    for label, message, after in [
+        ("Start now anyway", "was unblocked.", "pending"),
+        ("Hold", "is held.", "held"),
+        ("Unhold", "is no longer held.", "pending"),
+        ("Cancel job", "was cancelled.", "cancelled"),
+        ("Requeue", "was requeued.", "pending"),
+    ]:
+        page.get_by_role("button", name=label).click()
+
+        expect(page.locator(".messagelist")).to_have_text(re.compile(f"Job {job.pk} {message}"))
+        expect(page.locator(".pgqueue-summary .pgqueue-state")).to_have_text(after)
+        assert Job.objects.get().status == after
 
 
 @pytest.mark.parametrize("width", [1280, 390])
@@ -104,7 +98,7 @@ def test_locked_job_shows_warning(visit):
 
     page.goto(page_of(job))
     with locked_elsewhere(job):
-        run_page_action(page, "requeue", "Requeue")
+        page.get_by_role("button", name="Requeue").click()
         expect(page.locator(".messagelist")).to_have_text(re.compile(f"Job {job.pk} is locked"))
 
     assert Job.objects.get().status == "failed"
@@ -174,7 +168,7 @@ def test_dead_letter_is_discarded_on_its_page(visit):
     page = visit()
     page.goto(page_of(make_job("failed")))
 
-    run_page_action(page, "discard", "Discard")
+    page.get_by_role("button", name="Discard").click()
 
     expect(page.locator(".messagelist")).to_have_text(re.compile("was discarded."))
     assert not Job.objects.exists()
@@ -206,10 +200,13 @@ def test_viewer_sees_no_action_buttons(visit):
     [job, *_] = make_groups()
     page = visit("view_job")
 
-    for address in (LIST, page_of(job), DEAD_LETTERS):
+    for address in (LIST, f"{LIST}?status=failed", page_of(job), DEAD_LETTERS):
         page.goto(address)
         expect(page.locator("#content h1")).to_be_visible()
-        assert page.locator("#content button, #content select[name$=action]").all_inner_texts() == []
+        assert (
+            page.locator("#content button, #content .pgqueue-button, #content select[name$=action]").all_inner_texts()
+            == []
+        )
         assert page.locator('#content input[type="submit"]:not([value="Search"])').count() == 0
 
     page.goto(page_of(job))
@@ -218,49 +215,31 @@ def test_viewer_sees_no_action_buttons(visit):
 
 @pytest.mark.skipif(django.VERSION < (6, 1), reason="Django's own markup passes axe only since 6.1")
 @pytest.mark.parametrize("color_scheme", ["light", "dark"])
-@pytest.mark.parametrize("codenames", [(), ("view_job", "view_worker")], ids=["everything", "looking"])
-def test_pages_have_no_axe_violations(visit, color_scheme, codenames):
-    dead_letter = make_groups()[0]
-    running, done = [make_job(status) for status in ("running", "done")]
-    page = visit(*codenames, color_scheme=color_scheme)
+def test_pages_have_no_axe_violations(visit, shop, color_scheme):
+    waiting, _parts = make_failed_dependencies()
+    page = visit(color_scheme=color_scheme)
     addresses = [
         LIST,
-        f"{LIST}?status=failed&since=week&error=builtins.ConnectionRefusedError",
+        f"{LIST}?status=pending&queue=email",
         DEAD_LETTERS,
-        page_of(dead_letter),
-        page_of(running),
-        page_of(done),
+        *map(page_of, (shop.retrying, shop.running, shop.done, waiting)),
+        f"{LIST}{shop.dead.pk}/edit_and_requeue/",
     ]
 
     found = {}
     for address in addresses:
         page.goto(address)
         found[address] = violations(page)
-    if not codenames:
-        page.goto(DEAD_LETTERS)
-        page.get_by_role("button", name="Requeue").first.click()
-        expect(page.get_by_text("5 jobs will be changed.")).to_be_visible()
-        found["confirmation"] = violations(page)
-        page.get_by_role("button", name="Yes, I\u2019m sure").click()
-        expect(page.locator(".messagelist")).to_be_visible()
-        found["the messages"] = violations(page)
+    page.get_by_label("order_id").fill("x")
+    page.get_by_role("button", name="Save and requeue").click()
+    expect(page.get_by_role("alert")).to_be_visible()
+    found["an invalid form"] = violations(page)
+    page.goto(DEAD_LETTERS)
+    page.get_by_role("button", name="Requeue").first.click()
+    expect(page.get_by_text("12 jobs will be changed.")).to_be_visible()
+    found["confirmation"] = violations(page)
 
     assert {address: each for address, each in found.items() if each} == {}
-
-
-def test_dark_mode_uses_admin_colors(visit):
-    job = make_job("failed")
-    page = visit(color_scheme="dark")
-
-    page.goto(page_of(job))
-
-    def color(property_name):
-        return page.locator(".field-status_label .pgqueue-state").evaluate(
-            "(element, name) => getComputedStyle(element)[name]", property_name
-        )
-
-    assert page.evaluate("getComputedStyle(document.body).backgroundColor") == "rgb(18, 18, 18)"
-    assert color("color") == page.evaluate("getComputedStyle(document.body).color")
 
 
 def make_groups():

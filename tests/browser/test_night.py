@@ -17,8 +17,6 @@ from tests.support.app import night_tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import here, wait_until
 
-from .conftest import run_page_action
-
 try:
     from playwright.sync_api import expect
 except ImportError:  # the `browser` fixture skips these tests with installation instructions
@@ -63,7 +61,7 @@ def night(start_worker, monkeypatch):
     session.close()
 
 
-def test_overview_guides_operator_through_incident(visit, night, start_worker, screenshot):
+def test_overview_guides_operator_through_incident(visit, night, start_worker):
     page = visit(viewport={"width": 1440, "height": 900})
     page.goto(OVERVIEW)
     problems = page.locator(".pgqueue-problems li")
@@ -82,7 +80,6 @@ def test_overview_guides_operator_through_incident(visit, night, start_worker, s
     stuck = problem(r"\(sum_up_stock\) has been running for 2 h")
     for each in (unserved, locked, *failing, gone, stuck):
         expect(each).to_be_visible(timeout=WITHIN)
-    take_screenshots(page, screenshot)
 
     # Start a worker for the unserved queue, which also replaces the killed one
     [queue] = re.findall(r"runworker --queue (\w+)", unserved.inner_text())
@@ -100,7 +97,7 @@ def test_overview_guides_operator_through_incident(visit, night, start_worker, s
     page.get_by_role("link", name="Current stack").click()
     expect(page.locator("pre")).to_have_text(re.compile("night_tasks.py.*sum_up_stock", re.DOTALL))
     page.get_by_role("link", name="Back to the job").click()
-    run_page_action(page, "cancel", "Cancel job")
+    page.get_by_role("button", name="Cancel job").click()
     expect(page.locator(".messagelist")).to_have_text(re.compile("was running. It was cancelled"))
 
     # Fix the cause and requeue
@@ -118,13 +115,3 @@ def test_overview_guides_operator_through_incident(visit, night, start_worker, s
 
     page.goto(OVERVIEW)
     expect(problems.filter(has_not_text="heartbeat")).to_have_count(0, timeout=WITHIN)
-
-
-def take_screenshots(page, screenshot):
-    for name, width, height, color_scheme in (
-        ("overview-phone-dark", 390, 844, "dark"),
-        ("overview", 1440, 1100, "light"),
-    ):
-        page.set_viewport_size({"width": width, "height": height})
-        page.emulate_media(color_scheme=color_scheme)
-        screenshot(page, name, height)

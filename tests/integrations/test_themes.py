@@ -16,7 +16,7 @@ pytestmark = [pytest.mark.package, pytest.mark.django_db]
 
 @pytest.mark.parametrize(
     ("theme", "release"),
-    # From Django 6.1, the job page has an action list instead of buttons. Unfold doesn't support that yet.
+    # Unfold doesn't support Django 6.1 yet.
     [("jazzmin", "django<6.1"), ("jazzmin", "django==6.1.*"), ("unfold", "django<6.1")],
 )
 def test_every_action_can_be_clicked(theme, release):
@@ -28,4 +28,5 @@ def test_every_action_can_be_clicked(theme, release):
         seen = json.loads(site.run("python", "scenario.py").splitlines()[-1])
 
     places = ("on its page", "in the list")
+    assert (seen.pop("move on its page"), seen.pop("move all matching")) == ([200, 5], 200)
     assert seen == {f"{action} {place}": [200, after] for place in places for action, after in AFTER.items()}

@@ -3,13 +3,14 @@
 import re
 from contextlib import contextmanager
 from datetime import UTC, datetime, timedelta
+from html import unescape
 
 from django.contrib.admin.models import LogEntry
 from django.db import connection
 
-from django_pgqueue.admin.actions import ACTIONS_ARE_ON_PAGES
 from django_pgqueue.models import Job, JobAttempt
 
+from .app import admin_tasks
 from .helpers import second_connection
 
 LIST = "/admin/django_pgqueue/job/"
@@ -35,7 +36,22 @@ def make_jobs(count, status="pending"):
     return [job.pk for job in Job.objects.bulk_create([new_job(status) for _ in range(count)])]
 
 
+def make_failed_dependencies():
+    """Return a job that waits for five others, of which three are done and two have failed, and their IDs."""
+    parts = admin_tasks.import_orders.enqueue_many([[7, part] for part in range(5)])
+    job = admin_tasks.notify_merchant.using(depends_on=parts).enqueue(7)
+    for status, ids in (("done", parts[:3]), ("failed", parts[3:])):
+        Job.objects.filter(pk__in=ids).update(status=status, finished_at=NOON)
+    return Job.objects.get(pk=job.id), parts
+
+
 def make_attempt(job, claim_version=1, **columns):
+    attempt = new_attempt(job, claim_version, **columns)
+    attempt.save()
+    return attempt
+
+
+def new_attempt(job, claim_version=1, **columns):
     defaults = {
         "attempt": 1,
         "outcome": "error",
@@ -48,7 +64,7 @@ def make_attempt(job, claim_version=1, **columns):
         "started_at": NOON,
         "ended_at": NOON + timedelta(seconds=1.5),
     }
-    return JobAttempt.objects.create(job=job, claim_version=claim_version, **defaults | columns)
+    return JobAttempt(job=job, claim_version=claim_version, **defaults | columns)
 
 
 @contextmanager
@@ -92,20 +108,14 @@ def run_action(client, action, *jobs, query="", select_across="0", **data):
 
 
 def run_page_action(client, action, job, *, filters=""):
-    """Run an action on the page of *job*: through the action form on Django 6.1+, otherwise through its button."""
-    if ACTIONS_ARE_ON_PAGES:
-        data = {"CHANGE_FORM-action": action, "_selected_action": job.pk, "index": 0}
-        return client.post(page_of(job) + filters, data, follow=True)
+    """Click the button of an action on the page of *job*."""
     return client.post(f"{LIST}{job.pk}/{action}/{filters}", follow=True)
 
 
 def page_actions(client, job):
     """The names of the actions that the page of *job* offers."""
-    response = client.get(page_of(job))
-    if ACTIONS_ARE_ON_PAGES:
-        form = response.context["action_form"]
-        return {name for name, _label in form.fields["action"].choices if name} if form else set()
-    return set(re.findall(rf'formaction="{LIST}{job.pk}/(\w+)/', text_of(response)))
+    page = text_of(client.get(page_of(job)))
+    return set(re.findall(rf'(?:formaction|href)="{LIST}{job.pk}/(\w+)/', page)) - {"history", "stack"}
 
 
 def actions_of(client):
@@ -162,6 +172,13 @@ def rows_of(page, table_class):
         [without_tags(cell) for cell in re.findall(r"<t[hd].*?</t[hd]>", row, re.DOTALL)]
         for row in re.findall(r"<tr.*?</tr>", table, re.DOTALL)
     ]
+
+
+def facts_of(page, name):
+    """The labels and values of one section of a job's page."""
+    section = "".join(re.findall(rf'<section class="pgqueue-section pgqueue-{name}">.*?</section>', page, re.DOTALL))
+    pairs = re.findall(r"<dt>(.*?)</dt>\s*<dd>(.*?)</dd>", section, re.DOTALL)
+    return {unescape(label): unescape(without_tags(value)) for label, value in pairs}
 
 
 def without_tags(markup):

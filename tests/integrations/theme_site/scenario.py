@@ -70,8 +70,7 @@ def main():
     for action, status in STATUSES.items():
         job = new_job(status)
         page = Page(client, reverse("admin:django_pgqueue_job_change", args=[job.pk]))
-        has_actions = django.VERSION >= (6, 1)
-        code = page.click(**{"CHANGE_FORM-action": action}) if has_actions else page.click(LABELS[action])
+        code = page.click(LABELS[action])
         job.refresh_from_db()
         seen[f"{action} on its page"] = [code, job.status]
     for action, status in STATUSES.items():
@@ -80,6 +79,12 @@ def main():
         code = page.click(action=action, _selected_action=job.pk)
         job.refresh_from_db()
         seen[f"{action} in the list"] = [code, job.status]
+    job = new_job("pending")
+    jobs = reverse("admin:django_pgqueue_job_changelist")
+    code = Page(client, f"{jobs}{job.pk}/move/").click("Move", priority="5")
+    job.refresh_from_db()
+    seen["move on its page"] = [code, job.priority]
+    seen["move all matching"] = Page(client, f"{jobs}?status=pending").click("Move…")
     assert "pgqueue-live" in client.get(reverse("admin:app_list", args=["django_pgqueue"])).content.decode()
     for name in ("job_dead_letters", "worker_changelist"):
         Page(client, reverse(f"admin:django_pgqueue_{name}"))

@@ -36,3 +36,13 @@ def store_diagnosis(patient, *findings, **notes):
 @task
 def book(day, amount, reference=None):
     pass
+
+
+@task
+def import_orders(upload_id, part=None):
+    pass
+
+
+@task
+def notify_merchant(upload_id):
+    pass

@@ -1,0 +1,152 @@
+"""
+The forms of the job actions that take input. Each turns it into the keyword arguments of the action's method.
+
+The action validates the result, so a form checks only what it must parse.
+"""
+
+import json
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+from django import forms
+from django.utils.translation import gettext
+from django.utils.translation import gettext_lazy as _
+
+from django_pgqueue.core.masking import unmask
+from django_pgqueue.core.parsing import parse_duration, parse_json
+from django_pgqueue.models import Job
+from django_pgqueue.models.calls import UNREADABLE, Call, stored_json
+
+ONE_LINE_CHARS = 70
+
+
+class ActionForm(forms.Form):
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, label_suffix="", **kwargs)
+
+    def options(self) -> dict[str, Any]:
+        return {name: value for name, value in self.cleaned_data.items() if value not in (None, "")}
+
+
+class RequeueForm(ActionForm):
+    limit = forms.IntegerField(
+        label=_("Try a few first"),
+        required=False,
+        min_value=1,
+        max_value=2**31 - 1,
+        help_text=_("Requeue only this many jobs. Leave empty for all."),
+    )
+    spread = forms.CharField(
+        label=_("Spread over"),
+        required=False,
+        help_text=_("Make the jobs due evenly over a period, such as 30m or 2h. Leave empty to start at once."),
+    )
+
+    def clean_spread(self) -> float | None:
+        text = self.cleaned_data["spread"]
+        try:
+            return parse_duration(text, gettext("The period")) if text else None
+        except ValueError as error:
+            raise forms.ValidationError(str(error)) from None
+
+
+class MoveForm(ActionForm):
+    """Offers the *queues* of the backends. If one accepts any queue, *queues* is ``None`` and a name is typed."""
+
+    queue_name = forms.CharField(label=_("Queue"), required=False, help_text=_("Leave empty to keep the queue."))
+    priority = forms.IntegerField(
+        label=_("Priority"),
+        required=False,
+        min_value=-100,
+        max_value=100,
+        help_text=_("From -100 to 100; higher runs first. Leave empty to keep the priority."),
+    )
+
+    def __init__(self, data: Any, queues: Iterable[str] | None) -> None:
+        super().__init__(data)
+        if queues is not None:
+            choices = [("", gettext("Keep the queue")), *((name, name) for name in sorted(queues))]
+            self.fields["queue_name"] = forms.ChoiceField(label=_("Queue"), required=False, choices=choices)
+
+    def clean(self) -> None:
+        if not self.errors and not self.options():
+            raise forms.ValidationError(gettext("Choose a queue or a priority."))
+
+
+class JSONField(forms.CharField):
+    """A *stored* value as JSON, in which the user sees it as *shown*. Values that are still masked are kept."""
+
+    def __init__(self, stored: Any, shown: Any, *, kind: Any = None, **kwargs: Any) -> None:
+        self.stored, self.shown, self.kind = stored, shown, kind
+        text = "" if shown is UNREADABLE else json.dumps(shown, ensure_ascii=False)
+        attrs = {"class": "pgqueue-code", "spellcheck": "false", "autocomplete": "off", "autocapitalize": "off"}
+        widget: forms.Widget = forms.TextInput(attrs)
+        if len(text) > ONE_LINE_CHARS or (isinstance(shown, dict | list) and text):
+            text = json.dumps(shown, ensure_ascii=False, indent=2)
+            widget = forms.Textarea({**attrs, "rows": min(max(text.count("\n") + 2, 3), 16)})
+        super().__init__(initial=text, widget=widget, **kwargs)
+
+    def clean(self, value: Any) -> Any:
+        """Return the new value, or UNREADABLE if the field was left empty."""
+        text = super().clean(value)
+        try:
+            return unmask(self._parse(text), self.shown, self.stored) if text else UNREADABLE
+        except ValueError as error:
+            raise forms.ValidationError(str(error)) from None
+
+    def _parse(self, text: str) -> Any:
+        try:
+            return parse_json(text, kind=self.kind)
+        except ValueError:
+            if self.kind is None and isinstance(self.shown, str) and text[0] not in "\"'[{":
+                return text  # the quotes around a string may be left out
+            raise
+
+
+class EditForm(ActionForm):
+    """
+    The arguments of *job*, with a field for each parameter of its task.
+
+    If the stored call doesn't fit the signature, or on request, it *is_raw*: one field has all positional arguments and
+    one all keyword arguments.
+    """
+
+    def __init__(self, data: Any, job: Job, *, is_raw: bool) -> None:
+        super().__init__(data)
+        args, kwargs = stored_json(job, "args"), stored_json(job, "kwargs")
+        call = Call(job.task_path, args, kwargs)  # without types, so that values are edited as they are stored
+        self._args, self._kwargs, self._positional = args, kwargs, call.parameters.positional
+        self.is_raw = is_raw or not _fits_signature(call)
+        if self.is_raw:
+            self.fields["args"] = JSONField(args, call.args, kind=list, label=gettext("Positional arguments"))
+            self.fields["kwargs"] = JSONField(kwargs, call.kwargs, kind=dict, label=gettext("Keyword arguments"))
+        else:
+            self.fields.update((f"argument-{field.label}", field) for field in _argument_fields(call, args, kwargs))
+
+    def options(self) -> dict[str, Any]:
+        if self.is_raw:
+            return self.cleaned_data
+        args, kwargs = list(self._args), dict(self._kwargs)
+        for field_name, value in self.cleaned_data.items():
+            if (name := field_name.removeprefix("argument-")) in self._positional[: len(args)]:
+                args[self._positional.index(name)] = value
+            elif value is not UNREADABLE:
+                kwargs[name] = value
+        return {"args": args, "kwargs": kwargs}
+
+
+def _argument_fields(call: Call, args: list[Any], kwargs: dict[str, Any]) -> Iterator[JSONField]:
+    stored = {**dict(zip(call.parameters.positional, args, strict=False)), **kwargs}
+    shown = {str(name): value for name, value in call.arguments}
+    for name in dict.fromkeys([*call.parameters.names, *shown]):
+        if name in shown:
+            yield JSONField(stored[name], shown[name], label=name)
+        else:
+            yield JSONField(None, UNREADABLE, label=name, required=False, help_text=gettext("Not passed."))
+
+
+def _fits_signature(call: Call) -> bool:
+    """Whether each argument has a name of its own that the task accepts."""
+    names = [argument.name for argument in call.arguments]
+    is_accepted = call.parameters.var_keyword or set(names) <= set(call.parameters.names)
+    return None not in names and len(set(names)) == len(names) and bool(is_accepted)

@@ -1,0 +1,150 @@
+"""The columns of the job list. Subclasses of `JobAdmin` can use any of them in ``list_display`` or ``fieldsets``."""
+
+from collections.abc import Iterator
+from datetime import datetime
+
+from django.contrib import admin
+from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
+from django.utils import timezone
+from django.utils.html import format_html, format_html_join
+from django.utils.safestring import SafeString
+from django.utils.translation import gettext
+from django.utils.translation import gettext_lazy as _
+
+from django_pgqueue.core.formatting import format_duration
+from django_pgqueue.core.queues import worker_name_from_owner
+from django_pgqueue.core.states import STATUS_TIME_FIELDS, WAITING, Status
+from django_pgqueue.models import Job
+from django_pgqueue.models.calls import Call, call_of, format_value
+from django_pgqueue.monitoring.wait_reasons import deferred_call
+
+from .display import datetime_html, json_html, relative_time
+from .job_summary import progress_html, run_time, wait_reason_html
+from .readonly import ReadOnlyAdmin
+from .statuses import status_html
+
+SHOWN_ERROR_CHARS = 80
+SHOWN_ARGUMENT_CHARS = 100
+SHOWN_METADATA_CHARS = 60
+
+
+class JobColumnsAdmin(ReadOnlyAdmin):
+    def action_checkbox(self, obj: Job) -> SafeString:
+        """Build the checkbox directly. Django renders three templates for it, a quarter of the cost of a row."""
+        return format_html(
+            '<input type="checkbox" name="{}" value="{}" class="action-select" aria-label="{}">',
+            ACTION_CHECKBOX_NAME,
+            obj.pk,
+            gettext("Select %(job)s") % {"job": obj},
+        )
+
+    @admin.display(description=_("job"))
+    def short_task(self, job: Job) -> SafeString:
+        """The call, and below it the error and the options that this job was given."""
+        call = _call(job)
+        error, notes = self.short_error(job), list(_notes(job, call))
+        return format_html(
+            '<span class="pgqueue-call"><b title="{}">{}</b>({})</span>{}{}',
+            job.task_path,
+            call.name,
+            call.format_arguments(SHOWN_ARGUMENT_CHARS),
+            format_html(' <span class="pgqueue-last-error">{}</span>', error) if error else "",
+            format_html(' <span class="pgqueue-note">{}</span>', format_html_join(" · ", "{}", zip(notes)))
+            if notes
+            else "",
+        )
+
+    @admin.display(description=_("status"))
+    def status_label(self, job: Job) -> SafeString:
+        label, progress = status_html(job, _now(job)), progress_html(job, _call(job), is_short=True)
+        return format_html("{} {}", label, progress) if progress else label
+
+    @admin.display(description=_("when"), empty_value="")
+    def when(self, job: Job) -> str | None:
+        """When the job is due, was started or finished, depending on its status."""
+        timestamp = getattr(job, STATUS_TIME_FIELDS[job.status])
+        return timestamp and relative_time(timestamp, _now(job))
+
+    @admin.display(description=_("duration"), empty_value="")
+    def running_time(self, job: Job) -> str:
+        return run_time(job, _now(job))
+
+    @admin.display(description=_("attempts"))
+    def attempts_used(self, job: Job) -> str:
+        return gettext("%(attempts)d of %(max_attempts)d") % {
+            "attempts": job.attempts,
+            "max_attempts": job.max_attempts,
+        }
+
+    @admin.display(description=_("worker"))
+    def worker(self, job: Job) -> str | None:
+        return job.claimed_by and worker_name_from_owner(job.claimed_by)
+
+    @admin.display(description=_("last error"), empty_value="")
+    def short_error(self, job: Job) -> str | None:
+        if not job.last_error or job.status == Status.DONE:  # a done job's error is from an earlier attempt
+            return None
+        call = _call(job)
+        # If the arguments were too large to load, their secrets are unknown, so show only the error's class.
+        error = call.scrub(job.last_error) if call.is_complete else job.last_error.partition(":")[0]
+        return f"{error[:SHOWN_ERROR_CHARS]}…" if len(error) > SHOWN_ERROR_CHARS else error
+
+    # Not shown by default
+
+    @admin.display(description=_("available at"))
+    def available(self, job: Job) -> str:
+        return datetime_html(job.available_at)
+
+    @admin.display(description=_("created at"))
+    def created(self, job: Job) -> str:
+        return datetime_html(job.created_at)
+
+    @admin.display(description=_("claimed at"))
+    def claimed(self, job: Job) -> str | None:
+        return job.claimed_at and datetime_html(job.claimed_at)
+
+    @admin.display(description=_("finished at"))
+    def finished(self, job: Job) -> str | None:
+        return job.finished_at and datetime_html(job.finished_at)
+
+    @admin.display(description=_("blocked because"))
+    def waits_for(self, job: Job) -> SafeString:
+        return wait_reason_html(job, _call(job), self.url("changelist"))
+
+    @admin.display(description=_("deferred call"))
+    def deferred_call(self, job: Job) -> str:
+        return str(deferred_call(job) or "")
+
+    @admin.display(description=_("positional arguments"))
+    def shown_args(self, job: Job) -> SafeString:
+        return json_html(_call(job).args)
+
+    @admin.display(description=_("keyword arguments"))
+    def shown_kwargs(self, job: Job) -> SafeString:
+        return json_html(_call(job).kwargs)
+
+    @admin.display(description=_("return value"))
+    def shown_return_value(self, job: Job) -> str:
+        return json_html(_call(job).return_value) if job.status == Status.DONE else self.get_empty_value_display()
+
+
+def _call(job: Job) -> Call:
+    if "shown_call" not in vars(job):
+        vars(job)["shown_call"] = call_of(job)
+    return vars(job)["shown_call"]
+
+
+def _now(job: Job) -> datetime:
+    """The database's time when the list read *job*."""
+    return getattr(job, "read_at", None) or timezone.now()
+
+
+def _notes(job: Job, call: Call) -> Iterator[str]:
+    if job.lane_state == "dependencies" and job.status in WAITING:
+        yield gettext("waits for dependencies")
+    if job.expires_at and job.status in WAITING:
+        yield format_html(gettext("expires {time}"), time=relative_time(job.expires_at, _now(job)))
+    if job.timeout is not None:
+        yield gettext("timeout %(duration)s") % {"duration": format_duration(job.timeout)}
+    if call.metadata:
+        yield format_value(call.metadata, SHOWN_METADATA_CHARS)

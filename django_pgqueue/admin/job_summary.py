@@ -1,0 +1,119 @@
+"""Say in a sentence or two where a job stands, and how far it has got."""
+
+from datetime import datetime
+from typing import Any
+from urllib.parse import urlencode
+
+from django.utils.formats import number_format
+from django.utils.html import format_html, format_html_join
+from django.utils.safestring import SafeString
+from django.utils.translation import gettext
+
+from django_pgqueue.core.formatting import format_duration
+from django_pgqueue.core.job_result import Progress
+from django_pgqueue.core.queues import worker_name_from_owner
+from django_pgqueue.core.states import CancelReason, Status
+from django_pgqueue.models import Job
+from django_pgqueue.models.calls import Call, stored_json
+from django_pgqueue.models.search import LANE_PREFIX
+from django_pgqueue.monitoring.wait_reasons import queue_position, wait_reason
+
+from .display import duration_in_words, relative_time, seconds_between
+
+SHOWN_MESSAGE_CHARS = 200
+
+
+def summary_html(job: Job, call: Call, error_class: str, now: datetime, list_url: str) -> SafeString:
+    """Describe the state of *job*. *error_class* is that of its last failed attempt, if any."""
+    if job.status == Status.BLOCKED and (reason := wait_reason_html(job, call, list_url)):
+        return reason
+    values = {
+        "attempt": job.attempts,
+        "max_attempts": job.max_attempts,
+        "error": error_class.rpartition(".")[2] or gettext("an error"),
+        "worker": worker_name_from_owner(job.claimed_by or ""),
+        "due": relative_time(job.available_at, now),
+        "waited": duration_in_words(seconds_between(job.available_at, now)),
+        "finished": job.finished_at and relative_time(job.finished_at, now),
+        "duration": run_time(job, now),
+    }
+    return format_html(_template(job, is_due=seconds_between(now, job.available_at) <= 0), **values)
+
+
+def _template(job: Job, *, is_due: bool) -> str:
+    match job.status:
+        case Status.RUNNING:
+            return gettext("Attempt {attempt} of {max_attempts} has been running for {duration} on {worker}.")
+        case Status.DONE if job.claimed_at is None:
+            return gettext("Succeeded {finished}.")
+        case Status.DONE:
+            return gettext("Succeeded {finished}. Attempt {attempt} took {duration}.")
+        case Status.FAILED if not job.attempts:
+            return gettext("Failed with {error} {finished}. It runs again only if you requeue it.")
+        case Status.FAILED:
+            return gettext(
+                "Attempt {attempt} of {max_attempts} failed with {error} {finished}. "
+                "It runs again only if you requeue it."
+            )
+        case Status.CANCELLED if job.cancel_reason == CancelReason.EXPIRED:
+            return gettext("Expired {finished}, before its next attempt could start.")
+        case Status.CANCELLED if job.cancel_reason == CancelReason.DEPENDENCY:
+            return gettext("Cancelled {finished} because a job that it depends on did not succeed.")
+        case Status.CANCELLED:
+            return gettext("Cancelled {finished}.")
+        case Status.HELD:
+            return gettext("Held. It does not run until you unhold it.")
+        case Status.BLOCKED:
+            return gettext("Blocked.")
+    if job.attempts and is_due:
+        return gettext("Attempt {attempt} of {max_attempts} failed with {error}. The next is waiting for a worker.")
+    if job.attempts:
+        return gettext("Attempt {attempt} of {max_attempts} failed with {error}. Next attempt {due}.")
+    return gettext("Waiting for a worker for {waited}.") if is_due else gettext("Scheduled to run {due}.")
+
+
+def wait_reason_html(job: Job, call: Call, list_url: str) -> SafeString:
+    """Describe why *job* is blocked, with links to the blocking job and to the jobs ahead of it."""
+    sentences: list[Any] = []
+    if reason := wait_reason(job):
+        values = dict(reason.values)
+        if "job" in values:
+            values["job"] = job_link(list_url, values["job"])
+        if "key" in values:
+            values["key"] = call.scrub(values["key"])
+        sentences.append(format_html(reason.template, **values) if values else reason.template)
+    if job.lane and (position := queue_position(job)):
+        query = urlencode({"q": f"{LANE_PREFIX}{job.lane}", "status": Status.BLOCKED.value})
+        is_secret = call.scrub(job.lane) != job.lane
+        sentences.append(position if is_secret else format_html('<a href="{}?{}">{}</a>', list_url, query, position))
+    return format_html_join(" ", "{}", ((sentence,) for sentence in sentences))
+
+
+def job_link(list_url: str, job_id: int, text: Any = None) -> SafeString:
+    return format_html('<a href="{}{}/change/">{}</a>', list_url, job_id, text or job_id)
+
+
+def run_time(job: Job, now: datetime) -> str:
+    """Return how long the running or final attempt of *job* has taken, or "" if it has none."""
+    if job.claimed_at is None or job.status not in (Status.RUNNING, Status.DONE, Status.FAILED):
+        return ""
+    return format_duration(seconds_between(job.claimed_at, job.finished_at or now))
+
+
+def progress_html(job: Job, call: Call, *, is_short: bool = False) -> str:
+    """Return a bar for the progress that an unfinished or failed *job* last reported, or ""."""
+    progress = None if job.status == Status.DONE else Progress.from_json(stored_json(job, "progress"))
+    if progress is None:
+        return ""
+    text = number_format(progress.done, force_grouping=True)
+    bar = ""
+    if progress.total is not None:
+        percent = progress.percent
+        bar = format_html('<progress max="100" value="{}" aria-label="{}"></progress> ', percent, gettext("Progress"))
+        total = number_format(progress.total, force_grouping=True)
+        text = gettext("%(done)s of %(total)s") % {"done": text, "total": total}
+    if progress.message and call.is_complete:
+        text = f"{text} · {call.scrub(progress.message)[:SHOWN_MESSAGE_CHARS]}"
+    if is_short and bar:
+        return format_html('<span class="pgqueue-progress" title="{}">{}{}%</span>', text, bar, percent)
+    return format_html('<span class="pgqueue-progress">{}{}</span>', bar, text)

@@ -1,0 +1,245 @@
+"""The actions that run, repeat, move, edit and gently requeue jobs, and the forms that they show."""
+
+import json
+from datetime import date, timedelta
+from decimal import Decimal
+
+import pytest
+from django.utils import timezone
+
+from django_pgqueue.admin import JobAdmin, jobs
+from django_pgqueue.core.masking import MASK, unmask
+from django_pgqueue.models import Job, slices
+from django_pgqueue.models.calls import call_of
+from tests.support.admin_pages import (
+    LIST,
+    NOON,
+    history,
+    locked_elsewhere,
+    make_attempt,
+    make_failed_dependencies,
+    make_job,
+    make_jobs,
+    messages_of,
+    page_actions,
+    page_of,
+    run_action,
+    shown_ids,
+    text_of,
+    without_tags,
+)
+from tests.support.app import admin_tasks
+
+LATER = timezone.now() + timedelta(days=1)
+# Per action: its permission, a job to which it applies, and the form's data.
+ACTIONS = {
+    "run_now": ("expedite_job", {"status": "pending", "available_at": LATER}, {}),
+    "run_again": ("repeat_job", {"status": "done"}, {}),
+    "move": ("move_job", {"status": "held"}, {"priority": "5"}),
+    "edit_and_requeue": ("edit_job", {"status": "failed"}, {"argument-a": "1", "argument-b": "3"}),
+}
+ACROSS = {"select_across": "1", "confirmed": "yes"}
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
+
+
+def dead_letter(task, *args, **kwargs):
+    return make_job("failed", task_path=task.module_path, args=list(args), kwargs=kwargs)
+
+
+def edit(client, job, query="", **values):
+    """Submit the edit form with *values* typed into it."""
+    address = f"{LIST}{job.pk}/edit_and_requeue/{query}"
+    data = {field.name: field.value() for field in client.get(address).context["form"]}
+    data |= {name if name in data else f"argument-{name}": value for name, value in values.items()}
+    response = client.post(address, data, follow=True)
+    job.refresh_from_db()
+    return response
+
+
+def errors_of(response):
+    return " ".join(error for errors in response.context["form"].errors.values() for error in errors)
+
+
+@pytest.mark.parametrize("action", ACTIONS)
+def test_action_needs_its_own_permission_and_is_recorded(make_staff, operator, action):
+    permission, columns, data = ACTIONS[action]
+    job = make_job(args=[1, 2], **columns)
+    address = f"{LIST}{job.pk}/{action}/"
+
+    refused = [operator.post(address, data), run_action(operator, action, job, **ACROSS, **data)]
+    if data:
+        refused.append(operator.get(address))
+    assert {response.status_code for response in refused} == {403}
+    assert action not in page_actions(operator, job)
+    assert history() == []
+
+    allowed = make_staff("view_job", permission)
+    assert page_actions(allowed, job) == {action}
+    assert messages_of(allowed.post(address, data, follow=True))[0][0] == "success"
+    job.refresh_from_db()
+    assert [(entry.action, bool(entry.by)) for entry in job.history_entries] == [(action, True)]
+    assert [entry[0] for entry in history()] == [job.pk]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_actions_on_locked_jobs_report_busy(admin):
+    made = {action: make_job(args=[1, 2], **columns) for action, (_, columns, _) in ACTIONS.items()}
+
+    with locked_elsewhere(*made.values()):
+        for action, job in made.items():
+            response = admin.post(f"{LIST}{job.pk}/{action}/", ACTIONS[action][2], follow=True)
+
+            assert messages_of(response) == [("warning", f"Job {job.pk} is locked by another transaction. Try again.")]
+    assert response.context["form"]["argument-b"].value() == "3"  # the input is kept
+
+
+def test_bulk_run_now_and_run_again(admin):
+    later, due, done = make_job(available_at=LATER), make_job(), make_job("done", args=[1, 2])
+
+    confirmation = run_action(admin, "run_now", later, select_across="1")
+    responses = [run_action(admin, "run_now", later, due), run_action(admin, "run_again", done, **ACROSS)]
+
+    assert confirmation.context["changing"] == 1
+    assert [[text for _, text in messages_of(response)] for response in responses] == [
+        ["1 job is due now.", "1 job was skipped because it is neither scheduled nor retrying."],
+        ["1 job was enqueued again."],
+    ]
+
+
+def test_move_asks_where_to_even_for_one_selected_job(admin):
+    job, other = make_job(), make_job()
+
+    asked = run_action(admin, "move", job)
+    invalid = [run_action(admin, "move", job, confirmed="yes", **data) for data in ({}, {"priority": "101"})]
+    run_action(admin, "move", job, confirmed="yes", queue_name="slow", priority="0")
+
+    assert '<option value="slow">' in text_of(asked)
+    assert [errors_of(each) for each in invalid] == [
+        "Choose a queue or a priority.",
+        "Ensure this value is less than or equal to 100.",
+    ]
+    assert [Job.objects.get(pk=each.pk).queue_name for each in (job, other)] == ["slow", "default"]
+
+
+def test_limit_applies_to_all_slices_together(admin, monkeypatch):
+    monkeypatch.setattr(slices, "SLICE_ROWS", 2)
+    make_jobs(7, "cancelled")
+    query = "?task=tests.support.app.tasks.add"
+
+    invalid = run_action(admin, "requeue", Job(pk=0), query=query, spread="soon", **ACROSS)
+    response = run_action(admin, "requeue", Job(pk=0), query=query, limit="3", **ACROSS)
+
+    assert "The period must be" in errors_of(invalid)
+    assert messages_of(response) == [("success", "3 jobs were requeued.")]
+
+
+def test_action_on_all_matches_of_a_search_covers_older_jobs_and_no_secrets(admin, monkeypatch):
+    monkeypatch.setattr(slices, "SLICE_ROWS", 2)
+    wanted = [make_job(args=["acme"]).pk for _ in range(5)]
+    make_job(kwargs={"password": "acme"})
+
+    monkeypatch.setattr(jobs, "MAX_CHANGED_MATCHES", 4)
+    refused = run_action(admin, "hold", Job(pk=0), query="?q=acme", **ACROSS)
+    monkeypatch.setattr(jobs, "MAX_CHANGED_MATCHES", 5)
+    confirmation = run_action(admin, "hold", Job(pk=0), query="?q=acme", select_across="1")
+    run_action(admin, "hold", Job(pk=0), query="?q=acme", **ACROSS)
+
+    assert "matches more than 4 jobs" in messages_of(refused)[0][1]
+    assert confirmation.context["changing"] == 5
+    assert sorted(job.pk for job in Job.objects.filter(status="held")) == wanted
+
+
+def test_buttons_follow_a_subclass(admin, monkeypatch):
+    job = make_job("failed")
+    monkeypatch.setattr(JobAdmin, "actions", ("requeue",))
+    monkeypatch.setattr(JobAdmin, "requeue", lambda self, request, queryset: self.message_user(request, "Mine."))
+
+    assert page_actions(admin, job) == {"requeue", "edit_and_requeue"}
+    assert messages_of(admin.post(f"{LIST}{job.pk}/requeue/", follow=True)) == [("info", "Mine.")]
+
+
+# Editing
+
+
+def test_edit_keeps_types_and_old_values(admin):
+    admin_tasks.book.enqueue(date(2026, 1, 2), amount=Decimal("1.50"))
+    Job.objects.update(status="failed", finished_at=NOON)
+    job = Job.objects.get()
+
+    refused = edit(admin, job, day="someday")
+    response = edit(admin, job, day="2026-03-04", reference='{"n": 1}')
+
+    assert "not a valid date" in errors_of(refused)
+    assert str(call_of(job)) == "book(day=2026-03-04, amount=1.50, reference={'n': 1})"
+    assert history()[0][-1] == "Edited and requeued. Before: book(day=2026-01-02, amount=1.50)"
+    assert "Before: book(day='2026-01-02', amount='1.50')" in without_tags(text_of(response)).replace("&#x27;", "'")
+
+
+@pytest.mark.parametrize(
+    ("query", "values", "error"),
+    [
+        ("", {"order_id": "12x"}, "not valid JSON"),
+        ("", {"order_id": ""}, "required"),
+        ("", {"order_id": "NaN"}, "JSON cannot represent"),
+        ("", {"email": json.dumps(MASK)}, "masked value cannot be moved"),
+        ("?raw=1", {"args": "{}"}, "must be a JSON array"),
+        ("?raw=1", {"kwargs": '{"nope": 1}'}, "cannot be called with these arguments"),
+    ],
+)
+def test_invalid_edit_changes_nothing(admin, query, values, error):
+    job = dead_letter(admin_tasks.send_receipt, 1)
+
+    assert error in errors_of(edit(admin, job, query, **values))
+    assert (job.status, job.args, job.kwargs, history()) == ("failed", [1], {}, [])
+
+
+def test_call_that_no_longer_fits_the_signature_is_edited_whole(admin):
+    job = dead_letter(admin_tasks.send_receipt, order=1, options={"token": "t0ps3cret"})
+
+    edit(admin, job, kwargs=json.dumps({"order_id": 1, "options": {"token": MASK, "copy": True}}))
+
+    assert (job.status, job.kwargs) == ("pending", {"order_id": 1, "options": {"token": "t0ps3cret", "copy": True}})
+
+
+@pytest.mark.parametrize("edited", [[{"id": 2, "key": MASK}], [{"id": 2, "key": MASK}, {"id": 1, "key": MASK}]])
+def test_secret_is_never_given_to_another_item(edited):
+    shown = [{"id": 1, "key": MASK}, {"id": 2, "key": MASK}]
+
+    with pytest.raises(ValueError, match="cannot be moved"):
+        unmask(edited, shown, [{"id": 1, "key": "a"}, {"id": 2, "key": "b"}])
+
+
+def test_no_page_shows_a_secret_before_or_after_an_edit(admin):
+    job = dead_letter(admin_tasks.charge_card, 7, "4111-old")
+    Job.objects.update(last_error="Declined: 4111-old", metadata={"api_key": "4111-meta"}, job_key="card:4111-old")
+    make_attempt(job, message="4111-old", traceback="4111-old", log="4111-old 4111-meta")
+    addresses = [LIST, f"{LIST}dead-letters/", page_of(job), f"{LIST}{job.pk}/history/"]
+    addresses += [f"{LIST}{job.pk}/edit_and_requeue/{query}" for query in ("", "?raw=1")]
+
+    pages = [text_of(admin.get(address)) for address in addresses]
+    edit(admin, job, card='"4111-new"')
+    pages += [text_of(admin.get(address)) for address in addresses]
+
+    assert job.args == [7, "4111-new"]
+    assert [page.count("4111-") for page in pages] == [0] * 12
+    assert shown_ids(admin.get(LIST, {"q": "4111-old"})) == []
+
+
+# Dependencies
+
+
+def test_dependencies_are_linked_in_both_directions(viewer):
+    job, parts = make_failed_dependencies()
+    make_job()
+
+    page = text_of(viewer.get(page_of(job)))
+
+    assert f'?dependencies_of={job.pk}">3 of 5 done, 2 failed</a>' in page
+    assert page_of(job) in text_of(viewer.get(f"{LIST}{parts[0]}/change/"))
+    assert shown_ids(viewer.get(LIST, {"dependencies_of": job.pk})) == parts[::-1]
+    for query in ({"depends_on": parts[0]}, {"status": "blocked"}, {"status": "dependencies"}):
+        assert shown_ids(viewer.get(LIST, query)) == [job.pk]
+    assert shown_ids(viewer.get(LIST, {"depends_on": "x"})) == []
+    assert "Requeue failed dependencies" not in page
+    assert viewer.post(f"{LIST}{job.pk}/requeue_dependencies/").status_code == 403
