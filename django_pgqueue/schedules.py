@@ -286,7 +286,7 @@ def schedule(
         try:
             routed = task.using(**{option: value for option, value in options.items() if value is not None})
             timing = Timing.parse(expression, every, timezone)
-            _check_name(own_name)
+            check_name(own_name)
             policy = parse_choice(missed, Missed.values, "missed")
             for mistake in _likely_mistakes(task, timing, args, overlap):
                 warnings.warn(f"The schedule of {task.module_path}: {mistake}", RuntimeWarning, stacklevel=2)
@@ -310,17 +310,19 @@ def job_columns(
     task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], tick_argument: str | None = None
 ) -> dict[str, Any]:
     """
-    Return the columns that describe the jobs of a schedule that isn't declared in code. *task* uses PgQueueBackend.
+    Return the columns that describe the jobs of a schedule that isn't declared in code.
 
-    Raise ``TypeError`` or ``ValueError`` if it can't be scheduled with these arguments.
+    Raise ``TypeError`` or ``ValueError`` if *task* can't be scheduled with these arguments.
     """
     backend: Any = task.get_backend()
+    if not hasattr(backend, "jobs"):
+        raise ValueError(f"{task.module_path} does not use PgQueueBackend.")
     call = scheduled_call(task, args, kwargs, tick_argument)
     return {"keys": None, **_job_columns(task, call, backend.settings.max_attempts)}
 
 
 def _job_columns(task: Task, call: ScheduledCall, max_attempts: int) -> dict[str, Any]:
-    keys = call.keys if (timeout := _own_timeout(task)) is None else {**call.keys, "timeout": timeout}
+    keys = call.keys | _overrides(task)
     return {
         "task_path": task.module_path,
         "args": call.args,
@@ -332,13 +334,17 @@ def _job_columns(task: Task, call: ScheduledCall, max_attempts: int) -> dict[str
     }
 
 
-def _own_timeout(task: Task) -> float | None:
-    """Return the timeout of *task*, unless it is the decorator's: jobs take that from the deployed code."""
-    timeout = getattr(task, "timeout", None)
+def _overrides(task: Task) -> dict[str, float]:
+    """
+    Return the timeout and expiry of *task* where they differ from the decorator's.
+
+    Jobs take any other timeout from the deployed code, and the admin takes any other expiry from it when it saves.
+    """
+    decorated = None
     with suppress(registry.UnknownTask):
-        if timeout is not None and timeout == getattr(registry.find(task.module_path), "timeout", None):
-            return None
-    return timeout
+        decorated = registry.find(task.module_path)
+    given = {name: getattr(task, name, None) for name in ("timeout", "expires")}
+    return {name: value for name, value in given.items() if value and value != getattr(decorated, name, None)}
 
 
 def parse_interval(value: object, name: str) -> int:
@@ -368,7 +374,8 @@ def _likely_mistakes(task: Task, timing: Timing, args: object, overlap: object) 
         yield "run_after has no effect on scheduled jobs."
 
 
-def _check_name(name: object) -> None:
+def check_name(name: object) -> None:
+    """Raise ``ValueError`` unless *name* can be the name of a schedule."""
     if not isinstance(name, str) or not 1 <= len(name) <= MAX_TASK_PATH_LENGTH or storable_text(name) != name:
         raise ValueError(f"name must be a string of 1 to {MAX_TASK_PATH_LENGTH} characters, not {name!r:.80}.")
 

@@ -22,7 +22,7 @@ from django_pgqueue.models import Schedule
 from django_pgqueue.registry import import_task_modules, known_task_paths
 from django_pgqueue.schedules import Timing, job_columns, parse_interval
 
-KEPT_OPTIONS = ("metadata", "timeout")
+KEPT_OPTIONS = ("metadata", "timeout", "expires")
 
 
 class TaskInput(forms.TextInput):
@@ -157,7 +157,8 @@ class ScheduleForm(forms.ModelForm):
             raise TypeError(gettext("Positional arguments must be a JSON array, and keyword arguments a JSON object."))
         if getattr(task, "keeps_types", False):
             args, kwargs = with_annotated_types(task.func, task.takes_context, args, kwargs)
-        # A schedule that a program created may have options for which the form has no field.
-        if kept := {name: value for name, value in self.instance.job_options.items() if name in KEPT_OPTIONS}:
-            task = task.using(**kept)
+        # A schedule from Schedule.for_task() may have options for which the form has no field.
+        if values["task_path"] == self.instance.task_path:
+            stored = self.instance.job_options
+            task = task.using(**{name: stored[name] for name in KEPT_OPTIONS if name in stored})
         return {**job_columns(task, args, kwargs, values["tick_argument"]), "task_path": values["task_path"]}

@@ -6,8 +6,9 @@ admin form saves the values that it was opened with, and would overwrite the tim
 """
 
 import json
-from datetime import UTC, datetime
-from typing import Any
+from collections.abc import Mapping, Sequence
+from datetime import UTC, datetime, tzinfo
+from typing import Any, Self
 
 from django.core.validators import MinValueValidator
 from django.db import connections, models, transaction
@@ -15,13 +16,16 @@ from django.db.models import Q
 from django.utils import timezone
 from django.utils.translation import gettext_lazy as _
 
+from django_pgqueue import registry
+from django_pgqueue.compat import Task
 from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, shared_notify_mode
 from django_pgqueue.core.keys import Keys
+from django_pgqueue.core.parsing import Duration, parse_boolean, parse_choice
 from django_pgqueue.core.scheduled_calls import MAX_ARGUMENT_LENGTH
 from django_pgqueue.db.base import fetch
 from django_pgqueue.db.enqueue import Inserted, NewJob, insert_job
 from django_pgqueue.functions import ClockTimestamp
-from django_pgqueue.schedules import MAX_EXPRESSION_LENGTH, Missed, Skipped, Timing
+from django_pgqueue.schedules import MAX_EXPRESSION_LENGTH, Missed, Skipped, Timing, check_name, job_columns
 
 from .managers import QueueQuerySet, database_of
 
@@ -99,6 +103,44 @@ class Schedule(models.Model):
 
     def __str__(self) -> str:
         return self.name
+
+    @classmethod
+    def for_task(
+        cls,
+        task: Task,
+        name: str,
+        expression: str | None = None,
+        *,
+        every: Duration | None = None,
+        timezone: str | tzinfo | None = None,
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        tick_argument: str | None = None,
+        missed: str = Missed.LATEST,
+        overlap: bool = False,
+        is_enabled: bool = True,
+    ) -> Self:
+        """
+        Return an unsaved schedule like one created in the admin. *task* may come from ``using()``.
+
+        The options are those of ``@schedule``. Raise ``TypeError`` or ``ValueError`` if they are invalid, and
+        ``InvalidTask`` if workers could not find the task.
+        """
+        check_name(name)
+        registry.check_reachable(task)
+        schedule = cls(
+            backend=task.backend,
+            name=name,
+            tick_argument=tick_argument or "",
+            missed=parse_choice(missed, Missed.values, "missed"),
+            overlap=parse_boolean(overlap, "overlap"),
+            is_enabled=parse_boolean(is_enabled, "is_enabled"),
+            **Timing.parse(expression, every, timezone)._asdict(),
+            **job_columns(task, args, kwargs or {}, tick_argument),
+        )
+        backend: Any = task.get_backend()
+        schedule._state.db = backend.database  # where save() writes, unless a router decides
+        return schedule
 
     @property
     def timing(self) -> Timing:

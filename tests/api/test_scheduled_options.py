@@ -12,7 +12,6 @@ from django_pgqueue.compat import InvalidTask
 from django_pgqueue.core.annotations import with_annotated_types
 from django_pgqueue.core.keys import resolve_keys
 from django_pgqueue.models import Job, Schedule
-from django_pgqueue.schedules import job_columns
 from django_pgqueue.testing import run_jobs
 from tests.support.app.schedule_tasks import bill, keyed, wait
 from tests.support.app.tasks import add, django_task, nothing
@@ -72,12 +71,34 @@ def test_job_of_schedule_from_the_admin_has_annotated_types_and_expiry(admin, ho
 
 @pytest.mark.django_db
 def test_edit_keeps_options_that_the_form_does_not_show(admin):
-    schedule = make_schedule(**job_columns(bill.using(timeout=5, metadata={"tenant": "a"}), ARGS, {}))
+    schedule = Schedule.for_task(bill.using(timeout=5, expires=7, metadata={"tenant": "a"}), "old", "@daily", args=ARGS)
+    schedule.save()
 
     assert admin.post(f"/admin/django_pgqueue/schedule/{schedule.pk}/change/", FORM).status_code == 302
 
     schedule.refresh_from_db()
     assert (schedule.name, schedule.keys["timeout"], schedule.keys["metadata"]) == ("bill", 5, {"tenant": "a"})
+    assert schedule.keys["expires_in"] == 7
+
+
+@pytest.mark.django_db(transaction=True)
+def test_schedule_can_be_created_at_run_time():
+    Schedule.for_task(bill.using(metadata={"tenant": "a"}), "bill", every="300d", args=ARGS, kwargs=KWARGS).save()
+
+    with SchedulingWorker("a") as worker:
+        fire(worker, "tick")
+
+    assert run_jobs()[0].return_value == [*RECEIVED, {"tenant": "a"}]
+
+
+@pytest.mark.parametrize(
+    ("scheduled", "name", "message"),
+    [(nothing, "", "name must be a string"), (nothing.using(backend="dummy"), "a", "does not use PgQueueBackend")],
+    ids=["name", "backend"],
+)
+def test_invalid_schedule_cannot_be_created_at_run_time(scheduled, name, message):
+    with pytest.raises(ValueError, match=message):
+        Schedule.for_task(scheduled, name, "@daily")
 
 
 @pytest.mark.django_db(transaction=True)
