@@ -81,7 +81,9 @@ END $$;
 
 -- Return those of *ids* on which a live job or a dead letter depends. As a volatile function, this has its own snapshot,
 -- so it also sees a dependent that was committed just before the caller locked these jobs.
-CREATE OR REPLACE FUNCTION pgqueue_needed_jobs(ids bigint[]) RETURNS bigint[] LANGUAGE plpgsql AS $$
+CREATE OR REPLACE FUNCTION pgqueue_needed_jobs(ids bigint[]) RETURNS bigint[] LANGUAGE plpgsql
+SET enable_seqscan = off
+AS $$
 BEGIN
     RETURN ARRAY(
         SELECT needed.id

@@ -417,6 +417,18 @@ class TestConcurrency:
 
         assert status(late) == "pending"
 
+    def test_a_failure_that_commits_after_the_first_check_cancels_at_once(self):
+        failing, scheduled = tasks.step.enqueue(), tasks.step.using(run_after="1d").enqueue()
+        claimed = claim_one()
+
+        with actor() as worker, worker.transaction():
+            finalize(worker, [Failed(claimed.claim, ERROR)])
+            result = after([failing, scheduled], "cancel")
+            assert status(result) == "blocked"
+        LaneCall.objects.update(due_at=timezone.now())
+
+        assert status(result) == "cancelled"
+
     def test_a_locked_job_delays_no_other(self):
         dependency = tasks.step.enqueue()
         locked, free = after(dependency), after(dependency)

@@ -95,14 +95,22 @@ SELECT id, NULL, NULL
    AND id <> ALL(ARRAY(SELECT id FROM locked))
 """
 
-# The fields of `Window`, for each job and cursor.
+# The fields of `Window`, for each job and cursor. If a failure cancels the job, its last window is watched as a whole:
+# a transaction that began to fail a dependency before the job was committed has requested no check.
 WINDOW_SQL = f"""
-SELECT summary.*, (SELECT is_watched IS TRUE FROM django_pgqueue_job WHERE id = last_open)
-  FROM unnest(%(ids)s::bigint[], %(afters)s::bigint[], %(accepts)s::bool[]) WITH ORDINALITY
-           AS waiting(job, after, accepts_failures, position)
+SELECT first_open, last_open, has_failure, last_id,
+       ARRAY(
+           SELECT id
+             FROM django_pgqueue_job
+            WHERE id = ANY(CASE WHEN policy = 'cancel' AND last_id IS NULL THEN open_ids ELSE ARRAY[last_open] END)
+              AND is_watched IS NOT TRUE
+       )
+  FROM unnest(%(ids)s::bigint[], %(afters)s::bigint[], %(policies)s::text[]) WITH ORDINALITY
+           AS waiting(job, after, policy, position)
  CROSS JOIN LATERAL (
         SELECT min(id) FILTER (WHERE is_open) AS first_open, max(id) FILTER (WHERE is_open) AS last_open,
-               bool_or(has_failed) IS TRUE, CASE WHEN count(*) = {WINDOW_ROWS} THEN max(id) END
+               array_agg(id) FILTER (WHERE is_open) AS open_ids, bool_or(has_failed) IS TRUE AS has_failure,
+               CASE WHEN count(*) = {WINDOW_ROWS} THEN max(id) END AS last_id
           FROM (
             SELECT depends_on_id AS id, {STATUS} AS status
               FROM django_pgqueue_jobdependency
@@ -111,7 +119,7 @@ SELECT summary.*, (SELECT is_watched IS TRUE FROM django_pgqueue_job WHERE id = 
              LIMIT {WINDOW_ROWS}
           ) AS dependency,
           LATERAL (SELECT status IN ('failed', 'cancelled', 'deleted') AS has_failed) AS failure,
-          LATERAL (SELECT status <> 'done' AND NOT (has_failed AND accepts_failures) AS is_open) AS state
+          LATERAL (SELECT status <> 'done' AND NOT (has_failed AND policy = 'run') AS is_open) AS state
      ) AS summary
  ORDER BY position
 """
@@ -172,14 +180,14 @@ class Window(NamedTuple):
     """
     A summary of some dependencies of one job. Those that it still has to wait for are *open*.
 
-    *end* is the last id if more may follow. *is_watched* describes *last_open*, and is ``None`` if that was deleted.
+    *end* is the last id if more may follow. The jobs *to_watch* need a mark that they don't have yet.
     """
 
     first_open: int | None
     last_open: int | None
     has_failure: bool
     end: int | None
-    is_watched: bool | None
+    to_watch: list[int]
 
 
 class Released(NamedTuple):
@@ -260,7 +268,7 @@ class _Batch:
         self._to_cancel: set[int] = set()
         self._to_release: set[int] = set()
         self._to_save: dict[int, _Waiting] = {}
-        self._to_watch: dict[int, int] = {}  # the dependency, by the id of the waiting job
+        self._to_watch: dict[int, list[int]] = {}  # dependencies, by the id of the waiting job
 
     def run(self) -> None:
         if finished := [check for check in self._checks if check.kind == "dependents"]:
@@ -281,7 +289,7 @@ class _Batch:
         parameters = {
             "ids": [check.job_id for check in checks],
             "afters": [check.after if check.kind == "failures" else jobs[check.job_id].after for check in checks],
-            "accepts": [jobs[check.job_id].on_failure == "run" for check in checks],
+            "policies": [jobs[check.job_id].on_failure for check in checks],
         }
         windows = fetch(self._connection, WINDOW_SQL, parameters)
         return [(check, jobs[check.job_id], Window(*row)) for check, row in zip(checks, windows, strict=True)]
@@ -310,8 +318,8 @@ class _Batch:
         after = job.after if window.end is None else window.first_open - 1
         if (after, window.last_open) != (job.after, job.watching):
             self._to_save[job_id] = job._replace(after=after, watching=window.last_open)
-        if window.is_watched is False:
-            self._to_watch[job_id] = window.last_open
+        if window.to_watch:
+            self._to_watch[job_id] = window.to_watch
         # Later failures request a check, but one may have happened before the job was committed.
         if job.on_failure == "cancel" and job.watching is None and window.end is not None:
             self._next_checks.append(Check("failures", job_id, window.end))
@@ -319,11 +327,11 @@ class _Batch:
     def _write(self) -> None:
         connection = self._connection
         if self._to_watch:
-            is_live = dict(fetch(connection, WATCH_SQL, {"ids": list(self._to_watch.values())}))
-            for job_id, dependency in self._to_watch.items():
-                if dependency not in is_live:
+            is_live = dict(fetch(connection, WATCH_SQL, {"ids": list(set().union(*self._to_watch.values()))}))
+            for job_id, ids in self._to_watch.items():
+                if not all(each in is_live for each in ids):
                     self.locked.append(Check("job", job_id))
-                elif not is_live[dependency]:  # it may have finished since it was read
+                elif not all(is_live[each] for each in ids):  # one may have finished since it was read
                     self._next_checks.append(Check("job", job_id))
         if self._to_save:
             waits = {
