@@ -244,8 +244,9 @@ class PgQueueBackend(BaseTaskBackend):
         """Return the fields of `NewJob` for the attempts, the timeout and the expiry of *task*."""
         timeout, expires = getattr(task, "timeout", None), getattr(task, "expires", None)
         # A job follows the timeout of the deployed code, unless using() has set another.
-        if timeout is not None and timeout == getattr(registry.find(task.module_path), "timeout", None):
-            timeout = None
+        with suppress(registry.UnknownTask):  # a task source may enqueue tasks that only workers have
+            if timeout is not None and timeout == getattr(registry.find(task.module_path), "timeout", None):
+                timeout = None
         return {
             "max_attempts": getattr(task, "max_attempts", None) or self.settings.max_attempts,
             "timeout": timeout,

@@ -10,6 +10,7 @@ from uuid import UUID
 
 from . import typed_values
 from .parsing import MAX_SECONDS, parse_duration
+from .serialization import signature_of
 
 TYPES = {kind.__name__: kind for kind in (UUID, date, datetime, time, timedelta, Decimal)}
 
@@ -22,7 +23,7 @@ def with_annotated_types(
 
     Raise ``ValueError`` if a value is not valid for its type. The call need not match the signature.
     """
-    parameters = inspect.signature(function, follow_wrapped=False).parameters
+    parameters = signature_of(function).parameters
 
     def convert(name: str, value: Any) -> Any:
         try:

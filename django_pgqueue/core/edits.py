@@ -1,6 +1,5 @@
 """Apply an operator's edit to the stored call of a job, and work out the keys of the new call."""
 
-import inspect
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -9,6 +8,7 @@ from typing import Any, TypeVar
 
 from . import serialization
 from .keys import CallKey, Keys, current_lane
+from .serialization import signature_of
 
 Call = tuple[list[Any], dict[str, Any]]
 Key = TypeVar("Key")
@@ -59,7 +59,7 @@ class Edit:
 
 def positional_names(task: Any) -> list[str]:
     """Return the names of the parameters of *task* that can be passed by position, without its context."""
-    parameters = inspect.signature(task.func, follow_wrapped=False).parameters.values()
+    parameters = signature_of(task.func).parameters.values()
     names = [each.name for each in parameters if each.kind in (each.POSITIONAL_ONLY, each.POSITIONAL_OR_KEYWORD)]
     return names[bool(task.takes_context) :]
 

@@ -20,7 +20,7 @@ from typing import Any, Literal, NamedTuple, get_args
 
 from . import backoff, parsing
 from .conf import MAX_JOB_KEY_LENGTH, is_job_key
-from .serialization import bind_arguments, plain
+from .serialization import bind_arguments, plain, signature_of
 from .typed_values import TYPES
 
 IfExists = Literal["keep", "replace", "debounce", "error"]
@@ -144,7 +144,7 @@ def compile_key(name: str, key: Any, function: Callable[..., Any], takes_context
         fields = _template_fields(key)
     except ValueError as error:
         raise ValueError(f"{name} is not a valid template: {error}. Escape literal braces as {{{{ and }}}}") from None
-    parameters = [*inspect.signature(function, follow_wrapped=False).parameters.values()][bool(takes_context) :]
+    parameters = [*signature_of(function).parameters.values()][bool(takes_context) :]
     known = [parameter.name for parameter in parameters if parameter.kind in _NAMED_KINDS]
     for field in fields:
         if field not in known:

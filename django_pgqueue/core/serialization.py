@@ -216,6 +216,14 @@ def check_call(
     _get_signature(function, takes_context).check(args, kwargs)
 
 
+def signature_of(function: Callable[..., Any]) -> inspect.Signature:
+    """Return the signature of the function that will be called, rather than of one that it wraps."""
+    # Django's @sensitive_variables is known to pass its arguments on unchanged.
+    while getattr(getattr(function, "__code__", None), "co_name", None) == "sensitive_variables_wrapper":
+        function = function.__wrapped__  # type: ignore[attr-defined]
+    return inspect.signature(function, follow_wrapped=False)
+
+
 class _Signature:
     """
     The signature of a task function, without its context parameter.
@@ -224,8 +232,7 @@ class _Signature:
     """
 
     def __init__(self, function: Callable[..., Any], takes_context: bool) -> None:
-        # Inspect the function that will be called, not one that it wraps.
-        self._signature = inspect.signature(function, follow_wrapped=False)
+        self._signature = signature_of(function)
         self._function_name = function.__qualname__
         self._context = (_CONTEXT,) if takes_context else ()
         parameters = self._signature.parameters.values()

@@ -49,7 +49,7 @@ def parse(task: Any) -> dict[str, Any]:
 
     for name in ("priority", "max_attempts", "max_running"):
         if given(name) and isinstance(text := getattr(task, name), str):
-            values[name] = parse_integer(text, name, minimum=-100)
+            values[name] = parse_integer(text, name, minimum=-100 if name == "priority" else 1)
     if isinstance(task.atomic, str):
         values["atomic"] = parse_boolean(task.atomic, "atomic")
     if given("timeout"):

@@ -81,10 +81,10 @@ def test_task_has_name_and_path_of_function():
 
 
 INVALID_OPTIONS = [
-    *[("max_attempts", value) for value in (0, -1, 1.5, True, "3", 2**31, float("inf"))],
-    *[("backoff", value) for value in (-1, timedelta(-1), "15", float("nan"), True, async_backoff)],
-    *[("timeout", value) for value in (0, -1, 1.5, True, "60", timedelta(minutes=1))],
-    *[("priority", value) for value in (True, 1.5, "3", None)],
+    *[("max_attempts", value) for value in (0, -1, 1.5, True, "three", 2**31, float("inf"))],
+    *[("backoff", value) for value in (-1, timedelta(-1), "soon", float("nan"), True, async_backoff)],
+    *[("timeout", value) for value in (0, -1, True, "long", timedelta(0))],
+    *[("priority", value) for value in (True, 1.5, "high", None)],
     *[("queue_name", value) for value in ("", "q" * 129, None, 5)],
 ]
 
@@ -213,7 +213,7 @@ def test_using_accepts_priority_zero():
     assert tasks.send_receipt.using(priority=0).priority == 0
 
 
-@pytest.mark.parametrize("setting", ["max_attempts", "backoff", "timeout", "takes_context", "func"])
+@pytest.mark.parametrize("setting", ["backoff", "atomic", "takes_context", "func"])
 def test_using_rejects_definition_options(setting):
     with pytest.raises(TypeError, match=setting):
         tasks.add.using(**{setting: 1})
@@ -224,9 +224,7 @@ def test_using_rejects_definition_options(setting):
     [
         datetime(2099, 1, 1),
         date(2099, 1, 1),
-        timedelta(days=3),
         "2099-01-01",
-        4_070_908_800,
         datetime.max.replace(tzinfo=UTC),  # The year 10000 in zones east of UTC.
         datetime.max.replace(tzinfo=timezone(timedelta(hours=-1))),
         datetime.min.replace(tzinfo=timezone(timedelta(hours=1))),
@@ -314,10 +312,15 @@ def test_dummy_backend_stores_our_tasks():
     assert dummy.get_backend().get_result(result.id).args == [7]
 
 
-@pytest.mark.parametrize("backend", ["immediate", "dummy"])
-def test_enqueue_many_requires_our_backend(backend):
+def test_another_packages_backend_gets_neither_many_calls_nor_typed_values(monkeypatch):
+    monkeypatch.setattr("django_pgqueue.core.django_backends.is_in_memory", lambda backend: False)
+    other = tasks.add.using(backend="dummy")
+
     with pytest.raises(NotImplementedError, match="Backend cannot enqueue many"):
-        tasks.add.using(backend=backend).enqueue_many([[1, 2]])
+        other.enqueue_many([[1, 2]])
+    with pytest.raises(TypeError, match="timedelta, which cannot be stored"):
+        other.enqueue(timedelta(1), 2)
+    assert other.using(run_after=5).enqueue(1, 2).task.run_after is not None
 
 
 @pytest.mark.parametrize("backend", EVERY_BACKEND)

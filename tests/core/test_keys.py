@@ -84,7 +84,7 @@ def test_without_a_limit_key_the_task_is_the_key():
         "a key without a limit": ({"limit_key": "a"}, "limit_key requires max_running or rate_limit"),
         "an unknown on_failure": ({"order_key": "a", "on_failure": "stop"}, "must be 'continue' or 'wait'"),
         "wait without order_key": ({"max_running": 1, "on_failure": "wait"}, "requires an order_key"),
-        "not a number": ({"max_running": "two"}, "max_running must be an integer"),
+        "not a number": ({"max_running": "two"}, "max_running must be"),
         "zero": ({"max_running": 0}, "max_running must be an integer"),
         "True": ({"max_running": True}, "max_running must be an integer"),
         "no period": ({"rate_limit": "10"}, "rate_limit must be a number and a period"),

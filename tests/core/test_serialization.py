@@ -15,6 +15,7 @@ from django.db import models
 from django.utils.safestring import mark_safe
 from django.utils.text import format_lazy
 from django.utils.translation import gettext_lazy, override
+from django.views.decorators.debug import sensitive_variables
 
 from django_pgqueue.core.serialization import MAX_DEPTH, MAX_JSON_BYTES, decode_call, encode_call, encode_result
 
@@ -249,13 +250,13 @@ def test_call_must_match_the_signature(args, kwargs, message):
 
 
 def test_required_keyword_must_be_passed():
-    assert encode_call(with_keyword, False, [5], {"size": 1}) == ("[5]", '{"size": 1}')
+    assert encode_call(with_keyword, False, [5], {"size": 1}) == ("[5]", '{"size": 1}', None)
     with pytest.raises(TypeError, match=r"missing a required .*argument: 'size'"):
         encode_call(with_keyword, False, [5], {})
 
 
 def test_the_context_is_not_an_argument_of_the_call():
-    assert encode_call(with_context, True, [5], {}) == ("[5]", "{}")
+    assert encode_call(with_context, True, [5], {}) == ("[5]", "{}", None)
     with pytest.raises(TypeError, match="too many positional"):
         encode_call(with_context, True, [5, 6], {})
     with pytest.raises(TypeError, match="multiple values for argument 'context'"):
@@ -269,7 +270,7 @@ def test_signature_of_the_wrapper_applies():
     def wrapper(*args, **kwargs):
         """Accepts more arguments than the wrapped function."""
 
-    assert encode_call(wrapper, False, [1, 2, 3], {"more": 4}) == ("[1, 2, 3]", '{"more": 4}')
+    assert encode_call(wrapper, False, [1, 2, 3], {"more": 4}) == ("[1, 2, 3]", '{"more": 4}', None)
 
 
 def test_unnamed_argument_is_reported_by_position():
@@ -310,3 +311,8 @@ def test_stored_arguments_of_the_wrong_type_are_rejected(args, kwargs):
 def test_stored_arguments_beyond_the_limits_are_rejected(args):
     with pytest.raises(ValueError):
         decode_call(args, "{}")
+
+
+def test_sensitive_variables_does_not_hide_the_signature():
+    with pytest.raises(TypeError, match="size"):
+        encode_call(sensitive_variables("size")(with_keyword), False, [5], {})

@@ -106,7 +106,7 @@ def test_each_field_of_a_claimed_job_is_its_column(claim):
     stored = Job.objects.get(pk=job_id)
     assert job.claim == (job_id, 6)
     for field, value in job._asdict().items():
-        if field not in ("claim", "limits", "is_express"):  # covered by the tests of keyed jobs
+        if field not in ("claim", "limits", "is_express", "start_by"):  # covered by the tests of keys and expiry
             column = getattr(stored, field)
             expected = {"args": '["a"]', "kwargs": '{"b": 1}'}.get(field, column)
             assert value == (expected.timestamp() if isinstance(column, datetime) else expected), field
@@ -119,7 +119,7 @@ def test_a_column_that_is_returned_without_a_field_is_an_error(monkeypatch):
     enqueue()
     monkeypatch.setattr(claiming, "CLAIM_FROM_ONE_SQL", f"{claiming.CLAIM_FROM_ONE_SQL}, job_key")
 
-    with pytest.raises(TypeError, match="Expected 19 arguments, got 20"):
+    with pytest.raises(TypeError, match="Expected 23 arguments, got 24"):
         claim_one()
 
 

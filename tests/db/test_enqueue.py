@@ -248,7 +248,7 @@ REFUSED_CALLS = {
     "20 MB": (lambda: tasks.echo.enqueue("x" * 20_000_000), ValueError, "more than the limit of 1,048,576"),
     "signature": (lambda: tasks.echo.enqueue(1, 2), TypeError, "cannot be called with these arguments"),
     "queue": (lambda: tasks.add.using(queue_name="unknown").enqueue(1, 2), InvalidTask, "unknown"),
-    "run_after": (lambda: tasks.add.using(run_after=HOUR).enqueue(1, 2), InvalidTask, "run_after"),
+    "run_after": (lambda: tasks.add.using(run_after="later").enqueue(1, 2), InvalidTask, "run_after"),
     "naive": (lambda: tasks.add.using(run_after=datetime(2099, 1, 1)).enqueue(1, 2), InvalidTask, "aware"),
     "awaited": (lambda: async_to_sync(tasks.echo.aenqueue)("\x00"), ValueError, "Argument 'value'"),
     "one of many": (lambda: tasks.echo.enqueue_many([[1], ["\x00"]]), ValueError, "Call 1: Argument 'value'"),

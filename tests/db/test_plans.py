@@ -48,6 +48,7 @@ CREATE UNLOGGED TABLE plans.django_pgqueue_lanefloor (LIKE django_pgqueue_lanefl
 CREATE UNLOGGED TABLE plans.django_pgqueue_laneoffer (LIKE django_pgqueue_laneoffer INCLUDING ALL);
 CREATE UNLOGGED TABLE plans.django_pgqueue_deferredcall (LIKE django_pgqueue_deferredcall INCLUDING ALL);
 CREATE FUNCTION plans.pgqueue_job_ids(int) RETURNS SETOF bigint LANGUAGE sql AS 'SELECT 1';
+CREATE FUNCTION plans.pgqueue_needed_jobs(bigint[]) RETURNS bigint[] LANGUAGE sql AS 'SELECT ARRAY[0::bigint]';
 """
 
 INDEXES_SQL = """
@@ -391,6 +392,8 @@ def values_for(table, count):
         "error_classes": ["a.B"] * count,
         "fingerprints": ["f"] * count,
         "messages": ["message"] * count,
+        "logs": [""] * count,
+        "types": "{}",
         "tracebacks": ["traceback"] * count,
         "delay": 0.0,
         "owner": "",
@@ -428,7 +431,7 @@ def test_finalize_uses_the_primary_key_without_a_join(table, kind, count):
 
 def test_single_success_uses_the_primary_key(table):
     [job_id] = table.ids("running", 1)
-    parameters = {"id": job_id, "fence": f"{job_id}:1:running", "result": "{}"}
+    parameters = {"id": job_id, "fence": f"{job_id}:1:running", "result": "{}", "types": None}
     check(table, finalizing.SUCCEED_ONE_SQL, parameters, job=[PRIMARY_KEY], buffers=70)
 
 
