@@ -241,12 +241,15 @@ class FinalizeResult:
     - *busy* were not written because another transaction has locked their rows. Retry them.
     - *lost* were not written because their claims are no longer valid.
     - *refused* were rejected by the database; each is paired with its error.
+
+    *has_watched* is true if another job waits for one that has succeeded; see `db.dependencies.checks`.
     """
 
     finalized: list[Outcome] = field(default_factory=list)
     busy: list[Outcome] = field(default_factory=list)
     lost: list[Outcome] = field(default_factory=list)
     refused: list[tuple[Outcome, BaseException]] = field(default_factory=list)
+    has_watched: bool = False
 
     @property
     def settled(self) -> list[Outcome]:
@@ -258,6 +261,7 @@ class FinalizeResult:
         self.busy += other.busy
         self.lost += other.lost
         self.refused += other.refused
+        self.has_watched |= other.has_watched
 
 
 def outcome_for_error(

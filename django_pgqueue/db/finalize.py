@@ -17,6 +17,7 @@ list it in `_statements_for` and _STATUSES_AFTER.
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractContextManager
+from functools import partial
 from itertools import groupby
 from typing import Any
 
@@ -111,12 +112,11 @@ def _one_for_each_job(outcomes: Iterable[Outcome]) -> Iterable[list[Outcome]]:
 
 
 def _finalize_distinct(connection: Connection, outcomes: Outcomes) -> FinalizeResult:
-    missing = [outcome for write, part in _statements_for(outcomes) for outcome in write(connection, part)]
-    if not missing:
-        return FinalizeResult(finalized=list(outcomes))
-    ids = set(_ids(missing))
-    result = FinalizeResult(finalized=[outcome for outcome in outcomes if outcome.claim.job_id not in ids])
-    _classify(connection, missing, result)
+    result = FinalizeResult(finalized=list(outcomes))
+    if missing := [each for write, part in _statements_for(outcomes, result) for each in write(connection, part)]:
+        ids = set(_ids(missing))
+        result.finalized = [outcome for outcome in outcomes if outcome.claim.job_id not in ids]
+        _classify(connection, missing, result)
     return result
 
 
@@ -193,13 +193,13 @@ def _classify(connection: Connection, missing: Outcomes, result: FinalizeResult)
         free_reserved_capacity(connection, lost)
 
 
-def _statements_for(outcomes: Outcomes) -> list[tuple[Write, list]]:
+def _statements_for(outcomes: Outcomes, result: FinalizeResult) -> list[tuple[Write, list]]:
     """Return the write functions to call, each with its batch of outcomes."""
     by_kind: dict[type[Outcome], list] = {kind: [] for kind in _STATUSES_AFTER}
     for outcome in outcomes:
         by_kind[type(outcome)].append(outcome)
     calls: list[tuple[Write, list]] = []
-    calls += [(_succeed, part) for part in _success_batches(by_kind[Succeeded])]
+    calls += [(partial(_succeed, result), part) for part in _success_batches(by_kind[Succeeded])]
     calls += [(_retry, part) for part in _batches(by_kind[Retried])]
     calls += [(_snooze, part) for part in _batches(by_kind[Snoozed])]
     calls += [(_hold, part) for part in _batches(by_kind[Held])]
@@ -239,7 +239,7 @@ UPDATE django_pgqueue_job
        return_types = %(types)s::jsonb -> id::text
  WHERE id = ANY(%(ids)s::bigint[])
    AND {FENCE}
-RETURNING id
+RETURNING id, is_watched
 """
 
 # The same for one job. Workers prepare it, because planning takes as long as execution.
@@ -252,22 +252,22 @@ UPDATE django_pgqueue_job
        return_types = %(types)s::jsonb
  WHERE id = %(id)s::bigint
    AND {FENCE_OF_ONE}
-RETURNING id
+RETURNING id, is_watched
 """
 
 
-def _succeed(connection: Connection, outcomes: list[Succeeded]) -> Outcomes:
+def _succeed(finalized: FinalizeResult, connection: Connection, outcomes: list[Succeeded]) -> Outcomes:
     if len(outcomes) == 1:
         [(claim, result, types)] = outcomes
         [fence] = fences([claim])
-        parameters = {"id": claim.job_id, "fence": fence, "result": result, "types": types}
-        return _change_each(connection, SUCCEED_ONE_SQL, parameters, outcomes)
-    parameters = {
-        **_claims(outcomes),
-        "results": _array([f'"{claim.job_id}":{result}' for claim, result, _ in outcomes if result is not None]),
-        "types": _array([f'"{claim.job_id}":{types}' for claim, _, types in outcomes if types is not None]),
-    }
-    return _change_each(connection, SUCCEED_SQL, parameters, outcomes)
+        sql, parameters = SUCCEED_ONE_SQL, {"id": claim.job_id, "fence": fence, "result": result, "types": types}
+    else:
+        results = [f'"{claim.job_id}":{result}' for claim, result, _ in outcomes if result is not None]
+        all_types = [f'"{claim.job_id}":{types}' for claim, _, types in outcomes if types is not None]
+        sql, parameters = SUCCEED_SQL, {**_claims(outcomes), "results": _array(results), "types": _array(all_types)}
+    is_watched = dict(fetch(connection, sql, parameters))
+    finalized.has_watched |= any(is_watched.values())
+    return [outcome for outcome in outcomes if outcome.claim.job_id not in is_watched]
 
 
 RETRY_SQL = f"""

@@ -17,7 +17,22 @@ sys.path[:0] = [str(ROOT), str(ROOT / "example_project")]  # For private_postgre
 
 from psycopg.conninfo import conninfo_to_dict  # noqa: E402
 
-from . import admin, backlog, drain, enqueue, horizon, idle, keys, lanes, latency, messages, mixed, notify, orm  # noqa: E402
+from . import (  # noqa: E402
+    admin,
+    backlog,
+    dependencies,
+    drain,
+    enqueue,
+    horizon,
+    idle,
+    keys,
+    lanes,
+    latency,
+    messages,
+    mixed,
+    notify,
+    orm,
+)
 from .bench import Case, Options, measure  # noqa: E402
 from .machine import describe  # noqa: E402
 from .report import report  # noqa: E402
@@ -45,6 +60,7 @@ BENCHMARKS = {
     "mixed": Benchmark(mixed.cases),
     "lanes": Benchmark(lanes.cases, add_ratios=lanes.add_ratios),
     "keys": Benchmark(keys.cases, add_ratios=keys.add_ratios),
+    "dependencies": Benchmark(dependencies.cases, add_ratios=dependencies.add_ratios),
     "messages": Benchmark(messages.cases, add_ratios=messages.add_ratios),
     "admin": Benchmark(admin.cases),
 }

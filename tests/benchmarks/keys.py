@@ -66,17 +66,17 @@ def _rows(shape: str, jobs: int, future: int, system: System) -> Measurements:
         Stage(system, Variant(shape="limited-later"), stage.database).drive("bulk", future)
     stage.drive("bulk", jobs)
     stage.analyze_and_checkpoint()
-    before = _rows_read(stage)
+    before = rows_read(stage)
     with stage.workers() as workers:
         stage.wait_for(jobs, workers, pause=0.05)
     timestamps = [timestamp for _, timestamp in stage.records.read()]
     return {
-        "rows_per_job": (_rows_read(stage) - before) / jobs,
+        "rows_per_job": (rows_read(stage) - before) / jobs,
         "jobs_per_s": jobs / (max(timestamps) - min(timestamps)) * 1e9,
     }
 
 
-def _rows_read(stage: Stage) -> float:
+def rows_read(stage: Stage) -> float:
     """Return the rows read so far. Wait for sessions to exit first, because that flushes their counters."""
     databases = stage.system.databases
     while databases.value(stage.database, SESSIONS_SQL):

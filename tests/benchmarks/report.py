@@ -109,6 +109,8 @@ GOALS = (
     Goal("keys", ("orm-keys", "over_plain"), None, "≥", 0.7),
     Goal("keys", ("many-keys", "over_least"), None, "≤", 1.5),
     Goal("keys", ("many-future", "over_least"), None, "≤", 1.5),
+    Goal("dependencies", ("few", "callback_ms"), None, "≤", 100),
+    Goal("dependencies", ("many", "over_least"), None, "≤", 1.5),
     Goal("messages", ("plain", "over_kombu"), None, "≥", 0.5),
     Goal("mixed", ("mixed", "p95_ms"), (OURS, "own-queue", "p95_ms"), "≤", 1.5),
 )

@@ -6,6 +6,7 @@ A waiting job is ``blocked`` and has a *dependency_wait*, a JSON object with the
     lane      its concurrency group, which it joins only when it is released
     after     a cursor: the dependencies up to this id have finished
     watching  the id of the one dependency whose end causes its next check
+    failed    whether the cursor may have passed a dependency that had failed
 
 A check reads a window of dependencies after the cursor, and watches the last one that is still open. So the total cost
 is linear, and most dependencies finish at no extra cost.
@@ -247,13 +248,14 @@ class _Waiting(NamedTuple):
     lane: Any
     after: int
     watching: int | None
+    failed: bool
 
     @classmethod
     def of(cls, on_failure: str, dependency_wait: str) -> "_Waiting":
         wait = json.loads(dependency_wait) if dependency_wait.startswith("{") else {}  # the column can be edited
         after, watching = (wait.get(key) for key in ("after", "watching"))
         is_valid = type(after) is int and 0 <= after < 2**63
-        return cls(on_failure, wait.get("lane"), after if is_valid else 0, watching)
+        return cls(on_failure, wait.get("lane"), after if is_valid else 0, watching, bool(wait.get("failed")))
 
 
 class _Batch:
@@ -304,9 +306,9 @@ class _Batch:
         elif window.first_open is not None:
             self._wait(job_id, job, window)
         elif window.end is not None:
-            self._to_save[job_id] = job._replace(after=window.end)
+            self._to_save[job_id] = job._replace(after=window.end, failed=job.failed or window.has_failure)
             self._next_checks.append(check)
-        elif job.on_failure == "run" and job.after and job.watching is not None:
+        elif job.failed and job.after and job.watching is not None:
             # A dead letter behind the cursor may have been requeued while the job waited, so read all once more.
             self._to_save[job_id] = job._replace(after=0, watching=None)
             self._next_checks.append(check)
@@ -316,8 +318,9 @@ class _Batch:
     def _wait(self, job_id: int, job: _Waiting, window: Window) -> None:
         assert window.first_open is not None and window.last_open is not None
         after = job.after if window.end is None else window.first_open - 1
-        if (after, window.last_open) != (job.after, job.watching):
-            self._to_save[job_id] = job._replace(after=after, watching=window.last_open)
+        failed = job.failed or (window.has_failure and job.on_failure == "run")
+        if (waiting := job._replace(after=after, watching=window.last_open, failed=failed)) != job:
+            self._to_save[job_id] = waiting
         if window.to_watch:
             self._to_watch[job_id] = window.to_watch
         # Later failures request a check, but one may have happened before the job was committed.
@@ -335,7 +338,7 @@ class _Batch:
                     self._next_checks.append(Check("job", job_id))
         if self._to_save:
             waits = {
-                job_id: {"lane": job.lane, "after": job.after, "watching": job.watching}
+                job_id: {"lane": job.lane, "after": job.after, "watching": job.watching, "failed": job.failed}
                 for job_id, job in self._to_save.items()
             }
             change(connection, SAVE_SQL, {"ids": list(waits), "waits": json.dumps(waits)})

@@ -160,6 +160,8 @@ class CompletionHandler:
         for refused, error in result.refused:
             reason = " ".join(str(error).split())
             logger.error("The database refused the outcome of job %s: %s", refused.claim.job_id, reason)
+        if result.has_watched:
+            self._claimer.request_admission_check()
         if result.finalized:
             self._complete(result.finalized)
         for lost in result.lost:

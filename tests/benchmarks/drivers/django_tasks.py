@@ -45,6 +45,8 @@ def main(arguments: list[str]) -> None:
             from .pages import time_page
 
             print_result(**time_page(url))
+        case ["fan-in", count, on_failure]:
+            _fan_in(int(count), on_failure)
         case ["publish", topic, count, keys]:
             _publish(topic, int(count), int(keys))
         case _:
@@ -66,6 +68,16 @@ def _bulk(numbers: range) -> None:
         with transaction.atomic():
             for number in numbers:
                 TASK.enqueue(number)
+
+
+def _fan_in(count: int, on_failure: str) -> None:
+    """Enqueue *count* jobs and one more, which depends on them unless *on_failure* is empty."""
+    began = time.monotonic()
+    with transaction.atomic():
+        ids = TASK.enqueue_many([[number] for number in range(count)])
+        last = TASK.using(depends_on=ids, on_dependency_failure=on_failure) if on_failure else TASK
+        last.enqueue(count)
+    print_result(seconds=time.monotonic() - began)
 
 
 def _publish(topic: str, count: int, keys: int) -> None:

@@ -1,5 +1,6 @@
 """Tasks and middleware for the tests of typed values, per-call options, middleware and dependencies."""
 
+import time
 from contextvars import ContextVar
 
 from django.core.exceptions import MiddlewareNotUsed
@@ -147,3 +148,9 @@ class Unused:
 
 class Empty:
     pass
+
+
+@task
+def sleep():
+    while True:
+        time.sleep(0.01)
