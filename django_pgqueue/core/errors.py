@@ -9,6 +9,7 @@ truncated and contain no characters that PostgreSQL rejects.
 import threading
 import traceback
 from collections.abc import Iterator
+from contextvars import ContextVar
 from hashlib import blake2b
 from types import TracebackType
 from typing import Any
@@ -21,6 +22,9 @@ MAX_CLASS_CHARS = 255
 
 # The frames between the worker and a task function belong to these packages.
 WRAPPER_PACKAGES = ("django_pgqueue.", "asgiref.", "asyncio.", "concurrent.futures.", "django.tasks.", "django_tasks.")
+
+# False in a worker's slot on the main thread. The worker handles SIGINT, so a KeyboardInterrupt is the task's own.
+may_get_ctrl_c: ContextVar[bool] = ContextVar("django_pgqueue_may_get_ctrl_c", default=True)
 
 # These descriptors read the value that Python stored, even if a subclass overrides the attribute.
 _get_cause = vars(BaseException)["__cause__"].__get__
@@ -60,7 +64,8 @@ def exception_chain(error: BaseException) -> Iterator[BaseException]:
 
 def is_keyboard_interrupt(error: BaseException) -> bool:
     """Return whether *error* is a real Ctrl+C. Python raises those only in the main thread."""
-    return isinstance(error, KeyboardInterrupt) and threading.current_thread() is threading.main_thread()
+    is_in_main_thread = threading.current_thread() is threading.main_thread()
+    return isinstance(error, KeyboardInterrupt) and is_in_main_thread and may_get_ctrl_c.get()
 
 
 def get_class_path(error_class: type[BaseException]) -> str:

@@ -1,10 +1,13 @@
-"""The statements with which a worker maintains its own row."""
+"""The statements with which a worker maintains its own row, and learns that it is drained."""
 
 import json
 from collections.abc import Mapping
+from datetime import datetime
 from typing import NamedTuple
 
 from .base import Connection, change, fetch, text_for
+from .expiry import ANY_EXPIRING
+from .paused_queues import PAUSES_SQL, Pause
 
 # A worker deletes its row when it shuts down. Other workers delete the row of a killed worker after a day.
 REPORT_WORKER_SQL = """
@@ -14,14 +17,17 @@ WITH stale AS (
        AND name <> %(name)s
 )
 INSERT INTO django_pgqueue_worker (
-    name, hostname, process_id, backend, queues, serves, concurrency, max_connections, started_at, seen_at, turned_at
+    name, hostname, process_id, backend, queues, serves, concurrency, max_connections, drained_at, is_claiming,
+    started_at, seen_at, turned_at
 )
 VALUES (
     %(name)s, %(hostname)s, %(process_id)s, %(backend)s, %(queues)s, %(serves)s::jsonb, %(concurrency)s,
-    %(max_connections)s,
+    %(max_connections)s, %(drained_at)s::timestamptz, %(is_claiming)s,
     clock_timestamp(), clock_timestamp(), clock_timestamp() - make_interval(secs => %(seconds_since_loop)s::float8)
 )
-    ON CONFLICT (name) DO UPDATE SET seen_at = EXCLUDED.seen_at, turned_at = EXCLUDED.turned_at
+    -- Operators own drained_at. It is only inserted, so that a drain outlasts the loss of the row.
+    ON CONFLICT (name) DO UPDATE
+          SET seen_at = EXCLUDED.seen_at, turned_at = EXCLUDED.turned_at, is_claiming = EXCLUDED.is_claiming
 RETURNING id
 """
 
@@ -53,6 +59,19 @@ DELETE_WORKER_SQL = """
 DELETE FROM django_pgqueue_worker WHERE name = %(name)s
 """
 
+# Everything that a worker polls for every two seconds, in one statement. It always returns a row.
+POLL_SQL = f"""
+SELECT {ANY_EXPIRING},
+       worker.id IS NOT NULL,
+       -- Keep the timestamp within the range of Python's datetime.
+       CASE WHEN worker.drained_at IS NOT NULL THEN LEAST(GREATEST(worker.drained_at, 'epoch'), '9999-12-30') END,
+       pause.*
+  FROM (SELECT) AS always
+  LEFT JOIN django_pgqueue_worker AS worker ON worker.name = %(worker)s
+  LEFT JOIN ({PAUSES_SQL}) AS pause ON true
+ ORDER BY pause.queue_name, pause.paused_at
+"""
+
 
 class WorkerReport(NamedTuple):
     """
@@ -70,6 +89,8 @@ class WorkerReport(NamedTuple):
     concurrency: int
     seconds_since_loop: float
     max_connections: int | None = None
+    drained_at: datetime | None = None
+    is_claiming: bool = True
 
 
 def report_worker(connection: Connection, report: WorkerReport) -> None:
@@ -92,3 +113,19 @@ def report_refused(connection: Connection, name: str, reasons: Mapping[int, str]
 def delete_worker(connection: Connection, name: str) -> None:
     """Delete the row of worker *name*, which is shutting down."""
     change(connection, DELETE_WORKER_SQL, {"name": name})
+
+
+class Polled(NamedTuple):
+    """*drained_at* is meaningful only if the worker *has_row*."""
+
+    has_expiring_jobs: bool
+    has_row: bool
+    drained_at: datetime | None
+    pauses: list[Pause]
+
+
+def poll(connection: Connection, backend: str, worker: str) -> Polled:
+    """Return whether any job can expire, whether *worker* is drained, and the pauses of *backend* in effect."""
+    rows = fetch(connection, POLL_SQL, {"backend": backend, "worker": worker})
+    has_expiring_jobs, has_row, drained_at = rows[0][:3]
+    return Polled(has_expiring_jobs, has_row, drained_at, [Pause(*row[3:]) for row in rows if row[3] is not None])

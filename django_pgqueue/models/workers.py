@@ -1,11 +1,83 @@
 """The workers that are running, as they last reported themselves."""
 
-from django.db import models
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import NamedTuple
+
+from django.db import OperationalError, connections, models, transaction
 from django.utils.translation import gettext_lazy as _
 
+from django_pgqueue.db.base import is_lock_conflict, sqlstate_of
+from django_pgqueue.db.batches import bounded_waits
+from django_pgqueue.exceptions import DrainNotSupported, WorkerBusy
 from django_pgqueue.functions import ClockTimestamp
 
-from .managers import QueueQuerySet
+from .databases import QueueQuerySet, database_of, jobs_database
+from .querysets import EachBatch
+
+
+class WorkersChanged(NamedTuple):
+    """
+    The result of draining or resuming, as numbers of workers. It is true if any worker was changed.
+
+    *busy* workers were locked by another transaction. *skipped* workers were already in that state. *unsupported*
+    workers run an earlier release, which can't be drained.
+    """
+
+    changed: int
+    busy: int
+    skipped: int
+    unsupported: int = 0
+
+    def __bool__(self) -> bool:
+        return self.changed > 0
+
+
+class WorkerQuerySet(QueueQuerySet["Worker"]):
+    """
+    Workers, with bulk actions::
+
+        Worker.objects.filter(hostname="app-3").drain()
+
+    The actions don't wait for row locks. *each_batch* is called in their transaction with the ids of the changed
+    workers, so that its writes commit together with the change.
+    """
+
+    def drain(self, each_batch: EachBatch | None = None) -> WorkersChanged:
+        """Make the workers stop claiming jobs within a few seconds. Their running jobs finish."""
+        return self._set_drained(True, each_batch)
+
+    def resume(self, each_batch: EachBatch | None = None) -> WorkersChanged:
+        """Let the drained workers claim jobs again."""
+        return self._set_drained(False, each_batch)
+
+    def _set_drained(self, is_drained: bool, each_batch: EachBatch | None) -> WorkersChanged:
+        using = self._db or jobs_database(self.model)  # type: ignore[attr-defined]  # not `db`, which may be a replica
+        workers = {worker.pk: worker for worker in self.using(using)}
+        unsupported = sum(is_drained and not worker.can_drain for worker in workers.values())
+        ids = [pk for pk, worker in workers.items() if worker.can_drain and worker.is_drained != is_drained]
+        changed: set[int] = set()
+        with transaction.atomic(using=using):
+            rows = Worker.objects.using(using).filter(pk__in=ids, drained_at__isnull=is_drained)
+            with _unless_busy(using):
+                unlocked = set(rows.select_for_update(skip_locked=True).values_list("pk", flat=True))
+                rows.filter(pk__in=unlocked).update(drained_at=ClockTimestamp() if is_drained else None)
+                changed = unlocked
+            busy = rows.count()
+            if each_batch is not None and changed:
+                each_batch(changed)
+        return WorkersChanged(len(changed), busy, len(workers) - len(changed) - busy - unsupported, unsupported)
+
+
+@contextmanager
+def _unless_busy(using: str) -> Iterator[None]:
+    """Run the block in a savepoint. Abandon it if the table is locked, or a row has changed since the snapshot."""
+    try:
+        with transaction.atomic(using=using), bounded_waits(connections[using]):
+            yield
+    except OperationalError as error:
+        if not is_lock_conflict(error) and sqlstate_of(error) != "40001":
+            raise
 
 
 class Worker(models.Model):
@@ -36,15 +108,60 @@ class Worker(models.Model):
     refused = models.JSONField(_("refused jobs"), null=True, blank=True)
     # The reply to a stack request, until the requester has read it. See `db.stacks`.
     stack = models.JSONField(_("stack"), null=True, blank=True)
+    # Set and cleared by operators. See `worker.maintenance.drain`.
+    drained_at = models.DateTimeField(_("drained at"), null=True, blank=True)
+    # False once the worker has obeyed a drain. NULL for earlier releases, which ignore it.
+    is_claiming = models.BooleanField(_("claims jobs"), null=True, blank=True)
 
-    objects = QueueQuerySet.as_manager()
+    objects = WorkerQuerySet.as_manager()
 
     class Meta:
         db_table = "django_pgqueue_worker"
         verbose_name = _("worker")
         verbose_name_plural = _("workers")
         default_permissions = ("view",)
+        permissions = [("drain_worker", "Can drain and resume worker")]
         constraints = [models.UniqueConstraint(fields=["name"], name="pgqueue_worker_name")]
 
     def __str__(self) -> str:
         return self.name
+
+    @property
+    def is_drained(self) -> bool:
+        """Whether an operator has asked the worker to stop claiming jobs."""
+        return self.drained_at is not None
+
+    @property
+    def can_drain(self) -> bool:
+        """Whether the worker's release supports `drain`."""
+        return self.is_claiming is not None
+
+    def drain(self) -> bool:
+        """
+        Make the worker stop claiming jobs within a few seconds. Return ``False`` if it was already drained.
+
+        Its running jobs finish, and it keeps doing maintenance. The drain lasts until `resume`, or until the worker is
+        restarted. Raise `WorkerBusy` if the row is locked, `DrainNotSupported` if the worker runs an earlier release,
+        and ``Worker.DoesNotExist`` if it has exited.
+        """
+        return self._finish(self._row().drain())
+
+    def resume(self) -> bool:
+        """Let the worker claim jobs again. Return ``False`` if it wasn't drained. Raise like `drain`."""
+        return self._finish(self._row().resume())
+
+    def _row(self) -> WorkerQuerySet:
+        # By name, because a worker whose row was deleted inserts another.
+        return Worker.objects.using(database_of(self)).filter(name=self.name)
+
+    def _finish(self, result: WorkersChanged) -> bool:
+        if result.busy:
+            raise WorkerBusy(f"Worker {self.name} is locked by another transaction. Try again.")
+        if result.unsupported:
+            raise DrainNotSupported(
+                f"Worker {self.name} runs an earlier release, which can't be drained. Stop it with SIGTERM instead."
+            )
+        if (row := self._row().values_list("drained_at", "is_claiming").first()) is None:
+            raise Worker.DoesNotExist(f"Worker {self.name} has exited.")
+        self.drained_at, self.is_claiming = row
+        return bool(result)

@@ -16,6 +16,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 
 from django_pgqueue.core.text import escape_line, escape_lines
+from django_pgqueue.execution.attempt import current
+from django_pgqueue.logs import JobFilter
 
 from .call_thread import Call, CallThread
 
@@ -24,17 +26,29 @@ LOGGERS = ("django_pgqueue", "psycopg", "django.dispatch", "asyncio")
 
 logger = logging.getLogger("django_pgqueue")
 
+_JOB_FILTER = JobFilter()
+
 
 def configure_logging(level: int) -> None:
-    """Send the package's log to standard error at *level*, unless the LOGGING setting already configures it."""
+    """
+    Send the package's log to standard error at *level*, unless the LOGGING setting already configures it.
+
+    Records of other loggers that have no handler, such as those of tasks, are written in the same format.
+    """
     # By default LOGGING disables existing loggers, and in a child this one exists before Django is set up.
     logger.disabled = False
     if logger.level == logging.NOTSET:
         logger.setLevel(level)
     if not logger.hasHandlers():
-        handler = logging.StreamHandler()
-        handler.setFormatter(_Formatter("%(asctime)s %(levelname)s [%(process)d] %(message)s"))
-        logger.addHandler(handler)
+        logger.addHandler(_with_default_format(logging.StreamHandler()))
+    if logging.lastResort is not None:
+        _with_default_format(logging.lastResort).setLevel(min(level, logging.WARNING))
+
+
+def _with_default_format(handler: logging.Handler) -> logging.Handler:
+    handler.addFilter(_JOB_FILTER)
+    handler.setFormatter(_Formatter("%(asctime)s %(levelname)s [%(process)d] %(job_label)s%(message)s"))
+    return handler
 
 
 class _Formatter(logging.Formatter):
@@ -120,6 +134,8 @@ class LogWriter(logging.Filter):
         # A process forked by a task has no log thread, so it calls the handlers directly.
         if record is self._current_record or os.getpid() != self._pid:
             return True
+        if current.get().claim is not None:  # the log thread won't know which job this record came from
+            _JOB_FILTER.filter(record)
         if self._thread.is_current or self._bypasses_handlers:
             self._write(record)
         else:
@@ -156,10 +172,10 @@ class LogWriter(logging.Filter):
 
 def _handlers() -> Iterator[logging.Handler]:
     for name in LOGGERS:
-        current: logging.Logger | None = logging.getLogger(name)
-        while current is not None:
-            yield from current.handlers
-            current = current.parent if current.propagate else None
+        each: logging.Logger | None = logging.getLogger(name)
+        while each is not None:
+            yield from each.handlers
+            each = each.parent if each.propagate else None
 
 
 def _log_failed_call(error: BaseException, call: Call) -> None:

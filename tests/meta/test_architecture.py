@@ -19,13 +19,13 @@ LAYERS = [
     ("admin", "apps", "management", "migrations", "templatetags", "views"),
     ("monitoring",),
     ("problems", "testing"),
-    ("backend", "checks", "effects", "messaging", "worker"),
+    ("backend", "checks", "effects", "logs", "messaging", "worker"),
     ("execution",),
     ("models",),
     ("db",),
     ("registry", "schedules", "tasks"),
     ("core", "functions"),
-    ("compat", "exceptions", "sql"),
+    ("compat", "exceptions", "signals", "sql"),
 ]
 # The same for the worker. `worker.entry` only starts a child, and the other modules beside it are shared.
 WORKER_IMPORTS = {
@@ -44,7 +44,8 @@ def module_name(path: Path) -> str:
     return ".".join(parts[:-1] if parts[-1] == "__init__" else parts)
 
 
-MODULES = {module_name(path): path for path in sorted(ROOT.rglob("*.py"))}
+# The contrib apps build on the public API. tests/contrib has their import rules.
+MODULES = {module_name(path): path for path in sorted(ROOT.rglob("*.py")) if ROOT / "contrib" not in path.parents}
 
 
 @cache

@@ -13,10 +13,21 @@ import logging
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from math import inf
 
 import psycopg
 
-from django_pgqueue.core.outcomes import Claim, Failed, FinalizeResult, Outcome, Released, Retried, Snoozed, Succeeded
+from django_pgqueue.core.outcomes import (
+    Claim,
+    Expired,
+    Failed,
+    FinalizeResult,
+    Outcome,
+    Released,
+    Retried,
+    Snoozed,
+    Succeeded,
+)
 from django_pgqueue.db.connection import Session
 from django_pgqueue.db.finalize import finalize, finalize_isolating_errors
 from django_pgqueue.exceptions import ClaimLost
@@ -45,9 +56,11 @@ class OutcomeBuffer:
         self._busy: list[Outcome] = []  # their rows are locked
         self._busy_at = 0.0  # monotonic; when to retry the busy outcomes
         self.ready_since = 0.0  # monotonic; when the oldest ready outcome was added
+        self.withheld: list[InFlightJob] = []  # finished jobs whose last progress must be stored first
+        self.withheld_at = inf  # monotonic; when to try that
 
     def __len__(self) -> int:
-        return len(self._ready) + len(self._writing) + len(self._busy)
+        return len(self._ready) + len(self._writing) + len(self._busy) + len(self.withheld)
 
     @property
     def ready(self) -> int:
@@ -75,6 +88,22 @@ class OutcomeBuffer:
         self._ready += outcomes
         if was_empty and self._ready:
             self.ready_since = time.monotonic()
+
+    def withhold(self, job: InFlightJob) -> None:
+        """Keep the outcome of the finished *job* back until its progress is stored; see `ProgressBatcher`."""
+        self.withheld.append(job)
+        self.withheld_at = 0.0
+
+    def stop_withholding(self, retry_at: float) -> None:
+        """Make the outcomes ready whose progress has been stored. The others are due again at *retry_at*."""
+        jobs, self.withheld = self.withheld, []
+        for job in jobs:
+            assert job.attempted is not None
+            if job.has_unstored_progress:
+                self.withheld.append(job)
+            else:
+                self.add([job.attempted.outcome])
+        self.withheld_at = retry_at if self.withheld else inf
 
     def write(self, connection: psycopg.Connection) -> FinalizeResult:
         """Write the ready outcomes in the open transaction. The caller must then call `committed` or `failed`."""
@@ -151,6 +180,8 @@ class CompletionHandler:
                 self._complete([job.attempted.outcome])
             elif job.is_lost and job.row.lane is None:  # a grouped job must be written to free its capacity
                 self._drop_lost(job.claim)
+            elif job.progress is not None and job.has_unstored_progress:
+                self._outcome_buffer.withhold(job)
             else:
                 to_write.append(job.attempted.outcome)
         self._outcome_buffer.add(to_write)
@@ -191,9 +222,12 @@ class CompletionHandler:
             self._reporter.report(completions)
 
     def _count(self, queue_name: str, task_path: str, kind: type[Outcome], attempts: list[FinishedAttempt]) -> None:
-        if kind not in (Succeeded, Retried, Failed):  # snoozed and released attempts are not counted
+        if kind not in (Succeeded, Retried, Failed, Expired):  # snoozed and released attempts are not counted
             return
         counts = self._stats_sender.stats.of(queue_name, task_path)
+        if kind is Expired:  # it neither waited to start nor ran
+            counts.expired += len(attempts)
+            return
         if kind is Succeeded:
             counts.done += len(attempts)
         elif kind is Retried:

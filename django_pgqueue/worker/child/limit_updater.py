@@ -181,6 +181,6 @@ class LimitUpdater:
 def lane_for(job: LiveJob, task: Task) -> Lane | None:
     """Return the concurrency group that *task* assigns to *job*, or its stored one if the key cannot be computed."""
     try:
-        return current_lane(task, job.lane, lambda: serialization.decode_call(job.args, job.kwargs))
+        return current_lane(task, job.lane, lambda: serialization.decode_call(job.args, job.kwargs, job.arg_types))
     except Exception:  # running the task will hit the same error and report it
         return job.lane

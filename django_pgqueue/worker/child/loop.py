@@ -34,6 +34,7 @@ from django_pgqueue.worker.ipc.wakeup import Wakeup
 from django_pgqueue.worker.slots.deadlock import DeadlockDetector
 from django_pgqueue.worker.slots.interrupter import Interrupter
 from django_pgqueue.worker.slots.job import InFlightJob, format_job_stack
+from django_pgqueue.worker.slots.main_thread import SignalState
 from django_pgqueue.worker.slots.slots import Slots
 from django_pgqueue.worker.watchdog import Watchdog
 
@@ -41,6 +42,7 @@ from .completion import CompletionHandler, OutcomeBuffer
 from .direct_listener import DirectListener
 from .in_flight import InFlightJobs
 from .limit_updater import LimitUpdater
+from .progress import ProgressBatcher
 from .recycling import RecyclingPolicy
 from .supervisor_link import CommandReader, StatusReporter, WakePipe
 from .task_signals import OutcomeReporter
@@ -61,7 +63,7 @@ class ControlLoop:
 
     The supervisor sends *commands*, and wakes the loop through the descriptor *wake_pipe*. The loop sends its status
     through *status_pipe* and its counters through *stats_pipe*. *on_connect* is called for each new database
-    connection.
+    connection. With *signal_state*, the loop must run on another thread, and the main thread must call `run_slot`.
     """
 
     def __init__(
@@ -76,6 +78,7 @@ class ControlLoop:
         stats_pipe: int | None = None,
         stack_file: StackFile | None = None,
         on_connect: Callable[[], object] = lambda: None,
+        signal_state: SignalState | None = None,
     ) -> None:
         options = Options.parse(config.backend, task_backends[config.backend].options)
         self._config = config
@@ -94,12 +97,16 @@ class ControlLoop:
             is_outdated=self._limits.is_outdated,
             max_connections=config.max_connections,
             reuses_connections=options.reuse_connections,
+            on_progress=lambda: self._wakeup.wake(),
+            captured_log_lines=options.capture_log_lines,
+            signal_state=signal_state,
         )
         self._interrupter = Interrupter(self._slots.running)
         self._deadlock = DeadlockDetector(config.grace)
         self._jobs = InFlightJobs(self._slots, claim_table)
         self._names = OwnerNames(owner, config.lease)
         self._outcome_buffer = OutcomeBuffer(self._session)
+        self._progress = ProgressBatcher(self._session, self._slots, self._outcome_buffer)
         self._claimer = Claimer(config)
         self._transaction = LoopTransaction(self._session, self._outcome_buffer, self._claimer, self._names)
         self._prefetch = Prefetch(config.concurrency)
@@ -131,6 +138,7 @@ class ControlLoop:
         self._stop_by: float | None = None  # the end of the grace period, once a stop is requested
 
         self._must_refresh_pauses = True
+        self._drain_requested_at = 0.0  # as the supervisor published it; zero unless the worker is drained
         self._are_limits_updated = False
         self._is_asleep = False  # a finishing job must wake the loop
         self._is_batching = False  # the loop is sleeping to collect more outcomes
@@ -140,6 +148,10 @@ class ControlLoop:
         """Run until stopped or, in burst mode, until no job is due. Return the exit code."""
         with self._reporter.log.writing(self._may_wait):
             return self._work()
+
+    def run_slot(self) -> None:
+        """Run the child's only slot on the calling thread, which is the main thread, until it takes no more jobs."""
+        self._slots.run_in_main_thread()
 
     def _work(self) -> int:
         self._on_watchdog_tick()
@@ -214,11 +226,14 @@ class ControlLoop:
 
     def run_once(self) -> float:
         """Run one iteration. Return the seconds to sleep afterward."""
+        self._follow_drain()
         pause = self._step()
         if self._claimer.admission_checker.are_in_use and not self._is_stopping:
             self._limits.scan_soon()
         self._claim_table.set_vitals(loop_alive_at=time.monotonic())
-        takes_jobs = not self._is_stopping and not self._recycling.is_retiring
+        if self._drain_requested_at:
+            self._claim_table.set_vitals(drain_confirmed_for=self._drain_requested_at)
+        takes_jobs = not (self._is_stopping or self._recycling.is_retiring or self._drain_requested_at)
         self._status.set_idle_since(self._claimer.idle_since if takes_jobs else 0.0)
         self._status.send_due()
         self._stats_sender.send_due()
@@ -241,6 +256,12 @@ class ControlLoop:
         if MORE in messages or SCAN in messages:
             self._claimer.request_scan()
 
+    def _follow_drain(self) -> None:
+        requested_at = self._claim_table.vitals().drain_requested_at
+        if self._drain_requested_at and not requested_at:
+            self._claimer.failed()  # what it knew about the queues is out of date
+        self._drain_requested_at = requested_at
+
     def _step(self) -> float:
         """Collect finished jobs, release those that will not start, and run a transaction if one is needed."""
         if finished := self._jobs.collect_finished():
@@ -249,14 +270,18 @@ class ControlLoop:
         if self._deadlock.begin(self._slots.is_suspect):
             self._release_unstarted()
             self._status.send(SUSPECT)
+            if self._slots.uses_main_thread:  # its slot has stopped
+                self._recycling.retire()
         if self._jobs.mark_lost():
             self._interrupter.wake()
         now = time.monotonic()
-        if self._is_stopping:
+        if self._is_stopping or self._drain_requested_at:
             self._release_unstarted()
         elif now > self._jobs.stale_at and self._release_unstarted():
             self._prefetch.stalled()
         if now < self._retry_at:
+            return self._seconds_to_sleep()
+        if now >= self._progress.next_at and not self._store_progress():
             return self._seconds_to_sleep()
         if self._must_refresh_pauses or now >= self._claimer.circuit_breaker.poll_at:
             if not self._refresh_pauses():
@@ -284,6 +309,15 @@ class ControlLoop:
         if is_due := self._claimer.admission_checker.is_due():
             self._claimer.wake()
         return is_due
+
+    def _store_progress(self) -> bool:
+        """Return whether the statement succeeded."""
+        try:
+            self._progress.store()
+        except psycopg.Error as error:
+            self._retry_at = time.monotonic() + self._transaction.recover_from(error)
+            return False
+        return True
 
     def _refresh_pauses(self) -> bool:
         """Read which queues are paused, and start no more of their jobs. Return whether the query succeeded."""
@@ -354,6 +388,8 @@ class ControlLoop:
 
     def _claimable_count(self) -> int:
         """Return how many jobs could be claimed. Finished jobs don't count, since they are written first."""
+        if self._drain_requested_at:
+            return 0
         unfinished = self._unfinished_count
         free_entries = self._claim_table.capacity - len(self._jobs)
         return int(max(min(self._prefetch.wanted(unfinished), self._recycling.remaining(unfinished), free_entries), 0))
@@ -378,7 +414,7 @@ class ControlLoop:
         now = time.monotonic()
         wake_times = [
             now + MAX_SLEEP_SECONDS,
-            max(self._outcome_buffer.next_at, self._retry_at),
+            max(min(self._outcome_buffer.next_at, self._progress.next_at), self._retry_at),
             max(self._claimer.circuit_breaker.poll_at, self._retry_at),
             self._status.next_at,
             self._jobs.stale_at,
@@ -408,7 +444,8 @@ class ControlLoop:
             are_overdue = all(job.deadline < overdue_at for job in self._jobs)
             return (not self._outcome_buffer and are_overdue) or self._has_outlasted_grace()
         is_updating = self._limits.is_busy or self._are_limits_updated
-        is_done = self._recycling.is_retiring or (self._config.burst and self._claimer.is_drained and not is_updating)
+        has_no_work = self._drain_requested_at > 0 or (self._claimer.is_drained and not is_updating)
+        is_done = self._recycling.is_retiring or (self._config.burst and has_no_work)
         return not self._outcome_buffer and (self._deadlock.is_deadlocked or (is_done and not self._jobs))
 
     def _has_outlasted_grace(self) -> bool:

@@ -5,32 +5,43 @@ Standard input is a pipe from the supervisor. Its first line is a `StartMessage`
 
 Tasks may start subprocesses and register exit functions. The child keeps its pipes and signal handlers from being
 inherited, and controls when it exits.
+
+The control loop runs on the main thread, except with a single slot: then tasks do, so that they can use signals.
 """
 
 import atexit
 import gc
+import logging
 import os
 import signal
 import sys
 import threading
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
 from importlib.util import find_spec
 from io import TextIOWrapper
-from typing import Any, TextIO
+from typing import Any, NoReturn, TextIO
 
+from django_pgqueue import registry
+from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.db.base import may_reach_standby
 from django_pgqueue.db.locks import TASK_SESSION
+from django_pgqueue.signals import worker_process_started
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.protocol import STARTED, STOP_SIGNALS, StartMessage
-from django_pgqueue.worker.ipc.stack_file import StackFile
+from django_pgqueue.worker.ipc.stack_file import DUMP_SIGNAL, StackFile
 from django_pgqueue.worker.logs import configure_logging
+from django_pgqueue.worker.slots.main_thread import SignalState
 
+from .breakpoints import explain_breakpoints
 from .loop import ControlLoop
-from .schedule_sync import ScheduleSync
+from .schedule_sync import IMPORT_SECONDS, ScheduleSync
+
+logger = logging.getLogger("django_pgqueue")
 
 # While slots run short jobs, the control loop waits this long for the GIL after each database response. Python's
 # default is 5 ms.
@@ -41,13 +52,18 @@ SWITCH_INTERVAL_SLOTS = 8
 ATEXIT_SECONDS = 2.0  # time allowed for the project's atexit functions
 
 
-def main() -> None:
+def main() -> NoReturn:
     """Run a child, then exit the process."""
-    code = 1
     if isinstance(sys.stdout, TextIOWrapper):  # None if it was closed
         sys.stdout.reconfigure(line_buffering=True)  # show a task's output immediately, as in a terminal
+    _exit_after(lambda: _serve(_take_over_stdin()))
+
+
+def _exit_after(work: Callable[[], int]) -> NoReturn:
+    """Call *work*, and exit the process with the code that it returns. Any thread can do this."""
+    code = 1
     try:
-        code = _serve(_take_over_stdin())
+        code = work()
     except BaseException:
         sys.excepthook(*sys.exc_info())
     _run_exit_functions()
@@ -96,9 +112,16 @@ def _serve(commands: TextIO) -> int:
     _adapt_databases(config, start.owner)
     configure_logging(config.log_level)
     schedule_sync = ScheduleSync(config, worker_name_from_owner(start.owner))
-    if not config.burst:
+    explain_breakpoints(config.backend)
+    if config.burst:
+        _import_tasks()
+    else:
         schedule_sync.start()
         schedule_sync.wait_for_imports()
+    _send_process_started(config)
+    _discard_connections()
+    enable_dumps = (lambda: None) if stack_file is None else stack_file.enable_dumps
+    enable_dumps()
     claim_table = ClaimTable(start.claim_table, start.vital_signs)
     loop = ControlLoop(
         config,
@@ -111,17 +134,26 @@ def _serve(commands: TextIO) -> int:
         start.stats,
         stack_file,
         on_connect=schedule_sync.repeat,
+        signal_state=SignalState(on_restore=enable_dumps) if config.concurrency == 1 else None,
     )
-    if stack_file is not None:
-        stack_file.enable_dumps()
     loops.append(loop)
     # The modules imported so far are permanent, so exclude them from future garbage collections.
     gc.collect()
     gc.freeze()
     os.write(start.status_pipe, STARTED)
-    code = loop.run()
-    schedule_sync.stop()
-    return code
+
+    def control() -> int:
+        code = loop.run()
+        schedule_sync.stop()
+        return code
+
+    if config.concurrency > 1:
+        return control()
+    # The loop's thread ends the process, because a task may never return the main thread.
+    threading.Thread(target=_exit_after, args=(control,), name="pgqueue-control", daemon=True).start()
+    loop.run_slot()
+    while True:
+        signal.pause()
 
 
 def _restore_python_path(before: str | None) -> None:
@@ -140,6 +172,8 @@ def _handle_signals(stop: Any) -> None:
     # Ctrl-C sends SIGINT to the whole process group, and the supervisor decides how to react. Use a no-op handler,
     # because subprocesses of tasks would inherit SIG_IGN.
     signal.signal(signal.SIGINT, lambda signum, frame: None)
+    # A task may save and restore all handlers. Python doesn't know faulthandler's, and the default would be fatal.
+    signal.signal(DUMP_SIGNAL, lambda signum, frame: None)
     os.register_at_fork(
         # Block signals across a fork, until the new process has restored the default handlers.
         before=partial(signal.pthread_sigmask, signal.SIG_BLOCK, STOP_SIGNALS),
@@ -185,6 +219,34 @@ def _adapt_databases(config: WorkerConfig, owner: str) -> None:
             settings["OPTIONS"].setdefault("application_name", f"{TASK_SESSION} {owner.rpartition(':')[2]}")
         if alias == config.database and may_reach_standby(connections[alias].get_connection_params()):
             settings["OPTIONS"]["target_session_attrs"] = "read-write"
+
+
+def _import_tasks() -> None:
+    """Import the modules that may connect receivers, in a burst worker, which has no `ScheduleSync` to do that."""
+    thread = threading.Thread(target=registry.import_task_modules, name="pgqueue-import", daemon=True)
+    thread.start()
+    thread.join(IMPORT_SECONDS)
+
+
+def _send_process_started(config: WorkerConfig) -> None:
+    errors: list[BaseException]
+    try:
+        responses = worker_process_started.send_robust(None, backend=config.backend, concurrency=config.concurrency)
+        errors = [response for _receiver, response in responses if isinstance(response, Exception)]
+    except BaseException as raised:  # send_robust() lets SystemExit through, skipping the remaining receivers.
+        errors = [raised]
+    for error in errors:
+        logger.error("A receiver of worker_process_started failed: %s", ErrorRecord.of(error).summary, exc_info=error)
+
+
+def _discard_connections() -> None:
+    """Close the connections that startup code opened. They would stay open unused, or be passed on to the first job."""
+    from django.db import connections
+
+    for wrapper in connections.all(initialized_only=True):
+        with suppress(Exception):
+            wrapper.close()
+        del connections[wrapper.alias]
 
 
 def _run_exit_functions() -> None:

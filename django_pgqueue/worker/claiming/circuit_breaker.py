@@ -57,7 +57,7 @@ class CircuitBreaker:
             assert job.attempted is not None
             outcome = job.attempted.outcome
             is_probe = bool(self._probes and self._probes.pop(job.claim, None))
-            if type(outcome) is Released:  # other releases say nothing about an outage
+            if isinstance(outcome, Released):  # other releases say nothing about an outage
                 if isinstance(job.attempted.error, Unavailable):
                     self._record(job.row.queue_name, outcome.reason)
                     if not is_probe:

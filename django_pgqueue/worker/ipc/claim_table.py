@@ -52,12 +52,14 @@ class Vitals(NamedTuple):
     - *idle_since*: the start of the scan that left a slot without a job; zero while the child finds enough jobs.
     - *found_at*: no longer written; it keeps the later fields in position.
     - *listening_since*: when the child started listening for notifications itself; zero while it doesn't.
+    - *drain_confirmed_for*: the *drain_requested_at* for which the child has stopped claiming.
 
     Written by the supervisor:
 
     - *leased_until*: the earliest expiry among the leases that it last renewed.
     - *leader_since*: when this worker became the one that notifications wake; zero while it isn't.
     - *claims_until*: one lease after renewals last worked. The child must not claim jobs after this time.
+    - *drain_requested_at*: when the supervisor learned that the worker is drained; zero while it isn't.
     """
 
     loop_alive_at: float = 0.0
@@ -69,6 +71,8 @@ class Vitals(NamedTuple):
     leader_since: float = 0.0
     listening_since: float = 0.0
     claims_until: float = 0.0
+    drain_requested_at: float = 0.0
+    drain_confirmed_for: float = 0.0
 
 
 class ClaimTable:

@@ -52,10 +52,10 @@ class ChildProcess:
 
     The child claims jobs under names prefixed with *owner*, which itself starts with *name*. *status_pipe* becomes
     readable when the child sends a message or dies. *is_retiring* means that the child claims no more jobs and exits
-    after its last one. *is_suspect* means that a task was interrupted in it.
+    after its last one. *is_suspect* means that a task was interrupted in it. See `Vitals` for *drain_requested_at*.
     """
 
-    def __init__(self, config: WorkerConfig, name: str) -> None:
+    def __init__(self, config: WorkerConfig, name: str, drain_requested_at: float = 0.0) -> None:
         token = secrets.token_hex(4)
         self.application_name = f"pgqueue child {os.getpid()} {token}"
         self.stop_requested = False
@@ -64,6 +64,7 @@ class ChildProcess:
         self._lock = threading.Lock()  # The maintenance and listener threads also use this object.
         self._is_closed = False
         self._claim_table = ClaimTable.create(max_claims(config.concurrency))
+        self._claim_table.set_vitals(drain_requested_at=drain_requested_at)
         self.stack_file = StackFile.create()
         self.status_pipe, status_pipe = os.pipe()
         wake_pipe, self._wake_pipe = os.pipe()

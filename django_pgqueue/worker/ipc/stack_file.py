@@ -45,6 +45,7 @@ class StackFile:
 
     def enable_dumps(self) -> None:
         """Dump the stacks of all threads to the file whenever DUMP_SIGNAL arrives."""
+        faulthandler.unregister(DUMP_SIGNAL)  # otherwise a handler that a task has replaced would not be reinstalled
         faulthandler.register(DUMP_SIGNAL, self.descriptor)
 
     def show(self, job_id: int, stack: str) -> None:

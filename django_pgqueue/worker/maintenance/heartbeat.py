@@ -3,6 +3,9 @@ Renew the leases of the jobs that this worker's children hold, three times per l
 
 A renewal also reveals which claims a child has lost, because the lease expired or the job was cancelled. The child is
 notified and interrupts those tasks.
+
+A renewal skips locked rows. Most locks are brief, as when a task saves its metadata, so those claims are tried again
+soon instead of waiting for the next renewal.
 """
 
 import random
@@ -20,6 +23,8 @@ from django_pgqueue.worker.quarantine import Quarantine
 
 from .session import MaintenanceSession
 
+FIRST_RETRY_SECONDS = 0.1  # for the claims that a renewal skipped; doubles each time
+
 
 class Heartbeat:
     """*children* returns the live child processes. `quarantine` holds the jobs that the database refuses to renew."""
@@ -33,18 +38,37 @@ class Heartbeat:
         self._session = session
         self._children = children
         self._children_claim_until = self.renewed_at + config.lease
+        self._skipped: list[tuple[ChildProcess, set[Claim], float]] = []  # with the expiry of the child's other leases
+        self._retry_pause = FIRST_RETRY_SECONDS
 
     def renew(self) -> float:
         """Renew all leases. Return the seconds until the next renewal."""
         began = time.monotonic()
         self._publish_claim_deadline()  # before anything can fail: a child may have just started
+        self._skipped, self._retry_pause = [], FIRST_RETRY_SECONDS
         for child in self._children():
-            self._renew_leases_of(child)
+            self._renew_leases_of(child, [held.claim for held in child.held()], time.monotonic() + self._config.lease)
         self.renewed_at = time.monotonic()
         if not self._session.is_unavailable:  # with no claims, nothing was sent, so an outage may still be going on
             self._children_claim_until = began + self._config.lease
             self._publish_claim_deadline()
         return self._config.renewal_interval * random.uniform(0.8, 1.0)
+
+    @property
+    def retry_in(self) -> float:
+        """The seconds until `retry_skipped` is due, or ``inf`` if no claim was skipped."""
+        return self._retry_pause * random.uniform(0.8, 1.2) if self._skipped else float("inf")
+
+    def retry_skipped(self) -> float:
+        """Renew the claims whose rows were locked, if the children still hold them. Return `retry_in`."""
+        skipped, self._skipped = self._skipped, []
+        self._retry_pause *= 2
+        for child, claims, until in skipped:
+            if remaining := [held.claim for held in child.held() if held.claim in claims]:
+                self._renew_leases_of(child, remaining, until)
+            else:
+                child.set_vitals(leased_until=until)
+        return self.retry_in
 
     def check(self) -> None:
         """Detect lost claims without writing anything. Every worker does this when running jobs are cancelled."""
@@ -57,12 +81,11 @@ class Heartbeat:
         for child in self._children():
             child.set_vitals(claims_until=self._children_claim_until)
 
-    def _renew_leases_of(self, child: ChildProcess) -> None:
-        claims = [held.claim for held in child.held()]
+    def _renew_leases_of(self, child: ChildProcess, claims: list[Claim], until: float) -> None:
+        """Renew *claims*. If none is skipped, tell *child* that its leases last *until* that monotonic time."""
         # A child that is suspended by a signal or a debugger makes no progress. Let its leases expire.
         if not claims or child.is_stopped():
             return
-        until = time.monotonic() + self._config.lease
         renewed = self._renew_claims(claims, child.owner)
         # A child that lost a claim may claim the same id again. After a failover, either version can be lost.
         counts = Counter(claim.job_id for claim in claims)
@@ -72,7 +95,9 @@ class Heartbeat:
                 still_held = self._notify_lost(connection, child, suspect) - renewed
         # A claim whose row is locked wasn't renewed, so the child can't rely on *until*. A row that the database
         # refuses to write, however, says nothing about the other leases.
-        if all(job_id in self.quarantine for job_id in still_held):
+        if locked := {claim for claim in suspect if claim.job_id in still_held and claim.job_id not in self.quarantine}:
+            self._skipped.append((child, locked, until))
+        else:
             child.set_vitals(leased_until=until)
 
     def _renew_claims(self, claims: Sequence[Claim], owner: str) -> set[int]:

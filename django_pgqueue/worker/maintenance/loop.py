@@ -32,6 +32,8 @@ from django_pgqueue.worker.quarantine import Quarantine
 from django_pgqueue.worker.threads import RestartingThread
 
 from .admission_repair import AdmissionRepair
+from .drain import Drain
+from .expirer import Expirer
 from .heartbeat import Heartbeat
 from .pause_watcher import PauseWatcher
 from .pruner import EffectPruner, Pruner
@@ -60,12 +62,16 @@ class Routine:
 class MaintenanceThread(RestartingThread):
     """Run the maintenance routines of the worker *name*. *children* returns its live child processes."""
 
-    def __init__(self, config: WorkerConfig, name: str, children: Callable[[], list[ChildProcess]]) -> None:
+    def __init__(
+        self, config: WorkerConfig, name: str, children: Callable[[], list[ChildProcess]], drain: Drain | None = None
+    ) -> None:
         super().__init__("pgqueue-maintenance")
         self.session = MaintenanceSession(config)
         self._config = config
         self._worker_name = name
         self._children = children
+        self._drain = drain or Drain()
+        self._was_claiming = True  # according to the last report
         self._wake = threading.Event()
         self._is_stopping = False
         self._reported_deaths: SimpleQueue[DeadChild] = SimpleQueue()
@@ -82,16 +88,17 @@ class MaintenanceThread(RestartingThread):
         pruner = Pruner(config, self.session)
         self._quarantines = (self._heartbeat.quarantine, unrecoverable, pruner.quarantine)
 
-        self._renewing = Routine(self._heartbeat.renew)
+        self._renewing = Routine(self._renew)
+        self._retrying_renewal = Routine(self._heartbeat.retry_skipped)
         self._checking = Routine(self._check_claims)
         self._recovering = Routine(self._dead_children.recover_next)
         self._scheduler = Scheduler(config, name, self.session)
-        pause_watcher = PauseWatcher(config, name, self.session, children)
+        self._pause_watcher = PauseWatcher(config, name, self.session, children, self._drain)
+        self._expirer = Expirer(self.session, self.stats_writer.add)
+        self._reporting = Routine(self._report_worker)
         others = (
-            pause_watcher.poll,
-            self._dead_workers.recover,
-            self._report_worker,
             self._dead_letters.send,
+            self._expirer.expire,
             pruner.prune,
             EffectPruner(self.session).prune,
             AdmissionRepair(name, self.session).repair,
@@ -99,7 +106,16 @@ class MaintenanceThread(RestartingThread):
             self._scheduler.run_once,  # last, because it doesn't pause while ticks are due
         )
         # In order of urgency.
-        self._routines = [self._renewing, self._checking, self._recovering, *map(Routine, others)]
+        self._routines = [
+            self._renewing,
+            self._retrying_renewal,
+            self._checking,
+            self._recovering,
+            Routine(self._watch_pauses),
+            Routine(self._dead_workers.recover),
+            self._reporting,
+            *map(Routine, others),
+        ]
 
     # ---- Called by other threads
 
@@ -170,6 +186,11 @@ class MaintenanceThread(RestartingThread):
 
     # ---- Routines without a module of their own
 
+    def _renew(self) -> float:
+        pause = self._heartbeat.renew()
+        self._retrying_renewal.next_at = time.monotonic() + self._heartbeat.retry_in
+        return pause
+
     def _check_claims(self) -> float:
         self._checked_at = time.monotonic()
         self._heartbeat.check()
@@ -179,6 +200,17 @@ class MaintenanceThread(RestartingThread):
         """Count the attempts of *jobs*, which failed with their process, and queue signals for the dead letters."""
         self.stats_writer.add_lost(jobs)
         self._dead_letters.add(jobs)
+
+    def _watch_pauses(self) -> float:
+        pause = self._pause_watcher.poll()
+        if self._pause_watcher.has_expiring_jobs:
+            self._expirer.wake()
+        if self._is_claiming() != self._was_claiming:
+            self._reporting.next_at = 0.0
+        return pause
+
+    def _is_claiming(self) -> bool:
+        return not self._drain.is_confirmed(self._children())
 
     def _report_worker(self) -> float:
         config = self._config
@@ -192,9 +224,12 @@ class MaintenanceThread(RestartingThread):
             concurrency=config.slots,
             seconds_since_loop=time.monotonic() - self._last_healthy_iteration(),
             max_connections=config.connections,
+            drained_at=self._drain.drained_at,
+            is_claiming=self._is_claiming(),
         )
         with self.session.single() as connection:
             workers.report_worker(connection, report)
+        self._was_claiming = report.is_claiming
         return min(config.renewal_interval * random.uniform(0.8, 1.0), REPORT_SECONDS)
 
     def _last_healthy_iteration(self) -> float:

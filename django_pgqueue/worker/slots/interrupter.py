@@ -58,6 +58,8 @@ class Interrupter(RestartingThread):
         running = self._running()
         self._interrupt_at = {job: self._interrupt_at[job] for job in running if job in self._interrupt_at}
         for job in running:
+            if (soft_timeout := job.soft_timeout) is not None and soft_timeout.at <= time.monotonic():
+                soft_timeout.expire()
             reason, at = self._reason_and_time(job)
             if reason is None or job.code is None or job.is_finalizing or self._is_stopping:
                 continue
@@ -70,9 +72,10 @@ class Interrupter(RestartingThread):
         return None if next_at == float("inf") else max(next_at - time.monotonic(), 0.0)
 
     def _next_check_at(self, job: InFlightJob) -> float:
-        return (
-            time.monotonic() + STARTUP_POLL_SECONDS if job.code is None else self._interrupt_at.get(job, job.deadline)
-        )
+        if job.code is None:
+            return time.monotonic() + STARTUP_POLL_SECONDS
+        at = self._interrupt_at.get(job, job.deadline)
+        return at if (soft_timeout := job.soft_timeout) is None else min(at, soft_timeout.at)
 
     def _reason_and_time(self, job: InFlightJob) -> tuple[type[Interruption] | None, float]:
         """Return the reason to interrupt the task of *job*, or ``None``, and the monotonic time at which to do it."""

@@ -11,6 +11,8 @@ four rules:
 - The task's running statement is cancelled first, because a thread that is waiting for the server receives no
   exceptions.
 
+A blocking call such as ``time.sleep()`` delays the exception, except on the main thread; see `main_thread`.
+
 A task may be interrupted anywhere, even inside a library, so its thread and its connections are never reused.
 
 `AsyncCall` interrupts an async task through ordinary asyncio cancellation.
@@ -42,6 +44,8 @@ from django_pgqueue.execution.attempt import call_and_finalize
 from django_pgqueue.execution.connections import thread_wrappers
 from django_pgqueue.execution.query_cancel import cancel_statement
 
+from . import main_thread
+
 logger = logging.getLogger("django_pgqueue")
 
 MAX_SENDS = 2  # The first may be lost: the task can catch it, and Python ignores exceptions in destructors.
@@ -63,6 +67,15 @@ class SyncCall:
         self._in_user_code = False
         self._sent = 0
         self._wrappers = thread_wrappers()  # Wrappers can only be looked up from their own thread.
+
+    @property
+    def is_in_user_code(self) -> bool:
+        return self._in_user_code
+
+    @property
+    def was_interrupted(self) -> bool:
+        """Whether an exception may have arrived at an arbitrary point."""
+        return self.reason is not None or self._sent > 0
 
     def run(self, function: Callable[..., Any], arguments: Sequence[Any] = ()) -> Any:
         """
@@ -97,8 +110,9 @@ class SyncCall:
         if returned:
             return returned[None]
         assert error is not None
-        if self.reason is not None:
+        if self.was_interrupted:
             for link in exception_chain(error):
+                main_thread.remove_handler_frame(get_traceback(link))
                 # A frame that was interrupted while opening a connection would keep that connection open.
                 traceback.clear_frames(get_traceback(link))
         try:
@@ -149,11 +163,30 @@ class SyncCall:
             if not self._in_user_code or self._sent >= MAX_SENDS:
                 return
             self.reason = self.reason or reason
-        _cancel_statements([(wrapper, wrapper.connection) for wrapper in list(self._wrappers)])
+        self.cancel_statements()
         with self._lock:
             if self._in_user_code and self._sent < MAX_SENDS:
-                self._sent += 1
-                _raise_in_thread(ctypes.c_ulong(self._thread), ctypes.py_object(self.reason))
+                self._send(self.reason)
+
+    def raise_softly(self, exception_class: type[BaseException]) -> bool:
+        """
+        Raise *exception_class*, which counts as the task's own error, in the function. Return whether it was sent.
+
+        It must be the first exception, so that one remains for `interrupt`. Call this from another thread.
+        """
+        with self._lock:
+            if may_send := self._in_user_code and not self.was_interrupted:
+                self._send(exception_class)
+            return may_send
+
+    def cancel_statements(self) -> None:
+        """Cancel the statements that the function is waiting for. This may block for several seconds."""
+        _cancel_statements([(wrapper, wrapper.connection) for wrapper in list(self._wrappers)])
+
+    def _send(self, exception_class: type[BaseException]) -> None:
+        self._sent += 1
+        _raise_in_thread(ctypes.c_ulong(self._thread), ctypes.py_object(exception_class))
+        main_thread.wake(self._thread)
 
     def _leave_user_code(self) -> None:
         """Leave user code, and ensure that no exception arrives in this thread afterwards."""

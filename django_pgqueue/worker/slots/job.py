@@ -5,6 +5,7 @@ import traceback
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
+from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.outcomes import Claim, ClaimedJob
 from django_pgqueue.db.claim import EarlierAttempt
 from django_pgqueue.exceptions import Interruption, TaskCancelled
@@ -12,6 +13,7 @@ from django_pgqueue.execution.attempt import FinishedAttempt
 from django_pgqueue.worker.ipc.stack_file import format_task_stack
 
 from .interruption import AsyncCall, SyncCall
+from .soft_timeout import SoftTimeout
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -21,7 +23,7 @@ NOTICE_SECONDS = 5.0  # How long a task that takes a context has to notice a los
 @dataclass(slots=True, eq=False)
 class InFlightJob:
     """
-    A claimed job in a child. The control loop writes *lost_reason*, and the slot writes the fields from *code* on.
+    A claimed job in a child. The slot writes the fields from *code* on, and the control loop those before it.
 
     *earlier* are the job's previous counted attempts. *table_index* is the claim's position in the claim table.
     """
@@ -32,9 +34,12 @@ class InFlightJob:
     table_index: int
     lease_expires_at: float  # Monotonic time, not counting renewals.
     lost_reason: type[Interruption] | None = None  # Set if the claim ends before the attempt does.
+    stored_progress: Progress | None = None
     code: SyncCall | AsyncCall | None = None  # The handle for interrupting user code, once the task is called.
-    takes_context: bool = False
+    polls_cancelled: bool = False  # The task may be checking ``context.cancelled``.
     deadline: float = float("inf")  # The monotonic time by which the task must finish.
+    soft_timeout: SoftTimeout | None = None
+    progress: Progress | None = None  # The last value that the task reported.
     is_finalizing: bool = False  # An atomic task has returned, and its transaction is about to commit.
     attempted: FinishedAttempt | None = None  # Set when the slot is done with the job.
 
@@ -43,9 +48,13 @@ class InFlightJob:
         return self.lost_reason is not None
 
     @property
+    def has_unstored_progress(self) -> bool:
+        return self.progress is not self.stored_progress and not self.is_lost
+
+    @property
     def seconds_to_notice(self) -> float:
         """How long the task may keep running after its claim is lost, so that it can stop on its own."""
-        return NOTICE_SECONDS if self.takes_context else 0.0
+        return NOTICE_SECONDS if self.polls_cancelled else 0.0
 
 
 def log_lost(claim: Claim, reason: type[Interruption]) -> None:

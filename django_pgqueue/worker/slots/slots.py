@@ -5,6 +5,9 @@ A slot takes the next waiting job, marks it as started, calls `attempt.run`, res
 and queues the job for the control loop. Async tasks run in an event loop that all slots share, while the slot's thread
 waits. After an interruption the thread's state is unknown, so a new thread replaces it.
 
+A single slot can run on the main thread, where tasks may use signals. That thread can't be replaced, so after an
+interruption the slot stops and the child exits.
+
 Avoid reference cycles that involve a job. With them, the garbage collector took a quarter of the CPU time of short
 jobs.
 """
@@ -15,7 +18,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
-from contextvars import copy_context
+from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from functools import cache, partial
 from inspect import iscoroutinefunction
@@ -25,9 +28,11 @@ from typing import Any
 
 from django_pgqueue.compat import Task
 from django_pgqueue.core.backoff import Backoff
+from django_pgqueue.core.errors import may_get_ctrl_c
+from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.outcomes import ClaimedJob, ErrorRecord, Failed, Released, Succeeded
 from django_pgqueue.exceptions import Interruption
-from django_pgqueue.execution import attempt, session_pool
+from django_pgqueue.execution import attempt, session_pool, soft_timeouts
 from django_pgqueue.execution.atomic import atomically
 from django_pgqueue.execution.attempt import FinishedAttempt, current
 from django_pgqueue.execution.connection_limit import borrower
@@ -37,12 +42,16 @@ from django_pgqueue.execution.connections import (
     reset_connections,
     thread_wrappers,
 )
+from django_pgqueue.execution.logs import CapturedLog
+from django_pgqueue.execution.progress import store_last
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 
 from .database_faults import JobBorrower, refund_if_database_fault
 from .event_loop import EventLoop
 from .interruption import AsyncCall, SyncCall
 from .job import InFlightJob
+from .main_thread import SignalState
+from .soft_timeout import SoftTimeout
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -56,7 +65,9 @@ class Slots:
 
     Finished jobs are appended to `finished` in no particular order, and *on_finish* is called in the slot's thread
     after each. *on_deadline* is called when a job's deadline is set or moved. *is_outdated* is called before a job in a
-    concurrency group starts; see `attempt.Executor`.
+    concurrency group starts; see `attempt.Executor`. *on_progress* is called when a task sets `has_progress`.
+
+    With *signal_state*, the only slot is the main thread, which must call `run_in_main_thread`.
     """
 
     count: int
@@ -68,11 +79,16 @@ class Slots:
     is_outdated: Callable[[ClaimedJob, Task], bool] = lambda job, task: False
     max_connections: int | None = None
     reuses_connections: bool = True
+    on_progress: Callable[[], object] = lambda: None
+    captured_log_lines: int = 0
+    signal_state: SignalState | None = None
+    has_progress: bool = False  # A task has reported progress since the control loop last cleared this.
     finished: deque[InFlightJob] = field(default_factory=deque)
     is_suspect: bool = False  # A task was interrupted and may have left a lock held, or a slot has failed.
     _running: dict[int, InFlightJob] = field(default_factory=dict)  # By slot number.
     _waiting: SimpleQueue[InFlightJob | None] = field(default_factory=SimpleQueue)  # None stops a slot.
     _threads: dict[int, threading.Thread] = field(default_factory=dict)
+    _main_slot_stopped: threading.Event = field(default_factory=threading.Event)
     event_loop: EventLoop = field(init=False)
 
     def __post_init__(self) -> None:
@@ -80,8 +96,20 @@ class Slots:
 
     def start(self) -> None:
         session_pool.install(self.max_connections, reuse=self.reuses_connections)
-        for number in range(1, self.count + 1):
-            self._start_thread(number)
+        if not self.uses_main_thread:
+            for number in range(1, self.count + 1):
+                self._start_thread(number)
+
+    @property
+    def uses_main_thread(self) -> bool:
+        return self.signal_state is not None
+
+    def run_in_main_thread(self) -> None:
+        """Run jobs until `stop` is called or `is_suspect` becomes true."""
+        context = Context()  # As in a new thread, tasks don't see what was activated during startup.
+        context.run(may_get_ctrl_c.set, False)
+        context.run(self._work, 1)
+        self._main_slot_stopped.set()
 
     def submit(self, jobs: Iterable[InFlightJob]) -> None:
         """Queue *jobs* to start in this order, each in the next free slot."""
@@ -110,7 +138,9 @@ class Slots:
         """Stop the threads. All jobs must have finished."""
         for _ in range(self.count):
             self._waiting.put(None)
-        for number in range(1, self.count + 1):
+        if self.uses_main_thread:
+            self._main_slot_stopped.wait()
+        for number in [*self._threads]:
             thread = self._threads[number]
             while thread.is_alive():
                 thread.join()
@@ -125,6 +155,7 @@ class Slots:
         thread.start()
 
     def _work(self, number: int) -> None:
+        soft_timeouts.enforce_in_this_thread(partial(self._call_with_soft_timeout, number))
         try:
             self._run_jobs(number)
         except BaseException:
@@ -134,8 +165,8 @@ class Slots:
             self.on_finish()
 
     def _run_jobs(self, number: int) -> None:
-        is_replaced = False
-        while not is_replaced and (job := self._waiting.get()) is not None:
+        must_stop = False
+        while not must_stop and (job := self._waiting.get()) is not None:
             self.claim_table.start(job.table_index)
             self._running[number] = job
             close_obsolete_connections()
@@ -145,13 +176,16 @@ class Slots:
             self.claim_table.finish(job.table_index)
             if _was_interrupted(job):
                 self.is_suspect = True
-                is_replaced = self._replace_thread(number)
+                must_stop = self.uses_main_thread or self._replace_thread(number)
             job.attempted = attempted  # Set last: if the slot fails earlier, the job must count as unfinished.
             self.finished.append(job)
             self.on_finish()
             del job, attempted  # Free them before blocking on the queue.
 
     def _postpone(self, job: InFlightJob, seconds: float) -> None:
+        if (soft_timeout := job.soft_timeout) is not None:
+            soft_timeout.at += seconds
+            self.on_deadline()
         if job.deadline < inf:
             self.set_deadline(job, job.deadline + seconds)
 
@@ -160,6 +194,23 @@ class Slots:
         job.deadline = deadline
         self.claim_table.set_deadline(job.table_index, deadline)
         self.on_deadline()
+
+    def _call_with_soft_timeout(
+        self, number: int, function: Callable[[], Any], seconds: float, exception_class: type[BaseException]
+    ) -> Any:
+        job = self._running.get(number)
+        if job is None or not isinstance(job.code, SyncCall) or not job.code.is_in_user_code:
+            raise RuntimeError(
+                "Only a synchronous task can use a soft timeout. In an async task, use asyncio.timeout()."
+            )
+        if job.soft_timeout is not None:
+            raise RuntimeError("Soft timeouts cannot be nested.")
+        try:
+            job.soft_timeout = SoftTimeout(job.code, seconds, exception_class)
+            self.on_deadline()
+            return job.soft_timeout.run(function)
+        finally:
+            job.soft_timeout = None
 
     def _replace_thread(self, number: int) -> bool:
         """Start a new thread for slot *number*. Return ``False`` if that fails and the current thread must continue."""
@@ -180,7 +231,7 @@ class Slots:
             # A language, a time zone or anything else that the task activates is discarded with this context.
             context = copy_context()
             context.run(borrower.set, job_borrower)
-            attempted = context.run(attempt.run, job.row, self.backoff, job.earlier, _SlotExecutor(self, job))
+            attempted = context.run(self._run_attempt, job)
             return (
                 attempted
                 if _was_interrupted(job)
@@ -192,15 +243,27 @@ class Slots:
             reset_connections(reuse=not _was_interrupted(job))
             job_borrower.end()
 
+    def _run_attempt(self, job: InFlightJob) -> FinishedAttempt:
+        try:
+            if not self.captured_log_lines:
+                return attempt.run(job.row, self.backoff, job.earlier, _SlotExecutor(self, job))
+            log = CapturedLog(self.captured_log_lines)
+            with log.capturing():
+                return attempt.run(job.row, self.backoff, job.earlier, _SlotExecutor(self, job, log))
+        finally:
+            if self.signal_state is not None:
+                self.signal_state.restore()
+
 
 class _SlotExecutor(attempt.Executor):
     """Calls the task of *job* so that it can be interrupted and has its database connections to itself."""
 
-    __slots__ = ("_atomic_database", "_job", "_slots")
+    __slots__ = ("_atomic_database", "_job", "_log", "_slots")
     finalizes = True
 
-    def __init__(self, slots: Slots, job: InFlightJob) -> None:
+    def __init__(self, slots: Slots, job: InFlightJob, log: CapturedLog | None = None) -> None:
         self._slots = slots
+        self._log = log
         self._job = job
         self._atomic_database: str | None = None
 
@@ -237,11 +300,24 @@ class _SlotExecutor(attempt.Executor):
         return self._slots.database
 
     def atomically(self, perform: Callable[[], Succeeded]) -> Succeeded:
-        def mark_finalizing() -> None:
+        def before_finalize() -> None:
             self._job.is_finalizing = True
+            if (progress := self._job.progress) is not None:
+                store_last(self._slots.database, self._job.claim, progress)
 
         self._atomic_database = self._slots.database
-        return atomically(self._slots.database, self._job.claim, perform, before_finalize=mark_finalizing)
+        return atomically(self._slots.database, self._job.claim, perform, before_finalize)
+
+    def report_progress(self, progress: Progress) -> None:
+        if self._job.attempted is not None:  # A thread that outlives the task must not keep delaying its outcome.
+            return
+        self._job.progress = progress
+        if not self._slots.has_progress:
+            self._slots.has_progress = True
+            self._slots.on_progress()
+
+    def captured_log(self) -> str:
+        return "" if self._log is None else self._log.text()
 
     def is_outdated(self, task: Task) -> bool:
         return self._slots.is_outdated(self._job.row, task)
@@ -257,7 +333,7 @@ class _SlotExecutor(attempt.Executor):
     def _make_interruptible(self, code: SyncCall | AsyncCall, task: Task) -> None:
         """Expose *code* to the interrupter and start the timeout, just before *task* is called."""
         job = self._job
-        job.takes_context = task.takes_context
+        job.polls_cancelled = task.takes_context and getattr(task, "polls_cancelled", True)
         job.code = code
         if (timeout := getattr(task, "timeout", None)) is not None:
             self._slots.set_deadline(job, time.monotonic() + timeout)
@@ -270,4 +346,4 @@ def _fail_after_slot_error(job: InFlightJob, error: BaseException) -> FinishedAt
 
 def _was_interrupted(job: InFlightJob) -> bool:
     """Return whether the slot's thread was interrupted. Cancelling an async task doesn't affect the thread."""
-    return isinstance(job.code, SyncCall) and job.code.reason is not None
+    return isinstance(job.code, SyncCall) and job.code.was_interrupted

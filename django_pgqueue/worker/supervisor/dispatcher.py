@@ -7,8 +7,8 @@ child scan once more. That scan finds the jobs enqueued earlier, and later enque
 
 Among workers that serve the same queues, only the *leader* is woken, so that one job does not wake them all. The leader
 hands over to another worker when a notification goes unacknowledged, because no child has a free slot or none responds.
-It also hands over when a child finds more jobs than it can take, and when the worker stops. A single job does not cause
-a handover.
+It also hands over when a child finds more jobs than it can take, and when the worker stops or is drained. A single job
+does not cause a handover.
 
 Any failure here costs at most one poll interval, after which a child scans anyway.
 """
@@ -124,11 +124,13 @@ class Dispatcher:
             if self.locks.leader_since:
                 self._pending.add(now)
         self._publish_leadership()
-        idle = [vitals for child in self._children() if child.takes_jobs and (vitals := child.vitals()).idle_since]
+        claiming = [child.vitals() for child in self._children() if child.takes_jobs]
+        is_drained = any(vitals.drain_requested_at for vitals in claiming)
+        idle = [vitals for vitals in claiming if vitals.idle_since and not is_drained]
         self._pending.acknowledge(max((vitals.database_ok_at for vitals in idle), default=0.0))
         if self._pending.age(now) >= HAND_OVER_SECONDS and any(vitals.listening_since for vitals in idle):
             self._scan()  # a child that listens directly may have scanned before this thread was notified
-        if self.locks.leader_since and self._should_hand_over(now, is_idle=bool(idle)):
+        if self.locks.leader_since and (is_drained or self._should_hand_over(now, is_idle=bool(idle))):
             self.locks.release_locks()
             self._pending.clear()
             self._publish_leadership()

@@ -65,6 +65,11 @@ class ShutdownSignals:
         assert self._wakeup is not None
         self._wakeup.wait(seconds, descriptors)
 
+    def wake(self) -> None:
+        """End `sleep` early. Thread-safe."""
+        if (wakeup := self._wakeup) is not None:
+            wakeup.wake()
+
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         self.count += 1
         if self.count > 1 and not self.is_supervised:

@@ -13,6 +13,7 @@ from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess, ChildStatus
 from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED
+from django_pgqueue.worker.maintenance.drain import Drain
 from django_pgqueue.worker.maintenance.recovery import DeadChild, describe_exit
 
 from .hangs import ChildMonitor
@@ -30,7 +31,8 @@ class ChildManager:
     """
     Keeps one child of the worker *name* running. Used on the supervisor's main thread.
 
-    *report* is called for each child that exits, and *add_stats* with the counters that a child sends.
+    *report* is called for each child that exits, and *add_stats* with the counters that a child sends. A child
+    that starts during a *drain* claims nothing.
 
     *child* is ``None`` between children, and *restart_at* is the monotonic time at which the next one starts. None is
     started once another manager has taken over (*has_successor*), this one *gave_up*, the worker is stopping, or a
@@ -43,6 +45,7 @@ class ChildManager:
         name: str,
         report: Callable[[DeadChild], None],
         add_stats: Callable[[TaskCounters], None],
+        drain: Drain,
     ) -> None:
         self.child: ChildProcess | None = None
         self.restart_at = 0.0
@@ -51,6 +54,7 @@ class ChildManager:
         self._name = name
         self._report = report
         self._add_stats = add_stats
+        self._drain = drain
         self._is_stopping = False
         self._burst_is_over = False
         self._early_deaths = 0
@@ -130,7 +134,7 @@ class ChildManager:
         self._is_ready = False
         self._started_at = time.monotonic()
         try:
-            self.child = ChildProcess(self._config, self._name)
+            self.child = ChildProcess(self._config, self._name, self._drain.requested_at)
         except OSError as error:  # out of memory, processes or file descriptors
             self._early_deaths += 1
             self._schedule_restart()

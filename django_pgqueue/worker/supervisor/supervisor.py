@@ -22,6 +22,7 @@ from django_pgqueue.db.scan import scan_queues
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess
 from django_pgqueue.worker.logs import LogWriter
+from django_pgqueue.worker.maintenance.drain import Drain
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread
 from django_pgqueue.worker.watchdog import Watchdog
 
@@ -49,7 +50,8 @@ class Supervisor:
         self._name = f"{socket.gethostname()[:180]}:{os.getpid()}:{secrets.token_hex(4)}"
         self._signals = signals or ShutdownSignals()
         self._stop_by: float | None = None
-        self._maintenance = MaintenanceThread(config, self._name, self._children)
+        self._drain = Drain(on_change=self._signals.wake)
+        self._maintenance = MaintenanceThread(config, self._name, self._children, self._drain)
         self._listener = Listener(
             config,
             self._children,
@@ -108,6 +110,7 @@ class Supervisor:
             for manager in self._managers:
                 self._poll_child(manager)
             self._replace_retired()
+            self._publish_drain()
             if time.monotonic() >= self._poll_at:
                 self._poll_at = time.monotonic() + self._config.poll * random.uniform(0.8, 1.2)
                 self._request_poll()
@@ -124,7 +127,17 @@ class Supervisor:
             self._sleep(self._seconds_to_sleep())
 
     def _new_manager(self) -> ChildManager:
-        return ChildManager(self._config, self._name, self._maintenance.report, self._maintenance.stats_writer.add)
+        maintenance = self._maintenance
+        return ChildManager(self._config, self._name, maintenance.report, maintenance.stats_writer.add, self._drain)
+
+    def _publish_drain(self) -> None:
+        """Tell the children, and through them the listener, when the worker is drained or resumed."""
+        requested_at = self._drain.requested_at
+        for child in self._children():
+            if child.vitals().drain_requested_at != requested_at:
+                child.set_vitals(drain_requested_at=requested_at)
+                child.request_scan()
+                self._listener.child_status_changed()
 
     def _poll_child(self, manager: ChildManager) -> None:
         child = manager.child

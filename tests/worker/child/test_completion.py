@@ -1,10 +1,15 @@
 """The buffer of outcomes that a control loop has yet to write."""
 
-import pytest
+from datetime import timedelta
 
+import pytest
+from django.utils import timezone
+
+from django_pgqueue.core.counters import Counts
 from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Snoozed, Succeeded
 from django_pgqueue.db.finalize import _statements_for
 from django_pgqueue.worker.child.completion import MAX_SINGLE_STATEMENT_OUTCOMES, OutcomeBuffer
+from tests.support.helpers import enqueue, row
 
 ERROR = ErrorRecord.plain(ValueError, "no")
 
@@ -27,3 +32,18 @@ def test_is_one_statement(outcomes, expected):
 
     assert outcome_buffer.is_one_statement is expected
     assert not expected or len(_statements_for(outcomes)) <= 1
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_job_that_expires_before_its_slot_starts_it_is_counted_only_as_expired(make_driver):
+    driver = make_driver()
+    job_id = enqueue(expires_at=timezone.now() - timedelta(seconds=1))
+    driver.run_until(lambda: driver.ids_in_flight)
+    stats = driver.loop._stats_sender.stats
+    driver.loop._stats_sender.send_due = lambda: None
+
+    driver.run_next()
+    driver.run_until(lambda: not driver.ids_in_flight)
+
+    assert row(job_id, "status", "cancel_reason") == ("cancelled", "expired")
+    assert stats.of("default", "tests.support.app.tasks.add") == Counts(expired=1)

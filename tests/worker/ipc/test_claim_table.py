@@ -155,7 +155,7 @@ def test_vitals_are_written_by_name_without_touching_other_words(table):
     assert table.read() == [ClaimState(Claim(1, 1), started=False)]
 
 
-@pytest.mark.parametrize("vital_signs", [len(Vitals._fields) - 1, len(Vitals._fields) + 3])
+@pytest.mark.parametrize("vital_signs", [8, 9, len(Vitals._fields) + 3])
 def test_table_layout_is_compatible_across_releases(vital_signs):
     """Another release may have fewer or more vitals."""
     descriptor = os.memfd_create("table")
@@ -167,7 +167,7 @@ def test_table_layout_is_compatible_across_releases(vital_signs):
     table.set_vitals(loop_alive_at=1.5, claims_until=2.5)
 
     words = list(struct.unpack("q" * (len(table._map) // 8), table._map))
-    assert table.vitals() == Vitals(loop_alive_at=1.5, claims_until=2.5 if vital_signs >= len(Vitals._fields) else 0.0)
+    assert table.vitals() == Vitals(loop_alive_at=1.5, claims_until=2.5 if vital_signs > 8 else 0.0)
     assert words[vital_signs:] == [3, *(1, 7, 0, 1), *(2, 7, 0, 1), *(3, 7, 0, 1)]
     table.close()
 

@@ -2,13 +2,16 @@
 
 import logging
 import time
+from datetime import timedelta
 
 import psycopg
 import pytest
+from django.utils import timezone
 
+from django_pgqueue.models import Job
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread, Routine
 from django_pgqueue.worker.maintenance.scheduler import Scheduler
-from tests.support.helpers import here, wait_until, worker_config
+from tests.support.helpers import enqueue, here, row, wait_until, worker_config
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -73,3 +76,18 @@ def test_other_routines_run_while_ticks_are_due(monkeypatch):
         wait_until(lambda: here("SELECT name FROM django_pgqueue_worker WHERE name = 'test'"))
     finally:
         thread.stop(10)
+
+
+def test_the_poll_starts_the_expiry_of_waiting_jobs_and_they_are_counted():
+    job_id = enqueue(expires_at=timezone.now() - timedelta(seconds=1))
+    thread = MaintenanceThread(worker_config(), "test", children=list)
+    thread._expirer.expire()
+    assert row(job_id, "status") == ("pending",)
+
+    thread._watch_pauses()
+    thread._expirer.expire()
+
+    thread.stats_writer.append()
+    thread.session.close()
+    assert row(job_id, "status", "cancel_reason") == ("cancelled", "expired")
+    assert [(task.expired, task.done) for task in Job.objects.stats().tasks] == [(1, 0)]

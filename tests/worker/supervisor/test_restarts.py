@@ -9,6 +9,7 @@ from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.worker.ipc.claim_table import ClaimState, Vitals
 from django_pgqueue.worker.ipc.process import ChildStatus
 from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED
+from django_pgqueue.worker.maintenance.drain import Drain
 from django_pgqueue.worker.supervisor import hangs, restarts
 from django_pgqueue.worker.supervisor.hangs import Hang
 from django_pgqueue.worker.supervisor.restarts import ChildManager
@@ -22,7 +23,7 @@ class FakeChild:
     application_name = "child"
     status_pipe = -1
 
-    def __init__(self, config, name):
+    def __init__(self, config, name, drain_requested_at):
         self.pid = self.owner = f"child {id(self)}"
         self.stop_requested = False
         self.was_killed = False
@@ -82,7 +83,7 @@ def make_manager(monkeypatch):
 
     def make(**changes):
         deaths = []
-        manager = ChildManager(config(**changes), "worker", deaths.append, lambda figures: None)
+        manager = ChildManager(config(**changes), "worker", deaths.append, lambda figures: None, Drain())
         manager.deaths = deaths
         manager.poll()
         return manager

@@ -1,0 +1,75 @@
+"""Tasks for real workers that look at, or change, the state of their process."""
+
+import ctypes
+import logging
+import os
+import signal
+import threading
+import time
+
+from django_pgqueue import task
+
+from .models import Mark
+
+logger = logging.getLogger(__name__)
+
+ALL_SIGNALS = sorted(signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP})
+
+
+@task
+def report_signals():
+    return {
+        "is_main_thread": threading.current_thread() is threading.main_thread(),
+        "handlers": [repr(signal.getsignal(number)) for number in ALL_SIGNALS],
+        "alarm": signal.getitimer(signal.ITIMER_REAL),
+        "mask": sorted(signal.pthread_sigmask(signal.SIG_BLOCK, ())),
+        "pid": os.getpid(),
+    }
+
+
+@task
+def change_signals():
+    for number in ALL_SIGNALS:
+        signal.signal(number, signal.SIG_IGN)
+    signal.alarm(600)
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTERM, signal.SIGURG])
+
+
+@task(max_attempts=1)
+def ignore_signals_and_sleep(note):
+    for number in (signal.SIGTERM, signal.SIGINT, signal.SIGALRM, signal.SIGUSR1, signal.SIGUSR2):
+        signal.signal(number, signal.SIG_IGN)
+    Mark.objects.create(note=note)
+    try:
+        time.sleep(3_600)
+    finally:
+        Mark.objects.create(note=f"{note} ended")
+
+
+@task(max_attempts=1)
+def raise_keyboard_interrupt():
+    raise KeyboardInterrupt
+
+
+@task
+def stop_at_breakpoint():
+    breakpoint()
+
+
+@task(max_attempts=1)
+def log_and_fail(text):
+    logger.warning("Working on %s.", text)
+    raise ValueError(text)
+
+
+@task(takes_context=True)
+def report_progress_and_sleep(context):
+    context.progress(1, 3)
+    context.progress(2, 3, "second")
+    time.sleep(3_600)
+
+
+@task
+def hold_the_interpreter(note):
+    Mark.objects.create(note=note)
+    ctypes.PyDLL(None).system(b"sleep 60")  # PyDLL doesn't release the GIL, and system() isn't ended by a signal

@@ -1,0 +1,146 @@
+"""A soft timeout raises an exception that the task can recover from."""
+
+import random
+import time
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+from asgiref.sync import sync_to_async
+from django.db import transaction
+
+from django_pgqueue.core.outcomes import Retried, Succeeded
+from django_pgqueue.execution.attempt import current
+from django_pgqueue.execution.soft_timeouts import call_with_soft_timeout
+from django_pgqueue.worker.slots.interrupter import Interrupter
+from tests.support.app import tasks
+from tests.support.app.models import Mark
+from tests.support.helpers import here, wait_until
+
+from .test_slots import ended, spin, submit
+
+pytestmark = [
+    pytest.mark.django_db(transaction=True),
+    pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
+]
+
+
+class TooSlowError(Exception):
+    pass
+
+
+@pytest.fixture
+def slots(make_slots):
+    slots = make_slots(1, on_deadline=lambda: interrupter.wake())
+    interrupter = Interrupter(slots.running)
+    interrupter.start()
+    yield slots
+    interrupter.stop()
+
+
+def catching(function, seconds=0.01):
+    def catch():
+        try:
+            return function()
+        except TooSlowError:
+            return Mark.objects.create(note="cleaned up").note
+
+    return lambda: call_with_soft_timeout(catch, seconds, TooSlowError)
+
+
+def test_the_task_catches_the_exception_and_its_process_becomes_suspect(slots):
+    job = submit(slots, catching(spin, timedelta(milliseconds=50)))
+
+    assert ended(job).outcome == Succeeded(job.claim, '"cleaned up"')
+    assert slots.is_suspect
+
+
+def test_an_uncaught_exception_is_an_ordinary_failure(slots):
+    outcome = ended(submit(slots, lambda: call_with_soft_timeout(spin, 0.01, TooSlowError))).outcome
+
+    assert (type(outcome), outcome.attempt_outcome) == (Retried, "error")
+    assert outcome.error.class_path.endswith("TooSlowError")
+
+
+def test_a_running_query_raises_the_exception_and_leaves_the_connection_usable(slots):
+    def query():
+        with transaction.atomic():
+            Mark.objects.create(note="rolled back")
+            here("SELECT pg_sleep(61)")
+
+    job = submit(slots, catching(query, 600))
+    wait_until(lambda: here("SELECT 1 FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(61)' AND state = 'active'"))
+    job.soft_timeout.at = 0.0
+    slots.on_deadline()
+
+    assert ended(job).outcome == Succeeded(job.claim, '"cleaned up"')
+    assert [mark.note for mark in Mark.objects.all()] == ["cleaned up"]
+    assert not slots.is_suspect
+
+
+def test_the_hard_timeout_still_interrupts_a_task_that_carries_on(slots):
+    caught = []
+
+    def carry_on():
+        try:
+            call_with_soft_timeout(spin, 0.01, TooSlowError)
+        except TooSlowError:
+            caught.append(True)
+        spin()
+
+    job = submit(slots, carry_on)
+    wait_until(lambda: caught)
+    slots.set_deadline(job, time.monotonic())
+
+    assert ended(job).outcome.attempt_outcome == "timeout"
+
+
+@pytest.mark.usefixtures("switching_often")
+def test_the_exception_never_arrives_after_the_function_has_returned(slots):
+    def busy(seconds):
+        until = time.monotonic() + seconds
+        while time.monotonic() < until:
+            pass
+
+    def race():
+        with suppress(TooSlowError):
+            call_with_soft_timeout(lambda: busy(random.uniform(0, 0.002)), 0.001, TooSlowError)
+        busy(0.002)
+
+    jobs = [submit(slots, race) for _ in range(30)]
+
+    assert [ended(job).error for job in jobs] == [None] * 30
+
+
+def test_the_exception_waits_while_the_outcome_of_an_effect_is_recorded(slots):
+    steps = []
+
+    def record(returned, error):
+        soft_timeout = slots.running()[0].soft_timeout
+        soft_timeout.at = 0.0
+        slots.on_deadline()
+        wait_until(lambda: soft_timeout.at > 0, "the interrupter to try")
+        steps.append("recorded")
+
+    job = submit(slots, catching(lambda: (current.get().call_and_finalize(list, record), spin()), 600))
+
+    assert (ended(job).outcome.result, steps) == ('"cleaned up"', ["recorded"])
+
+
+def test_async_tasks_and_nested_calls_are_refused(slots):
+    async def in_async_task():
+        await sync_to_async(catching(list))()
+
+    nested = submit(slots, catching(catching(list), 600))
+    asynchronous = submit(slots, in_async_task, tasks.act_async)
+
+    assert "cannot be nested" in str(ended(nested).error)
+    assert "use asyncio.timeout()" in str(ended(asynchronous).error)
+
+
+def test_outside_a_slot_the_function_is_only_called_but_the_arguments_are_checked():
+    assert call_with_soft_timeout(lambda: 3, 1, TooSlowError) == 3
+    with pytest.raises(ValueError, match="positive number of seconds"):
+        call_with_soft_timeout(list, 0, TooSlowError)
+    with pytest.raises(TypeError, match="an exception class"):
+        call_with_soft_timeout(list, 1, TooSlowError())
