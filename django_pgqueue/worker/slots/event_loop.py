@@ -14,11 +14,12 @@ import logging
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextvars import copy_context
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, cast
 
-from asgiref.sync import SyncToAsync, ThreadSensitiveContext
+from asgiref.sync import SyncToAsync, ThreadSensitiveContext, _restore_context
 
 from django_pgqueue.execution.connections import check_no_open_transactions, close_connections
 
@@ -107,6 +108,8 @@ class _SlotThreadExecutor:
     async def _call(self) -> None:
         # The callback is only needed if the task is cancelled before it starts. It would cost a loop iteration.
         cast("asyncio.Task[None]", asyncio.current_task()).remove_done_callback(self._finish)
+        # asgiref hides a Local from other threads, such as the language that a middleware activated in the slot's.
+        _restore_context(copy_context())
         context = ThreadSensitiveContext()
         try:
             async with context:
