@@ -44,6 +44,28 @@ def strip(kind: str, labels: Sequence[str], bars: Sequence[Bar]) -> SafeString:
     )
 
 
+def sparkline(totals: Sequence[int], failures: Sequence[int], description: str) -> SafeString:
+    """Return a bar for each of *totals*, with its *failures* drawn over it on the same scale."""
+    scale = HEIGHT / (max(totals, default=0) or 1)
+
+    def path(values: Sequence[int]) -> str:
+        return "".join(
+            f"M{position} {HEIGHT}v-{max(2 * MIN_HEIGHT, value * scale):.0f}h{1 - GAP}V{HEIGHT}z"
+            for position, value in enumerate(values)
+            if value
+        )
+
+    return format_html(
+        '<svg class="pgqueue-strip pgqueue-sparkline" viewBox="0 0 {} {}" preserveAspectRatio="none" role="img">'
+        '<title>{}</title><path d="{}"/><path class="failed" d="{}"/></svg>',
+        len(totals),
+        HEIGHT,
+        description,
+        path(totals),
+        path(failures),
+    )
+
+
 def rows(labels: Sequence[str], *strips: Sequence[Bar]) -> SafeString:
     """Return table rows with one column per strip, omitting rows in which every value is zero."""
     return SafeString(

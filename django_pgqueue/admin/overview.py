@@ -1,5 +1,5 @@
 """
-The overview page: current problems, queues, workers, and charts of the last hour and day.
+The overview page: key numbers, charts of the last hour and day, current problems, queues and workers.
 
 It replaces the app's admin index and needs no setup: Django picks up the app's ``app_index.html``, which calls
 `get_overview` through a template tag. Each section requires the view permission of its model.
@@ -15,33 +15,31 @@ from urllib.parse import urlencode
 from django.apps import apps
 from django.contrib.admin import AdminSite
 from django.contrib.admin.sites import all_sites
-from django.db import OperationalError, models
+from django.db import OperationalError, connections, models
 from django.http import HttpRequest
 from django.urls import NoReverseMatch, reverse
 from django.utils.functional import cached_property
+from django.utils.html import format_html
 from django.utils.translation import gettext
 
-from django_pgqueue import registry
-from django_pgqueue.core.formatting import format_count, format_duration
-from django_pgqueue.core.queues import worker_name_from_owner
+from django_pgqueue.core.formatting import add_counts, format_count, format_duration
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import is_lock_conflict
-from django_pgqueue.functions import ClockTimestamp
 from django_pgqueue.models import Job, Pause, Worker
 from django_pgqueue.models.managers import jobs_database
 from django_pgqueue.models.stats import QueueStats, Stats, TimeStats
+from django_pgqueue.monitoring.recent import last_hour
 from django_pgqueue.problems.detection import detect_problems, read_transaction
-from django_pgqueue.problems.problem import Link, Problem, Severity
-from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS
+from django_pgqueue.problems.problem import Link, Problem, Remedy, Severity
 
-from . import paused_queues
+from . import key_numbers, paused_queues, worker_state
+from .display import copyable
 from .periods import Period, period, quarters_of_day
 from .readonly import ReadOnlyAdmin, unsupported_database_message
 
 REFRESH_SECONDS = 5
 SHOWN_WORKERS = 100
 SHOWN_JOBS = 3  # per worker, longest-running first
-READ_JOBS = 2_000  # running jobs fetched to find those
 
 
 class ProblemRow(NamedTuple):
@@ -67,6 +65,7 @@ class QueueRow(NamedTuple):
     done: str
     failed: str
     pauses: list[Pause]
+    paused_by: str
 
 
 class OverviewStats(NamedTuple):
@@ -75,21 +74,14 @@ class OverviewStats(NamedTuple):
     pauses: list[Pause]
 
 
-class RunningJob(NamedTuple):
-    id: int
-    task_name: str
-    time: str
-    url: str
-
-
 class WorkerRow(NamedTuple):
     name: str
     url: str
-    silent_for: str
+    state: worker_state.State
     queues: str
     slots: int
     busy: int
-    jobs: list[RunningJob]
+    jobs: list[worker_state.RunningJob]
 
 
 def get_overview(request: HttpRequest) -> "Overview":
@@ -143,7 +135,7 @@ class Overview:
         if not self.can_view_jobs:
             return []
         return [
-            ProblemRow(text, remedy, severity, self._permitted_url(link))
+            ProblemRow(text, _remedy_html(remedy), severity, self._permitted_url(link))
             for _kind, severity, text, remedy, link in self._detected
         ]
 
@@ -179,7 +171,7 @@ class Overview:
             return None
 
     def _read_stats(self) -> OverviewStats:
-        hour = Job.objects.db_manager(self._database).stats(hours=1)
+        hour = last_hour(connections[self._database])
         return OverviewStats(
             hour, quarters_of_day(self._database, hour.times), list(paused_queues.active_pauses(self._database))
         )
@@ -192,6 +184,7 @@ class Overview:
         if self.stats is None:
             return
         for queue in self.stats.hour.queues:
+            pauses = [pause for pause in self.stats.pauses if pause.queue_name == queue.queue_name]
             yield QueueRow(
                 stats=queue,
                 url=self._job_list_url(status=Status.PENDING, queue=queue.queue_name),
@@ -199,66 +192,56 @@ class Overview:
                 failed_url=self._job_list_url(status=Status.FAILED, queue=queue.queue_name, since="hour"),
                 pause_url=self._optional_url("django_pgqueue_pause_add", {"queue_name": queue.queue_name}),
                 due=format_count(queue.due),
-                blocked=format_count(queue.blocked),
+                blocked=format_count(add_counts([queue.blocked, queue.waiting_for_dependencies])),
                 oldest="" if queue.oldest_seconds is None else format_duration(queue.oldest_seconds),
                 # Workers prefetch jobs, so more may be claimed than there are slots.
                 running=format_count(min(queue.running, queue.slots) if queue.slots else queue.running),
                 slots=format_count(queue.slots),
                 done=format_count(queue.done),
                 failed=format_count(queue.failed),
-                pauses=[pause for pause in self.stats.pauses if pause.queue_name == queue.queue_name],
+                pauses=pauses,
+                paused_by=" ".join(map(paused_queues.describe, pauses)),
             )
 
-    # Charts
+    # Key numbers and charts
 
-    def periods(self) -> list[Period]:
+    def numbers(self) -> list[key_numbers.Number]:
         if self.stats is None:
             return []
-        return [
-            period(gettext("Last hour"), self.stats.hour.times),
-            period(gettext("Last 24 hours"), self.stats.day),
-        ]
+        workers = (self.can_view_workers and self.workers) or []
+        slots = sum(worker.slots for worker in workers if worker.state.is_active) if len(workers) < SHOWN_WORKERS else 0
+        return key_numbers.of(self.stats.hour, slots, self._job_list_url)
+
+    def hour(self) -> Period | None:
+        return None if self.stats is None else period(gettext("Last hour"), self.stats.hour.times)
+
+    def day(self) -> Period | None:
+        return None if self.stats is None else period(gettext("Last 24 hours"), self.stats.day)
 
     # Workers
 
     @cached_property
     def workers(self) -> list[WorkerRow] | None:
         """The workers and their running jobs, or ``None`` if the worker table is locked."""
-        silence = ClockTimestamp() - models.F("seen_at")
-        workers = Worker.objects.using(self._database).annotate(silence=silence).order_by("name")
-        jobs = self._running_jobs() if self.can_view_jobs and not self._is_locked else ()
-        found = self._read(lambda: (list(workers[:SHOWN_WORKERS]), list(jobs)))
+        workers = worker_state.with_state(Worker.objects.using(self._database)).order_by("name")
+        reads_jobs = self.can_view_jobs and not self._is_locked
+        found = self._read(
+            lambda: (list(workers[:SHOWN_WORKERS]), worker_state.running_jobs(self._database) if reads_jobs else {})
+        )
         return None if found is None else list(self._with_jobs(*found))
 
-    def _with_jobs(self, workers: list[Any], running_jobs: list[Any]) -> Iterator[WorkerRow]:
-        running: dict[str, list[Any]] = {}
-        for job in running_jobs:
-            running.setdefault(worker_name_from_owner(job.claimed_by), []).append(job)
+    def _with_jobs(self, workers: list[Any], running: dict[str, list[Any]]) -> Iterator[WorkerRow]:
         for worker in workers:
-            jobs = running.pop(worker.name, [])
-            seconds = worker.silence.total_seconds()
+            jobs = running.get(worker.name, [])
             yield WorkerRow(
                 name=worker.name,
                 url=self._url("django_pgqueue_worker_change", args=[worker.pk]),
-                silent_for=format_duration(seconds) if seconds > SILENT_AFTER_SECONDS else "",
+                state=worker_state.state_of(worker, has_jobs=bool(jobs)),
                 queues=worker.queues,
                 slots=worker.concurrency,
                 busy=min(len(jobs), worker.concurrency),
-                jobs=[
-                    RunningJob(
-                        job.pk,
-                        registry.name_of(job.task_path),
-                        format_duration((job.read_at - job.claimed_at).total_seconds()),
-                        self._url("django_pgqueue_job_change", args=[job.pk]),
-                    )
-                    for job in jobs[:SHOWN_JOBS]
-                ],
+                jobs=[worker_state.describe(job, self._site.name) for job in jobs[:SHOWN_JOBS]],
             )
-
-    def _running_jobs(self) -> models.QuerySet:
-        jobs = Job.objects.using(self._database).filter(status=Status.RUNNING).order_by("claimed_at")
-        columns = ("pk", "task_path", "claimed_by", "claimed_at", "read_at")
-        return jobs.annotate(read_at=ClockTimestamp()).values_list(*columns, named=True)[:READ_JOBS]
 
     # URLs
 
@@ -282,3 +265,11 @@ class Overview:
     def _url(self, name: str, query: dict[str, str] | None = None, args: list[Any] | None = None) -> str:
         url = reverse(f"admin:{name}", args=args, current_app=self._site.name)
         return f"{url}?{urlencode(query)}" if query else url
+
+
+def _remedy_html(remedy: str) -> str:
+    """Return *remedy* with its command, if it has one, as copyable code."""
+    if not isinstance(remedy, Remedy):
+        return remedy
+    before, command, after = remedy.partition(remedy.command)
+    return format_html("{}{}{}", before, copyable(command), after)

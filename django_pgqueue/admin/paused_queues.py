@@ -9,8 +9,8 @@ from django.db import connections, models
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import reverse
 from django.utils.safestring import SafeString
+from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
-from django.utils.translation import ngettext
 
 from django_pgqueue.backend import PgQueueBackend, our_backends
 from django_pgqueue.core.queues import Queues
@@ -19,7 +19,7 @@ from django_pgqueue.functions import ClockTimestamp
 from django_pgqueue.models import Pause, Worker
 from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS
 
-from .job_detail import datetime_html
+from .display import datetime_html
 from .readonly import ReadOnlyAdmin
 
 IS_ACTIVE = models.Q(until=None) | models.Q(until__gt=ClockTimestamp())
@@ -28,6 +28,14 @@ IS_ACTIVE = models.Q(until=None) | models.Q(until__gt=ClockTimestamp())
 def active_pauses(database: str) -> models.QuerySet:
     """Return the pauses that have not expired."""
     return Pause.objects.using(database).filter(IS_ACTIVE).order_by("queue_name", "paused_at")
+
+
+def describe(pause: Pause) -> str:
+    """Return a sentence that says who or what paused the queue, and why."""
+    note = f": {pause.note.rstrip('.')}" if pause.note else ""
+    if pause.paused_by == paused_queues.BY_OUTAGE:
+        return gettext("Paused by an outage%(note)s.") % {"note": note}
+    return gettext("Paused by %(name)s%(note)s.") % {"name": pause.paused_by, "note": note}
 
 
 class PauseForm(forms.ModelForm):
@@ -58,7 +66,7 @@ def _accepts_queue(backend: PgQueueBackend, queue_name: str) -> bool:
 @admin.register(Pause)
 class PauseAdmin(ReadOnlyAdmin):
     form = PauseForm
-    list_display = ("queue_name", "paused_by", "since", "end", "note", "unacknowledged_by")
+    list_display = ("queue_name", "by", "since", "end", "note", "unacknowledged_by")
     ordering = ("queue_name", "paused_at")
     sortable_by = ()
     actions = ("resume",)
@@ -71,7 +79,7 @@ class PauseAdmin(ReadOnlyAdmin):
         return PauseForm.Meta.fields if obj is None else self.fields
 
     def get_readonly_fields(self, request: HttpRequest, obj: Pause | None = None) -> Any:
-        return () if obj is None else ("since", "end", "unacknowledged_by")
+        return () if obj is None else ("by", "since", "end", "unacknowledged_by")
 
     def has_view_permission(self, request: HttpRequest, obj: Pause | None = None) -> bool:
         return super().has_view_permission(request, obj) or self.has_pause_permission(request)
@@ -103,6 +111,10 @@ class PauseAdmin(ReadOnlyAdmin):
             overview = reverse("admin:app_list", args=[self.opts.app_label], current_app=self.admin_site.name)
             return HttpResponseRedirect(overview)
         return None
+
+    @admin.display(description=_("paused by"))
+    def by(self, pause: Pause) -> str:
+        return gettext("An outage") if pause.paused_by == paused_queues.BY_OUTAGE else pause.paused_by
 
     @admin.display(description=_("paused at"))
     def since(self, pause: Pause) -> SafeString:

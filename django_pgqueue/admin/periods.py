@@ -8,15 +8,16 @@ the day once per quarter hour, and derives the newest quarters from the last hou
 from collections.abc import Sequence
 from functools import lru_cache
 from itertools import groupby
+from operator import attrgetter
 from typing import NamedTuple
 
+from django.db import connections
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext
 
 from django_pgqueue.core.counters import Counts
 from django_pgqueue.core.formatting import format_count, format_duration
-from django_pgqueue.models import Job
-from django_pgqueue.models.stats import QUARTER, TimeStats
+from django_pgqueue.models.stats import QUARTER, BriefReader, TimeStats, read
 from django_pgqueue.problems.problem import to_local_time
 
 from . import charts
@@ -47,7 +48,8 @@ def quarters_of_day(database: str, minutes: Sequence[TimeStats]) -> list[TimeSta
 
 @lru_cache(maxsize=8)
 def quarters_before(database: str, quarter: int) -> list[TimeStats]:
-    return [time for time in Job.objects.db_manager(database).stats(hours=24).times if _quarter_of(time) < quarter]
+    day = read(connections[database], hours=24, reader=BriefReader())
+    return [time for time in day.times if _quarter_of(time) < quarter]
 
 
 def _quarter_of(time: TimeStats) -> int:
@@ -63,28 +65,27 @@ def _sum(times: Sequence[TimeStats]) -> TimeStats:
 
 def period(title: str, times: Sequence[TimeStats]) -> Period:
     hours = [f"{to_local_time(time.at):%H:%M}" for time in times]
-    done = [charts.Bar(time.done, format_count(time.done)) for time in times]
-    failed = [charts.Bar(time.failed, format_count(time.failed)) for time in times]
     waited = [
         charts.Bar(0, "") if (mean := time.waited.mean) is None else charts.Bar(mean, format_duration(mean))
         for time in times
     ]
+    done, failed, expired = (
+        [charts.Bar(count, format_count(count)) for count in map(attrgetter(name), times)]
+        for name in ("done", "failed", "expired")
+    )
     longest = max(waited)
+    series = [("done", gettext("Done"), _total(done), done), ("failed", gettext("Failed"), _total(failed), failed)]
+    if any(time.expired for time in times):
+        series.append(("expired", gettext("Expired"), _total(expired), expired))
+    summary = gettext("up to %(time)s") % {"time": longest.text} if longest.value else ""
+    series.append(("waited", gettext("Average wait"), summary, waited))
     return Period(
         title=title,
-        strips=[
-            Strip(gettext("Done"), format_count(sum(time.done for time in times)), charts.strip("done", hours, done)),
-            Strip(
-                gettext("Failed"),
-                format_count(sum(time.failed for time in times)),
-                charts.strip("failed", hours, failed),
-            ),
-            Strip(
-                gettext("Average wait"),
-                gettext("up to %(time)s") % {"time": longest.text} if longest.value else "",
-                charts.strip("waited", hours, waited),
-            ),
-        ],
+        strips=[Strip(label, summary, charts.strip(kind, hours, bars)) for kind, label, summary, bars in series],
         ticks=[hours[0], hours[len(hours) // 2], hours[-1]],
-        rows=charts.rows(hours, done, failed, waited),
+        rows=charts.rows(hours, *(bars for *_, bars in series)),
     )
+
+
+def _total(bars: Sequence[charts.Bar]) -> str:
+    return format_count(int(sum(bar.value for bar in bars)))

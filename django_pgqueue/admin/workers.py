@@ -1,57 +1,146 @@
-"""The read-only admin for workers."""
+"""The admin for workers: what each is doing, and stopping and resuming its claiming."""
 
-from datetime import timedelta
-from typing import Any
+from collections.abc import Callable
+from typing import Any, NamedTuple
 
-from django.contrib import admin
+from django.contrib import admin, messages
+from django.contrib.admin.models import CHANGE, LogEntry
 from django.db import models
-from django.db.models import Q
-from django.http import HttpRequest
+from django.db.models.functions import Concat
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.urls import reverse
+from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
-from django_pgqueue.functions import ClockTimestamp
-from django_pgqueue.models import Worker
-from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS
+from django_pgqueue.core.states import Status
+from django_pgqueue.models import Job, Worker
 
-from . import job_detail
+from . import worker_state
+from .display import relative_time
 from .readonly import ReadOnlyAdmin
+
+SHOWN_JOBS = 20
+
+
+class Button(NamedTuple):
+    action: str
+    label: str
 
 
 @admin.register(Worker)
 class WorkerAdmin(ReadOnlyAdmin):
-    list_display = ("name", "is_alive", "hostname", "queues", "concurrency", "started", "seen", "last_iteration")
+    list_display = ("name", "state", "hostname", "queues", "concurrency", "started", "seen", "last_iteration")
     ordering = ("name",)
-    fields = (
-        "name",
-        "is_alive",
-        "hostname",
-        "process_id",
-        "backend",
-        "queues",
-        "concurrency",
-        "started",
-        "seen",
-        "last_iteration",
-    )
+    search_fields = ("name", "hostname")
+    actions = ("drain", "resume")
+    fields = ("name", "hostname", "process_id", "backend", "queues", "concurrency", "started", "seen", "last_iteration")
     readonly_fields = ("is_alive", "started", "seen", "last_iteration")
 
     def get_queryset(self, request: HttpRequest) -> models.QuerySet:
-        alive = Q(seen_at__gt=ClockTimestamp() - timedelta(seconds=SILENT_AFTER_SECONDS))
-        return super().get_queryset(request).annotate(is_alive=alive)
+        # Only drained workers need the subquery.
+        jobs = Job.objects.filter(
+            status=Status.RUNNING, claimed_by__startswith=Concat(models.OuterRef("name"), models.Value(":"))
+        )
+        has_jobs = models.Case(models.When(drained_at=None, then=False), default=models.Exists(jobs))
+        return worker_state.with_state(super().get_queryset(request)).annotate(is_finishing_jobs=has_jobs)
+
+    def has_view_permission(self, request: HttpRequest, obj: Worker | None = None) -> bool:
+        return super().has_view_permission(request, obj) or self.has_drain_permission(request)
+
+    def has_drain_permission(self, request: HttpRequest) -> bool:
+        return request.user.has_perm("django_pgqueue.drain_worker")
+
+    def render_change_form(self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+        worker = context["original"]
+        context["state"] = worker_state.state_of(worker, has_jobs=worker.is_finishing_jobs)
+        if self.has_drain_permission(request) and worker.can_drain and worker_state.is_alive(worker):
+            is_drained = worker.drained_at is not None
+            context["button"] = (
+                Button("resume", gettext("Resume claiming"))
+                if is_drained
+                else Button("drain", gettext("Stop claiming"))
+            )
+        site = self.admin_site
+        if site.is_registered(Job) and site.get_model_admin(Job).has_view_permission(request):
+            jobs = worker_state.running_jobs(self.database, worker.name).get(worker.name, [])
+            context["jobs"] = [worker_state.describe(job, site.name) for job in jobs[:SHOWN_JOBS]]
+        return super().render_change_form(request, context, *args, **kwargs)
+
+    # Actions
+
+    @admin.action(permissions=["drain"], description=_("Stop claiming on selected %(verbose_name_plural)s"))
+    def drain(self, request: HttpRequest, queryset: Any) -> HttpResponse | None:
+        result = queryset.drain(self._history_writer(request, gettext("Stopped claiming.")))
+        text = ngettext(
+            "%(count)d worker stops claiming. Its running jobs continue.",
+            "%(count)d workers stop claiming. Their running jobs continue.",
+            result.changed,
+        )
+        return self._report(request, queryset, result, text)
+
+    @admin.action(permissions=["drain"], description=_("Resume claiming on selected %(verbose_name_plural)s"))
+    def resume(self, request: HttpRequest, queryset: Any) -> HttpResponse | None:
+        result = queryset.resume(self._history_writer(request, gettext("Resumed claiming.")))
+        text = ngettext("%(count)d worker resumes claiming.", "%(count)d workers resume claiming.", result.changed)
+        return self._report(request, queryset, result, text)
+
+    def _history_writer(self, request: HttpRequest, message: str) -> Callable[[set[int]], object]:
+        workers = Worker.objects.using(self.database)
+        user_id: Any = request.user.pk
+        return lambda ids: LogEntry.objects.log_actions(user_id, workers.filter(pk__in=ids), CHANGE, message)
+
+    def _report(self, request: HttpRequest, queryset: Any, result: Any, success: str) -> HttpResponse | None:
+        """Show what an action did. Return to the worker's page if the request came from there."""
+        busy = ngettext(
+            "%(count)d worker is busy because another transaction has locked its row. Try again.",
+            "%(count)d workers are busy because another transaction has locked their rows. Try again.",
+            result.busy,
+        )
+        unsupported = ngettext(
+            "%(count)d worker runs an earlier release and cannot be drained.",
+            "%(count)d workers run an earlier release and cannot be drained.",
+            result.unsupported,
+        )
+        skipped = ngettext(
+            "%(count)d worker was already in that state.",
+            "%(count)d workers were already in that state.",
+            result.skipped,
+        )
+        outcomes = [
+            (result.changed, success, messages.SUCCESS),
+            (result.busy, busy, messages.WARNING),
+            (result.unsupported, unsupported, messages.WARNING),
+            (result.skipped, skipped, messages.INFO),
+        ]
+        for count, text, level in outcomes:
+            if count:
+                self.message_user(request, text % {"count": count}, level)
+        worker = queryset.first()
+        if worker is None:
+            self.message_user(request, gettext("The worker has exited."), messages.WARNING)
+        elif "to_worker" in request.POST:
+            name = f"admin:{self.opts.app_label}_{self.opts.model_name}_change"
+            return HttpResponseRedirect(reverse(name, args=[worker.pk], current_app=self.admin_site.name))
+        return None
+
+    # Columns
+
+    @admin.display(description=_("state"))
+    def state(self, worker: Any) -> str:
+        return worker_state.state_of(worker, has_jobs=worker.is_finishing_jobs).badge
 
     @admin.display(description=_("alive"), boolean=True)
     def is_alive(self, worker: Any) -> bool:
-        """Whether the worker sent a heartbeat recently, as in the health checks. Killed workers leave their row."""
-        return worker.is_alive
+        return worker_state.is_alive(worker)
 
     @admin.display(description=_("started at"), ordering="started_at")
     def started(self, worker: Worker) -> str:
-        return job_detail.datetime_html(worker.started_at)
+        return relative_time(worker.started_at)
 
     @admin.display(description=_("last heartbeat at"), ordering="seen_at")
     def seen(self, worker: Worker) -> str:
-        return job_detail.datetime_html(worker.seen_at)
+        return relative_time(worker.seen_at)
 
     @admin.display(description=_("last loop iteration at"), ordering="turned_at")
     def last_iteration(self, worker: Worker) -> str | None:
-        return None if worker.turned_at is None else job_detail.datetime_html(worker.turned_at)
+        return None if worker.turned_at is None else relative_time(worker.turned_at)

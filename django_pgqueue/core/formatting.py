@@ -1,6 +1,7 @@
 """Format counts and durations for the admin, problem messages and management commands."""
 
 import math
+from collections.abc import Sequence
 from datetime import timedelta
 
 from django.utils.formats import number_format
@@ -19,6 +20,11 @@ class AtLeast(int):
 def capped(count: int, limit: int) -> int:
     """Return *count*, marked as `AtLeast` if counting reached *limit*."""
     return AtLeast(count) if count >= limit else count
+
+
+def add_counts(counts: Sequence[int]) -> int:
+    """Return the sum of *counts*, marked as `AtLeast` if any of them is."""
+    return AtLeast(sum(counts)) if any(isinstance(count, AtLeast) for count in counts) else sum(counts)
 
 
 def format_count(count: int) -> str:

@@ -19,12 +19,13 @@ SEARCHED_DEAD_LETTERS = 100_000
 SEARCHED_ATTEMPTS = 20_000
 SAMPLED_JOBS = 100
 
-# The table is small and needs no index. Workers of earlier releases have no backend and no turned_at. A worker that
-# shut down cleanly has no row.
+# The table is small and needs no index. Workers of 0.2.0 have no is_claiming, and those of 0.1.0 also have no
+# backend. A worker that shut down cleanly has no row.
 WORKERS_SQL = """
 SELECT name, hostname, backend, serves::text, concurrency,
        EXTRACT(EPOCH FROM clock_timestamp() - turned_at)::float8,
-       EXTRACT(EPOCH FROM clock_timestamp() - seen_at)::float8
+       EXTRACT(EPOCH FROM clock_timestamp() - seen_at)::float8,
+       is_claiming IS NULL, drained_at IS NOT NULL
   FROM django_pgqueue_worker
  ORDER BY turned_at NULLS FIRST, name
 """
@@ -55,13 +56,14 @@ SELECT queue.name, due.jobs
 """
 
 # The latest failed attempts of jobs that are not done. Attempts from before a requeue are ignored. A task counts as
-# failing if one of its jobs has failed permanently or at least three times.
+# failing with an error if that is the last error of a job that has failed permanently or at least three times.
 #
 # Failed jobs are scattered across the table but adjacent in the index of dead letters, so that index is consulted
 # first. A full join rules out a nested loop, which the planner would choose if its statistics show no failures.
 _FAILING_SQL = """
 WITH latest AS MATERIALIZED ({attempts}), recent AS (
-    SELECT *, row_number() OVER of_job <= first_value(attempt) OVER of_job AS is_since_requeue
+    SELECT *, row_number() OVER of_job <= first_value(attempt) OVER of_job AS is_since_requeue,
+           row_number() OVER of_job = 1 AS is_last
       FROM latest
      WHERE ended_at > (SELECT clock_timestamp() - interval '1 day')
     WINDOW of_job AS (PARTITION BY job_id ORDER BY id DESC ROWS UNBOUNDED PRECEDING)
@@ -86,14 +88,14 @@ WITH latest AS MATERIALIZED ({attempts}), recent AS (
          ) AS job ON true
 )
 SELECT task_path, error_class, count(*), {is_truncated},
-       count(DISTINCT job_id) FILTER (WHERE status = 'failed'),
+       count(*) FILTER (WHERE is_last AND status = 'failed'),
        min(ended_at), min(fingerprint), min(fingerprint) = max(fingerprint),
        (SELECT backend FROM django_pgqueue_job WHERE id = max(failure.job_id))
   FROM failure
  WHERE task_path IS NOT NULL
  GROUP BY task_path, error_class
 HAVING max(ended_at) > clock_timestamp() - make_interval(secs => %(seconds)s::float8)
-   AND bool_or(status = 'failed' OR attempt >= 3)
+   AND bool_or(is_last AND (status = 'failed' OR attempt >= 3))
  ORDER BY count(*) DESC, task_path, error_class
 """
 
@@ -254,7 +256,7 @@ class ReportedWorker(NamedTuple):
     A worker's last heartbeat.
 
     *seconds_since_loop* is the time since the last iteration of its slowest control loop. Workers of earlier releases
-    do not report it.
+    do not report it. A worker *is_outdated* if it runs 0.2.0 or earlier.
     """
 
     name: str
@@ -264,6 +266,8 @@ class ReportedWorker(NamedTuple):
     concurrency: int
     seconds_since_loop: float | None
     seconds_since_seen: float
+    is_outdated: bool = False
+    is_drained: bool = False
 
 
 def reported_workers(connection: Connection) -> list[ReportedWorker]:
@@ -281,11 +285,7 @@ def count_running_of(connection: Connection, worker: ReportedWorker) -> int:
 
 def count_due(connection: Connection, ranges: Sequence[QueueRange]) -> dict[str, int]:
     """Return the number of due jobs in each queue of *ranges*, capped at COUNT_LIMIT."""
-    parameters = {
-        "queue_names": [queue_range.queue_name for queue_range in ranges],
-        "priorities": [queue_range.priority for queue_range in ranges],
-        "limit": COUNT_LIMIT,
-    }
+    parameters = {**_range_arrays(ranges), "limit": COUNT_LIMIT}
     return dict(fetch(connection, COUNT_DUE_SQL, parameters)) if ranges else {}
 
 
@@ -324,6 +324,25 @@ def dead_letters(connection: Connection) -> tuple[int, datetime | None]:
     return fetch(connection, DEAD_LETTERS_SQL, {"limit": COUNT_LIMIT})[0]
 
 
+DEPENDENTS_SQL = """
+SELECT queue_name, count(*)
+  FROM (
+    SELECT queue_name
+      FROM django_pgqueue_job
+     WHERE status = 'blocked' AND lane_state = 'dependencies' AND COALESCE(lane, '') = ''
+       AND available_at <= statement_timestamp()
+     ORDER BY available_at
+     LIMIT %(limit)s
+  ) AS first
+ GROUP BY queue_name
+"""
+
+
+def count_dependents(connection: Connection) -> dict[str, int]:
+    """Return the number of due jobs that wait for dependencies, by queue. Their sum is capped at COUNT_LIMIT."""
+    return dict(fetch(connection, DEPENDENTS_SQL, {"limit": COUNT_LIMIT}))
+
+
 def is_unused(connection: Connection) -> bool:
     """Return whether the job table is empty."""
     return not fetch(connection, "SELECT id FROM django_pgqueue_job ORDER BY id DESC LIMIT 1", {})
@@ -359,13 +378,78 @@ def job_of_unknown_task(
 
     Jobs enqueued in the last *older_than* seconds are ignored, because a deployment may still be in progress.
     """
-    parameters = {
-        "queue_names": [queue_range.queue_name for queue_range in ranges],
-        "priorities": [queue_range.priority for queue_range in ranges],
-        "older_than": older_than,
-    }
+    parameters = {**_range_arrays(ranges), "older_than": older_than}
     rows = fetch(connection, UNKNOWN_TASK_SQL, parameters)
     return JobOfUnknownTask(*rows[0]) if rows else None
+
+
+class JobWithFeature(NamedTuple):
+    """A job with a value in a *column* that outdated workers ignore."""
+
+    id: int
+    queue_name: str
+    column: str
+
+
+# A worker that keeps up leaves no job waiting, so the newest jobs count also if it has already run them.
+NEW_FEATURES_SQL = """
+SELECT DISTINCT ON (queue_name) id, queue_name,
+       CASE WHEN expires_at IS NOT NULL THEN 'expires_at'
+            WHEN arg_types IS NOT NULL THEN 'arg_types'
+            WHEN timeout IS NOT NULL THEN 'timeout'
+            WHEN max_refunds IS NOT NULL THEN 'max_refunds'
+            WHEN metadata IS NOT NULL THEN 'metadata'
+            ELSE 'dependency_wait' END
+  FROM (
+    (
+        SELECT job.*
+          FROM unnest(%(queue_names)s::text[], %(priorities)s::smallint[]) AS span(queue_name, priority)
+         CROSS JOIN LATERAL (
+                SELECT *
+                  FROM django_pgqueue_job
+                 WHERE status = 'pending' AND queue_name = span.queue_name AND priority = span.priority
+                 ORDER BY available_at, id
+                 LIMIT 1000
+             ) AS job
+         LIMIT %(limit)s
+    )
+    UNION ALL
+    (SELECT * FROM django_pgqueue_job ORDER BY id DESC LIMIT %(limit)s)
+  ) AS job
+ WHERE backend = %(backend)s
+   AND (num_nonnulls(expires_at, arg_types, timeout, max_refunds, metadata) > 0
+        OR %(are_alone)s AND status = 'blocked' AND dependency_wait IS NOT NULL)
+   AND (finished_at IS NULL OR claimed_by ^@ ANY(%(owner_prefixes)s::text[]))
+ ORDER BY queue_name, id
+"""
+
+
+def jobs_with_new_features(
+    connection: Connection, backend: str, ranges: Sequence[QueueRange], workers: Sequence[ReportedWorker]
+) -> list[JobWithFeature]:
+    """
+    Return, for each queue, a job that needs a current worker and is unfinished or was run by an outdated one.
+
+    *workers* are all live workers. Dependencies count only if none of them is current, because any of those can
+    release the jobs.
+
+    Only the first jobs of *ranges* and the newest jobs are examined, up to COUNT_LIMIT of each.
+    """
+    parameters = {
+        **_range_arrays(ranges),
+        "backend": backend,
+        "owner_prefixes": [f"{worker.name}:" for worker in workers if worker.is_outdated],
+        "are_alone": all(worker.is_outdated for worker in workers),
+        "limit": COUNT_LIMIT,
+    }
+    return [JobWithFeature(*row) for row in fetch(connection, NEW_FEATURES_SQL, parameters)]
+
+
+def _range_arrays(ranges: Sequence[QueueRange]) -> dict[str, list]:
+    return {
+        "queue_names": [queue_range.queue_name for queue_range in ranges],
+        "priorities": [queue_range.priority for queue_range in ranges],
+    }
 
 
 class RefusedJob(NamedTuple):
@@ -377,6 +461,24 @@ class RefusedJob(NamedTuple):
 def refused_jobs(connection: Connection, seen_within: float) -> list[RefusedJob]:
     """Return the jobs whose rows the database refused, according to workers seen in *seen_within* seconds."""
     return [RefusedJob(*row) for row in fetch(connection, REFUSED_SQL, {"seen_within": seen_within})]
+
+
+CALLS_SQL = """
+SELECT task_path, args::text, kwargs::text, metadata::text FROM django_pgqueue_job WHERE id = ANY(%(ids)s::bigint[])
+"""
+
+
+class StoredCall(NamedTuple):
+    """The columns of a job that may contain secrets, as `models.calls.call_of` reads them."""
+
+    task_path: str
+    args_text: str
+    kwargs_text: str
+    metadata_text: str | None
+
+
+def stored_calls(connection: Connection, ids: Sequence[int]) -> list[StoredCall]:
+    return [StoredCall(*row) for row in fetch(connection, CALLS_SQL, {"ids": list(ids)})] if ids else []
 
 
 class LongRunning(NamedTuple):

@@ -9,11 +9,11 @@ A Prometheus counter must never decrease, but these rows are merged, truncated t
 that happens, they are added to the single row of ``django_pgqueue_totals``, which covers everything before its
 ``until``. A reader adds the later rows in the same way, so a roll-up does not change what it sees.
 
-The views ``django_pgqueue_queues_now`` and ``django_pgqueue_ended`` are defined in ``sql/views_2.sql``.
+The views are defined in ``sql/views_3.sql``.
 """
 
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from django_pgqueue.core.counters import TaskCounters, Totals
@@ -139,17 +139,22 @@ def clock(connection: Connection) -> float:
     return fetch(connection, "SELECT date_part('epoch', clock_timestamp())", {})[0][0]
 
 
+# The key includes xmin because IDs can repeat after a restore.
 SINCE_SQL = """
-SELECT date_part('epoch', at), tasks::text
-  FROM django_pgqueue_figures
+SELECT date_part('epoch', at), key, CASE WHEN key <> ALL(%(known)s::text[]) THEN tasks::text END
+  FROM django_pgqueue_figures, concat(id, ':', xmin) AS key
  WHERE at >= to_timestamp(%(since)s::float8)
  ORDER BY at
 """
 
 
-def appended_since(connection: Connection, since: float) -> list[tuple[float, str]]:
-    """Return the time and the JSON counters of each row from *since* on, oldest first."""
-    return fetch(connection, SINCE_SQL, {"since": since})
+def appended_since(connection: Connection, since: float, known: Iterable[str] = ()) -> list[tuple[float, str, str]]:
+    """
+    Return the time, a unique key and the JSON counters of each row from *since* on, oldest first.
+
+    For the keys in *known*, the counters are ``None``.
+    """
+    return fetch(connection, SINCE_SQL, {"since": since, "known": list(known)})
 
 
 class QueueNow(NamedTuple):
@@ -162,10 +167,12 @@ class QueueNow(NamedTuple):
     dead_letters: int
     last_dead_letter_at: float | None
     blocked: int
+    waiting_for_dependencies: int
 
 
 QUEUES_NOW_SQL = """
-SELECT queue_name, due, oldest_seconds, running, dead_letters, date_part('epoch', last_dead_letter_at), blocked
+SELECT queue_name, due, oldest_seconds, running, dead_letters, date_part('epoch', last_dead_letter_at), blocked,
+       waiting_for_dependencies
   FROM django_pgqueue_queues_now
 """
 
@@ -175,7 +182,7 @@ def queues_now(connection: Connection) -> list[QueueNow]:
     return [QueueNow(*row) for row in fetch(connection, QUEUES_NOW_SQL, {})]
 
 
-# A worker that names no queue serves all of them. Workers of the first release do not report their queues.
+# A worker that names no queue serves all of them, unless it is drained. The first release doesn't report its queues.
 SERVED_SQL = """
 WITH paused AS (
     SELECT queue_name, paused_by = %(by_outage)s AS is_outage
@@ -187,6 +194,7 @@ SELECT queue.name,
         SELECT COALESCE(sum(concurrency), 0)::int
           FROM django_pgqueue_worker
          WHERE seen_at > clock_timestamp() - interval '30 s'
+           AND drained_at IS NULL
            AND (serves IS NULL
                 OR (serves -> 'named' = '[]' OR serves -> 'named' ? queue.name)
                    AND NOT serves -> 'excluded' ? queue.name)

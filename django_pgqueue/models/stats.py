@@ -10,9 +10,8 @@ index omits dead letters that were requeued or discarded. For each task and queu
 
 import json
 from collections import defaultdict
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
-from functools import lru_cache
 from typing import Any, NamedTuple
 
 from django_pgqueue.core.counters import Counts, Histogram, Row, TaskCounters
@@ -33,8 +32,9 @@ class QueueStats(NamedTuple):
 
     *due*, *blocked*, *running* and *dead_letters* are current job counts, and are `AtLeast` if counting stopped at its
     limit. *due* jobs are ready to run; the oldest has waited for *oldest_seconds*. *blocked* jobs are due but held back
-    by an order key or a limit. *slots* is the total of all live workers that serve the queue. *done*, *retried*,
-    *failed*, *waited* and *ran* describe the attempts that finished in the period, in which *expired* jobs expired.
+    by an order key or a limit; those *waiting_for_dependencies* are counted separately. *slots* is the total of all
+    live workers that serve the queue and aren't drained. *done*, *retried*, *failed*,
+    *waited* and *ran* describe the attempts that finished in the period, in which *expired* jobs expired.
     """
 
     queue_name: str
@@ -52,6 +52,7 @@ class QueueStats(NamedTuple):
     waited: Histogram
     ran: Histogram
     blocked: int = 0
+    waiting_for_dependencies: int = 0
     expired: int = 0
 
 
@@ -108,10 +109,42 @@ def step_seconds(hours: int) -> int:
     return MINUTE if hours <= 2 else QUARTER if hours <= 48 else HOUR
 
 
-def read(connection: Connection, hours: int, queue_names: Iterable[str] = ()) -> Stats:
+# A reader returns the stored counters from a Unix time on: the time of each row, its entries, and their sum.
+Appended = tuple[float, list[Row], Counts]
+Reader = Callable[[Connection, float], Iterable[Appended]]
+
+
+def _read_in_full(connection: Connection, since: float) -> Iterator[Appended]:
+    for at, _, text in statistics.appended_since(connection, since):
+        rows = json.loads(text)
+        yield at, rows, Counts.of(rows)
+
+
+class BriefReader:
+    """A `Reader` whose histograms have only a count and a sum. It fetches only the rows that its last call lacked."""
+
+    def __init__(self) -> None:
+        self._parsed: dict[str, tuple[list[Row], Counts]] = {}
+
+    def __call__(self, connection: Connection, since: float) -> list[Appended]:
+        known = self._parsed  # another thread may replace it
+        appended = statistics.appended_since(connection, since, known)
+        parsed = self._parsed = {key: known.get(key) or self._parse(text) for _, key, text in appended}
+        return [(at, *parsed[key]) for at, key, _ in appended]
+
+    @staticmethod
+    def _parse(text: str) -> tuple[list[Row], Counts]:
+        rows = json.loads(text)
+        for row in rows:
+            for name in ("waited", "ran"):
+                row[name] = {"inf": sum(row[name].values())}
+        return rows, Counts.of(rows)
+
+
+def read(connection: Connection, hours: int, queue_names: Iterable[str] = (), reader: Reader = _read_in_full) -> Stats:
     """Return the statistics of the last *hours*. The queues in *queue_names* are included even if empty."""
     now = statistics.clock(connection)
-    step, numbers, finished = _read_period(connection, now, hours)
+    step, numbers, finished = _read_period(connection, now, hours, reader)
     return Stats(
         to_datetime(now),
         _queues(connection, finished.by_queue(), queue_names),
@@ -125,7 +158,7 @@ def read(connection: Connection, hours: int, queue_names: Iterable[str] = ()) ->
 
 def read_tasks(connection: Connection, hours: int, parts: int = 12) -> list[TaskSummary]:
     """Return the statistics of each task in the last *hours*, sorted by path. Each trend has *parts* entries."""
-    _, numbers, finished = _read_period(connection, statistics.clock(connection), hours)
+    _, numbers, finished = _read_period(connection, statistics.clock(connection), hours, _read_in_full)
     summaries: dict[str, TaskSummary] = {}
     for queue_name, task_path in sorted(finished.by_task, key=lambda key: key[::-1]):
         summary = summaries.setdefault(
@@ -139,12 +172,14 @@ def read_tasks(connection: Connection, hours: int, parts: int = 12) -> list[Task
     return list(summaries.values())
 
 
-def _read_period(connection: Connection, now: float, hours: int) -> tuple[int, range, "_FinishedAttempts"]:
+def _read_period(
+    connection: Connection, now: float, hours: int, reader: Reader
+) -> tuple[int, range, "_FinishedAttempts"]:
     """Return the length of a step, the numbers of the steps of the last *hours*, and their counters."""
     step = step_seconds(hours)
     last = int(now // step)  # steps are numbered from the Unix epoch
     first = last + 1 - hours * HOUR // step
-    finished = _FinishedAttempts(statistics.appended_since(connection, first * step), step)
+    finished = _FinishedAttempts(reader(connection, first * step), step)
     finished.reconcile_failures(statistics.failed_since(connection, first * step, step))
     return step, range(first, last + 1), finished
 
@@ -153,32 +188,20 @@ def counted_today(connection: Connection) -> TaskCounters:
     """See `JobManager.counted_today`."""
     now = statistics.clock(connection)
     counters = TaskCounters()
-    for key, counts in _FinishedAttempts(statistics.appended_since(connection, now - now % DAY), DAY).by_task.items():
+    for key, counts in _FinishedAttempts(_read_in_full(connection, now - now % DAY), DAY).by_task.items():
         counters.of(*key).add(counts)
     return counters
-
-
-def _parse(text: str) -> tuple[list[Row], Counts]:
-    """Return the rows in *text* and their sum. The result may be cached; do not modify it."""
-    rows = json.loads(text)
-    return rows, Counts.of(rows)
-
-
-# The overview reads the last hour every few seconds, and only the newest counters differ between reads.
-_parse_minute = lru_cache(maxsize=128)(_parse)
 
 
 class _FinishedAttempts:
     """The counters of a period, summed *by_task* (keyed by queue and task) and *by_step*."""
 
-    def __init__(self, appended: Iterable[tuple[float, str]], step: int) -> None:
+    def __init__(self, appended: Iterable[Appended], step: int) -> None:
         self._rows: dict[tuple[str, str], list[tuple[int, Row]]] = defaultdict(list)  # with their step numbers
         self._dead_letters: dict[tuple[str, str], dict[int, int]] = {}  # by step, where they replace the counters
         self.by_step: dict[int, Counts] = defaultdict(Counts)
-        parse = _parse_minute if step == MINUTE else _parse
-        for at, text in appended:
+        for at, rows, total in appended:
             number = int(at // step)
-            rows, total = parse(text)
             self.by_step[number].add(total)
             for row in rows:
                 self._rows[row["queue_name"], row["task_path"]].append((number, row))
@@ -231,6 +254,7 @@ def _queues(connection: Connection, finished: dict[str, Counts], queue_names: It
                 *service,
                 *attempts,
                 capped(now[name].blocked, COUNT_LIMIT) if name in now else 0,
+                capped(now[name].waiting_for_dependencies, COUNT_LIMIT) if name in now else 0,
                 expired,
             )
         )

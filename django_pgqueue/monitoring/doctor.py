@@ -25,6 +25,8 @@ from django_pgqueue.problems.locks import describe_session
 from django_pgqueue.problems.problem import Problem, Severity, quoted
 from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS, serves
 
+from . import app_checks
+
 MANY_DEAD_ROWS = 10_000  # below this, old snapshots are not reported
 OLD_SNAPSHOT_SECONDS = 300.0
 CLOCK_SKEW_SECONDS = 2.0
@@ -55,6 +57,7 @@ def examine(alias: str) -> list[Problem]:
         found += list(_pooler(alias)) or _connections(connection)  # a pooler has limits of its own
         found += _unused_slots(connection, alias)
     found += examine_tasks(alias)
+    found += app_checks.findings(alias)
     order = list(Severity)
     return sorted(found, key=lambda problem: order.index(problem.severity))
 
@@ -278,7 +281,7 @@ def _unused_slots(connection: Connection, alias: str) -> Iterator[Problem]:
     }
     for worker in health.reported_workers(connection):
         others = [name for name in waits if not serves(worker, name)]
-        if not others or worker.seconds_since_seen > SILENT_AFTER_SECONDS:
+        if not others or worker.is_drained or worker.seconds_since_seen > SILENT_AFTER_SECONDS:
             continue
         if (free := worker.concurrency - health.count_running_of(connection, worker)) > 0:
             name = max(others, key=waits.__getitem__)

@@ -64,6 +64,7 @@ class _Facts(NamedTuple):
     pauses: list[Pause] = []
     jobs: JobFacts | psycopg.Error = NO_JOBS
     locked_by: str = ""
+    dependents: int = 0
 
 
 def run_checks(scope: Scope) -> list[Check]:
@@ -100,7 +101,10 @@ def _read(scope: Scope) -> _Facts:
         active_pauses = _pauses(scope, session)
         try:
             with session.transaction(STATEMENT_SECONDS) as connection:
-                return _Facts(None, workers, active_pauses, JobFacts.read(connection, scope, active_pauses, counted={}))
+                jobs = JobFacts.read(connection, scope, active_pauses, counted={})
+                by_queue = health.count_dependents(connection)
+                dependents = sum(count for name, count in by_queue.items() if scope.includes_queue(name))
+                return _Facts(None, workers, active_pauses, jobs, dependents=dependents)
         except psycopg.Error as error:
             return _Facts(None, workers, active_pauses, error, _locked_by(session, error))
 
@@ -141,7 +145,7 @@ def _checks(scope: Scope, facts: _Facts) -> Iterator[Check]:
     if isinstance(facts.jobs, psycopg.Error):
         yield Check("jobs", False, f"Could not check the waiting jobs. {_error_message(facts.jobs, facts.locked_by)}")
     elif scope.hostname is None:
-        yield _check("jobs", found, _jobs_message(jobs))
+        yield _check("jobs", found, _jobs_message(jobs, facts.dependents))
 
 
 def _check(name: str, problems: list[Problem], ok_message: str) -> Check:
@@ -154,16 +158,22 @@ def _check(name: str, problems: list[Problem], ok_message: str) -> Check:
 
 def _workers_message(workers: list[ReportedWorker]) -> str:
     count = "1 live worker" if len(workers) == 1 else f"{len(workers)} live workers"
+    if drained := sum(worker.is_drained for worker in workers):
+        count += f" ({drained} drained)"
     return f"{count}, and every queue is served."
 
 
-def _jobs_message(jobs: JobFacts) -> str:
-    blocked = ""
-    if jobs.blocked:
-        count = (
-            "1 job is" if jobs.blocked == 1 else f"{format_count(capped(jobs.blocked, health.COUNT_LIMIT))} jobs are"
+def _jobs_message(jobs: JobFacts, dependents: int) -> str:
+    blocked = "".join(
+        f" 1 job is {reason}."
+        if count == 1
+        else f" {format_count(capped(count, health.COUNT_LIMIT))} jobs are {reason}."
+        for count, reason in (
+            (jobs.blocked, "blocked by an order key or a limit"),
+            (dependents, "waiting for dependencies"),
         )
-        blocked = f" {count} blocked by an order key or a limit."
+        if count
+    )
     if not jobs.due:
         return f"No jobs are ready to run.{blocked}" if blocked else "No jobs are waiting."
     oldest = min(jobs.due, key=attrgetter("due_in"))

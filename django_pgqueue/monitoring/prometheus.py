@@ -17,12 +17,18 @@ from django_pgqueue.models.managers import jobs_database
 from django_pgqueue.models.stats import QueueStats, empty_queue
 from django_pgqueue.problems.detection import read_transaction
 
+from .recent import last_hour
+
 MAX_QUEUES = 200
 
 # Per-queue gauges: metric name -> (help text, value getter).
 GAUGES = {
     "pgqueue_due_jobs": ("Jobs that are ready to run, capped at 10000.", lambda queue: queue.due),
     "pgqueue_blocked_jobs": ("Due jobs blocked by an order key or a limit, capped at 10000.", lambda q: q.blocked),
+    "pgqueue_jobs_waiting_for_dependencies": (
+        "Due jobs whose dependencies have not finished, capped at 10000.",
+        lambda queue: queue.waiting_for_dependencies,
+    ),
     "pgqueue_oldest_due_job_age_seconds": (
         "Time the oldest due job has been waiting, or 0 if there is none.",
         lambda queue: queue.oldest_seconds or 0,
@@ -49,7 +55,7 @@ class StatsCollector:
         alias = jobs_database(Job)
         with read_transaction(alias) as connection:
             # Without a queue the gauges would be absent, which alert rules treat as a failed scrape.
-            queues = Job.objects.stats().queues or [empty_queue(connection, "default")]
+            queues = last_hour(connection).queues or [empty_queue(connection, "default")]
             counted = statistics.read(connection).counts
             # increase() misses the first sample of a series, so start scheduled tasks at zero.
             schedules = Schedule.objects.using(alias).filter(retired_at=None).order_by("queue_name", "task_path")

@@ -6,10 +6,12 @@ from django.db import connections
 from django.utils import timezone
 from django.utils.translation import gettext, ngettext
 
-from django_pgqueue.core.formatting import format_duration
+from django_pgqueue.core.formatting import format_count, format_duration
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.limits import blocked_jobs
 from django_pgqueue.models import DeferredCall, Job
+from django_pgqueue.models.calls import call_of
+from django_pgqueue.models.dependencies import dependency_counts, waits_for_dependencies
 
 
 class Message(NamedTuple):
@@ -24,9 +26,11 @@ class Message(NamedTuple):
 
 def wait_reason(job: Job) -> Message | None:
     """Return why *job* is blocked, or ``None`` if it is not."""
+    if job.status == Status.BLOCKED and waits_for_dependencies(job):
+        return _dependency_progress(job)
     if job.status != Status.BLOCKED or job.lane is None:
         return None
-    key = job.lane.partition(":")[2]
+    key = call_of(job).scrub(job.lane.partition(":")[2])
     if (due_in := (job.available_at - timezone.now()).total_seconds()) > 0:
         return Message(gettext("Due in {time}."), {"time": format_duration(due_in)})
     connection = connections[job._state.db or "default"]
@@ -68,6 +72,15 @@ def deferred_call(job: Job) -> Message | None:
     if job.job_key is None or job.finished_at is not None or not calls.exists():
         return None
     return Message(gettext("A deferred call will be enqueued when this job finishes or is cancelled."), {})
+
+
+def _dependency_progress(job: Job) -> Message:
+    counts = dependency_counts(job)
+    if counts.failed:
+        text = gettext("Waiting for its dependencies: {done} of {total} done, {failed} failed.")
+    else:
+        text = gettext("Waiting for its dependencies: {done} of {total} done.")
+    return Message(text, {name: format_count(count) for name, count in counts._asdict().items()})
 
 
 def _count_ahead(job: Job) -> int:

@@ -1,14 +1,32 @@
-"""Problems with stalled concurrency groups."""
+"""Problems with blocked jobs: stalled concurrency groups, and failed dependencies."""
 
 from collections.abc import Iterator, Sequence
 
-from django.utils.translation import gettext
+from django.utils.translation import gettext, ngettext
 
-from django_pgqueue.core.formatting import format_duration
+from django_pgqueue.core.formatting import capped, format_count, format_duration
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.limits.blocked_jobs import StalledGroup
 
-from .problem import Problem, Severity, jobs_page, names, quoted
+from .problem import Problem, Severity, jobs_page, names, quoted, with_command
+
+COUNTED_DEPENDENTS = 100
+
+
+def stuck_dependents(job_ids: Sequence[int], backend: str) -> Iterator[Problem]:
+    """Yield a problem if there are jobs that wait for a dependency that will not succeed by itself."""
+    if not job_ids:
+        return
+    text = ngettext(
+        "Job %(job)s is waiting for a dependency that has failed or was cancelled.",
+        "%(count)s jobs are waiting for dependencies that have failed or were cancelled, such as job %(job)s.",
+        len(job_ids),
+    ) % {"count": format_count(capped(len(job_ids), COUNTED_DEPENDENTS)), "job": job_ids[0]}
+    remedy = with_command(
+        gettext("Requeue those dependencies, or cancel the waiting job. To list them, run: %(command)s"),
+        manage_command("pgqueue show", job_ids[0], backend=backend),
+    )
+    yield Problem("failed_dependency", Severity.WARNING, text, remedy, jobs_page(q=f"#{job_ids[0]}"))
 
 
 def stalled_groups(groups: Sequence[StalledGroup], backend: str = "default") -> Iterator[Problem]:
@@ -31,7 +49,7 @@ def stalled_groups(groups: Sequence[StalledGroup], backend: str = "default") -> 
         Severity.ERROR,
         text,
         _remedy(group, backend),
-        jobs_page(q=str(group.holder_id or group.waiting_id)),
+        jobs_page(q=f"#{group.holder_id or group.waiting_id}"),
     )
 
 
@@ -50,21 +68,23 @@ def _reason(group: StalledGroup) -> str:
 
 def _remedy(group: StalledGroup, backend: str) -> str:
     if group.holder_id is None:
-        return gettext("Start a worker that runs the current release: %(command)s") % {
-            "command": manage_command("runworker", backend=backend)
-        }
+        return with_command(
+            gettext("Start a worker that runs the current release: %(command)s"),
+            manage_command("runworker", backend=backend),
+        )
     if group.key_holder_id is not None:
         return gettext(
             "The failed job cannot be requeued because job %(job)s now has its key. Discard it in the admin."
         ) % {"job": group.key_holder_id}
     if group.holder_status == "failed":
-        return manage_command("pgqueue requeue", group.holder_id, backend=backend)
+        return with_command("%(command)s", manage_command("pgqueue requeue", group.holder_id, backend=backend))
     if group.holder_status == "held":
         return gettext("Record the outcome of the effect in the admin.")
     if group.holder_status == "running":
-        return gettext("If that job is stuck, cancel it: %(command)s") % {
-            "command": manage_command("pgqueue cancel", group.holder_id, backend=backend)
-        }
+        return with_command(
+            gettext("If that job is stuck, cancel it: %(command)s"),
+            manage_command("pgqueue cancel", group.holder_id, backend=backend),
+        )
     return gettext(
         "Check whether that job is waiting for a retry, and whether queue %(queue)s is paused or has no workers."
     ) % {"queue": quoted(group.holder_queue or "")}

@@ -12,9 +12,10 @@ from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, Connection, execute, is
 from django_pgqueue.db.locks import table_lockers
 from django_pgqueue.db.paused_queues import pauses
 from django_pgqueue.models import Job
+from django_pgqueue.models.dependencies import stuck_behind_dead_letters
 from django_pgqueue.models.managers import jobs_database
 
-from . import blocked_jobs, jobs, locks, tasks, workers
+from . import blocked_jobs, jobs, locks, releases, tasks, workers
 from .facts import HUNG_AFTER_SECONDS, JobFacts
 from .problem import Problem, Severity
 from .scope import MAX_WAIT_SECONDS, SILENT_AFTER_SECONDS, Scope
@@ -67,9 +68,13 @@ def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) 
             scope = Scope.for_backend(backend)
             live = scope.live_workers(reported)
             paused = pauses(connection, backend.alias)
-            alive += len(live)
+            alive += sum(not worker.is_drained for worker in live)
             found += queue_problems(scope, live, JobFacts.read(connection, scope, paused, counted))
             found += [jobs.paused_queue(pause, backend.alias) for pause in paused if not pause.is_outage]
+            found += workers.drained_workers(live)
+            found += releases.outdated_workers(
+                connection, scope, live, has_middleware=bool(backend.settings.middleware)
+            )
     for worker in reported:
         if SILENT_AFTER_SECONDS < worker.seconds_since_seen < RECENT_SECONDS:
             found.append(workers.lost_worker(worker, health.count_running_of(connection, worker)))
@@ -77,6 +82,9 @@ def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) 
     found += tasks.failing_tasks(failing)
     found += tasks.long_jobs(health.long_jobs(connection, HUNG_AFTER_SECONDS))
     found += jobs.unanswered_effects(effects.unanswered(connection))
+    stuck = stuck_behind_dead_letters(alias, blocked_jobs.COUNTED_DEPENDENTS)
+    backend_alias = next((backend.alias for backend in our_backends() if backend.uses_database(alias)), "default")
+    found += blocked_jobs.stuck_dependents(stuck, backend_alias)
     found += map(jobs.failing_schedule, health.failing_schedules(connection, MAX_WAIT_SECONDS))
     if not any(task.dead_letters for task in failing):
         count, last_at = health.dead_letters(connection)

@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 from operator import attrgetter
+from types import SimpleNamespace
 from typing import NamedTuple
 
 from django_pgqueue.db import health
@@ -12,7 +13,9 @@ from django_pgqueue.db.limits.blocked_jobs import Blocked, StalledGroup, blocked
 from django_pgqueue.db.locks import Wait, waits
 from django_pgqueue.db.paused_queues import Pause
 from django_pgqueue.db.scan import QueueRange, scan_queues
+from django_pgqueue.models.calls import call_of
 
+from .problem import SHOWN_NAMES
 from .scope import Scope
 
 BUSY_AFTER_SECONDS = 60.0  # jobs running for less are not examined
@@ -56,7 +59,7 @@ class JobFacts(NamedTuple):
             if scope.includes_queue(each.queue_range.queue_name) and each.queue_range.queue_name not in paused
         ]
         due_ranges = due([*ranges, *(each.queue_range for each in blocked_ranges if each.ready)])
-        return cls(
+        facts = cls(
             due=due_ranges,
             counts=_count_due(connection, due_ranges, blocked_ranges, counted),
             unknown=health.job_of_unknown_task(connection, ranges, scope.max_wait),
@@ -75,6 +78,23 @@ class JobFacts(NamedTuple):
             outages=list(outages.values()),
             blocked=sum(each.waiting for each in blocked_ranges),
         )
+        return _without_secrets(connection, facts)
+
+
+def _without_secrets(connection: Connection, facts: JobFacts) -> JobFacts:
+    """Mask the jobs' secrets in group keys, and in database errors, which may quote the row."""
+    ids = [*(job.id for job in facts.refused[:1]), *(group.waiting_id for group in facts.stalled[: SHOWN_NAMES + 1])]
+    calls = [call_of(SimpleNamespace(**row._asdict())) for row in health.stored_calls(connection, ids)]
+
+    def scrub(text: str) -> str:
+        for call in calls:
+            text = call.scrub(text)
+        return text
+
+    return facts._replace(
+        refused=[job._replace(reason=scrub(job.reason)) for job in facts.refused],
+        stalled=[group._replace(name=scrub(group.name)) for group in facts.stalled],
+    )
 
 
 def _count_due(

@@ -21,6 +21,7 @@ from .problem import (
     jobs_page,
     names,
     quoted,
+    with_command,
 )
 from .scope import Scope, serves
 
@@ -42,7 +43,7 @@ def refused(jobs: Sequence[RefusedJob]) -> Iterator[Problem]:
         "Check for a trigger or constraint on django_pgqueue_job, or an integer column at its maximum. Workers retry "
         "within ten minutes."
     )
-    yield Problem("refused_job", Severity.ERROR, text, remedy, jobs_page(q=str(jobs[0].id)))
+    yield Problem("refused_job", Severity.ERROR, text, remedy, jobs_page(q=f"#{jobs[0].id}"))
 
 
 def busy_workers(scope: Scope, workers: Sequence[ReportedWorker], facts: JobFacts) -> Iterator[Problem]:
@@ -70,10 +71,13 @@ def busy_workers(scope: Scope, workers: Sequence[ReportedWorker], facts: JobFact
             "other": waiting[0].first_id,
             "queue": quoted(waiting[0].queue_name),
         }
-        remedy = gettext(
-            "Inspect the stack: %(command)s. If the jobs are stuck, restart the worker and set a timeout on their "
-            "tasks. If they are just slow, add workers."
-        ) % {"command": manage_command("pgqueue stack", groups[0].first_id, backend=scope.backend)}
+        remedy = with_command(
+            gettext(
+                "Inspect the stack: %(command)s. If the jobs are stuck, restart the worker and set a timeout on their "
+                "tasks. If they are just slow, add workers."
+            ),
+            manage_command("pgqueue stack", groups[0].first_id, backend=scope.backend),
+        )
         severity = Severity.ERROR if seconds > max(HUNG_AFTER_SECONDS, scope.max_wait) else Severity.WARNING
         yield Problem("busy_worker", severity, text, remedy, jobs_page(status="running"))
 
@@ -89,9 +93,10 @@ def late_queues(scope: Scope, due: Sequence[QueueRange], counts: dict[str, int])
                 "queue": quoted(name),
                 "jobs": describe_backlog(counts[name], -queue_range.due_in),
             }
-            remedy = gettext("Add workers, or check what the current ones are running: %(command)s") % {
-                "command": manage_command("pgqueue list", status="running", backend=scope.backend)
-            }
+            remedy = with_command(
+                gettext("Add workers, or check what the current ones are running: %(command)s"),
+                manage_command("pgqueue list", status="running", backend=scope.backend),
+            )
             yield Problem("late_queue", Severity.ERROR, text, remedy, jobs_page(status="running"))
 
 
@@ -114,9 +119,10 @@ def paused_queue(pause: Pause, backend: str) -> Problem:
         "since": format_timestamp(pause.paused_at),
         "note": f" ({' '.join(pause.note.split())})" if pause.note else "",
     }
-    remedy = gettext("To resume it, run: %(command)s") % {
-        "command": manage_command("pgqueue resume", pause.queue_name, by=pause.paused_by, backend=backend)
-    }
+    remedy = with_command(
+        gettext("To resume it, run: %(command)s"),
+        manage_command("pgqueue resume", pause.queue_name, by=pause.paused_by, backend=backend),
+    )
     return Problem("paused_queue", Severity.INFO, text, remedy, Link("django_pgqueue_pause_changelist", {}))
 
 
@@ -147,7 +153,8 @@ def failing_schedule(schedule: Schedule) -> Problem:
         "schedule": quoted(schedule.name),
         "time": format_duration(schedule.late or 0),
     }
-    remedy = gettext("Start a worker whose code defines this schedule: %(command)s") % {
-        "command": manage_command("runworker", backend=schedule.backend)
-    }
+    remedy = with_command(
+        gettext("Start a worker whose code defines this schedule: %(command)s"),
+        manage_command("runworker", backend=schedule.backend),
+    )
     return Problem("failing_schedule", Severity.ERROR, text, remedy, page)

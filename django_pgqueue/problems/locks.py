@@ -8,7 +8,7 @@ from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.db.health import LongRunning, ReportedWorker
 from django_pgqueue.db.locks import TASK_SESSION, Session, Wait
 
-from .problem import Problem, Severity, jobs_page, quoted
+from .problem import Problem, Severity, jobs_page, quoted, with_command
 
 
 def blocked_workers(
@@ -72,7 +72,7 @@ def locked_tables(holders: Sequence[Session]) -> Problem:
         "locked_tables",
         Severity.ERROR,
         text % {"holder": describe_session(holders[0])},
-        f"{remedy} {_remedy(holders[0])}",
+        _remedy(holders[0], after=f"{remedy} "),
     )
 
 
@@ -98,9 +98,10 @@ def describe_session(session: Session) -> str:
     }
 
 
-def _remedy(session: Session) -> str:
+def _remedy(session: Session, after: str = "") -> str:
     if not session.pid:
-        return gettext("Find it in pg_prepared_xacts, and commit it or roll it back.")
-    return gettext("If the session is not needed, terminate it: %(command)s") % {
-        "command": f"SELECT pg_terminate_backend({session.pid})"
-    }
+        return after + gettext("Find it in pg_prepared_xacts, and commit it or roll it back.")
+    return with_command(
+        after + gettext("If the session is not needed, terminate it: %(command)s"),
+        f"SELECT pg_terminate_backend({session.pid})",
+    )

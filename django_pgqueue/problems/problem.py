@@ -46,6 +46,19 @@ class Problem(NamedTuple):
     link: Link | None = None
 
 
+class Remedy(str):
+    """The text of a remedy that contains a *command*, which the overview shows as code."""
+
+    command: str
+
+
+def with_command(template: str, command: str) -> Remedy:
+    """Return *template* with *command* in place of ``%(command)s``."""
+    remedy = Remedy(template % {"command": command})
+    remedy.command = command
+    return remedy
+
+
 def jobs_page(**query: str) -> Link:
     """Return a link to the job list, filtered by *query*."""
     return Link("django_pgqueue_job_changelist", query)

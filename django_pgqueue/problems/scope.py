@@ -58,7 +58,8 @@ class Scope:
     def live_workers(self, workers: Iterable[ReportedWorker]) -> list[ReportedWorker]:
         """Return the *workers* that are in scope and have a recent heartbeat."""
         return [
-            worker
+            # A host's probe must not fail because of a drain: a restart would end it.
+            worker if self.hostname is None else worker._replace(is_drained=False)
             for worker in workers
             if worker.seconds_since_seen <= self.silent_after
             and worker.backend in (None, self.backend)
@@ -67,5 +68,10 @@ class Scope:
 
 
 def serves(worker: ReportedWorker, queue_name: str) -> bool:
-    """Whether *worker* serves the queue. Old releases do not report their queues and are assumed to serve all."""
+    """Whether *worker* claims jobs from the queue."""
+    return not worker.is_drained and is_assigned(worker, queue_name)
+
+
+def is_assigned(worker: ReportedWorker, queue_name: str) -> bool:
+    """Whether the queue is among those of *worker*. Old releases don't report theirs, and are assumed to have all."""
     return worker.serves is None or Queues.of(worker.serves).serves(queue_name)

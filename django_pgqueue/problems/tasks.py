@@ -11,7 +11,7 @@ from django_pgqueue.core.formatting import AtLeast, capped, format_count, format
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.health import COUNT_LIMIT, FailingTask, JobOfUnknownTask, LongJob
 
-from .problem import Link, Problem, Severity, format_timestamp, jobs_page, quoted, to_local_time
+from .problem import Link, Problem, Severity, format_timestamp, jobs_page, quoted, to_local_time, with_command
 
 
 def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
@@ -28,9 +28,10 @@ def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
             "error": registry.name_of(task.error_class),
         }
         if task.dead_letters:
-            remedy = gettext("Read the traceback, fix the cause, and requeue the jobs: %(command)s") % {
-                "command": manage_command("pgqueue requeue", status="failed", task=task.task_path, backend=task.backend)
-            }
+            remedy = with_command(
+                gettext("Read the traceback, fix the cause, and requeue the jobs: %(command)s"),
+                manage_command("pgqueue requeue", status="failed", task=task.task_path, backend=task.backend),
+            )
         else:
             remedy = gettext("The jobs will be retried automatically. Read the traceback and fix the cause.")
         yield Problem("failing_task", Severity.ERROR, text, remedy, _page(task))
@@ -59,10 +60,13 @@ def long_jobs(jobs: Sequence[LongJob]) -> Iterator[Problem]:
             "task": registry.name_of(job.task_path),
             "time": format_duration(job.seconds),
         }
-        remedy = gettext(
-            "Inspect the stack: %(command)s. If the job is stuck, cancel it. If this duration is expected, set a "
-            "longer timeout on the task."
-        ) % {"command": manage_command("pgqueue stack", job.id, backend=job.backend)}
+        remedy = with_command(
+            gettext(
+                "Inspect the stack: %(command)s. If the job is stuck, cancel it. If this duration is expected, set a "
+                "longer timeout on the task."
+            ),
+            manage_command("pgqueue stack", job.id, backend=job.backend),
+        )
         yield Problem("long_job", Severity.WARNING, text, remedy, jobs_page(status="running", task=job.task_path))
 
 
@@ -79,10 +83,13 @@ def unknown_task(job: JobOfUnknownTask, backend: str) -> Problem:
         "queue": quoted(job.queue_name),
         "reason": job.reason.rstrip("."),
     }
-    remedy = gettext(
-        "Fix the error and restart the workers; the jobs then run within ten minutes. If the task was removed "
-        "permanently, cancel its remaining jobs: %(command)s"
-    ) % {"command": manage_command("pgqueue cancel", task=job.task_path, backend=backend)}
+    remedy = with_command(
+        gettext(
+            "Fix the error and restart the workers; the jobs then run within ten minutes. If the task was removed "
+            "permanently, cancel its remaining jobs: %(command)s"
+        ),
+        manage_command("pgqueue cancel", task=job.task_path, backend=backend),
+    )
     return Problem("unknown_task", Severity.ERROR, text, remedy, jobs_page(task=job.task_path))
 
 

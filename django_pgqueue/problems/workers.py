@@ -1,4 +1,4 @@
-"""Problems with workers: none running, a lost worker, a stalled control loop, or an unserved queue."""
+"""Problems with workers: none running, a lost worker, a drained one, a stalled control loop, or an unserved queue."""
 
 from collections.abc import Iterator, Sequence
 
@@ -9,8 +9,8 @@ from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.health import ReportedWorker
 from django_pgqueue.db.scan import QueueRange
 
-from .problem import Link, Problem, Severity, describe_backlog, names, quoted
-from .scope import Scope, serves
+from .problem import Link, Problem, Severity, describe_backlog, names, quoted, with_command
+from .scope import Scope, is_assigned, serves
 
 WORKERS_PAGE = Link("django_pgqueue_worker_changelist", {})
 
@@ -18,7 +18,7 @@ WORKERS_PAGE = Link("django_pgqueue_worker_changelist", {})
 def first_steps() -> Problem:
     text = gettext("No jobs have been enqueued yet.")
     remedy = gettext("Enqueue one with my_task.enqueue(), then start a worker: %(command)s")
-    return Problem("first_steps", Severity.INFO, text, remedy % {"command": manage_command("runworker")})
+    return Problem("first_steps", Severity.INFO, text, with_command(remedy, manage_command("runworker")))
 
 
 def no_problems(alive: int) -> Problem:
@@ -39,7 +39,7 @@ def no_workers(scope: Scope) -> Problem:
         "no_worker",
         Severity.ERROR,
         text,
-        gettext("Start a worker: %(command)s") % {"command": _runworker_command(scope)},
+        with_command(gettext("Start a worker: %(command)s"), _runworker_command(scope)),
     )
 
 
@@ -47,9 +47,11 @@ def unserved_queues(
     scope: Scope, workers: Sequence[ReportedWorker], due: Sequence[QueueRange], counts: dict[str, int]
 ) -> Iterator[Problem]:
     """Yield a problem for each unserved queue in *counts*, and a single one for all other unserved queues."""
-    wanted = scope.requested_queues
-    if not wanted and scope.hostname is None:
-        wanted = scope.queues | {queue_range.queue_name for queue_range in due}
+    existing = scope.queues | {queue_range.queue_name for queue_range in due}
+    # "--queue a,b" requests the literal name along with its parts, in case there is such a queue.
+    wanted = frozenset(name for name in scope.requested_queues if "," not in name or name in existing)
+    if not scope.requested_queues and scope.hostname is None:
+        wanted = existing
     unserved = sorted(name for name in wanted if not any(serves(worker, name) for worker in workers))
     oldest = {
         queue_range.queue_name: -queue_range.due_in
@@ -60,12 +62,30 @@ def unserved_queues(
             "queue": quoted(name),
             "jobs": describe_backlog(counts[name], oldest[name]),
         }
-        remedy = gettext("Start a worker: %(command)s") % {"command": _runworker_command(scope, name)}
+        remedy = _unserved_remedy(workers, [name], _runworker_command(scope, name))
         yield Problem("unserved_queue", Severity.ERROR, text, remedy, WORKERS_PAGE)
     if idle := [name for name in unserved if name not in counts]:
         text = ngettext("No worker serves queue %(queues)s.", "No worker serves queues %(queues)s.", len(idle))
-        remedy = gettext("Start a worker: %(command)s") % {"command": _runworker_command(scope)}
+        remedy = _unserved_remedy(workers, idle, _runworker_command(scope))
         yield Problem("unserved_queue", Severity.ERROR, text % {"queues": names(idle)}, remedy, WORKERS_PAGE)
+
+
+def _unserved_remedy(workers: Sequence[ReportedWorker], queue_names: Sequence[str], command: str) -> str:
+    if any(is_assigned(worker, name) for worker in workers for name in queue_names):
+        return with_command(gettext("Resume a drained worker, or start another: %(command)s"), command)
+    return with_command(gettext("Start a worker: %(command)s"), command)
+
+
+def drained_workers(workers: Sequence[ReportedWorker]) -> Iterator[Problem]:
+    """Yield a notice if an operator has drained any of the *workers*."""
+    if drained := sorted(worker.name for worker in workers if worker.is_drained):
+        text = ngettext(
+            "Worker %(workers)s is drained and claims no jobs.",
+            "Workers %(workers)s are drained and claim no jobs.",
+            len(drained),
+        ) % {"workers": names(drained)}
+        remedy = gettext("A drain lasts until the worker is resumed or restarted.")
+        yield Problem("drained_worker", Severity.INFO, text, remedy, WORKERS_PAGE)
 
 
 def _runworker_command(scope: Scope, queue_name: str | None = None) -> str:
@@ -100,7 +120,7 @@ def loop_ages(scope: Scope, workers: Sequence[ReportedWorker]) -> list[tuple[flo
     return [
         (worker.seconds_since_loop, worker.name)
         for worker in workers
-        if worker.seconds_since_loop is not None and (not queues or any(serves(worker, name) for name in queues))
+        if worker.seconds_since_loop is not None and (not queues or any(is_assigned(worker, name) for name in queues))
     ]
 
 

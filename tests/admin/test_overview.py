@@ -16,10 +16,11 @@ from django.utils import timezone
 
 from django_pgqueue.admin.periods import quarters_of_day
 from django_pgqueue.admin.schedules import ScheduleAdmin
+from django_pgqueue.db.paused_queues import BY_OUTAGE
 from django_pgqueue.models import Job, Pause, Schedule, Worker
 from tests.models.test_stats import append
-from tests.support.admin_pages import make_attempt, make_job, make_jobs, rows_of, text_of
-from tests.support.helpers import here
+from tests.support.admin_pages import make_attempt, make_job, make_jobs, rows_of, text_of, without_tags
+from tests.support.helpers import backend, here
 
 OVERVIEW = "/admin/django_pgqueue/"
 
@@ -28,7 +29,7 @@ pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
 
 def make_worker(name="web-1", **columns):
     defaults = {"hostname": name, "process_id": 1, "backend": "default", "queues": "*", "concurrency": 4}
-    return Worker.objects.create(name=name, **defaults | columns)
+    return Worker.objects.create(name=name, **defaults | {"is_claiming": True} | columns)
 
 
 def test_page_shows_problem_with_link_to_its_jobs(admin):
@@ -79,15 +80,20 @@ def test_worker_table_shows_running_jobs_and_lost_workers(admin):
 
     rows = {row[0]: row[1:] for row in rows_of(text_of(admin.get(OVERVIEW)), "pgqueue-cards pgqueue-workers")}
 
-    assert rows["web-1"] == ["*", "4 of 4", f"add {jobs[1].pk} 5 min add {jobs[2].pk} 4 min add {jobs[3].pk} 3 min"]
-    assert rows["web-2 no heartbeat for 5 min"] == ["*", "0 of 4", "none"]
+    assert rows["web-1"] == [
+        "active",
+        "*",
+        "4 of 4",
+        f"add {jobs[1].pk} 5 min add {jobs[2].pk} 4 min add {jobs[3].pk} 3 min",
+    ]
+    assert rows["web-2"] == ["no heartbeat for 5 min", "*", "0 of 4", "none"]
 
 
 @pytest.mark.parametrize(
     ("codenames", "shown"),
     [
-        (["view_job", "view_worker"], ["Queues", "Workers", "Last hour", "Last 24 hours"]),
-        (["view_job"], ["Queues", "Last hour", "Last 24 hours"]),
+        (["view_job", "view_worker"], ["Last hour", "Queues", "Workers", "Last 24 hours"]),
+        (["view_job"], ["Last hour", "Queues", "Last 24 hours"]),
         (["view_worker"], ["Workers"]),
         (["view_schedule"], []),
     ],
@@ -120,7 +126,7 @@ def test_pause_buttons_require_permission(make_staff):
     for_others = text_of(make_staff("view_job", "pause_queue").get(OVERVIEW))
 
     live = for_viewers.split('id="pgqueue-live"')[1]
-    assert "<button" not in live and ">Pause<" not in live
+    assert "<form" not in live and ">Pause<" not in live
     assert ">Resume</button>" in for_others and ">Pause</a>" in for_others
 
 
@@ -234,3 +240,53 @@ def test_due_jobs_are_counted_only_once(admin):
 
     assert "7 jobs are waiting" in page
     assert not any("due.jobs" in statement["sql"] for statement in statements)
+
+
+def numbers_of(page):
+    [numbers] = re.findall(r'<dl class="pgqueue-numbers">.*?</dl>', page, re.S)
+    return [without_tags(each) for each in re.findall(r"<div.*?</div>", numbers, re.S)]
+
+
+def test_key_numbers_sum_the_queues(admin):
+    make_worker()
+    make_worker("web-2", drained_at=timezone.now())
+    make_job(queue_name="email", available_at=timezone.now() - timedelta(minutes=3, seconds=1))
+    make_job()
+    make_job("running")
+    make_job("failed", finished_at=timezone.now() - timedelta(hours=5, seconds=1))
+    append(5, done=1_000, retried=7, failed=2)
+    append(6, queue_name="email", done=200, expired=3)
+
+    page = text_of(admin.get(OVERVIEW))
+
+    assert numbers_of(page) == [
+        "Due 2 oldest: 3 min",
+        "Running 1 4 slots",
+        "Blocked 0",
+        "Done, 1 h 1,200 20 per minute",
+        "Failed, 1 h 2 7 retried, 3 expired",
+        "Dead letters 1 latest: 5 h ago",
+    ]
+    assert page.count("<span>Expired</span> <strong>3</strong>") == 2  # in the last hour, and in the last day
+
+
+def test_a_command_is_shown_as_code_and_stays_text(admin, settings):
+    settings.TASKS = {"default": backend()}
+    make_worker(serves={"named": ["default"], "excluded": []})
+    make_job(queue_name="<b>50%</b>")
+
+    page = text_of(admin.get(OVERVIEW))
+
+    assert re.search(
+        r"Start a worker: .*<code[^>]*>manage.py runworker --queue &#x27;&lt;b&gt;50%&lt;/b&gt;&#x27;<", page
+    )
+
+
+def test_an_outage_is_named_in_words(admin):
+    Pause.objects.create(backend="default", queue_name="email", paused_by=BY_OUTAGE, note="No route to host")
+
+    overview, pauses = text_of(admin.get(OVERVIEW)), text_of(admin.get(f"{OVERVIEW}pause/"))
+
+    assert 'title="Paused by an outage: No route to host.">outage<' in overview
+    assert ">An outage<" in pauses
+    assert BY_OUTAGE not in without_tags(overview + pauses)

@@ -1,4 +1,4 @@
-"""The overview in a browser: automatic refresh, pausing, and the phone layout."""
+"""The overview, the Tasks page and a worker's page in a browser."""
 
 import re
 
@@ -7,8 +7,10 @@ import pytest
 
 from django_pgqueue.admin.overview import Overview
 from django_pgqueue.db.paused_queues import BY_OUTAGE
-from django_pgqueue.models import Job, Pause, slices
+from django_pgqueue.models import Job, Pause, Worker, slices
+from tests.support import busy_site
 from tests.support.admin_pages import LIST, make_attempt, make_job, make_jobs, page_of
+from tests.support.helpers import row, wait_until
 
 from .conftest import violations
 
@@ -18,6 +20,7 @@ except ImportError:  # the `browser` fixture skips these tests with installation
     expect = None
 
 OVERVIEW = "/admin/django_pgqueue/"
+DESKTOP = {"width": 1440, "height": 900}
 PHONE = {"width": 390, "height": 844}
 
 pytestmark = [pytest.mark.browser, pytest.mark.django_db(transaction=True)]
@@ -113,20 +116,24 @@ def test_viewer_sees_no_pause_buttons(visit):
     page.goto(OVERVIEW)
 
     expect(page.get_by_text("paused", exact=True)).to_be_visible()
-    assert page.locator("#pgqueue-live button, #pgqueue-live a:text('Pause')").count() == 0
+    assert page.locator("#pgqueue-live form, #pgqueue-live a:text('Pause')").count() == 0
 
 
 @pytest.mark.parametrize("color_scheme", ["light", "dark"])
-def test_pages_fit_phone_and_have_no_axe_violations(visit, color_scheme):
+def test_pages_fit_phone_and_have_no_axe_violations(visit, screenshot, color_scheme):
+    busy_site.fill()
     dead_letter = make_job("failed", task_path="shop.tasks.capture_the_payment_of_an_order", last_error="…")
     make_attempt(dead_letter, message="No route to host " * 10, error_class="shop.payments.ProviderUnavailable")
     make_jobs(3, "running")
     page = visit(viewport=PHONE, color_scheme=color_scheme)
     addresses = [OVERVIEW, LIST, f"{LIST}?status=running", f"{LIST}dead-letters/", page_of(dead_letter)]
+    addresses += [f"{LIST}tasks/", f"{OVERVIEW}worker/{Worker.objects.first().pk}/change/"]
 
     widths, found = {}, {}
     for address in addresses:
         page.goto(address)
+        if (address, color_scheme) == (OVERVIEW, "dark"):
+            screenshot(page, "overview-phone-dark", PHONE["height"])
         widths[address] = page.evaluate("document.documentElement.scrollWidth")
         found[address] = violations(page) if django.VERSION >= (6, 1) else []
 
@@ -151,3 +158,57 @@ def test_outage_notice_and_full_search_link(visit, monkeypatch, options):
     page.get_by_role("link", name="Search all jobs").click()
 
     expect(page.locator("#result_list tbody tr")).to_have_count(1)
+
+
+@pytest.mark.usefixtures("_fast")
+def test_first_screen_has_numbers_throughput_and_a_command_to_copy(visit, screenshot):
+    busy_site.fill()
+    page = visit(viewport=DESKTOP, permissions=["clipboard-read", "clipboard-write"])
+    page.goto(OVERVIEW)
+    screenshot(page, "overview", 1_010)
+
+    for viewport in (DESKTOP, PHONE):
+        page.set_viewport_size(viewport)
+        for part in (".pgqueue-numbers", "#pgqueue-hour"):
+            expect(page.locator(part)).to_be_in_viewport(ratio=1)
+    Worker.objects.filter(hostname="batch-1").delete()  # the next refresh adds a problem
+    page.locator(".pgqueue-problems li", has_text="No worker serves").get_by_role("button", name="Copy").press("Enter")
+
+    page.wait_for_function("async () => await navigator.clipboard.readText() === 'manage.py runworker'")
+
+
+def test_slowest_and_most_failing_task_are_found_from_the_job_list(visit, screenshot):
+    busy_site.fill()
+    page = visit("view_job", viewport=DESKTOP)
+    page.goto(LIST)
+    first_row = page.locator(".pgqueue-tasks tbody tr").first
+
+    page.get_by_role("link", name="Tasks", exact=True).click()
+    page.get_by_role("link", name="p95 run").click()
+    expect(first_row).to_contain_text("export_orders")
+    screenshot(page, "tasks", 720)
+    page.get_by_role("link", name="Failure rate").click()
+    expect(first_row).to_contain_text("sync_stock")
+    page.get_by_role("link", name="12", exact=True).click()
+
+    expect(page.locator("#result_list tbody tr")).to_have_count(12)
+
+
+@pytest.mark.slow
+def test_worker_is_drained_and_resumed_from_the_job_list(visit, start_worker):
+    start_worker().wait_ready()
+    worker = wait_until(Worker.objects.first, "its heartbeat")
+    page = visit("view_job", "view_worker", "drain_worker")
+    page.goto(LIST)
+
+    page.locator("#content").get_by_role("link", name="Workers").click()
+    page.get_by_role("link", name=worker.name).click()
+    page.get_by_role("button", name="Stop claiming").click()
+    wait_until(lambda: Worker.objects.filter(is_claiming=False).exists(), "the worker to stop claiming")
+    job = make_job(args=[1, 2])
+    page.reload()
+    expect(page.get_by_text("drained", exact=True)).to_be_visible()
+    assert row(job.pk, "status") == ("pending",)
+    page.get_by_role("button", name="Resume claiming").press("Enter")
+
+    wait_until(lambda: row(job.pk, "status") == ("done",), "the job")

@@ -11,7 +11,7 @@ from django_pgqueue.core.counters import BUCKET_BOUNDS, MAX_TASKS, OTHERS, Histo
 from django_pgqueue.core.formatting import AtLeast, format_count
 from django_pgqueue.db import paused_queues, statistics
 from django_pgqueue.models import Figures, Job, Worker
-from django_pgqueue.models.stats import read_tasks
+from django_pgqueue.models.stats import BriefReader, read, read_tasks
 from django_pgqueue.worker.ipc.stats_pipe import StatsReader, StatsSender
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from django_pgqueue.worker.maintenance.stats_writer import StatsWriter
@@ -204,6 +204,20 @@ def test_expired_jobs_are_counted_apart_from_attempts(db):
         assert [(part.done, part.failed, part.expired) for part in parts if part.expired] == [(2, 0, 7)]
 
 
+def test_the_views_keep_their_buckets_and_list_expired_jobs_separately(db):
+    counters = TaskCounters()
+    counts = counters.of("default", "shop.tasks.send_receipt")
+    counts.done = 2 * len(BUCKET_BOUNDS)
+    counts.ran.observe(*(bound * factor for bound in BUCKET_BOUNDS for factor in (0.7, 1)))
+    counters.of("default", "shop.tasks.remind").expired = 4
+    statistics.append(connections["default"], counters)
+
+    [(ran, waited)] = here("SELECT ran::text, waited::text FROM django_pgqueue_ended")
+
+    assert (json.loads(ran), waited) == ({f"{bound:g}": 2 for bound in BUCKET_BOUNDS}, "{}")
+    assert here("SELECT task_path, expired FROM django_pgqueue_expired") == [("shop.tasks.remind", 4)]
+
+
 def test_a_task_is_summarized_over_its_queues(db):
     append(minutes_ago=52, done=5, retried=1)
     append(minutes_ago=2, queue_name="email", done=1, failed=1)
@@ -292,3 +306,18 @@ def test_mutating_stats_does_not_affect_later_results():
     later = Job.objects.stats()
 
     assert [sum(part.waited.count for part in parts) for parts in (later.times, later.tasks)] == counted
+
+
+def test_a_brief_reader_fetches_each_row_once_and_follows_merges(db, monkeypatch):
+    connection, reader, parsed = connections["default"], BriefReader(), []
+    monkeypatch.setattr(reader, "_parse", lambda text: parsed.append(text) or BriefReader._parse(text))
+
+    def done():
+        return sum(step.done for step in read(connection, 1, reader=reader).times), len(parsed)
+
+    append(10, done=1)
+    assert done() == done() == (1, 1)
+    append(10, done=2)
+    assert done() == (3, 2)
+    statistics.roll_up(connection)
+    assert done()[0] == 3

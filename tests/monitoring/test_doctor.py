@@ -3,12 +3,16 @@
 import json
 
 import pytest
+from django.core import checks
+from django.core.checks.registry import registry
 from django.core.management import call_command
 from django.db import connection, connections
 from django.db.migrations.loader import MigrationLoader
+from django.utils import timezone
 
 from django_pgqueue.db.diagnostics import Settings, Table
 from django_pgqueue.monitoring import doctor
+from tests.support.admin_pages import make_attempt, make_job
 from tests.support.helpers import claim_one, enqueue, here, pid_of, second_connection, sql
 
 from .test_health import make_due_since, register_fake_worker
@@ -192,3 +196,35 @@ def test_doctor_works_for_unprivileged_role():
         connections["default"].close()
 
     assert found == {}
+
+
+def test_tagged_system_checks_add_findings(monkeypatch, settings):
+    monkeypatch.setattr(registry, "deployment_checks", set(registry.deployment_checks))
+    settings.SILENCED_SYSTEM_CHECKS = ["shop.W002"]
+    register_fake_worker()
+
+    @checks.register("pgqueue_doctor", deploy=True)
+    def broken(**kwargs):
+        raise KeyError("url")
+
+    @checks.register("pgqueue_doctor", deploy=True)
+    def mail(databases, **kwargs):
+        yield checks.Warning(f"No mail in {databases}.", hint="Set it up.", id="shop.W001")
+        yield checks.Warning("Silenced.", id="shop.W002")
+
+    failure, finding = doctor.examine("default")
+
+    assert (failure.kind, failure.severity) == ("failed_check", "error")
+    assert failure.text.endswith("broken raised KeyError: 'url'")
+    assert finding == ("shop.W001", "warning", "No mail in ['default'].", "Set it up.", None)
+
+
+def test_a_job_that_failed_in_two_ways_is_reported_once_with_its_last_error():
+    register_fake_worker()
+    job = make_job("failed", attempts=2)
+    make_attempt(job, 1, attempt=1, error_class="builtins.TimeoutError", ended_at=timezone.now())
+    make_attempt(job, 2, attempt=2, error_class="django_pgqueue.exceptions.Fail", ended_at=timezone.now())
+
+    [problem] = doctor.examine("default")
+
+    assert problem.text.endswith(": Fail.")

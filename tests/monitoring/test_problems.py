@@ -15,10 +15,11 @@ from django_pgqueue.db import health, locks
 from django_pgqueue.db.base import execute
 from django_pgqueue.db.limits.blocked_jobs import StalledGroup
 from django_pgqueue.models import Effect, Job, Schedule, ScheduleProgress
+from django_pgqueue.monitoring.wait_reasons import wait_reason
 from django_pgqueue.problems import facts, find_problems, locked_tables
 from django_pgqueue.problems.blocked_jobs import stalled_groups
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import make_attempt, make_job, text_of
+from tests.support.admin_pages import NOON, make_attempt, make_job, text_of
 from tests.support.app.worker_tasks import mark_and_wait_for
 from tests.support.helpers import (
     backend,
@@ -348,3 +349,15 @@ def test_pages_respond_while_jobs_are_locked(admin, lock):
     assert "host:1:a" in page
     assert (metrics.status_code, f"locked by session {lock} " in metrics.content.decode()) == (503, True)
     assert f"The job tables are locked by session {lock} " in health["jobs"].message
+
+
+def test_a_secret_in_a_group_key_is_masked():
+    register_fake_worker()
+    columns = {"lane": "limit:sk-12345678", "kwargs": {"api_key": "sk-12345678"}}
+    make_job("running", created_at=NOON, **columns)
+    waiting = make_job("blocked", created_at=NOON, available_at=NOON, **columns)
+
+    [problem] = problems("standing_lane")
+
+    assert "'limit:********'" in problem.text
+    assert "“********”" in str(wait_reason(waiting))

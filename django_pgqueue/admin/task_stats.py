@@ -1,0 +1,161 @@
+"""The Tasks page: how often each task ran and failed, and how long its jobs waited and ran."""
+
+from collections.abc import Callable
+from typing import Any, NamedTuple
+from urllib.parse import urlencode
+
+from django.core.exceptions import PermissionDenied
+from django.db import OperationalError
+from django.http import HttpRequest, HttpResponse
+from django.template.response import TemplateResponse
+from django.utils.formats import number_format
+from django.utils.safestring import SafeString
+from django.utils.translation import gettext
+from django.utils.translation import gettext_lazy as _
+
+from django_pgqueue import registry
+from django_pgqueue.core.counters import OTHERS, Counts
+from django_pgqueue.core.formatting import HOUR, format_count, format_duration, format_quantile
+from django_pgqueue.core.states import Status
+from django_pgqueue.db.base import is_lock_conflict
+from django_pgqueue.models.stats import TaskSummary, read_tasks
+from django_pgqueue.problems.detection import locked_tables, read_transaction
+
+from . import charts
+from .filters import TimeFilter
+from .readonly import ReadOnlyAdmin
+
+DEFAULT_PERIOD = "day"
+DEFAULT_ORDER = "-attempts"
+SHOWN_TASKS = 200
+TREND_PARTS = {"hour": 20, "day": 24, "week": 28}  # each divides the period's time steps evenly
+
+
+class Column(NamedTuple):
+    """A sortable column of numbers. *value* returns ``None`` if a task has none."""
+
+    label: Any
+    value: Callable[[Counts], float | None]
+    format: Callable[[Any], str]
+
+
+def _format_rate(rate: float) -> str:
+    """Return a percentage that is 0 or 100 only if the rate is exactly that."""
+    percent = rate * 100 if rate in (0, 1) else min(max(rate * 100, 0.1), 99.9)
+    return gettext("%(number)s%%") % {"number": number_format(f"{round(percent, 1):g}")}
+
+
+COLUMNS = {
+    "attempts": Column(_("Attempts"), lambda counts: counts.attempts, format_count),
+    "failure_rate": Column(_("Failure rate"), lambda counts: counts.failure_rate, _format_rate),
+    "failed": Column(_("Failed jobs"), lambda counts: counts.failed, format_count),
+    "expired": Column(_("Expired"), lambda counts: counts.expired, format_count),
+    "wait_median": Column(_("Median wait"), lambda counts: counts.waited.quantile(0.5), format_quantile),
+    "wait_p95": Column(_("p95 wait"), lambda counts: counts.waited.quantile(0.95), format_quantile),
+    "run_median": Column(_("Median run"), lambda counts: counts.ran.quantile(0.5), format_quantile),
+    "run_p95": Column(_("p95 run"), lambda counts: counts.ran.quantile(0.95), format_quantile),
+    "run_total": Column(_("Total run"), lambda counts: counts.ran.seconds or None, format_duration),
+}
+
+
+class Heading(NamedTuple):
+    """A link that sorts the table. *sort* is the value of ``aria-sort`` if it is sorted by this column."""
+
+    label: Any
+    query: str
+    sort: str
+
+
+class Cell(NamedTuple):
+    """A number, and the *query* of the job list that shows its jobs."""
+
+    name: str
+    label: Any
+    text: str
+    query: str
+    is_zero: bool
+
+
+class TaskRow(NamedTuple):
+    name: str
+    path: str
+    query: str
+    cells: list[Cell]
+    trend: SafeString
+
+
+def view(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse:
+    """Render the page for the period ``since`` and the order ``o`` in the query string."""
+    if not model_admin.has_view_permission(request):
+        raise PermissionDenied
+    since = request.GET.get("since", "")
+    since = since if since in TREND_PARTS else DEFAULT_PERIOD
+    order = request.GET.get("o", "")
+    order = order if order.removeprefix("-") in ("task", *COLUMNS) else DEFAULT_ORDER
+    context = model_admin.page_context(request, gettext("Tasks"))
+    try:
+        with read_transaction(model_admin.database) as connection:
+            hours = int(TimeFilter.periods[since].length.total_seconds() // HOUR)
+            tasks = read_tasks(connection, hours, TREND_PARTS[since])
+    except OperationalError as error:
+        if not is_lock_conflict(error):
+            raise
+        tasks, context["problem"] = [], locked_tables(model_admin.database)
+    columns = [name for name in COLUMNS if name != "expired" or any(task.counts.expired for task in tasks)]
+    context |= {
+        "periods": [
+            (TimeFilter.periods[name].label, urlencode({"since": name, "o": order}), name == since)
+            for name in TREND_PARTS
+        ],
+        "headings": [_heading(name, since, order) for name in ("task", *columns)],
+        "tasks": [_row(task, columns, since) for task in _sorted(tasks, order)[:SHOWN_TASKS]],
+        "is_truncated": len(tasks) > SHOWN_TASKS,
+    }
+    return TemplateResponse(request, "admin/django_pgqueue/job/task_stats.html", context)
+
+
+def _heading(name: str, since: str, order: str) -> Heading:
+    """The first click sorts names from A to Z, and numbers from the highest."""
+    first, second = (name, f"-{name}") if name == "task" else (f"-{name}", name)
+    return Heading(
+        label=gettext("Task") if name == "task" else COLUMNS[name].label,
+        query=urlencode({"since": since, "o": second if order == first else first}),
+        sort={name: "ascending", f"-{name}": "descending"}.get(order, ""),
+    )
+
+
+def _sorted(tasks: list[TaskSummary], order: str) -> list[TaskSummary]:
+    name, is_descending = order.removeprefix("-"), order.startswith("-")
+    if name == "task":
+        return sorted(tasks, key=lambda task: registry.name_of(task.task_path), reverse=is_descending)
+    return sorted(tasks, key=lambda task: COLUMNS[name].value(task.counts) or 0, reverse=is_descending)
+
+
+def _row(task: TaskSummary, columns: list[str], since: str) -> TaskRow:
+    def query(**filters: str) -> str:
+        return "" if task.task_path == OTHERS else urlencode({"task": task.task_path, **filters})
+
+    queries = {"failed": query(status=Status.FAILED, since=since), "expired": query(status="expired")}
+    cells = []
+    for name in columns:
+        column = COLUMNS[name]
+        value = column.value(task.counts)
+        text = "\N{EN DASH}" if value is None else column.format(value)
+        cells.append(Cell(name, column.label, text, queries.get(name, "") if value else "", is_zero=not value))
+    return TaskRow(registry.name_of(task.task_path), task.task_path, query(), cells, _trend(task.trend))
+
+
+def _trend(parts: list[Counts]) -> SafeString:
+    attempts = [part.attempts for part in parts]
+    failures = [part.retried + part.failed for part in parts]
+    half = len(parts) // 2
+    description = gettext(
+        "First half of the period: %(attempts_before)s attempts, %(failures_before)s unsuccessful. "
+        "Second half: %(attempts)s attempts, %(failures)s unsuccessful."
+    ) % {
+        "attempts_before": format_count(sum(attempts[:half])),
+        "failures_before": format_count(sum(failures[:half])),
+        "attempts": format_count(sum(attempts[half:])),
+        "failures": format_count(sum(failures[half:])),
+    }
+    return charts.sparkline(attempts, failures, description)

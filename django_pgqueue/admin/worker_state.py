@@ -1,0 +1,90 @@
+"""What a worker is doing, for the overview and the worker pages."""
+
+from collections import defaultdict
+from typing import Any, NamedTuple
+
+from django.db import models
+from django.urls import reverse
+from django.utils.html import format_html
+from django.utils.safestring import SafeString
+from django.utils.translation import gettext
+
+from django_pgqueue import registry
+from django_pgqueue.core.formatting import format_duration
+from django_pgqueue.core.queues import worker_name_from_owner
+from django_pgqueue.core.states import Status
+from django_pgqueue.functions import ClockTimestamp
+from django_pgqueue.models import Job
+from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS
+
+READ_JOBS = 2_000
+
+
+class State(NamedTuple):
+    """A worker's state. *style* is a CSS class."""
+
+    label: str
+    style: str
+    explanation: str
+    is_active: bool = False
+
+    @property
+    def badge(self) -> SafeString:
+        return format_html('<span class="pgqueue-state {}">{}</span>', self.style, self.label)
+
+
+class RunningJob(NamedTuple):
+    id: int
+    task_name: str
+    time: str
+    url: str
+
+
+def with_state(workers: models.QuerySet) -> models.QuerySet:
+    """Add the annotation that `state_of` reads."""
+    return workers.annotate(silence=ClockTimestamp() - models.F("seen_at"))
+
+
+def is_alive(worker: Any) -> bool:
+    """Whether the worker sent a heartbeat recently, as in the health checks. Killed workers leave their row."""
+    return worker.silence.total_seconds() <= SILENT_AFTER_SECONDS
+
+
+def state_of(worker: Any, *, has_jobs: bool) -> State:
+    if not is_alive(worker):
+        label = gettext("no heartbeat for %(time)s") % {"time": format_duration(worker.silence.total_seconds())}
+        return State(label, "failed", gettext("The worker was killed, or cannot reach the database."))
+    if not worker.can_drain:
+        return State(
+            gettext("active"),
+            "done",
+            gettext("The worker runs an earlier release and cannot be drained."),
+            is_active=True,
+        )
+    if worker.drained_at is None:
+        return State(gettext("active"), "done", gettext("The worker claims jobs from its queues."), is_active=True)
+    if worker.is_claiming or has_jobs:
+        return State(gettext("draining"), "held", gettext("The worker is finishing its jobs and claims no more."))
+    return State(gettext("drained"), "held", gettext("The worker has no jobs and claims none until it is resumed."))
+
+
+def running_jobs(database: str, worker_name: str | None = None) -> dict[str, list[Any]]:
+    """Return the READ_JOBS longest-running jobs of one worker or of all, by worker name."""
+    jobs = Job.objects.using(database).filter(status=Status.RUNNING).order_by("claimed_at")
+    if worker_name is not None:
+        jobs = jobs.filter(claimed_by__startswith=f"{worker_name}:")
+    columns = ("pk", "task_path", "claimed_by", "claimed_at", "read_at")
+    by_worker = defaultdict(list)
+    for job in jobs.annotate(read_at=ClockTimestamp()).values_list(*columns, named=True)[:READ_JOBS]:
+        by_worker[worker_name_from_owner(job.claimed_by)].append(job)
+    return by_worker
+
+
+def describe(job: Any, site_name: str) -> RunningJob:
+    """Format one of the jobs from `running_jobs`."""
+    return RunningJob(
+        job.pk,
+        registry.name_of(job.task_path),
+        format_duration((job.read_at - job.claimed_at).total_seconds()),
+        reverse("admin:django_pgqueue_job_change", args=[job.pk], current_app=site_name),
+    )

@@ -1,0 +1,19 @@
+"""
+The statistics of the last hour, for the overview and Prometheus, which read them every few seconds.
+
+Stored counters never change, so each process fetches a row only once. Neither reader needs percentiles, which saves
+summing the buckets.
+"""
+
+from typing import Any
+
+from django_pgqueue.backend import our_backends
+from django_pgqueue.models import stats
+
+_readers: dict[str, stats.BriefReader] = {}
+
+
+def last_hour(connection: Any) -> stats.Stats:
+    """Return ``Job.objects.stats()`` without percentiles. Django's *connection* must be in `read_transaction`."""
+    names = {name for backend in our_backends() if backend.uses_database(connection.alias) for name in backend.queues}
+    return stats.read(connection, 1, names, _readers.setdefault(connection.alias, stats.BriefReader()))

@@ -1,0 +1,103 @@
+"""The worker pages: states, and stopping and resuming claiming."""
+
+from datetime import timedelta
+
+import pytest
+from django.utils import timezone
+
+from django_pgqueue.models import Worker
+from tests.support.admin_pages import history, make_job, messages_of, text_of, without_tags
+from tests.support.helpers import second_connection, sql
+
+from .test_overview import make_worker
+
+WORKERS = "/admin/django_pgqueue/worker/"
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
+
+
+def act(client, action, *workers, **data):
+    selected = [worker.pk for worker in workers]
+    return client.post(WORKERS, {"action": action, "_selected_action": selected, **data}, follow=True)
+
+
+def page_of(client, worker):
+    return without_tags(text_of(client.get(f"{WORKERS}{worker.pk}/change/")))
+
+
+def test_the_list_shows_each_state(admin):
+    now = timezone.now()
+    make_worker("a")
+    make_worker("b", drained_at=now)
+    make_worker("c", drained_at=now, is_claiming=False)
+    make_worker("d", drained_at=now, is_claiming=False)
+    make_worker("e", seen_at=now - timedelta(minutes=5, seconds=1))
+    make_job("running", claimed_by="c:7:1")
+
+    changelist = admin.get(WORKERS).context["cl"]
+
+    states = [without_tags(changelist.model_admin.state(worker)) for worker in changelist.result_list]
+    assert states == ["active", "draining", "draining", "drained", "no heartbeat for 5 min"]
+
+
+def test_draining_and_resuming_are_recorded_and_return_to_the_page(make_staff):
+    operator, worker = make_staff("drain_worker"), make_worker()
+
+    drained = act(operator, "drain", worker, to_worker="1")
+    assert Worker.objects.get().drained_at is not None
+    resumed = act(operator, "resume", worker, to_worker="1")
+
+    assert Worker.objects.get().drained_at is None
+    assert ">Resume claiming<" in text_of(drained) and ">Stop claiming<" in text_of(resumed)
+    assert [(entry[1], entry[-1]) for entry in history()] == [
+        ("web-1", "Stopped claiming."),
+        ("web-1", "Resumed claiming."),
+    ]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_each_outcome_of_a_drain_is_reported(admin):
+    workers = [
+        make_worker("free"),
+        make_worker("locked"),
+        make_worker("old", is_claiming=None),
+        make_worker("drained", drained_at=timezone.now()),
+    ]
+
+    with second_connection() as other:
+        sql(other, "BEGIN; SELECT FROM django_pgqueue_worker WHERE name = 'locked' FOR UPDATE")
+        response = act(admin, "drain", *workers)
+
+    assert messages_of(response) == [
+        ("success", "1 worker stops claiming. Its running jobs continue."),
+        ("warning", "1 worker is busy because another transaction has locked its row. Try again."),
+        ("warning", "1 worker runs an earlier release and cannot be drained."),
+        ("info", "1 worker was already in that state."),
+    ]
+    assert [entry[1] for entry in history()] == ["free"]
+
+
+def test_a_worker_that_has_exited_is_reported(admin):
+    worker = make_worker()
+    Worker.objects.all().delete()
+
+    assert messages_of(act(admin, "drain", worker, to_worker="1")) == [("warning", "The worker has exited.")]
+
+
+def test_view_only_staff_change_nothing_and_see_jobs_only_with_permission(make_staff):
+    worker, job = make_worker(), make_job("running", claimed_by="web-1:7:1")
+    viewer = make_staff("view_worker")
+
+    act(viewer, "drain", worker)
+
+    assert Worker.objects.get().drained_at is None
+    assert "Stop claiming" not in page_of(viewer, worker)
+    assert f"add {job.pk}" not in page_of(viewer, worker)
+    assert f"add {job.pk}" in page_of(make_staff("view_worker", "view_job"), worker)
+
+
+def test_a_worker_of_an_earlier_release_has_no_button(admin):
+    page = page_of(admin, make_worker(is_claiming=None))
+
+    assert "cannot be drained" in page
+    assert "Stop claiming" not in page

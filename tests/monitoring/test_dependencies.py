@@ -1,0 +1,67 @@
+"""Jobs that wait for dependencies, in statistics, problems, health checks and wait reasons."""
+
+import pytest
+
+from django_pgqueue.models import Job
+from django_pgqueue.monitoring import doctor
+from django_pgqueue.monitoring.wait_reasons import queue_position, wait_reason
+from django_pgqueue.testing import run_jobs
+from tests.admin.test_overview import OVERVIEW, numbers_of
+from tests.support.admin_pages import text_of
+from tests.support.app.tasks import add
+from tests.support.helpers import here
+
+from .test_fleet import register_old_worker
+from .test_health import register_fake_worker, run_checks
+from .test_problems import problems
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
+
+
+def test_a_long_wait_for_dependencies_is_counted_but_raises_no_alarm(admin):
+    register_fake_worker()
+    part = add.using(run_after=3_600).enqueue(1, 2)
+    add.using(depends_on=[part], queue_name="email").enqueue(1, 2)
+    add.using(depends_on=[part], queue_name="email", order_key="account:7").enqueue(1, 2)
+    add.using(depends_on=[part], queue_name="email", run_after=3_600).enqueue(1, 2)
+    here(
+        "UPDATE django_pgqueue_job SET available_at = available_at - interval '1 day', created_at = '2020-01-01'"
+        " WHERE available_at <= now()"
+    )
+
+    [email] = [queue for queue in Job.objects.stats().queues if queue.queue_name == "email"]
+
+    assert (email.due, email.oldest_seconds, email.blocked, email.waiting_for_dependencies) == (0, None, 0, 2)
+    assert "Blocked 2 2 by dependencies" in numbers_of(text_of(admin.get(OVERVIEW)))
+    assert doctor.examine("default") == []
+    assert run_checks()["jobs"] == ("jobs", True, "No jobs are ready to run. 2 jobs are waiting for dependencies.")
+
+
+def test_jobs_behind_a_dead_letter_are_reported_until_it_is_requeued():
+    register_fake_worker()
+    parts = [add.enqueue(1, 2), add.using(max_attempts=1).enqueue(1, "a")]
+    waiting = add.using(depends_on=parts).enqueue(1, 2)
+    add.using(depends_on=parts, on_dependency_failure="run").enqueue(1, 2)
+    assert str(wait_reason(Job.objects.get(pk=waiting.id))) == "Waiting for its dependencies: 0 of 2 done."
+    assert not problems("failed_dependency")
+
+    run_jobs()
+
+    job = Job.objects.get(pk=waiting.id)
+    assert str(wait_reason(job)) == "Waiting for its dependencies: 1 of 2 done, 1 failed."
+    assert queue_position(job) is None
+    [problem] = [problem for problem in doctor.examine("default") if problem.kind == "failed_dependency"]
+    assert problem.text == f"Job {job.pk} is waiting for a dependency that has failed or was cancelled."
+    assert problem.remedy.endswith(f"manage.py pgqueue show {job.pk}")
+    Job.objects.filter(status="failed").requeue()
+    assert not problems("failed_dependency")
+
+
+def test_dependencies_need_one_current_worker():
+    register_old_worker()
+    add.using(depends_on=[add.enqueue(1, 2)]).enqueue(1, 2)
+    assert "stay blocked" in problems("outdated_worker")[0].text
+
+    register_fake_worker()
+
+    assert not problems("outdated_worker")

@@ -1,0 +1,73 @@
+"""A released worker and a current one use the same tables."""
+
+import pytest
+from django.db import connection
+from django.utils import timezone
+
+from django_pgqueue.core.counters import TaskCounters
+from django_pgqueue.db import statistics
+from django_pgqueue.models import Figures, Job, Worker
+from django_pgqueue.monitoring import doctor
+from tests.support.admin_pages import make_job, text_of
+from tests.support.helpers import here, row, wait_until
+from tests.support.releases import RELEASES
+
+pytestmark = [pytest.mark.history, pytest.mark.usefixtures("in_english")]
+
+FOLD = """
+import django
+django.setup()
+from django.db import connection, transaction
+from django_pgqueue.statements import figures
+with transaction.atomic():
+    figures.fold(connection)
+"""
+
+
+def outdated():
+    return [problem for problem in doctor.examine("default") if problem.kind == "outdated_worker"]
+
+
+def run_job(**columns):
+    job = make_job(task_path="parcels.tasks.weigh", args=[1], **columns)
+    wait_until(lambda: row(job.pk, "status") == ("done",), "the released worker to run the job")
+    return job
+
+
+@pytest.mark.parametrize("release", RELEASES)
+def test_a_released_worker_that_ignores_a_feature_is_reported(site, start_worker, admin, release):
+    site.install(release)
+    old = start_worker(**site.environment | {"DATABASE_NAME": connection.settings_dict["NAME"]})
+    start_worker("--queue", "email")
+    wait_until(lambda: Worker.objects.count() == 2, "both heartbeats")
+    run_job()
+    assert outdated() == []
+
+    job = run_job(expires_at=timezone.now())
+
+    [problem] = outdated()
+    name = Worker.objects.get(process_id=old.pid).name
+    assert (problem.severity, problem.text) == (
+        "error",
+        f"Worker '{name}' runs an earlier release of django_pgqueue. "
+        f"Jobs such as {job.pk} run there even after they have expired.",
+    )
+    assert f"Jobs such as {job.pk} run there" in text_of(admin.get("/admin/django_pgqueue/"))
+    assert old.stop() == 0
+    assert outdated() == []
+
+
+def test_a_released_worker_merges_current_counters_without_losing_attempts_or_precision(site):
+    site.install("0.2.0")
+    counters = TaskCounters()
+    counts = counters.of("default", "parcels.tasks.weigh")
+    counts.done, counts.expired = 1, 1
+    counts.ran.observe(3.1)
+    for _ in range(2):
+        statistics.append(connection, counters)
+    here("UPDATE django_pgqueue_figures SET at = now() - interval '10 min'")
+
+    site.python("-c", FOLD, DATABASE_NAME=connection.settings_dict["NAME"])
+
+    [task] = Job.objects.stats().tasks
+    assert (Figures.objects.count(), task.done, task.ran.quantile(0.95)) == (1, 2, 3.5)
