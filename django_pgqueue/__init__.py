@@ -3,6 +3,7 @@
 from .backend import PgQueueBackend
 from .effects import aonce, once
 from .exceptions import Fail, JobBusy, JobKeyHeld, NoStack, PgQueueError, Retry, Snooze, Unavailable, UnknownDependency
+from .execution.soft_timeouts import call_with_soft_timeout
 from .messaging.consuming import consume_once
 from .messaging.publishing import apublish, publish
 from .schedules import schedule
@@ -25,6 +26,7 @@ __all__ = [
     "UnknownDependency",
     "aonce",
     "apublish",
+    "call_with_soft_timeout",
     "consume_once",
     "once",
     "publish",
