@@ -88,6 +88,9 @@ class Executor:
         """Call *task* in this thread, or in an event loop if it is async, and return its return value."""
         return task.call(*args, **kwargs)
 
+    def check_transactions(self) -> None:
+        """Raise `TransactionLeftOpen` if the task or its middleware has returned with uncommitted writes."""
+
     def atomically(self, perform: Callable[[], Succeeded]) -> Succeeded:
         """Run an atomic task by calling *perform* in a transaction. By default, the caller provides the transaction."""
         return perform()
@@ -312,6 +315,7 @@ class RunningAttempt:
             current.reset(token)
 
     def _succeed(self, returned: Any, options: Options) -> Succeeded:
+        self.executor.check_transactions()
         if returned is None:
             return Succeeded(self.job.claim)
         typed, max_bytes = getattr(self.task, "keeps_types", False), options.max_json_bytes
