@@ -3,102 +3,158 @@ Run jobs in a test, in the test's own transaction.
 
     def test_an_order_is_confirmed(self):
         place_order(...)
-        [receipt] = run_jobs()
-        self.assertEqual(receipt.status, TaskResultStatus.SUCCESSFUL)
+        [receipt] = run_jobs(isolate=True, raise_errors=True)
 """
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar, cast
+from contextvars import Context
+from dataclasses import dataclass, field
+from typing import Any
 
-from asgiref.sync import sync_to_async
 from django.db import connections
-from django.utils.asyncio import async_unsafe
 
 from django_pgqueue.backend import PgQueueBackend
-from django_pgqueue.compat import Task, TaskResult, task_backends
-from django_pgqueue.core.outcomes import Claim, ClaimedJob, Succeeded
+from django_pgqueue.compat import Task, TaskResult, loadable_backends, task_backends
+from django_pgqueue.core.job_result import Progress
+from django_pgqueue.core.outcomes import Claim, ClaimedJob, Expired, Failed, Outcome, Retried, Succeeded
 from django_pgqueue.db.claim import earlier_attempts
+from django_pgqueue.db.expiry import expire_due
+from django_pgqueue.db.limits import offers
 from django_pgqueue.db.limits.admission import expire_waits
 from django_pgqueue.db.scan import waiting_queues
 from django_pgqueue.execution import attempt
 from django_pgqueue.execution.atomic import atomically
 from django_pgqueue.execution.connections import check_no_open_transactions, is_in_transaction, reset_connections
+from django_pgqueue.execution.progress import ProgressWriter
 
 from .autocommit import AutocommitEmulator, emulate_autocommit
+from .base import async_version, get_backend, sync_only
 
 OWNER = "run_jobs"
-F = TypeVar("F", bound=Callable[..., Any])
+EXPIRY_BATCH_SIZE = 1_000
 
 
-def _sync_only(function: F) -> F:
-    # The cast keeps the signature for type checkers that don't have django-stubs.
-    return cast(Any, async_unsafe("Use `await arun_jobs()` in an async test."))(function)
-
-
-@_sync_only
+@sync_only
 def run_jobs(
-    *, queue_names: Sequence[str] | None = None, backend: str = "default", limit: int = 1_000
+    *,
+    queue_names: Sequence[str] | None = None,
+    backend: str = "default",
+    limit: int = 1_000,
+    raise_errors: bool = False,
+    isolate: bool = False,
 ) -> list[TaskResult]:
     """
     Run due jobs one at a time until none is left, and return a ``TaskResult`` for each attempt.
 
     Like a worker, this runs the highest priority first and includes jobs that other jobs enqueue. *queue_names*
-    restricts it to those queues. An exception in a task is recorded, not raised: check ``status`` and ``errors``. A
-    failed job is retried in the same call only if its backoff is 0. Order keys and concurrency limits apply, but rate
-    limits cause no waiting.
+    restricts it to those queues. Dependencies, expiry, order keys and concurrency limits apply, but rate limits cause
+    no waiting. For retries and other jobs that are not due yet, see `advance_time`.
+
+    An exception in a task is recorded in ``status`` and ``errors``. With *raise_errors*, it is then raised too, even if
+    the job has attempts left.
+
+    With *isolate*, each task starts without the test's language, time zone and context variables, as in a worker.
 
     Everything runs on the caller's connection, so this works inside ``TestCase`` and is rolled back with the test. The
     task sees the connection in autocommit mode, as in a worker: a database error that it catches rolls back one
     statement, and its first ``transaction.atomic()`` is the outermost block.
 
-    To run jobs that are not due yet, make them due first::
-
-        Job.objects.filter(status__in=["pending", "blocked"]).update(available_at=Now())
-
     Raises ``RuntimeError`` if jobs remain after *limit* attempts, because jobs may enqueue each other endlessly.
     """
-    task_backend = task_backends[backend]
-    if not isinstance(task_backend, PgQueueBackend):
-        raise TypeError(f"run_jobs() needs a PgQueueBackend; TASKS[{backend!r}] is {type(task_backend).__name__}.")
-    results: list[TaskResult] = []
-    while jobs := _claim_next(task_backend, queue_names):
-        [job] = jobs
-        if len(results) == limit:
-            task_backend.jobs.release([job.claim])
-            raise RuntimeError(f"run_jobs() ran {limit} jobs and more remain. Do they enqueue each other?")
-        earlier = earlier_attempts(connections[task_backend.database], [job]).get(job.id, ())
-        with emulate_autocommit() as emulators:
-            executor = _TestExecutor(task_backend.database, job.claim, emulators)
-            attempted = attempt.run(job, task_backend.settings.backoff, earlier, executor)
-        if not emulators and is_in_transaction():  # the test has no transaction, so the task left one open
-            reset_connections()
-        outcomes = [attempted.outcome]
-        if not attempted.is_finalized:
-            outcomes = task_backend.jobs.settle(outcomes).finalized
-        for outcome in outcomes:
-            attempt.log(attempted, outcome)
-            attempt.send_task_finished(attempted, outcome)
-        results.append(task_backend.result_of(job.id))
-    return results
+    runner = Runner("run_jobs", get_backend(backend, "run_jobs"), queue_names, limit, raise_errors, isolate)
+    runner.run_due_jobs(skip_rate_limits=True)
+    return runner.results
 
 
-async def arun_jobs(
-    *, queue_names: Sequence[str] | None = None, backend: str = "default", limit: int = 1_000
-) -> list[TaskResult]:
-    """Asynchronous version of `run_jobs`."""
-    return await sync_to_async(run_jobs)(queue_names=queue_names, backend=backend, limit=limit)
+arun_jobs = async_version(run_jobs)
 
 
-def _claim_next(backend: PgQueueBackend, queue_names: Sequence[str] | None) -> list[ClaimedJob]:
-    """Claim the next job, if any. Rate-limit windows are skipped, so that tests do not depend on the clock."""
+@dataclass
+class Runner:
+    """Runs jobs for the *helper* of that name and collects their *results*. `run_jobs` explains the other fields."""
 
-    def claim() -> list[ClaimedJob]:
-        return backend.jobs.claim(OWNER, 1, queue_names=_queues_to_run(queue_names, backend), lease_seconds=3_600)
+    helper: str
+    backend: PgQueueBackend
+    queue_names: Sequence[str] | None
+    limit: int
+    raise_errors: bool
+    isolate: bool
+    results: list[TaskResult] = field(default_factory=list)
 
-    jobs = claim()
-    for _ in range(2):  # expiring a rate-limit window may create an offer, which has to expire too
-        jobs = jobs or (claim() if expire_waits(connections[backend.database]) else [])
-    return jobs
+    def run_due_jobs(self, *, skip_rate_limits: bool) -> None:
+        while job := self._claim_next(skip_rate_limits):
+            if len(self.results) == self.limit:
+                self.backend.jobs.release([job.claim])
+                raise RuntimeError(
+                    f"{self.helper}() ran {self.limit} jobs and more remain. Do they enqueue each other? "
+                    "If not, pass a higher limit."
+                )
+            attempted = self._call(self._attempt, job)
+            outcomes = [attempted.outcome]
+            if not attempted.is_finalized:
+                outcomes = self.backend.jobs.settle(outcomes).finalized
+            for outcome in outcomes:
+                self._call(attempt.log, attempted, outcome)
+                self._call(attempt.send_task_finished, attempted, outcome)
+                if self.raise_errors:
+                    _raise_failure(attempted, outcome)
+            if not isinstance(attempted.outcome, Expired):
+                self.results.append(self.backend.result_of(job.id))
+
+    def _claim_next(self, skip_rate_limits: bool) -> ClaimedJob | None:
+        connection = connections[self.backend.database]
+        while expire_due(connection, EXPIRY_BATCH_SIZE):
+            pass
+        end_waits = expire_waits if skip_rate_limits else offers.expire
+        jobs = self._claim()
+        for _ in range(2):  # expiring a rate-limit window may create an offer, which has to expire too
+            jobs = jobs or (self._claim() if end_waits(connection) else [])
+        return jobs[0] if jobs else None
+
+    def _claim(self) -> list[ClaimedJob]:
+        queue_names = _queues_to_run(self.queue_names, self.backend)
+        return self.backend.jobs.claim(OWNER, 1, queue_names=queue_names, lease_seconds=3_600)
+
+    def _call(self, function: Callable[..., Any], *args: Any) -> Any:
+        return _isolated_context().run(function, *args) if self.isolate else function(*args)
+
+    def _attempt(self, job: ClaimedJob) -> attempt.FinishedAttempt:
+        database = self.backend.database
+        earlier = earlier_attempts(connections[database], [job]).get(job.id, ())
+        progress = ProgressWriter(database, job.claim)
+        try:
+            with emulate_autocommit() as emulators:
+                executor = _TestExecutor(database, job.claim, emulators, progress)
+                attempted = attempt.run(job, self.backend.settings.backoff, earlier, executor)
+            if not emulators and is_in_transaction():  # the test has no transaction, so the task left one open
+                reset_connections()
+        finally:
+            progress.close()
+        return attempted
+
+
+def _isolated_context() -> Context:
+    """
+    Return an empty context, like the one in which a worker starts a task.
+
+    Database connections belong to the thread, so they stay. The task backends are copied, because a test may inspect
+    the results of a dummy backend.
+    """
+    context = Context()
+    for backend in loadable_backends():
+        context.run(task_backends.__setitem__, backend.alias, backend)
+    return context
+
+
+def _raise_failure(attempted: attempt.FinishedAttempt, written: Outcome) -> None:
+    """Raise the error of an attempt that failed, or whose task was not found. Snoozes and holds are not failures."""
+    job, error = attempted.job, attempted.error
+    if isinstance(written, Retried | Failed):
+        error = error or RuntimeError(written.error.summary)  # the database rejected the outcome
+    elif attempted.running is not None or error is None:
+        return
+    error.add_note(f"In job {job.id} ({job.task_path}), attempt {job.attempts} of {job.max_attempts}.")
+    raise error
 
 
 def _queues_to_run(queue_names: Sequence[str] | None, backend: PgQueueBackend) -> Sequence[str] | None:
@@ -113,10 +169,13 @@ class _TestExecutor(attempt.Executor):
 
     finalizes = True
 
-    def __init__(self, database: str, claim: Claim, emulators: list[AutocommitEmulator]) -> None:
+    def __init__(
+        self, database: str, claim: Claim, emulators: list[AutocommitEmulator], progress: ProgressWriter
+    ) -> None:
         self._database = database
         self._claim = claim
         self._emulators = emulators
+        self._progress = progress
         self._is_atomic = False
 
     @property
@@ -133,4 +192,7 @@ class _TestExecutor(attempt.Executor):
 
     def atomically(self, perform: Callable[[], Succeeded]) -> Succeeded:
         self._is_atomic = True
-        return atomically(self._database, self._claim, perform)
+        return atomically(self._database, self._claim, perform, before_finalize=self._progress.flush)
+
+    def report_progress(self, progress: Progress) -> None:
+        self._progress.report(progress)

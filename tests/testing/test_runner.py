@@ -8,6 +8,7 @@ import pytest
 from django.contrib.auth.models import Group
 from django.core.exceptions import SynchronousOnlyOperation
 from django.db import DatabaseError, IntegrityError, connection, transaction
+from django.db.models.functions import Now
 from django.test import TestCase, TransactionTestCase
 from django.utils import timezone
 
@@ -16,7 +17,6 @@ from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import tasks
 from tests.support.app.models import Mark
-from tests.support.documents import ROOT, blocks
 from tests.support.helpers import backend, enqueue, here, row
 
 SUCCESSFUL, FAILED, READY = TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED, TaskResultStatus.READY
@@ -104,18 +104,13 @@ def test_failed_job_waits_for_its_retry_and_keeps_its_writes(db):
 
 
 def test_future_jobs_run_once_made_due(db):
-    """Runs the example from the documentation."""
-    [example] = [
-        block for block in blocks(ROOT / "docs/howto/testing.md", "python") if "results = run_jobs" in block.text
-    ]
     failed = tasks.refuse_order.enqueue(1)
     scheduled = tasks.echo.using(run_after=timezone.now() + timedelta(days=3)).enqueue("reminder")
     assert [each.id for each in run_jobs()] == [failed.id]
 
-    names = {}
-    exec(compile(example.text, example.place, "exec"), names)
+    Job.objects.filter(status__in=["pending", "blocked"]).update(available_at=Now())
 
-    assert [(each.id, each.attempts) for each in names["results"]] == [(failed.id, 2), (scheduled.id, 1)]
+    assert [(each.id, each.attempts) for each in run_jobs()] == [(failed.id, 2), (scheduled.id, 1)]
 
 
 # ---- job selection
