@@ -5,7 +5,7 @@ Every setting has a default, so the project runs without any setup. These enviro
 
 - ``DATABASE_URL``: by default, a private PostgreSQL server under ``.postgres``.
 - ``EMAIL_HOST`` and ``EMAIL_PORT``: by default, emails are written to files under ``.mail``.
-- ``RECEIPT_RETRY_SECONDS``, ``SALES_REPORT_SECONDS`` and ``DEBUG``.
+- ``IMPORT_SECONDS_PER_ORDER``, ``RECEIPT_RETRY_SECONDS``, ``SALES_REPORT_SECONDS`` and ``DEBUG``.
 """
 
 import os
@@ -80,6 +80,7 @@ DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 
 SALES_REPORT_SECONDS = env.int("SALES_REPORT_SECONDS", 300)
 RECEIPT_RETRY_SECONDS = env.float("RECEIPT_RETRY_SECONDS", 15.0)
+IMPORT_SECONDS_PER_ORDER = env.float("IMPORT_SECONDS_PER_ORDER", 0.02)  # Slow enough to watch the progress bar.
 TASKS = {
     "default": {
         "BACKEND": "django_pgqueue.PgQueueBackend",

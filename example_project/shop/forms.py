@@ -1,7 +1,21 @@
+from decimal import Decimal
+from typing import Any
+
 from django import forms
 
 from .models import Order
 from .payments import CARDS, GOOD_CARD
+from .spreadsheets import Unreadable, parse_euros, read_rows
+
+IMPORT_COLUMNS = {
+    "name": {"name", "customer"},
+    "email": {"email", "emailaddress"},
+    "item": {"item"},
+    "total": {"total", "totaleur", "totalineuros"},
+}
+MAX_IMPORT_MEGABYTES = 2
+MAX_IMPORT_ROWS = 10_000
+MAX_REPORTED_PROBLEMS = 10
 
 
 class OrderForm(forms.ModelForm):
@@ -15,3 +29,58 @@ class OrderForm(forms.ModelForm):
             "email": forms.EmailInput(attrs={"autocomplete": "email"}),
             "item": forms.TextInput(attrs={"dir": "auto"}),
         }
+
+
+class ImportedOrderForm(forms.ModelForm):
+    """One row of an imported file."""
+
+    total = forms.CharField()
+
+    class Meta:
+        model = Order
+        fields = ("name", "email", "item", "total")
+
+    def clean_total(self) -> Decimal:
+        try:
+            return parse_euros(self.cleaned_data["total"])
+        except ValueError as error:
+            raise forms.ValidationError(str(error)) from None
+
+
+class ImportForm(forms.Form):
+    """A file of orders. Every row is validated here, so that a file with a problem imports nothing."""
+
+    file = forms.FileField(
+        label="CSV file",
+        help_text=f"Up to {MAX_IMPORT_ROWS:,} orders, with the columns {', '.join(IMPORT_COLUMNS)}.",
+        widget=forms.FileInput(attrs={"accept": ".csv,.tsv,.txt"}),
+    )
+    rows: list[dict[str, Any]]  # the values of each order, once the form is valid
+
+    def clean_file(self) -> Any:
+        file = self.cleaned_data["file"]
+        if file.size > MAX_IMPORT_MEGABYTES * 1024**2:
+            raise forms.ValidationError(f"The file is larger than {MAX_IMPORT_MEGABYTES} MB. Split it.")
+        try:
+            lines = list(read_rows(file.read(), IMPORT_COLUMNS))
+        except Unreadable as error:
+            raise forms.ValidationError(str(error)) from None
+        if not 1 <= len(lines) <= MAX_IMPORT_ROWS:
+            raise forms.ValidationError(f"The file has {len(lines):,} orders. It needs 1 to {MAX_IMPORT_ROWS:,}.")
+        self.rows = _clean_rows(lines)
+        return file
+
+
+def _clean_rows(lines: list[tuple[int, dict[str, str]]]) -> list[dict[str, Any]]:
+    rows, problems = [], []
+    for line, values in lines:
+        form = ImportedOrderForm(values)
+        for column, errors in form.errors.items():
+            problem = f"“{values[column]:.40}”: {errors[0]}" if values[column] else "is missing."
+            problems.append(f"Line {line}, {column} {problem}")
+        if len(problems) > MAX_REPORTED_PROBLEMS:
+            raise forms.ValidationError([*problems[:MAX_REPORTED_PROBLEMS], "There are more problems further down."])
+        rows.append(form.cleaned_data)
+    if problems:
+        raise forms.ValidationError(problems)
+    return rows

@@ -21,3 +21,15 @@ class Order(models.Model):
 
     def __str__(self) -> str:
         return f"Order {self.pk}"
+
+
+class Import(models.Model):
+    """An uploaded file of orders. One job imports each part of it, and a last one summarizes them."""
+
+    file_name = models.CharField(max_length=255)
+    row_count = models.PositiveIntegerField()
+    part_ids = models.JSONField(default=list, help_text="The ids of the jobs that import the parts.")
+    summary = models.CharField(max_length=100, blank=True, help_text="Empty until all parts are imported.")
+
+    def __str__(self) -> str:
+        return f"Import {self.pk}"

@@ -10,7 +10,7 @@ from pathlib import Path
 
 from django.conf import settings
 
-GRACE_SECONDS = 25
+STOP_SECONDS = 35  # Longer than the grace period of a worker.
 
 
 @contextmanager
@@ -20,7 +20,7 @@ def running_worker(*flags: str, log: Path | None = None, **environment: str) -> 
 
     Output goes to *log*, or is inherited from this process. *environment* adds environment variables.
     """
-    command = [sys.executable, str(settings.BASE_DIR / "manage.py"), "runworker", "--grace", str(GRACE_SECONDS), *flags]
+    command = [sys.executable, str(settings.BASE_DIR / "manage.py"), "runworker", *flags]
     output = log.open("wb") if log else None
     # In a new session the worker doesn't receive Ctrl-C, so it gets exactly one stop signal, from this process.
     worker = subprocess.Popen(
@@ -48,7 +48,7 @@ def interrupt_on_termination() -> None:
 def _stop(worker: subprocess.Popen[bytes]) -> None:
     worker.terminate()
     try:
-        worker.wait(GRACE_SECONDS + 10)
+        worker.wait(STOP_SECONDS)
     except subprocess.TimeoutExpired:
         worker.kill()
         worker.wait()

@@ -1,14 +1,17 @@
+import time
 from datetime import timedelta
+from decimal import Decimal
 from email.headerregistry import Address
+from typing import Any
 
 from django.conf import settings
 from django.core.mail import EmailMessage
 from django.db.models import Sum
 from django.template.loader import render_to_string
 
-from django_pgqueue import schedule, task
+from django_pgqueue import Context, schedule, task
 
-from .models import Order
+from .models import Import, Order
 
 
 @task(queue_name="email", max_attempts=3)
@@ -28,6 +31,27 @@ def send_receipt(order_id: int) -> None:
         to=[str(Address(order.name, addr_spec=order.email))],
         headers={"Message-ID": f"<order-{order.pk}@shop.example>", "X-Order": str(order.pk)},
     ).send()
+
+
+@task(takes_context=True, atomic=True)
+def import_part(context: Context, rows: list[dict[str, Any]]) -> Decimal:
+    """
+    Create an order for each of *rows*, and return the sum of their totals.
+
+    The task is atomic, so a retry can't create an order twice. Its progress is visible before it commits.
+    """
+    for done, row in enumerate(rows, start=1):
+        Order.objects.create(**row)
+        time.sleep(settings.IMPORT_SECONDS_PER_ORDER)
+        context.progress(done, len(rows))
+    return sum(row["total"] for row in rows)
+
+
+@task(takes_context=True)
+def summarize_import(context: Context, import_id: int) -> None:
+    """Add up the results of the parts. The job depends on them, so it starts when all have succeeded."""
+    total = sum(part.return_value for part in context.dependencies)
+    Import.objects.filter(pk=import_id).update(summary=f"The orders are worth € {total:,}.")
 
 
 @schedule(every=timedelta(seconds=settings.SALES_REPORT_SECONDS), tick_argument="until")

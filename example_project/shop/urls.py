@@ -1,8 +1,11 @@
 from django.urls import path
 
-from . import views
+from . import imports, views
 
 urlpatterns = [
     path("", views.shop, name="shop"),
     path("orders/<int:order_id>/", views.order_detail, name="order"),
+    path("imports/", imports.upload, name="upload"),
+    path("imports/sample.csv", imports.sample, name="sample"),
+    path("imports/<int:import_id>/", imports.import_detail, name="import"),
 ]

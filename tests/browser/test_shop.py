@@ -1,4 +1,4 @@
-"""The example shop in a browser, as its own settings run it: an order, its receipt's job, and the admin."""
+"""The example shop in a browser, as its own settings run it: an order, its receipt's job, and an import."""
 
 import os
 import re
@@ -7,6 +7,8 @@ import subprocess
 import sys
 import urllib.error
 import urllib.request
+from contextlib import contextmanager
+from decimal import Decimal
 from urllib.parse import urlsplit
 
 import psycopg
@@ -17,7 +19,7 @@ from psycopg import sql
 from tests.support.helpers import wait_until
 
 from ..settings import ROOT, database_url
-from .conftest import run_page_action, violations
+from .conftest import violations
 
 try:
     from playwright.sync_api import expect
@@ -40,12 +42,10 @@ def test_order_is_placed_and_staff_hold_its_receipt(shop, open_page):
     order_url = page.url
 
     page.get_by_role("link", name="Admin").click()
-    page.get_by_label("Username").fill("admin")
-    page.get_by_label("Password").fill("password")
-    page.get_by_role("button", name="Log in").click()
+    log_in(page)
     page.goto(order_url)
     page.get_by_role("link", name=re.compile("Job .* in the admin")).click()
-    run_page_action(page, "hold", "Hold")
+    page.get_by_role("button", name="Hold").click()
 
     expect(page.locator(".messagelist")).to_have_text(re.compile("is held"))
 
@@ -81,44 +81,135 @@ def test_shop_has_no_axe_violations(shop, open_page, color_scheme):
     assert (empty, placed, violations(page)) == ([], [], [])
 
 
+# The test stops each part of an import at the same row, by holding a lock that this trigger needs.
+BARRIER_SQL = """
+CREATE FUNCTION wait_for_test() RETURNS trigger LANGUAGE plpgsql
+    AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NEW; END';
+CREATE TRIGGER barrier BEFORE INSERT ON shop_order FOR EACH ROW
+    WHEN (NEW.name IN ('Zoë 101', 'Zoë 601')) EXECUTE FUNCTION wait_for_test();
+SELECT pg_advisory_lock(1)
+"""
+
+
+def test_import_shows_live_progress_and_resumes_after_a_stopped_part(shop, shop_url, open_page, tmp_path):
+    rows = [f"Zoë {number};zoe@shop.example;Teapot;24,90 €" for number in range(1, 701)]
+    page = open_page(shop)
+    page.goto("/imports/")
+    log_in(page)
+
+    with psycopg.connect(shop_url, autocommit=True) as database:
+        database.execute(BARRIER_SQL)
+        upload(page, "\r\n".join(["Name;E-Mail;Item;Total", *rows]).encode("cp1252"))
+        status, bar = page.get_by_role("status"), page.get_by_role("progressbar")
+        expect(status).to_contain_text("Waiting 0 of 700 orders.")
+        page.evaluate("window.isSamePage = true")
+
+        with running(environment(shop_url), tmp_path / "worker.log", "runworker", "--queue=default"):
+            expect(status).to_contain_text("Importing 200 of 700 orders.")
+            expect(bar).to_have_attribute("value", "200")
+            assert violations(page) == []
+            assert imported(database) == (0, None)
+
+            [(part,)] = database.execute("SELECT max(id) FROM django_pgqueue_job WHERE task_path ~ 'import_part'")
+            manage(environment(shop_url), "pgqueue", "cancel", str(part))
+            database.execute("SELECT pg_advisory_unlock(1)")
+            expect(status).to_contain_text("Incomplete 500 of 700 orders.")
+            expect(status.get_by_role("link")).to_have_text(f"Job {part}")
+
+            manage(environment(shop_url), "pgqueue", "requeue", str(part))
+            expect(status).to_contain_text("Finished 700 of 700 orders. The orders are worth € 17,430.00.")
+
+        assert imported(database) == (700, Decimal("17430.00"))
+        assert page.evaluate("window.isSamePage")
+        expect(bar).to_have_attribute("value", "700")
+
+
+def test_import_names_the_lines_with_problems(shop, open_page):
+    page = open_page(shop)
+    page.goto("/imports/")
+    log_in(page)
+
+    upload(page, b"name,email,item,total\nAda,ada@shop.example,Cup,2\n\nBob,<b>bob,,1.234\n")
+
+    expect(page.locator(".errorlist li")).to_have_text(
+        [
+            "Line 4, email “<b>bob”: Enter a valid email address.",
+            "Line 4, item is missing.",
+            re.compile("Line 4, total “1.234”: The separator could mark thousands or decimals"),
+        ]
+    )
+    assert violations(page) == []
+    for content, message in [
+        (b"name,email,item,total\n", "has 0 orders"),
+        (b"name,email,item,total\n" + b"a,b,c,d\n" * 10_001, "has 10,001 orders"),
+        (b"name,email,item,total\n" + b"a,b,c,d\n" * 10_000, "There are more problems"),
+        (b"x" * 3_000_000, "larger than 2 MB"),
+    ]:
+        upload(page, content)
+        expect(page.locator(".errorlist")).to_contain_text(message)
+
+
+def log_in(page):
+    page.get_by_label("Username").fill("admin")
+    page.get_by_label("Password").fill("password")
+    page.get_by_role("button", name="Log in").click()
+
+
+def upload(page, content):
+    page.get_by_label("CSV file").set_input_files({"name": "orders.csv", "mimeType": "text/csv", "buffer": content})
+    page.get_by_role("button", name="Import", exact=True).click()
+
+
+def imported(database):
+    return database.execute("SELECT count(*), sum(total) FROM shop_order WHERE name LIKE 'Zoë %'").fetchone()
+
+
 @pytest.fixture(scope="module")
-def shop(django_db_setup, django_db_blocker, tmp_path_factory):
-    """Run the shop on a database of its own; return its address."""
+def shop_url(django_db_setup, django_db_blocker):
+    """Create a database for the shop; return its URL."""
     name = f"shop_{os.getpid()}"
     with django_db_blocker.unblock():
         parameters = {**connection.get_connection_params(), "autocommit": True}
     parameters = {key: value for key, value in parameters.items() if key not in ("context", "cursor_factory")}
+    with psycopg.connect(**parameters) as server:
+        server.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
+        yield urlsplit(database_url)._replace(path=f"/{name}").geturl()
+        server.execute(sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
+
+
+@pytest.fixture(scope="module")
+def shop(shop_url, tmp_path_factory):
+    """Run the shop's web server; return its address."""
     with socket.socket() as free:
         free.bind(("127.0.0.1", 0))
         address = f"127.0.0.1:{free.getsockname()[1]}"
-    environment = {
+    log = tmp_path_factory.mktemp("shop") / "server.log"
+    manage(environment(shop_url), "migrate", "--verbosity=0")
+    manage(environment(shop_url), "createsuperuser", "--noinput", "--username=admin", "--email=admin@shop.example")
+    with running(environment(shop_url), log, "runserver", "--noreload", address) as process:
+        wait_until(lambda: process.poll() is not None or answers(f"http://{address}/"), "the shop")
+        assert process.poll() is None, log.read_text()
+        yield f"http://{address}"
+
+
+def environment(url):
+    return {
         **os.environ,
-        "DATABASE_URL": urlsplit(database_url)._replace(path=f"/{name}").geturl(),
+        "DATABASE_URL": url,
         "DJANGO_SETTINGS_MODULE": "settings",
         "DJANGO_SUPERUSER_PASSWORD": "password",
+        "IMPORT_SECONDS_PER_ORDER": "0",
     }
-    log = tmp_path_factory.mktemp("shop") / "server.log"
-    with psycopg.connect(**parameters) as server:
-        server.execute(sql.SQL("CREATE DATABASE {}").format(sql.Identifier(name)))
+
+
+@contextmanager
+def running(environment, log, *arguments):
+    command = [sys.executable, MANAGE, *arguments]
+    with log.open("w") as output, subprocess.Popen(command, env=environment, stdout=output, stderr=output) as process:
         try:
-            manage(environment, "migrate", "--verbosity=0")
-            manage(environment, "createsuperuser", "--noinput", "--username=admin", "--email=admin@shop.example")
-            with log.open("w") as output:
-                process = subprocess.Popen(
-                    [sys.executable, MANAGE, "runserver", "--noreload", address],
-                    env=environment,
-                    stdout=output,
-                    stderr=subprocess.STDOUT,
-                )
-            try:
-                wait_until(lambda: process.poll() is not None or answers(f"http://{address}/"), "the shop")
-                assert process.poll() is None, log.read_text()
-                yield f"http://{address}"
-            finally:
-                process.kill()
-                process.wait()
+            yield process
         finally:
-            server.execute(sql.SQL("DROP DATABASE {} WITH (FORCE)").format(sql.Identifier(name)))
+            process.terminate()
 
 
 def manage(environment, *arguments):

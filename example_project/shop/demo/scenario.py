@@ -29,7 +29,7 @@ from django.test import Client
 from django.urls import resolve, reverse
 
 from django_pgqueue.models import Job
-from shop.models import Order
+from shop.models import Import, Order
 from shop.processes import running_worker
 from shop.tasks import report_sales, send_receipt
 
@@ -182,7 +182,8 @@ class Demo:
             cursor.execute("SHOW server_version")
             server_version = cursor.fetchone()[0]
         orders, _ = Order.objects.all().delete()
-        Job.objects.filter(task_path__in=[send_receipt.module_path, report_sales.module_path]).delete()
+        Import.objects.all().delete()
+        Job.objects.filter(task_path__startswith="shop.tasks.").delete()
         self.write(f"Using PostgreSQL {server_version}. Deleted {orders} orders from earlier runs.")
 
     def _place_orders(self) -> None:

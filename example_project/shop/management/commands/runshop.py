@@ -8,7 +8,7 @@ STAFF_NAME = STAFF_PASSWORD = "demo"
 
 
 class Command(BaseCommand):
-    help = "Apply migrations, then run the web server and one worker until Ctrl-C."
+    help = "Apply migrations, then run the web server and one worker until Ctrl-C. The worker reloads its code."
 
     def add_arguments(self, parser: CommandParser) -> None:
         parser.add_argument("addrport", nargs="?", default="127.0.0.1:8000", help="default: %(default)s")
@@ -21,5 +21,5 @@ class Command(BaseCommand):
             self.stdout.write(f"Created the user {STAFF_NAME!r} with the password {STAFF_PASSWORD!r}.")
         self.stdout.write(f"Receipts go to {settings.RECEIPT_DESTINATION}.")
         interrupt_on_termination()
-        with running_worker():
+        with running_worker("--reload"):
             call_command("runserver", addrport, use_reloader=False)

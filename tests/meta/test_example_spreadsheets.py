@@ -1,0 +1,65 @@
+"""The example shop reads CSV files as spreadsheets save them, or names the problem."""
+
+import pytest
+from shop.spreadsheets import Unreadable, parse_euros, read_rows
+
+COLUMNS = {"name": {"name"}, "email": {"email"}}
+PLAIN = "name,email\nZoë Müller,zoe@example.com\n"
+
+
+def read(data):
+    return list(read_rows(data if isinstance(data, bytes) else data.encode(), COLUMNS))
+
+
+@pytest.mark.parametrize(
+    ("data", "line"),
+    [
+        *[(PLAIN.encode(encoding), 2) for encoding in ("utf-8", "utf-8-sig", "utf-16", "cp1252")],
+        (f"\ufeff{PLAIN}".encode("utf-16-be"), 2),
+        *[(PLAIN.replace(",", delimiter), 2) for delimiter in (";", "\t", "|", " , ")],
+        *[(PLAIN.replace("\n", ending), 2) for ending in ("\r\n", "\r", ",,\n")],
+        ('"E-Mail";"Notes, if any";" NAME "\n"zoe@example.com";;"Zoë\nMüller"', 2),
+        ("sep=;\nOrders, March\n\nname;email\n;\nZoë\xa0Müller;zoe@example.com\n\nname;email\n", 6),
+    ],
+    ids=ascii,
+)
+def test_ordinary_forms_give_the_same_row(data, line):
+    assert read(data) == [(line, {"name": "Zoë Müller", "email": "zoe@example.com"})]
+
+
+@pytest.mark.parametrize(
+    ("data", "message"),
+    [
+        (b"PK\x03\x04", "This is a workbook"),
+        (PLAIN.encode("utf-16-le"), "not text in a known encoding"),
+        (b"\xef\xbb\xbf" + PLAIN.encode("cp1252"), "Line 2 is not UTF-8"),
+        (PLAIN.encode() + "José,j@example.com".encode("cp1252"), "Line 3 is not UTF-8"),
+        ("name;mail\n", "columns are missing: email"),
+        ("name,email,Name\n", "more than one column for “name”"),
+        (f'{PLAIN}"two\nlines",a\nKing, Ada,ada@example.com', "Line 5 has 3 values, but the header has 2"),
+        (f'{PLAIN}"Ada,ada@example.com\nBob,bob@example.com', "Line 3 is not valid CSV"),
+    ],
+    ids=ascii,
+)
+def test_problems_are_named(data, message):
+    with pytest.raises(Unreadable, match=message):
+        read(data)
+
+
+@pytest.mark.parametrize(
+    ("expected", "texts"),
+    [
+        ("24.90", ["24.9", "24,90", "€24.90", "24,90 €", "EUR 24,9", "24.9000"]),
+        ("1234.50", ["1234,5", "1.234,50", "1,234.50", "1 234,50", "1'234.50"]),
+        ("1234000.00", ["1234000", "1.234.000", "1,234,000", "1 234 000"]),
+        ("0.50", [".5", "0,500"]),
+    ],
+)
+def test_amounts(expected, texts):
+    assert {str(parse_euros(text)) for text in texts} == {expected}
+
+
+@pytest.mark.parametrize("text", ["1.234", "1,234", "1,23,4", "1.234.50", "$5", "-5", "1E+03", "NaN", "€", "2 5"])
+def test_unclear_amounts_are_refused(text):
+    with pytest.raises(ValueError, match=r"thousands or decimals|an amount in euros"):
+        parse_euros(text)
