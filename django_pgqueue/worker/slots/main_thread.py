@@ -10,13 +10,16 @@ import _signal  # type: ignore[import-not-found]
 import signal
 import threading
 from collections.abc import Callable
+from functools import cache
 from types import FrameType, TracebackType
+from typing import Any
 
 # Programs rarely use this signal, and by default it is ignored. It is harmless whatever a task does to its handler.
 WAKE_SIGNAL = signal.SIGURG
 
-_SIGNALS = tuple(map(int, signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}))
 _TIMERS = (signal.ITIMER_REAL, signal.ITIMER_VIRTUAL, signal.ITIMER_PROF)  # alarm() uses the first
+
+_changes: set[object] = set()  # the functions that were called since the last restore
 
 
 def wake(thread: int) -> None:
@@ -41,32 +44,52 @@ class SignalState:
     """
     The process's signal handlers and timers, and the main thread's signal mask, at the time of creation.
 
-    *on_restore* is called after handlers were restored, to reinstall those that C code had set.
+    *on_restore* is called after they were restored, to reinstall handlers that C code had set.
     """
 
     def __init__(self, on_restore: Callable[[], object] = lambda: None) -> None:
         if not callable(signal.getsignal(WAKE_SIGNAL)):
             signal.signal(WAKE_SIGNAL, _on_wake)
         self._on_restore = on_restore
-        self._handlers = _handlers()
+        self._handlers = {number: signal.getsignal(number) for number in signal.valid_signals()}
         self._mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
         self._idle_timers = [timer for timer in _TIMERS if not any(signal.getitimer(timer))]  # a profiler may use one
         self._wakeup_descriptor = signal.set_wakeup_fd(-1)
         signal.set_wakeup_fd(self._wakeup_descriptor)
+        _watch_for_changes()
+        _changes.clear()
 
     def restore(self) -> None:
-        """Undo any changes. This runs after every job, and takes a few microseconds if there are none."""
+        """Undo any changes. This runs after every job, and makes one system call if there are none."""
+        if signal.ITIMER_REAL in self._idle_timers:
+            signal.alarm(0)
+        if not _changes:
+            return
         for timer in self._idle_timers:
             signal.setitimer(timer, 0)
-        if (handlers := _handlers()) != self._handlers:
-            for number, handler, before in zip(_SIGNALS, handlers, self._handlers, strict=True):
-                if handler != before:
-                    _signal.signal(number, _signal.SIG_DFL if before is None else before)  # None: not set from Python
-            signal.set_wakeup_fd(self._wakeup_descriptor)
-            self._on_restore()
-        _signal.pthread_sigmask(_signal.SIG_SETMASK, self._mask)
+        for number, handler in self._handlers.items():
+            if signal.getsignal(number) != handler:
+                signal.signal(number, signal.SIG_DFL if handler is None else handler)  # None: not set from Python
+        signal.set_wakeup_fd(self._wakeup_descriptor)
+        signal.pthread_sigmask(signal.SIG_SETMASK, self._mask)
+        self._on_restore()
+        _changes.clear()
 
 
-def _handlers() -> list[object]:
-    # The functions in `signal` convert their results to enums, which takes longer than a no-op job.
-    return list(map(_signal.getsignal, _SIGNALS))
+@cache
+def _watch_for_changes() -> None:
+    """
+    Record calls of the functions that change handlers and the mask. Comparing all of these would slow down short jobs.
+
+    The public functions look up those in ``_signal`` on each call, so it doesn't matter when a task imported them.
+    """
+
+    def recording(function: Callable[..., Any]) -> Callable[..., Any]:
+        def record_and_call(*args: Any) -> Any:
+            _changes.add(function)
+            return function(*args)
+
+        return record_and_call
+
+    _signal.signal = recording(_signal.signal)
+    _signal.pthread_sigmask = recording(_signal.pthread_sigmask)

@@ -81,6 +81,12 @@ def test_a_task_can_use_an_alarm_of_its_own(run_here):
     assert following.attempted.outcome.result == "true"
 
 
+def test_an_alarm_is_cancelled_even_if_the_task_changed_no_handler(run_here):
+    _, following = run_here(lambda: signal.alarm(600), lambda: signal.alarm(0))
+
+    assert following.attempted.outcome.result == "0"
+
+
 def test_a_worker_restores_signals_after_each_job_and_can_always_interrupt(start_worker):
     before, _, failed, after = [
         task.enqueue().id
