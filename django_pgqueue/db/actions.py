@@ -114,7 +114,7 @@ SELECT id, false AS was_running, (SELECT count(*) FROM notified) FROM unheld
 _EARLIEST_SQL = """GREATEST(clock_timestamp(), (
                SELECT LEAST(call.due_at, call.started_at + make_interval(secs => job.lane_seconds)) AS ends_at
                  FROM django_pgqueue_lanecall AS call
-                WHERE job.status = 'pending' AND job.lane_rate IS NOT NULL
+                WHERE job.status = 'pending' AND job.lane_rate IS NOT NULL AND job.admission IS DISTINCT FROM 'forced'
                   AND call.lane = job.lane AND call.is_start AND call.due_at > (SELECT clock_timestamp())
                 ORDER BY ends_at DESC
                OFFSET job.lane_rate - 1

@@ -10,6 +10,7 @@ the job's row. When time is up, the faults stop and the workers drain the queue.
 The exit code is 0 only if:
 
 - no job was lost or left unfinished,
+- no job started before its dependencies had finished,
 - no blocked job missed its admission check (see tests.support.liveness),
 - no rolled-back job had an effect,
 - no claim ran twice and no exactly-once effect was repeated, and

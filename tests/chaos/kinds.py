@@ -47,6 +47,7 @@ KINDS = {
         Kind("limited", 3),  # Fails on the first attempt.
         Kind("limited_elsewhere", 3),  # Shares that limit from another queue.
         Kind("at_a_rate", 3),
+        Kind("dependent", 8),  # Depends on some recent jobs of any kind.
         # Used only by --each.
         Kind("steady", 0),
         Kind("overdue_in_sql", 0),

@@ -25,9 +25,10 @@ import tempfile
 import threading
 import time
 from collections import Counter
-from contextlib import nullcontext
+from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from signal import SIGCONT, SIGKILL, SIGSTOP
+from types import SimpleNamespace
 
 ROOT = Path(__file__).resolve().parent.parent.parent
 sys.path[:0] = [str(ROOT), str(ROOT / "example_project")]
@@ -355,6 +356,29 @@ def run(seconds, seed, workers_count, directory, release):
     return bool(violations)
 
 
+@contextmanager
+def trial_server():
+    """Set up Django on a private server. The directory is kept unless the block resets ``has_failed``."""
+    import django
+    from private_postgres import Server
+
+    directory = Path(tempfile.mkdtemp(prefix="pgqueue-trial-"))
+    directory.chmod(0o755)
+    server = Server(directory / "server", {"fsync": "off", "synchronous_commit": "off"})
+    server.start()
+    os.environ |= {"DATABASE_URL": server.url, "DJANGO_SETTINGS_MODULE": "tests.settings"}
+    trial = SimpleNamespace(directory=directory, server=server, has_failed=True)
+    try:
+        django.setup()
+        yield trial
+    finally:
+        server.stop("immediate")
+        if trial.has_failed:
+            print(f"The worker logs are in {directory}.")
+        else:
+            shutil.rmtree(directory)
+
+
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--seconds", type=float, default=20.0)
@@ -364,38 +388,21 @@ def main():
     parser.add_argument("--pooled", action="store_true", help="workers connect through PgBouncer")
     parser.add_argument("--upgrade", metavar="COMMIT", help="start with this release")
     options = parser.parse_args()
-    from private_postgres import Server
-
-    directory = Path(tempfile.mkdtemp(prefix="pgqueue-lanes-"))
-    directory.chmod(0o755)
-    server = Server(directory / "server", {"fsync": "off", "synchronous_commit": "off"})
-    server.start()
-    os.environ |= {"DATABASE_URL": server.url, "DJANGO_SETTINGS_MODULE": "tests.settings"}
-    failed = True
-    try:
-        import django
-
-        django.setup()
+    with trial_server() as trial:
         from tests.benchmarks.environments import package_at
         from tests.support.pooler import pgbouncer
 
         release = options.upgrade and package_at(options.upgrade)[1]
         migrate(release)
         query(TRACE_SQL)
-        with pgbouncer("transaction") if options.pooled else nullcontext(server.url) as url:
+        with pgbouncer("transaction") if options.pooled else nullcontext(trial.server.url) as url:
             os.environ["WORKER_DATABASE_URL"] = url
             if options.rate:
-                failed = run_at_a_rate(options.seconds, options.workers, directory, server)
+                trial.has_failed = run_at_a_rate(options.seconds, options.workers, trial.directory, trial.server)
             else:
                 seed = random.randrange(10**6) if options.seed is None else options.seed
-                failed = run(options.seconds, seed, options.workers, directory, release)
-    finally:
-        server.stop("immediate")
-        if failed:
-            print(f"The worker logs are in {directory}.")
-        else:
-            shutil.rmtree(directory)
-    return int(failed)
+                trial.has_failed = run(options.seconds, seed, options.workers, trial.directory, release)
+    return int(trial.has_failed)
 
 
 if __name__ == "__main__":

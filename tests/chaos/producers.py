@@ -9,6 +9,7 @@ import enum
 import random
 import threading
 import time
+from collections import deque
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -55,6 +56,7 @@ class Producer(threading.Thread):
         self._random = random.Random(f"{seed} producer {number}")
         self._ledger = ledger
         self._count = 0
+        self._recent: deque[tuple[str, str]] = deque(maxlen=10)  # The ID and kind of committed jobs.
         self._stopping = threading.Event()
         self.is_paused = False  # Set while the backlog is too large.
 
@@ -81,7 +83,7 @@ class Producer(threading.Thread):
         """Enqueue one job in autocommit mode and return its token."""
         tokens = self._tokens(1)
         self._ledger.record(tokens, kind, Fate.UNKNOWN)
-        self._enqueue(kind, tokens)
+        self._recent.append((self._task(kind).enqueue(*tokens).id, kind))
         self._ledger.record(tokens, kind, Fate.COMMITTED)
         return tokens[0]
 
@@ -123,17 +125,22 @@ class Producer(threading.Thread):
 
     def _enqueue(self, kind: str, tokens: list[str]) -> None:
         for token in tokens:
-            _task(kind).enqueue(token)
+            self._task(kind).enqueue(token)
 
     def _enqueue_many(self, kind: str, tokens: list[str]) -> None:
-        _task(kind).enqueue_many([[token] for token in tokens])
+        self._task(kind).enqueue_many([[token] for token in tokens])
 
     def _tokens(self, count: int) -> list[str]:
         self._count += count
         return [f"{self._number}-{number}" for number in range(self._count - count + 1, self._count + 1)]
 
+    def _task(self, kind: str):
+        from . import tasks  # Requires django.setup().
 
-def _task(kind: str):
-    from . import tasks  # Requires django.setup().
-
-    return getattr(tasks, kind)
+        task = getattr(tasks, kind)
+        if kind != "dependent" or not self._recent:
+            return task
+        chosen = dict(self._random.choices(self._recent, k=3))
+        will_succeed = all(KINDS[each].final_status == "done" for each in chosen.values())
+        policy = self._random.choice(["wait", "cancel", "run"]) if will_succeed else "run"
+        return task.using(depends_on=list(chosen), on_dependency_failure=policy)

@@ -153,3 +153,8 @@ def limited_elsewhere(context, token):
 @task(takes_context=True, rate_limit="10/s")
 def at_a_rate(context, token):
     effects.record(context, "at_a_rate", token)
+
+
+@task(takes_context=True)
+def dependent(context, token):
+    effects.record(context, "dependent", token)

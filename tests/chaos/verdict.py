@@ -10,10 +10,19 @@ from .server import Server
 JOBS_SQL = "SELECT id, args->>0, status, attempts FROM django_pgqueue_job ORDER BY id"
 EFFECTS_SQL = "SELECT token, job_id, claimed_at FROM chaos_effect"
 ONCE_EFFECTS_SQL = "SELECT token FROM chaos_once"
+EARLY_SQL = """
+SELECT job.args->>0, dependency.id
+  FROM django_pgqueue_jobdependency
+  JOIN django_pgqueue_job AS job ON job.id = job_id
+  JOIN django_pgqueue_job AS dependency ON dependency.id = depends_on_id
+ WHERE job.started_at < COALESCE(dependency.finished_at, 'infinity')
+"""
+DEPENDENTS_SQL = "SELECT count(DISTINCT job_id) FROM django_pgqueue_jobdependency"
 FINISHED = ("done", "failed", "cancelled")
 MUST_BE_ZERO = (
     "lost",
     "stuck",
+    "started_early",
     "forgotten",
     "rolled_back_effects",
     "atomic_doubled",
@@ -49,6 +58,8 @@ class Verdict:
         for (token, _job, claimed_at), count in Counter(runs).items():
             if count > 1:
                 self._add_violation("claims_run_twice", token, f"the claim of {claimed_at} ran {count} times")
+        for token, dependency in server.fetch(EARLY_SQL):
+            self._add_violation("started_early", token, f"started before job {dependency} had finished")
         statuses = Counter(status for jobs in self._jobs.values() for _, status, _ in jobs)
         doubled = [token for token in enqueued if self._effects[token] > 1]
         self.numbers: dict[str, Any] = {
@@ -56,6 +67,7 @@ class Verdict:
             "rolled_back": len(rolled_back),
             "done": statuses["done"],
             "failed": statuses["failed"],
+            "dependents": server.fetch(DEPENDENTS_SQL)[0][0],
             "effects": self._effects.total(),
             "doubled": len(doubled),
             **{name: len(self.violations[name]) for name in MUST_BE_ZERO},

@@ -9,6 +9,7 @@ request and all timestamps are compared exactly.
 import json
 import os
 from contextlib import contextmanager
+from dataclasses import replace
 
 import psycopg
 import pytest
@@ -28,21 +29,41 @@ from hypothesis.stateful import (
 
 from django_pgqueue import JobBusy, JobKeyHeld
 from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Released, Retried, Snoozed, Succeeded
-from django_pgqueue.db import actions, leases, maintenance
+from django_pgqueue.db import actions, expiry, leases, maintenance
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db import finalize as finalizing
 from django_pgqueue.db.base import is_lock_conflict, is_refusal
 from django_pgqueue.db.connection import Session
 from django_pgqueue.models import Job
-from django_pgqueue.models.managers import Changed
+from django_pgqueue.models.querysets import Changed, editor_for
 from tests.support.helpers import database_alias, here, new_job, sql
-from tests.support.queue_model import FINISHED, LIVE, MAX_REFUNDS, Attempt, Queue, Row, Transaction
+from tests.support.queue_model import (
+    FINISHED,
+    LIVE,
+    MAX_REFUNDS,
+    MOVED_TO,
+    TAKING_KEYS,
+    Attempt,
+    Queue,
+    Row,
+    Transaction,
+)
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 ERROR = ErrorRecord.plain(ValueError, "no")
-ACTIONS = {"hold": actions.HOLD, "unhold": actions.UNHOLD, "cancel": actions.CANCEL, "requeue": actions.REQUEUE}
+OPTIONS = {"move": MOVED_TO, "edit_and_requeue": {"changes": {"a": 3}}}
+ACTIONS = {
+    "hold": actions.HOLD,
+    "unhold": actions.UNHOLD,
+    "run_now": actions.RUN_NOW,
+    "move": actions.move_to(**MOVED_TO),
+    "cancel": actions.CANCEL,
+    "requeue": actions.REQUEUE,
+    "edit_and_requeue": editor_for({"a": 3}, None, None).action,
+    "run_again": actions.RUN_AGAIN,
+}
 
 # The statements use unqualified names, so a schema before pg_catalog can fake the clock and the
 # server's start time, which lies far in the past.
@@ -74,7 +95,8 @@ SELECT id, queue_name, priority, job_key, max_attempts, EXTRACT(EPOCH FROM avail
                    json_build_array(claim_version, EXTRACT(EPOCH FROM started_at)::float8, attempt, outcome, counted)
                    ORDER BY attempt.id
                )::text
-          FROM django_pgqueue_jobattempt AS attempt WHERE job_id = job.id)
+          FROM django_pgqueue_jobattempt AS attempt WHERE job_id = job.id),
+       EXTRACT(EPOCH FROM expires_at)::float8, cancel_reason IS NOT NULL
   FROM django_pgqueue_job AS job
  ORDER BY id
 """
@@ -107,7 +129,7 @@ class Caller:
         return self.manager.recover(limit)
 
     def change(self, action, ids):
-        return getattr(Job.objects.using(self.alias).filter(pk__in=ids), action)()
+        return getattr(Job.objects.using(self.alias).filter(pk__in=ids), action)(**OPTIONS.get(action, {}))
 
     def prune(self, older_than):
         return Job.objects.using(self.alias).prune(older_than)
@@ -200,10 +222,12 @@ class World:
     def rows(actor):
         """The rows as *actor* sees them."""
         rows = {}
-        for *columns, result, history in sql(actor.connection, ROWS_SQL):
+        for *columns, result, history, expires, is_expired in sql(actor.connection, ROWS_SQL):
             result = None if result is None else json.loads(result)
             attempts = [] if history is None else json.loads(history)
-            rows[columns[0]] = Row(*columns, result, tuple(Attempt(*attempt) for attempt in attempts))
+            rows[columns[0]] = Row(
+                *columns, result, tuple(Attempt(*attempt) for attempt in attempts), expires, is_expired
+            )
         return rows
 
 
@@ -294,12 +318,13 @@ class QueueMachine(RuleBasedStateMachine):
         connection = self.world.actors[actor].connection
         [(run_after,)] = sql(connection, "SELECT clock_timestamp() + make_interval(secs => %s)", [delay])
         job = new_job(queue_name=queue, priority=priority, job_key=key, max_attempts=max_attempts, run_after=run_after)
+        row = Row(0, queue, priority, key, max_attempts, available=side.now + max(delay, 0))
+        if key is None and max_attempts > 1:  # the model of keys covers expiry with keys
+            job, row = job._replace(expires_in=10), replace(row, expires=row.available + 10)
 
         inserted = self.world.actors[actor].enqueue(job)
 
-        assert inserted.is_new == side.enqueue(
-            Row(inserted.id, queue, priority, key, max_attempts, available=side.now + max(delay, 0))
-        )
+        assert inserted.is_new == side.enqueue(replace(row, id=inserted.id))
         if not inserted.is_new:
             assert side.holder(key).id == inserted.id
         elif not self.is_inside(actor):
@@ -421,46 +446,54 @@ class QueueMachine(RuleBasedStateMachine):
     @rule(actor=actors, action=actions, ids=st.lists(jobs, min_size=1, max_size=6, unique=True))
     def change_many(self, actor, action, ids):
         side = self.side(actor)
-        if action == "requeue" and self.would_wait(side, ids):
+        if action in TAKING_KEYS and self.would_wait(side, ids):
             return
-        changed, counts = side.change(ACTIONS[action], ids)
 
         actual = self.world.actors[actor].change(action, ids)
 
+        changed, counts = side.change(action, ids, self.note_copies(actor, action))
         assert actual == (changed if actor == "worker" else counts)
         self.note_requeued(actor, action, changed)
 
     @rule(actor=st.sampled_from(["first", "second"]), action=actions, job_id=jobs)
     def change_one(self, actor, action, job_id):
         side = self.side(actor)
-        if action == "requeue" and self.would_wait(side, [job_id]):
+        if action in TAKING_KEYS and self.would_wait(side, [job_id]):
             return
-        row = side.get(job_id)
-        if row is not None and not side.is_free(job_id):
-            expected = JobBusy
-        elif row is None or row.status not in ACTIONS[action].from_statuses:
-            expected = Changed(changed=0, busy=0, skipped=1)
-        else:
-            changed, counts = side.change(ACTIONS[action], [job_id])
-            expected = counts if changed else JobKeyHeld
-            self.note_requeued(actor, action, changed)
-        if expected is not JobBusy:
-            side.lock(job_id)  # which it stays until the transaction ends
         job = Job(pk=job_id)
         job._state.db = actor
 
         try:
-            actual = getattr(job, action)()
+            actual = getattr(job, action)(**OPTIONS.get(action, {}))
         except (JobBusy, JobKeyHeld) as error:
             actual = type(error)
 
-        assert actual == expected
+        if side.get(job_id) is not None and not side.is_free(job_id):
+            assert actual is JobBusy
+            return
+        copies = self.note_copies(actor, action)
+        changed, counts = side.change(action, [job_id], copies)
+        self.note_requeued(actor, action, changed)
+        side.lock(job_id)  # which it stays until the transaction ends
+        if counts.key_held:
+            assert actual is JobKeyHeld
+        elif action == "run_again":
+            assert ([actual.pk] if actual else []) == copies
+        else:
+            assert actual == (counts if changed else Changed(changed=0, busy=0, skipped=1))
+
+    @precondition(lambda self: any(row.expires for row in self.model.inside().rows().values()))
+    @rule(actor=actors)
+    def expire(self, actor):
+        expired = expiry.expire_due(self.world.actors[actor].connection, 100)
+
+        assert {job.id for job in expired} == self.side(actor).expire()
 
     @has("done")
     @rule(actor=actors, older_than=seconds)
     def prune(self, actor, older_than):
         side = self.side(actor)
-        expected = side.prune(side.rows(), older_than)
+        expected = side.prune(side.rows(), older_than, with_expired=actor == "worker")
         (self.pruned_inside if self.is_inside(actor) else self.pruned).update(expected)
 
         deleted = self.world.actors[actor].prune(older_than)
@@ -616,8 +649,16 @@ class QueueMachine(RuleBasedStateMachine):
         rows = side.rows()
         return any(side.would_wait_for_key(rows[job_id].key) for job_id in ids if job_id in rows)
 
+    def note_copies(self, actor, action):
+        """Return the ids of the jobs that *action* has just created."""
+        if action != "run_again":
+            return []
+        ids = sorted(self.world.rows(self.world.actors[actor]).keys() - self.side(actor).rows().keys())
+        self.enqueued.update(() if self.is_inside(actor) else ids)
+        return ids
+
     def note_requeued(self, actor, action, changed):
-        if action == "requeue":
+        if action in ("requeue", "edit_and_requeue"):
             (self.requeued_inside if self.is_inside(actor) else self.requeued).update(changed)
 
 

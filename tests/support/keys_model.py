@@ -1,7 +1,8 @@
 """
-A plain-Python model of what the documentation promises about jobs with keys.
+A plain-Python model of what the documentation promises about jobs with keys, expiry and dependencies.
 
-The model has no admission step: a job waits, and the model says whether it could start. Times are in seconds.
+The model has no admission step: a job waits, and the model says whether it could start. A job that still
+waits for its dependencies has the status ``dependent``. Times are in seconds.
 """
 
 from dataclasses import dataclass, field, replace
@@ -9,10 +10,12 @@ from itertools import count
 from typing import NamedTuple
 
 PERIODS = {"m": 60, "h": 3_600}
-LIVE = ("waiting", "held", "running")
+LIVE = ("waiting", "dependent", "held", "running")
+UNSUCCESSFUL = ("failed", "cancelled")
+NEVER = float("inf")
 
 
-@dataclass
+@dataclass(eq=False)
 class Job:
     name: str  # of its task
     version: int  # its argument
@@ -33,6 +36,12 @@ class Job:
     stops_order: bool = False
     is_first: bool = False  # it had stopped its ordered group
     start: "Start | None" = None  # of its last claim
+    claimed: float = 0.0
+    expires: float = NEVER
+    cancel_reason: str | None = None
+    depends_on: list["Job"] = field(default_factory=list, repr=False)  # a deleted job keeps its last status
+    policy: str | None = None  # its on_dependency_failure
+    awaits: bool = False  # its dependencies haven't released it yet
 
 
 class Start(NamedTuple):
@@ -64,11 +73,18 @@ class Model:
     def having(self, *statuses):
         return [job for job in self.jobs if job.status in statuses]
 
+    def key(self, job, option):
+        key = getattr(self.tasks[job.name], option)
+        return key.source(job.version) if hasattr(key, "source") else key
+
     def lane(self, job):
         task = self.tasks[job.name]
         if task.order_key:
-            return f"order:{task.order_key}"
-        return job.name if task.max_running or task.rate_limit else None
+            return f"order:{self.key(job, 'order_key')}"
+        return f"{job.name}:{self.key(job, 'limit_key')}" if task.max_running or task.rate_limit else None
+
+    def job_key(self, job):
+        return self.key(job, "job_key") and (job.name, self.key(job, "job_key"))
 
     def is_ordered(self, job):
         return bool(self.tasks[job.name].order_key)
@@ -149,31 +165,45 @@ class Model:
 
     # ---- events
 
-    def enqueue(self, name, version, queue, priority, delay):
+    def call(self, name, version, queue, priority, delay=0, expires=None, depends_on=(), policy=None):
+        """Return a job that hasn't been enqueued yet."""
+        due = self.now + (self.tasks[name].delay or delay)
+        job = Job(name, version, queue, priority, due, self.now, next(self.places), expires=due + (expires or NEVER))
+        if depends_on:
+            job.status, job.depends_on, job.policy, job.awaits = "dependent", list(depends_on), policy, True
+        return job
+
+    def enqueue(self, call):
         """Return the job that has the call or holds its key, and whether it is new."""
-        task = self.tasks[name]
-        call = Job(name, version, queue, priority, self.now + (task.delay or delay), self.now, next(self.places))
-        holder = self.holder(name)
-        if holder is None:
+        if (holder := self.holder(call)) and self.is_overdue(holder) and not self.replaces(call):
+            holder.attempts -= holder.status == "running"
+            self.leave(holder, "cancelled", reason="expired")
+        if (holder := self.holder(call)) is None:
             self.jobs.append(call)
             return call, True
-        if task.if_exists in ("replace", "debounce"):
-            earlier = self.deferred.pop(name, None)
+        if self.replaces(call):
+            earlier = self.deferred.pop(call.name, None)
             if holder.claims:
-                self.deferred[name] = replace(call, created=(earlier or call).created)
+                self.deferred[call.name] = replace(call, created=(earlier or call).created)
             else:
                 self._replace(holder, call)
         return holder, False
 
-    def holder(self, name):
-        return next((job for job in self.having(*LIVE) if job.name == name and self.tasks[name].job_key), None)
+    def holder(self, job):
+        key = self.job_key(job)
+        return next((other for other in self.having(*LIVE) if key and self.job_key(other) == key), None)
+
+    def replaces(self, job):
+        return self.tasks[job.name].if_exists in ("replace", "debounce")
 
     def _replace(self, job, call):
         job.version, job.queue, job.priority, job.place = call.version, call.queue, call.priority, call.place
         job.available = min(call.available, job.created + (self.tasks[job.name].max_delay or float("inf")))
+        job.expires = call.expires
         job.is_forced = job.is_first = job.is_head = job.was_head = job.is_postponed = False
 
     def start(self, job, lease):
+        job.claimed = self.now
         job.status, job.lease, job.is_head, job.is_postponed = "running", self.now + lease, False, False
         job.attempts += 1
         job.claims += 1
@@ -197,29 +227,94 @@ class Model:
         if job.is_head and not job.is_forced and len(ends) >= rate and ends[rate - 1] > job.available:
             job.available, job.is_postponed = ends[rate - 1], True
 
-    def leave(self, job, status, *, stops_order=False):
+    def leave(self, job, status, *, stops_order=False, reason=None):
         """Hold or finish *job*."""
+        job.cancel_reason = reason
         job.status, job.stops_order = status, stops_order and self.tasks[job.name].on_failure == "wait"
         job.is_forced = job.is_first = job.is_head = job.was_head = job.is_postponed = False
-        if status != "held" and self.holder(job.name) is None and (call := self.deferred.pop(job.name, None)):
+        if status != "held" and self.holder(job) is None and (call := self.deferred.pop(job.name, None)):
             call.available = min(call.available, call.created + (self.tasks[job.name].max_delay or float("inf")))
             self.jobs.append(call)
+
+    def is_overdue(self, job):
+        return job.expires <= (job.claimed if job.status == "running" else self.now)
+
+    def expire(self):
+        """Cancel the waiting jobs that are overdue, and return them."""
+        jobs = [job for job in self.having("waiting", "dependent", "held") if self.is_overdue(job)]
+        for job in jobs:
+            self.leave(job, "cancelled", reason="expired")
+        return jobs
+
+    def check_dependencies(self, locked=None):
+        """Cancel and release dependent jobs, as a worker does. Return the released jobs."""
+        jobs = [job for job in self.having("dependent") if job is not locked]
+        for job in jobs:
+            if job.policy == "cancel" and any(each.status in UNSUCCESSFUL for each in job.depends_on):
+                self.leave(job, "cancelled", reason="dependency")
+                return self.check_dependencies(locked)
+        accepted = {"wait": ["done"], "cancel": ["done"], "run": ["done", *UNSUCCESSFUL]}
+        released = [job for job in jobs if all(each.status in accepted[job.policy] for each in job.depends_on)]
+        for job in released:
+            job.status, job.awaits, job.available = "waiting", False, max(job.available, self.now)
+        return released
+
+    def prunable(self):
+        """Return the finished jobs that nothing needs."""
+        needed = [each for job in self.having(*LIVE, "failed") for each in job.depends_on]
+        needed += [job for job in self.having("failed") if self.tasks[job.name].on_failure == "wait"]
+        return [job for job in self.having("done", *UNSUCCESSFUL) if job not in needed]
+
+    # ---- operators
 
     def reactivate(self, job):
         """Unhold or requeue *job*."""
         if job.status != "held":
-            job.attempts, job.claims, job.available = 0, 0, self.now
-        job.status, job.is_first, job.stops_order = "waiting", job.stops_order, False
+            job.attempts, job.claims, job.available, job.expires, job.cancel_reason = 0, 0, self.now, NEVER, None
+        job.status, job.is_first, job.stops_order = "dependent" if job.awaits else "waiting", job.stops_order, False
 
-    def requeue(self, jobs):
+    def one_of_each_key(self, jobs):
+        """Return the finished *jobs* that can become live together."""
         by_key = {}
         for job in sorted(jobs, key=lambda job: job.id):
-            task = self.tasks[job.name]
-            key = job.name if task.job_key else job.id
-            if self.holder(job.name) is None and (key not in by_key or task.if_exists in ("replace", "debounce")):
+            key = self.job_key(job) or job.id
+            if self.holder(job) is None and (key not in by_key or self.replaces(job)):
                 by_key[key] = job
-        for job in by_key.values():
-            self.reactivate(job)
+        return sorted(by_key.values(), key=lambda job: job.id)
+
+    def edit(self, job, version):
+        """Requeue *job* with another argument. Return whether its new key was free."""
+        edited = replace(job, version=version)
+        if self.holder(edited):
+            return False
+        job.stops_order &= self.lane(edited) == self.lane(job)
+        job.version = version
+        self.reactivate(job)
+        return True
+
+    def copy(self, job):
+        copy = self.call(job.name, job.version, job.queue, job.priority, depends_on=job.depends_on, policy=job.policy)
+        copy.available = self.now
+        self.jobs.append(copy)
+        return copy
+
+    def run_now(self, job):
+        """Return whether *job* is now due earlier."""
+        earlier = replace(job, available=self.now, is_postponed=False)
+        self.postpone(earlier)
+        if earlier.available >= job.available:
+            return False
+        job.available, job.is_postponed = earlier.available, earlier.is_postponed
+        return True
+
+    def move(self, job, queue, priority):
+        """Return whether *job* has changed."""
+        new = (queue or job.queue, job.priority if priority is None else priority)
+        has_position = self.is_ordered(job) or (job.is_forced and self.lane(job))
+        if new == (job.queue, job.priority) or (new[1] != job.priority and has_position):
+            return False
+        (job.queue, job.priority), job.available = new, max(job.available, self.now)
+        return True
 
     def deploy(self, name, task):
         has_changed = (task.max_running, task.rate_limit) != (self.tasks[name].max_running, self.tasks[name].rate_limit)

@@ -5,13 +5,14 @@ from django.apps import AppConfig
 WITHOUT_REPAIR = "tests.support.liveness.WithoutRepair"  # for INSTALLED_APPS
 
 # Groups with capacity for their first due job but no check that would admit it. There must never be any. A check may be
-# postponed by ten seconds if the database refuses to write a job.
+# postponed by ten seconds if the database refuses to write a job. The same goes for deferred calls, and for jobs whose
+# dependencies have finished.
 FORGOTTEN_SQL = """
 SELECT lane
   FROM (
     SELECT DISTINCT ON (lane) lane, lane_limit, lane_rate
       FROM django_pgqueue_job
-     WHERE status = 'blocked' AND available_at <= now()
+     WHERE status = 'blocked' AND lane IS NOT NULL AND available_at <= now()
      ORDER BY lane, priority DESC, id
   ) AS first,
        LATERAL (
@@ -38,6 +39,25 @@ HAVING NOT bool_or(EXISTS (SELECT FROM django_pgqueue_lanecall WHERE lane = 'def
    AND NOT EXISTS (
            SELECT FROM django_pgqueue_job
             WHERE (task_path, job_key) = (call.task_path, call.job_key) AND finished_at IS NULL
+       )
+UNION ALL
+SELECT 'dependencies of job ' || id
+  FROM django_pgqueue_job AS job
+ WHERE status = 'blocked' AND lane_state = 'dependencies'
+   AND NOT (
+           EXISTS (TABLE django_pgqueue_dependencycheck)
+           AND EXISTS (SELECT FROM django_pgqueue_lanecall WHERE lane = 'dependencies')
+       )
+   AND (
+           SELECT bool_and(state = 'done' OR has_failed AND on_dependency_failure = 'run')
+                  OR bool_or(has_failed AND on_dependency_failure = 'cancel')
+             FROM django_pgqueue_jobdependency,
+                  COALESCE(
+                      (SELECT status FROM django_pgqueue_job WHERE id = depends_on_id),
+                      CASE WHEN had_succeeded THEN 'done' ELSE 'failed' END
+                  ) AS state,
+                  LATERAL (SELECT state IN ('failed', 'cancelled') AS has_failed) AS failure
+            WHERE job_id = job.id
        )
 """
 

@@ -5,18 +5,19 @@ One actor may have an open transaction. Only it sees its own writes until it com
 it has locked. The others commit immediately, so no actor ever waits for them.
 """
 
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
 from django_pgqueue.core.outcomes import Claim, Failed, Outcome, Released, Retried, Snoozed, Succeeded
-from django_pgqueue.db import actions
 from django_pgqueue.db.finalize import INTERRUPTED
-from django_pgqueue.models.managers import Changed
+from django_pgqueue.models.querysets import Changed
 
 LIVE = ("pending", "held", "running")
 FINISHED = ("done", "failed", "cancelled")
 
+TAKING_KEYS = ("requeue", "edit_and_requeue", "run_again")
+MOVED_TO = {"queue_name": "b", "priority": 5}
 MAX_REFUNDS = 1  # instead of twenty: no example is that long
 
 
@@ -51,6 +52,8 @@ class Row:
     finished: float | None = None
     result: int | None = None
     history: tuple[Attempt, ...] = ()
+    expires: float | None = None
+    is_expired: bool = False
 
     @property
     def claim(self) -> Claim:
@@ -289,18 +292,41 @@ class Side:
 
     # ---- operator actions
 
-    def change(self, action: actions.Action, ids: Collection[int]) -> tuple[dict[int, bool], Changed]:
-        """Apply *action* to many jobs. Return whether each changed job was running, by id, and the counts."""
+    def applies(self, action: str, row: Row) -> bool:
+        return {
+            "hold": row.status == "pending",
+            "unhold": row.status == "held",
+            "run_now": row.status == "pending" and row.available > self.now,
+            "move": row.status in ("pending", "held") and (row.queue, row.priority) != tuple(MOVED_TO.values()),
+            "cancel": row.status in LIVE,
+            "requeue": row.status in ("failed", "cancelled"),
+            "edit_and_requeue": row.status in ("failed", "cancelled"),
+            "run_again": row.status == "done",
+        }[action]
+
+    def change(self, action: str, ids: Collection[int], new_ids: Iterable[int] = ()) -> tuple[dict[int, bool], Changed]:
+        """
+        Apply *action* to many jobs. Return whether each changed job was running, by id, and the counts.
+
+        Copies get the *new_ids*.
+        """
         rows = [row for job_id, row in self.rows().items() if job_id in ids]
-        changing = self._some(ids, action.from_statuses)
-        if action is actions.REQUEUE:
+        applicable = [row for row in rows if self.applies(action, row)]
+        changing = [row for row in applicable if self.is_free(row.id)]
+        if action in TAKING_KEYS:
+            for row in changing if action != "requeue" else ():  # these look at the keys after they have locked
+                self.lock(row.id)
             changing = self._first_of_each_key(row for row in changing if not self._holders(row.key))
-        for row in changing:
-            self.write(row.id, CHANGES[action](self, row))
+        if action == "run_again":
+            for row, job_id in zip(changing, new_ids, strict=True):
+                self.write(job_id, Row(job_id, row.queue, row.priority, row.key, row.max_attempts, self.now))
+        else:
+            for row in changing:
+                self.write(row.id, getattr(self, action)(row))
         changed = {row.id: row.status == "running" for row in changing}
-        left = [row for row in rows if row.id not in changed and row.status in action.from_statuses]
+        left = [row for row in applicable if row.id not in changed]
         key_held = sum(bool([holder for holder in self._holders(row.key) if holder.id != row.id]) for row in left)
-        skipped = len(rows) - len(changed) - len(left)
+        skipped = len(rows) - len(applicable)
         return changed, Changed(len(changed), len(left) - key_held, skipped, key_held, sum(changed.values()))
 
     def _first_of_each_key(self, rows: Iterable[Row]) -> list[Row]:
@@ -315,6 +341,13 @@ class Side:
 
     def unhold(self, row: Row) -> Row:
         return replace(row, status="pending", available=max(row.available, self.now))
+
+    def run_now(self, row: Row) -> Row:
+        return replace(row, available=self.now)
+
+    def move(self, row: Row) -> Row:
+        queue, priority = MOVED_TO.values()
+        return replace(row, queue=queue, priority=priority, available=max(row.available, self.now))
 
     def cancel(self, row: Row) -> Row:
         if row.status == "running":
@@ -332,25 +365,30 @@ class Side:
             started=None,
             finished=None,
             result=None,
+            expires=None,
+            is_expired=False,
         )
 
-    # ---- prune
+    edit_and_requeue = requeue
 
-    def prune(self, ids: Iterable[int], older_than: int) -> set[int]:
+    # ---- expire, prune
+
+    def expire(self) -> set[int]:
+        """Cancel the waiting jobs that are overdue and not locked."""
+        rows = self._some(self.rows(), ["pending", "held"])
+        overdue = [row for row in rows if row.expires is not None and row.expires <= self.now]
+        for row in overdue:
+            self.write(row.id, replace(self.cancel(row), is_expired=True))
+        return {row.id for row in overdue}
+
+    def prune(self, ids: Iterable[int], older_than: int, *, with_expired: bool) -> set[int]:
         """Delete the old done jobs among *ids* that have no lock, not even a key share lock."""
-        old = [row for row in self._some(ids, ["done"]) if row.finished < self.now - older_than]
+        rows = [row for row in self._some(ids, FINISHED) if row.status == "done" or (with_expired and row.is_expired)]
+        old = [row for row in rows if row.finished < self.now - older_than]
         deleted = {row.id for row in old} - self._foreign.key_locked
         for job_id in deleted:
             self.write(job_id, None)
         return deleted
-
-
-CHANGES: dict[actions.Action, Callable[[Side, Row], Row]] = {
-    actions.HOLD: Side.hold,
-    actions.UNHOLD: Side.unhold,
-    actions.CANCEL: Side.cancel,
-    actions.REQUEUE: Side.requeue,
-}
 
 
 def _by_timestamp(row: Row) -> tuple[float, int]:

@@ -1,20 +1,23 @@
 """
-Check all features of jobs with keys together against `keys_model`: safety, liveness and the reported statistics.
+Check keys, expiry, dependencies and all actions together against `keys_model`: safety, liveness and the statistics.
 
 The tables are in a separate schema whose clock only moves when the test advances it. The repair routine doesn't run.
-Set ``MODEL_MINUTES=20`` to generate new examples for 20 minutes.
+Set ``MODEL_MINUTES=20`` to generate new examples for 20 minutes. A failure among these isn't shrunk, which would take
+another five.
 """
 
 import os
 import time
 from collections import Counter
+from contextlib import ExitStack
 from dataclasses import replace
 from datetime import UTC, datetime
 
 import pytest
 from django.core.management import call_command
+from django.db import transaction
 from django.db.migrations.executor import MigrationExecutor
-from hypothesis import HealthCheck, note, settings
+from hypothesis import HealthCheck, Phase, note, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
     RuleBasedStateMachine,
@@ -29,6 +32,7 @@ from django_pgqueue import JobKeyHeld, Task, registry
 from django_pgqueue.core.outcomes import (
     Claim,
     ErrorRecord,
+    Expired,
     Failed,
     Held,
     Released,
@@ -37,17 +41,19 @@ from django_pgqueue.core.outcomes import (
     Succeeded,
     outcome_for_error,
 )
-from django_pgqueue.db import outages, paused_queues
+from django_pgqueue.db import expiry, outages, paused_queues
+from django_pgqueue.db.dependencies import checks
 from django_pgqueue.exceptions import Unavailable
 from django_pgqueue.models import Job
 from tests.support.app import model_tasks
 from tests.support.drivers import update_limits
 from tests.support.helpers import backend, database_alias, here, sql
-from tests.support.keys_model import LIVE, Kept, Model
+from tests.support.keys_model import LIVE, UNSUCCESSFUL, Kept, Model
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 ALIAS = "keys_model"
+OTHER = "keys_model_other"  # the connection and the backend for transactions that stay open
 BEGINNING = 2_000_000_000.0
 TICK = 0.125  # between two steps; exact as a float, and in the milliseconds of dumpdata
 LEASE = 100
@@ -67,6 +73,9 @@ MIXES = [
     ["rated"],
     ["plain", "limited_index"],
     ["price", "receipt", "invoice"],
+    ["step", "routed_step"],
+    ["routed", "routed_receipt"],
+    ["plain"],
     sorted(TASKS),
 ]
 
@@ -88,13 +97,17 @@ TABLES_SQL = f"SELECT tablename FROM pg_tables WHERE schemaname = '{ALIAS}' AND 
 def connection(settings, tmp_path, monkeypatch):
     here(CLOCK_SQL)
     monkeypatch.chdir(tmp_path)
+    for name in ("FAN_OUT_SQL", "WINDOW_SQL"):  # so that a few dependencies take several checks
+        assert str(checks.WINDOW_ROWS) in getattr(checks, name)
+        monkeypatch.setattr(checks, name, getattr(checks, name).replace(str(checks.WINDOW_ROWS), "2"))
+    options = f"-c search_path={ALIAS},pg_catalog"
     try:
-        with database_alias(ALIAS, options=f"-c search_path={ALIAS},pg_catalog") as connection:
+        with database_alias(ALIAS, options=options) as connection, database_alias(OTHER, options=options):
             executor = MigrationExecutor(connection)
             executor.migrate(executor.loader.graph.leaf_nodes("django_pgqueue"))
             for (function,) in sql(connection, FUNCTIONS_SQL):
                 sql(connection, f"ALTER FUNCTION {function} SET search_path = {ALIAS}, pg_catalog")
-            settings.TASKS = {"default": backend(DATABASE=ALIAS)}
+            settings.TASKS = {"default": backend(DATABASE=ALIAS), OTHER: backend(DATABASE=OTHER)}
             yield connection
     finally:
         deploy(TASKS)
@@ -108,12 +121,18 @@ def deploy(tasks):
 
 picks = st.integers(0, 11)
 queues = st.sampled_from(["a", "a", "b"])
-calls = st.tuples(picks, queues, st.sampled_from([0, 0, 5]), st.sampled_from([0, 0, 0, 30]))
+calls = st.tuples(
+    picks, queues, st.sampled_from([0, 0, 5]), st.sampled_from([0, 0, 0, 30]), st.sampled_from([None] * 4 + [0.5, 40])
+)
+dependencies = st.tuples(st.lists(picks, min_size=1, max_size=4), st.sampled_from(["wait", "cancel", "run"]))
 outcomes = st.sampled_from(["succeed", "succeed", "retry", "snooze", "fail", "hold", "release", "unreadable", "outage"])
 
 
 def has(*statuses):
     return precondition(lambda self: self.model.having(*statuses))
+
+
+may_depend = precondition(lambda self: self.has_dependencies and self.model.jobs and len(self.model.having(*LIVE)) < 10)
 
 
 class KeysMachine(RuleBasedStateMachine):
@@ -126,9 +145,14 @@ class KeysMachine(RuleBasedStateMachine):
         self.pauses = set()  # (queue, by)
         self.versions = 0
         self.dumped_at = BEGINNING
+        self.uncommitted = None  # a dependent job
+        self.open_transaction = ExitStack()
         deploy(TASKS)
         self.empty_tables()
         self.wait(0)
+
+    def teardown(self):
+        self.open_transaction.close()
 
     def empty_tables(self):
         tables = [table for (table,) in sql(self.connection, TABLES_SQL)]
@@ -144,36 +168,125 @@ class KeysMachine(RuleBasedStateMachine):
 
     # ---- callers
 
-    @initialize(names=st.sampled_from(MIXES), some=st.lists(calls, min_size=2, max_size=5))
-    def begin(self, names, some):
+    @initialize(
+        names=st.sampled_from(MIXES),
+        some=st.lists(calls, min_size=2, max_size=5),
+        dependents=st.just([]) | st.lists(st.tuples(calls, dependencies), min_size=1, max_size=3),
+    )
+    def begin(self, names, some, dependents):
         self.names = names
+        self.has_dependencies = bool(dependents)
         self.enqueue(some)
+        for call, on in dependents:
+            self.enqueue_dependent(call, on)
 
     @precondition(lambda self: len(self.model.having(*LIVE)) < 8)
     @rule(some=st.lists(calls, min_size=1, max_size=2))
     def enqueue(self, some):
-        for number, queue, priority, delay in some:
-            task = self.model.tasks[name := self.names[number % len(self.names)]]
-            run_after = datetime.fromtimestamp(self.model.now + delay, UTC) if delay and not task.delay else None
-            self.versions += 1
-            job, is_new = self.model.enqueue(name, self.versions, queue, priority, delay)
-            try:
-                result = task.using(queue_name=queue, priority=priority, run_after=run_after).enqueue(self.versions)
-            except JobKeyHeld:
-                assert (is_new, task.if_exists) == (False, "error")
+        for call in some:
+            self.enqueue_call(self.call(self.names, *call))
+
+    def call(self, names, number, *options):
+        self.versions += 1
+        return self.model.call(names[number % len(names)], self.versions, *options)
+
+    def dependent_call(self, call, on, *, may_have_job_key=False):
+        numbers, policy = on
+        names = [name for name in self.names if not TASKS[name].job_key]
+        names += [name for name in self.names if may_have_job_key and name in ("receipt", "routed_receipt")]
+        depends_on = dict.fromkeys(self.model.jobs[number % len(self.model.jobs)] for number in numbers)
+        return self.call(names or ["plain"], *call, list(depends_on), policy)
+
+    def send(self, call, backend="default"):
+        task = self.model.tasks[call.name].using(queue_name=call.queue, priority=call.priority, backend=backend)
+        if call.available > self.model.now and not task.delay:
+            task = task.using(run_after=datetime.fromtimestamp(call.available, UTC))
+        if call.expires < float("inf"):
+            task = task.using(expires=call.expires - call.available)
+        if call.depends_on:
+            task = task.using(depends_on=[job.id for job in call.depends_on], on_dependency_failure=call.policy)
+        return task.enqueue(call.version)
+
+    def enqueue_call(self, call):
+        try:
+            result = self.send(call)
+        except JobKeyHeld:
+            assert (self.model.enqueue(call)[1], self.model.tasks[call.name].if_exists) == (False, "error")
+        else:
+            job, is_new = self.model.enqueue(call)
+            job.id = job.id or int(result.id)
+            assert (int(result.id), result.created) == (job.id, is_new)
+            note(f"enqueued {job}, which depends on {[each.id for each in job.depends_on]}")
+
+    @may_depend
+    @rule(call=calls, on=dependencies)
+    def enqueue_dependent(self, call, on):
+        call = self.dependent_call(call, on, may_have_job_key=True)
+        key = self.model.job_key(call)
+        if key and any(self.model.job_key(job) == key and job.status != "done" for job in call.depends_on):
+            with pytest.raises(ValueError, match="same job key"):
+                self.send(call)
+        else:
+            self.enqueue_call(call)
+
+    @may_depend
+    @precondition(lambda self: not self.uncommitted)
+    @rule(call=calls, on=dependencies)
+    def enqueue_dependent_without_commit(self, call, on):
+        self.open_transaction.enter_context(transaction.atomic(using=OTHER))
+        self.uncommitted = self.dependent_call(call, on)
+        self.uncommitted.id = int(self.send(self.uncommitted, OTHER).id)
+
+    @precondition(lambda self: self.uncommitted)
+    @rule(commits=st.sampled_from([True, True, True, False]))
+    def end_transaction(self, commits):
+        transaction.set_rollback(not commits, using=OTHER)
+        self.open_transaction.close()
+        self.model.jobs += [self.uncommitted] * commits
+        self.uncommitted = None
+
+    @may_depend
+    @precondition(lambda self: not self.uncommitted and self.model.having(*LIVE))
+    @rule(number=picks, call=calls, on=dependencies, succeeds=st.booleans())
+    def depend_on_a_finishing_job(self, number, call, on, succeeds):
+        """The job's end is committed only after its new dependent has been enqueued and checked."""
+        job, jobs = self.pick(number, *LIVE), Job.objects.db_manager(OTHER)
+        succeeds &= job.status == "running" and not self.model.is_overdue(job)
+        with transaction.atomic(using=OTHER):
+            if succeeds:
+                assert jobs.settle([Succeeded(Claim(*self.claimed[job.id].claim))]).finalized
             else:
-                job.id = job.id or int(result.id)
-                assert (int(result.id), result.created) == (job.id, is_new)
-            note(f"enqueued {job}")
+                assert jobs.filter(pk=job.id).cancel()
+            self.enqueue_call(self.dependent_call(call, ([self.model.jobs.index(job), *on[0]], on[1])))
+            self.claim_and_check(["none"], 1, locked=job)
+        if succeeds:
+            self.model.leave(job, "done")
+        else:
+            self.cancel_in_model(job)
+        self.wait(TICK)
+        self.check_dependencies()
 
     # ---- workers
 
-    @has("waiting")
+    @has("dependent")
+    @rule()
+    def check_dependencies(self):
+        self.claim_and_check(["none"], 1)
+
+    def claim_and_check(self, queue_names, limit, locked=None):
+        claimed = self.jobs.claim("worker", limit, queue_names=queue_names, lease_seconds=LEASE)
+        if released := self.model.check_dependencies(locked):
+            places = dict(self.jobs.values_list("pk", "lane_place"))  # those released together have no promised order
+            for job in sorted(released, key=lambda job: places[job.id] or 0):
+                job.place = next(self.model.places)
+        return claimed
+
+    @has("waiting", "dependent")
     @rule(served=st.sampled_from(["ab", "ab", "a", "b"]), limit=st.sampled_from([1, 2, 10]))
     def claim(self, served, limit):
         self.claim_from({*served} - {queue for queue, _ in self.pauses}, limit)
 
-    @has("waiting")
+    @has("waiting", "dependent")
     @rule(served=st.sampled_from(["ab", "a", "b"]))
     def idle(self, served):
         """A worker with free slots polls. Whatever the other queues do, it gets every job that could start."""
@@ -186,7 +299,7 @@ class KeysMachine(RuleBasedStateMachine):
                 assert not [job for job in self.startable(served) if job in could], "liveness: a slot idles"
                 return
 
-    @has("waiting", "running")
+    @has("waiting", "dependent", "running")
     @rule(kind=outcomes, delay=st.sampled_from([0, 30]))
     def run_one(self, kind, delay):
         self.claim_from({"a", "b"} - {queue for queue, _ in self.pauses}, 1)
@@ -199,7 +312,7 @@ class KeysMachine(RuleBasedStateMachine):
 
     def claim_from(self, served, limit):
         model = self.model
-        claimed = self.jobs.claim("worker", limit, queue_names=sorted(served), lease_seconds=LEASE)
+        claimed = self.claim_and_check(sorted(served), limit)
         by_id = {job.id: job for job in model.jobs}
         for row in claimed:
             note(f"claimed {by_id[row.id]}")
@@ -207,6 +320,7 @@ class KeysMachine(RuleBasedStateMachine):
             assert model.could_start(by_id[row.id], is_strict=False), "safety: a job starts out of turn"
             model.start(by_id[row.id], LEASE)
             self.claimed[row.id] = row
+            assert not model.is_overdue(by_id[row.id]) or row.start_by <= time.monotonic(), "safety: it has expired"
         lowest = min(row.priority for row in claimed) if len(claimed) == limit else float("-inf")
         for job in self.startable(served):
             has_rivals = not model.is_ordered(job) and {each.queue for each in model.siblings(job, "waiting")} > {
@@ -223,9 +337,11 @@ class KeysMachine(RuleBasedStateMachine):
         claim = Claim(*row.claim)  # without its token, which dumpdata does not preserve
         if kind == "retry" and job.attempts == 3:
             kind = "fail"
-        job.attempts -= kind in ("snooze", "hold", "release", "outage")
+        if model.is_overdue(job):
+            kind = "expire"
+        job.attempts -= kind in ("snooze", "hold", "release", "outage", "expire")
         job.claims -= kind in ("release", "outage") and job.claims == 1
-        if kind in ("release", "unreadable"):
+        if kind in ("release", "unreadable", "expire"):
             model.refund(job.start)
         match kind:
             case "succeed":
@@ -243,6 +359,9 @@ class KeysMachine(RuleBasedStateMachine):
             case "release":
                 outcome = Released(claim, delay)
                 model.run_again(job, delay, is_released=True)
+            case "expire":
+                outcome = Expired(claim)
+                model.leave(job, "cancelled", reason="expired")
             case "outage":
                 outcome = replace(
                     outcome_for_error(row, Unavailable(), None, None, list), claim=claim, delay_seconds=delay
@@ -278,12 +397,37 @@ class KeysMachine(RuleBasedStateMachine):
                 self.jobs.filter(pk=job.id).update(available_at=datetime.fromtimestamp(self.model.now + delay, UTC))
                 self.model.run_again(job, delay)
 
+    @precondition(lambda self: any(map(self.model.is_overdue, self.model.having(*LIVE))))
+    @rule()
+    def expire(self):
+        expired = expiry.expire_due(self.connection, 100)
+
+        assert {job.id for job in expired} == {job.id for job in self.model.expire()}
+
+    @has("done", *UNSUCCESSFUL)
+    @precondition(lambda self: len(self.model.jobs) > 4)
+    @rule()
+    def prune(self):
+        jobs = [job for job in self.model.prunable() if not self.is_depended_on_uncommitted(job)]
+        self.model.jobs = [job for job in self.model.jobs if job not in jobs]
+
+        assert self.jobs.prune(0, statuses=["done", *UNSUCCESSFUL]) == len(jobs)
+
+    def is_depended_on_uncommitted(self, job):
+        return self.uncommitted and job in self.uncommitted.depends_on
+
     # ---- operators
 
-    @has("waiting")
+    def rows(self, jobs):
+        return self.jobs.filter(pk__in=[job.id for job in jobs])
+
+    def one_or_all(self, number, *statuses):
+        return self.model.having(*statuses) if number is None else [self.pick(number, *statuses)]
+
+    @has("waiting", "dependent")
     @rule(number=picks)
     def hold(self, number):
-        job = self.pick(number, "waiting")
+        job = self.pick(number, "waiting", "dependent")
         self.model.leave(job, "held")
 
         assert self.jobs.filter(pk=job.id).hold()
@@ -300,39 +444,108 @@ class KeysMachine(RuleBasedStateMachine):
     @rule(number=picks)
     def cancel(self, number):
         job = self.pick(number, *LIVE)
+        self.cancel_in_model(job)
+
+        assert self.jobs.filter(pk=job.id).cancel()
+
+    def cancel_in_model(self, job):
         if job.status == "running" and (lane := self.model.lane(job)):
             self.model.kept[Claim(*self.claimed[job.id].claim)] = Kept(lane, job.lease, job.start)
         self.model.leave(job, "cancelled")
 
-        assert self.jobs.filter(pk=job.id).cancel()
-
-    @has("failed", "cancelled")
+    @has(*UNSUCCESSFUL)
     @rule(number=st.none() | picks)
     def requeue(self, number):
-        jobs = (
-            self.model.having("failed", "cancelled") if number is None else [self.pick(number, "failed", "cancelled")]
-        )
-        self.model.requeue(jobs)
+        jobs = self.one_or_all(number, *UNSUCCESSFUL)
+        for job in self.model.one_of_each_key(jobs):
+            self.model.reactivate(job)
 
-        self.jobs.filter(pk__in=[job.id for job in jobs]).requeue()
+        self.rows(jobs).requeue()
 
         self.update_limits()
+
+    @has(*UNSUCCESSFUL)
+    @rule(limit=st.sampled_from([None, 1, 2]), spread=st.sampled_from([0, 105]))
+    def requeue_gently(self, limit, spread):
+        model, requeued = self.model, set()
+        jobs = sorted(model.having(*UNSUCCESSFUL), key=lambda job: (-job.priority, job.place))
+        possible = len(model.one_of_each_key(jobs))
+
+        self.jobs.requeue(requeued.update, limit=limit, spread=spread)
+
+        assert len(requeued) == min(limit or possible, possible)
+        available = {pk: at.timestamp() for pk, at in self.jobs.values_list("pk", "available_at")}
+        for job in jobs:
+            if job.id in requeued:
+                assert model.holder(job) is None
+                assert model.now <= available[job.id] <= model.now + spread * (not job.stops_order)
+                model.reactivate(job)
+                job.available = available[job.id]
+        for lane in {model.lane(job) for job in jobs if model.is_ordered(job)}:
+            line = [job for job in jobs if model.lane(job) == lane and TASKS[job.name].on_failure != "wait"]
+            times = [job.available if job.id in requeued else float("inf") for job in line if not model.job_key(job)]
+            assert times == sorted(times), "safety: an order is requeued out of turn"
+        self.update_limits()
+
+    @has(*UNSUCCESSFUL)
+    @rule(number=picks, step=st.sampled_from([1, 2]))
+    def edit(self, number, step):
+        job = self.pick(number, *UNSUCCESSFUL)
+        self.versions += step
+
+        result = self.rows([job]).edit_and_requeue({"version": self.versions})
+
+        assert (result.changed, result.key_held) == ((1, 0) if self.model.edit(job, self.versions) else (0, 1))
+        self.update_limits()
+
+    @has("done")
+    @precondition(lambda self: len(self.model.having(*LIVE)) < 8)
+    @rule(number=st.none() | picks)
+    def run_again(self, number):
+        jobs = self.one_or_all(number, "done")
+        originals = self.model.one_of_each_key(jobs)
+
+        assert self.rows(jobs).run_again()[:4] == (len(originals), 0, 0, len(jobs) - len(originals))
+
+        for job in originals:
+            self.model.copy(job).id = self.jobs.get(pk=job.id).history_entries[-1].other_job_id
+        self.update_limits()
+
+    @precondition(lambda self: any(job.available > self.model.now for job in self.model.having(*LIVE)))
+    @has("waiting", "dependent")
+    @rule(number=st.none() | picks)
+    def run_now(self, number):
+        jobs = self.one_or_all(number, "waiting", "dependent")
+        changed = sum(map(self.model.run_now, jobs))
+
+        assert self.rows(jobs).run_now()[:3] == (changed, 0, len(jobs) - changed)
+
+    @has("waiting", "dependent", "held")
+    @rule(number=st.none() | picks, to=st.sampled_from([("a", None), ("b", None), (None, 9), (None, -1), ("b", 5)]))
+    def move(self, number, to):
+        jobs = self.one_or_all(number, "waiting", "dependent", "held")
+        changed = sum(self.model.move(job, *to) for job in jobs)
+
+        assert self.rows(jobs).move(queue_name=to[0], priority=to[1])[:3] == (changed, 0, len(jobs) - changed)
 
     @has("failed")
     @rule(number=picks)
     def discard(self, number):
         job = self.pick(number, "failed")
-        self.model.jobs.remove(job)
+        is_busy = self.is_depended_on_uncommitted(job)
+        if not is_busy:
+            self.model.jobs.remove(job)
 
-        assert self.jobs.filter(pk=job.id).discard()
+        assert self.rows([job]).discard()[:2] == ((0, 1) if is_busy else (1, 0))
 
-    @has("waiting")
+    @has("waiting", "dependent")
     @rule(number=picks)
     def start_anyway(self, number):
-        job = self.pick(number, "waiting")
-        if self.jobs.filter(pk=job.id).start_anyway():
-            job.is_forced, job.available = True, self.model.now
+        job = self.pick(number, "waiting", "dependent")
+        if self.rows([job]).start_anyway():
+            job.status, job.awaits, job.is_forced, job.available = "waiting", False, True, self.model.now
             self.model.overridden.add(self.model.lane(job))
+        assert job.status == "waiting"
 
     @rule(queue=st.sampled_from("ab"))
     def pause_or_resume(self, queue):
@@ -343,7 +556,8 @@ class KeysMachine(RuleBasedStateMachine):
             paused_queues.pause(self.connection, "default", queue, "alice")
             self.pauses.add((queue, "alice"))
 
-    @precondition(lambda self: DEPLOYS.keys() & self.names)
+    # A dependent job gets the new limits only when a slot is about to start it, which this test doesn't simulate.
+    @precondition(lambda self: DEPLOYS.keys() & self.names and not self.has_dependencies)
     @rule(number=picks, other=picks)
     def deploy_limits(self, number, other):
         names = sorted(DEPLOYS.keys() & self.names)
@@ -359,6 +573,7 @@ class KeysMachine(RuleBasedStateMachine):
         update_limits(ALIAS, list(self.jobs.values_list("pk", flat=True)))
 
     @precondition(lambda self: self.model.jobs and self.model.now > self.dumped_at + 15 * TICK)  # it is slow
+    @precondition(lambda self: not self.uncommitted)
     @rule()
     def dump_and_load(self):
         self.dumped_at = self.model.now
@@ -382,16 +597,18 @@ class KeysMachine(RuleBasedStateMachine):
         self.statistics_are_right()
 
     def rows_are_right(self):
-        rows = {
-            version: (job_id, "waiting" if status in ("pending", "blocked") else status, *others)
-            for [version], job_id, status, *others in self.jobs.values_list(
-                "args", "pk", "status", "queue_name", "priority", "attempts"
-            )
-        }
-        for job in self.model.jobs:
-            job.id = job.id or rows.get(job.version, [None])[0]  # a deferred call has become a job
+        rows = {}
+        for job_id, [version], status, wait, *others in self.jobs.values_list(
+            "pk", "args", "status", "dependency_wait", "queue_name", "priority", "attempts", "cancel_reason"
+        ):
+            if status in ("pending", "blocked"):
+                status = "dependent" if status == "blocked" and wait is not None else "waiting"
+            rows[job_id] = (version, status, *others)
+        for job in self.model.jobs:  # a deferred call may have become a job
+            job.id = job.id or next((job_id for job_id, row in rows.items() if row[0] == job.version), None)
         assert rows == {
-            job.version: (job.id, job.status, job.queue, job.priority, job.attempts) for job in self.model.jobs
+            job.id: (job.version, job.status, job.queue, job.priority, job.attempts, job.cancel_reason)
+            for job in self.model.jobs
         }
 
     def statistics_are_right(self):
@@ -428,4 +645,4 @@ def test_jobs_with_keys_match_the_model(connection):
     until = time.monotonic() + 60 * float(os.environ.get("MODEL_MINUTES", "0"))
     run(connection, 16, derandomize=True)
     while time.monotonic() < until:
-        run(connection, 50)
+        run(connection, 50, phases=[Phase.generate])

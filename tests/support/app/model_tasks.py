@@ -49,3 +49,19 @@ def receipt(version): ...
 
 @task(max_attempts=3, job_key="a", if_exists="error")
 def invoice(version): ...
+
+
+def parity(version):
+    return "az"[version % 2]
+
+
+@task(max_attempts=3, order_key=parity, on_failure="wait")
+def routed_step(version): ...
+
+
+@task(max_attempts=3, max_running=1, limit_key=parity)
+def routed(version): ...
+
+
+@task(max_attempts=3, job_key=parity)
+def routed_receipt(version): ...
