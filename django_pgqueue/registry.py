@@ -18,7 +18,6 @@ A path of the form ``prefix:name`` imports nothing. It belongs to the app whose 
 import ast
 import logging
 import sys
-import threading
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from importlib import import_module
@@ -32,6 +31,7 @@ from django.dispatch import receiver
 from django.utils.module_loading import module_has_submodule
 
 from .compat import InvalidTask, Task
+from .core.errors import is_keyboard_interrupt
 from .core.outcomes import ErrorRecord
 from .exceptions import Interruption, PgQueueError
 
@@ -53,6 +53,9 @@ class TaskSource(Protocol):
     """An ``AppConfig`` that provides the tasks whose ``module_path`` is ``f"{task_prefix}:{name}"``."""
 
     task_prefix: str
+
+    def import_tasks(self) -> None:
+        """Load the tasks and declare their schedules. This is the counterpart of importing a ``tasks`` module."""
 
     def find_task(self, name: str) -> Task | None:
         """Return the task with this name, or ``None``. The name is read from a row, so it must not be imported."""
@@ -115,8 +118,7 @@ def _is_interruption(error: BaseException) -> bool:
     """
     Whether *error* is aimed at the caller, such as a task that enqueues another, rather than caused by the import.
     """
-    is_in_main_thread = threading.current_thread() is threading.main_thread()  # where Python raises KeyboardInterrupt
-    return isinstance(error, Interruption) or (isinstance(error, KeyboardInterrupt) and is_in_main_thread)
+    return isinstance(error, Interruption) or is_keyboard_interrupt(error)
 
 
 def _explain_not_a_task(candidate: object) -> str:
@@ -192,13 +194,14 @@ def _clear_cache(*, setting: str, **kwargs: object) -> None:
 
 
 def import_task_modules() -> bool:
-    """Import the ``tasks`` module of each app. Log failures, and return whether all imports succeeded."""
+    """Import the tasks of each app. Log failures, and return whether all imports succeeded."""
     is_complete = True
     for config in apps.get_app_configs():
-        if config.module is None or not module_has_submodule(config.module, "tasks"):
-            continue
         try:
-            import_module(f"{config.name}.tasks")
+            if hasattr(config, "task_prefix"):
+                cast(TaskSource, config).import_tasks()
+            elif config.module is not None and module_has_submodule(config.module, "tasks"):
+                import_module(f"{config.name}.tasks")
         except BaseException as error:  # Rust extensions raise their own, and some modules call sys.exit()
             if isinstance(error, ModuleNotFoundError) and error.name in OTHER_QUEUES:
                 logger.debug("The tasks of %s are for %s, which is not installed.", config.name, error.name)

@@ -1,0 +1,36 @@
+from django.apps import AppConfig
+
+from django_pgqueue import Task
+
+
+class CeleryConfig(AppConfig):
+    """Provides the tasks whose paths start with ``celery:``."""
+
+    name = "django_pgqueue.contrib.celery"
+    label = "django_pgqueue_celery"
+    verbose_name = "Celery"
+    default_auto_field = "django.db.models.BigAutoField"
+
+    task_prefix = "celery"
+
+    def ready(self) -> None:
+        from . import checks, doctor, lifecycle, results  # noqa: F401 (registers the checks)
+
+        lifecycle.connect()
+        results.refuse_waiting_for_own_transaction()
+
+    def import_tasks(self) -> None:
+        from . import beat, conf
+
+        beat.declare_schedules(conf.loaded_app())
+
+    def find_task(self, name: str) -> Task | None:
+        from . import conf, runner
+
+        celery_task = conf.loaded_app().tasks.get(name)
+        return None if celery_task is None else runner.native_task(celery_task)
+
+    def task_names(self) -> list[str]:
+        from . import conf
+
+        return [name for name in conf.get_app().tasks if not name.startswith("celery.")]

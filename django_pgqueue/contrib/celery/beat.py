@@ -1,0 +1,141 @@
+"""
+Translate Celery beat's entries into native schedules.
+
+A tick creates a job of the entry's own task. That job has no message yet, so the worker calls ``apply_async()`` with
+the entry's options before it runs the task; see `runner`.
+"""
+
+import json
+import logging
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from functools import cache
+from numbers import Real
+from typing import Any, NamedTuple
+
+from celery import Celery, schedules
+from celery.exceptions import QueueNotFound
+from kombu.utils import json as kombu_json
+
+from django_pgqueue import Task, schedule
+from django_pgqueue.compat import InvalidTask
+
+from .conf import Options, get_options, is_broker
+from .publishing import task_to_send
+from .runner import OPTIONS
+
+logger = logging.getLogger("django_pgqueue")
+
+CLEANUP = "celery.backend_cleanup"
+
+
+class Untranslatable(ValueError):
+    """A beat entry has no native counterpart. The message says why."""
+
+
+class Entry(NamedTuple):
+    """A translated entry. *task* has its routing and options, and *timing* is the result of `translate_timing`."""
+
+    task: Task
+    args: list[Any]
+    kwargs: dict[str, Any]
+    timing: dict[str, Any]
+
+
+def entries_of(app: Celery) -> dict[str, Mapping[str, Any]]:
+    """Return the entries that ``celery beat`` would run for *app*, by name."""
+    entries = dict(app.conf.beat_schedule)
+    if app.conf.result_backend and app.conf.result_expires and not app.backend.supports_autoexpire:
+        entries.setdefault(
+            CLEANUP, {"task": CLEANUP, "schedule": schedules.crontab("0", "4"), "options": {"expires": 12 * 3600}}
+        )
+    return entries
+
+
+@cache
+def declare_schedules(app: Celery) -> None:
+    """Declare a native schedule for each entry of *app*. One that can't be translated is logged and left out."""
+    options = get_options()
+    if not is_broker(app) or not options.schedules:
+        return
+    for name, fields in entries_of(app).items():
+        try:
+            task, args, kwargs, timing = translate(app, fields, options)
+            expression = timing.pop("expression", None)
+            # Like beat, send the task even if the previous run hasn't finished.
+            schedule(expression, name=name, args=args, kwargs=kwargs, overlap=True, **timing)(task)
+        except (Untranslatable, InvalidTask) as error:
+            logger.error("The beat entry %r does not run. %s", name, error)
+
+
+def translate(app: Celery, fields: Mapping[str, Any], options: Options) -> Entry:
+    """Translate an entry in the form of ``beat_schedule``. Raise `Untranslatable` if that would change its meaning."""
+    with _refusing_invalid():
+        name, timing = fields["task"], translate_timing(app, fields["schedule"])
+        args, kwargs = list(fields.get("args") or ()), dict(fields.get("kwargs") or {})
+        call_options = dict(fields.get("options") or {})
+        call_options["headers"] = {**(call_options.get("headers") or {}), "celery_beat_task": True}
+        celery_task = app.tasks.get(name)
+        defaults = celery_task._get_exec_options() if celery_task else {}
+        route = app.amqp.router.route(defaults | call_options, name, args, kwargs, celery_task)
+        # A duration counts from the tick, whereas the message is created when a worker is free.
+        expires = call_options.pop("expires") if isinstance(call_options.get("expires"), Real) else None
+        task = task_to_send(name, options).using(
+            queue_name=options.queue_name(route["queue"].name),
+            priority=options.priority(route.get("priority")),
+            timeout=route.get("time_limit"),
+            expires=expires or None,
+            metadata={OPTIONS: kombu_json.dumps(call_options)},
+        )
+        return Entry(task, *json.loads(kombu_json.dumps([args, kwargs])), timing)
+
+
+def translate_timing(app: Celery, when: Any) -> dict[str, Any]:
+    """Return the *expression* and *timezone*, or the interval *every*, for one of Celery's schedules."""
+    when = schedules.maybe_schedule(when, app=app)
+    if _is_plain(when, schedules.crontab):
+        if when.nowfun is not None:
+            raise Untranslatable("Its crontab has a nowfun. Use the timezone setting, or @schedule(timezone=...).")
+        return {"expression": cron_expression(when), "timezone": str(app.timezone)}
+    if _is_plain(when, schedules.schedule):
+        if when.seconds < 1 or when.seconds % 1:
+            raise Untranslatable(f"Its interval of {when.seconds:g} s isn't a whole number of seconds.")
+        return {"every": when.run_every}
+    raise Untranslatable(f"Only crontab() and intervals are supported, not {type(when).__name__}.")
+
+
+def cron_expression(crontab: schedules.crontab) -> str:
+    """Return an expression that matches the same times. Celery requires both the day of month and the weekday."""
+    minute, hour = _field(crontab.minute, 0, 59), _field(crontab.hour, 0, 23)
+    day, month = _field(crontab.day_of_month, 1, 31), _field(crontab.month_of_year, 1, 12)
+    weekday = _field(crontab.day_of_week, 0, 6)
+    return f"{minute} {hour} {day} {month} {'' if '*' in (day, weekday) else '+'}{weekday}"
+
+
+def _field(values: set[int], first: int, last: int) -> str:
+    ordered = sorted(values)
+    if ordered == list(range(first, last + 1)):
+        return "*"
+    step = ordered[1] - ordered[0] if len(ordered) > 2 else 0
+    if step and ordered == list(range(ordered[0], ordered[-1] + 1, step)):
+        if first == 0 and last > 6 and ordered == list(range(0, last + 1, step)) and (last + 1) % step == 0:
+            return f"*/{step}"
+        if step == 1:
+            return f"{ordered[0]}-{ordered[-1]}"
+    return ",".join(map(str, ordered))
+
+
+def _is_plain(when: Any, kind: type) -> bool:
+    """Whether *when* is a *kind* of schedule, and not a subclass that decides for itself when it is due."""
+    methods = ("is_due", "remaining_estimate")
+    return isinstance(when, kind) and all(getattr(type(when), name) is getattr(kind, name) for name in methods)
+
+
+@contextmanager
+def _refusing_invalid() -> Iterator[None]:
+    try:
+        yield
+    except (InvalidTask, QueueNotFound, TypeError, ValueError) as error:
+        raise Untranslatable(str(error)) from error
+    except KeyError as error:
+        raise Untranslatable(f"It has no {error}.") from error

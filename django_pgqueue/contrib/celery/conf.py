@@ -1,0 +1,109 @@
+"""Find the project's Celery app, and read the bridge's options from its ``broker_transport_options``."""
+
+import threading
+from collections.abc import Mapping
+from dataclasses import dataclass, fields
+from functools import cache
+from typing import Any
+
+from celery import Celery, _state, signals
+from celery.app.trace import setup_worker_optimizations
+from celery.fixups.django import DjangoFixup
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from kombu.utils.imports import symbol_by_name
+
+from django_pgqueue import PgQueueBackend
+from django_pgqueue.compat import task_backends
+
+MAX_PRIORITY = 100
+
+_loading = threading.RLock()
+
+
+@dataclass(frozen=True)
+class Options:
+    """
+    Jobs are stored by the entry *backend* of TASKS, in the caller's transaction if *transactional*.
+
+    With *reverse_priority*, 0 is the highest priority, as on Redis. Without *schedules*, ``celery beat`` is needed.
+    """
+
+    backend: str = "default"
+    transactional: bool = True
+    reverse_priority: bool = False
+    schedules: bool = True
+
+    @classmethod
+    def parse(cls, given: Mapping[str, Any] | None) -> "Options":
+        """Read transport options. Those of other brokers are ignored, so that switching back needs no change."""
+        values = {field.name: (given or {}).get(field.name, field.default) for field in fields(cls)}
+        for name, value in values.items():
+            if not isinstance(value, kind := type(getattr(cls, name))):
+                raise ImproperlyConfigured(
+                    f"broker_transport_options[{name!r}] must be a {kind.__name__}, not {value!r:.80}."
+                )
+        return cls(**values)
+
+    @property
+    def task_backend(self) -> PgQueueBackend:
+        backend = task_backends[self.backend] if self.backend in task_backends.settings else None
+        if not isinstance(backend, PgQueueBackend):
+            raise ImproperlyConfigured(
+                f"Celery tasks are stored by TASKS[{self.backend!r}], so its BACKEND must be "
+                "'django_pgqueue.PgQueueBackend'. To use another entry, set broker_transport_options['backend']."
+            )
+        return backend
+
+    def queue_name(self, celery_queue: str) -> str:
+        """Return the native name of a Celery queue. Celery's default queue is "default", unless QUEUES lists it."""
+        is_default = celery_queue == get_app().conf.task_default_queue
+        return "default" if is_default and celery_queue not in self.task_backend.queues else celery_queue
+
+    def priority(self, celery_priority: int | None) -> int:
+        priority = max(-MAX_PRIORITY, min(int(celery_priority or 0), MAX_PRIORITY))
+        return -priority if self.reverse_priority else priority
+
+
+def get_app() -> Celery:
+    """Return the app that PGQUEUE_CELERY_APP names, or else Celery's current app."""
+    if not (path := getattr(settings, "PGQUEUE_CELERY_APP", None)):
+        return _state.get_current_app()
+    try:
+        app = symbol_by_name(path)
+    except (ImportError, AttributeError, ValueError) as error:
+        raise ImproperlyConfigured(f"PGQUEUE_CELERY_APP = {path!r} cannot be imported: {error}") from error
+    if not isinstance(app, Celery):
+        raise ImproperlyConfigured(
+            f"PGQUEUE_CELERY_APP must name a Celery app, as in 'mysite.celery.app', but {path!r} is {app!r:.80}."
+        )
+    return app
+
+
+def get_options() -> Options:
+    return Options.parse(get_app().conf.broker_transport_options)
+
+
+def is_broker(app: Celery) -> bool:
+    """Whether *app* publishes to this queue. Workers run its remaining jobs either way."""
+    return app.conf.broker_transport == "pgqueue" or str(app.conf.broker_write_url).startswith("pgqueue:")
+
+
+def loaded_app() -> Celery:
+    """Return the app after importing its tasks, as ``celery worker`` does."""
+    app = get_app()
+    with _loading:
+        _load(app)
+    return app
+
+
+@cache
+def _load(app: Celery) -> None:
+    # These receivers call django.setup() again, which would reset the logging of a running worker.
+    for each in _state._get_active_apps():
+        for fixup in each._fixups:
+            if isinstance(fixup, DjangoFixup):
+                signals.import_modules.disconnect(fixup.on_import_modules)
+                signals.import_modules.disconnect(fixup.on_import_modules, sender=each)
+    app.loader.import_default_modules()
+    setup_worker_optimizations(app)

@@ -1,0 +1,94 @@
+"""Query the jobs that hold Celery messages, and present them to Celery as requests."""
+
+from collections.abc import Iterable
+from typing import Any
+
+from billiard.einfo import ExceptionInfo
+from celery import signals, states
+from celery.backends.base import DisabledBackend
+from celery.exceptions import WorkerLostError
+from celery.utils.nodenames import gethostname, nodename
+from celery.worker.request import Request
+from django.db.models import Q
+from kombu.exceptions import KombuError
+from kombu.utils.imports import symbol_by_name
+
+from django_pgqueue.models import Job
+
+from .adapter import PREFIX
+from .conf import Options, loaded_app
+from .messages import ENVELOPE, Message
+from .publishing import DUPLICATE
+
+WAITING = ("pending", "blocked", "held")
+LIVE = (*WAITING, "running")
+STARTED = "_celery_started"  # a key of the job's metadata: the last attempt in which its message reached the task
+
+
+def celery_jobs(options: Options, *statuses: str) -> Any:
+    jobs = Job.objects.using(options.task_backend.database)
+    return jobs.filter(backend=options.backend, task_path__startswith=PREFIX, status__in=statuses)
+
+
+def with_ids(celery_ids: Iterable[str]) -> Q:
+    keys = list(celery_ids)
+    return Q(job_key__in=keys) | Q(*(("job_key__startswith", key + DUPLICATE) for key in keys), _connector=Q.OR)
+
+
+def has_started(job: Job) -> bool:
+    """Whether the task of *job* is executing. A worker may claim a job before it has a free slot."""
+    return job.status == "running" and has_reached_task(job)
+
+
+def has_reached_task(job: Job) -> bool:
+    """Whether the latest attempt of *job* got as far as Celery's tracer."""
+    return _metadata(job).get(STARTED) == job.attempts
+
+
+def request_of(job: Job) -> Request | None:
+    """Return Celery's request for *job*, or ``None`` if its task is unknown or its message can't be read."""
+    try:
+        return make_request(Message.from_stored(job.args, job.kwargs, _metadata(job).get(ENVELOPE)))
+    except (KombuError, LookupError, TypeError, ValueError):
+        return None
+
+
+def make_request(message: Message, *, is_redelivered: bool = False) -> Request:
+    """Decode *message*, and return an instance of its task's ``Request`` class."""
+    app = loaded_app()
+    task = app.tasks[message.task_name]
+    received = message.to_received(app, is_redelivered=is_redelivered)
+    return symbol_by_name(task.Request)(received, app=app, task=task, hostname=node_name())
+
+
+def state_of(request: Request) -> str:
+    backend = request.task.backend
+    return states.PENDING if isinstance(backend, DisabledBackend) else backend.get_state(request.id)
+
+
+def report_failure(request: Request, error: BaseException) -> None:
+    """Tell Celery of a failure that its tracer didn't record: store the result, call errbacks and send the signal."""
+    if not isinstance(error, Exception):  # AsyncResult.get() would raise it in the caller
+        error = WorkerLostError(f"The task ended with {error!r}.")
+    request.task.backend.mark_as_failure(request.id, error, request=request._context, store_result=request.store_errors)
+    try:
+        raise error
+    except Exception:
+        signals.task_failure.send(
+            sender=request.task,
+            task_id=request.id,
+            exception=error,
+            args=request.args,
+            kwargs=request.kwargs,
+            traceback=error.__traceback__,
+            einfo=ExceptionInfo(),
+        )
+
+
+def node_name(hostname: str | None = None) -> str:
+    """Return the name that Celery's default worker has on *hostname*, or on this host."""
+    return nodename("celery", hostname or gethostname())
+
+
+def _metadata(job: Job) -> dict[str, Any]:
+    return job.metadata if isinstance(job.metadata, dict) else {}

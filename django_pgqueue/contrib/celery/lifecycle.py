@@ -1,0 +1,88 @@
+"""Tell Celery about events that happen outside an attempt: a process starts or exits, or a job loses its worker."""
+
+import atexit
+import logging
+import os
+from types import SimpleNamespace
+from typing import Any
+
+from celery import Celery, _state, signals, states
+from celery.exceptions import TaskError, WorkerLostError
+from kombu.utils.imports import symbol_by_name
+
+from django_pgqueue.compat import task_finished
+from django_pgqueue.exceptions import ClaimExpired, Interrupted, TaskTimeout, WorkerCrashed
+from django_pgqueue.signals import worker_process_started
+
+from . import jobs
+from .adapter import PREFIX
+from .conf import get_options, is_broker, loaded_app
+
+logger = logging.getLogger("django_pgqueue")
+
+# The errors that end an attempt without Celery's tracer recording a result, by their stored path.
+UNRECORDED = {
+    f"{each.__module__}.{each.__name__}": each for each in (ClaimExpired, Interrupted, TaskTimeout, WorkerCrashed)
+}
+
+_bootsteps: list[Any] = []  # they may own signal receivers, which Celery references weakly
+
+
+def connect() -> None:
+    worker_process_started.connect(start_process)
+    task_finished.connect(report_unrecorded_failure)
+    signals.beat_init.connect(warn_about_beat)
+
+
+def start_process(*, backend: str, concurrency: int, **kwargs: Any) -> None:
+    """Initialize this process as Celery's prefork pool would."""
+    if backend != get_options().backend:
+        return
+    app = loaded_app()
+    if concurrency > 1:
+        logger.warning(
+            "Celery tasks run in %d threads of this process, but most are written for a process of their own. They "
+            "can't use signals or keep state on self, time limits can't end a blocking call, and a crash fails the "
+            "other running tasks. Unless they are thread-safe, use --concurrency 1 and raise --processes.",
+            concurrency,
+        )
+    _state._set_task_join_will_block(True)  # result.get() in a task could wait for its own slot
+    app.loader.init_worker_process()
+    _create_bootsteps(app)
+    signals.worker_process_init.send(sender=jobs.node_name())
+    atexit.register(signals.worker_process_shutdown.send, sender=jobs.node_name(), pid=os.getpid(), exitcode=0)
+
+
+def _create_bootsteps(app: Celery) -> None:
+    """Instantiate the worker's bootsteps, because some connect signals there. There is no worker to start them with."""
+    worker = SimpleNamespace(app=app, hostname=jobs.node_name())
+    for step in app.steps["worker"]:
+        try:
+            _bootsteps.append(symbol_by_name(step)(worker))
+        except Exception:
+            logger.exception("The Celery bootstep %r failed. It probably needs Celery's own worker.", step)
+
+
+def report_unrecorded_failure(*, task_result: Any, **kwargs: Any) -> None:
+    """Tell Celery of a dead letter whose task was killed, interrupted or never called, as its main process would."""
+    if task_result.status != "FAILED" or not task_result.task.module_path.startswith(PREFIX) or not task_result.errors:
+        return
+    cause = UNRECORDED.get(task_result.errors[-1].exception_class_path)
+    job = jobs.celery_jobs(get_options(), "failed").filter(pk=task_result.id).first()
+    if job is None or (cause is None and jobs.has_reached_task(job)):
+        return
+    request = jobs.request_of(job)
+    if request is None or jobs.state_of(request) in states.READY_STATES:
+        return
+    if cause is TaskTimeout:
+        request.on_timeout(False, job.timeout or task_result.task.timeout)
+    else:
+        jobs.report_failure(request, (WorkerLostError if cause else TaskError)(job.last_error))
+
+
+def warn_about_beat(sender: Any, **kwargs: Any) -> None:
+    if is_broker(sender.app) and get_options().schedules:
+        logger.warning(
+            "runworker already runs beat_schedule, so its entries will run twice. Stop celery beat, or set "
+            "broker_transport_options['schedules'] to False."
+        )

@@ -1,0 +1,211 @@
+"""
+Celery's task messages, and how a job stores one.
+
+The arguments of a JSON message are the job's arguments, so operators can read and edit them. Everything else is the
+*envelope*, a string in the job's metadata. A body that ``jsonb`` can't hold, such as a pickle, is in the envelope too,
+and the job's arguments then only describe it.
+"""
+
+import base64
+import hashlib
+import json
+import math
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Any, NamedTuple
+
+import kombu
+from celery import Celery
+from celery.utils.saferepr import saferepr
+from celery.utils.time import maybe_iso8601, maybe_make_aware
+from kombu import compression, serialization
+from kombu.exceptions import KombuError
+from kombu.utils import json as kombu_json
+
+ENVELOPE = "_celery"  # a key of the job's metadata
+JSON = "application/json"
+MAX_DEPTH = 50
+MAX_EXACT_FLOAT = 1e16  # jsonb returns larger ones as integers
+MAX_DESCRIBED_CHARS = 200
+MAX_DESCRIBED_ITEMS = 20
+
+
+class StoredCall(NamedTuple):
+    args: list[Any]
+    kwargs: dict[str, Any]
+    envelope: str
+
+
+@dataclass(frozen=True)
+class Message:
+    """A message in version 2 of Celery's protocol, routed to Celery's *queue*. *body* is not compressed."""
+
+    queue: str
+    body: bytes
+    content_type: str
+    content_encoding: str
+    headers: dict[str, Any]
+    properties: dict[str, Any]
+
+    @classmethod
+    def from_published(cls, queue: str, published: Mapping[str, Any]) -> "Message":
+        """Convert what kombu passes to a transport. Raise ``ValueError`` if it isn't a task."""
+        headers, body = dict(published["headers"]), published["body"]
+        if "task" not in headers or "id" not in headers:
+            raise ValueError(
+                "pgqueue:// accepts only Celery tasks with task_protocol = 2. Send other messages to a message broker."
+            )
+        if isinstance(body, str):
+            body = body.encode()
+        if method := headers.pop("compression", None):
+            body = compression.decompress(body, method)
+        return cls(
+            queue, body, published["content-type"], published["content-encoding"], headers, published["properties"]
+        )
+
+    @classmethod
+    def from_stored(cls, args: list[Any], kwargs: dict[str, Any], envelope: Any) -> "Message":
+        """Rebuild the message of a job. Raise ``ValueError`` if that isn't possible."""
+        try:
+            fields = kombu_json.loads(envelope)
+            is_edited = fields.pop("digest") != _digest(args, kwargs)
+            if is_encoded := "body" in fields:
+                body = base64.b64decode(fields.pop("body"))
+            else:
+                key_orders = iter(fields.pop("key_orders"))
+                call = [args, kwargs] if is_edited else _reorder([args, kwargs], key_orders)
+                body = json.dumps([*call, json.loads(fields.pop("embed"))]).encode()
+            message = cls(body=body, **fields)
+            message.id, message.task_name  # noqa: B018 (all callers need them)
+        except (AttributeError, LookupError, StopIteration, TypeError, ValueError) as error:
+            raise ValueError(f"The stored Celery message is invalid: {error!r:.200}") from error
+        if not is_edited:
+            return message
+        if is_encoded:
+            raise ValueError(
+                f"The arguments of this job were edited, but they only describe its {message.content_type} message. "
+                "Restore them, or call the task again."
+            )
+        return message.with_headers(argsrepr=saferepr(tuple(args), 1024), kwargsrepr=saferepr(kwargs, 1024))
+
+    @property
+    def id(self) -> str:
+        return str(self.headers["id"])
+
+    @property
+    def task_name(self) -> str:
+        return self.headers["task"]
+
+    @property
+    def eta(self) -> datetime | None:
+        eta = maybe_iso8601(self.headers.get("eta"))
+        return eta and maybe_make_aware(eta)
+
+    @property
+    def priority(self) -> int | None:
+        return self.properties.get("priority")
+
+    @property
+    def time_limit(self) -> float | None:
+        return (self.headers.get("timelimit") or [None])[0] or None
+
+    def leads_to(self, celery_id: str) -> bool:
+        """Whether this message starts a workflow in which a later task has *celery_id*. Only JSON can be inspected."""
+        if self.content_type != JSON:
+            return False
+        args, _, embed = json.loads(self.body)
+        workflow = args if self.task_name == "celery.chord_unlock" else embed
+        return f'"task_id": {json.dumps(celery_id)}' in json.dumps(workflow)
+
+    def with_headers(self, **headers: Any) -> "Message":
+        return replace(self, headers=self.headers | headers)
+
+    def to_stored(self, app: Celery) -> StoredCall:
+        fields = {name: value for name, value in vars(self).items() if name != "body"}
+        if (payload := self._storable_payload()) is not None:
+            args, kwargs, embed = payload
+            fields |= {"embed": json.dumps(embed), "key_orders": list(_key_orders([args, kwargs]))}
+        else:
+            args, kwargs = self._describe_arguments(app)
+            fields["body"] = base64.b64encode(self.body).decode()
+        fields["digest"] = _digest(args, kwargs)
+        # As a string, because jsonb would reorder the keys of headers and callbacks, and refuse NUL.
+        return StoredCall(args, kwargs, kombu_json.dumps(fields))
+
+    def to_received(self, app: Celery, *, is_redelivered: bool = False) -> kombu.Message:
+        """Return the message as a Celery worker gets it from a broker. Reading its payload applies accept_content."""
+        return kombu.Message(
+            self.body,
+            content_type=self.content_type,
+            content_encoding=self.content_encoding,
+            headers=dict(self.headers),
+            properties=self.properties,
+            delivery_info=self.properties["delivery_info"] | {"redelivered": is_redelivered},
+            accept=serialization.prepare_accept_content(app.conf.accept_content),
+        )
+
+    def _storable_payload(self) -> list[Any] | None:
+        """Return the arguments and the embedded workflow, if ``jsonb`` stores the arguments without loss."""
+        if self.content_type != JSON:
+            return None
+        match json.loads(self.body):
+            case [list(), dict(), _] as payload if _is_storable(payload[:2]):
+                return payload
+        return None
+
+    def _describe_arguments(self, app: Celery) -> tuple[list[Any], dict[str, Any]]:
+        with suppress(KombuError):  # the worker will record why the body can't be decoded
+            args, kwargs, _ = self.to_received(app).payload
+            return describe(args), describe(kwargs)
+        return [], {}
+
+
+def describe(value: Any, depth: int = 0) -> Any:
+    """Return a short JSON value that shows *value* to an operator. Mappings stay mappings, so secrets can be masked."""
+    if isinstance(value, list | tuple) and depth < 4:
+        return [describe(item, depth + 1) for item in value[:MAX_DESCRIBED_ITEMS]]
+    if isinstance(value, dict) and depth < 4:
+        items = list(value.items())[:MAX_DESCRIBED_ITEMS]
+        return {str(describe(key)): describe(item, depth + 1) for key, item in items}
+    if value is None or (type(value) in (bool, int, float, str) and _is_storable(value)):
+        return f"{value[:MAX_DESCRIBED_CHARS]}…" if isinstance(value, str) and value[MAX_DESCRIBED_CHARS:] else value
+    return ascii(saferepr(value, MAX_DESCRIBED_CHARS))[1:-1][:MAX_DESCRIBED_CHARS]
+
+
+def _is_storable(value: Any, depth: int = 0) -> bool:
+    """Whether ``jsonb`` returns the parsed JSON *value* unchanged, apart from the order of keys."""
+    if isinstance(value, str):
+        return "\0" not in value and (value.isascii() or value.encode(errors="ignore").decode() == value)
+    if isinstance(value, float):
+        return math.isfinite(value) and abs(value) < MAX_EXACT_FLOAT
+    if isinstance(value, list | dict):
+        items = [*value, *value.values()] if isinstance(value, dict) else value
+        return depth < MAX_DEPTH and all(_is_storable(item, depth + 1) for item in items)
+    return True
+
+
+def _digest(args: list[Any], kwargs: dict[str, Any]) -> str:
+    return hashlib.blake2b(json.dumps([args, kwargs], sort_keys=True).encode(), digest_size=8).hexdigest()
+
+
+def _key_orders(value: Any) -> Iterator[list[int]]:
+    """Yield the order of the keys of each mapping in *value*, as positions among its sorted keys."""
+    if isinstance(value, dict):
+        positions = {key: position for position, key in enumerate(sorted(value))}
+        yield [positions[key] for key in value]
+        value = list(value.values())
+    if isinstance(value, list):
+        for item in value:
+            yield from _key_orders(item)
+
+
+def _reorder(value: Any, key_orders: Iterator[list[int]]) -> Any:
+    """Restore the order of keys that `_key_orders` recorded. Celery preserves it, and ``jsonb`` doesn't."""
+    if isinstance(value, dict):
+        keys = sorted(value)
+        return {keys[position]: _reorder(value[keys[position]], key_orders) for position in next(key_orders)}
+    if isinstance(value, list):
+        return [_reorder(item, key_orders) for item in value]
+    return value

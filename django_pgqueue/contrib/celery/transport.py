@@ -1,0 +1,110 @@
+"""
+The kombu transport for ``pgqueue://``.
+
+It only publishes: a task becomes a job, and a remote control command is executed in the calling process. Anything else
+that a broker would deliver is refused rather than dropped.
+"""
+
+import threading
+from functools import partial
+from typing import Any
+
+from amqp.protocol import queue_declare_ok_t
+from django.core.exceptions import ImproperlyConfigured
+from django.db import DatabaseError
+from kombu import serialization
+from kombu.transport import virtual
+
+from . import control, publishing
+from .conf import get_app, get_options
+from .messages import Message
+from .transactions import call_from_any_context
+
+CONTROL_SUFFIX = ".pidbox"  # of the exchanges and queues for commands and their replies
+
+
+class _Replies(threading.local):
+    """The replies to this thread's last command. Celery may read them through another connection of its pool."""
+
+    def __init__(self) -> None:
+        self.messages: list[dict[str, Any]] = []
+
+
+_replies = _Replies()
+
+
+class QueueLengths:
+    """Stands in for the Redis client, whose ``llen()`` is how projects commonly monitor Celery's queues."""
+
+    def llen(self, queue: str) -> int:
+        try:
+            return call_from_any_context(control.due_jobs(queue, get_options()).count)
+        except DatabaseError as error:  # such as before the first migration
+            raise ConnectionError(f"The jobs cannot be counted: {error}") from error
+
+
+class Channel(virtual.Channel):
+    client = QueueLengths()
+
+    def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **kwargs: Any) -> None:
+        if exchange.endswith(CONTROL_SUFFIX):
+            self._execute_command(message)
+        elif exchange != get_app().conf.event_exchange:  # events are optional, and nothing could receive them
+            message["properties"]["delivery_info"] = {"exchange": exchange, "routing_key": routing_key}
+            for queue in self._route(exchange, routing_key):
+                publishing.publish(Message.from_published(queue, message), get_options())
+
+    def basic_consume(self, queue: str, *args: Any, **kwargs: Any) -> None:
+        if not (queue.endswith(CONTROL_SUFFIX) and ".reply." in queue):
+            self._get(queue)
+        super().basic_consume(queue, *args, **kwargs)
+
+    def queue_declare(self, queue: str = "", passive: bool = False, **kwargs: Any) -> queue_declare_ok_t:
+        """Queues need no declaration. A *passive* one is how monitoring tools ask for the length."""
+        return queue_declare_ok_t(queue, self.client.llen(queue) if passive else 0, 0)
+
+    def _get(self, queue: str, timeout: float | None = None) -> None:
+        raise ImproperlyConfigured(
+            "Messages cannot be consumed from pgqueue://. Run `manage.py runworker` instead of `celery worker`."
+        )
+
+    def _purge(self, queue: str) -> int:
+        return call_from_any_context(control.due_jobs(queue, get_options()).cancel).changed
+
+    def _delete(self, queue: str, *args: Any, **kwargs: Any) -> None:
+        """Queues exist only as names in jobs."""
+
+    def _route(self, exchange: str, routing_key: str) -> list[str]:
+        if not exchange:
+            return [routing_key]
+        for queue in get_app().amqp.queues.values():  # on a broker, workers would have declared these
+            queue(self).declare()
+        if self.typeof(exchange).type == "fanout":
+            raise NotImplementedError(f"pgqueue:// cannot broadcast a task to all workers, as {exchange!r} requires.")
+        if not (queues := self._lookup(exchange, routing_key)):
+            raise ValueError(f"No queue in task_queues is bound to the exchange {exchange!r} with {routing_key!r}.")
+        return sorted(queues)
+
+    def _execute_command(self, message: dict[str, Any]) -> None:
+        content_type = message["content-type"]
+        command = serialization.loads(message["body"], content_type, message["content-encoding"], accept={content_type})
+        replies = call_from_any_context(partial(control.execute, command, get_options()))
+        _replies.messages = [self._prepare_reply(reply) for reply in replies] if command.get("ticket") else []
+
+    def _prepare_reply(self, reply: dict[str, Any]) -> dict[str, Any]:
+        content_type, content_encoding, body = serialization.dumps(reply, get_app().conf.task_serializer)
+        message = self.prepare_message(body, content_type=content_type, content_encoding=content_encoding)
+        self._inplace_augment_message(message, "", "")
+        return message
+
+
+class Transport(virtual.Transport):
+    Channel = Channel
+    driver_type = driver_name = "pgqueue"
+    default_connection_params: dict[str, Any] = {}  # otherwise kombu warns that the URL has no host
+
+    def drain_events(self, connection: Any, timeout: float | None = None) -> None:
+        """Deliver the next reply. All were computed when the command was published, so there is no need to wait."""
+        if not _replies.messages or not self._callbacks:
+            raise TimeoutError
+        self._deliver(_replies.messages.pop(0), next(iter(self._callbacks)))

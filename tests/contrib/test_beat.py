@@ -1,0 +1,125 @@
+"""Beat entries become native schedules."""
+
+from datetime import UTC, datetime, timedelta
+from itertools import islice
+
+import pytest
+from celery.schedules import crontab, schedule
+
+from django_pgqueue import registry, schedules
+from django_pgqueue.contrib.celery import beat
+from django_pgqueue.models import Job, Schedule
+from django_pgqueue.schedules import Timing
+from django_pgqueue.testing import run_jobs
+
+from .helpers import TASKS, marks
+from .project import tasks
+
+pytestmark = pytest.mark.django_db
+
+
+class Custom(schedule):
+    def is_due(self, last_run_at):
+        return True, 1
+
+
+def declare(app, **entries):
+    app.conf.beat_schedule = entries
+    beat.declare_schedules.cache_clear()
+    assert registry.import_task_modules()
+    return {name: each for name, each in schedules.declared.items() if each.task.module_path.startswith("celery:")}
+
+
+def tick(declared):
+    Schedule.objects.create(backend="default", name=declared.name, **declared.definition(5)).run_now()
+
+
+def test_an_entry_becomes_a_schedule_of_its_own_task(app):
+    entry = {
+        "task": "mail.send",
+        "schedule": crontab(30, 2),
+        "options": {"priority": 3, "expires": 60, "time_limit": 9},
+    }
+
+    declared = declare(app, nightly=entry)["nightly"]
+    tick(declared)
+
+    job = Job.objects.get()
+    assert (declared.timing, declared.overlap) == (Timing("30 2 * * *", None, "Europe/Berlin"), True)
+    assert (job.task_path, job.queue_name, job.priority, job.timeout) == ("celery:mail.send", "email", 3, 9)
+    assert job.expires_at is not None
+
+
+def test_a_tick_runs_with_the_options_of_its_entry_and_can_be_found_by_its_celery_id(app):
+    options = {"headers": {"tenant": "a"}, "link": tasks.note.si("linked"), "countdown": 60}
+    tick(declare(app, often={"task": f"{TASKS}.describe_request", "schedule": 5.0, "options": options})["often"])
+
+    run_jobs()
+    job = Job.objects.get()
+    assert job.status == "pending"
+    job.run_now()
+    run_jobs()
+
+    expected = {"id": job.job_key, "retries": 0, "celery_beat_task": True, "tenant": "a"}
+    assert (app.AsyncResult(job.job_key).get(timeout=1), marks()) == (expected, ["linked"])
+
+
+def test_old_results_are_cleaned_up_as_by_beat(app):
+    app.conf.result_expires = timedelta(days=1)
+
+    tick(declare(app)["celery.backend_cleanup"])
+
+    assert [result.status for result in run_jobs()] == ["SUCCESSFUL"]
+
+
+@pytest.mark.parametrize(
+    "when",
+    [
+        crontab(0, 9, day_of_month="1-7", day_of_week="mon"),
+        crontab(0, 0, day_of_month="*/2", day_of_week="sun,sat"),
+        crontab("*/45", "22-2"),
+        crontab("*/15", "*/3", month_of_year="*/3"),
+        crontab(5, 4, day_of_week="*/2"),
+    ],
+    ids=repr,
+)
+def test_a_cron_expression_matches_the_same_times_as_the_crontab(when):
+    start = datetime(2026, 12, 27, tzinfo=UTC)
+    days = (start + timedelta(days=number) for number in range(1_000))
+    expected = (
+        day.replace(hour=hour, minute=minute)
+        for day in days
+        if day.day in when.day_of_month and day.isoweekday() % 7 in when.day_of_week and day.month in when.month_of_year
+        for hour in sorted(when.hour)
+        for minute in sorted(when.minute)
+    )
+
+    ticks = Timing.parse(beat.cron_expression(when), time_zone="UTC").upcoming(start - timedelta(seconds=1), 20)
+
+    assert ticks == list(islice(expected, 20))
+
+
+@pytest.mark.parametrize(
+    ("changes", "reason"),
+    [
+        ({"schedule": Custom(5)}, "not Custom"),
+        ({"schedule": 0.5}, "whole number of seconds"),
+        ({"schedule": crontab(nowfun=datetime.now)}, "nowfun"),
+        ({"args": [object()]}, "not JSON serializable"),
+        ({"options": {"queue": "nowhere"}}, "'nowhere' is not in"),
+    ],
+)
+def test_an_entry_that_cannot_be_translated_is_logged_and_the_others_run(app, caplog, changes, reason):
+    entry = {"task": "mail.send", "schedule": 60}
+
+    declared = declare(app, bad=entry | changes, good=entry)
+
+    assert list(declared) == ["good"]
+    assert "The beat entry 'bad' does not run" in caplog.text and reason in caplog.text
+
+
+@pytest.mark.parametrize("changes", [{"broker_url": "memory://"}, {"broker_transport_options": {"schedules": False}}])
+def test_nothing_is_declared_while_celery_beat_is_responsible(app, changes):
+    app.conf.update(changes)
+
+    assert declare(app, entry={"task": "mail.send", "schedule": 60}) == {}

@@ -1,0 +1,117 @@
+"""Remote control commands are answered from the tables."""
+
+from datetime import timedelta
+
+import pytest
+from celery import chord, signals
+from celery.exceptions import ChordError
+from django.db.models.functions import Now
+
+from django_pgqueue.models import Job, Worker
+from django_pgqueue.testing import run_jobs
+from tests.support.helpers import claim_one
+
+from .helpers import TASKS, job_of, marks, run_all
+from .project import tasks
+
+pytestmark = pytest.mark.django_db
+
+
+def add_worker(host, **fields):
+    return Worker.objects.create(
+        name=f"{host}:1", hostname=host, process_id=1, concurrency=2, backend="default", **fields
+    )
+
+
+def test_revoking_a_waiting_task_cancels_its_job_and_tells_celery():
+    revoked = []
+    result = tasks.note.apply_async(["revoked"], countdown=60)
+
+    def receiver(request, **kwargs):
+        revoked.append(request.id)
+
+    signals.task_revoked.connect(receiver)
+    result.revoke()
+    signals.task_revoked.disconnect(receiver)
+
+    assert (job_of(result).status, result.state, revoked) == ("cancelled", "REVOKED", [result.id])
+
+
+def test_a_later_step_of_a_chain_can_be_revoked_and_then_requeued():
+    result = (tasks.note.si("first") | tasks.note.si("second"))()
+
+    tasks.note.AsyncResult(result.id).revoke()
+    run_jobs()
+
+    assert (marks(), job_of(result).status, result.state) == (["first"], "cancelled", "REVOKED")
+    job_of(result).requeue()
+    run_jobs()
+    assert marks() == ["first", "second"]
+
+
+def test_revoking_a_claimed_task_stops_it_from_starting():
+    result = tasks.note.delay("revoked")
+    claimed = claim_one()
+
+    result.revoke()
+    Job.objects.release([claimed.claim])
+    run_jobs()
+
+    assert (marks(), job_of(result).status) == ([], "cancelled")
+
+
+def test_revoking_a_member_fails_its_chord():
+    result = chord([tasks.add.s(1, 2), tasks.add.s(3, 4)])(tasks.total.s())
+
+    result.parent.results[0].revoke()
+    run_all()
+
+    assert isinstance(result.result, ChordError)
+
+
+def test_tasks_can_be_revoked_by_a_stamp(app):
+    for tenant in "ab":
+        tasks.note.si(tenant).stamp(tenant=tenant).delay()
+
+    app.control.revoke_by_stamped_headers({"tenant": "a"})
+    run_jobs()
+
+    assert marks() == ["b"]
+
+
+def test_ping_is_answered_for_each_host_with_a_live_worker(app):
+    assert (app.control.ping(), app.control.inspect().ping()) == ([], None)
+    add_worker("a"), add_worker("b"), add_worker("silent", seen_at=Now() - timedelta(minutes=5))
+
+    assert app.control.ping() == [{"celery@a": {"ok": "pong"}}, {"celery@b": {"ok": "pong"}}]
+    assert app.control.ping(["celery@b"]) == [{"celery@b": {"ok": "pong"}}]
+
+
+def test_inspect_tells_reserved_from_scheduled_tasks(app):
+    add_worker("a", serves={"named": ["default"], "excluded": []})
+    reserved, scheduled = tasks.add.delay(1, 2), tasks.add.apply_async([3, 4], countdown=60)
+    claim_one("a:1:2:3")
+    inspect = app.control.inspect(["celery@a"])
+
+    assert inspect.active() == {"celery@a": []}
+    assert [(each["id"], each["args"]) for each in inspect.reserved()["celery@a"]] == [(reserved.id, [1, 2])]
+    assert [each["request"]["id"] for each in inspect.scheduled()["celery@a"]] == [scheduled.id]
+    assert inspect.query_task(scheduled.id)["celery@a"][scheduled.id][0] == "reserved"
+    assert inspect.active_queues() == {"celery@a": [{"name": "celery"}]}
+    assert inspect.stats()["celery@a"]["pool"]["max-concurrency"] == 2
+    assert f"{TASKS}.add" in inspect.registered()["celery@a"]
+
+
+def test_purge_cancels_the_due_celery_jobs(app):
+    due, later = tasks.add.delay(1, 2), tasks.add.apply_async([3, 4], countdown=60)
+    with app.connection() as connection:
+        assert connection.default_channel.queue_declare("celery", passive=True).message_count == 1
+        assert connection.default_channel.client.llen("celery") == 1
+
+    assert app.control.purge() == 1
+    assert (job_of(due).status, job_of(later).status) == ("cancelled", "pending")
+
+
+def test_other_commands_are_refused(app):
+    with pytest.raises(NotImplementedError, match="'rate_limit'"):
+        app.control.rate_limit("mail.send", "1/s")

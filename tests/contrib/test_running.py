@@ -1,0 +1,270 @@
+"""What Celery's tracer decides becomes the outcome of the job."""
+
+import pytest
+from celery import chord
+from celery.exceptions import TaskRevokedError, WorkerLostError
+
+from django_pgqueue import registry
+from django_pgqueue.models import Job
+from django_pgqueue.testing import run_jobs
+from tests.support.app.models import Mark
+from tests.support.helpers import backend, claim_one, expire_lease
+
+from .helpers import TASKS, job_of, marks, run_all
+from .project import tasks
+
+pytestmark = pytest.mark.django_db
+
+
+def test_a_success_is_stored_in_the_result_backend_and_shown_on_the_job():
+    result = tasks.add.delay(1, 2)
+
+    run_jobs()
+
+    assert (result.get(timeout=1), job_of(result).status, job_of(result).return_value) == (3, "done", 3)
+
+
+def test_tasks_without_a_usable_signature_run(app):
+    results = [tasks.render.delay(context=1), app.tasks["class_based"].delay(2)]
+
+    run_jobs()
+
+    assert [result.get(timeout=1) for result in results] == [1, 2]
+
+
+def test_a_failure_is_a_dead_letter_with_the_tasks_own_error(caplog):
+    result = tasks.fail.apply_async(link_error=tasks.errback.s())
+
+    run_all()
+
+    job = job_of(result)
+    [attempt] = job.failed_attempts.all()
+    assert (job.status, attempt.error_class) == ("failed", "builtins.ValueError")
+    assert 'raise ValueError("wrong")' in attempt.traceback
+    assert (result.state, marks()) == ("FAILURE", ["errback ValueError"])
+    assert f"(celery:{TASKS}.fail) failed permanently" in caplog.text
+
+
+def test_retries_inside_atomic_survive_the_rollback_and_stay_in_one_job():
+    result = tasks.count_down.delay(7)
+
+    run_jobs()
+
+    job = Job.objects.get()
+    assert (result.get(timeout=1), marks()) == (7, ["committed"])
+    assert (job.status, job.args, job.attempts, job.failed_attempts.count()) == ("done", [0], 8, 7)
+
+
+def test_a_retry_can_change_the_delay_queue_and_priority():
+    result = tasks.count_down.delay(1, countdown=3_600, queue="slow", priority=3)
+
+    run_jobs()
+
+    job = job_of(result)
+    assert (result.state, job.status, job.queue_name) == ("RETRY", "pending", "slow")
+    assert (job.available_at - job.claimed_at).total_seconds() > 3_500
+
+
+def test_a_retry_that_cannot_be_stored_fails_visibly():
+    result = tasks.count_down.delay(1, queue="nowhere")
+
+    run_jobs()
+
+    assert (job_of(result).status, result.state) == ("failed", "FAILURE")
+    assert "nowhere" in job_of(result).last_error
+
+
+def test_a_retry_that_does_not_raise_runs_as_another_job():
+    tasks.retry_without_raising.delay()
+
+    run_jobs()
+
+    assert marks() == ["run 0", "run 1"]
+
+
+def test_a_replacement_inside_atomic_survives_the_rollback():
+    result = tasks.replace_in_transaction.delay()
+
+    run_jobs()
+
+    assert result.get(timeout=1) == 6
+
+
+def test_other_calls_of_a_task_are_rolled_back_with_its_transaction():
+    tasks.send_and_roll_back.delay()
+
+    run_jobs()
+
+    assert Job.objects.count() == 1
+
+
+def test_hooks_and_signals_run_in_celerys_order_and_a_requeue_restores_the_retries():
+    result = tasks.with_hooks.delay(2)
+    run_jobs()
+    first = marks()
+
+    job_of(result).requeue()
+    run_jobs()
+
+    assert first == [
+        *("task_prerun", "before_start", "call 0", "on_retry ConnectionError('down')", "task_retry", "task_postrun"),
+        *("task_prerun", "before_start", "call 1", "on_failure ConnectionError('down')", "task_failure"),
+        *("after_return FAILURE", "task_postrun"),
+    ]
+    assert marks() == first * 2
+
+
+@pytest.mark.parametrize(
+    ("raised", "status", "state"),
+    [
+        (["Ignore"], "done", "PENDING"),
+        (["Reject", "no", False], "failed", "FAILURE"),
+        (["Reject", "acknowledged already", True], "failed", "FAILURE"),
+        (["Retry"], "failed", "FAILURE"),
+        (["SystemExit"], "failed", "FAILURE"),
+    ],
+)
+def test_exceptions_that_control_celery(raised, status, state):
+    result = tasks.raise_control.delay(*raised)
+
+    run_all()
+
+    assert (job_of(result).status, job_of(result).attempts, result.state) == (status, 1, state)
+
+
+def test_a_rejected_task_with_acks_late_is_redelivered_a_limited_number_of_times():
+    once, always = tasks.reject.delay(False), tasks.reject.delay(True)
+
+    run_all()
+
+    assert once.get(timeout=1) == "redelivered"
+    assert (job_of(always).status, job_of(always).attempts, always.state) == ("failed", 5, "FAILURE")
+
+
+def test_a_lease_that_expires_before_the_start_does_not_fail_the_job():
+    result = tasks.add.delay(1, 2)
+    expire_lease(claim_one().id)
+    Job.objects.recover()
+
+    run_all()
+
+    assert result.get(timeout=1) == 3
+
+
+def test_an_expired_task_is_revoked_and_runs_when_requeued():
+    result = tasks.note.apply_async(["late"], expires=-1)
+    run_jobs()
+    job = job_of(result)
+
+    assert (job.status, job.cancel_reason, marks()) == ("cancelled", "expired", [])
+    with pytest.raises(TaskRevokedError, match="expired"):
+        result.get(timeout=1)
+    job.requeue()
+    run_jobs()
+    assert marks() == ["late"]
+
+
+def test_a_requeued_step_continues_its_chain():
+    result = (tasks.fail_until.s("fixed") | tasks.add.s("!"))()
+    run_jobs()
+
+    Mark.objects.create(note="fixed")
+    Job.objects.filter(status="failed").requeue()
+    run_jobs()
+
+    assert tasks.add.AsyncResult(result.id).get(timeout=1) == "fixed!"
+
+
+def test_a_requeued_member_of_a_chord_is_not_counted_twice():
+    header = [tasks.fail_until.s("fixed"), tasks.add.s(1, 2).set(countdown=3_600)]
+    result = chord(header)(tasks.show.s())
+    run_jobs()
+
+    Mark.objects.create(note="fixed")
+    Job.objects.filter(status="failed").requeue()
+    run_jobs()
+    run_all()
+
+    assert result.get(timeout=1) == "((['fixed', 3],), {})"
+
+
+def test_edited_arguments_take_effect():
+    result = tasks.add.delay(1, "2")
+    run_jobs()
+
+    job_of(result).edit_and_requeue({"y": 2})
+    run_jobs()
+
+    assert result.get(timeout=1) == 3
+
+
+def test_an_edit_of_the_description_of_a_pickle_is_refused(app):
+    app.conf.accept_content = ["json", "pickle"]
+    result = tasks.add.apply_async([1, 2], serializer="pickle")
+    Job.objects.update(args=[5, 5])
+
+    run_jobs()
+
+    assert "only describe" in job_of(result).last_error
+
+
+@pytest.mark.parametrize("envelope", [None, 5, "", "[]", "{}", '{"digest": 1, "body": "", "queue": 2}'])
+def test_an_invalid_message_fails_only_its_own_job(envelope):
+    broken, other = tasks.add.delay(1, 2), tasks.add.delay(3, 4)
+    Job.objects.filter(job_key=broken.id).update(metadata={"_celery": envelope})
+
+    run_jobs()
+
+    assert "The stored Celery message is invalid" in job_of(broken).last_error
+    assert other.get(timeout=1) == 7
+
+
+def refuse(context, run):
+    raise PermissionError("no such tenant")
+
+
+def test_a_failure_before_the_task_is_called_reaches_celery(settings):
+    settings.TASKS = {"default": backend("default", MIDDLEWARE=[f"{__name__}.refuse"])}
+    result = tasks.note.apply_async(["ran"], link_error=tasks.errback.s())
+
+    run_jobs()
+
+    assert (result.state, marks()) == ("FAILURE", ["errback TaskError"])
+    assert "no such tenant" in str(result.result)
+
+
+def test_a_job_that_an_operator_enqueued_gets_a_message_and_an_id():
+    registry.find(f"celery:{TASKS}.describe_request").enqueue()
+
+    run_jobs()
+
+    job = Job.objects.get()
+    assert tasks.describe_request.AsyncResult(job.job_key).get(timeout=1)["id"] == job.job_key
+
+
+def test_rate_limits_are_spread_evenly_like_celerys(app, monkeypatch):
+    for given, expected in [("120/m", "2/1s"), ("10/m", "1/6s"), ("1.5/s", "2/1.333s"), (0.1, "1/10s"), (None, None)]:
+        monkeypatch.setattr(tasks.limited._get_current_object(), "rate_limit", given)
+        registry._found.clear()
+
+        assert registry.find(f"celery:{TASKS}.limited").rate_limit == expected
+
+
+def test_jobs_still_run_after_switching_back_and_send_to_the_other_broker(app, monkeypatch):
+    result = tasks.count_down.delay(1)
+
+    with app.connection("memory://") as other:
+        monkeypatch.setattr(app, "producer_or_acquire", lambda producer=None, **options: other.Producer())
+        run_jobs()
+        retry = other.default_channel.basic_get("celery", no_ack=True)
+
+    assert job_of(result).status == "done"
+    assert (retry.headers["id"], retry.headers["retries"]) == (result.id, 1)
+
+
+def test_a_task_that_exits_does_not_exit_the_caller():
+    result = tasks.raise_control.delay("SystemExit")
+
+    run_jobs()
+
+    assert isinstance(result.result, WorkerLostError)

@@ -1,0 +1,222 @@
+"""A Celery call becomes a job."""
+
+import asyncio
+from datetime import UTC, datetime, timedelta
+from decimal import Decimal
+
+import pytest
+from celery import chord, group
+from django.core.exceptions import ImproperlyConfigured
+from django.db import DatabaseError, transaction
+from kombu import Exchange, Queue
+from kombu.common import Broadcast
+from kombu.exceptions import ContentDisallowed
+
+from django_pgqueue import registry
+from django_pgqueue.compat import InvalidTask
+from django_pgqueue.contrib.celery import outside_transaction
+from django_pgqueue.models import Job
+from django_pgqueue.testing import run_jobs
+from tests.support.helpers import backend, here
+
+from .helpers import TASKS, job_of, marks
+from .project import tasks
+
+pytestmark = pytest.mark.django_db
+commits = pytest.mark.django_db(transaction=True)
+
+
+def test_a_job_has_the_name_arguments_and_id_of_the_call():
+    result = tasks.add.delay(1, y=2)
+
+    job = Job.objects.get()
+    assert (job.task_path, job.task_name) == (f"celery:{TASKS}.add", "add")
+    assert (job.args, job.kwargs, job.job_key, job.queue_name) == ([1], {"y": 2}, result.id, "default")
+
+
+def test_the_admin_finds_a_job_by_its_celery_id_and_masks_its_secrets(admin):
+    result = tasks.note.delay("hello", "hunter2")
+    tasks.add.delay(1, 2)
+
+    for term in (result.id, f"{TASKS}.note"):
+        found = admin.get("/admin/django_pgqueue/job/", {"q": term}).context["cl"].result_list
+        assert [job.job_key for job in found] == [result.id]
+    page = admin.get(f"/admin/django_pgqueue/job/{job_of(result).pk}/change/").text
+    assert f"{TASKS}.note" in page and "hello" in page and "hunter2" not in page
+
+
+def test_a_call_is_rolled_back_with_its_transaction():
+    with pytest.raises(ZeroDivisionError), transaction.atomic():
+        tasks.note.delay("rolled back")
+        raise ZeroDivisionError
+    tasks.note.delay("kept")
+
+    run_jobs()
+
+    assert marks() == ["kept"]
+
+
+def test_routes_priority_eta_and_time_limit_become_columns():
+    eta = datetime.now(UTC) + timedelta(hours=1)
+
+    job = job_of(tasks.send_mail.apply_async(priority=200, eta=eta, time_limit=1.5))
+
+    assert (job.task_path, job.queue_name, job.priority) == ("celery:mail.send", "email", 100)
+    assert (job.available_at, job.timeout) == (eta, 1.5)
+
+
+def test_priorities_can_be_reversed_as_on_redis(app):
+    app.conf.broker_transport_options = {"reverse_priority": True}
+    for priority in (9, 0, 3):
+        tasks.note.apply_async([str(priority)], priority=priority)
+
+    run_jobs()
+
+    assert marks() == ["0", "3", "9"]
+
+
+def test_the_default_queue_keeps_its_name_if_queues_lists_it(settings):
+    settings.TASKS = {"default": backend("celery")}
+
+    assert job_of(tasks.add.delay(1, 2)).queue_name == "celery"
+
+
+def test_a_queue_that_the_backend_does_not_allow_is_refused():
+    with pytest.raises(InvalidTask, match="'nowhere' is not in"):
+        tasks.add.apply_async([1, 2], queue=Queue("nowhere"))
+
+
+def test_exchanges_route_by_the_configured_queues_and_never_drop_a_task(app, monkeypatch):
+    events = Exchange("events", "topic")
+    monkeypatch.setitem(app.amqp.queues, "slow", Queue("slow", events, "report.#"))
+
+    routed = tasks.add.apply_async([1, 2], exchange=events, routing_key="report.daily")
+
+    assert job_of(routed).queue_name == "slow"
+    with pytest.raises(ValueError, match="No queue in task_queues is bound"):
+        tasks.add.apply_async([1, 2], exchange=events, routing_key="other")
+    with pytest.raises(NotImplementedError, match="cannot broadcast"):
+        tasks.add.apply_async([1, 2], queue=Broadcast("all"), declare=[Broadcast("all")])
+
+
+def test_other_messages_and_consumers_are_refused(app):
+    with app.connection() as connection:
+        with pytest.raises(ValueError, match="accepts only Celery tasks"):
+            connection.Producer().publish({"hello": 1}, routing_key="celery")
+        with pytest.raises(ImproperlyConfigured, match="runworker"):
+            app.amqp.TaskConsumer(connection).consume()
+
+
+def test_a_task_that_no_worker_knows_waits_with_a_reason(app):
+    result = app.send_task("os.getcwd", time_limit=5)
+
+    run_jobs()
+
+    job = job_of(result)
+    assert (job.status, job.attempts) == ("pending", 0)
+    assert "no celery task is registered" in job.last_error
+
+
+def test_the_registry_offers_celery_tasks_by_name():
+    assert "celery:mail.send" in registry.known_task_paths()
+    assert registry.paths_named("mail.send") == ["mail.send", "celery:mail.send"]
+    assert registry.name_of("celery:send") == "send"
+
+
+def test_each_call_with_a_repeated_id_runs():
+    for text in "ab":
+        tasks.note.apply_async([text], task_id="same")
+
+    run_jobs()
+
+    assert marks() == ["a", "b"]
+
+
+@pytest.mark.parametrize(
+    "value",
+    [{"zz": [{"b": 1, "a": 2}], "a": {}}, Decimal("1.50"), b"\xff", "a\0b", "\ud800", 1e20, float("inf"), 1.0],
+    ids=ascii,
+)
+@pytest.mark.parametrize("compression", [None, "gzip"])
+def test_arguments_arrive_as_through_a_broker(value, compression):
+    kwargs = {"value": value, "context": 1}
+    result = tasks.show.apply_async([value], kwargs, compression=compression)
+
+    run_jobs()
+
+    assert result.get(timeout=1) == repr(((value,), kwargs))
+
+
+def test_the_size_limit_is_the_backends(settings):
+    attachment = "x" * 1_200_000
+    with pytest.raises(ValueError, match="MAX_JSON_BYTES"):
+        tasks.note.delay("mail", attachment)
+
+    settings.TASKS = {"default": backend("default", MAX_JSON_BYTES="2M")}
+    tasks.note.delay("mail", attachment)
+    run_jobs()
+
+    assert marks() == ["mail"]
+
+
+def test_an_accepted_pickle_runs_and_its_arguments_are_described(app):
+    app.conf.accept_content = ["json", "pickle"]
+    result = tasks.show.apply_async([{1}], {"text": "a"}, serializer="pickle")
+
+    run_jobs()
+
+    assert result.get(timeout=1) == "(({1},), {'text': 'a'})"
+    assert (job_of(result).args, job_of(result).kwargs) == (["{1}"], {"text": "a"})
+
+
+def test_a_refused_pickle_is_a_dead_letter_and_a_failed_result():
+    result = tasks.show.apply_async([{1}], serializer="pickle")
+
+    run_jobs()
+
+    assert job_of(result).status == "failed"
+    assert isinstance(result.result, ContentDisallowed)
+
+
+@commits
+def test_async_code_can_send_a_task():
+    async def view():
+        return tasks.add.delay(1, 2)
+
+    result = asyncio.run(view())
+    run_jobs()
+
+    assert result.get(timeout=1) == 3
+
+
+@commits
+def test_a_call_outside_the_transaction_survives_its_abort(app):
+    with transaction.atomic():
+        with pytest.raises(DatabaseError):
+            here("SELECT 1 / 0")
+        with pytest.raises(DatabaseError, match="aborted"):
+            tasks.note.delay("refused")
+        with outside_transaction():
+            tasks.note.delay("block")
+        app.conf.broker_transport_options = {"transactional": False}
+        tasks.note.delay("option")
+        transaction.set_rollback(True)
+
+    run_jobs()
+
+    assert marks() == ["block", "option"]
+
+
+@commits
+def test_waiting_for_an_uncommitted_call_raises_at_once():
+    from celery.exceptions import TimeoutError
+
+    committed = tasks.add.delay(1, 2)
+    add = tasks.add.si(1, 2)
+
+    with transaction.atomic():
+        for signature in (add, add | add, group(add, add), chord([add, add], add)):
+            with pytest.raises(RuntimeError, match="cannot start before the commit"):
+                signature.delay().get(timeout=5)
+        with pytest.raises(TimeoutError):
+            committed.get(timeout=0.001, interval=0.001)

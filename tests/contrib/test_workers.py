@@ -1,0 +1,178 @@
+"""Celery tasks on real workers: crashes, shutdowns, and the same scenario on Celery's own worker."""
+
+import json
+import os
+import subprocess
+import sys
+from contextlib import contextmanager, suppress
+from signal import SIGKILL
+
+import pytest
+from celery.exceptions import TimeLimitExceeded, WorkerLostError
+from django.db import connection, transaction
+
+from django_pgqueue.models import Job
+from tests.settings import database_url
+from tests.support.app.models import Mark
+from tests.support.helpers import PATIENCE_SECONDS, wait_until
+from tests.support.releases import RELEASES, extract_package
+from tests.support.workers import ROOT, FreshWorker, barrier, wait_for_mark, wait_for_status
+
+from .helpers import job_of, marks
+from .project import tasks
+
+pytestmark = pytest.mark.django_db(transaction=True)
+slow = pytest.mark.slow
+FAST = {"LEASE_SECONDS": "3", "BACKOFF": "0"}
+
+
+def environment(**more):
+    return os.environ | {
+        "DJANGO_SETTINGS_MODULE": "tests.contrib.project.settings",
+        "TEST_DATABASE": connection.settings_dict["NAME"],
+        "DATABASE_URL": database_url,
+        **more,
+    }
+
+
+def run(*command, **more):
+    process = subprocess.run(
+        [sys.executable, "-m", *command],
+        cwd=ROOT,
+        env=environment(**more),
+        capture_output=True,
+        text=True,
+        timeout=PATIENCE_SECONDS * 3,
+    )
+    assert process.returncode == 0, process.stderr
+    return process.stdout
+
+
+@contextmanager
+def celerys_own_worker(log, **more):
+    command = "celery -A tests.contrib.project.app worker -c 2 -Q celery,email --without-mingle --without-gossip"
+    with log.open("w") as output:
+        worker = subprocess.Popen(
+            [sys.executable, "-m", *command.split()],
+            cwd=ROOT,
+            env=environment(**more),
+            stdout=output,
+            stderr=output,
+            start_new_session=True,
+        )
+    try:
+        yield
+    finally:
+        with suppress(ProcessLookupError):
+            os.killpg(worker.pid, SIGKILL)
+        worker.wait()
+
+
+@pytest.mark.rabbitmq
+def test_a_scenario_has_the_same_results_on_celery_with_rabbitmq(rabbit, start_celery_worker, tmp_path):
+    with celerys_own_worker(tmp_path / "celery.log", TEST_BROKER_URL=rabbit.url):
+        on_celery = json.loads(run("tests.contrib.project.scenario", TEST_BROKER_URL=rabbit.url))
+    assert not Job.objects.exists()
+    Mark.objects.all().delete()
+    start_celery_worker("--processes", "2")
+
+    on_runworker = json.loads(run("tests.contrib.project.scenario"))
+
+    assert on_runworker == on_celery
+    assert on_celery["chord"] == ["SUCCESS", 6]
+    assert on_celery["soft limit"] == ["SUCCESS", "interrupted"]
+    assert on_celery["hard limit"] == ["FAILURE", "TimeLimitExceeded"]
+    assert on_celery["process 1"] == ["SUCCESS", [1, ["signal"], True, True]]
+    assert on_celery["terminate"] == on_celery["revoke"] == on_celery["expires"] == ["REVOKED", "TaskRevokedError"]
+
+
+@slow
+@pytest.mark.parametrize("ending", ["crash", "lost lease", "shutdown"])
+def test_a_started_task_runs_again_only_with_acks_late(start_celery_worker, ending):
+    with barrier(1):
+        early, late = tasks.wait_at_barrier.delay(1), tasks.wait_at_barrier_acks_late.delay(1)
+        worker = start_celery_worker("--processes", "2", "--grace", "0", **FAST)
+        wait_for_mark("early")
+        wait_for_mark("late")
+        if ending == "crash":
+            for pid in worker.children():
+                os.kill(pid, SIGKILL)
+        else:
+            worker.stop() if ending == "shutdown" else worker.kill_all()
+            start_celery_worker(**FAST)
+        wait_for_mark("late", 2)
+    wait_until(lambda: early.ready() and late.ready())
+
+    assert (job_of(early).status, marks(note="early")) == ("failed", ["early"])
+    assert isinstance(early.result, WorkerLostError)
+    assert late.get(timeout=1) is True
+
+
+@slow
+def test_a_task_that_must_be_killed_does_not_run_again(start_celery_worker):
+    stopped = tasks.ignore_interruptions.delay()
+    worker = start_celery_worker("--grace", "0")
+    wait_for_mark("stubborn")
+
+    worker.stop()
+
+    assert (job_of(stopped).status, marks(note="stubborn")) == ("failed", ["stubborn"])
+
+
+@slow
+def test_after_kill_9_under_load_each_committed_call_has_run_once_or_is_a_dead_letter(start_celery_worker):
+    committed = set()
+    for number in range(300):
+        with transaction.atomic():
+            tasks.note.delay(str(number))
+            transaction.set_rollback(number % 3 == 0)
+        committed |= {str(number)} if number % 3 else set()
+
+    for done in (20, 80):
+        worker = start_celery_worker("--processes", "2", **FAST)
+        wait_until(lambda: Mark.objects.count() >= done)  # noqa: B023
+        worker.kill_all()
+    start_celery_worker(**FAST)
+    wait_until(lambda: not Job.objects.filter(finished_at=None).exists())
+
+    ran = marks(made_by="")
+    dead = {job.args[0] for job in Job.objects.filter(status="failed")}
+    assert set(ran) | dead == committed
+    assert len(ran) == len(set(ran))
+
+
+@slow
+def test_a_worker_with_threads_warns_and_runs_beat_entries_limits_and_process_signals(start_celery_worker):
+    limited = tasks.wait_at_barrier.apply_async([1], time_limit=0.3, countdown=1)
+    with barrier(1):
+        worker = start_celery_worker("--concurrency", "2", TEST_BEAT="1")
+        wait_for_mark("tick")
+        wait_for_status(job_of(limited).pk, "failed")
+        wait_until(limited.ready)
+    worker.stop()
+
+    assert isinstance(limited.result, TimeLimitExceeded)
+    assert "Celery tasks run in 2 threads" in worker.log
+    assert marks(made_by="True")[0] == "worker_process_shutdown"
+
+
+@slow
+def test_the_migration_matches_the_model():
+    assert "No changes" in run("django", "makemigrations", "django_pgqueue_celery", "--check", "--dry-run")
+
+
+@pytest.mark.history
+@pytest.mark.parametrize("revision", RELEASES.values())
+def test_a_released_worker_leaves_celery_jobs_waiting(start_worker, tmp_path, revision):
+    class ReleasedWorker(FreshWorker):
+        command = ("env", "-C", str(tmp_path))
+
+    extract_package(revision, tmp_path)
+    result = tasks.note.delay("ran")
+
+    worker = start_worker("--burst", kind=ReleasedWorker, PYTHONPATH=f"{tmp_path}{os.pathsep}{ROOT}")
+
+    assert worker.wait() == 0, worker.log
+    job = job_of(result)
+    assert (job.status, job.attempts, marks()) == ("pending", 0, [])
+    assert job.last_error.endswith("is not in a module of an installed app.")
