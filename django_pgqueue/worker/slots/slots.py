@@ -269,9 +269,10 @@ class _SlotExecutor(attempt.Executor):
 
     def call(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         call = self._call_async if _is_async(task.func) else self._call_sync
-        returned = call(task, args, kwargs)
+        return call(task, args, kwargs)
+
+    def check_transactions(self) -> None:
         check_no_open_transactions(self._atomic_database)
-        return returned
 
     def _call_sync(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         code = SyncCall()
