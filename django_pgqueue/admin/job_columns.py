@@ -2,6 +2,7 @@
 
 from collections.abc import Iterator
 from datetime import datetime
+from itertools import islice
 
 from django.contrib import admin
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
@@ -25,7 +26,8 @@ from .statuses import status_html
 
 SHOWN_ERROR_CHARS = 80
 SHOWN_ARGUMENT_CHARS = 100
-SHOWN_METADATA_CHARS = 60
+SHOWN_METADATA_KEYS = 3
+SHOWN_METADATA_CHARS = 40
 
 
 class JobColumnsAdmin(ReadOnlyAdmin):
@@ -146,5 +148,6 @@ def _notes(job: Job, call: Call) -> Iterator[str]:
         yield format_html(gettext("expires {time}"), time=relative_time(job.expires_at, _now(job)))
     if job.timeout is not None:
         yield gettext("timeout %(duration)s") % {"duration": format_duration(job.timeout)}
-    if call.metadata:
-        yield format_value(call.metadata, SHOWN_METADATA_CHARS)
+    if isinstance(call.metadata, dict):
+        for key, value in islice(call.metadata.items(), SHOWN_METADATA_KEYS):
+            yield f"{key[:SHOWN_METADATA_CHARS]}={format_value(value, SHOWN_METADATA_CHARS)}"

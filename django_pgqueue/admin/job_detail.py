@@ -224,7 +224,7 @@ def _failed_attempt(attempt: JobAttempt, call: Call) -> AttemptRow:
         outcome=attempt.get_outcome_display(),
         style="failed" if attempt.counted else "refunded",
         refunded="" if attempt.counted else gettext("refunded"),
-        error_class=attempt.error_class,
+        error_class=attempt.error_class.removeprefix("builtins."),
         message=call.scrub(attempt.message),
         worker=attempt.worker,
         started=datetime_html(attempt.started_at),

@@ -396,7 +396,7 @@ def test_page_lists_attempts_newest_first(admin):
         ["2", "succeeded", ""],
         ["2", "released refunded", "x.Interrupted second"],
         ["Traceback of attempt 2 Traceback Traceback: …"],
-        ["1", "error", "builtins.OSError first"],
+        ["1", "error", "OSError first"],
         ["Traceback of attempt 1 Traceback Traceback: …"],
     ]
     assert rows[1][3:] == ["host-b", "03/01/2026 12:00:30 UTC", "0:02:00"]
