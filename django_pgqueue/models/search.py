@@ -75,8 +75,11 @@ class Search:
             return _in_lane(jobs, self.text.removeprefix(LANE_PREFIX))
         if self.is_indexed:
             return jobs.filter(pk=int(self.text[1:]))
-        if paths := [path for path in task_paths() if path in self._paths or registry.name_of(path) == self.text]:
-            return jobs.filter(Q(task_path__in=paths) | Q(job_key=self.text))
+        known = task_paths()
+        if not known.isdisjoint(self._paths) or self.text in map(registry.name_of, known):
+            # Jobs of a task that has moved to another module have the same name.
+            has_name = Q(task_path__in=self._paths) | Q(task_path__endswith=f".{self.text}")
+            return jobs.filter(has_name | Q(job_key=self.text))
         return None
 
     def first_ids(self, jobs: models.QuerySet, limit: int | None, *, everywhere: bool = False) -> SearchResult:

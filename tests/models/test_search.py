@@ -13,7 +13,7 @@ JOBS = {
     "keyword": {"task_path": f"{TASKS}.send_receipt", "kwargs": {"order_id": 123}},
     "longer": {"task_path": f"{TASKS}.send_receipt", "args": [1234, "5123 0.123 123.5"]},
     "nested": {"task_path": "gone.tasks.removed", "args": [{"order_id": ["123", 9]}, 'say "hi"\\ Zoë']},
-    "other": {"args": [123, 1]},
+    "other": {"task_path": "moved.tasks.add", "args": [123, 1]},
     "keyed": {"job_key": "order:77 b", "metadata": {"tenant": "acme"}},
     "failed": {"status": "failed", "last_error": "ValueError: can't parse row 41"},
     "secret": {
