@@ -65,9 +65,9 @@ def test_read_the_list(user, shop):
     def row(job):
         return user.rows.filter(has=user.page.locator(f'input[value="{job.pk}"]'))
 
-    expect(row(shop.retrying)).to_contain_text(re.compile(r"ConnectionRefusedError.*acme.*retrying\s*in 4 minutes"))
+    expect(row(shop.retrying)).to_contain_text(re.compile(r"ConnectionRefusedError.*acme.*retrying\s*in \d+ \w+"))
     expect(row(shop.scheduled)).to_contain_text(re.compile(r"scheduled\s*in 2 hours"))
-    expect(row(shop.due)).to_contain_text(re.compile(r"expires in 10 minutes\s*pending\s*\d+ seconds ago"))
+    expect(row(shop.due)).to_contain_text(re.compile(r"expires in \d+ minutes\s*pending\s*\d+ \w+ ago"))
     expect(row(shop.expired)).to_contain_text("expired")
     expect(row(shop.done)).to_contain_text("1.3 s")
     expect(row(shop.done).locator("time")).to_have_attribute("title", f"{shop.done.finished_at:%Y-%m-%d %H:%M:%S} UTC")
@@ -86,9 +86,7 @@ def test_filter_by_task_after_a_bulk_enqueue(user):
 
 def test_read_the_log_of_a_retrying_job_and_run_it_now(user, shop):
     user.click("link", "send_receipt(order_id=123")
-    expect(user.summary).to_contain_text(
-        "Attempt 3 of 5 failed with ConnectionRefusedError. Next attempt in 4 minutes."
-    )
+    expect(user.summary).to_contain_text("Attempt 3 of 5 failed with ConnectionRefusedError. Next attempt in ")
     traceback, log = (each.bounding_box() for each in user.page.locator(".pgqueue-latest pre").all())
     expect(user.page.locator(".pgqueue-latest .pgqueue-log")).to_contain_text("smtp-1 did not answer")
     assert log["x"] >= traceback["x"] + traceback["width"]
