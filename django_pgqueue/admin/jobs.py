@@ -5,6 +5,7 @@ The view permission shows everything about a job except its secrets. Jobs cannot
 the actions in `admin.actions`.
 """
 
+from functools import partial
 from typing import Any
 
 from django.contrib import admin, messages
@@ -28,7 +29,7 @@ from django_pgqueue.models.calls import call_of
 from django_pgqueue.models.search import LANE_PREFIX, Search, with_ids
 from django_pgqueue.models.slices import SearchResult
 
-from . import dead_letters, filters, job_detail, job_summary, paused_queues, tracebacks
+from . import dead_letters, filters, job_detail, job_summary, paused_queues, task_stats, tracebacks
 from .action_labels import ACTIONS, CANCEL, DISCARD, HOLD, MOVE, REQUEUE, RUN_NOW, TOO_MANY_MATCHES, UNHOLD
 from .actions import JobActionsAdmin, selects_across
 from .changelist import EVERYWHERE_VAR, Access, CappedPaginator, JobChangeList, access_for, pinned_job_ids
@@ -84,6 +85,7 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
     def get_urls(self) -> list[URLPattern]:
         views: list[tuple[str, Any, str]] = [
             ("dead-letters/", self.dead_letters_view, "dead_letters"),
+            ("tasks/", partial(task_stats.view, self), "tasks"),
             ("<int:job_id>/stack/", self.stack_view, "stack"),
         ]
         return [
