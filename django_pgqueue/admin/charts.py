@@ -50,7 +50,7 @@ def sparkline(totals: Sequence[int], failures: Sequence[int], description: str) 
 
     def path(values: Sequence[int]) -> str:
         return "".join(
-            f"M{position} {HEIGHT}v-{max(2 * MIN_HEIGHT, value * scale):.0f}h{1 - GAP}V{HEIGHT}z"
+            f"M{position} {HEIGHT}v-{max(MIN_HEIGHT, value * scale):.1f}h{1 - GAP}V{HEIGHT}z"
             for position, value in enumerate(values)
             if value
         )

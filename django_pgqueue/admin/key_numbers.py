@@ -66,9 +66,7 @@ def of(hour: Stats, slots: int, list_url: Callable[..., str]) -> list[Number]:
             note(gettext("%(count)s by dependencies"), dependent),
             status=Status.BLOCKED,
         ),
-        number(
-            gettext("Done, 1 h"), total("done"), gettext("%(count)s per minute") % {"count": rate}, status=Status.DONE
-        ),
+        number(gettext("Done, 1 h"), total("done"), gettext("%(count)s per min") % {"count": rate}, status=Status.DONE),
         number(
             gettext("Failed, 1 h"),
             total("failed"),
@@ -82,7 +80,7 @@ def of(hour: Stats, slots: int, list_url: Callable[..., str]) -> list[Number]:
             shared_total("dead_letters"),
             ""
             if latest is None
-            else gettext("latest: %(time)s ago") % {"time": format_duration(hour.at.timestamp() - latest.timestamp())},
+            else gettext("last: %(time)s ago") % {"time": format_duration(hour.at.timestamp() - latest.timestamp())},
             "bad",
             status=Status.FAILED,
         ),

@@ -5,6 +5,7 @@ from typing import Any, NamedTuple
 
 from django.contrib import admin, messages
 from django.contrib.admin.models import CHANGE, LogEntry
+from django.contrib.admin.utils import label_for_field, lookup_field
 from django.db import models
 from django.db.models.functions import Concat
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
@@ -20,6 +21,7 @@ from .display import relative_time
 from .readonly import ReadOnlyAdmin
 
 SHOWN_JOBS = 20
+FACTS = ("hostname", "process_id", "backend", "queues", "concurrency", "started", "seen", "last_iteration")
 
 
 class Button(NamedTuple):
@@ -29,11 +31,21 @@ class Button(NamedTuple):
 
 @admin.register(Worker)
 class WorkerAdmin(ReadOnlyAdmin):
-    list_display = ("name", "state", "hostname", "queues", "concurrency", "started", "seen", "last_iteration")
+    list_display = (
+        "name",
+        "state",
+        "is_alive",
+        "hostname",
+        "queues",
+        "concurrency",
+        "started",
+        "seen",
+        "last_iteration",
+    )
     ordering = ("name",)
     search_fields = ("name", "hostname")
     actions = ("drain", "resume")
-    fields = ("name", "hostname", "process_id", "backend", "queues", "concurrency", "started", "seen", "last_iteration")
+    fields = ()  # the template shows FACTS; the fields of a subclass follow them
     readonly_fields = ("is_alive", "started", "seen", "last_iteration")
 
     def get_queryset(self, request: HttpRequest) -> models.QuerySet:
@@ -50,8 +62,17 @@ class WorkerAdmin(ReadOnlyAdmin):
     def has_drain_permission(self, request: HttpRequest) -> bool:
         return request.user.has_perm("django_pgqueue.drain_worker")
 
+    def get_fieldsets(self, request: HttpRequest, obj: Worker | None = None) -> Any:
+        return super().get_fieldsets(request, obj) if self.fields or self.fieldsets else ()
+
     def render_change_form(self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
         worker = context["original"]
+        context["title"], context["subtitle"] = gettext("Worker %(name)s") % {"name": worker.name}, None
+        context["facts"] = [
+            (label_for_field(name, self.model, self), value)
+            for name in FACTS
+            if (value := lookup_field(name, worker, self)[2]) is not None
+        ]
         context["state"] = worker_state.state_of(worker, has_jobs=worker.is_finishing_jobs)
         if self.has_drain_permission(request) and worker.can_drain and worker_state.is_alive(worker):
             is_drained = worker.drained_at is not None

@@ -84,7 +84,7 @@ def test_worker_table_shows_running_jobs_and_lost_workers(admin):
         "active",
         "*",
         "4 of 4",
-        f"add {jobs[1].pk} 5 min add {jobs[2].pk} 4 min add {jobs[3].pk} 3 min",
+        f"add #{jobs[1].pk} 5 min add #{jobs[2].pk} 4 min add #{jobs[3].pk} 3 min",
     ]
     assert rows["web-2"] == ["no heartbeat for 5 min", "*", "0 of 4", "none"]
 
@@ -263,9 +263,9 @@ def test_key_numbers_sum_the_queues(admin):
         "Due 2 oldest: 3 min",
         "Running 1 4 slots",
         "Blocked 0",
-        "Done, 1 h 1,200 20 per minute",
+        "Done, 1 h 1,200 20 per min",
         "Failed, 1 h 2 7 retried, 3 expired",
-        "Dead letters 1 latest: 5 h ago",
+        "Dead letters 1 last: 5 h ago",
     ]
     assert page.count("<span>Expired</span> <strong>3</strong>") == 2  # in the last hour, and in the last day
 

@@ -92,8 +92,8 @@ def test_view_only_staff_change_nothing_and_see_jobs_only_with_permission(make_s
 
     assert Worker.objects.get().drained_at is None
     assert "Stop claiming" not in page_of(viewer, worker)
-    assert f"add {job.pk}" not in page_of(viewer, worker)
-    assert f"add {job.pk}" in page_of(make_staff("view_worker", "view_job"), worker)
+    assert f"add #{job.pk}" not in page_of(viewer, worker)
+    assert f"add #{job.pk}" in page_of(make_staff("view_worker", "view_job"), worker)
 
 
 def test_a_worker_of_an_earlier_release_has_no_button(admin):
