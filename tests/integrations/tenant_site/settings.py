@@ -16,7 +16,12 @@ SHARED_APPS = ["django_tenants", "customers", "django.contrib.contenttypes", "dj
 TENANT_APPS = ["shop"]
 INSTALLED_APPS = [*SHARED_APPS, *TENANT_APPS]
 SECRET_KEY = "tenants"
-TASKS = {"default": {"BACKEND": "django_pgqueue.PgQueueBackend"}}
+TASKS = {
+    "default": {
+        "BACKEND": "django_pgqueue.PgQueueBackend",
+        "OPTIONS": {"MIDDLEWARE": ["shop.tenants.TenantMiddleware"]},  # The test copies it from the documentation.
+    }
+}
 TENANT_MODEL = "customers.Customer"
 TENANT_DOMAIN_MODEL = "customers.Domain"
 USE_TZ = True

@@ -1,22 +1,29 @@
 from django.db import connection
-from django_tenants.utils import schema_context
 
 from django_pgqueue import task
 
 from .models import Order
-from .tenants import for_tenant
 
 
 @task
-def note_order(schema_name, note):
-    with schema_context(schema_name):
-        Order.objects.create(note=note)
-
-
-@task
-@for_tenant
-def note_order_too(note):
+def note_order(note):
     Order.objects.create(note=note)
+
+
+@task
+async def note_order_async(note):
+    await Order.objects.acreate(note=note)
+    await note_order.aenqueue(f"{note} follow-up")
+
+
+@task(atomic=True, takes_context=True, max_attempts=2, backoff=0)
+def note_order_atomically(context, note):
+    """Fail once after writing, which must be rolled back."""
+    Order.objects.create(note=note)
+    if not context.metadata.get("has_failed"):
+        context.metadata["has_failed"] = True
+        context.save_metadata()
+        raise ValueError("The first attempt fails.")
 
 
 @task

@@ -1,0 +1,65 @@
+"""
+Middleware that runs a job in the language and the time zone in which it was enqueued. List it in OPTIONS::
+
+    "OPTIONS": {"MIDDLEWARE": ["django_pgqueue.middleware.LanguageMiddleware"]}
+
+A job without the metadata, such as one of a schedule, runs with the project's defaults.
+"""
+
+import re
+from collections.abc import Callable
+from datetime import UTC, datetime, tzinfo
+from typing import Any
+from zoneinfo import ZoneInfo
+
+from django.utils import timezone, translation
+
+from .compat import Task
+from .core.context import Context
+from .core.parsing import parse_time_zone
+
+LANGUAGE_CODE = re.compile(r"[\w@-]{1,50}", re.ASCII)
+UTC_OFFSET = re.compile(r"[+-]\d\d:?\d\d", re.ASCII)
+
+
+class LanguageMiddleware:
+    """Store the active language as ``metadata["language"]``, and activate it for each attempt."""
+
+    def process_enqueue(self, task: Task, metadata: dict[str, Any]) -> None:
+        if language := translation.get_language():
+            metadata.setdefault("language", language)
+
+    def __call__(self, context: Context, run: Callable[[], Any]) -> Any:
+        if (language := context.metadata.get("language")) is None:
+            return run()
+        # Django uses the code in a file path without checking it.
+        if not isinstance(language, str) or not LANGUAGE_CODE.fullmatch(language):
+            raise ValueError(f"metadata['language'] must be a language code, such as 'de', not {language!r:.80}.")
+        with translation.override(language):
+            return run()
+
+
+class TimeZoneMiddleware:
+    """Store the active time zone as ``metadata["time_zone"]``, and activate it for each attempt."""
+
+    def process_enqueue(self, task: Task, metadata: dict[str, Any]) -> None:
+        metadata.setdefault("time_zone", _name_of(timezone.get_current_timezone()))
+
+    def __call__(self, context: Context, run: Callable[[], Any]) -> Any:
+        if (name := context.metadata.get("time_zone")) is None:
+            return run()
+        with timezone.override(_time_zone(name)):
+            return run()
+
+
+def _name_of(zone: tzinfo) -> str:
+    """Return the IANA name of *zone* or, if it has none, its current offset from UTC."""
+    if zone is UTC:
+        return "UTC"
+    return getattr(zone, "key", None) or getattr(zone, "zone", None) or f"{datetime.now(zone):%z}"  # zoneinfo, pytz
+
+
+def _time_zone(name: object) -> tzinfo | None:
+    if isinstance(name, str) and UTC_OFFSET.fullmatch(name):
+        return datetime.strptime(name, "%z").tzinfo
+    return ZoneInfo(parse_time_zone(name, "metadata['time_zone']"))
