@@ -14,7 +14,7 @@ from typing import Any
 from django.db import connections
 
 from django_pgqueue.backend import PgQueueBackend
-from django_pgqueue.compat import Task, TaskResult, loadable_backends, task_backends
+from django_pgqueue.compat import TaskResult, loadable_backends, task_backends
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.outcomes import Claim, ClaimedJob, Expired, Failed, Outcome, Retried, Succeeded
 from django_pgqueue.db.claim import earlier_attempts
@@ -182,13 +182,11 @@ class _TestExecutor(attempt.Executor):
     def database(self) -> str:  # type: ignore[override]
         return self._database
 
-    def call(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        result = super().call(task, args, kwargs)
+    def check_transactions(self) -> None:
         for emulator in self._emulators:
             emulator.check_no_open_transaction(self._is_atomic and emulator.alias == self._database)
         if not self._emulators:
             check_no_open_transactions(self._database if self._is_atomic else None)
-        return result
 
     def atomically(self, perform: Callable[[], Succeeded]) -> Succeeded:
         self._is_atomic = True
