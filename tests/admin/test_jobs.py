@@ -330,6 +330,20 @@ def test_any_json_in_any_column_breaks_no_page(admin, document):
     assert "OSError: unplugged" in text_of(responses[3])
 
 
+def test_celery_job_is_shown_as_its_task_and_found_by_its_id(admin):
+    celery_id = "6f1c0b1e-8a55-4d0e-9c57-2b7f0a3d4e11"
+    message = {"_celery": {"kwargsrepr": "{'password': 'hunter2'}"}}
+    job = make_job(task_path="celery:mail", kwargs={"password": "hunter2"}, job_key=celery_id, metadata=message)
+    make_job()
+
+    found, page = admin.get(LIST, {"q": celery_id}), text_of(admin.get(page_of(job)))
+
+    assert shown_ids(found) == [job.pk]
+    assert "<h1>mail(password=********)</h1>" in page
+    assert "hunter2" not in page + text_of(found)
+    assert shown_ids(admin.get(LIST, {"q": "hunter2"})) == []
+
+
 def test_subclass_can_add_columns_and_fieldsets(admin, monkeypatch):
     columns = ("created", "available", "claimed", "finished", "short_error")
     monkeypatch.setattr(JobAdmin, "list_display", (*JobAdmin.list_display, *columns))

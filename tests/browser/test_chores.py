@@ -195,7 +195,7 @@ def test_jobs_and_filters_are_within_reach_on_a_phone(user):
 
 
 def test_filter_menu_works_by_keyboard(user):
-    menu = user.page.locator(".pgqueue-menu", has_text="Queue")
+    menu = user.page.locator(".pgqueue-menu:has(summary:text-is('Queue'))")
     menu.locator("summary").focus()
 
     for key in ("Enter", "Tab", "Escape"):
