@@ -179,7 +179,7 @@ def now():
     return time.time()
 
 
-@shared_task(soft_time_limit=0.2)
+@shared_task(soft_time_limit=1)
 def outlast_soft_limit():
     try:
         time.sleep(600)
@@ -190,7 +190,6 @@ def outlast_soft_limit():
 
 @shared_task
 def sleep(seconds):
-    mark("sleeping")
     time.sleep(seconds)
 
 
