@@ -109,6 +109,7 @@ class Slots:
         context = Context()  # As in a new thread, tasks don't see what was activated during startup.
         context.run(may_get_ctrl_c.set, False)
         context.run(self._work, 1)
+        soft_timeouts.enforce_in_this_thread(None)
         self._main_slot_stopped.set()
 
     def submit(self, jobs: Iterable[InFlightJob]) -> None:
