@@ -5,26 +5,17 @@ import json
 import pytest
 from django.core.management import CommandError, call_command
 
+from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.core.keys import UNLIMITED
-from django_pgqueue.models import Job
+from django_pgqueue.models import Figures, Job
 from django_pgqueue.testing import run_jobs
-from tests.support.admin_pages import make_job
+from tests.support.admin_pages import NOON, make_attempt, make_job
+from tests.support.app.command_tasks import charge
 from tests.support.app.tasks import add, nothing
 from tests.support.app.worker_tasks import fail
-from tests.support.helpers import backend, claim_one, enqueue, here, row, second_connection, sql
+from tests.support.helpers import backend, claim_one, enqueue, here, name_of, row, second_connection, sql
 
 pytestmark = pytest.mark.django_db
-
-
-@pytest.fixture
-def pgqueue(capsys):
-    """Call the command and return what it printed."""
-
-    def call(*arguments):
-        call_command("pgqueue", *arguments)
-        return capsys.readouterr().out
-
-    return call
 
 
 def test_list_is_filtered_and_newest_first(pgqueue):
@@ -112,7 +103,7 @@ def test_show_labels_fields_and_omits_empty_and_internal_ones(pgqueue):
     fields = dict(line.strip().split("  ") for line in pgqueue("show", job.pk).splitlines())
     document = json.loads(pgqueue("show", job.pk, "--json"))
 
-    assert (fields["concurrency group"], fields["return value"]) == ("order:customer:7", "null")
+    assert (fields["concurrency group"], fields["return value"]) == ("order:customer:7", "None")
     assert not {"last error", "position in the group"} & set(fields)
     assert (document["lane_place"], document["last_error"]) == (3, None)
 
@@ -198,10 +189,7 @@ def test_unchanged_job_given_by_id_exits_with_1(pgqueue):
     job_id = enqueue()
     claim_one()
 
-    with pytest.raises(SystemExit) as exit_code:
-        pgqueue("hold", str(job_id))
-
-    assert exit_code.value.code == 1
+    assert pgqueue("hold", job_id, code=1) == "0 held, 1 skipped (in another status)\n"
 
 
 def test_summary_distinguishes_missing_from_skipped(capsys):
@@ -236,7 +224,7 @@ def test_unconfigured_database_raises_command_error(settings, command):
         (["show", "999"], "There is no job 999"),
         (["list", "--backend", "nope"], "no backend 'nope'"),
         (["list", "--backend", "dummy"], "needs PgQueueBackend"),
-        (["list", "--status", "lost"], "invalid choice: 'lost'"),
+        (["list", "--status", "lost"], "'cancelled' or 'expired', not 'lost'"),
     ],
 )
 def test_invalid_arguments_raise_command_error(pgqueue, arguments, message):
@@ -256,7 +244,10 @@ def test_prune_deletes_old_jobs_of_one_status(pgqueue):
     assert Job.objects.filter(pk=fresh.pk).exists()
 
 
-@pytest.mark.parametrize("arguments", [["--older-than", "soon"], [], ["--status", "pending", "--older-than", "1d"]])
+@pytest.mark.parametrize(
+    "arguments",
+    [["--older-than", "soon"], ["--older-than", "30"], [], ["--status", "done,pending", "--older-than", "1d"]],
+)
 def test_prune_rejects_invalid_arguments(pgqueue, arguments):
     enqueue()
 
@@ -264,3 +255,97 @@ def test_prune_rejects_invalid_arguments(pgqueue, arguments):
         pgqueue("prune", *arguments)
 
     assert Job.objects.exists()
+
+
+def test_list_shows_and_searches_arguments(pgqueue):
+    wanted = add.enqueue(123, 4).id
+    add.enqueue(4, 123)
+    add.enqueue(5, 6)
+
+    [line] = pgqueue("list", "--search", "a:123").splitlines()
+
+    assert line.split()[0] == wanted
+    assert "tests.support.app.tasks.add(a=123, b=4) on default" in line
+    assert len(json.loads(pgqueue("list", "--search", "123", "--search", "4", "--json"))) == 2
+
+
+def test_an_expired_job_is_shown_as_expired_and_stays_cancelled_in_json(pgqueue):
+    expired = make_job("cancelled", cancel_reason="expired", expires_at=NOON)
+    make_job("cancelled")
+
+    [document] = json.loads(pgqueue("list", "--status", "expired", "--json"))
+
+    assert [line.split()[1] for line in pgqueue("list", "--status", "cancelled").splitlines()] == [
+        "cancelled",
+        "expired",
+    ]
+    assert " status  expired\n" in pgqueue("show", expired.pk)
+    assert (document["id"], document["status"], document["cancel_reason"]) == (expired.pk, "cancelled", "expired")
+    assert pgqueue("prune", "--status", "expired", "--older-than", "1s") == "1 expired job(s) deleted.\n"
+
+
+def test_progress_metadata_and_log_lines_are_shown(pgqueue):
+    progress = {"done": 30, "total": 120, "message": "Importing"}
+    job = make_job("running", progress=progress, metadata={"tenant": "acme", "_private": "hidden"})
+    make_attempt(job, log="INFO Reading\x1b line 7\nWARNING Skipping")
+
+    text = pgqueue("show", job.pk)
+
+    assert pgqueue("list").endswith(", 30 of 120 (25%): Importing\n")
+    assert " progress  30 of 120 (25%): Importing\n" in text
+    assert " metadata  {'tenant': 'acme'}\n" in text
+    assert text.endswith("\nLog:\nINFO Reading\\x1b line 7\nWARNING Skipping\n")
+    assert json.loads(pgqueue("list", "--json"))[0]["progress"] == progress
+
+
+def test_secrets_are_masked_except_in_json(pgqueue):
+    job_id = charge.using(job_key="pay-hunter2", metadata={"api_token": "t0ken"}).enqueue(7, "4111-1111", "hunter2").id
+    run_jobs()
+    Job.objects.get().failed_attempts.update(log="INFO Sending 4111-1111")
+
+    texts = [pgqueue("list"), pgqueue("show", job_id), pgqueue("list", "--search", "hunter2")]
+    document = pgqueue("show", job_id, "--json")
+    pgqueue("edit", job_id, "--set", "password=swordfish", "--set", "card=5500-0000")
+    texts += [pgqueue("list"), pgqueue("show", job_id)]
+
+    assert "charge(order_id=7, card=********, password=********)" in texts[0]
+    assert "ValueError: ******** and ******** were refused" in texts[1]
+    assert texts[2] == ""
+    assert "The call was charge(order_id=7, card=********" in texts[4]
+    assert [secret for secret in ("4111", "5500", "hunter2", "swordfish", "t0ken") if secret in "".join(texts)] == []
+    assert json.loads(document)["args"] == [7, "4111-1111", "hunter2"]
+
+
+@pytest.mark.parametrize("value", ["7", '["a"]', '{"done": "a", "total": 0}', "9" * 5_000], ids=name_of)
+def test_any_json_in_a_row_can_be_listed_and_shown(pgqueue, value):
+    job = make_job("running")
+    columns = ("args", "kwargs", "arg_types", "metadata", "progress", "return_value", "return_types", "history")
+    here(f"UPDATE django_pgqueue_job SET {', '.join(f'{name} = %(value)s' for name in columns)}", {"value": value})
+
+    assert "tasks.add(" in pgqueue("list")
+    assert " call  add(" in pgqueue("show", job.pk)
+    assert json.loads(pgqueue("list", "--json"))[0]["id"] == job.pk
+
+
+def test_stats_by_task_sums_the_queues_and_puts_failing_tasks_first(pgqueue):
+    assert pgqueue("stats", "--by-task") == "No attempts finished in the last hour.\n"
+    counters = TaskCounters()
+    for queue_name, path, done, retried in (
+        ("default", "a.ok", 9, 0),
+        ("default", "b.bad", 1, 1),
+        ("slow", "b.bad", 2, 0),
+    ):
+        counts = counters.of(queue_name, path)
+        counts.done, counts.retried, counts.expired = done, retried, 1
+        counts.ran.observe(2.9)
+    Figures.objects.create(tasks=json.loads(counters.to_json()))
+
+    lines = pgqueue("stats", "--by-task").splitlines()
+    document = json.loads(pgqueue("stats", "--by-task", "--json"))
+
+    assert lines[3].split() == ["b.bad", "3", "1", "0", "2", "25.0%", "3", "s", "3", "s"]
+    assert [(task["queue_names"], task["failure_rate"]) for task in document] == [
+        (["default", "slow"], 0.25),
+        (["default"], 0),
+    ]
+    assert "expired" in pgqueue("stats").splitlines()[3]

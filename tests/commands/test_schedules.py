@@ -1,25 +1,14 @@
-"""``manage.py pgqueue schedules`` and ``pgqueue enqueue``."""
+"""``manage.py pgqueue schedules``."""
 
 import json
 
 import pytest
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 
 from django_pgqueue.models import Job, Schedule
 from tests.support.schedules import make_schedule
 
 pytestmark = pytest.mark.django_db
-
-
-@pytest.fixture
-def pgqueue(capsys):
-    """Call the command and return what it printed."""
-
-    def call(*arguments):
-        call_command("pgqueue", *arguments)
-        return capsys.readouterr().out
-
-    return call
 
 
 def test_schedules_are_listed_with_next_run(pgqueue):
@@ -38,8 +27,9 @@ def test_schedules_are_enabled_disabled_and_run(pgqueue):
 
     [row] = json.loads(pgqueue("schedules", "--off", "nightly", "--json"))
     assert (row["state"], row["next"]) == ("off", "")
-    pgqueue("schedules", "--on", "nightly", "--run", "nightly")
+    printed = pgqueue("schedules", "--on", "nightly", "--run", "nightly")
 
+    assert printed.startswith(f"Enqueued job {Job.objects.get().pk} for 'nightly'.\n")
     assert Schedule.objects.get().is_enabled
     assert Job.objects.get().task_path == "tests.support.app.tasks.nothing"
     with pytest.raises(CommandError, match="has not finished yet"):
@@ -48,25 +38,19 @@ def test_schedules_are_enabled_disabled_and_run(pgqueue):
         pgqueue("schedules", "--off", "daily")
 
 
-def test_enqueue_creates_job(pgqueue):
-    printed = pgqueue("enqueue", "tests.support.app.tasks.add", "--args", "[1]", "--kwargs", '{"b": 2}')
+def test_run_reports_the_job_in_json(pgqueue):
+    make_schedule(name="nightly")
+    make_schedule(name="often")
 
-    job = Job.objects.get()
-    assert printed == f"Job {job.pk}.\n"
-    assert (job.args, job.kwargs) == ([1], {"b": 2})
+    rows = json.loads(pgqueue("schedules", "--run", "often", "--json"))
+
+    assert [row["enqueued_job_id"] for row in rows] == [None, Job.objects.get().pk]
 
 
-@pytest.mark.parametrize(
-    ("arguments", "message"),
-    [
-        (["os.system"], "not in a module of an installed app"),
-        (["tests.support.app.tasks.add"], "cannot be called with these arguments"),
-        (["tests.support.app.tasks.add", "--args", "{}"], "must be a JSON array"),
-        (["tests.support.app.tasks.add", "--args", "one"], "invalid"),
-    ],
-)
-def test_enqueue_rejects_invalid_call(pgqueue, arguments, message):
-    with pytest.raises(CommandError, match=message):
-        pgqueue("enqueue", *arguments)
+def test_a_misspelled_name_changes_no_schedule(pgqueue):
+    make_schedule(name="nightly")
 
-    assert not Job.objects.exists()
+    with pytest.raises(CommandError, match=r"no schedule 'nighty'. Did you mean 'nightly'"):
+        pgqueue("schedules", "--off", "nightly", "--run", "nighty")
+
+    assert Schedule.objects.get().is_enabled

@@ -1,0 +1,178 @@
+"""The subcommands that change jobs. Each calls a method of `JobQuerySet` and reports the counts."""
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any, NamedTuple
+
+from django.core.management.base import CommandError, CommandParser
+
+from django_pgqueue.core.parsing import parse_duration, parse_integer
+from django_pgqueue.core.states import Status
+from django_pgqueue.db import actions
+from django_pgqueue.models import Job
+from django_pgqueue.models.dependencies import failed_dependencies_of
+from django_pgqueue.models.querysets import Changed, JobQuerySet
+from django_pgqueue.models.search import with_ids
+
+from ..arguments import add_option, parsed_by
+from ..backends import check_queues
+from . import edits, filters
+from .base import Invocation, add_operator, add_subcommand, job_id
+
+
+class JobAction(NamedTuple):
+    """A subcommand for jobs in *from_statuses*. *skip_reason* says why it leaves a job unchanged."""
+
+    from_statuses: Sequence[Status]
+    help: str
+    participle: str
+    skip_reason: str = "in another status"
+
+
+JOB_ACTIONS = {
+    "requeue": JobAction(
+        actions.REQUEUE.from_statuses, "requeue failed and cancelled jobs, resetting their attempt count", "requeued"
+    ),
+    "edit": JobAction(
+        actions.REQUEUE.from_statuses, "change the arguments of failed and cancelled jobs and requeue them", "requeued"
+    ),
+    "run-now": JobAction(
+        actions.RUN_NOW.from_statuses,
+        "make scheduled and retrying jobs due now, keeping their attempts",
+        "made due",
+        "already due, or in another status",
+    ),
+    "run-again": JobAction(actions.RUN_AGAIN.from_statuses, "repeat done jobs as new jobs", "repeated"),
+    "move": JobAction(
+        actions.MOVE_STATUSES,
+        "change the queue or the priority of waiting jobs",
+        "moved",
+        "already there, in another status, or with an order key, which fixes the priority",
+    ),
+    "hold": JobAction(actions.HOLD.from_statuses, "put pending and blocked jobs on hold", "held"),
+    "unhold": JobAction(actions.UNHOLD.from_statuses, "make held jobs pending again", "unheld"),
+    "start-anyway": JobAction(
+        actions.START_ANYWAY.from_statuses,
+        "unblock blocked jobs, ignoring their order key, limits and dependencies",
+        "unblocked",
+    ),
+    "cancel": JobAction(actions.CANCEL.from_statuses, "cancel waiting jobs and interrupt running ones", "cancelled"),
+}
+
+
+def add_subcommands(subparsers: Any) -> None:
+    for name, action in JOB_ACTIONS.items():
+        parser = add_subcommand(
+            subparsers,
+            name,
+            partial(change_jobs, name),
+            action.help,
+            "Exits with status 1 if a job given by ID was not changed.",
+        )
+        parser.add_argument("ids", type=job_id, nargs="*", metavar="ID", help="job IDs")
+        filters.add_filters(parser)
+        parser.add_argument(
+            "--all", action="store_true", help="all applicable jobs; required if no IDs or filters are given"
+        )
+        add_operator(parser)
+    _add_requeue_options(subparsers.choices["requeue"])
+    _add_move_options(subparsers.choices["move"])
+    edits.add_options(subparsers.choices["edit"])
+
+
+def _add_requeue_options(parser: CommandParser) -> None:
+    parser.add_argument(
+        "--limit", type=parsed_by(parse_integer, minimum=1), metavar="N", help="only the N jobs that would run first"
+    )
+    parser.add_argument(
+        "--spread", type=parsed_by(parse_duration), metavar="TIME", help="make the jobs due evenly over this period"
+    )
+    parser.add_argument(
+        "--dependencies-of",
+        action="append",
+        type=job_id,
+        metavar="ID",
+        help="only the failed dependencies of this job; may be repeated",
+    )
+
+
+def _add_move_options(parser: CommandParser) -> None:
+    add_option(parser, "--to-queue", str, metavar="NAME", help="the new queue")
+    priority = parsed_by(parse_integer, minimum=-100, maximum=100)
+    add_option(parser, "--to-priority", priority, metavar="N", help="the new priority, from -100 to 100")
+
+
+def change_jobs(name: str, command: Invocation) -> None:
+    ids = set(command.options["ids"])
+    jobs = _selection(command, JOB_ACTIONS[name])
+    missing = len(ids) - jobs.count() if ids else 0
+    try:
+        changed, details = _apply(name, command, jobs)
+    except ValueError as error:
+        raise CommandError(str(error)) from error
+    if command.options["json"]:
+        command.print_json({"verb": name, **changed._asdict(), **details})
+    else:
+        command.print(_summary(JOB_ACTIONS[name], changed, missing))
+        for original, copy in details.get("copies", {}).items():
+            command.print(f"Job {original} is repeated as job {copy}.")
+    if changed.changed < min(len(ids), command.options.get("limit") or len(ids)):
+        raise SystemExit(1)
+
+
+def _selection(command: Invocation, action: JobAction) -> JobQuerySet[Job]:
+    options = command.options
+    dependents = options.get("dependencies_of")
+    if not (options["ids"] or options["all"] or dependents or filters.has_filters(options)):
+        raise CommandError("Specify job IDs, --status, --queue, --task, --search or --all.")
+    jobs = command.jobs
+    if dependents:  # the dependencies may belong to other backends
+        failed = [failed_dependencies_of(command.get_job(each)) for each in dependents]
+        ids = [pk for each in failed for pk in each.values_list("pk", flat=True)]
+        jobs = with_ids(Job.objects.using(command.backend.database), ids)
+    jobs = filters.filtered(command, jobs)
+    # With IDs, the summary counts the jobs in other statuses. Without, there may be millions of them.
+    jobs = jobs.filter(pk__in=options["ids"]) if options["ids"] else jobs.filter(status__in=action.from_statuses)
+    return filters.searched(command, jobs)
+
+
+def _apply(name: str, command: Invocation, jobs: JobQuerySet[Job]) -> tuple[Changed, dict[str, Any]]:
+    """Return the counts, and further keys for the JSON output."""
+    options, by = command.options, command.operator
+    match name:
+        case "requeue":
+            return jobs.requeue(limit=options["limit"], spread=options["spread"], by=by), {}
+        case "edit":
+            return edits.edit_and_requeue(command, jobs), {}
+        case "move":
+            if options["to_queue"] is None and options["to_priority"] is None:
+                raise CommandError("Specify --to-queue or --to-priority.")
+            check_queues(command.backend, filter(None, [options["to_queue"]]))
+            return jobs.move(queue_name=options["to_queue"], priority=options["to_priority"], by=by), {}
+        case "run-again" if options["ids"]:
+            copies: dict[int, int | None] = {}
+
+            def note_copies(ids: set[int]) -> None:
+                originals = command.jobs.filter(pk__in=ids).only("history").order_by("pk")
+                copies.update({job.pk: job.history_entries[-1].other_job_id for job in originals})
+
+            return jobs.run_again(note_copies, by=by), {"copies": copies}
+    return getattr(jobs, name.replace("-", "_"))(by=by), {}
+
+
+def _summary(action: JobAction, changed: Changed, missing: int) -> str:
+    """Summarize the result of an action. *missing* jobs were given by ID but not found."""
+    if not any(changed) and not missing:
+        return f"No jobs were {action.participle} because none matched in an applicable status."
+    parts = [f"{changed.changed} {action.participle}"]
+    if changed.running:
+        parts[0] += f" ({changed.running} of them running, being stopped)"
+    if changed.busy:
+        parts.append(f"{changed.busy} busy (locked by another transaction; try again)")
+    if changed.skipped:
+        parts.append(f"{changed.skipped} skipped ({action.skip_reason})")
+    if changed.key_held:
+        parts.append(f"{changed.key_held} skipped (an unfinished job has the same key)")
+    if missing:
+        parts.append(f"{missing} not found")
+    return ", ".join(parts)

@@ -1,0 +1,100 @@
+"""What all subcommands share: their common options, and output as escaped text or as JSON."""
+
+import getpass
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from django.core.management.base import CommandError, CommandParser, OutputWrapper
+from django.core.serializers.json import DjangoJSONEncoder
+
+from django_pgqueue.backend import PgQueueBackend
+from django_pgqueue.core.parsing import parse_integer
+from django_pgqueue.core.text import escape_line, escape_lines, escaped_json
+from django_pgqueue.models import Job
+from django_pgqueue.models.querysets import JobQuerySet
+
+from ..arguments import parsed_by
+
+
+@dataclass(frozen=True)
+class Invocation:
+    """One call of a subcommand."""
+
+    backend: PgQueueBackend
+    options: dict[str, Any]
+    stdout: OutputWrapper
+    stderr: OutputWrapper
+
+    @property
+    def jobs(self) -> JobQuerySet[Job]:
+        """The jobs of the backend."""
+        return Job.objects.using(self.backend.database).filter(backend=self.backend.alias)
+
+    @property
+    def operator(self) -> str:
+        """The name under which changes are recorded."""
+        try:
+            return self.options.get("by") or getpass.getuser()
+        except (KeyError, OSError):  # a container may run under a user id that has no name
+            return "unknown"
+
+    def get_job(self, job_id: int, jobs: JobQuerySet[Job] | None = None) -> Job:
+        """Return a job of the backend, or of *jobs*. Raises ``CommandError`` if there is none."""
+        job = (self.jobs if jobs is None else jobs).filter(pk=job_id).first()
+        if job is None:
+            raise CommandError(f"There is no job {job_id}.")
+        return job
+
+    def print(self, text: str, *, multiline: bool = False) -> None:
+        """Print *text* with its control characters escaped."""
+        self.stdout.write(escape_lines(text) if multiline else escape_line(text))
+
+    def print_json(self, value: Any) -> None:
+        self.stdout.write(escaped_json(value, cls=DjangoJSONEncoder))
+
+    def print_rows(self, rows: list[dict[str, Any]], empty_message: str = "", *, multiline: bool = False) -> None:
+        """Print the ``text`` of each row, or all rows as JSON."""
+        if self.options["json"]:
+            self.print_json(rows)
+        else:
+            for text in [row["text"] for row in rows] or [empty_message]:
+                self.print(text, multiline=multiline)
+
+    def note(self, text: str) -> None:
+        """Print a remark that is not part of the result, on standard error."""
+        self.stderr.write(escape_line(text))
+
+
+def add_subcommand(
+    subparsers: Any, name: str, handler: Callable[[Invocation], None], summary: str, details: str = ""
+) -> CommandParser:
+    """Add a subcommand with the common options. Its ``--help`` shows the *summary* and the *details*."""
+    description = f"{summary[0].upper()}{summary[1:]}. {details}".rstrip()
+    parser = subparsers.add_parser(name, help=summary, description=description)
+    parser.set_defaults(handler=handler)
+    parser.add_argument("--backend", default="default", metavar="ALIAS", help="backend in TASKS (default: default)")
+    parser.add_argument("--json", action="store_true", help="output JSON")
+    return parser
+
+
+def add_operator(parser: CommandParser) -> None:
+    parser.add_argument("--by", metavar="NAME", help="name of the operator (default: the current system user)")
+
+
+def job_id(text: str) -> int:
+    """The argument type of a job's ID, which the admin shows as ``#123``."""
+    return parsed_by(parse_integer)(text.removeprefix("#"))
+
+
+def table(titles: Sequence[str], rows: Iterable[Sequence[str]], left_aligned: Sequence[str]) -> str:
+    """Return a table in which the columns other than those titled *left_aligned* are aligned right."""
+    cells = [list(titles), *([*map(escape_line, row)] for row in rows)]
+    widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
+    return "\n".join(
+        "  ".join(
+            cell.ljust(width) if title in left_aligned else cell.rjust(width)
+            for title, cell, width in zip(titles, row, widths, strict=True)
+        ).rstrip()
+        for row in cells
+    )

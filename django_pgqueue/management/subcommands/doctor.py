@@ -1,0 +1,38 @@
+"""``pgqueue doctor``: print the findings of `monitoring.doctor`."""
+
+from typing import Any
+
+from django_pgqueue.core.text import escape_line
+from django_pgqueue.monitoring.doctor import examine, examine_tasks
+from django_pgqueue.problems.problem import Severity
+
+from .base import Invocation, add_subcommand
+
+
+def add_subcommands(subparsers: Any) -> None:
+    parser = add_subcommand(
+        subparsers,
+        "doctor",
+        doctor,
+        "diagnose current and potential problems",
+        "Checks jobs, workers and the database. Exits with status 1 on any error or warning.",
+    )
+    parser.add_argument("--tasks", action="store_true", help="only check for jobs that the current code cannot run")
+
+
+def doctor(command: Invocation) -> None:
+    database = command.backend.database
+    found = examine_tasks(database) if command.options["tasks"] else examine(database)
+    rows = [
+        {
+            "text": f"{problem.severity.upper():<8} {escape_line(problem.text)}\n{'':<8} {escape_line(problem.remedy)}",
+            "kind": problem.kind,
+            "severity": problem.severity,
+            "problem": problem.text,
+            "remedy": problem.remedy,
+        }
+        for problem in found
+    ]
+    command.print_rows(rows, "No problems found.", multiline=True)
+    if any(problem.severity in (Severity.ERROR, Severity.WARNING) for problem in found):
+        raise SystemExit(1)

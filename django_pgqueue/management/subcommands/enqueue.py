@@ -1,0 +1,103 @@
+"""``pgqueue enqueue``: enqueue a job, for example from an external cron."""
+
+from datetime import datetime
+from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import CommandError
+from django.utils import dateparse
+
+from django_pgqueue import registry
+from django_pgqueue.compat import InvalidTask, Task, TaskResultDoesNotExist
+from django_pgqueue.core.parsing import parse_choice, parse_duration, parse_integer, parse_json
+from django_pgqueue.exceptions import PgQueueError
+from django_pgqueue.models.search import task_paths
+
+from ..arguments import Merge, add_option, parsed_by
+from . import filters
+from .annotations import convert_call, in_current_time_zone
+from .base import Invocation, add_subcommand, job_id
+
+# The options that are named like keyword arguments of `Task.using`.
+USING = (
+    "priority",
+    "run_after",
+    "expires",
+    "timeout",
+    "max_attempts",
+    "metadata",
+    "depends_on",
+    "on_dependency_failure",
+)
+
+
+def add_subcommands(subparsers: Any) -> None:
+    parser = add_subcommand(
+        subparsers,
+        "enqueue",
+        enqueue,
+        "enqueue a job",
+        "A value for a parameter that is annotated as UUID, date, datetime, time, timedelta or Decimal is converted.",
+    )
+    parser.add_argument("task", metavar="TASK", help="dotted path or name of the task, such as shop.tasks.sync_stock")
+    array, members = parsed_by(parse_json, kind=list), parsed_by(parse_json, kind=dict)
+    for flag, destination, convert, text in (
+        ("--args", "call_args", array, "positional arguments, as a JSON array"),
+        ("--kwargs", "call_kwargs", members, "keyword arguments, as a JSON object"),
+        ("--metadata", "metadata", members, "metadata, as a JSON object"),
+    ):
+        add_option(parser, flag, convert, action=Merge, dest=destination, metavar="JSON", help=text)
+    add_option(parser, "--queue", str, metavar="NAME", help="the job's queue")
+    for flag, convert, metavar, text in (
+        ("--priority", parsed_by(parse_integer, minimum=-100, maximum=100), "N", "from -100 to 100"),
+        ("--run-after", parsed_by(_parse_time), "TIME", "a delay such as 5m, or a date and time"),
+        ("--expires", parsed_by(_parse_time), "TIME", "do not start after this duration, or this date and time"),
+        ("--timeout", parsed_by(parse_duration), "TIME", "time limit of each attempt"),
+        ("--max-attempts", parsed_by(parse_integer, minimum=1), "N", "maximum number of attempts"),
+        ("--on-dependency-failure", parsed_by(_parse_policy), "POLICY", "wait, cancel or run"),
+    ):
+        add_option(parser, flag, convert, metavar=metavar, help=text)
+    parser.add_argument(
+        "--depends-on",
+        action="extend",
+        type=lambda text: [job_id(word) for word in text.split(",")],
+        metavar="ID",
+        help="wait for this job; may be repeated",
+    )
+
+
+def _parse_time(text: str, name: str) -> datetime | float:
+    """Return a date and time, by default in the current time zone, or the seconds of a duration."""
+    if "-" in text[1:] and (timestamp := dateparse.parse_datetime(text.strip())):
+        return in_current_time_zone(timestamp)
+    return parse_duration(text, name)
+
+
+def _parse_policy(text: str, name: str) -> str:
+    return parse_choice(text, ("wait", "cancel", "run"), name)
+
+
+def enqueue(command: Invocation) -> None:
+    options = command.options
+    task = _find(options["task"])
+    try:
+        args, kwargs = convert_call(task, options["call_args"] or [], options["call_kwargs"] or {})
+        given = {"queue_name": options["queue"], **{name: options[name] for name in USING}}
+        using = {name: value for name, value in given.items() if value is not None}
+        result = (task.using(**using) if using else task).enqueue(*args, **kwargs)
+    except (InvalidTask, ImproperlyConfigured, PgQueueError, TaskResultDoesNotExist, TypeError, ValueError) as error:
+        raise CommandError(str(error)) from error
+    text = (
+        f"Job {result.id}."
+        if getattr(result, "created", True)
+        else f"Job {result.id} has the same key and has not finished yet. No new job was enqueued."
+    )
+    command.print_rows([{"id": result.id, "task": options["task"], "text": text}])
+
+
+def _find(name: str) -> Task:
+    path = name if "." in name else filters.full_task_path(name, task_paths())
+    try:
+        return registry.find(path)
+    except registry.UnknownTask as error:
+        raise CommandError(f"{error}{filters.task_hint(name, task_paths())}") from error

@@ -1,0 +1,145 @@
+"""
+The options that select jobs: ``--status``, ``--queue``, ``--task`` and ``--search``.
+
+The first three may be repeated or list several values, of which a job has to match one. An empty value matches no job
+or is refused, so that an unset variable never widens an action.
+"""
+
+from collections.abc import Iterable
+from typing import Any
+
+from django.core.management.base import CommandError, CommandParser
+from django.db import connections
+from django.db.models import Q
+
+from django_pgqueue import registry
+from django_pgqueue.core.parsing import did_you_mean, nearest, parse_queue_names, parse_status
+from django_pgqueue.core.states import Status
+from django_pgqueue.db.scan import scan_queues
+from django_pgqueue.models import Job
+from django_pgqueue.models.querysets import JobQuerySet
+from django_pgqueue.models.search import Search, task_paths, with_ids
+
+from ..arguments import as_list, parsed_by
+from .base import Invocation
+
+EXPIRED = "expired"  # selects the jobs that were cancelled for this reason
+STATUSES = (*Status.values, EXPIRED)
+
+
+def add_filters(parser: CommandParser) -> None:
+    parser.add_argument(
+        "--status",
+        action="extend",
+        type=parsed_by(_parse_statuses),
+        metavar="STATUS",
+        help=f"only this status: {', '.join(STATUSES)}; may be repeated",
+    )
+    parser.add_argument("--queue", action="append", metavar="NAME", help="only this queue; may be repeated")
+    parser.add_argument(
+        "--task", action="append", metavar="PATH", help="only this task, by dotted path or name; may be repeated"
+    )
+    parser.add_argument(
+        "--search",
+        action="append",
+        type=parsed_by(_parse_search),
+        metavar="TEXT",
+        help="only jobs with this in their arguments, metadata, key or error, such as 123 or order_id:123",
+    )
+
+
+def _parse_search(text: str, name: str) -> str:
+    if not text.strip():
+        raise ValueError(f"{name} must not be empty.")
+    return text
+
+
+def _parse_statuses(text: str, name: str) -> list[str]:
+    return [parse_status(word, name, choices=STATUSES) for word in text.split(",")]
+
+
+def has_filters(options: dict[str, Any]) -> bool:
+    return any(value for name in ("status", "queue", "task", "search") for value in as_list(options[name]))
+
+
+def statuses(options: dict[str, Any]) -> list[str]:
+    return list(dict.fromkeys(as_list(options["status"])))
+
+
+def has_status(status: str) -> Q:
+    """Return the condition for one of STATUSES."""
+    return Q(status=Status.CANCELLED, cancel_reason=EXPIRED) if status == EXPIRED else Q(status=status)
+
+
+def filtered(command: Invocation, jobs: JobQuerySet[Job]) -> JobQuerySet[Job]:
+    """Return the *jobs* that match the options other than ``--search``. Print a note about unknown names."""
+    if chosen := statuses(command.options):
+        jobs = jobs.filter(Q(*map(has_status, chosen), _connector=Q.OR))
+    if values := as_list(command.options["queue"]):
+        names = queue_names(command, values)
+        _note_unknown_queues(command, names)
+        jobs = jobs.filter(queue_name__in=names)
+    if values := as_list(command.options["task"]):
+        jobs = jobs.filter(task_path__in=[path for value in values for path in _task_paths(command, value)])
+    return jobs
+
+
+def search_text(options: dict[str, Any]) -> str:
+    return " ".join(as_list(options["search"]))
+
+
+def searched(command: Invocation, jobs: JobQuerySet[Job]) -> JobQuerySet[Job]:
+    """Return the *jobs* that match ``--search``, however old they are."""
+    text = search_text(command.options)
+    return with_ids(jobs, Search(text).first_ids(jobs, None, everywhere=True).ids) if text else jobs
+
+
+def queue_names(command: Invocation, values: list[str]) -> list[str]:
+    """Return the queues that *values* name. The name of a queue that has jobs is not split at its commas."""
+    in_use = {value for value in values if "," in value and command.jobs.filter(queue_name=value).exists()}
+    return [name for value in values for name in parse_queue_names([value], in_use & {value} or command.backend.queues)]
+
+
+def _note_unknown_queues(command: Invocation, names: list[str]) -> None:
+    backend = command.backend
+    undeclared = [name for name in names if name not in backend.queues and "," not in name]
+    if not undeclared:
+        return
+    known = backend.queues | {each.queue_name for each in scan_queues(connections[backend.database])}
+    for name in undeclared:
+        if name not in known and not command.jobs.filter(queue_name=name).exists():
+            command.note(f"Unknown queue {name!r}.{did_you_mean(name, known | _recent(command, 'queue_name'))}")
+
+
+def _task_paths(command: Invocation, value: str) -> list[str]:
+    """Return the paths that one value of ``--task`` stands for. Jobs may have a task that no longer exists."""
+    paths = registry.paths_named(value)
+    if not task_paths().isdisjoint(paths) or command.jobs.filter(task_path__in=paths).exists():
+        return paths
+    if "," in value:
+        return [path for part in value.split(",") for path in _task_paths(command, part.strip())]
+    known = {*task_paths(), *_recent(command, "task_path")}
+    path = full_task_path(value, known)
+    if path not in known:
+        command.note(f"Unknown task {value!r}.{task_hint(value, known)}")
+    return [path]
+
+
+def _recent(command: Invocation, column: str) -> set[str]:
+    """Return the values of *column* among the newest jobs."""
+    return set(command.jobs.order_by("-pk").values_list(column, flat=True)[:1_000])
+
+
+def full_task_path(name: str, paths: Iterable[str]) -> str:
+    """Return the one of *paths* whose function is called *name*, or else *name*. Raise ``CommandError`` for several."""
+    found = sorted(path for path in paths if registry.name_of(path) == name)
+    if len(found) > 1:
+        raise CommandError(f"Several tasks are called {name!r}. Specify one of: {', '.join(found)}.")
+    return found[0] if found else name
+
+
+def task_hint(name: str, paths: Iterable[str]) -> str:
+    """Return a sentence that suggests a task. Only names are compared, because all paths of an app look alike."""
+    by_name = {registry.name_of(path): path for path in sorted(paths)}
+    match = nearest(registry.name_of(name), by_name)
+    return "" if match is None or by_name[match] == name else f" Did you mean {by_name[match]!r}?"

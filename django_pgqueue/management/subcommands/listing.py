@@ -1,0 +1,84 @@
+"""``pgqueue list``: one line for each job."""
+
+from typing import Any
+
+from django_pgqueue.core.parsing import parse_integer
+from django_pgqueue.core.states import Status
+from django_pgqueue.models import Job
+from django_pgqueue.models.calls import CALL_COLUMNS, PREVIEW_BYTES, UNREADABLE, call_of, stored_json, with_json_text
+from django_pgqueue.models.search import Search, with_ids
+
+from ..arguments import add_option, parsed_by
+from . import filters
+from .base import Invocation, add_subcommand
+from .summary import progress_text, status_label, status_time
+
+COLUMNS = (
+    "id",
+    "status",
+    "queue_name",
+    "task_path",
+    "priority",
+    "attempts",
+    "max_attempts",
+    "available_at",
+    "claimed_at",
+    "claimed_by",
+    "finished_at",
+    "last_error",
+    "expires_at",
+    "cancel_reason",
+)
+ARGUMENT_CHARS = 80
+
+
+def add_subcommands(subparsers: Any) -> None:
+    parser = add_subcommand(subparsers, "list", list_jobs, "list jobs, newest first")
+    filters.add_filters(parser)
+    add_option(
+        parser,
+        "--limit",
+        parsed_by(parse_integer, maximum=2**63 - 1),
+        default=20,
+        metavar="N",
+        help="maximum number of jobs (default: 20)",
+    )
+
+
+def list_jobs(command: Invocation) -> None:
+    limit = command.options["limit"]
+    chosen = filters.filtered(command, command.jobs)
+    if text := filters.search_text(command.options):
+        chosen = with_ids(command.jobs, Search(text).first_ids(chosen, limit, everywhere=True).ids)
+    jobs = list(
+        with_json_text(chosen.only(*COLUMNS), PREVIEW_BYTES, (*CALL_COLUMNS, "progress")).order_by("-pk")[:limit]
+    )
+    if command.options["json"]:
+        command.print_json(list(map(_as_object, jobs)))
+        return
+    for job in jobs:
+        command.print(_line(job))
+    if not jobs:
+        command.note("No matching jobs.")
+    elif len(jobs) == limit:
+        command.note(f"Showing the newest {len(jobs)}. Use --limit to show more.")
+
+
+def _as_object(job: Job) -> dict[str, Any]:
+    progress = stored_json(job, "progress")
+    return {**{name: getattr(job, name) for name in COLUMNS}, "progress": None if progress is UNREADABLE else progress}
+
+
+def _line(job: Job) -> str:
+    call = call_of(job)
+    line = (
+        f"{job.pk:>10}  {status_label(job):<9} {status_time(job):<30}  "
+        f"{job.task_path}({call.format_arguments(ARGUMENT_CHARS)}) on {job.queue_name}, "
+        f"attempt {job.attempts} of {job.max_attempts}"
+    )
+    if job.status == Status.RUNNING and (progress := progress_text(job)):
+        return f"{line}, {call.scrub(progress)}"
+    if job.last_error and job.status != Status.DONE:
+        # Without the arguments, secrets in the error's message can't be recognized.
+        return f"{line}: {call.scrub(job.last_error) if call.is_complete else job.last_error.partition(':')[0]}"
+    return line

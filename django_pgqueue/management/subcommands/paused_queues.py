@@ -1,0 +1,72 @@
+"""``pgqueue pause`` and ``pgqueue resume``."""
+
+import math
+from typing import Any
+
+from django.core.management.base import CommandError
+from django.db import connections
+
+from django_pgqueue.core.parsing import did_you_mean, parse_duration
+from django_pgqueue.db import paused_queues
+
+from ..arguments import add_option, parsed_by
+from ..backends import check_queues
+from .base import Invocation, add_operator, add_subcommand
+from .filters import queue_names
+
+
+def add_subcommands(subparsers: Any) -> None:
+    parser = add_subcommand(subparsers, "pause", pause, "pause a queue; without a name, list paused queues")
+    parser.add_argument("queue_name", nargs="?", metavar="QUEUE", help="a queue, or several separated by commas")
+    add_option(
+        parser,
+        "--for",
+        parsed_by(parse_duration, maximum=math.inf),
+        dest="seconds",
+        metavar="TIME",
+        help="duration, such as 30m, 1h30m or 1d",
+    )
+    parser.add_argument("--note", metavar="TEXT", help="reason for the pause")
+    add_operator(parser)
+
+    parser = add_subcommand(subparsers, "resume", resume, "resume a paused queue")
+    parser.add_argument("queue_name", metavar="QUEUE", help="a queue, or several separated by commas")
+    parser.add_argument("--everybody", action="store_true", help="also remove pauses created by other users")
+    add_operator(parser)
+
+
+def pause(command: Invocation) -> None:
+    backend, options = command.backend, command.options
+    names = [] if options["queue_name"] is None else queue_names(command, [options["queue_name"]])
+    check_queues(backend, names)
+    for name in names:
+        paused_queues.pause(
+            connections[backend.database],
+            backend.alias,
+            name,
+            command.operator,
+            options["note"] or "",
+            options["seconds"],
+        )
+    _print_pauses(command)
+
+
+def resume(command: Invocation) -> None:
+    backend, given = command.backend, command.options["queue_name"]
+    connection = connections[backend.database]
+    by = None if command.options["everybody"] else command.operator
+    names = dict.fromkeys([given, *queue_names(command, [given])])
+    if not sum(paused_queues.resume(connection, backend.alias, name, by) for name in names):
+        check_queues(backend, queue_names(command, [given]))  # checked late: a paused queue may no longer be in QUEUES
+        pauses = paused_queues.pauses(connection, backend.alias)
+        if others := [pause for pause in pauses if pause.queue_name in names]:
+            hint = f" {others[0]}. Use --everybody to remove that pause."
+        else:
+            hint = did_you_mean(given, [pause.queue_name for pause in pauses])
+        raise CommandError(f"{command.operator} has not paused {given!r}.{hint}")
+    _print_pauses(command)
+
+
+def _print_pauses(command: Invocation) -> None:
+    pauses = paused_queues.pauses(connections[command.backend.database], command.backend.alias)
+    command.print_rows([{**pause._asdict(), "text": str(pause)} for pause in pauses], "No queue is paused.")

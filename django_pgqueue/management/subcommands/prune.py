@@ -1,0 +1,47 @@
+"""``pgqueue prune``: delete finished jobs."""
+
+from typing import Any
+
+from django.core.management.base import CommandError
+
+from django_pgqueue.core.parsing import parse_duration
+from django_pgqueue.core.states import FINISHED, Status
+
+from ..arguments import parsed_by
+from . import filters
+from .base import Invocation, add_subcommand
+
+PRUNABLE = (*FINISHED, filters.EXPIRED)
+
+
+def add_subcommands(subparsers: Any) -> None:
+    parser = add_subcommand(subparsers, "prune", prune, "delete finished jobs", "The default status is done.")
+    filters.add_filters(parser)
+    parser.add_argument(
+        "--older-than",
+        type=parsed_by(_parse_age),
+        required=True,
+        metavar="TIME",
+        help="only jobs that finished longer ago than this, such as 12h or 30d",
+    )
+
+
+def _parse_age(text: str, name: str) -> float:
+    seconds = parse_duration(text, name)
+    if seconds and not any(character.isalpha() or character == ":" for character in text):
+        # Somebody who means 30 days would lose all jobs older than 30 seconds.
+        raise ValueError(f"{name} needs a unit, such as {text.strip()}d or {text.strip()}s.")
+    return seconds
+
+
+def prune(command: Invocation) -> None:
+    statuses = filters.statuses(command.options) or [Status.DONE]
+    if live := [status for status in statuses if status not in PRUNABLE]:
+        raise CommandError(f"Cannot prune {live[0]} jobs. --status must be one of: {', '.join(PRUNABLE)}.")
+    jobs = filters.searched(command, filters.filtered(command, command.jobs))
+    rows = []
+    for status in statuses:
+        stored = Status.CANCELLED if status == filters.EXPIRED else status
+        deleted = jobs.filter(filters.has_status(status)).prune(command.options["older_than"], statuses=[stored])
+        rows.append({"text": f"{deleted} {status} job(s) deleted.", "deleted": deleted})
+    command.print_rows(rows)

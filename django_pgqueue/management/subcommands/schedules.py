@@ -1,0 +1,76 @@
+"""``pgqueue schedules``: list, enable, disable and run schedules."""
+
+from typing import Any
+
+from django.core.management.base import CommandError
+
+from django_pgqueue.core.parsing import did_you_mean
+from django_pgqueue.core.text import manage_command
+from django_pgqueue.models import Schedule
+
+from ..arguments import as_list
+from .base import Invocation, add_subcommand
+
+FLAGS = {"on": "enable this schedule", "off": "disable this schedule", "run": "run this schedule now"}
+
+
+def add_subcommands(subparsers: Any) -> None:
+    parser = add_subcommand(subparsers, "schedules", manage_schedules, "list, enable, disable or run schedules")
+    for flag, text in FLAGS.items():
+        parser.add_argument(f"--{flag}", action="append", default=[], metavar="NAME", help=f"{text}; may be repeated")
+
+
+def manage_schedules(command: Invocation) -> None:
+    """Apply ``--on``, ``--off`` and ``--run``, then list all schedules."""
+    backend = command.backend
+    schedules = Schedule.objects.using(backend.database).filter(backend=backend.alias).select_related("progress")
+    # All are looked up first, so that a misspelled name changes nothing.
+    chosen = [(flag, _get(command, schedules, name)) for flag in FLAGS for name in as_list(command.options[flag])]
+    job_ids: dict[str, int] = {}
+    for flag, schedule in chosen:
+        if flag == "run":
+            job_ids[schedule.name] = _run(command, schedule)
+        else:
+            schedule.switch(on=flag == "on")
+    command.print_rows(
+        [{**_row(schedule), "enqueued_job_id": job_ids.get(schedule.name)} for schedule in schedules.order_by("name")],
+        "There are no schedules. Those defined in code appear when a worker starts.",
+    )
+
+
+def _get(command: Invocation, schedules: Any, name: str) -> Schedule:
+    schedule = schedules.filter(name=name).first()
+    if schedule is None:
+        hint = did_you_mean(name, schedules.values_list("name", flat=True))
+        listing = manage_command("pgqueue schedules", backend=command.backend.alias)
+        raise CommandError(f"There is no schedule {name!r}.{hint} To list schedules, run: {listing}")
+    return schedule
+
+
+def _run(command: Invocation, schedule: Schedule) -> int:
+    job = schedule.run_now()
+    if not job.is_new:
+        raise CommandError(f"Schedule {schedule.name!r} was not run because job {job.id} has not finished yet.")
+    if not command.options["json"]:
+        command.print(f"Enqueued job {job.id} for {schedule.name!r}.")
+    return job.id
+
+
+def _row(schedule: Schedule) -> dict[str, Any]:
+    progress = schedule.known_progress
+    runs = schedule.next_runs(1)
+    state = "on" if schedule.is_enabled else "off"
+    if schedule.retired_at is not None:
+        state = "retired"
+    elif progress is not None and progress.problem:
+        state = "problem"
+    next_run = runs[0].isoformat(timespec="seconds") if runs else ""
+    return {
+        "text": f"{state:<8} {next_run:<25} {schedule.name}: {schedule.timing.words}",
+        "name": schedule.name,
+        "state": state,
+        "runs": schedule.timing.words,
+        "next": next_run,
+        "last_job_id": None if progress is None else progress.last_job_id,
+        "problem": "" if progress is None else progress.problem,
+    }

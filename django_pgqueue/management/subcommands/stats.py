@@ -1,0 +1,167 @@
+"""``pgqueue stats``: `Job.objects.stats()` as tables or JSON."""
+
+import math
+import time
+from contextlib import suppress
+from typing import Any
+
+from django.core.management.base import CommandError
+from django.db import connections
+
+from django_pgqueue.core.counters import Counts, Histogram
+from django_pgqueue.core.formatting import HOUR, format_count, format_duration, format_quantile
+from django_pgqueue.core.parsing import parse_duration
+from django_pgqueue.models.stats import MAX_HOURS, QueueStats, TaskStats, TaskSummary, read_tasks
+
+from ..arguments import add_option, parsed_by
+from .base import Invocation, add_subcommand, table
+
+WATCH_SECONDS = 2.0
+CLEAR = "\x1b[H\x1b[J"  # move the cursor home and clear the screen
+
+COUNTS = ("done", "retried", "failed", "expired")
+NAME_COLUMNS = ("queue", "task")
+
+
+def add_subcommands(subparsers: Any) -> None:
+    parser = add_subcommand(subparsers, "stats", show_stats, "show queue sizes and recent job statistics")
+    add_option(
+        parser,
+        "--hours",
+        parsed_by(_parse_hours),
+        default=1,
+        metavar="N",
+        help=f"1 to {MAX_HOURS} hours, or a duration such as 7d (default: 1)",
+    )
+    parser.add_argument("--by-task", action="store_true", help="show the failure rate and percentiles of each task")
+    parser.add_argument("--watch", action="store_true", help="refresh every two seconds until interrupted")
+
+
+def _parse_hours(text: str, name: str) -> int:
+    hours = parse_duration(f"{text}h" if text.strip().isdecimal() else text, name) / HOUR
+    if not hours.is_integer():
+        raise ValueError(f"{name} must be a number of whole hours, such as 24 or 7d, not {text!r}.")
+    return int(hours)
+
+
+def show_stats(command: Invocation) -> None:
+    if not 1 <= command.options["hours"] <= MAX_HOURS:
+        raise CommandError(f"--hours must be between 1 and {MAX_HOURS}, the retention period of statistics.")
+    with suppress(KeyboardInterrupt):
+        _print(command)
+        while command.options["watch"]:
+            time.sleep(WATCH_SECONDS)
+            _print(command)
+
+
+def _print(command: Invocation) -> None:
+    options = command.options
+    document, text = (_tasks if options["by_task"] else _queues)(command, options["hours"])
+    if options["watch"] and command.stdout.isatty():
+        command.stdout.write(CLEAR, ending="")
+    if options["json"]:
+        command.print_json(document)
+    else:
+        command.print(text, multiline=True)
+    command.stdout.flush()
+
+
+def _queues(command: Invocation, hours: int) -> tuple[Any, str]:
+    """Return the JSON document and the text: a table of queues followed by a table of their tasks."""
+    stats = command.backend.jobs.stats(hours)
+    document = {name: [_as_object(row) for row in getattr(stats, name)] for name in ("queues", "tasks", "times")}
+    attempt_columns = (*COUNTS, "waited", "ran")
+    queue_columns = ("queue", "due", "oldest", "blocked", "running", "slots", "dead", *attempt_columns)
+    parts = [
+        f"{stats.at:%Y-%m-%d %H:%M:%S %Z}; done, retried, failed and expired in {_period(hours)}.\n"
+        "The waited and ran columns are upper bounds for 95% of attempts.",
+        table(queue_columns, map(_queue_cells, stats.queues), NAME_COLUMNS),
+    ]
+    if stats.tasks:
+        rows = ([task.task_path, task.queue_name, *_attempt_cells(task)] for task in stats.tasks)
+        parts.append(table(("task", "queue", *attempt_columns), rows, NAME_COLUMNS))
+    return {"at": stats.at, **document}, "\n\n".join(parts)
+
+
+def _tasks(command: Invocation, hours: int) -> tuple[Any, str]:
+    """Return the JSON document and the text for ``--by-task``. The most failing, then the slowest, come first."""
+    tasks = read_tasks(connections[command.backend.database], hours)
+    tasks.sort(key=lambda task: (-(task.counts.failure_rate or 0), -(task.counts.ran.quantile(0.95) or 0)))
+    titles = ("task", *COUNTS, "failure rate", "waited p50", "waited p95", "ran p50", "ran p95")
+    text = (
+        f"Attempts in {_period(hours)}. Percentiles are upper bounds.\n\n"
+        f"{table(titles, map(_task_cells, tasks), NAME_COLUMNS)}"
+    )
+    return list(map(_task_object, tasks)), text if tasks else f"No attempts finished in {_period(hours)}."
+
+
+def _period(hours: int) -> str:
+    return "the last hour" if hours == 1 else f"the last {hours} hours"
+
+
+def _queue_cells(queue: QueueStats) -> list[str]:
+    oldest = "" if queue.oldest_seconds is None else format_duration(queue.oldest_seconds)
+    return [
+        queue.queue_name + (" (paused)" if queue.is_paused else " (outage)" if queue.has_outage else ""),
+        format_count(queue.due),
+        oldest,
+        format_count(queue.blocked),
+        format_count(queue.running),
+        str(queue.slots),
+        format_count(queue.dead_letters),
+        *_attempt_cells(queue),
+    ]
+
+
+def _task_cells(task: TaskSummary) -> list[str]:
+    rate = task.counts.failure_rate
+    return [
+        task.task_path,
+        *_count_cells(task.counts),
+        "" if rate is None else f"{rate:.1%}",
+        *_time_cells(task.counts, 0.5, 0.95),
+    ]
+
+
+def _attempt_cells(row: QueueStats | TaskStats) -> list[str]:
+    return [*_count_cells(row), *_time_cells(row, 0.95)]
+
+
+def _count_cells(row: QueueStats | TaskStats | Counts) -> list[str]:
+    return [format_count(getattr(row, name)) for name in COUNTS]
+
+
+def _time_cells(row: QueueStats | TaskStats | Counts, *quantiles: float) -> list[str]:
+    return [format_quantile(times.quantile(quantile)) for times in (row.waited, row.ran) for quantile in quantiles]
+
+
+def _task_object(task: TaskSummary) -> dict[str, Any]:
+    return {
+        "task_path": task.task_path,
+        "queue_names": task.queue_names,
+        **{name: getattr(task.counts, name) for name in (*COUNTS, "failure_rate")},
+        "waited": _durations(task.counts.waited),
+        "ran": _durations(task.counts.ran),
+    }
+
+
+def _as_object(row: Any) -> dict[str, Any]:
+    return {
+        name: _durations(value) if isinstance(value, Histogram) else _finite(value)
+        for name, value in row._asdict().items()
+    }
+
+
+def _durations(histogram: Histogram) -> dict[str, Any]:
+    """Summarize *histogram* in seconds."""
+    return {
+        "count": histogram.count,
+        "mean": histogram.mean,
+        "median": _finite(histogram.quantile(0.5)),
+        "p95": _finite(histogram.quantile(0.95)),
+    }
+
+
+def _finite(value: Any) -> Any:
+    """Replace infinity, which JSON can't represent, with ``None``."""
+    return None if isinstance(value, float) and math.isinf(value) else value

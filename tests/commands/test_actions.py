@@ -1,0 +1,207 @@
+"""The subcommands of ``manage.py pgqueue`` that reschedule, edit, repeat and move jobs, and drain workers."""
+
+import json
+from datetime import timedelta
+from decimal import Decimal
+from uuid import uuid4
+
+import pytest
+from django.core.management import CommandError
+from django.utils import timezone
+
+from django_pgqueue.models import Job, Worker
+from django_pgqueue.testing import run_jobs
+from tests.support.admin_pages import locked_elsewhere, make_job, make_jobs
+from tests.support.app.command_tasks import charge, invoice
+from tests.support.app.tasks import add, nothing
+from tests.support.app.worker_tasks import fail
+from tests.support.helpers import row, second_connection, sql
+
+pytestmark = pytest.mark.django_db
+
+TOMORROW = timezone.now() + timedelta(days=1)
+
+
+def dead_letter(*args, **kwargs):
+    job_id = int(charge.enqueue(*args, **kwargs).id)
+    run_jobs()
+    return job_id
+
+
+def test_run_now_keeps_attempts_and_is_recorded(pgqueue):
+    retrying = make_job(args=[1, 2], attempts=2, available_at=TOMORROW)
+    due = make_job(args=[1, 2])
+
+    printed = pgqueue("run-now", f"#{retrying.pk}", due.pk, "--by", "anna", code=1)
+
+    assert printed == "1 made due, 1 skipped (already due, or in another status)\n"
+    assert len(run_jobs()) == 2
+    assert row(retrying.pk, "attempts") == (3,)
+    assert " anna: " in pgqueue("show", retrying.pk).partition("History:")[2]
+
+
+def test_run_again_names_the_new_job(pgqueue):
+    original = add.enqueue(1, 2).id
+    run_jobs()
+
+    printed = pgqueue("run-again", original)
+    copy = Job.objects.get(status="pending")
+    document = json.loads(pgqueue("run-again", original, "--json"))
+
+    assert printed == f"1 repeated\nJob {original} is repeated as job {copy.pk}.\n"
+    assert copy.args == [1, 2]
+    assert document["copies"] == {original: Job.objects.latest("pk").pk}
+
+
+def test_move_changes_everything_that_matches(pgqueue):
+    moved = add.enqueue_many([[1, 2]] * 2)
+    other = int(nothing.enqueue().id)
+
+    assert pgqueue("move", "--task", "add", "--to-queue", "slow", "--to-priority", "-5") == "2 moved\n"
+
+    assert [row(pk, "queue_name", "priority") for pk in (*moved, other)] == [("slow", -5), ("slow", -5), ("default", 0)]
+
+
+def test_requeue_tries_a_few_then_spreads_the_rest(pgqueue):
+    ids = make_jobs(6, "failed")
+
+    assert pgqueue("requeue", *ids, "--limit", "2") == "2 requeued\n"
+    assert pgqueue("requeue", "--all", "--spread", "4h") == "4 requeued\n"
+
+    hours = [round((job.available_at - timezone.now()) / timedelta(hours=1)) for job in Job.objects.order_by("pk")]
+    assert hours == [0, 0, 0, 1, 2, 3]
+
+
+def test_an_action_applies_to_the_matches_of_a_search(pgqueue):
+    wanted, other = dead_letter(123, "card", "pass"), dead_letter(1234, "card", "pass")
+
+    assert pgqueue("requeue", "--search", "order_id:123") == "1 requeued\n"
+
+    assert [row(pk, "status")[0] for pk in (wanted, other)] == ["pending", "failed"]
+
+
+@pytest.mark.parametrize(
+    ("flags", "args", "kwargs"),
+    [
+        (["--set", "order_id=8", "--set", "postcode=12345"], [8, "card", "pass"], {"postcode": "12345"}),
+        (["--set", "postcode:=null", "--set", 'order_id:="8"'], ["8", "card", "pass"], {"postcode": None}),
+        (["--args", '[1, "a", "b"]', "--kwargs", "{}"], [1, "a", "b"], {}),
+    ],
+)
+def test_edit_changes_arguments_and_requeues(pgqueue, flags, args, kwargs):
+    job_id = dead_letter(7, "card", "pass", postcode="01234")
+
+    assert pgqueue("edit", job_id, *flags) == "1 requeued\n"
+
+    assert row(job_id, "status", "args", "kwargs") == ("pending", args, kwargs)
+
+
+def test_edit_keeps_the_type_of_a_value(pgqueue):
+    job_id = invoice.enqueue(uuid4(), Decimal("1.00")).id
+    pgqueue("cancel", job_id)
+
+    pgqueue("edit", job_id, "--set", "amount=19.90", "--set", "note=second try")
+
+    assert run_jobs()[0].return_value.endswith("Decimal('19.90'), None, None, None, 'second try')")
+
+
+@pytest.mark.parametrize(
+    ("arguments", "message"),
+    [
+        (["edit"], "Specify --set"),
+        (["edit", "--set", "order_id"], "NAME=VALUE"),
+        (["edit", "--set", "order_id=abc"], "For a string, write order_id:="),
+        (["edit", "--set", "order=8"], "order"),
+        (["edit", "--args", "[]"], "cannot be called with these arguments"),
+        (["move"], "Specify --to-queue or --to-priority"),
+        (["move", "--to-queue", "emial"], "Did you mean 'email'"),
+        (["move", "--to-priority", "101"], "from -100 to 100"),
+        (["requeue", "--limit", ""], "must be an integer"),
+    ],
+)
+def test_invalid_input_changes_nothing(pgqueue, arguments, message):
+    job = make_job("failed", task_path=charge.module_path, args=[7, "card", "pass"])
+
+    with pytest.raises(CommandError, match=message):
+        pgqueue(*arguments, "--all")
+
+    assert row(job.pk, "status", "args") == ("failed", [7, "card", "pass"])
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_locked_job_is_reported_as_busy(pgqueue):
+    scheduled, failed = make_job(args=[1, 2], available_at=TOMORROW), make_job("failed", args=[1, 2])
+    done = make_job("done", args=[1, 2])
+
+    with locked_elsewhere(scheduled, failed, done):
+        outputs = [
+            pgqueue("run-now", scheduled.pk, code=1),
+            pgqueue("move", scheduled.pk, "--to-priority", "1", code=1),
+            pgqueue("edit", failed.pk, "--set", "a=3", code=1),
+            pgqueue("requeue", failed.pk, "--spread", "1h", code=1),
+            pgqueue("run-again", done.pk, code=1),
+        ]
+
+    assert [output for output in outputs if ", 1 busy (locked" not in output] == []
+
+
+def test_show_counts_dependencies_and_suggests_a_command_that_requeues_the_failed_ones(pgqueue):
+    failed = fail.enqueue_many([["a"], ["b"]])
+    done = nothing.enqueue_many([[]] * 21)
+    unrelated = int(fail.enqueue("c").id)
+    callback = nothing.using(depends_on=[*failed, *done]).enqueue().id
+    run_jobs()
+
+    text = pgqueue("show", callback)
+    suggested = text.partition("To requeue them, run: manage.py pgqueue ")[2].splitlines()[0]
+
+    assert "21 of 23 done, 2 failed" in text
+    assert f"Depends on: {', '.join(map(str, [*failed, *done[:18]]))}, …\n" in text
+    assert f"Failed dependencies: {failed[0]}, {failed[1]}\n" in text
+    assert f"Dependent jobs: {callback}\n" in pgqueue("show", done[0])
+    assert pgqueue(*suggested.split()) == "2 requeued\n"
+    assert [row(pk, "status")[0] for pk in (*failed, unrelated)] == ["pending", "pending", "failed"]
+    pgqueue("cancel", callback)
+    assert "Dependencies: 21 of 23 done.\n" in pgqueue("show", callback)
+
+
+def make_worker(name, hostname="a", is_claiming=True):
+    return Worker.objects.create(
+        name=name,
+        hostname=hostname,
+        process_id=1,
+        backend="default",
+        queues="*",
+        concurrency=4,
+        is_claiming=is_claiming,
+    )
+
+
+def test_workers_are_drained_by_host_and_resumed_by_name(pgqueue):
+    def states(*flags):
+        return [worker["state"] for worker in json.loads(pgqueue("workers", *flags, "--json"))]
+
+    for name in ("a:1", "a:2", "b:1"):
+        make_worker(name, hostname=name[0])
+    make_job("running", claimed_by="a:1:7:token")
+
+    assert states("--drain", "a") == ["draining", "draining", "active"]
+    Worker.objects.filter(hostname="a").update(is_claiming=False)
+    assert states() == ["draining", "drained", "active"]
+    assert pgqueue("workers", "--resume", "a:1").splitlines()[1].split() == ["a:1", "active", "1", "4", "*"]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_workers_that_cannot_be_drained_are_reported(pgqueue):
+    locked = make_worker("web-1:1", "web-1")
+    make_worker("web-1:2", "web-1", is_claiming=None)
+
+    with second_connection() as other:
+        sql(other, "BEGIN")
+        sql(other, "SELECT 1 FROM django_pgqueue_worker WHERE id = %s FOR UPDATE", [locked.pk])
+        with pytest.raises(CommandError, match=r"1 worker.s. not drained: busy .* not drained: an earlier release"):
+            pgqueue("workers", "--drain", "web-1")
+    with pytest.raises(CommandError, match=r"no worker or host 'web1'. Did you mean 'web-1'"):
+        pgqueue("workers", "--drain", "web1")
+
+    assert not Worker.objects.exclude(drained_at=None).exists()

@@ -1,0 +1,197 @@
+"""The commands accept values as people type them, and say what they could not use."""
+
+import json
+from datetime import timedelta
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from django_pgqueue.management.commands import runworker
+from django_pgqueue.models import Job, Pause
+from tests.monitoring.test_health import register_fake_worker
+from tests.support.admin_pages import make_job
+from tests.support.app.tasks import add, echo, nothing
+from tests.support.helpers import backend
+
+pytestmark = pytest.mark.django_db
+
+
+def held(column):
+    return set(Job.objects.filter(status="held").values_list(column, flat=True))
+
+
+@pytest.fixture
+def worker_config(monkeypatch):
+    """Return the configuration of the worker that ``runworker`` would start."""
+    configs = []
+    monkeypatch.setattr(runworker, "_run_in_this_process", configs.append)
+
+    def parse(*flags):
+        call_command("runworker", *flags)
+        return configs.pop()
+
+    return parse
+
+
+@pytest.mark.parametrize("flags", [["--queue", "email", "--queue", "slow"], ["--queue", "email, slow"]])
+def test_several_queues_are_all_used(pgqueue, flags):
+    for name in ("default", "email", "slow"):
+        make_job(queue_name=name)
+
+    pgqueue("hold", *flags)
+
+    assert held("queue_name") == {"email", "slow"}
+
+
+@pytest.mark.parametrize("flags", [["--task", add.module_path, "--task", echo.module_path], ["--task", "add,echo"]])
+def test_several_tasks_are_all_used(pgqueue, flags):
+    for task in (add, echo, nothing):
+        make_job(task_path=task.module_path)
+
+    pgqueue("hold", *flags)
+
+    assert held("task_path") == {add.module_path, echo.module_path}
+    assert pgqueue.errors == ""
+
+
+def test_several_statuses_are_all_used(pgqueue):
+    for status in ("done", "failed", "cancelled"):
+        make_job(status)
+
+    listed = json.loads(pgqueue("list", "--status", "FAILED", "--status", "Successful", "--json"))
+    pruned = pgqueue("prune", "--status", "failed,canceled", "--older-than", "1h30m")
+
+    assert {row["status"] for row in listed} == {"failed", "done"}
+    assert pruned == "1 failed job(s) deleted.\n1 cancelled job(s) deleted.\n"
+    assert Job.objects.get().status == "done"
+
+
+def test_keyword_arguments_of_call_command_may_be_strings(pgqueue):
+    make_job(queue_name="email")
+    make_job()
+
+    pgqueue("hold", queue="email", status="pending")
+
+    assert held("queue_name") == {"email"}
+
+
+def test_a_queue_with_a_comma_in_its_name_is_not_split(pgqueue, settings):
+    settings.TASKS = {"default": backend()}
+    for name in ("a", "b", "a,b"):
+        make_job(queue_name=name)
+
+    pgqueue("hold", "--queue", "a,b")
+
+    assert held("queue_name") == {"a,b"}
+
+
+@pytest.mark.parametrize("flag", ["--queue", "--task", "--status", "--search"])
+@pytest.mark.parametrize("others", [[], ["--all"]])
+def test_an_empty_filter_selects_nothing(pgqueue, flag, others):
+    make_job()
+
+    try:
+        assert pgqueue("cancel", flag, "", *others).startswith("No jobs were cancelled")
+    except CommandError:
+        assert not others or flag in ("--status", "--search")
+
+    assert Job.objects.get().status == "pending"
+
+
+@pytest.mark.parametrize("declared", [["email"], []])
+def test_a_misspelled_queue_is_named_with_the_nearest_one(pgqueue, settings, declared):
+    settings.TASKS = {"default": backend(*declared)}
+    make_job(queue_name="email")
+    make_job("failed", queue_name="removed")
+
+    assert pgqueue("cancel", "--queue", "emial", "--queue", "removed").startswith("No jobs were cancelled")
+
+    assert pgqueue.errors == "Unknown queue 'emial'. Did you mean 'email'?\n"
+
+
+def test_a_misspelled_task_is_named_with_the_nearest_one(pgqueue):
+    pgqueue("list", "--task", "shop.tasks.confirm_ordr")
+
+    assert (
+        "Unknown task 'shop.tasks.confirm_ordr'. Did you mean 'tests.support.app.tasks.confirm_order'?"
+        in pgqueue.errors
+    )
+
+
+def test_an_ambiguous_task_name_changes_nothing(pgqueue):
+    make_job(task_path="shop.tasks.add")
+
+    with pytest.raises(CommandError, match="Several tasks are called 'add'"):
+        pgqueue("cancel", "--task", "add")
+
+
+def test_several_queues_are_paused_and_resumed(pgqueue):
+    pgqueue("pause", "email,slow", "--for", "1h30m")
+
+    pauses = {pause.queue_name: pause.until - pause.paused_at for pause in Pause.objects.all()}
+    assert {name: round(length / timedelta(minutes=1)) for name, length in pauses.items()} == {"email": 90, "slow": 90}
+    assert pgqueue("resume", "email,slow") == "No queue is paused.\n"
+
+
+def test_hours_may_be_a_duration(pgqueue):
+    assert "the last 168 hours" in pgqueue("stats", "--hours", "1w")
+    with pytest.raises(CommandError, match="whole hours"):
+        pgqueue("stats", "--hours", "90m")
+
+
+@pytest.mark.parametrize(
+    ("declared", "served"), [([], ("a", "b", "a,b")), (["a", "b"], ("a", "b")), (["a", "b", "a,b"], ("a,b",))]
+)
+def test_worker_serves_a_list_of_queues(worker_config, settings, declared, served):
+    settings.TASKS = {"default": backend(*declared)}
+
+    assert worker_config("--queue", "a,b").queues.named == served
+    assert worker_config("--exclude-queue", "a,b").queues.excluded == served
+
+
+def test_worker_accepts_units(worker_config):
+    config = worker_config("--grace", "1h30m", "--max-memory", "512M")
+
+    assert (config.grace, config.max_memory) == (5_400, 512)
+    assert [worker_config("--max-memory", size).max_memory for size in ("512", "1.5GB")] == [512, 1_536]
+
+
+def test_empty_values_select_the_defaults_of_a_worker(worker_config):
+    names = "backend queue exclude-queue concurrency processes max-connections max-jobs max-memory grace"
+
+    assert worker_config(*(f"--{name}=" for name in names.split())) == worker_config()
+
+
+def test_reload_shortens_only_the_default_grace_period(worker_config):
+    configs = [worker_config(*flags) for flags in ([], ["--reload"], ["--reload", "--grace", "9"])]
+
+    assert [config.grace for config in configs] == [25, 1, 9]
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        (["--queue", "default,emial"], "Unknown queue 'emial'. Did you mean 'email'"),
+        (["--grace", "2d"], "--grace: the value must be from 0 to 86400 seconds, not '2d'"),
+        (["--max-memory", "512K"], "--max-memory: the value must be at least"),
+        (["--concurrency", "four"], "must be an integer from 1 to 1000, not 'four'"),
+        (["--reload", "--burst"], "cannot be combined"),
+    ],
+)
+def test_worker_names_an_invalid_value(worker_config, flags, message):
+    with pytest.raises(CommandError, match=message):
+        worker_config(*flags)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_health_check_takes_a_list_of_queues(settings, capsys):
+    settings.TASKS = {"default": backend()}
+    register_fake_worker("first", named=["a"])
+
+    with pytest.raises(SystemExit):
+        call_command("pgqueue_health", "--queue", "a,b", "--max-wait", "5m")
+    assert "FAILED  workers" in capsys.readouterr().out
+
+    register_fake_worker("second", named=["b"])
+    call_command("pgqueue_health", "--queue", "a,b", "--max-wait", "")
+    assert "FAILED" not in capsys.readouterr().out

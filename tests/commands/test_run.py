@@ -1,0 +1,297 @@
+"""``manage.py pgqueue run``: one job in the foreground."""
+
+import asyncio
+import bdb
+import io
+import json
+import logging
+import os
+import signal
+import subprocess
+import sys
+import threading
+from datetime import timedelta
+
+import pytest
+from django.core.management import CommandError
+from django.db import connection, transaction
+from django.utils import timezone, translation
+
+from django_pgqueue.models import Job
+from django_pgqueue.signals import worker_process_started
+from django_pgqueue.testing import run_jobs
+from tests.settings import database_url
+from tests.support.admin_pages import locked_elsewhere, make_job
+from tests.support.app import tasks
+from tests.support.app.command_tasks import charge, pause_at_breakpoint
+from tests.support.app.models import Mark
+from tests.support.app.tasks import act, act_async, act_atomically, act_with_context, add, nothing
+from tests.support.documents import ROOT
+from tests.support.helpers import PATIENCE_SECONDS, InThread, backend, claim_jobs, row, wait_until
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+TOMORROW = timezone.now().replace(microsecond=0) + timedelta(days=1)
+
+
+@pytest.fixture(autouse=True)
+def _keep_logging(monkeypatch):
+    monkeypatch.setattr("django_pgqueue.management.subcommands.run.configure_logging", lambda level: None)
+
+
+def job_that(action, task=act):
+    tasks.ACTS["foreground"] = action
+    return int(task.enqueue("foreground").id)
+
+
+def raising(error):
+    def action():
+        raise error
+
+    return action
+
+
+class Wrapping:
+    def __call__(self, context, run):
+        context.metadata["wrapped"] = True
+        return run()
+
+
+def test_job_runs_on_the_main_thread_as_in_a_worker(pgqueue, settings):
+    def action(context):
+        context.progress(3, 4)
+        context.save_metadata()
+        assert InThread(lambda: row(job_id, "status", "attempts")).result() == ("running", 1)
+        return [threading.current_thread().name, translation.get_language(), len(started)]
+
+    def on_start(**kwargs):
+        started.append(kwargs)
+
+    settings.TASKS = {"default": backend(MIDDLEWARE=[f"{__name__}.Wrapping"])}
+    started = []
+    worker_process_started.connect(on_start)
+    other = int(nothing.using(priority=100).enqueue().id)
+    job_id = job_that(action, act_with_context)
+
+    printed = pgqueue("run", job_id)
+
+    assert printed == f"Job {job_id} is done. It returned ['MainThread', {settings.LANGUAGE_CODE!r}, 1].\n"
+    assert row(job_id, "metadata", "progress__done") == ({"wrapped": True}, 3)
+    assert row(other, "status") == ("pending",)
+
+
+def test_json_output_is_separate_from_what_the_task_prints(pgqueue):
+    async def action():
+        print("working")
+
+    job_id = job_that(action, act_async)
+
+    [result] = json.loads(pgqueue("run", job_id, "--json"))
+
+    assert (result["id"], result["status"], pgqueue.errors) == (job_id, "done", "working\n")
+
+
+def test_atomic_task_commits_with_its_job(pgqueue):
+    pgqueue("run", job_id := job_that(lambda: Mark.objects.create(note="once").note, act_atomically))
+
+    assert row(job_id, "status", "return_value") == ("done", Mark.objects.get().note)
+
+
+def test_failure_is_retried_as_usual_and_opens_a_post_mortem(pgqueue, monkeypatch, settings):
+    def action():
+        logging.getLogger("shop").warning("Counting")
+        remaining = 41 + 1
+        raise ValueError(remaining // 2)
+
+    settings.TASKS = {"default": backend(CAPTURE_LOG_LINES=5)}
+    job_id = job_that(action)
+    monkeypatch.setattr(sys, "stdin", io.StringIO("p remaining\nq\n"))
+
+    printed = pgqueue("run", job_id, "--pdb", code=1)
+
+    assert "(Pdb) 42\n" in printed
+    assert f"Job {job_id} did not succeed. It is pending, due " in printed
+    assert "ValueError: 21" in pgqueue.errors
+    assert row(job_id, "status", "attempts", "last_error") == ("pending", 1, "ValueError: 21")
+    assert pgqueue("show", job_id).endswith(" WARNING shop: Counting\n")
+
+
+@pytest.mark.parametrize("status", ["pending", "held", "failed", "cancelled"])
+def test_job_that_no_worker_would_start_now_is_run(pgqueue, status):
+    job = make_job(status, args=[1, 2], available_at=TOMORROW)
+
+    pgqueue("run", job.pk, "--by", "anna")
+
+    job.refresh_from_db()
+    assert (job.status, job.return_value) == ("done", 3)
+    assert {entry.by for entry in job.history_entries} == {"anna"}
+
+
+def test_dead_letter_that_fails_again_is_not_retried(pgqueue):
+    job = make_job("failed", task_path=charge.module_path, args=[7, "4111-1111", "hunter2"], max_attempts=5)
+
+    assert pgqueue("run", job.pk, code=1) == f"Job {job.pk} did not succeed. It is failed.\n"
+
+    assert "ValueError: ******** and ******** were refused" in pgqueue.errors
+    assert job.failed_attempts.count() == 1
+
+
+def test_expired_job_does_not_start(pgqueue):
+    job = make_job(args=[1, 2], expires_at=timezone.now())
+
+    assert pgqueue("run", job.pk, code=1).endswith("It is expired.\n")
+
+
+@pytest.mark.parametrize("task", [act, act_atomically], ids=["plain", "atomic"])
+@pytest.mark.parametrize("stop", [signal.SIGINT, signal.SIGTERM, "quit"], ids=str)
+def test_stopping_releases_the_job_without_using_an_attempt(pgqueue, task, stop):
+    def action():
+        Mark.objects.create(note="started")
+        if stop == "quit":
+            raise bdb.BdbQuit
+        signal.raise_signal(stop)
+
+    job_id = job_that(action, task)
+    handler = signal.getsignal(signal.SIGINT)
+
+    assert "was stopped. It is pending" in pgqueue("run", job_id, "--pdb", code=130)
+
+    assert row(job_id, "status", "attempts") == ("pending", 0)
+    assert Mark.objects.count() == (task is act)
+    assert signal.getsignal(signal.SIGINT) is handler
+
+
+def test_ctrl_c_ends_an_async_task_before_the_job_is_released(pgqueue):
+    async def action():
+        try:
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
+            await asyncio.Event().wait()
+        finally:
+            await Mark.objects.acreate(note=(await Job.objects.aget()).status)
+
+    job_id = job_that(action, act_async)
+
+    pgqueue("run", job_id, code=130)
+
+    assert (Mark.objects.get().note, *row(job_id, "status", "attempts")) == ("running", "pending", 0)
+
+
+@pytest.mark.parametrize("status", ["pending", "held", "failed"])
+def test_stopping_does_not_hand_a_waiting_job_to_the_workers(pgqueue, status):
+    tasks.ACTS["foreground"] = raising(KeyboardInterrupt)
+    job = make_job(status, task_path=act.module_path, args=["foreground"], available_at=TOMORROW)
+
+    pgqueue("run", job.pk, code=130)
+
+    assert Job.objects.claim("worker") == []
+    job.refresh_from_db()
+    assert job.status == ("pending" if status == "pending" else "held")
+    assert job.status == "held" or abs(job.available_at - TOMORROW) < timedelta(minutes=2)
+
+
+def test_stopped_scheduled_job_does_not_hold_up_its_order(pgqueue):
+    scheduled = job_that(raising(KeyboardInterrupt), act.using(order_key="k", run_after=TOMORROW))
+    pgqueue("run", scheduled, code=130)
+
+    later = nothing.using(order_key="k").enqueue()
+
+    assert [result.id for result in run_jobs()] == [later.id]
+    assert row(scheduled, "status", "lane_state") == ("blocked", "scheduled")
+
+
+def test_lease_is_renewed_and_a_cancelled_job_keeps_no_outcome(pgqueue, settings):
+    def action(context):
+        [first] = row(job_id, "lease_until")
+        wait_until(lambda: row(job_id, "lease_until")[0] > first, "a renewal")
+        wait_until(Job.objects.filter(pk=job_id).cancel, "the cancellation")
+        wait_until(lambda: context.cancelled, "the task to notice")
+        return "too late"
+
+    settings.TASKS = {"default": backend(LEASE_SECONDS=1)}
+    job_id = job_that(action, act_with_context)
+
+    assert "the outcome was not recorded. It is cancelled." in pgqueue("run", job_id, code=1)
+
+    assert row(job_id, "return_value") == (None,)
+
+
+def test_order_is_respected_without_a_worker(pgqueue):
+    first, second = add.using(order_key="k").enqueue_many([[1, 2]] * 2)
+
+    with pytest.raises(CommandError, match=f"Waiting for job {first} of .*pgqueue start-anyway {second}$"):
+        pgqueue("run", second)
+    pgqueue("run", first)
+    pgqueue("run", second)
+
+    assert set(Job.objects.values_list("status", flat=True)) == {"done"}
+
+
+def test_a_refusal_leaves_a_cancelled_job_unchanged(pgqueue):
+    first, *_others = tasks.report.enqueue_many([[1]] * 3)  # two may run at a time
+    Job.objects.filter(pk=first).cancel()
+    claim_jobs(2)
+    before = Job.objects.filter(pk=first).values().get()
+
+    with pytest.raises(CommandError, match="Waiting for one of 2 running jobs"):
+        pgqueue("run", first)
+
+    assert Job.objects.filter(pk=first).values().get() == before
+
+
+def test_dependencies_are_respected_without_a_worker(pgqueue):
+    first = nothing.enqueue()
+    second = nothing.using(depends_on=[first]).enqueue()
+
+    with pytest.raises(CommandError, match="0 of 1 done"):
+        pgqueue("run", second.id)
+    pgqueue("run", first.id)
+
+    assert "is done" in pgqueue("run", second.id)
+
+
+@pytest.mark.parametrize(
+    ("columns", "message"),
+    [
+        ({"status": "done"}, "is done. To repeat it as a new job, run: manage.py pgqueue run-again"),
+        ({"status": "running"}, "is running on host-a"),
+        ({"task_path": "tests.support.app.tasks.gone"}, "cannot run: .* does not exist"),
+    ],
+)
+def test_job_that_cannot_run_is_refused(pgqueue, columns, message):
+    job = make_job(**columns)
+
+    with pytest.raises(CommandError, match=message):
+        pgqueue("run", job.pk)
+
+    assert row(job.pk, "status", "claim_version") == (job.status, 0)
+
+
+def test_locked_job_and_open_transaction_are_refused(pgqueue):
+    job = make_job(args=[1, 2])
+
+    with locked_elsewhere(job), pytest.raises(CommandError, match="locked by another transaction"):
+        pgqueue("run", job.pk)
+    with transaction.atomic(), pytest.raises(CommandError, match="inside an atomic block"):
+        pgqueue("run", job.pk)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("reply", "code", "state"), [("c", 0, ("done", 1)), ("q\ny", 130, ("pending", 0))])
+def test_breakpoint_keeps_the_claim_for_longer_than_a_lease(reply, code, state):
+    job_id = int(pause_at_breakpoint.enqueue(42).id)
+    environment = {
+        "DATABASE_URL": database_url,
+        "TEST_DATABASE": connection.settings_dict["NAME"],
+        "LEASE_SECONDS": "1",
+    }
+    command = [sys.executable, "-m", "django", "pgqueue", "run", str(job_id), "--settings", "tests.settings"]
+
+    with subprocess.Popen(
+        command, cwd=ROOT, env=os.environ | environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
+    ) as process:
+        first = wait_until(lambda: row(job_id, "lease_until")[0], "the claim")
+        wait_until(lambda: row(job_id, "lease_until")[0] > first + timedelta(seconds=1), "renewals")
+        output, _ = process.communicate(f"p answer + 1\n{reply}\n", timeout=PATIENCE_SECONDS)
+
+    assert "(Pdb) 43" in output
+    assert (process.returncode, row(job_id, "status", "attempts")) == (code, state)
