@@ -261,11 +261,8 @@ class _ForegroundExecutor(attempt.Executor):
 
     def call(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         if iscoroutinefunction(task.func):
-            result = async_to_sync(self._acall)(task, args, kwargs)
-        else:
-            result = super().call(task, args, kwargs)
-        check_no_open_transactions(self._database if self._is_atomic else None)
-        return result
+            return async_to_sync(self._acall)(task, args, kwargs)
+        return super().call(task, args, kwargs)
 
     async def _acall(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """As in a worker, the event loop has its own thread, which an exception on the main thread would not stop."""
@@ -280,6 +277,9 @@ class _ForegroundExecutor(attempt.Executor):
             raise
         finally:
             self._stopper.cancel_coroutine = None
+
+    def check_transactions(self) -> None:
+        check_no_open_transactions(self._database if self._is_atomic else None)
 
     def atomically(self, perform: Callable[[], Succeeded]) -> Succeeded:
         self._is_atomic = True

@@ -26,6 +26,7 @@ from tests.support.app import tasks
 from tests.support.app.command_tasks import charge, pause_at_breakpoint
 from tests.support.app.models import Mark
 from tests.support.app.tasks import act, act_async, act_atomically, act_with_context, add, nothing
+from tests.support.app.worker_tasks import leave_transaction_open
 from tests.support.documents import ROOT
 from tests.support.helpers import PATIENCE_SECONDS, InThread, backend, claim_jobs, row, wait_until
 
@@ -54,7 +55,9 @@ def raising(error):
 class Wrapping:
     def __call__(self, context, run):
         context.metadata["wrapped"] = True
-        return run()
+        with transaction.atomic():
+            Mark.objects.create(note="middleware")
+            return run()
 
 
 def test_job_runs_on_the_main_thread_as_in_a_worker(pgqueue, settings):
@@ -95,6 +98,14 @@ def test_atomic_task_commits_with_its_job(pgqueue):
     pgqueue("run", job_id := job_that(lambda: Mark.objects.create(note="once").note, act_atomically))
 
     assert row(job_id, "status", "return_value") == ("done", Mark.objects.get().note)
+
+
+def test_transaction_that_the_task_leaves_open_fails_the_attempt(pgqueue):
+    job_id = int(leave_transaction_open.enqueue().id)
+
+    pgqueue("run", job_id, code=1)
+
+    assert row(job_id, "last_error")[0].startswith("TransactionLeftOpen")
 
 
 def test_failure_is_retried_as_usual_and_opens_a_post_mortem(pgqueue, monkeypatch, settings):
