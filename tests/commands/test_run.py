@@ -300,7 +300,8 @@ def test_breakpoint_keeps_the_claim_for_longer_than_a_lease(reply, code, state):
     with subprocess.Popen(
         command, cwd=ROOT, env=os.environ | environment, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
     ) as process:
-        first = wait_until(lambda: row(job_id, "lease_until")[0], "the claim")
+        first = wait_until(lambda: row(job_id, "lease_until")[0] or process.poll(), "the claim")
+        assert process.returncode is None
         wait_until(lambda: row(job_id, "lease_until")[0] > first + timedelta(seconds=1), "renewals")
         output, _ = process.communicate(f"p answer + 1\n{reply}\n", timeout=PATIENCE_SECONDS)
 

@@ -1,6 +1,7 @@
 """What all subcommands share: their common options, and output as escaped text or as JSON."""
 
 import getpass
+from argparse import SUPPRESS
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Any
@@ -75,6 +76,11 @@ def add_subcommand(
     parser.set_defaults(handler=handler)
     parser.add_argument("--backend", default="default", metavar="ALIAS", help="backend in TASKS (default: default)")
     parser.add_argument("--json", action="store_true", help="output JSON")
+    # Django's own options belong before the subcommand, but are usually typed last.
+    for flag in ("--settings", "--pythonpath"):
+        parser.add_argument(flag, default=SUPPRESS, help=SUPPRESS)
+    for flag in ("--skip-checks", "--traceback"):
+        parser.add_argument(flag, action="store_true", default=SUPPRESS, help=SUPPRESS)
     return parser
 
 
