@@ -1,5 +1,7 @@
 """A released worker and a current one use the same tables."""
 
+from datetime import timedelta
+
 import pytest
 from django.db import connection
 from django.utils import timezone
@@ -43,7 +45,7 @@ def test_a_released_worker_that_ignores_a_feature_is_reported(site, start_worker
     run_job()
     assert outdated() == []
 
-    job = run_job(expires_at=timezone.now())
+    job = run_job(expires_at=timezone.now() + timedelta(days=1))  # otherwise the current worker might expire it
 
     [problem] = outdated()
     name = Worker.objects.get(process_id=old.pid).name
