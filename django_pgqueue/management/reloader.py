@@ -120,9 +120,9 @@ class Watcher(autoreload.StatReloader):
         self._sources = sources
         yield from sources
 
-    def notify_file_changed(self, path: Path) -> None:
+    def notify_file_changed(self, path: str | os.PathLike[str]) -> None:
         # The receivers of `file_changed` would clear this process's caches instead of the worker's.
-        self._changed = path
+        self._changed = Path(path)
 
 
 def _project_directories() -> set[Path]:

@@ -12,7 +12,6 @@ from django_pgqueue.db import actions
 from django_pgqueue.models import Job
 from django_pgqueue.models.dependencies import failed_dependencies_of
 from django_pgqueue.models.querysets import Changed, JobQuerySet
-from django_pgqueue.models.search import with_ids
 
 from ..arguments import add_option, parsed_by
 from ..backends import check_queues
@@ -129,7 +128,7 @@ def _selection(command: Invocation, action: JobAction) -> JobQuerySet[Job]:
     if dependents:  # the dependencies may belong to other backends
         failed = [failed_dependencies_of(command.get_job(each)) for each in dependents]
         ids = [pk for each in failed for pk in each.values_list("pk", flat=True)]
-        jobs = with_ids(Job.objects.using(command.backend.database), ids)
+        jobs = filters.among(Job.objects.using(command.backend.database), ids)
     jobs = filters.filtered(command, jobs)
     # With IDs, the summary counts the jobs in other statuses. Without, there may be millions of them.
     jobs = jobs.filter(pk__in=options["ids"]) if options["ids"] else jobs.filter(status__in=action.from_statuses)

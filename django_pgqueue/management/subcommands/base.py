@@ -8,6 +8,7 @@ from typing import Any
 
 from django.core.management.base import CommandError, CommandParser, OutputWrapper
 from django.core.serializers.json import DjangoJSONEncoder
+from django.db.models import QuerySet
 
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.core.parsing import parse_integer
@@ -40,7 +41,7 @@ class Invocation:
         except (KeyError, OSError):  # a container may run under a user id that has no name
             return "unknown"
 
-    def get_job(self, job_id: int, jobs: JobQuerySet[Job] | None = None) -> Job:
+    def get_job(self, job_id: int, jobs: QuerySet[Job] | None = None) -> Job:
         """Return a job of the backend, or of *jobs*. Raises ``CommandError`` if there is none."""
         job = (self.jobs if jobs is None else jobs).filter(pk=job_id).first()
         if job is None:

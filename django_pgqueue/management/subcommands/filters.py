@@ -6,7 +6,7 @@ or is refused, so that an unset variable never widens an action.
 """
 
 from collections.abc import Iterable
-from typing import Any
+from typing import Any, cast
 
 from django.core.management.base import CommandError, CommandParser
 from django.db import connections
@@ -84,14 +84,14 @@ def filtered(command: Invocation, jobs: JobQuerySet[Job]) -> JobQuerySet[Job]:
     return jobs
 
 
-def search_text(options: dict[str, Any]) -> str:
-    return " ".join(as_list(options["search"]))
+def searched(command: Invocation, jobs: JobQuerySet[Job], limit: int | None = None) -> JobQuerySet[Job]:
+    """Return the *jobs* that match ``--search``, however old they are. The search ends after *limit* matches."""
+    text = " ".join(as_list(command.options["search"]))
+    return among(jobs, Search(text).first_ids(jobs, limit, everywhere=True).ids) if text else jobs
 
 
-def searched(command: Invocation, jobs: JobQuerySet[Job]) -> JobQuerySet[Job]:
-    """Return the *jobs* that match ``--search``, however old they are."""
-    text = search_text(command.options)
-    return with_ids(jobs, Search(text).first_ids(jobs, None, everywhere=True).ids) if text else jobs
+def among(jobs: JobQuerySet[Job], ids: list[int]) -> JobQuerySet[Job]:
+    return cast("JobQuerySet[Job]", with_ids(jobs, ids))
 
 
 def queue_names(command: Invocation, values: list[str]) -> list[str]:

@@ -6,7 +6,6 @@ from django_pgqueue.core.parsing import parse_integer
 from django_pgqueue.core.states import Status
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import CALL_COLUMNS, PREVIEW_BYTES, UNREADABLE, call_of, stored_json, with_json_text
-from django_pgqueue.models.search import Search, with_ids
 
 from ..arguments import add_option, parsed_by
 from . import filters
@@ -47,9 +46,7 @@ def add_subcommands(subparsers: Any) -> None:
 
 def list_jobs(command: Invocation) -> None:
     limit = command.options["limit"]
-    chosen = filters.filtered(command, command.jobs)
-    if text := filters.search_text(command.options):
-        chosen = with_ids(command.jobs, Search(text).first_ids(chosen, limit, everywhere=True).ids)
+    chosen = filters.searched(command, filters.filtered(command, command.jobs), limit)
     jobs = list(
         with_json_text(chosen.only(*COLUMNS), PREVIEW_BYTES, (*CALL_COLUMNS, "progress")).order_by("-pk")[:limit]
     )

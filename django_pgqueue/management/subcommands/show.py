@@ -87,7 +87,7 @@ def _as_object(job: Job) -> dict[str, Any]:
 
 
 def _attempts(job: Job) -> list[dict[str, Any]]:
-    return list(job.failed_attempts.order_by("claim_version").values())
+    return [dict(row) for row in job.failed_attempts.order_by("claim_version").values()]
 
 
 def _labeled_fields(job: Job, call: Call) -> Iterator[tuple[str, Any]]:
