@@ -6,13 +6,14 @@ from functools import partial
 from typing import Any, NamedTuple, Self
 
 from django.db import connections, models, transaction
+from django.db.models import OuterRef, Subquery
 from django.db.utils import IntegrityError, OperationalError
 
 from django_pgqueue.compat import Task
 from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH, is_queue_name
 from django_pgqueue.core.edits import Edit
 from django_pgqueue.core.parsing import MAX_SECONDS, Duration, parse_duration, parse_integer, parse_status
-from django_pgqueue.core.states import FINISHED, Status
+from django_pgqueue.core.states import FINISHED, LIVE, Status
 from django_pgqueue.db import actions, edits, maintenance
 from django_pgqueue.db.base import execute, fetch, is_lock_conflict, sqlstate_of
 from django_pgqueue.db.batches import bounded_waits
@@ -124,7 +125,7 @@ class JobQuerySet(QueueQuerySet[M]):
         """
         Make the failed and cancelled jobs available now, with their attempts reset. They no longer expire.
 
-        With *limit*, stop after that many jobs, by priority and then age. With *spread*, they become due in that order
+        With *limit*, take only that many jobs, by priority and then age. With *spread*, they become due in that order
         at even intervals over this period, except those with ``on_failure="wait"``, for which other jobs are waiting.
 
         A job is left out if a live job has its job key. Of several jobs with the same key, only one is requeued: the
@@ -228,29 +229,28 @@ class JobQuerySet(QueueQuerySet[M]):
 
     def _requeue_gently(self, limit: int | None, seconds: float, each_batch: EachBatch | None, by: str) -> Changed:
         using = self._write_alias
+        jobs, key_held = self._requeue_order()
+        jobs = jobs[:limit]
+        [(start,)] = fetch(connections[using], "SELECT date_part('epoch', clock_timestamp())", {})
+        due_times = {
+            job.pk: start + seconds * index / len(jobs) for index, job in enumerate(jobs) if not job.lane_waits
+        }
+        action = actions.REQUEUE._replace(change=partial(actions.requeue, due_times=due_times))
+        results = [_change_batch(action, using, ids, each_batch, by) for ids in _chunks([job.pk for job in jobs])]
+        return _add(Changed(0, 0, 0, key_held), *results)
+
+    def _requeue_order(self) -> tuple[list[Any], int]:
+        """Return the jobs that can be requeued, sorted like an ordered group, and how many can't for their keys."""
         jobs = self._filterable().filter(status__in=actions.REQUEUE.from_statuses).order_by()
         superseded = jobs._superseded(actions.REQUEUE)
-        # Sorted like an ordered group, so that no job becomes due before one that it should follow.
-        rows = sorted(
-            set(jobs.values_list("pk", "priority", "lane_place", "lane_waits")),
-            key=lambda row: (-row[1], row[2] or row[0]),
-        )
-        waits = {job_id: waits for job_id, _, _, waits in rows if job_id not in superseded}
-        ids = list(waits)
-        wanted = min(limit or len(ids), len(ids))
-        [(start,)] = fetch(connections[using], "SELECT date_part('epoch', clock_timestamp())", {})
-        total = Changed(0, 0, 0, 0 if limit else len(rows) - len(ids))
-        while ids and total.changed < wanted:
-            size = min(BATCH_ROWS, wanted - total.changed)
-            batch, ids = ids[:size], ids[size:]
-            due_times = {
-                job_id: start + seconds * index / wanted
-                for index, job_id in enumerate(batch, total.changed)
-                if not waits[job_id]
-            }
-            action = actions.REQUEUE._replace(change=partial(actions.requeue, due_times=due_times))
-            total = _add(total, _change_batch(action, using, batch, each_batch, by))
-        return total
+        live = self._all().filter(status__in=LIVE, task_path=OuterRef("task_path"), job_key=OuterRef("job_key"))
+        columns = ("pk", "priority", "lane_place", "lane_waits", "task_path", "job_key", "holder_id")
+        rows = set(jobs.annotate(holder_id=Subquery(live.values("pk")[:1])).values_list(*columns, named=True))
+        by_key: dict[Any, Any] = {}
+        for row in sorted(rows, key=lambda row: (-row.priority, row.lane_place or row.pk)):
+            if row.holder_id is None and row.pk not in superseded:
+                by_key.setdefault((row.task_path, row.job_key or row.pk), row)
+        return list(by_key.values()), len(rows) - len(by_key)
 
     def _superseded(self, action: actions.Action) -> set[int]:
         """Return the ids of the jobs for *action* whose call is replaced by a later job of this queryset."""

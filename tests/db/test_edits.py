@@ -124,6 +124,14 @@ def test_an_invalid_edit_changes_nothing(edit, message, settings):
     assert Job.objects.values().get() == before
 
 
+def test_an_argument_is_found_behind_sensitive_variables():
+    job = cancelled(tasks.pay.enqueue("4242"))
+
+    job.edit_and_requeue({"card": "5555"})
+
+    assert (fresh(job).args, fresh(job).kwargs) == (["5555"], {})
+
+
 def test_a_task_of_django_accepts_only_json():
     with pytest.raises(ValueError, match="cannot be stored as JSON"):
         cancelled(tasks.plain.enqueue(1)).edit_and_requeue({"value": ONE})
@@ -239,6 +247,19 @@ def test_a_job_that_changes_its_order_frees_the_old_one_and_waits_in_the_new_one
     assert [job.id for job in Job.objects.claim("worker", 10)] == [behind]
     end(running.claim)
     assert run_next() == wrong
+
+
+@pytest.mark.parametrize(("host", "lane"), [("b", "limit:b"), ("A", "limit:a"), (None, None)])
+def test_an_edited_job_still_waits_for_its_dependencies(host, lane):
+    first = tasks.charge.enqueue(1)
+    running = claim_one()
+    job = cancelled(tasks.crawl.using(depends_on=first).enqueue("a"))
+
+    job.edit_and_requeue({"host": host})
+
+    assert Job.objects.claim("worker") == []
+    end(running.claim)
+    assert (run_next(), fresh(job).lane) == (job.pk, lane)
 
 
 def test_a_job_that_stopped_its_order_runs_first():

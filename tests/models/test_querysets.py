@@ -13,12 +13,15 @@ from django_pgqueue import JobBusy, JobKeyHeld
 from django_pgqueue.core.history import MAX_HISTORY_ENTRIES, MAX_OPERATOR_CHARS
 from django_pgqueue.core.keys import Lane
 from django_pgqueue.core.outcomes import Failed, Retried
+from django_pgqueue.db.base import CHANNEL
 from django_pgqueue.db.limits import admission
+from django_pgqueue.db.notifications import ANY_KEY, TABLE
 from django_pgqueue.models import Job, querysets
+from django_pgqueue.models.dependencies import dependency_counts
 from django_pgqueue.models.querysets import Changed
 from django_pgqueue.testing import run_jobs
 from tests.support.app import action_tasks as tasks
-from tests.support.helpers import backend, claim_one, enqueue, here, make_due, second_connection, sql
+from tests.support.helpers import PATIENCE_SECONDS, backend, claim_one, enqueue, here, make_due, second_connection, sql
 from tests.support.limits import DAILY, ERROR, ONE, ORDER, admit, end, enqueue_in, run_next
 
 pytestmark = pytest.mark.django_db
@@ -230,6 +233,21 @@ def test_copies_run_in_order_and_are_not_copied_again(monkeypatch):
     assert notes == [0, 1, 2]
 
 
+def test_a_copy_has_the_dependencies_of_the_original():
+    done, held = enqueue(), enqueue()
+    get(held).hold()
+    original = get(tasks.step.using(depends_on=[done, held]).enqueue("a").id)
+    original.start_anyway()
+    run_jobs()
+    Job.objects.filter(pk=done).prune(0)
+
+    copy = original.run_again()
+
+    assert (dependency_counts(copy), claim_all()) == ((2, 1, 0), [])
+    get(held).unhold()
+    assert (run_next(), run_next(), get(copy.pk).lane) == (held, copy.pk, "order:account:a")
+
+
 # ---- requeue
 
 
@@ -256,6 +274,15 @@ def test_a_limit_requeues_the_jobs_that_would_run_first():
 
     assert claim_all() == [urgent, first]
     assert get(key_held).status == "cancelled"
+
+
+def test_a_limit_does_not_try_the_jobs_of_one_key_one_by_one(django_assert_max_num_queries):
+    for _ in range(10):
+        get(enqueue(job_key="a")).cancel()
+    get(enqueue()).cancel()
+
+    with django_assert_max_num_queries(15):
+        assert Job.objects.requeue(limit=2) == Changed(2, 0, 0, key_held=9)
 
 
 @pytest.mark.parametrize("options", [{"spread": 4_000}, {"spread": timedelta(seconds=4_000), "limit": 99}])
@@ -295,18 +322,23 @@ def test_an_invalid_limit_or_spread_is_refused(options):
 # ---- all of them
 
 
-@pytest.mark.django_db(transaction=True)
-def test_locked_jobs_are_busy():
-    done = enqueue()
+@pytest.fixture
+def calls():
+    """Each action, and a job of its own queue to which it applies."""
+    done = enqueue(queue_name="done")
     run_next()
-    scheduled, cancelled = enqueue(run_after=later()), enqueue()
+    scheduled, cancelled = enqueue(queue_name="scheduled", run_after=later()), enqueue(queue_name="cancelled")
     get(cancelled).cancel()
-    calls = [
+    return [
         (scheduled, lambda target: target.run_now()),
-        (scheduled, lambda target: target.move(priority=5)),
+        (scheduled, lambda target: target.move(queue_name="email")),
         (done, lambda target: target.run_again()),
         (cancelled, lambda target: target.edit_and_requeue(args=[3, 4])),
     ]
+
+
+@pytest.mark.django_db(transaction=True)
+def test_locked_jobs_are_busy(calls):
     with second_connection() as other:
         sql(other, "BEGIN")
         sql(other, "SELECT id FROM django_pgqueue_job FOR SHARE")
@@ -316,6 +348,19 @@ def test_locked_jobs_are_busy():
             with pytest.raises(JobBusy):
                 call(get(job_id))
         assert Job.objects.requeue(limit=1, spread=60) == Changed(changed=0, busy=1, skipped=0)
+
+
+@pytest.mark.django_db(transaction=True)
+def test_a_sleeping_worker_is_notified(calls):
+    with second_connection() as listener:
+        sql(listener, f"LISTEN {CHANNEL}")
+        sql(listener, f"SELECT pg_advisory_lock({TABLE}, {ANY_KEY})")
+
+        for job_id, call in calls:
+            assert call(get(job_id))
+
+        received = listener.connection.notifies(timeout=PATIENCE_SECONDS, stop_after=len(calls))
+        assert [each.payload for each in received] == ["scheduled", "email", "done", "cancelled"]
 
 
 # ---- history

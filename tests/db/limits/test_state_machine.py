@@ -441,6 +441,7 @@ class KeysMachine(RuleBasedStateMachine):
         assert self.jobs.unhold()
 
     @has(*LIVE)
+    @precondition(lambda self: len(self.model.having("cancelled")) < 3)  # leave most jobs for the workers
     @rule(number=picks)
     def cancel(self, number):
         job = self.pick(number, *LIVE)
@@ -643,6 +644,6 @@ def run(connection, examples, **changes):
 
 def test_jobs_with_keys_match_the_model(connection):
     until = time.monotonic() + 60 * float(os.environ.get("MODEL_MINUTES", "0"))
-    run(connection, 16, derandomize=True)
+    run(connection, 20, derandomize=True)
     while time.monotonic() < until:
         run(connection, 50, phases=[Phase.generate])

@@ -1,5 +1,7 @@
 """Tasks for the tests of editing and repeating jobs."""
 
+from django.views.decorators.debug import sensitive_variables
+
 from django_pgqueue import task
 
 from .tasks import django_task
@@ -14,6 +16,11 @@ def charge(context, order_id, amount=None, *, details=None):
 
 @task
 def variadic(first, *rest, **options): ...
+
+
+@task
+@sensitive_variables("card")
+def pay(card): ...
 
 
 @django_task
