@@ -87,7 +87,8 @@ def translate(app: Celery, fields: Mapping[str, Any], options: Options) -> Entry
             expires=expires or None,
             metadata={OPTIONS: kombu_json.dumps(call_options)},
         )
-        return Entry(task, *json.loads(kombu_json.dumps([args, kwargs])), timing)
+        args, kwargs = json.loads(kombu_json.dumps([args, kwargs]))
+        return Entry(task, args, kwargs, timing)
 
 
 def translate_timing(app: Celery, when: Any) -> dict[str, Any]:

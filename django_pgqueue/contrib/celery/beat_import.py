@@ -26,7 +26,8 @@ def import_periodic_tasks(*, dry_run: bool) -> Iterator[Imported]:
     app, options = loaded_app(), get_options()
     declared = beat.entries_of(app)
     existing = Schedule.objects.using(options.task_backend.database).filter(backend=options.backend)
-    for row in apps.get_model("django_celery_beat", "PeriodicTask").objects.order_by("name"):
+    model: Any = apps.get_app_config("django_celery_beat").get_model("PeriodicTask")
+    for row in model.objects.order_by("name"):
         if row.name in declared or row.name == beat.CLEANUP:
             yield Imported(row.name, "skipped", "Workers take it from beat_schedule.")
         elif existing.filter(name=row.name).exists():

@@ -82,7 +82,7 @@ def _routed_queues(routes: Any) -> Iterator[str]:
         for route in dict(router).values() if isinstance(router, Mapping | list | tuple) else ():
             queue = route.get("queue") if isinstance(route, Mapping) else route
             if queue:
-                yield getattr(queue, "name", queue)
+                yield str(getattr(queue, "name", queue))
 
 
 def _beat_entries(app: Celery, options: Options) -> Iterator[CheckMessage]:

@@ -10,7 +10,6 @@ from datetime import timedelta
 from typing import Any, NamedTuple
 
 from django.db.models.functions import Now
-from kombu.matcher import match
 from kombu.utils.functional import maybe_list
 
 from django_pgqueue.models import Job, Worker
@@ -130,6 +129,4 @@ def _nodes(command: Mapping[str, Any], options: Options) -> list[Node]:
     nodes = [Node(name, members, options, not index) for index, (name, members) in enumerate(by_name.items())]
     if command.get("destination"):
         return [node for node in nodes if node.name in command["destination"]]
-    if command.get("pattern"):
-        return [node for node in nodes if match(node.name, command["pattern"], command["matcher"])]
-    return nodes
+    return nodes  # Celery applies a pattern to the replies

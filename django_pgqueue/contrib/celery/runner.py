@@ -211,7 +211,7 @@ class Attempt:
     # ---- after the task
 
     def _store_retry(self, current: Message, retry: Message) -> None:
-        changes = {"max_attempts": self.context.attempt + MAX_DELIVERIES, "max_refunds": None}
+        changes: dict[str, Any] = {"max_attempts": self.context.attempt + MAX_DELIVERIES, "max_refunds": None}
         # Keep the queue and priority that an operator may have chosen, unless the retry asks for others.
         if retry.queue != current.queue:
             changes["queue_name"] = self.options.queue_name(retry.queue)
