@@ -147,6 +147,14 @@ def test_arguments_arrive_as_through_a_broker(value, compression):
     assert result.get(timeout=1) == repr(((value,), kwargs))
 
 
+def test_an_option_that_celery_does_not_know_is_ignored_as_on_rabbitmq():
+    tasks.note.apply_async(["ran"], unknown=object())
+
+    run_jobs()
+
+    assert marks() == ["ran"]
+
+
 def test_the_size_limit_is_the_backends(settings):
     attachment = "x" * 1_200_000
     with pytest.raises(ValueError, match="MAX_JSON_BYTES"):

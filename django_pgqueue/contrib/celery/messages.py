@@ -61,9 +61,9 @@ class Message:
             body = body.encode()
         if method := headers.pop("compression", None):
             body = compression.decompress(body, method)
-        return cls(
-            queue, body, published["content-type"], published["content-encoding"], headers, published["properties"]
-        )
+        # Celery passes unknown options on as properties. They may be any object, because AMQP ignores them.
+        properties = {name: value for name, value in published["properties"].items() if _is_serializable(value)}
+        return cls(queue, body, published["content-type"], published["content-encoding"], headers, properties)
 
     @classmethod
     def from_stored(cls, args: list[Any], kwargs: dict[str, Any], envelope: Any) -> "Message":
@@ -172,6 +172,14 @@ def describe(value: Any, depth: int = 0) -> Any:
     if value is None or (type(value) in (bool, int, float, str) and _is_storable(value)):
         return f"{value[:MAX_DESCRIBED_CHARS]}…" if isinstance(value, str) and value[MAX_DESCRIBED_CHARS:] else value
     return ascii(saferepr(value, MAX_DESCRIBED_CHARS))[1:-1][:MAX_DESCRIBED_CHARS]
+
+
+def _is_serializable(value: Any) -> bool:
+    try:
+        kombu_json.dumps(value)
+    except (TypeError, ValueError):
+        return False
+    return True
 
 
 def _is_storable(value: Any, depth: int = 0) -> bool:
