@@ -7,13 +7,11 @@ from django.contrib import admin, messages
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.admin.utils import label_for_field, lookup_field
 from django.db import models
-from django.db.models.functions import Concat
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.urls import reverse
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
-from django_pgqueue.core.states import Status
 from django_pgqueue.models import Job, Worker
 
 from . import worker_state
@@ -49,12 +47,12 @@ class WorkerAdmin(ReadOnlyAdmin):
     readonly_fields = ("is_alive", "started", "seen", "last_iteration")
 
     def get_queryset(self, request: HttpRequest) -> models.QuerySet:
-        # Only drained workers need the subquery.
-        jobs = Job.objects.filter(
-            status=Status.RUNNING, claimed_by__startswith=Concat(models.OuterRef("name"), models.Value(":"))
-        )
-        has_jobs = models.Case(models.When(drained_at=None, then=False), default=models.Exists(jobs))
-        return worker_state.with_state(super().get_queryset(request)).annotate(is_finishing_jobs=has_jobs)
+        return worker_state.with_state(super().get_queryset(request))
+
+    def _state_of(self, worker: Worker) -> worker_state.State:
+        # Its jobs matter only once a worker has stopped claiming.
+        has_jobs = worker.is_claiming is False and bool(worker_state.running_jobs(self.database, worker.name))
+        return worker_state.state_of(worker, has_jobs=has_jobs)
 
     def has_view_permission(self, request: HttpRequest, obj: Worker | None = None) -> bool:
         return super().has_view_permission(request, obj) or self.has_drain_permission(request)
@@ -73,7 +71,7 @@ class WorkerAdmin(ReadOnlyAdmin):
             for name in FACTS
             if (value := lookup_field(name, worker, self)[2]) is not None
         ]
-        context["state"] = worker_state.state_of(worker, has_jobs=worker.is_finishing_jobs)
+        context["state"] = self._state_of(worker)
         if self.has_drain_permission(request) and worker.can_drain and worker_state.is_alive(worker):
             is_drained = worker.drained_at is not None
             context["button"] = (
@@ -148,7 +146,7 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("state"))
     def state(self, worker: Any) -> str:
-        return worker_state.state_of(worker, has_jobs=worker.is_finishing_jobs).badge
+        return self._state_of(worker).badge
 
     @admin.display(description=_("alive"), boolean=True)
     def is_alive(self, worker: Any) -> bool:

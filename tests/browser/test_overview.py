@@ -160,21 +160,21 @@ def test_outage_notice_and_full_search_link(visit, monkeypatch, options):
     expect(page.locator("#result_list tbody tr")).to_have_count(1)
 
 
-@pytest.mark.usefixtures("_fast")
 def test_first_screen_has_numbers_throughput_and_a_command_to_copy(visit, screenshot):
     busy_site.fill()
     page = visit(viewport=DESKTOP, permissions=["clipboard-read", "clipboard-write"])
     page.goto(OVERVIEW)
-    screenshot(page, "overview", 1_010)
+    screenshot(page, "overview", DESKTOP["height"])
 
     for viewport in (DESKTOP, PHONE):
         page.set_viewport_size(viewport)
         for part in (".pgqueue-numbers", "#pgqueue-hour"):
             expect(page.locator(part)).to_be_in_viewport(ratio=1)
-    Worker.objects.filter(hostname="batch-1").delete()  # the next refresh adds a problem
+    Worker.objects.filter(hostname="batch-1").delete()
+    page.evaluate("document.dispatchEvent(new Event('visibilitychange'))")  # refresh now, which adds a problem
     page.locator(".pgqueue-problems li", has_text="No worker serves").get_by_role("button", name="Copy").press("Enter")
 
-    page.wait_for_function("async () => await navigator.clipboard.readText() === 'manage.py runworker'")
+    wait_until(lambda: page.evaluate("navigator.clipboard.readText()") == "manage.py runworker", "the command")
 
 
 def test_slowest_and_most_failing_task_are_found_from_the_job_list(visit, screenshot):
