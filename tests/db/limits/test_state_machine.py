@@ -144,7 +144,7 @@ class KeysMachine(RuleBasedStateMachine):
         self.claimed = {}  # the last claim of each job, by id
         self.pauses = set()  # (queue, by)
         self.versions = 0
-        self.dumped_at = BEGINNING
+        self.dumped_at = self.paused_at = BEGINNING
         self.uncommitted = None  # a dependent job
         self.open_transaction = ExitStack()
         deploy(TASKS)
@@ -548,8 +548,10 @@ class KeysMachine(RuleBasedStateMachine):
             self.model.overridden.add(self.model.lane(job))
         assert job.status == "waiting"
 
+    @precondition(lambda self: self.model.now > self.paused_at + 4 * TICK)  # or it would take a quarter of the steps
     @rule(queue=st.sampled_from("ab"))
     def pause_or_resume(self, queue):
+        self.paused_at = self.model.now
         if pauses := {pause for pause in self.pauses if pause[0] == queue}:
             paused_queues.resume(self.connection, "default", queue)
             self.pauses -= pauses
