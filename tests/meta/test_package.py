@@ -2,18 +2,16 @@
 
 import sys
 import tarfile
-import tomllib
 import zipfile
 from pathlib import Path
 
 import pytest
 
 from tests.support.documents import ROOT
-from tests.support.packages import install
+from tests.support.packages import METADATA, install, pip
 from tests.support.projects import Project, follow_quickstart
 
 pytestmark = pytest.mark.slow
-METADATA = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 
 
 # Session-scoped, because pytest-django runs the test that uses a database separately from the others.
@@ -21,7 +19,8 @@ METADATA = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
 def built(tmp_path_factory):
     """Return the directory that holds the sdist and the wheel built from it."""
     directory = tmp_path_factory.mktemp("built")
-    programs = install(tmp_path_factory.mktemp("build-env"), "build")
+    # Without pip beside it, build would install pip into each of its isolated environments.
+    programs = install(tmp_path_factory.mktemp("build-env"), "build", "pip")
     Project(ROOT, {}, programs).run("python", "-m", "build", "--outdir", str(directory))
     return directory
 
@@ -36,7 +35,7 @@ def files_of(directory):
     return {
         str(path.relative_to(ROOT))
         for path in (ROOT / directory).rglob("*")
-        if path.is_file() and path.suffix != ".pyc"
+        if path.is_file() and "__pycache__" not in path.parts
     }
 
 
@@ -108,4 +107,4 @@ def test_tutorial_works_with_wheel_in_clean_environment(wheel, tmp_path):
     assert project.run("python", "manage.py", "check").startswith("System check identified no issues")
     where = project.run("python", "-c", "import django_pgqueue; print(django_pgqueue.__file__)")
     assert where.startswith(str(programs.parent))
-    assert sys.version_info[:2] == (3, 11) or "django-tasks" not in project.run("python", "-m", "pip", "freeze")
+    assert sys.version_info[:2] == (3, 11) or "django-tasks" not in pip(programs.parent, "freeze")

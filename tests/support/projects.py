@@ -31,7 +31,7 @@ class Project:
         self, directory: Path, environment: Mapping[str, str], programs: Path = Path(sys.executable).parent
     ) -> None:
         self.directory = directory
-        excluded = ("DATABASE_URL", "DJANGO_SETTINGS_MODULE", "PYTHONPATH", "TEST_DATABASE")
+        excluded = ("DATABASE_URL", "DJANGO_SETTINGS_MODULE", "PYTHONDONTWRITEBYTECODE", "PYTHONPATH", "TEST_DATABASE")
         self._environment = {name: value for name, value in os.environ.items() if name not in excluded}
         self._environment |= environment
         self._environment["PATH"] = f"{programs}{os.pathsep}{os.environ['PATH']}"
