@@ -111,15 +111,22 @@ class Search:
         """Return the newest *limit* matches among *jobs*, except the job that `_by_id` finds."""
         if (exact := self.exact(jobs)) is not None:
             return sorted(exact.order_by().values_list("pk", flat=True), reverse=True)[:limit]
-        return list(islice((job.pk for job in self._candidates(jobs) if self._matches(job)), limit))
+        return list(islice(self._matching_ids(jobs), limit))
 
-    def _candidates(self, jobs: models.QuerySet) -> Iterator[Any]:
+    def _matching_ids(self, jobs: models.QuerySet) -> Iterator[int]:
         has_words = Q(*(IRegex(_searched_text(), word.sql_pattern) for word in self._words[:MAX_WORDS]))
         rows = jobs.filter(has_words | Q(job_key=self._key)).order_by()
-        ids = sorted((pk for pk in rows.values_list("pk", flat=True) if str(pk) != self.text.lstrip("0")), reverse=True)
-        table = jobs.model.objects.using(jobs.db).only("task_path", "job_key", "last_error").order_by("-pk")
-        for start in range(0, len(ids), BATCH_ROWS):
-            yield from with_json_text(with_ids(table, ids[start : start + BATCH_ROWS]), PREVIEW_BYTES, CALL_COLUMNS)
+        if is_id(self.text):
+            rows = rows.exclude(pk=int(self.text))
+        candidates = sorted(rows.values_list("pk", "task_path"), reverse=True)
+        table = jobs.model.objects.using(jobs.db).only("task_path", "job_key", "last_error")
+        for start in range(0, len(candidates), BATCH_ROWS):
+            batch = candidates[start : start + BATCH_ROWS]
+            found = {pk for pk, task_path in batch if task_path in self._paths}  # a path is never a secret
+            if others := [pk for pk, _task_path in batch if pk not in found]:
+                loaded = with_json_text(with_ids(table, others), PREVIEW_BYTES, CALL_COLUMNS)
+                found.update(job.pk for job in loaded if self._matches(job))
+            yield from sorted(found, reverse=True)
 
     def _matches(self, job: Any) -> bool:
         call = call_of(job)
