@@ -262,7 +262,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
     def _run_action(self, request: HttpRequest, queryset: JobQuerySet, action: ActionLabels) -> HttpResponse | None:
         if request.resolver_match is not None and "object_id" in request.resolver_match.kwargs:
             job = load_job(queryset)  # it contains only the job of this page
-            return job and self._run_on_job(request, job, action)
+            return self._run_on_job(request, job, action) if job else None
         is_confirmed = request.POST.get("confirmed") == "yes"
         form = self._bulk_form(action, request.POST if is_confirmed else None)
         if (not form.is_valid()) if is_confirmed else _needs_confirmation(request, action):

@@ -103,11 +103,11 @@ class JobColumnsAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("claimed at"))
     def claimed(self, job: Job) -> str | None:
-        return job.claimed_at and datetime_html(job.claimed_at)
+        return datetime_html(job.claimed_at) if job.claimed_at else None
 
     @admin.display(description=_("finished at"))
     def finished(self, job: Job) -> str | None:
-        return job.finished_at and datetime_html(job.finished_at)
+        return datetime_html(job.finished_at) if job.finished_at else None
 
     @admin.display(description=_("blocked because"))
     def waits_for(self, job: Job) -> SafeString:

@@ -116,7 +116,7 @@ def sensitive_variables_of(function: Callable[..., Any] | None) -> frozenset[str
             variables = inspect.getclosurevars(layer).nonlocals.get("variables") or ALL
         else:
             key = hash(f"{code.co_filename}:{code.co_firstlineno}")
-            variables = debug.coroutine_functions_to_sensitive_variables.get(key, ())  # type: ignore[attr-defined]
+            variables = debug.coroutine_functions_to_sensitive_variables.get(key, ())
         names.update([ALL] if variables == ALL else variables)
     return frozenset(names)
 

@@ -146,7 +146,8 @@ class _Word:
         self._text = _unquote(word)
         self.paths = registry.paths_named(self._text)
         named = NAMED.fullmatch(word)
-        self._name, self._value = (named[1], _unquote(named[2])) if named else (None, self._text)
+        self._name: str | None = named[1] if named else None
+        self._value = _unquote(named[2]) if named else self._text
         before = r"(?<![^\W_])(?<!\d\.)" if self._text.isdigit() else ""
         after = r"(?![^\W_]|\.\d)" if re.search(r"(?<![^\W_])\d+$", self._text) else ""
         self._pattern = re.compile(before + re.escape(self._text) + after, re.IGNORECASE)
