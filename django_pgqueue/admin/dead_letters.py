@@ -10,6 +10,7 @@ from typing import NamedTuple
 from urllib.parse import urlencode
 
 from django.db import connections, models
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models.functions import Coalesce
 from django.db.models.lookups import Exact
 from django.utils.safestring import SafeString
@@ -148,11 +149,11 @@ class Group(NamedTuple):
         return f"?{urlencode(values)}"
 
 
-def groups(alias: str) -> tuple[list[Group], int]:
+def groups(connection: BaseDatabaseWrapper) -> tuple[list[Group], int]:
     """Return up to SHOWN_GROUPS + 1 groups, largest first, and the number of dead letters scanned."""
     parameters = {"scanned": SCANNED_JOBS, "groups": SHOWN_GROUPS + 1, "unknown": UNKNOWN}
-    rows = fetch(connections[alias], GROUPS_SQL, parameters)
-    return _without_secrets(alias, [Group(*row[:-1]) for row in rows]), rows[0][-1] if rows else 0
+    rows = fetch(connection, GROUPS_SQL, parameters)
+    return _without_secrets(connection.alias, [Group(*row[:-1]) for row in rows]), rows[0][-1] if rows else 0
 
 
 def _without_secrets(alias: str, found: list[Group]) -> list[Group]:

@@ -12,7 +12,7 @@ from django.contrib import admin, messages
 from django.contrib.admin.views.main import PAGE_VAR, SEARCH_VAR, ChangeList
 from django.core.exceptions import PermissionDenied, ValidationError
 from django.core.paginator import Paginator
-from django.db import models
+from django.db import connections, models
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed
 from django.shortcuts import get_object_or_404
 from django.template.response import TemplateResponse
@@ -237,7 +237,7 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
             return HttpResponseNotAllowed(["GET"])
         if not self.has_view_permission(request):
             raise PermissionDenied
-        groups, scanned = dead_letters.groups(self.database)
+        groups, scanned = dead_letters.groups(connections[self.database])
         context = {
             **self.page_context(request, gettext("Dead letters by cause")),
             "groups": groups[: dead_letters.SHOWN_GROUPS],

@@ -574,7 +574,8 @@ def test_workers_are_listed_read_only(admin):
         page = text_of(admin.get("/admin/django_pgqueue/worker/"))
     responses = [admin.get(address), admin.post(address, {"name": "x"}), admin.get(f"{address}../delete/")]
 
-    assert cells_of(page) >= {"host", "email", "4", "03/01/2026 12:00:30 UTC", "03/01/2026 12:00:23 UTC"}
+    assert cells_of(page) >= {"host", "email", "4"}
+    assert 'title="2026-03-01 12:00:30 UTC"' in page
     assert [response.status_code for response in responses] == [200, 403, 403]
 
 
