@@ -28,7 +28,7 @@ def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
             "error": registry.name_of(task.error_class),
         }
         if task.dead_letters:
-            remedy = with_command(
+            remedy: str = with_command(
                 gettext("Read the traceback, fix the cause, and requeue the jobs: %(command)s"),
                 manage_command("pgqueue requeue", status="failed", task=task.task_path, backend=task.backend),
             )
