@@ -106,8 +106,8 @@ class Task(DjangoTask, Generic[P, R]):
                 object.__setattr__(self, name, value)
             task_options.validate(self)
         except ValueError as error:
-            name = getattr(self.func, "__qualname__", None)
-            raise InvalidTaskOption(f"{name:.200}: {error}" if name else str(error)) from None
+            function = getattr(self.func, "__qualname__", None)
+            raise InvalidTaskOption(f"{function:.200}: {error}" if function else str(error)) from None
         super().__post_init__()
 
     if not TYPE_CHECKING:

@@ -32,9 +32,7 @@ SET enable_seqscan = off
 AS $$
 BEGIN
     IF NEW.finished_at IS NOT NULL THEN
-        -- A watcher's rows may have been committed after this snapshot, so the mark is enough.
-        IF OLD.finished_at IS NULL
-           AND (NEW.is_watched OR EXISTS (SELECT FROM django_pgqueue_jobdependency WHERE depends_on_id = NEW.id)) THEN
+        IF OLD.finished_at IS NULL AND NEW.is_watched THEN
             INSERT INTO django_pgqueue_dependencycheck (kind, job_id) VALUES ('dependents', NEW.id);
             PERFORM pgqueue_request_dependency_checks(NEW.queue_name);
         END IF;
@@ -100,9 +98,8 @@ END $$;
 CREATE OR REPLACE TRIGGER pgqueue_dependencies_added AFTER INSERT ON django_pgqueue_jobdependency
     REFERENCING NEW TABLE AS added EXECUTE FUNCTION pgqueue_dependencies_added();
 
--- The success of a job that nothing watches doesn't call the function.
 CREATE OR REPLACE TRIGGER pgqueue_dependency_changed AFTER UPDATE OF status, lane, lane_state ON django_pgqueue_job
-    FOR EACH ROW WHEN (NEW.dependency_wait IS NOT NULL OR NEW.is_watched OR NEW.status IN ('failed', 'cancelled'))
+    FOR EACH ROW WHEN (NEW.dependency_wait IS NOT NULL OR NEW.is_watched)
     EXECUTE FUNCTION pgqueue_dependency_changed();
 
 CREATE OR REPLACE TRIGGER pgqueue_jobs_deleted AFTER DELETE ON django_pgqueue_job

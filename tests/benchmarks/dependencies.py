@@ -20,6 +20,7 @@ def cases(options: Options) -> list[Case]:
         "few-plain": partial(_run, FEW // part, None),
         "few": partial(_run, FEW // part, "wait"),
         "few-run": partial(_run, FEW // part, "run"),
+        "few-cancel": partial(_run, FEW // part, "cancel"),
         "many": partial(_run, MANY // part, "wait"),
     }
     system = options.ours[0]

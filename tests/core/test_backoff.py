@@ -77,7 +77,7 @@ def test_non_duration_is_rejected_as_a_delay(delay):
 
 @pytest.mark.parametrize("delay", [float("nan"), Decimal("nan"), Decimal("snan")], ids=name_of)
 def test_nan_is_rejected_as_a_delay(delay):
-    with pytest.raises(ValueError, match="(?i)not .*nan"):
+    with pytest.raises(ValueError, match=r"(?i)not .*nan"):
         seconds(delay)
 
 

@@ -417,13 +417,16 @@ class TestConcurrency:
 
         assert status(late) == "pending"
 
-    def test_a_failure_that_commits_after_the_first_check_cancels_at_once(self):
-        failing, scheduled = tasks.step.enqueue(), tasks.step.using(run_after="1d").enqueue()
+    @pytest.mark.parametrize("before", [0, checks.WINDOW_ROWS])
+    def test_a_failure_that_commits_after_the_first_check_cancels_at_once(self, before):
+        scheduled = tasks.step.using(run_after="1d").enqueue_many([[]] * before)
+        failing = tasks.step.enqueue()
+        scheduled += tasks.step.using(run_after="1d").enqueue_many([[]] * (before or 1))
         claimed = claim_one()
 
         with actor() as worker, worker.transaction():
             finalize(worker, [Failed(claimed.claim, ERROR)])
-            result = after([failing, scheduled], "cancel")
+            result = after([failing, *scheduled], "cancel")
             assert status(result) == "blocked"
         LaneCall.objects.update(due_at=timezone.now())
 

@@ -82,6 +82,14 @@ def test_a_middleware_that_fails_after_the_commit_of_an_atomic_task_leaves_it_do
     assert "A middleware failed after job" in caplog.text
 
 
+def test_a_middleware_may_wrap_the_task_in_a_transaction(use):
+    use("in_transaction")
+    tasks.write.enqueue()
+
+    assert [result.status for result in run_jobs()] == ["SUCCESSFUL"]
+    assert Mark.objects.count() == 1
+
+
 def test_a_middleware_may_skip_the_task(use):
     use("skip")
     tasks.atomic_read_request_id.enqueue()

@@ -9,7 +9,7 @@ A waiting job is ``blocked`` and has a *dependency_wait*, a JSON object with the
     failed    whether the cursor may have passed a dependency that had failed
 
 A check reads a window of dependencies after the cursor, and watches the last one that is still open. So the total cost
-is linear, and most dependencies finish at no extra cost.
+is linear, and most dependencies finish at no extra cost. Only a job that any failure cancels has to watch them all.
 
 A watched job has the mark *is_watched*, which a worker sets under the row lock. Either it then sees that the job has
 finished, or the transaction that finishes the job sees the mark and requests a check (``sql/dependencies_1.sql``).
@@ -96,14 +96,13 @@ SELECT id, NULL, NULL
    AND id <> ALL(ARRAY(SELECT id FROM locked))
 """
 
-# The fields of `Window`, for each job and cursor. If a failure cancels the job, its last window is watched as a whole:
-# a transaction that began to fail a dependency before the job was committed has requested no check.
+# The fields of `Window`, for each job and cursor.
 WINDOW_SQL = f"""
 SELECT first_open, last_open, has_failure, last_id,
        ARRAY(
            SELECT id
              FROM django_pgqueue_job
-            WHERE id = ANY(CASE WHEN policy = 'cancel' AND last_id IS NULL THEN open_ids ELSE ARRAY[last_open] END)
+            WHERE id = ANY(CASE WHEN policy = 'cancel' THEN open_ids ELSE ARRAY[last_open] END)
               AND is_watched IS NOT TRUE
        )
   FROM unnest(%(ids)s::bigint[], %(afters)s::bigint[], %(policies)s::text[]) WITH ORDINALITY
@@ -168,7 +167,7 @@ class Check(NamedTuple):
     A row of django_pgqueue_dependencycheck. *kind* is one of:
 
         job         check the waiting job from its cursor
-        failures    search the waiting job's dependencies after *after* for one that has failed
+        failures    cancel the waiting job if a dependency after *after* has failed, otherwise watch them
         dependents  the job has finished, so request checks for its dependents after *after*
     """
 
@@ -253,7 +252,7 @@ class _Waiting(NamedTuple):
     @classmethod
     def of(cls, on_failure: str, dependency_wait: str) -> "_Waiting":
         wait = json.loads(dependency_wait) if dependency_wait.startswith("{") else {}  # the column can be edited
-        after, watching = (wait.get(key) for key in ("after", "watching"))
+        after, watching = wait.get("after", 0), wait.get("watching")
         is_valid = type(after) is int and 0 <= after < 2**63
         return cls(on_failure, wait.get("lane"), after if is_valid else 0, watching, bool(wait.get("failed")))
 
@@ -270,7 +269,7 @@ class _Batch:
         self._to_cancel: set[int] = set()
         self._to_release: set[int] = set()
         self._to_save: dict[int, _Waiting] = {}
-        self._to_watch: dict[int, list[int]] = {}  # dependencies, by the id of the waiting job
+        self._to_watch: dict[Check, list[int]] = {}
 
     def run(self) -> None:
         if finished := [check for check in self._checks if check.kind == "dependents"]:
@@ -301,7 +300,9 @@ class _Batch:
         if window.has_failure and job.on_failure == "cancel":
             self._to_cancel.add(job_id)
         elif check.kind == "failures":
-            if window.end is not None:
+            if window.to_watch:
+                self._to_watch[check] = window.to_watch
+            elif window.end is not None:
                 self._next_checks.append(check._replace(after=window.end))
         elif window.first_open is not None:
             self._wait(job_id, job, window)
@@ -322,8 +323,7 @@ class _Batch:
         if (waiting := job._replace(after=after, watching=window.last_open, failed=failed)) != job:
             self._to_save[job_id] = waiting
         if window.to_watch:
-            self._to_watch[job_id] = window.to_watch
-        # Later failures request a check, but one may have happened before the job was committed.
+            self._to_watch[Check("job", job_id)] = window.to_watch
         if job.on_failure == "cancel" and job.watching is None and window.end is not None:
             self._next_checks.append(Check("failures", job_id, window.end))
 
@@ -331,11 +331,12 @@ class _Batch:
         connection = self._connection
         if self._to_watch:
             is_live = dict(fetch(connection, WATCH_SQL, {"ids": list(set().union(*self._to_watch.values()))}))
-            for job_id, ids in self._to_watch.items():
+            for check, ids in self._to_watch.items():
                 if not all(each in is_live for each in ids):
-                    self.locked.append(Check("job", job_id))
-                elif not all(is_live[each] for each in ids):  # one may have finished since it was read
-                    self._next_checks.append(Check("job", job_id))
+                    self.locked.append(check)
+                # A dependency may have finished since it was read. A search for failures goes on from a repetition.
+                elif check.kind == "failures" or not all(is_live[each] for each in ids):
+                    self._next_checks.append(check)
         if self._to_save:
             waits = {
                 job_id: {"lane": job.lane, "after": job.after, "watching": job.watching, "failed": job.failed}

@@ -133,6 +133,16 @@ def fail_after(context, run):
     raise RuntimeError("The middleware failed.")
 
 
+def in_transaction(context, run):
+    with transaction.atomic():
+        return run()
+
+
+@task
+def write():
+    Mark.objects.create(note="written")
+
+
 def skip(context, run):
     return "skipped"
 
