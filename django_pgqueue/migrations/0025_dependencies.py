@@ -1,6 +1,8 @@
 import django.db.models.deletion
 from django.db import migrations, models
 
+import django_pgqueue.functions
+
 from .. import sql
 from ._operations import RunPostgreSQL, WithShortLock, copy_privileges
 
@@ -35,7 +37,21 @@ class Migration(migrations.Migration):
         migrations.CreateModel(
             name="DependencyCheck",
             fields=[
-                ("id", models.BigAutoField(primary_key=True, serialize=False, verbose_name="id")),
+                (
+                    "id",
+                    models.UUIDField(
+                        db_default=django_pgqueue.functions.RandomUUID(),
+                        primary_key=True,
+                        serialize=False,
+                        verbose_name="id",
+                    ),
+                ),
+                (
+                    "created_at",
+                    models.DateTimeField(
+                        db_default=django_pgqueue.functions.ClockTimestamp(), verbose_name="created at"
+                    ),
+                ),
                 ("kind", models.CharField(max_length=16, verbose_name="kind")),
                 ("job_id", models.BigIntegerField(verbose_name="job")),
                 ("after", models.BigIntegerField(db_default=0, verbose_name="after")),
@@ -45,6 +61,7 @@ class Migration(migrations.Migration):
                 "verbose_name_plural": "dependency checks",
                 "db_table": "django_pgqueue_dependencycheck",
                 "default_permissions": ("view",),
+                "indexes": [models.Index(fields=["created_at"], name="pgqueue_dependencycheck_age")],
             },
         ),
         migrations.CreateModel(

@@ -6,6 +6,7 @@ from django.utils.translation import gettext_lazy as _
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.dependencies import reports
 from django_pgqueue.db.dependencies.reports import DependencyCounts
+from django_pgqueue.functions import ClockTimestamp, RandomUUID
 
 from .jobs import Job
 from .managers import JobQuerySet, QueueQuerySet, database_of
@@ -41,7 +42,9 @@ class JobDependency(models.Model):
 class DependencyCheck(models.Model):
     """A request for a worker to check a job's dependencies or dependents."""
 
-    id = models.BigAutoField(_("id"), primary_key=True)
+    # Not from a sequence: during a restore, triggers insert rows before the sequence has been restored.
+    id = models.UUIDField(_("id"), primary_key=True, db_default=RandomUUID())
+    created_at = models.DateTimeField(_("created at"), db_default=ClockTimestamp())
     kind = models.CharField(_("kind"), max_length=16)
     job_id = models.BigIntegerField(_("job"))
     after = models.BigIntegerField(_("after"), db_default=0)
@@ -53,6 +56,7 @@ class DependencyCheck(models.Model):
         verbose_name = _("dependency check")
         verbose_name_plural = _("dependency checks")
         default_permissions = ("view",)
+        indexes = [models.Index(fields=["created_at"], name="pgqueue_dependencycheck_age")]
 
     def __str__(self) -> str:
         return f"{self.kind} {self.job_id}"

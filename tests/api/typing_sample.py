@@ -54,10 +54,14 @@ def arguments() -> None:
 
 def options() -> None:
     task(max_atempts=3)  # error
-    task(timeout="5")  # error
+    task(timeout=[5])  # error
     task(if_exists="overwrite")  # error
     task(on_failure="stop")  # error
     add.using(if_exists="overwrite")  # error
+    add.using(run_after=timedelta(minutes=5), expires="1h", timeout=1.5, metadata={"tenant": "acme"}).enqueue(1)
+    add.using(depends_on=[add.enqueue(1), *add.enqueue_many([[2]])], on_dependency_failure="run").enqueue(3)
+    add.using(on_dependency_failure="ignore")  # error
+    assert_type(add.enqueue(1).wait(timeout=5).return_value, int)
     add.using(priorty=1)  # error
 
 

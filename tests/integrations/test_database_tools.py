@@ -98,6 +98,33 @@ def test_restored_jobs_keep_order_and_limits(tmp_path, restore):
     )
 
 
+@pytest.mark.parametrize("restore", [by_fixture, by_pg_dump])
+def test_restored_jobs_keep_their_dependencies(tmp_path, restore):
+    dependency = tasks.plain.enqueue("dependency")
+    tasks.plain.using(depends_on=dependency, priority=2).enqueue("checked")
+    admit()
+    tasks.plain.using(depends_on=dependency, priority=1).enqueue("unchecked")
+
+    restore(tmp_path)
+
+    assert [result.args[0] for result in run_jobs()] == ["dependency", "checked", "unchecked"]
+
+
+def test_reverse_migration_holds_jobs_that_wait_for_dependencies(empty_schema):  # noqa: F811
+    MigrationExecutor(empty_schema).migrate(latest(empty_schema))
+    jobs = Job.objects.db_manager(empty_schema.alias)
+    dependency = jobs.enqueue(new_job()).id
+    dependent = jobs.enqueue(new_job(lane=Lane("order:7"), on_dependency_failure="wait")).id
+    dependencies.insert(empty_schema, [dependent], [dependency])
+
+    MigrationExecutor(empty_schema).migrate([(APP, FORMAT_2)])
+
+    assert sql(empty_schema, "SELECT status, lane FROM django_pgqueue_job ORDER BY id") == [
+        ("pending", None),
+        ("held", "order:7"),
+    ]
+
+
 def test_sqlmigrate_output_creates_complete_schema(empty_schema):  # noqa: F811
     for _, name in MigrationExecutor(connection).loader.graph.forwards_plan(*latest(connection)):
         text = call_command("sqlmigrate", APP, name, stdout=io.StringIO())

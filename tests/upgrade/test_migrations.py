@@ -19,6 +19,7 @@ from django_pgqueue.core.states import FINISHED, LIVE, Status
 from django_pgqueue.db import statistics
 from django_pgqueue.db.enqueue import NewJob, insert_job
 from django_pgqueue.models import (
+    DependencyCheck,
     Effect,
     Job,
     JobAttempt,
@@ -412,7 +413,9 @@ def test_ids_are_bigint_identity_columns(db):
     )
 
     assert sorted(identities) == sorted(
-        (model._meta.db_table, "bigint", "YES") for model in MODELS if model not in (LaneCall, LaneFloor, LaneOffer)
+        (model._meta.db_table, "bigint", "YES")
+        for model in MODELS
+        if model not in (DependencyCheck, LaneCall, LaneFloor, LaneOffer)
     )
 
 

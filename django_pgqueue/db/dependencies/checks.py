@@ -43,7 +43,7 @@ STATUS = """COALESCE(
 
 TAKE_SQL = f"""
 DELETE FROM django_pgqueue_dependencycheck
- WHERE id = ANY(ARRAY(SELECT id FROM django_pgqueue_dependencycheck ORDER BY id LIMIT {BATCH_CHECKS}))
+ WHERE id = ANY(ARRAY(SELECT id FROM django_pgqueue_dependencycheck ORDER BY created_at LIMIT {BATCH_CHECKS}))
 RETURNING kind, job_id, after
 """
 
