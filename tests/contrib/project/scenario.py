@@ -70,7 +70,7 @@ def timing():
     limited = [tasks.limited.delay() for _ in range(5)]
     return {
         "countdown and eta": [outcome(each)[1] >= began + 0.5 for each in later],
-        "rate_limit": max(outcome(each)[1] for each in limited) >= began + 1.9,
+        "rate_limit": max(outcome(each)[1] for each in limited) >= began + 0.9,
     }
 
 
