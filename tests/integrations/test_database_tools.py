@@ -17,6 +17,7 @@ from private_postgres import find_programs
 from django_pgqueue.core.keys import Lane
 from django_pgqueue.core.outcomes import Failed, Held, Retried
 from django_pgqueue.db import schema
+from django_pgqueue.db.dependencies import enqueue as dependencies
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.monitoring.test_doctor import findings
