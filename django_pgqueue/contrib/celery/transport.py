@@ -103,7 +103,7 @@ class Transport(virtual.Transport):
     driver_type = driver_name = "pgqueue"
     default_connection_params: dict[str, Any] = {}  # otherwise kombu warns that the URL has no host
 
-    def drain_events(self, connection: Any, **kwargs: Any) -> None:
+    def drain_events(self, connection: Any, timeout: float | None = None, **kwargs: Any) -> None:
         """Deliver the next reply. All were computed when the command was published, so there is no need to wait."""
         if not _replies.messages or not self._callbacks:
             raise TimeoutError
