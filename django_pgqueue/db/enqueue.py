@@ -152,12 +152,17 @@ IDS_SQL = """
 SELECT id FROM pgqueue_job_ids(%(count)s::int) AS id ORDER BY id
 """
 
+# Until the migration that adds expires_at has run, that name refers to the outer column.
 HOLDERS_SQL = f"""
-SELECT id, job_key, date_part('epoch', created_at), {expiry.IS_OVERDUE}
-  FROM django_pgqueue_job
- WHERE task_path = %(task_path)s
-   AND job_key = ANY(%(job_keys)s::text[])
-   AND status IN ('pending', 'blocked', 'held', 'running')
+SELECT holder.*
+  FROM (SELECT NULL::timestamptz AS expires_at) AS unmigrated
+ CROSS JOIN LATERAL (
+        SELECT id, job_key, date_part('epoch', created_at), {expiry.IS_OVERDUE}
+          FROM django_pgqueue_job
+         WHERE task_path = %(task_path)s
+           AND job_key = ANY(%(job_keys)s::text[])
+           AND status IN ('pending', 'blocked', 'held', 'running')
+     ) AS holder
 """
 
 # How long past its due time a job can still be kept from starting. Without this limit, a key that is enqueued

@@ -249,7 +249,7 @@ HOSTILE_BACKOFFS = [
     hostile(SystemExit(1)),
     hostile(GeneratorExit()),
     hostile(asyncio.CancelledError()),
-    hostile("15"),
+    hostile("soon"),
     hostile(True),
     hostile(float("nan")),
     hostile(object()),

@@ -440,7 +440,11 @@ def test_timestamp_defaults_use_clock_time(db):
 def test_permissions_match_admin_actions():
     assert {model._meta.default_permissions for model in MODELS} == {("view",)}
     assert {model: [name for name, _ in model._meta.permissions] for model in MODELS if model._meta.permissions} == {
-        Job: ["requeue_job", "cancel_job", "hold_job", "start_job", "discard_job"],
+        Job: [
+            *("requeue_job", "cancel_job", "hold_job", "start_job", "discard_job"),
+            *("expedite_job", "edit_job", "repeat_job", "move_job"),
+        ],
+        Worker: ["drain_worker"],
         Effect: ["answer_effect"],
         Pause: ["pause_queue"],
         Schedule: ["switch_schedule", "run_schedule", "write_schedule"],
