@@ -2,23 +2,27 @@
 
 import re
 
-from django.core.management import load_command_class
-
 from django_pgqueue import effects
-from django_pgqueue.core import backoff, conf, errors, keys, outcomes, serialization
+from django_pgqueue.admin import jobs as admin_jobs
+from django_pgqueue.admin import task_stats
+from django_pgqueue.core import backoff, conf, context, errors, history, keys, outcomes, serialization, task_options
 from django_pgqueue.db import base, connection, consumed_messages, finalize, reconnect
 from django_pgqueue.db import effects as recorded_effects
+from django_pgqueue.db.dependencies import enqueue as dependencies
 from django_pgqueue.db.outages import MAX_PROBE_INTERVAL_SECONDS
-from django_pgqueue.execution import connection_limit, query_cancel
+from django_pgqueue.execution import connection_limit, logs, progress, query_cancel
+from django_pgqueue.management.commands.runworker import GRACE_SECONDS, RELOAD_GRACE_SECONDS
+from django_pgqueue.management.subcommands import show
 from django_pgqueue.messaging import broker, publishing
+from django_pgqueue.models import calls, search, slices
 from django_pgqueue.worker import quarantine
 from django_pgqueue.worker.child import in_flight, loop
+from django_pgqueue.worker.maintenance import pause_watcher
 from django_pgqueue.worker.slots import interrupter, job
 from django_pgqueue.worker.supervisor import hangs, listener, restarts, supervisor
 from tests.support.documents import DOCS, rows
 
 LEASE_SECONDS = conf.Options().lease_seconds
-GRACE_SECONDS = load_command_class("django_pgqueue", "runworker").create_parser("", "").get_default("grace")
 
 
 def server_limit(name: str) -> float:
@@ -33,15 +37,23 @@ def recovery_delay() -> float:
 
 
 JOBS = {
-    "Arguments or result": [serialization.MAX_JSON_BYTES],
+    "Arguments, result or metadata (`MAX_JSON_BYTES`)": [serialization.MAX_JSON_BYTES],
     "JSON nesting": [serialization.MAX_DEPTH],
     "Queue name": [conf.MAX_QUEUE_NAME_LENGTH],
     "Job, order, limit or effect key": [conf.MAX_JOB_KEY_LENGTH],
     "`max_running`": [keys.UNLIMITED - 1],
     "`rate_limit`": [keys.MAX_RATE],
+    "Period of a `rate_limit`": [keys.MAX_PERIOD_DAYS],
+    "Dependencies of a job": [task_options.MAX_DEPENDENCIES],
+    "Jobs times dependencies in one `enqueue_many()`": [dependencies.MAX_ROWS],
     "Task path": [conf.MAX_TASK_PATH_LENGTH],
     "Stored error message": [errors.MAX_MESSAGE_CHARS],
     "Stored traceback": [errors.MAX_TRACEBACK_CHARS],
+    "Captured log of an attempt": [logs.MAX_LOG_BYTES, logs.MAX_LOG_LINE_CHARS],
+    "Progress message": [context.MAX_PROGRESS_MESSAGE_CHARS],
+    "Interval between writes of progress": [progress.INTERVAL_SECONDS],
+    "Entries in a job's history": [history.MAX_HISTORY_ENTRIES],
+    "Operator's name in the history": [history.MAX_OPERATOR_CHARS],
     "Attempts refunded for shutdowns or database faults": [finalize.MAX_REFUNDS],
     "Wait for a database connection": [connection_limit.WAIT_SECONDS],
     "Snoozes before the job fails": [outcomes.MAX_SNOOZES],
@@ -61,6 +73,7 @@ CLAIMS = {
     ],
     "Recovery interval": [LEASE_SECONDS / 3],
     "Polling interval": [conf.Options().poll_seconds],
+    "Time to notice a pause or a drain": [pause_watcher.POLL_INTERVAL_SECONDS],
     "Recovery delay after startup or an outage": [recovery_delay()],
 }
 EFFECTS = {
@@ -93,6 +106,7 @@ INTERRUPTIONS = {
     "Repeating an ignored interruption": [interrupter.REPEAT_SECONDS],
     "Overrunning `timeout` before the child is replaced (`--grace`)": [GRACE_SECONDS],
     "Running after SIGTERM (`--grace`)": [GRACE_SECONDS],
+    "Running after a code change (`--reload`)": [RELOAD_GRACE_SECONDS],
     "Cleanup after a shutdown interruption": [loop.INTERRUPT_GRACE_SECONDS],
     "Further wait before the child is killed": [hangs.KILL_AFTER_SECONDS],
     "Recording the outcomes of its jobs": [supervisor.MAINTENANCE_STOP_SECONDS],
@@ -103,12 +117,20 @@ CHILD_PROCESSES = {
     "Running without a supervisor": [LEASE_SECONDS / 3],
     "Restart delay": [restarts.FIRST_RESTART_PAUSE_SECONDS, restarts.LONGEST_RESTART_PAUSE_SECONDS],
 }
+ADMIN = {
+    "Length of a search": [search.MAX_SEARCH_CHARS],
+    "Jobs that an admin search reads before it offers the rest": [slices.SLICE_ROWS],
+    "Stored size of arguments or metadata that lists show and searches read": [calls.PREVIEW_BYTES],
+    "Matches of a text search that one admin action can change": [admin_jobs.MAX_CHANGED_MATCHES],
+    "Tasks on the Tasks page": [task_stats.SHOWN_TASKS],
+    "Dependencies or dependents that `pgqueue show` lists": [show.MAX_RELATED_JOBS],
+}
 
 
 def test_documented_limits_match_the_code():
     documented = {label: numbers(value) for label, value in rows((DOCS / "reference" / "limits.md").read_text())}
 
-    assert documented == JOBS | CLAIMS | EFFECTS | MESSAGES | CONNECTIONS | INTERRUPTIONS | CHILD_PROCESSES
+    assert documented == JOBS | CLAIMS | EFFECTS | MESSAGES | CONNECTIONS | INTERRUPTIONS | CHILD_PROCESSES | ADMIN
 
 
 def numbers(cell: str) -> list[float]:

@@ -14,11 +14,11 @@ from django.core.management import BaseCommand, get_commands, load_command_class
 from django.db import connection
 
 import django_pgqueue
-from django_pgqueue import aonce, once, publish
+from django_pgqueue import JobResult, aonce, once, publish
+from django_pgqueue.compat import TaskResult
 from django_pgqueue.core.conf import Options
 from django_pgqueue.core.states import AttemptOutcome, Status
-from django_pgqueue.models import Job
-from django_pgqueue.models.managers import JobQuerySet
+from django_pgqueue.models import Job, JobQuerySet
 from django_pgqueue.schedules import schedule
 from django_pgqueue.tasks import Context, Task, task
 from django_pgqueue.testing import run_jobs
@@ -117,9 +117,16 @@ def test_task_methods():
 
 
 def test_context_attributes():
-    assert set(column(API, "Context", "Attribute")) == {"attempt", "task_result"} | {
-        name for name, value in vars(Context).items() if isinstance(value, property)
-    }
+    properties = {name for name, value in vars(Context).items() if isinstance(value, property)}
+    attributes = {"attempt", "task_result", "metadata"}
+
+    assert set(column(API, "Context", "Attribute")) == attributes | properties | public_methods(Context)
+
+
+def test_job_result_additions():
+    additions = {name for name in set(dir(JobResult)) - set(dir(TaskResult)) if not name.startswith("_")}
+
+    assert set(column(API, "JobResult", "Addition")) == additions
 
 
 def test_exceptions():
