@@ -53,10 +53,11 @@ def test_translations_keep_placeholders():
         return sorted(re.findall(r"%\(\w+\)[sd]", text))
 
     wrong = [
-        (msgid, translated)
-        for (_context, msgid), translations in po_file().items()
-        for translated in translations
-        if placeholders(translated) != placeholders(msgid)
+        (source, translated)
+        for fields in po_entries()
+        for name, translated in fields.items()
+        if name.startswith("msgstr")
+        and placeholders(translated) != placeholders(source := fields["msgid_plural" if "[1]" in name else "msgid"])
     ]
 
     assert wrong == []
@@ -86,7 +87,7 @@ class TestPages:
 
         jobs, page, causes = [text_of(admin.get(address)) for address in (LIST, page_of(job), f"{LIST}dead-letters/")]
 
-        assert "fehlgeschlagen" in jobs and "Nach Warteschlange" in jobs and "Hintergrundaufträge" in jobs
+        assert "fehlgeschlagen" in jobs and "<summary>Warteschlange" in jobs and "Hintergrundaufträge" in jobs
         assert "1 von 5" in page and "Versuche, der neueste zuerst" in page
         assert "Es gibt 1 fehlgeschlagenen Auftrag." in causes
 
@@ -95,6 +96,9 @@ class TestPages:
 
         assert actions_of(admin) == {
             "requeue": "Ausgewählte Aufträge erneut einreihen",
+            "run_now": "Ausgewählte Aufträge jetzt ausführen",
+            "run_again": "Ausgewählte Aufträge erneut ausführen",
+            "move": "Warteschlange oder Priorität ausgewählter Aufträge ändern",
             "hold": "Ausgewählte Aufträge zurückhalten",
             "unhold": "Ausgewählte Aufträge freigeben",
             "start_anyway": "Ausgewählte Aufträge trotzdem jetzt starten",
@@ -121,7 +125,14 @@ class TestPages:
 
 def po_file():
     """The translations in the catalog, keyed by (context, msgid)."""
-    entries = {}
+    return {
+        (fields.get("msgctxt", ""), fields["msgid"]): [text for name, text in fields.items() if "msgstr" in name]
+        for fields in po_entries()
+    }
+
+
+def po_entries():
+    """Yield each entry of the catalog as a dictionary of its keywords, such as ``msgid``."""
     for block in (DIRECTORY / "django.po").read_text().split("\n\n"):
         fields, name = {}, None
         for line in block.splitlines():
@@ -131,9 +142,7 @@ def po_file():
                 name, line = line.split(" ", 1)
             fields[name] = fields.get(name, "") + ast.literal_eval(line)
         if fields.get("msgid"):
-            translations = [text for name, text in fields.items() if name.startswith("msgstr")]
-            entries[fields.get("msgctxt", ""), fields["msgid"]] = translations
-    return entries
+            yield fields
 
 
 def marked_in_code():
