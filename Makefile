@@ -62,7 +62,7 @@ docs: $(VENV)/.docs
 	@echo "Open _site/index.html"
 
 screenshots: $(VENV)/.browser
-	@SCREENSHOTS=docs/images $(VENV)/bin/python -m pytest -q -m browser tests/browser/test_screenshots.py tests/browser/test_night.py
+	@SCREENSHOTS=docs/images $(VENV)/bin/python -m pytest -q -m browser tests/browser/test_screenshots.py tests/browser/test_overview.py
 
 $(VENV)/.demo: pyproject.toml $(VENV)/.created
 	@echo "Installing the packages that the demo needs into $(VENV)/"

@@ -132,8 +132,8 @@ class PgQueueBackend(BaseTaskBackend):
             if job.if_exists == "error":
                 raise JobKeyHeld(f"Job {inserted.id} has the key {job.job_key!r} and has not finished yet.")
             with suppress(TaskResultDoesNotExist):  # the job with the key was deleted in the meantime
-                return self.result_of(inserted.id, created=False)
-        result = results.from_new_job(task, job, inserted.id, inserted.created_at, *call)
+                return results.for_call(self.result_of(inserted.id, created=False), job)
+        result = results.for_call(results.from_new_job(task, job, inserted.id, inserted.created_at, *call), job)
         if should_send(task_enqueued, logging.DEBUG):
             task_enqueued.send(type(self), task_result=result)
         return result

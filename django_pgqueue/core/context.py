@@ -39,7 +39,7 @@ class Attempt(Protocol):
 
     def report_progress(self, progress: Progress) -> None: ...
 
-    def update_job(self, changes: JobChanges) -> None: ...
+    def update_job(self, changes: JobChanges, *, is_checkpoint: bool = False) -> None: ...
 
     def dependencies(self) -> Sequence[TaskResult]: ...
 
@@ -80,7 +80,11 @@ class Context(TaskContext):  # type: ignore[misc]  # the stubs omit frozen=True
 
         In an async task, iterate with ``async for``. A job that has been deleted raises ``TaskResultDoesNotExist``.
         """
-        results: Any = () if self._attempt is None else self._attempt.dependencies()
+        results: Any = getattr(self.task_result.task, "depends_on", ())
+        if self._attempt is not None:
+            results = self._attempt.dependencies()
+        elif not all(isinstance(each, TaskResult) for each in results):
+            raise NotImplementedError("Without a PgQueueBackend, the results of dependencies can't be read by id.")
         return results
 
     def progress(self, done: float | Decimal, total: float | Decimal | None = None, message: str = "") -> None:
@@ -91,8 +95,15 @@ class Context(TaskContext):  # type: ignore[misc]  # the stubs omit frozen=True
             self._attempt.report_progress(progress)
 
     def save_metadata(self) -> None:
-        """Store *metadata* in the job, so that a later attempt can resume from it. See `update_job`."""
-        self.update_job(metadata=self.metadata)
+        """
+        Store *metadata* in the job, so that a later attempt can resume from it. See also `update_job`.
+
+        A copy that ``run_again()`` makes has the metadata from before the first save.
+        """
+        if self._attempt is not None:
+            self._attempt.update_job({"metadata": self.metadata}, is_checkpoint=True)
+        else:
+            self.update_job(metadata=self.metadata)
 
     async def asave_metadata(self) -> None:
         """See save_metadata()."""

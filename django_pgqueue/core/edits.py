@@ -82,7 +82,7 @@ def _keep_types(old: Any, new: Any) -> Any:
             return by_text.get(item, old[index]) if isinstance(item, str) and item != texts[index] else old[index]
 
         return [_keep_types(model(index, item), item) for index, item in enumerate(new)]
-    if isinstance(old, Decimal) and type(new) in (int, float):
+    if isinstance(old, Decimal) and isinstance(new, int | float) and not isinstance(new, bool):
         new = str(new)
     return serialization.parse_like(old, new) if isinstance(new, str) else new
 

@@ -61,6 +61,7 @@ class JobResult(TaskResult, Generic[R]):  # type: ignore[misc]  # the stubs omit
     metadata: dict[str, Any] = field(default_factory=dict)
     progress: Progress | None = None
     cancel_reason: str | None = None
+    _is_replaceable: bool = field(default=False, repr=False, compare=False)  # see `results.for_call`
 
     if TYPE_CHECKING:
 

@@ -182,7 +182,13 @@ def _canonical(value: Any) -> str:
 
 
 def validate_key(key: Any, label: str) -> str | None:
-    """Return *key* if it is valid or ``None``. Otherwise raise a ``ValueError`` whose message starts with *label*."""
+    """
+    Return *key* if it is valid or ``None``. Otherwise raise a ``ValueError`` whose message starts with *label*.
+
+    A UUID or another typed value becomes the text that it would have in a template.
+    """
+    if isinstance(key, TYPES):
+        key = str.__str__(_canonical(key))
     if key is not None and not is_job_key(key):
         raise ValueError(f"{label} must be a string of 1 to {MAX_JOB_KEY_LENGTH} characters, not {key!r:.80}.")
     return key

@@ -177,6 +177,16 @@ def _time_zones() -> dict[str, str]:
     return {zone.lower(): zone for zone in available_timezones()}
 
 
+class _TypedFloat(float):
+    """A number that keeps the digits that were typed, in case it is meant as a ``Decimal``."""
+
+    def __init__(self, text: str) -> None:
+        self._text = str(text)
+
+    def __str__(self) -> str:
+        return self._text
+
+
 def parse_json(text: str, name: str = "The value", *, kind: type[list[Any] | dict[str, Any]] | None = None) -> Any:
     """Return the value of the JSON document *text*, which must be of the type *kind* if that is given."""
     text = text.removeprefix("\ufeff")
@@ -186,7 +196,7 @@ def parse_json(text: str, name: str = "The value", *, kind: type[list[Any] | dic
         if depth > MAX_JSON_DEPTH:
             raise ValueError(f"{name} is nested too deeply.")
     try:
-        value = json.loads(text)
+        value = json.loads(text, parse_float=_TypedFloat)
     except json.JSONDecodeError as error:
         raise ValueError(f"{name} is not valid JSON: {_json_problem(error)}") from None
     except ValueError:

@@ -13,7 +13,7 @@ from django.utils import timezone
 
 from django_pgqueue.compat import TaskResult
 
-from . import keys, serialization
+from . import keys, serialization, typed_values
 from .backoff import is_backoff
 from .conf import (
     MAX_ATTEMPTS_LIMIT,
@@ -39,7 +39,7 @@ MAX_TIMEOUT_SECONDS = MAX_ATTEMPTS_LIMIT
 def parse(task: Any) -> dict[str, Any]:
     """Return the options of *task* that were given in another form than their fields have."""
     # An empty string comes from an environment variable that is not set.
-    optional = ("max_attempts", "max_running", "rate_limit", "backoff", "timeout", "expires")
+    optional = ("max_attempts", "max_running", "rate_limit", "backoff", "timeout", "expires", "run_after")
     values: dict[str, Any] = {
         name: None for name in optional if isinstance(getattr(task, name), str) and not getattr(task, name)
     }
@@ -50,6 +50,9 @@ def parse(task: Any) -> dict[str, Any]:
     for name in ("priority", "max_attempts", "max_running"):
         if given(name) and isinstance(text := getattr(task, name), str):
             values[name] = parse_integer(text, name, minimum=-100 if name == "priority" else 1)
+    for name in keys.KEY_NAMES:
+        if isinstance(key := getattr(task, name), typed_values.TYPES):
+            values[name] = keys.validate_key(key, name)
     if isinstance(task.atomic, str):
         values["atomic"] = parse_boolean(task.atomic, "atomic")
     if given("timeout"):
@@ -93,6 +96,12 @@ def _parse_dependencies(given: Any) -> tuple[Dependency, ...]:
     for each in dependencies:
         if isinstance(each, bool) or not isinstance(each, TaskResult | int | str):
             raise ValueError(f"depends_on takes the results or ids of enqueued jobs, not {each!r:.80}.")
+        # Refused even if this call was not deferred, or the mistake would only show in a race.
+        if getattr(each, "_is_replaceable", False):
+            raise ValueError(
+                "depends_on cannot name the result of a call with if_exists='replace' or 'debounce', because that call "
+                "may be deferred to a later job. Enqueue the dependent job from that task instead."
+            )
     return dependencies
 
 

@@ -269,6 +269,7 @@ _COPY_ID_SQL = "(%(copies)s::jsonb ->> id::text)::bigint"
 def _copy_row() -> dict[str, str]:
     """Return the columns of a copy. It has its original's call, options and keys, but not its expiry or its trace."""
     sources = {each.name: each.name for each in COLUMNS if each.name not in ("expires_at", "expires_in", "trace")}
+    sources["metadata"] = "NULLIF(COALESCE(initial_metadata, metadata), '{}')"
     dependent = new_row(sources)
     del sources["on_dependency_failure"]
     row = new_row(sources)

@@ -206,6 +206,7 @@ def replace_sql(variant: Variant) -> str:
     row |= {
         "status": f"CASE WHEN status = 'held' THEN 'held' ELSE {row['status']} END",
         "admission": "NULL",
+        "initial_metadata": "NULL",
         "lane_place": "CASE WHEN starts_with(%(lane)s::text, 'order:') THEN (SELECT pgqueue_job_ids(1)) END",
         # An overdue job keeps its due time. Otherwise a job that is replaced continuously would never reach the front
         # of a busy queue. A job that moves to another range becomes due now, so that it does not appear behind that

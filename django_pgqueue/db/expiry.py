@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from .base import Connection, fetch
 
-EXPIRED_TEXT = "The job expired before it could start."
+EXPIRED_TEXT = "The job expired before its next attempt could start."
 
 ANY_EXPIRING = "EXISTS (SELECT FROM django_pgqueue_job WHERE expires_at IS NOT NULL AND finished_at IS NULL)"
 

@@ -20,7 +20,13 @@ COLUMNS = {
 
 def update(connection: Connection, claim: Claim, values: Mapping[str, Any]) -> bool:
     """Write *values* to the job's columns. Return whether *claim* is still held; otherwise nothing is written."""
-    assignments = ", ".join(f"{name} = %({name})s::{COLUMNS[name]}" for name in values)
+    assignments = ", ".join(_assignment(name) for name in values)
     sql = f"UPDATE django_pgqueue_job SET {assignments} WHERE id = %(id)s AND {FENCE_OF_ONE} RETURNING id"
     [fence] = fences([claim])
     return bool(fetch(connection, sql, {**values, "id": claim.job_id, "fence": fence}))
+
+
+def _assignment(name: str) -> str:
+    if name == "initial_metadata":  # only the first value is kept
+        return "initial_metadata = COALESCE(initial_metadata, %(initial_metadata)s::jsonb)"
+    return f"{name} = %({name})s::{COLUMNS[name]}"

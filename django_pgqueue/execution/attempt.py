@@ -335,8 +335,10 @@ class RunningAttempt:
         object.__setattr__(self.result, "progress", progress)
         self.executor.report_progress(progress)
 
-    def update_job(self, changes: JobChanges) -> None:
+    def update_job(self, changes: JobChanges, *, is_checkpoint: bool = False) -> None:
         columns = job_updates.to_columns(self.task, changes, _backend(self.job.backend).settings.max_json_bytes)
+        if is_checkpoint:
+            columns["initial_metadata"] = self.job.metadata or "{}"
         if columns:
             job_updates.write(self._database, self.job.claim, columns)
             self._updated = (self._updated or {}) | columns

@@ -20,6 +20,7 @@ from django_pgqueue.compat import Task as DjangoTask
 from django_pgqueue.compat import TaskError, TaskResult, TaskResultDoesNotExist, TaskResultStatus
 from django_pgqueue.core import serialization
 from django_pgqueue.core.job_result import JobResult, Progress
+from django_pgqueue.core.keys import REPLACING
 from django_pgqueue.core.outcomes import ClaimedJob, Failed, Succeeded
 from django_pgqueue.core.states import RESULT_STATUS, Status
 from django_pgqueue.db.claim import EarlierAttempt
@@ -56,6 +57,13 @@ def from_new_job(
         worker_ids=[],
         metadata=_decode_metadata(job.metadata),
     )
+
+
+def for_call(result: JobResult, job: NewJob) -> JobResult:
+    """Return *result*, marked if the call that enqueued *job* may be replaced or deferred."""
+    if job.if_exists in REPLACING:
+        object.__setattr__(result, "_is_replaceable", True)
+    return result
 
 
 def from_rows(database: str, jobs: Sequence["Job"], *, created: bool = True) -> list[JobResult]:

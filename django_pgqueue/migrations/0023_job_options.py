@@ -41,6 +41,11 @@ class Migration(migrations.Migration):
             ),
             migrations.AddField(
                 model_name="job",
+                name="initial_metadata",
+                field=models.JSONField(blank=True, null=True, verbose_name="initial metadata"),
+            ),
+            migrations.AddField(
+                model_name="job",
                 name="is_watched",
                 field=models.BooleanField(blank=True, null=True, verbose_name="watched by a dependent job"),
             ),

@@ -104,6 +104,8 @@ class Job(models.Model):
     arg_types = models.JSONField(_("argument types"), null=True, blank=True)
     return_types = models.JSONField(_("return types"), null=True, blank=True)
     metadata = models.JSONField(_("metadata"), null=True, blank=True)
+    # The metadata before the task first saved it, for run_again().
+    initial_metadata = models.JSONField(_("initial metadata"), null=True, blank=True)
     progress = models.JSONField(_("progress"), null=True, blank=True)
     # NULL unless the call overrides the timeout of its task.
     timeout = models.FloatField(_("timeout in seconds"), null=True, blank=True)

@@ -14,6 +14,8 @@ from hypothesis import strategies as st
 from django_pgqueue import Task
 from django_pgqueue.compat import DummyBackend, ImmediateBackend
 from django_pgqueue.core import serialization
+from django_pgqueue.core.annotations import with_annotated_types
+from django_pgqueue.core.parsing import parse_json
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import option_tasks as tasks
@@ -111,6 +113,22 @@ def test_keys_are_computed_from_typed_values():
 
     assert first.id == second.id != other.id
     assert row(first.id, "job_key", "lane") == (f"order:{ID}", f"order:order:{ID.hex}")
+
+
+def test_a_typed_value_is_a_literal_key():
+    result = tasks.step.using(job_key=ID, order_key=Decimal("1.0")).enqueue()
+
+    assert row(result.id, "job_key", "lane") == (str(ID), "order:1")
+    assert tasks.step.enqueue_many([[]], job_keys=[ID]) == [int(result.id)]
+
+
+def test_a_decimal_typed_as_a_json_number_keeps_its_digits():
+    def refund(amounts: list[Decimal], rate): ...
+
+    args, _ = with_annotated_types(refund, False, parse_json("[[12345678901234567.891, 19.90], 0.5]"), {})
+
+    assert repr(args[0]) == "[Decimal('12345678901234567.891'), Decimal('19.90')]"
+    assert type(serialization.plain(args[1])) is float
 
 
 def test_a_replaced_call_gets_the_types_of_the_new_one():

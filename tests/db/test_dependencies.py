@@ -126,6 +126,13 @@ class TestRefusals:
         with pytest.raises(ValueError, match="same job key"):
             keyed.using(depends_on=keyed.enqueue()).enqueue()
 
+    def test_the_result_of_a_call_that_may_be_deferred(self):
+        replacing = tasks.step.using(job_key="k", if_exists="replace")
+
+        for _ in ("inserted", "replaced"):
+            with pytest.raises(InvalidTask, match="may be deferred"):
+                after(replacing.enqueue())
+
     def test_too_many_pairs(self):
         with pytest.raises(ValueError, match="limit of 1,000,000"):
             tasks.step.using(depends_on=range(1, 1_002)).enqueue_many([[]] * 1_000)

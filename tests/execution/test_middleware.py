@@ -134,6 +134,15 @@ def test_saved_metadata_is_visible_before_an_atomic_task_commits():
     assert run_jobs()[0].return_value == [{"step": 1}, "running"]
 
 
+@pytest.mark.parametrize("metadata", [{}, {"kept": 1}])
+def test_a_copy_starts_without_what_the_task_saved(metadata):
+    tasks.resume.using(metadata=metadata).enqueue()
+    run_jobs()
+
+    assert Job.objects.get().run_again().metadata == (metadata or None)
+    assert len(run_jobs()) == 3
+
+
 def test_an_async_task_saves_metadata():
     tasks.asave.enqueue()
 
@@ -226,3 +235,5 @@ def test_the_context_works_on_djangos_immediate_backend(settings):
     settings.TASKS = {"default": {"BACKEND": f"{ImmediateBackend.__module__}.ImmediateBackend"}}
 
     assert tasks.resume.using(metadata={"rounds": 2}).enqueue().return_value == {"rounds": 3}
+    assert tasks.collect.using(depends_on=tasks.step.enqueue()).enqueue().return_value == ["ok"]
+    assert tasks.collect.using(depends_on=7).enqueue().errors[0].exception_class is NotImplementedError

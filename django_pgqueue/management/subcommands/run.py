@@ -13,7 +13,7 @@ from django.utils import translation
 from django_pgqueue import registry
 from django_pgqueue.core.errors import format_traceback
 from django_pgqueue.core.outcomes import Succeeded
-from django_pgqueue.core.states import Status
+from django_pgqueue.core.states import CancelReason, Status
 from django_pgqueue.core.text import escape_lines, manage_command
 from django_pgqueue.exceptions import JobBusy, JobKeyHeld
 from django_pgqueue.execution.foreground import ForegroundRun, Report
@@ -83,6 +83,9 @@ def _refusal(job: Job) -> CommandError:
         with translation.override(None):
             reason = call_of(job).scrub(str(wait_reason(job) or "It is blocked."))
         return CommandError(f"Job {job.pk} cannot start yet. {reason} To override that, run: {suggest('start-anyway')}")
+    if job.cancel_reason == CancelReason.DEPENDENCY:
+        remedy = suggest("requeue --dependencies-of")
+        return CommandError(f"Job {job.pk} cannot start, because a job that it depends on has failed. Run: {remedy}")
     return CommandError(f"Job {job.pk} cannot start yet: {status_label(job)}, {status_time(job)}.")
 
 

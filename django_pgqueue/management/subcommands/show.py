@@ -24,6 +24,7 @@ OMITTED_COLUMNS = (
     "kwargs",
     "arg_types",
     "return_types",
+    "initial_metadata",
     "history",
     "lane_state",
     "lane_place",
