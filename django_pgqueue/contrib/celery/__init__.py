@@ -6,6 +6,7 @@ Celery's own code does the work. This app replaces only the broker and the worke
     transport, publishing   a published message becomes a job, in the caller's transaction
     messages                how a message is stored in a job
     adapter, runner         each Celery task has a native counterpart, which passes the message to Celery's tracer
+    parameters              the names of a task's arguments, and which of them are secret
     lifecycle               the start and exit of a worker process, and attempts that Celery didn't see end
     control, revocation     remote control commands are answered from the tables
     beat                    beat entries become native schedules

@@ -41,6 +41,7 @@ def adapt(
         celery_name=name,
         func=function,
         takes_context=True,
+        keeps_types=True,
         backend=options.backend,
         queue_name="default" if "default" in queues or not queues else min(queues),
         priority=0,

@@ -13,16 +13,18 @@ from django.db.models import Q
 from kombu.exceptions import KombuError
 from kombu.utils.imports import symbol_by_name
 
+from django_pgqueue.compat import TaskResultDoesNotExist
 from django_pgqueue.models import Job
 
 from .adapter import PREFIX
-from .conf import Options, loaded_app
+from .conf import Options, get_options, loaded_app
 from .messages import ENVELOPE, Message
 from .publishing import DUPLICATE
 
 WAITING = ("pending", "blocked", "held")
 LIVE = (*WAITING, "running")
 STARTED = "_celery_started"  # a key of the job's metadata: the last attempt in which its message reached the task
+OWNER = "_celery_job"  # a key of the job's metadata: the id of the job in which its message was started
 
 
 def celery_jobs(options: Options, *statuses: str) -> Any:
@@ -45,11 +47,20 @@ def has_reached_task(job: Job) -> bool:
     return _metadata(job).get(STARTED) == job.attempts
 
 
+def is_copy(job_id: int, metadata: dict[str, Any]) -> bool:
+    """Whether ``run_again()`` created the job, and it still has the message of its original."""
+    return metadata.get(OWNER, job_id) != job_id
+
+
 def request_of(job: Job) -> Request | None:
-    """Return Celery's request for *job*, or ``None`` if its task is unknown or its message can't be read."""
+    """Return Celery's request for *job*, or ``None`` if its task is unknown or it has no valid message of its own."""
+    if is_copy(job.pk, _metadata(job)):
+        return None
     try:
-        return make_request(Message.from_stored(job.args, job.kwargs, _metadata(job).get(ENVELOPE)))
-    except (KombuError, LookupError, TypeError, ValueError):
+        # The row has typed values as strings.
+        call = job if job.arg_types is None else get_options().task_backend.get_result(str(job.pk))
+        return make_request(Message.from_stored(call.args, call.kwargs, _metadata(job).get(ENVELOPE)))
+    except (KombuError, LookupError, TaskResultDoesNotExist, TypeError, ValueError):
         return None
 
 

@@ -13,8 +13,10 @@ import math
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import date, datetime, time
+from decimal import Decimal
 from typing import Any, NamedTuple
+from uuid import UUID, uuid4
 
 import kombu
 from celery import Celery
@@ -28,8 +30,11 @@ ENVELOPE = "_celery"  # a key of the job's metadata
 JSON = "application/json"
 MAX_DEPTH = 50
 MAX_EXACT_FLOAT = 1e16  # jsonb returns larger ones as integers
-MAX_DESCRIBED_CHARS = 200
+MAX_DESCRIBED_CHARS = 2_000
 MAX_DESCRIBED_ITEMS = 20
+MAX_REPR_CHARS = 200
+MAX_RESULT_CHARS = 10_000
+TYPES = (UUID, Decimal, date, datetime, time)  # both kombu's JSON and a job's arguments keep these
 
 
 class StoredCall(NamedTuple):
@@ -76,7 +81,7 @@ class Message:
             else:
                 key_orders = iter(fields.pop("key_orders"))
                 call = [args, kwargs] if is_edited else _reorder([args, kwargs], key_orders)
-                body = json.dumps([*call, json.loads(fields.pop("embed"))]).encode()
+                body = kombu_json.dumps([*call, json.loads(fields.pop("embed"))]).encode()
             message = cls(body=body, **fields)
             message.id, message.task_name  # noqa: B018 (all callers need them)
         except (AttributeError, LookupError, StopIteration, TypeError, ValueError) as error:
@@ -122,10 +127,24 @@ class Message:
     def with_headers(self, **headers: Any) -> "Message":
         return replace(self, headers=self.headers | headers)
 
+    def as_new_call(self, app: Celery) -> "Message":
+        """Return the same call with a new id, and without its workflow, callbacks, retries and deadlines."""
+        args, kwargs, embed = self.to_received(app).payload
+        serializer = serialization.registry.type_to_name[self.content_type]
+        *_, body = serialization.dumps((args, kwargs, dict.fromkeys(embed or ())), serializer)
+        new_id = str(uuid4())
+        headers = dict.fromkeys(["parent_id", "group", "group_index", "eta", "expires"])
+        return replace(
+            self,
+            body=body.encode() if isinstance(body, str) else body,
+            headers=self.headers | headers | {"id": new_id, "root_id": new_id, "retries": 0},
+            properties=self.properties | {"correlation_id": new_id, "expiration": None},
+        )
+
     def to_stored(self, app: Celery) -> StoredCall:
         fields = {name: value for name, value in vars(self).items() if name != "body"}
         if (payload := self._storable_payload()) is not None:
-            args, kwargs, embed = payload
+            args, kwargs, embed = *_with_typed_values(payload[:2]), payload[2]
             fields |= {"embed": json.dumps(embed), "key_orders": list(_key_orders([args, kwargs]))}
         else:
             args, kwargs = self._describe_arguments(app)
@@ -170,8 +189,31 @@ def describe(value: Any, depth: int = 0) -> Any:
         items = list(value.items())[:MAX_DESCRIBED_ITEMS]
         return {str(describe(key)): describe(item, depth + 1) for key, item in items}
     if value is None or (type(value) in (bool, int, float, str) and _is_storable(value)):
-        return f"{value[:MAX_DESCRIBED_CHARS]}…" if isinstance(value, str) and value[MAX_DESCRIBED_CHARS:] else value
-    return ascii(saferepr(value, MAX_DESCRIBED_CHARS))[1:-1][:MAX_DESCRIBED_CHARS]
+        # Never the start of a string: masking wouldn't recognize part of a secret.
+        return f"<{len(value)} characters>" if isinstance(value, str) and value[MAX_DESCRIBED_CHARS:] else value
+    return ascii(saferepr(value, MAX_REPR_CHARS))[1:-1][:MAX_REPR_CHARS]
+
+
+def describe_result(value: Any) -> Any:
+    """Like `describe`, but only name the type of a large *value*. The result backend has all of it."""
+    description = describe(value)
+    return description if len(json.dumps(description)) <= MAX_RESULT_CHARS else f"<{type(value).__name__}>"
+
+
+def _with_typed_values(value: Any) -> Any:
+    """Decode those of kombu's tagged objects in the parsed JSON *value* that a job stores in a readable form."""
+    if isinstance(value, list):
+        return [_with_typed_values(item) for item in value]
+    if not isinstance(value, dict):
+        return value
+    if value.keys() != {"__type__", "__value__"}:
+        return {key: _with_typed_values(item) for key, item in value.items()}
+    if value["__type__"] in ("uuid", "decimal", "date", "datetime", "time"):
+        with suppress(ArithmeticError, AttributeError, TypeError, ValueError):  # the worker will record the error
+            decoded = kombu_json.object_hook(value)
+            if type(decoded) in TYPES and json.loads(kombu_json.dumps(decoded)) == value:
+                return decoded
+    return value
 
 
 def _is_serializable(value: Any) -> bool:
@@ -195,7 +237,7 @@ def _is_storable(value: Any, depth: int = 0) -> bool:
 
 
 def _digest(args: list[Any], kwargs: dict[str, Any]) -> str:
-    return hashlib.blake2b(json.dumps([args, kwargs], sort_keys=True).encode(), digest_size=8).hexdigest()
+    return hashlib.blake2b(kombu_json.dumps([args, kwargs], sort_keys=True).encode(), digest_size=8).hexdigest()
 
 
 def _key_orders(value: Any) -> Iterator[list[int]]:

@@ -12,8 +12,6 @@ Celery acknowledges a message just before its task starts, unless the task has `
 the attempt the job's last, so that a crash, a lost lease or a shutdown leaves a dead letter.
 """
 
-import inspect
-import json
 import logging
 import os
 import time
@@ -35,7 +33,8 @@ from django_pgqueue import Context, Fail, Retry, Snooze, call_with_soft_timeout
 from . import jobs, publishing, revocation
 from .adapter import MAX_DELIVERIES, CeleryTask, adapt
 from .conf import Options, get_options
-from .messages import ENVELOPE, MAX_DESCRIBED_CHARS, Message, describe
+from .messages import ENVELOPE, Message, describe_result
+from .parameters import copy_parameters
 from .transactions import is_in_transaction
 
 logger = logging.getLogger("django_pgqueue")
@@ -52,21 +51,9 @@ def native_task(celery_task: celery.Task) -> CeleryTask:
         return Attempt(context, celery_task, options).run(list(args), kwargs)
 
     run.__name__ = run.__qualname__ = celery_task.name
-    # Lets the admin name and mask positional arguments, and doctor find calls that no longer fit.
-    run.__signature__ = _signature(celery_task) or inspect.signature(run)  # type: ignore[attr-defined]
+    copy_parameters(celery_task, run)
     timeout = celery_task.time_limit or celery_task.app.conf.task_time_limit or None
     return adapt(celery_task.name, celery_task, options, run, timeout)
-
-
-def _signature(celery_task: celery.Task) -> inspect.Signature | None:
-    """Return the signature that Celery checks calls against, with a context in front, if it can be relied on."""
-    header = getattr(celery_task, "__header__", None)  # class-based tasks have none
-    if header is None or not celery_task.typing or type(celery_task).__call__ is not celery.Task.__call__:
-        return None
-    parameters = inspect.signature(header).parameters
-    if "context" in parameters:  # Django requires this name for the first parameter
-        return None
-    return inspect.Signature([inspect.Parameter("context", inspect.Parameter.POSITIONAL_ONLY), *parameters.values()])
 
 
 class Attempt:
@@ -99,8 +86,18 @@ class Attempt:
         message = Message.from_stored(args, kwargs, self.context.metadata[ENVELOPE])
         if message.task_name != self.task.name:
             raise ValueError(f"The stored Celery message is for another task: {message.task_name!r:.80}.")
+        if jobs.is_copy(self.job_id, self.context.metadata):
+            return self._renew(message)
         is_requeued = self.is_first and self.is_redelivered
         return message.with_headers(retries=0) if is_requeued else message
+
+    def _renew(self, original: Message) -> Message:
+        """Give a copy its own message. The original's would change its result and continue its workflow again."""
+        message = original.as_new_call(self.task.app)
+        self._store(message)
+        self._own_row().filter(jobs.with_ids([original.id])).update(job_key=message.id)
+        self.is_redelivered = False
+        return message
 
     def _send_own_message(self, args: list[Any], kwargs: dict[str, Any]) -> Message | None:
         """
@@ -108,7 +105,7 @@ class Attempt:
 
         Return ``None`` if a custom ``apply_async()`` sent nothing, or sent something else.
         """
-        call = kombu_json.loads(json.dumps([args, kwargs]))
+        call = kombu_json.loads(kombu_json.dumps([args, kwargs]))
         options = kombu_json.loads(self.context.metadata.get(OPTIONS, "{}"))
         celery_id = options.setdefault("task_id", new_id := celery.uuid())
         with (
@@ -147,7 +144,8 @@ class Attempt:
         return True
 
     def _acknowledge(self) -> None:
-        changes: dict[str, Any] = {"metadata": self.context.metadata | {jobs.STARTED: self.context.attempt}}
+        started = {jobs.STARTED: self.context.attempt, jobs.OWNER: self.job_id}
+        changes: dict[str, Any] = {"metadata": self.context.metadata | started}
         if not self.task.acks_late:
             changes |= {"max_attempts": self.context.attempt, "max_refunds": 0}
         self.context.update_job(**changes)
@@ -186,7 +184,7 @@ class Attempt:
             return self._finish_unsuccessful(request, info.state, info.retval)
         if request.ignore_result or text is None:
             return None
-        return describe(returned if len(text) <= MAX_DESCRIBED_CHARS else text)
+        return describe_result(returned)
 
     def _request_fields(self, request: Request) -> dict[str, Any]:
         fields = {**request.request_dict, "is_eager": False, **(request.message.payload[2] or {})}
@@ -238,6 +236,7 @@ class Attempt:
     def _store(self, message: Message, **changes: Any) -> None:
         """Make *message* the job's call."""
         args, kwargs, self.context.metadata[ENVELOPE] = message.to_stored(self.task.app)
+        self.context.metadata[jobs.OWNER] = self.job_id
         self.context.metadata.pop(jobs.STARTED, None)
         self.context.update_job(args=args, kwargs=kwargs, metadata=self.context.metadata, **changes)
 

@@ -7,6 +7,7 @@ import time
 from celery import Task, shared_task, signals
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded
 from django.db import connection, transaction
+from django.views.decorators.debug import sensitive_variables
 
 from tests.support.app.models import Mark
 
@@ -100,6 +101,35 @@ class ClassBased(Task):
 
 
 app.register_task(ClassBased())
+
+
+@shared_task
+@sensitive_variables("card")
+def charge(order_id, card):
+    raise ValueError(f"declined {card}")
+
+
+@shared_task(bind=True, autoretry_for=[ConnectionError])
+@sensitive_variables("card")
+def charge_with_retries(self, order_id, card):
+    raise ValueError(f"declined {card}")
+
+
+@shared_task(base=Hooks)
+@sensitive_variables("card")
+def charge_with_hooks(order_id, card, context=None):
+    raise ValueError(f"declined {card}")
+
+
+class ClassBasedCharge(Task):
+    name = "class_based_charge"
+
+    @sensitive_variables("card")
+    def run(self, order_id, card):
+        raise ValueError(f"declined {card}")
+
+
+app.register_task(ClassBasedCharge())
 
 
 @shared_task
