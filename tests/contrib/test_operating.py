@@ -1,5 +1,6 @@
 """What operators see of a Celery job, and what their actions do to it."""
 
+import json
 from datetime import UTC, date, datetime, time
 from decimal import Decimal
 from uuid import UUID
@@ -11,6 +12,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.models.calls import call_of
 from django_pgqueue.models.search import Search
 from django_pgqueue.testing import run_jobs
+from tests.support.helpers import backend
 
 from .helpers import TASKS, job_of, marks, run_all
 from .project import tasks
@@ -26,7 +28,20 @@ def run_again(job):
     return Job.objects.get(pk=copy.pk)
 
 
-def test_a_copy_of_a_member_is_not_counted_by_its_chord():
+def expire_message(job):
+    envelope = json.loads(job.metadata["_celery"])
+    envelope["headers"]["expires"] = "2000-01-01T00:00:00+00:00"
+    Job.objects.filter(pk=job.pk).update(metadata=job.metadata | {"_celery": json.dumps(envelope)})
+
+
+def save_metadata(context, run):
+    context.save_metadata()
+    return run()
+
+
+@pytest.mark.parametrize("middleware", [[], [f"{__name__}.save_metadata"]], ids=["plain", "middleware"])
+def test_a_copy_of_a_member_is_not_counted_by_its_chord(settings, middleware):
+    settings.TASKS = {"default": backend("default", MIDDLEWARE=middleware)}
     result = chord([tasks.add.s(100, 1), tasks.add.s(200, 2).set(countdown=3_600)])(tasks.total.s())
     run_jobs()
 
@@ -50,10 +65,7 @@ def test_a_copy_does_not_repeat_the_rest_of_its_chain(app, serializer):
 def test_a_copy_has_its_own_id_and_no_deadline_but_keeps_the_headers():
     result = tasks.describe_request.apply_async(expires=3_600, retries=2, headers={"tenant": "a"})
     run_jobs()
-    envelope = job_of(result).metadata["_celery"]
-    expired = envelope.replace(f'"expires": "{str(datetime.now(UTC).year)[:2]}', '"expires": "19')
-    assert expired != envelope
-    Job.objects.update(metadata=job_of(result).metadata | {"_celery": expired})
+    expire_message(job_of(result))
 
     copy = run_again(job_of(result))
     second = run_again(copy)
@@ -61,6 +73,28 @@ def test_a_copy_has_its_own_id_and_no_deadline_but_keeps_the_headers():
     assert len({result.id, copy.job_key, second.job_key}) == 3
     assert copy.return_value == {"id": copy.job_key, "retries": 0, "celery_beat_task": None, "tenant": "a"}
     assert (result.state, result.result["retries"]) == ("SUCCESS", 2)
+
+
+def test_a_requeue_runs_a_dead_letter_whose_message_has_expired():
+    result = tasks.add.apply_async([1, "2"], expires=3_600)
+    run_jobs()
+    expire_message(job_of(result))
+
+    job_of(result).edit_and_requeue({"y": 2})
+    run_jobs()
+
+    assert result.get(timeout=1) == 3
+
+
+def test_a_requeue_resets_the_retries_of_a_cancelled_job():
+    result = tasks.count_down.delay(1, countdown=3_600)
+    run_jobs()
+
+    job_of(result).cancel()
+    job_of(result).requeue()
+    run_jobs()
+
+    assert result.get(timeout=1) == 0
 
 
 def test_revoking_a_waiting_copy_leaves_the_result_of_the_original():

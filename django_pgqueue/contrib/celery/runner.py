@@ -86,10 +86,19 @@ class Attempt:
         message = Message.from_stored(args, kwargs, self.context.metadata[ENVELOPE])
         if message.task_name != self.task.name:
             raise ValueError(f"The stored Celery message is for another task: {message.task_name!r:.80}.")
-        if jobs.is_copy(self.job_id, self.context.metadata):
+        if self._is_copy():
             return self._renew(message)
-        is_requeued = self.is_first and self.is_redelivered
-        return message.with_headers(retries=0) if is_requeued else message
+        has_retried = jobs.OWNER in self.context.metadata and message.headers.get("retries")
+        if self.is_first and (self.is_redelivered or has_retried):  # requeued
+            self._store(message := message.with_headers(retries=0, expires=None))
+        return message
+
+    def _is_copy(self) -> bool:
+        metadata = self.context.metadata
+        if jobs.OWNER not in metadata and self.options.task_backend.options.get("MIDDLEWARE"):
+            # If a middleware saved the original's metadata, the copy has that from before the owner was recorded.
+            return self._own_row().filter(history__0__action="copy").exists()
+        return jobs.is_copy(self.job_id, metadata)
 
     def _renew(self, original: Message) -> Message:
         """Give a copy its own message. The original's would change its result and continue its workflow again."""
