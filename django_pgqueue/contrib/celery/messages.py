@@ -144,8 +144,8 @@ class Message:
     def to_stored(self, app: Celery) -> StoredCall:
         fields = {name: value for name, value in vars(self).items() if name != "body"}
         if (payload := self._storable_payload()) is not None:
-            args, kwargs, embed = *_with_typed_values(payload[:2]), payload[2]
-            fields |= {"embed": json.dumps(embed), "key_orders": list(_key_orders([args, kwargs]))}
+            args, kwargs = _with_typed_values(payload[:2])
+            fields |= {"embed": json.dumps(payload[2]), "key_orders": list(_key_orders([args, kwargs]))}
         else:
             args, kwargs = self._describe_arguments(app)
             fields["body"] = base64.b64encode(self.body).decode()
