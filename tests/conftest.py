@@ -1,5 +1,6 @@
 import gc
 import os
+import signal
 import sys
 from collections import Counter
 
@@ -12,6 +13,12 @@ def pytest_addoption(parser) -> None:
         action="store_true",
         help="let the workers that tests start connect through PgBouncer in transaction mode",
     )
+
+
+def pytest_configure() -> None:
+    # A shell starts background commands with SIGINT ignored, and tests of Ctrl-C would wait forever.
+    if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
+        signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 @pytest.hookimpl(trylast=True)

@@ -191,7 +191,8 @@ def _drop(wrapper: Any) -> None:
 
 def _replace(wrapper: Any) -> None:
     """Make Django create a new wrapper the next time the alias is used."""
-    del connections[wrapper.alias]
+    with suppress(AttributeError):  # a copy of the wrapper has the same alias, and may have been replaced first
+        del connections[wrapper.alias]
     _clear_wrapper_cache()
 
 

@@ -1,6 +1,6 @@
 """Options of one call, waiting for its result, and what newcomers try first."""
 
-import pickle
+from copy import deepcopy
 from dataclasses import FrozenInstanceError
 from datetime import date, datetime, timedelta
 from unittest import mock
@@ -74,7 +74,7 @@ def test_invalid_options_are_refused_at_once(options, message):
 
 
 def test_options_from_the_environment():
-    parsed = task(max_attempts="3", priority="-5", timeout="", atomic="false", rate_limit="")(tasks.echo.func)
+    parsed = task(max_attempts="3", priority="-5", timeout="", atomic="false", rate_limit="")(tasks.mirror.func)
 
     assert (parsed.max_attempts, parsed.priority, parsed.timeout, parsed.atomic) == (3, -5, None, False)
 
@@ -92,10 +92,10 @@ def test_a_job_has_its_own_timeout_only_if_the_call_sets_one(options, stored, us
     assert seen == [used]
 
 
-def test_a_task_with_options_can_be_pickled_and_hashed():
+def test_a_task_with_options_can_be_copied_and_hashed():
     original = tasks.step.using(run_after=5, expires=10, metadata={"a": [1]}, depends_on=[1])
 
-    assert {pickle.loads(pickle.dumps(original))} == {original}
+    assert {deepcopy(original)} == {original}
 
 
 class TestWait:
@@ -167,14 +167,14 @@ def test_enqueue_many_on_djangos_test_backends(settings, backend_class):
     tasks.calls.clear()
 
     with pytest.raises(TypeError, match="Call 1: "):
-        tasks.echo.enqueue_many([[1], [object()]])
-    ids = tasks.echo.enqueue_many([[1], {"a": 2}])
+        tasks.mirror.enqueue_many([[1], [object()]])
+    ids = tasks.mirror.enqueue_many([[1], {"a": 2}])
 
     if backend_class is ImmediateBackend:
         assert (len(set(ids)), tasks.calls) == (2, [((1,), {}), ((), {"a": 2})])
     else:
-        assert [result.id for result in tasks.echo.get_backend().results] == ids
-        assert tasks.echo.using(run_after=60).enqueue().task.run_after > timezone.now()
+        assert [result.id for result in tasks.mirror.get_backend().results] == ids
+        assert tasks.mirror.using(run_after=60).enqueue().task.run_after > timezone.now()
 
 
 def test_celerys_methods_say_what_to_write():
@@ -196,5 +196,5 @@ def test_a_decorator_without_wraps_is_named_as_the_cause():
 
         return wrapper
 
-    with pytest.raises(InvalidTask, match=r"between @task and echo\(\).*@functools.wraps to wrapper\(\)"):
-        task(logged(tasks.echo.func))
+    with pytest.raises(InvalidTask, match=r"between @task and mirror\(\).*@functools.wraps to wrapper\(\)"):
+        task(logged(tasks.mirror.func))

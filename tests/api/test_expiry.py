@@ -41,7 +41,7 @@ def test_a_duration_counts_from_when_the_job_is_due():
         assert round((expires_at - available_at).total_seconds(), -1) == 300
 
 
-@pytest.mark.parametrize("task", [tasks.echo, tasks.aecho, tasks.atomic_echo], ids=["sync", "async", "atomic"])
+@pytest.mark.parametrize("task", [tasks.mirror, tasks.aecho, tasks.atomic_echo], ids=["sync", "async", "atomic"])
 def test_an_expired_job_never_starts(task):
     late = task.using(expires=timezone.now() - timedelta(seconds=1)).enqueue(1)
     timely = task.using(expires=3_600).enqueue(2)

@@ -44,7 +44,7 @@ VALUES = [
 
 def test_values_make_the_round_trip_in_arguments_and_results():
     tasks.calls.clear()
-    enqueued = tasks.echo.enqueue(*VALUES, when=VALUES[3])
+    enqueued = tasks.mirror.enqueue(*VALUES, when=VALUES[3])
 
     [result] = run_jobs()
 
@@ -78,7 +78,7 @@ leaves = st.one_of(
 @settings(max_examples=150, derandomize=True, database=None, deadline=None)
 @given(st.recursive(leaves, lambda inner: st.lists(inner) | st.dictionaries(st.text("01a"), inner), max_leaves=12))
 def test_any_nesting_is_restored(value):
-    call = serialization.encode_call(tasks.echo.func, False, [value], {}, typed=True)
+    call = serialization.encode_call(tasks.mirror.func, False, [value], {}, typed=True)
 
     [restored], _ = serialization.decode_call(*call)
 
@@ -87,8 +87,8 @@ def test_any_nesting_is_restored(value):
 
 
 def test_arguments_are_plain_json_with_the_types_beside_them():
-    typed = tasks.echo.enqueue(ID, prices=[Decimal("1.50")] * 1_000)
-    plain = tasks.echo.enqueue(str(ID))
+    typed = tasks.mirror.enqueue(ID, prices=[Decimal("1.50")] * 1_000)
+    plain = tasks.mirror.enqueue(str(ID))
 
     assert Job.objects.filter(args__0=str(ID)).count() == 2
     assert row(typed.id, "arg_types") == ({"args": {"0": "uuid"}, "kwargs": {"prices": ["decimal"]}},)
@@ -99,8 +99,8 @@ def test_arguments_are_plain_json_with_the_types_beside_them():
     "types", [{"args": {"0": "os.system"}}, {"args": {"0": "uuid"}}, {"args": ["date", "date"]}, "uuid", 7, [[[]]]]
 )
 def test_a_row_with_invalid_types_fails_only_its_job(types):
-    Job.objects.filter(pk=tasks.echo.enqueue("text").id).update(arg_types=types)
-    tasks.echo.enqueue(ID)
+    Job.objects.filter(pk=tasks.mirror.enqueue("text").id).update(arg_types=types)
+    tasks.mirror.enqueue(ID)
 
     bad, good = run_jobs()
 
@@ -142,25 +142,25 @@ def test_a_replaced_call_gets_the_types_of_the_new_one():
 def test_a_task_of_djangos_decorator_accepts_only_json():
     # This is what Django's decorator builds.
     with pytest.raises(TypeError, match="Only the arguments and results of django_pgqueue's @task"):
-        Task(func=tasks.echo.func).enqueue(ID)
+        Task(func=tasks.mirror.func).enqueue(ID)
 
 
 def test_a_model_instance_is_refused(admin_user):
     with pytest.raises(TypeError, match=r"User, which cannot be stored .* pass its pk"):
-        tasks.echo.enqueue({"user": admin_user})
+        tasks.mirror.enqueue({"user": admin_user})
 
 
 @pytest.mark.parametrize("backend_class", [ImmediateBackend, DummyBackend])
 def test_djangos_test_backends_keep_the_types(settings, backend_class):
     settings.TASKS = {"default": {"BACKEND": f"{backend_class.__module__}.{backend_class.__name__}"}}
 
-    result = tasks.echo.enqueue(ID, price=[Decimal("1.50")])
+    result = tasks.mirror.enqueue(ID, price=[Decimal("1.50")])
 
-    assert (result.task, result.args, result.kwargs) == (tasks.echo, [ID], {"price": [Decimal("1.50")]})
+    assert (result.task, result.args, result.kwargs) == (tasks.mirror, [ID], {"price": [Decimal("1.50")]})
     if backend_class is ImmediateBackend:
         assert result.return_value == [[ID], {"price": [Decimal("1.50")]}]
     else:
-        assert tasks.echo.get_backend().results == [result]
+        assert tasks.mirror.get_backend().results == [result]
 
 
 def shared_list():
@@ -177,7 +177,7 @@ def test_a_huge_argument_is_refused_before_it_is_copied(value):
     tracemalloc.start()
     try:
         with pytest.raises(ValueError, match="more than the limit of 1,048,576"):
-            tasks.echo.enqueue(value)
+            tasks.mirror.enqueue(value)
         _, peak = tracemalloc.get_traced_memory()
     finally:
         tracemalloc.stop()

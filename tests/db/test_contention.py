@@ -10,6 +10,7 @@ import re
 import threading
 from collections.abc import Callable
 from contextlib import contextmanager
+from datetime import timedelta
 from inspect import getmembers
 from itertools import product
 from types import SimpleNamespace
@@ -18,6 +19,7 @@ from typing import NamedTuple
 import psycopg
 import pytest
 from django.db import OperationalError, connection, transaction
+from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import JobBusy
@@ -134,6 +136,10 @@ OPERATIONS = {
     "cancel": operator_action(actions.CANCEL),
     "requeue": operator_action(actions.REQUEUE),
     "discard": operator_action(actions.DISCARD),
+    # These leave their jobs in a status that other operations would find, so they have jobs of their own.
+    "run now": operator_action(actions.RUN_NOW)._replace(statuses=("scheduled",)),
+    "move": operator_action(actions.move_to("elsewhere", None))._replace(statuses=("scheduled",)),
+    "run again": operator_action(actions.RUN_AGAIN)._replace(statuses=("repeatable",)),
     "prune": Operation(
         ("done",), lambda connection, claims: set(range(maintenance.prune(connection, 0, 0.0, 100).deleted))
     ),
@@ -159,7 +165,11 @@ def jobs_in(status, count):
         if status != "running":
             Job.objects.settle([Succeeded(claim) if status == "done" else Failed(claim, ERROR) for claim in claims])
         return claims
-    if status == "held":
+    if status == "scheduled":
+        Job.objects.filter(pk__in=ids).update(available_at=Now() + timedelta(days=1))
+    elif status == "repeatable":
+        Job.objects.filter(pk__in=ids).update(status="done", finished_at=Now() + timedelta(days=1))
+    elif status == "held":
         Job.objects.filter(pk__in=ids).hold()
     elif status == "blocked":
         Job.objects.filter(pk__in=ids).update(status="blocked")

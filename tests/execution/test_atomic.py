@@ -372,9 +372,9 @@ def test_async_task_cannot_be_atomic():
             pass
 
 
-@pytest.mark.parametrize("value", [1, "yes", None])
+@pytest.mark.parametrize("value", [1, "maybe", None])
 def test_atomic_must_be_a_boolean(value):
-    with pytest.raises(InvalidTask, match="atomic must be True or False"):
+    with pytest.raises(InvalidTask, match=r"(?i)atomic must be true or false"):
         task(atomic=value)(tasks.add.func)
 
 

@@ -120,7 +120,7 @@ class TestPipes:
     def test_a_supervisor_that_cannot_start_a_child_tries_again_before_it_gives_up(self, monkeypatch, caplog):
         tries = []
 
-        def fail_to_fork(config, name):
+        def fail_to_fork(*args):
             tries.append(config)
             raise BlockingIOError("no more processes")
 

@@ -217,10 +217,11 @@ def test_memory_transport_needs_no_bound_queue(use_broker):
         ({"BROKER_URL": "amqps://a:secret@one/;amqps://a:secret@two/"}, []),
         *(
             ({"BROKER_URL": url}, ["E001"])
-            for url in ("", 7, ["amqp://"], "host", "amqp://a:secret/x@host/", "amqp://a:1#secret@host", "amqp://h/;")
+            for url in (7, ["amqp://"], "host", "amqp://a:secret/x@host/", "amqp://a:1#secret@host", "amqp://h/;")
         ),
         ({"BROKER_EXCHANGE": None}, ["E001"]),
-        ({"MESSAGE_QUEUE": ""}, ["E001"]),
+        ({"MESSAGE_QUEUE": "*"}, ["E001"]),
+        ({"BROKER_URL": "", "MESSAGE_QUEUE": ""}, []),  # unset environment variables
         ({"BROKER_URL": "amqp://host/", "MESSAGE_QUEUE": "events"}, ["E009"]),
         ({"BROKER_URL": "redis://:secret@host/"}, ["W003"]),
     ],

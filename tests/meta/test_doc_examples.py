@@ -15,6 +15,7 @@ import django
 import psycopg
 import pytest
 from django.core import mail
+from django.core.checks.registry import registry as check_registry
 from django.db import InternalError, OperationalError, connection, transaction
 from django.test.utils import isolate_apps
 from django.utils import timezone
@@ -63,6 +64,7 @@ def shop(request, monkeypatch, settings):
     if django.VERSION >= (6, 1):
         settings.MAILERS = {"default": {"BACKEND": "django.core.mail.backends.locmem.EmailBackend"}}
     monkeypatch.setattr(registry, "_found", {})
+    monkeypatch.setattr(check_registry, "deployment_checks", set(check_registry.deployment_checks))
     monkeypatch.setenv("METRICS_TOKEN", "a long secret")
     package = types.ModuleType(PACKAGE)
     package.__path__ = []

@@ -15,7 +15,7 @@ request_id = ContextVar("request_id", default=None)
 
 
 @task
-def echo(*args, **kwargs):
+def mirror(*args, **kwargs):
     calls.append((args, kwargs))
     return [list(args), kwargs]
 

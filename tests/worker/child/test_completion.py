@@ -6,7 +6,7 @@ import pytest
 from django.utils import timezone
 
 from django_pgqueue.core.counters import Counts
-from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Snoozed, Succeeded
+from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, FinalizeResult, Snoozed, Succeeded
 from django_pgqueue.db.finalize import _statements_for
 from django_pgqueue.worker.child.completion import MAX_SINGLE_STATEMENT_OUTCOMES, OutcomeBuffer
 from tests.support.helpers import enqueue, row
@@ -31,7 +31,7 @@ def test_is_one_statement(outcomes, expected):
     outcome_buffer.add(outcomes)
 
     assert outcome_buffer.is_one_statement is expected
-    assert not expected or len(_statements_for(outcomes)) <= 1
+    assert not expected or len(_statements_for(outcomes, FinalizeResult())) <= 1
 
 
 @pytest.mark.django_db(transaction=True)

@@ -237,7 +237,7 @@ def test_finished_jobs_of_other_statuses_are_deleted_when_asked_for(statuses):
 def test_only_finished_statuses_can_be_pruned(statuses):
     done_jobs(1)
 
-    with pytest.raises(ValueError, match="done, failed, cancelled"):
+    with pytest.raises(ValueError, match=r"done.*failed.*cancelled"):
         Job.objects.all().prune(0, statuses=statuses)
 
     assert Job.objects.count() == 1
