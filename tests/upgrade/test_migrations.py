@@ -442,7 +442,7 @@ def test_permissions_match_admin_actions():
     assert {model: [name for name, _ in model._meta.permissions] for model in MODELS if model._meta.permissions} == {
         Job: [
             *("requeue_job", "cancel_job", "hold_job", "start_job", "discard_job"),
-            *("expedite_job", "edit_job", "repeat_job", "move_job"),
+            *("expedite_job", "move_job", "edit_job", "repeat_job"),
         ],
         Worker: ["drain_worker"],
         Effect: ["answer_effect"],

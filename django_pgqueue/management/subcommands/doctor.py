@@ -25,7 +25,8 @@ def doctor(command: Invocation) -> None:
     found = examine_tasks(database) if command.options["tasks"] else examine(database)
     rows = [
         {
-            "text": f"{problem.severity.upper():<8} {escape_line(problem.text)}\n{'':<8} {escape_line(problem.remedy)}".rstrip(),
+            "text": f"{problem.severity.upper():<8} {escape_line(problem.text)}"
+            + (f"\n{'':<8} {escape_line(problem.remedy)}" if problem.remedy else ""),
             "kind": problem.kind,
             "severity": problem.severity,
             "problem": problem.text,
