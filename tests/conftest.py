@@ -85,10 +85,11 @@ def _no_thread_is_left():
 
 
 @pytest.fixture(autouse=True)
-def _clear_period_cache():
-    from django_pgqueue.admin.periods import quarters_before
+def _clear_admin_caches():
+    from django_pgqueue.admin import filters, periods
 
-    quarters_before.cache_clear()
+    periods.quarters_before.cache_clear()
+    filters._stored_tasks.clear()
 
 
 def pytest_report_header() -> str:
