@@ -1,5 +1,6 @@
 """Validate and write what a task changes in its own job; see `Context.update_job`."""
 
+from dataclasses import fields
 from typing import Any
 
 from django.db import connections
@@ -37,7 +38,7 @@ def to_columns(task: Any, changes: JobChanges, max_bytes: int) -> dict[str, Any]
 def _validated_options(task: Any, options: dict[str, Any]) -> dict[str, Any]:
     """Validate *options* as ``using()`` does."""
     if not isinstance(task, Task):  # Django 6.0 builds its own class
-        task = Task(func=task.func, backend=task.backend, queue_name=task.queue_name, takes_context=task.takes_context)
+        task = Task(**{field.name: getattr(task, field.name) for field in fields(task)})
     for name in options.keys() - {"timeout", "expires_at"}:
         if options[name] is None:
             raise ValueError(f"{name} must not be None.")

@@ -1,6 +1,7 @@
 """UUIDs, dates and decimals in arguments and results, and the limit on their size."""
 
 import tracemalloc
+from dataclasses import replace
 from datetime import UTC, date, datetime, timedelta, timezone
 from datetime import time as clock_time
 from decimal import Decimal
@@ -11,7 +12,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from django_pgqueue import Task
 from django_pgqueue.compat import DummyBackend, ImmediateBackend
 from django_pgqueue.core import serialization
 from django_pgqueue.core.annotations import with_annotated_types
@@ -142,7 +142,7 @@ def test_a_replaced_call_gets_the_types_of_the_new_one():
 def test_a_task_of_djangos_decorator_accepts_only_json():
     # This is what Django's decorator builds.
     with pytest.raises(TypeError, match="Only the arguments and results of django_pgqueue's @task"):
-        Task(func=tasks.mirror.func).enqueue(ID)
+        replace(tasks.mirror, keeps_types=False).enqueue(ID)
 
 
 def test_a_model_instance_is_refused(admin_user):

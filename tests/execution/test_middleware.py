@@ -1,5 +1,7 @@
 """The hooks of MIDDLEWARE, and what a task stores in its own job."""
 
+from dataclasses import fields
+
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection
@@ -7,9 +9,10 @@ from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import Progress
 from django_pgqueue.compat import ImmediateBackend
+from django_pgqueue.compat import Task as DjangoTask
 from django_pgqueue.core.outcomes import Released
 from django_pgqueue.exceptions import ClaimLost
-from django_pgqueue.execution import attempt, middleware
+from django_pgqueue.execution import attempt, job_updates, middleware
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import option_tasks as tasks
@@ -177,6 +180,12 @@ def test_a_task_changes_its_call_for_the_next_attempt():
 
     assert tasks.calls == [1, 2]
     assert row(result.id, "status", "args", "queue_name", "priority", "timeout") == ("done", [{}], "email", 3, 60)
+
+
+def test_changes_are_validated_for_a_task_of_djangos_own_class():
+    task = DjangoTask(**{field.name: getattr(tasks.step, field.name) for field in fields(DjangoTask)})
+
+    assert job_updates.to_columns(task, {"priority": "3"}, 1_000) == {"priority": 3}
 
 
 def test_a_task_makes_this_attempt_its_last():
