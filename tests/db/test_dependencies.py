@@ -188,6 +188,17 @@ def test_every_kind_of_failure_counts(end, is_watched):
     assert stuck_behind_dead_letters("default", 10) == [int(waits.id)]
 
 
+@pytest.mark.parametrize("policy", ["wait", "cancel", "run"])
+def test_a_job_that_was_restored_without_its_dependencies_is_reported(policy):
+    result = after(tasks.step.enqueue(), policy)
+    check()
+    assert stuck_behind_dead_letters("default", 10) == []
+
+    JobDependency.objects.all().delete()
+
+    assert stuck_behind_dead_letters("default", 10) == [int(result.id)]
+
+
 def test_a_waiting_job_continues_when_the_dead_letter_succeeds():
     good, bad = tasks.step.enqueue_many([[False], [True]])
     result = after([good, bad])

@@ -15,7 +15,8 @@ SELECT count(*), count(*) FILTER (WHERE status = 'done'),
 """
 
 # Two bounded searches: from the latest dead letters to their dependents, and from the oldest waiting jobs to the
-# dependency that each watches, which finds those that were cancelled or deleted.
+# dependency that each watches, which finds those that were cancelled or deleted. A waiting job without any
+# recorded dependency was restored without them, and nothing would ever release it.
 STUCK_SQL = f"""
 WITH oldest AS MATERIALIZED (
     SELECT id, dependency_wait ->> 'watching' AS watching
@@ -46,6 +47,8 @@ SELECT id
   FROM django_pgqueue_job
  WHERE id = ANY(ARRAY(TABLE suspect))
    AND status COLLATE "C" = 'blocked' AND dependency_wait IS NOT NULL AND on_dependency_failure = 'wait'
+ UNION
+SELECT id FROM oldest WHERE (SELECT true FROM django_pgqueue_jobdependency WHERE job_id = oldest.id LIMIT 1) IS NULL
  ORDER BY id
  LIMIT %(limit)s
 """
