@@ -268,7 +268,9 @@ def test_task_that_ends_its_transaction_fails(and_then):
     assert Job.objects.get().status == "running"
 
 
-@pytest.mark.parametrize("close", [connection.close, lambda: connection.connection.close()], ids=["Django", "psycopg"])
+@pytest.mark.parametrize(
+    "close", [lambda: connection.close(), lambda: connection.connection.close()], ids=["Django", "psycopg"]
+)
 def test_task_that_closes_its_connection_fails(close):
     def act():
         mark()
