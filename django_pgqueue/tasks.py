@@ -65,6 +65,9 @@ class Task(DjangoTask, Generic[P, R]):
 
     An *atomic* task runs in a transaction on the jobs' database. Its writes and the job's completion commit together.
 
+    With *release_connections*, an async task holds a database connection only during an ORM or ``sync_to_async()``
+    call, a transaction or an iteration. Session state, such as a ``SET`` or an advisory lock, is lost in between.
+
     While a live job of the task has the *job_key*, `enqueue` doesn't insert another. *if_exists* selects what it does
     instead: ``"keep"`` the existing job, ``"replace"`` its call, or raise `JobKeyHeld` (``"error"``). ``"debounce"``
     replaces the call and postpones the job until *delay* after the last call, but no later than *max_delay* after the
@@ -82,6 +85,7 @@ class Task(DjangoTask, Generic[P, R]):
     backoff: Backoff | None = None
     timeout: float | None = None
     atomic: bool = False
+    release_connections: bool = False
     job_key: str | CallKey | None = None
     order_key: str | CallKey | None = None
     limit_key: str | CallKey | None = None
@@ -309,6 +313,7 @@ class _Options(TypedDict, total=False):
     timeout: Duration | None
     expires: datetime | Duration | None
     atomic: bool
+    release_connections: bool
     job_key: Key | None
     order_key: Key | None
     limit_key: Key | None
@@ -383,6 +388,7 @@ def task(
     timeout: Duration | None = None,
     expires: datetime | Duration | None = None,
     atomic: bool = False,
+    release_connections: bool = False,
     job_key: Key | None = None,
     order_key: Key | None = None,
     limit_key: Key | None = None,
@@ -428,6 +434,7 @@ def task(
             timeout=timeout,  # type: ignore[arg-type]  # __post_init__() converts both to seconds
             expires=expires,  # type: ignore[arg-type]
             atomic=atomic,
+            release_connections=release_connections,
             job_key=key_for("job_key", job_key),
             order_key=key_for("order_key", order_key),
             limit_key=key_for("limit_key", limit_key),

@@ -35,6 +35,8 @@ MAX_METADATA_BYTES = 64 * 2**20  # the backend applies its own limit when the jo
 MIN_SECONDS = 0.001
 MAX_TIMEOUT_SECONDS = MAX_ATTEMPTS_LIMIT
 
+_BOOLEANS = ("atomic", "release_connections")
+
 
 def parse(task: Any) -> dict[str, Any]:
     """Return the options of *task* that were given in another form than their fields have."""
@@ -53,8 +55,9 @@ def parse(task: Any) -> dict[str, Any]:
     for name in keys.KEY_NAMES:
         if isinstance(key := getattr(task, name), typed_values.TYPES):
             values[name] = keys.validate_key(key, name)
-    if isinstance(task.atomic, str):
-        values["atomic"] = parse_boolean(task.atomic, "atomic")
+    for name in _BOOLEANS:
+        if isinstance(text := getattr(task, name), str):
+            values[name] = parse_boolean(text, name)
     if given("timeout"):
         seconds = parse_duration(task.timeout, "timeout", minimum=MIN_SECONDS, maximum=MAX_TIMEOUT_SECONDS)
         values["timeout"] = int(seconds) if seconds.is_integer() else seconds
@@ -120,10 +123,13 @@ def validate(task: Any) -> None:
         raise ValueError(f"backoff must be seconds, a timedelta or a callable that is not async, not {task.backoff!r}.")
     if problem := keys.problem(task):
         raise ValueError(f"{problem}.")
-    if not isinstance(task.atomic, bool):
-        raise ValueError(f"atomic must be True or False, not {task.atomic!r}.")
+    for name in _BOOLEANS:
+        if not isinstance(getattr(task, name), bool):
+            raise ValueError(f"{name} must be True or False, not {getattr(task, name)!r}.")
     if task.atomic and iscoroutinefunction(task.func):
         raise ValueError("an async task cannot be atomic; Django's transactions belong to a thread.")
+    if task.release_connections and not iscoroutinefunction(task.func):
+        raise ValueError("only an async task can use release_connections. Call connection.close() before a long wait.")
     _validate_times(task)
     _validate_dependencies(task)
 

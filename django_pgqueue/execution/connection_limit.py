@@ -15,11 +15,13 @@ Python code is not safe against asynchronous exceptions, and why `ConnectionLimi
 import logging
 import threading
 import time
+from bisect import insort
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from math import inf
+from operator import attrgetter
 from typing import Any, NamedTuple, Protocol
 
 import psycopg
@@ -128,8 +130,7 @@ class ConnectionLimit:
         """Wait until *permit* is granted, or raise `NoConnection`. Call `release` in either case."""
         with self._lock:
             permit.wake.acquire(blocking=False)
-            self._waiting.append(permit)
-            self._waiting.sort(key=lambda each: each.asked_at)  # A permit that retries keeps its position.
+            insort(self._waiting, permit, key=attrgetter("asked_at"))  # A permit that retries keeps its position.
             self._grant()
         if permit.granted_at is not None:
             return
@@ -198,8 +199,11 @@ class ConnectionLimit:
             return
         full_servers: set[_Server] = set()
         # Attempts that already hold a connection go first, because finishing them frees two.
-        for permit in sorted(self._waiting, key=lambda each: not each.borrower.permits):
+        holders = [permit for permit in self._waiting if permit.borrower.permits]
+        for permit in dict.fromkeys(holders + self._waiting) if holders else self._waiting.copy():
             server = permit.server
+            if server in full_servers and not permit.borrower.permits:
+                continue
             if server not in full_servers and self._has_room(server):
                 granted = server.permits
             else:

@@ -93,7 +93,7 @@ class ControlLoop:
             options.backoff,
             config.database,
             on_finish=self._on_job_finished,
-            on_deadline=lambda: self._interrupter.wake(),
+            on_deadline=lambda at: self._interrupter.wake(at),
             is_outdated=self._limits.is_outdated,
             max_connections=config.max_connections,
             reuses_connections=options.reuse_connections,

@@ -44,12 +44,12 @@ class EventLoop:
         self._thread: threading.Thread | None = None
         self._stopping = False
 
-    def run(self, function: AsyncFunction) -> Result:
+    def run(self, function: AsyncFunction, after_sync_call: Callable[[], None] | None = None) -> Result:
         """
         Run *function* in the loop and its sync calls in the calling thread. Return its return value and exception.
         """
         executor = _SlotThreadExecutor(self.loop(), function)
-        result = executor.run()
+        result = executor.run(after_sync_call)
         # asgiref stores the calling loop in a thread-local. A later sync task in this thread that calls async_to_sync()
         # would use the shared loop instead of its own.
         SyncToAsync.threadlocal.__dict__.clear()
@@ -129,12 +129,14 @@ class _SlotThreadExecutor:
         self._sync_calls.put((future, partial(function, *args)))
         return future
 
-    def run(self) -> Result:
+    def run(self, after_sync_call: Callable[[], None] | None) -> Result:
         """Start the async function in the loop, and run its sync calls until it finishes."""
         self._loop.call_soon_threadsafe(self._start)
         while (sync_call := self._sync_calls.get()) is not None:
             _run_sync_call(*sync_call)
             del sync_call  # Free it before blocking on the queue.
+            if after_sync_call is not None:
+                after_sync_call()
         result, self._result = self._result, None
         return result or (None, asyncio.CancelledError())
 

@@ -8,6 +8,7 @@ loop cannot do this itself, because cancelling the task's statement may take sev
 import threading
 import time
 from collections.abc import Callable
+from math import inf
 
 from django_pgqueue.exceptions import Interruption, TaskTimeout
 from django_pgqueue.worker.threads import RestartingThread
@@ -30,12 +31,14 @@ class Interrupter(RestartingThread):
         self._running = running
         self._has_changed = threading.Event()
         self._is_stopping = False
+        self._next_at = inf  # The time of the next check. Infinite during a check, which may miss a change.
         self._reason_for_all: type[Interruption] | None = None
         self._interrupt_at: dict[InFlightJob, float] = {}  # Only for tasks that must be interrupted.
 
-    def wake(self) -> None:
-        """Check the deadlines again. Safe to call from any thread."""
-        self._has_changed.set()
+    def wake(self, at: float = 0.0) -> None:
+        """Check the deadlines again, no later than the monotonic time *at*. Safe to call from any thread."""
+        if at < self._next_at:  # A check visits every running job, and there may be thousands.
+            self._has_changed.set()
 
     def interrupt_all(self, reason: type[Interruption]) -> None:
         """Interrupt all running tasks with *reason*, including those that start later."""
@@ -55,6 +58,7 @@ class Interrupter(RestartingThread):
 
     def _interrupt_due(self) -> float | None:
         """Interrupt the tasks that are due. Return the seconds until the next check, or ``None`` if none is needed."""
+        self._next_at = inf
         running = self._running()
         self._interrupt_at = {job: self._interrupt_at[job] for job in running if job in self._interrupt_at}
         for job in running:
@@ -68,8 +72,8 @@ class Interrupter(RestartingThread):
                 self._interrupt_at[job] = time.monotonic() + REPEAT_SECONDS
                 job.code.interrupt(reason)
         # A committing transaction has its own timeouts, and may outlast the task's deadline.
-        next_at = min((self._next_check_at(job) for job in running if not job.is_finalizing), default=float("inf"))
-        return None if next_at == float("inf") else max(next_at - time.monotonic(), 0.0)
+        self._next_at = min((self._next_check_at(job) for job in running if not job.is_finalizing), default=inf)
+        return None if self._next_at == inf else max(self._next_at - time.monotonic(), 0.0)
 
     def _next_check_at(self, job: InFlightJob) -> float:
         if job.code is None:

@@ -17,7 +17,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from functools import cache, partial
@@ -42,6 +42,7 @@ from django_pgqueue.execution.connections import (
     reset_connections,
     thread_wrappers,
 )
+from django_pgqueue.execution.early_release import releasing_connections
 from django_pgqueue.execution.logs import CapturedLog
 from django_pgqueue.execution.progress import store_last
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
@@ -64,8 +65,8 @@ class Slots:
     Runs a child's jobs in *count* threads.
 
     Finished jobs are appended to `finished` in no particular order, and *on_finish* is called in the slot's thread
-    after each. *on_deadline* is called when a job's deadline is set or moved. *is_outdated* is called before a job in a
-    concurrency group starts; see `attempt.Executor`. *on_progress* is called when a task sets `has_progress`.
+    after each. *on_deadline* is called with each deadline that is set or moved. *is_outdated* is called before a job
+    in a concurrency group starts; see `attempt.Executor`. *on_progress* is called when a task sets `has_progress`.
 
     With *signal_state*, the only slot is the main thread, which must call `run_in_main_thread`.
     """
@@ -75,7 +76,7 @@ class Slots:
     backoff: Backoff | None
     database: str
     on_finish: Callable[[], None]
-    on_deadline: Callable[[], object] = lambda: None
+    on_deadline: Callable[[float], object] = lambda at: None
     is_outdated: Callable[[ClaimedJob, Task], bool] = lambda job, task: False
     max_connections: int | None = None
     reuses_connections: bool = True
@@ -186,7 +187,7 @@ class Slots:
     def _postpone(self, job: InFlightJob, seconds: float) -> None:
         if (soft_timeout := job.soft_timeout) is not None:
             soft_timeout.at += seconds
-            self.on_deadline()
+            self.on_deadline(soft_timeout.at)
         if job.deadline < inf:
             self.set_deadline(job, job.deadline + seconds)
 
@@ -194,7 +195,7 @@ class Slots:
         """Schedule the task of *job* to be interrupted at the monotonic time *deadline*."""
         job.deadline = deadline
         self.claim_table.set_deadline(job.table_index, deadline)
-        self.on_deadline()
+        self.on_deadline(deadline)
 
     def _call_with_soft_timeout(
         self, number: int, function: Callable[[], Any], seconds: float, exception_class: type[BaseException]
@@ -208,7 +209,7 @@ class Slots:
             raise RuntimeError("Soft timeouts cannot be nested.")
         try:
             job.soft_timeout = SoftTimeout(job.code, seconds, exception_class)
-            self.on_deadline()
+            self.on_deadline(job.soft_timeout.at)
             return job.soft_timeout.run(function)
         finally:
             job.soft_timeout = None
@@ -289,7 +290,8 @@ class _SlotExecutor(attempt.Executor):
             self._make_interruptible(code, task)
             return code.run(task.func(*args, **kwargs))
 
-        returned, error = self._slots.event_loop.run(start)
+        with releasing_connections() if getattr(task, "release_connections", False) else nullcontext() as release:
+            returned, error = self._slots.event_loop.run(start, release)
         if error is None:
             return returned
         try:

@@ -113,6 +113,11 @@ async def act_async(name):
     return await ACTS[name]()
 
 
+@task(release_connections=True)
+async def act_releasing(name):
+    return await ACTS[name]()
+
+
 @task(takes_context=True)
 def act_with_context(context, name):
     return ACTS[name](context)

@@ -50,6 +50,22 @@ def leave_mark(note):
     Mark.objects.create(note=note, made_by=str(os.getpid()))
 
 
+_gathering = {}
+
+
+@task(release_connections=True, timeout=600, max_attempts=1)
+async def read_gather_and_write(count):
+    """Finish only if *count* jobs wait here at the same time."""
+    await Mark.objects.filter(note="none").aexists()
+    await _gathering.setdefault(count, asyncio.Barrier(count)).wait()
+    await Mark.objects.acreate(note="gathered", made_by=str(await sync_to_async(_session_id)()))
+
+
+def _session_id():
+    connection.ensure_connection()
+    return connection.connection.info.backend_pid
+
+
 if "BEFORE_THE_DEPLOY" not in os.environ:
 
     @task(max_attempts=1)

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 def run_here(make_slots):
     """Return a function that runs actions as jobs in a slot on this thread, and returns the jobs."""
     before = signal.getsignal(WAKE_SIGNAL)
-    slots = make_slots(1, signal_state=SignalState(), on_deadline=lambda: interrupter.wake())
+    slots = make_slots(1, signal_state=SignalState(), on_deadline=lambda at: interrupter.wake(at))
     interrupter = Interrupter(slots.running)
     interrupter.start()
 

@@ -6,6 +6,7 @@ import json
 import random
 import sys
 import threading
+import time
 
 import pytest
 from django.db import connection, connections, transaction
@@ -240,6 +241,24 @@ def test_interrupter_sleeps_until_a_task_is_due(make_slots):
     may_end.set()
     ended(job)
     assert interrupter._interrupt_due() is None
+
+
+def test_interrupter_wakes_only_for_a_deadline_before_its_next_check(make_slots):
+    slots = make_slots(1)
+    interrupter = Interrupter(slots.running)
+    may_end = threading.Event()
+    job = submit(slots, may_end.wait)
+    wait_until(lambda: job.code is not None, "the task to run")
+    job.deadline = time.monotonic() + 600
+    interrupter._interrupt_due()
+
+    interrupter.wake(job.deadline + 1)
+    woke_for_later = interrupter._has_changed.is_set()
+    interrupter.wake(job.deadline - 1)
+
+    may_end.set()
+    ended(job)
+    assert (woke_for_later, interrupter._has_changed.is_set()) == (False, True)
 
 
 def test_interrupter_skips_tasks_that_are_committing_or_not_yet_called(make_slots):

@@ -31,7 +31,7 @@ class TooSlowError(Exception):
 
 @pytest.fixture
 def slots(make_slots):
-    slots = make_slots(1, on_deadline=lambda: interrupter.wake())
+    slots = make_slots(1, on_deadline=lambda at: interrupter.wake(at))
     interrupter = Interrupter(slots.running)
     interrupter.start()
     yield slots
@@ -71,7 +71,7 @@ def test_a_running_query_raises_the_exception_and_leaves_the_connection_usable(s
     job = submit(slots, catching(query, 600))
     wait_until(lambda: here("SELECT 1 FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(61)' AND state = 'active'"))
     job.soft_timeout.at = 0.0
-    slots.on_deadline()
+    slots.on_deadline(0.0)
 
     assert ended(job).outcome == Succeeded(job.claim, '"cleaned up"')
     assert [mark.note for mark in Mark.objects.all()] == ["cleaned up"]
@@ -118,7 +118,7 @@ def test_the_exception_waits_while_the_outcome_of_an_effect_is_recorded(slots):
     def record(returned, error):
         soft_timeout = slots.running()[0].soft_timeout
         soft_timeout.at = 0.0
-        slots.on_deadline()
+        slots.on_deadline(0.0)
         wait_until(lambda: soft_timeout.at > 0, "the interrupter to try")
         steps.append("recorded")
 
