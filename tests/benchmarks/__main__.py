@@ -8,7 +8,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -25,13 +25,17 @@ from . import (  # noqa: E402
     enqueue,
     horizon,
     idle,
+    io,
     keys,
     lanes,
     latency,
+    memory,
     messages,
     mixed,
+    network,
     notify,
     orm,
+    queues,
 )
 from .bench import Case, Options, measure  # noqa: E402
 from .machine import describe  # noqa: E402
@@ -50,9 +54,13 @@ class Benchmark(NamedTuple):
 
 BENCHMARKS = {
     "orm": Benchmark(orm.cases, add_ratios=orm.add_ratios),
+    "io": Benchmark(io.cases, io.settings, io.add_ratios),
     "drain": Benchmark(drain.cases),
     "enqueue": Benchmark(enqueue.cases),
     "latency": Benchmark(latency.cases),
+    "network": Benchmark(network.cases, add_ratios=network.add_ratios),
+    "queues": Benchmark(queues.cases, idle.settings, queues.add_ratios),
+    "memory": Benchmark(memory.cases),
     "horizon": Benchmark(horizon.cases, horizon.settings),
     "backlog": Benchmark(backlog.cases, add_ratios=backlog.add_ratios),
     "idle": Benchmark(idle.cases, idle.settings),
@@ -73,7 +81,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         return 0
     benchmark = BENCHMARKS[arguments.benchmark]
     began = time.monotonic()
-    with _databases(arguments, benchmark.settings(arguments.postgres)) as databases:
+    with _databases(arguments, benchmark.settings(arguments.postgres)) as databases, ExitStack() as servers:
         options = Options(
             systems=[
                 Ours(databases),
@@ -91,7 +99,7 @@ def main(argv: Sequence[str] | None = None) -> int:
         Ours.flags = arguments.flags.split() if arguments.flags else None
         if options.pgbench is None:
             print("pgbench is not installed; skipping its baseline.", file=sys.stderr)
-        options.systems = [system for system in options.systems if _is_ready(system)]
+        options.systems = [system for system in options.systems if _is_ready(system, servers)]
         machine = describe(databases)
         results = measure(benchmark.cases(options), options.runs)
     benchmark.add_ratios(results)
@@ -123,9 +131,9 @@ def _databases(arguments: argparse.Namespace, settings: dict[str, str]) -> Itera
             shutil.rmtree(directory, ignore_errors=True)
 
 
-def _is_ready(system: System) -> bool:
+def _is_ready(system: System, servers: ExitStack) -> bool:
     try:
-        system.prepare()
+        system.prepare(servers)
     except (RuntimeError, OSError) as error:  # For example, npm or the package index is unavailable.
         print(f"Skipping {system.name}. {error}", file=sys.stderr)
         return False

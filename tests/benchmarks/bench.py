@@ -139,9 +139,16 @@ def _log(text: str) -> None:
 
 
 class Stage:
-    """A system's *database* (a new one by default) and the record of the jobs that its workers run."""
+    """
+    A system's *database* (a new one by default) and the record of the jobs that its workers run.
 
-    def __init__(self, system: System, variant: Variant, database: str | None = None) -> None:
+    Drivers and workers connect *through* a proxy, if one is given.
+    """
+
+    def __init__(
+        self, system: System, variant: Variant, database: str | None = None, through: Databases | None = None
+    ) -> None:
+        self._through = through or system.databases
         self.system = system
         self.variant = variant
         self.database = database or system.fresh()
@@ -171,12 +178,21 @@ class Stage:
             connection.execute("CHECKPOINT")
 
     @contextmanager
-    def workers(self) -> Iterator[Workers]:
-        commands = self.system.worker_commands(self.variant)
+    def workers(self, *arguments: object) -> Iterator[Workers]:
+        """Run the system's workers, or the driver command *arguments* in their place."""
+        driver = [*self.system.driver(), *map(str, arguments)]
+        commands = [driver] if arguments else self.system.worker_commands(self.variant)
         with running(commands, self._environment(self.records), self.folder / "worker.log") as workers:
             yield workers
 
-    def wait_for(self, count: int, workers: Workers, timeout: float = 60.0, pause: float = 0.002) -> None:
+    def wait_for(
+        self,
+        count: int,
+        workers: Workers,
+        timeout: float = 60.0,
+        pause: float = 0.002,
+        on_poll: Callable[[], object] = bool,
+    ) -> None:
         """Poll every *pause* seconds until *count* jobs have started. Raise if none starts for *timeout* seconds."""
         seen, since = 0, time.monotonic()
         while (now := self.records.count()) < count:
@@ -184,6 +200,7 @@ class Stage:
                 seen, since = now, time.monotonic()
             if workers.any_exited or time.monotonic() - since > timeout:
                 raise BenchmarkError(f"Stalled after {now} of {count} jobs:\n{workers.log[-2000:]}")
+            on_poll()
             time.sleep(pause)
 
     def wait_until_all_started(self, workers: Workers, jobs: int, timeout: float = 60.0) -> None:
@@ -220,4 +237,7 @@ class Stage:
             raise BenchmarkError(f"{done} of {jobs} jobs are done.")
 
     def _environment(self, records: Records) -> dict[str, str]:
-        return self.system.environment(self.database, self.variant, BENCH_RECORDS=str(records.folder.absolute()))
+        return self.system.environment(self.database, self.variant, BENCH_RECORDS=str(records.folder.absolute())) | {
+            "BENCH_DSN": self._through.dsn(self.database),
+            "BENCH_URL": self._through.url(self.database),
+        }

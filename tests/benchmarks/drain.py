@@ -56,7 +56,7 @@ def drain(stage: Stage, jobs: int, pause: float = 0.002) -> Measurements:
     with stage.workers() as workers:
         stage.wait_until_all_started(workers, jobs)
         before = stage.records.count()
-        descendants, processes = workers.descendants, [*workers.roots, *workers.descendants]
+        descendants, processes = workers.descendants, workers.pids
         cpu, descendants_cpu = cpu_seconds(processes), cpu_seconds(descendants)
         stage.wait_for(jobs, workers, pause=pause)
         stage.wait_until_finished()

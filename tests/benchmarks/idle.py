@@ -53,7 +53,7 @@ def _idle(system: System, seconds: float) -> Measurements:
         stage.wait_for(JOBS, workers)
         stage.wait_until_finished()
         time.sleep(WARM_UP_SECONDS)
-        processes = [*workers.roots, *workers.descendants]
+        processes = workers.pids
         began, counted, cpu = time.monotonic(), count(stage.database), cpu_seconds(processes)
         time.sleep(seconds)
         took = time.monotonic() - began

@@ -4,14 +4,19 @@ orm: jobs per second for tasks that read and save a row with the ORM.
 The variants combine CONN_MAX_AGE of 0 (`default`) or 600 (`kept`), 1 or 4 slots, and sync or async tasks, all with
 Django's default logging. `plain-loop` is the upper bound: it calls the same functions without a queue, in the same
 number of threads, with persistent connections. `over_loop` is a worker's throughput divided by the loop's.
+
+With the peer `celery`, the sync tasks also run as Celery tasks: on each of Celery's pools, and through the bridge with
+processes (`prefork`) or threads. `over_celery` divides by Celery's fastest pool in the same variant, and
+`over_celery_kept` by its fastest pool with persistent connections.
 """
 
 from functools import partial
+from itertools import product
 from typing import Any
 
 from .bench import Case, Measurements, Options, Stage
 from .drain import QUICK, drain
-from .systems import Ours, System, Variant
+from .systems import Bridge, Celery, Ours, System, Variant
 
 LOOP = "plain-loop"
 SHAPES = {"sync": "orm", "async": "orm-async"}
@@ -20,21 +25,29 @@ SLOTS = (1, 4)
 
 
 def cases(options: Options) -> list[Case]:
+    systems = list(options.systems)
+    if any(isinstance(system, Celery) for system in systems):
+        systems.append(Bridge(options.databases))
     found = []
-    for kind, shape in SHAPES.items():
-        for slots in SLOTS:
-            for system in options.systems:
-                jobs = options.jobs or system.orm_jobs // (QUICK if options.quick else 1)
-                if system.name == Ours.name:
-                    found.append(Case(LOOP, f"{kind}-{slots}", partial(_loop, system, shape, slots, jobs)))
-                variant = system.with_slots(slots)
-                for name, age in AGES.items():
-                    settings = {**variant.options, "conn_max_age": age, "logging": "default"}
-                    chosen = Variant(variant.processes, settings, shape)
-                    found.append(Case(system.name, f"{kind}-{slots}-{name}", partial(_drain, system, chosen, jobs)))
+    for (kind, shape), slots, system in product(SHAPES.items(), SLOTS, systems):
+        sizes = {age: options.jobs or jobs // (QUICK if options.quick else 1) for age, jobs in system.orm_jobs.items()}
+        if system.name == Ours.name:
+            found.append(Case(LOOP, f"{kind}-{slots}", partial(_loop, system, shape, slots, sizes["kept"])))
+        for (name, variant), (age, jobs) in product(_workers(system, kind, slots).items(), sizes.items()):
+            chosen = Variant(
+                variant.processes, {**variant.options, "conn_max_age": AGES[age], "logging": "default"}, shape
+            )
+            found.append(Case(name, f"{kind}-{slots}-{age}", partial(_drain, system, chosen, jobs)))
     return [
         case for case in found if options.wants(case.variant) or (case.system == LOOP and _is_compared(case, options))
     ]
+
+
+def _workers(system: System, kind: str, slots: int) -> dict[str, Variant]:
+    """Return the ways in which *system* runs tasks of this *kind* on *slots* slots, by name."""
+    if not isinstance(system, Celery | Bridge):
+        return {system.name: system.with_slots(slots)}
+    return {f"{system.name}-{pool}": system.with_slots(slots, pool) for pool in system.pools if kind == "sync"}
 
 
 def _is_compared(loop: Case, options: Options) -> bool:
@@ -59,9 +72,20 @@ def _loop(system: System, shape: str, slots: int, jobs: int) -> Measurements:
 
 
 def add_ratios(results: list[dict[str, Any]]) -> None:
-    """Add each worker's throughput relative to the plain loop that ran next to it."""
-    loops = {result["variant"]: result for result in results if result["system"] == LOOP and "error" not in result}
-    for result in results:
-        loop = loops.get(result["variant"].rpartition("-")[0])
-        if loop is not None and result["system"] != LOOP and "error" not in result:
-            result["over_loop"] = round(result["jobs_per_s"] / loop["jobs_per_s"], 3)
+    """Add each worker's throughput relative to the plain loop and to Celery's fastest pool."""
+    found = [result for result in results if "error" not in result]
+    for result in found:
+        if result["system"] == LOOP:
+            continue
+        slots = result["variant"].rpartition("-")[0]
+        others = {"over_loop": (LOOP, slots)}
+        if not result["system"].startswith(Celery.name):
+            others |= {
+                "over_celery": (Celery.name, result["variant"]),
+                "over_celery_kept": (Celery.name, f"{slots}-kept"),
+            }
+        for name, (system, variant) in others.items():
+            if rates := [
+                each["jobs_per_s"] for each in found if each["system"].startswith(system) and each["variant"] == variant
+            ]:
+                result[name] = round(result["jobs_per_s"] / max(rates), 3)

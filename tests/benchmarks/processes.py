@@ -53,6 +53,10 @@ class Workers:
         """The descendants of the started processes."""
         return [pid for root in self.roots for pid in tree(root) if pid != root]
 
+    @property
+    def pids(self) -> list[int]:
+        return [*self.roots, *self.descendants]
+
     def stop(self) -> None:
         """Send SIGTERM and wait, then kill any remaining processes."""
         for process in self.processes:
@@ -129,6 +133,8 @@ def cpu_seconds(pids: Sequence[int]) -> float:
 
 
 def pss_mb(pid: int) -> float:
-    """Return a process's proportional set size in MB."""
-    lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
-    return next(int(line.split()[1]) for line in lines if line.startswith("Pss:")) / 1024
+    """Return a process's proportional set size in MB, or 0 if it has exited."""
+    with suppress(FileNotFoundError, ProcessLookupError):
+        lines = Path(f"/proc/{pid}/smaps_rollup").read_text().splitlines()
+        return sum(int(line.split()[1]) for line in lines if line.startswith("Pss:")) / 1024
+    return 0.0

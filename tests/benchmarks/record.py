@@ -20,11 +20,11 @@ _pack = RECORD.pack
 _file = -1
 
 
-def record(number: int) -> None:
-    """Record that job *number* is running now."""
+def record(number: int, began_ns: int = 0) -> None:
+    """Record that job *number* started now, or at *began_ns*."""
     if _file < 0:
         _open()
-    os.write(_file, _pack(number, time.monotonic_ns()))
+    os.write(_file, _pack(number, began_ns or time.monotonic_ns()))
 
 
 def _open() -> None:

@@ -9,6 +9,7 @@ import json
 import os
 import sys
 from collections.abc import Mapping
+from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import cached_property
 from importlib.metadata import version
@@ -17,6 +18,7 @@ from typing import Any
 
 from .environments import ROOT, node_with, package_at, python_with
 from .processes import Driver
+from .redis_server import ask_redis, private_redis
 from .server import Databases
 
 DRIVERS = Path(__file__).parent / "drivers"
@@ -53,7 +55,7 @@ class System:
     done_sql: str | None = None  # Counts successful jobs; None if the system deletes them.
     claim_mark = "skip locked"  # Lowercase text that appears only in the claim statement.
     pinned_jobs = 0  # Enough for a few seconds with the horizon pinned. Defaults to `jobs`.
-    orm_jobs = 250  # A system that reconnects for each job runs about a hundred per second.
+    orm_jobs = {"default": 250, "kept": 500}  # A system that reconnects for each job runs about a hundred per second.
 
     def __init__(self, databases: Databases) -> None:
         self.databases = databases
@@ -61,8 +63,8 @@ class System:
     def driver(self) -> list[str]:
         raise NotImplementedError
 
-    def prepare(self) -> None:
-        """Install the system's packages in advance, so that installation doesn't disturb a measurement."""
+    def prepare(self, servers: ExitStack) -> None:
+        """Install the system's packages, so that this doesn't disturb a measurement, and start its own *servers*."""
         self.driver()
 
     def worker_commands(self, variant: Variant) -> list[list[str]]:
@@ -124,7 +126,7 @@ class Ours(_OnDjango):
     jobs = 100_000
     pinned_jobs = 500_000
     single_jobs = 5_000
-    orm_jobs = 2_000
+    orm_jobs = {"default": 3_000, "kept": 3_000}
     # One slot, because more threads in one interpreter don't speed up no-op jobs.
     variants = {
         "sync-1": Variant(1, {"flags": ["--concurrency", "1"]}),
@@ -152,7 +154,7 @@ class Ours(_OnDjango):
     def worker_commands(self, variant: Variant) -> list[list[str]]:
         chosen = variant.options.get("flags", ()) if self.flags is None else self.flags
         flags = [*chosen, "--processes", str(variant.processes)]
-        return [[sys.executable, "-m", "django", "runworker", *flags]]
+        return [[self._python, "-m", "django", "runworker", *flags]]
 
 
 class Revision(Ours):
@@ -171,6 +173,88 @@ class Revision(Ours):
         super().install(database)
         if self.databases.value(database, "SELECT to_regclass('pgqueue_job_lane')") is None:
             self.waiting_sql = Ours.waiting_sql.replace("lane IS NOT NULL", "false")
+
+
+class Celery(_InPython):
+    """
+    Celery with a private Redis over loopback TCP, and hiredis.
+
+    It is less durable than the other systems. Redis has its default persistence, which is also Debian's: snapshots
+    between a minute and an hour apart and no append-only file, so nothing waits for the disk and a crash of Redis loses
+    the changes since the last snapshot. Messages are acknowledged before their task starts, which is Celery's default,
+    so a crash of the worker loses the running tasks. No results are stored.
+
+    Gossip, mingle, heartbeats, events, remote control and rate limits are off, and it logs only warnings. Celery closes
+    Django's connections after every task whatever CONN_MAX_AGE is, so variants that keep connections also set
+    CELERY_DB_REUSE_MAX. A run ends when its last task starts.
+    """
+
+    name = "celery"
+    jobs = 4_000
+    bulk_jobs = 5_000
+    orm_jobs = {"default": 300, "kept": 2_000}
+    packages = ("celery[redis]==5.7.*", "hiredis", "psycopg-pool", "cronsim", *WITH_DJANGO)  # The bridge needs cronsim.
+    module = "celery"
+    pools = ("prefork", "threads")
+    variants = {
+        "prefork-1": Variant(1, {"prefetch": 0}),
+        "prefork-2": Variant(2, {"prefetch": 0}),
+        "threads-1": Variant(1, {"pool": "threads", "prefetch": 0}),
+        "threads-2": Variant(2, {"pool": "threads", "prefetch": 100}),
+        "solo-1": Variant(1, {"pool": "solo", "prefetch": 100}),
+        "solo-2": Variant(2, {"pool": "solo", "prefetch": 100}),
+    }
+    waiting_sql = "SELECT 0"
+
+    def prepare(self, servers: ExitStack) -> None:
+        self._port = servers.enter_context(private_redis(self.databases.directory))
+        super().prepare(servers)
+
+    def with_slots(self, count: int, pool: str = "prefork") -> Variant:
+        options = {"pool": pool, "prefetch": 0}
+        return Variant(1, {**options, "threads": count}) if pool == "threads" else Variant(count, options)
+
+    def worker_commands(self, variant: Variant) -> list[list[str]]:
+        pool = variant.options.get("pool", "prefork")
+        workers, slots = (
+            (1, variant.processes) if pool == "prefork" else (variant.processes, variant.options.get("threads", 1))
+        )
+        flags = [
+            f"--pool={pool}",
+            f"--concurrency={slots}",
+            f"--prefetch-multiplier={variant.options.get('prefetch', 4)}",
+        ]
+        flags += ["--without-gossip", "--without-mingle", "--without-heartbeat", "--loglevel=WARNING"]
+        return [[*self.driver(), "worker", *flags]] * workers
+
+    def environment(self, database: str, variant: Variant | None = None, **more: str) -> dict[str, str]:
+        return super().environment(database, variant, BENCH_BROKER=f"redis://127.0.0.1:{self._port}", **more)
+
+    def fresh(self) -> str:
+        ask_redis(self._port, "FLUSHALL")
+        return super().fresh()
+
+    def waiting(self, database: str) -> int:
+        return int(ask_redis(self._port, "LLEN celery"))
+
+
+class Bridge(Ours):
+    """The tasks of `Celery`, run by this project through ``django_pgqueue.contrib.celery``."""
+
+    name = "bridge"
+    module = "celery"
+    orm_jobs = {"default": 1_500}
+    pools = ("prefork", "threads")
+
+    @cached_property
+    def _python(self) -> str:
+        return python_with(Celery.name, Celery.packages)
+
+    def with_slots(self, count: int, pool: str = "prefork") -> Variant:
+        return super().with_slots(count) if pool == "threads" else Variant(count, super().with_slots(1).options)
+
+    def environment(self, database: str, variant: Variant | None = None, **more: str) -> dict[str, str]:
+        return super().environment(database, variant, BENCH_SYSTEM=Ours.name, BENCH_BROKER="pgqueue://", **more)
 
 
 class DjangoTasksDb(_OnDjango):
@@ -322,7 +406,7 @@ class PgBoss(_InNode):
 
 
 _KINDS: tuple[type[System], ...] = (
-    *(GraphileWorker, PgQueuer, DjangoTasksDb),
+    *(Celery, GraphileWorker, PgQueuer, DjangoTasksDb),
     *(DjangoOx, Procrastinate, Oban, Chancy, DjangoQ2, PgBoss),
 )
 PEERS = {kind.name: kind for kind in _KINDS}

@@ -3,21 +3,23 @@
 import asyncio
 import os
 import random
+import signal
 import sys
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
+from datetime import UTC, datetime, timedelta
 
 import django
 
 django.setup()
 
 from asgiref.sync import ThreadSensitiveContext  # noqa: E402
-from django.core.management import call_command  # noqa: E402
 from django.db import connection, transaction  # noqa: E402
 
-from ..project import models, tasks, work  # noqa: E402
+from ..project import tasks, work  # noqa: E402
 from ..record import record  # noqa: E402
-from .common import Timer, enqueue, print_result  # noqa: E402
+from .common import OPTIONS, Timer, enqueue, print_result  # noqa: E402
 
 TASK = tasks.BY_SHAPE[os.environ.get("BENCH_SHAPE") or "plain"]
 
@@ -25,10 +27,17 @@ TASK = tasks.BY_SHAPE[os.environ.get("BENCH_SHAPE") or "plain"]
 def main(arguments: list[str]) -> None:
     match arguments:
         case ["install"]:
-            install()
+            work.install()
             print_result()
         case ["loop", count, slots]:
             _loop(int(count), int(slots))
+        case ["io-loop", count, slots]:
+            asyncio.run(_io_loop(int(count), int(slots)))
+            signal.pause()  # Like a worker, run until stopped.
+        case ["future", queues]:
+            for number in range(int(queues)):
+                TASK.using(queue_name=f"queue-{number}", run_after=datetime.now(UTC) + timedelta(days=1)).enqueue(-1)
+            print_result()
         case ["call", count]:
             _call(int(count))
         case ["statement"]:
@@ -52,11 +61,6 @@ def main(arguments: list[str]) -> None:
         case _:
             connection.ensure_connection()
             enqueue(arguments, TASK.enqueue, _bulk)
-
-
-def install() -> None:
-    call_command("migrate", run_syncdb=True, verbosity=0)
-    models.Counter.objects.bulk_create(models.Counter() for _ in range(work.ROWS))
 
 
 def _bulk(numbers: range) -> None:
@@ -123,6 +127,21 @@ def _loop(count: int, slots: int) -> None:
         for thread in threads:
             thread.join()
     timer.print_result()
+
+
+async def _io_loop(count: int, slots: int) -> None:
+    """Do the work of *count* ``io`` jobs in *slots* coroutines, with a thread for each connection of the pool."""
+    asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(OPTIONS["connections"]))
+    numbers = iter(range(count))
+
+    async def run_each() -> None:
+        for number in numbers:
+            with work.recorded_at_end(number):
+                counter = await asyncio.to_thread(work.read_and_release, number)
+                await asyncio.sleep(work.WAIT_SECONDS)
+                await asyncio.to_thread(work.save_and_release, counter)
+
+    await asyncio.gather(*(run_each() for _ in range(slots)))
 
 
 def _statement_of_enqueue() -> str:

@@ -20,6 +20,8 @@ DATABASES = {
         "CONN_MAX_AGE": OPTIONS.get("conn_max_age", 600),  # With 0, some systems spend most of their time connecting.
     }
 }
+if size := OPTIONS.get("connections"):
+    DATABASES["default"]["OPTIONS"] = {"pool": {"min_size": size, "max_size": size}}
 DEFAULT_AUTO_FIELD = "django.db.models.BigAutoField"
 INSTALLED_APPS = ["django.contrib.contenttypes", "tests.benchmarks.project"]
 SECRET_KEY = "benchmarks"
@@ -30,9 +32,13 @@ if SYSTEM == "django_pgqueue":
     TASKS = {
         "default": {
             "BACKEND": "django_pgqueue.PgQueueBackend",
+            "QUEUES": OPTIONS.get("queues", ["default"]),
             "OPTIONS": {"RETENTION_SECONDS": None, **OPTIONS.get("backend", {})},
         }
     }
+    if "BENCH_BROKER" in os.environ:
+        INSTALLED_APPS += ["django_pgqueue.contrib.celery"]
+        PGQUEUE_CELERY_APP = "tests.benchmarks.project.celery.app"
 elif SYSTEM == "django-tasks-db":
     INSTALLED_APPS += ["django_tasks_db"]
     TASKS = {"default": {"BACKEND": "django_tasks_db.DatabaseBackend"}}

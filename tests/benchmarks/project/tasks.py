@@ -4,7 +4,6 @@ import json
 import os
 import time
 from datetime import UTC, datetime, timedelta
-from pathlib import Path
 
 from ..record import record
 from . import work
@@ -50,11 +49,8 @@ def sleep(number):
 
 @task()
 def wait(number):
-    """Wait until the benchmark removes the file "hold"."""
     record(number)
-    hold = Path(os.environ["BENCH_RECORDS"]).parent / "hold"
-    while hold.exists():
-        time.sleep(0.2)
+    work.hold()
 
 
 @task()
@@ -67,6 +63,16 @@ async def read_and_save_async(number):
     await work.read_and_save_async(number)
 
 
+@task()
+async def read_wait_save(number):
+    await work.read_wait_save(number)
+
+
+@task()
+def collect(number):
+    work.collect(number)
+
+
 BY_SHAPE = {
     "plain": noop,
     "async": noop_async,
@@ -75,7 +81,17 @@ BY_SHAPE = {
     "held": wait,
     "orm": read_and_save,
     "orm-async": read_and_save_async,
+    "io": read_wait_save,
+    "collect": collect,
 }
+
+if hasattr(noop, "release_connections"):
+
+    @task(release_connections=True)
+    async def read_wait_save_releasing(number):
+        await work.read_wait_save(number)
+
+    BY_SHAPE["io-release"] = read_wait_save_releasing
 
 if hasattr(noop, "order_key"):
 

@@ -1,9 +1,31 @@
-"""The body of the ORM tasks, shared by all systems and the plain loop: read a row and save it."""
+"""The bodies of the tasks that several systems and the plain loops share."""
+
+import asyncio
+import gc
+import os
+import time
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
+from functools import cache
+from pathlib import Path
+
+from django.conf import settings
+from django.core.management import call_command
+from django.db import connection
 
 from ..record import record
 from .models import Counter
 
+if settings.OPTIONS.get("ballast"):
+    from . import ballast
+
 ROWS = 1_000
+WAIT_SECONDS = 1
+
+
+def install() -> None:
+    call_command("migrate", run_syncdb=True, verbosity=0)
+    Counter.objects.bulk_create(Counter() for _ in range(ROWS))
 
 
 def read_and_save(number: int) -> None:
@@ -18,3 +40,50 @@ async def read_and_save_async(number: int) -> None:
     counter = await Counter.objects.aget(pk=number % ROWS + 1)
     counter.count += 1
     await counter.asave(update_fields=["count"])
+
+
+async def read_wait_save(number: int) -> None:
+    with recorded_at_end(number):
+        counter = await Counter.objects.aget(pk=number + 1)
+        await asyncio.sleep(WAIT_SECONDS)
+        counter.count += 1
+        await counter.asave(update_fields=["count"])
+
+
+@contextmanager
+def recorded_at_end(number: int) -> Iterator[None]:
+    """Record the start of the block once it has ended, even if it fails."""
+    began = time.monotonic_ns()
+    try:
+        yield
+    finally:
+        record(number, began)
+
+
+def read_and_release(number: int) -> Counter:
+    with closing(connection):
+        return Counter.objects.get(pk=number + 1)
+
+
+def save_and_release(counter: Counter) -> None:
+    with closing(connection):
+        counter.count += 1
+        counter.save(update_fields=["count"])
+
+
+def hold() -> None:
+    """Wait until the benchmark removes the file "hold"."""
+    path = Path(os.environ["BENCH_RECORDS"]).parent / "hold"
+    while path.exists():
+        time.sleep(0.2)
+
+
+def collect(number: int) -> None:
+    """Use the ballast and the ORM, after a full garbage collection in the first job of each process."""
+    _collect_once()
+    ballast.CLASSES[number]()
+    read_and_save(number)
+    hold()
+
+
+_collect_once = cache(gc.collect)

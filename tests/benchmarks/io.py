@@ -1,0 +1,93 @@
+"""
+io: 1,000 tasks at once that each read a row, wait for a second and save the row, with max_connections=100.
+
+- `default`: an async task, which keeps its connection while it waits. It runs a quarter of the jobs.
+- `release`: the same task with ``release_connections=True``, on 16 connections.
+- `plain-loop`: 1,000 coroutines without a queue. They make the ORM calls in 16 threads, and return the connection to
+  Django's pool of 16 after each.
+- Celery runs 1,000 threads, which use Django's pool in the same way.
+
+Timing runs from the start of the first job to the last outcome, so 1,000 jobs per second is the upper bound.
+`connections` and `pss_mb` are the peaks of all the worker's processes together. `over_loop` is a worker's throughput
+divided by the loop's.
+"""
+
+import time
+from collections.abc import Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from .bench import Case, Measurements, Options, Stage
+from .orm import LOOP
+from .processes import cpu_seconds, pss_mb
+from .systems import Celery, System, Variant
+
+JOBS, SLOTS, POOL = 5_000, 1_000, 16
+QUICK = 2
+PSS_SECONDS = 0.5  # Reading the PSS of 1,000 threads is too slow to do at every poll.
+DEFAULTS = {"conn_max_age": 0, "logging": "default"}
+FLAGS = ["--concurrency", str(SLOTS)]
+
+ROWS_SQL = "INSERT INTO project_counter (count) SELECT 0 FROM generate_series(1, %s)"
+SAVED_SQL = "SELECT count(*) FROM project_counter WHERE count > 0"
+CONNECTIONS_SQL = "SELECT count(*) FROM pg_stat_activity WHERE datname = %s AND backend_type = 'client backend'"
+
+
+def settings(programs: Path | None) -> dict[str, str]:
+    return {"max_connections": "100"}
+
+
+def cases(options: Options) -> list[Case]:
+    jobs = options.jobs or JOBS // (QUICK if options.quick else 1)
+    pooled = {**DEFAULTS, "connections": POOL}
+    loop = partial(_run, options.ours[0], Variant(1, pooled, "io"), jobs, ("io-loop", jobs, SLOTS))
+    found = [Case(LOOP, "pool", loop)]
+    for system in options.ours:
+        default = Variant(1, {**DEFAULTS, "flags": FLAGS}, "io")
+        release = Variant(1, {**DEFAULTS, "flags": [*FLAGS, "--max-connections", str(POOL)]}, "io-release")
+        found.append(Case(system.name, "release", partial(_run, system, release, jobs)))
+        found.append(Case(system.name, "default", partial(_run, system, default, jobs // 4)))
+    for system in options.systems:
+        if isinstance(system, Celery):
+            threads = Variant(1, {**system.with_slots(SLOTS, "threads").options, **pooled}, "io")
+            found.append(Case(system.name, "threads", partial(_run, system, threads, jobs)))
+    return [case for case in found if options.wants(case.variant)]
+
+
+def add_ratios(results: list[dict[str, Any]]) -> None:
+    found = [result for result in results if "error" not in result]
+    if found and found[0]["system"] == LOOP:
+        for result in found[1:]:
+            result["over_loop"] = round(result["jobs_per_s"] / found[0]["jobs_per_s"], 3)
+
+
+def _run(system: System, variant: Variant, jobs: int, loop: Sequence[object] = ()) -> Measurements:
+    """Run *jobs* jobs on the system's worker, or with the driver command *loop*."""
+    stage, databases = Stage(system, variant), system.databases
+    databases.value(stage.database, ROWS_SQL, [jobs])
+    if not loop:
+        stage.drive("bulk", jobs)
+    stage.analyze_and_checkpoint()
+    connections, sizes = [], {}
+    with databases.connect() as monitor, stage.workers(*loop) as workers:
+
+        def sample() -> None:
+            connections.append(monitor.execute(CONNECTIONS_SQL, [stage.database]).fetchone()[0])
+            if (period := time.monotonic() // PSS_SECONDS) not in sizes:
+                sizes[period] = sum(map(pss_mb, workers.pids))
+
+        stage.wait_for(jobs, workers, pause=0.025, on_poll=sample)
+        stage.wait_until_finished(timeout=120)
+        ended, cpu = time.monotonic_ns(), cpu_seconds(workers.pids)
+    attempts, saved = stage.records.read(), databases.value(stage.database, SAVED_SQL)
+    if len(attempts) == saved and not loop:
+        stage.check(jobs)
+    return {
+        "jobs_per_s": saved / (ended - attempts[0][1]) * 1e9,
+        "jobs": jobs,
+        "cpu_us_per_job": cpu / jobs * 1e6,  # Includes startup.
+        "connections": max(connections),
+        "failed_attempts": len(attempts) - saved,
+        "pss_mb": max(sizes.values()),
+    }
