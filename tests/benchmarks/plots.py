@@ -2,6 +2,7 @@
 
 from collections.abc import Sequence
 from html import escape
+from math import log
 
 WIDTH, ROW, LABELS = 720, 24, 230
 INK, OURS, OTHERS = "#7a7f87", "#2f7d4f", "#8aa0b8"
@@ -23,6 +24,27 @@ def bars(title: str, rows: Sequence[tuple[str, float, bool]]) -> str:
             _text(LABELS + width + 6, top + 15, f"{value:,.0f}" if value >= 100 else f"{value:.3g}"),
         ]
     return _drawing(title, 44 + len(rows) * ROW, parts)
+
+
+def ratios(title: str, rows: Sequence[tuple[str, float, bool]]) -> str:
+    """Draw a bar from 1 for each (label, ratio, is_more_better): to the right if it is better, else to the left."""
+    gains = [log(ratio) if is_more_better else -log(ratio) for _, ratio, is_more_better in rows]
+    left, right, bottom = 420, WIDTH - 45, 50 + len(rows) * ROW
+    least, greatest = min(-0.5, *gains), max(0.5, *gains)
+    scale = (right - left) / (greatest - least)
+    axis = left - least * scale
+    parts = [_text(axis - 6, 42, "← worse", "end"), _text(axis + 6, 42, "better →")]
+    for index, ((label, ratio, _), gain) in enumerate(zip(rows, gains, strict=True)):
+        top, end = 50 + index * ROW, axis + gain * scale
+        color = OURS if gain >= 0 else COLORS[1]
+        parts += [
+            _text(left - 10, top + 15, label, "end"),
+            f'<rect x="{min(axis, end):.1f}" y="{top + 3}" width="{abs(end - axis):.1f}" height="{ROW - 8}" '
+            f'fill="{color}"/>',
+            _text(max(axis, end) + 6, top + 15, f"{ratio:.2f}"),
+        ]
+    parts.append(f'<line x1="{axis:.1f}" y1="32" x2="{axis:.1f}" y2="{bottom}" stroke="{INK}"/>')
+    return _drawing(title, bottom + 10, parts)
 
 
 def lines(title: str, series: Sequence[tuple[str, Sequence[float]]]) -> str:

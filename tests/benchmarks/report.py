@@ -39,6 +39,12 @@ COLUMNS = {
     "over_plain": "of plain",
     "over_commits": "of pgbench's commits",
     "over_loop": "of the plain loop",
+    "over_celery": "of Celery",
+    "over_celery_kept": "of Celery with kept connections",
+    "connections": "peak connections",
+    "failed_attempts": "failed attempts",
+    "round_trips_per_job": "round trips/job",
+    "buffers_per_job": "buffers/job",
     "claim_1_ms": "claim of 1, ms",
     "claim_100_ms": "claim of 100, ms",
     "sweep_ms": "scan, ms",
@@ -56,38 +62,93 @@ COLUMNS = {
     "child_pss_mb": "child",
 }
 OURS, GRAPHILE, PGQUEUER = "django_pgqueue", "graphile-worker", "pgqueuer"
-TASKS_DB, OX = "django-tasks-db", "django-ox"
+TASKS_DB, OX, CELERY = "django-tasks-db", "django-ox", "celery"
+# The bar charts of each benchmark, by name: the prefix of the variants that it shows, and the measurement.
+BARS = {
+    "orm": {"orm-1": ("sync-1", "jobs_per_s"), "orm-4": ("sync-4", "jobs_per_s")},
+    "io": {"io": ("", "jobs_per_s")},
+    "drain": {"drain": ("", "jobs_per_s")},
+    "enqueue": {"enqueue-single": ("single", "per_s"), "enqueue-bulk": ("bulk", "per_s")},
+    "latency": {"latency": ("idle-worker", "p50_ms")},
+    "memory": {"memory": ("", "pss_mb")},
+}
 
 
 class Goal(NamedTuple):
     """
     A target for a *benchmark*: a lower or upper *bound* on one of our measurements, or on its ratio to *other*.
 
-    *other* is (system, variant, measurement).
+    *other* is (system, variant, measurement). A row of the summary may have no *bound*.
     """
 
     benchmark: str
     ours: tuple[str, str]  # Variant, measurement.
     other: tuple[str, str, str] | None
     sign: str
-    bound: float
+    bound: float | None
+    system: str = OURS
 
 
+# Ratios, by workload and what it is compared with.
+SUMMARY = {
+    ("1,000 waiting tasks, jobs/s", "plain loop"): Goal("io", ("release", "over_loop"), None, "≥", 0.8),
+    ("1,000 waiting tasks, jobs/s", "Celery"): Goal(
+        "io", ("release", "jobs_per_s"), (CELERY, "threads", "jobs_per_s"), "≥", None
+    ),
+    **{
+        (f"{tasks}, {slots}, jobs/s", other): Goal("orm", (f"sync-{slots[0]}-default", name), None, "≥", bound, system)
+        for tasks, system, other, name, bound in (
+            ("ORM tasks", OURS, "plain loop", "over_loop", 0.9),
+            ("ORM tasks", OURS, "Celery", "over_celery", 2),
+            ("ORM tasks", OURS, "Celery, kept connections", "over_celery_kept", 2),
+            ("Celery bridge", "bridge-prefork", "Celery", "over_celery", 1),
+            ("Celery bridge", "bridge-prefork", "Celery, kept connections", "over_celery_kept", 1),
+        )
+        for slots in ("1 slot", "4 slots")
+    },
+    ("Single enqueue, jobs/s", PGQUEUER): Goal("enqueue", ("single", "per_s"), (PGQUEUER, "single", "per_s"), "≥", 1),
+    ("Single enqueue, jobs/s", "Celery"): Goal("enqueue", ("single", "per_s"), (CELERY, "single", "per_s"), "≥", None),
+    ("No-op drain, 1 process, jobs/s", GRAPHILE): Goal(
+        "drain", ("sync-1", "jobs_per_s"), (GRAPHILE, "async-1", "jobs_per_s"), "≥", 1.1
+    ),
+    ("No-op drain, 2 processes, jobs/s", GRAPHILE): Goal(
+        "drain", ("sync-2", "jobs_per_s"), (GRAPHILE, "async-2", "jobs_per_s"), "≥", 1.1
+    ),
+    ("Median pickup latency", GRAPHILE): Goal(
+        "latency", ("idle-worker", "p50_ms"), (GRAPHILE, "idle-worker", "p50_ms"), "≤", 1
+    ),
+    ("Median pickup latency", "Celery"): Goal(
+        "latency", ("idle-worker", "p50_ms"), (CELERY, "idle-worker", "p50_ms"), "≤", None
+    ),
+    ("ORM tasks, 2 ms delay, 1 slot, jobs/s", "plain loop"): Goal("network", ("orm-1", "over_loop"), None, "≥", None),
+    ("ORM tasks, 2 ms delay, 4 slots, jobs/s", "plain loop"): Goal("network", ("orm-4", "over_loop"), None, "≥", None),
+    ("500 queues, paced, buffers/job", "5 queues"): Goal("queues", ("paced-500", "over_least"), None, "≤", 3),
+    ("500 queues, backlog, buffers/job", "5 queues"): Goal("queues", ("backlog-500", "over_least"), None, "≤", 3),
+    ("8 processes, memory", "Celery"): Goal("memory", ("default", "pss_mb"), (CELERY, "prefork", "pss_mb"), "≤", None),
+    ("8 processes, preloaded, memory", "Celery"): Goal(
+        "memory", ("preload", "pss_mb"), (CELERY, "prefork", "pss_mb"), "≤", None
+    ),
+    ("8 processes, preloaded, memory", "Celery, gc.freeze()"): Goal(
+        "memory", ("preload", "pss_mb"), (CELERY, "frozen", "pss_mb"), "≤", None
+    ),
+    ("Pinned horizon, last tenth, jobs/s", "first tenth"): Goal(
+        "horizon", ("pinned", "last_over_first"), None, "≥", 0.95
+    ),
+}
 GOALS = (
-    Goal("orm", ("sync-1-default", "over_loop"), None, "≥", 0.8),
-    Goal("orm", ("sync-4-default", "over_loop"), None, "≥", 0.8),
+    Goal("io", ("release", "connections"), None, "≤", 20),
+    Goal("io", ("release", "failed_attempts"), None, "≤", 0),
+    Goal("io", ("release", "pss_mb"), None, "≤", 150),
+    Goal("memory", ("preload", "pss_mb"), (OURS, "default", "pss_mb"), "≤", 0.5),
     Goal("orm", ("async-1-default", "over_loop"), None, "≥", 0.8),
     Goal("orm", ("async-4-default", "over_loop"), None, "≥", 0.8),
     Goal("orm", ("sync-1-default", "jobs_per_s"), (OX, "sync-1-default", "jobs_per_s"), "≥", 5),
     Goal("orm", ("sync-4-default", "jobs_per_s"), (OX, "sync-4-default", "jobs_per_s"), "≥", 5),
-    Goal("drain", ("sync-1", "jobs_per_s"), (GRAPHILE, "async-1", "jobs_per_s"), "≥", 0.9),
     Goal("drain", ("sync-1", "jobs_per_s"), (PGQUEUER, "async-1", "jobs_per_s"), "≥", 1.5),
-    Goal("drain", ("sync-2", "jobs_per_s"), (GRAPHILE, "async-2", "jobs_per_s"), "≥", 1.0),
     Goal("drain", ("async-1", "jobs_per_s"), (PGQUEUER, "async-1", "jobs_per_s"), "≥", 1.0),
     Goal("drain", ("sync-1", "jobs_per_s"), (TASKS_DB, "sync-1", "jobs_per_s"), "≥", 50),
     Goal("drain", ("sync-1-results", "jobs_per_s"), (OURS, "sync-1", "jobs_per_s"), "≥", 0.7),
     Goal("drain", ("sync-1", "python_us_per_job"), None, "≤", 15),
-    Goal("horizon", ("pinned", "last_over_first"), None, "≥", 0.95),
     Goal("horizon", ("pinned", "claim_p99_last_ms"), (OURS, "pinned", "claim_p99_first_ms"), "≤", 1.5),
     Goal("horizon", ("soak", "per_s"), None, "≥", 790),
     Goal("horizon", ("soak", "backlog_p99"), None, "≤", 80),  # A tenth of a second's worth of jobs.
@@ -96,7 +157,6 @@ GOALS = (
     Goal("latency", ("idle-worker", "p99_ms"), None, "≤", 4.0),
     Goal("latency", ("loaded", "p95_ms"), None, "≤", 10.0),
     Goal("latency", ("long-enqueue", "p95_ms"), None, "≤", 10.0),
-    Goal("enqueue", ("single", "per_s"), (PGQUEUER, "single", "per_s"), "≥", 1.0),
     Goal("enqueue", ("single", "per_s"), (TASKS_DB, "single", "per_s"), "≥", 1.3),
     Goal("enqueue", ("bulk", "per_s"), (PGQUEUER, "bulk", "per_s"), "≥", 1.0),
     Goal("notify", ("enqueue", "over_plain"), None, "≥", 0.85),
@@ -117,16 +177,51 @@ GOALS = (
 
 
 def report(files: Sequence[Path], svg: Path | None = None) -> str:
-    """Return Markdown with the results, goals and machines in *files*. Write plots to the directory *svg*."""
+    """Return Markdown with the summary, results, goals and machines of *files*. Write plots to the folder *svg*."""
     runs = [json.loads(path.read_text()) for path in files]
     parts = []
+    if ratios := {key: ratio for key, goal in SUMMARY.items() if (ratio := _measured(goal, runs)) is not None}:
+        parts.append(f"### Summary\n\n{_summary(ratios)}")
+        if svg:
+            parts += _draw(svg, [("summary", _summary_plot(ratios))])
     for run in runs:
         parts.append(f"### {run['benchmark']}\n\n{_table(run['results'])}")
         if svg:
             parts += _draw(svg, _plots(run["benchmark"], run["results"]))
-    parts.append(f"### Goals\n\n{_goals(runs)}")
+    parts.append(f"### Other goals\n\n{_goals(runs)}")
     parts.append(f"### The machine\n\n{_machines(runs)}")
     return "\n\n".join(parts)
+
+
+def _measured(goal: Goal, runs: Sequence[dict[str, Any]]) -> float | None:
+    """Return the value that *goal* bounds, or ``None`` if *runs* lack a measurement."""
+    found = {
+        (result["system"], result["variant"], name): value
+        for run in runs
+        if run["benchmark"] == goal.benchmark
+        for result in run["results"]
+        for name, value in result.items()
+    }
+    ours, other = found.get((goal.system, *goal.ours)), found.get(goal.other) if goal.other else 1.0
+    return None if ours is None or not other else ours / other
+
+
+def _summary(ratios: dict[tuple[str, str], float]) -> str:
+    rows = [f"| {' | '.join(key)} | {_verdict(SUMMARY[key], ratio)} |" for key, ratio in ratios.items()]
+    return "\n".join(["| Workload | Compared with | Ratio | Goal |", "|---|---|--:|--:|", *rows])
+
+
+def _verdict(goal: Goal, measured: float) -> str:
+    """Return the cells for the *measured* value and its *goal*."""
+    if goal.bound is None:
+        return f"{_number(measured)} |"
+    is_met = measured >= goal.bound if goal.sign == "≥" else measured <= goal.bound
+    return f"{_number(measured)}{'' if is_met else ' **missed**'} | {goal.sign} {goal.bound:g}"
+
+
+def _summary_plot(ratios: dict[tuple[str, str], float]) -> str:
+    rows = [(" vs. ".join(key), ratio, SUMMARY[key].sign == "≥") for key, ratio in ratios.items() if ratio]
+    return plots.ratios(f"{OURS} relative to each comparison, on a logarithmic scale", rows)
 
 
 def _draw(svg: Path, plots: Iterable[tuple[str, str]]) -> Iterator[str]:
@@ -169,26 +264,15 @@ def _number(value: float) -> str:
 
 def _goals(runs: Sequence[dict[str, Any]]) -> str:
     lines = ["| | | | measured | goal |", "|---|---|---|--:|--:|"]
-    found = {
-        (run["benchmark"], result["system"], result["variant"], name): value
-        for run in runs
-        for result in run["results"]
-        for name, value in result.items()
-    }
     for goal in GOALS:
-        ours = found.get((goal.benchmark, OURS, *goal.ours))
-        other = found.get((goal.benchmark, *goal.other)) if goal.other else 1.0
-        if ours is None or not other:
+        if (measured := _measured(goal, runs)) is None:
             continue
-        what = f"{COLUMNS[goal.ours[1]]}" + (f", over {goal.other[0]} {goal.other[1]}" if goal.other else "")
+        what = COLUMNS.get(goal.ours[1], goal.ours[1]) + (
+            f", over {goal.other[0]} {goal.other[1]}" if goal.other else ""
+        )
         if goal.other and goal.other[:2] == (OURS, goal.ours[0]):
             what = f"{goal.ours[1]} / {goal.other[2]}"
-        measured = ours / other
-        met = measured >= goal.bound if goal.sign == "≥" else measured <= goal.bound
-        mark = "" if met else " **missed**"
-        lines.append(
-            f"| {goal.benchmark} | {goal.ours[0]} | {what} | {_number(measured)}{mark} | {goal.sign} {goal.bound:g} |"
-        )
+        lines.append(f"| {goal.benchmark} | {goal.ours[0]} | {what} | {_verdict(goal, measured)} |")
     return "\n".join(lines)
 
 
@@ -218,30 +302,20 @@ def _range(values: Sequence[int]) -> str:
 def _plots(benchmark: str, results: Sequence[Result]) -> Iterable[tuple[str, str]]:
     """Yield (name, SVG) pairs."""
     successful = [result for result in results if "error" not in result]
-    for name, title in (("jobs_per_s", "jobs per second"), ("per_s", "jobs per second"), ("p50_ms", "p50, ms")):
-        if benchmark in ("drain", "enqueue", "latency") and (
-            shown := [result for result in successful if name in result]
-        ):
-            for variants in _groups(benchmark, shown):
-                rows = [
-                    (f"{result['system']} {result['variant']}", result[name], result["system"] == OURS)
-                    for result in variants
-                ]
-                label = benchmark if benchmark != "enqueue" else f"enqueue-{variants[0]['variant']}"
-                yield label, plots.bars(f"{label}: {title}", rows)
+    for name, (variants, measurement) in BARS.get(benchmark, {}).items():
+        if rows := [
+            (
+                f"{result['system']} {result['variant']}",
+                result[measurement],
+                result["system"].startswith((OURS, "bridge")),
+            )
+            for result in successful
+            if result["variant"].startswith(variants)
+        ]:
+            yield name, plots.bars(f"{name}: {COLUMNS[measurement]}", rows)
     if lines := [
         (result["system"], result["rates"])
         for result in successful
         if result["variant"] == "pinned" and "rates" in result
     ]:
         yield "horizon", plots.lines("horizon pinned: throughput over the run, in percent of its initial value", lines)
-
-
-def _groups(benchmark: str, results: Sequence[Result]) -> list[list[Result]]:
-    """Group results by plot. enqueue has one plot per variant, because their scales differ widely."""
-    if benchmark == "latency":
-        return [[result for result in results if result["variant"] == "idle-worker"]]
-    if benchmark == "drain":
-        return [results]
-    variants = dict.fromkeys(result["variant"] for result in results)
-    return [[result for result in results if result["variant"] == variant] for variant in variants]

@@ -200,8 +200,7 @@ class Celery(_InPython):
         "prefork-1": Variant(1, {"prefetch": 0}),
         "prefork-2": Variant(2, {"prefetch": 0}),
         "threads-1": Variant(1, {"pool": "threads", "prefetch": 0}),
-        "threads-2": Variant(2, {"pool": "threads", "prefetch": 100}),
-        "solo-1": Variant(1, {"pool": "solo", "prefetch": 100}),
+        "solo-1": Variant(1, {"pool": "solo", "prefetch": 0}),
         "solo-2": Variant(2, {"pool": "solo", "prefetch": 100}),
     }
     waiting_sql = "SELECT 0"

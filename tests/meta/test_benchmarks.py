@@ -10,6 +10,7 @@ from django.db import connection
 from psycopg.conninfo import make_conninfo
 
 from tests.benchmarks import __main__ as benchmarks
+from tests.benchmarks import io
 from tests.benchmarks.systems import PEERS, System, Variant
 from tests.support.workers import ROOT
 
@@ -53,6 +54,38 @@ def test_drain_writes_json_and_cleans_up(server, tmp_path):
     assert benchmark_databases() == []
 
 
+@pytest.mark.slow
+def test_the_proxy_counts_one_round_trip_per_enqueue(server, tmp_path):
+    result = run_once(server, tmp_path, "network", "enqueue")
+
+    assert result["round_trips_per_job"] == 1
+
+
+@pytest.mark.slow
+def test_io_counts_the_connections_of_the_plain_loop(server, tmp_path):
+    result = run_once(server, tmp_path, "io", "pool")
+
+    assert (result["connections"], result["failed_attempts"]) == (io.POOL, 0)
+
+
+def run_once(server, tmp_path, benchmark, variant):
+    output = tmp_path / "result.json"
+    flags = ["--server", server, "--jobs", "20", "--runs", "1", "--variants", variant, "--data", os.fspath(tmp_path)]
+    assert benchmarks.main([benchmark, *flags, "--json", os.fspath(output)]) == 0
+    [result] = json.loads(output.read_text())["results"]
+    return result
+
+
+def test_celery_is_skipped_without_redis(server, tmp_path, monkeypatch, capsys):
+    monkeypatch.setenv("PATH", "")
+
+    benchmarks.main(
+        ["drain", "--peers", "celery", "--server", server, "--variants", "none", "--data", os.fspath(tmp_path)]
+    )
+
+    assert "Skipping celery. redis-server is not installed." in capsys.readouterr().err
+
+
 class Faulty(System):
     """A system without tables whose worker records a fixed list of job numbers."""
 
@@ -94,6 +127,7 @@ def test_report_shows_results_errors_and_goals(tmp_path):
     machine = {"cpu": "a cpu", "cores": 2, "memory_gb": 8, "system": "Linux", "postgresql": "18", "python": "3.13"}
     machine |= {"django": "6.1", "psycopg": "3.3", "fdatasync_per_s": 1_000, "settings": {"fsync": "on"}}
     ours = {"system": "django_pgqueue", "variant": "sync-1", "runs": 3, "jobs_per_s": 41_234.5}
+    ours["python_us_per_job"] = 12
     ours["each"] = {"jobs_per_s": [40_000, 41_234.5, 43_000]}
     other = {"system": "graphile-worker", "variant": "async-1", "runs": 1, "jobs_per_s": 50_000, "each": {}}
     failed = {"system": "pgqueuer", "variant": "async-1", "runs": 0, "error": "1 of 50 jobs were lost."}
@@ -102,7 +136,9 @@ def test_report_shows_results_errors_and_goals(tmp_path):
 
     text = benchmarks.report([file], tmp_path / "plots")
 
-    assert "| django_pgqueue | sync-1 | 41,234 (40,000 to 43,000) | 3 |" in text
-    assert "| pgqueuer | async-1 | an error | 0 |" in text
-    assert "| drain | sync-1 | jobs/s, over graphile-worker async-1 | 0.825 **missed** | ≥ 0.9 |" in text
+    assert "| django_pgqueue | sync-1 | 41,234 (40,000 to 43,000) | 12 | 3 |" in text
+    assert "| pgqueuer | async-1 | an error |  | 0 |" in text
+    assert "| No-op drain, 1 process, jobs/s | graphile-worker | 0.825 **missed** | ≥ 1.1 |" in text
+    assert "| drain | sync-1 | child's CPU excluding the task, µs/job | 12 | ≤ 15 |" in text
+    assert ">0.82<" in (tmp_path / "plots" / "summary.svg").read_text()
     assert "<svg" in (tmp_path / "plots" / "drain.svg").read_text()
