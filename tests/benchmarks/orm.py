@@ -47,7 +47,8 @@ def _workers(system: System, kind: str, slots: int) -> dict[str, Variant]:
     """Return the ways in which *system* runs tasks of this *kind* on *slots* slots, by name."""
     if not isinstance(system, Celery | Bridge):
         return {system.name: system.with_slots(slots)}
-    return {f"{system.name}-{pool}": system.with_slots(slots, pool) for pool in system.pools if kind == "sync"}
+    pools = ("prefork",) if isinstance(system, Bridge) and slots == 1 else ("prefork", "threads")
+    return {f"{system.name}-{pool}": system.with_slots(slots, pool) for pool in pools if kind == "sync"}
 
 
 def _is_compared(loop: Case, options: Options) -> bool:

@@ -126,7 +126,7 @@ class Ours(_OnDjango):
     jobs = 100_000
     pinned_jobs = 500_000
     single_jobs = 5_000
-    orm_jobs = {"default": 3_000, "kept": 3_000}
+    orm_jobs = {"default": 2_500, "kept": 2_500}
     # One slot, because more threads in one interpreter don't speed up no-op jobs.
     variants = {
         "sync-1": Variant(1, {"flags": ["--concurrency", "1"]}),
@@ -190,17 +190,16 @@ class Celery(_InPython):
     """
 
     name = "celery"
-    jobs = 4_000
-    bulk_jobs = 5_000
-    orm_jobs = {"default": 300, "kept": 2_000}
+    jobs = 2_000
+    bulk_jobs = 3_000
+    orm_jobs = {"default": 300, "kept": 1_200}
     packages = ("celery[redis]==5.7.*", "hiredis", "psycopg-pool", "cronsim", *WITH_DJANGO)  # The bridge needs cronsim.
     module = "celery"
-    pools = ("prefork", "threads")
+    # A prefetch multiplier of 0 is unlimited. The solo pool was no faster on ORM tasks.
     variants = {
         "prefork-1": Variant(1, {"prefetch": 0}),
         "prefork-2": Variant(2, {"prefetch": 0}),
         "threads-1": Variant(1, {"pool": "threads", "prefetch": 0}),
-        "solo-1": Variant(1, {"pool": "solo", "prefetch": 0}),
         "solo-2": Variant(2, {"pool": "solo", "prefetch": 100}),
     }
     waiting_sql = "SELECT 0"
@@ -242,8 +241,7 @@ class Bridge(Ours):
 
     name = "bridge"
     module = "celery"
-    orm_jobs = {"default": 1_500}
-    pools = ("prefork", "threads")
+    orm_jobs = {"default": 1_000}
 
     @cached_property
     def _python(self) -> str:
