@@ -13,7 +13,7 @@ from celery import states
 from celery.backends.base import DisabledBackend
 from celery.worker.request import Request
 from celery.worker.state import REVOKE_EXPIRES
-from django.db import transaction
+from django.db import connections, transaction
 from django.db.models import Q
 from django.db.models.functions import Now
 from kombu.utils.functional import maybe_list
@@ -50,12 +50,18 @@ def revoke_stamps(stamps: Mapping[str, Any], options: Options, *, terminate: boo
         _cancel(running.filter(pk__in=ids))
 
 
+# This runs before every task and rarely finds a row. Through the ORM, it would cost as much as a small task.
+MAY_BE_REVOKED_SQL = "SELECT 1 FROM django_pgqueue_celery_revocation WHERE value = ANY(%(values)s::text[]) LIMIT 1"
+
+
 def take_revocation(request: Request, job_id: int, options: Options) -> bool:
     """Return whether *request* is revoked. A revocation by id is used up, so that the job can be requeued."""
-    matches = Q(stamp="", value=str(request.id))
-    for stamp, value in _pairs(request.stamps):
-        matches |= Q(stamp=stamp, value=value)
-    found = _revocations(options).filter(matches)
+    pairs = {("", str(request.id)), *_pairs(request.stamps)}
+    with connections[options.task_backend.database].cursor() as cursor:
+        cursor.execute(MAY_BE_REVOKED_SQL, {"values": [value for _, value in pairs]})
+        if cursor.fetchone() is None:
+            return False
+    found = _revocations(options).filter(Q(*(Q(stamp=stamp, value=value) for stamp, value in pairs), _connector=Q.OR))
     if not found.exists():
         return False
     # As in Celery, a revocation expires for tasks that are sent much later.
