@@ -45,6 +45,7 @@ class WorkerConfig:
     foreign_backends: tuple[str, ...] = ()  # other backends on the same database, which prune their own jobs
     database_names: dict[str, str] = field(default_factory=dict)  # the databases that tasks may use, by alias
     max_connections: int | None = None  # for tasks, per child and database; None derives it from the server's limit
+    preload: bool = False  # fork children from a process that has imported the project
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))

@@ -59,7 +59,7 @@ class ForkedProcess(ForkServerProcess):
             os.dup2(output.fileno(), 2)
         os.environ.clear()
         os.environ.update(self._environment)
-        if "FRESH_CHILDREN" not in os.environ:
+        if "FRESH_CHILDREN" not in os.environ and "--preload" not in self._arguments:
             _fork_first_child()
         sys.argv[1:] = self._arguments
         runpy.run_module(self._module, run_name="__main__", alter_sys=True)
@@ -76,7 +76,7 @@ class ForkedProcess(ForkServerProcess):
 
 def _fork_first_child() -> None:
     """Fork before any threads or settings exist, and use that process when the supervisor starts its first child."""
-    from django_pgqueue.worker.ipc import process
+    from django_pgqueue.worker.ipc import launcher
 
     ours, theirs = socket.socketpair()
     if (pid := os.fork()) == 0:
@@ -86,7 +86,7 @@ def _fork_first_child() -> None:
 
     class Adopted(subprocess.Popen):
         def __init__(self, command, *, stdin, pass_fds, env):
-            process.subprocess = subprocess
+            launcher.subprocess = subprocess
             super().__init__(command)
             reader, writer = os.pipe()
             self.stdin = os.fdopen(writer, "wb")
@@ -98,7 +98,7 @@ def _fork_first_child() -> None:
         def _execute_child(self, *arguments):
             self.pid, self._child_created = pid, True
 
-    process.subprocess = SimpleNamespace(**{**vars(subprocess), "Popen": Adopted})
+    launcher.subprocess = SimpleNamespace(**{**vars(subprocess), "Popen": Adopted})
 
 
 def _become_child(channel: socket.socket) -> None:

@@ -126,6 +126,11 @@ class Command(BaseCommand):
             help="Replace a child process when it uses more memory than this: megabytes, or a size such as 512M or 2G "
             "(default: never).",
         )
+        parser.add_argument(
+            "--preload",
+            action="store_true",
+            help="Import the project once and fork the child processes, so that they share its memory. Linux only.",
+        )
         parser.add_argument("--burst", action="store_true", help="Exit when no jobs are due.")
         add_option(
             parser,
@@ -206,6 +211,7 @@ def _worker_config(flags: dict[str, Any]) -> WorkerConfig:
         max_connections=flags["max_connections"],
         max_jobs=flags["max_jobs"],
         max_memory=flags["max_memory"],
+        preload=flags["preload"],
         burst=flags["burst"],
         grace=default_grace if flags["grace"] is None else flags["grace"],
         lease=options.lease_seconds,

@@ -19,26 +19,22 @@ import threading
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from importlib import import_module
-from importlib.util import find_spec
 from io import TextIOWrapper
 from typing import Any, NoReturn, TextIO
 
 from django_pgqueue import registry
 from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.core.queues import worker_name_from_owner
-from django_pgqueue.db.base import may_reach_standby
-from django_pgqueue.db.locks import TASK_SESSION
 from django_pgqueue.signals import worker_process_started
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.protocol import STARTED, STOP_SIGNALS, StartMessage
 from django_pgqueue.worker.ipc.stack_file import DUMP_SIGNAL, StackFile
-from django_pgqueue.worker.logs import configure_logging
 from django_pgqueue.worker.slots.main_thread import SignalState
 
 from .breakpoints import explain_breakpoints
 from .loop import ControlLoop
+from .project import discard_connections, name_task_sessions, set_up_project
 from .schedule_sync import IMPORT_SECONDS, ScheduleSync
 
 logger = logging.getLogger("django_pgqueue")
@@ -87,7 +83,6 @@ def _serve(commands: TextIO) -> int:
     """Run a control loop configured by the first line of *commands*. Return the exit code."""
     start = StartMessage.from_line(commands.readline())
     config = start.config
-    _restore_python_path(start.python_path)
     pipes = [start.status_pipe, start.wake_pipe]
     if start.stats is not None:
         pipes.append(start.stats)
@@ -108,9 +103,8 @@ def _serve(commands: TextIO) -> int:
     sys.setswitchinterval(
         min(SWITCH_INTERVAL_SECONDS * max(config.concurrency / SWITCH_INTERVAL_SLOTS, 1), sys.getswitchinterval())
     )
-    _set_up_django()
-    _adapt_databases(config, start.owner)
-    configure_logging(config.log_level)
+    set_up_project(config, start.python_path)
+    name_task_sessions(start.owner)
     schedule_sync = ScheduleSync(config, worker_name_from_owner(start.owner))
     explain_breakpoints(config.backend)
     if config.burst:
@@ -119,7 +113,7 @@ def _serve(commands: TextIO) -> int:
         schedule_sync.start()
         schedule_sync.wait_for_imports()
     _send_process_started(config)
-    _discard_connections()
+    discard_connections()
     enable_dumps = (lambda: None) if stack_file is None else stack_file.enable_dumps
     enable_dumps()
     claim_table = ClaimTable(start.claim_table, start.vital_signs)
@@ -156,17 +150,6 @@ def _serve(commands: TextIO) -> int:
         signal.pause()
 
 
-def _restore_python_path(before: str | None) -> None:
-    """
-    Restore PYTHONPATH to its value *before* the supervisor started this process.
-
-    The supervisor added its own interpreter's directories, and tasks may start a different interpreter.
-    """
-    del os.environ["PYTHONPATH"]
-    if before is not None:
-        os.environ["PYTHONPATH"] = before
-
-
 def _handle_signals(stop: Any) -> None:
     signal.signal(signal.SIGTERM, stop)
     # Ctrl-C sends SIGINT to the whole process group, and the supervisor decides how to react. Use a no-op handler,
@@ -189,38 +172,6 @@ def _restore_signals() -> None:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
 
 
-def _set_up_django() -> None:
-    import django
-
-    if "DJANGO_CONFIGURATION" in os.environ and find_spec("configurations"):
-        import_module("configurations.importer").install()  # django-configurations uses class-based settings
-    django.setup()
-
-
-def _adapt_databases(config: WorkerConfig, owner: str) -> None:
-    """
-    Adjust the database settings for use by tasks.
-
-    Use the same database names as the supervisor, since a script that calls ``runworker`` may have changed them.
-
-    Disable Django's connection pools. The worker reuses connections between jobs itself, and a pool with fewer
-    connections than slots would make tasks wait for each other.
-
-    Derive a default ``application_name`` from *owner*, so that operators can tell which child is waiting for a lock.
-    """
-    from django.db import connections
-
-    for alias, settings in connections.settings.items():
-        name = config.database_names.get(alias)
-        if name is not None and name != str(settings["NAME"]):  # leave an equal Path unchanged
-            settings["NAME"] = name
-        settings["OPTIONS"] = {option: value for option, value in settings["OPTIONS"].items() if option != "pool"}
-        if connections[alias].vendor == "postgresql" and "PGAPPNAME" not in os.environ:
-            settings["OPTIONS"].setdefault("application_name", f"{TASK_SESSION} {owner.rpartition(':')[2]}")
-        if alias == config.database and may_reach_standby(connections[alias].get_connection_params()):
-            settings["OPTIONS"]["target_session_attrs"] = "read-write"
-
-
 def _import_tasks() -> None:
     """Import the modules that may connect receivers, in a burst worker, which has no `ScheduleSync` to do that."""
     thread = threading.Thread(target=registry.import_task_modules, name="pgqueue-import", daemon=True)
@@ -237,16 +188,6 @@ def _send_process_started(config: WorkerConfig) -> None:
         errors = [raised]
     for error in errors:
         logger.error("A receiver of worker_process_started failed: %s", ErrorRecord.of(error).summary, exc_info=error)
-
-
-def _discard_connections() -> None:
-    """Close the connections that startup code opened. They would stay open unused, or be passed on to the first job."""
-    from django.db import connections
-
-    for wrapper in connections.all(initialized_only=True):
-        with suppress(Exception):
-            wrapper.close()
-        del connections[wrapper.alias]
 
 
 def _run_exit_functions() -> None:

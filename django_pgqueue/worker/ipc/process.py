@@ -1,16 +1,14 @@
 """
 The supervisor's handle on a child: a process, four pipes and a `ClaimTable`. `protocol` defines the messages.
 
-A child is a fresh interpreter rather than a fork, so it inherits no sockets and no locks held by other threads.
-
 A command is dropped if the pipe is full because the child has stopped reading. Lost claims are reported again at the
 next heartbeat, and a stop command falls back to a signal. If the supervisor dies, the pipe closes and the child stops.
 """
 
 import os
 import secrets
+import signal
 import subprocess
-import sys
 import threading
 from contextlib import suppress
 from pathlib import Path
@@ -22,6 +20,7 @@ from django_pgqueue.worker.config import WorkerConfig, max_claims
 
 from . import protocol
 from .claim_table import ClaimState, ClaimTable, Vitals
+from .launcher import Launcher
 from .protocol import (
     MAX_CLAIMS_PER_LINE,
     ClaimsLost,
@@ -48,14 +47,16 @@ class ChildStatus(NamedTuple):
 
 class ChildProcess:
     """
-    Starts a child of the worker *name*.
+    Starts a child of the worker *name* with *launcher*.
 
     The child claims jobs under names prefixed with *owner*, which itself starts with *name*. *status_pipe* becomes
     readable when the child sends a message or dies. *is_retiring* means that the child claims no more jobs and exits
     after its last one. *is_suspect* means that a task was interrupted in it. See `Vitals` for *drain_requested_at*.
     """
 
-    def __init__(self, config: WorkerConfig, name: str, drain_requested_at: float = 0.0) -> None:
+    def __init__(
+        self, config: WorkerConfig, name: str, drain_requested_at: float = 0.0, launcher: Launcher | None = None
+    ) -> None:
         token = secrets.token_hex(4)
         self.application_name = f"pgqueue child {os.getpid()} {token}"
         self.stop_requested = False
@@ -73,8 +74,9 @@ class ChildProcess:
         os.set_blocking(self.status_pipe, False)
         os.set_blocking(self._wake_pipe, False)
         os.set_blocking(stats_reader, False)
+        descriptors = [self._claim_table.descriptor, self.stack_file.descriptor, status_pipe, wake_pipe, stats_writer]
         try:
-            self._process = self._start(status_pipe, wake_pipe, stats_writer)
+            self._process, descriptors = (launcher or Launcher()).start(descriptors)
         except OSError:
             os.close(self.status_pipe)
             os.close(self._wake_pipe)
@@ -88,13 +90,14 @@ class ChildProcess:
             os.close(stats_writer)
         # Tokens have a fixed length, so no owner is a prefix of another.
         self.owner = f"{name}:{self._process.pid}:{token}"
+        claim_table, stack_file, status_pipe, wake_pipe, stats_writer = descriptors  # as the child numbers them
         start_message = StartMessage(
             config=config,
             owner=self.owner,
             application_name=self.application_name,
-            claim_table=self._claim_table.descriptor,
+            claim_table=claim_table,
             vital_signs=self._claim_table.vital_signs,
-            stack_file=self.stack_file.descriptor,
+            stack_file=stack_file,
             status_pipe=status_pipe,
             wake_pipe=wake_pipe,
             python_path=os.environ.get("PYTHONPATH"),
@@ -103,15 +106,6 @@ class ChildProcess:
         self._write(start_message.to_line())
         assert self._process.stdin is not None
         os.set_blocking(self._process.stdin.fileno(), False)
-
-    def _start(self, *pipes: int) -> "subprocess.Popen[bytes]":
-        paths = os.pathsep.join(str(Path(path).absolute()) for path in sys.path if path)
-        return subprocess.Popen(
-            [sys.executable, "-m", "django_pgqueue.worker.entry"],
-            stdin=subprocess.PIPE,
-            pass_fds=(self._claim_table.descriptor, self.stack_file.descriptor, *pipes),
-            env={**os.environ, "PYTHONPATH": paths},
-        )
 
     @property
     def pid(self) -> int:
@@ -146,7 +140,7 @@ class ChildProcess:
         return None
 
     def kill(self) -> None:
-        self._process.kill()
+        self._process.send_signal(signal.SIGKILL)
 
     def held(self) -> list[ClaimState]:
         """Return the claims that the child holds, or held when it died. Empty after `close`."""
@@ -186,7 +180,7 @@ class ChildProcess:
 
     def terminate(self) -> None:
         """Send SIGTERM, which reaches the child even if it isn't reading commands."""
-        self._process.terminate()
+        self._process.send_signal(signal.SIGTERM)
 
     def wake(self) -> None:
         """Tell the child that jobs are available."""

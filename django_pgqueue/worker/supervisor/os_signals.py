@@ -78,17 +78,16 @@ class ShutdownSignals:
 
 def reap_orphans(children: Collection[int]) -> None:
     """
-    If this process is PID 1, reap exited processes other than *children*.
+    Reap exited processes other than *children*.
 
-    A process started by a task is reparented to PID 1 when its parent exits, and would otherwise remain a zombie.
+    A process started by a task is reparented to PID 1 or to a subreaper when its parent exits, and would otherwise
+    remain a zombie.
     """
-    if os.getpid() != 1:
-        return
     while True:
         try:
             dead = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
         except ChildProcessError:
             return
-        if dead is None or dead.si_pid in children:  # its `ChildManager` reaps it; the next call continues
+        if dead is None or dead.si_pid in children:  # its owner reaps it; the next call continues
             return
         os.waitpid(dead.si_pid, 0)

@@ -11,6 +11,7 @@ from collections.abc import Callable
 
 from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.worker.config import WorkerConfig
+from django_pgqueue.worker.ipc.launcher import Launcher
 from django_pgqueue.worker.ipc.process import ChildProcess, ChildStatus
 from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED
 from django_pgqueue.worker.maintenance.drain import Drain
@@ -25,6 +26,7 @@ LONGEST_RESTART_PAUSE_SECONDS = 5.0
 HEALTHY_SECONDS = 60.0  # a child that lives this long resets the backoff
 MAX_EARLY_DEATHS = 6  # consecutive deaths of children that were not ready yet
 KILL_WAIT_SECONDS = 5.0
+LAUNCHER_POLL_SECONDS = 0.05  # while a fork server imports the project
 
 
 class ChildManager:
@@ -46,6 +48,7 @@ class ChildManager:
         report: Callable[[DeadChild], None],
         add_stats: Callable[[TaskCounters], None],
         drain: Drain,
+        launcher: Launcher,
     ) -> None:
         self.child: ChildProcess | None = None
         self.restart_at = 0.0
@@ -55,6 +58,7 @@ class ChildManager:
         self._report = report
         self._add_stats = add_stats
         self._drain = drain
+        self._launcher = launcher
         self._is_stopping = False
         self._burst_is_over = False
         self._early_deaths = 0
@@ -132,9 +136,12 @@ class ChildManager:
 
     def _start(self) -> None:
         self._is_ready = False
+        if not self._launcher.prepare():
+            self.restart_at = time.monotonic() + LAUNCHER_POLL_SECONDS
+            return
         self._started_at = time.monotonic()
         try:
-            self.child = ChildProcess(self._config, self._name, self._drain.requested_at)
+            self.child = ChildProcess(self._config, self._name, self._drain.requested_at, self._launcher)
         except OSError as error:  # out of memory, processes or file descriptors
             self._early_deaths += 1
             self._schedule_restart()

@@ -20,6 +20,7 @@ from django_pgqueue.db.connection import Session
 from django_pgqueue.db.reconnect import Outage
 from django_pgqueue.db.scan import scan_queues
 from django_pgqueue.worker.config import WorkerConfig
+from django_pgqueue.worker.ipc.launcher import Launcher
 from django_pgqueue.worker.ipc.process import ChildProcess
 from django_pgqueue.worker.logs import LogWriter
 from django_pgqueue.worker.maintenance.drain import Drain
@@ -63,6 +64,7 @@ class Supervisor:
         self._session = Session(config.database, f"pgqueue start {os.getpid()}")
         self._watchdog = Watchdog([self._session, self._maintenance.session, *self._listener.sessions])
         self._poll_at = 0.0  # monotonic; when the next child is asked to poll
+        self._launcher = _launcher_for(config)
         self._managers = [self._new_manager() for _ in range(config.processes)]
 
     def run(self) -> int:
@@ -89,6 +91,7 @@ class Supervisor:
             try:
                 code = self._supervise()
             finally:
+                self._launcher.close()
                 self._listener.stop()
                 self._maintenance.stop(MAINTENANCE_STOP_SECONDS)
         finally:
@@ -114,7 +117,8 @@ class Supervisor:
             if time.monotonic() >= self._poll_at:
                 self._poll_at = time.monotonic() + self._config.poll * random.uniform(0.8, 1.2)
                 self._request_poll()
-            reap_orphans([child.pid for child in self._children()])
+            if self._launcher.adopts_orphans:
+                reap_orphans([*self._launcher.poll(), *(child.pid for child in self._children())])
             has_given_up = any(manager.gave_up for manager in self._managers)
             if self._stop_by is None and has_given_up:
                 self._begin_stop("A child died %d times before it could start; giving up.", MAX_EARLY_DEATHS)
@@ -128,7 +132,9 @@ class Supervisor:
 
     def _new_manager(self) -> ChildManager:
         maintenance = self._maintenance
-        return ChildManager(self._config, self._name, maintenance.report, maintenance.stats_writer.add, self._drain)
+        return ChildManager(
+            self._config, self._name, maintenance.report, maintenance.stats_writer.add, self._drain, self._launcher
+        )
 
     def _publish_drain(self) -> None:
         """Tell the children, and through them the listener, when the worker is drained or resumed."""
@@ -186,6 +192,7 @@ class Supervisor:
         self._listener.retire()
         for manager in self._managers:
             manager.stop(self._config.grace)
+        self._launcher.close()
 
     def _force_stop(self) -> int:
         """Stop immediately after a second signal. Running jobs are released."""
@@ -268,3 +275,11 @@ class Supervisor:
                     logger.warning("%s %s", text, capacity.OVERSUBSCRIBED_HINT)
         except psycopg.Error as error:  # the maintenance thread reports missing migrations and privileges
             logger.debug("Could not read the connection limits: %s", error)
+
+
+def _launcher_for(config: WorkerConfig) -> Launcher:
+    if not config.preload:
+        return Launcher()
+    from django_pgqueue.worker.ipc.fork_server import ForkServer
+
+    return ForkServer(config)

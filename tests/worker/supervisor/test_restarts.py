@@ -7,6 +7,7 @@ import pytest
 from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.worker.ipc.claim_table import ClaimState, Vitals
+from django_pgqueue.worker.ipc.launcher import Launcher
 from django_pgqueue.worker.ipc.process import ChildStatus
 from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED
 from django_pgqueue.worker.maintenance.drain import Drain
@@ -23,7 +24,7 @@ class FakeChild:
     application_name = "child"
     status_pipe = -1
 
-    def __init__(self, config, name, drain_requested_at):
+    def __init__(self, config, name, drain_requested_at, launcher):
         self.pid = self.owner = f"child {id(self)}"
         self.stop_requested = False
         self.was_killed = False
@@ -83,7 +84,7 @@ def make_manager(monkeypatch):
 
     def make(**changes):
         deaths = []
-        manager = ChildManager(config(**changes), "worker", deaths.append, lambda figures: None, Drain())
+        manager = ChildManager(config(**changes), "worker", deaths.append, lambda figures: None, Drain(), Launcher())
         manager.deaths = deaths
         manager.poll()
         return manager

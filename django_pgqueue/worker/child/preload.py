@@ -1,0 +1,173 @@
+"""
+The fork server of ``runworker --preload``: import the project once, then fork a child for each request.
+
+A forked child goes on to `main` like a fresh one, and finds the project loaded. Only the forking thread survives a fork
+and every descriptor is shared, so the server refuses to fork a project that has started threads or opened connections.
+`ipc.fork_server` describes the messages.
+"""
+
+import gc
+import json
+import os
+import signal
+import socket
+import stat
+import sys
+import threading
+from contextlib import suppress
+from pathlib import Path
+
+from django_pgqueue.registry import import_task_modules
+from django_pgqueue.worker.config import WorkerConfig
+from django_pgqueue.worker.ipc.fork_server import PR_SET_PDEATHSIG, prctl
+
+from .project import discard_connections, set_up_project
+
+MAX_DESCRIPTORS = 32  # in one request
+
+# The allocator of PyArrow and Polars works without its background threads.
+HARMLESS_THREADS = {"jemalloc_bg_thd"}
+PF_EXITING = 0x4  # in a thread's flags; a joined thread stays listed for a moment
+
+
+def serve_forks() -> None:
+    """Run the server. Return only in a forked child, whose standard input is then its pipe from the supervisor."""
+    prctl(PR_SET_PDEATHSIG, signal.SIGKILL)  # even during an import that hangs; forks don't inherit this
+    signal.signal(signal.SIGINT, lambda number, frame: None)  # the supervisor decides how to react to Ctrl-C
+    with _take_over_stdin() as channel:
+        with channel.makefile() as lines:
+            request = json.loads(lines.readline())
+        _preload(WorkerConfig.from_json(request["config"]), request["python_path"])
+        obstacles = [*_running_threads(), *_open_connections(channel)]
+        _send(channel, obstacles=obstacles)
+        while not obstacles and (descriptors := socket.recv_fds(channel, 1, MAX_DESCRIPTORS)[1]):
+            stdin, *others = descriptors
+            try:
+                pid = _fork_orphan()
+            except OSError as error:
+                _send(channel, error=str(error))
+            else:
+                if pid == 0:
+                    os.dup2(stdin, 0)
+                    os.close(stdin)
+                    _reseed_numpy()
+                    return
+                _send(channel, pid=pid, descriptors=others)
+            for descriptor in descriptors:
+                os.close(descriptor)
+    os._exit(0)
+
+
+def _take_over_stdin() -> socket.socket:
+    """Return the socket on standard input and replace it with /dev/null, so that subprocesses don't inherit it."""
+    channel = socket.socket(fileno=os.dup(0))
+    channel.setblocking(True)
+    with Path(os.devnull).open("rb") as devnull:
+        os.dup2(devnull.fileno(), 0)
+    return channel
+
+
+def _preload(config: WorkerConfig, python_path: str | None) -> None:
+    set_up_project(config, python_path)
+    import_task_modules()
+    discard_connections()
+    for stream in (sys.stdout, sys.stderr):  # or each child would repeat what is buffered
+        with suppress(AttributeError, OSError, ValueError):
+            stream.flush()
+    # A collection writes to every object that it examines, which would copy the shared pages.
+    gc.collect()
+    gc.freeze()
+
+
+def _running_threads() -> list[str]:
+    """Describe the threads that a child would lack."""
+    names = [thread.name for thread in threading.enumerate() if thread is not threading.main_thread()]
+    if not names:
+        # Some libraries, such as NumPy's OpenBLAS, stop their threads for a fork and restart them on demand.
+        if (pid := os.fork()) == 0:
+            os._exit(0)
+        _reap(pid)
+        names = _native_thread_names()
+    return [f"the thread {name!r} running" for name in sorted(set(names))]
+
+
+def _native_thread_names() -> list[str]:
+    names = []
+    for thread in Path("/proc/self/task").iterdir():
+        with suppress(OSError):  # it has just ended
+            name, _, state = (thread / "stat").read_text(errors="replace").partition(" (")[2].rpartition(") ")
+            is_exiting = int(state.split()[6]) & PF_EXITING
+            if thread.name != str(os.getpid()) and name not in HARMLESS_THREADS and not is_exiting:
+                names.append(name)
+    return names
+
+
+def _open_connections(channel: socket.socket) -> list[str]:
+    """Describe the sockets on which children would read each other's replies."""
+    ours = {_socket_inode(descriptor) for descriptor in (1, 2, channel.fileno())}  # systemd's journal is a socket
+    found = set()
+    for descriptor in [int(path.name) for path in Path("/proc/self/fd").iterdir()]:
+        if (inode := _socket_inode(descriptor)) is None or inode in ours:
+            continue
+        with socket.socket(fileno=os.dup(descriptor)) as each:
+            if each.type != socket.SOCK_DGRAM:  # syslog and StatsD clients only send, in whole messages
+                found.add(_describe(each))
+    return sorted(found)
+
+
+def _socket_inode(descriptor: int) -> int | None:
+    with suppress(OSError):
+        status = os.fstat(descriptor)
+        return status.st_ino if stat.S_ISSOCK(status.st_mode) else None
+    return None
+
+
+def _describe(connection: socket.socket) -> str:
+    with suppress(OSError):
+        if peer := connection.getpeername():
+            return f"a connection to {peer!r} open"
+    return "a socket open"
+
+
+def _fork_orphan() -> int:
+    """Fork a process that the supervisor adopts. Return 0 in that process, and here its id, once it is adopted."""
+    reader, writer = os.pipe()
+    try:
+        if (intermediate := os.fork()) == 0:
+            return _fork_and_exit(writer)
+        _reap(intermediate)
+        os.set_blocking(reader, False)
+        try:
+            return int(os.read(reader, 32))
+        except BlockingIOError:
+            raise OSError("the fork server could not fork") from None
+    finally:
+        os.close(reader)
+        os.close(writer)
+
+
+def _fork_and_exit(writer: int) -> int:
+    """Fork, write the new process's id to *writer*, and exit. Return 0 in the new process."""
+    pid = None
+    try:
+        if pid := os.fork():
+            os.write(writer, b"%d" % pid)
+    finally:
+        if pid != 0:
+            os._exit(0)
+    return 0
+
+
+def _reap(pid: int) -> None:
+    with suppress(ChildProcessError):  # the project ignores SIGCHLD; the call still waits for the exit
+        os.waitpid(pid, 0)
+
+
+def _reseed_numpy() -> None:
+    """Python reseeds `random` after a fork. NumPy's global generator would give every child the same numbers."""
+    if (numpy_random := sys.modules.get("numpy.random")) is not None:
+        numpy_random.seed()
+
+
+def _send(channel: socket.socket, **values: object) -> None:
+    channel.sendall(json.dumps(values).encode() + b"\n")

@@ -1,0 +1,82 @@
+"""Set up the Django project for running tasks. With ``--preload``, the fork server does this before a child exists."""
+
+import os
+from contextlib import suppress
+from importlib import import_module
+from importlib.util import find_spec
+
+from django_pgqueue.db.base import may_reach_standby
+from django_pgqueue.db.locks import TASK_SESSION
+from django_pgqueue.worker.config import WorkerConfig
+from django_pgqueue.worker.logs import configure_logging
+
+_is_set_up = False
+
+
+def set_up_project(config: WorkerConfig, python_path: str | None) -> None:
+    """Set up Django, the databases and logging, once: a second ``django.setup()`` would disable existing loggers."""
+    global _is_set_up
+    if not _is_set_up:
+        _is_set_up = True
+        _restore_python_path(python_path)
+        _set_up_django()
+        _adapt_databases(config)
+        configure_logging(config.log_level)
+
+
+def _restore_python_path(before: str | None) -> None:
+    """
+    Restore PYTHONPATH to its value *before* the supervisor started this process.
+
+    The supervisor added its own interpreter's directories, and tasks may start a different interpreter.
+    """
+    del os.environ["PYTHONPATH"]
+    if before is not None:
+        os.environ["PYTHONPATH"] = before
+
+
+def _set_up_django() -> None:
+    import django
+
+    if "DJANGO_CONFIGURATION" in os.environ and find_spec("configurations"):
+        import_module("configurations.importer").install()  # django-configurations uses class-based settings
+    django.setup()
+
+
+def _adapt_databases(config: WorkerConfig) -> None:
+    """
+    Adjust the database settings for use by tasks.
+
+    Use the same database names as the supervisor, since a script that calls ``runworker`` may have changed them.
+
+    Disable Django's connection pools. The worker reuses connections between jobs itself, and a pool with fewer
+    connections than slots would make tasks wait for each other.
+    """
+    from django.db import connections
+
+    for alias, settings in connections.settings.items():
+        name = config.database_names.get(alias)
+        if name is not None and name != str(settings["NAME"]):  # leave an equal Path unchanged
+            settings["NAME"] = name
+        settings["OPTIONS"] = {option: value for option, value in settings["OPTIONS"].items() if option != "pool"}
+        if alias == config.database and may_reach_standby(connections[alias].get_connection_params()):
+            settings["OPTIONS"]["target_session_attrs"] = "read-write"
+
+
+def name_task_sessions(owner: str) -> None:
+    """Derive a default ``application_name`` from *owner*, so that operators can tell which child waits for a lock."""
+    from django.db import connections
+
+    for alias, settings in connections.settings.items():
+        if connections[alias].vendor == "postgresql" and "PGAPPNAME" not in os.environ:
+            settings["OPTIONS"].setdefault("application_name", f"{TASK_SESSION} {owner.rpartition(':')[2]}")
+
+
+def discard_connections() -> None:
+    """Close the connections that startup code opened. They would stay open unused, or be passed on to the first job."""
+    from django.db import connections
+
+    for wrapper in connections.all(initialized_only=True):
+        with suppress(Exception):
+            wrapper.close()
+        del connections[wrapper.alias]

@@ -1,0 +1,227 @@
+"""
+The supervisor's handle on the fork server of ``runworker --preload``. `child.preload` is the other side.
+
+The supervisor has threads, sockets and locks, so it must not fork. The server is a fresh interpreter that imports the
+project once and then only forks. It forks through an intermediate process that exits at once, and the supervisor, as a
+subreaper (Linux only), adopts the new child. The supervisor therefore waits for it and signals it like any other child,
+and the server can die without affecting it.
+
+The two communicate over a socket on the server's standard input. A restarted server may be from a newer release, so the
+rules of `protocol` apply:
+
+1. The supervisor sends ``{"config": ..., "python_path": ...}``, as in a `StartMessage`.
+2. The server replies ``{"obstacles": [...]}``: what makes forking unsafe, if anything.
+3. For each child, the supervisor sends one byte with descriptors attached. The first is the child's standard input.
+4. The server replies ``{"pid": ..., "descriptors": [...]}`` with the child's numbers for the others, or
+   ``{"error": ...}``.
+"""
+
+import json
+import logging
+import os
+import socket
+import subprocess
+import sys
+import threading
+import time
+from contextlib import suppress
+from typing import IO, Any
+
+from django_pgqueue.worker.config import WorkerConfig
+
+from .launcher import Launcher, Process, run_entry
+from .wakeup import readable
+
+logger = logging.getLogger("django_pgqueue")
+
+LOAD_SECONDS = 120.0  # an import that hangs must not keep jobs from running
+REPLY_SECONDS = 5.0
+EXIT_POLL_SECONDS = 0.005
+
+# From <linux/prctl.h>.
+PR_SET_PDEATHSIG = 1
+PR_SET_CHILD_SUBREAPER = 36
+
+
+def prctl(option: int, value: int) -> bool:
+    """Set a Linux process *option*, and return whether the system supports it."""
+    if sys.platform != "linux":
+        return False
+    try:
+        import ctypes
+    except ImportError:  # Python was built without libffi
+        return False
+    return bool(ctypes.CDLL(None).prctl(option, *map(ctypes.c_ulong, (value, 0, 0, 0))) == 0)
+
+
+class ForkServer(Launcher):
+    """
+    Forks children from a server, which it starts when a child is needed and no server is running.
+
+    If the project can't be preloaded, it logs why and starts fresh interpreters from then on.
+    """
+
+    def __init__(self, config: WorkerConfig) -> None:
+        self._config = config
+        self._server: _Server | None = None
+        self._is_enabled = True
+        self._has_been_subreaper = False
+
+    @property
+    def adopts_orphans(self) -> bool:
+        return self._has_been_subreaper or super().adopts_orphans
+
+    def prepare(self) -> bool:
+        self.poll()
+        if self._is_enabled and self._server is None:
+            self._start_server()
+        return self._server is None or self._server.is_ready
+
+    def start(self, descriptors: list[int]) -> tuple[Process, list[int]]:
+        if self._server is None:
+            return super().start(descriptors)
+        reader, writer = os.pipe()
+        try:
+            reply = self._request(self._server, [reader, *descriptors])
+        except OSError:
+            os.close(writer)  # a child that was forked nevertheless exits when it reads this pipe
+            raise
+        finally:
+            os.close(reader)
+        return ForkedProcess(reply["pid"], os.fdopen(writer, "wb")), reply["descriptors"]
+
+    def poll(self) -> list[int]:
+        if (server := self._server) is not None:
+            if not server.is_ready:
+                self._check_loading(server)
+            elif server.process.poll() is not None:
+                logger.warning("Fork server %s died; another starts when a child is needed.", server.process.pid)
+                self._discard()
+        return [] if self._server is None else [self._server.process.pid]
+
+    def close(self) -> None:
+        self._discard()
+        if self._has_been_subreaper:
+            prctl(PR_SET_CHILD_SUBREAPER, 0)
+
+    def _start_server(self) -> None:
+        if not prctl(PR_SET_CHILD_SUBREAPER, 1):
+            self._disable("it requires Linux and Python's ctypes module")
+            return
+        self._has_been_subreaper = True
+        try:
+            self._server = _Server(self._config)
+        except OSError as error:
+            self._disable(f"the fork server could not be started ({error})")
+
+    def _request(self, server: "_Server", descriptors: list[int]) -> dict[str, Any]:
+        try:
+            server.send(descriptors)
+            reply = server.receive()
+        except OSError as error:
+            self._discard()  # a late reply would be mistaken for that to the next request
+            raise OSError(f"the fork server did not reply: {error}") from error
+        if "error" in reply:
+            raise OSError(reply["error"])
+        return reply
+
+    def _check_loading(self, server: "_Server") -> None:
+        if not server.has_replied():
+            if time.monotonic() - server.started_at > LOAD_SECONDS:
+                self._disable(f"the project is still being imported after {LOAD_SECONDS:.0f} s")
+            return
+        try:
+            obstacles = server.receive()["obstacles"]
+        except OSError:
+            self._disable("the fork server died while importing the project")
+            return
+        if obstacles:
+            self._disable(
+                f"importing the project leaves {' and '.join(obstacles)}, which forked children cannot use safely. "
+                "Create threads and connections on first use, or in a receiver of worker_process_started"
+            )
+        else:
+            server.is_ready = True
+            logger.info("Fork server %s has imported the project.", server.process.pid)
+
+    def _disable(self, reason: str) -> None:
+        logger.warning("Ignoring --preload: %s.", reason)
+        self._is_enabled = False
+        self._discard()
+
+    def _discard(self) -> None:
+        if self._server is not None:
+            self._server.kill()
+            self._server = None
+
+
+class _Server:
+    """One server process and the socket to it. It *is_ready* once it has imported the project."""
+
+    def __init__(self, config: WorkerConfig) -> None:
+        self.started_at = time.monotonic()
+        self.is_ready = False
+        self._socket, theirs = socket.socketpair()
+        self._socket.settimeout(REPLY_SECONDS)
+        with theirs:
+            try:
+                request = {"config": config.to_json(), "python_path": os.environ.get("PYTHONPATH")}
+                self._socket.sendall(json.dumps(request).encode() + b"\n")
+                self.process = run_entry("--preload", stdin=theirs.fileno(), descriptors=[])
+            except OSError:
+                self._socket.close()
+                raise
+        self._replies = self._socket.makefile("rb")
+
+    def has_replied(self) -> bool:
+        return bool(readable([self._socket.fileno()], 0))
+
+    def send(self, descriptors: list[int]) -> None:
+        socket.send_fds(self._socket, [b"f"], descriptors)
+
+    def receive(self) -> dict[str, Any]:
+        line = self._replies.readline()
+        if not line.endswith(b"\n"):
+            raise ConnectionError("connection closed")
+        return dict(json.loads(line))
+
+    def kill(self) -> None:
+        # Its atexit functions belong to the children, so there is nothing to shut down.
+        self.process.kill()
+        with suppress(subprocess.TimeoutExpired):
+            self.process.wait(REPLY_SECONDS)
+        self._replies.close()
+        self._socket.close()
+
+
+class ForkedProcess:
+    """A `Process` that the supervisor has adopted. Thread-safe."""
+
+    def __init__(self, pid: int, stdin: IO[bytes]) -> None:
+        self.pid = pid
+        self.stdin: IO[bytes] | None = stdin
+        self._exit_code: int | None = None
+        self._lock = threading.Lock()  # Once the child is reaped, another process may get its id.
+
+    def poll(self) -> int | None:
+        with self._lock:
+            if self._exit_code is None:
+                try:
+                    pid, status = os.waitpid(self.pid, os.WNOHANG)
+                except ChildProcessError:  # project code has reaped it; Popen reports 0 too
+                    pid, status = self.pid, 0
+                self._exit_code = os.waitstatus_to_exitcode(status) if pid else None
+            return self._exit_code
+
+    def wait(self, timeout: float) -> int:
+        deadline = time.monotonic() + timeout
+        while (exit_code := self.poll()) is None:
+            if time.monotonic() >= deadline:
+                raise subprocess.TimeoutExpired(f"child {self.pid}", timeout)
+            time.sleep(EXIT_POLL_SECONDS)
+        return exit_code
+
+    def send_signal(self, number: int) -> None:
+        with self._lock, suppress(ProcessLookupError):
+            if self._exit_code is None:
+                os.kill(self.pid, number)
