@@ -21,15 +21,15 @@ CANCEL_CHANNEL = "django_pgqueue_cancel"  # no payload: a running job was cancel
 # being skipped. Sequential and bitmap scans are off because each statement is written for one index, and a queue's
 # statistics are often stale enough for the planner to choose a full table scan.
 BEGIN_SQL = "BEGIN ISOLATION LEVEL READ COMMITTED"
-BEGIN_WITH_SETTINGS_SQL = f"""
-{BEGIN_SQL};
-SET LOCAL lock_timeout = '500ms';
-SET LOCAL statement_timeout = '10s';
-SET LOCAL idle_in_transaction_session_timeout = '10s';
-SET LOCAL enable_seqscan = off;
-SET LOCAL enable_bitmapscan = off;
-SET LOCAL jit = off
+SETTINGS_SQL = """
+SELECT set_config('lock_timeout', '500ms', true),
+       set_config('statement_timeout', '10s', true),
+       set_config('idle_in_transaction_session_timeout', '10s', true),
+       set_config('enable_seqscan', 'off', true),
+       set_config('enable_bitmapscan', 'off', true),
+       set_config('jit', 'off', true)
 """
+BEGIN_WITH_SETTINGS_SQL = f"{BEGIN_SQL}; {SETTINGS_SQL}"
 
 # The same settings for a direct connection. They are applied once, so a single statement needs no transaction.
 SESSION_SQL = """
@@ -86,15 +86,30 @@ def require_postgresql(connection: Any) -> None:
 
 def fetch(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> list[tuple]:
     """Run *sql* and return its rows."""
+    if hasattr(connection, "defer"):  # a worker's connection
+        return connection.fetch(sql, parameters)  # type: ignore[attr-defined]
     require_postgresql(connection)
-    # A client-side cursor holds no server resources and needs no closing. A worker's connection caches some.
-    cursor = connection.cursor_for(sql) if hasattr(connection, "cursor_for") else connection.cursor()
+    cursor = connection.cursor()  # a client-side cursor holds no server resources and needs no closing
     cursor.execute(sql, parameters)
     return cursor.fetchall()
 
 
+def defer(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> Callable[[], list[tuple]]:
+    """
+    Run *sql* before the next statement of the open transaction, and return a function that returns its rows.
+
+    A worker's connection sends both in one round trip, so the next statement may raise this one's error.
+    """
+    if hasattr(connection, "defer"):
+        return connection.defer(sql, parameters)
+    rows = fetch(connection, sql, parameters)
+    return lambda: rows
+
+
 def change(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> int:
     """Run *sql* and return the number of affected rows."""
+    if hasattr(connection, "defer"):
+        return connection.change(sql, parameters)  # type: ignore[attr-defined]
     require_postgresql(connection)
     with connection.cursor() as cursor:
         cursor.execute(sql, parameters)

@@ -6,24 +6,29 @@ pool could reassign the session, and with DEBUG the query log would keep growing
 
 Every statement has a timeout. The server cancels one that runs too long. If the network loses the response, the
 `Watchdog` shuts the socket down, and the waiting thread gets an ordinary connection error.
+
+BEGIN takes no round trip of its own: it is sent with the transaction's first statement (see `pipeline`). COMMIT is sent
+with the last one if the caller says which that is.
 """
 
 import os
 import socket
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from typing import Any
 
 import psycopg
 from django.db import DEFAULT_DB_ALIAS, connections
 from psycopg import sql
+from psycopg.pq import TransactionStatus
+from psycopg.pq.abc import PGresult
 
 from .base import (
     BEGIN_SQL,
-    BEGIN_WITH_SETTINGS_SQL,
     SESSION_SQL,
+    SETTINGS_SQL,
     STATEMENT_TIMEOUT_SECONDS,
     count_hosts,
     execute,
@@ -35,6 +40,7 @@ from .claim import CLAIM_EXPRESS_FIRST_SQL, CLAIM_FROM_ONE_SQL, CLAIM_SQL
 from .finalize import SUCCEED_ONE_SQL
 from .limits.admission import ADMIT_SQL, TAKE_SQL
 from .limits.state import STATE_SQL
+from .pipeline import Pipeline, Statement
 from .reconnect import LONGEST_PAUSE_SECONDS, MAX_JITTER, migrate_command
 from .scan import SCAN_QUEUES_SQL, SCAN_SQL
 
@@ -73,6 +79,7 @@ class WatchedConnection(psycopg.Connection):
     A connection that another thread can abort when a response takes longer than *response_timeout* seconds.
 
     *is_direct* is true if there is no pooler, so the server session belongs to this connection and keeps its settings.
+    *has_committed* is true if the latest `transaction_block` has committed anything.
     """
 
     def __init__(self, *args: Any, **options: Any) -> None:
@@ -85,15 +92,103 @@ class WatchedConnection(psycopg.Connection):
         self._overdue: float | None = None
         self._was_aborted = False
         self._abort_lock = threading.Lock()
-        self._cursors: dict[str, psycopg.Cursor] = {}
+        self.has_committed = False
+        self._statements = Pipeline(self)
+        self._begin: Sequence[tuple[str, Mapping[str, Any]]] = ()  # starts a transaction; empty outside a block
+        self._is_open = False  # whether BEGIN is queued or sent
+        self._commits_each = False
+        self._last_statements: Container[str] = ()
 
-    def cursor_for(self, statement: str) -> psycopg.Cursor:
-        """Return a cursor. Each PREPARED statement reuses its own, in which psycopg caches the type adapters."""
-        if statement not in PREPARED:
-            return self.cursor()
-        if statement not in self._cursors:
-            self._cursors[statement] = self.cursor()
-        return self._cursors[statement]
+    # ---- Statements; see the functions of the same names in `base`
+
+    def fetch(self, statement: str, parameters: Mapping[str, Any]) -> list[tuple]:
+        return self._statements.rows(self._run(statement, parameters))
+
+    def change(self, statement: str, parameters: Mapping[str, Any]) -> int:
+        return self._run(statement, parameters).command_tuples or 0
+
+    def defer(self, statement: str, parameters: Mapping[str, Any]) -> Callable[[], list[tuple]]:
+        queued = self._add(statement, parameters)
+        if not self._is_open:
+            self.flush()
+        return lambda: self._statements.rows(self._result_of(queued))
+
+    def flush(self) -> None:
+        """Send the deferred statements now, and wait for their results."""
+        if not self._statements.queued:
+            return
+        try:
+            with self.waiting():
+                self._statements.send()
+        except BaseException:
+            if not self.closed and self._statements.is_interrupted:
+                self.close()
+            raise
+
+    def _run(self, statement: str, parameters: Mapping[str, Any]) -> PGresult:
+        queued = self._add(statement, parameters)
+        if self._commits_each or statement in self._last_statements:
+            self.commit_now()
+        return self._result_of(queued)
+
+    def _add(self, statement: str, parameters: Mapping[str, Any]) -> Statement:
+        self._open()
+        return self._statements.add(statement, parameters, prepare=self.is_direct and statement in PREPARED)
+
+    def _result_of(self, statement: Statement) -> PGresult:
+        if statement.result is None:
+            self.flush()
+        if statement.result is None:
+            raise psycopg.errors.PipelineAborted("the statement's transaction has failed")
+        return statement.result
+
+    # ---- Transactions
+
+    @contextmanager
+    def transaction_block(
+        self, begin: Sequence[tuple[str, Mapping[str, Any]]], *, commits_each: bool = False
+    ) -> Iterator[None]:
+        """
+        Run the block in a transaction that the statements *begin* start. An exception rolls it back and propagates.
+
+        With *commits_each*, each statement gets such a transaction of its own, in one round trip.
+        """
+        self._begin, self._commits_each, self.has_committed = begin, commits_each, False
+        try:
+            self._open()
+            yield
+            self.commit_now()
+        except BaseException:
+            self._statements.queued.clear()
+            if not self.closed and self.pgconn.transaction_status != TransactionStatus.IDLE:
+                with suppress(psycopg.Error):
+                    self._statements.add("ROLLBACK", {})
+                    self.flush()
+            raise
+        finally:
+            self._begin = self._last_statements = ()
+            self._is_open = self._commits_each = False
+
+    def commit_with(self, statements: Container[str]) -> None:
+        """`commit_now` in the same round trip as the next of *statements* that the open transaction runs."""
+        if self._is_open:
+            self._last_statements = statements
+
+    def commit_now(self) -> None:
+        """Commit the open transaction, if any. Each later statement of its block is committed separately."""
+        if self._is_open:
+            self._statements.add("COMMIT", {})
+            self.flush()
+            self._is_open = False
+            self._commits_each = self.has_committed = True
+
+    def _open(self) -> None:
+        if self._begin and not self._is_open:
+            for statement, parameters in self._begin:
+                self._statements.add(statement, parameters)
+            self._is_open = True
+
+    # ---- Timeouts
 
     @property
     def is_waiting(self) -> bool:
@@ -152,10 +247,9 @@ class _WatchedCursor(psycopg.Cursor):
     def execute(self, query: Any, params: Any = None, **options: Any) -> "_WatchedCursor":
         connection = self.connection
         assert isinstance(connection, WatchedConnection)
-        options["prepare"] = connection.is_direct and query in PREPARED
-        # Parsing numbers from text dominates the cost of a row. A query without parameters may contain several
-        # statements, for which PostgreSQL does not support binary results.
-        options["binary"] = params is not None
+        connection._open()
+        connection.flush()
+        options["prepare"] = False  # a pooler may not support it
         with connection.waiting():
             super().execute(query, params, **options)
         return self
@@ -215,34 +309,34 @@ class Session:
         if connection is not None:
             connection.abort_if_overdue(now)
 
-    @contextmanager
-    def transaction(self, limit_seconds: float | None = None) -> Iterator[WatchedConnection]:
+    def transaction(self, limit_seconds: float | None = None) -> AbstractContextManager[WatchedConnection]:
         """
         Run the block in one short transaction with the worker's settings. An exception rolls it back and propagates.
 
         *limit_seconds* lowers the statement timeout for this transaction.
         """
-        connection = self.connection
         limit = self.limit_seconds if limit_seconds is None else min(limit_seconds, self.limit_seconds)
-        connection.response_timeout = limit * RESPONSE_TIMEOUT_FACTOR
-        try:
-            execute(connection, BEGIN_SQL if connection.is_direct else BEGIN_WITH_SETTINGS_SQL)
-            if limit != (self.limit_seconds if connection.is_direct else STATEMENT_TIMEOUT_SECONDS):
-                fetch(connection, TIMEOUTS_SQL, _limits(limit, is_local=True))
-            yield connection
-            execute(connection, "COMMIT")
-        except BaseException:
-            with suppress(psycopg.Error):
-                execute(connection, "ROLLBACK")
-            raise
+        return self._transaction(limit, commits_each=False)
 
     def single(self) -> AbstractContextManager[WatchedConnection]:
-        """Provide a connection for one statement. A transaction is opened only behind a pooler."""
+        """Provide a connection on which each statement commits by itself, with the worker's settings."""
         connection = self.connection
         if connection.is_direct:
             connection.response_timeout = self.limit_seconds * RESPONSE_TIMEOUT_FACTOR
             return nullcontext(connection)
-        return self.transaction()
+        return self._transaction(self.limit_seconds, commits_each=True)
+
+    @contextmanager
+    def _transaction(self, limit: float, *, commits_each: bool) -> Iterator[WatchedConnection]:
+        connection = self.connection
+        connection.response_timeout = limit * RESPONSE_TIMEOUT_FACTOR
+        begin: list[tuple[str, Mapping[str, Any]]] = [(BEGIN_SQL, {})]
+        if not connection.is_direct:
+            begin.append((SETTINGS_SQL, {}))
+        if limit != (self.limit_seconds if connection.is_direct else STATEMENT_TIMEOUT_SECONDS):
+            begin.append((TIMEOUTS_SQL, _limits(limit, is_local=True)))
+        with connection.transaction_block(begin, commits_each=commits_each):
+            yield connection
 
     def close(self) -> None:
         """Close the connection, if any. The next use opens a new one."""
@@ -264,7 +358,7 @@ class Session:
 
     def _parameters(self) -> dict[str, Any]:
         parameters = connections[self._alias].get_connection_params()
-        # Drop Django's adapters and cursor settings. _WatchedCursor decides which statements to prepare.
+        # Drop Django's adapters and cursor settings. `WatchedConnection` decides which statements to prepare.
         for name in ("context", "cursor_factory", "prepare_threshold"):
             parameters.pop(name, None)
         parameters = {**_DEFAULTS, **parameters, "application_name": self._application_name}

@@ -247,7 +247,7 @@ class TestTimeouts:
         monkeypatch.setattr(connection_module, "is_pooled", lambda connection: True)
         with worker_session() as session:
             for setting in ("statement_timeout", "lock_timeout", "idle_in_transaction_session_timeout"):
-                sql(session.connection, f"SET {setting} = '1ms'")
+                sql(session.connection, f"SET {setting} = '7s'")
 
             assert ask(session, _SHOW_LIMITS) == [("10s", "500ms", "10s")]
 

@@ -30,6 +30,7 @@ from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db import finalize as finalizing
 from django_pgqueue.db.base import is_lock_conflict, is_refusal
 from django_pgqueue.db.finalize import finalize, finalize_isolating_errors
+from django_pgqueue.db.pipeline import Pipeline
 from django_pgqueue.models import Job
 from django_pgqueue.models.managers import Changed
 from tests.support.helpers import (
@@ -245,7 +246,7 @@ def test_locked_row_affects_only_that_row(name):
                 assert (len(meanwhile), len(afterwards)) == (3, 1), (status, holder_name)
 
 
-def test_every_statement_that_locks_or_changes_jobs_is_covered():
+def test_every_statement_that_locks_or_changes_jobs_is_covered(monkeypatch):
     """Fails until a new operation is added above."""
     texts = {
         f"{module.__name__}.{name}": text
@@ -254,14 +255,14 @@ def test_every_statement_that_locks_or_changes_jobs_is_covered():
         if name.endswith("_SQL") and re.search(r"UPDATE django_pgqueue_job\b|FOR (NO KEY )?UPDATE", text)
     }
     used = set()
+    add = Pipeline.add
 
-    class RecordingCursor(psycopg.Cursor):
-        def execute(self, query, *args, **options):
-            used.add(query)
-            return super().execute(query, *args, **options)
+    def record(self, sql, *args, **options):
+        used.add(sql)
+        return add(self, sql, *args, **options)
 
+    monkeypatch.setattr(Pipeline, "add", record)
     with worker_session() as worker:
-        worker.connection.cursor_factory = RecordingCursor
         for operation, count in product(OPERATIONS.values(), (1, 2)):
             with worker.transaction() as connection:
                 operation.change(connection, jobs_in(operation.statuses[0], count))

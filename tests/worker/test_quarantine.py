@@ -8,6 +8,7 @@ from django_pgqueue.compat import task_backends
 from django_pgqueue.core.keys import Lane
 from django_pgqueue.core.outcomes import Claim, Succeeded
 from django_pgqueue.db.connection import Session
+from django_pgqueue.db.pipeline import Pipeline
 from django_pgqueue.models import Job, JobAttempt, Worker
 from django_pgqueue.monitoring import health
 from django_pgqueue.worker import quarantine
@@ -400,19 +401,17 @@ def jobs_check():
 @pytest.fixture
 def statements_that_fail(monkeypatch):
     """Return a function that counts the failed statements so far."""
-    from django_pgqueue.db.connection import _WatchedCursor
-
     count = [0]
-    execute = _WatchedCursor.execute
+    send = Pipeline.send
 
-    def counting(self, *arguments, **options):
+    def counting(self):
         try:
-            return execute(self, *arguments, **options)
+            send(self)
         except Exception:
             count[0] += 1
             raise
 
-    monkeypatch.setattr(_WatchedCursor, "execute", counting)
+    monkeypatch.setattr(Pipeline, "send", counting)
     return lambda: count[0]
 
 
