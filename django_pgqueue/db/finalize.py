@@ -39,7 +39,7 @@ from django_pgqueue.exceptions import Interrupted, UnstorableResult
 
 from . import effects, expiry
 from .attempts import RECORD_SQL, Record, record_parameters
-from .base import ERRORS, Connection, fetch, is_lock_conflict, is_refusal, text_for
+from .base import ERRORS, Connection, defer, fetch, is_lock_conflict, is_refusal, text_for
 from .batches import write_isolating_errors
 from .fence import FENCE, FENCE_OF_ONE, TOKEN, fences
 from .limits.refunds import free_reserved_capacity, refund_sql
@@ -70,6 +70,29 @@ def finalize(connection: Connection, outcomes: Outcomes) -> FinalizeResult:
     for part in _one_for_each_job(outcomes):
         result.add(_finalize_distinct(connection, part))
     return result
+
+
+def defer_finalize(connection: Connection, outcomes: Outcomes) -> Callable[[], FinalizeResult]:
+    """
+    Like `finalize`, but `defer` the statement if *outcomes* are one batch of successes.
+
+    Return a function that returns the result. It may run more statements, and may be called after the commit.
+    """
+    successes = [outcome for outcome in outcomes if isinstance(outcome, Succeeded)]
+    if len(set(_ids(successes))) < len(outcomes) or len(list(_success_batches(successes))) != 1:
+        written = finalize(connection, outcomes)
+        return lambda: written
+    rows = defer(connection, *success_statement(successes))
+
+    def read_result() -> FinalizeResult:
+        is_watched = dict(rows())
+        result = FinalizeResult(finalized=[outcome for outcome in outcomes if outcome.claim.job_id in is_watched])
+        result.has_watched = any(is_watched.values())
+        if len(is_watched) < len(outcomes):
+            _classify(connection, [outcome for outcome in outcomes if outcome.claim.job_id not in is_watched], result)
+        return result
+
+    return read_result
 
 
 def finalize_isolating_errors(connection: Connection, outcomes: Outcomes, transaction: Transaction) -> FinalizeResult:
@@ -257,17 +280,20 @@ RETURNING id, is_watched
 
 
 def _succeed(finalized: FinalizeResult, connection: Connection, outcomes: list[Succeeded]) -> Outcomes:
+    is_watched = dict(fetch(connection, *success_statement(outcomes)))
+    finalized.has_watched |= any(is_watched.values())
+    return [outcome for outcome in outcomes if outcome.claim.job_id not in is_watched]
+
+
+def success_statement(outcomes: list[Succeeded]) -> tuple[str, dict[str, Any]]:
+    """Return the statement that writes *outcomes*, and its parameters. It returns a row for each that it wrote."""
     if len(outcomes) == 1:
         [(claim, result, types)] = outcomes
         [fence] = fences([claim])
-        sql, parameters = SUCCEED_ONE_SQL, {"id": claim.job_id, "fence": fence, "result": result, "types": types}
-    else:
-        results = [f'"{claim.job_id}":{result}' for claim, result, _ in outcomes if result is not None]
-        all_types = [f'"{claim.job_id}":{types}' for claim, _, types in outcomes if types is not None]
-        sql, parameters = SUCCEED_SQL, {**_claims(outcomes), "results": _array(results), "types": _array(all_types)}
-    is_watched = dict(fetch(connection, sql, parameters))
-    finalized.has_watched |= any(is_watched.values())
-    return [outcome for outcome in outcomes if outcome.claim.job_id not in is_watched]
+        return SUCCEED_ONE_SQL, {"id": claim.job_id, "fence": fence, "result": result, "types": types}
+    results = [f'"{claim.job_id}":{result}' for claim, result, _ in outcomes if result is not None]
+    all_types = [f'"{claim.job_id}":{types}' for claim, _, types in outcomes if types is not None]
+    return SUCCEED_SQL, {**_claims(outcomes), "results": _array(results), "types": _array(all_types)}
 
 
 RETRY_SQL = f"""

@@ -33,7 +33,7 @@ def distinct(count):
 def admit(using=connection):
     """Run the due admission checks as a worker does, and return the sorted ids of the admitted jobs."""
     with transaction.atomic() if using is connection else using.transaction():
-        return sorted(job.id for job in admission.admit(using).jobs)
+        return sorted(job.id for job in admission.admit(using, expects_groups=True).jobs)
 
 
 def end(claim, outcome=Succeeded, *details):

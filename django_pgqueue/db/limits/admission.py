@@ -20,14 +20,13 @@ Workers of earlier releases take the same checks and locks, and count the same r
 """
 
 import json
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from django_pgqueue.core.limits import Decision, decide
 from django_pgqueue.db import deferred_calls
-from django_pgqueue.db.base import Connection, change, fetch
+from django_pgqueue.db.base import Connection, change, defer, fetch
 from django_pgqueue.db.batches import savepoint, write_isolating_errors
 from django_pgqueue.db.dependencies import checks as dependency_checks
 from django_pgqueue.db.notifications import NOTIFY_IF_ASLEEP
@@ -55,6 +54,8 @@ TRANSACTION_WILL_CHECK_SQL = "SET LOCAL django_pgqueue.looks = 'on'"
 #
 # The statement never waits for a group's lock, because its holder may be a suspended worker. Seeding the hash with the
 # table's OID separates these locks from those of other schemas and of the project.
+#
+# It reports its own duration, because other statements share its round trip.
 TAKE_SQL = f"""
 WITH oldest AS MATERIALIZED (
     SELECT id, due_at
@@ -92,7 +93,11 @@ WITH oldest AS MATERIALIZED (
      WHERE lane = ANY(ARRAY(SELECT lane FROM tried WHERE is_ours))
        AND (SELECT bool_or((rank, job_id) < (floor.rank, floor.job_id)) FROM taken WHERE lane = floor.lane)
 )
-SELECT lane, is_ours, date_part('epoch', room_since), date_part('epoch', (TABLE backlog)) FROM tried
+SELECT array_agg(lane) FILTER (WHERE is_ours), array_agg(date_part('epoch', room_since)) FILTER (WHERE is_ours),
+       bool_or(NOT is_ours), date_part('epoch', (TABLE backlog)),
+       date_part('epoch', clock_timestamp() - statement_timestamp()),
+       set_config('{state.LOCKED_GROUPS}', COALESCE(array_agg(lane) FILTER (WHERE is_ours), '{{}}')::text, true) IS NULL
+  FROM tried
 """
 
 # Promote the scheduled jobs that have become due to ordinary waiting jobs (lane_state IS NULL).
@@ -239,25 +244,31 @@ class Admission:
     next_check_in: float = float("inf")
     backlog_since: float | None = None
     has_offered: bool = False
+    has_only_groups: bool = False  # there were checks, and none for a deferred call or for dependencies
     scan_seconds: float = 0.0  # time spent finding the checks
 
 
-def admit(connection: Connection, since: float = float("-inf"), *, isolate_errors: bool = False) -> Admission:
+def admit(
+    connection: Connection, since: float = float("-inf"), *, isolate_errors: bool = False, expects_groups: bool = False
+) -> Admission:
     """
     Run the admission checks that are due, and admit the jobs for which their groups have capacity.
 
     Call this in a transaction at Read Committed. Checks that were due before *since* (database clock) are skipped. With
     *isolate_errors*, a row that the database refuses to write doesn't hold up other groups.
+
+    If the caller *expects_groups*, their state is requested along with the checks. That saves a round trip, or wastes a
+    statement if the expectation was wrong.
     """
-    began = time.monotonic()
-    taken = fetch(connection, TAKE_SQL, {"since": since, "limit": CHECK_BATCH_SIZE})
-    scan_seconds = time.monotonic() - began
-    checker = _Checker(connection, {lane: freed_at for lane, is_ours, freed_at, _ in taken if is_ours}, isolate_errors)
-    admission = checker.run()
+    taken = defer(connection, TAKE_SQL, {"since": since, "limit": CHECK_BATCH_SIZE})
+    read_state = state.defer_read(connection) if expects_groups else None
+    [(names, freed_at, has_locked_group, backlog_since, scan_seconds, _)] = taken()
+    checker = _Checker(connection, dict(zip(names or (), freed_at or (), strict=True)), isolate_errors)
+    admission = checker.run(read_state)
     admission.scan_seconds = scan_seconds
-    if not all(is_ours for _, is_ours, _, _ in taken):
+    if has_locked_group:
         admission.next_check_in = min(admission.next_check_in, LOCKED_GROUP_SECONDS)
-    if taken and (backlog_since := taken[0][-1]) is not None:
+    if backlog_since is not None:
         admission.backlog_since, admission.next_check_in = backlog_since, 0.0
     return admission
 
@@ -276,14 +287,19 @@ class _Checker:
         self._delays: dict[str, float] = {}  # seconds until a group's next check
         self._recheck_at: dict[str, float] = {}  # time of a group's next check, by the database clock
 
-    def run(self) -> Admission:
+    def run(self, read_state: Callable[[], list[state.Snapshot]] | None) -> Admission:
+        """Check the groups. *read_state* returns their state as it was just after they were locked."""
         self._resolve_deferred([name for name in self._freed_at if name.startswith(deferred_calls.PREFIX)])
         lanes = [name for name in self._freed_at if not name.startswith(deferred_calls.PREFIX)]
         if dependency_checks.GROUP in lanes:
             lanes.remove(dependency_checks.GROUP)
             self._check_dependencies()
-        for _ in range(MAX_PASSES):
-            lanes = lanes and self._pass(lanes)
+        self._admission.has_only_groups = 0 < len(lanes) == len(self._freed_at)
+        for number in range(MAX_PASSES):
+            if read_state and number == 0 and self._admission.has_only_groups:  # other checks may change the state
+                lanes = self._pass(read_state())
+            elif lanes:
+                lanes = self._pass(state.read(self._connection, lanes, self._locked))
         self._delays = dict.fromkeys(lanes, 0.0) | self._delays
         self._request_checks()
         return self._admission
@@ -307,9 +323,8 @@ class _Checker:
                 0.0 if result.has_more else LOCKED_JOB_SECONDS if result.was_locked else REFUSED_SECONDS
             )
 
-    def _pass(self, lanes: Sequence[str]) -> list[str]:
-        """Read the state of *lanes* and write the decisions. Return the groups that need another pass."""
-        snapshots = state.read(self._connection, lanes, self._locked)
+    def _pass(self, snapshots: Sequence[state.Snapshot]) -> list[str]:
+        """Decide for the groups in *snapshots* and write the decisions. Return the groups that need another pass."""
         again = self._promote_scheduled([each.state.name for each in snapshots if each.has_due_scheduled])
         decisions = {each.state.name: decide(each.state) for each in snapshots if each.state.name not in again}
         self._recheck_at |= {each.state.name: each.recheck_at for each in snapshots if each.recheck_at is not None}

@@ -1,14 +1,16 @@
 """Read the state of concurrency groups for `admission`, at a cost independent of the number of waiting jobs."""
 
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
 from django_pgqueue.core.limits import Candidate, GroupState, Offer
-from django_pgqueue.db.base import Connection, fetch
+from django_pgqueue.db.base import Connection, defer, fetch
 
 MAX_ADMITTED_JOBS = 500  # per group, queue and pass
 MAX_SWAPPED_JOBS = 10  # admitted jobs that more urgent ones can replace in one pass
+
+LOCKED_GROUPS = "django_pgqueue.locked_groups"  # a local setting: the groups that this transaction has locked
 
 
 def has_check(by: str) -> str:
@@ -45,7 +47,9 @@ STATE_SQL = f"""
 WITH lane AS MATERIALIZED (
     SELECT name, (SELECT clock_timestamp()) AS now,
            COALESCE(floor.rank, -32768) AS rank, COALESCE(floor.job_id, 0) AS job_id
-      FROM unnest((SELECT %(lanes)s::text[])) AS name
+      FROM unnest((
+               SELECT COALESCE(%(lanes)s::text[], NULLIF(current_setting('{LOCKED_GROUPS}', true), '')::text[])
+           )) AS name
       LEFT JOIN LATERAL (SELECT rank, job_id FROM django_pgqueue_lanefloor WHERE lane = name LIMIT 1) AS floor ON true
 ), waiting AS MATERIALIZED (
     SELECT lane.*,
@@ -203,6 +207,16 @@ def read(
     *finds_checks* is true.
     """
     rows = fetch(connection, STATE_SQL, {"lanes": list(lanes), "locked": list(locked), "finds_checks": finds_checks})
+    return _snapshots(rows)
+
+
+def defer_read(connection: Connection) -> Callable[[], list[Snapshot]]:
+    """Defer a `read` of the groups in LOCKED_GROUPS, whose names the caller may not have received yet."""
+    rows = defer(connection, STATE_SQL, {"lanes": None, "locked": [], "finds_checks": False})
+    return lambda: _snapshots(rows())
+
+
+def _snapshots(rows: list[tuple]) -> list[Snapshot]:
     return [_snapshot(name, has_due, has_check, *json.loads(state)) for name, has_due, has_check, state in rows]
 
 

@@ -12,7 +12,7 @@ neither the other outcomes nor new claims.
 import logging
 import time
 from collections import defaultdict
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from math import inf
 
 import psycopg
@@ -29,7 +29,7 @@ from django_pgqueue.core.outcomes import (
     Succeeded,
 )
 from django_pgqueue.db.connection import Session
-from django_pgqueue.db.finalize import finalize, finalize_isolating_errors
+from django_pgqueue.db.finalize import defer_finalize, finalize_isolating_errors
 from django_pgqueue.exceptions import ClaimLost
 from django_pgqueue.execution import attempt
 from django_pgqueue.execution.attempt import FinishedAttempt
@@ -105,10 +105,10 @@ class OutcomeBuffer:
                 self.add([job.attempted.outcome])
         self.withheld_at = retry_at if self.withheld else inf
 
-    def write(self, connection: psycopg.Connection) -> FinalizeResult:
-        """Write the ready outcomes in the open transaction. The caller must then call `committed` or `failed`."""
+    def write(self, connection: psycopg.Connection) -> Callable[[], FinalizeResult]:
+        """Write the ready outcomes with `defer_finalize`. The caller must then call `committed` or `failed`."""
         self._writing, self._ready = self._ready, []
-        return finalize(connection, self._writing) if self._writing else FinalizeResult()
+        return defer_finalize(connection, self._writing) if self._writing else FinalizeResult
 
     def committed(self, result: FinalizeResult) -> None:
         """Discard the outcomes that `write` wrote, except those that *result* lists as busy."""

@@ -1,4 +1,16 @@
-"""The control loop's transaction: finalize finished jobs, run admission checks and claim new jobs, in one commit."""
+"""
+The control loop's transaction: finalize finished jobs, run admission checks and claim new jobs, in one commit.
+
+Statements share a round trip unless one needs the result of another:
+
+    jobs without a group   BEGIN, finalize, claim, COMMIT
+    with admission checks  BEGIN, finalize, take the checks, read the groups' state
+                           admit, as decided from that state
+                           claim, from the positions of the admitted jobs; COMMIT
+
+Whatever depends on the claim's result follows the commit. If it fails, the loop proceeds as if the response to the
+COMMIT had been lost.
+"""
 
 import logging
 import random
@@ -13,7 +25,7 @@ from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import leases
 from django_pgqueue.db.base import is_lock_conflict, is_privilege_missing, is_refusal, is_row_error, is_schema_missing
 from django_pgqueue.db.batches import savepoint, write_isolating_errors
-from django_pgqueue.db.connection import Session
+from django_pgqueue.db.connection import Session, WatchedConnection
 from django_pgqueue.db.finalize import finalize
 from django_pgqueue.db.limits.admission import Admitted, notify_workers
 from django_pgqueue.db.paused_queues import Pause, pauses
@@ -24,6 +36,8 @@ from django_pgqueue.worker.claiming.owner_names import OwnerNames
 from .completion import BUSY_RETRY_SECONDS, OutcomeBuffer
 
 logger = logging.getLogger("django_pgqueue")
+
+CLAIM_STATEMENTS = frozenset({claiming.CLAIM_SQL, claiming.CLAIM_FROM_ONE_SQL, claiming.CLAIM_EXPRESS_FIRST_SQL})
 
 
 class TransactionResult(NamedTuple):
@@ -78,29 +92,35 @@ class LoopTransaction:
         admitted: Sequence[Admitted] = ()
         claimed: list[claiming.ClaimedJob] = []
         earlier: dict[int, list[claiming.EarlierAttempt]] = {}
+        connection: WatchedConnection | None = None
         try:
             with self._session.single() if is_one_statement else self._session.transaction() as connection:
                 if names.has_old:
                     self._release_unconfirmed(connection, in_flight)
                 if checks_admission:
                     admission_checker.begin(connection)
-                finalize_result = outcome_buffer.write(connection)
+                read_finalize_result = outcome_buffer.write(connection)
                 if checks_admission:
                     admission = admission_checker.check(connection, wanted)
                     admitted = admission.jobs
                     claimer.admitted(admitted)
                     claimer.quarantine.add(admission.refused.items())
                 if wanted:
+                    if has_outcomes and claimer.scans_first:
+                        connection.flush()  # scans are throttled by their duration, which must not include this work
+                    connection.commit_with(CLAIM_STATEMENTS)
                     claimed = claimer.claim(connection, names, wanted)
                     earlier = claiming.earlier_attempts(connection, claimed)
                 if unclaimed := {job.id for job in admitted} - {job.id for job in claimed}:
                     notify_workers(connection, [job for job in admitted if job.id in unclaimed])
+                connection.commit_now()
+                finalize_result = read_finalize_result()
         except (psycopg.Error, UnicodeEncodeError) as error:
             outcome_buffer.failed()
             claimer.failed()
             if checks_admission:
                 admission_checker.failed(is_refused=is_row_error(error))
-            if is_one_statement:
+            if is_one_statement or (connection is not None and connection.has_committed):
                 # The claim may have committed before a later query failed. Changing the name releases its jobs.
                 names.connection_lost()
             is_claim_refused = is_row_error(error) and wanted > 0 and not claimer.is_isolating
@@ -114,6 +134,8 @@ class LoopTransaction:
         outcome_buffer.committed(finalize_result)
         if checks_admission:
             admission_checker.done()
+            if finalize_result.lost:
+                claimer.request_admission_check()  # their capacity may have been freed after the checks
         return TransactionResult(finalize_result, claimed, earlier, claimer.lease_expires_at)
 
     def _release_unconfirmed(self, connection: psycopg.Connection, in_flight: Collection[Claim]) -> None:

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Sequence
 
 from django_pgqueue.core.queues import Queues
-from django_pgqueue.db.base import Connection, execute
+from django_pgqueue.db.base import Connection
 from django_pgqueue.db.connection import WatchedConnection
 from django_pgqueue.db.limits import admission, offers
 from django_pgqueue.db.limits.offers import ACCEPT_AFTER_SECONDS
@@ -53,6 +53,7 @@ class AdmissionChecker:
         self._cursor = -INFINITY  # by the database clock
         self._full_scan_at = 0.0
         self._is_expensive = False
+        self._expects_groups = False  # as the last checks found
         self._error_backoff = self._backoff_until = 0.0
         self._isolate_errors_until = 0.0
         self._configuring: WatchedConnection | None = None
@@ -84,9 +85,9 @@ class AdmissionChecker:
     def begin(self, connection: WatchedConnection) -> None:
         """Tell the trigger that this transaction checks the groups it changes. A direct connection needs this once."""
         if not connection.is_direct:
-            execute(connection, admission.TRANSACTION_WILL_CHECK_SQL)
+            connection.defer(admission.TRANSACTION_WILL_CHECK_SQL, {})
         elif connection is not self._configured:
-            execute(connection, admission.SESSION_WILL_CHECK_SQL)
+            connection.defer(admission.SESSION_WILL_CHECK_SQL, {})
         self._configuring = connection
 
     def check(self, connection: WatchedConnection, wanted: int) -> admission.Admission:
@@ -97,7 +98,10 @@ class AdmissionChecker:
         began, now = time.monotonic(), self._clock.now()
         is_full_scan = began >= self._full_scan_at
         since = -INFINITY if is_full_scan else self._cursor
-        result = admission.admit(connection, since, isolate_errors=began < self._isolate_errors_until)
+        result = admission.admit(
+            connection, since, isolate_errors=began < self._isolate_errors_until, expects_groups=self._expects_groups
+        )
+        self._expects_groups = result.has_only_groups
         if is_full_scan:
             self._is_expensive = result.scan_seconds > CHEAP_SECONDS
             self._full_scan_at = began + min(PAUSE_FACTOR * result.scan_seconds, MAX_PAUSE_SECONDS)

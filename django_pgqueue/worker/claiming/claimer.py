@@ -141,6 +141,11 @@ class Claimer:
         return self._mode is Mode.SCANNING and self._throttle.may_scan()
 
     @property
+    def scans_first(self) -> bool:
+        """Whether `claim` would start with a scan."""
+        return self.will_scan or (self._mode is Mode.BUSY and self._throttle.must_scan())
+
+    @property
     def is_isolating(self) -> bool:
         return self._mode is Mode.ISOLATING
 
@@ -159,7 +164,7 @@ class Claimer:
             return self._claim_isolating_errors(connection, names, min(wanted, MAX_ISOLATING_JOBS))
         if probe := self.circuit_breaker.claim(connection, names, self.quarantine.excluded_ids):
             return probe
-        has_scanned = self.will_scan or (self._mode is Mode.BUSY and self._throttle.must_scan())
+        has_scanned = self.scans_first
         jobs = (
             self._scan_and_claim(connection, names, wanted) if has_scanned else self._claim(connection, names, wanted)
         )

@@ -35,6 +35,13 @@ def test_a_bulk_change_requests_one_check():
     assert LaneCall.objects.count() == 1
 
 
+def test_state_is_read_for_groups_whose_names_need_quoting():
+    """The names reach that statement as the text of an array."""
+    ids = [enqueue(lane=Lane(name)) for name in ('order:{a,"b"}', "order:\\ ü'", "NULL")]
+
+    assert admit() == ids
+
+
 def test_a_check_is_requested_again_after_a_savepoint_rollback():
     with transaction.atomic():
         with transaction.atomic():

@@ -14,7 +14,7 @@ from django_pgqueue.worker.child import in_flight
 from django_pgqueue.worker.claiming.prefetch import MAX_BUFFERED
 from django_pgqueue.worker.config import max_claims
 from django_pgqueue.worker.ipc.protocol import MORE, MORE_JOBS, SCAN, WAKE
-from tests.support.helpers import actor, enqueue, enqueue_jobs, here, row, sql, wait_until
+from tests.support.helpers import actor, enqueue, enqueue_jobs, here, job_trigger, row, sql, wait_until
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -236,8 +236,24 @@ def test_autocommit_claim_is_released_when_the_next_query_fails(make_driver, mon
     assert row(job_id, "attempts") == (1,)
 
 
-def test_rolled_back_claims_are_not_run(make_driver, monkeypatch):
+def test_rolled_back_claims_are_not_run(make_driver):
     """The finished jobs are still finalized, separately."""
+    driver = make_driver(concurrency=2)
+    ended, following = enqueue_jobs(2, priority=1), enqueue_jobs(2)
+    driver.run_until(lambda: len(driver.claims_in_flight) == 2)
+    driver.finish_all()
+    driver.wake()
+
+    with job_trigger("IF NEW.status = 'running' THEN RAISE lock_not_available; END IF;", at_commit=True):
+        driver.run_once()
+
+    assert not driver.claims_in_flight
+    assert not driver.names.has_old
+    assert {row(job_id, "status") for job_id in ended} == {("done",)}
+    assert {row(job_id, "status", "attempts") for job_id in following} == {("pending", 0)}
+
+
+def test_claim_that_committed_with_outcomes_is_released_when_the_next_query_fails(make_driver, monkeypatch):
     driver = make_driver(concurrency=2)
     ended, following = enqueue_jobs(2, priority=1), enqueue_jobs(2)
     driver.run_until(lambda: len(driver.claims_in_flight) == 2)
@@ -246,10 +262,12 @@ def test_rolled_back_claims_are_not_run(make_driver, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(claiming, "earlier_attempts", _raise_lock_timeout)
         driver.run_once()
-
     assert not driver.claims_in_flight
     assert {row(job_id, "status") for job_id in ended} == {("done",)}
-    assert {row(job_id, "status", "attempts") for job_id in following} == {("pending", 0)}
+
+    driver.run_until(lambda: driver.ids_in_flight == set(following))
+
+    assert {row(job_id, "attempts") for job_id in following} == {(1,)}
 
 
 def test_child_claims_immediately_after_a_failed_scan(make_driver):
