@@ -7,26 +7,35 @@ back. The task has left user code by then, so no interruption can arrive between
 
 The isolation level is always Read Committed. At stricter levels the final update would fail whenever the lease had been
 renewed since the transaction started.
+
+The statements before the task share one round trip, and so do those after it. COMMIT has to wait for their result.
 """
 
 import logging
 from collections.abc import Callable
+from datetime import datetime
+from typing import Any
 
 from django.db import connections, transaction
 
 from django_pgqueue.core.outcomes import Claim, Succeeded
-from django_pgqueue.db import leases
-from django_pgqueue.db.base import execute, fetch
-from django_pgqueue.db.finalize import finalize
+from django_pgqueue.db.base import is_in_transaction, require_postgresql
+from django_pgqueue.db.fence import FENCE_OF_ONE, fences
+from django_pgqueue.db.finalize import success_statement
 from django_pgqueue.exceptions import ClaimLost, TransactionEnded
 
 logger = logging.getLogger("django_pgqueue")
 
 # A later transaction on the same connection has a different timestamp, which reveals that the task ended this one.
-TRANSACTION_START_SQL = "SELECT transaction_timestamp()"
+START_SQL = f"""
+SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
+SELECT transaction_timestamp() FROM django_pgqueue_job WHERE id = %(id)s::bigint AND {FENCE_OF_ONE}
+"""
 
 # Another transaction may hold a lock on the job row. After waiting 30 s for it, the attempt fails and is rolled back.
 BEFORE_FINALIZE_SQL = "SELECT transaction_timestamp(), set_config('lock_timeout', '30s', true)"
+
+ENDED_TEXT = "An atomic task must not commit or roll back its transaction."
 
 
 def atomically(
@@ -54,14 +63,10 @@ def atomically(
     try:
         with transaction.atomic(using=database, durable=True):
             transaction.on_commit(mark_committed, using=database)  # Runs before the task's callbacks.
-            execute(connection, "SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
-            started_at = fetch(connection, TRANSACTION_START_SQL, {})[0][0]
-            _check_claim(claim, leases.still_held(connection, [claim]))
+            started_at = _start(connection, claim)
             outcome = perform()
             before_finalize()
-            if fetch(connection, BEFORE_FINALIZE_SQL, {})[0][0] != started_at:
-                raise TransactionEnded("An atomic task must not commit or roll back its transaction.")
-            _check_claim(claim, {written.claim.job_id for written in finalize(connection, [outcome]).finalized})
+            _finalize(connection, outcome, started_at)
     except Exception:
         if not is_committed:
             raise
@@ -69,6 +74,32 @@ def atomically(
     return outcome
 
 
-def _check_claim(claim: Claim, still_held: set[int]) -> None:
-    if claim.job_id not in still_held:
+def _start(connection: Any, claim: Claim) -> datetime:
+    """Check *claim*, and return when the transaction started."""
+    require_postgresql(connection)
+    [fence] = fences([claim])
+    _, held = _fetch_both(connection, START_SQL, {"id": claim.job_id, "fence": fence})
+    if not held:
         raise ClaimLost
+    return held[0][0]
+
+
+def _finalize(connection: Any, outcome: Succeeded, started_at: datetime) -> None:
+    if not is_in_transaction(connection):  # the update might commit by itself
+        raise TransactionEnded(ENDED_TEXT)
+    sql, parameters = success_statement([outcome])
+    [(current_started_at, _)], written = _fetch_both(connection, f"{BEFORE_FINALIZE_SQL}; {sql}", parameters)
+    if current_started_at != started_at:
+        raise TransactionEnded(ENDED_TEXT)
+    if not written:
+        raise ClaimLost
+
+
+def _fetch_both(connection: Any, sql: str, parameters: dict[str, Any]) -> tuple[list[tuple], list[tuple]]:
+    """Run the two statements in *sql*, and return the rows of each."""
+    with connection.cursor() as cursor:
+        # With server-side binding, a query can contain only one statement.
+        cursor.execute(connection.ops.compose_sql(sql, parameters))
+        first = cursor.fetchall() if cursor.description else []
+        cursor.nextset()
+        return first, cursor.fetchall()

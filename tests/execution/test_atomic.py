@@ -268,6 +268,17 @@ def test_task_that_ends_its_transaction_fails(and_then):
     assert Job.objects.get().status == "running"
 
 
+def test_task_that_switches_to_autocommit_does_not_finalize_its_job():
+    def act():
+        connection.connection.commit()
+        connection.connection.autocommit = True
+
+    ran = run_one(act)
+
+    assert isinstance(ran.error, TransactionEnded)
+    assert Job.objects.get().status == "running"
+
+
 @pytest.mark.parametrize(
     "close", [lambda: connection.close(), lambda: connection.connection.close()], ids=["Django", "psycopg"]
 )

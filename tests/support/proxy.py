@@ -13,6 +13,8 @@ A TCP proxy between workers and PostgreSQL that fails on demand. It runs on thre
         lost.wait(10)               # committed, but the client never finds out
         with proxy.recording() as statements:
             ...                     # the statements that each session sends
+        with proxy.round_trips() as trips:
+            ...                     # the statements of each round trip
 
 The proxy still reads from blackholed connections, so the kernels acknowledge the data and neither ``tcp_user_timeout``
 nor keepalives fire. The server is not told when a client abandons such a connection. It keeps the session and its locks
@@ -70,6 +72,7 @@ class Proxy:
         self._traps: list[DroppedReply] = []
         self._is_closed = False
         self._records: list[list[tuple[str, str]]] = []
+        self._trips: list[list[str]] | None = None
         self.accepted = 0  # connections so far
         self._listening = self._listen(0)
         self.port: int = self._listening.getsockname()[1]
@@ -116,6 +119,15 @@ class Proxy:
             yield statements
         finally:
             self._records = [record for record in self._records if record is not statements]
+
+    @contextmanager
+    def round_trips(self) -> Iterator[list[list[str]]]:
+        """Yield a list that collects the statements of each round trip inside the block, except for preparing."""
+        self._trips = []
+        try:
+            yield self._trips
+        finally:
+            self._trips = None
 
     # ---- faults
 
@@ -227,6 +239,10 @@ class Proxy:
         for record in self._records:
             record.append((application_name, statement))
 
+    def _record_trip(self, statements: list[str]) -> None:
+        if statements and (trips := self._trips) is not None:
+            trips.append(statements)
+
     def _take_trap(self, statement: str) -> DroppedReply | None:
         with self._lock:
             for trap in self._traps:
@@ -258,6 +274,7 @@ class _Link:
         self._is_started = False
         self.application_name = ""
         self._prepared: dict[str, str] = {}  # statements by their names
+        self._trip: list[str] = []  # the statements since the client last waited
         self._is_in_transaction = False
         self._trap: DroppedReply | None = None  # of the open transaction
         self._is_committing = False
@@ -329,6 +346,9 @@ class _Link:
             message, self._from_client = self._from_client[:end], self._from_client[end:]
             if self._is_started:
                 self._see_statement(message)
+                if message[:1] in b"QSH":  # Query, Sync or Flush: the client waits for the server
+                    self._proxy._record_trip(self._trip)
+                    self._trip = []
             elif not self._begin(message):
                 continue
             assert self._server is not None
@@ -361,6 +381,7 @@ class _Link:
         else:
             return
         self._proxy._record(self.application_name, statement)
+        self._trip.append(statement)
         words = statement.strip().upper()
         if words.startswith("BEGIN"):
             self._is_in_transaction = True
