@@ -248,9 +248,10 @@ class ControlLoop:
         self._is_asleep = not self._is_batching
         if self._listener.is_notified or (self._slots.finished and not self._is_batching):
             seconds = 0.0
-        is_readable = self._wakeup.wait(seconds, [*self._wake_pipe.descriptors, *self._listener.descriptors])
+        listening = self._listener.descriptors
+        readable = self._wakeup.wait(seconds, [*self._wake_pipe.descriptors, *listening])
         self._is_asleep = self._is_batching = False
-        messages = self._wake_pipe.read() if is_readable else b""
+        messages = self._wake_pipe.read() if readable and readable != listening else b""
         if self._listener.receive() or WAKE in messages:
             self._claimer.wake()
         if MORE in messages or SCAN in messages:
