@@ -1,7 +1,7 @@
 """
 io: 1,000 tasks at once that each read a row, wait for a second and save the row, with max_connections=100.
 
-- `default`: an async task, which keeps its connection while it waits. It runs a quarter of the jobs.
+- `default`: an async task, which keeps its connection while it waits. It runs a fifth of the jobs.
 - `release`: the same task with ``release_connections=True``, on 16 connections.
 - `plain-loop`: 1,000 coroutines without a queue. They make the ORM calls in 16 threads, and return the connection to
   Django's pool of 16 after each.
@@ -47,7 +47,7 @@ def cases(options: Options) -> list[Case]:
         default = Variant(1, {**DEFAULTS, "flags": FLAGS}, "io")
         release = Variant(1, {**DEFAULTS, "flags": [*FLAGS, "--max-connections", str(POOL)]}, "io-release")
         found.append(Case(system.name, "release", partial(_run, system, release, jobs)))
-        found.append(Case(system.name, "default", partial(_run, system, default, jobs // 4)))
+        found.append(Case(system.name, "default", partial(_run, system, default, jobs // 5)))
     for system in options.systems:
         if isinstance(system, Celery):
             threads = Variant(1, {**system.with_slots(SLOTS, "threads").options, **pooled}, "io")
