@@ -164,6 +164,10 @@ class ConnectionLimit:
         """Return how many idle sessions fit next to the permits in use. The result is negative above the limit."""
         return self._limit(permit.server) - len(permit.server.permits) - (permit in self._reserved)
 
+    def has_room_for_spare(self, permit: Permit) -> bool:
+        """Return whether the task of *permit* may open a session although one is idle."""
+        return self.room_for_idle(permit) >= 1 and (self._maximum is not None or permit.server.spare >= 1)
+
     # Reports from the server
 
     def needs_report(self, permit: Permit) -> bool:

@@ -7,7 +7,8 @@ would, it is wrapped in a new psycopg connection, and Django initializes it and 
 is sent when a job finishes, and its result is read when the next job connects.
 
 A session is only reused with the connection parameters that it was opened with. It is closed after a few idle seconds,
-so a child keeps no more sessions than its jobs use concurrently. `connection_limit` sets the maximum.
+so a child keeps no more sessions than its jobs use concurrently, or one more if the server is distant: a job then uses
+that one instead of waiting for the previous job's reset. `connection_limit` sets the maximum.
 """
 
 import os
@@ -36,6 +37,9 @@ MAX_IDLE_SECONDS = 3.0
 # A session's server-side caches grow with age, and the host name may resolve to a different address by then.
 MAX_AGE_SECONDS = 3_600.0
 REPLY_TIMEOUT_SECONDS = 2.0  # A session that takes longer to reply is closed.
+# The server is distant if this many jobs in a row have each waited this long for the reset of a session.
+SLOW_RESETS, SLOW_RESET_SECONDS = 20, 0.0005
+RESETTING_SECONDS = 0.1  # How long the reset on a distant server is assumed to take.
 
 # The documented equivalent of DISCARD ALL, which itself cannot be combined with other statements. Setting the time zone
 # here saves Django a round trip. DEALLOCATE_SQL handles prepared statements. Cached plans are kept, because they reveal
@@ -173,11 +177,11 @@ class _Driver:
             return self.module.connect(*conninfo, **parameters)
         attempt = borrower.get()
         if attempt is None or attempt.has_ended:
-            return _reuse_session(parameters) or self._open(parameters)
+            return _reuse_session(_reusable_sessions(parameters)) or self._open(parameters)
         permit = _limit.new_permit(Address.of(parameters), attempt, is_brief=is_recording_effect.get())
         try:
             _limit.acquire(permit)
-            while (connection := _reuse_session(parameters) or self._open_within_limit(parameters, permit)) is None:
+            while (connection := self._connect_with(permit, parameters)) is None:
                 _limit.release(permit)
                 _limit.acquire(permit)
             setattr(connection, _PERMIT, permit)
@@ -186,6 +190,16 @@ class _Driver:
             _limit.release(permit)
             raise
         return connection
+
+    def _connect_with(self, permit: Permit, parameters: dict[str, Any]) -> Any:
+        """Return a connection to an idle or a new session, or ``None`` if the server is full."""
+        sessions = _reusable_sessions(parameters)
+        if len(sessions) == 1 and sessions[0].would_make_job_wait and _limit.has_room_for_spare(permit):
+            try:
+                return self._open(parameters)
+            except psycopg.OperationalError:  # The idle session will do.
+                sessions[0].slow_resets = 0
+        return _reuse_session(sessions) or self._open_within_limit(parameters, permit)
 
     def _open_within_limit(self, parameters: dict[str, Any], permit: Permit) -> Any:
         """Return a connection to a new session, or ``None`` if the server is full."""
@@ -213,10 +227,18 @@ class _Driver:
         return connection
 
 
-def _reuse_session(parameters: dict[str, Any]) -> psycopg.Connection[Any] | None:
+def _reusable_sessions(parameters: dict[str, Any]) -> list["_Session"]:
+    """Return the idle sessions for *parameters*, most recently used first, so that surplus sessions expire."""
     wanted = _without_password(parameters)
-    for session in reversed(_idle_sessions.copy()):
-        if session.parameters == wanted and _take(session):
+    sessions = [session for session in _idle_sessions[::-1] if session.parameters == wanted]
+    if sessions and sessions[0].would_make_job_wait:
+        sessions.append(sessions.pop(0))
+    return sessions
+
+
+def _reuse_session(sessions: list["_Session"]) -> psycopg.Connection[Any] | None:
+    for session in sessions:
+        if _take(session):
             if session.is_ready():
                 return session.connection()
             session.pgconn.finish()
@@ -268,6 +290,7 @@ class _Session:
         "idle_since",
         "parameters",
         "pgconn",
+        "slow_resets",
     )
 
     def __init__(self, connection: psycopg.Connection[Any], parameters: dict[str, Any], opened_at: float) -> None:
@@ -275,6 +298,7 @@ class _Session:
         self.parameters = parameters
         self.idle_since = 0.0
         self._opened_at = opened_at
+        self.slow_resets = 0
         self._is_pooled: bool | None = None  # Determined when the session is first released.
         self._connection_class = type(connection)
         self._cursor_factory = connection.cursor_factory  # Instrumentation may have replaced it.
@@ -325,12 +349,25 @@ class _Session:
         except psycopg.Error:
             return False
 
+    @property
+    def would_make_job_wait(self) -> bool:
+        """Whether the server is distant and has probably not replied to the reset yet."""
+        return self.slow_resets == SLOW_RESETS and time.monotonic() - self.idle_since < RESETTING_SECONDS
+
     def is_ready(self) -> bool:
         """Return whether the reset succeeded and the session is still alive."""
         try:
-            # Any data after the result is the server's notice that it is terminating the session.
-            if self._opened_at < _expired_at or _last_result(self.pgconn) is None or _can_read(self.pgconn, 0.0):
+            if self._opened_at < _expired_at:
                 return False
+            began, has_replied = time.monotonic(), _can_read(self.pgconn, 0.0)
+            if has_replied:
+                self.pgconn.consume_input()
+            # Any data after the result is the server's notice that it is terminating the session.
+            if _last_result(self.pgconn) is None or _can_read(self.pgconn, 0.0):
+                return False
+            if self.slow_resets < SLOW_RESETS:
+                is_slow = not has_replied and time.monotonic() - began > SLOW_RESET_SECONDS
+                self.slow_resets = self.slow_resets + 1 if is_slow else 0
             while self.pgconn.notifies():  # libpq has buffered those that arrived before UNLISTEN.
                 pass
             return True
@@ -349,7 +386,7 @@ def _take(session: _Session) -> bool:
 
 def _without_password(parameters: dict[str, Any]) -> dict[str, Any]:
     """Return *parameters* without the password, which may be a token that changes for each connection."""
-    return {name: value for name, value in parameters.items() if name != "password"}
+    return {**parameters, "password": None}
 
 
 @lru_cache

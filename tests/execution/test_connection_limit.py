@@ -91,6 +91,39 @@ def test_tasks_share_the_allowed_connections_and_others_do_not_wait(make_slots, 
     assert len(set(holders.pids)) == 2
 
 
+@pytest.fixture
+def count_sessions_with_slow_resets(make_slots, monkeypatch):
+    monkeypatch.setattr(session_pool, "DEALLOCATE_SQL", b"SELECT pg_sleep(0.05); ")
+    monkeypatch.setattr(session_pool, "SLOW_RESETS", 1)
+    monkeypatch.setattr(session_pool, "RESETTING_SECONDS", PATIENCE_SECONDS)
+
+    def count(maximum):
+        slots, go = make_slots(1, max_connections=maximum), threading.Event()
+        submit(slots, go.wait)
+        jobs = [submit(slots, lambda: pid_of(connection)) for _ in range(8)]
+        go.set()
+        assert_succeed(*jobs)
+        return len({job.attempted.outcome.result for job in jobs})
+
+    return count
+
+
+@pytest.mark.parametrize(("maximum", "sessions"), [(None, 2), (8, 2), (1, 1)])
+def test_one_more_session_is_opened_if_jobs_wait_for_the_reset(count_sessions_with_slow_resets, maximum, sessions):
+    assert count_sessions_with_slow_resets(maximum) == sessions
+
+
+@pytest.mark.parametrize(("maximum", "taken"), [(None, 8), (5, 9)])
+def test_jobs_wait_for_the_reset_if_the_server_has_no_room_for_another_session(
+    limited_role, count_sessions_with_slow_resets, maximum, taken
+):
+    with ExitStack() as site:
+        for _ in range(taken):
+            site.enter_context(limited_role())
+
+        assert count_sessions_with_slow_resets(maximum) == 1
+
+
 def test_default_limit_leaves_a_tenth_free_and_uses_freed_connections(limited_role, make_slots, holders):
     slots = make_slots(12)
     with ExitStack() as site:
