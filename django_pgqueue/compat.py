@@ -97,11 +97,15 @@ def _is_logged(logger: logging.Logger, level: int) -> bool:
     current: logging.Logger | None = logger
     while current is not None:
         for handler in current.handlers:
-            needs_debug = [each for each in handler.filters if isinstance(each, RequireDebugTrue)]
-            if handler.level <= level and all(each.filter("") for each in needs_debug):  # these ignore the record
+            if handler.level <= level and not _needs_debug(handler):
                 return True
         current = current.parent if current.propagate else None
     return level >= logging.WARNING  # logging.lastResort prints these
+
+
+def _needs_debug(handler: logging.Handler) -> bool:
+    """Whether *handler* drops every record because DEBUG is off."""
+    return any(isinstance(each, RequireDebugTrue) and not each.filter("") for each in handler.filters)
 
 
 def call_in_handler(error: BaseException, call: Callable[[], object]) -> None:

@@ -18,8 +18,11 @@ TOKEN = "hashtextextended(claimed_by || ' ' || EXTRACT(EPOCH FROM claimed_at)::t
 
 _STATE = "id::text || ':' || claim_version || ':' || status"
 
-# The second form matches claims that have no token; see `Claim`.
-FENCE = f"(({_STATE} || ':' || {TOKEN}) = ANY(%(fences)s::text[]) OR ({_STATE}) = ANY(%(fences)s::text[]))"
+# The second form matches claims that have no token; see `Claim`. COALESCE keeps the planner from estimating the
+# selectivity of each element.
+FENCE = f"""COALESCE(
+           ({_STATE} || ':' || {TOKEN}) = ANY(%(fences)s::text[]) OR ({_STATE}) = ANY(%(fences)s::text[]), false
+       )"""
 FENCE_OF_ONE = f"%(fence)s::text IN ({_STATE} || ':' || {TOKEN}, {_STATE})"
 
 
