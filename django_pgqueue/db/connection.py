@@ -42,7 +42,7 @@ from .limits.admission import ADMIT_SQL, TAKE_SQL
 from .limits.state import STATE_SQL
 from .pipeline import Pipeline, Statement
 from .reconnect import LONGEST_PAUSE_SECONDS, MAX_JITTER, migrate_command
-from .scan import SCAN_QUEUES_SQL, SCAN_SQL
+from .scan import SCAN_AHEAD_SQL, SCAN_QUEUES_AHEAD_SQL, SCAN_QUEUES_SQL, SCAN_SQL
 
 MAX_CONNECT_SECONDS = 20  # for all hosts together, because leases keep running down in the meantime
 MIN_CONNECT_SECONDS = 2  # per host; libpq's own minimum
@@ -54,7 +54,7 @@ MIN_IDLE_TIMEOUT_SECONDS = 1.0
 # which lets PostgreSQL hash an array of fences instead of searching it for every row.
 PREPARED = frozenset(
     {CLAIM_SQL, CLAIM_FROM_ONE_SQL, CLAIM_EXPRESS_FIRST_SQL, SCAN_SQL, SCAN_QUEUES_SQL, SUCCEED_ONE_SQL}
-    | {TAKE_SQL, STATE_SQL, ADMIT_SQL}
+    | {TAKE_SQL, STATE_SQL, ADMIT_SQL, SCAN_AHEAD_SQL, SCAN_QUEUES_AHEAD_SQL}
 )
 
 # The idle timeout releases the row locks of a transaction whose client has disappeared.

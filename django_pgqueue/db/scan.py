@@ -5,6 +5,10 @@ The pending jobs of one queue and priority form a *range* of the pending index, 
 *scan* is a loose index scan: it skips from range to range and reads the first row of each. A caller that already knows
 some ranges can scan a time window of each, plus the gaps between them.
 
+Skipping costs a few pages per range, which adds up if hundreds of ranges have only future jobs. A scan with a
+*lookahead* ignores unknown ranges in which no job is due soon. PostgreSQL then filters their entries inside the index,
+where one page holds more than a hundred. This is cheaper unless a range is *crowded* with future jobs.
+
 The index keeps the entries of finished jobs until vacuum removes them, which a long transaction prevents, and every
 index scan has to step over them. Each range therefore has a *cursor*, an index position before which no pending job was
 seen. Claims start there.
@@ -23,6 +27,8 @@ from .base import Connection, fetch
 from .limits import offers
 
 PRIORITY_BOUND = 2**15 + 1  # more than the column can hold
+CROWDED_JOBS = 500  # the index entries of this many jobs take about as long to read as to skip
+MAX_COUNTED_JOBS = 250_000  # by one call of `crowded`
 
 
 class QueueRange(NamedTuple):
@@ -56,13 +62,14 @@ class ScanResult(NamedTuple):
     The ranges found, and the database *clock*. For a known range, the first job is the first in its window.
 
     *check_due_at* is when the next admission check is due, and *offered_at* is when the oldest offer was made (see
-    `limits.admission`). Each is ``inf`` if there is none.
+    `limits.admission`). Each is ``inf`` if there is none. Unknown ranges were searched for jobs due by *until*.
     """
 
     ranges: list[QueueRange]
     clock: float
     check_due_at: float = float("inf")
     offered_at: float = float("inf")
+    until: float = float("inf")
 
 
 # The first job in the window of each known range.
@@ -85,10 +92,10 @@ SELECT known.queue_name, known.priority, first.available_at, first.id
 
 
 def _first(condition: str) -> str:
-    """Return the query for the first pending job, in index order, that meets *condition*."""
+    """Return the query for the first job within the lookahead, in index order, that meets *condition*."""
     return f"""
         SELECT queue_name, priority, available_at, id
-          FROM pending
+          FROM upcoming
          WHERE {condition}
          ORDER BY queue_name, priority DESC, available_at, id
          LIMIT 1"""
@@ -149,6 +156,30 @@ outside AS (
 )
 """
 
+# All ranges of the *listed* queues. Since PostgreSQL 17, ANY reads an index page once for all the names on it.
+_IS_LISTED = "queue_name = ANY((SELECT %(listed)s::text[])::text[])"
+_LISTED_SQL = f"""
+outside AS (
+    ({_first(_IS_LISTED)})
+    UNION ALL
+    SELECT following.*
+      FROM outside AS prev
+     CROSS JOIN LATERAL (
+        SELECT candidate.*
+          FROM (
+            ({_first("queue_name = prev.queue_name AND priority < prev.priority")})
+            UNION ALL
+            ({_first(f"queue_name > prev.queue_name AND {_IS_LISTED}")})
+          ) AS candidate
+         ORDER BY candidate.queue_name, candidate.priority DESC
+         LIMIT 1
+     ) AS following
+)
+"""
+
+_PENDING_SQL = "SELECT queue_name, priority, available_at, id FROM django_pgqueue_job WHERE status = 'pending'"
+_DUE_SOON = "AND available_at <= (SELECT statement_timestamp() + make_interval(secs => %(lookahead)s::float8))"
+
 # Three rows without a queue name. Their priority column holds the position of their value in `ScanResult`.
 _CLOCKS_SQL = f"""
 SELECT NULL, 1, date_part('epoch', clock_timestamp()), NULL
@@ -162,19 +193,21 @@ SELECT NULL, 3, date_part('epoch', min(made_at)), NULL FROM ({offers.OLDEST_OFFE
 
 
 @cache
-def scan_sql(*, all_queues: bool, excludes_jobs: bool = False) -> str:
+def scan_sql(*, all_queues: bool, excludes_jobs: bool = False, has_lookahead: bool = False) -> str:
     """
     Return the scan statement. Unless it covers *all_queues*, it does not visit the ranges of unnamed queues.
 
-    The condition that *excludes_jobs* is rarely needed, so the usual statements do without it.
+    The conditions for *excludes_jobs* and *has_lookahead* are rarely needed, so the usual statements do without them.
     """
     excluded = "AND id <> ALL(%(excluded_ids)s::bigint[])" if excludes_jobs else ""
-    outside_cte = f", {_OUTSIDE_SQL}" if all_queues else ""
-    outside_rows = "UNION ALL SELECT queue_name, priority, available_at, id FROM outside" if all_queues else ""
+    outside_cte = f", {_OUTSIDE_SQL}" if all_queues else f", {_LISTED_SQL}" if has_lookahead else ""
+    outside_rows = "UNION ALL SELECT queue_name, priority, available_at, id FROM outside" if outside_cte else ""
     return f"""
--- NOT MATERIALIZED: PostgreSQL inlines this at each use, so each use is a separate index lookup.
+-- NOT MATERIALIZED: PostgreSQL inlines these at each use, so each use is a separate index lookup.
 WITH RECURSIVE pending AS NOT MATERIALIZED (
-    SELECT queue_name, priority, available_at, id FROM django_pgqueue_job WHERE status = 'pending' {excluded}
+    {_PENDING_SQL} {excluded}
+), upcoming AS NOT MATERIALIZED (
+    {_PENDING_SQL} {excluded} {_DUE_SOON if has_lookahead else ""}
 ), {_WITHIN_SQL} {outside_cte}
 SELECT queue_name, priority, date_part('epoch', available_at), id
   FROM (
@@ -190,6 +223,8 @@ UNION ALL
 
 SCAN_SQL = scan_sql(all_queues=True)
 SCAN_QUEUES_SQL = scan_sql(all_queues=False)
+SCAN_AHEAD_SQL = scan_sql(all_queues=True, has_lookahead=True)
+SCAN_QUEUES_AHEAD_SQL = scan_sql(all_queues=False, has_lookahead=True)
 
 
 def scan_queues(connection: Connection, queue_names: Sequence[str] | None = None) -> list[QueueRange]:
@@ -210,28 +245,37 @@ def scan_windows(
     excluded: Iterable[str] = (),
     excluded_ids: Collection[int] = (),
     checks_since: float = float("-inf"),
+    lookahead_seconds: float | None = None,
 ) -> ScanResult:
     """
     Scan the windows of the *known* ranges, and find the unknown ranges. Take no locks.
 
-    Unknown ranges are searched for in *queue_names* or, by default, in all queues except *excluded*. The jobs
-    *excluded_ids* and admission checks due before *checks_since* are ignored.
+    Unknown ranges are searched for in *queue_names* or, by default, in all queues except *excluded*. With
+    *lookahead_seconds*, only those with a job due within that time are found. The jobs *excluded_ids* and admission
+    checks due before *checks_since* are ignored.
     """
-    parameters = scan_parameters(known, queue_names, excluded)
+    statement = scan_sql(
+        all_queues=queue_names is None, excludes_jobs=bool(excluded_ids), has_lookahead=lookahead_seconds is not None
+    )
+    parameters = scan_parameters(known, queue_names, excluded, lookahead_seconds)
     parameters |= {"excluded_ids": list(excluded_ids), "checks_since": checks_since}
-    rows = fetch(connection, scan_sql(all_queues=queue_names is None, excludes_jobs=bool(excluded_ids)), parameters)
+    rows = fetch(connection, statement, parameters)
     times = {position: float("inf") if at is None else at for name, position, at, _ in rows if name is None}
     ranges = [
         QueueRange(name, priority, at, job_id, at - times[1]) for name, priority, at, job_id in rows if name is not None
     ]
-    return ScanResult(ranges, times[1], times[2], times[3])
+    until = float("inf") if lookahead_seconds is None else times[1] + lookahead_seconds
+    return ScanResult(ranges, times[1], times[2], times[3], until)
 
 
 def scan_parameters(
-    known: Sequence[ScanWindow], queue_names: Iterable[str] | None = None, excluded: Iterable[str] = ()
+    known: Sequence[ScanWindow],
+    queue_names: Sequence[str] | None = None,
+    excluded: Iterable[str] = (),
+    lookahead_seconds: float | None = None,
 ) -> dict[str, Any]:
     """Return the parameters of a scan: the windows of the known ranges, and the gaps between those ranges."""
-    priorities: dict[str, list[int]] = {name: [] for name in queue_names or ()}
+    priorities: dict[str, list[int]] = {name: [] for name in queue_names or () if lookahead_seconds is None}
     for window in known:
         priorities.setdefault(window.queue_name, []).append(window.priority)
     gaps = [gap for name, known_priorities in priorities.items() for gap in _gaps(name, known_priorities)]
@@ -244,6 +288,8 @@ def scan_parameters(
         "gap_below": [below for _, below, _ in gaps],
         "gap_above": [above for _, _, above in gaps],
         "skipped": sorted({*priorities, *excluded}) if queue_names is None else [],
+        "listed": [name for name in queue_names or () if name not in priorities],
+        "lookahead": lookahead_seconds,
         "checks_since": float("-inf"),
         **offers.served(queue_names, excluded),
     }
@@ -253,3 +299,34 @@ def _gaps(queue_name: str, priorities: list[int]) -> Iterable[tuple[str, int, in
     """Yield the non-empty gaps around *priorities* as (queue name, upper bound, lower bound), both exclusive."""
     bounds = [PRIORITY_BOUND, *sorted(set(priorities), reverse=True), -PRIORITY_BOUND]
     return ((queue_name, below, above) for below, above in pairwise(bounds) if below - above > 1)
+
+
+CROWDED_SQL = """
+SELECT known.queue_name, known.priority
+  FROM unnest((SELECT %(queue_names)s::text[]), (SELECT %(priorities)s::smallint[])) AS known(queue_name, priority)
+ CROSS JOIN LATERAL (
+        SELECT
+          FROM django_pgqueue_job
+         WHERE status = 'pending'
+           AND queue_name = known.queue_name
+           AND priority = known.priority
+           AND available_at > statement_timestamp()
+         ORDER BY available_at, id
+        OFFSET (SELECT %(jobs)s::bigint)
+         LIMIT 1
+     ) AS surplus
+"""
+
+
+def crowded(connection: Connection, ranges: Collection[QueueRange]) -> set[tuple[str, int]]:
+    """
+    Return the queue and priority of those *ranges* that have more than CROWDED_JOBS future jobs.
+
+    With very many ranges the threshold is lower, to bound the duration of the statement.
+    """
+    parameters = {
+        "queue_names": [each.queue_name for each in ranges],
+        "priorities": [each.priority for each in ranges],
+        "jobs": min(CROWDED_JOBS, MAX_COUNTED_JOBS // max(len(ranges), 1)),
+    }
+    return {(name, priority) for name, priority in fetch(connection, CROWDED_SQL, parameters)}

@@ -319,6 +319,23 @@ def test_scan_skips_through_the_pending_index(table, known):
     check(table, scan.SCAN_QUEUES_SQL, named, job=[PENDING], buffers=100, join=True)
 
 
+@pytest.mark.parametrize("known", KNOWN.values(), ids=KNOWN)
+def test_scan_with_a_lookahead_reads_only_the_pending_index(table, known):
+    """Every range has a due job here. `test_dormant_ranges` counts the pages for ranges that have none."""
+    for statement, names in (
+        (scan.SCAN_AHEAD_SQL, None),
+        (scan.SCAN_QUEUES_AHEAD_SQL, ["queue 0", "queue 1", "queue 9"]),
+    ):
+        parameters = scan.scan_parameters(known, names, lookahead_seconds=1.5)
+        check(table, statement, parameters, job=[PENDING], buffers=120, sort=True, join=True)
+
+
+def test_search_for_crowded_ranges_reads_a_limited_number_of_jobs(table):
+    names, priorities = zip(*ALL_RANGES, strict=True)
+    parameters = {"queue_names": list(names), "priorities": list(priorities), "jobs": 10}
+    check(table, scan.CROWDED_SQL, parameters, job=[PENDING], buffers=120, join=True)
+
+
 def test_unknown_task_search_reads_a_window_of_each_range(table):
     """Jobs that are already due, or due much later, are not read."""
     names, priorities = zip(*ALL_RANGES, strict=True)

@@ -221,6 +221,15 @@ class ClaimerDriver:
         """Make any scan fail the test."""
         monkeypatch.setattr(self.claimer._scanner, "scan", None)
 
+    def scan(self) -> None:
+        """Scan now, without claiming."""
+        with self._session.transaction() as connection:
+            self.claimer._scanner.scan(connection)
+
+    @property
+    def has_lookahead(self) -> bool:
+        return self.claimer._scanner._lookahead.seconds is not None
+
     # ---- The lookback window
 
     @property

@@ -168,7 +168,7 @@ class Claimer:
         jobs = (
             self._scan_and_claim(connection, names, wanted) if has_scanned else self._claim(connection, names, wanted)
         )
-        if not jobs and not has_scanned and self._throttle.may_scan():
+        if not jobs and not has_scanned and self._may_scan_after_empty_claim():
             has_scanned = True
             jobs = self._scan_and_claim(connection, names, wanted)
         is_full = len(jobs) == wanted
@@ -189,6 +189,9 @@ class Claimer:
             self.idle_since = began
             self._set_mode(Mode.IDLE, time.monotonic() + self._idle_seconds())
         return jobs
+
+    def _may_scan_after_empty_claim(self) -> bool:
+        return self._throttle.may_scan() or (self._mode is not Mode.SCANNING and self._scanner.replaces_claims)
 
     def _set_mode(self, mode: Mode, at: float = 0.0) -> None:
         self._mode = mode

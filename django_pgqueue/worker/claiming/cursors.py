@@ -11,7 +11,7 @@ Positions use the database clock.
 
 import time
 from bisect import bisect_left, insort
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Sequence, Set
 
 from django_pgqueue.core.outcomes import ClaimedJob
 from django_pgqueue.db.scan import QueueRange, ScanResult
@@ -21,8 +21,12 @@ from django_pgqueue.db.scan import QueueRange, ScanResult
 OVERLAP_JOBS = 128
 # Claims find jobs from transactions this short without a scan.
 SHORT_TRANSACTION_SECONDS = 1.0
+# A dormant range stays known while two claims got jobs from it within ACTIVE_SECONDS, because more are likely to come.
+ACTIVE_SECONDS = 2.0
+MAX_ACTIVE_RANGES = 20
 
 INFINITY = float("inf")
+NEVER_USED = (-INFINITY, -INFINITY)
 
 Key = tuple[str, int]  # a range's queue and priority
 Position = tuple[float, int]  # a job's available_at and id
@@ -57,7 +61,9 @@ class Cursors:
         self._before_scan: dict[Key, Position] = {}  # previous positions of the cursors that were rewound
         self._claimed: dict[Key, list[Position]] = {}  # the newest jobs that this child has claimed, sorted
         self._seen_at: dict[Key, float] = {}  # when a scan last saw a job in the range; monotonic
+        self._used_at: dict[Key, tuple[float, float]] = {}  # the last two claims that got a job, in order; monotonic
         self._scanned_at = -INFINITY  # by the database clock
+        self._known_until = INFINITY  # unknown ranges may have jobs that are due after this; by the database clock
 
     @property
     def known(self) -> Collection[QueueRange]:
@@ -85,6 +91,8 @@ class Cursors:
         """Advance the cursors to the last of *jobs*, the result of claiming *wanted* jobs, in claim order."""
         newest = jobs if len(self._ranges) > 1 else jobs[-1:]
         last = {(job.queue_name, job.priority): (job.available_at, job.id) for job in newest}
+        for key in last:
+            self._used_at[key] = (self._used_at.get(key, NEVER_USED)[1], time.monotonic())
         if self._before_scan and len(jobs) < wanted:
             # The claim read every range to its end. A job that the scan saw but the claim didn't get is locked,
             # possibly for hours, so restore the cursor.
@@ -114,11 +122,11 @@ class Cursors:
         return any(queue_range.first_available_at <= now for queue_range in self._ranges.values())
 
     def next_due_in(self) -> float:
-        """Return the seconds until the first future job that the last scan saw is due, or ``inf``."""
+        """Return the seconds until a future job may be due, according to the last scan, or ``inf``."""
         # Compare with the time of the scan, not with now: the job may have become due since without being claimed.
         firsts = (queue_range.first_available_at for queue_range in self._ranges.values())
         first = min((first for first in firsts if first > self._scanned_at), default=INFINITY)
-        return max(first - self.clock.now(), 0.0)
+        return max(min(first, self._known_until) - self.clock.now(), 0.0)
 
     def learn(self, scanned: ScanResult, *, are_scans_expensive: bool, forget_after: float) -> None:
         """
@@ -128,6 +136,7 @@ class Cursors:
         dead entries that other workers leave there. A range is dropped after being empty for *forget_after* seconds.
         """
         self._scanned_at = scanned.clock
+        self._known_until = scanned.until
         recent = scanned.clock - SHORT_TRANSACTION_SECONDS
         firsts = {(queue_range.queue_name, queue_range.priority): queue_range for queue_range in scanned.ranges}
         now = time.monotonic()
@@ -140,6 +149,9 @@ class Cursors:
                 self._forget(key)
             else:
                 self._advance(key, recent if are_scans_expensive else -INFINITY, INFINITY)
+        self._used_at = {
+            key: times for key, times in self._used_at.items() if key in self._ranges or now - times[1] < ACTIVE_SECONDS
+        }
 
     def rewind(self, found: QueueRange) -> bool:
         """
@@ -165,6 +177,28 @@ class Cursors:
         if cursor_at > queue_range.cursor_at:
             queue_range = queue_range._replace(cursor_at=cursor_at, cursor_id=0)
         self._ranges[key] = queue_range
+
+    # ---- Dropping ranges
+
+    def dormant(self, seconds: float) -> set[Key]:
+        """Return the ranges in which the last scan saw jobs, but none that is due within *seconds*."""
+        until = self._scanned_at + seconds
+        return {key for key, each in self._ranges.items() if until < each.first_available_at < INFINITY}
+
+    def forget_dormant(self, seconds: float, crowded: Set[Key], *, keep_used: bool) -> None:
+        """
+        Drop the ranges that are dormant for *seconds*, unless they are *crowded* or active.
+
+        With *keep_used*, also keep every range that a claim got a job from.
+        """
+        dormant = self.dormant(seconds) - crowded
+        kept = sorted(dormant & self._used_at.keys(), key=self._used_at.__getitem__, reverse=True)
+        if not keep_used:
+            since = time.monotonic() - ACTIVE_SECONDS
+            kept = [key for key in kept[:MAX_ACTIVE_RANGES] if self._used_at[key][0] > since]
+        for key in dormant.difference(kept):
+            self._forget(key)
+        self._known_until = min(self._known_until, self._scanned_at + seconds)
 
     def forget_queues(self, names: Collection[str]) -> None:
         """Drop the ranges of the queues *names*, so that claims skip them."""

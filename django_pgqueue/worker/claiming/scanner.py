@@ -11,6 +11,9 @@ bound the cost:
   scanned separately, one slice at a time.
 
 Fixed intervals would either read every dead entry many times per second, or delay late commits when scans are cheap.
+
+Scans and claims also visit every known range. If many ranges are *dormant*, which means that they have only future
+jobs, the scanner drops them, and scans with a lookahead (see `db.scan`) find each again shortly before a job is due.
 """
 
 import time
@@ -20,15 +23,21 @@ from dataclasses import replace
 from django_pgqueue.core.outcomes import ClaimedJob
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.base import Connection
-from django_pgqueue.db.scan import ScanResult, ScanWindow, scan_windows
+from django_pgqueue.db.scan import ScanResult, ScanWindow, crowded, scan_windows
 
 from .admission_checks import AdmissionChecker
-from .cursors import Cursors
+from .cursors import Cursors, Key
 
 # Scanner
 FORGET_SECONDS = 2.0  # a range that has been empty for this long is dropped
 FORGET_EXPENSIVE_SECONDS = 600.0  # keep empty ranges longer while scans are expensive, as rediscovering them is too
 MEASURE_AGAIN_SECONDS = 10.0  # between measurements of a scan's fixed overhead
+
+# Lookahead
+MANY_RANGES = 20  # more dormant ranges or named queues than this call for a lookahead
+LOOKAHEAD_SECONDS = 1.5  # also the longest time between an idle child's scans, so more than the default poll interval
+RETRY_FACTOR = 1_000  # the pause before another try, as a multiple of the time that the last one wasted
+MAX_RETRY_SECONDS = 600.0
 
 # ScanThrottle
 IDLE_FACTOR = 20  # an idle child's pause, as a multiple of the scan's cost
@@ -61,10 +70,16 @@ class Scanner:
         self.admission_checker = AdmissionChecker(self.cursors.clock, queues)
         self.throttle = ScanThrottle(processes)
         self._lookback = Lookback(processes)
+        self._lookahead = Lookahead()
         self._queues = self._served = queues
         self._excluded_ids = excluded_ids
         self._overhead_seconds = 0.0  # the duration of a scan that reads no index entries
         self._measure_at = 0.0  # when the overhead may be measured again; monotonic
+
+    @property
+    def replaces_claims(self) -> bool:
+        """Whether a scan takes the place of claiming from dormant ranges, and so must not wait for the throttle."""
+        return self._lookahead.seconds is not None and not self._lookback.is_limited
 
     def set_pauses(self, paused: Collection[str]) -> None:
         """Stop scanning the *paused* queues and drop their cursors. Resume scanning all other served queues."""
@@ -95,8 +110,12 @@ class Scanner:
         self.admission_checker.learn(scanned)
         index_seconds = self._index_seconds(connection, took)
         is_expensive = index_seconds > EXPENSIVE_SECONDS
-        forget_after = FORGET_EXPENSIVE_SECONDS if is_expensive or self._lookback.is_limited else FORGET_SECONDS
+        has_dead_entries = is_expensive or self._lookback.is_limited
+        forget_after = FORGET_EXPENSIVE_SECONDS if has_dead_entries else FORGET_SECONDS
         cursors.learn(scanned, are_scans_expensive=is_expensive, forget_after=forget_after)
+        self._adjust_lookahead(connection, took)
+        if self._lookahead.seconds is not None:
+            cursors.forget_dormant(self._lookahead.seconds, self._lookahead.crowded, keep_used=has_dead_entries)
         if not full:
             self._lookback.record_scan(index_seconds, cursors.clock.now() - cursors.oldest)
         self.throttle.record_scan(took)
@@ -125,7 +144,23 @@ class Scanner:
             queues.excluded,
             self._excluded_ids(),
             checks_since=self.admission_checker.since,
+            lookahead_seconds=self._lookahead.seconds,
         )
+
+    def _adjust_lookahead(self, connection: Connection, took: float) -> None:
+        """Start using a lookahead if there are many ranges. Stop if it is the reason that a scan *took* longer."""
+        lookahead, began = self._lookahead, time.monotonic()
+        if lookahead.is_suspect(took):
+            lookahead.record_overhead(min(self._measure_overhead(connection), took))
+        elif lookahead.may_start() and self._has_many_ranges(set()):
+            lookahead.crowded = crowded(connection, self.cursors.known)
+            if self._has_many_ranges(lookahead.crowded):
+                lookahead.start(self._measure_overhead(connection))
+            else:
+                lookahead.stop(time.monotonic() - began)
+
+    def _has_many_ranges(self, ignored: set[Key]) -> bool:
+        return max(len(self._queues.named), len(self.cursors.dormant(LOOKAHEAD_SECONDS) - ignored)) > MANY_RANGES
 
     def _index_seconds(self, connection: Connection, took: float) -> float:
         """
@@ -138,10 +173,56 @@ class Scanner:
         now = time.monotonic()
         if took - self._overhead_seconds > EXPENSIVE_SECONDS and now >= self._measure_at:
             self._measure_at = now + MEASURE_AGAIN_SECONDS
-            empty_windows = [ScanWindow(each.queue_name, each.priority, since=INFINITY) for each in self.cursors.known]
-            self._query(connection, empty_windows)
-            self._overhead_seconds = min(time.monotonic() - now, took)
+            self._overhead_seconds = min(self._measure_overhead(connection), took)
         return took - self._overhead_seconds
+
+    def _measure_overhead(self, connection: Connection) -> float:
+        began = time.monotonic()
+        empty_windows = [ScanWindow(each.queue_name, each.priority, since=INFINITY) for each in self.cursors.known]
+        self._query(connection, empty_windows)
+        return time.monotonic() - began
+
+
+class Lookahead:
+    """
+    Whether the scans of one control loop ignore dormant ranges.
+
+    *seconds* is ``None`` while they don't. The *crowded* ranges stay known in either case.
+
+    Scans read all index entries of the ignored ranges. That becomes slow if such a range gains many future jobs or dead
+    entries. The lookahead then stops for a while, so that the next scan finds every range again.
+    """
+
+    def __init__(self) -> None:
+        self.seconds: float | None = None
+        self.crowded: set[Key] = set()
+        self._max_overhead_seconds = INFINITY
+        self._may_start_at = 0.0  # monotonic
+        self._measure_at = 0.0  # monotonic
+
+    def may_start(self) -> bool:
+        return self.seconds is None and time.monotonic() >= self._may_start_at
+
+    def start(self, overhead_seconds: float) -> None:
+        """Start ignoring dormant ranges. Until now, scans had an overhead of *overhead_seconds*."""
+        self.seconds = LOOKAHEAD_SECONDS
+        self._max_overhead_seconds = overhead_seconds + FREE_SECONDS
+        self._measure_at = 0.0
+
+    def stop(self, wasted_seconds: float) -> None:
+        """Stop ignoring dormant ranges, for a time that is proportional to *wasted_seconds*."""
+        self.seconds = None
+        self._may_start_at = time.monotonic() + min(RETRY_FACTOR * wasted_seconds, MAX_RETRY_SECONDS)
+
+    def is_suspect(self, took: float) -> bool:
+        """Return whether to measure the overhead after a scan that *took* this many seconds."""
+        return self.seconds is not None and took > self._max_overhead_seconds and time.monotonic() >= self._measure_at
+
+    def record_overhead(self, seconds: float) -> None:
+        """Stop if an overhead of *seconds* is more than it was without the lookahead."""
+        self._measure_at = time.monotonic() + MEASURE_AGAIN_SECONDS
+        if seconds > self._max_overhead_seconds:
+            self.stop(seconds)
 
 
 class ScanThrottle:
