@@ -68,8 +68,8 @@ def test_child_killed_during_the_claim_costs_no_attempt(start_worker):
     assert (count_effects("effect"), outcomes()) == (1, [])
 
 
-def test_killed_before_a_finalize_and_claim_transaction_commits(start_worker):
-    """The transaction rolls back. The next worker runs the new job for the first time, and the finished one again."""
+def test_killed_during_a_finalize_and_claim_transaction(start_worker):
+    """COMMIT was sent with the claim, so the finished job is done, and the new one waits until its lease expires."""
     with trigger_barrier(71) as lock, job_trigger(wait_while_becoming("running")), barrier(78) as holding:
         lock.release()
         leave_mark.enqueue("before")  # after two full claims, the third is not preceded by a scan
@@ -87,8 +87,9 @@ def test_killed_before_a_finalize_and_claim_transaction_commits(start_worker):
         start_worker(**SHORT)
         wait_for_status(job.id, "done")
         wait_for_status(first.id, "done")
-    assert row(int(job.id), "attempts", "claim_version") == (1, 1)
-    assert row(int(first.id), "attempts", "claim_version") == (2, 3)
+    assert row(int(first.id), "attempts", "claim_version") == (1, 1)
+    assert row(int(job.id), "attempts", "claim_version") == (2, 3)
+    assert (count_effects("first"), count_effects("effect")) == (1, 1)
 
 
 def test_killed_after_the_claim_and_before_the_task_starts(start_worker):

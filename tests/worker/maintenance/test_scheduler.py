@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from django_pgqueue import registry
+from django_pgqueue.db.connection import WatchedConnection
 from django_pgqueue.models import Declaration, Job, Schedule, ScheduleProgress
 from django_pgqueue.worker.child import schedule_sync
 from tests.support.app import tasks
@@ -515,26 +516,18 @@ def test_a_crash_between_lock_and_commit_neither_loses_nor_doubles_a_tick(worker
 # ---- cost and missing prerequisites
 
 
-def test_an_idle_worker_with_a_thousand_schedules_runs_one_query_per_second(worker):
+def test_an_idle_worker_with_a_thousand_schedules_runs_one_query_per_second(worker, monkeypatch):
     yearly = definition(expression="@yearly")
     only = worker(declares={f"schedule {number}": yearly for number in range(1_000)})
     only.work()
     statements = []
-    only.session.connection.cursor_factory = _counting(only.session.connection.cursor_factory, statements)
+    waiting = WatchedConnection.waiting
+    monkeypatch.setattr(WatchedConnection, "waiting", lambda self: statements.append(1) or waiting(self))
 
     pauses = [only.scheduler.run_once() for _ in range(5)]
 
     assert pauses == [1.0] * 5
     assert len(statements) == 5
-
-
-def _counting(factory, statements):
-    class Counting(factory):
-        def execute(self, query, *args, **kwargs):
-            statements.append(query)
-            return super().execute(query, *args, **kwargs)
-
-    return Counting
 
 
 def test_without_schedules_the_poll_interval_is_ten_seconds(worker):
