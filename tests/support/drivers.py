@@ -228,7 +228,7 @@ class ClaimerDriver:
 
     @property
     def has_lookahead(self) -> bool:
-        return self.claimer._scanner._lookahead.seconds is not None
+        return self.claimer._scanner.has_lookahead
 
     # ---- The lookback window
 

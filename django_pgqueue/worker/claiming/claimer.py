@@ -191,7 +191,8 @@ class Claimer:
         return jobs
 
     def _may_scan_after_empty_claim(self) -> bool:
-        return self._throttle.may_scan() or (self._mode is not Mode.SCANNING and self._scanner.replaces_claims)
+        """An announced job may be in a range that was dropped. It must not wait for the throttle."""
+        return self._throttle.may_scan() or (self._mode is not Mode.SCANNING and self._scanner.has_lookahead)
 
     def _set_mode(self, mode: Mode, at: float = 0.0) -> None:
         self._mode = mode

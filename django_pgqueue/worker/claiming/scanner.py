@@ -77,9 +77,9 @@ class Scanner:
         self._measure_at = 0.0  # when the overhead may be measured again; monotonic
 
     @property
-    def replaces_claims(self) -> bool:
-        """Whether a scan takes the place of claiming from dormant ranges, and so must not wait for the throttle."""
-        return self._lookahead.seconds is not None and not self._lookback.is_limited
+    def has_lookahead(self) -> bool:
+        """Whether dormant ranges are dropped, so that only a scan finds their jobs."""
+        return self._lookahead.seconds is not None
 
     def set_pauses(self, paused: Collection[str]) -> None:
         """Stop scanning the *paused* queues and drop their cursors. Resume scanning all other served queues."""

@@ -196,6 +196,7 @@ def test_the_lookahead_stops_only_if_the_overhead_grew_and_for_a_proportional_ti
 @pytest.mark.parametrize("name", [SOME_NAMES[7], NAMES[400]], ids=["dormant", "new"])
 def test_an_announced_job_is_claimed_at_once_even_while_scans_are_throttled(driver, name, monkeypatch):
     monkeypatch.setattr(driver.throttle, "may_scan", lambda: False)
+    driver.lookback_seconds = 1.0
     job_id = enqueue(queue_name=name)
 
     driver.claimer.wake()
