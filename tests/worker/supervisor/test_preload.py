@@ -330,3 +330,16 @@ class TestLauncher:
             patch.setattr(os, "kill", lambda *arguments: pytest.fail("The process id may belong to another process."))
             child.kill()
         child.close()
+
+    @pytest.mark.slow
+    def test_a_child_is_adopted_by_the_time_that_its_id_is_known(self, launcher):
+        wait_until(launcher.prepare, "the server")
+        exit_codes = set()
+
+        for _ in range(50):
+            child = ChildProcess(worker_config(), "worker", launcher=launcher)
+            child.kill()
+            exit_codes.add(child.wait(30))
+            child.close()
+
+        assert exit_codes == {-signal.SIGKILL}
