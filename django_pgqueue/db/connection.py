@@ -96,7 +96,6 @@ class WatchedConnection(psycopg.Connection):
         self._statements = Pipeline(self)
         self._begin: Sequence[tuple[str, Mapping[str, Any]]] = ()  # starts a transaction; empty outside a block
         self._is_open = False  # whether BEGIN is queued or sent
-        self._commits_each = False
         self._last_statements: Container[str] = ()
 
     # ---- Statements; see the functions of the same names in `base`
@@ -127,7 +126,7 @@ class WatchedConnection(psycopg.Connection):
 
     def _run(self, statement: str, parameters: Mapping[str, Any]) -> PGresult:
         queued = self._add(statement, parameters)
-        if self._commits_each or statement in self._last_statements:
+        if (self.has_committed or statement in self._last_statements) and self._has_server_session:
             self.commit_now()
         return self._result_of(queued)
 
@@ -145,15 +144,9 @@ class WatchedConnection(psycopg.Connection):
     # ---- Transactions
 
     @contextmanager
-    def transaction_block(
-        self, begin: Sequence[tuple[str, Mapping[str, Any]]], *, commits_each: bool = False
-    ) -> Iterator[None]:
-        """
-        Run the block in a transaction that the statements *begin* start. An exception rolls it back and propagates.
-
-        With *commits_each*, each statement gets such a transaction of its own, in one round trip.
-        """
-        self._begin, self._commits_each, self.has_committed = begin, commits_each, False
+    def transaction_block(self, begin: Sequence[tuple[str, Mapping[str, Any]]]) -> Iterator[None]:
+        """Run the block in a transaction that the statements *begin* start. An exception rolls it back."""
+        self._begin, self.has_committed = begin, False
         try:
             self._open()
             yield
@@ -167,20 +160,31 @@ class WatchedConnection(psycopg.Connection):
             raise
         finally:
             self._begin = self._last_statements = ()
-            self._is_open = self._commits_each = False
+            self._is_open = False
 
     def commit_with(self, statements: Container[str]) -> None:
-        """`commit_now` in the same round trip as the next of *statements* that the open transaction runs."""
+        """`commit_now` in the same round trip as the next of *statements*, unless a pooler may hold that back."""
         if self._is_open:
             self._last_statements = statements
 
     def commit_now(self) -> None:
-        """Commit the open transaction, if any. Each later statement of its block is committed separately."""
+        """Commit the open transaction, if any. Later statements of its block get new transactions."""
         if self._is_open:
+            if not self._has_server_session:
+                self.flush()
             self._statements.add("COMMIT", {})
             self.flush()
             self._is_open = False
-            self._commits_each = self.has_committed = True
+            self.has_committed = True
+
+    @property
+    def _has_server_session(self) -> bool:
+        """
+        Whether statements reach the server without waiting for a pooler to assign a session. Only then is COMMIT sent.
+
+        Otherwise a claim could commit long after the worker has stopped waiting for it, or has died.
+        """
+        return self.is_direct or self.pgconn.transaction_status != TransactionStatus.IDLE
 
     def _open(self) -> None:
         if self._begin and not self._is_open:
@@ -309,34 +313,31 @@ class Session:
         if connection is not None:
             connection.abort_if_overdue(now)
 
-    def transaction(self, limit_seconds: float | None = None) -> AbstractContextManager[WatchedConnection]:
+    @contextmanager
+    def transaction(self, limit_seconds: float | None = None) -> Iterator[WatchedConnection]:
         """
         Run the block in one short transaction with the worker's settings. An exception rolls it back and propagates.
 
         *limit_seconds* lowers the statement timeout for this transaction.
         """
+        connection = self.connection
         limit = self.limit_seconds if limit_seconds is None else min(limit_seconds, self.limit_seconds)
-        return self._transaction(limit, commits_each=False)
-
-    def single(self) -> AbstractContextManager[WatchedConnection]:
-        """Provide a connection on which each statement commits by itself, with the worker's settings."""
-        connection = self.connection
-        if connection.is_direct:
-            connection.response_timeout = self.limit_seconds * RESPONSE_TIMEOUT_FACTOR
-            return nullcontext(connection)
-        return self._transaction(self.limit_seconds, commits_each=True)
-
-    @contextmanager
-    def _transaction(self, limit: float, *, commits_each: bool) -> Iterator[WatchedConnection]:
-        connection = self.connection
         connection.response_timeout = limit * RESPONSE_TIMEOUT_FACTOR
         begin: list[tuple[str, Mapping[str, Any]]] = [(BEGIN_SQL, {})]
         if not connection.is_direct:
             begin.append((SETTINGS_SQL, {}))
         if limit != (self.limit_seconds if connection.is_direct else STATEMENT_TIMEOUT_SECONDS):
             begin.append((TIMEOUTS_SQL, _limits(limit, is_local=True)))
-        with connection.transaction_block(begin, commits_each=commits_each):
+        with connection.transaction_block(begin):
             yield connection
+
+    def single(self) -> AbstractContextManager[WatchedConnection]:
+        """Provide a connection for one statement. A transaction is opened only behind a pooler."""
+        connection = self.connection
+        if connection.is_direct:
+            connection.response_timeout = self.limit_seconds * RESPONSE_TIMEOUT_FACTOR
+            return nullcontext(connection)
+        return self.transaction()
 
     def close(self) -> None:
         """Close the connection, if any. The next use opens a new one."""

@@ -17,6 +17,7 @@ from functools import lru_cache
 from typing import Any
 
 import psycopg
+from psycopg import abc
 from psycopg.adapt import PyFormat, Transformer
 from psycopg.pq import DiagnosticField, ExecStatus, Format, PipelineStatus, TransactionStatus
 from psycopg.pq.abc import PGresult
@@ -30,7 +31,7 @@ class Statement:
 
     __slots__ = ("formats", "name", "query", "result", "types", "values")
 
-    def __init__(self, sql: str, parameters: Mapping[str, Any], transformer: Transformer) -> None:
+    def __init__(self, sql: str, parameters: Mapping[str, Any], transformer: abc.Transformer) -> None:
         self.query, names = _number_placeholders(sql, transformer.encoding)
         self.values = transformer.dump_sequence([parameters[name] for name in names], [PyFormat.AUTO] * len(names))
         self.types = transformer.types

@@ -220,7 +220,8 @@ class TestThroughPgBouncer:
             config = worker_config(database="pooled")
             with closing(MaintenanceSession(config)) as maintenance:
                 # PgBouncer reuses the most recently released session, which is the maintenance session.
-                with maintenance.transaction(), closing(Session("pooled", child.application_name)) as session:
+                with maintenance.transaction() as held, closing(Session("pooled", child.application_name)) as session:
+                    sql(held, "SELECT 1")
                     sql(session.connection, "SELECT 1")
                 dead_children = DeadChildren(config, maintenance, Quarantine("recovered"), lambda jobs: None)
 

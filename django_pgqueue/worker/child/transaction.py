@@ -8,8 +8,8 @@ Statements share a round trip unless one needs the result of another:
                            admit, as decided from that state
                            claim, from the positions of the admitted jobs; COMMIT
 
-Whatever depends on the claim's result follows the commit. If it fails, the loop proceeds as if the response to the
-COMMIT had been lost.
+Behind a pooler, COMMIT is never part of the first round trip. If a statement after the commit fails, the loop proceeds
+as if the response to the COMMIT had been lost.
 """
 
 import logging

@@ -77,12 +77,13 @@ def next_trips(proxy, driver):
 
 @pytest.mark.parametrize("count", [1, 3])
 @pytest.mark.parametrize("result", [None, "42"])
-def test_successes_and_the_next_claim_take_one(proxy, begin, start, count, result):
+def test_successes_and_the_next_claim_take_one_or_two_behind_a_pooler(proxy, begin, start, count, result):
     ids = enqueue_jobs(2 * count)
     driver = start(concurrency=count)
     driver.finish(count, lambda claim: Succeeded(claim, result))
+    direct, pooled = [[*begin, "succeed", "claim", "COMMIT"]], [[*begin, "succeed", "claim"], ["COMMIT"]]
 
-    assert next_trips(proxy, driver) == [[*begin, "succeed", "claim", "COMMIT"]]
+    assert next_trips(proxy, driver) == (direct if begin == ["BEGIN"] else pooled)
     assert driver.ids_in_flight == set(ids[count:])
 
 
@@ -94,12 +95,12 @@ def test_a_retry_and_the_next_claim_take_two(proxy, begin, start):
     assert next_trips(proxy, driver) == [[*begin, "retry"], ["claim", "COMMIT"]]
 
 
-def test_a_claim_alone_takes_one(proxy, begin, start):
+def test_a_claim_alone_takes_one_or_two_behind_a_pooler(proxy, begin, start):
     enqueue()
     driver = start(concurrency=2)
     enqueue()
 
-    assert next_trips(proxy, driver) == [["claim"] if begin == ["BEGIN"] else [*begin, "claim", "COMMIT"]]
+    assert next_trips(proxy, driver) == ([["claim"]] if begin == ["BEGIN"] else [[*begin, "claim"], ["COMMIT"]])
 
 
 def test_the_next_job_of_an_order_key_takes_three(proxy, begin, start):
