@@ -15,7 +15,6 @@ Python code is not safe against asynchronous exceptions, and why `ConnectionLimi
 import logging
 import threading
 import time
-from bisect import insort
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from contextvars import ContextVar
@@ -60,7 +59,7 @@ class Address(NamedTuple):
 class Borrower(Protocol):
     """A running attempt."""
 
-    permits: list["Permit"]
+    permits: list["Permit"]  # Granted or not.
 
     @property
     def has_ended(self) -> bool: ...
@@ -79,7 +78,9 @@ borrower: ContextVar[Borrower | None] = ContextVar("django_pgqueue_borrower", de
 @dataclass(slots=True, eq=False)
 class _Server:
     address: Address
-    permits: list["Permit"] = field(default_factory=list)  # Excludes permits from the reserve.
+    # Ordered sets, because a thousand tasks may be waiting.
+    permits: dict["Permit", None] = field(default_factory=dict)  # Excludes permits from the reserve.
+    waiting: dict["Permit", None] = field(default_factory=dict)  # Oldest first.
     spare: float = 0.0  # As last reported. Infinite if unknown, such as behind a pooler.
     full_until: float = 0.0
     limit_while_full: float = inf
@@ -94,9 +95,15 @@ class Permit:
     borrower: Borrower
     is_brief: bool
     asked_at: float = field(default_factory=time.monotonic)
+    is_retry: bool = False
     granted_at: float | None = None
     connection: Callable[[], Any] | None = None  # A weak reference.
     wake: threading.Lock = field(default_factory=threading.Lock)
+
+    @property
+    def is_for_holder(self) -> bool:
+        """Whether the attempt already has a permit."""
+        return any(each.granted_at is not None for each in self.borrower.permits)
 
     @property
     def is_abandoned(self) -> bool:
@@ -117,7 +124,7 @@ class ConnectionLimit:
         self._count_idle = count_idle
         self._lock = threading.Lock()
         self._servers: dict[Address, _Server] = {}
-        self._waiting: list[Permit] = []
+        self._additional: dict[Permit, None] = {}  # The waiting permits of attempts that have asked for several.
         self._reserved: list[Permit] = []
         self._warn_at = self._poll_at = 0.0
 
@@ -129,8 +136,7 @@ class ConnectionLimit:
     def acquire(self, permit: Permit) -> None:
         """Wait until *permit* is granted, or raise `NoConnection`. Call `release` in either case."""
         with self._lock:
-            permit.wake.acquire(blocking=False)
-            insort(self._waiting, permit, key=attrgetter("asked_at"))  # A permit that retries keeps its position.
+            self._add(permit)
             self._grant()
         if permit.granted_at is not None:
             return
@@ -157,8 +163,10 @@ class ConnectionLimit:
             self._grant()
 
     def release_all(self, borrower: Borrower) -> None:
+        """Release the permits of an attempt that has ended. A thread that outlives it may go on waiting for `once`."""
         for permit in borrower.permits.copy():
-            self.release(permit)
+            if not (permit.is_brief and permit in permit.server.waiting):
+                self.release(permit)
 
     def room_for_idle(self, permit: Permit) -> float:
         """Return how many idle sessions fit next to the permits in use. The result is negative above the limit."""
@@ -198,28 +206,37 @@ class ConnectionLimit:
     def _limit(self, server: _Server) -> float:
         return server.limit_while_full if time.monotonic() < server.full_until else self._maximum or inf
 
+    def _add(self, permit: Permit) -> None:
+        server, permits = permit.server, permit.borrower.permits
+        permit.wake.acquire(blocking=False)
+        permits.append(permit)
+        server.waiting[permit] = None
+        if permit.is_retry:  # It keeps its position.
+            server.waiting = dict.fromkeys(sorted(server.waiting, key=attrgetter("asked_at")))
+        permit.is_retry = True
+        if len(permits) > 1:
+            self._additional |= {each: None for each in permits if each in each.server.waiting}
+
     def _grant(self) -> None:
-        if not self._waiting:
-            return
-        full_servers: set[_Server] = set()
         # Attempts that already hold a connection go first, because finishing them frees two.
-        holders = [permit for permit in self._waiting if permit.borrower.permits]
-        for permit in dict.fromkeys(holders + self._waiting) if holders else self._waiting.copy():
-            server = permit.server
-            if server in full_servers and not permit.borrower.permits:
-                continue
-            if server not in full_servers and self._has_room(server):
-                granted = server.permits
-            else:
-                full_servers.add(server)
-                if not (permit.borrower.permits and self._may_exceed_limit(permit)):
-                    continue
-                granted = self._reserved
-            permit.borrower.permits.append(permit)
-            granted.append(permit)
-            self._waiting.remove(permit)
-            permit.granted_at = time.monotonic()
-            permit.wake.release()
+        for permit in [each for each in self._additional if each.is_for_holder]:
+            if self._has_room(permit.server):
+                permit.server.permits[permit] = None
+                self._wake(permit)
+            elif self._may_exceed_limit(permit):
+                self._reserved.append(permit)
+                self._wake(permit)
+        for server in [*self._servers.values()]:
+            while server.waiting and self._has_room(server):
+                permit = next(iter(server.waiting))
+                server.permits[permit] = None
+                self._wake(permit)
+
+    def _wake(self, permit: Permit) -> None:
+        self._additional.pop(permit, None)
+        permit.server.waiting.pop(permit, None)
+        permit.granted_at = time.monotonic()
+        permit.wake.release()
 
     def _has_room(self, server: _Server) -> bool:
         if len(server.permits) >= self._limit(server):
@@ -242,7 +259,9 @@ class ConnectionLimit:
         return len(competing) < RESERVE or time.monotonic() > (competing[-1].granted_at or 0) + STALL_SECONDS
 
     def _remove(self, permit: Permit) -> None:
-        for permits in (self._waiting, self._reserved, permit.server.permits, permit.borrower.permits):
+        for members in (self._additional, permit.server.waiting, permit.server.permits):
+            members.pop(permit, None)
+        for permits in (self._reserved, permit.borrower.permits):
             if permit in permits:
                 permits.remove(permit)
         permit.granted_at = None
@@ -265,7 +284,7 @@ class ConnectionLimit:
             self._warn_at = now + WARNING_SECONDS
             logger.warning(
                 "Tasks are waiting for a database connection (%d waiting, %d in use, database %r, role %r): %s.",
-                sum(each.server is server for each in self._waiting.copy()),
+                len(server.waiting),
                 len(server.permits),
                 server.address.dbname,
                 server.address.user or "(default)",

@@ -54,7 +54,10 @@ class Holders:
         assert self.go.wait(PATIENCE_SECONDS)
 
     def wait_for(self, connected, waiting=0):
-        wait_until(lambda: (len(self.pids), len(session_pool.limit()._waiting)) == (connected, waiting))
+        def count_waiting():
+            return sum(len(server.waiting) for server in [*session_pool.limit()._servers.values()])
+
+        wait_until(lambda: (len(self.pids), count_waiting()) == (connected, waiting))
 
 
 @pytest.fixture
