@@ -90,8 +90,6 @@ def buffers_for_jobs(session, places, **changes):
 @pytest.mark.parametrize("is_spread", [False, True], ids=["one range", "random ranges"])
 @pytest.mark.parametrize("kind", ["queues", "priorities", "named queues"])
 def test_a_hundred_times_the_dormant_ranges_cost_at_most_three_times_the_buffers(session, kind, is_spread):
-    if kind == "named queues" and session.connection.info.server_version < 170_000:
-        pytest.skip("This version searches the index once for each name.")
     rng, buffers = random.Random(0), []
     for count in (5, 500):
         names, priorities = (
@@ -102,7 +100,9 @@ def test_a_hundred_times_the_dormant_ranges_cost_at_most_three_times_the_buffers
         queues = Queues(named=tuple(names) if kind == "named queues" else ())
         buffers.append(buffers_for_jobs(session, places, queues=queues))
 
-    assert 0 < buffers[1] <= 3 * buffers[0]
+    # Before version 17, PostgreSQL searches the index once for each name.
+    is_linear = kind == "named queues" and session.connection.info.server_version < 170_000
+    assert 0 < buffers[1] <= (100 if is_linear else 3) * buffers[0]
 
 
 def test_a_few_dormant_ranges_stay_known(session):
