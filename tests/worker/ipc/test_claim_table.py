@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from django_pgqueue.core.outcomes import Claim
-from django_pgqueue.worker.ipc.claim_table import ClaimState, ClaimTable, Vitals
+from django_pgqueue.worker.ipc.claim_table import ClaimState, ClaimTable, Vitals, anonymous_file
 
 LARGEST = 2**63 - 1
 
@@ -158,7 +158,7 @@ def test_vitals_are_written_by_name_without_touching_other_words(table):
 @pytest.mark.parametrize("vital_signs", [8, 9, len(Vitals._fields) + 3])
 def test_table_layout_is_compatible_across_releases(vital_signs):
     """Another release may have fewer or more vitals."""
-    descriptor = os.memfd_create("table")
+    descriptor = anonymous_file()
     os.truncate(descriptor, 8 * (vital_signs + 1) + 3 * 32)
     table = ClaimTable(descriptor, vital_signs)
 
