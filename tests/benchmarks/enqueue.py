@@ -2,19 +2,25 @@
 enqueue: jobs per second from one client, one per transaction (`single`) or in bulk (`bulk`).
 
 `client_us_per_job` is the client's CPU time. As baselines, pgbench inserts one plain row, or a thousand at a time.
+`single-prepared` enables prepared statements in Django's DATABASES, as asyncpg does for pgqueuer by default.
 """
 
 from functools import partial
 
 from .bench import SCRIPTS, BenchmarkError, Case, Measurements, Options, Stage
-from .systems import System
+from .systems import System, Variant
 
 ROWS = 1_000  # Rows per statement in insert_many.sql.
+PREPARED = Variant(options={"database": {"server_side_binding": True, "prepare_threshold": 5}})
 QUICK = 5  # --quick divides the number of jobs by this.
 
 
 def cases(options: Options) -> list[Case]:
-    found = []
+    found = [
+        Case(own.name, "single-prepared", partial(_enqueue, own, "single", _count(options, own.single_jobs), PREPARED))
+        for own in options.ours
+        if options.wants("single-prepared")
+    ]
     for name in ("single", "bulk"):
         if not options.wants(name):
             continue
@@ -31,8 +37,8 @@ def _count(options: Options, jobs: int) -> int:
     return options.jobs or (jobs // QUICK if options.quick else jobs)
 
 
-def _enqueue(system: System, mode: str, jobs: int) -> Measurements:
-    stage = Stage(system, system.idle)
+def _enqueue(system: System, mode: str, jobs: int, variant: Variant | None = None) -> Measurements:
+    stage = Stage(system, variant or system.idle)
     result = stage.drive(mode, jobs)
     waiting = system.waiting(stage.database)
     if waiting != jobs:

@@ -107,6 +107,9 @@ SUMMARY = {
         for slots in ("1 slot", "4 slots")
     },
     ("Single enqueue, jobs/s", PGQUEUER): Goal("enqueue", ("single", "per_s"), (PGQUEUER, "single", "per_s"), "≥", 1),
+    ("Single enqueue, prepared, jobs/s", PGQUEUER): Goal(
+        "enqueue", ("single-prepared", "per_s"), (PGQUEUER, "single", "per_s"), "≥", None
+    ),
     ("Single enqueue, jobs/s", "Celery"): Goal("enqueue", ("single", "per_s"), (CELERY, "single", "per_s"), "≥", None),
     ("No-op drain, 1 process, jobs/s", GRAPHILE): Goal(
         "drain", ("sync-1", "jobs_per_s"), (GRAPHILE, "async-1", "jobs_per_s"), "≥", 1.1

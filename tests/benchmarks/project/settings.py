@@ -17,6 +17,7 @@ DATABASES = {
         "PASSWORD": _conninfo.get("password", ""),
         "HOST": _conninfo.get("host", ""),
         "PORT": _conninfo.get("port", ""),
+        "OPTIONS": OPTIONS.get("database", {}),
         "CONN_MAX_AGE": OPTIONS.get("conn_max_age", 600),  # With 0, some systems spend most of their time connecting.
     }
 }
