@@ -17,6 +17,7 @@ from django_pgqueue.messaging import broker, publishing
 from django_pgqueue.models import calls, search, slices
 from django_pgqueue.worker import quarantine
 from django_pgqueue.worker.child import in_flight, loop
+from django_pgqueue.worker.ipc import fork_server
 from django_pgqueue.worker.maintenance import pause_watcher
 from django_pgqueue.worker.slots import interrupter, job
 from django_pgqueue.worker.supervisor import hangs, listener, restarts, supervisor
@@ -116,6 +117,8 @@ CHILD_PROCESSES = {
     "Blocked interpreter before the child is killed": [hangs.UNRESPONSIVE_SECONDS],
     "Running without a supervisor": [LEASE_SECONDS / 3],
     "Restart delay": [restarts.FIRST_RESTART_PAUSE_SECONDS, restarts.LONGEST_RESTART_PAUSE_SECONDS],
+    "Importing the project for `--preload`": [fork_server.LOAD_SECONDS],
+    "Wait for the fork server's reply": [fork_server.REPLY_SECONDS],
 }
 ADMIN = {
     "Length of a search": [search.MAX_SEARCH_CHARS],
