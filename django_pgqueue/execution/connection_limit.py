@@ -89,16 +89,26 @@ class _Server:
 
 @dataclass(slots=True, eq=False)
 class Permit:
-    """Permission to hold one connection. *is_brief* is true for the short transactions of `once`."""
+    """
+    Permission to hold one connection.
+
+    *is_brief* is true for the short transactions of `once`, and *is_for_cleanup* if the task was already interrupted.
+    """
 
     server: _Server
     borrower: Borrower
     is_brief: bool
+    is_for_cleanup: bool
     asked_at: float = field(default_factory=time.monotonic)
     is_retry: bool = False
     granted_at: float | None = None
     connection: Callable[[], Any] | None = None  # A weak reference.
     wake: threading.Lock = field(default_factory=threading.Lock)
+
+    def raise_if_interrupted(self) -> None:
+        """Keep an interrupted task from starting the query that needs this permit. Nothing would cancel it."""
+        if not self.is_brief and (self.borrower.has_ended if self.is_for_cleanup else self.borrower.is_interrupted):
+            raise NoConnection("The task was interrupted while it waited for a database connection.")
 
     @property
     def is_for_holder(self) -> bool:
@@ -131,7 +141,7 @@ class ConnectionLimit:
     def new_permit(self, address: Address, borrower: Borrower, *, is_brief: bool) -> Permit:
         """Return a permit to pass to `acquire`."""
         server = self._servers.get(address) or self._servers.setdefault(address, _Server(address))
-        return Permit(server, borrower, is_brief)
+        return Permit(server, borrower, is_brief, is_for_cleanup=borrower.is_interrupted)
 
     def acquire(self, permit: Permit) -> None:
         """Wait until *permit* is granted, or raise `NoConnection`. Call `release` in either case."""
@@ -143,8 +153,7 @@ class ConnectionLimit:
         with permit.borrower.waiting(WAIT_SECONDS + POLL_SECONDS):
             while True:
                 is_granted = permit.wake.acquire(timeout=POLL_SECONDS)
-                if permit.borrower.is_interrupted and not permit.is_brief:
-                    raise NoConnection("The task was interrupted while it waited for a database connection.")
+                permit.raise_if_interrupted()
                 if is_granted:
                     return
                 if time.monotonic() > permit.asked_at + WAIT_SECONDS:

@@ -179,14 +179,18 @@ class _Driver:
         if attempt is None or attempt.has_ended:
             return _reuse_session(_reusable_sessions(parameters)) or self._open(parameters)
         permit = _limit.new_permit(Address.of(parameters), attempt, is_brief=is_recording_effect.get())
+        connection = None
         try:
             _limit.acquire(permit)
             while (connection := self._connect_with(permit, parameters)) is None:
                 _limit.release(permit)
                 _limit.acquire(permit)
+            permit.raise_if_interrupted()
             setattr(connection, _PERMIT, permit)
             _limit.connected(permit, weakref.ref(connection))
         except BaseException:
+            if connection is not None:
+                connection.close()
             _limit.release(permit)
             raise
         return connection

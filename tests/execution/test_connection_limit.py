@@ -255,6 +255,48 @@ def test_cancelled_async_task_does_not_use_the_connection_it_waited_for(make_slo
     assert not Mark.objects.exists()
 
 
+def test_async_task_that_is_cancelled_while_it_connects_runs_no_query(make_slots, monkeypatch):
+    is_connecting, may_connect, open_session = threading.Event(), threading.Event(), session_pool._Driver._open
+
+    def open_slowly(driver, parameters):
+        is_connecting.set()
+        assert may_connect.wait(PATIENCE_SECONDS)
+        return open_session(driver, parameters)
+
+    connection.ensure_connection()
+    monkeypatch.setattr(session_pool._Driver, "_open", open_slowly)
+    job = submit(make_slots(1), lambda: Mark.objects.acreate(note="late"), tasks.act_async)
+    assert is_connecting.wait(PATIENCE_SECONDS)
+    job.code.interrupt(TaskCancelled)
+    wait_until(lambda: job.code.reason)
+    may_connect.set()
+
+    assert isinstance(ended(job).error, TaskCancelled)
+    assert not Mark.objects.exists()
+
+
+def test_cleanup_of_an_interrupted_task_waits_for_a_connection(make_slots, holders):
+    slots, has_started = make_slots(2, max_connections=1), threading.Event()
+
+    async def work():
+        try:
+            has_started.set()
+            await asyncio.Event().wait()
+        finally:
+            await Mark.objects.acreate(note="cleaned up")
+
+    submit(slots, holders.hold)
+    holders.wait_for(connected=1)
+    job = submit(slots, work, tasks.act_releasing)
+    assert has_started.wait(PATIENCE_SECONDS)
+    job.code.interrupt(TaskCancelled)
+    holders.wait_for(connected=1, waiting=1)
+    holders.go.set()
+
+    assert isinstance(ended(job).error, TaskCancelled)
+    assert Mark.objects.count() == 1
+
+
 async def count_in_a_group():
     async with asyncio.TaskGroup() as group:
         group.create_task(Mark.objects.acount())
