@@ -7,6 +7,7 @@ from contextlib import ExitStack
 
 import psycopg
 import pytest
+from asgiref.sync import sync_to_async
 from django.db import connection, connections, transaction
 
 from django_pgqueue import once
@@ -16,6 +17,8 @@ from django_pgqueue.exceptions import TaskCancelled
 from django_pgqueue.execution import connection_limit, session_pool
 from django_pgqueue.models import Job, JobAttempt, Worker
 from django_pgqueue.monitoring.doctor import examine
+from django_pgqueue.worker.slots.interrupter import Interrupter
+from django_pgqueue.worker.slots.interruption import AsyncCall
 from tests.monitoring.test_health import register_fake_worker
 from tests.support.app import tasks
 from tests.support.app.models import Mark
@@ -273,6 +276,21 @@ def test_async_task_that_is_cancelled_while_it_connects_runs_no_query(make_slots
 
     assert isinstance(ended(job).error, TaskCancelled)
     assert not Mark.objects.exists()
+
+
+def test_waiting_tasks_are_interrupted_before_those_that_hold_a_connection(make_slots, holders, monkeypatch):
+    slots, interrupted = make_slots(2, max_connections=1), []
+    holder = submit(slots, lambda: sync_to_async(holders.hold)(), tasks.act_async)
+    holders.wait_for(connected=1)
+    waiter = submit(slots, Mark.objects.aexists, tasks.act_async)
+    holders.wait_for(connected=1, waiting=1)
+    monkeypatch.setattr(AsyncCall, "interrupt", lambda code, reason: interrupted.append(code))
+    interrupter = Interrupter(slots.running)
+
+    interrupter.interrupt_all(TaskCancelled)
+    interrupter._interrupt_due()
+
+    assert interrupted == [waiter.code, holder.code]
 
 
 def test_cleanup_of_an_interrupted_task_waits_for_a_connection(make_slots, holders):

@@ -13,6 +13,7 @@ from math import inf
 from django_pgqueue.exceptions import Interruption, TaskTimeout
 from django_pgqueue.worker.threads import RestartingThread
 
+from .interruption import AsyncCall, SyncCall
 from .job import InFlightJob
 
 REPEAT_SECONDS = 5.0  # The interval between interruptions of the same task.
@@ -61,6 +62,7 @@ class Interrupter(RestartingThread):
         self._next_at = inf
         running = self._running()
         self._interrupt_at = {job: self._interrupt_at[job] for job in running if job in self._interrupt_at}
+        due: list[tuple[SyncCall | AsyncCall, type[Interruption]]] = []
         for job in running:
             if (soft_timeout := job.soft_timeout) is not None and soft_timeout.at <= time.monotonic():
                 soft_timeout.expire()
@@ -70,7 +72,10 @@ class Interrupter(RestartingThread):
             at = self._interrupt_at.setdefault(job, at)
             if at <= time.monotonic():
                 self._interrupt_at[job] = time.monotonic() + REPEAT_SECONDS
-                job.code.interrupt(reason)
+                due.append((job.code, reason))
+        # Otherwise a waiting task could get a connection that an interruption frees, and start its query.
+        for code, reason in sorted(due, key=lambda each: each[0].is_connected):
+            code.interrupt(reason)
         # A committing transaction has its own timeouts, and may outlast the task's deadline.
         self._next_at = min((self._next_check_at(job) for job in running if not job.is_finalizing), default=inf)
         return None if self._next_at == inf else max(self._next_at - time.monotonic(), 0.0)

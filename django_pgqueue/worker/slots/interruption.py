@@ -73,6 +73,10 @@ class SyncCall:
         return self._in_user_code
 
     @property
+    def is_connected(self) -> bool:
+        return any(wrapper.connection is not None for wrapper in list(self._wrappers))
+
+    @property
     def was_interrupted(self) -> bool:
         """Whether an exception may have arrived at an arbitrary point."""
         return self.reason is not None or self._sent > 0
@@ -233,6 +237,10 @@ class AsyncCall:
         self._opened: list[_OpenConnection] = [
             (wrapper, wrapper.connection) for wrapper in wrappers if wrapper.connection is not None
         ]
+
+    @property
+    def is_connected(self) -> bool:
+        return any(not getattr(raw, "closed", False) for _, raw in list(self._opened))
 
     async def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Await *coroutine*. If `interrupt` cancels it, raise the interruption instead of ``CancelledError``."""
