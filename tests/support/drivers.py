@@ -126,7 +126,7 @@ class LoopDriver:
     def begin_task(self, interrupt: Callable[[type[Interruption]], None]) -> Claim:
         """Mark the next job as started. *interrupt* is called when its task should be interrupted."""
         job = self._take()
-        job.code = SimpleNamespace(reason=None, interrupt=interrupt)
+        job.code = SimpleNamespace(reason=None, is_connected=False, interrupt=interrupt)
         self.loop._slots._running[job.claim.job_id] = job
         return job.claim
 
