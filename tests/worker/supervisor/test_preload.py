@@ -1,5 +1,6 @@
 """``runworker --preload``: children are forked from a server that has imported the project."""
 
+import gc
 import os
 import re
 import signal
@@ -300,10 +301,11 @@ class TestLauncher:
         self.assert_is_ignored(launcher, caplog, "importing the project leaves the thread")
 
     @pytest.mark.slow
-    def test_a_server_that_does_not_reply_is_killed(self, launcher, monkeypatch):
+    def test_a_server_that_does_not_reply_is_killed(self, launcher):
+        gc.collect()  # This may close descriptors of earlier tests.
         before = len(list(Path("/dev/fd").iterdir()))
-        monkeypatch.setattr(fork_server, "REPLY_SECONDS", 0.05)
         wait_until(launcher.prepare, "the server")
+        launcher._server._socket.settimeout(0.05)  # REPLY_SECONDS also limits the wait for the server's exit.
         [server] = launcher.poll()
         os.kill(server, signal.SIGSTOP)
 
