@@ -58,12 +58,15 @@ async def read_gather_and_write(count):
     """Finish only if *count* jobs wait here at the same time."""
     await Mark.objects.filter(note="none").aexists()
     await _gathering.setdefault(count, asyncio.Barrier(count)).wait()
-    await Mark.objects.acreate(note="gathered", made_by=str(await sync_to_async(_session_id)()))
+    await Mark.objects.acreate(note="gathered", made_by=str(await sync_to_async(_count_task_sessions)()))
 
 
-def _session_id():
-    connection.ensure_connection()
-    return connection.connection.info.backend_pid
+def _count_task_sessions():
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT count(*) FROM pg_stat_activity WHERE application_name = current_setting('application_name')"
+        )
+        return cursor.fetchone()[0]
 
 
 if "BEFORE_THE_DEPLOY" not in os.environ:
