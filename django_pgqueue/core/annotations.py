@@ -1,16 +1,18 @@
 """Convert arguments that a person typed as JSON to the types in the task's annotations, such as ``UUID``."""
 
 import inspect
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable
 from datetime import date, datetime, time, timedelta
 from decimal import Decimal
 from types import NoneType, SimpleNamespace, UnionType
 from typing import Any, Union, get_args, get_origin, get_type_hints
 from uuid import UUID
 
+from django.utils import timezone
+
 from . import typed_values
+from .conf import uses_time_zones
 from .parsing import MAX_SECONDS, parse_duration
-from .serialization import signature_of
 
 TYPES = {kind.__name__: kind for kind in (UUID, date, datetime, time, timedelta, Decimal)}
 
@@ -19,11 +21,11 @@ def with_annotated_types(
     function: Callable[..., Any], takes_context: bool, args: list[Any], kwargs: dict[str, Any]
 ) -> tuple[list[Any], dict[str, Any]]:
     """
-    Return *args* and *kwargs*, converted where *function* annotates one of TYPES, alone, optional or in a list.
+    Return *args* and *kwargs*, converted where *function* annotates one of TYPES: alone, optional or in a container.
 
     Raise ``ValueError`` if a value is not valid for its type. The call need not match the signature.
     """
-    parameters = signature_of(function).parameters
+    parameters = inspect.signature(function).parameters
 
     def convert(name: str, value: Any) -> Any:
         try:
@@ -46,13 +48,21 @@ def _resolve(annotation: Any, function: Callable[..., Any]) -> Any:
 
 
 def _convert(value: Any, hint: Any) -> Any:
-    origin, members = get_origin(hint), [each for each in get_args(hint) if each is not NoneType]
-    if origin in (Union, UnionType) and len(members) == 1:
-        return _convert(value, members[0])
-    if origin in (list, Sequence, Collection, Iterable) and members and isinstance(value, list):
+    members = [member for member in get_args(hint) if member not in (NoneType, ...)]
+    if get_origin(hint) in (Union, UnionType):
+        return _convert(value, members[0]) if len(members) == 1 else value
+    if isinstance(value, list) and len(members) == 1:
         return [_convert(item, members[0]) for item in value]
+    if isinstance(value, dict) and len(members) == 2:
+        return {key: _convert(item, members[1]) for key, item in value.items()}
     if value is None or hint not in TYPES.values():
         return value
     if hint is timedelta:
         return timedelta(seconds=parse_duration(value, minimum=-MAX_SECONDS))
-    return typed_values.parse(str(value), hint.__name__.lower())
+    converted = typed_values.parse(str(value), hint.__name__.lower())
+    return in_current_time_zone(converted) if hint is datetime else converted
+
+
+def in_current_time_zone(value: datetime) -> datetime:
+    """Read a naive *value* as local time, as Django's forms do, unless USE_TZ is off."""
+    return timezone.make_aware(value) if timezone.is_naive(value) and uses_time_zones() else value

@@ -6,6 +6,7 @@ workers have locked. The UPDATE then marks them as running, counts the attempt a
 is the basic form; the other statements are variations of it.
 
 ``Job.objects.claim()`` calls `scan_and_claim`. Workers cache the result of the scan and call `claim` directly.
+``pgqueue run`` calls `claim_by_id`.
 
 Jobs are claimed from *ranges*. A range is the pending jobs of one queue and priority, and a claim starts at its cursor.
 Because rows are read in index order, a claim sorts nothing and locks no more rows than its limit. `scan` explains
@@ -23,7 +24,7 @@ from typing import Any, NamedTuple
 
 from django_pgqueue.core.outcomes import Claim, ClaimedJob
 
-from .base import Connection, fetch
+from .base import Connection, change, fetch
 from .batches import Refused, savepoint, write_isolating_errors
 from .fence import TOKEN
 from .scan import QueueRange, scan_queues
@@ -309,3 +310,36 @@ def earlier_attempts(connection: Connection, jobs: Sequence[ClaimedJob]) -> dict
     for job_id, *attempt in fetch(connection, EARLIER_SQL, {"ids": retried}) if retried else ():
         found.setdefault(job_id, []).append(EarlierAttempt(*attempt))
     return found
+
+
+CLAIM_BY_ID_SQL = f"""
+UPDATE django_pgqueue_job {_SET_CLAIMED}
+ WHERE id = %(id)s
+   AND status COLLATE "C" = 'pending'
+   -- In an order, only the due time makes a retry wait for the rate limit.
+   AND available_at <= clock_timestamp()
+RETURNING {CLAIMED_COLUMNS}
+"""
+
+# A released job of an order stays admitted, and would hold up the others until it is due.
+SCHEDULE_AGAIN_SQL = """
+UPDATE django_pgqueue_job
+   SET status = 'blocked',
+       lane_state = 'scheduled',
+       admission = NULL
+ WHERE id = %(id)s
+   AND status COLLATE "C" = 'pending'
+   AND lane IS NOT NULL
+   AND available_at > clock_timestamp()
+"""
+
+
+def claim_by_id(connection: Connection, job_id: int, owner: str, lease_seconds: float) -> ClaimedJob | None:
+    """Claim the job *job_id*, which this transaction has locked. Return ``None`` unless it is pending and due."""
+    rows = fetch(connection, CLAIM_BY_ID_SQL, {"id": job_id, "owner": owner, "lease_seconds": lease_seconds})
+    return next(iter(_to_jobs(rows, owner)), None)
+
+
+def schedule_again(connection: Connection, job_id: int) -> None:
+    """Take a job that was claimed early and then released out of its concurrency group's line until it is due."""
+    change(connection, SCHEDULE_AGAIN_SQL, {"id": job_id})

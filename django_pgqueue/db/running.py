@@ -1,12 +1,15 @@
-"""Change a running job on behalf of its task."""
+"""Change a running job, or its progress, on behalf of its task. Every write is fenced."""
 
+import json
 from collections.abc import Mapping
 from typing import Any
 
+from django_pgqueue.core.errors import storable_text
+from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.outcomes import Claim
 
-from .base import Connection, fetch
-from .fence import FENCE_OF_ONE, fences
+from .base import Connection, change, fetch, text_for
+from .fence import FENCE, FENCE_OF_ONE, fences
 
 # The columns that a task may change, and their types.
 COLUMNS = {
@@ -30,3 +33,59 @@ def _assignment(name: str) -> str:
     if name == "initial_metadata":  # only the first value is kept
         return "initial_metadata = COALESCE(initial_metadata, %(initial_metadata)s::jsonb)"
     return f"{name} = %({name})s::{COLUMNS[name]}"
+
+
+# A process that lost a claim may hold a later claim on the same job, so the values are keyed by id and version.
+_PROGRESS = "%(values)s::jsonb -> (id || ':' || claim_version)"
+
+# Returns the ids of the jobs that were skipped because their rows are locked.
+STORE_UNLOCKED_PROGRESS_SQL = f"""
+WITH held AS MATERIALIZED (
+    SELECT id
+      FROM django_pgqueue_job
+     WHERE id = ANY(%(ids)s::bigint[])
+       AND {FENCE}
+), unlocked AS MATERIALIZED (
+    SELECT id
+      FROM django_pgqueue_job
+     WHERE id = ANY(%(ids)s::bigint[])
+       AND {FENCE}
+     ORDER BY id
+       FOR NO KEY UPDATE SKIP LOCKED
+), stored AS (
+    UPDATE django_pgqueue_job SET progress = {_PROGRESS} WHERE id = ANY(ARRAY(SELECT id FROM unlocked))
+)
+SELECT ARRAY(SELECT id FROM held EXCEPT SELECT id FROM unlocked),
+       -- Don't keep the rows locked while the commit waits for the disk or a standby: heartbeats would skip them.
+       set_config('synchronous_commit', 'off', true)
+"""
+
+STORE_PROGRESS_SQL = f"""
+UPDATE django_pgqueue_job
+   SET progress = {_PROGRESS}
+ WHERE id = ANY(%(ids)s::bigint[])
+   AND {FENCE}
+"""
+
+
+def store_unlocked_progress(connection: Connection, values: Mapping[Claim, Progress]) -> set[int]:
+    """
+    Store the progress of each claim without waiting for row locks. Return the ids of the jobs that were locked.
+
+    The transaction must write nothing else, because its commit is not durable.
+    """
+    return set(fetch(connection, STORE_UNLOCKED_PROGRESS_SQL, _progress_parameters(connection, values))[0][0])
+
+
+def store_progress(connection: Connection, claim: Claim, progress: Progress) -> None:
+    """Store the *progress* of *claim* in the caller's transaction, waiting for the row's lock."""
+    change(connection, STORE_PROGRESS_SQL, _progress_parameters(connection, {claim: progress}))
+
+
+def _progress_parameters(connection: Connection, values: Mapping[Claim, Progress]) -> dict[str, Any]:
+    storable = text_for(connection)
+    documents = {
+        f"{claim.job_id}:{claim.version}": {"done": done, "total": total, "message": storable(storable_text(message))}
+        for claim, (done, total, message) in values.items()
+    }
+    return {"ids": [claim.job_id for claim in values], "fences": fences(values), "values": json.dumps(documents)}

@@ -38,8 +38,7 @@ from django_pgqueue.core.states import Status
 from django_pgqueue.db import actions, leases
 from django_pgqueue.db.base import execute, is_lock_conflict
 from django_pgqueue.db.batches import bounded_waits
-from django_pgqueue.db.claim import earlier_attempts
-from django_pgqueue.db.claim_by_id import claim_by_id, schedule_again
+from django_pgqueue.db.claim import claim_by_id, earlier_attempts, schedule_again
 from django_pgqueue.db.connection import Session
 from django_pgqueue.db.limits import admission, offers
 from django_pgqueue.db.reconnect import describe

@@ -1,7 +1,7 @@
 """
 Store a task's progress where there is no control loop: in tests and in a foreground run.
 
-A worker's child stores the progress of all its jobs in one statement instead; see `worker.child.progress`.
+A worker's child stores the progress of all its jobs in one statement instead; see `worker.child.completion`.
 """
 
 import logging
@@ -17,7 +17,7 @@ from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.db.base import ERRORS
 from django_pgqueue.db.batches import bounded_waits
 from django_pgqueue.db.connection import Session
-from django_pgqueue.db.progress import store, store_unlocked
+from django_pgqueue.db.running import store_progress, store_unlocked_progress
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -36,7 +36,7 @@ def store_last(database: str, claim: Claim, progress: Progress) -> None:
         return
     try:
         with transaction.atomic(using=database), bounded_waits(connection, LOCK_TIMEOUT_MILLISECONDS):
-            store(connection, claim, progress)
+            store_progress(connection, claim, progress)
     except ERRORS as error:
         log_not_stored(claim, error)
 
@@ -101,7 +101,7 @@ class ProgressWriter:
     def _store(self, session: Session, progress: Progress) -> bool:
         try:
             with session.single() as connection:
-                return not store_unlocked(connection, {self._claim: progress})
+                return not store_unlocked_progress(connection, {self._claim: progress})
         except psycopg.Error as error:
             logger.debug("Could not store the progress of job %s; retrying: %s", self._claim.job_id, error)
             return False

@@ -1,10 +1,16 @@
-"""Argument types for the commands, based on the parsers in `core.parsing`."""
+"""Parse and validate the arguments that the commands share. The types are based on `core.parsing`."""
 
 import argparse
 from collections.abc import Callable, Iterable
 from typing import Any, TypeVar
 
-from django.core.management.base import CommandParser
+from django.core.exceptions import ImproperlyConfigured
+from django.core.management.base import CommandError, CommandParser
+from django.db import connections
+
+from django_pgqueue.backend import PgQueueBackend, our_backends
+from django_pgqueue.compat import task_backends
+from django_pgqueue.core.parsing import did_you_mean, parse_queue_names
 
 T = TypeVar("T")
 
@@ -42,3 +48,35 @@ class Merge(argparse.Action):
 def as_list(value: str | Iterable[str] | None) -> list[str]:
     """Return the values of a repeatable option. ``call_command()`` passes a keyword argument on unchanged."""
     return [value] if isinstance(value, str) else list(value or ())
+
+
+def get_backend(alias: str) -> PgQueueBackend:
+    """Return the backend *alias*. Raises ``CommandError`` if it is not a correctly configured PgQueueBackend."""
+    if alias not in task_backends:
+        raise CommandError(f"There is no backend {alias!r} in TASKS. Choices are: {', '.join(sorted(task_backends))}.")
+    backend = task_backends[alias]
+    if not isinstance(backend, PgQueueBackend):
+        raise CommandError(f"TASKS[{alias!r}] is {type(backend).__name__}; this command needs PgQueueBackend.")
+    try:
+        for each in (backend, *our_backends()):
+            each.settings  # noqa: B018 (validates the options, as the system checks do)
+    except ImproperlyConfigured as error:
+        raise CommandError(str(error)) from error
+    if backend.database not in connections.settings:
+        raise CommandError(f"TASKS[{alias!r}]['OPTIONS']['DATABASE']: {backend.database!r} is not in DATABASES.")
+    return backend
+
+
+def served_queue_names(backend: PgQueueBackend, values: str | Iterable[str] | None) -> list[str]:
+    """Return the queues that *values* name for a worker. An empty value, as from an unset variable, names none."""
+    return parse_queue_names([value for value in as_list(values) if value], backend.queues)
+
+
+def check_queues(backend: PgQueueBackend, named: Iterable[str]) -> None:
+    """Raise ``CommandError`` if *named* has a queue that is not in QUEUES. An empty QUEUES allows any name."""
+    unknown = sorted(set(named) - backend.queues) if backend.queues else []
+    if unknown:
+        raise CommandError(
+            f"Unknown queue {', '.join(map(repr, unknown))}.{did_you_mean(unknown[0], backend.queues)} "
+            f"TASKS[{backend.alias!r}]['QUEUES'] contains: {', '.join(sorted(backend.queues))}."
+        )

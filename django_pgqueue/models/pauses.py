@@ -21,7 +21,7 @@ class Pause(models.Model):
     until = models.DateTimeField(_("until"), null=True, blank=True)
     # The names of the workers that have acknowledged the pause. Workers of earlier releases never do.
     heeded_by = models.JSONField(_("acknowledged by"), default=list)
-    # NULL unless the pause is an outage; see `db.outages`.
+    # NULL unless the pause is an outage; see `db.paused_queues`.
     probe_at = models.DateTimeField(_("next probe at"), null=True, blank=True)
 
     objects = QueueQuerySet.as_manager()

@@ -108,7 +108,7 @@ class Worker(models.Model):
     refused = models.JSONField(_("refused jobs"), null=True, blank=True)
     # The reply to a stack request, until the requester has read it. See `db.stacks`.
     stack = models.JSONField(_("stack"), null=True, blank=True)
-    # Set and cleared by operators. See `worker.maintenance.drain`.
+    # Set and cleared by operators. See `worker.maintenance.pause_watcher`.
     drained_at = models.DateTimeField(_("drained at"), null=True, blank=True)
     # False once the worker has obeyed a drain. NULL for earlier releases, which ignore it.
     is_claiming = models.BooleanField(_("claims jobs"), null=True, blank=True)

@@ -7,6 +7,8 @@ They add to the problems from `find_problems`. Their messages appear only in a t
 import time
 from collections.abc import Iterator
 
+from django.core import checks
+from django.core.checks.registry import registry as check_registry
 from django.db import connections
 
 from django_pgqueue import registry
@@ -25,8 +27,7 @@ from django_pgqueue.problems.locks import describe_session
 from django_pgqueue.problems.problem import Problem, Severity, quoted
 from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS, serves
 
-from . import app_checks
-
+CHECK_TAG = "pgqueue_doctor"  # system checks with this tag add their findings
 MANY_DEAD_ROWS = 10_000  # below this, old snapshots are not reported
 OLD_SNAPSHOT_SECONDS = 300.0
 CLOCK_SKEW_SECONDS = 2.0
@@ -57,7 +58,7 @@ def examine(alias: str) -> list[Problem]:
         found += list(_pooler(alias)) or _connections(connection)  # a pooler has limits of its own
         found += _unused_slots(connection, alias)
     found += examine_tasks(alias)
-    found += app_checks.findings(alias)
+    found += _tagged_checks(alias)
     order = list(Severity)
     return sorted(found, key=lambda problem: order.index(problem.severity))
 
@@ -293,3 +294,29 @@ def _unused_slots(connection: Connection, alias: str) -> Iterator[Problem]:
                 "Unless the slots are intended as spare capacity, change the worker's --queue or --exclude-queue, or "
                 "move them to a worker that serves that queue.",
             )
+
+
+def _tagged_checks(alias: str) -> Iterator[Problem]:
+    """Yield a problem for each message of the tagged checks. A check that raises doesn't affect the others."""
+    registered = check_registry.get_checks(include_deployment_checks=True)
+    tagged = [check for check in registered if CHECK_TAG in check.tags]
+    for check in sorted(tagged, key=_check_name):
+        try:
+            messages = check(app_configs=None, databases=[alias])
+            problems = [_as_problem(message) for message in messages if not message.is_silenced()]
+        except Exception as error:
+            text = f"The check {_check_name(check)} raised {type(error).__name__}: {error}"
+            problems = [Problem("failed_check", Severity.ERROR, text, "Fix the check, or report this to its author.")]
+        yield from problems
+
+
+def _check_name(check: object) -> str:
+    return f"{check.__module__}.{getattr(check, '__qualname__', type(check).__qualname__)}"
+
+
+def _as_problem(message: checks.CheckMessage) -> Problem:
+    if message.is_serious(checks.ERROR):
+        severity = Severity.ERROR
+    else:
+        severity = Severity.WARNING if message.is_serious(checks.WARNING) else Severity.INFO
+    return Problem(message.id or "check", severity, str(message.msg), str(message.hint or ""))

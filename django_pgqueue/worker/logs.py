@@ -19,7 +19,7 @@ from django_pgqueue.core.text import escape_line, escape_lines
 from django_pgqueue.execution.attempt import current
 from django_pgqueue.logs import JobFilter
 
-from .call_thread import Call, CallThread
+from .threads import Call, CallThread
 
 # The package's logger, and those that Django and libraries use on the worker's threads.
 LOGGERS = ("django_pgqueue", "psycopg", "django.dispatch", "asyncio")

@@ -5,7 +5,7 @@ import re
 import pytest
 from django.db import connection
 
-from django_pgqueue.db import outages
+from django_pgqueue.db import paused_queues
 from django_pgqueue.models import Pause, Worker
 from tests.support.admin_pages import LIST as JOBS
 from tests.support.admin_pages import messages_of, text_of
@@ -32,7 +32,7 @@ def test_paused_queue_is_shown_on_job_list(admin):
 
 
 def test_outage_is_shown_on_job_list(admin):
-    outages.report(connection, "default", "email", "The provider is down.")
+    paused_queues.report_outage(connection, "default", "email", "The provider is down.")
 
     page = text_of(admin.get(JOBS))
 

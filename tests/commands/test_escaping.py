@@ -11,7 +11,7 @@ from django.core.management import CommandError, call_command
 from django.db import connection
 from django.utils import timezone
 
-from django_pgqueue.db import outages, paused_queues
+from django_pgqueue.db import paused_queues
 from django_pgqueue.db.limits.blocked_jobs import StalledGroup
 from django_pgqueue.management.commands import runworker
 from django_pgqueue.models import Job, Pause, ScheduleProgress, Worker
@@ -115,7 +115,7 @@ def test_no_command_prints_control_characters(capsys, command, flags):
     register_fake_worker(HOSTILE, seconds_since_loop=100)
     make_schedule(name=HOSTILE)
     paused_queues.pause(connection, "default", "email", HOSTILE, HOSTILE)
-    outages.report(connection, "default", HOSTILE, HOSTILE)
+    paused_queues.report_outage(connection, "default", HOSTILE, HOSTILE)
     words = {"health": ["pgqueue_health"], "show": ["pgqueue", "show", job.pk]}.get(command)
 
     try:

@@ -17,7 +17,7 @@ from django_pgqueue.db.connection import ADDRESSES_PER_HOST, Session, _connect_s
 from django_pgqueue.db.finalize import finalize
 from django_pgqueue.db.reconnect import Outage
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread
-from django_pgqueue.worker.watchdog import Watchdog
+from django_pgqueue.worker.threads import Watchdog
 from tests.support.helpers import (
     PATIENCE_SECONDS,
     InThread,

@@ -19,7 +19,7 @@ from django_pgqueue.models import Effect, Job, JobAttempt, Worker
 from django_pgqueue.worker.maintenance.recovery import DeadChild, DeadChildren
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from django_pgqueue.worker.quarantine import Quarantine
-from django_pgqueue.worker.watchdog import Watchdog
+from django_pgqueue.worker.threads import Watchdog
 from tests.faults.test_database_outage import worker_role as worker_role
 from tests.support.app import tasks
 from tests.support.app.models import Mark

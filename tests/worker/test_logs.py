@@ -8,15 +8,14 @@ import threading
 
 import pytest
 
-from django_pgqueue.worker import call_thread, threads
+from django_pgqueue.worker import threads
 from django_pgqueue.worker.child.schedule_sync import ScheduleSync
 from django_pgqueue.worker.child.supervisor_link import CommandReader
 from django_pgqueue.worker.logs import LogWriter
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread
 from django_pgqueue.worker.slots.interrupter import Interrupter
 from django_pgqueue.worker.supervisor.listener import Listener
-from django_pgqueue.worker.threads import RestartingThread
-from django_pgqueue.worker.watchdog import Watchdog
+from django_pgqueue.worker.threads import RestartingThread, Watchdog
 from tests.support.app.worker_tasks import fail, fail_with_a_broken_backoff, leave_mark
 from tests.support.helpers import PATIENCE_SECONDS, here, row, wait_until
 from tests.support.workers import PipeControlledJob, wait_for_mark, wait_for_status
@@ -114,7 +113,7 @@ def test_blocked_handler_does_not_delay_shutdown(add, capfd):
 
 
 def test_dropped_records_are_counted(add, monkeypatch):
-    monkeypatch.setattr(call_thread, "MAX_QUEUED_CALLS", 3)
+    monkeypatch.setattr(threads, "MAX_QUEUED_CALLS", 3)
     may_return = threading.Event()
     handler = add(Handler(lambda record: may_return.wait(PATIENCE_SECONDS)))
     with LogWriter().writing(lambda: True):

@@ -9,7 +9,7 @@ from django.db import Error
 from django_pgqueue.core.text import escape_line
 from django_pgqueue.db.reconnect import describe, migrate_command
 
-from ..backends import get_backend
+from ..arguments import get_backend
 from ..subcommands import actions, doctor, enqueue, listing, paused_queues, prune, run, schedules, show, stats, workers
 from ..subcommands.base import Invocation
 

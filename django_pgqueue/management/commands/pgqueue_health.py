@@ -10,8 +10,7 @@ from django_pgqueue.core.parsing import parse_duration
 from django_pgqueue.core.text import escape_line, escaped_json
 from django_pgqueue.monitoring import health
 
-from ..arguments import add_option, parsed_by
-from ..backends import check_queues, get_backend, served_queue_names
+from ..arguments import add_option, check_queues, get_backend, parsed_by, served_queue_names
 
 
 class Command(BaseCommand):

@@ -21,8 +21,7 @@ from django_pgqueue.worker.supervisor.os_signals import ShutdownSignals
 from django_pgqueue.worker.supervisor.supervisor import Supervisor
 
 from .. import reloader
-from ..arguments import add_option, parsed_by
-from ..backends import check_queues, get_backend, served_queue_names
+from ..arguments import add_option, check_queues, get_backend, parsed_by, served_queue_names
 
 EXAMPLES = """
 examples:

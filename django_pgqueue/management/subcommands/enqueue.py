@@ -9,13 +9,14 @@ from django.utils import dateparse
 
 from django_pgqueue import registry
 from django_pgqueue.compat import InvalidTask, Task, TaskResultDoesNotExist
+from django_pgqueue.core.annotations import in_current_time_zone, with_annotated_types
 from django_pgqueue.core.parsing import parse_choice, parse_duration, parse_integer, parse_json
+from django_pgqueue.core.serialization import check_call
 from django_pgqueue.exceptions import PgQueueError
 from django_pgqueue.models.search import task_paths
 
 from ..arguments import Merge, add_option, parsed_by
 from . import filters
-from .annotations import convert_call, in_current_time_zone
 from .base import Invocation, add_subcommand, job_id
 
 # The options that are named like keyword arguments of `Task.using`.
@@ -81,7 +82,9 @@ def enqueue(command: Invocation) -> None:
     options = command.options
     task = _find(options["task"])
     try:
-        args, kwargs = convert_call(task, options["call_args"] or [], options["call_kwargs"] or {})
+        args, kwargs = options["call_args"] or [], options["call_kwargs"] or {}
+        check_call(task.func, task.takes_context, args, kwargs)
+        args, kwargs = with_annotated_types(task.func, task.takes_context, args, kwargs)
         given = {"queue_name": options["queue"], **{name: options[name] for name in USING}}
         using = {name: value for name, value in given.items() if value is not None}
         result = (task.using(**using) if using else task).enqueue(*args, **kwargs)

@@ -2,15 +2,15 @@
 
 from typing import Any
 
+from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.parsing import parse_integer
-from django_pgqueue.core.states import Status
+from django_pgqueue.core.states import STATUS_TIME_FIELDS, CancelReason, Status
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import CALL_COLUMNS, PREVIEW_BYTES, UNREADABLE, call_of, stored_json, with_json_text
 
 from ..arguments import add_option, parsed_by
 from . import filters
 from .base import Invocation, add_subcommand
-from .summary import progress_text, status_label, status_time
 
 COLUMNS = (
     "id",
@@ -79,3 +79,27 @@ def _line(job: Job) -> str:
         # Without the arguments, secrets in the error's message can't be recognized.
         return f"{line}: {call.scrub(job.last_error) if call.is_complete else job.last_error.partition(':')[0]}"
     return line
+
+
+TIME_LABELS = {"available_at": "due", "claimed_at": "since", "finished_at": "at"}
+
+
+def status_label(job: Job) -> str:
+    """Return the job's status, or "expired" if it was cancelled for that reason."""
+    is_expired = (job.status, job.cancel_reason) == (Status.CANCELLED, CancelReason.EXPIRED)
+    return "expired" if is_expired else str(job.status)
+
+
+def status_time(job: Job) -> str:
+    """Return the timestamp relevant to the job's status: when it is due, was claimed or finished."""
+    column = STATUS_TIME_FIELDS[job.status]
+    return f"{TIME_LABELS[column]:<5} {getattr(job, column):%Y-%m-%d %H:%M:%S%z}"
+
+
+def progress_text(job: Job) -> str:
+    """Return a phrase such as "30 of 120 (25%): Importing", or "" if the job has reported no valid progress."""
+    progress = Progress.from_json(stored_json(job, "progress"))
+    if progress is None:
+        return ""
+    total = "" if progress.total is None else f" of {progress.total} ({progress.percent}%)"
+    return f"{progress.done}{total}{progress.message and f': {progress.message}'}"

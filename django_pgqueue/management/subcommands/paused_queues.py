@@ -9,8 +9,7 @@ from django.db import connections
 from django_pgqueue.core.parsing import did_you_mean, parse_duration
 from django_pgqueue.db import paused_queues
 
-from ..arguments import add_option, parsed_by
-from ..backends import check_queues
+from ..arguments import add_option, check_queues, parsed_by
 from .base import Invocation, add_operator, add_subcommand
 from .filters import queue_names
 

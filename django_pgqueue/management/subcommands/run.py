@@ -24,7 +24,7 @@ from django_pgqueue.signals import worker_process_started
 from django_pgqueue.worker.logs import configure_logging
 
 from .base import Invocation, add_operator, add_subcommand, job_id
-from .summary import status_label, status_time
+from .listing import status_label, status_time
 
 EXIT_STOPPED = 130  # as a shell reports Ctrl-C
 

@@ -16,7 +16,7 @@ from django_pgqueue.models.calls import Call, call_of, format_value, stored_json
 from django_pgqueue.monitoring.wait_reasons import deferred_call, queue_position, wait_reason
 
 from .base import Invocation, add_subcommand, job_id
-from .summary import progress_text, status_label
+from .listing import progress_text, status_label
 
 # Shown only with --json. The call stands for the arguments.
 OMITTED_COLUMNS = (

@@ -7,6 +7,10 @@ and report it.
 
 Another transaction can hold a job's row lock for hours. Such a *busy* outcome is retried separately, so it delays
 neither the other outcomes nor new claims.
+
+`ProgressBatcher` stores the progress of all jobs in one statement about once a second, so a task can report as often as
+it likes. The outcome of a finished job is withheld until its last value is stored, because the fence rejects any write
+after the outcome. That delays only a job whose row is locked, and its outcome would have to wait for the same lock.
 """
 
 import logging
@@ -17,6 +21,7 @@ from math import inf
 
 import psycopg
 
+from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.outcomes import (
     Claim,
     Expired,
@@ -28,14 +33,18 @@ from django_pgqueue.core.outcomes import (
     Snoozed,
     Succeeded,
 )
+from django_pgqueue.db.batches import write_isolating_errors
 from django_pgqueue.db.connection import Session
 from django_pgqueue.db.finalize import defer_finalize, finalize_isolating_errors
+from django_pgqueue.db.running import store_unlocked_progress
 from django_pgqueue.exceptions import ClaimLost
 from django_pgqueue.execution import attempt
 from django_pgqueue.execution.attempt import FinishedAttempt
+from django_pgqueue.execution.progress import INTERVAL_SECONDS, log_not_stored
 from django_pgqueue.worker.claiming.claimer import Claimer
 from django_pgqueue.worker.ipc.stats_pipe import StatsSender
 from django_pgqueue.worker.slots.job import InFlightJob, log_lost
+from django_pgqueue.worker.slots.slots import Slots
 
 from .in_flight import InFlightJobs
 from .task_signals import Completion, OutcomeReporter
@@ -244,3 +253,44 @@ class CompletionHandler:
     def _wake_if_burst(self) -> None:
         if self._is_burst:
             self._claimer.wake()
+
+
+class ProgressBatcher:
+    """Stores, on the loop's *session*, the progress of the jobs in *slots* and of those in *outcome_buffer*."""
+
+    def __init__(self, session: Session, slots: Slots, outcome_buffer: OutcomeBuffer) -> None:
+        self._session = session
+        self._slots = slots
+        self._outcome_buffer = outcome_buffer
+        self._running_at = 0.0  # monotonic; the earliest time for the next write for running jobs
+
+    @property
+    def next_at(self) -> float:
+        """The monotonic time at which to call `store`, or ``inf`` if there is nothing to store."""
+        return min(self._running_at if self._slots.has_progress else inf, self._outcome_buffer.withheld_at)
+
+    def store(self) -> None:
+        """Store what is due, and pass on the outcomes that were waiting for it. Raises database errors."""
+        now = time.monotonic()
+        running: list[InFlightJob] = []
+        if self._slots.has_progress and now >= self._running_at:
+            self._running_at = now + INTERVAL_SECONDS
+            self._slots.has_progress = False  # cleared first, because a task may report again meanwhile
+            running = self._slots.running()
+        finished = self._outcome_buffer.withheld
+        unstored = [(job, job.progress) for job in (*running, *finished) if job.has_unstored_progress and job.progress]
+        try:
+            for (job, progress), error in write_isolating_errors(unstored, self._store):
+                job.stored_progress = progress
+                log_not_stored(job.claim, error)
+        finally:
+            if any(job.has_unstored_progress for job in running):
+                self._slots.has_progress = True
+        self._outcome_buffer.stop_withholding(retry_at=time.monotonic() + BUSY_RETRY_SECONDS)
+
+    def _store(self, unstored: Sequence[tuple[InFlightJob, Progress]]) -> None:
+        with self._session.single() as connection:
+            locked = store_unlocked_progress(connection, {job.claim: progress for job, progress in unstored})
+        for job, progress in unstored:
+            if job.claim.job_id not in locked:
+                job.stored_progress = progress

@@ -36,13 +36,12 @@ from django_pgqueue.worker.slots.interrupter import Interrupter
 from django_pgqueue.worker.slots.job import InFlightJob, format_job_stack
 from django_pgqueue.worker.slots.main_thread import SignalState
 from django_pgqueue.worker.slots.slots import Slots
-from django_pgqueue.worker.watchdog import Watchdog
+from django_pgqueue.worker.threads import Watchdog
 
-from .completion import CompletionHandler, OutcomeBuffer
+from .completion import CompletionHandler, OutcomeBuffer, ProgressBatcher
 from .direct_listener import DirectListener
 from .in_flight import InFlightJobs
 from .limit_updater import LimitUpdater
-from .progress import ProgressBatcher
 from .recycling import RecyclingPolicy
 from .supervisor_link import CommandReader, StatusReporter, WakePipe
 from .task_signals import OutcomeReporter

@@ -14,9 +14,9 @@ from collections.abc import Callable, Sequence
 from django_pgqueue.core.outcomes import Outcome
 from django_pgqueue.execution import attempt
 from django_pgqueue.execution.attempt import FinishedAttempt
-from django_pgqueue.worker import call_thread
-from django_pgqueue.worker.call_thread import Call, CallThread
+from django_pgqueue.worker import threads
 from django_pgqueue.worker.logs import LogWriter
+from django_pgqueue.worker.threads import Call, CallThread
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -47,7 +47,7 @@ class OutcomeReporter:
             logger.warning(
                 "A task_finished receiver has been running for more than %.0f s. It may be Django's own, which logs "
                 "failed tasks and can send email. Until it returns, further signals may be dropped.",
-                call_thread.HUNG_AFTER_SECONDS,
+                threads.HUNG_AFTER_SECONDS,
             )
         self.log.call((attempt.log, *completion) for completion in completions)
         self._receivers.add((attempt.send_task_finished, *completion) for completion in completions)

@@ -1,5 +1,5 @@
 """
-Pause a queue whose tasks raise `Unavailable`, and probe it until it recovers. `db.outages` stores the state.
+Pause a queue whose tasks raise `Unavailable`, and probe it until it recovers. `db.paused_queues` stores the state.
 
 A *probe* is a single job that is claimed from the paused queue; workers take turns sending one. While a child knows of
 an outage, it polls the paused queues itself, about once a second. Its supervisor would miss an outage that begins and
@@ -15,7 +15,7 @@ from operator import attrgetter
 import psycopg
 
 from django_pgqueue.core.outcomes import UNAVAILABLE_SECONDS, Claim, ClaimedJob, Released
-from django_pgqueue.db import outages
+from django_pgqueue.db import paused_queues
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.claim import claim, due
 from django_pgqueue.db.connection import Session
@@ -72,9 +72,9 @@ class CircuitBreaker:
             try:
                 with session.single() as connection:
                     if reason is None:
-                        outages.end(connection, self._config.backend, queue_name)
+                        paused_queues.end_outage(connection, self._config.backend, queue_name)
                     else:
-                        outages.report(connection, self._config.backend, queue_name, reason)
+                        paused_queues.report_outage(connection, self._config.backend, queue_name, reason)
             except psycopg.Error as error:
                 logger.warning("Could not record the outage of queue %r. %s", queue_name, describe(error))
 
@@ -96,7 +96,7 @@ class CircuitBreaker:
             due_ranges = sorted(due(ranges), key=attrgetter("first_available_at"))
             if not due_ranges and any(queue_range.due_in <= MAX_DELAY_SECONDS for queue_range in ranges):
                 continue  # a job released during the outage will be due again soon
-            if not outages.take_probe(connection, self._config.backend, queue_name):
+            if not paused_queues.take_probe(connection, self._config.backend, queue_name):
                 continue
             names.claiming()
             if jobs := claim(connection, due_ranges, names.current, 1, self._config.lease, excluded_ids):
@@ -104,7 +104,7 @@ class CircuitBreaker:
                 return jobs
             # With no job to probe with, the outage could never end. End it here, because a burst worker would exit
             # before its next `report`.
-            outages.end(connection, self._config.backend, queue_name)
+            paused_queues.end_outage(connection, self._config.backend, queue_name)
             self.poll_at = 0.0
         return []
 

@@ -29,7 +29,7 @@ from typing import IO, Any
 
 from django_pgqueue.worker.config import WorkerConfig
 
-from .launcher import Launcher, Process, run_entry
+from .process import Launcher, Process, run_entry
 from .wakeup import readable
 
 logger = logging.getLogger("django_pgqueue")

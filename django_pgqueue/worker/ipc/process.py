@@ -1,6 +1,9 @@
 """
 The supervisor's handle on a child: a process, four pipes and a `ClaimTable`. `protocol` defines the messages.
 
+`Launcher` starts a child as a fresh interpreter rather than a fork of the supervisor, so it inherits no sockets and no
+locks held by other threads. With ``--preload``, `fork_server` replaces it.
+
 A command is dropped if the pipe is full because the child has stopped reading. Lost claims are reported again at the
 next heartbeat, and a stop command falls back to a signal. If the supervisor dies, the pipe closes and the child stops.
 """
@@ -9,10 +12,11 @@ import os
 import secrets
 import signal
 import subprocess
+import sys
 import threading
 from contextlib import suppress
 from pathlib import Path
-from typing import NamedTuple
+from typing import IO, NamedTuple, Protocol
 
 from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.core.outcomes import Claim
@@ -20,7 +24,6 @@ from django_pgqueue.worker.config import WorkerConfig, max_claims
 
 from . import protocol
 from .claim_table import ClaimState, ClaimTable, Vitals
-from .launcher import Launcher
 from .protocol import (
     MAX_CLAIMS_PER_LINE,
     ClaimsLost,
@@ -35,6 +38,54 @@ from .protocol import (
 )
 from .stack_file import DUMP_SIGNAL, StackFile
 from .stats_pipe import StatsReader
+
+
+class Process(Protocol):
+    """The parts of ``subprocess.Popen`` that the supervisor uses."""
+
+    pid: int
+    stdin: IO[bytes] | None
+
+    def poll(self) -> int | None: ...
+
+    def wait(self, timeout: float) -> int: ...
+
+    def send_signal(self, number: int, /) -> None: ...
+
+
+class Launcher:
+    """Starts each child as a fresh interpreter. Used on the supervisor's main thread."""
+
+    @property
+    def adopts_orphans(self) -> bool:
+        """Whether the supervisor becomes the parent of descendants whose own parent exits."""
+        return os.getpid() == 1
+
+    def prepare(self) -> bool:
+        """Get ready for `start` without blocking. Return whether it may be called now."""
+        return True
+
+    def start(self, descriptors: list[int]) -> tuple[Process, list[int]]:
+        """Return a new child, with a pipe as its standard input, and its numbers for *descriptors*."""
+        return run_entry(stdin=subprocess.PIPE, descriptors=descriptors), descriptors
+
+    def poll(self) -> list[int]:
+        """Check on the launcher's own processes, and return the ids of those that it has yet to reap."""
+        return []
+
+    def close(self) -> None:
+        """End the launcher's own processes. No child may be started afterward."""
+
+
+def run_entry(*arguments: str, stdin: int, descriptors: list[int]) -> "subprocess.Popen[bytes]":
+    """Run `worker.entry` in a new interpreter that finds the same modules as this one."""
+    paths = os.pathsep.join(str(Path(path).absolute()) for path in sys.path if path)
+    return subprocess.Popen(
+        [sys.executable, "-m", "django_pgqueue.worker.entry", *arguments],
+        stdin=stdin,
+        pass_fds=descriptors,
+        env={**os.environ, "PYTHONPATH": paths},
+    )
 
 
 class ChildStatus(NamedTuple):

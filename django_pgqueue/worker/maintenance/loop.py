@@ -32,10 +32,9 @@ from django_pgqueue.worker.quarantine import Quarantine
 from django_pgqueue.worker.threads import RestartingThread
 
 from .admission_repair import AdmissionRepair
-from .drain import Drain
 from .expirer import Expirer
 from .heartbeat import Heartbeat
-from .pause_watcher import PauseWatcher
+from .pause_watcher import Drain, PauseWatcher
 from .pruner import EffectPruner, Pruner
 from .recovery import DeadChild, DeadChildren, DeadLetters, DeadWorkers
 from .scheduler import Scheduler

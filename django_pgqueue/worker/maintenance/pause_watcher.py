@@ -1,7 +1,16 @@
-"""The maintenance routine that polls for paused queues and for a drain, and passes changes on to the children."""
+"""
+The maintenance routine that polls for paused queues and for a drain, and passes changes on to the children.
+
+A drain is an operator's request, stored in the worker's row, to claim no jobs until the worker is resumed. The
+supervisor's main thread copies it to each child's claim table, including that of a child that is about to start. The
+child stops claiming, releases its prefetched jobs and confirms through the table. The worker's next report then says
+that it is no longer claiming.
+"""
 
 import logging
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterable
+from datetime import datetime
 
 import psycopg
 
@@ -11,12 +20,40 @@ from django_pgqueue.db.connection import Session
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess
 
-from .drain import Drain
-
 logger = logging.getLogger("django_pgqueue")
 
 POLL_INTERVAL_SECONDS = 2.0  # independent of the POLL_SECONDS option
 NOT_READY_PAUSE_SECONDS = 60.0
+
+
+class Drain:
+    """
+    The state of the drain, written by the maintenance thread. *on_change* is called when it begins or ends.
+
+    *drained_at* is the value in the row. *requested_at* is the monotonic time at which it was first seen, or zero.
+    """
+
+    def __init__(self, on_change: Callable[[], object] = lambda: None) -> None:
+        self.drained_at: datetime | None = None
+        self.requested_at = 0.0
+        self._on_change = on_change
+
+    def update(self, drained_at: datetime | None) -> None:
+        was_drained, self.drained_at = self.drained_at is not None, drained_at
+        if was_drained == (drained_at is not None):
+            return
+        self.requested_at = 0.0 if was_drained else time.monotonic()
+        self._on_change()
+        if was_drained:
+            logger.info("This worker was resumed and claims jobs again.")
+        else:
+            logger.info("This worker was drained: it finishes its running jobs and claims no more until it is resumed.")
+
+    def is_confirmed(self, children: Iterable[ChildProcess]) -> bool:
+        """Return whether all *children* have stopped claiming. A child of an earlier release never does."""
+        return self.requested_at > 0 and all(
+            child.vitals().drain_confirmed_for == self.requested_at for child in children
+        )
 
 
 class PauseWatcher:

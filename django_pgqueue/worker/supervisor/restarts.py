@@ -11,10 +11,9 @@ from collections.abc import Callable
 
 from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.worker.config import WorkerConfig
-from django_pgqueue.worker.ipc.launcher import Launcher
-from django_pgqueue.worker.ipc.process import ChildProcess, ChildStatus
+from django_pgqueue.worker.ipc.process import ChildProcess, ChildStatus, Launcher
 from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED
-from django_pgqueue.worker.maintenance.drain import Drain
+from django_pgqueue.worker.maintenance.pause_watcher import Drain
 from django_pgqueue.worker.maintenance.recovery import DeadChild, describe_exit
 
 from .hangs import ChildMonitor

@@ -20,12 +20,11 @@ from django_pgqueue.db.connection import Session
 from django_pgqueue.db.reconnect import Outage
 from django_pgqueue.db.scan import scan_queues
 from django_pgqueue.worker.config import WorkerConfig
-from django_pgqueue.worker.ipc.launcher import Launcher
-from django_pgqueue.worker.ipc.process import ChildProcess
+from django_pgqueue.worker.ipc.process import ChildProcess, Launcher
 from django_pgqueue.worker.logs import LogWriter
-from django_pgqueue.worker.maintenance.drain import Drain
 from django_pgqueue.worker.maintenance.loop import MaintenanceThread
-from django_pgqueue.worker.watchdog import Watchdog
+from django_pgqueue.worker.maintenance.pause_watcher import Drain
+from django_pgqueue.worker.threads import Watchdog
 
 from .hangs import KILL_AFTER_SECONDS
 from .listener import Listener

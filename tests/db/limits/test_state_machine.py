@@ -41,7 +41,7 @@ from django_pgqueue.core.outcomes import (
     Succeeded,
     outcome_for_error,
 )
-from django_pgqueue.db import expiry, outages, paused_queues
+from django_pgqueue.db import expiry, paused_queues
 from django_pgqueue.db.dependencies import checks
 from django_pgqueue.exceptions import Unavailable
 from django_pgqueue.models import Job
@@ -367,7 +367,7 @@ class KeysMachine(RuleBasedStateMachine):
                     outcome_for_error(row, Unavailable(), None, None, list), claim=claim, delay_seconds=delay
                 )
                 model.run_again(job, delay, is_released=True)
-                outages.report(self.connection, "default", job.queue, "unavailable")
+                paused_queues.report_outage(self.connection, "default", job.queue, "unavailable")
                 self.pauses.add((job.queue, paused_queues.BY_OUTAGE))
 
         assert self.jobs.settle([outcome]).finalized == [outcome]

@@ -9,7 +9,7 @@ import pytest
 from django_pgqueue.core.outcomes import Claim, ErrorRecord, Retried
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.models import Job
-from django_pgqueue.worker import call_thread
+from django_pgqueue.worker import threads
 from django_pgqueue.worker.child import in_flight
 from django_pgqueue.worker.claiming.prefetch import MAX_BUFFERED
 from django_pgqueue.worker.config import max_claims
@@ -100,14 +100,14 @@ def test_nothing_is_claimed_while_receivers_are_backlogged(make_driver, monkeypa
     """Pending signals are kept in memory."""
     driver = make_driver()
     enqueue()
-    monkeypatch.setattr(call_thread, "BACKLOG_THRESHOLD", 0)
+    monkeypatch.setattr(threads, "BACKLOG_THRESHOLD", 0)
 
     driver.send(message)
     for _ in range(3):
         assert 0 < driver.run_once() <= 1
     assert not driver.claims_in_flight
 
-    monkeypatch.setattr(call_thread, "BACKLOG_THRESHOLD", 1)
+    monkeypatch.setattr(threads, "BACKLOG_THRESHOLD", 1)
     driver.run_until(lambda: len(driver.claims_in_flight) == 1)
 
 

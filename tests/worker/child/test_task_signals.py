@@ -8,9 +8,9 @@ import pytest
 from django.utils import translation
 
 from django_pgqueue.execution import attempt
-from django_pgqueue.worker import call_thread
-from django_pgqueue.worker.call_thread import CallThread
+from django_pgqueue.worker import threads
 from django_pgqueue.worker.child.task_signals import OutcomeReporter
+from django_pgqueue.worker.threads import CallThread
 from tests.support.helpers import PATIENCE_SECONDS, wait_until
 
 
@@ -62,7 +62,7 @@ def test_activated_language_does_not_leak_to_the_next_receiver(running):
 
 
 def test_is_backlogged(running, monkeypatch):
-    monkeypatch.setattr(call_thread, "BACKLOG_THRESHOLD", 3)
+    monkeypatch.setattr(threads, "BACKLOG_THRESHOLD", 3)
     may_continue = threading.Event()
     call_and_wait(running, lambda: None)
     assert not running.is_backlogged
@@ -103,13 +103,13 @@ def test_blocked_receiver_does_not_delay_the_log(stuck):
 
 def test_hung_receiver_stops_holding_back_claims(stuck, monkeypatch, caplog):
     """An unresponsive mail server would otherwise stop the queue or exhaust memory."""
-    monkeypatch.setattr(call_thread, "BACKLOG_THRESHOLD", 3)
+    monkeypatch.setattr(threads, "BACKLOG_THRESHOLD", 3)
     stuck.reporter.report([(None, number) for number in range(4)])
     wait_until(lambda: stuck.received == [0], "the first call")
     assert stuck.reporter.is_backlogged
     wait_until(lambda: len(stuck.written) == 4, "the first lines")
 
-    monkeypatch.setattr(call_thread, "HUNG_AFTER_SECONDS", 0.0)
+    monkeypatch.setattr(threads, "HUNG_AFTER_SECONDS", 0.0)
     with caplog.at_level(logging.WARNING, "django_pgqueue"):
         stuck.reporter.report([(None, 4)])
         stuck.reporter.report([(None, 5)])

@@ -5,7 +5,7 @@ from django.db import connection
 
 from django_pgqueue import Unavailable
 from django_pgqueue.compat import task_backends
-from django_pgqueue.db import outages, paused_queues
+from django_pgqueue.db import paused_queues
 from django_pgqueue.models import Job, JobAttempt, Pause
 from django_pgqueue.monitoring import health
 from django_pgqueue.problems import find_problems
@@ -17,8 +17,8 @@ pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("
 
 @pytest.fixture(autouse=True)
 def _no_automatic_probes(monkeypatch):
-    monkeypatch.setattr(outages, "MIN_PROBE_INTERVAL_SECONDS", 600.0)
-    monkeypatch.setattr(outages, "MAX_PROBE_INTERVAL_SECONDS", 1_200.0)
+    monkeypatch.setattr(paused_queues, "MIN_PROBE_INTERVAL_SECONDS", 600.0)
+    monkeypatch.setattr(paused_queues, "MAX_PROBE_INTERVAL_SECONDS", 1_200.0)
 
 
 @pytest.fixture
@@ -34,7 +34,7 @@ def mails(monkeypatch):
 
 def begin_outage():
     connection.ensure_connection()
-    outages.report(connection, "default", "email", "The provider is down.")
+    paused_queues.report_outage(connection, "default", "email", "The provider is down.")
 
 
 def make_probe_due():
@@ -91,8 +91,8 @@ def test_a_probe_that_is_being_taken_is_neither_taken_again_nor_waited_for():
     make_probe_due()
 
     with actor() as first, first.transaction():
-        assert outages.take_probe(first, "default", "email")
-        assert not outages.take_probe(connection, "default", "email")
+        assert paused_queues.take_probe(first, "default", "email")
+        assert not paused_queues.take_probe(connection, "default", "email")
 
 
 def test_after_a_probe_has_failed_the_next_job_is_tried(make_driver, mails):
@@ -196,7 +196,7 @@ def test_failing_to_record_an_outage_does_not_delay_outcomes(make_driver, mails,
     driver = make_driver(concurrency=1)
     driver.run_until(lambda: driver.claims_in_flight)
     with actor() as other, other.transaction():
-        outages.report(other, "default", "email", "not committed")
+        paused_queues.report_outage(other, "default", "email", "not committed")
 
         driver.run_next()
         driver.run_until(lambda: driver.ids_in_flight == {mails[1]})

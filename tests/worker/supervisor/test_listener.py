@@ -13,7 +13,7 @@ from django_pgqueue.worker.ipc.claim_table import Vitals
 from django_pgqueue.worker.supervisor import idle_locks
 from django_pgqueue.worker.supervisor import listener as listener_module
 from django_pgqueue.worker.supervisor.listener import Listener
-from django_pgqueue.worker.watchdog import Watchdog
+from django_pgqueue.worker.threads import Watchdog
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import leave_mark
 from tests.support.helpers import (

@@ -7,10 +7,9 @@ import pytest
 from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.worker.ipc.claim_table import ClaimState, Vitals
-from django_pgqueue.worker.ipc.launcher import Launcher
-from django_pgqueue.worker.ipc.process import ChildStatus
+from django_pgqueue.worker.ipc.process import ChildStatus, Launcher
 from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED
-from django_pgqueue.worker.maintenance.drain import Drain
+from django_pgqueue.worker.maintenance.pause_watcher import Drain
 from django_pgqueue.worker.supervisor import hangs, restarts
 from django_pgqueue.worker.supervisor.hangs import Hang
 from django_pgqueue.worker.supervisor.restarts import ChildManager
