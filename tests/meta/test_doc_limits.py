@@ -109,8 +109,8 @@ INTERRUPTIONS = {
     "Running after SIGTERM (`--grace`)": [GRACE_SECONDS],
     "Running after a code change (`--reload`)": [RELOAD_GRACE_SECONDS],
     "Cleanup after a shutdown interruption": [loop.INTERRUPT_GRACE_SECONDS],
-    "Further wait before the child is killed": [hangs.KILL_AFTER_SECONDS],
-    "Recording the outcomes of its jobs": [supervisor.MAINTENANCE_STOP_SECONDS],
+    "From the end of the grace period until the child is killed": [hangs.KILL_AFTER_SECONDS],
+    "Recording the outcomes of a killed child's jobs": [supervisor.MAINTENANCE_STOP_SECONDS],
 }
 CHILD_PROCESSES = {
     "Stalled control loop before the child is killed": [hangs.LOOP_STALLED_SECONDS],
