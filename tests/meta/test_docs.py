@@ -148,7 +148,8 @@ def test_command_flags_and_defaults(name):
         for flag in action.option_strings
         if flag.startswith("--")
     }
-    rows = column(REFERENCE / "commands.md", name, "Flag")
+    paragraphs = section(REFERENCE / "commands.md", name).split("\n\n")
+    rows = names("\n\n".join(each for each in paragraphs if each.startswith("| Flag |")))
 
     assert set(rows) == set(flags)
     documented = {flag: code(cells[1]) for flag, cells in rows.items()}
