@@ -35,7 +35,7 @@ from .core.keys import NO_KEYS, Keys, resolve_keys, validate_key
 from .core.serialization import EncodedCall, NormalizedCall
 from .db.dependencies import enqueue as dependencies
 from .db.enqueue import Inserted, NewJob, insert_job
-from .db.waiting import why_waiting_is_endless
+from .db.result_wait import why_waiting_is_endless
 from .exceptions import JobKeyHeld, UnknownDependency
 from .execution import middleware, results, tracing
 from .tasks import InvalidTaskOption, JobResult

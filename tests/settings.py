@@ -128,7 +128,7 @@ if os.environ.get("BREAK_CHILD") and sys.argv[0].endswith("entry.py"):
 
 def _pause_startup(*args, **kwargs):
     """Create a marker file and wait until the test removes it."""
-    marker = Path(os.environ["STAND_STILL"])
+    marker = Path(os.environ["PAUSE_STARTUP"])
     marker.touch()
     while marker.exists():
         time.sleep(0.01)
@@ -136,8 +136,8 @@ def _pause_startup(*args, **kwargs):
 
 
 # Pause a starting worker, either in Django's system checks or while its child imports the settings.
-if "STAND_STILL" in os.environ:
+if "PAUSE_STARTUP" in os.environ:
     if sys.argv[0].endswith("entry.py"):
         _pause_startup()
-    elif "STAND_STILL_IN_CHECKS" in os.environ:
+    elif "PAUSE_STARTUP_IN_CHECKS" in os.environ:
         register(_pause_startup)

@@ -32,7 +32,7 @@ from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, Connection, execute, fe
 from django_pgqueue.functions import ClockTimestamp
 from django_pgqueue.models import slices
 from django_pgqueue.models.calls import CALL_COLUMNS, PREVIEW_BYTES, with_json_text
-from django_pgqueue.models.search import LANE_PREFIX, Search
+from django_pgqueue.models.search import GROUP_PREFIX, Search
 
 from .filters import MenuFilter, StatusFilter
 from .statuses import AWAITS_DEPENDENCIES, SUBSTATUSES, stored_status, with_status
@@ -269,7 +269,7 @@ class JobChangeList(ChangeList):
         return stored_status(self.params.get("status"))
 
     def get_ordering(self, request: HttpRequest, queryset: models.QuerySet) -> list[str | Combinable]:
-        is_group_search = self.query.strip().startswith(LANE_PREFIX)
+        is_group_search = self.query.strip().startswith(GROUP_PREFIX)
         return ORDERINGS.get(Status.BLOCKED if is_group_search else self.status, ["-pk"])
 
     def get_filters_params(self, params: Any = None) -> dict[str, Any]:

@@ -15,7 +15,7 @@ from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.core.states import CancelReason, Status
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import Call, stored_json
-from django_pgqueue.models.search import LANE_PREFIX
+from django_pgqueue.models.search import GROUP_PREFIX
 from django_pgqueue.monitoring.wait_reasons import queue_position, wait_reason
 
 from .display import duration_in_words, relative_time, seconds_between
@@ -83,7 +83,7 @@ def wait_reason_html(job: Job, call: Call, list_url: str) -> SafeString:
             values["key"] = call.scrub(values["key"])
         sentences.append(format_html(reason.template, **values) if values else reason.template)
     if job.lane and (position := queue_position(job)):
-        query = urlencode({"q": f"{LANE_PREFIX}{job.lane}", "status": Status.BLOCKED.value})
+        query = urlencode({"q": f"{GROUP_PREFIX}{job.lane}", "status": Status.BLOCKED.value})
         is_secret = call.scrub(job.lane) != job.lane
         sentences.append(position if is_secret else format_html('<a href="{}?{}">{}</a>', list_url, query, position))
     return format_html_join(" ", "{}", ((sentence,) for sentence in sentences))

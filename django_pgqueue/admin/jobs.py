@@ -26,7 +26,7 @@ from django_pgqueue.core.states import WAITING, Status
 from django_pgqueue.exceptions import NoStack
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import call_of
-from django_pgqueue.models.search import LANE_PREFIX, Search, with_ids
+from django_pgqueue.models.search import GROUP_PREFIX, Search, with_ids
 from django_pgqueue.models.slices import SearchResult
 
 from . import dead_letters, filters, job_detail, job_summary, paused_queues, task_stats, tracebacks
@@ -128,7 +128,7 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
             paginator.pinned_ids = pinned_job_ids(queryset)
         if matches := getattr(request, MATCHES, None):
             paginator.has_partial_matches = matches.is_partial
-        elif not request.GET.get(SEARCH_VAR, "").strip().startswith(LANE_PREFIX):
+        elif not request.GET.get(SEARCH_VAR, "").strip().startswith(GROUP_PREFIX):
             paginator.access = access_for(self.get_queryset(request), request.GET)
             paginator.lists_blocked_jobs = stored_status(request.GET.get("status")) == Status.BLOCKED
         return paginator

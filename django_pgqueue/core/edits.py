@@ -7,7 +7,7 @@ from decimal import Decimal
 from typing import Any, TypeVar
 
 from . import serialization
-from .keys import CallKey, Keys, current_lane
+from .keys import CallKey, Keys, current_group
 from .serialization import signature_of
 
 Call = tuple[list[Any], dict[str, Any]]
@@ -108,5 +108,5 @@ def edited_keys(task: Any, stored: Keys, old: Call | None, new: Call) -> Keys:
     if isinstance(getattr(task, "job_key", None), CallKey):
         job_key = recomputed(job_key, lambda call: task.job_key.of(*call))
     if any(isinstance(getattr(task, name, None), CallKey) for name in ("order_key", "limit_key")):
-        lane = recomputed(lane, lambda call: current_lane(task, None, lambda: call), lambda each: each and each.name)
+        lane = recomputed(lane, lambda call: current_group(task, None, lambda: call), lambda each: each and each.name)
     return Keys(job_key, lane)

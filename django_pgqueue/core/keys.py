@@ -42,7 +42,7 @@ _NAMED_KINDS = (
 )
 
 
-class Lane(NamedTuple):
+class Group(NamedTuple):
     """
     The concurrency group of a job, with its limits. See `core.limits`.
 
@@ -57,7 +57,7 @@ class Lane(NamedTuple):
     waits: bool | None = None
 
     @classmethod
-    def from_limits(cls, name: str, limits: Sequence[float | None]) -> "Lane":
+    def from_limits(cls, name: str, limits: Sequence[float | None]) -> "Group":
         """Build the group of a claimed job, whose *limits* are its limit, rate and seconds as floats."""
         limit, rate, seconds = limits
         return cls(name, None if limit is None else int(limit), None if rate is None else int(rate), seconds)
@@ -72,7 +72,7 @@ class Keys(NamedTuple):
     """The keys of one job. While the job is live, no other job of its task has the same *job_key*."""
 
     job_key: str | None = None
-    lane: Lane | None = None
+    lane: Group | None = None
 
     @property
     def columns(self) -> dict[str, Any]:
@@ -91,7 +91,7 @@ class Keys(NamedTuple):
     def from_columns(cls, columns: Mapping[str, Any]) -> "Keys":
         """The inverse of `columns`. Missing columns are ``None``."""
         job_key, name, *limits = (columns.get(column) for column in NO_KEYS.columns)
-        return cls(job_key, None if name is None else Lane(name, *limits))
+        return cls(job_key, None if name is None else Group(name, *limits))
 
 
 NO_KEYS = Keys()
@@ -264,7 +264,7 @@ def resolve_keys(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> K
         raise ValueError(
             f"{task.module_path}: if_exists={task.if_exists!r} needs a job_key, on the decorator or in using()."
         )
-    return Keys(_resolve_key(task.job_key, args, kwargs), _resolve_lane(task, args, kwargs))
+    return Keys(_resolve_key(task.job_key, args, kwargs), _resolve_group(task, args, kwargs))
 
 
 def has_concurrency_group(task: Any) -> bool:
@@ -272,9 +272,9 @@ def has_concurrency_group(task: Any) -> bool:
     return hasattr(task, "order_key") and bool(task.order_key or task.max_running or task.rate_limit)
 
 
-def current_lane(
-    task: Any, stored: Lane | None, call: Callable[[], tuple[Sequence[Any], Mapping[str, Any]]]
-) -> Lane | None:
+def current_group(
+    task: Any, stored: Group | None, call: Callable[[], tuple[Sequence[Any], Mapping[str, Any]]]
+) -> Group | None:
     """
     Return the group of a job that was enqueued in *stored*, updated to the current limits of *task*.
 
@@ -289,25 +289,25 @@ def current_lane(
         return stored._replace(rate=rate, seconds=seconds)
     if stored and kind == "limit" and task.order_key is None:
         return stored._replace(limit=task.max_running or UNLIMITED, rate=rate, seconds=seconds)
-    return _resolve_lane(task, *call()) if task.order_key or task.limit_key else _resolve_lane(task, (), {})
+    return _resolve_group(task, *call()) if task.order_key or task.limit_key else _resolve_group(task, (), {})
 
 
 def _rate(task: Any) -> tuple[int, float] | tuple[None, None]:
     return (None, None) if task.rate_limit is None else parse_rate(task.rate_limit)
 
 
-def _resolve_lane(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Lane | None:
+def _resolve_group(task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Group | None:
     rate, seconds = _rate(task)
     if task.order_key is not None:
         key = _resolve_key(task.order_key, args, kwargs)
-        return None if key is None else Lane(f"order:{key}", None, rate, seconds, task.on_failure == "wait" or None)
+        return None if key is None else Group(f"order:{key}", None, rate, seconds, task.on_failure == "wait" or None)
     if task.max_running is None and rate is None:
         return None
     limit = task.max_running or UNLIMITED
     if task.limit_key is None:
-        return Lane(f"task:{task.module_path}", limit, rate, seconds)
+        return Group(f"task:{task.module_path}", limit, rate, seconds)
     key = _resolve_key(task.limit_key, args, kwargs)
-    return None if key is None else Lane(f"limit:{key}", limit, rate, seconds)
+    return None if key is None else Group(f"limit:{key}", limit, rate, seconds)
 
 
 def _resolve_key(key: str | CallKey | None, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str | None:

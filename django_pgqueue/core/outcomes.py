@@ -89,7 +89,7 @@ class ClaimedJob(NamedTuple):
     claimed_at: float
     lane: str | None
     trace: str | None
-    limits: list[float | None] | None = None  # the limit, rate and seconds of its `Lane`
+    limits: list[float | None] | None = None  # the limit, rate and seconds of its `Group`
     is_express: bool | None = None
     arg_types: str | None = None
     metadata: str | None = None

@@ -33,7 +33,7 @@ from .notifications import NOTIFY, notify_queues_sql
 CANCELLED_TEXT = "The job was cancelled while this attempt was running."
 
 # A job's concurrency group, which it may not have joined yet; see `dependencies.checks`.
-LANE_SQL = "COALESCE(lane, dependency_wait ->> 'lane')"
+GROUP_SQL = "COALESCE(lane, dependency_wait ->> 'lane')"
 
 
 def _entry_sql(action: str, details: str) -> str:
@@ -146,7 +146,7 @@ SELECT id, false AS was_running, (SELECT count(*) FROM notified) FROM advanced
 # job that was started anyway can't be admitted again, and with a higher priority its group's cursor would hide it.
 _IS_MOVABLE_SQL = f"""status COLLATE "C" IN ('pending', 'blocked', 'held')
        AND CASE WHEN priority <> %(priority)s::smallint
-                THEN {LANE_SQL} IS NULL
+                THEN {GROUP_SQL} IS NULL
                      OR lane_limit IS NOT NULL AND admission IS DISTINCT FROM 'forced'
                 ELSE queue_name <> %(queue_name)s::text END"""
 

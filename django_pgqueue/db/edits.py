@@ -9,7 +9,7 @@ from typing import NamedTuple
 from django_pgqueue import registry
 from django_pgqueue.core import serialization
 from django_pgqueue.core.edits import Call, Edit, edited_keys
-from django_pgqueue.core.keys import REPLACING, Keys, Lane
+from django_pgqueue.core.keys import REPLACING, Group, Keys
 
 from . import actions
 from .base import Connection, fetch
@@ -18,7 +18,7 @@ from .notifications import NOTIFY, notify_queues_sql
 
 READ_SQL = f"""
 SELECT id, backend, task_path, args::text, kwargs::text, arg_types::text, if_exists,
-       job_key, {actions.LANE_SQL}, lane_limit, lane_rate, lane_seconds, lane_waits
+       job_key, {actions.GROUP_SQL}, lane_limit, lane_rate, lane_seconds, lane_waits
   FROM django_pgqueue_job
  WHERE id = ANY(%(ids)s::bigint[])
    AND status IN ('failed', 'cancelled')
@@ -84,7 +84,7 @@ class Editor:
         edited = []
         for row in fetch(connection, sql, {"ids": list(ids)}):
             job_key, name, *limits = row[7:]
-            job = StoredCall._make([*row[:7], Keys(job_key, None if name is None else Lane(name, *limits))])
+            job = StoredCall._make([*row[:7], Keys(job_key, None if name is None else Group(name, *limits))])
             try:
                 edited.append(self._edited(job))
             except (TypeError, ValueError, registry.UnknownTask) as error:

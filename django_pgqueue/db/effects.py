@@ -136,7 +136,7 @@ UPDATE django_pgqueue_effect
 RETURNING held_jobs::text
 """
 
-# Scans the primary key, like `maintenance.PRUNE_SQL`. A dead letter can be requeued at any time, so effects are kept as
+# Scans the primary key, like `pruning.PRUNE_SQL`. A dead letter can be requeued at any time, so effects are kept as
 # long as their job exists.
 PRUNE_EFFECTS_SQL = """
 WITH scanned AS MATERIALIZED (

@@ -18,7 +18,7 @@ from itertools import islice
 from typing import Any, NamedTuple
 
 from django_pgqueue.core.conf import Notify
-from django_pgqueue.core.keys import NO_KEYS, Keys, Lane
+from django_pgqueue.core.keys import NO_KEYS, Group, Keys
 from django_pgqueue.core.serialization import EncodedCall
 
 from . import expiry
@@ -125,7 +125,7 @@ def insert_many_sql(variant: Variant, *, has_keys: bool = False) -> str:
     if "arg_types" in variant.optional:
         per_call["arg_types"] = "jsonb_array_elements_text(%(arg_types)s::jsonb)"
     if "lane" in variant.optional:
-        per_call["lane"] = "unnest(%(lanes)s::text[])"
+        per_call["lane"] = "unnest(%(groups)s::text[])"
     if has_keys:
         per_call["job_key"] = "unnest(%(job_keys)s::text[])"
     sources = variant.sources | {name: f"call.{name}" for name in per_call}
@@ -317,20 +317,20 @@ def insert_jobs(
     template: NewJob,
     calls: Sequence[EncodedCall],
     notify: Notify = "asleep",
-    lanes: Sequence[Lane | None] = (),
+    groups: Sequence[Group | None] = (),
 ) -> list[int]:
     """
     Insert a job like *template* for each of *calls*, and return the ids in that order.
 
-    *lanes* is empty or has the concurrency group of each call; the groups may differ only in name. Call this in a
+    *groups* is empty or has the concurrency group of each call; the groups may differ only in name. Call this in a
     transaction, because large batches take several statements.
     """
-    variant, shared = _for_bulk(template, calls, lanes, notify)
+    variant, shared = _for_bulk(template, calls, groups, notify)
     sql = insert_many_sql(variant)
-    names = iter([lane and lane.name for lane in lanes])
+    names = iter([lane and lane.name for lane in groups])
     ids: list[int] = []
     for batch in _batches(calls):
-        parameters = {**shared, **_documents(batch), "lanes": list(islice(names, len(batch)))}
+        parameters = {**shared, **_documents(batch), "groups": list(islice(names, len(batch)))}
         [(inserted, _)] = fetch(connection, sql, parameters)
         ids += inserted
     return ids
@@ -371,7 +371,7 @@ def insert_jobs_with_keys(
             **_documents(batch),
             "ids": [call.id for call in taken],
             "job_keys": keys,
-            "lanes": [call.keys.lane and call.keys.lane.name for call in taken],
+            "groups": [call.keys.lane and call.keys.lane.name for call in taken],
         }
         ids |= {key: job_id for job_id, key, _ in fetch(connection, sql, parameters) if key}
         if held := [key for key in dict.fromkeys(keys) if key and key not in ids]:
@@ -405,11 +405,11 @@ def _holders(
 
 
 def _for_bulk(
-    template: NewJob, calls: Sequence[EncodedCall], lanes: Iterable[Lane | None], notify: Notify
+    template: NewJob, calls: Sequence[EncodedCall], groups: Iterable[Group | None], notify: Notify
 ) -> tuple[Variant, dict[str, Any]]:
     """Return the variant of a bulk insert, and the parameters that all its jobs share."""
     arg_types = next((call.arg_types for call in calls if call.arg_types), None)
-    return _prepare(template._replace(job_key=None, lane=next(filter(None, lanes), None), arg_types=arg_types), notify)
+    return _prepare(template._replace(job_key=None, lane=next(filter(None, groups), None), arg_types=arg_types), notify)
 
 
 def _documents(calls: Sequence[EncodedCall]) -> dict[str, str]:

@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from django_pgqueue.core.keys import REPLACING, Keys, Lane
+from django_pgqueue.core.keys import REPLACING, Group, Keys
 
 
 class NewJob(NamedTuple):
@@ -32,7 +32,7 @@ class NewJob(NamedTuple):
     max_attempts: int
     run_after: datetime | None
     job_key: str | None = None
-    lane: Lane | None = None
+    lane: Group | None = None
     if_exists: str = "keep"
     delay: float | None = None
     max_delay: float | None = None

@@ -13,7 +13,8 @@ from .base import Connection, fetch
 TASK_SESSION = "pgqueue task"  # the application_name prefix of the sessions that tasks use
 
 # A worker's 'pgqueue bell' session waits for the advisory locks of `notifications` while another worker holds them,
-# which is normal. No other worker session waits longer than half a second.
+# which is normal. The next release can rename it to 'pgqueue idle lock', once every release in a mixed fleet accepts
+# that name. No other worker session waits longer than half a second.
 WAITS_SQL = """
 WITH waiting AS MATERIALIZED (
     SELECT pid, min(waitstart) AS since
@@ -28,7 +29,7 @@ SELECT waiting.pid, session.application_name, EXTRACT(EPOCH FROM clock_timestamp
   FROM waiting
   JOIN pg_stat_activity AS session USING (pid)
  WHERE session.datname = current_database()
-   AND NOT starts_with(session.application_name, 'pgqueue bell')
+   AND session.application_name !~ '^pgqueue (bell|idle lock)'
  ORDER BY waiting.since
 """
 

@@ -19,7 +19,12 @@ from django.db.models.functions import Coalesce
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue import registry
-from django_pgqueue.core.conf import MAX_JOB_KEY_LENGTH, MAX_LANE_LENGTH, MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH
+from django_pgqueue.core.conf import (
+    MAX_GROUP_NAME_LENGTH,
+    MAX_JOB_KEY_LENGTH,
+    MAX_QUEUE_NAME_LENGTH,
+    MAX_TASK_PATH_LENGTH,
+)
 from django_pgqueue.core.edits import positional_names
 from django_pgqueue.core.history import HistoryEntry, read_history
 from django_pgqueue.core.states import FINISHED, LIVE, WAITING, AttemptOutcome, CancelReason, Status
@@ -79,7 +84,7 @@ class Job(models.Model):
         help_text=_("The job is recovered unless its worker renews the lease before this time."),
     )
     # The concurrency group, NULL for most jobs; see `core.limits`. Without a limit, its jobs run one by one, in order.
-    lane = models.CharField(_("concurrency group"), max_length=MAX_LANE_LENGTH, null=True, blank=True)  # noqa: DJ001
+    lane = models.CharField(_("concurrency group"), max_length=MAX_GROUP_NAME_LENGTH, null=True, blank=True)  # noqa: DJ001
     lane_limit = models.SmallIntegerField(_("concurrency limit"), null=True, blank=True)
     lane_rate = models.IntegerField(_("starts per period"), null=True, blank=True)
     lane_seconds = models.FloatField(_("period in seconds"), null=True, blank=True)

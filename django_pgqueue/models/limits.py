@@ -3,7 +3,12 @@
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
-from django_pgqueue.core.conf import MAX_JOB_KEY_LENGTH, MAX_LANE_LENGTH, MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH
+from django_pgqueue.core.conf import (
+    MAX_GROUP_NAME_LENGTH,
+    MAX_JOB_KEY_LENGTH,
+    MAX_QUEUE_NAME_LENGTH,
+    MAX_TASK_PATH_LENGTH,
+)
 from django_pgqueue.functions import ClockTimestamp, RandomUUID
 
 from .databases import QueueQuerySet
@@ -15,7 +20,7 @@ class LaneCall(models.Model):
     """A request for an admission check of a group at *due_at*. The worker that runs the check deletes the row."""
 
     id = models.UUIDField(_("id"), primary_key=True, db_default=RandomUUID())
-    lane = models.CharField(_("concurrency group"), max_length=MAX_LANE_LENGTH)
+    lane = models.CharField(_("concurrency group"), max_length=MAX_GROUP_NAME_LENGTH)
     due_at = models.DateTimeField(_("due at"))
     # Two kinds of checks also count against the group until they are due. One records a start for the rate limit.
     is_start = models.BooleanField(_("start"), db_default=False)
@@ -56,7 +61,7 @@ class LaneCall(models.Model):
 class LaneFloor(models.Model):
     """The scan cursor of a busy group: no live job has an earlier position."""
 
-    lane = models.CharField(_("concurrency group"), max_length=MAX_LANE_LENGTH, primary_key=True)
+    lane = models.CharField(_("concurrency group"), max_length=MAX_GROUP_NAME_LENGTH, primary_key=True)
     rank = models.IntegerField(_("rank"))
     job_id = models.BigIntegerField(_("job"))
 
@@ -76,7 +81,7 @@ class LaneOffer(models.Model):
     """Asks a queue's workers whether they have a free slot, when several queues compete for a group's limit."""
 
     id = models.UUIDField(_("id"), primary_key=True, db_default=RandomUUID())
-    lane = models.CharField(_("concurrency group"), max_length=MAX_LANE_LENGTH)
+    lane = models.CharField(_("concurrency group"), max_length=MAX_GROUP_NAME_LENGTH)
     queue_name = models.CharField(_("queue"), max_length=MAX_QUEUE_NAME_LENGTH)
     priority = models.SmallIntegerField(_("priority"))
     made_at = models.DateTimeField(_("created at"), db_default=ClockTimestamp())

@@ -18,7 +18,7 @@ from django_pgqueue.core.keys import Keys
 from django_pgqueue.core.outcomes import Claim, FinalizeResult, Outcome, Released
 from django_pgqueue.core.parsing import MAX_SECONDS, Duration, parse_duration
 from django_pgqueue.core.serialization import EncodedCall
-from django_pgqueue.db import actions, leases, maintenance
+from django_pgqueue.db import actions, leases, pruning
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db.base import ERRORS, PLANNER_SETTINGS_SQL, execute, is_lock_conflict, is_refusal
@@ -201,7 +201,7 @@ class JobManager(_JobManagerBase[M]):
                     return Changed(changed=0, busy=0, skipped=1)
                 if done := action.change(self._connection, [job_id], by):
                     if action.deletes:
-                        maintenance.delete_finished(self._connection, [job_id], action.from_statuses, 0)
+                        pruning.delete_finished(self._connection, [job_id], action.from_statuses, 0)
                     return Changed(changed=1, busy=0, skipped=0, running=sum(done.values()))
                 if action.count_unchanged(self._connection, [job_id]) == (0, 0):
                     return Changed(changed=0, busy=0, skipped=1)

@@ -14,7 +14,7 @@ from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH, is_queue_name
 from django_pgqueue.core.edits import Edit
 from django_pgqueue.core.parsing import MAX_SECONDS, Duration, parse_duration, parse_integer, parse_status
 from django_pgqueue.core.states import FINISHED, LIVE, Status
-from django_pgqueue.db import actions, edits, maintenance
+from django_pgqueue.db import actions, edits, pruning
 from django_pgqueue.db.base import execute, fetch, is_lock_conflict, sqlstate_of
 from django_pgqueue.db.batches import bounded_waits
 
@@ -135,7 +135,7 @@ class JobQuerySet(QueueQuerySet[M]):
         if limit is None and spread is None:
             return self._change(actions.REQUEUE, each_batch, by, self._superseded(actions.REQUEUE))
         limit = None if limit is None else parse_integer(limit, "limit", minimum=1)
-        return self._requeue_gently(limit, 0 if spread is None else parse_duration(spread, "spread"), each_batch, by)
+        return self._requeue_gradually(limit, 0 if spread is None else parse_duration(spread, "spread"), each_batch, by)
 
     def edit_and_requeue(
         self,
@@ -201,7 +201,7 @@ class JobQuerySet(QueueQuerySet[M]):
         deleted = 0
         for ids in self.using(using)._batches_of_ids(status__in=statuses, finished_at__lt=age):
             with transaction.atomic(using=using, savepoint=False):
-                deleted += maintenance.delete_finished(connections[using], ids, statuses, seconds, keep_blocking=True)
+                deleted += pruning.delete_finished(connections[using], ids, statuses, seconds, keep_blocking=True)
         return deleted
 
     def _move_action(self, queue_name: str | None, priority: int | None) -> actions.Action:
@@ -227,7 +227,7 @@ class JobQuerySet(QueueQuerySet[M]):
                     f"Use one of: {', '.join(sorted(map(str, backend.queues)))}."
                 )
 
-    def _requeue_gently(self, limit: int | None, seconds: float, each_batch: EachBatch | None, by: str) -> Changed:
+    def _requeue_gradually(self, limit: int | None, seconds: float, each_batch: EachBatch | None, by: str) -> Changed:
         using = self._write_alias
         jobs, key_held = self._requeue_order()
         jobs = jobs[:limit]
@@ -323,7 +323,7 @@ def _change_batch(
         if each_batch is not None and done:
             each_batch(set(done))
         if action.deletes and done:
-            maintenance.delete_finished(connection, list(done), action.from_statuses, 0)
+            pruning.delete_finished(connection, list(done), action.from_statuses, 0)
     return Changed(len(done), busy, len(left) - busy - key_held, key_held, sum(done.values()))
 
 

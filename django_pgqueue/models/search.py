@@ -31,7 +31,7 @@ from .slices import SearchResult, slices
 
 ID_PREFIX = "#"
 KEY_PREFIX = "key:"
-LANE_PREFIX = "lane:"
+GROUP_PREFIX = "lane:"
 MAX_SEARCH_CHARS = 1_000
 MAX_WORDS = 10
 BATCH_ROWS = 1_000
@@ -63,7 +63,7 @@ class Search:
     @property
     def is_indexed(self) -> bool:
         """Whether an index finds the matches, however old they are."""
-        return self.text.startswith(LANE_PREFIX) or (self.text.startswith(ID_PREFIX) and is_id(self.text[1:]))
+        return self.text.startswith(GROUP_PREFIX) or (self.text.startswith(ID_PREFIX) and is_id(self.text[1:]))
 
     def exact(self, jobs: models.QuerySet) -> models.QuerySet | None:
         """Return the matches among *jobs* if SQL alone can select them, otherwise ``None``."""
@@ -71,8 +71,8 @@ class Search:
             return jobs
         if len(self.text) > MAX_SEARCH_CHARS:
             return jobs.none()
-        if self.text.startswith(LANE_PREFIX):
-            return _in_lane(jobs, self.text.removeprefix(LANE_PREFIX))
+        if self.text.startswith(GROUP_PREFIX):
+            return _in_group(jobs, self.text.removeprefix(GROUP_PREFIX))
         if self.is_indexed:
             return jobs.filter(pk=int(self.text[1:]))
         known = task_paths()
@@ -198,7 +198,7 @@ def _imported_task_paths(_module_count: int) -> frozenset[str]:
     return frozenset({*imported, *registry.known_task_paths()})
 
 
-def _in_lane(jobs: models.QuerySet, lane: str) -> models.QuerySet:
+def _in_group(jobs: models.QuerySet, lane: str) -> models.QuerySet:
     # The index on lane covers only these statuses.
     rows = jobs.filter(lane=lane, status__in=(Status.PENDING, Status.BLOCKED, Status.RUNNING))
     # A group may be named after a secret, such as the API key that its rate limit is for.

@@ -17,7 +17,7 @@ from django_pgqueue.execution import attempt
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import option_tasks as tasks
-from tests.support.helpers import InThread, Surrounded, claim_one, here, row
+from tests.support.helpers import InThread, StubExecutor, claim_one, here, row
 
 pytestmark = pytest.mark.django_db
 
@@ -86,7 +86,7 @@ def test_a_job_has_its_own_timeout_only_if_the_call_sets_one(options, stored, us
     result = tasks.expiring.using(max_attempts=9, **options).enqueue()
     seen = []
 
-    attempt.run(claim_one(), None, executor=Surrounded(call=lambda task, args, kwargs: seen.append(task.timeout)))
+    attempt.run(claim_one(), None, executor=StubExecutor(call=lambda task, args, kwargs: seen.append(task.timeout)))
 
     assert row(result.id, "timeout", "max_attempts") == (stored, 9)
     assert seen == [used]

@@ -7,7 +7,7 @@ from django.db import connection
 from django.utils import timezone
 
 from django_pgqueue.core.outcomes import Expired, Retried, Succeeded
-from django_pgqueue.db import expiry, maintenance
+from django_pgqueue.db import expiry, pruning
 from django_pgqueue.execution import attempt
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
@@ -129,6 +129,6 @@ def test_expired_jobs_are_pruned_like_done_ones():
     expire(expired)
     run_jobs()
 
-    maintenance.prune(connection, 0, 0, 100)
+    pruning.prune(connection, 0, 0, 100)
 
     assert Job.objects.get().pk == int(cancelled.id)

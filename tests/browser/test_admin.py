@@ -7,7 +7,7 @@ import django
 import pytest
 from django.utils import timezone
 
-from django_pgqueue.core.keys import Lane
+from django_pgqueue.core.keys import Group
 from django_pgqueue.models import Job
 from tests.support.admin_pages import (
     LIST,
@@ -79,7 +79,7 @@ def test_buttons_on_job_page(visit):
 
 @pytest.mark.parametrize("width", [1280, 390])
 def test_blocked_job_links_to_blocking_job(visit, width):
-    first, second, third = (enqueue(lane=Lane("order:customer:7")) for _ in range(3))
+    first, second, third = (enqueue(lane=Group("order:customer:7")) for _ in range(3))
     claim_one()
     page = visit(viewport={"width": width, "height": 900})
 

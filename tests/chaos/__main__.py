@@ -187,7 +187,7 @@ def _server(directory: Path, connections: int = 300):
         os.environ |= {
             "CHAOS_PORT": str(server.port),
             "CHAOS_OUTSIDE": server.outside,
-            "CHAOS_SILENT_CHAT": str(directory / "silent-chat"),
+            "CHAOS_FAILING_HANDLER": str(directory / "silent-chat"),
             "DJANGO_SETTINGS_MODULE": "tests.chaos.settings",
             "PYTHONPATH": paths.rstrip(os.pathsep),
         }

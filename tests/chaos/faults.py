@@ -66,7 +66,7 @@ RETURNING id
 """
 
 TERMINATE_MAINTENANCE_SQL = """
-SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'pgqueue upkeep%'
+SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'pgqueue maintenance%'
 """
 
 LOCK_TABLE_SQL = "LOCK TABLE django_pgqueue_job IN ACCESS EXCLUSIVE MODE"
@@ -97,14 +97,14 @@ class Faults:
             self._restart_immediately: 2,
             self._lock_rows: 3,
             self._lock_table: 2,
-            self._go_deaf: 3,
+            self._drop_packets: 3,
             self._forget_connections: 3,
             self._reset_connections: 2,
             self._refuse_connections: 2,
             self._lose_commit_answers: 6,
-            self._silence_chat: 3,
+            self._fail_log_handler: 3,
             self._refuse_rows: 4,
-            self._cut_upkeep: 4,
+            self._cut_maintenance: 4,
         }
 
     def inject(self) -> None:
@@ -219,8 +219,8 @@ class Faults:
     def _longer_than_a_lease(self) -> float:
         return LEASE_SECONDS * self._random.uniform(1.2, 2.5)
 
-    def _silence_chat(self) -> str:
-        flag = Path(os.environ["CHAOS_SILENT_CHAT"])
+    def _fail_log_handler(self) -> str:
+        flag = Path(os.environ["CHAOS_FAILING_HANDLER"])
         flag.touch()
         self._after(self._longer_than_a_lease(), "log handlers work again", lambda: flag.unlink(missing_ok=True))
         return "a log handler raises intermittently"
@@ -279,7 +279,7 @@ class Faults:
 
     # ---- Network
 
-    def _go_deaf(self) -> str:
+    def _drop_packets(self) -> str:
         self._proxy.blackhole()
         self._after(self._longer_than_a_lease() / 2, "the network delivers again", self._restore_network)
         return "the network drops all packets"
@@ -289,11 +289,11 @@ class Faults:
         self._after(self._longer_than_a_lease(), "blackholed connections are reset", self._proxy.reset_blackholed)
         return "all open connections are blackholed"
 
-    def _cut_upkeep(self) -> str:
+    def _cut_maintenance(self) -> str:
         """Break only the maintenance connections, which renew leases."""
         if self._random.random() < 0.5:
             return f"{len(self._server.fetch(TERMINATE_MAINTENANCE_SQL))} maintenance connections are terminated"
-        self._proxy.blackhole(new=False, name="pgqueue upkeep")
+        self._proxy.blackhole(new=False, name="pgqueue maintenance")
         self._after(self._longer_than_a_lease(), "blackholed connections are reset", self._proxy.reset_blackholed)
         return "all maintenance connections are blackholed"
 

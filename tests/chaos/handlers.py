@@ -7,8 +7,8 @@ from pathlib import Path
 
 
 class Chat(logging.Handler):
-    """Raises for half of the records while the file named by CHAOS_SILENT_CHAT exists."""
+    """Raises for half of the records while the file named by CHAOS_FAILING_HANDLER exists."""
 
     def emit(self, record: logging.LogRecord) -> None:
-        if Path(os.environ["CHAOS_SILENT_CHAT"]).exists() and random.random() < 0.5:
+        if Path(os.environ["CHAOS_FAILING_HANDLER"]).exists() and random.random() < 0.5:
             raise ConnectionError("The chat service is not responding.")

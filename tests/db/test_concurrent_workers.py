@@ -8,7 +8,7 @@ import pytest
 from django_pgqueue.core.outcomes import ErrorRecord, Failed, Released, Retried, Succeeded
 from django_pgqueue.core.serialization import EncodedCall
 from django_pgqueue.core.states import AttemptOutcome
-from django_pgqueue.db import actions, leases, maintenance
+from django_pgqueue.db import actions, leases, pruning
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db.finalize import finalize
@@ -123,7 +123,7 @@ def test_concurrent_operations_never_deadlock_or_lose_a_job():
         actions.requeue(connection, ids)
 
     def prune(connection, iteration):
-        pruned.append(maintenance.prune(connection, 0, 0.0, 100).deleted)
+        pruned.append(pruning.prune(connection, 0, 0.0, 100).deleted)
 
     pruned = []
     verbs = [work, work, renew, renew, enqueue_some, recover, requeue, prune, prune]

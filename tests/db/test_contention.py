@@ -24,7 +24,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import JobBusy
 from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Held, Released, Retried, Snoozed, Succeeded
-from django_pgqueue.db import actions, leases, maintenance, workers
+from django_pgqueue.db import actions, leases, pruning, workers
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db import finalize as finalizing
@@ -142,11 +142,11 @@ OPERATIONS = {
     "move": operator_action(actions.move_to("elsewhere", None))._replace(statuses=("scheduled",)),
     "run again": operator_action(actions.RUN_AGAIN)._replace(statuses=("repeatable",)),
     "prune": Operation(
-        ("done",), lambda connection, claims: set(range(maintenance.prune(connection, 0, 0.0, 100).deleted))
+        ("done",), lambda connection, claims: set(range(pruning.prune(connection, 0, 0.0, 100).deleted))
     ),
     "delete finished": Operation(
         ("done",),
-        lambda connection, claims: set(range(maintenance.delete_finished(connection, ids_of(claims), ["done"], 0.0))),
+        lambda connection, claims: set(range(pruning.delete_finished(connection, ids_of(claims), ["done"], 0.0))),
     ),
 }
 every_operation = pytest.mark.parametrize("name", OPERATIONS)
@@ -250,7 +250,7 @@ def test_every_statement_that_locks_or_changes_jobs_is_covered(monkeypatch):
     """Fails until a new operation is added above."""
     texts = {
         f"{module.__name__}.{name}": text
-        for module in (claiming, finalizing, leases, actions, maintenance, workers)
+        for module in (claiming, finalizing, leases, actions, pruning, workers)
         for name, text in getmembers(module)
         if name.endswith("_SQL") and re.search(r"UPDATE django_pgqueue_job\b|FOR (NO KEY )?UPDATE", text)
     }

@@ -10,7 +10,7 @@ from django.utils import timezone
 from django_pgqueue import UnknownDependency
 from django_pgqueue.compat import DummyBackend, InvalidTask, TaskResultDoesNotExist
 from django_pgqueue.core.outcomes import ErrorRecord, Failed, Succeeded
-from django_pgqueue.db import expiry, leases, maintenance
+from django_pgqueue.db import expiry, leases, pruning
 from django_pgqueue.db.dependencies import checks
 from django_pgqueue.db.finalize import finalize
 from django_pgqueue.db.limits import admission, repair
@@ -364,7 +364,7 @@ class TestManyDependencies:
 
 class TestPruning:
     @pytest.mark.parametrize(
-        "prune", [lambda: maintenance.prune(connection, 0, 0, 100), lambda: Job.objects.prune(0)], ids=["worker", "api"]
+        "prune", [lambda: pruning.prune(connection, 0, 0, 100), lambda: Job.objects.prune(0)], ids=["worker", "api"]
     )
     def test_keeps_what_a_live_job_or_a_dead_letter_depends_on(self, prune):
         dependency = tasks.step.enqueue()
@@ -415,7 +415,7 @@ class TestConcurrency:
             claimed = claim_one()
             assert leases.renew(connection, [claimed.claim], 60) == {claimed.id}
             assert Job.objects.settle([Succeeded(claimed.claim)]).finalized
-            assert maintenance.prune(connection, 0, 0, 100).deleted == 0
+            assert pruning.prune(connection, 0, 0, 100).deleted == 0
 
         with transaction.atomic():
             result = after(dependency)

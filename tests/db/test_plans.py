@@ -12,7 +12,7 @@ import re
 import psycopg
 import pytest
 
-from django_pgqueue.db import actions, effects, health, leases, maintenance
+from django_pgqueue.db import actions, effects, health, leases, pruning
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db import finalize as finalizing
@@ -488,7 +488,7 @@ def lines(table):
 
 def test_admission_check_reads_only_the_head_of_each_group(lines):
     """It reads neither the rest of the group nor the indexes of all pending or running jobs."""
-    parameters = {"lanes": [f"order:{number}" for number in range(5)]}
+    parameters = {"groups": [f"order:{number}" for number in range(5)]}
     state = {**parameters, "locked": [], "finds_checks": True}
     check(lines, lane_state.STATE_SQL, state, job=[LANE, LINE, OFF_LINE], buffers=400, sort=True, join=True)
     check(lines, admission.PROMOTE_SQL, parameters, job=[OFF_LINE, PRIMARY_KEY], buffers=100, join=True)
@@ -501,14 +501,14 @@ def test_admission_check_reads_only_the_head_of_each_group(lines):
 def test_admission_writes_by_the_primary_key(lines):
     ids = lines.ids("blocked", 5)
     check(lines, admission.ADMIT_SQL, {"ids": ids, "versions": "{}", "rooms": "{}"}, job=[PRIMARY_KEY], buffers=200)
-    check(lines, admission.REVOKE_SQL, {"ids": ids, "lanes": ["order:3"]}, job=[PRIMARY_KEY], buffers=200)
+    check(lines, admission.REVOKE_SQL, {"ids": ids, "groups": ["order:3"]}, job=[PRIMARY_KEY], buffers=200)
 
 
 def test_wait_reason_uses_the_group_index(lines):
     """Neither the job's admin page nor a health check reads all waiting jobs."""
     place = {"lane": "order:3", "priority": 0, "id": 2**62, "limit": blocked_jobs.COUNTED_JOBS}
     check(lines, blocked_jobs.AHEAD_SQL, place, job=[LANE], buffers=700)
-    stalled = {"longer_than": 3_600.0, "lanes": 5, "limit": 5}
+    stalled = {"longer_than": 3_600.0, "groups": 5, "limit": 5}
     allowed = {LANE, PRIMARY_KEY, "pgqueue_job_key"}
     for statement, parameters in (
         (blocked_jobs.HOLDER_SQL, {"lane": "order:3"}),
@@ -599,7 +599,7 @@ def test_pruning_walks_the_primary_key(table, limit):
     others = {"foreign_backends": ["reports"], "kept": [1]}
     for after in (0, 5_000):
         parameters = {"after": after, "older_than": 3600.0, "limit": limit, **others}
-        check(table, maintenance.PRUNE_SQL, parameters, job=[PRIMARY_KEY], attempts=[ATTEMPTS], buffers=40 + 16 * limit)
+        check(table, pruning.PRUNE_SQL, parameters, job=[PRIMARY_KEY], attempts=[ATTEMPTS], buffers=40 + 16 * limit)
     for status in ("done", "failed"):
         parameters = {
             "ids": table.ids(status, limit),
@@ -609,7 +609,7 @@ def test_pruning_walks_the_primary_key(table, limit):
         }
         check(
             table,
-            maintenance.DELETE_FINISHED_SQL,
+            pruning.DELETE_FINISHED_SQL,
             parameters,
             job=[PRIMARY_KEY],
             attempts=[ATTEMPTS],

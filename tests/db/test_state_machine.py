@@ -29,7 +29,7 @@ from hypothesis.stateful import (
 
 from django_pgqueue import JobBusy, JobKeyHeld
 from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Released, Retried, Snoozed, Succeeded
-from django_pgqueue.db import actions, expiry, leases, maintenance
+from django_pgqueue.db import actions, expiry, leases, pruning
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db import finalize as finalizing
@@ -199,7 +199,7 @@ class Worker:
 
     def prune(self, older_than):
         with self.transaction() as connection:
-            return maintenance.prune(connection, 0, older_than, 1_000).deleted
+            return pruning.prune(connection, 0, older_than, 1_000).deleted
 
 
 class World:

@@ -18,7 +18,7 @@ from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import (
     InThread,
-    Surrounded,
+    StubExecutor,
     claim_of,
     claim_one,
     database_alias,
@@ -40,7 +40,7 @@ def run_one(action, **changes):
 
 
 def run(job, database="default"):
-    as_in_a_slot = Surrounded(finalizes=True, atomically=partial(atomically, database, job.claim))
+    as_in_a_slot = StubExecutor(finalizes=True, atomically=partial(atomically, database, job.claim))
     return attempt.run(job, 0, executor=as_in_a_slot)
 
 

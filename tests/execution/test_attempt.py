@@ -23,7 +23,7 @@ from django_pgqueue.testing import run_jobs
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.errors import ERRORS, hostile_error
-from tests.support.helpers import InThread, Surrounded, backend, claim_of, claim_one, enqueue, here, make_due, row
+from tests.support.helpers import InThread, StubExecutor, backend, claim_of, claim_one, enqueue, here, make_due, row
 
 SUCCESSFUL, FAILED, READY = TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED, TaskResultStatus.READY
 
@@ -513,7 +513,7 @@ def test_task_cancelled_by_its_worker_is_released():
     tasks.act.enqueue("cancelled")
     job = claim_one()
 
-    attempted = attempt.run(job, None, executor=Surrounded(reason=lambda: Interrupted))
+    attempted = attempt.run(job, None, executor=StubExecutor(reason=lambda: Interrupted))
 
     assert attempted.outcome == Released(claim_of(job), started=True)
 
@@ -522,7 +522,7 @@ def test_connection_closed_for_a_timeout_is_not_a_task_error():
     tasks.ACTS["shut"] = raising(psycopg.OperationalError("server closed the connection unexpectedly"))
     tasks.act.enqueue("shut")
 
-    outcome = attempt.run(claim_one(), None, executor=Surrounded(reason=lambda: TaskTimeout)).outcome
+    outcome = attempt.run(claim_one(), None, executor=StubExecutor(reason=lambda: TaskTimeout)).outcome
 
     assert (type(outcome), outcome.attempt_outcome) == (Retried, "timeout")
 
@@ -531,7 +531,7 @@ def test_error_during_shutdown_is_still_an_error():
     tasks.ACTS["broken"] = raising(ValueError("own"))
     tasks.act.enqueue("broken")
 
-    attempted = attempt.run(claim_one(), None, executor=Surrounded(reason=lambda: Interrupted))
+    attempted = attempt.run(claim_one(), None, executor=StubExecutor(reason=lambda: Interrupted))
 
     assert isinstance(attempted.outcome, Retried)
 
@@ -548,7 +548,7 @@ def test_interrupted_task_may_choose_its_outcome(reason, decision):
     tasks.ACTS["interrupted"] = act
     tasks.act.enqueue("interrupted")
 
-    outcome = attempt.run(claim_one(), None, executor=Surrounded(reason=lambda: reason)).outcome
+    outcome = attempt.run(claim_one(), None, executor=StubExecutor(reason=lambda: reason)).outcome
 
     assert type(outcome) is {Retry: Retried, Fail: Failed, Snooze: Snoozed}[type(decision)]
     assert getattr(outcome, "delay_seconds", 60) == 60
@@ -583,7 +583,7 @@ def test_context_counts_attempts_from_one():
 def test_context_reports_a_lost_claim():
     tasks.tell_context.enqueue()
 
-    attempted = attempt.run(claim_one(), None, executor=Surrounded(is_lost=lambda: True))
+    attempted = attempt.run(claim_one(), None, executor=StubExecutor(is_lost=lambda: True))
 
     assert '"cancelled": true' in attempted.outcome.result
 

@@ -17,7 +17,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
 from tests.support.app import option_tasks as tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import InThread, Surrounded, backend, claim_one, row
+from tests.support.helpers import InThread, StubExecutor, backend, claim_one, row
 
 pytestmark = pytest.mark.django_db
 
@@ -230,7 +230,7 @@ def test_progress_is_validated_and_passed_to_the_executor():
     tasks.call_back.enqueue()
     reported = []
 
-    attempted = attempt.run(claim_one(), None, executor=Surrounded(report_progress=reported.append))
+    attempted = attempt.run(claim_one(), None, executor=StubExecutor(report_progress=reported.append))
 
     assert attempted.error is None
     assert [(each.percent, "\x00" in each.message, len(each.message) < 510) for each in reported] == [

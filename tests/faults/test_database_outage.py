@@ -93,7 +93,7 @@ class TestSettings:
         worker = start_worker(DATABASE_URL=worker_role.url, LEASE_SECONDS="2").wait_ready()
         running = PipeControlledJob(tmp_path)
         worker_role.alter("CONNECTION LIMIT 0")
-        end_backends("pgqueue upkeep%", at_least=1)
+        end_backends("pgqueue maintenance%", at_least=1)
         wait_until(lambda: ended_for(running.id, 0.5), "the end of the lease")
 
         job_id = enqueue_mark("meanwhile")

@@ -14,7 +14,7 @@ from django.db.migrations.executor import MigrationExecutor
 from django.utils import timezone
 from private_postgres import find_programs
 
-from django_pgqueue.core.keys import Lane
+from django_pgqueue.core.keys import Group
 from django_pgqueue.core.outcomes import Failed, Held, Retried
 from django_pgqueue.db import schema
 from django_pgqueue.db.dependencies import enqueue as dependencies
@@ -115,7 +115,7 @@ def test_reverse_migration_holds_jobs_that_wait_for_dependencies(empty_schema): 
     MigrationExecutor(empty_schema).migrate(latest(empty_schema))
     jobs = Job.objects.db_manager(empty_schema.alias)
     dependency = jobs.enqueue(new_job()).id
-    dependent = jobs.enqueue(new_job(lane=Lane("order:7"), on_dependency_failure="wait")).id
+    dependent = jobs.enqueue(new_job(lane=Group("order:7"), on_dependency_failure="wait")).id
     dependencies.insert(empty_schema, [dependent], [dependency])
 
     MigrationExecutor(empty_schema).migrate([(APP, FORMAT_2)])
@@ -134,7 +134,7 @@ def test_sqlmigrate_output_creates_complete_schema(empty_schema):  # noqa: F811
 
     assert schema.missing(empty_schema) == []
     jobs = Job.objects.db_manager(empty_schema.alias)
-    job_id = jobs.enqueue(new_job(lane=Lane("order:7"))).id
+    job_id = jobs.enqueue(new_job(lane=Group("order:7"))).id
     assert [job.id for job in jobs.claim("worker")] == [job_id]
 
 
@@ -146,7 +146,7 @@ def latest(connection):
 def test_reverse_migration_leaves_no_job_blocked(empty_schema, target):  # noqa: F811
     MigrationExecutor(empty_schema).migrate(latest(empty_schema))
     jobs = Job.objects.db_manager(empty_schema.alias)
-    replacing = new_job(job_key="k", if_exists="replace", lane=Lane("order:7", waits=True))
+    replacing = new_job(job_key="k", if_exists="replace", lane=Group("order:7", waits=True))
     jobs.enqueue(replacing)
     [held] = jobs.claim("worker")
     jobs.enqueue(replacing)
@@ -207,7 +207,7 @@ def test_doctor_finds_missing_trigger_and_migrate_restores_it():
 
     assert ("trigger pgqueue_lane_insert" in problem.text, problem.remedy) == (True, "Run manage.py migrate")
     assert "missing_trigger" not in findings()
-    assert [enqueue(lane=Lane("order:7"))] == admit()
+    assert [enqueue(lane=Group("order:7"))] == admit()
 
 
 def test_doctor_finds_disabled_trigger():

@@ -11,7 +11,7 @@ from django.utils import timezone
 
 from django_pgqueue import JobBusy, JobKeyHeld
 from django_pgqueue.core.history import MAX_HISTORY_ENTRIES, MAX_OPERATOR_CHARS
-from django_pgqueue.core.keys import Lane
+from django_pgqueue.core.keys import Group
 from django_pgqueue.core.outcomes import Failed, Retried
 from django_pgqueue.db.base import CHANNEL
 from django_pgqueue.db.limits import admission
@@ -91,7 +91,7 @@ def test_a_job_that_runs_now_waits_for_its_group(lane):
     assert claim_all() == [scheduled]
 
 
-@pytest.mark.parametrize("lane", [DAILY, Lane("order:a", rate=1, seconds=86_400.0)])
+@pytest.mark.parametrize("lane", [DAILY, Group("order:a", rate=1, seconds=86_400.0)])
 def test_a_retry_that_runs_now_waits_for_its_rate(lane):
     job_id = enqueue(lane=lane)
     end(claim_one().claim, Retried, 7 * 86_400, ERROR)

@@ -7,7 +7,7 @@ import pytest
 from django.core.management import call_command
 from django.utils import timezone
 
-from django_pgqueue.core.keys import Lane
+from django_pgqueue.core.keys import Group
 from django_pgqueue.core.outcomes import Claim, Failed, Held, Retried
 from django_pgqueue.models import Job, LaneCall
 from django_pgqueue.monitoring.wait_reasons import queue_position, wait_reason
@@ -113,7 +113,7 @@ def test_page_and_command_mention_deferred_call(admin, capsys):
 
 
 def test_group_key_is_escaped(admin):
-    ids = [enqueue(lane=Lane("order:{job} <b>%s")) for _ in range(2)]
+    ids = [enqueue(lane=Group("order:{job} <b>%s")) for _ in range(2)]
     claim_one()
 
     page = admin.get(f"/admin/django_pgqueue/job/{ids[1]}/change/").content.decode()
@@ -187,7 +187,7 @@ def test_health_names_blocking_job():
 
 
 def test_health_names_blocking_dead_letter():
-    for lane in (ORDER, Lane("order:customer:8")):
+    for lane in (ORDER, Group("order:customer:8")):
         for _ in range(2):
             enqueue(lane=lane._replace(waits=True))
         end(claim_one().claim, Failed, ERROR)

@@ -63,7 +63,7 @@ def claim_one(owner: str = "worker", **options: Any) -> ClaimedJob:
     return job
 
 
-class Surrounded(Executor):
+class StubExecutor(Executor):
     """An executor whose attributes are set by the test."""
 
     def __init__(self, **attributes: Any) -> None:

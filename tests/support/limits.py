@@ -2,7 +2,7 @@
 
 from django.db import connection, transaction
 
-from django_pgqueue.core.keys import Keys, Lane
+from django_pgqueue.core.keys import Group, Keys
 from django_pgqueue.core.outcomes import ErrorRecord, Succeeded
 from django_pgqueue.db.limits import admission
 from django_pgqueue.models import Job, LaneCall
@@ -12,11 +12,11 @@ from tests.support.helpers import (
     new_job,
 )
 
-ORDER = Lane("order:customer:7")
-ONE = Lane("limit:one", limit=1)
-TWO = Lane("limit:account:7", limit=2)
-RATE = Lane("limit:webhooks", limit=100, rate=3, seconds=60.0)
-DAILY = Lane("limit:daily", limit=100, rate=1, seconds=86_400.0)
+ORDER = Group("order:customer:7")
+ONE = Group("limit:one", limit=1)
+TWO = Group("limit:account:7", limit=2)
+RATE = Group("limit:webhooks", limit=100, rate=3, seconds=60.0)
+DAILY = Group("limit:daily", limit=100, rate=1, seconds=86_400.0)
 ERROR = ErrorRecord.plain(ValueError, "no")
 
 
@@ -27,7 +27,7 @@ def enqueue_in(groups, **changes):
 
 
 def distinct(count):
-    return [Lane(f"order:{number}") for number in range(count)]
+    return [Group(f"order:{number}") for number in range(count)]
 
 
 def admit(using=connection):

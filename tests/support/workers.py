@@ -154,7 +154,9 @@ class FirstProcess(FreshWorker):
 def worker_class_for(environment: dict[str, str]) -> type[RunningWorker]:
     """Variables that are read only at interpreter startup need a `FreshWorker`."""
     return (
-        FreshWorker if any(name.startswith(("LC_", "PYTHON", "STAND_STILL")) for name in environment) else RunningWorker
+        FreshWorker
+        if any(name.startswith(("LC_", "PYTHON", "PAUSE_STARTUP")) for name in environment)
+        else RunningWorker
     )
 
 

@@ -13,7 +13,7 @@ from django.db import IntegrityError, ProgrammingError, connection, transaction
 from django.db.migrations.executor import MigrationExecutor
 
 from django_pgqueue.core.counters import TaskCounters
-from django_pgqueue.core.keys import Keys, Lane
+from django_pgqueue.core.keys import Group, Keys
 from django_pgqueue.core.outcomes import Succeeded
 from django_pgqueue.core.states import FINISHED, LIVE, Status
 from django_pgqueue.db import statistics
@@ -304,11 +304,11 @@ def test_format_2_ordering_and_limits_survive_upgrade(empty_schema, role):
     MigrationExecutor(empty_schema).migrate([(APP, FORMAT_2)])
     here(f"GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA migrating TO {role}")
     jobs, old = Job.objects.db_manager("migrating"), OldWorker(empty_schema)
-    lanes = [Lane("order:stopped", waits=True), Lane("order:running"), Lane("limit:rate", 9, 1, 3_600.0)]
+    lanes = [Group("order:stopped", waits=True), Group("order:running"), Group("limit:rate", 9, 1, 3_600.0)]
     failed, after_failed, running, after_running, started, after_started = (
         insert_job(empty_schema, new_job(lane=lane)).id for lane in lanes for _ in range(2)
     )
-    later = insert_job(empty_schema, new_job(lane=Lane("order:later"))).id
+    later = insert_job(empty_schema, new_job(lane=Group("order:later"))).id
     sql(empty_schema, "UPDATE django_pgqueue_job SET available_at = available_at + '1 day' WHERE id = %s", [later])
     assert old.admit() == [failed, running, started]
     claims = dict(old.claim() for _ in range(3))
@@ -354,7 +354,7 @@ def test_view_privilege_suffices_to_count_blocked_jobs(empty_schema, role):
     executor = MigrationExecutor(empty_schema)
     executor.migrate(executor.loader.graph.leaf_nodes(APP))
     for _ in range(3):
-        insert_job(empty_schema, new_job(lane=Lane("order:7")))
+        insert_job(empty_schema, new_job(lane=Group("order:7")))
     sql(empty_schema, f"SET ROLE {role}")
     assert sql(empty_schema, "SELECT * FROM pgqueue_blocked_jobs()") == []
 

@@ -237,7 +237,7 @@ class TestWorkers:
 
 def end_maintenance_session():
     """Terminate the session that renews leases, so that the maintenance thread logs something."""
-    here("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'pgqueue upkeep%%'")
+    here("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name LIKE 'pgqueue maintenance%%'")
 
 
 def wait_for_renewals(job_id, count=3):

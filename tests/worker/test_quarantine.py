@@ -5,7 +5,7 @@ import time
 import pytest
 
 from django_pgqueue.compat import task_backends
-from django_pgqueue.core.keys import Lane
+from django_pgqueue.core.keys import Group
 from django_pgqueue.core.outcomes import Claim, Succeeded
 from django_pgqueue.db.connection import Session
 from django_pgqueue.db.pipeline import Pipeline
@@ -156,7 +156,7 @@ class TestClaiming:
 
     @each_way
     def test_job_that_cannot_be_admitted_does_not_block_other_groups(self, make_transaction, caplog, refuse):
-        ids = [enqueue(lane=Lane(f"order:{number}")) for number in range(10)]
+        ids = [enqueue(lane=Group(f"order:{number}")) for number in range(10)]
         refuse(ids[3])
 
         claimed = claim(make_transaction())

@@ -89,9 +89,9 @@ WITH oldest AS MATERIALIZED (
      WHERE lane = ANY(ARRAY(SELECT lane FROM tried WHERE NOT is_ours))
      ORDER BY lane, rank = 32768, rank, job_id
 ), reset AS (
-    DELETE FROM django_pgqueue_lanefloor AS floor
+    DELETE FROM django_pgqueue_lanefloor AS cursor
      WHERE lane = ANY(ARRAY(SELECT lane FROM tried WHERE is_ours))
-       AND (SELECT bool_or((rank, job_id) < (floor.rank, floor.job_id)) FROM taken WHERE lane = floor.lane)
+       AND (SELECT bool_or((rank, job_id) < (cursor.rank, cursor.job_id)) FROM taken WHERE lane = cursor.lane)
 )
 SELECT array_agg(lane) FILTER (WHERE is_ours), array_agg(date_part('epoch', room_since)) FILTER (WHERE is_ours),
        bool_or(NOT is_ours), date_part('epoch', (TABLE backlog)),
@@ -107,7 +107,7 @@ WITH joined AS (
        SET lane_state = NULL
      WHERE id = ANY(ARRAY(
             SELECT job.id
-              FROM unnest(%(lanes)s::text[]) AS name
+              FROM unnest(%(groups)s::text[]) AS name
              CROSS JOIN LATERAL (
                     SELECT id
                       FROM django_pgqueue_job
@@ -120,9 +120,9 @@ WITH joined AS (
            ))
     RETURNING lane, priority * -1 AS rank, id
 ), reset AS (
-    DELETE FROM django_pgqueue_lanefloor AS floor
-     WHERE lane = ANY(%(lanes)s::text[])
-       AND (SELECT bool_or((rank, id) < (floor.rank, floor.job_id)) FROM joined WHERE lane = floor.lane)
+    DELETE FROM django_pgqueue_lanefloor AS cursor
+     WHERE lane = ANY(%(groups)s::text[])
+       AND (SELECT bool_or((rank, id) < (cursor.rank, cursor.job_id)) FROM joined WHERE lane = cursor.lane)
 )
 SELECT DISTINCT lane FROM joined
 """
@@ -137,7 +137,7 @@ UPDATE django_pgqueue_job
         SELECT id
           FROM django_pgqueue_job
          WHERE id = ANY(%(ids)s::bigint[])
-           AND lane COLLATE "C" = ANY(%(lanes)s::text[])
+           AND lane COLLATE "C" = ANY(%(groups)s::text[])
            AND status COLLATE "C" = 'pending'
            AND {state.IS_REVOCABLE}
            FOR NO KEY UPDATE SKIP LOCKED
@@ -169,7 +169,7 @@ RETURNING queue_name, priority, date_part('epoch', available_at), id, lane, admi
 CHECK_AGAIN_SQL = """
 INSERT INTO django_pgqueue_lanecall (lane, due_at, rank)
 SELECT lane, COALESCE(to_timestamp(at), clock_timestamp() + make_interval(secs => delay)), 32767 + has_room::int
-  FROM unnest(%(lanes)s::text[], %(delays)s::float8[], %(times)s::float8[], %(rooms)s::bool[])
+  FROM unnest(%(groups)s::text[], %(delays)s::float8[], %(times)s::float8[], %(rooms)s::bool[])
            AS again(lane, delay, at, has_room)
 """
 
@@ -179,8 +179,8 @@ SELECT lane, COALESCE(to_timestamp(at), clock_timestamp() + make_interval(secs =
 SET_CURSOR_SQL = """
 INSERT INTO django_pgqueue_lanefloor (lane, rank, job_id)
 SELECT name, first.rank, first.id
-  FROM unnest((SELECT %(lanes)s::text[])) AS name
-  LEFT JOIN django_pgqueue_lanefloor AS floor ON floor.lane = name
+  FROM unnest((SELECT %(groups)s::text[])) AS name
+  LEFT JOIN django_pgqueue_lanefloor AS cursor ON cursor.lane = name
  CROSS JOIN LATERAL (
         SELECT job.rank, job.id
           FROM (SELECT unnest(ARRAY['pending', 'blocked', 'running']) AS status) AS live
@@ -190,7 +190,7 @@ SELECT name, first.rank, first.id
                  WHERE lane = name
                    AND job.status = live.status
                    AND job.status IN ('pending', 'blocked', 'running')  -- the condition of the index
-                   AND (priority * -1, id) >= (COALESCE(floor.rank, -32768), COALESCE(floor.job_id, 0))
+                   AND (priority * -1, id) >= (COALESCE(cursor.rank, -32768), COALESCE(cursor.job_id, 0))
                  ORDER BY priority * -1, id
                  LIMIT 1
              ) AS job
@@ -290,17 +290,17 @@ class _Checker:
     def run(self, read_state: Callable[[], list[state.Snapshot]] | None) -> Admission:
         """Check the groups. *read_state* returns their state as it was just after they were locked."""
         self._resolve_deferred([name for name in self._freed_at if name.startswith(deferred_calls.PREFIX)])
-        lanes = [name for name in self._freed_at if not name.startswith(deferred_calls.PREFIX)]
-        if dependency_checks.GROUP in lanes:
-            lanes.remove(dependency_checks.GROUP)
+        groups = [name for name in self._freed_at if not name.startswith(deferred_calls.PREFIX)]
+        if dependency_checks.GROUP in groups:
+            groups.remove(dependency_checks.GROUP)
             self._check_dependencies()
-        self._admission.has_only_groups = 0 < len(lanes) == len(self._freed_at)
+        self._admission.has_only_groups = 0 < len(groups) == len(self._freed_at)
         for number in range(MAX_PASSES):
             if read_state and number == 0 and self._admission.has_only_groups:  # other checks may change the state
-                lanes = self._pass(read_state())
-            elif lanes:
-                lanes = self._pass(state.read(self._connection, lanes, self._locked))
-        self._delays = dict.fromkeys(lanes, 0.0) | self._delays
+                groups = self._pass(read_state())
+            elif groups:
+                groups = self._pass(state.read(self._connection, groups, self._locked))
+        self._delays = dict.fromkeys(groups, 0.0) | self._delays
         self._request_checks()
         return self._admission
 
@@ -340,9 +340,9 @@ class _Checker:
         self._delays |= dict.fromkeys(decisions.keys() - ready.keys(), LOCKED_JOB_SECONDS)
         return [*again, *self._admit(ready)]
 
-    def _promote_scheduled(self, lanes: list[str]) -> set[str]:
-        """Promote the scheduled jobs of *lanes* that are due. Return the groups in which any job was promoted."""
-        return {lane for (lane,) in self._write(PROMOTE_SQL, lanes, lambda part: {"lanes": part})}
+    def _promote_scheduled(self, groups: list[str]) -> set[str]:
+        """Promote the scheduled jobs of *groups* that are due. Return the groups in which any job was promoted."""
+        return {lane for (lane,) in self._write(PROMOTE_SQL, groups, lambda part: {"groups": part})}
 
     def _make_offers(self, decisions: dict[str, Decision]) -> None:
         if new_offers := [(lane, *offer) for lane, each in decisions.items() for offer in each.offer.items()]:
@@ -350,20 +350,20 @@ class _Checker:
             self._admission.has_offered = True
 
     def _revoke(self, decisions: dict[str, Decision]) -> set[int]:
-        def parameters(lanes: list[str]) -> dict[str, Any]:
-            return {"lanes": lanes, "ids": [job.id for lane in lanes for job in decisions[lane].revoke]}
+        def parameters(groups: list[str]) -> dict[str, Any]:
+            return {"groups": groups, "ids": [job.id for lane in groups for job in decisions[lane].revoke]}
 
-        lanes = [lane for lane, each in decisions.items() if each.revoke]
-        if lanes:
+        groups = [lane for lane, each in decisions.items() if each.revoke]
+        if groups:
             self._admission.next_check_in = 0.0  # the trigger requests a check
-        return {job_id for (job_id,) in self._write(REVOKE_SQL, lanes, parameters)}
+        return {job_id for (job_id,) in self._write(REVOKE_SQL, groups, parameters)}
 
     def _admit(self, decisions: dict[str, Decision]) -> list[str]:
         """Admit the jobs in *decisions*. Return the groups that may have capacity for more."""
 
-        def parameters(lanes: list[str]) -> dict[str, Any]:
-            versions = {job.id: job.version for lane in lanes for job in decisions[lane].admit}
-            freed_at = {job.id: self._freed_at[lane] for lane in lanes for job in decisions[lane].admit}
+        def parameters(groups: list[str]) -> dict[str, Any]:
+            versions = {job.id: job.version for lane in groups for job in decisions[lane].admit}
+            freed_at = {job.id: self._freed_at[lane] for lane in groups for job in decisions[lane].admit}
             return {"ids": list(versions), "versions": json.dumps(versions), "rooms": json.dumps(freed_at)}
 
         rows = self._write(ADMIT_SQL, [lane for lane, each in decisions.items() if each.admit], parameters, decisions)
@@ -382,13 +382,13 @@ class _Checker:
     def _write(
         self,
         sql: str,
-        lanes: list[str],
+        groups: list[str],
         parameters: Callable[[list[str]], dict[str, Any]],
         decisions: dict[str, Decision] | None = None,
     ) -> list[tuple]:
-        """Run *sql* with the *parameters* of *lanes*, and return its rows."""
+        """Run *sql* with the *parameters* of *groups*, and return its rows."""
         if not self._isolate_errors:
-            return fetch(self._connection, sql, parameters(lanes)) if lanes else []
+            return fetch(self._connection, sql, parameters(groups)) if groups else []
         rows: list[tuple] = []
 
         def write(part: Sequence[str]) -> None:
@@ -396,7 +396,7 @@ class _Checker:
                 written = fetch(self._connection, sql, parameters(list(part)))
             rows.extend(written)
 
-        for lane, error in write_isolating_errors(lanes, write):
+        for lane, error in write_isolating_errors(groups, write):
             self._delays[lane] = REFUSED_SECONDS
             if decisions:
                 self._admission.refused[decisions[lane].admit[0].id] = error
@@ -407,14 +407,14 @@ class _Checker:
         checks += [(lane, delay, None, self._freed_at[lane] is not None) for lane, delay in self._delays.items()]
         checks += [(lane, None, at, True) for lane, at in self._recheck_at.items()]
         if checks:
-            columns = zip(("lanes", "delays", "times", "rooms"), map(list, zip(*checks, strict=True)), strict=True)
+            columns = zip(("groups", "delays", "times", "rooms"), map(list, zip(*checks, strict=True)), strict=True)
             change(self._connection, CHECK_AGAIN_SQL, dict(columns))
             self._admission.next_check_in = min([self._admission.next_check_in, *self._delays.values()])
 
 
-def set_cursors(connection: Connection, lanes: Sequence[str]) -> None:
-    """Move the scan cursors of *lanes* to their first live job. The transaction must hold these groups' locks."""
-    change(connection, SET_CURSOR_SQL, {"lanes": list(lanes)})
+def set_cursors(connection: Connection, groups: Sequence[str]) -> None:
+    """Move the scan cursors of *groups* to their first live job. The transaction must hold these groups' locks."""
+    change(connection, SET_CURSOR_SQL, {"groups": list(groups)})
 
 
 def notify_workers(connection: Connection, jobs: Sequence[Admitted]) -> None:

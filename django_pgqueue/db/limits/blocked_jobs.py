@@ -75,7 +75,7 @@ WITH RECURSIVE lane AS (
              ORDER BY job.lane DESC, job.status DESC
              LIMIT 1
          ) AS previous
-     WHERE place < %(lanes)s
+     WHERE place < %(groups)s
 ), suspect AS (
     SELECT name
       FROM lane
@@ -205,5 +205,5 @@ def count_ahead(connection: Connection, lane: str, priority: int, place: int) ->
 
 def stalled_groups(connection: Connection, longer_than: float) -> list[StalledGroup]:
     """Return groups with a waiting job and no start for *longer_than* seconds, up to MAX_REPORTED_GROUPS."""
-    parameters = {"longer_than": longer_than, "lanes": MAX_SCANNED_GROUPS, "limit": MAX_REPORTED_GROUPS}
+    parameters = {"longer_than": longer_than, "groups": MAX_SCANNED_GROUPS, "limit": MAX_REPORTED_GROUPS}
     return sorted(StalledGroup(*row) for row in fetch(connection, STALLED_SQL, parameters))

@@ -20,7 +20,7 @@ ACCEPT_AFTER_SECONDS = OFFER_SECONDS / 2
 MAKE_SQL = f"""
 WITH made AS (
     INSERT INTO django_pgqueue_laneoffer (lane, queue_name, priority, made_at)
-    SELECT *, clock_timestamp() FROM unnest(%(lanes)s::text[], %(queue_names)s::text[], %(priorities)s::smallint[])
+    SELECT *, clock_timestamp() FROM unnest(%(groups)s::text[], %(queue_names)s::text[], %(priorities)s::smallint[])
     RETURNING queue_name, made_at AS available_at
 )
 {notify_queues_sql("made")}
@@ -74,8 +74,8 @@ UPDATE django_pgqueue_laneoffer SET made_at = made_at - interval '{OFFER_SECONDS
 
 def make(connection: Connection, offers: Sequence[tuple[str, str, int]]) -> None:
     """Insert *offers*, given as (group, queue, priority), and notify the workers of these queues."""
-    lanes, queue_names, priorities = map(list, zip(*offers, strict=True))
-    fetch(connection, MAKE_SQL, {"lanes": lanes, "queue_names": queue_names, "priorities": priorities})
+    groups, queue_names, priorities = map(list, zip(*offers, strict=True))
+    fetch(connection, MAKE_SQL, {"groups": groups, "queue_names": queue_names, "priorities": priorities})
 
 
 def accept(

@@ -66,14 +66,14 @@ DELETE_CURSORS_SQL = """
 DELETE FROM django_pgqueue_lanefloor
  WHERE lane = ANY(ARRAY(
         SELECT lane
-          FROM django_pgqueue_lanefloor AS floor
+          FROM django_pgqueue_lanefloor AS cursor
          WHERE (
-                   SELECT bool_and((first.rank, first.id) >= (floor.rank, floor.job_id))
+                   SELECT bool_and((first.rank, first.id) >= (cursor.rank, cursor.job_id))
                      FROM unnest(ARRAY['pending', 'blocked', 'running']) AS state
                     CROSS JOIN LATERAL (
                            SELECT priority * -1 AS rank, id
                              FROM django_pgqueue_job AS job
-                            WHERE job.lane = floor.lane AND status = state
+                            WHERE job.lane = cursor.lane AND status = state
                               AND status IN ('pending', 'blocked', 'running')
                             ORDER BY priority * -1, id
                             LIMIT 1
@@ -158,7 +158,7 @@ SELECT 'dependencies', clock_timestamp() WHERE EXISTS (TABLE django_pgqueue_depe
 """
 
 REQUEST_CHECKS_SQL = """
-INSERT INTO django_pgqueue_lanecall (lane, due_at, rank) SELECT unnest(%(lanes)s::text[]), clock_timestamp(), -32768
+INSERT INTO django_pgqueue_lanecall (lane, due_at, rank) SELECT unnest(%(groups)s::text[]), clock_timestamp(), -32768
 """
 
 
@@ -195,10 +195,10 @@ def _needs_check(snapshot: state.Snapshot) -> bool:
     return snapshot.has_due_scheduled or bool(decision.offer) or (bool(decision.admit) and not awaits_offer)
 
 
-def request_checks(connection: Connection, lanes: Sequence[str]) -> None:
-    """Request an immediate check of *lanes* that also resets their cursors."""
-    if lanes:
-        change(connection, REQUEST_CHECKS_SQL, {"lanes": list(lanes)})
+def request_checks(connection: Connection, groups: Sequence[str]) -> None:
+    """Request an immediate check of *groups* that also resets their cursors."""
+    if groups:
+        change(connection, REQUEST_CHECKS_SQL, {"groups": list(groups)})
 
 
 def restart_groups(connection: Connection) -> list[str]:

@@ -46,11 +46,11 @@ _CANDIDATE = """id, xmin::text AS version, queue_name, priority, COALESCE(lane_p
 STATE_SQL = f"""
 WITH lane AS MATERIALIZED (
     SELECT name, (SELECT clock_timestamp()) AS now,
-           COALESCE(floor.rank, -32768) AS rank, COALESCE(floor.job_id, 0) AS job_id
+           COALESCE(cursor.rank, -32768) AS rank, COALESCE(cursor.job_id, 0) AS job_id
       FROM unnest((
-               SELECT COALESCE(%(lanes)s::text[], NULLIF(current_setting('{LOCKED_GROUPS}', true), '')::text[])
+               SELECT COALESCE(%(groups)s::text[], NULLIF(current_setting('{LOCKED_GROUPS}', true), '')::text[])
            )) AS name
-      LEFT JOIN LATERAL (SELECT rank, job_id FROM django_pgqueue_lanefloor WHERE lane = name LIMIT 1) AS floor ON true
+      LEFT JOIN LATERAL (SELECT rank, job_id FROM django_pgqueue_lanefloor WHERE lane = name LIMIT 1) AS cursor ON true
 ), waiting AS MATERIALIZED (
     SELECT lane.*,
            ARRAY(
@@ -198,21 +198,21 @@ class Snapshot(NamedTuple):
 
 
 def read(
-    connection: Connection, lanes: Sequence[str], locked: Collection[int] = (), *, finds_checks: bool = False
+    connection: Connection, groups: Sequence[str], locked: Collection[int] = (), *, finds_checks: bool = False
 ) -> list[Snapshot]:
     """
-    Return the state of those groups in *lanes* that have a waiting job.
+    Return the state of those groups in *groups* that have a waiting job.
 
     Jobs with the ids in *locked* are skipped, except in ordered groups. ``has_check`` is only computed if
     *finds_checks* is true.
     """
-    rows = fetch(connection, STATE_SQL, {"lanes": list(lanes), "locked": list(locked), "finds_checks": finds_checks})
+    rows = fetch(connection, STATE_SQL, {"groups": list(groups), "locked": list(locked), "finds_checks": finds_checks})
     return _snapshots(rows)
 
 
 def defer_read(connection: Connection) -> Callable[[], list[Snapshot]]:
     """Defer a `read` of the groups in LOCKED_GROUPS, whose names the caller may not have received yet."""
-    rows = defer(connection, STATE_SQL, {"lanes": None, "locked": [], "finds_checks": False})
+    rows = defer(connection, STATE_SQL, {"groups": None, "locked": [], "finds_checks": False})
     return lambda: _snapshots(rows())
 
 

@@ -4,7 +4,7 @@ import json
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from django_pgqueue.core.keys import Keys, Lane
+from django_pgqueue.core.keys import Group, Keys
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.db.notifications import notify_queues_sql
 
@@ -104,7 +104,7 @@ WITH updated AS (
                                   AND available_at IN (due_at, started_at + make_interval(secs => job.lane_seconds))
                            ) THEN clock_timestamp()
                            ELSE available_at END
-                 FROM jsonb_to_record(%(lanes)s::jsonb -> id::text)
+                 FROM jsonb_to_record(%(groups)s::jsonb -> id::text)
                           AS new(lane text, lane_limit smallint, lane_rate int, lane_seconds float8, lane_waits bool),
                       LATERAL (
                           SELECT job.status = 'pending' AND new.lane = job.lane AND new.lane_limit IS NULL
@@ -137,7 +137,7 @@ class LiveJob(NamedTuple):
     queue_name: str
     args: str
     kwargs: str
-    lane: Lane | None
+    lane: Group | None
     version: str = ""
     arg_types: str | None = None
 
@@ -181,12 +181,12 @@ def update(connection: Connection, jobs: Sequence[LiveJob]) -> set[int]:
     parameters = {
         "ids": [job.id for job in jobs],
         "versions": json.dumps({job.id: job.version for job in jobs}),
-        "lanes": json.dumps({job.id: Keys(lane=job.lane).columns for job in jobs}),
+        "groups": json.dumps({job.id: Keys(lane=job.lane).columns for job in jobs}),
     }
     return {job_id for job_id, _ in fetch(connection, UPDATE_SQL, parameters)}
 
 
 def _live_job(row: Sequence[Any]) -> LiveJob:
     job_id, task_path, queue_name, args, kwargs, arg_types, name, *limits, version = row
-    lane = None if name is None else Lane(name, *limits)
+    lane = None if name is None else Group(name, *limits)
     return LiveJob(job_id, task_path, queue_name, args, kwargs, lane, version, arg_types)

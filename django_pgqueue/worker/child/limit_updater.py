@@ -22,7 +22,7 @@ from queue import SimpleQueue
 from django_pgqueue import registry
 from django_pgqueue.compat import Task
 from django_pgqueue.core import serialization
-from django_pgqueue.core.keys import Lane, current_lane
+from django_pgqueue.core.keys import Group, current_group
 from django_pgqueue.core.outcomes import ClaimedJob
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.base import execute
@@ -62,9 +62,9 @@ class LimitUpdater:
 
     def is_outdated(self, claimed: ClaimedJob, task: Task) -> bool:
         """Whether *claimed* must be released because its limits differ from *task*'s. Called by a slot; may block."""
-        lane = None if claimed.lane is None else Lane.from_limits(claimed.lane, claimed.limits or ())
+        lane = None if claimed.lane is None else Group.from_limits(claimed.lane, claimed.limits or ())
         job = LiveJob(claimed.id, claimed.task_path, claimed.queue_name, claimed.args, claimed.kwargs, lane)
-        if lane_for(job, task) == lane:
+        if group_for(job, task) == lane:
             return False
         if time.monotonic() - self._newer_checked_at > NEWER_WORKERS_SECONDS or self._is_authoritative(job):
             self._requests.put((job, is_done := threading.Event()))
@@ -173,14 +173,14 @@ class LimitUpdater:
         changed = []
         for job in filter(self._is_authoritative, jobs):
             with suppress(registry.UnknownTask):
-                if (lane := lane_for(job, registry.find(job.task_path))) != job.lane:
+                if (lane := group_for(job, registry.find(job.task_path))) != job.lane:
                     changed.append(job._replace(lane=lane))
         return changed
 
 
-def lane_for(job: LiveJob, task: Task) -> Lane | None:
+def group_for(job: LiveJob, task: Task) -> Group | None:
     """Return the concurrency group that *task* assigns to *job*, or its stored one if the key cannot be computed."""
     try:
-        return current_lane(task, job.lane, lambda: serialization.decode_call(job.args, job.kwargs, job.arg_types))
+        return current_group(task, job.lane, lambda: serialization.decode_call(job.args, job.kwargs, job.arg_types))
     except Exception:  # running the task will hit the same error and report it
         return job.lane

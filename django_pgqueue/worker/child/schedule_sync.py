@@ -70,7 +70,7 @@ class ScheduleSync(RestartingThread):
                 )
         finally:
             self._has_imported.set()
-        session = Session(self._config.database, f"pgqueue declarer {os.getpid()}")
+        session = Session(self._config.database, f"pgqueue schedules {os.getpid()}")
         has_declared = False
         while True:
             self._is_due.clear()

@@ -15,7 +15,7 @@ import time
 
 import psycopg
 
-from django_pgqueue.db import effects, maintenance
+from django_pgqueue.db import effects, pruning
 from django_pgqueue.db.base import is_privilege_missing, is_row_error, is_schema_missing
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.quarantine import Quarantine
@@ -43,7 +43,7 @@ class _Scan:
         self.after = 0
         self._skipping_seconds = 0.0
 
-    def advance(self, pruned: maintenance.Pruned | effects.Pruned, took: float) -> float:
+    def advance(self, pruned: pruning.Pruned | effects.Pruned, took: float) -> float:
         """Move past a slice that *took* this many seconds. Return the seconds until the next one."""
         if pruned.finished or pruned.last_id is None:
             pause = min(max(PRUNE_PAUSE_SECONDS, IDLE_FACTOR * self._skipping_seconds), MAX_IDLE_SECONDS)
@@ -91,13 +91,13 @@ class Pruner:
             self._rows = PRUNE_ROWS
         return self._scan.advance(pruned, time.monotonic() - began)
 
-    def _prune_slice(self, older_than: float) -> maintenance.Pruned:
+    def _prune_slice(self, older_than: float) -> pruning.Pruned:
         kept = [*self.quarantine.excluded_ids]
         if self._has_references:
             with self._session.single() as connection:
-                kept += maintenance.referred_to(connection, self._scan.after, self._rows)
+                kept += pruning.referred_to(connection, self._scan.after, self._rows)
         with self._session.single() as connection:
-            return maintenance.prune(
+            return pruning.prune(
                 connection, self._scan.after, older_than, self._rows, self._config.foreign_backends, kept
             )
 
@@ -107,7 +107,7 @@ class Pruner:
             self._rows //= 2
             return SLICE_PAUSE_SECONDS
         with self._session.single() as connection:
-            culprit = maintenance.next_job(connection, self._scan.after)
+            culprit = pruning.next_job(connection, self._scan.after)
         if culprit is not None:
             self.quarantine.add([(culprit, error)])
         self._rows = PRUNE_ROWS

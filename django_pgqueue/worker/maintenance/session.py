@@ -20,7 +20,7 @@ class MaintenanceSession(Session):
 
     def __init__(self, config: WorkerConfig) -> None:
         # Abort an unanswered renewal early enough to retry it before the lease expires.
-        super().__init__(config.database, f"pgqueue upkeep {os.getpid()}", config.renewal_interval / 2)
+        super().__init__(config.database, f"pgqueue maintenance {os.getpid()}", config.renewal_interval / 2)
         self.is_unavailable = False
         self.reconnected_at = float("-inf")
         self.reconnect_seconds = self.max_reconnect_seconds(config.renewal_interval)

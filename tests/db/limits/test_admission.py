@@ -6,7 +6,7 @@ import pytest
 from django.db import connection, transaction
 from django.utils import timezone
 
-from django_pgqueue.core.keys import Lane
+from django_pgqueue.core.keys import Group
 from django_pgqueue.core.outcomes import Released
 from django_pgqueue.db.limits import admission, offers, repair
 from django_pgqueue.models import Job, LaneFloor
@@ -56,7 +56,7 @@ def test_an_urgent_job_replaces_an_admitted_one_that_has_not_started(lane):
 
 
 def test_many_urgent_jobs_replace_as_many_admitted_ones():
-    wide = Lane("limit:wide", limit=60)
+    wide = Group("limit:wide", limit=60)
     enqueue_in([wide] * 60)
     admit()
     urgent = enqueue_in([wide] * 50, priority=1)

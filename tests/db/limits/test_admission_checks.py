@@ -3,7 +3,7 @@
 import pytest
 from django.db import connection, transaction
 
-from django_pgqueue.core.keys import Lane
+from django_pgqueue.core.keys import Group
 from django_pgqueue.core.outcomes import ErrorRecord, Retried, Succeeded
 from django_pgqueue.db.limits import admission
 from django_pgqueue.models import Job, LaneCall
@@ -37,7 +37,7 @@ def test_a_bulk_change_requests_one_check():
 
 def test_state_is_read_for_groups_whose_names_need_quoting():
     """The names reach that statement as the text of an array."""
-    ids = [enqueue(lane=Lane(name)) for name in ('order:{a,"b"}', "order:\\ ü'", "NULL")]
+    ids = [enqueue(lane=Group(name)) for name in ('order:{a,"b"}', "order:\\ ü'", "NULL")]
 
     assert admit() == ids
 
@@ -188,7 +188,7 @@ def test_several_queues_can_share_a_group():
 
 
 def test_an_immediate_retry_under_a_limit_leaves_no_job_blocked():
-    lane = Lane("limit:one", limit=1)
+    lane = Group("limit:one", limit=1)
     ids = [enqueue(lane=lane) for _ in range(2)]
     admit()
     end(claim_one().claim, Retried, 0.0, ErrorRecord.plain(ValueError, "no"))

@@ -2,7 +2,7 @@
 
 import pytest
 
-from django_pgqueue.core.keys import Lane
+from django_pgqueue.core.keys import Group
 from django_pgqueue.core.outcomes import Failed, Held, Retried, Succeeded
 from django_pgqueue.models import Job, LaneCall
 from tests.support.helpers import (
@@ -44,7 +44,7 @@ def test_jobs_run_by_priority_then_by_enqueue_order():
 
 def test_other_keys_and_jobs_without_one_do_not_wait():
     first, _ = enqueue(lane=ORDER), enqueue(lane=ORDER)
-    other, plain = enqueue(lane=Lane("order:customer:8")), enqueue()
+    other, plain = enqueue(lane=Group("order:customer:8")), enqueue()
 
     assert sorted(claim.job_id for claim in claim_jobs(3)) == [first, other, plain]
 

@@ -5,7 +5,7 @@ from contextlib import closing, contextmanager
 import pytest
 from django.db import connection
 
-from django_pgqueue.core.keys import Lane
+from django_pgqueue.core.keys import Group
 from django_pgqueue.core.outcomes import Failed
 from django_pgqueue.db.limits import offers
 from django_pgqueue.models import Job, LaneCall, LaneFloor, LaneOffer, Worker
@@ -49,7 +49,7 @@ def repair(caplog, monkeypatch):
 
 def test_groups_without_a_check(repair):
     with without_triggers():
-        ids = [enqueue(lane=Lane(f"order:{number}")) for number in range(7)]
+        ids = [enqueue(lane=Group(f"order:{number}")) for number in range(7)]
     assert admit() == []
 
     assert "no admission check was pending, in 'order:6', 'order:5', 'order:4'." in repair()
@@ -119,7 +119,7 @@ def test_a_deferred_call_whose_key_is_free(repair):
 
 
 def test_nothing_is_logged_about_jobs_that_have_to_wait(repair):
-    for lane in (ORDER, TWO, RATE, Lane("order:stopped", waits=True)):
+    for lane in (ORDER, TWO, RATE, Group("order:stopped", waits=True)):
         for _ in range(4):
             enqueue(lane=lane)
     assert repair() == ""
@@ -127,7 +127,7 @@ def test_nothing_is_logged_about_jobs_that_have_to_wait(repair):
         if job.lane == "order:stopped":
             end(job.claim, Failed, ERROR)
     for queue_name in ("paused", "busy"):
-        enqueue(lane=Lane("limit:shared", 1), queue_name=queue_name)
+        enqueue(lane=Group("limit:shared", 1), queue_name=queue_name)
     admit()
     LaneOffer.objects.filter(queue_name="paused").update(made_at="2020-01-01T00:00Z")
 

@@ -467,7 +467,7 @@ class KeysMachine(RuleBasedStateMachine):
 
     @has(*UNSUCCESSFUL)
     @rule(limit=st.sampled_from([None, 1, 2]), spread=st.sampled_from([0, 105]))
-    def requeue_gently(self, limit, spread):
+    def requeue_gradually(self, limit, spread):
         model, requeued = self.model, set()
         jobs = sorted(model.having(*UNSUCCESSFUL), key=lambda job: (-job.priority, job.place))
         possible = len(model.one_of_each_key(jobs))

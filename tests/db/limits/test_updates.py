@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from django_pgqueue import task
-from django_pgqueue.core.keys import UNLIMITED, Lane, current_lane
+from django_pgqueue.core.keys import UNLIMITED, Group, current_group
 from django_pgqueue.core.outcomes import Failed
 from django_pgqueue.models import Job, LaneCall
 from tests.support.app.deployed_tasks import call_service
@@ -117,17 +117,17 @@ def send(account):
 @pytest.mark.parametrize(
     ("options", "stored", "expected"),
     [
-        ({}, Lane("order:x", None, 5, 1.0, True), Lane("order:x", waits=True)),
-        ({}, Lane("limit:x", 2), None),
-        ({"rate_limit": "1/m"}, Lane("order:x"), Lane("order:x", None, 1, 60.0)),
-        ({"rate_limit": "1/m"}, Lane("limit:x", 2), Lane("limit:x", UNLIMITED, 1, 60.0)),
-        ({"max_running": 2}, Lane("task:before.a.rename", 2), Lane(f"task:{__name__}.send", 2)),
-        ({"max_running": 2, "limit_key": "{account}"}, Lane("task:x", 2), Lane("limit:7", 2)),
-        ({"max_running": 2, "limit_key": "{account}"}, Lane("order:x"), Lane("limit:7", 2)),
+        ({}, Group("order:x", None, 5, 1.0, True), Group("order:x", waits=True)),
+        ({}, Group("limit:x", 2), None),
+        ({"rate_limit": "1/m"}, Group("order:x"), Group("order:x", None, 1, 60.0)),
+        ({"rate_limit": "1/m"}, Group("limit:x", 2), Group("limit:x", UNLIMITED, 1, 60.0)),
+        ({"max_running": 2}, Group("task:before.a.rename", 2), Group(f"task:{__name__}.send", 2)),
+        ({"max_running": 2, "limit_key": "{account}"}, Group("task:x", 2), Group("limit:7", 2)),
+        ({"max_running": 2, "limit_key": "{account}"}, Group("order:x"), Group("limit:7", 2)),
         ({"max_running": 2, "limit_key": lambda account: None}, None, None),
-        ({"order_key": "{account}"}, Lane("limit:x", 2), Lane("order:7")),
-        ({"order_key": "{account}"}, Lane("order:from using"), Lane("order:from using")),
+        ({"order_key": "{account}"}, Group("limit:x", 2), Group("order:7")),
+        ({"order_key": "{account}"}, Group("order:from using"), Group("order:from using")),
     ],
 )
 def test_a_stored_key_is_kept_if_the_task_supports_it(options, stored, expected):
-    assert current_lane(task(**options)(send), stored, lambda: ([7], {})) == expected
+    assert current_group(task(**options)(send), stored, lambda: ([7], {})) == expected

@@ -10,7 +10,7 @@ from django.utils import timezone
 
 from django_pgqueue.core.outcomes import ErrorRecord, Failed, Released, Retried, Succeeded
 from django_pgqueue.core.states import FINISHED
-from django_pgqueue.db import maintenance
+from django_pgqueue.db import pruning
 from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.models.querysets import BATCH_ROWS
 from django_pgqueue.worker.maintenance import pruner
@@ -58,7 +58,7 @@ def walk(connection, limit=1_000):
     """Walk the table once as a worker does, and return how many jobs each step deleted."""
     steps, after = [], 0
     while True:
-        pruned = maintenance.prune(connection, after, WEEK, limit)
+        pruned = pruning.prune(connection, after, WEEK, limit)
         steps.append(pruned.deleted)
         if pruned.finished:
             return steps
@@ -120,7 +120,7 @@ def test_only_the_attempts_of_deleted_jobs_are_deleted(prune):
 
 @pytest.mark.django_db
 def test_an_empty_table_is_walked_at_once():
-    assert maintenance.prune(connections["default"], 0, WEEK, 1_000) == (0, None, True)
+    assert pruning.prune(connections["default"], 0, WEEK, 1_000) == (0, None, True)
     assert Job.objects.all().prune(WEEK) == 0
 
 
@@ -129,9 +129,9 @@ def test_each_step_reads_a_limited_slice_of_the_primary_key():
     ids = done_jobs(7)
     connection = connections["default"]
 
-    steps = [maintenance.prune(connection, 0, WEEK, 3)]
+    steps = [pruning.prune(connection, 0, WEEK, 3)]
     while not steps[-1].finished:
-        steps.append(maintenance.prune(connection, steps[-1].last_id, WEEK, 3))
+        steps.append(pruning.prune(connection, steps[-1].last_id, WEEK, 3))
 
     assert [tuple(step) for step in steps] == [(3, ids[2], False), (3, ids[5], False), (1, ids[6], True)]
     assert remaining_ids() == []
@@ -289,9 +289,9 @@ def test_two_pruners_share_the_jobs_and_neither_waits():
     with actor() as a, actor() as b:
         for connection in (a, b):
             sql(connection, "BEGIN")
-        first = maintenance.prune(a, 0, WEEK, 6).deleted
-        second = maintenance.delete_finished(b, ids[::-1], ["done"], WEEK)
-        third = maintenance.prune(b, 0, WEEK, 1_000).deleted
+        first = pruning.prune(a, 0, WEEK, 6).deleted
+        second = pruning.delete_finished(b, ids[::-1], ["done"], WEEK)
+        third = pruning.prune(b, 0, WEEK, 1_000).deleted
         for connection in (a, b):
             sql(connection, "COMMIT")
 
@@ -308,7 +308,7 @@ def test_many_pruners_at_once_delete_every_job_once():
         with worker_session() as session:
             while True:
                 with session.transaction() as connection:
-                    pruned = maintenance.prune(connection, after, WEEK, 7)
+                    pruned = pruning.prune(connection, after, WEEK, 7)
                 deleted += pruned.deleted
                 if pruned.finished:
                     return deleted
@@ -333,7 +333,7 @@ def test_a_large_table_is_pruned_in_short_steps():
         while True:
             with session.transaction() as connection:
                 connection.execute("SET LOCAL statement_timeout = '2s'")
-                pruned = maintenance.prune(connection, after, WEEK, 1_000)
+                pruned = pruning.prune(connection, after, WEEK, 1_000)
             deleted += pruned.deleted
             if pruned.finished:
                 break
@@ -356,8 +356,8 @@ def test_a_job_that_is_requeued_meanwhile_is_not_deleted(how):
         )
         pause.stop(other)
         prune = {
-            "walk": lambda: maintenance.prune(other, 0, WEEK, 1_000).deleted,
-            "ids": lambda: maintenance.delete_finished(other, [revived, younger, old], ["done"], WEEK),
+            "walk": lambda: pruning.prune(other, 0, WEEK, 1_000).deleted,
+            "ids": lambda: pruning.delete_finished(other, [revived, younger, old], ["done"], WEEK),
         }[how]
         pruning = InThread(prune)
         pause.wait_for_arrival()

@@ -217,8 +217,8 @@ def test_nothing_outlives_a_killed_supervisor(start_worker):
 @pytest.mark.slow
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 0), (signal.SIGKILL, -9)], ids=["stopped", "killed"])
 def test_an_import_that_hangs_ends_with_the_supervisor(start_worker, tmp_path, number, code):
-    marker = tmp_path / "stands-still"
-    worker = start_worker("--preload", STAND_STILL=str(marker))
+    marker = tmp_path / "paused"
+    worker = start_worker("--preload", PAUSE_STARTUP=str(marker))
     wait_until(marker.exists, "the server to pause")
     [server] = worker.children()
 
@@ -287,7 +287,7 @@ class TestLauncher:
         self.assert_is_ignored(launcher, caplog, "the fork server died")
 
     def test_the_import_has_a_time_limit(self, launcher, monkeypatch, caplog, tmp_path):
-        monkeypatch.setenv("STAND_STILL", str(tmp_path / "stands-still"))
+        monkeypatch.setenv("PAUSE_STARTUP", str(tmp_path / "paused"))
         monkeypatch.setattr(fork_server, "LOAD_SECONDS", 0.0)
 
         self.assert_is_ignored(launcher, caplog, "the project is still being imported")

@@ -50,15 +50,15 @@ class TestStarting:
     @pytest.fixture
     def paused_startup(self, tmp_path):
         """Return the file that exists while startup is paused, and the environment that pauses it."""
-        marker = tmp_path / "stands-still"
-        return marker, {"STAND_STILL": str(marker)}
+        marker = tmp_path / "paused"
+        return marker, {"PAUSE_STARTUP": str(marker)}
 
     @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=lambda number: number.name)
     def test_signal_before_the_first_child_exits_without_claiming(self, start_worker, paused_startup, kind, number):
         """As PID 1, the signal is delivered only if a handler is already installed."""
         marker, environment = paused_startup
         leave_mark.enqueue_many([[f"{number}"] for number in range(5)])
-        worker = start_worker("--burst", kind=kind, STAND_STILL_IN_CHECKS="1", **environment)
+        worker = start_worker("--burst", kind=kind, PAUSE_STARTUP_IN_CHECKS="1", **environment)
         wait_until(marker.exists, "the worker to pause")
 
         worker.signal(number)
@@ -70,7 +70,7 @@ class TestStarting:
 
     def test_second_signal_exits_during_system_checks(self, start_worker, paused_startup):
         marker, environment = paused_startup
-        worker = start_worker(STAND_STILL_IN_CHECKS="1", **environment)
+        worker = start_worker(PAUSE_STARTUP_IN_CHECKS="1", **environment)
         wait_until(marker.exists, "the worker to pause")
 
         worker.signal(signal.SIGTERM)
