@@ -25,6 +25,7 @@ from asgiref.sync import sync_to_async
 from django.db import OperationalError, connections
 
 from .core import serialization
+from .core.backoff import DoublingDelay
 from .core.conf import MAX_JOB_KEY_LENGTH, is_job_key
 from .core.errors import exception_chain
 from .core.outcomes import ErrorRecord
@@ -157,7 +158,7 @@ class _Effect:
         self._alias = attempt.database or _default_database()
         self._execution = effects.Execution(key, uuid.uuid4().hex, attempt.claim)
         self._seen: str | None = None  # the token of an earlier execution that this one may replace
-        self._pause = 0.05
+        self._pause = DoublingDelay(0.1, MAX_PAUSE_SECONDS)
         self._wait_until = time.monotonic() + WAIT_SECONDS
         self._read_only: list[tuple[Any, bool]] = []  # connections, and whether Django was going to roll them back
 
@@ -203,8 +204,7 @@ class _Effect:
     def _next_pause(self) -> float:
         if time.monotonic() > self._wait_until:
             raise Snooze(SNOOZE_SECONDS, f"The effect {self._execution.key!r} is in progress elsewhere.")
-        self._pause = min(self._pause * 2, MAX_PAUSE_SECONDS)
-        return self._pause * random.uniform(0.5, 1.0)
+        return self._pause.next() * random.uniform(0.5, 1.0)
 
     def forbid_writing(self) -> None:
         """Make the caller's open transactions read-only."""

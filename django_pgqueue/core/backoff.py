@@ -37,6 +37,32 @@ Delay = Duration | None
 Backoff = Duration | Callable[[Any, Any], Delay]  # called with the exception and the TaskResult
 
 
+class DoublingDelay:
+    """A delay in seconds that starts at *first* and doubles after each failure, up to *longest*."""
+
+    def __init__(self, first: float, longest: float = math.inf) -> None:
+        self._first = first
+        self._longest = longest
+        self._failures = 0
+
+    def after(self, failures: int) -> float:
+        """Return the delay that follows this many earlier *failures*, for callers that count them elsewhere."""
+        return min(self._first * 2 ** min(failures, 64), self._longest)
+
+    @property
+    def seconds(self) -> float:
+        """What `next` will return."""
+        return self.after(self._failures)
+
+    def next(self) -> float:
+        """Count a failure, and return the delay that follows it."""
+        self._failures += 1
+        return self.after(self._failures - 1)
+
+    def reset(self) -> None:
+        self._failures = 0
+
+
 def default_delay(attempt: int) -> float:
     """Return the default delay in seconds after failed attempt number *attempt*, counted from 1."""
     steps = min(max(attempt - 1, 0), 20)  # reaches the cap without overflowing a float
@@ -87,7 +113,7 @@ def delay_after_loss(constant: float | None, attempt: int) -> float:
 
 def unknown_task_delay(releases: int) -> float:
     """Return the delay in seconds for a job whose task is unknown. It doubles with each of the job's *releases*."""
-    return min(UNKNOWN_TASK_DELAY_SECONDS * 2 ** min(releases, 10), MAX_UNKNOWN_TASK_DELAY_SECONDS)
+    return DoublingDelay(UNKNOWN_TASK_DELAY_SECONDS, MAX_UNKNOWN_TASK_DELAY_SECONDS).after(releases)
 
 
 def constant_seconds(rule: Backoff | None) -> float | None:

@@ -8,6 +8,7 @@ import psycopg
 from django.db import DEFAULT_DB_ALIAS
 from django.db.backends.signals import connection_created
 
+from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.core.text import manage_command
 
 from .base import is_privilege_missing, is_schema_missing
@@ -43,7 +44,7 @@ class Outage:
         self._lowest_level = level
         self._level = level
         self._since: float | None = None
-        self._delay = FIRST_PAUSE_SECONDS
+        self._delay = DoublingDelay(FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS)
 
     def failed(self, error: BaseException) -> float:
         """Record a failure with *error*, and return the seconds until the next try. The delay doubles each time."""
@@ -53,16 +54,14 @@ class Outage:
             self._level = self._lowest_level if is_unavailable else max(self._lowest_level, logging.WARNING)
             exc_info = None if isinstance(error, psycopg.Error) else error
             logger.log(self._level, "%s Retrying.", describe(error), exc_info=exc_info)
-        delay = self._delay * random.uniform(MIN_JITTER, MAX_JITTER)
-        self._delay = min(self._delay * 2, LONGEST_PAUSE_SECONDS)
-        return delay
+        return self._delay.next() * random.uniform(MIN_JITTER, MAX_JITTER)
 
     def recovered(self) -> None:
         """Record a success, which ends the outage."""
         if self._since is not None:
             logger.log(self._level, "The database is available again after %.1f s.", time.monotonic() - self._since)
             self._since = None
-            self._delay = FIRST_PAUSE_SECONDS
+            self._delay.reset()
 
 
 def describe(error: BaseException) -> str:

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 
 import psycopg
 
+from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.db import workers
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.batches import savepoint, write_isolating_errors
@@ -32,7 +33,7 @@ class Quarantine:
     def __init__(self, action: str) -> None:
         self._action = action
         self._next_at: dict[int, float] = {}  # monotonic retry time, by job id
-        self._pauses: dict[int, float] = {}
+        self._refusals: dict[int, int] = {}  # consecutive, by job id
         self._unreported: dict[int, str] = {}
 
     def __contains__(self, job_id: int) -> bool:
@@ -65,18 +66,18 @@ class Quarantine:
         """Quarantine jobs, given as pairs of id and database error. Call `report` after the transaction."""
         now = time.monotonic()
         for job_id, error in refused:
-            pause = self._pauses.get(job_id, FIRST_PAUSE_SECONDS / 2) * 2
-            self._pauses[job_id] = min(pause, LONGEST_PAUSE_SECONDS)
-            self._next_at[job_id] = now + self._pauses[job_id]
+            earlier = self._refusals.get(job_id, 0)
+            self._refusals[job_id] = earlier + 1
+            self._next_at[job_id] = now + DoublingDelay(FIRST_PAUSE_SECONDS, LONGEST_PAUSE_SECONDS).after(earlier)
             self._unreported[job_id] = " ".join(str(error).split())
         for job_id in [job_id for job_id, next_at in self._next_at.items() if next_at < now - FORGET_SECONDS]:
-            del self._next_at[job_id], self._pauses[job_id]
+            del self._next_at[job_id], self._refusals[job_id]
 
     def written(self, ids: Iterable[int]) -> None:
         """Record that the jobs with *ids* were written. If any was quarantined, retry the others now."""
         if self._next_at and (recovered := self._next_at.keys() & set(ids)):
             for job_id in recovered:
-                del self._next_at[job_id], self._pauses[job_id]
+                del self._next_at[job_id], self._refusals[job_id]
             self._next_at = dict.fromkeys(self._next_at, time.monotonic())
 
     def report(self, session: Session, worker_name: str) -> None:
@@ -84,7 +85,7 @@ class Quarantine:
         if not self._unreported:
             return
         unreported, self._unreported = self._unreported, {}
-        new_ids = [job_id for job_id in unreported if self._pauses.get(job_id) == FIRST_PAUSE_SECONDS]
+        new_ids = [job_id for job_id in unreported if self._refusals.get(job_id) == 1]
         if new_ids:
             logger.error(
                 "Quarantined %s, which could not be %s: %s. Other jobs are not affected, and the worker retries "

@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 
+from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.connection import WatchedConnection
@@ -54,7 +55,8 @@ class AdmissionChecker:
         self._full_scan_at = 0.0
         self._is_expensive = False
         self._expects_groups = False  # as the last checks found
-        self._error_backoff = self._backoff_until = 0.0
+        self._error_backoff = DoublingDelay(0.1, MAX_ERROR_BACKOFF_SECONDS)
+        self._backoff_until = 0.0
         self._isolate_errors_until = 0.0
         self._configuring: WatchedConnection | None = None
         self._configured: WatchedConnection | None = None
@@ -124,7 +126,8 @@ class AdmissionChecker:
 
     def done(self) -> None:
         """Record that the transaction has committed."""
-        self._error_backoff = self._backoff_until = 0.0
+        self._error_backoff.reset()
+        self._backoff_until = 0.0
         self._configured = self._configuring  # only now, because a rollback undoes SET
 
     def failed(self, *, is_refused: bool) -> None:
@@ -136,9 +139,10 @@ class AdmissionChecker:
         """
         now = time.monotonic()
         is_repeated = is_refused and now < self._isolate_errors_until
-        self._error_backoff = min(self._error_backoff * 2 or 0.1, MAX_ERROR_BACKOFF_SECONDS) if is_repeated else 0.0
+        if not is_repeated:
+            self._error_backoff.reset()
         if is_refused:
             self._isolate_errors_until = now + ISOLATE_ERRORS_SECONDS
-        self.next_at = self._backoff_until = now + self._error_backoff
+        self.next_at = self._backoff_until = now + (self._error_backoff.next() if is_repeated else 0.0)
         self.accept_at = INFINITY  # until the next scan
         self._full_scan_at = 0.0

@@ -14,6 +14,7 @@ from operator import attrgetter
 
 import psycopg
 
+from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.core.outcomes import UNAVAILABLE_SECONDS, Claim, ClaimedJob, Released
 from django_pgqueue.db import paused_queues
 from django_pgqueue.db.base import Connection
@@ -119,4 +120,4 @@ def _delay(job: ClaimedJob) -> float:
 
     If only this job is affected, another job ends the outage, and the queue runs until this one is due again.
     """
-    return min(UNAVAILABLE_SECONDS * 2 ** min(job.releases, 10), MAX_DELAY_SECONDS)
+    return DoublingDelay(UNAVAILABLE_SECONDS, MAX_DELAY_SECONDS).after(job.releases)

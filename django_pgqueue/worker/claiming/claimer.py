@@ -13,6 +13,7 @@ from enum import Enum, auto
 
 import psycopg
 
+from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.core.outcomes import ClaimedJob
 from django_pgqueue.db.claim import claim, claim_isolating_errors
 from django_pgqueue.db.limits.admission import Admitted
@@ -74,7 +75,7 @@ class Claimer:
         self._throttle = self._scanner.throttle
         self.admission_checker = self._scanner.admission_checker
         self._express = ExpressShare()
-        self._error_backoff = 0.0
+        self._error_backoff = DoublingDelay(0.1, MAX_ERROR_BACKOFF_SECONDS)
         self._paused: frozenset[str] = frozenset()
 
     # ---- Events
@@ -241,10 +242,9 @@ class Claimer:
         self._scanner.claimed(jobs, len(jobs), time.monotonic() - began)
         if refused and not jobs:
             # Back off: a broken trigger refuses every job.
-            self._error_backoff = min(self._error_backoff * 2 or 0.1, MAX_ERROR_BACKOFF_SECONDS)
-            self._set_mode(Mode.ISOLATING, time.monotonic() + self._error_backoff)
+            self._set_mode(Mode.ISOLATING, time.monotonic() + self._error_backoff.next())
         else:
-            self._error_backoff = 0.0
+            self._error_backoff.reset()
             self._set_mode(Mode.ISOLATING if refused else Mode.WOKEN)  # more jobs may be waiting
         return jobs
 

@@ -13,6 +13,7 @@ import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 
+from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.db import leases
 from django_pgqueue.db.base import Connection
@@ -39,13 +40,14 @@ class Heartbeat:
         self._children = children
         self._children_claim_until = self.renewed_at + config.lease
         self._skipped: list[tuple[ChildProcess, set[Claim], float]] = []  # with the expiry of the child's other leases
-        self._retry_pause = FIRST_RETRY_SECONDS
+        self._retry_pause = DoublingDelay(FIRST_RETRY_SECONDS)
 
     def renew(self) -> float:
         """Renew all leases. Return the seconds until the next renewal."""
         began = time.monotonic()
         self._publish_claim_deadline()  # before anything can fail: a child may have just started
-        self._skipped, self._retry_pause = [], FIRST_RETRY_SECONDS
+        self._skipped = []
+        self._retry_pause.reset()
         for child in self._children():
             self._renew_leases_of(child, [held.claim for held in child.held()], time.monotonic() + self._config.lease)
         self.renewed_at = time.monotonic()
@@ -57,12 +59,12 @@ class Heartbeat:
     @property
     def retry_in(self) -> float:
         """The seconds until `retry_skipped` is due, or ``inf`` if no claim was skipped."""
-        return self._retry_pause * random.uniform(0.8, 1.2) if self._skipped else float("inf")
+        return self._retry_pause.seconds * random.uniform(0.8, 1.2) if self._skipped else float("inf")
 
     def retry_skipped(self) -> float:
         """Renew the claims whose rows were locked, if the children still hold them. Return `retry_in`."""
         skipped, self._skipped = self._skipped, []
-        self._retry_pause *= 2
+        self._retry_pause.next()
         for child, claims, until in skipped:
             if remaining := [held.claim for held in child.held() if held.claim in claims]:
                 self._renew_leases_of(child, remaining, until)

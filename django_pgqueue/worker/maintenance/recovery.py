@@ -24,6 +24,7 @@ from functools import partial
 from typing import NamedTuple
 
 from django_pgqueue.core import backoff
+from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Released
 from django_pgqueue.core.states import AttemptOutcome
 from django_pgqueue.db import leases
@@ -108,7 +109,7 @@ class _PendingRecovery:
         self.child = child
         self.until = time.monotonic() + lease  # after that, its leases have expired and DeadWorkers takes over
         self.next_at = 0.0
-        self.pause = FIRST_PAUSE_SECONDS
+        self.pause = DoublingDelay(FIRST_PAUSE_SECONDS, MAX_PAUSE_SECONDS)
 
 
 class DeadChildren:
@@ -143,8 +144,7 @@ class DeadChildren:
             return MAX_PAUSE_SECONDS
         pending = min(self._pending, key=lambda each: each.next_at)
         if pending.next_at <= now:
-            pending.next_at = now + pending.pause  # set first, so that a failure doesn't starve the others
-            pending.pause = min(pending.pause * 2, MAX_PAUSE_SECONDS)
+            pending.next_at = now + pending.pause.next()  # set first, so that a failure doesn't starve the others
             if self.recover(pending.child):
                 self._pending.remove(pending)
         return max(min((each.next_at for each in self._pending), default=now) - time.monotonic(), 0.0)

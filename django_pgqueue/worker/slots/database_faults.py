@@ -12,7 +12,7 @@ from contextlib import contextmanager
 import psycopg
 from django.db import DEFAULT_DB_ALIAS
 
-from django_pgqueue.core.backoff import Backoff, constant_seconds, delay_after_loss
+from django_pgqueue.core.backoff import Backoff, DoublingDelay, constant_seconds, delay_after_loss
 from django_pgqueue.core.errors import exception_chain
 from django_pgqueue.core.outcomes import Failed, Released, Retried
 from django_pgqueue.db.base import is_read_only
@@ -90,7 +90,7 @@ def refund_if_database_fault(
         return attempted
     delay = delay_after_loss(constant_seconds(backoff), job.row.attempts)
     if reason != READ_ONLY_MESSAGE:  # Long jobs may hold the connections, so the refunds must last for hours.
-        delay = min(FIRST_DELAY_SECONDS * 2 ** min(job.row.releases, 10), MAX_DELAY_SECONDS)
+        delay = DoublingDelay(FIRST_DELAY_SECONDS, MAX_DELAY_SECONDS).after(job.row.releases)
     return attempted._replace(outcome=Released(job.claim, delay, started=True, reason=reason))
 
 

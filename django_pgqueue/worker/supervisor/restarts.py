@@ -9,6 +9,7 @@ import logging
 import time
 from collections.abc import Callable
 
+from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess, ChildStatus, Launcher
@@ -61,7 +62,7 @@ class ChildManager:
         self._is_stopping = False
         self._burst_is_over = False
         self._early_deaths = 0
-        self._restart_pause = FIRST_RESTART_PAUSE_SECONDS
+        self._restart_pause = DoublingDelay(FIRST_RESTART_PAUSE_SECONDS, LONGEST_RESTART_PAUSE_SECONDS)
         # These describe the current child, or the last one.
         self._monitor: ChildMonitor | None = None
         self._started_at = 0.0
@@ -192,6 +193,5 @@ class ChildManager:
 
     def _schedule_restart(self) -> None:
         if time.monotonic() - self._started_at > HEALTHY_SECONDS:
-            self._restart_pause = FIRST_RESTART_PAUSE_SECONDS
-        self.restart_at = time.monotonic() + self._restart_pause
-        self._restart_pause = min(self._restart_pause * 2, LONGEST_RESTART_PAUSE_SECONDS)
+            self._restart_pause.reset()
+        self.restart_at = time.monotonic() + self._restart_pause.next()
