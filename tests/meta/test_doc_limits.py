@@ -9,7 +9,7 @@ from django_pgqueue.core import backoff, conf, context, errors, history, keys, o
 from django_pgqueue.db import base, connection, consumed_messages, finalize, reconnect
 from django_pgqueue.db import effects as recorded_effects
 from django_pgqueue.db.dependencies import enqueue as dependencies
-from django_pgqueue.db.outages import MAX_PROBE_INTERVAL_SECONDS
+from django_pgqueue.db.paused_queues import MAX_PROBE_INTERVAL_SECONDS
 from django_pgqueue.execution import connection_limit, logs, progress, query_cancel
 from django_pgqueue.management.commands.runworker import GRACE_SECONDS, RELOAD_GRACE_SECONDS
 from django_pgqueue.management.subcommands import show
