@@ -33,6 +33,7 @@ from .core import serialization
 from .core.conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, Options, backend_options, is_queue_name
 from .core.keys import NO_KEYS, Keys, resolve_keys, validate_key
 from .core.serialization import EncodedCall, NormalizedCall
+from .core.task_options import options_of
 from .db.dependencies import enqueue as dependencies
 from .db.enqueue import Inserted, NewJob, insert_job
 from .db.result_wait import why_waiting_is_endless
@@ -186,7 +187,7 @@ class PgQueueBackend(BaseTaskBackend):
     def _depending(self, task: Task, count: int, job_keys: Sequence[str | None]) -> Iterator[list[int]]:
         """Yield a list for the ids of the *count* jobs that the block inserts, and add the dependencies of *task*."""
         ids: list[int] = []
-        if not (given := getattr(task, "depends_on", ())):
+        if not (given := options_of(task).depends_on):
             yield ids
             return
         connection = connections[self.database]
@@ -233,7 +234,7 @@ class PgQueueBackend(BaseTaskBackend):
 
     def metadata_for(self, task: Task) -> str | None:
         """Return the metadata for a new job of *task* as JSON, after the middleware has processed it."""
-        given, options = getattr(task, "metadata", None), self.settings
+        given, options = options_of(task).metadata, self.settings
         if not given and not options.middleware:
             return None
         metadata = deepcopy(given or {})
@@ -242,13 +243,14 @@ class PgQueueBackend(BaseTaskBackend):
 
     def job_options(self, task: Task) -> dict[str, Any]:
         """Return the fields of `NewJob` for the attempts, the timeout and the expiry of *task*."""
-        timeout, expires = getattr(task, "timeout", None), getattr(task, "expires", None)
+        options = options_of(task)
+        timeout, expires = options.timeout, options.expires
         # A job follows the timeout of the deployed code, unless using() has set another.
         with suppress(registry.UnknownTask):  # a task source may enqueue tasks that only workers have
-            if timeout is not None and timeout == getattr(registry.find(task.module_path), "timeout", None):
+            if timeout is not None and timeout == options_of(registry.find(task.module_path)).timeout:
                 timeout = None
         return {
-            "max_attempts": getattr(task, "max_attempts", None) or self.settings.max_attempts,
+            "max_attempts": options.max_attempts or self.settings.max_attempts,
             "timeout": timeout,
             "expires_at" if isinstance(expires, datetime) else "expires_in": expires,
         }
@@ -262,15 +264,16 @@ class PgQueueBackend(BaseTaskBackend):
             self.validate_task(task)
             if len(self._valid) == MAX_VALIDATED_TASKS:
                 self._valid.clear()
-            if not getattr(task, "depends_on", None) and not getattr(task, "metadata", None):  # these may be large
+            if not options_of(task).depends_on and not options_of(task).metadata:  # these may be large
                 self._valid[id(task)] = task
 
     def _normalize(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> NormalizedCall:
-        typed, limit = getattr(task, "keeps_types", False), self.settings.max_json_bytes
+        typed, limit = options_of(task).keeps_types, self.settings.max_json_bytes
         return serialization.normalize_call(task.func, task.takes_context, args, kwargs, typed=typed, max_bytes=limit)
 
     def _new_job(self, task: Any, call: EncodedCall) -> NewJob:
         registry.check_reachable(task)
+        options = options_of(task)
         return NewJob(
             backend=self.alias,
             queue_name=task.queue_name,
@@ -280,9 +283,9 @@ class PgQueueBackend(BaseTaskBackend):
             arg_types=call.arg_types,
             priority=task.priority,
             run_after=task.run_after,
-            run_in=getattr(task, "run_in", None),
+            run_in=options.run_in,
             metadata=self.metadata_for(task),
-            on_dependency_failure=task.on_dependency_failure if getattr(task, "depends_on", None) else None,
+            on_dependency_failure=options.on_dependency_failure if options.depends_on else None,
             **self.job_options(task),
         )
 

@@ -28,6 +28,7 @@ from .core.conf import MAX_TASK_PATH_LENGTH
 from .core.errors import storable_text
 from .core.parsing import Duration, parse_choice, parse_duration, parse_time_zone
 from .core.scheduled_calls import ScheduledCall, scheduled_call
+from .core.task_options import options_of
 from .tasks import InvalidTaskOption
 
 AnyTask = TypeVar("AnyTask", bound=Task)
@@ -329,7 +330,7 @@ def _job_columns(task: Task, call: ScheduledCall, max_attempts: int) -> dict[str
         "kwargs": call.kwargs,
         "queue_name": task.queue_name,
         "priority": task.priority,
-        "max_attempts": getattr(task, "max_attempts", None) or max_attempts,
+        "max_attempts": options_of(task).max_attempts or max_attempts,
         **({"keys": keys} if keys else {}),  # left out of the fingerprint, as before there were keys
     }
 
@@ -343,7 +344,7 @@ def _overrides(task: Task) -> dict[str, float]:
     decorated = None
     with suppress(registry.UnknownTask):
         decorated = registry.find(task.module_path)
-    given = {name: getattr(task, name, None) for name in ("timeout", "expires")}
+    given = {"timeout": options_of(task).timeout, "expires": options_of(task).expires}
     return {name: value for name, value in given.items() if value and value != getattr(decorated, name, None)}
 
 

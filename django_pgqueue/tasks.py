@@ -8,7 +8,7 @@ options.
 
 import warnings
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from dataclasses import FrozenInstanceError, dataclass, field, replace
+from dataclasses import FrozenInstanceError, dataclass, replace
 from datetime import datetime
 from functools import partial
 from typing import (
@@ -31,12 +31,12 @@ from asgiref.sync import sync_to_async
 from .compat import BaseTaskBackend, InvalidTask, TaskContext, task_backends
 from .compat import Task as DjangoTask
 from .core import django_backends, hints, serialization, task_options
-from .core.backoff import Backoff, seconds
+from .core.backoff import Backoff
 from .core.context import Context
 from .core.job_result import JobResult, Progress
-from .core.keys import CallKey, IfExists, OnFailure, compile_key
+from .core.keys import IfExists, OnFailure, compile_key
 from .core.parsing import Duration
-from .core.task_options import MAX_TIMEOUT_SECONDS, Dependency, OnDependencyFailure
+from .core.task_options import MAX_TIMEOUT_SECONDS, Dependency, OnDependencyFailure, TaskOptions
 
 __all__ = ["MAX_TIMEOUT_SECONDS", "Context", "InvalidTaskOption", "JobResult", "Progress", "Task", "rerouted", "task"]
 
@@ -52,7 +52,7 @@ class InvalidTaskOption(InvalidTask, ValueError):
 
 
 @dataclass(frozen=True, kw_only=True)
-class Task(DjangoTask, Generic[P, R]):
+class Task(TaskOptions, DjangoTask, Generic[P, R]):
     """
     A function that can be enqueued. ``Task[P, R]`` has the parameters *P*, without a context, and returns *R*.
 
@@ -81,29 +81,6 @@ class Task(DjangoTask, Generic[P, R]):
     A duration is a number of seconds, a ``timedelta`` or a string such as ``"1h30m"``.
     """
 
-    max_attempts: int | None = None
-    backoff: Backoff | None = None
-    timeout: float | None = None
-    atomic: bool = False
-    release_connections: bool = False
-    job_key: str | CallKey | None = None
-    order_key: str | CallKey | None = None
-    limit_key: str | CallKey | None = None
-    max_running: int | None = None
-    rate_limit: str | None = None
-    on_failure: OnFailure = "continue"
-    if_exists: IfExists = "keep"
-    delay: Duration | None = hints.DelayAttribute()  # type: ignore[assignment]  # noqa: RUF009
-    max_delay: Duration | None = None
-    expires: datetime | float | None = None
-    # Only using() sets these.
-    run_in: float | None = None  # a run_after that was given as a duration
-    metadata: dict[str, Any] | None = field(default=None, hash=False, repr=False)
-    depends_on: tuple[Dependency, ...] = field(default=(), hash=False, repr=False)
-    on_dependency_failure: OnDependencyFailure = "wait"
-    # Django's decorator may build this class too, and its tasks accept only JSON.
-    keeps_types: bool = False
-
     def __post_init__(self) -> None:
         try:
             for name, value in task_options.parse(self).items():
@@ -121,24 +98,6 @@ class Task(DjangoTask, Generic[P, R]):
             raise AttributeError(
                 f"{type(self).__name__!r} object has no attribute {name!r}.{hint}", name=name, obj=self
             )
-
-    @property
-    def expires_seconds(self) -> float | None:
-        """*expires*, if it is a duration."""
-        return None if isinstance(self.expires, datetime) else self.expires
-
-    @property
-    def has_keys(self) -> bool:
-        """Whether any option involves a key or a limit."""
-        options = (self.job_key, self.order_key, self.max_running, self.rate_limit)
-        return self.if_exists != "keep" or any(option is not None for option in options)
-
-    @property
-    def if_exists_options(self) -> dict[str, Any]:
-        """The fields of `NewJob` that control what happens when a live job has the job key."""
-        if self.delay is None or self.max_delay is None:
-            return {"if_exists": self.if_exists}
-        return {"if_exists": self.if_exists, "delay": seconds(self.delay), "max_delay": seconds(self.max_delay)}
 
     def enqueue(self, *args: P.args, **kwargs: P.kwargs) -> "JobResult[R]":
         """

@@ -18,6 +18,7 @@ from django_pgqueue.compat import Task
 from django_pgqueue.core import cron
 from django_pgqueue.core.annotations import with_annotated_types
 from django_pgqueue.core.parsing import parse_json, parse_time_zone
+from django_pgqueue.core.task_options import options_of
 from django_pgqueue.models import Schedule
 from django_pgqueue.registry import import_task_modules, known_task_paths
 from django_pgqueue.schedules import Timing, job_columns, parse_interval
@@ -155,7 +156,7 @@ class ScheduleForm(forms.ModelForm):
         args, kwargs = values["args"], values["kwargs"]
         if not isinstance(args, list) or not isinstance(kwargs, dict):
             raise TypeError(gettext("Positional arguments must be a JSON array, and keyword arguments a JSON object."))
-        if getattr(task, "keeps_types", False):
+        if options_of(task).keeps_types:
             args, kwargs = with_annotated_types(task.func, task.takes_context, args, kwargs)
         # A schedule from Schedule.for_task() may have options for which the form has no field.
         if values["task_path"] == self.instance.task_path:

@@ -16,6 +16,7 @@ from . import serialization
 from .errors import storable_text
 from .job_result import JobResult, Progress, is_amount
 from .parsing import Duration
+from .task_options import options_of
 
 MAX_PROGRESS_MESSAGE_CHARS = 500
 
@@ -60,7 +61,7 @@ class Context(TaskContext):  # type: ignore[misc]  # the stubs omit frozen=True
     @classmethod
     def without_job(cls, result: TaskResult) -> "Context":
         """Return the context for a task that another backend runs."""
-        return cls(task_result=result, metadata=deepcopy(getattr(result.task, "metadata", None) or {}))
+        return cls(task_result=result, metadata=deepcopy(options_of(result.task).metadata or {}))
 
     @property
     def cancelled(self) -> bool:
@@ -80,7 +81,7 @@ class Context(TaskContext):  # type: ignore[misc]  # the stubs omit frozen=True
 
         In an async task, iterate with ``async for``. A job that has been deleted raises ``TaskResultDoesNotExist``.
         """
-        results: Any = getattr(self.task_result.task, "depends_on", ())
+        results: Any = options_of(self.task_result.task).depends_on
         if self._attempt is not None:
             results = self._attempt.dependencies()
         elif not all(isinstance(each, TaskResult) for each in results):

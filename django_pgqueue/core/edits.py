@@ -9,6 +9,7 @@ from typing import Any, TypeVar
 from . import serialization
 from .keys import CallKey, Keys, current_group
 from .serialization import signature_of
+from .task_options import options_of
 
 Call = tuple[list[Any], dict[str, Any]]
 Key = TypeVar("Key")
@@ -105,8 +106,9 @@ def edited_keys(task: Any, stored: Keys, old: Call | None, new: Call) -> Keys:
         return key if identify(computed) == identify(key) else computed
 
     job_key, lane = stored
-    if isinstance(getattr(task, "job_key", None), CallKey):
+    options = options_of(task)
+    if isinstance(options.job_key, CallKey):
         job_key = recomputed(job_key, lambda call: task.job_key.of(*call))
-    if any(isinstance(getattr(task, name, None), CallKey) for name in ("order_key", "limit_key")):
+    if isinstance(options.order_key, CallKey) or isinstance(options.limit_key, CallKey):
         lane = recomputed(lane, lambda call: current_group(task, None, lambda: call), lambda each: each and each.name)
     return Keys(job_key, lane)

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from . import serialization
 from .conf import max_json_bytes
 from .keys import resolve_keys
+from .task_options import options_of
 
 MAX_ARGUMENT_LENGTH = 255
 # Stored in the column *keys* of a schedule, beside `Keys.columns`. `schedules` adds the timeout.
@@ -39,17 +40,17 @@ def scheduled_call(
         task.takes_context,
         args,
         {**kwargs, **tick},
-        typed=getattr(task, "keeps_types", False),
+        typed=options_of(task).keeps_types,
         max_bytes=limit,
     )
     call.encode(task.func, limit)  # raises if they are too long
-    metadata = getattr(task, "metadata", None) or {}
+    metadata = options_of(task).metadata or {}
     serialization.encode_metadata(metadata, limit)
     columns = {
         **_key_columns(task, *call.restored(), tick_argument),
         "arg_types": call.arg_types,
         "metadata": metadata or None,
-        "expires_in": getattr(task, "expires", None),
+        "expires_in": options_of(task).expires,
     }
     return ScheduledCall(
         call.args,
@@ -59,11 +60,11 @@ def scheduled_call(
 
 
 def _check_options(task: Any) -> None:
-    if getattr(task, "depends_on", ()):
+    if options_of(task).depends_on:
         raise ValueError("depends_on names particular jobs, so it cannot apply to each run.")
-    if isinstance(getattr(task, "expires", None), datetime):
+    if isinstance(options_of(task).expires, datetime):
         raise ValueError("expires must be a duration, which counts from each run, not a datetime.")
-    if getattr(task, "run_in", None) is not None:
+    if options_of(task).run_in is not None:
         raise ValueError("run_after cannot delay scheduled jobs. Schedule them for the later time.")
 
 
@@ -81,7 +82,7 @@ def _check_arguments(args: object, kwargs: object, tick_argument: object) -> Non
 
 
 def _key_columns(task: Any, args: list[Any], kwargs: dict[str, Any], tick_argument: str | None) -> dict[str, Any]:
-    if not getattr(task, "has_keys", False):
+    if not options_of(task).has_keys:
         return {}
     keys, others = (
         resolve_keys(task, args, {**kwargs, tick_argument: at} if tick_argument else kwargs) for at in SAMPLE_TICKS

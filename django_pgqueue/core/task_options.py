@@ -1,20 +1,21 @@
-"""Parse and validate the options of a `Task`. Errors are a ``ValueError`` that names the option."""
+"""Define, parse and validate the options of a `Task`. Errors are a ``ValueError`` that names the option."""
 
 import json
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
+from dataclasses import dataclass, field
 from datetime import datetime
 from inspect import iscoroutinefunction, isfunction
 from itertools import islice
 from math import inf
-from typing import Any, Literal, get_args
+from typing import Any, ClassVar, Literal, cast, get_args
 
 from django.utils import timezone
 
 from django_pgqueue.compat import TaskResult
 
-from . import keys, serialization, typed_values
-from .backoff import is_backoff
+from . import hints, keys, serialization, typed_values
+from .backoff import Backoff, is_backoff, seconds
 from .conf import (
     MAX_ATTEMPTS_LIMIT,
     MAX_DATETIME,
@@ -25,7 +26,8 @@ from .conf import (
     is_queue_name,
     uses_time_zones,
 )
-from .parsing import parse_boolean, parse_duration, parse_integer
+from .keys import CallKey, IfExists, OnFailure
+from .parsing import Duration, parse_boolean, parse_duration, parse_integer
 
 Dependency = TaskResult | int | str  # a result or its id
 OnDependencyFailure = Literal["wait", "cancel", "run"]
@@ -36,6 +38,72 @@ MIN_SECONDS = 0.001
 MAX_TIMEOUT_SECONDS = MAX_ATTEMPTS_LIMIT
 
 _BOOLEANS = ("atomic", "release_connections")
+
+
+@dataclass(frozen=True, kw_only=True)
+class TaskOptions:
+    """The fields that `Task` adds to Django's class, where they are documented. Read them with `options_of`."""
+
+    max_attempts: int | None = None
+    backoff: Backoff | None = None
+    timeout: float | None = None
+    atomic: bool = False
+    release_connections: bool = False
+    job_key: str | CallKey | None = None
+    order_key: str | CallKey | None = None
+    limit_key: str | CallKey | None = None
+    max_running: int | None = None
+    rate_limit: str | None = None
+    on_failure: OnFailure = "continue"
+    if_exists: IfExists = "keep"
+    delay: Duration | None = hints.DelayAttribute()  # type: ignore[assignment]  # noqa: RUF009
+    max_delay: Duration | None = None
+    expires: datetime | float | None = None
+    # Only using() sets these.
+    run_in: float | None = None  # a run_after that was given as a duration
+    metadata: dict[str, Any] | None = field(default=None, hash=False, repr=False)
+    depends_on: tuple[Dependency, ...] = field(default=(), hash=False, repr=False)
+    on_dependency_failure: OnDependencyFailure = "wait"
+    # Django's decorator may build this class too, and its tasks accept only JSON.
+    keeps_types: bool = False
+
+    polls_cancelled: ClassVar[bool] = True  # if it takes a context, it may be checking ``context.cancelled``
+
+    @property
+    def expires_seconds(self) -> float | None:
+        """*expires*, if it is a duration."""
+        return None if isinstance(self.expires, datetime) else self.expires
+
+    @property
+    def has_keys(self) -> bool:
+        """Whether any option involves a key or a limit."""
+        options = (self.job_key, self.order_key, self.max_running, self.rate_limit)
+        return self.if_exists != "keep" or any(option is not None for option in options)
+
+    @property
+    def if_exists_options(self) -> dict[str, Any]:
+        """The fields of `NewJob` that control what happens when a live job has the job key."""
+        if self.delay is None or self.max_delay is None:
+            return {"if_exists": self.if_exists}
+        return {"if_exists": self.if_exists, "delay": seconds(self.delay), "max_delay": seconds(self.max_delay)}
+
+
+def options_of(task: object) -> TaskOptions:
+    """Return the options of *task*, which may be of Django's class or another backend's."""
+    return task if isinstance(task, TaskOptions) else cast(TaskOptions, _ForeignOptions(task))
+
+
+class _ForeignOptions:
+    """The options that a task of another class happens to have, and the defaults for the rest."""
+
+    def __init__(self, task: object) -> None:
+        self._task = task
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._task, name, getattr(_DEFAULTS, name))
+
+
+_DEFAULTS = TaskOptions()
 
 
 def parse(task: Any) -> dict[str, Any]:
@@ -59,8 +127,8 @@ def parse(task: Any) -> dict[str, Any]:
         if isinstance(text := getattr(task, name), str):
             values[name] = parse_boolean(text, name)
     if given("timeout"):
-        seconds = parse_duration(task.timeout, "timeout", minimum=MIN_SECONDS, maximum=MAX_TIMEOUT_SECONDS)
-        values["timeout"] = int(seconds) if seconds.is_integer() else seconds
+        timeout = parse_duration(task.timeout, "timeout", minimum=MIN_SECONDS, maximum=MAX_TIMEOUT_SECONDS)
+        values["timeout"] = int(timeout) if timeout.is_integer() else timeout
     if given("expires") and not isinstance(task.expires, datetime):
         values["expires"] = _parse_offset(task.expires, "expires", MIN_SECONDS)
     if given("run_after") and not isinstance(task.run_after, datetime):
@@ -74,14 +142,14 @@ def parse(task: Any) -> dict[str, Any]:
 
 def _parse_offset(value: Any, name: str, minimum: float) -> float:
     try:
-        seconds = parse_duration(value, name, minimum=minimum, maximum=inf)
+        offset = parse_duration(value, name, minimum=minimum, maximum=inf)
     except ValueError:
         kind = "a positive duration" if minimum > 0 else "a duration"
         raise ValueError(f"{name} must be a datetime or {kind}, not {value!r:.80}.") from None
     # A Unix timestamp must not be misread as a duration of decades.
-    if seconds > 1e9:
+    if offset > 1e9:
         raise ValueError(f"{name} is a duration of more than 30 years. For a point in time, pass a datetime.")
-    return seconds
+    return offset
 
 
 def _copy_metadata(metadata: Any) -> dict[str, Any]:

@@ -22,6 +22,7 @@ from django_pgqueue.core.errors import get_class_path, truncate
 from django_pgqueue.core.history import MAX_HISTORY_ENTRIES, MAX_OPERATOR_CHARS
 from django_pgqueue.core.keys import REPLACING
 from django_pgqueue.core.states import LIVE, WAITING, Status
+from django_pgqueue.core.task_options import options_of
 from django_pgqueue.exceptions import TaskCancelled
 
 from .attempts import RECORD_SQL, Record, record_parameters
@@ -438,7 +439,7 @@ def superseded(jobs: Iterable[tuple[int, str, str, str | None]]) -> set[int]:
 def _declared_if_exists(task_path: str) -> str | None:
     """Return a task's *if_exists* option. Jobs enqueued by earlier releases do not store it."""
     try:
-        return getattr(registry.find(task_path), "if_exists", None)
+        return options_of(registry.find(task_path)).if_exists
     except registry.UnknownTask:
         return None
 

@@ -10,6 +10,7 @@ from django_pgqueue import registry
 from django_pgqueue.core import serialization
 from django_pgqueue.core.edits import Call, Edit, edited_keys
 from django_pgqueue.core.keys import REPLACING, Group, Keys
+from django_pgqueue.core.task_options import options_of
 
 from . import actions
 from .base import Connection, fetch
@@ -96,11 +97,11 @@ class Editor:
         old = self._old_call(job)
         new = self.edit.apply(task, old or ([], {}))
         max_bytes = self.max_bytes.get(job.backend, serialization.MAX_JSON_BYTES)
-        typed = getattr(task, "keeps_types", False)
+        typed = options_of(task).keeps_types
         call = serialization.normalize_call(task.func, task.takes_context, *new, typed=typed, max_bytes=max_bytes)
         args, kwargs, arg_types = call.encode(task.func, max_bytes)
         keys = edited_keys(task, job.keys, old, call.restored())
-        if_exists = job.if_exists if job.keys.job_key else getattr(task, "if_exists", None)
+        if_exists = job.if_exists if job.keys.job_key else options_of(task).if_exists
         if_exists = if_exists if keys.job_key and if_exists in REPLACING else None
         return job._replace(args=args, kwargs=kwargs, arg_types=arg_types, if_exists=if_exists, keys=keys)
 

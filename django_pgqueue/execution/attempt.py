@@ -54,6 +54,7 @@ from django_pgqueue.core.outcomes import (
     Retried,
     Succeeded,
 )
+from django_pgqueue.core.task_options import options_of
 from django_pgqueue.db.claim import EarlierAttempt
 from django_pgqueue.exceptions import DECISIONS, Interruption, TaskTimeout, UnstorableResult
 from django_pgqueue.tasks import MAX_TIMEOUT_SECONDS, rerouted
@@ -265,7 +266,7 @@ class RunningAttempt:
             context = Context(
                 task_result=result, is_cancelled=self.executor.is_lost, metadata=result.metadata, _attempt=self
             )
-        if getattr(self.task, "atomic", False):
+        if options_of(self.task).atomic:
             return self._perform_atomically(context, options)
         if context is None or not options.middleware:
             return self.finish(self._succeed(self._call_task(context), options))
@@ -318,7 +319,7 @@ class RunningAttempt:
         self.executor.check_transactions()
         if returned is None:
             return Succeeded(self.job.claim)
-        typed, max_bytes = getattr(self.task, "keeps_types", False), options.max_json_bytes
+        typed, max_bytes = options_of(self.task).keeps_types, options.max_json_bytes
         try:
             encoded = serialization.encode_value(returned, "The return value", typed=typed, max_bytes=max_bytes)
         except Exception as error:
@@ -372,7 +373,7 @@ class RunningAttempt:
         interruption = _interruption_behind(error, reason)
         if interruption is TaskTimeout:
             error = self._as_timeout(error)
-        if (task_backoff := getattr(self.task, "backoff", None)) is not None:
+        if (task_backoff := options_of(self.task).backoff) is not None:
             backoff = task_backoff
         outcome = outcomes.outcome_for_error(self.job, error, interruption, backoff, lambda: self.result)
         return self.finish(outcome, error)
@@ -388,7 +389,7 @@ class RunningAttempt:
 
     def _as_timeout(self, error: BaseException) -> TaskTimeout:
         """Return a `TaskTimeout` that states the time limit, and either replaces *error* or is caused by it."""
-        seconds = getattr(self.task, "timeout", None) or 0
+        seconds = options_of(self.task).timeout or 0
         timeout = TaskTimeout(f"The task ran for longer than its timeout of {seconds:.10g} s.")
         if isinstance(error, TaskTimeout):
             timeout.__traceback__, timeout.__cause__ = error.__traceback__, error.__cause__

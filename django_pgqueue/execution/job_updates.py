@@ -9,6 +9,7 @@ from django_pgqueue.core import serialization
 from django_pgqueue.core.context import JobChanges
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.core.parsing import parse_integer
+from django_pgqueue.core.task_options import options_of
 from django_pgqueue.db import running
 from django_pgqueue.db.finalize import MAX_REFUNDS
 from django_pgqueue.exceptions import ClaimLost
@@ -21,7 +22,7 @@ def to_columns(task: Any, changes: JobChanges, max_bytes: int) -> dict[str, Any]
     """Return the column values for *changes* to a job of *task*. Raise ``TypeError`` or ``ValueError`` if invalid."""
     columns: dict[str, Any] = {}
     if "args" in changes or "kwargs" in changes:
-        args, kwargs, typed = changes.get("args", ()), changes.get("kwargs", {}), getattr(task, "keeps_types", False)
+        args, kwargs, typed = changes.get("args", ()), changes.get("kwargs", {}), options_of(task).keeps_types
         call = serialization.encode_call(task.func, task.takes_context, args, kwargs, typed=typed, max_bytes=max_bytes)
         columns |= call._asdict()
     if "metadata" in changes:

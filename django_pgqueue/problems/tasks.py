@@ -8,6 +8,7 @@ from django.utils.translation import gettext, ngettext
 
 from django_pgqueue import registry
 from django_pgqueue.core.formatting import AtLeast, capped, format_count, format_duration
+from django_pgqueue.core.task_options import options_of
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.health import COUNT_LIMIT, FailingTask, JobOfUnknownTask, LongJob
 
@@ -72,7 +73,7 @@ def long_jobs(jobs: Sequence[LongJob]) -> Iterator[Problem]:
 
 def _timeout_of(task_path: str) -> int:
     try:
-        return getattr(registry.find(task_path), "timeout", None) or 0
+        return options_of(registry.find(task_path)).timeout or 0
     except registry.UnknownTask:
         return 0
 

@@ -31,6 +31,7 @@ from django_pgqueue.core.backoff import Backoff
 from django_pgqueue.core.errors import may_get_ctrl_c
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.outcomes import ClaimedJob, ErrorRecord, Failed, Released, Succeeded
+from django_pgqueue.core.task_options import options_of
 from django_pgqueue.exceptions import Interruption
 from django_pgqueue.execution import attempt, session_pool, soft_timeouts
 from django_pgqueue.execution.atomic import atomically
@@ -290,7 +291,7 @@ class _SlotExecutor(attempt.Executor):
             self._make_interruptible(code, task)
             return code.run(task.func(*args, **kwargs))
 
-        with releasing_connections() if getattr(task, "release_connections", False) else nullcontext() as release:
+        with releasing_connections() if options_of(task).release_connections else nullcontext() as release:
             returned, error = self._slots.event_loop.run(start, release)
         if error is None:
             return returned
@@ -337,9 +338,9 @@ class _SlotExecutor(attempt.Executor):
     def _make_interruptible(self, code: SyncCall | AsyncCall, task: Task) -> None:
         """Expose *code* to the interrupter and start the timeout, just before *task* is called."""
         job = self._job
-        job.polls_cancelled = task.takes_context and getattr(task, "polls_cancelled", True)
+        job.polls_cancelled = task.takes_context and options_of(task).polls_cancelled
         job.code = code
-        if (timeout := getattr(task, "timeout", None)) is not None:
+        if (timeout := options_of(task).timeout) is not None:
             self._slots.set_deadline(job, time.monotonic() + timeout)
 
 
