@@ -17,15 +17,16 @@ import socket
 import threading
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import asdict
 from queue import SimpleQueue
 
 import psycopg
 
 from django_pgqueue.db import workers
-from django_pgqueue.db.base import is_lock_conflict
+from django_pgqueue.db.base import is_lock_conflict, is_privilege_missing, is_schema_missing
 from django_pgqueue.db.leases import Running
-from django_pgqueue.db.reconnect import UNAVAILABLE_ERRORS, Outage
+from django_pgqueue.db.reconnect import UNAVAILABLE_ERRORS, Outage, describe
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess
 from django_pgqueue.worker.quarantine import Quarantine
@@ -44,16 +45,22 @@ from .stats_writer import StatsWriter
 logger = logging.getLogger("django_pgqueue")
 
 LOCK_CONFLICT_PAUSE_SECONDS = 1.0
+NOT_READY_PAUSE_SECONDS = 60.0
 CHECK_PAUSE_SECONDS = 0.1  # the minimum between two checks for lost claims, however many jobs are cancelled
 REPORT_SECONDS = 10.0  # `health` expects a report at least as often
 NEVER = float("inf")
 
 
 class Routine:
-    """A recurring maintenance step. *run* returns the seconds until it is due again."""
+    """
+    A recurring maintenance step. *run* returns the seconds until it is due again.
 
-    def __init__(self, run: Callable[[], float]) -> None:
+    Jobs run without a routine that *is_optional*, so it may wait quietly for a missing table or privilege.
+    """
+
+    def __init__(self, run: Callable[[], float], *, is_optional: bool = False) -> None:
         self.run = run
+        self.is_optional = is_optional
         self.next_at = 0.0
         self.errors = Outage(logging.WARNING)  # failures other than an unavailable database
 
@@ -76,6 +83,7 @@ class MaintenanceThread(RestartingThread):
         self._reported_deaths: SimpleQueue[DeadChild] = SimpleQueue()
         self._is_check_requested = False
         self._checked_at = 0.0
+        self._not_ready: set[Routine] = set()
         self._loop_ok_at = time.monotonic()
 
         self.stats_writer = StatsWriter(self.session)
@@ -95,25 +103,22 @@ class MaintenanceThread(RestartingThread):
         self._pause_watcher = PauseWatcher(config, name, self.session, children, self._drain)
         self._expirer = Expirer(self.session, self.stats_writer.add)
         self._reporting = Routine(self._report_worker)
-        others = (
-            self._dead_letters.send,
-            self._expirer.expire,
-            pruner.prune,
-            EffectPruner(self.session).prune,
-            AdmissionRepair(name, self.session).repair,
-            self.stats_writer.append_due,
-            self._scheduler.run_once,  # last, because it doesn't pause while ticks are due
-        )
         # In order of urgency.
         self._routines = [
             self._renewing,
             self._retrying_renewal,
             self._checking,
             self._recovering,
-            Routine(self._watch_pauses),
+            Routine(self._watch_pauses, is_optional=True),
             Routine(self._dead_workers.recover),
             self._reporting,
-            *map(Routine, others),
+            Routine(self._dead_letters.send),
+            Routine(self._expirer.expire),
+            Routine(pruner.prune),
+            Routine(EffectPruner(self.session).prune, is_optional=True),
+            Routine(AdmissionRepair(name, self.session).repair),
+            Routine(self.stats_writer.append_due, is_optional=True),
+            Routine(self._scheduler.run_once, is_optional=True),  # last, because it doesn't pause while ticks are due
         ]
 
     # ---- Called by other threads
@@ -163,7 +168,7 @@ class MaintenanceThread(RestartingThread):
     def _do(self, routine: Routine) -> None:
         was_unavailable = self.session.is_unavailable
         try:
-            pause = routine.run()
+            pause = self._run_if_ready(routine)
             routine.errors.recovered()
             for quarantine in self._quarantines:
                 quarantine.report(self.session, self._worker_name)
@@ -178,6 +183,23 @@ class MaintenanceThread(RestartingThread):
         if was_unavailable and not self.session.is_unavailable:
             self._renewing.next_at = 0.0  # the children can't claim until leases have been renewed
         routine.next_at = time.monotonic() + pause
+
+    def _run_if_ready(self, routine: Routine) -> float:
+        try:
+            pause = routine.run()
+        except psycopg.Error as error:
+            if not (routine.is_optional and (is_schema_missing(error) or is_privilege_missing(error))):
+                raise
+            if not self._not_ready:
+                logger.warning(
+                    "Schedules, pauses or statistics cannot run yet. Jobs are not affected. %s", describe(error)
+                )
+            self._not_ready.add(routine)
+            return NOT_READY_PAUSE_SECONDS
+        if self._not_ready == {routine}:
+            logger.info("Schedules, pauses and statistics are now running.")
+        self._not_ready.discard(routine)
+        return pause
 
     def _sleep(self, seconds: float) -> None:
         self._wake.wait(seconds)
@@ -244,7 +266,8 @@ class MaintenanceThread(RestartingThread):
 
     def _deregister(self) -> None:
         try:
-            self.stats_writer.append()
+            with suppress(psycopg.ProgrammingError):  # a missing table or privilege
+                self.stats_writer.append()
             with self.session.transaction() as connection:
                 workers.delete_worker(connection, self._worker_name)
         except psycopg.Error as error:

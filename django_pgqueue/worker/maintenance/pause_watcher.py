@@ -12,10 +12,7 @@ import time
 from collections.abc import Callable, Iterable
 from datetime import datetime
 
-import psycopg
-
 from django_pgqueue.db import paused_queues, workers
-from django_pgqueue.db.base import is_privilege_missing, is_schema_missing
 from django_pgqueue.db.connection import Session
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess
@@ -23,7 +20,6 @@ from django_pgqueue.worker.ipc.process import ChildProcess
 logger = logging.getLogger("django_pgqueue")
 
 POLL_INTERVAL_SECONDS = 2.0  # independent of the POLL_SECONDS option
-NOT_READY_PAUSE_SECONDS = 60.0
 
 
 class Drain:
@@ -83,13 +79,8 @@ class PauseWatcher:
 
     def poll(self) -> float:
         """Notify the children if a pause has begun or ended. Return the seconds until the next poll."""
-        try:
-            with self._session.single() as connection:
-                polled = workers.poll(connection, self._config.backend, self._name)
-        except psycopg.Error as error:
-            if is_schema_missing(error) or is_privilege_missing(error):  # the scheduler logs this
-                return NOT_READY_PAUSE_SECONDS
-            raise
+        with self._session.single() as connection:
+            polled = workers.poll(connection, self._config.backend, self._name)
         pauses, self.has_expiring_jobs = polled.pauses, polled.has_expiring_jobs
         if polled.has_row:  # otherwise the next report restores the row, with the drain
             self._drain.update(polled.drained_at)

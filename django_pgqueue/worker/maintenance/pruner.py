@@ -16,7 +16,7 @@ import time
 import psycopg
 
 from django_pgqueue.db import effects, pruning
-from django_pgqueue.db.base import is_privilege_missing, is_row_error, is_schema_missing
+from django_pgqueue.db.base import is_row_error
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.quarantine import Quarantine
 
@@ -124,13 +124,8 @@ class EffectPruner:
     def prune(self) -> float:
         """Delete the expired effects in the next slice. Return the seconds until the following slice."""
         began = time.monotonic()
-        try:
-            with self._session.single() as connection:
-                pruned = effects.prune(connection, self._scan.after, PRUNE_ROWS)
-        except psycopg.Error as error:
-            if is_schema_missing(error) or is_privilege_missing(error):  # the scheduler logs this
-                return PRUNE_PAUSE_SECONDS
-            raise
+        with self._session.single() as connection:
+            pruned = effects.prune(connection, self._scan.after, PRUNE_ROWS)
         if pruned.deleted:
             logger.debug("Deleted %d effects.", pruned.deleted)
         return self._scan.advance(pruned, time.monotonic() - began)

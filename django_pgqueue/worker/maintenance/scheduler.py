@@ -28,11 +28,10 @@ from typing import NamedTuple
 import psycopg
 
 from django_pgqueue.db import schedules
-from django_pgqueue.db.base import Connection, is_lock_conflict, is_privilege_missing, is_schema_missing
+from django_pgqueue.db.base import Connection, is_lock_conflict
 from django_pgqueue.db.batches import Refused, savepoint, write_isolating_errors
 from django_pgqueue.db.connection import Session
 from django_pgqueue.db.declarations import Declarations, delete_declaration, read_declarations
-from django_pgqueue.db.reconnect import describe
 from django_pgqueue.db.schedules import Adopted, Due, Plan, Poll, ScheduleState, Tick, TickResult
 from django_pgqueue.schedules import Missed, Timing, first_tick_of_successor
 from django_pgqueue.worker.config import WorkerConfig
@@ -43,7 +42,6 @@ POLL_INTERVAL_SECONDS = 1.0  # between polls for changed schedules
 IDLE_POLL_INTERVAL_SECONDS = 10.0  # the same while there are no schedules
 BUSY_PAUSE_SECONDS = 0.2  # after changes, and while another worker is enqueuing or reconciling
 LOCKED_PAUSE_SECONDS = 5.0  # before retrying a job whose key was locked
-NOT_READY_PAUSE_SECONDS = 60.0
 LIVE_WITHIN_SECONDS = 30.0  # workers report every 10 s; one that is silent for this long counts as dead
 TICK_BATCH_SIZE = 50  # per transaction, during which no leases are renewed
 LATE = timedelta(minutes=1)  # a tick that is handled later than this counts as missed
@@ -82,38 +80,15 @@ class Scheduler:
         self._batch_size = TICK_BATCH_SIZE
         self._busy_until: dict[int, float] = {}  # schedule id -> monotonic time of the next try after a lock conflict
         self._logged_conflicts: set[str] = set()  # name conflicts that `_state` has already logged
-        self._has_warned = False
 
     def run_once(self) -> float:
         """Run one step. Return the seconds until the next."""
         if self._config.burst:
             return float("inf")
-        try:
-            return self._run_once()
-        except psycopg.Error as error:
-            if not (is_schema_missing(error) or is_privilege_missing(error)):
-                raise
-            if not self._has_warned:
-                self._has_warned = True
-                logger.warning("Schedules cannot run yet. Jobs are not affected. %s", describe(error))
-            return NOT_READY_PAUSE_SECONDS
-
-    def end(self) -> None:
-        """Delete this worker's declarations at shutdown."""
-        try:
-            with self._session.transaction() as connection:
-                delete_declaration(connection, self._name)
-        except psycopg.Error as error:
-            logger.debug("Could not delete the worker's schedule declarations: %s", error)
-
-    def _run_once(self) -> float:
         if self._backlog:  # a poll reads every schedule, so skip it between batches
             return self._enqueue_backlog()
         with self._session.single() as connection:
             poll = schedules.poll(connection, self._config.backend, self._served, LIVE_WITHIN_SECONDS)
-        if self._has_warned:
-            self._has_warned = False
-            logger.info("Schedules are now running.")
         if poll.versions != self._versions:
             return self._reconcile(poll)
         if poll.due_in is not None and poll.due_in <= 0:
@@ -124,6 +99,14 @@ class Scheduler:
             return self._enqueue_backlog()
         pause = IDLE_POLL_INTERVAL_SECONDS if self._has_declared and not poll.has_schedules else POLL_INTERVAL_SECONDS
         return pause if poll.due_in is None else min(poll.due_in, pause)
+
+    def end(self) -> None:
+        """Delete this worker's declarations at shutdown."""
+        try:
+            with self._session.transaction() as connection:
+                delete_declaration(connection, self._name)
+        except psycopg.Error as error:
+            logger.debug("Could not delete the worker's schedule declarations: %s", error)
 
     # ---- Reconciling definitions
 

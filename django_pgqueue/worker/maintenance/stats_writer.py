@@ -4,11 +4,8 @@ import random
 from collections.abc import Iterable
 from queue import Empty, SimpleQueue
 
-import psycopg
-
 from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.db import statistics
-from django_pgqueue.db.base import is_privilege_missing, is_schema_missing
 from django_pgqueue.db.leases import Running
 
 from .session import MaintenanceSession
@@ -56,13 +53,8 @@ class StatsWriter:
                 break
         if not self._unwritten:
             return
-        try:
-            with self._session.single() as connection:
-                statistics.append(connection, self._unwritten)
-        except psycopg.Error as error:
-            if not is_schema_missing(error) and not is_privilege_missing(error):  # the scheduler logs this
-                raise
-            return
+        with self._session.single() as connection:
+            statistics.append(connection, self._unwritten)
         self._unwritten = TaskCounters()
         with self._session.transaction() as connection:
             statistics.roll_up(connection)
