@@ -9,6 +9,7 @@ from django_pgqueue.db import paused_queues
 from django_pgqueue.models import Job, Pause
 from django_pgqueue.monitoring import health
 from django_pgqueue.worker.child import in_flight
+from django_pgqueue.worker.ipc.protocol import RefreshPauses
 from tests.support.app.models import Mark
 from tests.support.helpers import enqueue, enqueue_jobs, here, new_job, wait_until
 from tests.support.workers import PipeControlledJob
@@ -76,7 +77,7 @@ def test_prefetched_jobs_are_released_immediately(make_driver, monkeypatch):
     running = {driver.begin_task(interrupt=lambda reason: None) for _ in range(4)}
 
     pause("default")
-    driver.loop._request_pause_refresh()
+    driver.loop.obey(RefreshPauses())
     driver.run_until(lambda: driver.claims_in_flight == running)
 
     assert Job.objects.filter(status="pending", attempts=0).count() == 16

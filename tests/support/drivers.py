@@ -12,7 +12,7 @@ import psycopg
 
 from django_pgqueue.core.outcomes import Claim, Outcome, Succeeded
 from django_pgqueue.db.connection import Session
-from django_pgqueue.exceptions import ClaimLost, Interruption
+from django_pgqueue.exceptions import Interruption
 from django_pgqueue.execution.attempt import FinishedAttempt, run
 from django_pgqueue.worker.child.limit_updater import LimitUpdater
 from django_pgqueue.worker.child.loop import ControlLoop
@@ -20,7 +20,7 @@ from django_pgqueue.worker.claiming.claimer import Claimer
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
 from django_pgqueue.worker.config import max_claims
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
-from django_pgqueue.worker.ipc.protocol import WAKE
+from django_pgqueue.worker.ipc.protocol import WAKE, ClaimsLost
 from django_pgqueue.worker.slots.job import InFlightJob
 
 from .helpers import here, wait_until, worker_config
@@ -144,7 +144,7 @@ class LoopDriver:
 
     def lose(self, claim: Claim) -> None:
         """Report *claim* as lost, as the supervisor would."""
-        self.loop._on_claims_lost([claim], ClaimLost)
+        self.loop.obey(ClaimsLost([claim]))
 
     # ---- the database
 

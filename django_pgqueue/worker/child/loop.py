@@ -17,17 +17,31 @@ import psycopg
 
 from django_pgqueue.compat import task_backends
 from django_pgqueue.core.conf import Options
-from django_pgqueue.core.outcomes import Claim, ClaimedJob, Released
+from django_pgqueue.core.outcomes import ClaimedJob, Released
 from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.db.connection import Session
-from django_pgqueue.exceptions import Interrupted, Interruption
+from django_pgqueue.exceptions import ClaimLost, Interrupted, TaskCancelled
 from django_pgqueue.execution import session_pool
 from django_pgqueue.worker.claiming.claimer import Claimer
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
 from django_pgqueue.worker.claiming.prefetch import Prefetch
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
-from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED, MORE, RETIRING, SCAN, SUSPECT, WAKE
+from django_pgqueue.worker.ipc.protocol import (
+    EXIT_RETIRED,
+    MORE,
+    RETIRING,
+    SCAN,
+    SUSPECT,
+    WAKE,
+    ClaimsLost,
+    Command,
+    RefreshPauses,
+    Retire,
+    SendTaskFinished,
+    ShowStack,
+    Stop,
+)
 from django_pgqueue.worker.ipc.stack_file import StackFile
 from django_pgqueue.worker.ipc.stats_pipe import StatsSender
 from django_pgqueue.worker.ipc.wakeup import Wakeup
@@ -121,16 +135,7 @@ class ControlLoop:
         self._listener = DirectListener(config, self._session, claim_table)
         self._status = StatusReporter(status_pipe, claim_table)
         self._stack_file = stack_file
-        self._commands = CommandReader(
-            config,
-            commands,
-            self.stop,
-            self._on_claims_lost,
-            self._recycling.retire,
-            self._request_pause_refresh,
-            self._reporter.report_dead_letters,
-            self._show_stack,
-        )
+        self._commands = CommandReader(config, commands, self.obey)
 
         # Monotonic times.
         self._retry_at = 0.0  # when to use the database again after a failure
@@ -190,21 +195,28 @@ class ControlLoop:
         self._stop_by = deadline if self._stop_by is None else min(self._stop_by, deadline)
         self._wakeup.wake()
 
-    def _on_claims_lost(self, claims: Sequence[Claim], reason: type[Interruption]) -> None:
-        self._jobs.add_lost(claims, reason)
-        self._wakeup.wake()
-
-    def _request_pause_refresh(self) -> None:
-        self._must_refresh_pauses = True
-        self._wakeup.wake()
+    def obey(self, command: Command) -> None:
+        """Carry out a command of the supervisor."""
+        match command:
+            case Stop(grace):
+                self.stop(grace)
+                logger.debug("Received a request to stop within %g s.", grace)
+            case Retire():
+                self._recycling.retire()
+            case RefreshPauses():
+                self._must_refresh_pauses = True
+                self._wakeup.wake()
+            case SendTaskFinished(job_ids):
+                self._reporter.report_dead_letters(job_ids)
+            case ShowStack(job_id) if self._stack_file is not None:
+                self._stack_file.show(job_id, format_job_stack(job_id, self._slots.running()))
+            case ClaimsLost(claims, are_cancelled):
+                self._jobs.add_lost(claims, TaskCancelled if are_cancelled else ClaimLost)
+                self._wakeup.wake()
 
     def _on_limits_updated(self) -> None:
         self._are_limits_updated = True
         self._wakeup.wake()
-
-    def _show_stack(self, job_id: int) -> None:
-        if self._stack_file is not None:
-            self._stack_file.show(job_id, format_job_stack(job_id, self._slots.running()))
 
     def _on_job_finished(self) -> None:
         """Wake the loop if needed. While it is awake, it checks for finished jobs before it sleeps."""

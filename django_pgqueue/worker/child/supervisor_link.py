@@ -15,18 +15,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import TextIO
 
-from django_pgqueue.core.outcomes import Claim
-from django_pgqueue.exceptions import ClaimLost, Interruption, TaskCancelled
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.protocol import (
     IDLE,
     MORE_JOBS,
-    ClaimsLost,
-    RefreshPauses,
-    Retire,
-    SendTaskFinished,
-    ShowStack,
+    Command,
     Stop,
     decode_command,
 )
@@ -39,52 +33,20 @@ MORE_JOBS_INTERVAL_SECONDS = 0.02
 
 
 class CommandReader(RestartingThread):
-    """
-    Reads commands from *lines* and passes each to its callback.
+    """Reads commands from *lines* and passes each to *obey*. The end of the pipe counts as a `Stop`."""
 
-    *stop* receives a grace period in seconds, *on_claims_lost* the claims and the reason, *send_task_finished* the ids
-    of dead letters, and *show_stack* a job id.
-    """
-
-    def __init__(
-        self,
-        config: WorkerConfig,
-        lines: TextIO,
-        stop: Callable[[float], None],
-        on_claims_lost: Callable[[list[Claim], type[Interruption]], None],
-        retire: Callable[[], None],
-        refresh_pauses: Callable[[], None],
-        send_task_finished: Callable[[list[int]], None],
-        show_stack: Callable[[int], None],
-    ) -> None:
+    def __init__(self, config: WorkerConfig, lines: TextIO, obey: Callable[[Command], None]) -> None:
         super().__init__("pgqueue-supervisor-pipe")
         self._config = config
         self._lines = lines
-        self._stop_child = stop
-        self._on_claims_lost = on_claims_lost
-        self._retire = retire
-        self._refresh_pauses = refresh_pauses
-        self._send_task_finished = send_task_finished
-        self._show_stack = show_stack
+        self._obey = obey
 
     def work(self) -> None:
-        for line in self._lines:
-            match decode_command(line):
-                case Stop(grace):
-                    self._stop_child(grace)
-                    logger.debug("Received a request to stop within %g s.", grace)
-                case Retire():
-                    self._retire()
-                case RefreshPauses():
-                    self._refresh_pauses()
-                case SendTaskFinished(job_ids):
-                    self._send_task_finished(job_ids)
-                case ShowStack(job_id):
-                    self._show_stack(job_id)
-                case ClaimsLost(claims, are_cancelled):
-                    self._on_claims_lost(claims, TaskCancelled if are_cancelled else ClaimLost)
+        for command in map(decode_command, self._lines):
+            if command is not None:
+                self._obey(command)
         logger.warning("The supervisor has exited; stopping.")
-        self._stop_child(min(self._config.grace, self._config.lease / 3))
+        self._obey(Stop(min(self._config.grace, self._config.lease / 3)))
 
 
 class StatusReporter:
