@@ -234,9 +234,30 @@ class _Stopper:
             raise KeyboardInterrupt if number == signal.SIGINT else Interrupted
 
 
-class _ForegroundExecutor(attempt.Executor):
-    finalizes = True
+class InlineExecutor(attempt.Executor):
+    """Calls a task on the caller's thread and connections, rather than in a worker's slot."""
 
+    finalizes = True
+    database: str
+
+    def __init__(self, database: str, claim: Claim, progress: ProgressWriter) -> None:
+        self.database = database
+        self.atomic_database: str | None = None  # set once an atomic task has begun
+        self._claim = claim
+        self._progress = progress
+
+    def check_transactions(self) -> None:
+        check_no_open_transactions(self.atomic_database)
+
+    def atomically(self, perform: Callable[[], Succeeded]) -> Succeeded:
+        self.atomic_database = self.database
+        return atomically(self.database, self._claim, perform, before_finalize=self._progress.flush)
+
+    def report_progress(self, progress: Progress) -> None:
+        self._progress.report(progress)
+
+
+class _ForegroundExecutor(InlineExecutor):
     def __init__(
         self,
         database: str,
@@ -246,17 +267,10 @@ class _ForegroundExecutor(attempt.Executor):
         log: CapturedLog,
         stopper: _Stopper,
     ) -> None:
-        self._database = database
-        self._claim = claim
+        super().__init__(database, claim, progress)
         self._heartbeat = heartbeat
-        self._progress = progress
         self._log = log
         self._stopper = stopper
-        self._is_atomic = False
-
-    @property
-    def database(self) -> str:  # type: ignore[override]
-        return self._database
 
     def call(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         if iscoroutinefunction(task.func):
@@ -276,16 +290,6 @@ class _ForegroundExecutor(attempt.Executor):
             raise
         finally:
             self._stopper.cancel_coroutine = None
-
-    def check_transactions(self) -> None:
-        check_no_open_transactions(self._database if self._is_atomic else None)
-
-    def atomically(self, perform: Callable[[], Succeeded]) -> Succeeded:
-        self._is_atomic = True
-        return atomically(self._database, self._claim, perform, before_finalize=self._progress.flush)
-
-    def report_progress(self, progress: Progress) -> None:
-        self._progress.report(progress)
 
     def captured_log(self) -> str:
         return self._log.text()

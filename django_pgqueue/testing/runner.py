@@ -15,16 +15,15 @@ from django.db import connections
 
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.compat import TaskResult, loadable_backends, task_backends
-from django_pgqueue.core.job_result import Progress
-from django_pgqueue.core.outcomes import Claim, ClaimedJob, Expired, Failed, Outcome, Retried, Succeeded
+from django_pgqueue.core.outcomes import Claim, ClaimedJob, Expired, Failed, Outcome, Retried
 from django_pgqueue.db.claim import earlier_attempts
 from django_pgqueue.db.expiry import expire_due
 from django_pgqueue.db.limits import offers
 from django_pgqueue.db.limits.admission import expire_waits
 from django_pgqueue.db.scan import waiting_queues
 from django_pgqueue.execution import attempt
-from django_pgqueue.execution.atomic import atomically
-from django_pgqueue.execution.connections import check_no_open_transactions, is_in_transaction, reset_connections
+from django_pgqueue.execution.connections import is_in_transaction, reset_connections
+from django_pgqueue.execution.foreground import InlineExecutor
 from django_pgqueue.execution.progress import ProgressWriter
 
 from .autocommit import AutocommitEmulator, emulate_autocommit
@@ -164,33 +163,17 @@ def _queues_to_run(queue_names: Sequence[str] | None, backend: PgQueueBackend) -
     return queue_names
 
 
-class _TestExecutor(attempt.Executor):
+class _TestExecutor(InlineExecutor):
     """Calls tasks as a worker's slot does, on the connections of the test."""
-
-    finalizes = True
 
     def __init__(
         self, database: str, claim: Claim, emulators: list[AutocommitEmulator], progress: ProgressWriter
     ) -> None:
-        self._database = database
-        self._claim = claim
+        super().__init__(database, claim, progress)
         self._emulators = emulators
-        self._progress = progress
-        self._is_atomic = False
-
-    @property
-    def database(self) -> str:  # type: ignore[override]
-        return self._database
 
     def check_transactions(self) -> None:
         for emulator in self._emulators:
-            emulator.check_no_open_transaction(self._is_atomic and emulator.alias == self._database)
+            emulator.check_no_open_transaction(emulator.alias == self.atomic_database)
         if not self._emulators:
-            check_no_open_transactions(self._database if self._is_atomic else None)
-
-    def atomically(self, perform: Callable[[], Succeeded]) -> Succeeded:
-        self._is_atomic = True
-        return atomically(self._database, self._claim, perform, before_finalize=self._progress.flush)
-
-    def report_progress(self, progress: Progress) -> None:
-        self._progress.report(progress)
+            super().check_transactions()
