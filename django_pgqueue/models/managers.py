@@ -13,7 +13,6 @@ from django.db import connections, models, transaction
 from django.db.utils import IntegrityError, OperationalError
 
 from django_pgqueue.core.conf import Notify
-from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.core.keys import Keys
 from django_pgqueue.core.outcomes import Claim, FinalizeResult, Outcome, Released
 from django_pgqueue.core.parsing import MAX_SECONDS, Duration, parse_duration
@@ -178,10 +177,6 @@ class JobManager(_JobManagerBase[M]):
             raise ValueError(f"Statistics are kept for {MAX_HOURS} hours: ask for 1 to {MAX_HOURS}, not {hours!r}.")
         with self._transaction() as connection:
             return stats.read(connection, hours, self._queue_names())
-
-    def counted_today(self) -> TaskCounters:
-        """Return the workers' counters since midnight UTC, by the database's clock."""
-        return stats.counted_today(self._connection)
 
     def _queue_names(self) -> set[str]:
         """Return the queues that TASKS names for this database."""

@@ -14,8 +14,8 @@ from collections.abc import Callable, Iterable, Iterator
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from django_pgqueue.core.counters import Counts, Histogram, Row, TaskCounters
-from django_pgqueue.core.formatting import DAY, HOUR, MINUTE, capped
+from django_pgqueue.core.counters import Counts, Histogram, Row
+from django_pgqueue.core.formatting import HOUR, MINUTE, capped
 from django_pgqueue.core.formatting import AtLeast as AtLeast
 from django_pgqueue.db import statistics
 from django_pgqueue.db.base import Connection
@@ -182,15 +182,6 @@ def _read_period(
     finished = _FinishedAttempts(reader(connection, first * step), step)
     finished.reconcile_failures(statistics.failed_since(connection, first * step, step))
     return step, range(first, last + 1), finished
-
-
-def counted_today(connection: Connection) -> TaskCounters:
-    """See `JobManager.counted_today`."""
-    now = statistics.clock(connection)
-    counters = TaskCounters()
-    for key, counts in _FinishedAttempts(_read_in_full(connection, now - now % DAY), DAY).by_task.items():
-        counters.of(*key).add(counts)
-    return counters
 
 
 class _FinishedAttempts:
