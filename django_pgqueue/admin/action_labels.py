@@ -29,6 +29,8 @@ class ActionLabels(NamedTuple):
     skipped: Any
     skipped_one: Any
     history: Any
+    choice: Any = None  # in the change list's menu of actions
+    choice_one: Any = None  # if Django's own menu may post the action to the job page
     running: Any = None
     running_one: Any = None
     style: str = ""  # of its button: "primary" or "danger"
@@ -39,6 +41,8 @@ REQUEUE = ActionLabels(
     permission="requeue",
     from_statuses=actions.REQUEUE.from_statuses,
     button=_("Requeue"),
+    choice=_("Requeue selected %(verbose_name_plural)s"),
+    choice_one=_("Requeue this job"),
     title=_("Requeue jobs"),
     description=_(
         "Failed and cancelled jobs return to their queue, with their attempt count reset. Their tasks run again from "
@@ -60,6 +64,8 @@ HOLD = ActionLabels(
     permission="hold",
     from_statuses=actions.HOLD.from_statuses,
     button=_("Hold"),
+    choice=_("Hold selected %(verbose_name_plural)s"),
+    choice_one=_("Hold this job"),
     title=_("Hold jobs"),
     description=_("Pending and blocked jobs are put on hold. Workers do not run them until you unhold them."),
     done=ngettext_lazy("%(count)d job is held.", "%(count)d jobs are held.", "count"),
@@ -77,6 +83,8 @@ UNHOLD = ActionLabels(
     permission="hold",
     from_statuses=actions.UNHOLD.from_statuses,
     button=_("Unhold"),
+    choice=_("Unhold selected %(verbose_name_plural)s"),
+    choice_one=_("Unhold this job"),
     title=_("Unhold jobs"),
     description=_("Held jobs become pending again, and run when they are due."),
     done=ngettext_lazy("%(count)d job is no longer held.", "%(count)d jobs are no longer held.", "count"),
@@ -95,6 +103,8 @@ CANCEL = ActionLabels(
     permission="cancel",
     from_statuses=actions.CANCEL.from_statuses,
     button=_("Cancel job"),
+    choice=_("Cancel selected %(verbose_name_plural)s"),
+    choice_one=_("Cancel this job"),
     title=_("Cancel jobs"),
     description=_(
         "Waiting jobs will not run, and running jobs are interrupted. Changes that a task has already made are "
@@ -122,6 +132,8 @@ START_ANYWAY = ActionLabels(
     permission="start",
     from_statuses=actions.START_ANYWAY.from_statuses,
     button=_("Start now anyway"),
+    choice=_("Start selected %(verbose_name_plural)s now anyway"),
+    choice_one=_("Start this job now anyway"),
     title=_("Start jobs anyway"),
     description=_(
         "Blocked jobs become pending immediately. They may run out of order, exceed their concurrency or rate limit, "
@@ -142,6 +154,8 @@ DISCARD = ActionLabels(
     permission="discard",
     from_statuses=actions.DISCARD.from_statuses,
     button=_("Discard"),
+    choice=_("Discard selected %(verbose_name_plural)s"),
+    choice_one=_("Discard this job"),
     title=_("Discard dead letters"),
     description=_("Failed jobs are deleted, with their attempts. This cannot be undone."),
     done=ngettext_lazy("%(count)d job was discarded.", "%(count)d jobs were discarded.", "count"),
@@ -160,6 +174,7 @@ RUN_NOW = ActionLabels(
     permission="expedite",
     from_statuses=actions.RUN_NOW.from_statuses,
     button=_("Run now"),
+    choice=_("Run selected %(verbose_name_plural)s now"),
     title=_("Run jobs now"),
     description=_(
         "Scheduled and retrying jobs become due now. They keep their attempts, their order and their limits."
@@ -180,6 +195,7 @@ RUN_AGAIN = ActionLabels(
     permission="repeat",
     from_statuses=actions.RUN_AGAIN.from_statuses,
     button=_("Run again"),
+    choice=_("Run selected %(verbose_name_plural)s again"),
     title=_("Run jobs again"),
     description=_("Each done job is enqueued again as a new job, with the same arguments. The original is kept."),
     done=ngettext_lazy("%(count)d job was enqueued again.", "%(count)d jobs were enqueued again.", "count"),
@@ -197,6 +213,7 @@ MOVE = ActionLabels(
     permission="move",
     from_statuses=actions.MOVE_STATUSES,
     button=_("Move"),
+    choice=_("Change queue or priority of selected %(verbose_name_plural)s"),
     title=_("Change queue or priority"),
     description=_("Waiting jobs get the queue and the priority below. Jobs with an order key keep their priority."),
     done=ngettext_lazy("%(count)d job was moved.", "%(count)d jobs were moved.", "count"),

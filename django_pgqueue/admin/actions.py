@@ -9,7 +9,7 @@ Permissions are checked both when an action is offered and when it is submitted.
 `JobQuerySet`; the messages are in `action_labels`, and the forms in `action_forms`.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any, NamedTuple, cast
 
@@ -27,7 +27,6 @@ from django.template.response import TemplateResponse
 from django.urls import URLPattern, path
 from django.utils import timezone
 from django.utils.decorators import method_decorator
-from django.utils.translation import gettext_lazy as _
 from django.views.decorators.debug import sensitive_post_parameters
 
 from django_pgqueue.backend import our_backends
@@ -42,10 +41,8 @@ from .action_labels import (
     ACTIONS,
     BUSY,
     BUSY_ONE,
-    CANCEL,
     DISCARD,
     EDIT,
-    HOLD,
     KEY_HELD,
     KEY_HELD_ONE,
     MOVE,
@@ -54,8 +51,6 @@ from .action_labels import (
     REQUEUE,
     RUN_AGAIN,
     RUN_NOW,
-    START_ANYWAY,
-    UNHOLD,
     ActionLabels,
 )
 from .changelist import JobChangeList, count_in
@@ -78,88 +73,15 @@ class Button(NamedTuple):
     has_form: bool
 
 
-def job_action(*, permissions: list[str], one: Any, many: Any) -> Callable[[Callable], Callable]:
-    """Register an action for the change list and, on Django 6.1 and later, for posts to the job page."""
-    if not ACTIONS_ARE_ON_PAGES:
-        return admin.action(permissions=permissions, description=many)
-    location = [admin.ActionLocation.CHANGE_LIST, admin.ActionLocation.CHANGE_FORM]
-    return admin.action(permissions=permissions, description=one, description_plural=many, location=location)
-
-
 class JobActionsAdmin(ReadOnlyAdmin):
-    """Adds the job actions, each subject to its permission."""
+    """
+    Adds the job actions, each subject to its permission.
+
+    Each of ACTIONS has two methods that a subclass can override: the action, such as ``requeue()``, and its permission,
+    such as ``has_requeue_permission()``.
+    """
 
     actions = tuple(name for name in ACTIONS if name != EDIT.name)
-
-    @admin.action(permissions=["expedite"], description=_("Run selected %(verbose_name_plural)s now"))
-    def run_now(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
-        return self._run_action(request, queryset, RUN_NOW)
-
-    @admin.action(permissions=["repeat"], description=_("Run selected %(verbose_name_plural)s again"))
-    def run_again(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
-        return self._run_action(request, queryset, RUN_AGAIN)
-
-    @admin.action(permissions=["move"], description=_("Change queue or priority of selected %(verbose_name_plural)s"))
-    def move(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
-        return self._run_action(request, queryset, MOVE)
-
-    def edit_and_requeue(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
-        return self._run_action(request, queryset, EDIT)
-
-    @job_action(permissions=["requeue"], one=_("Requeue this job"), many=_("Requeue selected %(verbose_name_plural)s"))
-    def requeue(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
-        return self._run_action(request, queryset, REQUEUE)
-
-    @job_action(permissions=["hold"], one=_("Hold this job"), many=_("Hold selected %(verbose_name_plural)s"))
-    def hold(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
-        return self._run_action(request, queryset, HOLD)
-
-    @job_action(permissions=["hold"], one=_("Unhold this job"), many=_("Unhold selected %(verbose_name_plural)s"))
-    def unhold(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
-        return self._run_action(request, queryset, UNHOLD)
-
-    @job_action(permissions=["cancel"], one=_("Cancel this job"), many=_("Cancel selected %(verbose_name_plural)s"))
-    def cancel(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
-        return self._run_action(request, queryset, CANCEL)
-
-    @job_action(
-        permissions=["start"],
-        one=_("Start this job now anyway"),
-        many=_("Start selected %(verbose_name_plural)s now anyway"),
-    )
-    def start_anyway(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
-        return self._run_action(request, queryset, START_ANYWAY)
-
-    @job_action(permissions=["discard"], one=_("Discard this job"), many=_("Discard selected %(verbose_name_plural)s"))
-    def discard(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
-        return self._run_action(request, queryset, DISCARD)
-
-    def has_requeue_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
-        return self._has_permission(request, "requeue")
-
-    def has_hold_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
-        return self._has_permission(request, "hold")
-
-    def has_start_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
-        return self._has_permission(request, "start")
-
-    def has_cancel_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
-        return self._has_permission(request, "cancel")
-
-    def has_discard_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
-        return self._has_permission(request, "discard")
-
-    def has_expedite_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
-        return self._has_permission(request, "expedite")
-
-    def has_repeat_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
-        return self._has_permission(request, "repeat")
-
-    def has_move_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
-        return self._has_permission(request, "move")
-
-    def has_edit_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
-        return self._has_permission(request, "edit")
 
     def has_action_permission(self, request: HttpRequest, action: ActionLabels) -> bool:
         return getattr(self, f"has_{action.permission}_permission")(request)
@@ -407,6 +329,26 @@ class JobActionsAdmin(ReadOnlyAdmin):
 
     def _with_filters(self, request: HttpRequest, url: str) -> str:
         return add_preserved_filters({"preserved_filters": self.get_preserved_filters(request), "opts": self.opts}, url)
+
+
+def _add_methods(action: ActionLabels) -> None:
+    def run(self: JobActionsAdmin, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
+        return self._run_action(request, queryset, action)
+
+    def has_permission(self: JobActionsAdmin, request: HttpRequest, obj: Job | None = None) -> bool:
+        return self._has_permission(request, action.permission)
+
+    options = {"description": action.choice}
+    if action.choice_one and ACTIONS_ARE_ON_PAGES:
+        location = [admin.ActionLocation.CHANGE_LIST, admin.ActionLocation.CHANGE_FORM]
+        options = {"description": action.choice_one, "description_plural": action.choice, "location": location}
+    run.__name__ = action.name
+    setattr(JobActionsAdmin, action.name, admin.action(run, permissions=[action.permission], **options))
+    setattr(JobActionsAdmin, f"has_{action.permission}_permission", has_permission)
+
+
+for _action in ACTIONS.values():
+    _add_methods(_action)
 
 
 def _applies(action: ActionLabels, job: Job) -> bool:

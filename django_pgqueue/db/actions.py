@@ -371,26 +371,6 @@ SELECT count(*), 0 FROM django_pgqueue_job WHERE id = ANY(%(ids)s::bigint[]) AND
 ChangedJobs = dict[int, bool]
 
 
-def hold(connection: Connection, ids: Sequence[int], by: str = "") -> ChangedJobs:
-    """Hold the pending and blocked jobs among *ids*."""
-    return apply(connection, HOLD_SQL, ids, by)
-
-
-def start_anyway(connection: Connection, ids: Sequence[int], by: str = "") -> ChangedJobs:
-    """Make the blocked jobs among *ids* due now, regardless of their limits and ordering."""
-    return apply(connection, START_ANYWAY_SQL, ids, by)
-
-
-def unhold(connection: Connection, ids: Sequence[int], by: str = "") -> ChangedJobs:
-    """Return the held jobs among *ids* to the queue."""
-    return apply(connection, UNHOLD_SQL, ids, by)
-
-
-def run_now(connection: Connection, ids: Sequence[int], by: str = "") -> ChangedJobs:
-    """Make the pending and blocked jobs among *ids* that are due later due now, or as soon as their rate allows."""
-    return apply(connection, RUN_NOW_SQL, ids, by)
-
-
 def cancel(connection: Connection, ids: Sequence[int], by: str = "") -> ChangedJobs:
     """Cancel the live jobs among *ids*. The attempt of a running job counts and is recorded as cancelled."""
     record = Record("cancelled", get_class_path(TaskCancelled), "cancelled", CANCELLED_TEXT)
@@ -444,23 +424,24 @@ def _declared_if_exists(task_path: str) -> str | None:
         return None
 
 
-def lock_dead_letters(connection: Connection, ids: Sequence[int], by: str = "") -> ChangedJobs:
-    """Lock the failed jobs among *ids* for deletion."""
-    return apply(connection, LOCK_DEAD_LETTERS_SQL, ids, by)
-
-
 class Action(NamedTuple):
     """
-    One of the functions above, and the statuses of the jobs that it applies to.
+    A *statement*, or a function like those above, and the statuses of the jobs that it applies to.
 
-    If the action *deletes*, the function only locks the jobs, so the caller can read the rows before deleting them.
+    If the action *deletes*, the statement only locks the jobs, so the caller can read the rows before deleting them.
     *explain* replaces `count_unchanged` if a job's status and key don't tell why it wasn't changed.
     """
 
-    change: Callable[[Connection, Sequence[int], str], ChangedJobs]
+    statement: str | Callable[[Connection, Sequence[int], str], ChangedJobs]
     from_statuses: tuple[Status, ...]
     deletes: bool = False
     explain: Callable[[Connection, Sequence[int]], tuple[int, int]] | None = None
+
+    def change(self, connection: Connection, ids: Sequence[int], by: str = "") -> ChangedJobs:
+        """Change those of the jobs *ids* that the action applies to, in the name of *by*."""
+        if callable(self.statement):
+            return self.statement(connection, ids, by)
+        return apply(connection, self.statement, ids, by)
 
     def count_unchanged(self, connection: Connection, ids: Sequence[int]) -> tuple[int, int]:
         """Return how many of the unchanged jobs *ids* were locked, and how many need a key that another job holds."""
@@ -477,14 +458,14 @@ def _count(connection: Connection, ids: Sequence[int], *, sql: str, **parameters
     return busy, key_held
 
 
-HOLD = Action(hold, (Status.PENDING, Status.BLOCKED))
-START_ANYWAY = Action(start_anyway, (Status.BLOCKED,))
-UNHOLD = Action(unhold, (Status.HELD,))
-RUN_NOW = Action(run_now, (Status.PENDING, Status.BLOCKED), explain=partial(_count, sql=STILL_EARLY_SQL))
+HOLD = Action(HOLD_SQL, (Status.PENDING, Status.BLOCKED))
+START_ANYWAY = Action(START_ANYWAY_SQL, (Status.BLOCKED,))
+UNHOLD = Action(UNHOLD_SQL, (Status.HELD,))
+RUN_NOW = Action(RUN_NOW_SQL, (Status.PENDING, Status.BLOCKED), explain=partial(_count, sql=STILL_EARLY_SQL))
 CANCEL = Action(cancel, LIVE)
 REQUEUE = Action(requeue, (Status.FAILED, Status.CANCELLED))
 RUN_AGAIN = Action(run_again, (Status.DONE,))
-DISCARD = Action(lock_dead_letters, (Status.FAILED,), deletes=True)
+DISCARD = Action(LOCK_DEAD_LETTERS_SQL, (Status.FAILED,), deletes=True)
 MOVE_STATUSES = WAITING
 
 

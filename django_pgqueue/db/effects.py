@@ -245,7 +245,7 @@ def unhold_answered(connection: Connection, held: dict[int, str]) -> None:
     rows = fetch(connection, UNRESOLVED_SQL, {"keys": sorted(set(held.values()))})
     unresolved = {key: json.loads(jobs) for key, jobs in rows}
     if answered := [job_id for job_id, key in held.items() if job_id not in unresolved.get(key, ())]:
-        actions.unhold(connection, answered)
+        actions.UNHOLD.change(connection, answered)
 
 
 def not_happened(connection: Connection, key: str, token: str) -> bool:
@@ -267,7 +267,7 @@ def _write_and_unhold(connection: Connection, sql: str, parameters: dict[str, An
     """Run *sql* and unhold the jobs that were held for the effect. Return whether the effect changed."""
     rows = fetch(connection, sql, parameters)
     if rows and (held := json.loads(rows[0][0])):
-        actions.unhold(connection, held)
+        actions.UNHOLD.change(connection, held)
     return bool(rows)
 
 

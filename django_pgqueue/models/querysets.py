@@ -235,7 +235,7 @@ class JobQuerySet(QueueQuerySet[M]):
         due_times = {
             job.pk: start + seconds * index / len(jobs) for index, job in enumerate(jobs) if not job.lane_waits
         }
-        action = actions.REQUEUE._replace(change=partial(actions.requeue, due_times=due_times))
+        action = actions.REQUEUE._replace(statement=partial(actions.requeue, due_times=due_times))
         results = [_change_batch(action, using, ids, each_batch, by) for ids in _chunks([job.pk for job in jobs])]
         return _add(Changed(0, 0, 0, key_held), *results)
 

@@ -448,7 +448,7 @@ def test_bulk_requeue_never_makes_an_enqueue_the_deadlock_victim(monkeypatch):
             is_taken.set()
         return done
 
-    monkeypatch.setattr(actions, "REQUEUE", actions.REQUEUE._replace(change=change_and_tell))
+    monkeypatch.setattr(actions, "REQUEUE", actions.REQUEUE._replace(statement=change_and_tell))
     with transaction.atomic():
         nothing.enqueue_many([[]] * 40, job_keys=[job.job_key for job in taken])
         with connection.cursor() as cursor:
