@@ -23,6 +23,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+# Values that distinguish the kinds of `LaneCall`. They are stored, and also written in the released files in sql/.
+FIRST_RANK = -32_768  # a rank is a negated priority; this one sorts before every job
+LAST_RANK = 32_768  # after every job
+FAR_FUTURE = "9000-01-01"  # a check that is due later than this is never run
+
 OFFER_SECONDS = 1.0  # how long a queue has to accept an offer
 
 

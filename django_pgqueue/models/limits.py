@@ -9,26 +9,33 @@ from django_pgqueue.core.conf import (
     MAX_QUEUE_NAME_LENGTH,
     MAX_TASK_PATH_LENGTH,
 )
+from django_pgqueue.core.limits import LAST_RANK
 from django_pgqueue.functions import ClockTimestamp, RandomUUID
 
 from .databases import QueueQuerySet
 
-LAST_RANK = 32_768  # a rank is a negated priority, and this one sorts after every job
-
 
 class LaneCall(models.Model):
-    """A request for an admission check of a group at *due_at*. The worker that runs the check deletes the row."""
+    """
+    A request for an admission check at *due_at*. The worker that runs the check deletes the row.
+
+    There are six kinds, which share a table because workers of earlier releases read them there. `core.limits` defines
+    the constants.
+
+        a check of a group     *rank* and *job_id* are the position of a job that joined, or *rank* is LAST_RANK
+        a start                *is_start*; counts toward the group's rate limit until it is due
+        reserved capacity      has a *claim_version*; its job was cancelled or deleted while it ran
+        a stopped group        has a *claim_version* and is due after FAR_FUTURE; its job failed with on_failure="wait"
+        a deferred call        *lane* is `db.deferred_calls.PREFIX` and the call's id
+        dependency checks      *lane* is `db.dependencies.checks.GROUP`
+    """
 
     id = models.UUIDField(_("id"), primary_key=True, db_default=RandomUUID())
     lane = models.CharField(_("concurrency group"), max_length=MAX_GROUP_NAME_LENGTH)
     due_at = models.DateTimeField(_("due at"))
-    # Two kinds of checks also count against the group until they are due. One records a start for the rate limit.
     is_start = models.BooleanField(_("start"), db_default=False)
     started_at = models.DateTimeField(_("started at"), null=True, blank=True)
-    # The other reserves a job's capacity: until its lease expires if it was cancelled or deleted while running, and
-    # indefinitely if its failure blocks the group (on_failure="wait").
     claim_version = models.IntegerField(_("claim version"), null=True, blank=True)
-    # The position of a job that has joined the group. Other checks sort after all jobs.
     rank = models.IntegerField(_("rank"), db_default=LAST_RANK)
     job_id = models.BigIntegerField(_("job"), db_default=0)
 

@@ -14,6 +14,7 @@ from datetime import datetime, timedelta
 from django.db import connections, transaction
 
 from django_pgqueue.compat import Task, TaskResult
+from django_pgqueue.core.limits import FAR_FUTURE
 from django_pgqueue.core.parsing import Duration, parse_duration
 from django_pgqueue.db.base import Connection, change, fetch
 
@@ -22,7 +23,7 @@ from .runner import Runner
 from .schedules import ADVANCE_CLOCK_SQL, enqueue_tick, plan_ticks
 
 # An admission check is due when a start leaves its rate limit's window, for example.
-NEXT_EVENT_SQL = """
+NEXT_EVENT_SQL = f"""
 SELECT min(at) - clock_timestamp()
   FROM (
     SELECT unnest(ARRAY[available_at, expires_at]) AS at
@@ -31,7 +32,7 @@ SELECT min(at) - clock_timestamp()
      UNION ALL
     SELECT due_at FROM django_pgqueue_lanecall
   ) AS event
- WHERE at > %(since)s AND at < '9000-01-01'
+ WHERE at > %(since)s AND at < '{FAR_FUTURE}'
 """
 
 # Checks come first, because changing a job requests new ones. A job that is already due keeps its place, and is only

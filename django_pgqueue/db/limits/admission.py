@@ -24,7 +24,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from django_pgqueue.core.limits import Decision, decide
+from django_pgqueue.core.limits import FIRST_RANK, LAST_RANK, Decision, decide
 from django_pgqueue.db import deferred_calls
 from django_pgqueue.db.base import Connection, change, defer, fetch
 from django_pgqueue.db.batches import savepoint, write_isolating_errors
@@ -78,16 +78,17 @@ WITH oldest AS MATERIALIZED (
      WHERE id = ANY(ARRAY(SELECT id FROM oldest UNION ALL TABLE newest))
     RETURNING lane, due_at, rank, job_id
 ), tried AS MATERIALIZED (
-    SELECT lane, max(due_at) FILTER (WHERE rank = 32768) AS room_since,
+    SELECT lane, max(due_at) FILTER (WHERE rank = {LAST_RANK}) AS room_since,
            pg_try_advisory_xact_lock(hashtextextended(lane, 'django_pgqueue_job'::regclass::oid::bigint)) AS is_ours
       FROM taken
      GROUP BY lane
 ), put_back AS (
     INSERT INTO django_pgqueue_lanecall (due_at, lane, rank, job_id)
-    SELECT DISTINCT ON (lane, rank = 32768) clock_timestamp() + interval '{LOCKED_GROUP_SECONDS} s', lane, rank, job_id
+    SELECT DISTINCT ON (lane, rank = {LAST_RANK})
+           clock_timestamp() + interval '{LOCKED_GROUP_SECONDS} s', lane, rank, job_id
       FROM taken
      WHERE lane = ANY(ARRAY(SELECT lane FROM tried WHERE NOT is_ours))
-     ORDER BY lane, rank = 32768, rank, job_id
+     ORDER BY lane, rank = {LAST_RANK}, rank, job_id
 ), reset AS (
     DELETE FROM django_pgqueue_lanefloor AS cursor
      WHERE lane = ANY(ARRAY(SELECT lane FROM tried WHERE is_ours))
@@ -165,7 +166,7 @@ UPDATE django_pgqueue_job
 RETURNING queue_name, priority, date_part('epoch', available_at), id, lane, admission IS NOT NULL
 """
 
-# Rank 32768, which no priority maps to, means that the group has gained capacity.
+# LAST_RANK, which no priority maps to, means that the group has gained capacity.
 CHECK_AGAIN_SQL = """
 INSERT INTO django_pgqueue_lanecall (lane, due_at, rank)
 SELECT lane, COALESCE(to_timestamp(at), clock_timestamp() + make_interval(secs => delay)), 32767 + has_room::int
@@ -176,7 +177,7 @@ SELECT lane, COALESCE(to_timestamp(at), clock_timestamp() + make_interval(secs =
 # An index keeps the entries of finished jobs until vacuum removes them, and a long transaction holds vacuum back. A
 # busy group therefore gets a scan cursor (a row of django_pgqueue_lanefloor), set under the group's lock. A job that
 # arrives before the cursor requests a check with its position, which deletes the cursor.
-SET_CURSOR_SQL = """
+SET_CURSOR_SQL = f"""
 INSERT INTO django_pgqueue_lanefloor (lane, rank, job_id)
 SELECT name, first.rank, first.id
   FROM unnest((SELECT %(groups)s::text[])) AS name
@@ -190,7 +191,7 @@ SELECT name, first.rank, first.id
                  WHERE lane = name
                    AND job.status = live.status
                    AND job.status IN ('pending', 'blocked', 'running')  -- the condition of the index
-                   AND (priority * -1, id) >= (COALESCE(cursor.rank, -32768), COALESCE(cursor.job_id, 0))
+                   AND (priority * -1, id) >= (COALESCE(cursor.rank, {FIRST_RANK}), COALESCE(cursor.job_id, 0))
                  ORDER BY priority * -1, id
                  LIMIT 1
              ) AS job

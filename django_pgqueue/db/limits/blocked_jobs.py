@@ -2,6 +2,7 @@
 
 from typing import NamedTuple
 
+from django_pgqueue.core.limits import FAR_FUTURE
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.db.scan import QueueRange
 
@@ -56,7 +57,7 @@ SELECT count(*)
 #
 # The index is read backwards, one row per group, because a group's pending and running jobs sort last. For most groups,
 # that one row proves progress. For the rest, the holder is found as in `state.STATE_SQL`.
-STALLED_SQL = """
+STALLED_SQL = f"""
 WITH RECURSIVE lane AS (
     (
         SELECT lane AS name, status, GREATEST(claimed_at, created_at) AS since, 1 AS place
@@ -121,7 +122,7 @@ SELECT name, waiting.id, waiting.queue_name, COALESCE(dead.job_id, holder.id),
   LEFT JOIN LATERAL (
         SELECT job_id
           FROM django_pgqueue_lanecall AS call
-         WHERE call.lane = name AND claim_version IS NOT NULL AND due_at > '9000-01-01'
+         WHERE call.lane = name AND claim_version IS NOT NULL AND due_at > '{FAR_FUTURE}'
          LIMIT 1
      ) AS dead ON true
  WHERE NOT EXISTS (

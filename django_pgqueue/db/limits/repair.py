@@ -8,10 +8,11 @@ worker of an earlier release consumed a check that it didn't understand.
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from django_pgqueue.core.limits import decide
+from django_pgqueue.core.limits import FAR_FUTURE, FIRST_RANK, decide
 from django_pgqueue.db.base import Connection, change, fetch
 from django_pgqueue.db.notifications import notify_queues_sql
 
+from .. import deferred_calls
 from . import state
 
 # A pass reads every group, so only the newest live worker runs it. Workers of earlier releases, which don't repair,
@@ -98,13 +99,13 @@ DELETE FROM django_pgqueue_laneoffer
 """
 
 # Restart groups that are stopped by a job that was deleted, or is no longer failed or held.
-RESTART_SQL = """
+RESTART_SQL = f"""
 UPDATE django_pgqueue_lanecall
    SET due_at = clock_timestamp()
  WHERE id = ANY(ARRAY(
         SELECT id
           FROM django_pgqueue_lanecall AS call
-         WHERE claim_version IS NOT NULL AND due_at > '9000-01-01'
+         WHERE claim_version IS NOT NULL AND due_at > '{FAR_FUTURE}'
            AND (SELECT status IN ('failed', 'held') FROM django_pgqueue_job WHERE id = call.job_id) IS NOT TRUE
            FOR NO KEY UPDATE SKIP LOCKED
      ))
@@ -134,7 +135,7 @@ WITH unblocked AS (
 SELECT id, (SELECT count(*) FROM notified) FROM unblocked
 """
 
-DEFERRED_SQL = """
+DEFERRED_SQL = f"""
 WITH overdue AS (
     SELECT max(id) AS id, job_key
       FROM django_pgqueue_deferredcall AS call
@@ -145,9 +146,10 @@ WITH overdue AS (
                OFFSET 0
            )
      GROUP BY task_path, job_key
-    HAVING NOT bool_or(EXISTS (SELECT FROM django_pgqueue_lanecall WHERE lane = 'deferred:' || call.id))
+    HAVING NOT bool_or(EXISTS (SELECT FROM django_pgqueue_lanecall WHERE lane = '{deferred_calls.PREFIX}' || call.id))
 ), requested AS (
-    INSERT INTO django_pgqueue_lanecall (lane, due_at) SELECT 'deferred:' || id, clock_timestamp() FROM overdue
+    INSERT INTO django_pgqueue_lanecall (lane, due_at)
+    SELECT '{deferred_calls.PREFIX}' || id, clock_timestamp() FROM overdue
 )
 SELECT job_key FROM overdue
 """
@@ -157,8 +159,9 @@ INSERT INTO django_pgqueue_lanecall (lane, due_at)
 SELECT 'dependencies', clock_timestamp() WHERE EXISTS (TABLE django_pgqueue_dependencycheck)
 """
 
-REQUEST_CHECKS_SQL = """
-INSERT INTO django_pgqueue_lanecall (lane, due_at, rank) SELECT unnest(%(groups)s::text[]), clock_timestamp(), -32768
+REQUEST_CHECKS_SQL = f"""
+INSERT INTO django_pgqueue_lanecall (lane, due_at, rank)
+SELECT unnest(%(groups)s::text[]), clock_timestamp(), {FIRST_RANK}
 """
 
 

@@ -4,7 +4,7 @@ import json
 from collections.abc import Callable, Collection, Sequence
 from typing import Any, NamedTuple
 
-from django_pgqueue.core.limits import Candidate, GroupState, Offer
+from django_pgqueue.core.limits import FIRST_RANK, Candidate, GroupState, Offer
 from django_pgqueue.db.base import Connection, defer, fetch
 
 MAX_ADMITTED_JOBS = 500  # per group, queue and pass
@@ -46,7 +46,7 @@ _CANDIDATE = """id, xmin::text AS version, queue_name, priority, COALESCE(lane_p
 STATE_SQL = f"""
 WITH lane AS MATERIALIZED (
     SELECT name, (SELECT clock_timestamp()) AS now,
-           COALESCE(cursor.rank, -32768) AS rank, COALESCE(cursor.job_id, 0) AS job_id
+           COALESCE(cursor.rank, {FIRST_RANK}) AS rank, COALESCE(cursor.job_id, 0) AS job_id
       FROM unnest((
                SELECT COALESCE(%(groups)s::text[], NULLIF(current_setting('{LOCKED_GROUPS}', true), '')::text[])
            )) AS name
