@@ -223,7 +223,7 @@ class Overview:
     @cached_property
     def workers(self) -> list[WorkerRow] | None:
         """The workers and their running jobs, or ``None`` if the worker table is locked."""
-        workers = worker_state.with_state(Worker.objects.using(self._database)).order_by("name")
+        workers = Worker.objects.using(self._database).with_silence().order_by("name")
         reads_jobs = self.can_view_jobs and not self._is_locked
         found = self._read(
             lambda: (list(workers[:SHOWN_WORKERS]), worker_state.running_jobs(self._database) if reads_jobs else {})

@@ -1,6 +1,5 @@
 """The admin for paused queues: pause, resume, and see which workers have not acknowledged a pause."""
 
-from datetime import timedelta
 from typing import Any
 
 from django import forms
@@ -17,7 +16,6 @@ from django_pgqueue.core.queues import Queues
 from django_pgqueue.db import paused_queues
 from django_pgqueue.functions import ClockTimestamp
 from django_pgqueue.models import Pause, Worker
-from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS
 
 from .display import datetime_html
 from .readonly import ReadOnlyAdmin
@@ -127,8 +125,7 @@ class PauseAdmin(ReadOnlyAdmin):
     @admin.display(description=_("not yet acknowledged by"))
     def unacknowledged_by(self, pause: Pause) -> str | None:
         """List the workers that still serve the queue. They take up to two seconds; old releases ignore pauses."""
-        seen = ClockTimestamp() - timedelta(seconds=SILENT_AFTER_SECONDS)
-        workers = Worker.objects.using(self.database).filter(seen_at__gt=seen).exclude(name__in=pause.heeded_by)
+        workers = Worker.objects.using(self.database).alive().exclude(name__in=pause.heeded_by)
         names = [
             worker.name
             for worker in workers

@@ -3,7 +3,6 @@
 from collections import defaultdict
 from typing import Any, NamedTuple
 
-from django.db import models
 from django.urls import reverse
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
@@ -14,8 +13,7 @@ from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.core.states import Status
 from django_pgqueue.functions import ClockTimestamp
-from django_pgqueue.models import Job
-from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS
+from django_pgqueue.models import Job, Worker
 
 READ_JOBS = 2_000
 
@@ -40,32 +38,22 @@ class RunningJob(NamedTuple):
     url: str
 
 
-def with_state(workers: models.QuerySet) -> models.QuerySet:
-    """Add the annotation that `state_of` reads."""
-    return workers.annotate(silence=ClockTimestamp() - models.F("seen_at"))
-
-
-def is_alive(worker: Any) -> bool:
-    """Whether the worker sent a heartbeat recently, as in the health checks. Killed workers leave their row."""
-    return worker.silence.total_seconds() <= SILENT_AFTER_SECONDS
-
-
-def state_of(worker: Any, *, has_jobs: bool) -> State:
-    if not is_alive(worker):
-        label = gettext("no heartbeat for %(time)s") % {"time": format_duration(worker.silence.total_seconds())}
-        return State(label, "failed", gettext("The worker was killed, or cannot reach the database."))
-    if not worker.can_drain:
-        return State(
-            gettext("active"),
-            "done",
-            gettext("The worker runs an earlier release and cannot be drained."),
-            is_active=True,
-        )
-    if worker.drained_at is None:
-        return State(gettext("active"), "done", gettext("The worker claims jobs from its queues."), is_active=True)
-    if worker.is_claiming or has_jobs:
-        return State(gettext("draining"), "held", gettext("The worker is finishing its jobs and claims no more."))
-    return State(gettext("drained"), "held", gettext("The worker has no jobs and claims none until it is resumed."))
+def state_of(worker: Worker, *, has_jobs: bool) -> State:
+    match worker.state(has_jobs=has_jobs):
+        case "unresponsive":
+            label = gettext("no heartbeat for %(time)s") % {"time": format_duration(worker.silence.total_seconds())}
+            return State(label, "failed", gettext("The worker was killed, or cannot reach the database."))
+        case "draining":
+            return State(gettext("draining"), "held", gettext("The worker is finishing its jobs and claims no more."))
+        case "drained":
+            return State(
+                gettext("drained"), "held", gettext("The worker has no jobs and claims none until it is resumed.")
+            )
+    if worker.can_drain:
+        explanation = gettext("The worker claims jobs from its queues.")
+    else:
+        explanation = gettext("The worker runs an earlier release and cannot be drained.")
+    return State(gettext("active"), "done", explanation, is_active=True)
 
 
 def running_jobs(database: str, worker_name: str | None = None) -> dict[str, list[Any]]:

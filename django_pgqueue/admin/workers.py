@@ -1,7 +1,7 @@
 """The admin for workers: what each is doing, and stopping and resuming its claiming."""
 
 from collections.abc import Callable
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, cast
 
 from django.contrib import admin, messages
 from django.contrib.admin.models import CHANGE, LogEntry
@@ -13,6 +13,7 @@ from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.models import Job, Worker
+from django_pgqueue.models.workers import WorkerQuerySet
 
 from . import worker_state
 from .display import relative_time
@@ -47,7 +48,7 @@ class WorkerAdmin(ReadOnlyAdmin):
     readonly_fields = ("is_alive", "started", "seen", "last_iteration")
 
     def get_queryset(self, request: HttpRequest) -> models.QuerySet:
-        return worker_state.with_state(super().get_queryset(request))
+        return cast(WorkerQuerySet, super().get_queryset(request)).with_silence()
 
     def _state_of(self, worker: Worker) -> worker_state.State:
         # Its jobs matter only once a worker has stopped claiming.
@@ -72,7 +73,7 @@ class WorkerAdmin(ReadOnlyAdmin):
             if (value := lookup_field(name, worker, self)[2]) is not None
         ]
         context["state"] = self._state_of(worker)
-        if self.has_drain_permission(request) and worker.can_drain and worker_state.is_alive(worker):
+        if self.has_drain_permission(request) and worker.can_drain and worker.is_alive:
             is_drained = worker.drained_at is not None
             context["button"] = (
                 Button("resume", gettext("Resume claiming"))
@@ -150,7 +151,7 @@ class WorkerAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("alive"), boolean=True)
     def is_alive(self, worker: Any) -> bool:
-        return worker_state.is_alive(worker)
+        return worker.is_alive
 
     @admin.display(description=_("started at"), ordering="started_at")
     def started(self, worker: Worker) -> str:

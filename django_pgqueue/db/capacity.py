@@ -3,6 +3,7 @@
 from typing import NamedTuple
 
 from .base import Connection, fetch
+from .workers import IS_ALIVE
 
 HEADROOM = 0.1  # the fraction of a limit that tasks leave for other clients
 
@@ -27,10 +28,10 @@ SELECT 'the CONNECTION LIMIT of the database', datconnlimit, (SELECT count(*) FR
 """
 
 # Workers of earlier releases report only their slots. With one child, such a worker uses four more connections.
-FLEET_SQL = """
+FLEET_SQL = f"""
 SELECT COALESCE(sum(COALESCE(max_connections, concurrency + 4)), 0)
   FROM django_pgqueue_worker
- WHERE seen_at > clock_timestamp() - interval '30 s'
+ WHERE {IS_ALIVE}
 """
 
 OVERSUBSCRIBED_HINT = (

@@ -4,6 +4,7 @@ import json
 from typing import Any, NamedTuple
 
 from .base import Connection, change, fetch
+from .workers import IS_ALIVE
 
 # `stale` deletes the rows of killed workers, whose names disappear from the worker table after a day.
 DECLARE_SQL = """
@@ -27,14 +28,14 @@ DELETE_SQL = """
 DELETE FROM django_pgqueue_declaration WHERE worker = %(worker)s
 """
 
-DECLARED_SQL = """
+DECLARED_SQL = f"""
 SELECT worker = %(worker)s, is_complete, COALESCE(definition.key, ''), definition.value ->> 'fingerprint',
        ARRAY(SELECT jsonb_array_elements_text(definition.value -> 'former_names'))
   FROM django_pgqueue_declaration
   JOIN django_pgqueue_worker ON name = worker
   LEFT JOIN LATERAL jsonb_each(definitions) AS definition ON true
  WHERE backend = %(backend)s
-   AND (worker = %(worker)s OR seen_at > clock_timestamp() - make_interval(secs => %(seen_within)s::float8))
+   AND (worker = %(worker)s OR {IS_ALIVE})
 """
 
 NAMED_AFTER_TASKS_SQL = """
@@ -78,9 +79,9 @@ def delete_declaration(connection: Connection, worker: str) -> None:
     change(connection, DELETE_SQL, {"worker": worker})
 
 
-def read_declarations(connection: Connection, backend: str, worker: str, seen_within: float) -> Declarations:
-    """Return the declarations of *worker* and of the workers of *backend* seen in the last *seen_within* seconds."""
-    rows = fetch(connection, DECLARED_SQL, {"backend": backend, "worker": worker, "seen_within": seen_within})
+def read_declarations(connection: Connection, backend: str, worker: str) -> Declarations:
+    """Return the declarations of *worker* and of the live workers of *backend*."""
+    rows = fetch(connection, DECLARED_SQL, {"backend": backend, "worker": worker})
     own = [row for row in rows if row[0]]
     return Declarations(
         all={(name, fingerprint) for _, _, name, fingerprint, _ in rows if name},

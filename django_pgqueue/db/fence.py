@@ -5,8 +5,8 @@ A job id and claim version identify a claim only as long as the database never l
 failover or a restore, both are issued again. A claim therefore also has a *token*, a hash of ``claimed_by`` and
 ``claimed_at``. Every release writes these two columns when it claims a job.
 
-The fence compares strings. With a separate ``status = 'running'`` condition, the planner chose the index of running
-jobs or a join, and the statement took eight times as long.
+The fence compares strings. With a separate ``status = 'running'`` condition, the planner chooses the index of running
+jobs or a join, and the statement takes eight times as long.
 """
 
 from collections.abc import Iterable

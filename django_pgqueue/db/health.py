@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from .base import Connection, fetch
 from .scan import QueueRange
+from .workers import RELEASE_OF, SILENT_AFTER_SECONDS
 
 COUNT_LIMIT = 10_000  # counts are capped at this value
 SCANNED_ATTEMPTS = 2_000
@@ -19,13 +20,12 @@ SEARCHED_DEAD_LETTERS = 100_000
 SEARCHED_ATTEMPTS = 20_000
 SAMPLED_JOBS = 100
 
-# The table is small and needs no index. Workers of 0.2.0 have no is_claiming, and those of 0.1.0 also have no
-# backend. A worker that shut down cleanly has no row.
-WORKERS_SQL = """
+# The table is small and needs no index. A worker that shut down cleanly has no row.
+WORKERS_SQL = f"""
 SELECT name, hostname, backend, serves::text, concurrency,
        EXTRACT(EPOCH FROM clock_timestamp() - turned_at)::float8,
        EXTRACT(EPOCH FROM clock_timestamp() - seen_at)::float8,
-       is_claiming IS NULL, drained_at IS NOT NULL
+       {RELEASE_OF} < 3, drained_at IS NOT NULL
   FROM django_pgqueue_worker
  ORDER BY turned_at NULLS FIRST, name
 """
@@ -268,6 +268,10 @@ class ReportedWorker(NamedTuple):
     seconds_since_seen: float
     is_outdated: bool = False
     is_drained: bool = False
+
+    @property
+    def is_alive(self) -> bool:
+        return self.seconds_since_seen <= SILENT_AFTER_SECONDS
 
 
 def reported_workers(connection: Connection) -> list[ReportedWorker]:

@@ -20,10 +20,11 @@ from django_pgqueue.core.scheduled_calls import JOB_OPTIONS
 from .base import Connection, change, fetch
 from .job_columns import ON_KEY_CONFLICT_SQL, REQUIRED, new_row
 from .notifications import NOTIFY, notify_queues_sql
+from .workers import IS_ALIVE
 
 # Runs once per second, so it must be cheap. The first column changes whenever a definition does. The second changes
 # when a worker starts, stops or changes its declaration.
-POLL_SQL = """
+POLL_SQL = f"""
 SELECT (
            SELECT count(*) || ' ' || COALESCE(sum(hashtext(id || ' ' || changed_at)), 0)
              FROM django_pgqueue_schedule
@@ -34,7 +35,7 @@ SELECT (
              FROM django_pgqueue_declaration
              JOIN django_pgqueue_worker ON name = worker
             WHERE backend = %(backend)s
-              AND seen_at > clock_timestamp() - make_interval(secs => %(seen_within)s::float8)
+              AND {IS_ALIVE}
        ),
        (
            SELECT EXTRACT(EPOCH FROM min(next_at) - clock_timestamp())::float8
@@ -302,9 +303,9 @@ class TickResult(NamedTuple):
     makes_job: bool
 
 
-def poll(connection: Connection, backend: str, ids: Sequence[int], seen_within: float) -> Poll:
+def poll(connection: Connection, backend: str, ids: Sequence[int]) -> Poll:
     """Return values that reveal any change, and the time until the first of the schedules *ids* is due."""
-    parameters = {"backend": backend, "ids": list(ids), "seen_within": seen_within}
+    parameters = {"backend": backend, "ids": list(ids)}
     [(schedules, declarations, due_in)] = fetch(connection, POLL_SQL, parameters)
     return Poll((schedules, declarations), due_in)
 

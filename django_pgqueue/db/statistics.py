@@ -20,6 +20,7 @@ from django_pgqueue.core.counters import TaskCounters, Totals
 
 from .base import Connection, change, fetch
 from .paused_queues import BY_OUTAGE
+from .workers import IS_ALIVE
 
 COUNT_LIMIT = 10_000  # row counts are capped at this value, also in the view
 
@@ -183,7 +184,7 @@ def queues_now(connection: Connection) -> list[QueueNow]:
 
 
 # A worker that names no queue serves all of them, unless it is drained. The first release doesn't report its queues.
-SERVED_SQL = """
+SERVED_SQL = f"""
 WITH paused AS (
     SELECT queue_name, paused_by = %(by_outage)s AS is_outage
       FROM django_pgqueue_pause
@@ -193,7 +194,7 @@ SELECT queue.name,
        (
         SELECT COALESCE(sum(concurrency), 0)::int
           FROM django_pgqueue_worker
-         WHERE seen_at > clock_timestamp() - interval '30 s'
+         WHERE {IS_ALIVE}
            AND drained_at IS NULL
            AND (serves IS NULL
                 OR (serves -> 'named' = '[]' OR serves -> 'named' ? queue.name)

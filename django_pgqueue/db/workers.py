@@ -1,4 +1,4 @@
-"""The statements with which a worker maintains its own row, and learns that it is drained."""
+"""The statements with which a worker maintains its own row, and the conditions by which others read it."""
 
 import json
 from collections.abc import Mapping
@@ -9,8 +9,20 @@ from .base import Connection, change, fetch, text_for
 from .expiry import ANY_EXPIRING
 from .paused_queues import PAUSES_SQL, Pause
 
+REPORT_SECONDS = 10.0  # the longest time between a worker's reports
+SILENT_AFTER_SECONDS = 30.0  # a worker that hasn't reported for this long counts as dead
+RELEASE = 4  # counts the releases, from 1 for 0.1.0
+
+# Expressions on a row of django_pgqueue_worker. The first three releases don't store their number.
+IS_ALIVE = f"seen_at > clock_timestamp() - interval '{SILENT_AFTER_SECONDS:g} s'"
+RELEASE_OF = "COALESCE(release, CASE WHEN is_claiming IS NOT NULL THEN 3 WHEN backend IS NOT NULL THEN 2 ELSE 1 END)"
+
+# Some work is left to the newest worker, which has the newest code. Releases before the third don't do any of it.
+IS_NEWER = f"""{IS_ALIVE} AND {RELEASE_OF} >= 3
+   AND started_at > (SELECT started_at FROM django_pgqueue_worker WHERE name = %(worker)s)"""
+
 # A worker deletes its row when it shuts down. Other workers delete the row of a killed worker after a day.
-REPORT_WORKER_SQL = """
+REPORT_WORKER_SQL = f"""
 WITH stale AS (
     DELETE FROM django_pgqueue_worker
      WHERE seen_at < clock_timestamp() - interval '1 day'
@@ -18,11 +30,11 @@ WITH stale AS (
 )
 INSERT INTO django_pgqueue_worker (
     name, hostname, process_id, backend, queues, serves, concurrency, max_connections, drained_at, is_claiming,
-    started_at, seen_at, turned_at
+    release, started_at, seen_at, turned_at
 )
 VALUES (
     %(name)s, %(hostname)s, %(process_id)s, %(backend)s, %(queues)s, %(serves)s::jsonb, %(concurrency)s,
-    %(max_connections)s, %(drained_at)s::timestamptz, %(is_claiming)s,
+    %(max_connections)s, %(drained_at)s::timestamptz, %(is_claiming)s, {RELEASE},
     clock_timestamp(), clock_timestamp(), clock_timestamp() - make_interval(secs => %(seconds_since_loop)s::float8)
 )
     -- Operators own drained_at. It is only inserted, so that a drain outlasts the loss of the row.

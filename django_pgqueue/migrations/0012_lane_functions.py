@@ -8,7 +8,7 @@ FUNCTIONS_SQL = import_module("django_pgqueue.migrations.0007_lanes").FUNCTIONS_
 
 
 class Migration(migrations.Migration):
-    """The functions of 0007 as they are now, for databases that have them as they were."""
+    """Replace the functions of 0007, of which a database may have an earlier version."""
 
     dependencies = [
         ("django_pgqueue", "0011_worker_stack"),

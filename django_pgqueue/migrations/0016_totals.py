@@ -2,7 +2,7 @@ from django.db import migrations, models
 
 from ._operations import RunPostgreSQL, copy_privileges
 
-# Until now the counters began at midnight. Starting the totals there keeps them from jumping.
+# The counters of 0.2.0 begin at midnight. Starting the totals there keeps them from jumping.
 START_SQL = """
 INSERT INTO django_pgqueue_totals (id, until, tasks)
 SELECT 1, date_trunc('day', now(), 'UTC'), '[]' WHERE EXISTS (SELECT FROM django_pgqueue_figures)

@@ -2,18 +2,25 @@
 
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import NamedTuple
+from datetime import timedelta
+from typing import Literal, NamedTuple, Self
 
 from django.db import OperationalError, connections, models, transaction
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.db.base import is_lock_conflict, sqlstate_of
 from django_pgqueue.db.batches import bounded_waits
+from django_pgqueue.db.workers import SILENT_AFTER_SECONDS
 from django_pgqueue.exceptions import DrainNotSupported, WorkerBusy
 from django_pgqueue.functions import ClockTimestamp
 
 from .databases import QueueQuerySet, database_of, jobs_database
 from .querysets import EachBatch
+
+WorkerState = Literal["active", "draining", "drained", "unresponsive"]
+
+_SILENCE = ClockTimestamp() - models.F("seen_at")
+_MAX_SILENCE = timedelta(seconds=SILENT_AFTER_SECONDS)
 
 
 class WorkersChanged(NamedTuple):
@@ -42,6 +49,14 @@ class WorkerQuerySet(QueueQuerySet["Worker"]):
     The actions don't wait for row locks. *each_batch* is called in their transaction with the ids of the changed
     workers, so that its writes commit together with the change.
     """
+
+    def alive(self) -> Self:
+        """Return the workers that have sent a heartbeat recently. A killed worker leaves its row for a day."""
+        return self.alias(silence=_SILENCE).filter(silence__lte=_MAX_SILENCE)
+
+    def with_silence(self) -> Self:
+        """Add the time since each worker's last heartbeat, which `Worker.is_alive` and `Worker.state` read."""
+        return self.annotate(silence=_SILENCE)
 
     def drain(self, each_batch: EachBatch | None = None) -> WorkersChanged:
         """Make the workers stop claiming jobs within a few seconds. Their running jobs finish."""
@@ -112,6 +127,10 @@ class Worker(models.Model):
     drained_at = models.DateTimeField(_("drained at"), null=True, blank=True)
     # False once the worker has obeyed a drain. NULL for earlier releases, which ignore it.
     is_claiming = models.BooleanField(_("claims jobs"), null=True, blank=True)
+    # See `db.workers.RELEASE`. NULL for 0.3.0 and earlier.
+    release = models.SmallIntegerField(_("release"), null=True, blank=True)
+
+    silence: timedelta  # see `WorkerQuerySet.with_silence`
 
     objects = WorkerQuerySet.as_manager()
 
@@ -125,6 +144,17 @@ class Worker(models.Model):
 
     def __str__(self) -> str:
         return self.name
+
+    @property
+    def is_alive(self) -> bool:
+        return self.silence <= _MAX_SILENCE
+
+    def state(self, *, has_jobs: bool) -> WorkerState:
+        if not self.is_alive:
+            return "unresponsive"
+        if not (self.is_drained and self.can_drain):
+            return "active"
+        return "draining" if self.is_claiming or has_jobs else "drained"
 
     @property
     def is_drained(self) -> bool:

@@ -25,7 +25,7 @@ from django_pgqueue.models import Job, JobAttempt
 from django_pgqueue.problems.detection import find_problems, read_transaction
 from django_pgqueue.problems.locks import describe_session
 from django_pgqueue.problems.problem import Problem, Severity, quoted
-from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS, serves
+from django_pgqueue.problems.scope import serves
 
 CHECK_TAG = "pgqueue_doctor"  # system checks with this tag add their findings
 MANY_DEAD_ROWS = 10_000  # below this, old snapshots are not reported
@@ -282,7 +282,7 @@ def _unused_slots(connection: Connection, alias: str) -> Iterator[Problem]:
     }
     for worker in health.reported_workers(connection):
         others = [name for name in waits if not serves(worker, name)]
-        if not others or worker.is_drained or worker.seconds_since_seen > SILENT_AFTER_SECONDS:
+        if not others or worker.is_drained or not worker.is_alive:
             continue
         if (free := worker.concurrency - health.count_running_of(connection, worker)) > 0:
             name = max(others, key=waits.__getitem__)

@@ -18,7 +18,7 @@ from django_pgqueue.models.managers import jobs_database
 from . import blocked_jobs, jobs, locks, releases, tasks, workers
 from .facts import HUNG_AFTER_SECONDS, JobFacts
 from .problem import Problem, Severity
-from .scope import MAX_WAIT_SECONDS, SILENT_AFTER_SECONDS, Scope
+from .scope import MAX_WAIT_SECONDS, Scope
 
 TIMEOUTS_SQL = "SET LOCAL lock_timeout = '500ms'; SET LOCAL statement_timeout = '3s'"
 RECENT_SECONDS = 3_600.0  # older failures and lost workers are not reported
@@ -76,7 +76,7 @@ def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) 
                 connection, scope, live, has_middleware=bool(backend.settings.middleware)
             )
     for worker in reported:
-        if SILENT_AFTER_SECONDS < worker.seconds_since_seen < RECENT_SECONDS:
+        if not worker.is_alive and worker.seconds_since_seen < RECENT_SECONDS:
             found.append(workers.lost_worker(worker, health.count_running_of(connection, worker)))
     failing = health.failing_tasks(connection, RECENT_SECONDS)
     found += tasks.failing_tasks(failing)

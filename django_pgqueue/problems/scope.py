@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.health import ReportedWorker
+from django_pgqueue.db.workers import SILENT_AFTER_SECONDS
 
 MAX_WAIT_SECONDS = 300.0
-SILENT_AFTER_SECONDS = 30.0  # workers send a heartbeat, and idle loops iterate, every 10 s
 
 
 @dataclass(frozen=True)

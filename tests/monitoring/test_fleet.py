@@ -27,7 +27,7 @@ class Middleware:
 
 def register_old_worker(name="old", **options):
     register_fake_worker(name, **options)
-    Worker.objects.filter(name=name).update(is_claiming=None)
+    Worker.objects.filter(name=name).update(is_claiming=None, release=None)
 
 
 def register_drained_worker(name="drained", **options):

@@ -6,7 +6,6 @@ The workers of one host appear as the node ``celery@<host>``. Replies have the f
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from datetime import timedelta
 from typing import Any, NamedTuple
 
 from django.db.models.functions import Now
@@ -17,7 +16,6 @@ from django_pgqueue.models import Job, Worker
 from . import jobs, revocation
 from .conf import Options, loaded_app
 
-SILENT_AFTER = timedelta(seconds=30)  # workers send a heartbeat every 10 s
 MAX_SCHEDULED = 1_000
 
 
@@ -124,7 +122,7 @@ def _nodes(command: Mapping[str, Any], options: Options) -> list[Node]:
     """Return the nodes that *command* is addressed to."""
     workers = Worker.objects.using(options.task_backend.database)
     by_name = defaultdict(list)
-    for worker in workers.filter(backend=options.backend, seen_at__gt=Now() - SILENT_AFTER).order_by("pk"):
+    for worker in workers.alive().filter(backend=options.backend).order_by("pk"):
         by_name[jobs.node_name(worker.hostname)].append(worker)
     nodes = [Node(name, members, options, not index) for index, (name, members) in enumerate(by_name.items())]
     if command.get("destination"):

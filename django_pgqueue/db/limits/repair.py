@@ -13,11 +13,11 @@ from django_pgqueue.db.base import Connection, change, fetch
 from django_pgqueue.db.notifications import notify_queues_sql
 
 from .. import deferred_calls
+from ..workers import IS_NEWER
 from . import state
 
-# A pass reads every group, so only the newest live worker runs it. Workers of earlier releases, which don't repair,
-# report no max_connections.
-IS_NEEDED_SQL = """
+# A pass reads every group, so only the newest live worker runs it.
+IS_NEEDED_SQL = f"""
 SELECT (
            EXISTS (SELECT FROM django_pgqueue_job WHERE status = 'blocked' AND lane_state IS NULL)
            OR EXISTS (SELECT FROM django_pgqueue_job WHERE status = 'blocked' AND lane_state IS NOT NULL)
@@ -27,9 +27,7 @@ SELECT (
            OR EXISTS (TABLE django_pgqueue_laneoffer)
        ) AND NOT EXISTS (
            SELECT FROM django_pgqueue_worker
-            WHERE max_connections IS NOT NULL
-              AND seen_at > clock_timestamp() - interval '15 s'
-              AND started_at > (SELECT started_at FROM django_pgqueue_worker WHERE name = %(worker)s)
+            WHERE {IS_NEWER}
        )
 """
 

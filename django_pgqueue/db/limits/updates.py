@@ -8,15 +8,14 @@ from django_pgqueue.core.keys import Group, Keys
 from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.db.notifications import notify_queues_sql
 
-# The queues served by live workers that started after this one. Only releases that report max_connections update
-# limits.
-NEWER_WORKERS_SQL = """
+from ..workers import IS_NEWER
+
+# The queues served by live workers that started after this one.
+NEWER_WORKERS_SQL = f"""
 SELECT serves::text
   FROM django_pgqueue_worker
  WHERE backend = %(backend)s
-   AND max_connections IS NOT NULL
-   AND seen_at > clock_timestamp() - interval '30 s'
-   AND started_at > (SELECT started_at FROM django_pgqueue_worker WHERE name = %(name)s)
+   AND {IS_NEWER}
 """
 
 _COLUMNS = """id, task_path, queue_name, args::text, kwargs::text, arg_types::text,
@@ -145,7 +144,7 @@ class LiveJob(NamedTuple):
 def newer_workers(connection: Connection, backend: str, name: str) -> list[dict[str, list[str]]]:
     """Return the queues of each live worker that started after the worker *name*, as ``Queues.of`` takes them."""
     return [
-        json.loads(serves) for (serves,) in fetch(connection, NEWER_WORKERS_SQL, {"backend": backend, "name": name})
+        json.loads(serves) for (serves,) in fetch(connection, NEWER_WORKERS_SQL, {"backend": backend, "worker": name})
     ]
 
 

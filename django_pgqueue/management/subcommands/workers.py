@@ -1,6 +1,5 @@
 """``pgqueue workers``: list workers, and stop or resume their claiming."""
 
-from datetime import timedelta
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -8,9 +7,7 @@ from django.db.models import Q, QuerySet
 
 from django_pgqueue.core.parsing import did_you_mean
 from django_pgqueue.core.states import Status
-from django_pgqueue.functions import ClockTimestamp
 from django_pgqueue.models import Worker
-from django_pgqueue.problems.scope import SILENT_AFTER_SECONDS
 
 from ..arguments import as_list
 from .base import Invocation, add_subcommand, table
@@ -40,8 +37,7 @@ def manage_workers(command: Invocation) -> None:
     workers = Worker.objects.using(backend.database).filter(Q(backend=backend.alias) | Q(backend=None))
     chosen = {flag: _named(workers, names) for flag in FLAGS if (names := as_list(command.options[flag]))}
     failures = [text for flag, each in chosen.items() for text in _failures(flag, getattr(each, flag)())]
-    alive = Q(seen_at__gt=ClockTimestamp() - timedelta(seconds=SILENT_AFTER_SECONDS))
-    rows = [_row(command, worker) for worker in workers.annotate(is_alive=alive).order_by("name")]
+    rows = [_row(command, worker) for worker in workers.with_silence().order_by("name")]
     if command.options["json"]:
         command.print_json(rows)
     elif rows:
@@ -72,17 +68,11 @@ def _failures(flag: str, changed: Any) -> list[str]:
 
 def _row(command: Invocation, worker: Any) -> dict[str, Any]:
     running = command.backend.jobs.filter(status=Status.RUNNING, claimed_by__startswith=f"{worker.name}:").count()
-    if not worker.is_alive:
-        state = "unresponsive"
-    elif worker.drained_at is None:
-        state = "active"
-    else:
-        state = "draining" if worker.is_claiming or running else "drained"
     return {
         "name": worker.name,
         "hostname": worker.hostname,
         "process_id": worker.process_id,
-        "state": state,
+        "state": worker.state(has_jobs=running > 0),
         "running": running,
         "slots": worker.concurrency,
         "queues": worker.queues,

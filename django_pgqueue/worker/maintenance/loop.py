@@ -47,7 +47,6 @@ logger = logging.getLogger("django_pgqueue")
 LOCK_CONFLICT_PAUSE_SECONDS = 1.0
 NOT_READY_PAUSE_SECONDS = 60.0
 CHECK_PAUSE_SECONDS = 0.1  # the minimum between two checks for lost claims, however many jobs are cancelled
-REPORT_SECONDS = 10.0  # `health` expects a report at least as often
 NEVER = float("inf")
 
 
@@ -251,7 +250,7 @@ class MaintenanceThread(RestartingThread):
         with self.session.single() as connection:
             workers.report_worker(connection, report)
         self._was_claiming = report.is_claiming
-        return min(config.renewal_interval * random.uniform(0.8, 1.0), REPORT_SECONDS)
+        return min(config.renewal_interval * random.uniform(0.8, 1.0), workers.REPORT_SECONDS)
 
     def _last_healthy_iteration(self) -> float:
         """

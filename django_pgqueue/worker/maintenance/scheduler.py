@@ -42,7 +42,6 @@ POLL_INTERVAL_SECONDS = 1.0  # between polls for changed schedules
 IDLE_POLL_INTERVAL_SECONDS = 10.0  # the same while there are no schedules
 BUSY_PAUSE_SECONDS = 0.2  # after changes, and while another worker is enqueuing or reconciling
 LOCKED_PAUSE_SECONDS = 5.0  # before retrying a job whose key was locked
-LIVE_WITHIN_SECONDS = 30.0  # workers report every 10 s; one that is silent for this long counts as dead
 TICK_BATCH_SIZE = 50  # per transaction, during which no leases are renewed
 LATE = timedelta(minutes=1)  # a tick that is handled later than this counts as missed
 MAX_BACKFILL = timedelta(days=1)  # how far back missed="all" goes
@@ -88,7 +87,7 @@ class Scheduler:
         if self._backlog:  # a poll reads every schedule, so skip it between batches
             return self._enqueue_backlog()
         with self._session.single() as connection:
-            poll = schedules.poll(connection, self._config.backend, self._served, LIVE_WITHIN_SECONDS)
+            poll = schedules.poll(connection, self._config.backend, self._served)
         if poll.versions != self._versions:
             return self._reconcile(poll)
         if poll.due_in is not None and poll.due_in <= 0:
@@ -134,7 +133,7 @@ class Scheduler:
 
     def _state(self, connection: Connection) -> tuple[list[ScheduleState], Declarations]:
         backend = self._config.backend
-        declarations = read_declarations(connection, backend, self._name, LIVE_WITHIN_SECONDS)
+        declarations = read_declarations(connection, backend, self._name)
         states = schedules.states(connection, backend)
         for each in states:
             if (

@@ -8,7 +8,7 @@ waits. After an interruption the thread's state is unknown, so a new thread repl
 A single slot can run on the main thread, where tasks may use signals. That thread can't be replaced, so after an
 interruption the slot stops and the child exits.
 
-Avoid reference cycles that involve a job. With them, the garbage collector took a quarter of the CPU time of short
+Avoid reference cycles that involve a job. With them, the garbage collector takes a quarter of the CPU time of short
 jobs.
 """
 

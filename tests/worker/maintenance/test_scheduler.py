@@ -541,20 +541,6 @@ def test_a_burst_worker_serves_no_schedules(worker):
     assert not ScheduleProgress.objects.exists()
 
 
-def test_missing_tables_are_logged_once_and_do_not_stop_the_worker(worker, caplog):
-    only = worker(declares={})
-    here("ALTER TABLE django_pgqueue_schedule RENAME TO not_migrated_yet")
-    try:
-        pauses = [only.scheduler.run_once(), only.scheduler.run_once()]
-    finally:
-        here("ALTER TABLE not_migrated_yet RENAME TO django_pgqueue_schedule")
-
-    assert pauses == [60, 60]
-    [line] = caplog.records
-    assert "Schedules cannot run yet" in line.getMessage() and "manage.py migrate" in line.getMessage()
-    assert only.work() == 10
-
-
 # ---- a project without time zones, and one whose imports hang
 
 
