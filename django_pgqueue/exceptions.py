@@ -129,7 +129,7 @@ class Retry(Exception):
     """
     Raise in a task to end the attempt and run the job again later.
 
-    *delay* is in seconds, or a ``timedelta``, and defaults to the task's backoff. The attempt counts: if it was the
+    *delay* is a duration, such as 30 or ``"5m"``, and defaults to the task's backoff. The attempt counts: if it was the
     last one, the job becomes a dead letter.
     """
 
@@ -142,7 +142,7 @@ class Snooze(Exception):
     """
     Raise in a task to run the job again later without using an attempt.
 
-    *delay* is in seconds, or a ``timedelta``. A job that is snoozed more than 1,000 times fails.
+    *delay* is a duration, such as 30 or ``"5m"``. A job that is snoozed more than 1,000 times fails.
     """
 
     def __init__(self, delay: float | timedelta | str, reason: str = "") -> None:

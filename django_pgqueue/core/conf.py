@@ -264,6 +264,11 @@ def is_broker_name(value: object) -> bool:
     return isinstance(value, str) and storable_text(value) == value and len(value.encode()) <= MAX_BROKER_NAME_BYTES
 
 
+def configured_loggers() -> set[str]:
+    """Return the names of the loggers in the project's LOGGING setting."""
+    return set(settings.LOGGING.get("loggers", ())) if isinstance(settings.LOGGING, dict) else set()
+
+
 def uses_time_zones() -> bool:
     """Return whether the project uses aware datetimes."""
     return settings.USE_TZ

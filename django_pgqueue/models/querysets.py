@@ -184,7 +184,7 @@ class JobQuerySet(QueueQuerySet[M]):
         """
         Delete the jobs that finished more than *older_than* ago, and return their number.
 
-        *older_than* is in seconds, or a ``timedelta``. *statuses* may add ``failed`` and ``cancelled``; any other
+        *older_than* is a duration, such as ``"7d"``. *statuses* may add ``failed`` and ``cancelled``; any other
         status raises ``ValueError``. Locked jobs are kept, and so are dead letters that block an order
         (``on_failure="wait"``).
         """

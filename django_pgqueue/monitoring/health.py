@@ -139,7 +139,7 @@ def _checks(scope: Scope, facts: _Facts) -> Iterator[Check]:
             yield Check("paused", True, f"The queue {pause}.")
     jobs = facts.jobs if isinstance(facts.jobs, JobFacts) else NO_JOBS
     found = list(queue_problems(scope, facts.workers, jobs))
-    yield _check("workers", found, _workers_message(facts.workers))
+    yield _check("workers", found, _workers_message(scope, facts.workers))
     if ages := loop_ages(scope, facts.workers):
         yield _check("loops", found, f"Every control loop ran within the last {max(ages)[0]:.0f} s.")
     if isinstance(facts.jobs, psycopg.Error):
@@ -156,11 +156,11 @@ def _check(name: str, problems: list[Problem], ok_message: str) -> Check:
     return Check(name, True, ok_message)
 
 
-def _workers_message(workers: list[ReportedWorker]) -> str:
+def _workers_message(scope: Scope, workers: list[ReportedWorker]) -> str:
     count = "1 live worker" if len(workers) == 1 else f"{len(workers)} live workers"
     if drained := sum(worker.is_drained for worker in workers):
         count += f" ({drained} drained)"
-    return f"{count}, and every queue is served."
+    return f"{count}, and every queue is served." if scope.hostname is None else f"{count} on this host."
 
 
 def _jobs_message(jobs: JobFacts, dependents: int) -> str:

@@ -15,6 +15,7 @@ import select
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 
+from django_pgqueue.core.conf import configured_loggers
 from django_pgqueue.core.text import escape_line, escape_lines
 from django_pgqueue.execution.attempt import current
 from django_pgqueue.logs import JobFilter
@@ -43,6 +44,15 @@ def configure_logging(level: int) -> None:
         logger.addHandler(_with_default_format(logging.StreamHandler()))
     if logging.lastResort is not None:
         _with_default_format(logging.lastResort).setLevel(min(level, logging.WARNING))
+    if level > logging.DEBUG:
+        # With DEBUG, Django's default console handler would print two records of the Tasks framework for each job.
+        for handler in logging.getLogger("django").handlers:
+            if handler.name == "console" and not {"django", "django.tasks"} & configured_loggers():
+                handler.addFilter(_is_not_routine)
+
+
+def _is_not_routine(record: logging.LogRecord) -> bool:
+    return record.levelno > logging.INFO or record.name != "django.tasks"
 
 
 def _with_default_format(handler: logging.Handler) -> logging.Handler:

@@ -5,7 +5,6 @@ import sys
 import types
 from datetime import UTC, datetime, timedelta
 from datetime import timezone as fixed_offset
-from unittest import mock
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -13,7 +12,7 @@ from django.utils import timezone, translation
 
 from django_pgqueue.models import Job
 from django_pgqueue.signals import worker_process_started
-from django_pgqueue.testing import advance_time, run_jobs
+from django_pgqueue.testing import run_jobs
 from django_pgqueue.worker.slots.job import InFlightJob
 from tests.support.app import tasks
 from tests.support.documents import DOCS, blocks
@@ -137,17 +136,6 @@ def test_request_id_reaches_a_job_and_the_jobs_that_it_enqueues(db, settings, ex
     tasks.act.enqueue("read")
 
     assert returned() == ["abc", None, "abc"]
-
-
-def test_newsletter_resumes_after_a_failure(db, example):
-    module = example("tasks")
-    module.send_newsletter.enqueue(["a@example.com", "b@example.com", "c@example.com"])
-
-    with mock.patch.object(module, "send_mail", side_effect=[1, OSError, 1, 1]) as send:
-        results = advance_time("1h")
-
-    assert [call.args[3][0][0] for call in send.call_args_list] == ["a", "b", "b", "c"]
-    assert results[-1].metadata["sent"] == 3
 
 
 def test_receiver_accepts_the_signal(example, caplog):

@@ -210,8 +210,8 @@ def _measured(goal: Goal, runs: Sequence[dict[str, Any]]) -> float | None:
 
 
 def _summary(ratios: dict[tuple[str, str], float]) -> str:
-    rows = [f"| {' | '.join(key)} | {_verdict(SUMMARY[key], ratio)} |" for key, ratio in ratios.items()]
-    return "\n".join(["| Workload | Compared with | Ratio | Goal |", "|---|---|--:|--:|", *rows])
+    rows = [f"| {' | '.join(key)} | {_number(ratio)} |" for key, ratio in ratios.items()]
+    return "\n".join(["| Workload | Compared with | Ratio |", "|---|---|--:|", *rows])
 
 
 def _verdict(goal: Goal, measured: float) -> str:

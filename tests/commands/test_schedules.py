@@ -38,6 +38,15 @@ def test_schedules_are_enabled_disabled_and_run(pgqueue):
         pgqueue("schedules", "--off", "daily")
 
 
+def test_run_alone_prints_only_its_job(pgqueue):
+    make_schedule(name="nightly")
+    make_schedule(name="other")
+
+    printed = pgqueue("schedules", "--run", "nightly")
+
+    assert printed == f"Enqueued job {Job.objects.get().pk} for 'nightly'.\n"
+
+
 def test_run_reports_the_job_in_json(pgqueue):
     make_schedule(name="nightly")
     make_schedule(name="often")

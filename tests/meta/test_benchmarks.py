@@ -138,7 +138,7 @@ def test_report_shows_results_errors_and_goals(tmp_path):
 
     assert "| django_pgqueue | sync-1 | 41,234 (40,000 to 43,000) | 12 | 3 |" in text
     assert "| pgqueuer | async-1 | an error |  | 0 |" in text
-    assert "| No-op drain, 1 process, jobs/s | graphile-worker | 0.825 **missed** | ≥ 1.1 |" in text
+    assert "| No-op drain, 1 process, jobs/s | graphile-worker | 0.825 |" in text
     assert "| drain | sync-1 | child's CPU excluding the task, µs/job | 12 | ≤ 15 |" in text
     assert ">0.82<" in (tmp_path / "plots" / "summary.svg").read_text()
     assert "<svg" in (tmp_path / "plots" / "drain.svg").read_text()

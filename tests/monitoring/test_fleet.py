@@ -55,7 +55,8 @@ def test_a_drain_fails_the_check_of_the_queues_but_not_the_probe_of_its_host():
     register_drained_worker()
 
     assert not run_checks()["workers"].ok
-    assert run_checks(queue_names=["email"], hostname="h")["workers"].ok
+    probe = run_checks(queue_names=["email"], hostname="h")["workers"]
+    assert probe.ok and "every queue is served" not in probe.message
 
 
 @pytest.mark.parametrize(

@@ -244,3 +244,13 @@ def wait_for_renewals(job_id, count=3):
     for _ in range(count):
         before = row(job_id, "lease_until")
         wait_until(lambda before=before: row(job_id, "lease_until") != before, "a renewal")
+
+
+@pytest.mark.django_db(transaction=True)
+def test_debug_does_not_print_the_frameworks_records_for_each_job(start_worker):
+    job = leave_mark.enqueue("ran")
+
+    worker = start_worker("--burst", DEBUG="1")
+
+    assert (worker.wait(), row(int(job.id), "status")) == (0, ("done",))
+    assert "Task id=" not in worker.log

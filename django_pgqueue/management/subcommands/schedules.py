@@ -21,7 +21,7 @@ def add_subcommands(subparsers: Any) -> None:
 
 
 def manage_schedules(command: Invocation) -> None:
-    """Apply ``--on``, ``--off`` and ``--run``, then list all schedules."""
+    """Apply ``--on``, ``--off`` and ``--run``, then list the schedules, unless a run was all that was asked."""
     backend = command.backend
     schedules = Schedule.objects.using(backend.database).filter(backend=backend.alias).select_related("progress")
     # All are looked up first, so that a misspelled name changes nothing.
@@ -32,6 +32,8 @@ def manage_schedules(command: Invocation) -> None:
             job_ids[schedule.name] = _run(command, schedule)
         else:
             schedule.switch(on=flag == "on")
+    if job_ids and len(job_ids) == len(chosen) and not command.options["json"]:
+        return
     command.print_rows(
         [{**_row(schedule), "enqueued_job_id": job_ids.get(schedule.name)} for schedule in schedules.order_by("name")],
         "There are no schedules. Those defined in code appear when a worker starts.",

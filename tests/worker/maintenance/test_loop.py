@@ -91,3 +91,26 @@ def test_the_poll_starts_the_expiry_of_waiting_jobs_and_they_are_counted():
     thread.session.close()
     assert row(job_id, "status", "cancel_reason") == ("cancelled", "expired")
     assert [(task.expired, task.done) for task in Job.objects.stats().tasks] == [(1, 0)]
+
+
+@pytest.mark.parametrize("table", ["schedule", "pause", "effect"])
+def test_a_missing_optional_table_is_logged_once_and_stops_nothing(table, caplog):
+    caplog.set_level("INFO", "django_pgqueue")
+    thread = MaintenanceThread(worker_config(), "test", children=list)
+
+    def run_all():
+        for routine in thread._routines:
+            thread._do(routine)
+
+    here(f"ALTER TABLE django_pgqueue_{table} RENAME TO not_migrated_yet")
+    try:
+        run_all()
+        run_all()
+    finally:
+        here(f"ALTER TABLE not_migrated_yet RENAME TO django_pgqueue_{table}")
+    run_all()
+    thread.session.close()
+
+    waiting, running = caplog.messages
+    assert "cannot run yet" in waiting and "manage.py migrate" in waiting
+    assert running.endswith("are now running.")
