@@ -13,6 +13,7 @@ from django.utils import timezone
 from . import typed_values
 from .conf import uses_time_zones
 from .parsing import MAX_SECONDS, parse_duration
+from .serialization import read_signature
 
 TYPES = {kind.__name__: kind for kind in (UUID, date, datetime, time, timedelta, Decimal)}
 
@@ -25,7 +26,7 @@ def with_annotated_types(
 
     Raise ``ValueError`` if a value is not valid for its type. The call need not match the signature.
     """
-    parameters = inspect.signature(function).parameters
+    parameters = read_signature(function).parameters
 
     def convert(name: str, value: Any) -> Any:
         try:

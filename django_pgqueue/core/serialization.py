@@ -219,12 +219,21 @@ def check_call(
     _get_signature(function, takes_context).check(args, kwargs)
 
 
+def read_signature(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+    """Like ``inspect.signature()``, but never evaluate annotations, whose names may exist only for type checkers."""
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        return inspect.signature(function, follow_wrapped=follow_wrapped, annotation_format=Format.STRING)
+    return inspect.signature(function, follow_wrapped=follow_wrapped)
+
+
 def signature_of(function: Callable[..., Any]) -> inspect.Signature:
     """Return the signature of the function that will be called, rather than of one that it wraps."""
     # Django's @sensitive_variables is known to pass its arguments on unchanged.
     while getattr(getattr(function, "__code__", None), "co_name", None) == "sensitive_variables_wrapper":
         function = function.__wrapped__  # type: ignore[attr-defined]
-    return inspect.signature(function, follow_wrapped=False)
+    return read_signature(function, follow_wrapped=False)
 
 
 class _Signature:

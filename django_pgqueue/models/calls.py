@@ -5,7 +5,6 @@ The admin, its search and history, and human-readable command output all read jo
 values. Rows are untrusted: any JSON may be in any column, and the task may no longer exist.
 """
 
-import inspect
 import json
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -19,7 +18,7 @@ from django.db import models
 from django_pgqueue import registry
 from django_pgqueue.core.history import read_history
 from django_pgqueue.core.masking import MASK, Masker, wrapped_functions
-from django_pgqueue.core.serialization import restore_call, restore_value
+from django_pgqueue.core.serialization import read_signature, restore_call, restore_value
 from django_pgqueue.core.text import escape_line
 
 CALL_COLUMNS = ("args", "kwargs", "arg_types", "metadata", "history")
@@ -234,7 +233,7 @@ def parameters_of(function: Callable[..., Any] | None, takes_context: bool) -> P
     found = Parameters()
     for layer in wrapped_functions(function):
         with suppress(TypeError, ValueError):  # not every callable has a signature
-            parameters = inspect.signature(layer, follow_wrapped=False).parameters.values()
+            parameters = read_signature(layer, follow_wrapped=False).parameters.values()
             positional = tuple(each.name for each in parameters if each.kind < each.VAR_POSITIONAL)
             found = Parameters(
                 positional[takes_context:],

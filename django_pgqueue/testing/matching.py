@@ -13,7 +13,7 @@ from django.db.models import Model
 
 from django_pgqueue import registry
 from django_pgqueue.compat import Task
-from django_pgqueue.core.serialization import restore_call
+from django_pgqueue.core.serialization import read_signature, restore_call
 from django_pgqueue.models import Job
 
 ROUTING = ("backend", "queue_name", "priority")  # the options of using() that jobs store unchanged
@@ -79,12 +79,12 @@ def _routing_of(task: Task) -> dict[str, Any]:
 def _signature_of(task: Task) -> inspect.Signature:
     """Return the parameters that callers pass, looking through decorators that only take ``*args, **kwargs``."""
     function = inspect.unwrap(task.func, stop=_has_named_parameters)
-    parameters = list(inspect.signature(function, follow_wrapped=False).parameters.values())
+    parameters = list(read_signature(function, follow_wrapped=False).parameters.values())
     return inspect.Signature(parameters[1:] if task.takes_context else parameters)
 
 
 def _has_named_parameters(function: Callable[..., Any]) -> bool:
-    parameters = inspect.signature(function, follow_wrapped=False).parameters.values()
+    parameters = read_signature(function, follow_wrapped=False).parameters.values()
     return any(each.kind not in (each.VAR_POSITIONAL, each.VAR_KEYWORD) for each in parameters)
 
 
