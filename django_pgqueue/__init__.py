@@ -9,6 +9,8 @@ from .messaging.publishing import apublish, publish
 from .schedules import schedule
 from .tasks import Context, JobResult, Progress, Task, task
 
+__version__ = "0.4.0.dev0"
+
 __all__ = [
     "Context",
     "Fail",

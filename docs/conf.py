@@ -6,13 +6,13 @@ makes README.md and CHANGELOG.md part of the site and checks their links too.
 """
 
 import re
-import tomllib
+from importlib import metadata
 from pathlib import Path
 
 ROOT = Path(__file__).parent.parent
 
 project = "django_pgqueue"
-release = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["version"]
+release = metadata.version("django-pgqueue-jobs")
 
 extensions = ["myst_parser"]
 root_doc = "docs/index"

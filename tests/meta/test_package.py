@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from django_pgqueue import __version__
 from tests.support.documents import ROOT
 from tests.support.packages import METADATA, install, pip
 from tests.support.projects import Project, follow_quickstart
@@ -89,9 +90,7 @@ def test_wheel_declares_dependencies(wheel):
 
     needed = {line.removeprefix("Requires-Dist: ") for line in lines if line.startswith("Requires-Dist: ")}
     always = {requirement for requirement in needed if "extra ==" not in requirement}
-    assert {f"Name: {METADATA['name']}", f"Version: {METADATA['version']}", "License-Expression: BSD-3-Clause"} <= {
-        *lines
-    }
+    assert {f"Name: {METADATA['name']}", f"Version: {__version__}", "License-Expression: BSD-3-Clause"} <= {*lines}
     assert {requirement.split(";")[0].split(">")[0] for requirement in always} == {
         *("cronsim", "django", "django-tasks", "psycopg")
     }

@@ -36,7 +36,7 @@ def run_job(**columns):
     return job
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", ["0.1.0", "0.2.0"])
 def test_a_released_worker_that_ignores_a_feature_is_reported(site, start_worker, admin, release):
     site.install(release)
     old = start_worker(**site.environment | {"DATABASE_NAME": connection.settings_dict["NAME"]})
@@ -57,6 +57,20 @@ def test_a_released_worker_that_ignores_a_feature_is_reported(site, start_worker
     assert f"Jobs such as {job.pk} run there" in text_of(admin.get("/admin/django_pgqueue/"))
     assert old.stop() == 0
     assert outdated() == []
+
+
+def test_a_worker_of_format_3_runs_beside_a_current_one_without_a_problem(site, start_worker):
+    site.install("0.3.0")
+    old = start_worker(**site.environment | {"DATABASE_NAME": connection.settings_dict["NAME"]})
+    current = start_worker("--queue", "email")
+    wait_until(lambda: Worker.objects.count() == 2, "both heartbeats")
+
+    run_job(expires_at=timezone.now() + timedelta(days=1))
+
+    assert outdated() == []
+    assert dict(Worker.objects.values_list("process_id", "release")) == {old.pid: None, current.pid: len(RELEASES) + 1}
+    assert Worker.objects.get(process_id=old.pid).drain()
+    wait_until(Worker.objects.filter(is_claiming=False).exists, "the released worker to obey")
 
 
 def test_a_released_worker_merges_current_counters_without_losing_attempts_or_precision(site):

@@ -34,9 +34,15 @@ DOCUMENTED = """
     admin.JobAdmin admin.WorkerAdmin compat.TaskResultDoesNotExist messaging.sending.send_message
     problems.find_problems registry.UnknownTask tasks.InvalidTaskOption testing.arun_jobs testing.run_jobs
     views.metrics functions.ClockTimestamp functions.RandomUUID
+    testing.advance_time testing.aadvance_time testing.assert_enqueued testing.aassert_enqueued
+    testing.assert_not_enqueued testing.aassert_not_enqueued testing.capture_jobs testing.CapturedJobs
+    middleware.LanguageMiddleware middleware.TimeZoneMiddleware logs.JobFilter signals.worker_process_started
+    models.Status models.AttemptOutcome models.JobQuerySet contrib.celery.outside_transaction
 """.split()  # noqa: SIM905
 TASK_METHODS = "enqueue aenqueue enqueue_many aenqueue_many get_result aget_result using call acall get_backend"
-ACTIONS = "hold unhold start_anyway cancel requeue discard prune stack stats claim"
+ACTIONS = (
+    "hold unhold start_anyway cancel requeue discard prune stack stats claim run_now run_again move edit_and_requeue"
+)
 
 
 def resolve(path):
@@ -76,6 +82,11 @@ def python_names():
         ("Job", Job(), ACTIONS),
         ("Job.objects", Job.objects, ACTIONS),
         ("Job.objects.all()", Job.objects.all(), ACTIONS),
+        ("JobResult", resolve("JobResult"), "wait await_finished"),
+        ("Context", resolve("Context"), "progress save_metadata asave_metadata update_job"),
+        ("Worker", resolve("models.Worker"), "drain resume"),
+        ("Worker.objects", resolve("models.Worker").objects, "drain resume"),
+        ("Schedule", resolve("models.Schedule"), "for_task run_now switch"),
     ):
         for method in methods.split():
             if callable(function := getattr(owner, method, None)):
@@ -145,7 +156,9 @@ def output():
     tasks.weigh.enqueue(1)
     failed = tasks.weigh.enqueue(0).id
     subprocess.run([sys.executable, "-m", "django", "runworker", "--burst"], check=True, capture_output=True)
-    for line in ("list", "show ID", "stats", "doctor", "hold ID", "schedules", "pause default", "resume default", ""):
+    resolve("models.Worker").objects.create(name="w", hostname="h", process_id=1, queues="*", concurrency=1)
+    reports = ("list", "show ID", "stats", "stats --by-task", "doctor", "workers", "schedules")
+    for line in (*reports, "hold ID", "pause default", "resume default", ""):
         command, stdout = f"pgqueue {line}" if line else "pgqueue_health", io.StringIO()
         with suppress(CommandError, SystemExit):
             call_command(*command.replace("ID", failed).split(), "--json", stdout=stdout)
