@@ -344,8 +344,9 @@ def _overrides(task: Task) -> dict[str, float]:
     decorated = None
     with suppress(registry.UnknownTask):
         decorated = registry.find(task.module_path)
-    given = {"timeout": options_of(task).timeout, "expires": options_of(task).expires}
-    return {name: value for name, value in given.items() if value and value != getattr(decorated, name, None)}
+    options, own = options_of(task), options_of(decorated)
+    pairs = {"timeout": (options.timeout, own.timeout), "expires": (options.expires_seconds, own.expires)}
+    return {name: given for name, (given, declared) in pairs.items() if given and given != declared}
 
 
 def parse_interval(value: object, name: str) -> int:

@@ -102,14 +102,24 @@ def pytest_report_header() -> str:
 
 
 @pytest.fixture
-def make_driver():
+def clock(monkeypatch):
+    """Stop the workers' clock in this process. Advance it by changing ``clock.now``."""
+    from .support.stand_ins import ManualClock
+
+    clock = ManualClock()
+    monkeypatch.setattr("django_pgqueue.core.clock.now", clock)
+    return clock
+
+
+@pytest.fixture
+def make_driver(clock):
     """Return a factory for control loops that the test steps manually; see `LoopDriver`."""
     from .support.drivers import LoopDriver
 
     made = []
 
     def make(**changes):
-        made.append(LoopDriver(**changes))
+        made.append(LoopDriver(clock, **changes))
         return made[-1]
 
     yield make

@@ -13,7 +13,6 @@ that one instead of waiting for the previous job's reset. `connection_limit` set
 
 import os
 import select
-import time
 import weakref
 from contextlib import suppress
 from functools import lru_cache
@@ -27,6 +26,7 @@ from psycopg import sql
 from psycopg.adapt import AdaptersMap
 from psycopg.pq import ConnStatus, ExecStatus, PGconn, PipelineStatus, TransactionStatus, abc
 
+from django_pgqueue.core import clock
 from django_pgqueue.db import capacity
 from django_pgqueue.db.connection import is_pooled
 
@@ -93,13 +93,13 @@ def limit() -> ConnectionLimit:
 def expire_all() -> None:
     """Prevent all currently open sessions from being reused."""
     global _expired_at
-    _expired_at = time.monotonic()
+    _expired_at = clock.now()
 
 
 def record_reconnect() -> None:
     """Record that the control loop reconnected, possibly to a new primary, so that tasks reconnect too."""
     global _reconnected_at
-    _reconnected_at = time.monotonic()
+    _reconnected_at = clock.now()
     expire_all()
 
 
@@ -109,7 +109,7 @@ def has_reconnected_since(timestamp: float) -> bool:
 
 def close_unused(seconds: float = MAX_IDLE_SECONDS) -> None:
     """Close sessions that have been idle for *seconds*. Safe to call from any thread."""
-    now = time.monotonic()
+    now = clock.now()
     for session in _idle_sessions.copy():
         if now - session.idle_since >= seconds and _take(session):
             session.pgconn.finish()
@@ -224,7 +224,7 @@ class _Driver:
         return connection if may_stay_open else None
 
     def _open(self, parameters: dict[str, Any]) -> Any:
-        opened_at = time.monotonic()
+        opened_at = clock.now()
         connection = self.module.connect(**parameters)
         if self._reuse and type(connection) is connection.__class__:  # Instrumentation may return a proxy.
             setattr(connection, _SESSION, _Session(connection, _without_password(parameters), opened_at))
@@ -324,7 +324,7 @@ class _Session:
         """
         pgconn = self.pgconn
         if (
-            time.monotonic() - self._opened_at > min(max_age or MAX_AGE_SECONDS, MAX_AGE_SECONDS)
+            clock.now() - self._opened_at > min(max_age or MAX_AGE_SECONDS, MAX_AGE_SECONDS)
             or self._opened_at < _expired_at
             or pgconn.status != ConnStatus.OK
             or pgconn.pipeline_status != PipelineStatus.OFF
@@ -346,7 +346,7 @@ class _Session:
             statement = DEALLOCATE_SQL + statement
         if self.pgconn.transaction_status != TransactionStatus.IDLE:
             statement = b"ROLLBACK; " + statement
-        self.idle_since = time.monotonic()
+        self.idle_since = clock.now()
         try:
             self.pgconn.send_query(statement)
             return self.pgconn.flush() == 0
@@ -356,21 +356,21 @@ class _Session:
     @property
     def would_make_job_wait(self) -> bool:
         """Whether the server is distant and has probably not replied to the reset yet."""
-        return self.slow_resets == SLOW_RESETS and time.monotonic() - self.idle_since < RESETTING_SECONDS
+        return self.slow_resets == SLOW_RESETS and clock.now() - self.idle_since < RESETTING_SECONDS
 
     def is_ready(self) -> bool:
         """Return whether the reset succeeded and the session is still alive."""
         try:
             if self._opened_at < _expired_at:
                 return False
-            began, has_replied = time.monotonic(), _can_read(self.pgconn, 0.0)
+            began, has_replied = clock.now(), _can_read(self.pgconn, 0.0)
             if has_replied:
                 self.pgconn.consume_input()
             # Any data after the result is the server's notice that it is terminating the session.
             if _last_result(self.pgconn) is None or _can_read(self.pgconn, 0.0):
                 return False
             if self.slow_resets < SLOW_RESETS:
-                is_slow = not has_replied and time.monotonic() - began > SLOW_RESET_SECONDS
+                is_slow = not has_replied and clock.now() - began > SLOW_RESET_SECONDS
                 self.slow_resets = self.slow_resets + 1 if is_slow else 0
             while self.pgconn.notifies():  # libpq has buffered those that arrived before UNLISTEN.
                 pass

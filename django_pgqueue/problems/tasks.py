@@ -71,7 +71,7 @@ def long_jobs(jobs: Sequence[LongJob]) -> Iterator[Problem]:
         yield Problem("long_job", Severity.WARNING, text, remedy, jobs_page(status="running", task=job.task_path))
 
 
-def _timeout_of(task_path: str) -> int:
+def _timeout_of(task_path: str) -> float:
     try:
         return options_of(registry.find(task_path)).timeout or 0
     except registry.UnknownTask:

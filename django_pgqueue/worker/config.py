@@ -46,6 +46,7 @@ class WorkerConfig:
     database_names: dict[str, str] = field(default_factory=dict)  # the databases that tasks may use, by alias
     max_connections: int | None = None  # for tasks, per child and database; None derives it from the server's limit
     preload: bool = False  # fork children from a process that has imported the project
+    heartbeat: float | None = None  # lets tests renew and recover often, without the short timeouts of a short lease
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))
@@ -73,4 +74,4 @@ class WorkerConfig:
     @property
     def renewal_interval(self) -> float:
         """A third of the lease, so that one renewal can fail and the next can be late."""
-        return self.lease / 3
+        return self.heartbeat or self.lease / 3

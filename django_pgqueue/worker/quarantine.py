@@ -7,11 +7,11 @@ quarantined job can be written again, all are retried, because they probably sha
 """
 
 import logging
-import time
 from collections.abc import Callable, Collection, Iterable, Sequence
 
 import psycopg
 
+from django_pgqueue.core import clock
 from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.db import workers
 from django_pgqueue.db.base import Connection
@@ -44,7 +44,7 @@ class Quarantine:
         """The ids of the jobs that statements must currently skip."""
         if not self._next_at:
             return ()
-        now = time.monotonic()
+        now = clock.now()
         return [job_id for job_id, next_at in self._next_at.items() if next_at > now]
 
     def write(
@@ -64,7 +64,7 @@ class Quarantine:
 
     def add(self, refused: Iterable[tuple[int, BaseException]]) -> None:
         """Quarantine jobs, given as pairs of id and database error. Call `report` after the transaction."""
-        now = time.monotonic()
+        now = clock.now()
         for job_id, error in refused:
             earlier = self._refusals.get(job_id, 0)
             self._refusals[job_id] = earlier + 1
@@ -78,7 +78,7 @@ class Quarantine:
         if self._next_at and (recovered := self._next_at.keys() & set(ids)):
             for job_id in recovered:
                 del self._next_at[job_id], self._refusals[job_id]
-            self._next_at = dict.fromkeys(self._next_at, time.monotonic())
+            self._next_at = dict.fromkeys(self._next_at, clock.now())
 
     def report(self, session: Session, worker_name: str) -> None:
         """Record the jobs added since the last call in the worker's row, and log those refused for the first time."""

@@ -19,6 +19,7 @@ from contextvars import copy_context
 from queue import Empty, SimpleQueue
 from typing import Any
 
+from django_pgqueue.core import clock
 from django_pgqueue.db.connection import Session
 from django_pgqueue.execution.connections import close_obsolete_connections, reset_connections
 
@@ -78,7 +79,7 @@ class Watchdog(RestartingThread):
         while not self._stopping.wait(self._interval):
             self._on_tick()
             for session in self._sessions:
-                session.abort_if_overdue(time.monotonic())
+                session.abort_if_overdue(clock.now())
 
 
 BACKLOG_THRESHOLD = 1_000  # queued calls
@@ -112,7 +113,7 @@ class CallThread:
     def is_hung(self) -> bool:
         """Whether the current call has been running for more than HUNG_AFTER_SECONDS."""
         started_at = self._call_started_at
-        return started_at is not None and time.monotonic() - started_at > HUNG_AFTER_SECONDS
+        return started_at is not None and clock.now() - started_at > HUNG_AFTER_SECONDS
 
     @property
     def is_current(self) -> bool:
@@ -158,7 +159,7 @@ class CallThread:
 
     def _work(self) -> None:
         while (call := self._calls.get()) is not None:
-            self._call_started_at = time.monotonic()
+            self._call_started_at = clock.now()
             try:
                 self._invoke(call)
             except BaseException as error:  # the remaining calls must still run

@@ -1,7 +1,5 @@
 """The job actions in the admin: permissions, confirmation, messages and history."""
 
-import time
-
 import pytest
 from django.contrib.admin.models import CHANGE
 from django.db import connection
@@ -14,12 +12,12 @@ from tests.support.admin_pages import (
     LIST,
     actions_of,
     history,
-    lock_timeout,
     locked_elsewhere,
     make_attempt,
     make_job,
     make_jobs,
     messages_of,
+    no_lock_wait,
     page_actions,
     page_of,
     rows_of,
@@ -163,13 +161,10 @@ def test_action_on_locked_job_returns_without_waiting(admin, action):
     before = ACTIONS[action][0]
     job = make_job(before)
 
-    with locked_elsewhere(job), lock_timeout(seconds=10):
-        began = time.monotonic()
+    with locked_elsewhere(job), no_lock_wait():
         response = run_page_action(admin, action, job)
-        took = time.monotonic() - began
 
     assert messages_of(response) == [("warning", f"Job {job.pk} is locked by another transaction. Try again.")]
-    assert took < 5
     assert Job.objects.get().status == before
     assert history() == []
 
@@ -202,17 +197,14 @@ def test_bulk_action_skips_and_counts_locked_and_inapplicable_jobs(admin, admin_
     free = [make_job(before) for _ in range(3)]
     finished = make_job("done")
 
-    with locked_elsewhere(*busy), lock_timeout(seconds=10):
-        began = time.monotonic()
+    with locked_elsewhere(*busy), no_lock_wait():
         response = run_action(admin, action, *busy, *free, finished)
-        took = time.monotonic() - began
 
     assert messages_of(response) == [
         ("success", f"3 jobs {done}."),
         ("warning", "2 jobs are locked by other transactions. Try again."),
         ("warning", f"1 job was skipped because {SKIP_REASONS[action]}."),
     ]
-    assert took < 5
     assert set(Job.objects.filter(status=after)) == set(free)
     assert history() == [(job.pk, f"add {job.pk}", admin_user.pk, CHANGE, entry) for job in free]
 

@@ -16,14 +16,21 @@ from tests.settings import database_url
 from tests.support.app.models import Mark
 from tests.support.helpers import PATIENCE_SECONDS, wait_until
 from tests.support.releases import RELEASES, extract_package
-from tests.support.workers import ROOT, FreshWorker, barrier, wait_for_mark, wait_for_status
+from tests.support.workers import (
+    RECOVERING,
+    ROOT,
+    FreshWorker,
+    barrier,
+    expire_leases,
+    wait_for_mark,
+    wait_for_status,
+)
 
 from .helpers import job_of, marks
 from .project import tasks
 
 pytestmark = pytest.mark.django_db(transaction=True)
 slow = pytest.mark.slow
-FAST = {"LEASE_SECONDS": "3", "BACKOFF": "0"}
 
 
 def environment(**more):
@@ -91,7 +98,7 @@ def test_a_scenario_has_the_same_results_on_celery_with_rabbitmq(rabbit, start_c
 def test_a_started_task_runs_again_only_with_acks_late(start_celery_worker, ending):
     with barrier(1):
         early, late = tasks.wait_at_barrier.delay(1), tasks.wait_at_barrier_acks_late.delay(1)
-        worker = start_celery_worker("--processes", "2", "--grace", "0", **FAST)
+        worker = start_celery_worker("--processes", "2", "--grace", "0", BACKOFF="0")
         wait_for_mark("early")
         wait_for_mark("late")
         if ending == "crash":
@@ -99,7 +106,8 @@ def test_a_started_task_runs_again_only_with_acks_late(start_celery_worker, endi
                 os.kill(pid, SIGKILL)
         else:
             worker.stop() if ending == "shutdown" else worker.kill_all()
-            start_celery_worker(**FAST)
+            expire_leases()
+            start_celery_worker(**RECOVERING)
         wait_for_mark("late", 2)
     wait_until(lambda: early.ready() and late.ready())
 
@@ -129,10 +137,11 @@ def test_after_kill_9_under_load_each_committed_call_has_run_once_or_is_a_dead_l
         committed |= {str(number)} if number % 3 else set()
 
     for done in (20, 80):
-        worker = start_celery_worker("--processes", "2", **FAST)
+        worker = start_celery_worker("--processes", "2", BACKOFF="0")
         wait_until(lambda: Mark.objects.count() >= done)  # noqa: B023
         worker.kill_all()
-    start_celery_worker(**FAST)
+    expire_leases()
+    start_celery_worker(**RECOVERING)
     wait_until(lambda: not Job.objects.filter(finished_at=None).exists())
 
     ran = marks(made_by="")
@@ -162,7 +171,7 @@ def test_the_migration_matches_the_model():
 
 
 @pytest.mark.history
-@pytest.mark.parametrize("revision", RELEASES.values())
+@pytest.mark.parametrize("revision", [RELEASES["0.1.0"], RELEASES["0.2.0"]])  # those without the bridge
 def test_a_released_worker_leaves_celery_jobs_waiting(start_worker, tmp_path, revision):
     class ReleasedWorker(FreshWorker):
         command = ("env", "-C", str(tmp_path))

@@ -12,13 +12,13 @@ from django_pgqueue.exceptions import ClaimLost
 from django_pgqueue.execution import attempt
 from django_pgqueue.execution.atomic import atomically
 from django_pgqueue.models import Effect, Job
-from django_pgqueue.worker.ipc.claim_table import ClaimState
 from django_pgqueue.worker.maintenance import pruner
 from django_pgqueue.worker.maintenance.heartbeat import Heartbeat
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import claim_jobs, claim_one, enqueue, enqueue_jobs, here, row, worker_config
+from tests.support.stand_ins import FakeChild
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -107,9 +107,9 @@ def test_an_old_claim_does_not_link_the_new_job_with_an_effect():
 
 def renew_for(session, owner, claims):
     """Renew as the supervisor of a child that holds *claims*. Return those that it reports as lost."""
-    child = Mock(owner=owner, held=lambda: [ClaimState(claim, True) for claim in claims], is_stopped=lambda: False)
+    child = FakeChild(claims=claims, owner=owner)
     Heartbeat(worker_config(), session, lambda: [child]).renew()
-    return [claim for call in child.notify_lost.call_args_list for claim in call.args[0]]
+    return child.lost
 
 
 def test_a_supervisor_does_not_renew_the_claim_of_another_child(session):

@@ -19,11 +19,9 @@ from tests.support.app.worker_tasks import leave_mark
 from tests.support.helpers import database_alias, here, new_job, row, second_connection, sql, wait_until
 from tests.support.proxy import Proxy
 from tests.support.servers import servers
-from tests.support.workers import PipeControlledJob
+from tests.support.workers import OFTEN, PipeControlledJob
 
 pytestmark = pytest.mark.django_db(transaction=True)
-
-QUICK = {"LEASE_SECONDS": "6"}  # maintenance runs often, so it notices an outage quickly
 
 
 class Watched:
@@ -58,7 +56,7 @@ class TestSettings:
     """What an administrator can do to a running database."""
 
     def test_temporarily_read_only_database(self, start_worker, tmp_path, proxy):
-        watched = Watched(start_worker(DATABASE_URL=proxy.url, **QUICK).wait_ready())
+        watched = Watched(start_worker(DATABASE_URL=proxy.url, **OFTEN).wait_ready())
         running = PipeControlledJob(tmp_path)
         with database_setting("default_transaction_read_only", "on"):
             end_backends("pgqueue%")
@@ -73,7 +71,7 @@ class TestSettings:
 
     def test_temporarily_exhausted_connection_limit(self, start_worker, tmp_path, proxy, worker_role):
         proxy.user = worker_role.name
-        watched = Watched(start_worker(DATABASE_URL=proxy.url, **QUICK).wait_ready())
+        watched = Watched(start_worker(DATABASE_URL=proxy.url, **OFTEN).wait_ready())
         running = PipeControlledJob(tmp_path)
         worker_role.alter("CONNECTION LIMIT 0")
         end_backends("pgqueue%")
@@ -112,7 +110,7 @@ class TestSettings:
         worker_role.alter("SET lock_timeout = '300ms'")
         worker_role.alter("SET idle_in_transaction_session_timeout = '200ms'")
         worker_role.alter("SET default_transaction_isolation = 'serializable'")
-        workers = [start_worker(DATABASE_URL=worker_role.url, **QUICK).wait_ready() for _ in range(2)]
+        workers = [start_worker(DATABASE_URL=worker_role.url, **OFTEN).wait_ready() for _ in range(2)]
         children = [worker.child_pid for worker in workers]
         running = PipeControlledJob(tmp_path)
         jobs = [enqueue_mark(f"{number}") for number in range(200)]
@@ -138,7 +136,7 @@ class TestSettings:
 class TestServers:
     def test_temporarily_stopped_server(self, start_worker, tmp_path, two_servers):
         server, _ = two_servers
-        watched = Watched(start_worker(DATABASE_URL=server.url, TEST_DATABASE="postgres", **QUICK).wait_ready())
+        watched = Watched(start_worker(DATABASE_URL=server.url, TEST_DATABASE="postgres", **OFTEN).wait_ready())
         with reached(server) as using:
             for outages, mode in enumerate(("fast", "immediate"), start=1):
                 running = PipeControlledJob(tmp_path, using)
@@ -165,7 +163,7 @@ class TestServers:
         )
         with reached(first, "first") as one, reached(second, "second") as two:
             set_read_only(one, "on")
-            watched = Watched(start_worker(DATABASE_URL=url, TEST_DATABASE="postgres", **QUICK).wait_ready())
+            watched = Watched(start_worker(DATABASE_URL=url, TEST_DATABASE="postgres", **OFTEN).wait_ready())
             wait_done(enqueue_mark("on the second", two), two)
 
             set_read_only(two, "on")

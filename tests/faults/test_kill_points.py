@@ -11,17 +11,17 @@ from tests.support.app.worker_tasks import atomic_mark_and_wait_for, leave_mark,
 from tests.support.helpers import here, job_trigger, row, wait_until
 from tests.support.workers import (
     CLAIM,
+    RECOVERING,
     SUCCESS,
     barrier,
     child_is_blocked_in,
+    expire_leases,
     trigger_barrier,
     wait_for_mark,
     wait_for_status,
 )
 
 pytestmark = pytest.mark.django_db(transaction=True)
-
-SHORT = {"LEASE_SECONDS": "2", "BACKOFF": "0"}
 
 
 def wait_while_becoming(status):
@@ -40,13 +40,14 @@ def test_killed_during_the_claim(start_worker):
     """The server completes the single-statement claim, so the job waits until its lease expires."""
     with trigger_barrier(71) as lock, job_trigger(wait_while_becoming("running")):
         job = leave_mark.enqueue("effect")
-        killed = start_worker(**SHORT).wait_ready()
+        killed = start_worker().wait_ready()
         wait_until(lambda: child_is_blocked_in(CLAIM), "the claim to be under way")
 
         killed.kill_all()
         lock.release()
 
-        start_worker(**SHORT)
+        expire_leases()
+        start_worker(**RECOVERING)
         wait_for_status(job.id, "done")
     assert row(int(job.id), "attempts", "claim_version") == (2, 3)
     assert (count_effects("effect"), outcomes()) == (1, ["lost"])
@@ -74,7 +75,7 @@ def test_killed_during_a_finalize_and_claim_transaction(start_worker):
         lock.release()
         leave_mark.enqueue("before")  # after two full claims, the third is not preceded by a scan
         first = mark_and_wait_for.enqueue("first", 78)
-        killed = start_worker("--concurrency", "1", **SHORT).wait_ready()
+        killed = start_worker("--concurrency", "1").wait_ready()
         wait_for_mark("first")
         here("SELECT pg_advisory_lock(71)")
         job = leave_mark.enqueue("effect")
@@ -84,7 +85,8 @@ def test_killed_during_a_finalize_and_claim_transaction(start_worker):
         killed.kill_all()
         here("SELECT pg_advisory_unlock(71)")
 
-        start_worker(**SHORT)
+        expire_leases()
+        start_worker(**RECOVERING)
         wait_for_status(job.id, "done")
         wait_for_status(first.id, "done")
     assert row(int(first.id), "attempts", "claim_version") == (1, 1)
@@ -96,12 +98,13 @@ def test_killed_after_the_claim_and_before_the_task_starts(start_worker):
     """When a whole worker dies, it is unknown whether the task had started, so the attempt counts."""
     with barrier(72):
         job = leave_mark.enqueue("effect")
-        killed = start_worker(**SHORT, HOLD_BEFORE_START="72").wait_ready()
+        killed = start_worker(HOLD_BEFORE_START="72").wait_ready()
         wait_until(lambda: count_waiting() == 1, "the job to be about to begin")
 
         killed.kill_all()
 
-    start_worker(**SHORT)
+    expire_leases()
+    start_worker(**RECOVERING)
     wait_for_status(job.id, "done")
     assert row(int(job.id), "attempts", "claim_version") == (2, 3)
     assert (count_effects("effect"), outcomes()) == (1, ["lost"])
@@ -111,12 +114,13 @@ def test_killed_after_the_effect_and_before_finalizing(start_worker):
     """The task runs again, so its effect happens twice."""
     with barrier(73):
         job = mark_and_wait_for.enqueue("effect", 73)
-        killed = start_worker(**SHORT).wait_ready()
+        killed = start_worker().wait_ready()
         wait_for_mark("effect")
 
         killed.kill_all()
 
-    start_worker(**SHORT)
+    expire_leases()
+    start_worker(**RECOVERING)
     wait_for_status(job.id, "done")
     assert row(int(job.id), "attempts", "claim_version") == (2, 3)
     assert (count_effects("effect"), outcomes()) == (2, ["lost"])
@@ -126,12 +130,13 @@ def test_killed_after_the_effect_of_an_atomic_task_and_before_its_commit(start_w
     """Its effects happen exactly once."""
     with barrier(74):
         job = atomic_mark_and_wait_for.enqueue("effect", 74)
-        killed = start_worker(**SHORT).wait_ready()
+        killed = start_worker().wait_ready()
         wait_until(lambda: count_waiting() == 1, "the effect to be there, uncommitted")
 
         killed.kill_all()
 
-    start_worker(**SHORT)
+    expire_leases()
+    start_worker(**RECOVERING)
     wait_for_status(job.id, "done")
     assert row(int(job.id), "attempts", "claim_version") == (2, 3)
     assert (count_effects("effect"), outcomes()) == (1, ["lost"])
@@ -160,14 +165,15 @@ def test_killed_after_finalizing_and_before_the_reply(start_worker, is_atomic):
     """A commit counts even if its reply is never read. Nothing runs again."""
     with trigger_barrier(75) as lock, job_trigger(wait_while_becoming("done"), at_commit=True):
         job = atomic_mark_and_wait_for.enqueue("effect", 76) if is_atomic else leave_mark.enqueue("effect")
-        killed = start_worker(**SHORT).wait_ready()
+        killed = start_worker().wait_ready()
         wait_until(lambda: count_commits() == 1, "the end to be written, and not committed")
 
         killed.kill_all()
         lock.release()
 
         wait_for_status(job.id, "done")
-        start_worker(**SHORT).wait_ready()
+        expire_leases()
+        start_worker(**RECOVERING).wait_ready()
         after = leave_mark.enqueue("after")
         wait_for_status(after.id, "done")
     assert row(int(job.id), "status", "attempts", "claim_version") == ("done", 1, 1)

@@ -9,7 +9,7 @@ from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import fail_once_and_wait, leave_mark, mark_and_wait_for
 from tests.support.helpers import PATIENCE_SECONDS, here, row, wait_until
 from tests.support.proxy import Proxy
-from tests.support.workers import PipeControlledJob, barrier, listener
+from tests.support.workers import OFTEN, PipeControlledJob, barrier, expire_leases, listener
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -88,7 +88,7 @@ class TestUnknownOutcomes:
     def test_a_renewal_is_sent_again(self, proxy, start_behind):
         with barrier(62) as lock:
             job_id = int(mark_and_wait_for.enqueue("renewed in doubt", 62).id)
-            worker = start_behind(LEASE_SECONDS="3")
+            worker = start_behind(**OFTEN)
             wait_until(Mark.objects.exists, "the task")
 
             for _ in range(3):
@@ -105,7 +105,7 @@ class TestUnknownOutcomes:
 
 class TestCut:
     def test_temporarily_refused_connections_cost_no_process_or_job(self, proxy, start_behind, tmp_path):
-        worker = start_behind(LEASE_SECONDS="6")
+        worker = start_behind(**OFTEN)
         child = worker.child_pid
         running = PipeControlledJob(tmp_path)
 
@@ -127,12 +127,14 @@ class TestCut:
     def test_lease_that_expired_during_a_shared_outage_is_not_recovered(self, start_worker, tmp_path):
         """The first worker to reconnect gives the others time to renew."""
         with Proxy.to_database() as network, Proxy.to_database() as other_network:
-            worker = start_worker(DATABASE_URL=network.url, LEASE_SECONDS="6").wait_ready()
+            worker = start_worker(DATABASE_URL=network.url, **OFTEN).wait_ready()
             running = PipeControlledJob(tmp_path)
-            other = start_worker(DATABASE_URL=other_network.url, LEASE_SECONDS="6").wait_ready()
+            other = start_worker(DATABASE_URL=other_network.url, **OFTEN).wait_ready()
             network.refuse()
             other_network.refuse()
-            wait_until(lambda: here(ENDED_LEASES) == [(1,)], "the lease to end")
+            for each in (worker, other):
+                each.wait_for_log("The database is not available")
+            expire_leases()
 
             other_network.forward()
             other.wait_for_log("The database is available again")

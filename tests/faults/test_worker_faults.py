@@ -43,7 +43,7 @@ from tests.support.helpers import (
     worker_session,
 )
 from tests.support.helpers import worker_config as config
-from tests.support.workers import barrier
+from tests.support.workers import OFTEN, barrier
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -238,7 +238,7 @@ class TestMaintenance:
         try:
             with barrier(32) as lock:
                 job = mark_and_wait_for.enqueue("long", 32)
-                worker = start_worker(LEASE_SECONDS="3").wait_ready()
+                worker = start_worker(LEASE_SECONDS="12", **OFTEN).wait_ready()
                 wait_until(lambda: here(SLEEPING_SQL) != [(0,)], "the pruning")
                 leases = set()
                 wait_until(lambda: leases.add(row(int(job.id), "lease_until")) or len(leases) > 4, "more renewals")

@@ -31,6 +31,7 @@ from tests.support.helpers import (
     sql,
     wait_until,
 )
+from tests.support.workers import OFTEN
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -163,7 +164,7 @@ class TestLoops:
 
     def test_locked_table_fails_loops_but_not_workers(self, start_worker):
         """The worker keeps sending heartbeats, so they alone do not prove that it makes progress."""
-        worker = start_worker(LEASE_SECONDS="2", POLL_SECONDS="0.1").wait_ready()
+        worker = start_worker(POLL_SECONDS="0.1", **OFTEN).wait_ready()
         wait_until(lambda: verdicts(silent_after=5).get("loops"), "the first loop iteration")
 
         with second_connection() as other_session:

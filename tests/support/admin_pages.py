@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 from html import unescape
 
 from django.contrib.admin.models import LogEntry
-from django.db import connection
+from django.db import OperationalError, connection
 
 from django_pgqueue.models import Job, JobAttempt
 
@@ -83,6 +83,24 @@ def lock_timeout(seconds):
         cursor.execute(f"SET lock_timeout = '{seconds}s'")
         yield
         cursor.execute("RESET lock_timeout")
+
+
+@contextmanager
+def no_lock_wait():
+    """Fail if a statement waits for a lock. The test holds its locks throughout, so every wait ends in a timeout."""
+    timed_out = []
+
+    def watch(execute, statement, *arguments):
+        try:
+            return execute(statement, *arguments)
+        except OperationalError as error:
+            if "timeout" in str(error):
+                timed_out.append(statement)
+            raise
+
+    with lock_timeout(seconds=10), connection.execute_wrapper(watch):
+        yield
+    assert timed_out == []
 
 
 def lock_modes():

@@ -1,11 +1,13 @@
-"""Drive parts of a child step by step, keeping access to their private attributes in one place."""
+"""
+Drive parts of a child step by step, keeping access to their private attributes in one place.
+
+The drivers' clock advances only in the methods that wait, by a fixed step, so load doesn't change what the child does.
+"""
 
 import io
 import os
-import time
 from collections.abc import Callable
 from contextlib import closing, suppress
-from types import SimpleNamespace
 from typing import Any
 
 import psycopg
@@ -23,7 +25,17 @@ from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.protocol import WAKE, ClaimsLost
 from django_pgqueue.worker.slots.job import InFlightJob
 
-from .helpers import here, wait_until, worker_config
+from .helpers import POLL_SECONDS, here, wait_until, worker_config
+from .stand_ins import ManualClock, SteppedSlots
+
+
+def _step_until(clock: ManualClock, step: Callable[[], Any], what: str) -> Any:
+    def step_or_advance() -> Any:
+        if not (result := step()):
+            clock.now += POLL_SECONDS
+        return result
+
+    return wait_until(step_or_advance, what)
 
 
 class LoopDriver:
@@ -33,14 +45,22 @@ class LoopDriver:
     Its slots run nothing unless a test starts them. Use `finish_all` to make jobs finish instead.
     """
 
-    def __init__(self, **changes: Any) -> None:
+    def __init__(self, clock: ManualClock, **changes: Any) -> None:
+        self.clock = clock
         self.claim_table = ClaimTable.create(max_claims(4))
         reader, self._wake_pipe = os.pipe()
         os.set_blocking(reader, False)
         self.loop = ControlLoop(
-            worker_config(**changes), "test", "test child", self.claim_table, io.StringIO(), wake_pipe=reader
+            worker_config(**changes),
+            "test",
+            "test child",
+            self.claim_table,
+            io.StringIO(),
+            wake_pipe=reader,
+            slots_class=SteppedSlots,
         )
         self._reader = reader
+        self.slots = self.loop._slots
         self.claimer = self.loop._claimer
         self.prefetch = self.loop._prefetch
         self.session = self.loop._session
@@ -75,7 +95,7 @@ class LoopDriver:
             self.run_once()
             return condition()
 
-        return wait_until(step, what)
+        return _step_until(self.clock, step, what)
 
     @property
     def is_finished(self) -> bool:
@@ -101,38 +121,28 @@ class LoopDriver:
     def finish(self, count: int, outcome: Callable[[Claim], Outcome] = Succeeded) -> None:
         """Finish the next *count* jobs, as slots would."""
         for _ in range(count):
-            self._end(self._take(), outcome)
+            self._end(self.slots.take(), outcome)
 
     def run_next(self) -> None:
         """Run the task of the next job in this thread."""
-        job = self._take()
-        job.attempted = run(job.row, None)
-        self.loop._slots.finished.append(job)
+        job = self.slots.take()
+        self.slots.end(job, run(job.row, None))
 
     def finish_all(self) -> None:
         """Finish every job that no slot has started."""
-        while self.loop._slots.has_waiting:
+        while self.slots.has_waiting:
             self.finish(1)
 
-    def _take(self) -> InFlightJob:
-        job = self.loop._slots._waiting.get_nowait()
-        assert job is not None, "no job waits for a slot"
-        return job
-
     def _end(self, job: InFlightJob, outcome: Callable[[Claim], Outcome] = Succeeded) -> None:
-        job.attempted = FinishedAttempt(job.row, outcome(job.claim), None, None, 0.0)
-        self.loop._slots.finished.append(job)
+        self.slots.end(job, FinishedAttempt(job.row, outcome(job.claim), None, None, 0.0))
 
     def begin_task(self, interrupt: Callable[[type[Interruption]], None]) -> Claim:
         """Mark the next job as started. *interrupt* is called when its task should be interrupted."""
-        job = self._take()
-        job.code = SimpleNamespace(reason=None, is_connected=False, interrupt=interrupt)
-        self.loop._slots._running[job.claim.job_id] = job
-        return job.claim
+        return self.slots.begin(interrupt).claim
 
     def end_task(self, claim: Claim) -> None:
         """Make a job from `begin_task` succeed."""
-        self._end(self.loop._slots._running.pop(claim.job_id))
+        self._end(next(job for job in self.slots.running() if job.claim == claim))
 
     def interrupt_overdue(self) -> None:
         """Interrupt overdue tasks, as the interrupter thread would."""
@@ -168,7 +178,8 @@ def _refuse() -> None:
 class ClaimerDriver:
     """Drive a `Claimer` without a control loop. Each claim has its own transaction."""
 
-    def __init__(self, session: Session, **changes: Any) -> None:
+    def __init__(self, session: Session, clock: ManualClock, **changes: Any) -> None:
+        self.clock = clock
         self.claimer = Claimer(worker_config(**changes))
         self.cursors = self.claimer._cursors
         self.throttle = self.claimer._throttle
@@ -188,7 +199,7 @@ class ClaimerDriver:
             ids.extend(self.claim(wanted))
             return len(ids) >= count
 
-        wait_until(claimed_all, f"{count} jobs to be claimed")
+        _step_until(self.clock, claimed_all, f"{count} jobs to be claimed")
         return ids
 
     def claim_and_roll_back(self, wanted: int) -> None:
@@ -200,7 +211,7 @@ class ClaimerDriver:
 
     def claim_until_idle(self) -> None:
         """Claim until a scan finds nothing."""
-        wait_until(lambda: not self.claim() and self.is_idle, "the claimer to become idle")
+        _step_until(self.clock, lambda: not self.claim() and self.is_idle, "the claimer to become idle")
 
     @property
     def is_idle(self) -> bool:
@@ -208,7 +219,7 @@ class ClaimerDriver:
 
     @property
     def is_due(self) -> bool:
-        return time.monotonic() >= self.claimer.next_at
+        return self.clock.now >= self.claimer.next_at
 
     def positions(self) -> dict[tuple[str, int], tuple[float, int]]:
         """Return where a claim would start, by queue and priority."""
@@ -242,7 +253,7 @@ class ClaimerDriver:
 
     def limit_lookback(self) -> None:
         """Claim until the window has shrunk to one second. Every scan must count as expensive."""
-        wait_until(lambda: not self.claim() and self.lookback_seconds == 1.0, "two expensive scans")
+        _step_until(self.clock, lambda: not self.claim() and self.lookback_seconds == 1.0, "two expensive scans")
 
     def make_slice_due(self) -> None:
         """Make the next scan of older entries due."""

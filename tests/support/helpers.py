@@ -23,6 +23,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.worker.config import WorkerConfig
 
 PATIENCE_SECONDS = 90  # How long a test waits for an event before it fails.
+POLL_SECONDS = 0.03  # Polling more often would take CPU time from the code under test.
 
 
 def _set_lock_timeout(connection: Any, **signal: Any) -> None:
@@ -99,7 +100,7 @@ def wait_until(condition: Callable[[], Any], what: str = "") -> Any:
     while not (result := condition()):
         if time.monotonic() > deadline:
             raise AssertionError(f"timed out after {PATIENCE_SECONDS} s waiting for {what or condition}")
-        time.sleep(0.03)  # Polling more often would take CPU time from the code under test.
+        time.sleep(POLL_SECONDS)
     return result
 
 

@@ -7,11 +7,13 @@ import subprocess
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
+from datetime import timedelta
 from pathlib import Path
 from signal import SIGKILL, SIGTERM, Signals
 from typing import Any
 
 from django.db import connections
+from django.db.models.functions import Now
 
 from django_pgqueue.db.notifications import ANY_KEY, FIRST_LEADER_KEY
 from django_pgqueue.models import Job
@@ -20,9 +22,15 @@ from tests.settings import database_url
 from .app.models import Mark
 from .app.worker_tasks import write_after_reading
 from .forks import ForkedProcess
-from .helpers import PATIENCE_SECONDS, here, new_job, row, second_connection, wait_until
+from .helpers import PATIENCE_SECONDS, expire_lease, here, new_job, row, second_connection, wait_until
 
 ROOT = Path(__file__).resolve().parent.parent.parent
+
+
+# Environments for `start_worker`. The lease stays long, because a short one also shortens the worker's statement
+# timeouts, which then expire on a busy machine. End leases with `expire_leases` or `expire_until_recovered`.
+OFTEN = {"HEARTBEAT_SECONDS": "0.3"}  # renews leases, reports and looks for expired leases three times a second
+RECOVERING = {**OFTEN, "RECOVER_AT_ONCE": "1", "BACKOFF": "0"}  # doesn't first give other workers time to reconnect
 
 
 def _pooled_url() -> str | None:
@@ -208,6 +216,23 @@ def take_over(job_id: int) -> None:
         " lease_until = now() + interval '1 hour' WHERE id = %s",
         [job_id],
     )
+
+
+def expire_leases() -> None:
+    """Expire all leases after the workers were killed, once the server has finished their last statements."""
+    busy = (
+        "SELECT FROM pg_stat_activity WHERE datname = current_database() AND state <> 'idle'"
+        " AND application_name ~ '^pgqueue (child|maintenance) '"
+    )
+    wait_until(lambda: not here(f"SELECT EXISTS ({busy})")[0][0], "the killed workers' statements to end")
+    for job_id in Job.objects.filter(status="running").values_list("pk", flat=True):
+        expire_lease(job_id)
+
+
+def expire_until_recovered(job_id: int | str) -> None:
+    """Expire the job's first claim, and again if a renewal was still under way, until a worker has recovered it."""
+    claim = Job.objects.filter(pk=job_id, status="running", claim_version=1)
+    wait_until(lambda: not claim.update(lease_until=Now() - timedelta(seconds=1)), "the job to be recovered")
 
 
 def wait_for_mark(note: str, count: int = 1) -> None:

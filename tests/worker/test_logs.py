@@ -18,7 +18,7 @@ from django_pgqueue.worker.supervisor.listener import Listener
 from django_pgqueue.worker.threads import RestartingThread, Watchdog
 from tests.support.app.worker_tasks import fail, fail_with_a_broken_backoff, leave_mark
 from tests.support.helpers import PATIENCE_SECONDS, here, row, wait_until
-from tests.support.workers import PipeControlledJob, wait_for_mark, wait_for_status
+from tests.support.workers import OFTEN, PipeControlledJob, wait_for_mark, wait_for_status
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -168,7 +168,7 @@ class TestWorkers:
     pytestmark = pytest.mark.django_db(transaction=True)
 
     def test_raising_handler_ends_no_thread(self, start_worker, tmp_path):
-        worker = start_worker("--grace", "60", LOG_HANDLER="Refusing", LEASE_SECONDS="3").wait_ready()
+        worker = start_worker("--grace", "60", LOG_HANDLER="Refusing", **OFTEN).wait_ready()
         job = PipeControlledJob(tmp_path)
 
         end_maintenance_session()
@@ -201,7 +201,7 @@ class TestWorkers:
     def test_blocked_handler_delays_only_the_log(self, start_worker, tmp_path):
         path = tmp_path / "lock"
         path.touch()
-        worker = start_worker("--grace", "60", LOG_HANDLER="Waiting", LOG_LOCK=str(path), LEASE_SECONDS="3")
+        worker = start_worker("--grace", "60", LOG_HANDLER="Waiting", LOG_LOCK=str(path), **OFTEN)
         worker.wait_ready()
         job = PipeControlledJob(tmp_path)
         with path.open() as lock:

@@ -22,6 +22,7 @@ from django_pgqueue.worker.maintenance.pruner import Pruner
 from django_pgqueue.worker.maintenance.recovery import DeadChild
 from tests.support.app.worker_tasks import leave_mark
 from tests.support.helpers import claim_jobs, enqueue, enqueue_jobs, expire_lease, here, row, wait_until, worker_config
+from tests.support.stand_ins import FakeChild
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -112,28 +113,6 @@ def run_routine(maintenance, routine):
     routine = Routine(routine)
     maintenance._do(routine)
     assert routine.errors._since is None, "it has failed"
-
-
-class FakeChild:
-    """A child that holds *claims*, as the maintenance thread sees it."""
-
-    def __init__(self, claims):
-        self.owner = "worker"
-        self.claims = claims
-        self.lost = []
-        self.renewed_until = 0.0
-
-    def held(self):
-        return [ClaimState(claim, started=True) for claim in self.claims]
-
-    def is_stopped(self):
-        return False
-
-    def notify_lost(self, claims, *, by_cancellation=False):
-        self.lost += claims
-
-    def set_vitals(self, leased_until=0.0, **others):
-        self.renewed_until = leased_until or self.renewed_until
 
 
 def errors(caplog):
@@ -265,7 +244,7 @@ class TestRenewing:
     @each_way
     def test_unrenewable_lease_does_not_block_others(self, maintenance, caplog, refuse):
         claims = claim_jobs(len(enqueue_jobs(10)), lease_seconds=5)
-        child = FakeChild(claims)
+        child = FakeChild(claims=claims, owner="worker")
         maintenance.test_children = [child]
         before = dict(Job.objects.values_list("id", "lease_until"))
         refuse(claims[3].job_id)
@@ -275,14 +254,14 @@ class TestRenewing:
         after = dict(Job.objects.values_list("id", "lease_until"))
         assert {job_id for job_id in after if after[job_id] == before[job_id]} == {claims[3].job_id}
         assert child.lost == []
-        assert child.renewed_until > 0
+        assert child.vitals().leased_until > 0
         assert [f"job {claims[3].job_id}, which could not be renewed" in message for message in errors(caplog)] == [
             True
         ]
 
     def test_quarantined_job_is_not_renewed_until_its_retry(self, maintenance, statements_that_fail):
-        maintenance.test_children = [FakeChild(claim_jobs(len(enqueue_jobs(4))))]
-        refuse_by_trigger(maintenance.test_children[0].claims[0].job_id)
+        maintenance.test_children = [FakeChild(claims=claim_jobs(len(enqueue_jobs(4))), owner="worker")]
+        refuse_by_trigger(maintenance.test_children[0].holds[0].claim.job_id)
         run_routine(maintenance, maintenance._heartbeat.renew)
         before = statements_that_fail()
 
@@ -382,7 +361,7 @@ class TestHealth:
 
     def test_reports_from_several_processes_are_merged(self, make_transaction, maintenance):
         running = enqueue_jobs(1)[0]
-        maintenance.test_children = [FakeChild(claim_jobs(1))]
+        maintenance.test_children = [FakeChild(claims=claim_jobs(1), owner="worker")]
         pending = enqueue_jobs(1)[0]
         refuse_by_trigger(f"{running},{pending}")
 

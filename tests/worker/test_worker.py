@@ -38,7 +38,7 @@ from tests.support.helpers import (
     wait_until,
 )
 from tests.support.proxy import Proxy
-from tests.support.workers import ConfiguredWorker, barrier, is_alive, wait_for_mark, wait_for_status
+from tests.support.workers import RECOVERING, ConfiguredWorker, barrier, is_alive, wait_for_mark, wait_for_status
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -278,9 +278,8 @@ class TestCrashes:
             first.kill_all()
         expire_lease(int(result.id))
 
-        second = start_worker(LEASE_SECONDS="3")
+        second = start_worker(**RECOVERING)
         second.wait_for_log("Recovered 1 job")
-        make_due(int(result.id))
 
         wait_for_status(int(result.id), "done")
         assert row(int(result.id), "attempts") == (2,)
@@ -289,10 +288,10 @@ class TestCrashes:
         assert (lost.outcome, lost.error_class) == ("lost", "django_pgqueue.exceptions.ClaimExpired")
 
     def test_long_job_keeps_its_lease_with_two_workers(self, start_worker):
-        """The job outlasts many leases and runs once."""
+        """Its lease is renewed again and again, and neither worker recovers it."""
         with barrier(15) as lock:
             result = mark_and_wait_for.enqueue("long", 15)
-            workers = [start_worker(LEASE_SECONDS="2").wait_ready() for _ in range(2)]
+            workers = [start_worker(**RECOVERING).wait_ready() for _ in range(2)]
             wait_for_mark("long")
             leases = {row(int(result.id), "lease_until")}
             wait_until(lambda: leases.add(row(int(result.id), "lease_until")) or len(leases) > 8, "eight renewals")

@@ -14,13 +14,13 @@ after the outcome. That delays only a job whose row is locked, and its outcome w
 """
 
 import logging
-import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
 from math import inf
 
 import psycopg
 
+from django_pgqueue.core import clock
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.outcomes import (
     Claim,
@@ -96,7 +96,7 @@ class OutcomeBuffer:
         was_empty = not self._ready
         self._ready += outcomes
         if was_empty and self._ready:
-            self.ready_since = time.monotonic()
+            self.ready_since = clock.now()
 
     def withhold(self, job: InFlightJob) -> None:
         """Keep the outcome of the finished *job* back until its progress is stored; see `ProgressBatcher`."""
@@ -139,7 +139,7 @@ class OutcomeBuffer:
     @property
     def is_busy_due(self) -> bool:
         """Whether it is time to call `retry_busy`."""
-        return bool(self._busy) and time.monotonic() >= self._busy_at
+        return bool(self._busy) and clock.now() >= self._busy_at
 
     def retry_busy(self) -> FinalizeResult:
         """Write the busy outcomes whose rows are no longer locked."""
@@ -151,7 +151,7 @@ class OutcomeBuffer:
     def _defer(self, busy: list[Outcome]) -> None:
         if busy:
             self._busy += busy
-            self._busy_at = time.monotonic() + BUSY_RETRY_SECONDS
+            self._busy_at = clock.now() + BUSY_RETRY_SECONDS
 
 
 class CompletionHandler:
@@ -224,7 +224,7 @@ class CompletionHandler:
                 continue
             completions.append((job.attempted, outcome))
             if isinstance(outcome, (Retried, Snoozed)):
-                self._claimer.expect_job(time.monotonic() + outcome.delay_seconds)
+                self._claimer.expect_job(clock.now() + outcome.delay_seconds)
         for key, attempts in grouped.items():
             self._count(*key, attempts)
         if completions:
@@ -271,7 +271,7 @@ class ProgressBatcher:
 
     def store(self) -> None:
         """Store what is due, and pass on the outcomes that were waiting for it. Raises database errors."""
-        now = time.monotonic()
+        now = clock.now()
         running: list[InFlightJob] = []
         if self._slots.has_progress and now >= self._running_at:
             self._running_at = now + INTERVAL_SECONDS
@@ -286,7 +286,7 @@ class ProgressBatcher:
         finally:
             if any(job.has_unstored_progress for job in running):
                 self._slots.has_progress = True
-        self._outcome_buffer.stop_withholding(retry_at=time.monotonic() + BUSY_RETRY_SECONDS)
+        self._outcome_buffer.stop_withholding(retry_at=clock.now() + BUSY_RETRY_SECONDS)
 
     def _store(self, unstored: Sequence[tuple[InFlightJob, Progress]]) -> None:
         with self._session.single() as connection:

@@ -8,10 +8,9 @@ supervisor would account for a fifth of the latency from enqueue to start. So wh
 The child listens before it scans: the scan finds jobs committed earlier, and notifications cover the later ones.
 """
 
-import time
-
 import psycopg
 
+from django_pgqueue.core import clock
 from django_pgqueue.db.base import CHANNEL, execute
 from django_pgqueue.db.connection import Session, WatchedConnection
 from django_pgqueue.worker.config import WorkerConfig
@@ -54,7 +53,7 @@ class DirectListener:
 
     def _set_listening(self, connection: WatchedConnection | None) -> None:
         self._listening = connection
-        self._claim_table.set_vitals(listening_since=0.0 if connection is None else time.monotonic())
+        self._claim_table.set_vitals(listening_since=0.0 if connection is None else clock.now())
 
     @property
     def descriptors(self) -> list[int]:

@@ -5,10 +5,10 @@ Each job is published in the claim table before a slot can start it. The supervi
 reads the table after the child's death to learn which tasks had started.
 """
 
-import time
 from collections.abc import Iterator, KeysView, Mapping, Sequence
 from queue import SimpleQueue
 
+from django_pgqueue.core import clock
 from django_pgqueue.core.outcomes import Claim, ClaimedJob
 from django_pgqueue.db.claim import EarlierAttempt
 from django_pgqueue.exceptions import Interruption
@@ -59,7 +59,7 @@ class InFlightJobs:
         ]
         self._jobs.update((job.claim, job) for job in jobs)
         self._slots.submit(jobs)
-        self._progressed_at = time.monotonic()
+        self._progressed_at = clock.now()
 
     def collect_finished(self) -> list[InFlightJob]:
         """Return the jobs that have finished since the last call. They stay in flight until they are removed."""
@@ -67,7 +67,7 @@ class InFlightJobs:
         while self._slots.finished:
             finished.append(self._slots.finished.popleft())
         if finished:
-            self._progressed_at = time.monotonic()
+            self._progressed_at = clock.now()
         return finished
 
     def remove(self, claim: Claim) -> InFlightJob | None:
@@ -121,7 +121,7 @@ class InFlightJobs:
             has_marked = True
             if not job.is_lost:
                 job.lost_reason = reason
-                job.deadline = min(job.deadline, time.monotonic() + job.seconds_to_notice)
+                job.deadline = min(job.deadline, clock.now() + job.seconds_to_notice)
                 # Only this thread assigns table entries, so the entry still belongs to this claim.
                 self._claim_table.set_deadline(job.table_index, job.deadline)
                 log_lost(claim, reason)

@@ -21,7 +21,7 @@ from queue import SimpleQueue
 
 from django_pgqueue import registry
 from django_pgqueue.compat import Task
-from django_pgqueue.core import serialization
+from django_pgqueue.core import clock, serialization
 from django_pgqueue.core.keys import Group, current_group
 from django_pgqueue.core.outcomes import ClaimedJob
 from django_pgqueue.core.queues import Queues
@@ -66,7 +66,7 @@ class LimitUpdater:
         job = LiveJob(claimed.id, claimed.task_path, claimed.queue_name, claimed.args, claimed.kwargs, lane)
         if group_for(job, task) == lane:
             return False
-        if time.monotonic() - self._newer_checked_at > NEWER_WORKERS_SECONDS or self._is_authoritative(job):
+        if clock.now() - self._newer_checked_at > NEWER_WORKERS_SECONDS or self._is_authoritative(job):
             self._requests.put((job, is_done := threading.Event()))
             self._start()
             is_done.wait(UPDATE_WAIT_SECONDS)
@@ -74,8 +74,8 @@ class LimitUpdater:
 
     def scan_soon(self) -> None:
         """Scan the rate-limited groups for outdated jobs, unless that was done recently."""
-        if time.monotonic() - self._scanned_at >= SCAN_SECONDS:
-            self._scanned_at = time.monotonic()
+        if clock.now() - self._scanned_at >= SCAN_SECONDS:
+            self._scanned_at = clock.now()
             self._is_scan_due = True
             self._start()
 
@@ -112,17 +112,17 @@ class LimitUpdater:
         while outdated:
             job = outdated.pop()
             kind = (job.task_path, job.lane and job.lane._replace(name=job.lane.kind))
-            if (started_at := time.monotonic()) < self._may_search_at.get(kind, 0.0):
+            if (started_at := clock.now()) < self._may_search_at.get(kind, 0.0):
                 continue
             with session.transaction() as connection:
                 execute(connection, "SET LOCAL statement_timeout = '10min'")
                 ids = updates.with_same_limits(connection, job)
-            search_seconds = time.monotonic() - started_at
+            search_seconds = clock.now() - started_at
             count = 0
             for start in range(0, len(ids), BATCH_SIZE):
                 count += self._update(session, ids[start : start + BATCH_SIZE])
                 outdated += self._serve_requests(session) if not self._requests.empty() else ()
-            self._may_search_at[kind] = time.monotonic() + SEARCH_PAUSE_FACTOR * search_seconds
+            self._may_search_at[kind] = clock.now() + SEARCH_PAUSE_FACTOR * search_seconds
             if count:
                 logger.info("Applied the current limits of %s to its backlog of %d job(s).", job.task_path, count)
 
@@ -134,7 +134,7 @@ class LimitUpdater:
         requests = self._take_requests()
         with session.single() as connection:
             self._newer = [*map(Queues.of, updates.newer_workers(connection, self._config.backend, self._name))]
-        self._newer_checked_at = time.monotonic()
+        self._newer_checked_at = clock.now()
         if jobs := [job for job, _ in requests if self._is_authoritative(job)]:
             with session.single() as connection:  # all at once, or a later job could overtake in a new order key
                 ids = updates.running(connection, jobs)

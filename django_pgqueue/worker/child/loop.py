@@ -9,13 +9,13 @@ Only the loop's thread makes decisions. Other threads add to a queue or set a fl
 """
 
 import logging
-import time
 from collections.abc import Callable, Sequence
 from typing import TextIO
 
 import psycopg
 
 from django_pgqueue.compat import task_backends
+from django_pgqueue.core import clock
 from django_pgqueue.core.conf import Options
 from django_pgqueue.core.outcomes import ClaimedJob, Released
 from django_pgqueue.core.queues import worker_name_from_owner
@@ -92,6 +92,7 @@ class ControlLoop:
         stack_file: StackFile | None = None,
         on_connect: Callable[[], object] = lambda: None,
         signal_state: SignalState | None = None,
+        slots_class: type[Slots] = Slots,
     ) -> None:
         options = Options.parse(config.backend, task_backends[config.backend].options)
         self._config = config
@@ -100,7 +101,7 @@ class ControlLoop:
         self._session = Session(config.database, application_name, on_connect=self._connected)
         self._watchdog = Watchdog([self._session], on_tick=self._on_watchdog_tick)
         self._limits = LimitUpdater(config, worker_name_from_owner(owner), self._on_limits_updated)
-        self._slots = Slots(
+        self._slots = slots_class(
             config.concurrency,
             claim_table,
             options.backoff,
@@ -178,8 +179,8 @@ class ControlLoop:
 
     def _may_wait(self) -> bool:
         """Whether shutdown may keep waiting for signal receivers and log handlers. Also shows the loop is not hung."""
-        self._claim_table.set_vitals(loop_alive_at=time.monotonic())
-        return self._stop_by is None or time.monotonic() < self._stop_by
+        self._claim_table.set_vitals(loop_alive_at=clock.now())
+        return self._stop_by is None or clock.now() < self._stop_by
 
     def _connected(self, is_first: bool) -> None:
         """After a failover, even the first connection can reach a different server than the child's startup did."""
@@ -191,7 +192,7 @@ class ControlLoop:
 
     def stop(self, grace: float) -> None:
         """Stop claiming, release unstarted jobs, and exit within *grace* seconds."""
-        deadline = time.monotonic() + grace
+        deadline = clock.now() + grace
         self._stop_by = deadline if self._stop_by is None else min(self._stop_by, deadline)
         self._wakeup.wake()
 
@@ -225,7 +226,7 @@ class ControlLoop:
 
     def _on_watchdog_tick(self) -> None:
         """Do the work that must continue, about once a second, even while the loop is blocked."""
-        now = time.monotonic()
+        now = clock.now()
         self._claim_table.set_vitals(interpreter_alive_at=now)
         session_pool.close_unused()
         if self._session.is_waiting:
@@ -241,7 +242,7 @@ class ControlLoop:
         pause = self._step()
         if self._claimer.admission_checker.are_in_use and not self._is_stopping:
             self._limits.scan_soon()
-        self._claim_table.set_vitals(loop_alive_at=time.monotonic())
+        self._claim_table.set_vitals(loop_alive_at=clock.now())
         if self._drain_requested_at:
             self._claim_table.set_vitals(drain_confirmed_for=self._drain_requested_at)
         takes_jobs = not (self._is_stopping or self._recycling.is_retiring or self._drain_requested_at)
@@ -286,7 +287,7 @@ class ControlLoop:
                 self._recycling.retire()
         if self._jobs.mark_lost():
             self._interrupter.wake()
-        now = time.monotonic()
+        now = clock.now()
         if self._is_stopping or self._drain_requested_at:
             self._release_unstarted()
         elif now > self._jobs.stale_at and self._release_unstarted():
@@ -298,7 +299,7 @@ class ControlLoop:
         if self._must_refresh_pauses or now >= self._claimer.circuit_breaker.poll_at:
             if not self._refresh_pauses():
                 return self._seconds_to_sleep()
-            now = time.monotonic()  # connecting may have taken a while
+            now = clock.now()  # connecting may have taken a while
         has_checks = self._schedule_admission_checks()
         wanted = self._wanted(now)
         if self._outcome_buffer.ready and self._claimer.will_scan:
@@ -327,7 +328,7 @@ class ControlLoop:
         try:
             self._progress.store()
         except psycopg.Error as error:
-            self._retry_at = time.monotonic() + self._transaction.recover_from(error)
+            self._retry_at = clock.now() + self._transaction.recover_from(error)
             return False
         return True
 
@@ -339,7 +340,7 @@ class ControlLoop:
             pauses = self._transaction.read_pauses(self._config.backend)
         except psycopg.Error as error:
             self._must_refresh_pauses = True
-            self._retry_at = time.monotonic() + self._transaction.recover_from(error)
+            self._retry_at = clock.now() + self._transaction.recover_from(error)
             return False
         if self._claimer.set_pauses(pauses):
             self._release_unstarted()  # jobs from other queues will be claimed again
@@ -370,9 +371,9 @@ class ControlLoop:
                 self._completion.handle_result(self._outcome_buffer.retry_busy())
             result = self._transaction.run(wanted, self._jobs.claims)
         except psycopg.Error as error:
-            self._retry_at = time.monotonic() + self._transaction.recover_from(error)
+            self._retry_at = clock.now() + self._transaction.recover_from(error)
             return 0.0
-        self._claim_table.set_vitals(database_ok_at=time.monotonic())
+        self._claim_table.set_vitals(database_ok_at=clock.now())
         self._completion.handle_result(result.finalize_result)
         if result.claimed:
             self._prefetch.claimed(len(result.claimed), sum(len(job.args) + len(job.kwargs) for job in result.claimed))
@@ -383,7 +384,7 @@ class ControlLoop:
         return self._seconds_to_sleep()
 
     def _start(self, result: TransactionResult) -> None:
-        if self._is_stopping or time.monotonic() > result.lease_expires_at:
+        if self._is_stopping or clock.now() > result.lease_expires_at:
             # A stop was requested meanwhile, or the transaction took so long that the leases may have expired.
             self._release(result.claimed)
         else:
@@ -416,14 +417,14 @@ class ControlLoop:
         return (
             self._unfinished_count > self._config.concurrency
             and self._outcome_buffer.ready > 0
-            and time.monotonic() - self._outcome_buffer.ready_since < BATCH_WAIT_SECONDS
+            and clock.now() - self._outcome_buffer.ready_since < BATCH_WAIT_SECONDS
             and not self._is_stopping
             and not self._names.has_old
             and not self._claimer.admission_checker.is_due()
         )
 
     def _seconds_to_sleep(self) -> float:
-        now = time.monotonic()
+        now = clock.now()
         wake_times = [
             now + MAX_SLEEP_SECONDS,
             max(min(self._outcome_buffer.next_at, self._progress.next_at), self._retry_at),
@@ -452,7 +453,7 @@ class ControlLoop:
         """Whether the child should exit: nothing is left to do, or the grace period is over."""
         if self._is_stopping:
             # A task that ignores its deadline only stops when the process exits, so don't wait for it.
-            overdue_at = time.monotonic() - self._config.grace
+            overdue_at = clock.now() - self._config.grace
             are_overdue = all(job.deadline < overdue_at for job in self._jobs)
             return (not self._outcome_buffer and are_overdue) or self._has_outlasted_grace()
         is_updating = self._limits.is_busy or self._are_limits_updated
@@ -463,12 +464,12 @@ class ControlLoop:
     def _has_outlasted_grace(self) -> bool:
         """Whether time is up. When the grace period ends, interrupt running tasks and allow them a little longer."""
         assert self._stop_by is not None
-        if time.monotonic() < self._stop_by:
+        if clock.now() < self._stop_by:
             return False
         if self._has_interrupted:
             return True
         logger.info("The grace period expired with %d job(s) unfinished.", len(self._jobs))
         self._has_interrupted = True
         self._interrupter.interrupt_all(Interrupted)
-        self._stop_by = time.monotonic() + INTERRUPT_GRACE_SECONDS
+        self._stop_by = clock.now() + INTERRUPT_GRACE_SECONDS
         return False

@@ -3,9 +3,9 @@
 import logging
 import resource
 import sys
-import time
 from pathlib import Path
 
+from django_pgqueue.core import clock
 from django_pgqueue.worker.config import WorkerConfig
 
 logger = logging.getLogger("django_pgqueue")
@@ -69,9 +69,9 @@ class RecyclingPolicy:
 
     def _exceeds_memory_limit(self) -> bool:
         """Return whether the process uses too much memory, and log it. Between measurements, return False."""
-        if self._max_megabytes is None or time.monotonic() < self._memory_check_at:
+        if self._max_megabytes is None or clock.now() < self._memory_check_at:
             return False
-        self._memory_check_at = time.monotonic() + MEMORY_CHECK_SECONDS
+        self._memory_check_at = clock.now() + MEMORY_CHECK_SECONDS
         if (used := resident_megabytes()) > self._max_megabytes:
             logger.info("This child uses %d MB, more than --max-memory allows, and stops claiming jobs.", used)
             return True

@@ -10,11 +10,11 @@ before they expire.
 
 import logging
 import os
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import TextIO
 
+from django_pgqueue.core import clock
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.protocol import (
@@ -65,12 +65,12 @@ class StatusReporter:
 
     def claimed(self, *, is_full: bool) -> None:
         """Record a claim. If it got all the jobs it asked for (*is_full*), send MORE_JOBS, subject to throttling."""
-        self.next_at = max(time.monotonic(), self._more_jobs_allowed_at) if is_full else float("inf")
+        self.next_at = max(clock.now(), self._more_jobs_allowed_at) if is_full else float("inf")
         self.send_due()
 
     def send_due(self) -> None:
         """Send a throttled MORE_JOBS if it is due."""
-        now = time.monotonic()
+        now = clock.now()
         if now >= self.next_at:
             self.next_at = float("inf")
             self._more_jobs_allowed_at = now + MORE_JOBS_INTERVAL_SECONDS

@@ -6,10 +6,10 @@ admits the group's next job and claims it. Other checks and offers are discovere
 a group cost no extra statement.
 """
 
-import time
 from collections import Counter
 from collections.abc import Sequence
 
+from django_pgqueue.core import clock
 from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.base import Connection
@@ -41,15 +41,15 @@ class AdmissionChecker:
     """
     Schedule and run the admission checks of one control loop.
 
-    The loop's scans set *clock*. *queues* are the queues that it claims from; they change when a queue is paused.
+    The loop's scans set *database_clock*. It claims from *queues*, which change when a queue is paused.
     """
 
-    def __init__(self, clock: DatabaseClock, queues: Queues) -> None:
+    def __init__(self, database_clock: DatabaseClock, queues: Queues) -> None:
         self.queues = queues
         self.next_at = INFINITY  # when a check is due; monotonic, like all times ending in _at
         self.accept_at = INFINITY  # when an offer can be accepted
         self.are_in_use = False  # whether the last scan saw any check, due or not
-        self._clock = clock
+        self._database_clock = database_clock
         self._admitted: Counter[str] = Counter()
         self._cursor = -INFINITY  # by the database clock
         self._full_scan_at = 0.0
@@ -64,11 +64,11 @@ class AdmissionChecker:
     @property
     def since(self) -> float:
         """Where a scan starts searching for checks, by the database clock."""
-        return self._cursor if self._is_expensive and time.monotonic() < self._full_scan_at else -INFINITY
+        return self._cursor if self._is_expensive and clock.now() < self._full_scan_at else -INFINITY
 
     def learn(self, scanned: ScanResult) -> None:
         """Record the earliest check and the oldest offer that a scan found."""
-        offset = time.monotonic() - scanned.clock
+        offset = clock.now() - scanned.clock
         self.are_in_use = scanned.check_due_at < INFINITY
         self.next_at = max(scanned.check_due_at + offset, self._backoff_until)
         self.accept_at = scanned.offered_at + ACCEPT_AFTER_SECONDS + offset
@@ -76,7 +76,7 @@ class AdmissionChecker:
 
     def is_due(self, wanted: int = 0) -> bool:
         """Return whether a transaction that claims *wanted* jobs should also run admission checks."""
-        return time.monotonic() >= min(self.next_at, self.accept_at if wanted else INFINITY)
+        return clock.now() >= min(self.next_at, self.accept_at if wanted else INFINITY)
 
     def wake(self) -> None:
         """Run checks in the next transaction, because a job in a concurrency group has ended."""
@@ -94,10 +94,10 @@ class AdmissionChecker:
 
     def check(self, connection: WatchedConnection, wanted: int) -> admission.Admission:
         """Accept up to *wanted* offers, then admit the jobs for which there is capacity."""
-        if wanted and time.monotonic() >= self.accept_at:
+        if wanted and clock.now() >= self.accept_at:
             accepted = offers.accept(connection, wanted, self.queues.names_to_scan, self.queues.excluded)
             self.accept_at = 0.0 if accepted == wanted else INFINITY
-        began, now = time.monotonic(), self._clock.now()
+        began, now = clock.now(), self._database_clock.now()
         is_full_scan = began >= self._full_scan_at
         since = -INFINITY if is_full_scan else self._cursor
         result = admission.admit(
@@ -109,9 +109,9 @@ class AdmissionChecker:
             self._full_scan_at = began + min(PAUSE_FACTOR * result.scan_seconds, MAX_PAUSE_SECONDS)
         self._cursor = now - OVERLAP_SECONDS if result.backlog_since is None else result.backlog_since - 0.001
         self._advance_cursors(connection, result.jobs)
-        self.next_at = time.monotonic() + result.next_check_in
+        self.next_at = clock.now() + result.next_check_in
         if result.has_offered:
-            self.accept_at = min(self.accept_at, time.monotonic() + ACCEPT_AFTER_SECONDS)
+            self.accept_at = min(self.accept_at, clock.now() + ACCEPT_AFTER_SECONDS)
         return result
 
     def _advance_cursors(self, connection: Connection, jobs: Sequence[admission.Admitted]) -> None:
@@ -137,7 +137,7 @@ class AdmissionChecker:
         If the database refused to write a row (*is_refused*), the next checks isolate errors. If they fail too, back
         off so that other jobs keep running.
         """
-        now = time.monotonic()
+        now = clock.now()
         is_repeated = is_refused and now < self._isolate_errors_until
         if not is_repeated:
             self._error_backoff.reset()

@@ -7,13 +7,13 @@ ends between two of the supervisor's polls.
 """
 
 import logging
-import time
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from operator import attrgetter
 
 import psycopg
 
+from django_pgqueue.core import clock
 from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.core.outcomes import UNAVAILABLE_SECONDS, Claim, ClaimedJob, Released
 from django_pgqueue.db import paused_queues
@@ -86,7 +86,7 @@ class CircuitBreaker:
         }
         self._probes = {probe: queue_name for probe, queue_name in self._probes.items() if queue_name in unavailable}
         self.to_probe = unavailable - {pause.queue_name for pause in pauses if not pause.is_outage}
-        self.poll_at = time.monotonic() + min(self._config.poll, POLL_INTERVAL_SECONDS) if unavailable else INFINITY
+        self.poll_at = clock.now() + min(self._config.poll, POLL_INTERVAL_SECONDS) if unavailable else INFINITY
 
     def claim(self, connection: Connection, names: OwnerNames, excluded_ids: Collection[int]) -> list[ClaimedJob]:
         """Claim a probe if one is due and no other child has taken it. Skip the jobs in *excluded_ids*."""

@@ -7,12 +7,12 @@ therefore scans when it has probably emptied the ranges it knows, and goes idle 
 """
 
 import random
-import time
 from collections.abc import Sequence
 from enum import Enum, auto
 
 import psycopg
 
+from django_pgqueue.core import clock
 from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.core.outcomes import ClaimedJob
 from django_pgqueue.db.claim import claim, claim_isolating_errors
@@ -154,12 +154,12 @@ class Claimer:
     def is_drained(self) -> bool:
         """Whether no job is due. Jobs locked by another transaction count as due."""
         checker = self.admission_checker
-        is_admission_idle = checker.next_at > time.monotonic() + 0.1 and checker.accept_at == float("inf")
+        is_admission_idle = checker.next_at > clock.now() + 0.1 and checker.accept_at == float("inf")
         return self._mode is Mode.IDLE and not self._cursors.any_due() and is_admission_idle
 
     def claim(self, connection: psycopg.Connection, names: OwnerNames, wanted: int) -> list[ClaimedJob]:
         """Claim up to *wanted* jobs under the current name in *names*, unless a scan shows that there are none."""
-        began = time.monotonic()
+        began = clock.now()
         self.lease_expires_at = began + self._config.lease
         if self._mode is Mode.ISOLATING:
             return self._claim_isolating_errors(connection, names, min(wanted, MAX_ISOLATING_JOBS))
@@ -188,7 +188,7 @@ class Claimer:
             self._set_mode(Mode.SCANNING, self._throttle.later_at)
         else:
             self.idle_since = began
-            self._set_mode(Mode.IDLE, time.monotonic() + self._idle_seconds())
+            self._set_mode(Mode.IDLE, clock.now() + self._idle_seconds())
         return jobs
 
     def _may_scan_after_empty_claim(self) -> bool:
@@ -204,7 +204,7 @@ class Claimer:
         interval = self._config.poll
         if not self._config.burst and not self._cursors.any_due():
             interval = max(interval, IDLE_POLL_SECONDS)
-        check_in = max(min(self.admission_checker.next_at, self.admission_checker.accept_at) - time.monotonic(), 0.0)
+        check_in = max(min(self.admission_checker.next_at, self.admission_checker.accept_at) - clock.now(), 0.0)
         return min(interval * random.uniform(0.8, 1.2), self._cursors.next_due_in(), check_in)
 
     def _scan_and_claim(self, connection: psycopg.Connection, names: OwnerNames, wanted: int) -> list[ClaimedJob]:
@@ -214,7 +214,7 @@ class Claimer:
         return self._claim(connection, names, wanted) if has_seen_any else []
 
     def _claim(self, connection: psycopg.Connection, names: OwnerNames, wanted: int) -> list[ClaimedJob]:
-        began = time.monotonic()
+        began = clock.now()
         names.claiming()
         jobs = claim(
             connection,
@@ -226,23 +226,23 @@ class Claimer:
             express_first=self._express.is_next,
         )
         in_order = self._express.claimed(jobs, wanted)  # express jobs must not advance a cursor
-        self._scanner.claimed(in_order, wanted - len(jobs) + len(in_order), time.monotonic() - began)
+        self._scanner.claimed(in_order, wanted - len(jobs) + len(in_order), clock.now() - began)
         self.quarantine.written(job.id for job in jobs)
         return jobs
 
     def _claim_isolating_errors(
         self, connection: psycopg.Connection, names: OwnerNames, wanted: int
     ) -> list[ClaimedJob]:
-        began = time.monotonic()
+        began = clock.now()
         names.claiming()
         jobs, refused = claim_isolating_errors(
             connection, self._cursors.ranges(), names.current, wanted, self._config.lease, self.quarantine.excluded_ids
         )
         self.quarantine.add(refused)
-        self._scanner.claimed(jobs, len(jobs), time.monotonic() - began)
+        self._scanner.claimed(jobs, len(jobs), clock.now() - began)
         if refused and not jobs:
             # Back off: a broken trigger refuses every job.
-            self._set_mode(Mode.ISOLATING, time.monotonic() + self._error_backoff.next())
+            self._set_mode(Mode.ISOLATING, clock.now() + self._error_backoff.next())
         else:
             self._error_backoff.reset()
             self._set_mode(Mode.ISOLATING if refused else Mode.WOKEN)  # more jobs may be waiting

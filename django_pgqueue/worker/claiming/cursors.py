@@ -9,10 +9,10 @@ transactions. The `Scanner` finds the rest and rewinds the cursor.
 Positions use the database clock.
 """
 
-import time
 from bisect import bisect_left, insort
 from collections.abc import Collection, Sequence, Set
 
+from django_pgqueue.core import clock
 from django_pgqueue.core.outcomes import ClaimedJob
 from django_pgqueue.db.scan import QueueRange, ScanResult
 
@@ -39,10 +39,10 @@ class DatabaseClock:
         self._offset = 0.0  # from the monotonic clock
 
     def set(self, now: float) -> None:
-        self._offset = now - time.monotonic()
+        self._offset = now - clock.now()
 
     def now(self) -> float:
-        return time.monotonic() + self._offset
+        return clock.now() + self._offset
 
 
 class Cursors:
@@ -92,7 +92,7 @@ class Cursors:
         newest = jobs if len(self._ranges) > 1 else jobs[-1:]
         last = {(job.queue_name, job.priority): (job.available_at, job.id) for job in newest}
         for key in last:
-            self._used_at[key] = (self._used_at.get(key, NEVER_USED)[1], time.monotonic())
+            self._used_at[key] = (self._used_at.get(key, NEVER_USED)[1], clock.now())
         if self._before_scan and len(jobs) < wanted:
             # The claim read every range to its end. A job that the scan saw but the claim didn't get is locked,
             # possibly for hours, so restore the cursor.
@@ -139,7 +139,7 @@ class Cursors:
         self._known_until = scanned.until
         recent = scanned.clock - SHORT_TRANSACTION_SECONDS
         firsts = {(queue_range.queue_name, queue_range.priority): queue_range for queue_range in scanned.ranges}
-        now = time.monotonic()
+        now = clock.now()
         for key, first in firsts.items():
             self._seen_at[key] = now
             self.rewind(first)
@@ -167,7 +167,7 @@ class Cursors:
         self._ranges[key] = found._replace(cursor_at=cursor_at, cursor_id=cursor_id)
         if queue_range is not None:
             self._before_scan.setdefault(key, (queue_range.cursor_at, queue_range.cursor_id))
-        self._seen_at.setdefault(key, time.monotonic())
+        self._seen_at.setdefault(key, clock.now())
         if cursor_at > -INFINITY:
             self.oldest = min(self.oldest, cursor_at)
         return True
@@ -194,7 +194,7 @@ class Cursors:
         dormant = self.dormant(seconds) - crowded
         kept = sorted(dormant & self._used_at.keys(), key=self._used_at.__getitem__, reverse=True)
         if not keep_used:
-            since = time.monotonic() - ACTIVE_SECONDS
+            since = clock.now() - ACTIVE_SECONDS
             kept = [key for key in kept[:MAX_ACTIVE_RANGES] if self._used_at[key][0] > since]
         for key in dormant.difference(kept):
             self._forget(key)

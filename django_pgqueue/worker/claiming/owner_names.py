@@ -5,8 +5,7 @@ If the connection is lost during COMMIT, the child can't know whether its claim 
 a new name and, once it has reconnected, releases the unconfirmed jobs that are claimed under the old one.
 """
 
-import time
-
+from django_pgqueue.core import clock
 from django_pgqueue.core.queues import worker_name_from_owner
 
 
@@ -44,11 +43,11 @@ class OwnerNames:
             self._number += 1
             self._is_claiming = False
         # The server may still be running the last statement of the old connection. That ends within a lease.
-        self._old = dict.fromkeys(self._old, time.monotonic() + self._lease)
+        self._old = dict.fromkeys(self._old, clock.now() + self._lease)
 
     def old(self) -> list[str]:
         """Return the old names whose jobs must be released."""
-        now = time.monotonic()
+        now = clock.now()
         self._old = {name: until for name, until in self._old.items() if until > now}
         return list(self._old)
 

@@ -16,10 +16,10 @@ Scans and claims also visit every known range. If many ranges are *dormant*, whi
 jobs, the scanner drops them, and scans with a lookahead (see `db.scan`) find each again shortly before a job is due.
 """
 
-import time
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 
+from django_pgqueue.core import clock
 from django_pgqueue.core.outcomes import ClaimedJob
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.base import Connection
@@ -101,11 +101,11 @@ class Scanner:
         Known ranges are read within the lookback window, or from their beginning if *full* is true.
         """
         cursors = self.cursors
-        began = time.monotonic()
+        began = clock.now()
         since = -INFINITY if full else cursors.clock.now() - self._lookback.seconds
         windows = [ScanWindow(each.queue_name, each.priority, min(since, each.cursor_at)) for each in cursors.known]
         scanned = self._query(connection, windows)
-        took = time.monotonic() - began
+        took = clock.now() - began
         cursors.clock.set(scanned.clock)
         self.admission_checker.learn(scanned)
         index_seconds = self._index_seconds(connection, took)
@@ -126,12 +126,12 @@ class Scanner:
         if not self._lookback.is_slice_due():
             return False
         cursors = self.cursors
-        began = time.monotonic()
+        began = clock.now()
         since, until = self._lookback.next_slice(cursors.clock.now(), cursors.oldest)
         windows = [ScanWindow(each.queue_name, each.priority, since, until) for each in cursors.known]
         scanned = self._query(connection, windows)
         are_late = [cursors.rewind(found) for found in scanned.ranges]
-        took = time.monotonic() - began
+        took = clock.now() - began
         self._lookback.record_slice(since, took, self._index_seconds(connection, took))
         return any(are_late)
 
@@ -149,7 +149,7 @@ class Scanner:
 
     def _adjust_lookahead(self, connection: Connection, took: float) -> None:
         """Start using a lookahead if there are many ranges. Stop if it is the reason that a scan *took* longer."""
-        lookahead, began = self._lookahead, time.monotonic()
+        lookahead, began = self._lookahead, clock.now()
         if lookahead.is_suspect(took):
             lookahead.record_overhead(min(self._measure_overhead(connection), took))
         elif lookahead.may_start() and self._has_many_ranges(set()):
@@ -157,7 +157,7 @@ class Scanner:
             if self._has_many_ranges(lookahead.crowded):
                 lookahead.start(self._measure_overhead(connection))
             else:
-                lookahead.stop(time.monotonic() - began)
+                lookahead.stop(clock.now() - began)
 
     def _has_many_ranges(self, ignored: set[Key]) -> bool:
         return max(len(self._queues.named), len(self.cursors.dormant(LOOKAHEAD_SECONDS) - ignored)) > MANY_RANGES
@@ -170,17 +170,17 @@ class Scanner:
         occasionally by scanning empty windows.
         """
         self._overhead_seconds = min(self._overhead_seconds, took)
-        now = time.monotonic()
+        now = clock.now()
         if took - self._overhead_seconds > EXPENSIVE_SECONDS and now >= self._measure_at:
             self._measure_at = now + MEASURE_AGAIN_SECONDS
             self._overhead_seconds = min(self._measure_overhead(connection), took)
         return took - self._overhead_seconds
 
     def _measure_overhead(self, connection: Connection) -> float:
-        began = time.monotonic()
+        began = clock.now()
         empty_windows = [ScanWindow(each.queue_name, each.priority, since=INFINITY) for each in self.cursors.known]
         self._query(connection, empty_windows)
-        return time.monotonic() - began
+        return clock.now() - began
 
 
 class Lookahead:
@@ -201,7 +201,7 @@ class Lookahead:
         self._measure_at = 0.0  # monotonic
 
     def may_start(self) -> bool:
-        return self.seconds is None and time.monotonic() >= self._may_start_at
+        return self.seconds is None and clock.now() >= self._may_start_at
 
     def start(self, overhead_seconds: float) -> None:
         """Start ignoring dormant ranges. Until now, scans had an overhead of *overhead_seconds*."""
@@ -212,15 +212,15 @@ class Lookahead:
     def stop(self, wasted_seconds: float) -> None:
         """Stop ignoring dormant ranges, for a time that is proportional to *wasted_seconds*."""
         self.seconds = None
-        self._may_start_at = time.monotonic() + min(RETRY_FACTOR * wasted_seconds, MAX_RETRY_SECONDS)
+        self._may_start_at = clock.now() + min(RETRY_FACTOR * wasted_seconds, MAX_RETRY_SECONDS)
 
     def is_suspect(self, took: float) -> bool:
         """Return whether to measure the overhead after a scan that *took* this many seconds."""
-        return self.seconds is not None and took > self._max_overhead_seconds and time.monotonic() >= self._measure_at
+        return self.seconds is not None and took > self._max_overhead_seconds and clock.now() >= self._measure_at
 
     def record_overhead(self, seconds: float) -> None:
         """Stop if an overhead of *seconds* is more than it was without the lookahead."""
-        self._measure_at = time.monotonic() + MEASURE_AGAIN_SECONDS
+        self._measure_at = clock.now() + MEASURE_AGAIN_SECONDS
         if seconds > self._max_overhead_seconds:
             self.stop(seconds)
 
@@ -240,25 +240,25 @@ class ScanThrottle:
 
     def may_scan(self) -> bool:
         """Return whether an idle child may scan again."""
-        return time.monotonic() >= self._may_scan_at
+        return clock.now() >= self._may_scan_at
 
     def must_scan(self) -> bool:
         """Return whether even a busy child should scan, to find new ranges and late commits."""
-        return time.monotonic() >= self._must_scan_at
+        return clock.now() >= self._must_scan_at
 
     @property
     def soon_at(self) -> float:
         """When to continue after a claim that may have left jobs. If it's too early to scan, the child claims again."""
-        return min(self._may_scan_at, time.monotonic() + self._processes * MIN_IDLE_PAUSE_SECONDS)
+        return min(self._may_scan_at, clock.now() + self._processes * MIN_IDLE_PAUSE_SECONDS)
 
     @property
     def later_at(self) -> float:
         """When to continue after a claim that probably left no jobs. A scan is allowed by then."""
-        return max(self._may_scan_at, time.monotonic() + self._processes * MIN_IDLE_PAUSE_SECONDS)
+        return max(self._may_scan_at, clock.now() + self._processes * MIN_IDLE_PAUSE_SECONDS)
 
     def record_scan(self, seconds: float) -> None:
         """Start a pause after a scan that took *seconds*."""
-        now = time.monotonic()
+        now = clock.now()
         self._may_scan_at = now + self._processes * MIN_IDLE_PAUSE_SECONDS
         self._must_scan_at = now + self._processes * MIN_BUSY_PAUSE_SECONDS
         # Use the faster of the last two scans, because a single one may be slow by chance.
@@ -267,7 +267,7 @@ class ScanThrottle:
 
     def add_cost(self, seconds: float) -> None:
         """Extend the pause to account for work that took *seconds*."""
-        now = time.monotonic()
+        now = clock.now()
         cost = min(max(seconds - FREE_SECONDS, 0.0), MAX_COST_SECONDS)
         self._may_scan_at = max(self._may_scan_at, now + self._processes * IDLE_FACTOR * cost)
         self._must_scan_at = max(self._must_scan_at, now + self._processes * BUSY_FACTOR * cost)
@@ -300,7 +300,7 @@ class Lookback:
 
         The window becomes unlimited once it exceeds *age_of_oldest*, the age in seconds of the earliest known position.
         """
-        now = time.monotonic()
+        now = clock.now()
         was_expensive, self._was_expensive = self._was_expensive, index_seconds > EXPENSIVE_SECONDS
         if was_expensive and self._was_expensive:
             shorter = MIN_LOOKBACK_SECONDS if self.seconds == INFINITY else self.seconds / GROWTH
@@ -314,7 +314,7 @@ class Lookback:
     # ---- Slices before the window
 
     def is_slice_due(self) -> bool:
-        return self.is_limited and time.monotonic() >= self._next_slice_at
+        return self.is_limited and clock.now() >= self._next_slice_at
 
     def next_slice(self, now: float, oldest: float) -> tuple[float, float]:
         """Return the start and end of the next slice. All four times use the database clock."""
@@ -327,4 +327,4 @@ class Lookback:
         self._slice_until = None if since == -INFINITY else since
         self._slice_width *= max(min(SLICE_SECONDS / max(index_seconds, 1e-6), GROWTH), 1 / GROWTH)
         pause = max(MIN_BUSY_PAUSE_SECONDS, BUSY_FACTOR / 2 * took)
-        self._next_slice_at = time.monotonic() + self._processes * pause
+        self._next_slice_at = clock.now() + self._processes * pause

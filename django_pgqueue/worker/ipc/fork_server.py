@@ -27,6 +27,7 @@ import time
 from contextlib import suppress
 from typing import IO, Any
 
+from django_pgqueue.core import clock
 from django_pgqueue.worker.config import WorkerConfig
 
 from .process import Launcher, Process, run_entry
@@ -127,7 +128,7 @@ class ForkServer(Launcher):
 
     def _check_loading(self, server: "_Server") -> None:
         if not server.has_replied():
-            if time.monotonic() - server.started_at > LOAD_SECONDS:
+            if clock.now() - server.started_at > LOAD_SECONDS:
                 self._disable(f"the project is still being imported after {LOAD_SECONDS:.0f} s")
             return
         try:
@@ -159,7 +160,7 @@ class _Server:
     """One server process and the socket to it. It *is_ready* once it has imported the project."""
 
     def __init__(self, config: WorkerConfig) -> None:
-        self.started_at = time.monotonic()
+        self.started_at = clock.now()
         self.is_ready = False
         self._socket, theirs = socket.socketpair()
         self._socket.settimeout(REPLY_SECONDS)
@@ -214,9 +215,9 @@ class ForkedProcess:
             return self._exit_code
 
     def wait(self, timeout: float) -> int:
-        deadline = time.monotonic() + timeout
+        deadline = clock.now() + timeout
         while (exit_code := self.poll()) is None:
-            if time.monotonic() >= deadline:
+            if clock.now() >= deadline:
                 raise subprocess.TimeoutExpired(f"child {self.pid}", timeout)
             time.sleep(EXIT_POLL_SECONDS)
         return exit_code

@@ -6,9 +6,9 @@ statistics. While the pipe is full, the counters keep accumulating.
 """
 
 import os
-import time
 from contextlib import suppress
 
+from django_pgqueue.core import clock
 from django_pgqueue.core.counters import TaskCounters
 
 SEND_SECONDS = 1.0
@@ -29,8 +29,8 @@ class StatsSender:
 
     def send_due(self) -> None:
         """Send the counters, at most once per SEND_SECONDS."""
-        if (self.stats or self._unsent) and time.monotonic() >= self._next_at:
-            self._next_at = time.monotonic() + SEND_SECONDS
+        if (self.stats or self._unsent) and clock.now() >= self._next_at:
+            self._next_at = clock.now() + SEND_SECONDS
             self.send()
 
     def send(self) -> None:

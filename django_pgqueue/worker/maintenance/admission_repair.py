@@ -1,9 +1,9 @@
 """The maintenance routine that releases blocked jobs which have no admission check. See `db.limits.repair`."""
 
 import logging
-import time
 from collections.abc import Sequence
 
+from django_pgqueue.core import clock
 from django_pgqueue.db.limits import repair
 
 from .session import MaintenanceSession
@@ -26,19 +26,19 @@ class AdmissionRepair:
 
     def repair(self) -> float:
         """Run the next step of a pass. Return the seconds until the following step."""
-        began = time.monotonic()
+        began = clock.now()
         if self._before is None:
             self._began = began
             with self._session.single() as connection:
                 if not repair.is_needed(connection, self._name):
                     return PAUSE_SECONDS
             if self._repair_rows() == BATCH:
-                return time.monotonic() - began
+                return clock.now() - began
         with self._session.transaction() as connection:
             repaired, last = repair.repair_groups(connection, self._before, BATCH)
         self._before = last
         _log("Released blocked jobs for which no admission check was pending, in %s.", repaired)
-        now = time.monotonic()
+        now = clock.now()
         return max(now - began, 0.0 if last else self._began + PAUSE_SECONDS - now)
 
     def _repair_rows(self) -> int:

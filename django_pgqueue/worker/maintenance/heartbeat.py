@@ -9,10 +9,10 @@ soon instead of waiting for the next renewal.
 """
 
 import random
-import time
 from collections import Counter
 from collections.abc import Callable, Sequence
 
+from django_pgqueue.core import clock
 from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.db import leases
@@ -34,7 +34,7 @@ class Heartbeat:
         self, config: WorkerConfig, session: MaintenanceSession, children: Callable[[], list[ChildProcess]]
     ) -> None:
         self.quarantine = Quarantine("renewed")
-        self.renewed_at = time.monotonic()
+        self.renewed_at = clock.now()
         self._config = config
         self._session = session
         self._children = children
@@ -44,13 +44,13 @@ class Heartbeat:
 
     def renew(self) -> float:
         """Renew all leases. Return the seconds until the next renewal."""
-        began = time.monotonic()
+        began = clock.now()
         self._publish_claim_deadline()  # before anything can fail: a child may have just started
         self._skipped = []
         self._retry_pause.reset()
         for child in self._children():
-            self._renew_leases_of(child, [held.claim for held in child.held()], time.monotonic() + self._config.lease)
-        self.renewed_at = time.monotonic()
+            self._renew_leases_of(child, [held.claim for held in child.held()], clock.now() + self._config.lease)
+        self.renewed_at = clock.now()
         if not self._session.is_unavailable:  # with no claims, nothing was sent, so an outage may still be going on
             self._children_claim_until = began + self._config.lease
             self._publish_claim_deadline()

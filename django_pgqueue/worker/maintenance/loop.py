@@ -15,7 +15,6 @@ import os
 import random
 import socket
 import threading
-import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict
@@ -23,6 +22,7 @@ from queue import SimpleQueue
 
 import psycopg
 
+from django_pgqueue.core import clock
 from django_pgqueue.db import workers
 from django_pgqueue.db.base import is_lock_conflict, is_privilege_missing, is_schema_missing
 from django_pgqueue.db.leases import Running
@@ -83,7 +83,7 @@ class MaintenanceThread(RestartingThread):
         self._is_check_requested = False
         self._checked_at = 0.0
         self._not_ready: set[Routine] = set()
-        self._loop_ok_at = time.monotonic()
+        self._loop_ok_at = clock.now()
 
         self.stats_writer = StatsWriter(self.session)
         self._dead_letters = DeadLetters(children)
@@ -142,11 +142,11 @@ class MaintenanceThread(RestartingThread):
 
     def work(self) -> None:
         # An outage may have just ended, in which case other workers are still reconnecting.
-        self.session.reconnected_at = time.monotonic()
+        self.session.reconnected_at = clock.now()
         while not self._is_stopping or self._dead_children or not self._reported_deaths.empty():
             self._handle_requests()
             routines = [self._recovering] if self._is_stopping else self._routines
-            now = time.monotonic()
+            now = clock.now()
             due = next((routine for routine in routines if routine.next_at <= now), None)
             if due is not None:
                 self._do(due)
@@ -181,7 +181,7 @@ class MaintenanceThread(RestartingThread):
             pause = routine.errors.failed(error)
         if was_unavailable and not self.session.is_unavailable:
             self._renewing.next_at = 0.0  # the children can't claim until leases have been renewed
-        routine.next_at = time.monotonic() + pause
+        routine.next_at = clock.now() + pause
 
     def _run_if_ready(self, routine: Routine) -> float:
         try:
@@ -208,11 +208,11 @@ class MaintenanceThread(RestartingThread):
 
     def _renew(self) -> float:
         pause = self._heartbeat.renew()
-        self._retrying_renewal.next_at = time.monotonic() + self._heartbeat.retry_in
+        self._retrying_renewal.next_at = clock.now() + self._heartbeat.retry_in
         return pause
 
     def _check_claims(self) -> float:
-        self._checked_at = time.monotonic()
+        self._checked_at = clock.now()
         self._heartbeat.check()
         return NEVER  # until check_claims() is called
 
@@ -242,7 +242,7 @@ class MaintenanceThread(RestartingThread):
             queues=str(config.queues),
             serves=json.dumps(asdict(config.queues)),
             concurrency=config.slots,
-            seconds_since_loop=time.monotonic() - self._last_healthy_iteration(),
+            seconds_since_loop=clock.now() - self._last_healthy_iteration(),
             max_connections=config.connections,
             drained_at=self._drain.drained_at,
             is_claiming=self._is_claiming(),

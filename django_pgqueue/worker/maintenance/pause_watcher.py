@@ -8,10 +8,10 @@ that it is no longer claiming.
 """
 
 import logging
-import time
 from collections.abc import Callable, Iterable
 from datetime import datetime
 
+from django_pgqueue.core import clock
 from django_pgqueue.db import paused_queues, workers
 from django_pgqueue.db.connection import Session
 from django_pgqueue.worker.config import WorkerConfig
@@ -38,7 +38,7 @@ class Drain:
         was_drained, self.drained_at = self.drained_at is not None, drained_at
         if was_drained == (drained_at is not None):
             return
-        self.requested_at = 0.0 if was_drained else time.monotonic()
+        self.requested_at = 0.0 if was_drained else clock.now()
         self._on_change()
         if was_drained:
             logger.info("This worker was resumed and claims jobs again.")

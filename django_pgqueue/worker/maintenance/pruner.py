@@ -11,10 +11,10 @@ quarantined.
 
 import logging
 import random
-import time
 
 import psycopg
 
+from django_pgqueue.core import clock
 from django_pgqueue.db import effects, pruning
 from django_pgqueue.db.base import is_row_error
 from django_pgqueue.worker.config import WorkerConfig
@@ -70,7 +70,7 @@ class Pruner:
         """Delete the old jobs in the next slice. Return the seconds until the following slice."""
         if self._config.retention is None:
             return PRUNE_PAUSE_SECONDS
-        began = time.monotonic()
+        began = clock.now()
         try:
             pruned = self._prune_slice(self._config.retention)
         except psycopg.Error as error:
@@ -89,7 +89,7 @@ class Pruner:
             logger.debug("Deleted %d done jobs.", pruned.deleted)
         if pruned.finished or pruned.last_id is None:
             self._rows = PRUNE_ROWS
-        return self._scan.advance(pruned, time.monotonic() - began)
+        return self._scan.advance(pruned, clock.now() - began)
 
     def _prune_slice(self, older_than: float) -> pruning.Pruned:
         kept = [*self.quarantine.excluded_ids]
@@ -123,9 +123,9 @@ class EffectPruner:
 
     def prune(self) -> float:
         """Delete the expired effects in the next slice. Return the seconds until the following slice."""
-        began = time.monotonic()
+        began = clock.now()
         with self._session.single() as connection:
             pruned = effects.prune(connection, self._scan.after, PRUNE_ROWS)
         if pruned.deleted:
             logger.debug("Deleted %d effects.", pruned.deleted)
-        return self._scan.advance(pruned, time.monotonic() - began)
+        return self._scan.advance(pruned, clock.now() - began)

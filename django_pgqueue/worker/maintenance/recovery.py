@@ -16,14 +16,13 @@ has a live child send ``task_finished`` for it.
 import logging
 import random
 import signal
-import time
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple
 
-from django_pgqueue.core import backoff
+from django_pgqueue.core import backoff, clock
 from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Released
 from django_pgqueue.core.states import AttemptOutcome
@@ -107,7 +106,7 @@ class _PendingRecovery:
 
     def __init__(self, child: DeadChild, lease: float) -> None:
         self.child = child
-        self.until = time.monotonic() + lease  # after that, its leases have expired and DeadWorkers takes over
+        self.until = clock.now() + lease  # after that, its leases have expired and DeadWorkers takes over
         self.next_at = 0.0
         self.pause = DoublingDelay(FIRST_PAUSE_SECONDS, MAX_PAUSE_SECONDS)
 
@@ -138,7 +137,7 @@ class DeadChildren:
 
     def recover_next(self) -> float:
         """Recover the jobs of the child that is due first. Return the seconds until the next one is due."""
-        now = time.monotonic()
+        now = clock.now()
         self._pending = [each for each in self._pending if each.until > now]
         if not self._pending:
             return MAX_PAUSE_SECONDS
@@ -147,7 +146,7 @@ class DeadChildren:
             pending.next_at = now + pending.pause.next()  # set first, so that a failure doesn't starve the others
             if self.recover(pending.child):
                 self._pending.remove(pending)
-        return max(min((each.next_at for each in self._pending), default=now) - time.monotonic(), 0.0)
+        return max(min((each.next_at for each in self._pending), default=now) - clock.now(), 0.0)
 
     def recover(self, child: DeadChild) -> bool:
         """End all current claims of *child*. Return whether recovery is complete: no more claims can appear."""
@@ -233,7 +232,7 @@ class DeadWorkers:
         """Recover jobs whose leases have expired. Return the seconds until the next scan."""
         if wait := self._seconds_to_wait():
             return wait
-        began = time.monotonic()
+        began = clock.now()
         # Leases that had expired by the last scan were recovered then, unless their rows were locked.
         is_full_scan = self._full_scan_at < max(began - FULL_SCAN_SECONDS, self._session.reconnected_at)
         lookback = None if is_full_scan else began - self._scanned_at + self._config.lease
@@ -260,12 +259,12 @@ class DeadWorkers:
         After a database outage, the leases of live workers have expired too. This worker first renews its own leases,
         and gives the others time to reconnect.
         """
-        if time.monotonic() - self._heartbeat.renewed_at > self._config.renewal_interval * 1.5:
+        if clock.now() - self._heartbeat.renewed_at > self._config.renewal_interval * 1.5:
             return RECOVERY_PAUSE_SECONDS
         if self._session.is_unavailable:
             with self._session.transaction():  # only tests whether the outage is over
                 pass
-        return max(self._session.reconnected_at + self._session.reconnect_seconds - time.monotonic(), 0.0)
+        return max(self._session.reconnected_at + self._session.reconnect_seconds - clock.now(), 0.0)
 
     def _recover(self, lookback: float | None) -> tuple[list[Running], list[Running]]:
         """Return up to RECOVERY_ROWS jobs with expired leases, and those of them that were recovered."""

@@ -19,7 +19,6 @@ The supervisor runs no project code. Its children write the code's declarations 
 """
 
 import logging
-import time
 from collections.abc import Callable, Iterable, Sequence
 from datetime import datetime, timedelta
 from functools import partial
@@ -27,6 +26,7 @@ from typing import NamedTuple
 
 import psycopg
 
+from django_pgqueue.core import clock
 from django_pgqueue.db import schedules
 from django_pgqueue.db.base import Connection, is_lock_conflict
 from django_pgqueue.db.batches import Refused, savepoint, write_isolating_errors
@@ -91,7 +91,7 @@ class Scheduler:
         if poll.versions != self._versions:
             return self._reconcile(poll)
         if poll.due_in is not None and poll.due_in <= 0:
-            now = time.monotonic()
+            now = clock.now()
             ids = [schedule_id for schedule_id in self._served if self._busy_until.get(schedule_id, 0.0) <= now]
             with self._session.single() as connection:
                 self._backlog = schedules.backlog(connection, ids)
@@ -208,7 +208,7 @@ class Scheduler:
         An open transaction may be holding the job's key, for example by requeuing an earlier job of that schedule.
         """
         if self._batch_size == 1:
-            self._busy_until = {**self._busy_until, locked[0]: time.monotonic() + LOCKED_PAUSE_SECONDS}
+            self._busy_until = {**self._busy_until, locked[0]: clock.now() + LOCKED_PAUSE_SECONDS}
         self._batch_size = 1
 
 

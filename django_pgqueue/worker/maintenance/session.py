@@ -2,10 +2,10 @@
 
 import logging
 import os
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from django_pgqueue.core import clock
 from django_pgqueue.db.connection import Session, WatchedConnection
 from django_pgqueue.db.reconnect import Outage
 from django_pgqueue.worker.config import WorkerConfig
@@ -20,7 +20,7 @@ class MaintenanceSession(Session):
 
     def __init__(self, config: WorkerConfig) -> None:
         # Abort an unanswered renewal early enough to retry it before the lease expires.
-        super().__init__(config.database, f"pgqueue maintenance {os.getpid()}", config.renewal_interval / 2)
+        super().__init__(config.database, f"pgqueue maintenance {os.getpid()}", config.lease / 6)
         self.is_unavailable = False
         self.reconnected_at = float("-inf")
         self.reconnect_seconds = self.max_reconnect_seconds(config.renewal_interval)
@@ -48,4 +48,4 @@ class MaintenanceSession(Session):
         self._outage.recovered()
         if self.is_unavailable:
             self.is_unavailable = False
-            self.reconnected_at = time.monotonic()
+            self.reconnected_at = clock.now()

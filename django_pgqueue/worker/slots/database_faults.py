@@ -5,13 +5,13 @@ A task's timeout is suspended while it waits for a connection. The attempt is re
 available, or if the server is no longer the primary.
 """
 
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import psycopg
 from django.db import DEFAULT_DB_ALIAS
 
+from django_pgqueue.core import clock
 from django_pgqueue.core.backoff import Backoff, DoublingDelay, constant_seconds, delay_after_loss
 from django_pgqueue.core.errors import exception_chain
 from django_pgqueue.core.outcomes import Failed, Released, Retried
@@ -62,12 +62,12 @@ class JobBorrower:
             yield
             return
         self._is_waiting = True
-        until = time.monotonic() + seconds
+        until = clock.now() + seconds
         self._move_deadline(seconds)
         try:
             yield
         finally:
-            self._move_deadline(time.monotonic() - until)
+            self._move_deadline(clock.now() - until)
             self._is_waiting = False
 
     def _move_deadline(self, seconds: float) -> None:
@@ -86,7 +86,7 @@ def refund_if_database_fault(
     error = attempted.error
     if error is None or isinstance(error, Fail) or not isinstance(attempted.outcome, Retried | Failed):
         return attempted
-    if not (reason := _describe_fault(error, database, started_at=time.monotonic() - attempted.seconds)):
+    if not (reason := _describe_fault(error, database, started_at=clock.now() - attempted.seconds)):
         return attempted
     delay = delay_after_loss(constant_seconds(backoff), job.row.attempts)
     if reason != READ_ONLY_MESSAGE:  # Long jobs may hold the connections, so the refunds must last for hours.

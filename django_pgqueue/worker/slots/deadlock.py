@@ -12,9 +12,10 @@ subprocess or a sleep. On systems other than Linux it detects nothing.
 
 import logging
 import threading
-import time
 from collections.abc import Sequence
 from pathlib import Path
+
+from django_pgqueue.core import clock
 
 from .interruption import AsyncCall
 from .job import InFlightJob
@@ -44,7 +45,7 @@ class DeadlockDetector:
         if not is_suspect or self._is_active:
             return False
         self._is_active = True
-        self._may_claim_at = time.monotonic() + SUPERVISOR_REPLY_SECONDS
+        self._may_claim_at = clock.now() + SUPERVISOR_REPLY_SECONDS
         return True
 
     def may_claim(self, now: float) -> bool:
@@ -64,7 +65,7 @@ class DeadlockDetector:
         """
         if not self._is_active or not unfinished or self.is_deadlocked:
             return False
-        now = time.monotonic()
+        now = clock.now()
         waits = _lock_waits(with_event_loop=any(isinstance(job.code, AsyncCall) for job in unfinished))
         if waits is not None and waits == self._waits:
             # Cap the interval, because the process may have been suspended since the last check.

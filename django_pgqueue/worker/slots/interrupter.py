@@ -6,10 +6,10 @@ loop cannot do this itself, because cancelling the task's statement may take sev
 """
 
 import threading
-import time
 from collections.abc import Callable
 from math import inf
 
+from django_pgqueue.core import clock
 from django_pgqueue.exceptions import Interruption, TaskTimeout
 from django_pgqueue.worker.threads import RestartingThread
 
@@ -64,31 +64,31 @@ class Interrupter(RestartingThread):
         self._interrupt_at = {job: self._interrupt_at[job] for job in running if job in self._interrupt_at}
         due: list[tuple[SyncCall | AsyncCall, type[Interruption]]] = []
         for job in running:
-            if (soft_timeout := job.soft_timeout) is not None and soft_timeout.at <= time.monotonic():
+            if (soft_timeout := job.soft_timeout) is not None and soft_timeout.at <= clock.now():
                 soft_timeout.expire()
             reason, at = self._reason_and_time(job)
             if reason is None or job.code is None or job.is_finalizing or self._is_stopping:
                 continue
             at = self._interrupt_at.setdefault(job, at)
-            if at <= time.monotonic():
-                self._interrupt_at[job] = time.monotonic() + REPEAT_SECONDS
+            if at <= clock.now():
+                self._interrupt_at[job] = clock.now() + REPEAT_SECONDS
                 due.append((job.code, reason))
         # Otherwise a waiting task could get a connection that an interruption frees, and start its query.
         for code, reason in sorted(due, key=lambda each: each[0].is_connected):
             code.interrupt(reason)
         # A committing transaction has its own timeouts, and may outlast the task's deadline.
         self._next_at = min((self._next_check_at(job) for job in running if not job.is_finalizing), default=inf)
-        return None if self._next_at == inf else max(self._next_at - time.monotonic(), 0.0)
+        return None if self._next_at == inf else max(self._next_at - clock.now(), 0.0)
 
     def _next_check_at(self, job: InFlightJob) -> float:
         if job.code is None:
-            return time.monotonic() + STARTUP_POLL_SECONDS
+            return clock.now() + STARTUP_POLL_SECONDS
         at = self._interrupt_at.get(job, job.deadline)
         return at if (soft_timeout := job.soft_timeout) is None else min(at, soft_timeout.at)
 
     def _reason_and_time(self, job: InFlightJob) -> tuple[type[Interruption] | None, float]:
         """Return the reason to interrupt the task of *job*, or ``None``, and the monotonic time at which to do it."""
-        now = time.monotonic()
+        now = clock.now()
         if job.lost_reason is not None:
             return job.lost_reason, now + job.seconds_to_notice
         if self._reason_for_all is not None:

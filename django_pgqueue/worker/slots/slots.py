@@ -14,7 +14,6 @@ jobs.
 
 import logging
 import threading
-import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import nullcontext, suppress
@@ -27,6 +26,7 @@ from queue import Empty, SimpleQueue
 from typing import Any
 
 from django_pgqueue.compat import Task
+from django_pgqueue.core import clock
 from django_pgqueue.core.backoff import Backoff
 from django_pgqueue.core.errors import may_get_ctrl_c
 from django_pgqueue.core.job_result import Progress
@@ -330,7 +330,7 @@ class _SlotExecutor(attempt.Executor):
     def is_lost(self) -> bool:
         """Return whether the claim is lost, or may be because its lease has not been renewed in time."""
         job, vitals = self._job, self._slots.claim_table.vitals()
-        return job.is_lost or time.monotonic() > max(job.lease_expires_at, vitals.leased_until)
+        return job.is_lost or clock.now() > max(job.lease_expires_at, vitals.leased_until)
 
     def reason(self) -> type[Interruption] | None:
         return None if self._job.code is None else self._job.code.reason
@@ -341,7 +341,7 @@ class _SlotExecutor(attempt.Executor):
         job.polls_cancelled = task.takes_context and options_of(task).polls_cancelled
         job.code = code
         if (timeout := options_of(task).timeout) is not None:
-            self._slots.set_deadline(job, time.monotonic() + timeout)
+            self._slots.set_deadline(job, clock.now() + timeout)
 
 
 def _fail_after_slot_error(job: InFlightJob, error: BaseException) -> FinishedAttempt:

@@ -6,12 +6,12 @@ connection unusable for the task's cleanup, so the statement is cancelled and an
 """
 
 import threading
-import time
 from collections.abc import Callable
 from contextlib import ExitStack
 from math import inf
 from typing import Any
 
+from django_pgqueue.core import clock
 from django_pgqueue.execution.connections import thread_wrappers
 
 from .interruption import SyncCall
@@ -23,7 +23,7 @@ class SoftTimeout:
     """Raises *exception_class* in the task of *code*. The interrupter calls `expire` at the monotonic time *at*."""
 
     def __init__(self, code: SyncCall, seconds: float, exception_class: type[BaseException]) -> None:
-        self.at = time.monotonic() + seconds
+        self.at = clock.now() + seconds
         self._code = code
         self._exception_class = exception_class
         self._lock = threading.RLock()  # Guards the following, and delays the task's next query during a cancellation.
@@ -55,7 +55,7 @@ class SoftTimeout:
                     if not self._is_armed:
                         self.at = inf
             if self.at < inf:
-                self.at = time.monotonic() + RETRY_SECONDS
+                self.at = clock.now() + RETRY_SECONDS
 
     def _disarm(self, returned: Any, error: BaseException | None) -> Any:
         with self._lock:

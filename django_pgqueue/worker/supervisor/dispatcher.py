@@ -13,9 +13,9 @@ does not cause a handover.
 Any failure here costs at most one poll interval, after which a child scans anyway.
 """
 
-import time
 from collections.abc import Callable
 
+from django_pgqueue.core import clock
 from django_pgqueue.db.connection import Session, WatchedConnection
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess
@@ -94,7 +94,7 @@ class Dispatcher:
     def job_enqueued(self) -> None:
         """Handle a notification for a queue that this worker serves."""
         if self.locks.leader_since:
-            self._pending.add(time.monotonic())
+            self._pending.add(clock.now())
         elif not self.is_retired:
             return
         if not any(child.vitals().listening_since for child in self._children() if child.takes_jobs):
@@ -116,7 +116,7 @@ class Dispatcher:
 
     def run_once(self) -> float:
         """Do what is due. Return the seconds until the next iteration, unless an event comes first."""
-        now = time.monotonic()
+        now = clock.now()
         if self.locks.poll_wait():
             self._scan_after_locking()
         if self._has_more_jobs:
@@ -150,12 +150,12 @@ class Dispatcher:
             self._publish_leadership()
             self._scan_after_locking()
         if locks.waiting_since and now >= self._next_scan_at:
-            self._scanned_at = time.monotonic()
+            self._scanned_at = clock.now()
             self._scan()
 
     def _scan_after_locking(self) -> None:
         """Have a child scan for jobs that were enqueued before the lock was taken, and so sent no notification."""
-        self._pending.add(time.monotonic())
+        self._pending.add(clock.now())
         self._scan()
 
     @property
@@ -181,4 +181,4 @@ class Dispatcher:
             wake_times.append(locks.retry_at)
         if self._pending.since is not None:
             wake_times += [self._pending.since + HAND_OVER_SECONDS, self._pending.since + NO_RESPONSE_SECONDS]
-        return max(min(timestamp for timestamp in wake_times if timestamp > now) - time.monotonic(), 0.0)
+        return max(min(timestamp for timestamp in wake_times if timestamp > now) - clock.now(), 0.0)

@@ -14,10 +14,10 @@ machine, or stopping the supervisor together with its children, therefore does n
 """
 
 import logging
-import time
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from django_pgqueue.core import clock
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.worker.ipc.claim_table import ClaimState, Vitals
 from django_pgqueue.worker.ipc.process import ChildProcess
@@ -50,14 +50,14 @@ class HangDetector:
     def __init__(self, grace: float) -> None:
         self._grace = grace
         self._vitals = Vitals()
-        self._checked_at = time.monotonic()
+        self._checked_at = clock.now()
         self._loop_silent_for = 0.0
         self._interpreter_silent_for = 0.0
         self._overdue_for: dict[Claim, float] = {}
 
     def check(self, vitals: Vitals, held: Sequence[ClaimState], *, is_stopped: bool) -> Hang | None:
         """Return why the child must exit, or ``None`` if it may continue."""
-        now = time.monotonic()
+        now = clock.now()
         has_started = vitals.interpreter_alive_at > 0.0  # importing the project has no time limit
         elapsed = min(now - self._checked_at, MAX_COUNTED_GAP_SECONDS) if has_started and not is_stopped else 0.0
         self._checked_at = now
@@ -103,7 +103,7 @@ class ChildMonitor:
 
     def check(self) -> None:
         """Check the child if a check is due, and kill it if it was asked to stop and is out of time."""
-        now = time.monotonic()
+        now = clock.now()
         if now > self._kill_at:
             self._child.kill()
         elif self.hang is None and now >= self._check_at:
@@ -123,7 +123,7 @@ class ChildMonitor:
                 self._grace,
             )
             child.stop(self._grace)
-            self._kill_at = time.monotonic() + self._grace + KILL_AFTER_SECONDS
+            self._kill_at = clock.now() + self._grace + KILL_AFTER_SECONDS
         else:
             logger.error("Killing child %s: %s.", child.pid, hang.reason)
             child.kill()

@@ -15,7 +15,6 @@ would not work: until one long transaction ended, the jobs of short ones would b
 
 import json
 import random
-import time
 from collections.abc import Sequence
 from datetime import datetime
 from zlib import crc32
@@ -23,6 +22,7 @@ from zlib import crc32
 import psycopg
 from psycopg.pq import DiagnosticField, ExecStatus
 
+from django_pgqueue.core import clock
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db import notifications
 from django_pgqueue.db.base import execute, is_lock_conflict
@@ -100,7 +100,7 @@ class IdleLocks:
         held_before = len(self._held) + (self.leader_since > 0)
         missing = [key for key in self._keys if key not in self._held]
         tried = notifications.try_locks(self._listening, self.leader_since > 0, self._leader_key, missing)
-        now = time.monotonic()
+        now = clock.now()
         self.leader_since = (self.leader_since or now) if tried.leads else 0.0
         self._held |= tried.ours
         self.retry_at = now + RETRY_SECONDS * random.uniform(0.9, 1.1)
@@ -135,7 +135,7 @@ class IdleLocks:
             return False
         if not self._waiting.pgconn.is_busy():
             return self._end_wait()
-        if time.monotonic() > self.wait_deadline:
+        if clock.now() > self.wait_deadline:
             raise psycopg.OperationalError("no response while waiting for a lock")
         return False
 
@@ -147,7 +147,7 @@ class IdleLocks:
         self._waiting.pgconn.send_query(notifications.WAIT_SQL.format(key=key).encode())
         self._waiting.pgconn.flush()
         self._awaited_key = key
-        self.waiting_since = time.monotonic()
+        self.waiting_since = clock.now()
 
     def _cancel_wait(self) -> None:
         assert self._waiting is not None
@@ -156,7 +156,7 @@ class IdleLocks:
         if psycopg.capabilities.has_cancel_safe():
             self._waiting.cancel_safe(timeout=RESPONSE_SECONDS)
         while self.waiting_since:
-            readable(self.descriptors, max(self.wait_deadline - time.monotonic(), 0.0))
+            readable(self.descriptors, max(self.wait_deadline - clock.now(), 0.0))
             self.poll_wait()
 
     def _end_wait(self) -> bool:

@@ -14,11 +14,11 @@ import os
 import random
 import secrets
 import threading
-import time
 from collections.abc import Callable
 
 import psycopg
 
+from django_pgqueue.core import clock
 from django_pgqueue.db.base import CANCEL_CHANNEL, CHANNEL, execute
 from django_pgqueue.db.connection import Session, WatchedConnection
 from django_pgqueue.db.notifications import HANDOVER_CHANNEL
@@ -121,16 +121,16 @@ class Listener(RestartingThread):
             self._has_warned = False
             logger.info("Notifications are arriving again.")
         self._wake()  # for jobs enqueued before listening began
-        check_at = time.monotonic() + CHECK_SECONDS
+        check_at = clock.now() + CHECK_SECONDS
         while not self._stopping.is_set():
             connection.check_writable()  # after a switchover, notifications are sent on the new primary
             self._dispatch(connection.info.backend_pid)
             pause = self._dispatcher.run_once()
             if not self._received:
-                self._wait(connection, min(pause, max(check_at - time.monotonic(), 0.0)))
-            if time.monotonic() > check_at:
+                self._wait(connection, min(pause, max(check_at - clock.now(), 0.0)))
+            if clock.now() > check_at:
                 self._dispatcher.locks.check()
-                check_at = time.monotonic() + CHECK_SECONDS
+                check_at = clock.now() + CHECK_SECONDS
 
     def _wait(self, connection: WatchedConnection, seconds: float) -> None:
         """Wait for a notification or another event, for at most *seconds*."""

@@ -6,9 +6,9 @@ when MAX_EARLY_DEATHS children in a row die before they are ready. A recycled ch
 """
 
 import logging
-import time
 from collections.abc import Callable
 
+from django_pgqueue.core import clock
 from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.worker.config import WorkerConfig
@@ -92,7 +92,7 @@ class ChildManager:
                 self._handle_exit(self.child, exit_code)
             elif not self._is_stopping and self._monitor is not None:
                 self._monitor.check()
-        if self.child is None and not self.is_finished and time.monotonic() >= self.restart_at:
+        if self.child is None and not self.is_finished and clock.now() >= self.restart_at:
             self._start()
         return status
 
@@ -137,9 +137,9 @@ class ChildManager:
     def _start(self) -> None:
         self._is_ready = False
         if not self._launcher.prepare():
-            self.restart_at = time.monotonic() + LAUNCHER_POLL_SECONDS
+            self.restart_at = clock.now() + LAUNCHER_POLL_SECONDS
             return
-        self._started_at = time.monotonic()
+        self._started_at = clock.now()
         try:
             self.child = ChildProcess(self._config, self._name, self._drain.requested_at, self._launcher)
         except OSError as error:  # out of memory, processes or file descriptors
@@ -174,7 +174,7 @@ class ChildManager:
 
         cause = describe_exit(exit_code) if hang is None else hang.reason
         blames_tasks = not child.stop_requested and not has_left_jobs and (hang is None or hang.blames_tasks)
-        self._report(DeadChild(child.owner, child.application_name, held, cause, time.monotonic(), blames_tasks))
+        self._report(DeadChild(child.owner, child.application_name, held, cause, clock.now(), blames_tasks))
         self._add_stats(child.read_stats())
         child.close()
 
@@ -188,10 +188,10 @@ class ChildManager:
             logger.info("Child %s exited; starting a replacement.", child.pid)
         elif not self._is_stopping:
             self._schedule_restart()
-            pause = max(self.restart_at - time.monotonic(), 0.0)
+            pause = max(self.restart_at - clock.now(), 0.0)
             logger.error("Child %s died (%s); restarting in %.1f s.", child.pid, cause, pause)
 
     def _schedule_restart(self) -> None:
-        if time.monotonic() - self._started_at > HEALTHY_SECONDS:
+        if clock.now() - self._started_at > HEALTHY_SECONDS:
             self._restart_pause.reset()
-        self.restart_at = time.monotonic() + self._restart_pause.next()
+        self.restart_at = clock.now() + self._restart_pause.next()

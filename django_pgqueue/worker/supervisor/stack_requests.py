@@ -7,6 +7,7 @@ import time
 from collections.abc import Callable
 from contextlib import closing
 
+from django_pgqueue.core import clock
 from django_pgqueue.db.base import text_for
 from django_pgqueue.db.connection import Session
 from django_pgqueue.db.stacks import answer, parse_request
@@ -80,6 +81,6 @@ def stack_in(child: ChildProcess, job_id: int) -> str:
 
 def _wait_until(condition: Callable[[], object], seconds: float) -> None:
     """Wait until *condition* is true, for at most *seconds*."""
-    deadline = time.monotonic() + seconds
-    while not condition() and time.monotonic() < deadline:
+    deadline = clock.now() + seconds
+    while not condition() and clock.now() < deadline:
         time.sleep(POLL_SECONDS)

@@ -10,10 +10,10 @@ import os
 import random
 import secrets
 import socket
-import time
 
 import psycopg
 
+from django_pgqueue.core import clock
 from django_pgqueue.db import capacity
 from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.db.connection import Session
@@ -113,8 +113,8 @@ class Supervisor:
                 self._poll_child(manager)
             self._replace_retired()
             self._publish_drain()
-            if time.monotonic() >= self._poll_at:
-                self._poll_at = time.monotonic() + self._config.poll * random.uniform(0.8, 1.2)
+            if clock.now() >= self._poll_at:
+                self._poll_at = clock.now() + self._config.poll * random.uniform(0.8, 1.2)
                 self._request_poll()
             if self._launcher.adopts_orphans:
                 reap_orphans([*self._launcher.poll(), *(child.pid for child in self._children())])
@@ -123,7 +123,7 @@ class Supervisor:
                 self._begin_stop("A child died %d times before it could start; giving up.", MAX_EARLY_DEATHS)
             if all(manager.is_finished for manager in self._managers):
                 return EXIT_CHILD_CANNOT_START if has_given_up else EXIT_OK
-            if self._stop_by is not None and time.monotonic() > self._stop_by + KILL_AFTER_SECONDS:
+            if self._stop_by is not None and clock.now() > self._stop_by + KILL_AFTER_SECONDS:
                 logger.warning("A child did not exit within the grace period; killing it.")
                 self._kill_all()
                 continue
@@ -183,11 +183,11 @@ class Supervisor:
         restarts = [
             manager.restart_at for manager in self._managers if manager.child is None and not manager.is_finished
         ]
-        return min(CHECK_SECONDS, max(min([*restarts, self._poll_at]) - time.monotonic(), 0.0))
+        return min(CHECK_SECONDS, max(min([*restarts, self._poll_at]) - clock.now(), 0.0))
 
     def _begin_stop(self, reason: str, *values: float) -> None:
         logger.log(logging.INFO if self._signals.count else logging.ERROR, reason, *values)
-        self._stop_by = time.monotonic() + self._config.grace
+        self._stop_by = clock.now() + self._config.grace
         self._listener.retire()
         for manager in self._managers:
             manager.stop(self._config.grace)

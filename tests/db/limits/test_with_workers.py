@@ -20,7 +20,7 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 def test_a_worker_skips_blocked_jobs_and_runs_them_later(start_worker):
     """It runs other jobs meanwhile, loses a child process, and then drains a long group."""
-    worker = start_worker("--concurrency", "4", LEASE_SECONDS="2", BACKOFF="0")
+    worker = start_worker("--concurrency", "4", BACKOFF="0")
     with barrier(41) as lock:
         first = mark_and_wait_for.using(order_key="customer:7").enqueue("first", 41)
         wait_for_mark("first")

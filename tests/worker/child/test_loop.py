@@ -305,8 +305,7 @@ def test_unconfirmed_claim_is_released_after_an_outage_longer_than_its_lease(mak
         patch.setattr(claiming, "earlier_attempts", _commit_and_lose_the_connection)
         driver.run_once()
     assert row(job_id, "status", "claimed_by") == ("running", "test/1")
-    clock = time.monotonic
-    monkeypatch.setattr(time, "monotonic", lambda: clock() + 30)  # the length of the outage
+    driver.clock.now += 30  # the length of the outage
     with monkeypatch.context() as patch:
         driver.refuse_connections(patch)
         driver.run_once()

@@ -18,11 +18,11 @@ pytestmark = pytest.mark.django_db(transaction=True)
 
 
 @pytest.fixture
-def driver(monkeypatch):
+def driver(monkeypatch, clock):
     """A driver whose claims start exactly at their cursors, so that only scans find earlier jobs."""
     monkeypatch.setattr(cursors, "OVERLAP_JOBS", 1)
     with worker_session() as session:
-        yield ClaimerDriver(session)
+        yield ClaimerDriver(session, clock)
 
 
 @pytest.fixture

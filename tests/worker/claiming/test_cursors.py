@@ -44,9 +44,9 @@ def with_overlap(monkeypatch, no_overlap):
 
 
 @pytest.fixture
-def driver(no_overlap):
+def driver(no_overlap, clock):
     with worker_session() as session:
-        yield ClaimerDriver(session)
+        yield ClaimerDriver(session, clock)
 
 
 @pytest.fixture
@@ -130,9 +130,7 @@ def test_a_retried_or_snoozed_job_lands_after_the_cursor(driver, outcome, monkey
     assert driver.claim(1) == [first]
 
 
-def test_a_job_that_becomes_due_right_after_a_scan_is_not_missed(monkeypatch):
-    clock = SimpleNamespace(now=1_000.0, monotonic=lambda: clock.now)
-    monkeypatch.setattr(cursors, "time", clock)
+def test_a_job_that_becomes_due_right_after_a_scan_is_not_missed(clock):
     tracked = Cursors()
     tracked.clock.set(5_000.0)
     queue_range = scan.QueueRange("default", 0, first_available_at=5_000.001, first_id=1, due_in=0.001)
@@ -237,14 +235,14 @@ def test_a_locked_job_rewinds_the_cursor_for_one_claim_only(driver, cheap):
     assert driver.positions()["default", 0][1] == late, "and the cursor does not move back"
 
 
-def test_nothing_is_missed_whatever_commits_late_or_is_rolled_back(monkeypatch):
+def test_nothing_is_missed_whatever_commits_late_or_is_rolled_back(monkeypatch, clock):
     """With random transactions, some of them long, each committed job is claimed exactly once."""
     rng = random.Random(20)
     monkeypatch.setattr(scanner, "MIN_BUSY_PAUSE_SECONDS", 0.0)
     monkeypatch.setattr(cursors, "OVERLAP_JOBS", 4)
     committed, claimed = [], []
     with actor() as a, actor() as b, actor() as c, worker_session() as session, worker_session() as other:
-        mine, theirs = ClaimerDriver(session), ClaimerDriver(other)
+        mine, theirs = ClaimerDriver(session, clock), ClaimerDriver(other, clock)
         open_on = {}
         for step in range(400):
             connection = rng.choice([a, b, c])

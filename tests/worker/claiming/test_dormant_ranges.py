@@ -58,10 +58,10 @@ def session():
 
 
 @pytest.fixture(params=[Queues(), Queues(named=tuple(NAMES))], ids=["all", "named"])
-def driver(request, session):
+def driver(request, session, clock):
     """An idle driver that has dropped the ranges of SOME_NAMES."""
     enqueue_for_tomorrow(SOME_NAMES)
-    driver = ClaimerDriver(session, queues=request.param)
+    driver = ClaimerDriver(session, clock, queues=request.param)
     driver.claim_until_idle()
     assert (driver.has_lookahead, driver.positions()) == (True, {})
     return driver
@@ -70,9 +70,9 @@ def driver(request, session):
 # ---- Cost
 
 
-def buffers_for_jobs(session, places, **changes):
+def buffers_for_jobs(session, clock, places, **changes):
     """Return the buffers that a new child reads for one job in each of *places*, including the scans that follow."""
-    driver, total = ClaimerDriver(session, **changes), 0
+    driver, total = ClaimerDriver(session, clock, **changes), 0
     driver.claim_until_idle()
     for name, priority in places:
         job_id = enqueue(queue_name=name, priority=priority)
@@ -89,7 +89,7 @@ def buffers_for_jobs(session, places, **changes):
 
 @pytest.mark.parametrize("is_spread", [False, True], ids=["one range", "random ranges"])
 @pytest.mark.parametrize("kind", ["queues", "priorities", "named queues"])
-def test_a_hundred_times_the_dormant_ranges_cost_at_most_three_times_the_buffers(session, kind, is_spread):
+def test_a_hundred_times_the_dormant_ranges_cost_at_most_three_times_the_buffers(session, clock, kind, is_spread):
     rng, buffers = random.Random(0), []
     for count in (5, 500):
         names, priorities = (
@@ -98,16 +98,16 @@ def test_a_hundred_times_the_dormant_ranges_cost_at_most_three_times_the_buffers
         enqueue_for_tomorrow(names, priorities)
         places = [(rng.choice(names), rng.choice(priorities)) if is_spread else (names[0], 0) for _ in range(10)]
         queues = Queues(named=tuple(names) if kind == "named queues" else ())
-        buffers.append(buffers_for_jobs(session, places, queues=queues))
+        buffers.append(buffers_for_jobs(session, clock, places, queues=queues))
 
     # Before version 17, PostgreSQL searches the index once for each name.
     is_linear = kind == "named queues" and session.connection.info.server_version < 170_000
     assert 0 < buffers[1] <= (100 if is_linear else 3) * buffers[0]
 
 
-def test_a_few_dormant_ranges_stay_known(session):
+def test_a_few_dormant_ranges_stay_known(session, clock):
     enqueue_for_tomorrow(NAMES[: scanner.MANY_RANGES])
-    driver = ClaimerDriver(session)
+    driver = ClaimerDriver(session, clock)
 
     driver.claim_until_idle()
 
@@ -140,28 +140,28 @@ def test_all_used_ranges_keep_their_cursors_while_dead_entries_accumulate(driver
     assert {name for name, _ in driver.positions()} == set(SOME_NAMES[:10])
 
 
-def test_a_crowded_range_stays_known_so_that_scans_skip_it(session):
+def test_a_crowded_range_stays_known_so_that_scans_skip_it(session, clock):
     enqueue_for_tomorrow([*SOME_NAMES, *["reminders"] * (scan.CROWDED_JOBS + 1)])
-    driver = ClaimerDriver(session)
+    driver = ClaimerDriver(session, clock)
 
     driver.claim_until_idle()
 
     assert set(driver.positions()) == {("reminders", 0)}
 
 
-def test_no_lookahead_is_used_if_most_ranges_are_crowded(session, monkeypatch):
+def test_no_lookahead_is_used_if_most_ranges_are_crowded(session, monkeypatch, clock):
     monkeypatch.setattr(scan, "MAX_COUNTED_JOBS", len(SOME_NAMES))
     enqueue_for_tomorrow(SOME_NAMES * 2)
-    driver = ClaimerDriver(session)
+    driver = ClaimerDriver(session, clock)
 
     driver.claim_until_idle()
 
     assert (driver.has_lookahead, len(driver.positions())) == (False, len(SOME_NAMES))
 
 
-def test_a_lookahead_that_became_slow_stops_and_then_skips_the_crowded_range(session, monkeypatch):
+def test_a_lookahead_that_became_slow_stops_and_then_skips_the_crowded_range(session, monkeypatch, clock):
     enqueue_for_tomorrow(SOME_NAMES)
-    driver = ClaimerDriver(session)
+    driver = ClaimerDriver(session, clock)
     with monkeypatch.context() as patch:
         patch.setattr(scanner, "FREE_SECONDS", -1e9)  # any scan with the lookahead is slower than those before
         driver.scan()
@@ -219,10 +219,10 @@ def test_an_idle_child_scans_again_before_the_lookahead_ends(driver):
     assert driver.claimer.next_at <= time.monotonic() + scanner.LOOKAHEAD_SECONDS + 0.1
 
 
-def test_a_range_is_known_again_before_its_job_is_due(session, monkeypatch):
+def test_a_range_is_known_again_before_its_job_is_due(session, monkeypatch, clock):
     monkeypatch.setattr(scanner, "LOOKAHEAD_SECONDS", 100.0)
     enqueue_for_tomorrow(SOME_NAMES)
-    driver = ClaimerDriver(session)
+    driver = ClaimerDriver(session, clock)
     driver.claim_until_idle()
     job_id = enqueue(queue_name=SOME_NAMES[7], run_after=timezone.now() + timedelta(seconds=50))
 
@@ -245,10 +245,10 @@ def test_a_higher_priority_in_a_dropped_range_overtakes_a_backlog_at_the_next_sc
     assert driver.claim(1) == [urgent]
 
 
-def test_paused_and_unserved_queues_are_left_alone(session):
+def test_paused_and_unserved_queues_are_left_alone(session, clock):
     enqueue_for_tomorrow(SOME_NAMES)
     for queues in Queues(excluded=("other",)), Queues(named=tuple(SOME_NAMES)):
-        driver = ClaimerDriver(session, queues=queues)
+        driver = ClaimerDriver(session, clock, queues=queues)
         driver.claim_until_idle()
         driver.claimer.set_pauses([Pause(SOME_NAMES[3], "operator", "", timezone.now(), None)])
         _, paused, served = (enqueue(queue_name=name) for name in ("other", SOME_NAMES[3], SOME_NAMES[4]))
@@ -258,9 +258,9 @@ def test_paused_and_unserved_queues_are_left_alone(session):
         assert driver.claim_all(1) == [paused]
 
 
-def test_a_burst_does_not_end_while_a_dropped_range_has_a_due_job(session):
+def test_a_burst_does_not_end_while_a_dropped_range_has_a_due_job(session, clock):
     enqueue_for_tomorrow(SOME_NAMES)
-    driver = ClaimerDriver(session, burst=True)
+    driver = ClaimerDriver(session, clock, burst=True)
     enqueue()
     driver.claim_all(1)
     job_id = enqueue(queue_name=SOME_NAMES[7])
@@ -274,12 +274,12 @@ def test_a_burst_does_not_end_while_a_dropped_range_has_a_due_job(session):
 @pytest.mark.parametrize(
     "queues", [Queues(excluded=("customer 2",)), Queues(named=tuple(SOME_NAMES[3:]))], ids=["all", "named"]
 )
-def test_every_scan_finds_every_range_with_a_due_job(session, queues, monkeypatch):
+def test_every_scan_finds_every_range_with_a_due_job(session, queues, monkeypatch, clock):
     """Jobs commit late, are retried, released and made due at random, while ranges are dropped and found again."""
     monkeypatch.setattr(cursors, "MAX_ACTIVE_RANGES", 2)
     rng = random.Random(30)
     future = enqueue_for_tomorrow(SOME_NAMES, [0, 5])
-    driver = ClaimerDriver(session, queues=queues)
+    driver = ClaimerDriver(session, clock, queues=queues)
     with actor() as late:
         sql(late, "BEGIN")
         for _ in range(80):

@@ -2,7 +2,6 @@
 
 import random
 import time
-from types import SimpleNamespace
 
 import psycopg
 import pytest
@@ -24,19 +23,10 @@ def session():
 
 
 @pytest.fixture
-def driver(session, monkeypatch):
+def driver(session, monkeypatch, clock):
     """A driver whose claims start exactly at their cursors, so that only scans find earlier jobs."""
     monkeypatch.setattr(cursors, "OVERLAP_JOBS", 1)
-    return ClaimerDriver(session)
-
-
-@pytest.fixture
-def clock(monkeypatch):
-    """Freeze the monotonic clock of the scanner and the cursors."""
-    clock = SimpleNamespace(now=1e6, monotonic=lambda: clock.now)
-    for module in (cursors, scanner):
-        monkeypatch.setattr(module, "time", clock)
-    return clock
+    return ClaimerDriver(session, clock)
 
 
 @pytest.fixture

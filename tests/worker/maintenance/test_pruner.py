@@ -2,7 +2,6 @@
 
 import logging
 from datetime import timedelta
-from types import SimpleNamespace
 
 import pytest
 from django.db import connections, transaction
@@ -414,7 +413,7 @@ def test_pruning_skips_jobs_referenced_by_a_foreign_key_and_warns_once(session, 
 @two_connections
 def test_the_pruner_does_not_pause_for_jobs_that_it_keeps(session, monkeypatch):
     monkeypatch.setattr(pruner, "PRUNE_ROWS", 2)
-    monkeypatch.setattr(pruner, "time", SimpleNamespace(monotonic=lambda: 0.0))
+    monkeypatch.setattr(pruner.clock, "now", lambda: 0.0)
     ids = enqueue_jobs(8)
     here("UPDATE django_pgqueue_job SET status = 'done', finished_at = now() WHERE id >= %s", [ids[-2]])
     pruning = Pruner(worker_config(retention=0), session)

@@ -91,7 +91,7 @@ def run_async_code():
 def detector(monkeypatch):
     """A detector in a suspect child, with a clock that advances one second per check."""
     timestamps = iter(range(1_000_000))
-    monkeypatch.setattr(deadlock, "time", SimpleNamespace(monotonic=lambda: float(next(timestamps))))
+    monkeypatch.setattr(deadlock.clock, "now", lambda: float(next(timestamps)))
     detector = DeadlockDetector(GRACE)
     assert detector.begin(is_suspect=True)
     return detector

@@ -15,7 +15,7 @@ from django_pgqueue.worker.slots.main_thread import WAKE_SIGNAL, SignalState
 from tests.support.app import process_tasks
 from tests.support.app.process_tasks import ignore_signals_and_sleep
 from tests.support.helpers import row, wait_until
-from tests.support.workers import is_alive, wait_for_mark, wait_for_status
+from tests.support.workers import OFTEN, is_alive, wait_for_mark, wait_for_status
 
 from .test_slots import submit
 
@@ -98,7 +98,7 @@ def test_a_worker_restores_signals_after_each_job_and_can_always_interrupt(start
         )
     ]
     cancelled = Job.objects.get(pk=ignore_signals_and_sleep.enqueue("cancelled").id)
-    worker = start_worker("--concurrency", "1", "--grace", "0.2", LEASE_SECONDS="9").wait_ready()
+    worker = start_worker("--concurrency", "1", "--grace", "0.2", **OFTEN).wait_ready()
     wait_for_mark("cancelled")
     wait_for_status(after, "done")
     [state] = row(before, "return_value")

@@ -20,7 +20,15 @@ from tests.support.app.worker_tasks import (
     use_shared_queue_in_time,
 )
 from tests.support.helpers import row, wait_until
-from tests.support.workers import barrier, take_over, wait_for_mark, wait_for_status
+from tests.support.workers import (
+    OFTEN,
+    RECOVERING,
+    barrier,
+    expire_until_recovered,
+    take_over,
+    wait_for_mark,
+    wait_for_status,
+)
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -104,7 +112,7 @@ class TestInterruption:
     def test_cancelling_a_running_job_interrupts_its_task(self, start_worker):
         """The job stays cancelled."""
         unwanted = tasks.loop_until_interrupted.enqueue("unwanted")
-        worker = start_worker("--concurrency", "1", LEASE_SECONDS="3").wait_ready()
+        worker = start_worker("--concurrency", "1", **OFTEN).wait_ready()
         wait_for_mark("unwanted")
 
         assert Job.objects.filter(pk=int(unwanted.id)).cancel().changed == 1
@@ -119,7 +127,7 @@ class TestInterruption:
 
     def test_lost_claim_interrupts_the_task_and_the_other_worker_runs_it(self, start_worker):
         result = tasks.loop_until_interrupted.enqueue("robbed")
-        worker = start_worker("--concurrency", "1", LEASE_SECONDS="1").wait_ready()
+        worker = start_worker("--concurrency", "1", **OFTEN).wait_ready()
         wait_for_mark("robbed")
 
         take_over(int(result.id))
@@ -165,7 +173,7 @@ class TestLocks:
         assert row(int(holder.id), "attempts", "claim_version") == (1, 1)
 
     def test_other_jobs_finish_and_those_blocked_on_the_lock_are_released(self, start_worker):
-        worker = start_worker("--concurrency", "4", "--grace", "2", LEASE_SECONDS="3").wait_ready()
+        worker = start_worker("--concurrency", "4", "--grace", "2", **OFTEN).wait_ready()
         first = worker.child_pid
         interrupted = be_interrupted_with_the_lock.enqueue("interrupted")
         wait_for_mark("interrupted")
@@ -252,11 +260,12 @@ class TestUnresponsiveProcesses:
     def test_suspended_child_loses_its_leases_and_its_late_writes_are_ignored(self, start_worker):
         with barrier(62) as lock:
             result = mark_and_wait_for.enqueue("slow", 62)
-            first = start_worker("--concurrency", "1", LEASE_SECONDS="2", BACKOFF="0").wait_ready()
+            first = start_worker("--concurrency", "1", **RECOVERING).wait_ready()
             wait_for_mark("slow")
             first.signal_child(signal.SIGSTOP)
-            second = start_worker("--concurrency", "1", LEASE_SECONDS="2", BACKOFF="0").wait_ready()
+            second = start_worker("--concurrency", "1", **RECOVERING).wait_ready()
 
+            expire_until_recovered(result.id)
             wait_for_mark("slow", 2)  # the first worker's supervisor may have recovered it
             first.signal_child(signal.SIGCONT)
             first.wait_for_log(rf"claim of job {result.id} \(version 1\) is lost")
@@ -273,10 +282,11 @@ class TestUnresponsiveProcesses:
         """Its job runs twice, its late outcome is ignored, and its children are not killed as hung."""
         with barrier(63) as lock:
             result = mark_and_wait_for.enqueue("slow", 63)
-            first = start_worker("--concurrency", "1", LEASE_SECONDS="2", BACKOFF="0").wait_ready()
+            first = start_worker("--concurrency", "1", **RECOVERING).wait_ready()
             wait_for_mark("slow")
             first.signal_all(signal.SIGSTOP)
-            second = start_worker("--concurrency", "1", LEASE_SECONDS="2", BACKOFF="0").wait_ready()
+            second = start_worker("--concurrency", "1", **RECOVERING).wait_ready()
+            expire_until_recovered(result.id)
             wait_for_mark("slow", 2)
             lock.release()
             wait_for_status(result.id, "done")

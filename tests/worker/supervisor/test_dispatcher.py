@@ -24,7 +24,6 @@ from django_pgqueue.db.connection import Session
 from django_pgqueue.db.enqueue import insert_job
 from django_pgqueue.db.notifications import ANY_KEY, HANDOVER_CHANNEL
 from django_pgqueue.models import Job
-from django_pgqueue.worker.ipc.claim_table import Vitals
 from django_pgqueue.worker.supervisor import dispatcher as dispatcher_module
 from django_pgqueue.worker.supervisor import idle_locks
 from django_pgqueue.worker.supervisor.dispatcher import Dispatcher, PendingNotifications
@@ -47,6 +46,7 @@ from tests.support.helpers import (
     worker_config,
 )
 from tests.support.proxy import Proxy
+from tests.support.stand_ins import FakeChild
 from tests.support.workers import barrier, sleeping_supervisors, wait_for_mark, wait_for_status
 from tests.worker.slots.test_interruption import libpq as libpq
 
@@ -55,14 +55,13 @@ pytestmark = pytest.mark.django_db(transaction=True)
 NEVER, NOW = 0.0, time.monotonic
 
 
-class Worker:
-    """A dispatcher with its own connections and one simulated child."""
+class Worker(FakeChild):
+    """A simulated child, together with a dispatcher that has its own connections."""
 
     def __init__(self, *names, excluded=(), **changes):
+        super().__init__()
         queues = Queues(tuple(names), tuple(excluded))
         self.sent = []  # sent to the child
-        self.takes_jobs = True
-        self._vitals = Vitals()
         self._session = Session("default", "test listener")
         self.dispatcher = Dispatcher(
             worker_config(queues=queues, **changes),
@@ -85,12 +84,6 @@ class Worker:
         self._session.close()
 
     # ---- the child
-
-    def vitals(self):
-        return self._vitals
-
-    def set_vitals(self, **times):
-        self._vitals = self._vitals._replace(**times)
 
     def listens(self):
         """Make the child listen for notifications directly."""

@@ -4,30 +4,29 @@ import pytest
 
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.worker.ipc.claim_table import ClaimState, Vitals
-from django_pgqueue.worker.supervisor import hangs
 from django_pgqueue.worker.supervisor.hangs import LOOP_STALLED_SECONDS, UNRESPONSIVE_SECONDS, HangDetector
 
 GRACE = 25.0
 
 
-class FakeChild:
-    """A child with simulated vitals, checked once a second."""
+class Simulation:
+    """A `HangDetector` that is given simulated vitals once a second."""
 
-    def __init__(self, monkeypatch):
-        self.now = 1000.0
+    def __init__(self, clock):
+        self.clock = clock
+        clock.now = 1000.0
         self.held = []
         self.is_stopped = False
         self.is_loop_alive = self.is_interpreter_alive = True
-        self._loop_alive_at = self._interpreter_alive_at = self.now
-        monkeypatch.setattr(hangs.time, "monotonic", lambda: self.now)
+        self._loop_alive_at = self._interpreter_alive_at = self.clock.now
         self._detector = HangDetector(GRACE)
 
     def advance(self, seconds, step=1.0):
         """Advance the clock. Return the first hang and the seconds until it was detected, or ``None``."""
         for passed in range(1, int(seconds / step) + 1):
-            self.now += step
-            self._loop_alive_at = self.now if self.is_loop_alive else self._loop_alive_at
-            self._interpreter_alive_at = self.now if self.is_interpreter_alive else self._interpreter_alive_at
+            self.clock.now += step
+            self._loop_alive_at = self.clock.now if self.is_loop_alive else self._loop_alive_at
+            self._interpreter_alive_at = self.clock.now if self.is_interpreter_alive else self._interpreter_alive_at
             vitals = Vitals(loop_alive_at=self._loop_alive_at, interpreter_alive_at=self._interpreter_alive_at)
             if hang := self._detector.check(vitals, self.held, is_stopped=self.is_stopped):
                 return hang, passed * step
@@ -35,8 +34,8 @@ class FakeChild:
 
 
 @pytest.fixture
-def child(monkeypatch):
-    return FakeChild(monkeypatch)
+def child(clock):
+    return Simulation(clock)
 
 
 def holding(deadline, job_id=1, started=True):
@@ -77,7 +76,7 @@ def test_occasional_activity_resets_the_unresponsive_timeout(child):
 
 
 def test_overdue_task_gets_the_grace_period_and_a_graceful_stop(child):
-    child.held = [holding(child.now + 10)]
+    child.held = [holding(child.clock.now + 10)]
 
     hang, after = child.advance(1000)
 
@@ -88,7 +87,7 @@ def test_overdue_task_gets_the_grace_period_and_a_graceful_stop(child):
 
 def test_grace_period_starts_at_the_deadline_not_the_previous_check(child):
     """Otherwise the child, which keeps its own time, would wait for the task a second time."""
-    child.held = [holding(child.now + 10)]
+    child.held = [holding(child.clock.now + 10)]
 
     _, after = child.advance(1000, step=1.001)
 
@@ -96,7 +95,7 @@ def test_grace_period_starts_at_the_deadline_not_the_previous_check(child):
 
 
 def test_overdue_task_in_an_unresponsive_child_gets_no_graceful_stop(child):
-    child.held = [holding(child.now + 10)]
+    child.held = [holding(child.clock.now + 10)]
     child.is_loop_alive = child.is_interpreter_alive = False
 
     hang, after = child.advance(1000)
@@ -107,18 +106,18 @@ def test_overdue_task_in_an_unresponsive_child_gets_no_graceful_stop(child):
 
 def test_overdue_time_does_not_accumulate_across_tasks(child):
     for job_id in range(100):
-        child.held = [holding(child.now - 1, job_id)]
+        child.held = [holding(child.clock.now - 1, job_id)]
         assert child.advance(GRACE - 5) is None
 
 
 def test_deadline_of_an_unstarted_job_is_ignored(child):
-    child.held = [holding(child.now - 1, started=False)]
+    child.held = [holding(child.clock.now - 1, started=False)]
 
     assert child.advance(1000) is None
 
 
 def test_a_stopped_child_is_left_alone(child):
-    child.held = [holding(child.now + 1)]
+    child.held = [holding(child.clock.now + 1)]
     child.is_loop_alive = child.is_interpreter_alive = False
     child.is_stopped = True
 
@@ -127,7 +126,7 @@ def test_a_stopped_child_is_left_alone(child):
 
 def test_suspended_machine_is_not_a_hang(child):
     """Hours pass between two checks, and the child has not been scheduled yet."""
-    child.held = [holding(child.now + 1)]
+    child.held = [holding(child.clock.now + 1)]
     child.advance(1)
     child.is_loop_alive = child.is_interpreter_alive = False
 
@@ -142,7 +141,7 @@ def test_starting_child_is_not_checked(child):
     """Importing a large project has no time limit."""
     nothing = Vitals()
     for _ in range(1000):
-        child.now += 1
+        child.clock.now += 1
         assert child._detector.check(nothing, [], is_stopped=False) is None
 
 

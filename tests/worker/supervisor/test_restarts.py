@@ -4,77 +4,17 @@ import logging
 
 import pytest
 
-from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.core.outcomes import Claim
-from django_pgqueue.worker.ipc.claim_table import ClaimState, Vitals
+from django_pgqueue.worker.ipc.claim_table import ClaimState
 from django_pgqueue.worker.ipc.process import ChildStatus, Launcher
 from django_pgqueue.worker.ipc.protocol import EXIT_RETIRED
 from django_pgqueue.worker.maintenance.pause_watcher import Drain
-from django_pgqueue.worker.supervisor import hangs, restarts
+from django_pgqueue.worker.supervisor import restarts
 from django_pgqueue.worker.supervisor.hangs import Hang
 from django_pgqueue.worker.supervisor.restarts import ChildManager
 from django_pgqueue.worker.supervisor.supervisor import Supervisor
 from tests.support.helpers import worker_config as config
-
-
-class FakeChild:
-    """A child that exits when the test sets its *code*."""
-
-    application_name = "child"
-    status_pipe = -1
-
-    def __init__(self, config, name, drain_requested_at, launcher):
-        self.pid = self.owner = f"child {id(self)}"
-        self.stop_requested = False
-        self.was_killed = False
-        self.is_retiring = False
-        self.is_suspect = False
-        self.code = None
-        self.holds = []
-        self.scans = 0
-
-    def read_status(self):
-        return ChildStatus(has_started=True)
-
-    def read_stats(self):
-        return TaskCounters()
-
-    def exit_code(self):
-        return self.code
-
-    def vitals(self):
-        return Vitals()
-
-    def held(self):
-        return self.holds
-
-    def held_count(self):
-        return len(self.holds)
-
-    @property
-    def takes_jobs(self):
-        return not (self.is_retiring or self.stop_requested)
-
-    def retire(self):
-        self.is_retiring = True
-
-    def request_scan(self):
-        self.scans += 1
-
-    def is_stopped(self):
-        return False
-
-    def stop(self, grace):
-        self.stop_requested = True
-
-    def kill(self):
-        self.was_killed = True
-
-    def wait(self, seconds):
-        return self.code
-
-    def close(self):
-        pass
+from tests.support.stand_ins import FakeChild
 
 
 @pytest.fixture
@@ -151,26 +91,26 @@ def test_a_second_signal_during_a_replacement_kills_and_reports_once(make_manage
     assert [death.blames_tasks for death in manager.deaths] == [False]
 
 
-def test_hung_child_is_killed_after_the_grace_period(make_manager, monkeypatch):
+def test_hung_child_is_killed_after_the_grace_period(make_manager, clock):
     manager = make_manager(grace=0.0)
     report_hang(manager)
     assert not manager.child.was_killed
 
-    monkeypatch.setattr(hangs.time, "monotonic", lambda: manager._monitor._kill_at + 1)
+    clock.now = manager._monitor._kill_at + 1
     manager.poll()
 
     assert manager.child.was_killed
 
 
-def test_hang_checks_are_throttled(make_manager, monkeypatch):
+def test_hang_checks_are_throttled(make_manager, clock):
     """The claim table can hold thousands of claims, and hangs take seconds to detect anyway."""
     manager = make_manager()
     times = [100 + 0.02 * step for step in range(100)]
     scans = []
-    manager._monitor._detector.check = lambda *args, **options: scans.append(hangs.time.monotonic())
+    manager._monitor._detector.check = lambda *args, **options: scans.append(clock.now)
 
     for now in times:
-        monkeypatch.setattr(hangs.time, "monotonic", lambda now=now: now)
+        clock.now = now
         manager.poll()
 
     assert scans == pytest.approx([100, 100.5, 101, 101.5], abs=0.03)

@@ -1,0 +1,19 @@
+import os
+from functools import partial
+
+from django.apps import AppConfig
+
+
+class SupportConfig(AppConfig):
+    name = "tests.support.app"
+
+    def ready(self):
+        """Apply `OFTEN` and `RECOVERING` of tests.support.workers, which no public option provides."""
+        if seconds := os.environ.get("HEARTBEAT_SECONDS"):
+            from django_pgqueue.management.commands import runworker
+
+            runworker.WorkerConfig = partial(runworker.WorkerConfig, heartbeat=float(seconds))
+        if "RECOVER_AT_ONCE" in os.environ:
+            from django_pgqueue.db.connection import Session
+
+            Session.max_reconnect_seconds = lambda session, longest_pause: 0.0

@@ -1,0 +1,122 @@
+"""
+The one stand-in for each part of a worker that tests replace.
+
+Each is a subclass of the real one, and mypy checks this module, so a stand-in can't drift from its interface.
+"""
+
+import time
+from collections.abc import Callable, Iterable
+from typing import Any
+
+from django_pgqueue.core.counters import TaskCounters
+from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.exceptions import Interruption
+from django_pgqueue.execution.attempt import FinishedAttempt
+from django_pgqueue.worker.ipc.claim_table import ClaimState, Vitals
+from django_pgqueue.worker.ipc.process import ChildProcess, ChildStatus
+from django_pgqueue.worker.ipc.protocol import SCAN, ClaimsLost, Command
+from django_pgqueue.worker.slots.interruption import SyncCall
+from django_pgqueue.worker.slots.job import InFlightJob
+from django_pgqueue.worker.slots.slots import Slots
+
+
+class ManualClock:
+    """Replaces `core.clock` through the fixture ``clock``. It stands still, so nothing takes any time by itself."""
+
+    def __init__(self) -> None:
+        self.now = time.monotonic()
+
+    def __call__(self) -> float:
+        return self.now
+
+
+class FakeChild(ChildProcess):
+    """A child without a process. It *holds* claims, records *commands*, and exits when the test sets its *code*."""
+
+    def __init__(self, *arguments: Any, claims: Iterable[Claim] = (), owner: str | None = None) -> None:
+        self.owner = owner or f"child {id(self)}"
+        self.application_name = "child"
+        self.status_pipe = -1
+        self.stop_requested = self.is_retiring = self.is_suspect = self.was_killed = False
+        self.code: int | None = None
+        self.holds = [ClaimState(claim, started=True) for claim in claims]
+        self.commands: list[Command] = []
+        self.scans = 0
+        self._vitals = Vitals()
+
+    @property
+    def lost(self) -> list[Claim]:
+        return [claim for command in self.commands if isinstance(command, ClaimsLost) for claim in command.claims]
+
+    @property
+    def pid(self) -> int:
+        return id(self)
+
+    def read_status(self) -> ChildStatus:
+        return ChildStatus(has_started=True)
+
+    def read_stats(self) -> TaskCounters:
+        return TaskCounters()
+
+    def exit_code(self) -> int | None:
+        return self.code
+
+    def wait(self, seconds: float) -> int | None:
+        return self.code
+
+    def kill(self) -> None:
+        self.was_killed = True
+
+    def held(self) -> list[ClaimState]:
+        return self.holds
+
+    def held_count(self) -> int:
+        return len(self.holds)
+
+    def is_stopped(self) -> bool:
+        return False
+
+    def vitals(self) -> Vitals:
+        return self._vitals
+
+    def set_vitals(self, **timestamps: float) -> None:
+        self._vitals = self._vitals._replace(**timestamps)
+
+    def close(self) -> None:
+        pass
+
+    def _send_wakeup(self, message: bytes) -> None:
+        self.scans += message == SCAN
+
+    def _send(self, command: Command) -> bool:
+        self.commands.append(command)
+        return True
+
+
+class SteppedSlots(Slots):
+    """Slots whose jobs a test starts and finishes by hand, unless it starts their threads."""
+
+    def take(self) -> InFlightJob:
+        job = self._waiting.get_nowait()
+        assert job is not None, "no job waits for a slot"
+        return job
+
+    def begin(self, on_interrupt: Callable[[type[Interruption]], None]) -> InFlightJob:
+        job = self.take()
+        job.code = _RecordingCall(on_interrupt)
+        self._running[job.claim.job_id] = job
+        return job
+
+    def end(self, job: InFlightJob, attempted: FinishedAttempt) -> None:
+        self._running.pop(job.claim.job_id, None)
+        job.attempted = attempted
+        self.finished.append(job)
+
+
+class _RecordingCall(SyncCall):
+    def __init__(self, on_interrupt: Callable[[type[Interruption]], None]) -> None:
+        super().__init__()
+        self._on_interrupt = on_interrupt
+
+    def interrupt(self, reason: type[Interruption]) -> None:
+        self._on_interrupt(reason)
