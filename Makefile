@@ -7,7 +7,7 @@ PIP = $(VENV)/bin/python -m pip --disable-pip-version-check -qq
 MANAGE = $(VENV)/bin/python example_project/manage.py
 MINUTES = 1
 # Each test process starts its own PostgreSQL. With DATABASE_URL, the tests run in a single process.
-TEST_PROCESSES = $(if $(DATABASE_URL),0,5)
+TEST_PROCESSES = $(if $(DATABASE_URL),0,3)
 # Tests start hundreds of workers, which would each recompile the package without cached bytecode.
 unexport PYTHONDONTWRITEBYTECODE
 
@@ -19,7 +19,7 @@ PEERS = graphile-worker,pgqueuer,django-tasks-db
 help:
 	@echo "make demo      place orders, run a worker, deliver mails, check them all"
 	@echo "make run       the example shop with one worker, on http://127.0.0.1:8000/"
-	@echo "make test      the tests that need nothing but Python"
+	@echo "make test      the fast tests, which need nothing but Python"
 	@echo "make test-all  every test; some need PgBouncer, RabbitMQ, Chromium, npm, PyPI, git history or time"
 	@echo "make chaos     one minute of random faults; MINUTES=20 for longer"
 	@echo "make bench     compare with three other queues, in about ten minutes; see docs/topics/performance.md"
@@ -34,7 +34,7 @@ run: $(VENV)/.demo
 	@$(MANAGE) runshop
 
 test: $(VENV)/.test
-	@$(VENV)/bin/python -m pytest -n $(TEST_PROCESSES) --dist loadfile --no-loadscope-reorder
+	@$(VENV)/bin/python -m pytest -n $(TEST_PROCESSES) --dist worksteal
 
 test-all: $(VENV)/.browser $(VENV)/.lint
 	@$(VENV)/bin/python -m pytest -m ""

@@ -50,9 +50,11 @@ else:
     raise ImportError("This Django has no Tasks framework. Install its backport: pip install 'django-tasks>=0.12'")
 
 _SIGNALS = import_module(f"{_FRAMEWORK}.signals")
+FRAMEWORK_LOGGER: str = _SIGNALS.logger.name
 _OWN_RECEIVERS = frozenset(id(value) for value in vars(_SIGNALS).values() if callable(value))
 
 __all__ = [
+    "FRAMEWORK_LOGGER",
     "TASK_REFRESH_ATTRS",
     "BaseTaskBackend",
     "DummyBackend",

@@ -3,6 +3,7 @@ import os
 import signal
 import sys
 from collections import Counter
+from unittest import mock
 
 import pytest
 
@@ -19,6 +20,13 @@ def pytest_configure() -> None:
     # A shell starts background commands with SIGINT ignored, and tests of Ctrl-C would wait forever.
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
+
+
+def pytest_itemcollected(item) -> None:
+    if "start_worker" in item.fixturenames:
+        item.add_marker("worker")
+        if not item.get_closest_marker("guarantee"):
+            item.add_marker("system")
 
 
 @pytest.hookimpl(trylast=True)
@@ -102,13 +110,12 @@ def pytest_report_header() -> str:
 
 
 @pytest.fixture
-def clock(monkeypatch):
+def clock():
     """Stop the workers' clock in this process. Advance it by changing ``clock.now``."""
     from .support.stand_ins import ManualClock
 
-    clock = ManualClock()
-    monkeypatch.setattr("django_pgqueue.core.clock.now", clock)
-    return clock
+    with mock.patch("django_pgqueue.core.clock.now", ManualClock()) as clock:
+        yield clock
 
 
 @pytest.fixture

@@ -15,6 +15,7 @@ import select
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 
+from django_pgqueue.compat import FRAMEWORK_LOGGER
 from django_pgqueue.core.conf import configured_loggers
 from django_pgqueue.core.text import escape_line, escape_lines
 from django_pgqueue.execution.attempt import current
@@ -47,12 +48,12 @@ def configure_logging(level: int) -> None:
     if level > logging.DEBUG:
         # With DEBUG, Django's default console handler would print two records of the Tasks framework for each job.
         for handler in logging.getLogger("django").handlers:
-            if handler.name == "console" and not {"django", "django.tasks"} & configured_loggers():
+            if handler.name == "console" and not {"django", FRAMEWORK_LOGGER} & configured_loggers():
                 handler.addFilter(_is_not_routine)
 
 
 def _is_not_routine(record: logging.LogRecord) -> bool:
-    return record.levelno > logging.INFO or record.name != "django.tasks"
+    return record.levelno > logging.INFO or record.name != FRAMEWORK_LOGGER
 
 
 def _with_default_format(handler: logging.Handler) -> logging.Handler:

@@ -121,6 +121,7 @@ def test_unfiltered_list_pins_running_and_recently_failed_jobs(admin):
     assert shown_ids(admin.get(LIST + "?queue=default")) == [*newest[::-1], long_failed.pk, failed.pk, running.pk]
 
 
+@pytest.mark.system
 def test_pinned_jobs_leave_room_for_newest(admin):
     make_jobs(100, "running")
     [newest] = make_jobs(1, "done")
@@ -197,6 +198,7 @@ def test_time_filter_uses_failure_time_for_dead_letters(admin):
     assert "Time of failure" in text_of(response)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("count", [0, 1, 2, 1_000])
 def test_binary_search_finds_first_job_of_period(count, monkeypatch):
     monkeypatch.setattr(filters, "OUT_OF_ORDER_ROWS", 0)

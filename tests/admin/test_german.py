@@ -37,6 +37,7 @@ MARKERS = {
 }
 
 
+@pytest.mark.system
 def test_catalog_matches_marked_strings():
     assert set(marked_in_code()) | set(marked_in_templates()) == set(po_file())
 

@@ -210,6 +210,7 @@ def test_secret_is_never_given_to_another_item(edited):
         unmask(edited, shown, [{"id": 1, "key": "a"}, {"id": 2, "key": "b"}])
 
 
+@pytest.mark.system
 def test_no_page_shows_a_secret_before_or_after_an_edit(admin):
     job = dead_letter(admin_tasks.charge_card, 7, "4111-old")
     Job.objects.update(last_error="Declined: 4111-old", metadata={"api_key": "4111-meta"}, job_key="card:4111-old")

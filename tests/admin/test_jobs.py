@@ -70,6 +70,7 @@ def test_list_truncates_long_error(admin):
     assert "x" * 81 not in page
 
 
+@pytest.mark.system
 def test_list_query_count_is_independent_of_rows(admin):
     admin.get(LIST)
     make_jobs(10)
@@ -126,6 +127,7 @@ def test_capped_count_has_plus_sign(admin, monkeypatch):
     assert "Select all 100+ jobs" in page
 
 
+@pytest.mark.system
 def test_capped_count_works_with_thousand_separator(admin, monkeypatch, settings):
     settings.USE_THOUSAND_SEPARATOR = True
     monkeypatch.setattr(CappedPaginator, "limit", 1_000)
@@ -310,6 +312,7 @@ def test_page_shows_what_the_job_has_and_nothing_empty(admin):
     ]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     "document",
     ["null", '"x"', "[[1], {}]", '{"done": 1e999, "total": 1, "message": []}', "9" * 5_000, "[" * 3_000 + "]" * 3_000],

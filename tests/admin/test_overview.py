@@ -130,6 +130,7 @@ def test_pause_buttons_require_permission(make_staff):
     assert ">Resume</button>" in for_others and ">Pause</a>" in for_others
 
 
+@pytest.mark.system
 def test_query_count_is_independent_of_rows(admin):
     def make_more(numbers):
         make_jobs(len(numbers), "running")
@@ -162,6 +163,7 @@ def test_names_are_escaped(admin):
     assert "&lt;script&gt;alert" in page
 
 
+@pytest.mark.system
 def test_template_tags_load_without_admin_installed():
     code = """
 import django

@@ -553,6 +553,7 @@ def run_python(code):
     return subprocess.run([sys.executable, "-W", "error", "-c", code], capture_output=True, text=True, timeout=60)
 
 
+@pytest.mark.system
 def test_package_imports_without_settings_or_apps():
     process = run_python(
         "import os; os.environ.pop('DJANGO_SETTINGS_MODULE', None)\n"
@@ -574,6 +575,7 @@ def test_missing_tasks_framework_suggests_backport():
     assert "Install its backport: pip install 'django-tasks>=0.12'" in process.stderr
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("name", ["InvalidTaskError", "InvalidTask"])
 def test_backport_exception_is_found_under_both_names(name):
     parts = ("", ".base", ".exceptions", ".signals", ".backends", ".backends.base")
@@ -597,6 +599,7 @@ print(compat._FRAMEWORK)
     assert (process.stdout, process.stderr) == ("django_tasks\n", "")
 
 
+@pytest.mark.system
 def test_tasks_can_be_defined_while_apps_are_loading(tmp_path):
     (tmp_path / "early").mkdir()
     (tmp_path / "early" / "__init__.py").write_text(
@@ -619,6 +622,7 @@ def test_tasks_can_be_defined_while_apps_are_loading(tmp_path):
     assert (process.returncode, process.stderr) == (0, "")
 
 
+@pytest.mark.system
 def test_framework_checks_are_registered_after_setup():
     process = run_python(
         "from django.conf import settings\n"

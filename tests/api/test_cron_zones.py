@@ -30,6 +30,7 @@ def offset(timestamp, zone):
     return timestamp.astimezone(zone).utcoffset()
 
 
+@pytest.mark.system
 def test_ticks_follow_local_time_in_every_zone():
     changes = clock_changes()
     assert len(changes) > 20

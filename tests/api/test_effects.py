@@ -622,6 +622,7 @@ def test_canceled_async_task_records_outcome_first(make_slots, monkeypatch):
     assert (ended(job).outcome.attempt_outcome, effect_status()) == ("timeout", "happened")
 
 
+@pytest.mark.system
 @committing
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("times", [15, pytest.param(400, marks=pytest.mark.slow)])

@@ -37,6 +37,7 @@ def test_objects_read_from_replica_write_to_primary(transactional_db, settings, 
     settings.DATABASE_ROUTERS = []
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     "backends",
     [
@@ -87,6 +88,7 @@ print([name for name in django.db.connection.introspection.table_names() if "pgq
 """
 
 
+@pytest.mark.system
 def test_sqlite_works_or_reports_that_postgresql_is_required(tmp_path):
     (tmp_path / "development.py").write_text(SQLITE_SETTINGS)
     environment = {

@@ -87,6 +87,7 @@ def test_repeated_hour_has_no_tick_in_the_past():
     assert cron("45 2 * * *", BERLIN).next(repeated_hour) == utc("2026-10-26T01:45")
 
 
+@pytest.mark.system
 def test_ticks_only_go_forward():
     rng = random.Random(7)
     zones = ["UTC", BERLIN, "America/New_York", "Australia/Lord_Howe", "America/Santiago"]

@@ -75,6 +75,7 @@ leaves = st.one_of(
 )
 
 
+@pytest.mark.system
 @settings(max_examples=150, derandomize=True, database=None, deadline=None)
 @given(st.recursive(leaves, lambda inner: st.lists(inner) | st.dictionaries(st.text("01a"), inner), max_leaves=12))
 def test_any_nesting_is_restored(value):
@@ -170,6 +171,7 @@ def shared_list():
     return value
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     "value", [[0] * 2_000_000, range(10**10), range(10**30), shared_list()], ids=["list", "range", "huge", "shared"]
 )

@@ -145,6 +145,7 @@ def test_a_locked_job_is_reported_as_busy(pgqueue):
     assert [output for output in outputs if ", 1 busy (locked" not in output] == []
 
 
+@pytest.mark.system
 def test_show_counts_dependencies_and_suggests_a_command_that_requeues_the_failed_ones(pgqueue):
     failed = fail.enqueue_many([["a"], ["b"]])
     done = nothing.enqueue_many([[]] * 21)

@@ -50,6 +50,7 @@ def started(monkeypatch):
     return configs
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("alias", ["default", "second one"])
 @pytest.mark.parametrize("name", ["email", "acme; echo hi", "it's $(echo x) *", "--all", "ü  b\\", HOSTILE], ids=ascii)
 def test_every_suggested_command_runs_and_has_its_effect(settings, monkeypatch, capsys, started, alias, name):

@@ -210,6 +210,7 @@ def test_stopped_scheduled_job_does_not_hold_up_its_order(pgqueue):
     assert row(scheduled, "status", "lane_state") == ("blocked", "scheduled")
 
 
+@pytest.mark.system
 def test_lease_is_renewed_and_a_cancelled_job_keeps_no_outcome(pgqueue, settings):
     def action(context):
         [first] = row(job_id, "lease_until")

@@ -123,6 +123,7 @@ def run_script(call):
     )
 
 
+@pytest.mark.system
 @pytest.mark.django_db(transaction=True)
 def test_script_worker_uses_current_databases_and_restores_signals():
     """The databases in the settings module may be different ones that contain real jobs."""
@@ -134,6 +135,7 @@ def test_script_worker_uses_current_databases_and_restores_signals():
     assert Mark.objects.get().note == "here"
 
 
+@pytest.mark.system
 @pytest.mark.django_db(transaction=True)
 @pytest.mark.parametrize(
     ("context", "message"),

@@ -177,6 +177,7 @@ def test_number_and_its_string_have_the_same_key():
     assert [key_for(value, "") for value in (1, "1", 1.0, True)] == ["1:", "1:", "1.0:", "True:"]
 
 
+@pytest.mark.system
 def test_different_nested_arguments_have_different_keys():
     random = Random(7)
 
@@ -203,6 +204,7 @@ class TestManyJobsWithBothKeys:
         assert ids == [*sorted(ids[:3]), ids[0]]
         assert [run_next() for _ in range(3)] == ids[:3]
 
+    @pytest.mark.system
     def test_concurrent_callers_with_the_same_keys_do_not_deadlock(self, monkeypatch):
         monkeypatch.setattr(enqueueing, "BULK_ROWS", 10)  # in several statements
         keys = [f"{number}" for number in range(200)]

@@ -258,6 +258,7 @@ class TestLockedRows:
         assert row(busy, "status") == ("pending",)
 
 
+@pytest.mark.system
 @pytest.mark.django_db(transaction=True)
 def test_cancel_racing_a_claim_prevents_the_run_or_reports_it():
     iterations = 150
@@ -436,6 +437,7 @@ def test_uncommitted_key_makes_its_job_busy_without_a_long_wait(monkeypatch):
     assert limit != "500ms"  # the caller's own
 
 
+@pytest.mark.system
 @pytest.mark.django_db(transaction=True)
 def test_bulk_requeue_never_makes_an_enqueue_the_deadlock_victim(monkeypatch):
     """The transaction that has waited longest detects the deadlock and fails. That must not be the enqueue."""

@@ -354,6 +354,7 @@ def test_scan_of_an_empty_table_finds_nothing():
     assert claiming.scan_queues(connections["default"], ["default"]) == []
 
 
+@pytest.mark.system
 @pytest.mark.django_db
 def test_scan_finds_all_of_many_ranges():
     wanted = {(f"q{n % 40:02}", n // 40 - 3) for n in range(280)}

@@ -72,6 +72,7 @@ def test_many_workers_run_every_job_exactly_once(level):
     assert JobAttempt.objects.count() == 0
 
 
+@pytest.mark.system
 def test_concurrent_operations_never_deadlock_or_lose_a_job():
     """Every statement skips locked rows or locks in id order."""
     claims_held, iterations = {}, 40

@@ -69,6 +69,7 @@ def ask(session, statement="SELECT 1"):
 
 
 class TestWithoutAResponse:
+    @pytest.mark.system
     def test_statement_fails_and_the_next_transaction_reconnects(self, proxy, session):
         assert ask(session) == [(1,)]
         proxy.blackhole(new=False)
@@ -78,6 +79,7 @@ class TestWithoutAResponse:
 
         assert ask(session) == [(1,)]
 
+    @pytest.mark.system
     def test_commit_raises_although_it_took_effect(self, proxy, session):
         job_id = enqueue()
         lost = proxy.drop_commit_reply("priority = 7", silently=True)
@@ -88,6 +90,7 @@ class TestWithoutAResponse:
         assert lost.happened
         assert row(job_id, "priority") == (7,)
 
+    @pytest.mark.system
     def test_server_releases_the_locks_of_an_abandoned_transaction(self, proxy, session):
         job_id = enqueue()
 
@@ -99,6 +102,7 @@ class TestWithoutAResponse:
         here("UPDATE django_pgqueue_job SET priority = 7")  # waits if necessary
         assert row(job_id, "priority") == (7,)
 
+    @pytest.mark.system
     def test_connecting_times_out(self, proxy):
         with proxy.alias("impatient", connect_timeout=2) as alias:
             proxy.blackhole()

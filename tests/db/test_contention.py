@@ -226,6 +226,7 @@ def holders_of(status):
             yield name, operation.change
 
 
+@pytest.mark.system
 @every_operation
 def test_locked_row_affects_only_that_row(name):
     """The lock belongs to an unrelated transaction or to another uncommitted operation."""
@@ -246,6 +247,7 @@ def test_locked_row_affects_only_that_row(name):
                 assert (len(meanwhile), len(afterwards)) == (3, 1), (status, holder_name)
 
 
+@pytest.mark.system
 def test_every_statement_that_locks_or_changes_jobs_is_covered(monkeypatch):
     """Fails until a new operation is added above."""
     texts = {
@@ -318,6 +320,7 @@ def test_finalize_as_deadlock_victim_writes_what_it_can():
     assert {row(claim.job_id, "status", "last_error") for claim in (first, second)} == {("done", "seen")}
 
 
+@pytest.mark.system
 def test_workers_progress_while_operators_lock_rows_in_any_order():
     """Only errors that is_lock_conflict() recognizes reach a worker's loop, and every job is done."""
     ids = enqueue_jobs(24)
@@ -398,6 +401,7 @@ READERS = {
 }
 
 
+@pytest.mark.system
 def test_wait_for_a_locked_table_is_bounded_and_operations_succeed_afterwards():
     """As during a migration. Each operation raises a lock conflict, except finalize, which reports "busy"."""
     tables = "django_pgqueue_job, django_pgqueue_jobattempt, django_pgqueue_worker"

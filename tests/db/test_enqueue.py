@@ -211,6 +211,7 @@ def test_without_the_option_the_router_decides_which_database_has_the_jobs(setti
     assert Mark.objects.using("default").count() == 1
 
 
+@pytest.mark.system
 @committing
 def test_search_path_selects_the_schema(settings):
     settings.TASKS = {"default": backend(DATABASE="in_schema")}
@@ -666,6 +667,7 @@ def test_failing_iterable_leaves_no_jobs(db):
     assert not Job.objects.exists()
 
 
+@pytest.mark.system
 @committing
 @pytest.mark.parametrize("server_side_binding", [False, True])
 def test_twenty_thousand_jobs_are_enqueued_in_order(settings, server_side_binding):

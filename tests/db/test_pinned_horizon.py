@@ -7,7 +7,7 @@ from tests.support.helpers import second_connection, sql, worker_session
 
 from .test_plans import EXPLAIN, Plan, copy_tables, fill
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.system, pytest.mark.django_db]
 
 
 @pytest.fixture

@@ -23,7 +23,7 @@ from django_pgqueue.db.limits import admission, blocked_jobs, repair
 from django_pgqueue.db.limits import state as lane_state
 from tests.support.helpers import new_job, sql, worker_session
 
-pytestmark = pytest.mark.django_db
+pytestmark = [pytest.mark.system, pytest.mark.django_db]
 
 PENDING, RUNNING, PRIMARY_KEY = "pgqueue_job_pending", "pgqueue_job_running", "django_pgqueue_job_pkey"
 JOB_KEY = "pgqueue_job_key"

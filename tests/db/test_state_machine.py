@@ -50,7 +50,7 @@ from tests.support.queue_model import (
     Transaction,
 )
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.system, pytest.mark.django_db(transaction=True)]
 
 ERROR = ErrorRecord.plain(ValueError, "no")
 OPTIONS = {"move": MOVED_TO, "edit_and_requeue": {"changes": {"a": 3}}}

@@ -403,6 +403,7 @@ LARGE = {
 }
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("action", LARGE.values(), ids=LARGE.keys())
 def test_huge_error_is_truncated_when_recorded_and_logged(action, caplog):
     ran, record = run_one(action, max_attempts=1)
@@ -662,6 +663,7 @@ def test_unknown_task_warns_once_for_all_its_jobs(caplog):
     assert sorted(warned) == ["tests.support.app.tasks.deleted", "tests.support.app.tasks.renamed"]
 
 
+@pytest.mark.system
 @pytest.mark.usefixtures("_no_previous_warnings")
 def test_only_the_first_hundred_unknown_tasks_warn(caplog):
     for number in range(outcomes.MAX_UNKNOWN_TASKS + 20):
@@ -690,6 +692,7 @@ def test_unknown_task_delay_grows_up_to_ten_minutes():
     assert waits == [30, 60, 120, 240, 480, 600, 600, 600, 600]
 
 
+@pytest.mark.system
 def test_unknown_task_runs_once_a_worker_has_it():
     job_id = enqueue(task_path="tests.support.app.tasks.added_later", max_attempts=1)
     for _ in range(30):  # More than the number of refunds for started attempts.

@@ -114,11 +114,13 @@ def count_sessions_with_slow_resets(make_slots, monkeypatch):
     return count
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("maximum", "sessions"), [(None, 2), (8, 2), (1, 1)])
 def test_one_more_session_is_opened_if_jobs_wait_for_the_reset(count_sessions_with_slow_resets, maximum, sessions):
     assert count_sessions_with_slow_resets(maximum) == sessions
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(("maximum", "taken"), [(None, 8), (5, 9)])
 def test_jobs_wait_for_the_reset_if_the_server_has_no_room_for_another_session(
     limited_role, count_sessions_with_slow_resets, maximum, taken

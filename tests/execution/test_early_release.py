@@ -42,6 +42,7 @@ def receiving(signal, receiver):
         signal.disconnect(receiver)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("reuses", [True, False])
 def test_more_tasks_wait_than_there_are_connections(make_slots, reuses):
     slots, everyone = make_slots(12, max_connections=2, reuses_connections=reuses), asyncio.Barrier(12)

@@ -103,6 +103,7 @@ def shown(admin, key):
     return re.findall(r'class="pgqueue-state \w+">([^<]*)<', page)
 
 
+@pytest.mark.guarantee("Exactly-once database writes")
 def test_a_process_is_killed_at_each_point(start_worker, server, admin):
     points = ("before", "begun", "pay", "confirm", "after")
     with blocked_before_confirmation() as lock:
@@ -135,6 +136,7 @@ def test_a_process_is_killed_at_each_point(start_worker, server, admin):
     }
 
 
+@pytest.mark.system
 def test_remote_service_times_out(server, monkeypatch):
     monkeypatch.setattr(effect_tasks, "TIMEOUT_SECONDS", 0.2)
     found = {}

@@ -110,6 +110,7 @@ def test_killed_after_the_claim_and_before_the_task_starts(start_worker):
     assert (count_effects("effect"), outcomes()) == (1, ["lost"])
 
 
+@pytest.mark.guarantee("At-least-once execution")
 def test_killed_after_the_effect_and_before_finalizing(start_worker):
     """The task runs again, so its effect happens twice."""
     with barrier(73):
@@ -126,6 +127,7 @@ def test_killed_after_the_effect_and_before_finalizing(start_worker):
     assert (count_effects("effect"), outcomes()) == (2, ["lost"])
 
 
+@pytest.mark.guarantee("Exactly-once database writes")
 def test_killed_after_the_effect_of_an_atomic_task_and_before_its_commit(start_worker):
     """Its effects happen exactly once."""
     with barrier(74):

@@ -104,6 +104,7 @@ class TestUnknownOutcomes:
 
 
 class TestCut:
+    @pytest.mark.guarantee("Automatic recovery")
     def test_temporarily_refused_connections_cost_no_process_or_job(self, proxy, start_behind, tmp_path):
         worker = start_behind(**OFTEN)
         child = worker.child_pid

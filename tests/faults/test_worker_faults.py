@@ -78,6 +78,7 @@ def fill_both_pipes(child):
 class TestPipes:
     """Messages to a child that is not reading its pipes."""
 
+    @pytest.mark.system
     def test_command_that_does_not_fit_corrupts_no_other(self, child):
         os.kill(child.pid, signal.SIGSTOP)
         fill_both_pipes(child)
@@ -87,6 +88,7 @@ class TestPipes:
 
         assert child.exit_code() == 0
 
+    @pytest.mark.system
     def test_full_pipe_does_not_prevent_a_stop(self, child):
         os.kill(child.pid, signal.SIGSTOP)
         fill_both_pipes(child)

@@ -28,7 +28,7 @@ from tests.support.limits import ERROR, admit, end
 from tests.support.projects import Project, new_database, server_environment
 from tests.upgrade.test_migrations import APP, FORMAT_2, empty_schema  # noqa: F401 (a fixture)
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.system, pytest.mark.django_db(transaction=True)]
 
 
 def make_jobs_of_every_kind():

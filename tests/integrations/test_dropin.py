@@ -66,6 +66,7 @@ def test_behavior_matches_django_tasks_db(observed):
     assert observed == before
 
 
+@pytest.mark.system
 def test_results_match_immediate_backend(observed):
     immediate = observe("settings_immediate")
 

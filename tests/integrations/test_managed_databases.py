@@ -166,6 +166,7 @@ class TestLatin1:
     TEXT = "é costs 3 €…"
     STORED = "é costs 3 ??"
 
+    @pytest.mark.system
     @pytest.mark.parametrize("who", ["worker", "django"])
     def test_unencodable_characters_in_error_are_replaced(self, latin, who):
         class Costly(Exception):
@@ -187,6 +188,7 @@ class TestLatin1:
         errors = [text for text in jobs.values_list("last_error", flat=True) if text]
         assert len(errors) == 4 and all(self.STORED in text for text in errors)
 
+    @pytest.mark.system
     def test_unencodable_characters_in_effect_error_are_replaced(self, latin):
         for record in (effects.unknown, effects.happened_without_result):
             execution = effects.Execution(record.__name__, uuid4().hex, None)

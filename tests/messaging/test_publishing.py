@@ -244,6 +244,7 @@ def test_without_kombu_the_check_names_the_extra(monkeypatch):
     assert "[messages]" in problem
 
 
+@pytest.mark.system
 def test_a_process_that_sends_nothing_does_not_import_kombu():
     code = "import sys, django_pgqueue.worker.child.main; sys.exit('kombu' in sys.modules)"
 

@@ -101,6 +101,7 @@ class Faulty(System):
         return [[sys.executable, "-c", FAULTY_WORKER.format(numbers=self.numbers)]]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("numbers", "message"),
     [

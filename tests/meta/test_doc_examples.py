@@ -296,6 +296,7 @@ def outcome(connection, text):
 class TestMonitoring:
     document = "operations/monitoring.md"
 
+    @pytest.mark.system
     def test_many_dead_letters_are_one_mail(self, shop, settings):
         tasks.refuse_order.enqueue_many([[number] for number in range(40)])
         Job.objects.update(max_attempts=1)
@@ -307,6 +308,7 @@ class TestMonitoring:
         [message] = mail.outbox
         assert message.body.startswith("40 of tests.support.app.tasks.refuse_order: ")
 
+    @pytest.mark.system
     def test_many_dead_letters_are_one_message_to_slack(self, shop, monkeypatch):
         sent = []
         monkeypatch.setattr(shop.slack, "urlopen", lambda request, timeout: sent.append(request) or BytesIO())

@@ -251,6 +251,7 @@ def test_documented_layers_match_the_import_rules():
     assert [tuple(code(cells[0])) for cells in table(layers)] == LAYERS
 
 
+@pytest.mark.system
 def test_documented_log_messages_exist():
     lines = {code(cells[0])[0] for cells in table(section(DOCS / "operations" / "troubleshooting.md", "Log messages"))}
     texts = [
@@ -283,3 +284,12 @@ def test_every_dependency_is_documented():
 @pytest.mark.django_db
 def test_tutorial_runs_as_written(tmp_path):
     follow_quickstart(tmp_path, PYTHONPATH=str(ROOT))
+
+
+def test_each_guarantee_in_the_readme_has_a_test_with_real_workers():
+    section = (ROOT / "README.md").read_text().partition("## Guarantees")[2].partition("\n## ")[0]
+    sources = "".join(path.read_text() for path in (ROOT / "tests").rglob("test_*.py"))
+
+    promised = set(re.findall(r"(?m)^- \*\*(.+?)\.?\*\*", section))
+
+    assert promised == set(re.findall(r'mark\.guarantee\("(.+)"\)', sources))

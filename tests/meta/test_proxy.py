@@ -55,6 +55,7 @@ def test_blackholed_connection_stays_unresponsive(proxy, client):
     wait_until(lambda: not here("SELECT 1 FROM pg_stat_activity WHERE pid = %s", [backend]), "the backend to exit")
 
 
+@pytest.mark.system
 def test_new_connection_to_blackhole_times_out(proxy):
     proxy.blackhole()
 

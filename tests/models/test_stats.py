@@ -3,6 +3,7 @@
 import json
 import os
 
+import psycopg
 import pytest
 from django.core.management import call_command
 from django.db import connections
@@ -265,7 +266,8 @@ def test_counters_from_before_migrate_are_written_afterwards():
     writer.add(counters)
     here("ALTER TABLE django_pgqueue_figures RENAME TO not_there_yet")
     try:
-        writer.append()
+        with pytest.raises(psycopg.errors.UndefinedTable):
+            writer.append()
     finally:
         here("ALTER TABLE not_there_yet RENAME TO django_pgqueue_figures")
 

@@ -18,6 +18,7 @@ from .test_problems import problems
 pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
 
 
+@pytest.mark.system
 def test_a_long_wait_for_dependencies_is_counted_but_raises_no_alarm(admin):
     register_fake_worker()
     part = add.using(run_after=3_600).enqueue(1, 2)

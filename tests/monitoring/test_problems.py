@@ -336,6 +336,7 @@ def test_lock_chain_is_followed_to_first_holder():
     assert locks._first_holders(4, blockers) == {1}
 
 
+@pytest.mark.system
 @pytest.mark.usefixtures("in_english")
 def test_pages_respond_while_jobs_are_locked(admin, lock):
     register_fake_worker("host:1:a")

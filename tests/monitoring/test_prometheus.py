@@ -143,6 +143,7 @@ def let_minutes_pass(minutes):
     )
 
 
+@pytest.mark.system
 def test_counters_never_decrease(monkeypatch):
     monkeypatch.setattr(counters, "MAX_TASKS", 4)
     rng, before, labels = random.Random(1), {}, set()

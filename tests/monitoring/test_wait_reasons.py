@@ -124,6 +124,7 @@ def test_group_key_is_escaped(admin):
 # In the admin and on the command line
 
 
+@pytest.mark.system
 def test_page_links_to_blocking_job_and_group(admin):
     first, second, third = (enqueue(lane=ORDER) for _ in range(3))
     claim_one()

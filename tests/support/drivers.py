@@ -191,6 +191,10 @@ class ClaimerDriver:
         with self._session.transaction() as connection:
             return [job.id for job in self.claimer.claim(connection, self._names, wanted)]
 
+    def wait_until(self, condition: Callable[[], Any], what: str = "the condition") -> Any:
+        """Let time pass until *condition* holds."""
+        return _step_until(self.clock, condition, what)
+
     def claim_all(self, count: int, wanted: int = 10) -> list[int]:
         """Claim repeatedly until *count* jobs have been claimed."""
         ids: list[int] = []
@@ -199,7 +203,7 @@ class ClaimerDriver:
             ids.extend(self.claim(wanted))
             return len(ids) >= count
 
-        _step_until(self.clock, claimed_all, f"{count} jobs to be claimed")
+        self.wait_until(claimed_all, f"{count} jobs to be claimed")
         return ids
 
     def claim_and_roll_back(self, wanted: int) -> None:
@@ -211,7 +215,7 @@ class ClaimerDriver:
 
     def claim_until_idle(self) -> None:
         """Claim until a scan finds nothing."""
-        _step_until(self.clock, lambda: not self.claim() and self.is_idle, "the claimer to become idle")
+        self.wait_until(lambda: not self.claim() and self.is_idle, "the claimer to become idle")
 
     @property
     def is_idle(self) -> bool:
@@ -253,7 +257,7 @@ class ClaimerDriver:
 
     def limit_lookback(self) -> None:
         """Claim until the window has shrunk to one second. Every scan must count as expensive."""
-        _step_until(self.clock, lambda: not self.claim() and self.lookback_seconds == 1.0, "two expensive scans")
+        self.wait_until(lambda: not self.claim() and self.lookback_seconds == 1.0, "two expensive scans")
 
     def make_slice_due(self) -> None:
         """Make the next scan of older entries due."""

@@ -23,6 +23,7 @@ def _forget_schedules(db):
 class TestGuide:
     document = "howto/testing.md"
 
+    @pytest.mark.system
     def test_examples_pass(self, shop):  # noqa: F811
         examples = [value for name, value in vars(shop.tests).items() if name.startswith("test_")]
         examples.append(async_to_sync(shop.tests.ReceiptTests().test_receipt))

@@ -59,6 +59,7 @@ def test_no_migration_is_missing(db):
     call_command("makemigrations", APP, check=True, dry_run=True, verbosity=0)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("language", ["de", "ar"])
 def test_no_migration_is_missing_under_another_language(language):
     process = subprocess.run(
@@ -85,6 +86,7 @@ def tables():
     return {name for (name,) in here("SELECT tablename FROM pg_tables WHERE schemaname = 'migrating'")}
 
 
+@pytest.mark.system
 @pytest.mark.django_db(transaction=True)
 def test_migrations_can_be_reversed_and_reapplied(empty_schema):
     latest = MigrationExecutor(empty_schema).loader.graph.leaf_nodes(APP)
@@ -97,6 +99,7 @@ def test_migrations_can_be_reversed_and_reapplied(empty_schema):
     assert counts == [len(MODELS), 0, len(MODELS)]
 
 
+@pytest.mark.system
 @pytest.mark.django_db(transaction=True)
 def test_migrations_do_not_hardcode_schema(empty_schema):
     """Migrating another schema creates the same tables and indexes, all in that schema."""
@@ -131,6 +134,7 @@ SELECT relname::text FROM pg_locks JOIN pg_class ON oid = relation
 """
 
 
+@pytest.mark.system
 @pytest.mark.django_db(transaction=True)
 def test_table_locks_use_short_lock_timeout(empty_schema):
     """Otherwise all readers and writers would queue behind the migration, for as long as a backup takes."""
@@ -224,6 +228,7 @@ def enqueue_during_migration(connection, another):
         sql(connection, "COMMIT")  # Otherwise the migration retries for half an hour.
 
 
+@pytest.mark.system
 @pytest.mark.django_db(transaction=True)
 def test_format_1_worker_runs_during_and_after_migration(empty_schema):
     MigrationExecutor(empty_schema).migrate([(APP, FORMAT_1)])
@@ -275,6 +280,7 @@ def role(empty_schema):
     here("DROP OWNED BY upgraded; DROP ROLE upgraded")
 
 
+@pytest.mark.system
 @pytest.mark.django_db(transaction=True)
 def test_format_2_claims_counters_and_privileges_survive_upgrade(empty_schema, role):
     MigrationExecutor(empty_schema).migrate([(APP, FORMAT_2)])
@@ -299,6 +305,7 @@ def test_format_2_claims_counters_and_privileges_survive_upgrade(empty_schema, r
     assert statistics.read(empty_schema).counts["default", "task"].done == 7
 
 
+@pytest.mark.system
 @pytest.mark.django_db(transaction=True)
 def test_format_2_ordering_and_limits_survive_upgrade(empty_schema, role):
     MigrationExecutor(empty_schema).migrate([(APP, FORMAT_2)])
@@ -332,6 +339,7 @@ def test_format_2_ordering_and_limits_survive_upgrade(empty_schema, role):
     assert jobs.get(pk=after_started).status == "blocked"
 
 
+@pytest.mark.system
 @pytest.mark.django_db(transaction=True)
 def test_deferred_call_works_with_old_privileges_and_old_worker(empty_schema, role):
     MigrationExecutor(empty_schema).migrate([(APP, FORMAT_2)])
@@ -349,6 +357,7 @@ def test_deferred_call_works_with_old_privileges_and_old_worker(empty_schema, ro
     assert Job.objects.using("migrating").get(status="pending").args == [3, 4]
 
 
+@pytest.mark.system
 @pytest.mark.django_db(transaction=True)
 def test_view_privilege_suffices_to_count_blocked_jobs(empty_schema, role):
     executor = MigrationExecutor(empty_schema)
@@ -363,6 +372,7 @@ def test_view_privilege_suffices_to_count_blocked_jobs(empty_schema, role):
     assert sql(empty_schema, "SELECT due, blocked FROM django_pgqueue_queues_now") == [(1, 2)]
 
 
+@pytest.mark.system
 @pytest.mark.django_db(transaction=True)
 def test_security_definer_functions_require_enqueue_privilege(empty_schema, role):
     executor = MigrationExecutor(empty_schema)

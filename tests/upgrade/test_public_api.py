@@ -14,6 +14,7 @@ def public_api(site, release=None):
     return set(site.python("public_api.py").splitlines())
 
 
+@pytest.mark.system
 def test_nothing_that_was_released_is_missing_or_changed(site):
     assert sorted(RELEASED - public_api(site)) == []
 

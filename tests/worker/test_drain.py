@@ -49,6 +49,7 @@ def test_a_drained_child_is_not_idle_and_accepts_no_offers_but_stays_healthy(mak
     monkeypatch.setattr(WatchedConnection, "waiting", lambda self: pytest.fail("a statement"))
 
     driver.claim_table.set_vitals(drain_requested_at=7.0)
+    driver.clock.now += 0.001
     driver.wake()
     driver.run_once()
 
@@ -110,6 +111,7 @@ def test_one_statement_polls_for_the_drain_and_the_pauses(maintenance, monkeypat
     assert [pause.queue_name for pause in maintenance._pause_watcher._pauses] == ["default", "email"]
 
 
+@pytest.mark.system
 def test_a_report_neither_undoes_a_new_request_nor_forgets_a_drain_when_the_row_is_gone(maintenance):
     worker = Worker.objects.get()
     worker.drain()

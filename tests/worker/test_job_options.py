@@ -8,11 +8,14 @@ import pytest
 from django_pgqueue.exceptions import TaskTimeout
 from django_pgqueue.models import Job
 from tests.support.app import option_tasks as tasks
+from tests.support.app.worker_tasks import leave_mark, mark_and_wait_for
 from tests.support.helpers import row
+from tests.support.workers import barrier, wait_for_mark, wait_for_status
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
+@pytest.mark.system
 def test_the_worker_that_finishes_a_watched_job_releases_its_dependent_without_a_scan(make_driver, monkeypatch):
     dependent = tasks.step.using(depends_on=tasks.step.enqueue()).enqueue()
     driver = make_driver()
@@ -46,3 +49,19 @@ def test_options_in_combination(start_worker):
     assert (held.wait().cancel_reason, cancelled.wait(timeout=90).cancel_reason) == ("expired", "dependency")
     assert worker.stop() == 0
     assert sum(queue.expired for queue in Job.objects.stats().queues) == 1
+
+
+@pytest.mark.guarantee("Jobs that wait for others")
+def test_a_fan_in_starts_after_its_last_dependency(start_worker):
+    with barrier(81) as lock:
+        quick, slow = leave_mark.enqueue("quick"), mark_and_wait_for.enqueue("slow", 81)
+        total = leave_mark.using(depends_on=[quick, slow]).enqueue("total")
+        start_worker()
+        wait_for_status(quick.id, "done")
+        wait_for_mark("slow")
+        assert row(int(total.id), "status") == ("blocked",)
+
+        lock.release()
+
+    wait_for_status(total.id, "done")
+    assert row(int(total.id), "started_at") >= row(int(slow.id), "finished_at")

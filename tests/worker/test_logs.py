@@ -96,6 +96,7 @@ def test_records_go_to_stderr_when_a_handler_or_filter_raises(add, capfd):
     assert "third  (a log handler failed: ValueError)" in printed
 
 
+@pytest.mark.system
 def test_blocked_handler_does_not_delay_shutdown(add, capfd):
     """At interpreter exit, logging.shutdown() waits for each handler's lock."""
     may_return = threading.Event()

@@ -216,6 +216,7 @@ class TestClaiming:
 
         wait_until(lambda: not claim(transaction, times=1) and transaction._claimer.is_drained, "the burst to end")
 
+    @pytest.mark.system
     def test_hundreds_of_refused_jobs_block_no_others_and_are_logged_in_batches(self, make_transaction, caplog):
         ids = enqueue_jobs(900)
         bad = ids[:150] + ids[150::5]
@@ -316,6 +317,7 @@ class TestRecovering:
 
 
 class TestPruning:
+    @pytest.mark.system
     def test_undeletable_job_does_not_block_others(self, maintenance, caplog):
         ids = enqueue_jobs(1_100)
         long_ago = "now() - interval '8 days'"

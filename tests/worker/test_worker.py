@@ -143,6 +143,7 @@ class TestRunning:
 
         assert list(Mark.objects.order_by("pk").values_list("note", flat=True)) == ["100", "1", "0", "0", "-1", "-100"]
 
+    @pytest.mark.guarantee("One owner per job")
     def test_two_workers_share_many_jobs_and_run_each_once(self, start_worker):
         for number in range(400):
             leave_mark.enqueue(f"{number}")
@@ -181,6 +182,7 @@ class TestRunning:
 
 
 class TestFailing:
+    @pytest.mark.guarantee("At-least-once execution")
     def test_retries_log_warnings_and_dead_letters_log_errors_with_tracebacks(self, start_worker):
         retried = fail_once.enqueue("twice")  # retried without delay
         failed = fail.enqueue("no way out")
@@ -234,6 +236,7 @@ class TestStopping:
         assert row(int(running.id), "status") == ("done",)
         assert {row(int(job.id), "status", "attempts") for job in waiting} == {("pending", 0)}
 
+    @pytest.mark.guarantee("At-least-once execution")
     def test_jobs_outlasting_the_grace_period_are_released_and_refunded(self, start_worker):
         with barrier(12):
             jobs = [mark_and_wait_for.enqueue("stuck", 12), async_mark_and_sleep.enqueue("endless")]
@@ -250,6 +253,7 @@ class TestStopping:
 
 
 class TestCrashes:
+    @pytest.mark.guarantee("At-least-once execution")
     def test_a_task_that_kills_its_process_is_counted_as_crashed(self, start_worker):
         """A poison job becomes a dead letter, and the other jobs lose no attempts."""
         poison = kill_own_process.enqueue("poison")
@@ -352,6 +356,7 @@ class TestCancelling:
 
 
 class TestDatabase:
+    @pytest.mark.guarantee("Automatic recovery")
     def test_worker_survives_terminated_connections(self, start_worker):
         worker = start_worker().wait_ready()
         leave_mark.enqueue("before")

@@ -251,6 +251,7 @@ def run_in_order(driver, count):
     return list(ran)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("queue_name", ["default", "email"])
 def test_an_ordered_group_makes_progress_during_a_backlog_of_newer_jobs(make_driver, monkeypatch, queue_name):
     monkeypatch.setattr("django_pgqueue.worker.claiming.prefetch.MAX_BUFFERED", 0)
@@ -263,6 +264,7 @@ def test_an_ordered_group_makes_progress_during_a_backlog_of_newer_jobs(make_dri
     assert [job_id for job_id in ran if job_id in steps] == steps
 
 
+@pytest.mark.system
 def test_long_groups_do_not_starve_new_jobs(make_driver, monkeypatch):
     monkeypatch.setattr("django_pgqueue.worker.claiming.prefetch.MAX_BUFFERED", 0)
     enqueue_in(distinct(5) * 100)
@@ -286,6 +288,7 @@ def test_a_busy_worker_finds_an_express_job_that_another_worker_admitted(make_dr
     assert second in run_in_order(driver, 10)
 
 
+@pytest.mark.system
 def test_a_worker_without_a_free_slot_admits_a_whole_backlog_of_keys(make_driver):
     enqueue_in(distinct(1_000))
     driver = make_driver(concurrency=1)

@@ -114,6 +114,7 @@ def test_run_jobs_does_not_wait_for_another_queue():
     assert run_jobs(queue_names=["default"])
 
 
+@pytest.mark.system
 def test_a_saturated_worker_leaves_its_share_to_another(make_driver):
     busy, idle = make_driver(queues=Queues(("slow",)), concurrency=1), make_driver(queues=Queues(("default",)))
     enqueue(queue_name="slow")

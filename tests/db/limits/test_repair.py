@@ -8,7 +8,7 @@ from django.db import connection
 from django_pgqueue.core.keys import Group
 from django_pgqueue.core.outcomes import Failed
 from django_pgqueue.db.limits import offers
-from django_pgqueue.models import Job, LaneCall, LaneFloor, LaneOffer, Worker
+from django_pgqueue.models import Job, LaneCall, LaneFloor, LaneOffer
 from django_pgqueue.worker.maintenance import admission_repair
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from tests.monitoring.test_health import register_fake_worker
@@ -134,11 +134,10 @@ def test_nothing_is_logged_about_jobs_that_have_to_wait(repair):
     assert repair() == ""
 
 
-@pytest.mark.parametrize(("seconds_since_seen", "is_mine"), [(0, False), (20, True)])
+@pytest.mark.parametrize(("seconds_since_seen", "is_mine"), [(0, False), (31, True)])
 def test_only_the_newest_live_worker_repairs(repair, seconds_since_seen, is_mine):
     register_fake_worker("this")
     register_fake_worker("newer", seconds_since_seen=seconds_since_seen)
-    Worker.objects.update(max_connections=8)
     with without_triggers():
         enqueue(lane=ORDER)
 

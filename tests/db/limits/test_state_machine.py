@@ -50,7 +50,7 @@ from tests.support.drivers import update_limits
 from tests.support.helpers import backend, database_alias, here, sql
 from tests.support.keys_model import LIVE, UNSUCCESSFUL, Kept, Model
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.system, pytest.mark.django_db(transaction=True)]
 
 ALIAS = "keys_model"
 OTHER = "keys_model_other"  # the connection and the backend for transactions that stay open

@@ -7,7 +7,7 @@ import pytest
 from django.db import connection
 
 from django_pgqueue.models import Job
-from tests.support.app.lane_tasks import ten_at_once
+from tests.support.app.lane_tasks import ten_a_second, ten_at_once
 from tests.support.app.models import Mark
 from tests.support.app.tasks import add
 from tests.support.app.worker_tasks import leave_mark, mark_and_wait_for
@@ -18,6 +18,7 @@ from tests.support.workers import barrier, wait_for_mark
 pytestmark = pytest.mark.django_db(transaction=True)
 
 
+@pytest.mark.guarantee("Limits across all workers")
 def test_a_worker_skips_blocked_jobs_and_runs_them_later(start_worker):
     """It runs other jobs meanwhile, loses a child process, and then drains a long group."""
     worker = start_worker("--concurrency", "4", BACKOFF="0")
@@ -49,6 +50,7 @@ def test_a_worker_skips_blocked_jobs_and_runs_them_later(start_worker):
     assert worker.stop() == 0
 
 
+@pytest.mark.system
 def test_many_blocked_jobs_do_not_obstruct_a_claim():
     running = enqueue(lane=ORDER, priority=100)
     claim_jobs(1)
@@ -69,3 +71,17 @@ def test_the_most_urgent_job_is_next_when_capacity_is_freed():
     end(running)
 
     assert [run_next(), run_next()] == [urgent, low[0]]
+
+
+@pytest.mark.guarantee("Limits across all workers")
+def test_two_workers_share_a_rate_limit_and_a_job_key(start_worker):
+    limited = ten_a_second.enqueue_many([["k"]] * 11)
+    unique = {leave_mark.using(job_key="once").enqueue("unique").id for _ in range(2)}
+
+    workers = [start_worker() for _ in range(2)]
+    wait_until(lambda: Job.objects.filter(status="done").count() == 12, "all jobs")
+
+    starts = sorted(Job.objects.filter(pk__in=limited).values_list("claimed_at", flat=True))
+    assert (starts[10] - starts[0]).total_seconds() >= 1
+    assert len(unique) == Mark.objects.filter(note="unique").count() == 1
+    assert [worker.wait_ready().stop() for worker in workers] == [0, 0]

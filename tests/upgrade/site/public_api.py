@@ -10,6 +10,7 @@ import sys
 from argparse import _SubParsersAction
 from contextlib import suppress
 from importlib import import_module
+from uuid import uuid4
 
 import django
 import settings
@@ -156,7 +157,7 @@ def output():
     tasks.weigh.enqueue(1)
     failed = tasks.weigh.enqueue(0).id
     subprocess.run([sys.executable, "-m", "django", "runworker", "--burst"], check=True, capture_output=True)
-    resolve("models.Worker").objects.create(name="w", hostname="h", process_id=1, queues="*", concurrency=1)
+    resolve("models.Worker").objects.create(name=str(uuid4()), hostname="h", process_id=1, queues="*", concurrency=1)
     reports = ("list", "show ID", "stats", "stats --by-task", "doctor", "workers", "schedules")
     for line in (*reports, "hold ID", "pause default", "resume default", ""):
         command, stdout = f"pgqueue {line}" if line else "pgqueue_health", io.StringIO()

@@ -1,7 +1,6 @@
 """How a child handles lost claims, retires and exits."""
 
 import threading
-import time
 
 import pytest
 
@@ -49,7 +48,7 @@ def test_lost_jobs_deadline_is_not_written_to_a_reused_table_entry(make_driver):
     driver.interrupt_overdue()
 
     deadlines = {entry.claim: entry.deadline for entry in driver.claim_table.read()}
-    assert 0 < deadlines[first] <= time.monotonic()
+    assert 0 < deadlines[first] <= driver.clock.now
     assert deadlines[third] == 0.0
 
 
@@ -123,6 +122,7 @@ def test_prefetched_jobs_do_not_count_toward_max_jobs(make_driver):
     assert not driver.loop._recycling.is_retiring
 
 
+@pytest.mark.system
 def test_child_waiting_for_receivers_at_exit_does_not_appear_hung(make_driver):
     """Otherwise it would be killed after 30 seconds, and the queued signals would never be sent."""
     driver = make_driver(burst=True)
@@ -133,6 +133,7 @@ def test_child_waiting_for_receivers_at_exit_does_not_appear_hung(make_driver):
     interrupter = driver.loop._interrupter
     wait_until(lambda: interrupter.ident and not interrupter.is_alive(), "the end of the loop")
     loop_alive_at = driver.claim_table.vitals().loop_alive_at
+    driver.clock.now += 1
     wait_until(lambda: driver.claim_table.vitals().loop_alive_at > loop_alive_at, "a sign of life")
     may_end.set()
 

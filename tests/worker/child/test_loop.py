@@ -1,7 +1,6 @@
 """A child's control loop, run one iteration at a time."""
 
 import logging
-import time
 
 import psycopg
 import pytest
@@ -14,7 +13,7 @@ from django_pgqueue.worker.child import in_flight
 from django_pgqueue.worker.claiming.prefetch import MAX_BUFFERED
 from django_pgqueue.worker.config import max_claims
 from django_pgqueue.worker.ipc.protocol import MORE, MORE_JOBS, SCAN, WAKE
-from tests.support.helpers import actor, enqueue, enqueue_jobs, here, job_trigger, row, sql, wait_until
+from tests.support.helpers import actor, enqueue, enqueue_jobs, here, job_trigger, row, sql
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -55,6 +54,7 @@ def test_wakeup_during_a_transaction_is_not_lost(make_driver, monkeypatch):
     driver.run_until(lambda: len(driver.claims_in_flight) == 1)
 
 
+@pytest.mark.system
 def test_claims_are_published_and_never_exceed_the_table(make_driver, monkeypatch):
     monkeypatch.setattr(in_flight, "STALE_SECONDS", 1_000.0)  # no slots run here, so don't release prefetched jobs
     driver = make_driver()
@@ -123,7 +123,7 @@ def test_claimed_jobs_are_released_if_they_can_no_longer_start(make_driver, monk
         if event == "a stop is requested":
             driver.loop.stop(10.0)
             return result
-        return result._replace(lease_expires_at=time.monotonic() - 1)
+        return result._replace(lease_expires_at=driver.clock.now - 1)
 
     with monkeypatch.context() as patch:
         patch.setattr(driver.loop._transaction, "run", run_late)
@@ -143,7 +143,8 @@ def test_outcomes_are_written_before_the_next_scan(make_driver):
     job_id = enqueue()
     driver.run_until(lambda: driver.claims_in_flight)
     driver.finish_all()
-    wait_until(lambda: driver.claimer.will_scan, "the next scan")
+    driver.clock.now += 1
+    assert driver.claimer.will_scan
 
     driver.run_once()
 
@@ -167,6 +168,7 @@ def test_jobs_collected_together_are_one_prefetch_sample(make_driver, monkeypatc
     assert samples == [100]
 
 
+@pytest.mark.system
 def test_busy_outcomes_count_toward_the_claim_limit(make_driver):
     """Long-held locks on running rows must not make a child hold more claims than it can publish."""
     driver = make_driver()
@@ -186,6 +188,7 @@ def test_busy_outcomes_count_toward_the_claim_limit(make_driver):
     driver.run_until(lambda: Job.objects.filter(status="done").count() == max_claims(4))
 
 
+@pytest.mark.system
 def test_locked_outcome_does_not_block_claims(make_driver):
     """An operator may hold the lock for an hour."""
     driver = make_driver()

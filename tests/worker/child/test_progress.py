@@ -6,7 +6,7 @@ import pytest
 
 from django_pgqueue import Snooze
 from django_pgqueue.models import Job
-from django_pgqueue.worker.child import completion, progress
+from django_pgqueue.worker.child import completion
 from tests.support.app.context_tasks import act_async, act_atomic, act_sync, enqueue_action
 from tests.support.app.models import Mark
 from tests.support.helpers import PATIENCE_SECONDS, job_trigger, row, second_connection, sql, wait_until
@@ -32,8 +32,8 @@ def driver(make_driver):
 
 @pytest.fixture
 def short_interval(monkeypatch):
-    monkeypatch.setattr(progress, "INTERVAL_SECONDS", 0.01)
-    monkeypatch.setattr(progress, "BUSY_RETRY_SECONDS", 0.01)
+    monkeypatch.setattr(completion, "INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(completion, "BUSY_RETRY_SECONDS", 0.01)
     monkeypatch.setattr(completion, "BUSY_RETRY_SECONDS", 0.01)
 
 
@@ -77,6 +77,7 @@ def start(driver):
         reporter.end()
 
 
+@pytest.mark.system
 def test_a_tight_loop_makes_few_writes_and_the_last_value_is_stored_whatever_the_outcome(driver):
     def count_and(error):
         def count(context):
@@ -120,7 +121,7 @@ def test_the_loop_wakes_for_a_value_that_came_too_soon_and_then_sleeps_again(dri
 
     job.context.progress(2, 3)
 
-    assert driver.run_once() <= progress.INTERVAL_SECONDS
+    assert driver.run_once() <= completion.INTERVAL_SECONDS
 
 
 def test_one_statement_stores_the_progress_of_all_jobs(driver, start):

@@ -1,6 +1,5 @@
 """When a child claims, when it scans first, and when it goes idle."""
 
-import time
 from datetime import timedelta
 
 import pytest
@@ -10,7 +9,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.claiming.scanner import Scanner
 from tests.support.drivers import ClaimerDriver
-from tests.support.helpers import actor, enqueue, enqueue_jobs, sql, wait_until, worker_session
+from tests.support.helpers import actor, enqueue, enqueue_jobs, sql, worker_session
 
 from .test_cursors import INSERT_SQL
 
@@ -36,7 +35,7 @@ def idle(driver):
     enqueue()
     driver.claim_all(1)
     driver.claim_until_idle()
-    wait_until(driver.throttle.must_scan, "the end of all pauses")
+    driver.wait_until(driver.throttle.must_scan, "the end of all pauses")
     return driver
 
 
@@ -54,11 +53,11 @@ def test_a_woken_claimer_claims_without_scanning(idle, monkeypatch):
     assert idle.claim() == [job_id]
 
 
-def test_claimed_jobs_start_before_the_next_scan(idle, monkeypatch):
+def test_claimed_jobs_start_before_the_next_scan(idle, monkeypatch, clock):
     idle.forbid_scans(monkeypatch)
     [job_id] = enqueue_jobs(1)
     idle.claimer.wake()
-    before = time.monotonic()
+    before = clock.now
 
     assert idle.claim() == [job_id]
     assert idle.claimer.next_at >= before + scanner.MIN_IDLE_PAUSE_SECONDS, "the scan doesn't follow immediately"
@@ -92,14 +91,14 @@ def test_the_claimer_goes_idle_when_the_scan_after_a_full_claim_finds_nothing(id
     assert claimer.idle_since
 
 
-def test_throttled_scans_do_not_delay_claims(idle):
+def test_throttled_scans_do_not_delay_claims(idle, clock):
     """After a full claim there may be more jobs, and claiming is cheaper than scanning for them."""
     ids = enqueue_jobs(2)
     idle.throttle.add_cost(50.0)
     idle.claimer.wake()
 
     assert idle.claim(1) == ids[:1]
-    assert idle.claimer.next_at < time.monotonic() + 1
+    assert idle.claimer.next_at < clock.now + 1
     assert not idle.claimer.will_scan
     assert idle.claim(1) == ids[1:]
     assert idle.is_due
@@ -115,7 +114,7 @@ def test_a_steady_stream_of_jobs_does_not_hide_a_late_commit(driver):
         sql(late, "COMMIT")
 
     def claims_late_one_beside_others():
-        wait_until(driver.throttle.must_scan, "the next mandatory scan")
+        driver.wait_until(driver.throttle.must_scan, "the next mandatory scan")
         enqueue()
         driver.claimer.wake()
         return late_id in driver.claim()
@@ -134,12 +133,13 @@ def test_a_busy_child_finds_new_ranges(driver):
         assert Job.objects.filter(status="pending").count() > 5, "the backlog is used up"
         return urgent in driver.claim(1)
 
-    wait_until(claims_it, "the urgent job to be claimed before the backlog")
+    driver.wait_until(claims_it, "the urgent job to be claimed before the backlog")
 
 
 # ---- While idle
 
 
+@pytest.mark.system
 def test_a_requested_scan_claims_only_if_it_finds_a_job(idle):
     idle.claimer.request_scan()
     assert idle.is_due
@@ -148,24 +148,24 @@ def test_a_requested_scan_claims_only_if_it_finds_a_job(idle):
     assert idle.is_idle
 
     [job_id] = enqueue_jobs(1)
-    wait_until(idle.throttle.may_scan, "the next scan")
+    idle.wait_until(idle.throttle.may_scan, "the next scan")
     idle.claimer.request_scan()
 
     assert idle.claim() == [job_id]
 
 
-def test_a_due_job_does_not_hide_when_the_next_one_is_due(driver, claimer):
+def test_a_due_job_does_not_hide_when_the_next_one_is_due(driver, claimer, clock):
     """The claimer scans once more before it goes idle."""
     due = enqueue()
     enqueue(run_after=timezone.now() + timedelta(seconds=50))
 
     assert driver.claim_all(1) == [due]
-    wait_until(lambda: driver.is_due and not driver.claim(), "the next scan")
+    driver.wait_until(lambda: driver.is_due and not driver.claim(), "the next scan")
 
-    assert time.monotonic() + 40 < claimer.next_at < time.monotonic() + 50
+    assert clock.now + 40 < claimer.next_at < clock.now + 50
 
 
-def test_a_locked_job_does_not_cause_a_busy_loop(idle):
+def test_a_locked_job_does_not_cause_a_busy_loop(idle, clock):
     """Every scan sees the job, and no claim gets it."""
     job_id = enqueue()
     with actor() as holder:
@@ -175,20 +175,20 @@ def test_a_locked_job_does_not_cause_a_busy_loop(idle):
 
         assert idle.claim() == []
 
-        assert idle.claimer.next_at > time.monotonic() + 100
+        assert idle.claimer.next_at > clock.now + 100
         assert not idle.is_idle, "a burst waits for it"
 
 
 def test_a_due_slice_does_not_replace_the_scan_for_new_jobs(driver, monkeypatch):
     """After scanning only a slice of older entries, the child would neither go idle nor know about new jobs."""
-    monkeypatch.setattr(scanner, "EXPENSIVE_SECONDS", 0.0)
+    monkeypatch.setattr(scanner, "EXPENSIVE_SECONDS", -1.0)
     monkeypatch.setattr(Scanner, "_index_seconds", lambda self, connection, took: took)
     enqueue_jobs(1)
     driver.claim_all(1)
     driver.limit_lookback()
     driver.claim_until_idle()
     [job_id] = enqueue_jobs(1)
-    wait_until(driver.throttle.may_scan, "the next scan")
+    driver.wait_until(driver.throttle.may_scan, "the next scan")
     driver.make_slice_due()
 
     driver.claimer.request_scan()
@@ -199,6 +199,7 @@ def test_a_due_slice_does_not_replace_the_scan_for_new_jobs(driver, monkeypatch)
 # ---- After a failure
 
 
+@pytest.mark.system
 def test_a_rolled_back_claim_is_repeated(idle):
     """Its empty result may have been caused by the failure."""
     idle.claim_and_roll_back(10)
@@ -207,11 +208,11 @@ def test_a_rolled_back_claim_is_repeated(idle):
     assert not idle.is_idle
 
 
-def test_no_event_shortens_the_backoff_after_every_job_was_refused(claimer):
+def test_no_event_shortens_the_backoff_after_every_job_was_refused(claimer, clock):
     claimer.refused()
-    claimer.postpone(time.monotonic() + 100)
+    claimer.postpone(clock.now + 100)
 
     claimer.wake(), claimer.request_scan(), claimer.expect_job(0.0), claimer.failed()
 
     assert claimer.is_isolating
-    assert claimer.next_at > time.monotonic() + 90
+    assert claimer.next_at > clock.now + 90

@@ -22,7 +22,6 @@ from tests.support.helpers import (
     enqueue_jobs,
     make_due,
     sql,
-    wait_until,
     worker_session,
 )
 
@@ -47,12 +46,6 @@ def with_overlap(monkeypatch, no_overlap):
 def driver(no_overlap, clock):
     with worker_session() as session:
         yield ClaimerDriver(session, clock)
-
-
-@pytest.fixture
-def cheap(monkeypatch):
-    """Make every scan count as cheap, however busy the machine is."""
-    monkeypatch.setattr(scanner, "EXPENSIVE_SECONDS", 1e9)
 
 
 # ---- Where claims start
@@ -81,7 +74,7 @@ def test_a_claim_finds_jobs_after_its_cursor_without_a_scan(driver, monkeypatch)
     assert driver.claim(3) == ids
 
 
-def test_an_empty_claim_does_not_move_the_cursors(driver, cheap):
+def test_an_empty_claim_does_not_move_the_cursors(driver):
     enqueue_jobs(3)
     driver.claim_all(3)
     before = driver.positions()
@@ -215,7 +208,7 @@ def test_jobs_of_a_rolled_back_claim_are_found_again(driver):
     assert driver.claim_all(2) == ids[:2]
 
 
-def test_a_locked_job_rewinds_the_cursor_for_one_claim_only(driver, cheap):
+def test_a_locked_job_rewinds_the_cursor_for_one_claim_only(driver):
     """A long-held lock also holds vacuum back, so every claim would read all the dead entries in between."""
     held, *others = enqueue_jobs(5)
     with actor() as holder:
@@ -224,7 +217,7 @@ def test_a_locked_job_rewinds_the_cursor_for_one_claim_only(driver, cheap):
         assert driver.claim_all(4) == others
         above = driver.positions()
         for _ in range(5):
-            wait_until(driver.throttle.may_scan, "the next scan")
+            driver.wait_until(driver.throttle.may_scan, "the next scan")
             assert driver.claim() == []
             assert driver.positions() == above
         [late] = enqueue_jobs(1)
@@ -235,6 +228,7 @@ def test_a_locked_job_rewinds_the_cursor_for_one_claim_only(driver, cheap):
     assert driver.positions()["default", 0][1] == late, "and the cursor does not move back"
 
 
+@pytest.mark.system
 def test_nothing_is_missed_whatever_commits_late_or_is_rolled_back(monkeypatch, clock):
     """With random transactions, some of them long, each committed job is claimed exactly once."""
     rng = random.Random(20)

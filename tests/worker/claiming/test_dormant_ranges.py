@@ -1,7 +1,6 @@
 """Ranges with only future jobs add little to the cost of a job, and jobs that become due in them are still found."""
 
 import random
-import time
 from datetime import timedelta
 
 import pytest
@@ -15,7 +14,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
 from tests.support.drivers import ClaimerDriver
-from tests.support.helpers import actor, enqueue, enqueue_jobs, here, make_due, sql, wait_until, worker_session
+from tests.support.helpers import actor, enqueue, enqueue_jobs, here, make_due, sql, worker_session
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -42,13 +41,6 @@ SELECT pg_stat_get_xact_blocks_fetched('django_pgqueue_job'::regclass)
 
 def enqueue_for_tomorrow(names, priorities=(0,)):
     return [job_id for (job_id,) in here(INSERT_SQL, [86_400, list(names), list(priorities)])]
-
-
-@pytest.fixture(autouse=True)
-def cheap(monkeypatch):
-    """Make every scan count as cheap, however busy the machine is."""
-    monkeypatch.setattr(scanner, "EXPENSIVE_SECONDS", 1e9)
-    monkeypatch.setattr(scanner, "FREE_SECONDS", 1e9)
 
 
 @pytest.fixture
@@ -78,7 +70,7 @@ def buffers_for_jobs(session, clock, places, **changes):
         job_id = enqueue(queue_name=name, priority=priority)
         driver.claimer.wake()
         for expected in [job_id], []:
-            wait_until(driver.throttle.may_scan, "the next scan")
+            driver.wait_until(driver.throttle.may_scan, "the next scan")
             with session.transaction() as connection:
                 [(before,)] = sql(connection, BUFFERS_SQL)
                 jobs = driver.claimer.claim(connection, OwnerNames("worker", 60.0), 4)
@@ -87,6 +79,7 @@ def buffers_for_jobs(session, clock, places, **changes):
     return total
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("is_spread", [False, True], ids=["one range", "random ranges"])
 @pytest.mark.parametrize("kind", ["queues", "priorities", "named queues"])
 def test_a_hundred_times_the_dormant_ranges_cost_at_most_three_times_the_buffers(session, clock, kind, is_spread):
@@ -207,16 +200,16 @@ def test_an_announced_job_is_claimed_at_once_even_while_scans_are_throttled(driv
 def test_one_poll_finds_unannounced_jobs_in_order(driver):
     places = [(SOME_NAMES[9], 0), (SOME_NAMES[3], -5), (SOME_NAMES[3], 5), (NAMES[400], 0), (SOME_NAMES[3], 0)]
     ids = [enqueue(queue_name=name, priority=priority) for name, priority in places]
-    wait_until(driver.throttle.may_scan, "the next scan")
+    driver.wait_until(driver.throttle.may_scan, "the next scan")
 
     driver.claimer.request_scan()
 
     assert driver.claim() == [ids[2], ids[0], ids[3], ids[4], ids[1]]
 
 
-def test_an_idle_child_scans_again_before_the_lookahead_ends(driver):
+def test_an_idle_child_scans_again_before_the_lookahead_ends(driver, clock):
     """It doesn't know when the jobs of dropped ranges are due."""
-    assert driver.claimer.next_at <= time.monotonic() + scanner.LOOKAHEAD_SECONDS + 0.1
+    assert driver.claimer.next_at <= clock.now + scanner.LOOKAHEAD_SECONDS + 0.1
 
 
 def test_a_range_is_known_again_before_its_job_is_due(session, monkeypatch, clock):
@@ -240,7 +233,7 @@ def test_a_higher_priority_in_a_dropped_range_overtakes_a_backlog_at_the_next_sc
     driver.claim_all(3, wanted=1)
     urgent = enqueue(queue_name=SOME_NAMES[7], priority=50)
 
-    wait_until(driver.throttle.must_scan, "the next mandatory scan")
+    driver.wait_until(driver.throttle.must_scan, "the next mandatory scan")
 
     assert driver.claim(1) == [urgent]
 
@@ -266,11 +259,12 @@ def test_a_burst_does_not_end_while_a_dropped_range_has_a_due_job(session, clock
     job_id = enqueue(queue_name=SOME_NAMES[7])
     claimed = []
 
-    wait_until(lambda: claimed.extend(driver.claim()) or driver.is_idle, "the end of the burst")
+    driver.wait_until(lambda: claimed.extend(driver.claim()) or driver.is_idle, "the end of the burst")
 
     assert claimed == [job_id]
 
 
+@pytest.mark.system
 @pytest.mark.parametrize(
     "queues", [Queues(excluded=("customer 2",)), Queues(named=tuple(SOME_NAMES[3:]))], ids=["all", "named"]
 )

@@ -11,7 +11,7 @@ from django_pgqueue.db import scan
 from django_pgqueue.worker.claiming import cursors, scanner
 from django_pgqueue.worker.claiming.scanner import Scanner, ScanThrottle
 from tests.support.drivers import ClaimerDriver
-from tests.support.helpers import actor, enqueue, enqueue_jobs, here, sql, wait_until, worker_session
+from tests.support.helpers import actor, enqueue, enqueue_jobs, here, sql, worker_session
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -32,7 +32,7 @@ def driver(session, monkeypatch, clock):
 @pytest.fixture
 def expensive(monkeypatch):
     """Make every scan count as expensive, as with a million dead index entries."""
-    monkeypatch.setattr(scanner, "EXPENSIVE_SECONDS", 0.0)
+    monkeypatch.setattr(scanner, "EXPENSIVE_SECONDS", -1.0)
     monkeypatch.setattr(Scanner, "_index_seconds", lambda self, connection, took: took)
 
 
@@ -61,7 +61,7 @@ def test_the_pause_after_a_scan_is_proportional_to_its_cost(clock):
         assert pauses_after(*durations, processes=3) == (0.012, 0.3)
 
 
-def test_the_claim_after_a_rewind_counts_as_scan_cost():
+def test_the_claim_after_a_rewind_counts_as_scan_cost(clock):
     subject = Scanner(Queues())
     subject.cursors.clock.set(time.time())
     subject.cursors.rewind(scan.QueueRange("default", 0, time.time(), 5, 0.0))
@@ -71,7 +71,7 @@ def test_the_claim_after_a_rewind_counts_as_scan_cost():
 
     subject.claimed([], 10, took=50.0)
 
-    assert subject.throttle.later_at > time.monotonic() + 4
+    assert subject.throttle.later_at > clock.now + 4
 
 
 def test_a_failed_scan_causes_no_pause(session):
@@ -90,6 +90,7 @@ def test_a_failed_scan_causes_no_pause(session):
 # ---- The lookback window
 
 
+@pytest.mark.system
 def test_expensive_scans_shrink_the_window_and_older_jobs_are_still_found(driver, expensive):
     enqueue_jobs(5)
     driver.claim_all(5)
@@ -161,7 +162,7 @@ def test_the_cursor_of_an_empty_range_follows_the_clock_while_scans_are_expensiv
     driver.claim_all(3)
     here("UPDATE django_pgqueue_job SET available_at = now() - interval '1 hour'")
     driver.cursors.rewind(scan.QueueRange("default", 0, 0.0, 0, 0.0))
-    wait_until(driver.throttle.may_scan, "the next scan")
+    driver.wait_until(driver.throttle.may_scan, "the next scan")
 
     driver.claim()
 
@@ -173,13 +174,12 @@ def test_the_cursor_of_an_empty_range_follows_the_clock_while_scans_are_expensiv
 
 def test_ranges_that_stay_empty_are_dropped(driver, monkeypatch):
     """Claims visit every known range, and a project may have a queue per customer."""
-    monkeypatch.setattr(scanner, "EXPENSIVE_SECONDS", 1e9)  # however busy this machine is
     monkeypatch.setattr(scanner, "FORGET_SECONDS", 0.0)
     for number in range(20):
         enqueue(queue_name=f"customer {number}")
     driver.claim_all(20)
 
-    wait_until(lambda: not driver.claim() and not driver.positions(), "the ranges to be dropped")
+    driver.wait_until(lambda: not driver.claim() and not driver.positions(), "the ranges to be dropped")
     job_id = enqueue(queue_name="customer 3")
     assert driver.claim_all(1) == [job_id]
 

@@ -358,13 +358,13 @@ def test_a_job_that_is_requeued_meanwhile_is_not_deleted(how):
             "walk": lambda: pruning.prune(other, 0, WEEK, 1_000).deleted,
             "ids": lambda: pruning.delete_finished(other, [revived, younger, old], ["done"], WEEK),
         }[how]
-        pruning = InThread(prune)
+        deleting = InThread(prune)
         pause.wait_for_arrival()
         Job.objects.filter(pk=revived).update(status="pending", finished_at=None)
         Job.objects.filter(pk=younger).update(finished_at=timezone.now())
         make_due(revived)
         pause.go_on()
-        deleted = pruning.result()
+        deleted = deleting.result()
 
     assert (deleted, remaining_ids()) == (1, [revived, younger])
 

@@ -631,6 +631,7 @@ def test_rolling_back_a_rename_never_activates_both_schedules(worker, releases):
     assert Schedule.objects.get(name=OLD_NAME).task_path == OLD_NAME
 
 
+@pytest.mark.system
 def test_the_rows_read_for_a_due_schedule_do_not_grow_with_their_number(worker):
     count = 2_000
     serving = worker(declares=dict.fromkeys(map(str, range(count)), definition()))

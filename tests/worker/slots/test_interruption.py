@@ -199,6 +199,7 @@ def test_running_statement_is_cancelled(libpq):
     wait_until(lambda: count_sleepers() == 0)
 
 
+@pytest.mark.system
 def test_statement_is_abandoned_while_the_network_is_down():
     is_connected = threading.Event()
 
@@ -265,6 +266,7 @@ def count_sleepers():
         return cursor.fetchone()[0]
 
 
+@pytest.mark.system
 def test_randomly_timed_interruptions_never_arrive_after_user_code(switching_often):
     """
     Functions return at about the time they are interrupted. Each one either returns or is interrupted, and no exception

@@ -67,6 +67,7 @@ def query_forever():
             Mark.objects.count()
 
 
+@pytest.mark.system
 @pytest.mark.filterwarnings("ignore:connection .* was deleted while still open:ResourceWarning")
 @pytest.mark.parametrize("times", [50, pytest.param(150, marks=pytest.mark.slow)])
 def test_interruptions_during_queries_leak_no_slot_or_connection(make_slots, monkeypatch, times):

@@ -38,6 +38,7 @@ def attempts_of(result):
 
 
 class TestTimeout:
+    @pytest.mark.guarantee("Enforced timeouts")
     @pytest.mark.parametrize(
         ("are_async", "long_tasks"),
         [
@@ -96,6 +97,7 @@ class TestTimeout:
         assert attempts_of(stuck) == [("timeout", True)]
         assert row(int(neighbour.id), "attempts") == (1,), "finished first, or given back"
 
+    @pytest.mark.guarantee("Enforced timeouts")
     def test_stuck_task_without_other_jobs_is_not_waited_for(self, start_worker):
         stuck = tasks.wait_in_c.enqueue("stuck", 6000)
         worker = start_worker("--concurrency", "1", "--grace", "2", LEASE_SECONDS="600").wait_ready()
@@ -278,6 +280,7 @@ class TestUnresponsiveProcesses:
         assert attempts_of(result) == [("lost", True)]
         assert first.stop() == second.stop() == 0
 
+    @pytest.mark.guarantee("One owner per job")
     def test_worker_suspended_beyond_its_lease_runs_nothing_a_third_time(self, start_worker):
         """Its job runs twice, its late outcome is ignored, and its children are not killed as hung."""
         with barrier(63) as lock:

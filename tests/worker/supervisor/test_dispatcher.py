@@ -551,7 +551,7 @@ class TestOption:
             before[action]()
 
             here("BEGIN")
-            changed = getattr(actions, action)(connections["default"], [job_id])
+            changed = getattr(actions, action.upper()).change(connections["default"], [job_id])
             here("PREPARE TRANSACTION 'second phase'")
             here("ROLLBACK PREPARED 'second phase'")
 
@@ -642,6 +642,7 @@ class TestProcesses:
 
 
 class TestRandomized:
+    @pytest.mark.system
     def test_no_wake_up_is_missed(self, worker, monkeypatch):
         """
         Run workers and enqueues at random, in short and long transactions.

@@ -171,6 +171,7 @@ class TestHalfOpen:
         for each in started:
             each.end()
 
+    @pytest.mark.system
     @pytest.mark.parametrize(
         "statement",
         [
@@ -210,6 +211,7 @@ class TestHalfOpen:
 
         listening.assert_receives()
 
+    @pytest.mark.system
     def test_while_terminating_a_lost_session(self, proxy, listen):
         listening = listen()
         wait_until(listener, "it to lead")
@@ -220,6 +222,7 @@ class TestHalfOpen:
 
         listening.assert_receives()
 
+    @pytest.mark.system
     @pytest.mark.parametrize("statement", ["SET lock_timeout = '0", r"pg_advisory_lock\("])
     def test_while_waiting_for_uncommitted_enqueues(self, proxy, listen, statement):
         with in_flight():
@@ -230,6 +233,7 @@ class TestHalfOpen:
 
         listening.assert_receives()
 
+    @pytest.mark.system
     def test_while_holding_an_awaited_lock(self, proxy, listen):
         with in_flight():
             listening = listen()
@@ -242,6 +246,7 @@ class TestHalfOpen:
 
         listening.assert_receives()
 
+    @pytest.mark.system
     def test_while_idle_and_unable_to_reconnect(self, proxy, listen):
         listening = listen()
         wait_until(listener, "it to lead")

@@ -315,6 +315,7 @@ class TestLauncher:
         wait_until(lambda: has_ended(server), "the server to exit")
         assert len(list(Path("/dev/fd").iterdir())) == before
 
+    @pytest.mark.system
     def test_a_child_gets_signals_until_it_is_reaped(self, launcher, monkeypatch):
         wait_until(launcher.prepare, "the server")
         child = ChildProcess(worker_config(), "worker", launcher=launcher)
