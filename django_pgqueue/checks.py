@@ -22,7 +22,9 @@ Django's check of TASKS calls each backend's ``check()``, which calls `check_bac
 registered separately.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from concurrent.futures import ThreadPoolExecutor
+from contextvars import Context
 from typing import Any, Protocol
 
 from django.apps import apps
@@ -123,8 +125,6 @@ def _check_messages(where: str, backend: Backend, options: Options) -> Iterable[
 
 
 def _check_database(where: str, alias: str) -> list[CheckMessage]:
-    from .models import Job
-
     try:
         connection: Any = connections[alias]
     except ConnectionDoesNotExist:
@@ -152,7 +152,7 @@ def _check_database(where: str, alias: str) -> list[CheckMessage]:
                 id=f"{PREFIX}.E004",
             )
         )
-    if not router.allow_migrate_model(alias, Job):
+    if not _may_create_tables(alias) and not _outside_any_tenant(_may_create_tables, alias):
         named = ", ".join(repr(entry) for entry in router.routers) or "none"
         found.append(
             Error(
@@ -179,6 +179,27 @@ def _check_database(where: str, alias: str) -> list[CheckMessage]:
             )
         )
     return found
+
+
+def _may_create_tables(alias: str) -> bool:
+    return all(router.allow_migrate_model(alias, model) for model in apps.get_app_config(PREFIX).get_models())
+
+
+def _outside_any_tenant(question: Callable[[str], bool], alias: str) -> bool:
+    """
+    Ask *question* in a new thread, with new connections and context variables, as a worker has.
+
+    A project with a schema per tenant runs the checks in each of them, where its router rightly excludes shared apps.
+    """
+
+    def ask() -> bool:
+        try:
+            return question(alias)
+        finally:
+            connections.close_all()
+
+    with ThreadPoolExecutor(1, "pgqueue-check") as thread:
+        return thread.submit(Context().run, ask).result()
 
 
 def _is_stricter_than_read_committed(connection: Any) -> bool:

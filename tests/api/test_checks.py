@@ -1,5 +1,6 @@
 """System checks. Each check ID has at least one test, which goes through Django's ``run_checks``."""
 
+import contextvars
 import types
 
 import psycopg
@@ -120,6 +121,31 @@ def test_router_disallows_migrations(settings):
     assert set(messages) == {"E005"}
     assert messages["E005"].msg == "TASKS['default']: the jobs' tables would not be created on the database 'default'."
     assert "<NoJobsHere>" in messages["E005"].hint
+
+
+def test_router_disallows_one_of_the_tables(settings):
+    settings.DATABASE_ROUTERS = [
+        types.SimpleNamespace(allow_migrate=lambda db, app_label, model_name=None, **hints: model_name != "worker")
+    ]
+
+    assert set(check_messages()) == {"E005"}
+
+
+TENANT = contextvars.ContextVar("tenant", default="public")
+
+
+@pytest.mark.parametrize("tenant", [TENANT.get, lambda: getattr(connections["default"], "tenant", "public")])
+@pytest.mark.parametrize(("is_shared", "expected"), [(True, set()), (False, {"E005"})])
+def test_router_is_asked_about_the_shared_schema_while_a_tenant_is_active(
+    settings, monkeypatch, tenant, is_shared, expected
+):
+    router = types.SimpleNamespace(allow_migrate=lambda *names, **hints: is_shared and tenant() == "public")
+    settings.DATABASE_ROUTERS = [router]
+    monkeypatch.setattr(connections["default"], "tenant", "north", raising=False)
+    context = contextvars.copy_context()
+    context.run(TENANT.set, "north")
+
+    assert set(context.run(check_messages)) == expected
 
 
 class JobsOnOther:
