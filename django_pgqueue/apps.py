@@ -1,7 +1,6 @@
 from typing import Any
 
 from django.apps import AppConfig
-from django.db import connections, router
 from django.db.models.signals import post_migrate
 from django.utils.translation import gettext_lazy as _
 
@@ -23,11 +22,10 @@ class PgQueueConfig(AppConfig):
         from .compat import load_framework
 
         load_framework()
-        post_migrate.connect(_install_missing_sql, sender=self)
+        post_migrate.connect(_repair, sender=self)
 
 
-def _install_missing_sql(sender: AppConfig, using: str, **kwargs: Any) -> None:
-    from .db.schema import install_missing
+def _repair(**signal: Any) -> None:
+    from .migrations._repair import repair  # only `migrate` and `flush` need these modules
 
-    if connections[using].vendor == "postgresql" and router.allow_migrate_model(using, sender.get_model("Job")):
-        install_missing(connections[using])
+    repair(**signal)

@@ -56,12 +56,12 @@ SELECT statistics.relname, n_live_tup, n_dead_tup, pg_table_size(relid),
 """
 
 INDEXES_SQL = """
-SELECT indexrelid::regclass::text, indisvalid, COALESCE(idx_scan, 0), pg_relation_size(indexrelid),
+SELECT indexrelid::regclass::text, indisvalid, indisunique, COALESCE(idx_scan, 0), pg_relation_size(indexrelid),
        GREATEST(class.reltuples, 0)::float8
   FROM pg_index
   JOIN pg_class AS class ON class.oid = indexrelid
   LEFT JOIN pg_stat_user_indexes USING (indexrelid)
- WHERE pg_index.indrelid IN ('django_pgqueue_job'::regclass, 'django_pgqueue_jobattempt'::regclass)
+ WHERE pg_index.indrelid IN (SELECT to_regclass(unnest(%(tables)s::text[])))
  ORDER BY 1
 """
 
@@ -129,6 +129,7 @@ class Index(NamedTuple):
 
     name: str
     is_valid: bool
+    is_unique: bool
     scans: int
     size: int
     entries: float
@@ -167,8 +168,8 @@ def tables(connection: Connection) -> list[Table]:
     return [Table(*row) for row in fetch(connection, TABLES_SQL, {})]
 
 
-def indexes(connection: Connection) -> list[Index]:
-    return [Index(*row) for row in fetch(connection, INDEXES_SQL, {})]
+def indexes(connection: Connection, tables: list[str]) -> list[Index]:
+    return [Index(*row) for row in fetch(connection, INDEXES_SQL, {"tables": tables})]
 
 
 def settings(connection: Connection) -> Settings:

@@ -5,7 +5,7 @@ Unless the role is a member of ``pg_read_all_stats``, it sees only the pid and n
 state and age are ``None``. Query texts are never read.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple
 
 from .base import Connection, fetch
@@ -80,9 +80,9 @@ def waits(connection: Connection, longer_than: float) -> list[Wait]:
     for pid, name, seconds, _ in rows:
         for holder in _first_holders(pid, blockers):
             found.setdefault(holder, []).append((name, seconds))
-    sessions = {row[0]: Session(*row) for row in fetch(connection, SESSIONS_SQL, {"pids": list(found)})}
+    holders = {session.pid: session for session in sessions(connection, found)}
     result = [
-        Wait(sessions.get(pid, Session(pid)), [name for name, _ in waiting], max(seconds for _, seconds in waiting))
+        Wait(holders.get(pid, Session(pid)), [name for name, _ in waiting], max(seconds for _, seconds in waiting))
         for pid, waiting in found.items()
     ]
     return sorted(result, key=lambda wait: -len(wait.waiting))
@@ -94,8 +94,14 @@ def table_lockers(connection: Connection) -> list[Session]:
     blockers = {pid: pids for pid, _, pids in rows if pids}
     lockers = [pid for pid, is_locker, _ in rows if is_locker]
     pids = {holder for pid in lockers for holder in (_first_holders(pid, blockers) if pid in blockers else {pid})}
-    sessions = [Session(*row) for row in fetch(connection, SESSIONS_SQL, {"pids": list(pids)})]
-    return [*sessions, *([Session(0)] if 0 in pids else [])]
+    return sessions(connection, pids)
+
+
+def sessions(connection: Connection, pids: Collection[int]) -> list[Session]:
+    """Return the current state of those of the sessions *pids* that still exist."""
+    fetch(connection, "SELECT pg_stat_clear_snapshot()", {})  # a transaction would otherwise reuse its first reading
+    found = [Session(*row) for row in fetch(connection, SESSIONS_SQL, {"pids": list(pids)})]
+    return [*found, *([Session(0)] if 0 in pids else [])]
 
 
 def _first_holders(pid: int, blockers: dict[int, Sequence[int]]) -> Iterable[int]:

@@ -1,31 +1,110 @@
-"""Lock tables for schema changes, and check and install the functions, triggers and views in `sql`."""
+"""
+Find the job table's schema, and check and install the functions, triggers and views in `sql`.
+
+All of the queue's objects belong in that schema, because its functions look nowhere else. It is wherever the search
+path finds the job table, which need not be first on the path.
+"""
 
 import re
-import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import cache
-from typing import Any
+from typing import Any, NamedTuple
 
-from django.db import OperationalError, transaction
 from django.db.migrations.executor import MigrationExecutor
+from psycopg.pq import TransactionStatus
 
 from django_pgqueue import sql
 
-from .base import Connection, execute, fetch, is_lock_conflict
+from .base import Connection, execute, fetch
 
-LOCK_TIMEOUT_MILLISECONDS = 100
-RETRY_DELAY_SECONDS = 0.3
-MAX_WAIT_SECONDS = 1_800
+JOB_TABLE = "django_pgqueue_job"
 
-MISSING_SQL = """
+# NULL if there is no job table.
+JOB_SCHEMA = "(SELECT relnamespace::regnamespace FROM pg_class WHERE oid = to_regclass('django_pgqueue_job'))"
+
+# PostgreSQL creates objects in the first schema of the path.
+JOB_SCHEMA_FIRST = f"concat_ws(', ', {JOB_SCHEMA}, current_setting('search_path'))"
+PUT_JOB_SCHEMA_FIRST_SQL = f"SELECT set_config('search_path', {JOB_SCHEMA_FIRST}, true)"
+
+PATHS_SQL = f"""
+SELECT current_setting('search_path'), {JOB_SCHEMA_FIRST} WHERE {JOB_SCHEMA}::text <> quote_ident(current_schema())
+"""
+SET_PATH_SQL = "SELECT set_config('search_path', %(path)s, true)"
+
+
+@contextmanager
+def in_job_schema(connection: Any) -> Iterator[None]:
+    """Create the block's objects in the job table's schema. Django's *connection* must be in a transaction."""
+    paths = fetch(connection, PATHS_SQL, {})
+    if not paths:
+        yield
+        return
+    [(before, wanted)] = paths
+
+    # Setting it once is not enough, because django-tenants sets its own path for every cursor.
+    def set_path(run: Callable[..., Any], statement: str, parameters: Any, many: bool, context: Any) -> Any:
+        if connection.connection.info.transaction_status != TransactionStatus.INERROR:
+            run(SET_PATH_SQL, {"path": wanted}, False, context)
+        return run(statement, parameters, many, context)
+
+    with connection.execute_wrapper(set_path):
+        yield
+    fetch(connection, SET_PATH_SQL, {"path": before})
+
+
+RELATIONS_SQL = f"""
+SELECT relname::text, format('%%s.%%I', relnamespace::regnamespace, relname), relkind = 'v'
+  FROM pg_class
+ WHERE relname = ANY(%(names)s::name[]) AND relnamespace = {JOB_SCHEMA}
+ ORDER BY relname <> 'django_pgqueue_job', relname
+"""
+
+
+class Relation(NamedTuple):
+    """A table, view or index."""
+
+    name: str
+    qualified_name: str
+    is_view: bool
+
+
+def relations(connection: Connection, names: Sequence[str]) -> list[Relation]:
+    """Return those of *names* that exist in the job table's schema. The job table comes first."""
+    return [Relation(*row) for row in fetch(connection, RELATIONS_SQL, {"names": list(names)})]
+
+
+MISPLACED_SQL = f"""
+SELECT format('%%s.%%I', relnamespace::regnamespace, relname), {JOB_SCHEMA}::text
+  FROM pg_class
+ WHERE relname = ANY(%(names)s::name[]) AND pg_table_is_visible(oid) AND relnamespace <> {JOB_SCHEMA}
+ ORDER BY relname
+"""
+
+
+def misplaced_tables(connection: Connection, names: Sequence[str]) -> list[tuple[str, str]]:
+    """Return the qualified name of each of these tables that is not in the job table's schema, and that schema."""
+    return fetch(connection, MISPLACED_SQL, {"names": list(names)})
+
+
+MISSING_SQL = f"""
 SELECT lower(kind) || ' ' || name
-  FROM unnest(%(kinds)s::text[], %(names)s::text[]) AS expected(kind, name)
- WHERE CASE kind
-           WHEN 'VIEW' THEN to_regclass(name) IS NULL
-           WHEN 'FUNCTION' THEN to_regproc(name) IS NULL
-           ELSE NOT EXISTS (SELECT FROM pg_trigger WHERE tgname = name AND pg_table_is_visible(tgrelid))
+  FROM unnest(%(kinds)s::text[], %(names)s::name[]) AS expected(kind, name)
+ WHERE NOT CASE kind
+           WHEN 'VIEW' THEN EXISTS (SELECT FROM pg_class WHERE relname = name AND relnamespace = {JOB_SCHEMA})
+           WHEN 'FUNCTION' THEN EXISTS (SELECT FROM pg_proc WHERE proname = name AND pronamespace = {JOB_SCHEMA})
+           ELSE EXISTS (
+               SELECT FROM pg_trigger JOIN pg_class ON pg_class.oid = tgrelid
+                WHERE tgname = name AND relnamespace = {JOB_SCHEMA}
+           )
        END
 """
+
+
+def missing(connection: Connection) -> list[str]:
+    """Return the database objects that are missing, such as ``"trigger pgqueue_lane_insert"``."""
+    return [description for (description,) in fetch(connection, MISSING_SQL, _expected())]
+
 
 # 'D' is disabled; 'R' fires only during replication.
 DISABLED_SQL = """
@@ -35,49 +114,21 @@ SELECT tgrelid::regclass::text, tgname::text
  ORDER BY tgname
 """
 
-HAS_TABLES_SQL = "SELECT to_regclass('django_pgqueue_deferredcall') IS NOT NULL"
-
-
-def lock_tables(connection: Any, tables: Sequence[str]) -> None:
-    """
-    Lock *tables* exclusively in the open transaction of Django's *connection*.
-
-    The lock is granted only when no other transaction uses the table, and all later statements queue behind the
-    request. So each try waits only LOCK_TIMEOUT_MILLISECONDS, and the queued statements run before the next one.
-    """
-    deadline = time.monotonic() + MAX_WAIT_SECONDS
-    [(before,)] = fetch(connection, "SELECT current_setting('lock_timeout')", {})
-    while True:
-        try:
-            with transaction.atomic(using=connection.alias):
-                execute(connection, f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT_MILLISECONDS}ms'")
-                execute(connection, f"LOCK TABLE {', '.join(tables)} IN ACCESS EXCLUSIVE MODE")
-            break
-        except OperationalError as error:
-            if not is_lock_conflict(error) or time.monotonic() > deadline:
-                raise
-        time.sleep(RETRY_DELAY_SECONDS)
-    fetch(connection, "SELECT set_config('lock_timeout', %(before)s, true)", {"before": before})
-
-
-def missing(connection: Connection) -> list[str]:
-    """Return the database objects that are missing, such as ``"trigger pgqueue_lane_insert"``."""
-    return [description for (description,) in fetch(connection, MISSING_SQL, _expected())]
-
 
 def disabled_triggers(connection: Connection) -> list[tuple[str, str]]:
     """Return the table and name of each of the queue's triggers that is disabled."""
     return fetch(connection, DISABLED_SQL, _expected())
 
 
-def install_missing(connection: Any) -> None:
-    """Install the current SQL if the tables are up to date but objects are missing, as in tests without migrations."""
-    if not missing(connection) or not fetch(connection, HAS_TABLES_SQL, {})[0][0] or unapplied_migrations(connection):
-        return
-    with transaction.atomic(using=connection.alias):
-        lock_tables(connection, ["django_pgqueue_job", "django_pgqueue_deferredcall"])
-        for name in sql.CURRENT:
-            execute(connection, sql.read(name))
+def locked_by_install() -> list[str]:
+    """Return the views that `install` replaces, and the tables whose triggers it replaces."""
+    return re.findall(r"^CREATE OR REPLACE (?:VIEW|TRIGGER [^;]*? ON) (\w+)", _current_sql(), re.MULTILINE)
+
+
+def install(connection: Any) -> None:
+    """Create or replace all functions, triggers and views, in the open transaction of Django's *connection*."""
+    with in_job_schema(connection):
+        execute(connection, _current_sql())
 
 
 def may_read_migrations(connection: Connection) -> bool:
@@ -95,5 +146,9 @@ def unapplied_migrations(connection: Any) -> list[str]:
 
 @cache
 def _expected() -> dict[str, list[str]]:
-    found = re.findall(r"^CREATE OR REPLACE (\w+) (\w+)", "\n".join(map(sql.read, sql.CURRENT)), re.MULTILINE)
+    found = re.findall(r"^CREATE OR REPLACE (\w+) (\w+)", _current_sql(), re.MULTILINE)
     return {"kinds": [kind for kind, _ in found], "names": [name for _, name in found]}
+
+
+def _current_sql() -> str:
+    return "\n".join(map(sql.read, sql.CURRENT))

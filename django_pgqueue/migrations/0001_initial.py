@@ -4,7 +4,7 @@ from django.db import migrations, models
 
 import django_pgqueue.functions
 
-from ._operations import RunPostgreSQL
+from ._operations import QueueMigration, RunPostgreSQL
 
 # Two updates a job leave two dead rows behind, and the table may hold millions of finished jobs: autovacuum must
 # come after some thousands of dead rows, not after a fifth of the table.
@@ -19,7 +19,7 @@ ALTER TABLE django_pgqueue_job SET (
 """
 
 
-class Migration(migrations.Migration):
+class Migration(QueueMigration):
     initial = True
 
     dependencies = []

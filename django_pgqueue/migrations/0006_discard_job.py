@@ -2,8 +2,10 @@
 
 from django.db import migrations
 
+from ._operations import QueueMigration
 
-class Migration(migrations.Migration):
+
+class Migration(QueueMigration):
     dependencies = [
         ("django_pgqueue", "0005_paused_queues"),
     ]

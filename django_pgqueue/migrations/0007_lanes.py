@@ -2,7 +2,7 @@ from django.db import migrations, models
 
 import django_pgqueue.functions
 
-from ._operations import RunPostgreSQL, WithShortLock
+from ._operations import QueueMigration, RunPostgreSQL, WithShortLock
 
 # The current functions are in django_pgqueue/sql/.
 #
@@ -143,7 +143,7 @@ UPDATE django_pgqueue_job SET status = 'pending', available_at = GREATEST(availa
 """
 
 
-class Migration(migrations.Migration):
+class Migration(QueueMigration):
     dependencies = [
         ("django_pgqueue", "0006_discard_job"),
     ]

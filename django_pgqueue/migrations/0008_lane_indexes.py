@@ -1,10 +1,10 @@
 import django.db.models.expressions
-from django.db import migrations, models
+from django.db import models
 
-from ._operations import AddIndexBeside
+from ._operations import AddIndexBeside, QueueMigration
 
 
-class Migration(migrations.Migration):
+class Migration(QueueMigration):
     atomic = False
 
     dependencies = [

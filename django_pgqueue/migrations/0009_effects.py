@@ -4,8 +4,10 @@ from django.db import migrations, models
 
 import django_pgqueue.functions
 
+from ._operations import QueueMigration
 
-class Migration(migrations.Migration):
+
+class Migration(QueueMigration):
     dependencies = [
         ("django_pgqueue", "0008_lane_indexes"),
     ]

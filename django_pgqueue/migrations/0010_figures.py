@@ -2,7 +2,7 @@ from django.db import migrations, models
 
 import django_pgqueue.functions
 
-from ._operations import RunPostgreSQL, WithShortLock
+from ._operations import QueueMigration, RunPostgreSQL, WithShortLock
 
 # What is in each queue now. It reads a few rows for each queue and priority, and counts up to 10,000, whatever the size
 # of the table: see `db.scan` for the way through the index.
@@ -100,7 +100,7 @@ SELECT figures.at, task.*
 """
 
 
-class Migration(migrations.Migration):
+class Migration(QueueMigration):
     dependencies = [
         ("django_pgqueue", "0009_effects"),
     ]
@@ -127,7 +127,10 @@ class Migration(migrations.Migration):
                 "indexes": [models.Index(fields=["at"], name="pgqueue_figures_at")],
             },
         ),
-        RunPostgreSQL([QUEUES_NOW_SQL, ENDED_SQL], ["DROP VIEW django_pgqueue_ended, django_pgqueue_queues_now"]),
+        WithShortLock(
+            ["queues_now", "ended"],
+            RunPostgreSQL([QUEUES_NOW_SQL, ENDED_SQL], ["DROP VIEW django_pgqueue_ended, django_pgqueue_queues_now"]),
+        ),
         WithShortLock(
             ["job"],
             migrations.AddField(

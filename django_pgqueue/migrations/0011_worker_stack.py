@@ -2,10 +2,10 @@
 
 from django.db import migrations, models
 
-from ._operations import WithShortLock
+from ._operations import QueueMigration, WithShortLock
 
 
-class Migration(migrations.Migration):
+class Migration(QueueMigration):
     dependencies = [
         ("django_pgqueue", "0010_figures"),
     ]

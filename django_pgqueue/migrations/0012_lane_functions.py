@@ -1,13 +1,11 @@
 from importlib import import_module
 
-from django.db import migrations
-
-from ._operations import RunPostgreSQL
+from ._operations import QueueMigration, RunPostgreSQL
 
 FUNCTIONS_SQL = import_module("django_pgqueue.migrations.0007_lanes").FUNCTIONS_SQL
 
 
-class Migration(migrations.Migration):
+class Migration(QueueMigration):
     """Replace the functions of 0007, of which a database may have an earlier version."""
 
     dependencies = [

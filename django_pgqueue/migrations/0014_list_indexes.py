@@ -1,9 +1,9 @@
-from django.db import migrations, models
+from django.db import models
 
-from ._operations import AddIndexBeside, RemoveIndexBeside
+from ._operations import AddIndexBeside, QueueMigration, RemoveIndexBeside
 
 
-class Migration(migrations.Migration):
+class Migration(QueueMigration):
     atomic = False
 
     dependencies = [

@@ -1,6 +1,6 @@
 from django.db import migrations, models
 
-from ._operations import RunPostgreSQL, copy_privileges
+from ._operations import QueueMigration, RunPostgreSQL, copy_privileges
 
 # The counters of 0.2.0 begin at midnight. Starting the totals there keeps them from jumping.
 START_SQL = """
@@ -9,7 +9,7 @@ SELECT 1, date_trunc('day', now(), 'UTC'), '[]' WHERE EXISTS (SELECT FROM django
 """
 
 
-class Migration(migrations.Migration):
+class Migration(QueueMigration):
     dependencies = [
         ("django_pgqueue", "0015_worker_max_connections"),
     ]

@@ -1,9 +1,7 @@
 from importlib import import_module
 
-from django.db import migrations
-
 from .. import sql
-from ._operations import RunPostgreSQL
+from ._operations import QueueMigration, RunPostgreSQL
 
 # PostgreSQL checks this privilege when a trigger is created, not when it fires.
 REVOKE_SQL = "REVOKE EXECUTE ON FUNCTION pgqueue_lane() FROM PUBLIC"
@@ -12,7 +10,7 @@ GRANT_SQL = "GRANT EXECUTE ON FUNCTION pgqueue_lane() TO PUBLIC"
 RELEASED_FUNCTIONS_SQL = import_module("django_pgqueue.migrations.0007_lanes").FUNCTIONS_SQL
 
 
-class Migration(migrations.Migration):
+class Migration(QueueMigration):
     dependencies = [
         ("django_pgqueue", "0016_totals"),
     ]

@@ -1,9 +1,9 @@
 from django.db import migrations, models
 
-from ._operations import WithShortLock
+from ._operations import QueueMigration, WithShortLock
 
 
-class Migration(migrations.Migration):
+class Migration(QueueMigration):
     dependencies = [
         ("django_pgqueue", "0017_restrict_functions"),
     ]

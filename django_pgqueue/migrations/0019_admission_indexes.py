@@ -1,7 +1,7 @@
-from django.db import migrations, models
+from django.db import models
 from django.db.models.functions import Coalesce
 
-from ._operations import AddIndexBeside, RunPostgreSQL
+from ._operations import AddIndexBeside, QueueMigration, RunPostgreSQL
 
 # Only an optimization: admission also skips unmarked jobs that are not due, but has to read them.
 MARK_SCHEDULED_SQL = """
@@ -28,7 +28,7 @@ END $$
 """
 
 
-class Migration(migrations.Migration):
+class Migration(QueueMigration):
     atomic = False
 
     dependencies = [

@@ -5,7 +5,7 @@ from django.db import migrations, models
 import django_pgqueue.functions
 
 from .. import sql
-from ._operations import RunPostgreSQL, WithShortLock, copy_privileges
+from ._operations import QueueMigration, RunPostgreSQL, WithShortLock, copy_privileges
 
 RELEASED_FUNCTIONS_SQL = import_module("django_pgqueue.migrations.0007_lanes").FUNCTIONS_SQL
 
@@ -36,7 +36,7 @@ DROP FUNCTION pgqueue_key_freed, pgqueue_call_deferred, pgqueue_enqueue_deferred
 """
 
 
-class Migration(migrations.Migration):
+class Migration(QueueMigration):
     dependencies = [
         ("django_pgqueue", "0019_admission_indexes"),
     ]

@@ -1,9 +1,7 @@
 from importlib import import_module
 
-from django.db import migrations
-
 from .. import sql
-from ._operations import RunPostgreSQL, copy_privileges
+from ._operations import QueueMigration, RunPostgreSQL, WithShortLock, copy_privileges
 
 RELEASED_VIEW_SQL = import_module("django_pgqueue.migrations.0010_figures").QUEUES_NOW_SQL
 
@@ -17,22 +15,25 @@ UPDATE django_pgqueue_lanecall
 """
 
 
-class Migration(migrations.Migration):
+class Migration(QueueMigration):
     dependencies = [
         ("django_pgqueue", "0020_admission_triggers"),
     ]
 
     operations = [
-        RunPostgreSQL(
-            [sql.read("views_2")],
-            # Replacing a view cannot remove a column.
-            [
-                "ALTER VIEW django_pgqueue_queues_now RENAME TO django_pgqueue_queues_before",
-                RELEASED_VIEW_SQL,
-                copy_privileges("django_pgqueue_queues_before", "django_pgqueue_queues_now"),
-                "DROP VIEW django_pgqueue_queues_before",
-                "DROP FUNCTION pgqueue_blocked_jobs",
-            ],
+        WithShortLock(
+            ["queues_now", "ended"],
+            RunPostgreSQL(
+                [sql.read("views_2")],
+                # Replacing a view cannot remove a column.
+                [
+                    "ALTER VIEW django_pgqueue_queues_now RENAME TO django_pgqueue_queues_before",
+                    RELEASED_VIEW_SQL,
+                    copy_privileges("django_pgqueue_queues_before", "django_pgqueue_queues_now"),
+                    "DROP VIEW django_pgqueue_queues_before",
+                    "DROP FUNCTION pgqueue_blocked_jobs",
+                ],
+            ),
         ),
         RunPostgreSQL([DATE_STARTS_SQL], RunPostgreSQL.noop),
     ]

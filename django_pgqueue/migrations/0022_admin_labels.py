@@ -5,6 +5,8 @@ from django.db import migrations, models
 
 from django_pgqueue.functions import ClockTimestamp
 
+from ._operations import QueueMigration
+
 LABELS = [
     migrations.AlterModelOptions(
         name="figures",
@@ -307,7 +309,7 @@ LABELS = [
 ]
 
 
-class Migration(migrations.Migration):
+class Migration(QueueMigration):
     dependencies = [
         ("django_pgqueue", "0021_blocked_statistics"),
     ]

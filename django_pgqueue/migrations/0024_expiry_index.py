@@ -1,9 +1,9 @@
-from django.db import migrations, models
+from django.db import models
 
-from ._operations import AddIndexBeside
+from ._operations import AddIndexBeside, QueueMigration
 
 
-class Migration(migrations.Migration):
+class Migration(QueueMigration):
     atomic = False
 
     dependencies = [

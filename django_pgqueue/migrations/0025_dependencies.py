@@ -4,7 +4,7 @@ from django.db import migrations, models
 import django_pgqueue.functions
 
 from .. import sql
-from ._operations import RunPostgreSQL, WithShortLock, copy_privileges
+from ._operations import QueueMigration, RunPostgreSQL, WithShortLock, copy_privileges
 
 GRANTS_SQL = [
     copy_privileges("django_pgqueue_job", "django_pgqueue_jobdependency"),
@@ -28,7 +28,7 @@ UPDATE django_pgqueue_job
 """
 
 
-class Migration(migrations.Migration):
+class Migration(QueueMigration):
     dependencies = [
         ("django_pgqueue", "0024_expiry_index"),
     ]

@@ -1,13 +1,60 @@
-"""Operations that several migrations share. Django's migration loader ignores modules with a leading underscore."""
+"""
+The base class and the operations of all migrations. Django's loader ignores modules with a leading underscore.
+
+A tenant's search path includes the shared schema, so a statement that ignores the routers changes the shared tables.
+"""
 
 from collections.abc import Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
+from django.apps import apps
 from django.contrib.postgres.operations import AddIndexConcurrently, RemoveIndexConcurrently
-from django.db import migrations
+from django.db import NotSupportedError, migrations, router
 from django.db.migrations.operations.base import Operation
 
-from django_pgqueue.db.schema import lock_tables
+from django_pgqueue.db import indexes, schema
+from django_pgqueue.models.tables import stores_jobs
+
+from ._locking import changing_indexes, lock_tables
+
+
+class QueueMigration(migrations.Migration):
+    """A migration that does nothing where the routers exclude its app, and otherwise uses the job table's schema."""
+
+    def apply(self, project_state: Any, schema_editor: Any, collect_sql: bool = False) -> Any:
+        if not self._is_allowed(schema_editor):
+            return self.mutate_state(project_state, preserve=False)
+        with self._in_job_schema(project_state, schema_editor):
+            return super().apply(project_state, schema_editor, collect_sql)
+
+    def unapply(self, project_state: Any, schema_editor: Any, collect_sql: bool = False) -> Any:
+        if not self._is_allowed(schema_editor):
+            return project_state
+        # Dropping a table needs its lock too. Take all locks at once, to hold none while retrying another.
+        dropped = [each.name_lower for each in self.operations if isinstance(each, migrations.CreateModel)]
+        changed = [name for each in self.operations if isinstance(each, WithShortLock) for name in each.names]
+        _lock(self.app_label, schema_editor, [*dropped, *changed])
+        with self._in_job_schema(project_state, schema_editor):
+            return super().unapply(project_state, schema_editor, collect_sql)
+
+    def _is_allowed(self, schema_editor: Any) -> bool:
+        models = apps.get_app_config(self.app_label).get_models()
+        return any(router.allow_migrate_model(schema_editor.connection.alias, model) for model in models)
+
+    def _in_job_schema(self, state: Any, schema_editor: Any) -> AbstractContextManager[None]:
+        # The first migration chooses the schema, even if the path includes another installation's. Those that aren't
+        # atomic create only indexes, which go where their table is.
+        if (
+            ("django_pgqueue", "job") not in state.models
+            or not self.atomic
+            or not stores_jobs(schema_editor.connection)
+        ):
+            return nullcontext()
+        if schema_editor.collect_sql:
+            schema_editor.execute(schema.PUT_JOB_SCHEMA_FIRST_SQL, None)
+            return nullcontext()
+        return schema.in_job_schema(schema_editor.connection)
 
 
 def copy_privileges(source: str, target: str, privileges: str = "privilege_type") -> str:
@@ -34,62 +81,72 @@ END $$
 
 
 class WithShortLock(migrations.SeparateDatabaseAndState):
-    """Run *operations* that need an exclusive lock on the tables of *model_names*; see `lock_tables`."""
+    """Run *operations* that need an exclusive lock on the tables or views *names*, given without the app's prefix."""
 
-    def __init__(self, model_names: Sequence[str], *operations: Operation) -> None:
+    def __init__(self, names: Sequence[str], *operations: Operation) -> None:
         super().__init__(database_operations=operations, state_operations=operations)
-        self.model_names = model_names
+        self.names = names
 
     def deconstruct(self) -> Any:
-        return type(self).__name__, [self.model_names, *self.database_operations], {}
+        return type(self).__name__, [self.names, *self.database_operations], {}
 
     def describe(self) -> str:
         return "; ".join(operation.describe() for operation in self.database_operations)
 
     def database_forwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
-        self._lock(app_label, schema_editor, from_state)
+        _lock(app_label, schema_editor, self.names)
         super().database_forwards(app_label, schema_editor, from_state, to_state)
 
-    def database_backwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
-        self._lock(app_label, schema_editor, from_state)
-        super().database_backwards(app_label, schema_editor, from_state, to_state)
 
-    def _lock(self, app_label: str, schema_editor: Any, state: Any) -> None:
-        connection = schema_editor.connection
-        models = [state.apps.get_model(app_label, name) for name in self.model_names]
-        tables = [model._meta.db_table for model in models if self.allow_migrate_model(connection.alias, model)]
-        if connection.vendor == "postgresql" and tables and not schema_editor.collect_sql:
-            lock_tables(connection, tables)
+def _lock(app_label: str, schema_editor: Any, names: Sequence[str]) -> None:
+    if names and stores_jobs(schema_editor.connection) and not schema_editor.collect_sql:
+        lock_tables(schema_editor.connection, [f"{app_label}_{name}" for name in names])
 
 
-class _OnPostgreSQL(Operation):
-    """Does nothing on a project's databases of other kinds."""
+class RunPostgreSQL(migrations.RunSQL):
+    """Run SQL that needs PostgreSQL and the job table. Does nothing on other databases."""
 
     def database_forwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
-        if schema_editor.connection.vendor == "postgresql":
+        if stores_jobs(schema_editor.connection):
             super().database_forwards(app_label, schema_editor, from_state, to_state)
 
     def database_backwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
-        if schema_editor.connection.vendor == "postgresql":
+        if stores_jobs(schema_editor.connection):
             super().database_backwards(app_label, schema_editor, from_state, to_state)
 
 
-class RunPostgreSQL(_OnPostgreSQL, migrations.RunSQL):
-    """Run SQL that only PostgreSQL understands."""
+class AddIndexBeside(AddIndexConcurrently):
+    """Build an index concurrently."""
+
+    def database_forwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
+        _change_index(schema_editor, to_state, app_label, self.model_name, self.index.name, build=True)
+
+    def database_backwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
+        _change_index(schema_editor, from_state, app_label, self.model_name, self.index.name, build=False)
 
 
-class AddIndexBeside(_OnPostgreSQL, AddIndexConcurrently):
-    """
-    Build an index concurrently.
-
-    An interrupted build leaves an invalid index, so any existing one is dropped first.
-    """
-
-    def database_forwards(self, app_label, schema_editor, from_state, to_state):
-        if schema_editor.connection.vendor == "postgresql":
-            schema_editor.execute(f"DROP INDEX CONCURRENTLY IF EXISTS {self.index.name}")
-        super().database_forwards(app_label, schema_editor, from_state, to_state)
-
-
-class RemoveIndexBeside(_OnPostgreSQL, RemoveIndexConcurrently):
+class RemoveIndexBeside(RemoveIndexConcurrently):
     """Drop an index concurrently."""
+
+    def database_forwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
+        _change_index(schema_editor, from_state, app_label, self.model_name, self.name, build=False)
+
+    def database_backwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
+        _change_index(schema_editor, to_state, app_label, self.model_name, self.name, build=True)
+
+
+def _change_index(schema_editor: Any, state: Any, app_label: str, model_name: str, name: str, *, build: bool) -> None:
+    """Drop the index *name* of the model in *state*, including one that an interruption left, and then *build* it."""
+    connection, model = schema_editor.connection, state.apps.get_model(app_label, model_name)
+    if not stores_jobs(connection) or not router.allow_migrate_model(connection.alias, model):
+        return
+    index = state.models[app_label, model_name].get_index_by_name(name)
+    if schema_editor.collect_sql:
+        (schema_editor.add_index if build else schema_editor.remove_index)(model, index, concurrently=True)
+        return
+    if connection.in_atomic_block:
+        raise NotSupportedError(f"The index {name} is changed concurrently. Run migrate outside a transaction.")
+    with changing_indexes(connection, model._meta.db_table):
+        indexes.drop(connection, name)
+        if build:
+            schema_editor.add_index(model, index, concurrently=True)

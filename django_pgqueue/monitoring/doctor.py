@@ -4,6 +4,7 @@ The checks behind ``manage.py pgqueue doctor``: schema, vacuum, indexes, connect
 They add to the problems from `find_problems`. Their messages appear only in a terminal and are not translated.
 """
 
+import re
 import time
 from collections.abc import Iterator
 
@@ -15,13 +16,14 @@ from django_pgqueue import registry
 from django_pgqueue.core.formatting import format_duration
 from django_pgqueue.core.serialization import check_call
 from django_pgqueue.core.text import manage_command
-from django_pgqueue.db import capacity, diagnostics, health, schema
+from django_pgqueue.db import capacity, diagnostics, health, indexes, schema
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.connection import is_pooled
 from django_pgqueue.db.diagnostics import Call, Holder, Settings, Table
 from django_pgqueue.db.locks import Session
 from django_pgqueue.db.reconnect import migrate_command
-from django_pgqueue.models import Job, JobAttempt
+from django_pgqueue.models import Job
+from django_pgqueue.models.tables import queue_models
 from django_pgqueue.problems.detection import find_problems, read_transaction
 from django_pgqueue.problems.locks import describe_session
 from django_pgqueue.problems.problem import Problem, Severity, quoted
@@ -39,7 +41,7 @@ BLOATED_ENTRY_BYTES = 500
 
 def examine(alias: str) -> list[Problem]:
     """Return the current and potential problems in the database *alias*, most severe first."""
-    if missing := list(_migrations(alias)) or list(_missing_sql(alias)):
+    if missing := list(_migrations(alias)) or list(_misplaced_tables(alias)) or list(_missing_sql(alias)):
         return missing  # the other checks need the tables and views
     found = [problem for problem in find_problems(alias) if problem.severity != Severity.SUCCESS]
     if any(problem.kind == "locked_tables" for problem in found):
@@ -53,6 +55,7 @@ def examine(alias: str) -> list[Problem]:
         found += _clock(settings.clock, before, after)
         found += _tables(tables)
         found += _vacuum(connection, settings, tables)
+        found += _damaged_indexes(alias)
         found += _indexes(connection)
         found += _disabled_triggers(connection)
         found += list(_pooler(alias)) or _connections(connection)  # a pooler has limits of its own
@@ -97,6 +100,16 @@ def _migrations(alias: str) -> Iterator[Problem]:
         yield Problem(
             "migrations", Severity.ERROR, f"There are unapplied migrations: {', '.join(plan)}.", f"Run {command}"
         )
+
+
+def _misplaced_tables(alias: str) -> Iterator[Problem]:
+    for table, job_schema in schema.misplaced_tables(connections[alias], _table_names()):
+        text = f"The table {table} is not in the job table's schema, so the queue's triggers cannot find it."
+        yield Problem("misplaced_table", Severity.ERROR, text, f"ALTER TABLE {table} SET SCHEMA {job_schema}")
+
+
+def _table_names() -> list[str]:
+    return [model._meta.db_table for model in queue_models()]
 
 
 def _missing_sql(alias: str) -> Iterator[Problem]:
@@ -217,34 +230,41 @@ def _holder(holder: Holder) -> tuple[str, str]:
     )
 
 
-def _indexes(connection: Connection) -> Iterator[Problem]:
-    indexes = diagnostics.indexes(connection)
-    names = {index.name.rpartition(".")[2] for index in indexes}
-    expected = {index.name for model in (Job, JobAttempt) for index in model._meta.indexes}
-    expected |= {constraint.name for model in (Job, JobAttempt) for constraint in model._meta.constraints}
-    for name in sorted({index.name for index in Job._meta.indexes} - names):
-        yield Problem(
-            "missing_index",
-            Severity.ERROR,
-            f"The index {name} is missing, so some queries scan the whole table.",
-            "Find its SQL with `manage.py sqlmigrate django_pgqueue 0001` (or 0008, 0014, 0019), and create it "
-            "CONCURRENTLY.",
-        )
-    for index in indexes:
-        name = index.name.rpartition(".")[2]
-        if not index.is_valid:
-            yield Problem(
-                "invalid_index",
-                Severity.ERROR,
-                f"The index {index.name} is invalid. PostgreSQL maintains it but cannot use it.",
-                f"REINDEX INDEX CONCURRENTLY {index.name}",
+def _damaged_indexes(alias: str) -> Iterator[Problem]:
+    remedy = f"Run {migrate_command(alias)}"
+    for damage in indexes.damaged(connections[alias], queue_models()):
+        index = damage.index
+        if damage.exists and not damage.is_valid:
+            yield _invalid_index(index.name, remedy)
+        else:
+            effect = (
+                "statements that rely on it fail or store duplicates" if index.is_unique else "some queries are slow"
             )
-        elif name not in expected and not name.endswith("_pkey") and not index.scans:
+            kind = "constraint" if index.constraint else "index"
+            yield Problem("missing_index", Severity.ERROR, f"The {kind} {index.name} is missing, so {effect}.", remedy)
+
+
+def _invalid_index(name: str, remedy: str) -> Problem:
+    text = f"The index {name} is invalid. PostgreSQL maintains it but cannot use it."
+    return Problem("invalid_index", Severity.ERROR, text, remedy)
+
+
+def _indexes(connection: Connection) -> Iterator[Problem]:
+    """Yield a problem for each bloated index, and for the project's own indexes that are invalid or unused."""
+    ours = {index.name for index in indexes.expected(connection, queue_models())}
+    for index in diagnostics.indexes(connection, _table_names()):
+        is_ours = index.name.rpartition(".")[2] in ours
+        if not index.is_valid:
+            if not is_ours:
+                is_leftover = re.search(r"_cc(new|old)\d*$", index.name)  # of an interrupted REINDEX
+                command = "DROP" if is_leftover else "REINDEX"
+                yield _invalid_index(index.name, f"{command} INDEX CONCURRENTLY {index.name}")
+        elif not is_ours and not index.is_unique and not index.scans:
             yield Problem(
                 "unused_index",
                 Severity.INFO,
                 f"The index {index.name} was not created by django_pgqueue and has never been used. It slows down "
-                "every job.",
+                "every write.",
                 f"DROP INDEX CONCURRENTLY {index.name}",
             )
         elif index.size > MIN_BLOAT_BYTES and index.size > BLOATED_ENTRY_BYTES * index.entries:

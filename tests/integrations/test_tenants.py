@@ -2,27 +2,41 @@
 
 import json
 import shutil
+from contextlib import contextmanager
 
 import pytest
+from django.db import connection
 
+from tests.support.catalog import catalog, definitions
 from tests.support.documents import DOCS, ROOT, blocks
+from tests.support.helpers import database_alias, sql
 from tests.support.packages import programs_with
 from tests.support.projects import Project, new_database
 
+pytestmark = [pytest.mark.package, pytest.mark.django_db]
 
-@pytest.mark.package
-@pytest.mark.django_db
+
+@contextmanager
+def tenant_site(folder, **variables):
+    """Yield a copy of the project, and a connection to its empty database."""
+    shutil.copytree(ROOT / "tests" / "integrations" / "tenant_site", folder)
+    [middleware] = [each for each in blocks(DOCS / "howto/middleware.md") if each.file_name == "shop/tenants.py"]
+    (folder / middleware.file_name).write_text(middleware.text)
+    with new_database("tenants") as (name, server), database_alias("tenants") as database:
+        database.settings_dict["NAME"] = name
+        variables = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": "settings", "CONN_MAX_AGE": "0", **variables}
+        site = Project(folder, {**server, **variables}, programs_with("django-tenants==4.*"))
+        site.run("python", "-m", "django", "makemigrations", "customers", "shop", "-v0")
+        yield site, database
+
+
 @pytest.mark.parametrize("max_age", ["0", "600"])
 def test_task_runs_in_tenant_schema_and_does_not_leak_it(max_age, tmp_path):
-    site_directory = shutil.copytree(ROOT / "tests" / "integrations" / "tenant_site", tmp_path / "site")
-    [middleware] = [each for each in blocks(DOCS / "howto/middleware.md") if each.file_name == "shop/tenants.py"]
-    (site_directory / middleware.file_name).write_text(middleware.text)
-    with new_database("tenants") as (name, server):
-        variables = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": "settings", "CONN_MAX_AGE": max_age}
-        site = Project(site_directory, {**server, **variables}, programs_with("django-tenants==4.*"))
-        site.run("python", "-m", "django", "makemigrations", "customers", "shop", "-v0")
+    with tenant_site(tmp_path / "site", CONN_MAX_AGE=max_age) as (site, database):
         site.run("python", "-m", "django", "migrate_schemas", "-v0")
+        before = catalog(database)
         seen = json.loads(site.run("python", "scenario.py").splitlines()[-1])
+        assert catalog(database) == before
 
     kinds = ["async", "async follow-up", "atomic", "bulk", "sync"]
     # Every tenant sees all jobs.
@@ -31,3 +45,34 @@ def test_task_runs_in_tenant_schema_and_does_not_leak_it(max_age, tmp_path):
         "green": [[f"green {kind}" for kind in kinds], 14],
         "no tenant": ["public", "public"],
     }
+
+
+CREATE_TENANT = """
+from django.db import transaction
+from customers.models import Customer
+with transaction.atomic():
+    Customer.objects.create(schema_name="blue")
+"""
+
+
+def test_migrating_tenants_leaves_the_job_tables_schema_as_it_is(tmp_path):
+    """The job table is in one of PG_EXTRA_SEARCH_PATHS, so it isn't in the first schema of any path."""
+    with tenant_site(tmp_path / "site", EXTRA_SEARCH_PATHS="extra") as (site, database):
+
+        def manage(*arguments):
+            site.run("python", "-m", "django", *arguments, "-v0")
+
+        manage("migrate_schemas", "--shared", "django_pgqueue", "0001")
+        sql(database, "CREATE SCHEMA extra")
+        for table in ("job", "jobattempt", "worker"):
+            sql(database, f"ALTER TABLE django_pgqueue_{table} SET SCHEMA extra")
+        manage("migrate_schemas")
+        before = catalog(database, "extra")
+
+        manage("shell", "-c", CREATE_TENANT)
+        manage("migrate_schemas")
+        manage("migrate_schemas", "--tenant", "django_pgqueue", "zero")
+
+        assert catalog(database, "extra") == before
+        assert definitions(database, "extra") == definitions(connection)
+        assert catalog(database) == catalog(database, "blue") == {}

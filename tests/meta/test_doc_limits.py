@@ -14,6 +14,7 @@ from django_pgqueue.execution import connection_limit, logs, progress, query_can
 from django_pgqueue.management.commands.runworker import GRACE_SECONDS, RELOAD_GRACE_SECONDS
 from django_pgqueue.management.subcommands import show
 from django_pgqueue.messaging import broker, publishing
+from django_pgqueue.migrations import _locking
 from django_pgqueue.models import calls, search, slices
 from django_pgqueue.worker import quarantine
 from django_pgqueue.worker.child import in_flight, loop
@@ -120,6 +121,13 @@ CHILD_PROCESSES = {
     "Importing the project for `--preload`": [fork_server.LOAD_SECONDS],
     "Wait for the fork server's reply": [fork_server.REPLY_SECONDS],
 }
+MIGRATIONS = {
+    "Short request for a table lock": [_locking.SHORT_TRY_SECONDS],
+    "Long request for a table lock": [_locking.LONG_TRY_SECONDS],
+    "Interval between long requests": [_locking.FIRST_PAUSE_SECONDS, _locking.LONGEST_PAUSE_SECONDS],
+    "Wait before `migrate` names the sessions in its way": [_locking.FIRST_REPORT_SECONDS],
+    "Wait for a table lock, or for a transaction during an index build": [_locking.MAX_WAIT_SECONDS],
+}
 ADMIN = {
     "Length of a search": [search.MAX_SEARCH_CHARS],
     "Jobs that an admin search reads before it offers the rest": [slices.SLICE_ROWS],
@@ -133,7 +141,8 @@ ADMIN = {
 def test_documented_limits_match_the_code():
     documented = {label: numbers(value) for label, value in rows((DOCS / "reference" / "limits.md").read_text())}
 
-    assert documented == JOBS | CLAIMS | EFFECTS | MESSAGES | CONNECTIONS | INTERRUPTIONS | CHILD_PROCESSES | ADMIN
+    sections = (JOBS, CLAIMS, EFFECTS, MESSAGES, CONNECTIONS, INTERRUPTIONS, CHILD_PROCESSES, MIGRATIONS, ADMIN)
+    assert documented == {label: values for section in sections for label, values in section.items()}
 
 
 def numbers(cell: str) -> list[float]:

@@ -125,6 +125,27 @@ def test_invalid_index_is_reported():
     assert found["invalid_index"].remedy == "REINDEX INDEX CONCURRENTLY half_made"
 
 
+def test_leftover_of_interrupted_reindex_is_to_be_dropped():
+    enqueue()
+    enqueue()
+    with pytest.raises(Exception, match="duplicated"):
+        here("CREATE UNIQUE INDEX CONCURRENTLY pgqueue_job_dead_ccnew ON django_pgqueue_job (status)")
+
+    here(findings()["invalid_index"].remedy)
+
+    assert "invalid_index" not in findings()
+
+
+def test_table_outside_the_job_tables_schema_is_reported():
+    here("CREATE SCHEMA front; SET search_path = front, public; ALTER TABLE django_pgqueue_totals SET SCHEMA front")
+    try:
+        [problem] = doctor.examine("default")
+    finally:
+        here("ALTER TABLE django_pgqueue_totals SET SCHEMA public; RESET search_path; DROP SCHEMA front")
+
+    assert problem.remedy == "ALTER TABLE front.django_pgqueue_totals SET SCHEMA public"
+
+
 def test_table_autovacuum_settings_are_reported():
     register_fake_worker()
     enqueue()

@@ -30,6 +30,7 @@ from django_pgqueue.models import (
     Schedule,
     Worker,
 )
+from tests.support.catalog import exclusive_lock_timeouts
 from tests.support.helpers import (
     InThread,
     claim_one,
@@ -88,33 +89,26 @@ def tables():
 
 @pytest.mark.system
 @pytest.mark.django_db(transaction=True)
-def test_migrations_can_be_reversed_and_reapplied(empty_schema):
+def test_migrations_can_be_reversed_and_reapplied_without_queuing_for_locks(empty_schema):
+    """Otherwise all readers and writers would queue behind the migration, for as long as a backup takes."""
     latest = MigrationExecutor(empty_schema).loader.graph.leaf_nodes(APP)
     counts = []
 
-    for target in (latest, [(APP, None)], latest):
-        MigrationExecutor(empty_schema).migrate(target)
-        counts.append(len(tables() - {"django_migrations"}))
+    with exclusive_lock_timeouts(empty_schema) as timeouts:
+        for target in (latest, [(APP, None)], latest):
+            MigrationExecutor(empty_schema).migrate(target)
+            counts.append(len(tables() - {"django_migrations"}))
 
     assert counts == [len(MODELS), 0, len(MODELS)]
+    assert timeouts.keys() > {model._meta.db_table for model in MODELS}  # and the views
+    assert {name for name, milliseconds in timeouts.items() if not 0 < milliseconds <= 100} == set()
 
 
-@pytest.mark.system
-@pytest.mark.django_db(transaction=True)
-def test_migrations_do_not_hardcode_schema(empty_schema):
-    """Migrating another schema creates the same tables and indexes, all in that schema."""
-    MigrationExecutor(empty_schema).migrate(MigrationExecutor(empty_schema).loader.graph.leaf_nodes(APP))
+def test_every_migration_has_the_base_class():
+    sources = [path.read_text() for path in Path(import_module(APP).__path__[0]).glob("**/migrations/0*.py")]
 
-    described = [
-        here(
-            "SELECT replace(indexdef, schemaname || '.', '') FROM pg_indexes"
-            " WHERE schemaname = %s AND tablename LIKE 'django_pgqueue%%' ORDER BY 1",
-            [schema],
-        )
-        for schema in ("public", "migrating")
-    ]
-
-    assert described[0] == described[1] != []
+    assert len(sources) > 29
+    assert all("\nclass Migration(QueueMigration):" in source for source in sources)
 
 
 def test_all_operations_are_reversible():
@@ -125,35 +119,6 @@ def test_all_operations_are_reversible():
 
     assert operations
     assert all(operation.reversible for operation in operations)
-
-
-EXCLUSIVE_LOCKS_SQL = """
-SELECT relname::text FROM pg_locks JOIN pg_class ON oid = relation
- WHERE pid = pg_backend_pid() AND relkind = 'r'
-   AND mode IN ('ShareLock', 'ShareRowExclusiveLock', 'ExclusiveLock', 'AccessExclusiveLock')
-"""
-
-
-@pytest.mark.system
-@pytest.mark.django_db(transaction=True)
-def test_table_locks_use_short_lock_timeout(empty_schema):
-    """Otherwise all readers and writers would queue behind the migration, for as long as a backup takes."""
-    MigrationExecutor(empty_schema).migrate([(APP, "0001_initial")])
-    offenders = []
-
-    def watch(execute, statement, *args):
-        before = set(sql(empty_schema.connection, EXCLUSIVE_LOCKS_SQL))
-        result = execute(statement, *args)
-        taken = {name for (name,) in set(sql(empty_schema.connection, EXCLUSIVE_LOCKS_SQL)) - before}
-        if taken & tables() and sql(empty_schema.connection, "SHOW lock_timeout") != [("100ms",)]:
-            offenders.append(statement)
-        return result
-
-    executor = MigrationExecutor(empty_schema)
-    with empty_schema.execute_wrapper(watch):
-        executor.migrate(executor.loader.graph.leaf_nodes(APP))
-
-    assert offenders == []
 
 
 # ---- Upgrading while old workers are running

@@ -8,9 +8,13 @@ from celery import Celery
 from django.apps import apps
 from django.core.checks import CheckMessage, Error, Warning, register
 from django.core.exceptions import ImproperlyConfigured
+from django.db import router
+
+from django_pgqueue.models import Job
 
 from . import beat
 from .conf import Options, get_app, get_options, is_broker
+from .models import Revocation
 
 PREFIX = "django_pgqueue_celery"
 TESTED_VERSIONS = ((5, 5), (5, 7))  # the same range as the extra in pyproject.toml
@@ -22,10 +26,10 @@ def check_settings(**kwargs: Any) -> list[CheckMessage]:
         return []
     try:
         app, options = get_app(), get_options()
-        options.task_backend  # noqa: B018 (raises)
+        database = options.task_backend.database
     except ImproperlyConfigured as error:
         return [Error(str(error), id=f"{PREFIX}.E001")]
-    messages = [*_version(), *_pickle(app)]
+    messages = [*_version(), *_pickle(app), *_routing(database)]
     if is_broker(app):
         messages += [*_unsupported(app), *_queues(app, options), *_beat_entries(app, options)]
     return messages
@@ -48,6 +52,15 @@ def _pickle(app: Celery) -> Iterator[CheckMessage]:
             "and in processes that inspect or revoke tasks.",
             hint="Use JSON. If you need pickle, restrict access to the table and silence this check.",
             id=f"{PREFIX}.W002",
+        )
+
+
+def _routing(alias: str) -> Iterator[CheckMessage]:
+    if router.allow_migrate_model(alias, Job) and not router.allow_migrate_model(alias, Revocation):
+        yield Error(
+            f"The table of revoked Celery tasks would not be created on the jobs' database {alias!r}.",
+            hint=f"Let the routers accept the app {PREFIX} wherever they accept django_pgqueue.",
+            id=f"{PREFIX}.E005",
         )
 
 
@@ -78,8 +91,8 @@ def missing_queues(celery_queues: set[str], options: Options) -> list[str]:
 
 def _routed_queues(routes: Any) -> Iterator[str]:
     """Yield the queues that task_routes names. Routers that are functions can't be inspected."""
-    for router in routes if isinstance(routes, list | tuple) else [routes]:
-        for route in dict(router).values() if isinstance(router, Mapping | list | tuple) else ():
+    for entry in routes if isinstance(routes, list | tuple) else [routes]:
+        for route in dict(entry).values() if isinstance(entry, Mapping | list | tuple) else ():
             queue = route.get("queue") if isinstance(route, Mapping) else route
             if queue:
                 yield str(getattr(queue, "name", queue))

@@ -15,6 +15,7 @@ DATABASE_ROUTERS = ["django_tenants.routers.TenantSyncRouter"]
 SHARED_APPS = ["django_tenants", "customers", "django.contrib.contenttypes", "django_pgqueue"]
 TENANT_APPS = ["shop"]
 INSTALLED_APPS = [*SHARED_APPS, *TENANT_APPS]
+PG_EXTRA_SEARCH_PATHS = os.environ.get("EXTRA_SEARCH_PATHS", "").split()
 SECRET_KEY = "tenants"
 TASKS = {
     "default": {

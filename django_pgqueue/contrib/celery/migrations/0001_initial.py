@@ -1,12 +1,12 @@
 from django.db import migrations, models
 from django.db.models.functions import Now
 
-from django_pgqueue.migrations._operations import RunPostgreSQL, copy_privileges
+from django_pgqueue.migrations._operations import QueueMigration, RunPostgreSQL, copy_privileges
 
 TABLE = "django_pgqueue_celery_revocation"
 
 
-class Migration(migrations.Migration):
+class Migration(QueueMigration):
     initial = True
     dependencies = [("django_pgqueue", "0001_initial")]
 
