@@ -37,10 +37,11 @@ from .db.base import (
     is_lock_conflict,
     is_read_only,
     is_refusal,
+    run_unwrapped,
 )
 from .exceptions import ClaimLost, Fail, Hold, Snooze
 from .execution.attempt import current
-from .execution.committing import committing, is_in_test, run_statements
+from .execution.committing import committing, is_in_test
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -210,7 +211,7 @@ class _Effect:
         """Make the caller's open transactions read-only."""
         try:
             for connection in _open_transactions():
-                run_statements(connection, READ_ONLY_SQL)
+                run_unwrapped(connection, READ_ONLY_SQL)
                 self._read_only.append((connection, connection.needs_rollback))
         except BaseException:  # the transaction was already aborted
             self._allow_writing()
@@ -222,7 +223,7 @@ class _Effect:
             if connection.connection is None:  # the function has closed it, and the transaction is gone
                 continue
             with suppress(*ERRORS):  # the connection is lost
-                run_statements(connection, READ_WRITE_SQL)
+                run_unwrapped(connection, READ_WRITE_SQL)
                 connection.needs_rollback = needed_rollback  # the savepoint undid any error in the function
 
     def end(self, returned: Any, error: BaseException | None) -> Any:

@@ -1,8 +1,16 @@
-"""Shared helpers: run statements, configure worker sessions, and classify database errors."""
+"""
+Shared helpers: run statements, configure worker sessions, and classify database errors.
+
+On Django's connection, statements pass through the project's execute wrappers and cursor class, in the same form as the
+ORM's. Those that control the transaction bypass both, as Django's BEGIN and COMMIT do.
+"""
 
 import codecs
 import os
-from collections.abc import Callable, Mapping
+import re
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager, suppress
+from functools import lru_cache
 from typing import Any, Protocol
 
 import django.db
@@ -66,7 +74,11 @@ _NON_DATA_CLASSES = frozenset(
 # The subset that indicates an error in the SQL itself.
 _PROGRAMMING_CLASSES = frozenset({"0A", "2D", "3F", "42"})
 
+_TRANSACTION_CONTROL = ("SET TRANSACTION", "SAVEPOINT", "RELEASE SAVEPOINT", "ROLLBACK")
+
 ERRORS = (django.db.Error, psycopg.Error)
+
+PLACEHOLDER = re.compile(r"%\((\w+)\)s|%%")
 
 
 class Connection(Protocol):
@@ -88,10 +100,8 @@ def fetch(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> li
     """Run *sql* and return its rows."""
     if hasattr(connection, "defer"):  # a worker's connection
         return connection.fetch(sql, parameters)  # type: ignore[attr-defined]
-    require_postgresql(connection)
-    cursor = connection.cursor()  # a client-side cursor holds no server resources and needs no closing
-    cursor.execute(sql, parameters)
-    return cursor.fetchall()
+    with _executed(connection, sql, parameters) as cursor:
+        return cursor.fetchall()
 
 
 def defer(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> Callable[[], list[tuple]]:
@@ -110,17 +120,74 @@ def change(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> i
     """Run *sql* and return the number of affected rows."""
     if hasattr(connection, "defer"):
         return connection.change(sql, parameters)  # type: ignore[attr-defined]
-    require_postgresql(connection)
-    with connection.cursor() as cursor:
-        cursor.execute(sql, parameters)
+    with _executed(connection, sql, parameters) as cursor:
         return cursor.rowcount
 
 
-def execute(connection: Connection, sql: str) -> None:
+@contextmanager
+def _executed(connection: Connection, sql: str, parameters: Mapping[str, Any]) -> Iterator[Any]:
+    require_postgresql(connection)
+    with connection.cursor() as cursor:
+        # Execute wrappers such as django-pgtrigger's prepend a statement with positional parameters, which can't be
+        # mixed with named ones. That needs client-side binding, where repeating a value doesn't change the query.
+        if isinstance(getattr(cursor, "cursor", None), psycopg.ClientCursor):
+            positional, names = _with_positional_placeholders(sql)
+            cursor.execute(positional, [parameters[name] for name in names])
+        else:
+            cursor.execute(sql, parameters)
+        while cursor.nextset():  # skip the results of prepended statements
+            pass
+        yield cursor
+
+
+@lru_cache(maxsize=256)
+def _with_positional_placeholders(sql: str) -> tuple[str, tuple[str, ...]]:
+    names = tuple(filter(None, PLACEHOLDER.findall(sql)))
+    return PLACEHOLDER.sub(lambda match: "%s" if match[1] else "%%", sql), names
+
+
+def execute(connection: Any, sql: str) -> None:
     """Run *sql*, which may contain several statements, without parameters."""
     require_postgresql(connection)
     with connection.cursor() as cursor:
-        cursor.execute(sql)
+        if not hasattr(connection, "execute_wrappers"):  # not Django's
+            cursor.execute(sql)
+        elif sql.startswith(_TRANSACTION_CONTROL) or connection.connection.prepare_threshold == 0:
+            connection.validate_no_broken_transaction()
+            run_unwrapped(connection, sql)
+        else:
+            cursor.execute(sql.replace("%", "%%"), ())  # an execute wrapper may add parameters
+
+
+def run_unwrapped(connection: Any, sql: str, parameters: Mapping[str, Any] | None = None) -> list[list[tuple]]:
+    """
+    Run the statements in *sql* on Django's open *connection* in one round trip, and return the rows of each.
+
+    No hook of the project sees them. A prepended query would make ``SET TRANSACTION`` and ``ROLLBACK TO`` fail, and
+    several statements can be neither prepared nor bound by the server, whatever DATABASES says.
+    """
+    with connection.wrap_database_errors, psycopg.ClientCursor(connection.connection) as cursor:
+        cursor.execute(sql, parameters)
+        results = []
+        while True:
+            results.append(cursor.fetchall() if cursor.description else [])
+            if not cursor.nextset():
+                return results
+
+
+@contextmanager
+def outermost_execute_wrapper(connection: Any, wrapper: Callable[..., Any]) -> Iterator[None]:
+    """
+    Apply *wrapper* to the queries on Django's *connection*, outside the project's own execute wrappers.
+
+    Django's ``execute_wrapper()`` removes the last item, which a receiver of ``connection_created`` may have appended.
+    """
+    connection.execute_wrappers.insert(0, wrapper)
+    try:
+        yield
+    finally:
+        with suppress(ValueError):  # the project has replaced the list
+            connection.execute_wrappers.remove(wrapper)
 
 
 def is_in_transaction(connection: Connection) -> bool:

@@ -10,7 +10,6 @@ error. Transactions and timeouts are left to `connection`.
 Source: PostgreSQL manual, libpq, "Pipeline Mode".
 """
 
-import re
 import select
 from collections.abc import Mapping, Sequence
 from functools import lru_cache
@@ -22,7 +21,8 @@ from psycopg.adapt import PyFormat, Transformer
 from psycopg.pq import DiagnosticField, ExecStatus, Format, PipelineStatus, TransactionStatus
 from psycopg.pq.abc import PGresult
 
-_PLACEHOLDER = re.compile(r"%\((\w+)\)s|%%")
+from .base import PLACEHOLDER
+
 _HAS_PIPELINE_MODE = psycopg.capabilities.has_pipeline()  # since libpq 14
 
 
@@ -43,8 +43,8 @@ class Statement:
 @lru_cache(maxsize=256)
 def _number_placeholders(sql: str, encoding: str) -> tuple[bytes, tuple[str, ...]]:
     """Return *sql* with ``$1``, ``$2`` and so on for its named placeholders, and their names in that order."""
-    names = tuple(dict.fromkeys(filter(None, _PLACEHOLDER.findall(sql))))
-    numbered = _PLACEHOLDER.sub(lambda match: f"${names.index(match[1]) + 1}" if match[1] else "%", sql)
+    names = tuple(dict.fromkeys(filter(None, PLACEHOLDER.findall(sql))))
+    numbered = PLACEHOLDER.sub(lambda match: f"${names.index(match[1]) + 1}" if match[1] else "%", sql)
     return numbered.encode(encoding), names
 
 

@@ -9,6 +9,7 @@ The isolation level is always Read Committed. At stricter levels the final updat
 renewed since the transaction started.
 
 The statements before the task share one round trip, and so do those after it. COMMIT has to wait for their result.
+Like the worker's statements for any other job, they bypass the project's execute wrappers.
 """
 
 import logging
@@ -19,16 +20,19 @@ from typing import Any
 from django.db import connections, transaction
 
 from django_pgqueue.core.outcomes import Claim, Succeeded
-from django_pgqueue.db.base import is_in_transaction, require_postgresql
+from django_pgqueue.db.base import is_in_transaction, require_postgresql, run_unwrapped
 from django_pgqueue.db.fence import FENCE_OF_ONE, fences
 from django_pgqueue.db.finalize import success_statement
 from django_pgqueue.exceptions import ClaimLost, TransactionEnded
 
+from .committing import is_in_test
+
 logger = logging.getLogger("django_pgqueue")
+
+ISOLATION_SQL = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
 
 # A later transaction on the same connection has a different timestamp, which reveals that the task ended this one.
 START_SQL = f"""
-SET TRANSACTION ISOLATION LEVEL READ COMMITTED;
 SELECT transaction_timestamp() FROM django_pgqueue_job WHERE id = %(id)s::bigint AND {FENCE_OF_ONE}
 """
 
@@ -78,7 +82,9 @@ def _start(connection: Any, claim: Claim) -> datetime:
     """Check *claim*, and return when the transaction started."""
     require_postgresql(connection)
     [fence] = fences([claim])
-    _, held = _fetch_both(connection, START_SQL, {"id": claim.job_id, "fence": fence})
+    # A test's transaction has begun already and keeps its level. No lease is renewed there.
+    sql = START_SQL if is_in_test(connection) else f"{ISOLATION_SQL}; {START_SQL}"
+    *_, held = run_unwrapped(connection, sql, {"id": claim.job_id, "fence": fence})
     if not held:
         raise ClaimLost
     return held[0][0]
@@ -87,19 +93,10 @@ def _start(connection: Any, claim: Claim) -> datetime:
 def _finalize(connection: Any, outcome: Succeeded, started_at: datetime) -> None:
     if not is_in_transaction(connection):  # the update might commit by itself
         raise TransactionEnded(ENDED_TEXT)
+    connection.validate_no_broken_transaction()
     sql, parameters = success_statement([outcome])
-    [(current_started_at, _)], written = _fetch_both(connection, f"{BEFORE_FINALIZE_SQL}; {sql}", parameters)
+    [(current_started_at, _)], written = run_unwrapped(connection, f"{BEFORE_FINALIZE_SQL}; {sql}", parameters)
     if current_started_at != started_at:
         raise TransactionEnded(ENDED_TEXT)
     if not written:
         raise ClaimLost
-
-
-def _fetch_both(connection: Any, sql: str, parameters: dict[str, Any]) -> tuple[list[tuple], list[tuple]]:
-    """Run the two statements in *sql*, and return the rows of each."""
-    with connection.cursor() as cursor:
-        # With server-side binding, a query can contain only one statement.
-        cursor.execute(connection.ops.compose_sql(sql, parameters))
-        first = cursor.fetchall() if cursor.description else []
-        cursor.nextset()
-        return first, cursor.fetchall()

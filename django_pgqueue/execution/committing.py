@@ -7,7 +7,14 @@ from typing import Any
 
 from django.db import connections
 
-from django_pgqueue.db.base import BEGIN_WITH_SETTINGS_SQL, ERRORS, IN_TEST, is_in_transaction, require_postgresql
+from django_pgqueue.db.base import (
+    BEGIN_WITH_SETTINGS_SQL,
+    ERRORS,
+    IN_TEST,
+    is_in_transaction,
+    require_postgresql,
+    run_unwrapped,
+)
 
 # True while a second connection is opened for one short transaction, which may use the connection limit's reserve.
 is_recording_effect: ContextVar[bool] = ContextVar("django_pgqueue_is_recording", default=False)
@@ -33,23 +40,17 @@ def committing(alias: str, *, reconnect: bool = False) -> Iterator[Any]:
     )
     session = connection if is_free else _second_connection(connection)
     try:
-        run_statements(session, BEGIN_WITH_SETTINGS_SQL)
+        run_unwrapped(session, BEGIN_WITH_SETTINGS_SQL)
         yield session
-        run_statements(session, "COMMIT")
+        run_unwrapped(session, "COMMIT")
     except BaseException:
         if session.connection is not None:
             with suppress(*ERRORS):
-                run_statements(session, "ROLLBACK")
+                run_unwrapped(session, "ROLLBACK")
         raise
     finally:
         if session is not connection:
             session.close()
-
-
-def run_statements(connection: Any, statements: str) -> None:
-    """Run several statements at once. They can't be prepared, whatever DATABASES says."""
-    with connection.wrap_database_errors:
-        connection.connection.execute(statements, prepare=False)
 
 
 def _second_connection(connection: Any) -> Any:
@@ -58,6 +59,7 @@ def _second_connection(connection: Any) -> Any:
     """
     copy = connection.copy()
     copy.settings_dict["OPTIONS"].pop("pool", None)
+    copy.settings_dict["AUTOCOMMIT"] = True  # or a receiver of connection_created could begin the transaction
     before = is_recording_effect.set(True)
     try:
         copy.ensure_connection()

@@ -7,11 +7,13 @@ wrappers, which reconnect at the next query.
 
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager
 from typing import Any
 from weakref import WeakSet
 
 from psycopg.pq import TransactionStatus
+
+from django_pgqueue.db.base import outermost_execute_wrapper
 
 from . import session_pool
 from .connections import thread_wrappers
@@ -41,15 +43,10 @@ def releasing_connections() -> Iterator[Callable[[], None]]:
             except Exception:  # The task is still running, and needs this thread for its next sync call.
                 logger.debug("Could not release the connection to %r.", watcher.wrapper.alias, exc_info=True)
 
-    # Not execute_wrapper(), which removes the last item: a receiver of connection_created may append another.
-    for watcher in watchers:
-        watcher.wrapper.execute_wrappers.insert(0, watcher)
-    try:
-        yield release
-    finally:
+    with ExitStack() as stack:
         for watcher in watchers:
-            with suppress(ValueError):  # The task has replaced the list.
-                watcher.wrapper.execute_wrappers.remove(watcher)
+            stack.enter_context(outermost_execute_wrapper(watcher.wrapper, watcher))
+        yield release
 
 
 def _is_between_transactions(wrapper: Any) -> bool:
