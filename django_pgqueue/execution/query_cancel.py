@@ -1,16 +1,31 @@
 """Cancel the statement that another thread is waiting for, even with an old libpq or an unreachable server."""
 
+import ctypes
 import logging
 import os
 import socket
+import threading
+from collections.abc import Callable
 from contextlib import closing, suppress
+from functools import cache
+from importlib import import_module
 from typing import Any
 
 import psycopg
+from psycopg import sql
 
 logger = logging.getLogger("django_pgqueue")
 
 CANCEL_SECONDS = 2.0  # If cancelling takes longer, the session is terminated instead.
+
+# The process id may be another client's: a pooler invents the one that it reports, and a failover changes the server.
+TERMINATE_SQL = """
+SELECT pg_terminate_backend(pid)
+  FROM pg_stat_activity
+ WHERE pid = {process_id}
+   AND application_name = {application_name}
+   AND pg_backend_pid() = {own_process_id}
+"""
 
 
 def cancel_statement(wrapper: Any, raw: Any) -> None:
@@ -26,21 +41,73 @@ def cancel_statement(wrapper: Any, raw: Any) -> None:
 
 def _cancel(wrapper: Any, raw: Any) -> None:
     try:
-        # Before libpq 17, cancelling has no timeout and blocks all threads, because psycopg's C code holds the GIL.
-        psycopg.capabilities.has_cancel_safe(check=True)
-        raw.cancel_safe(timeout=CANCEL_SECONDS)
+        if psycopg.capabilities.has_cancel_safe():
+            raw.cancel_safe(timeout=CANCEL_SECONDS)
+        else:
+            _cancel_in_thread(raw)
     except psycopg.Error as error:
         logger.debug("Could not cancel a statement; terminating its session: %s", error)
         _terminate_session(wrapper, raw)
 
 
+def _cancel_in_thread(raw: Any) -> None:
+    """Before libpq 17, a cancel request has no timeout, so a thread sends it and is abandoned if it takes too long."""
+    send = _cancel_request(raw.pgconn)
+    was_sent = threading.Event()
+
+    def work() -> None:
+        with suppress(psycopg.Error):
+            send()
+            was_sent.set()
+
+    thread = threading.Thread(target=work, name="pgqueue-cancel", daemon=True)
+    with suppress(RuntimeError):  # Too many threads.
+        thread.start()
+        thread.join(CANCEL_SECONDS)
+    if not was_sent.is_set():
+        raise psycopg.OperationalError("the cancel request failed or timed out")
+
+
+def _cancel_request(pgconn: Any) -> Callable[[], None]:
+    """Return a function that calls PQcancel() without the GIL. psycopg's C code holds it, which blocks all threads."""
+    if psycopg.pq.__impl__ == "python":
+        return pgconn.get_cancel().cancel
+    get_cancel, cancel, free_cancel = _libpq_functions()
+    request = get_cancel(pgconn.pgconn_ptr)  # A copy, which outlives the connection. NULL if that is closed.
+
+    def send() -> None:
+        message = ctypes.create_string_buffer(256)
+        was_sent = cancel(request, message, len(message))
+        free_cancel(request)
+        if not was_sent:
+            raise psycopg.OperationalError(message.value.decode(errors="replace"))
+
+    return send
+
+
+@cache
+def _libpq_functions() -> tuple[Any, Any, Any]:
+    # Symbols are also looked up in a library's dependencies, so these come from the libpq that psycopg has loaded.
+    library = ctypes.CDLL(import_module(f"psycopg_{psycopg.pq.__impl__}.pq").__file__)
+    pointer = ctypes.c_void_p
+    return (
+        ctypes.PYFUNCTYPE(pointer, pointer)(("PQgetCancel", library)),  # Keeps the GIL, so no thread closes the PGconn.
+        ctypes.CFUNCTYPE(ctypes.c_int, pointer, ctypes.c_char_p, ctypes.c_int)(("PQcancel", library)),
+        ctypes.CFUNCTYPE(None, pointer)(("PQfreeCancel", library)),
+    )
+
+
 def _terminate_session(wrapper: Any, raw: Any) -> None:
     """Shut down the socket to unblock the waiting thread, then ask the server to terminate the session."""
     descriptor, process_id = raw.fileno(), raw.info.backend_pid
+    application_name = raw.info.parameter_status("application_name")
     # Use a duplicate, because libpq closes its own descriptor when it reads the end of the stream.
     with socket.socket(fileno=os.dup(descriptor)) as copy:
         if raw.fileno() == descriptor:  # Otherwise the number may have been reused before dup().
             copy.shutdown(socket.SHUT_RDWR)
-    parameters = {**wrapper.get_connection_params(), "connect_timeout": CANCEL_SECONDS}
-    with closing(psycopg.connect(**parameters, autocommit=True)) as other:
-        other.pgconn.send_query(b"SELECT pg_terminate_backend(%d)" % process_id)  # Don't wait for the result.
+    parameters = {**wrapper.get_connection_params(), "connect_timeout": CANCEL_SECONDS, "application_name": None}
+    with closing(psycopg.connect(**parameters)) as other:
+        statement = sql.SQL(TERMINATE_SQL).format(
+            process_id=process_id, application_name=application_name, own_process_id=other.info.backend_pid
+        )
+        other.pgconn.send_query(statement.as_bytes(other))  # Don't wait for the result.

@@ -2,21 +2,34 @@
 Raise an exception that a sync task may catch and recover from, once its soft timeout has passed.
 
 The exception is sent like an interruption (see `interruption`), except during a query. There it would leave the
-connection unusable for the task's cleanup, so the statement is cancelled and an execute wrapper raises the exception.
+connection unusable for the task's cleanup, so the statement is cancelled and raises the exception itself.
+
+An execute wrapper does this for ``execute()``. Django has no hook for the fetches of ``iterator()``, for COPY or for
+COMMIT, so the first soft timeout in a process also wraps the method in which psycopg waits for the server.
 """
 
 import threading
 from collections.abc import Callable
 from contextlib import ExitStack
+from functools import cache, partial, wraps
 from math import inf
 from typing import Any
 
+import psycopg
+
 from django_pgqueue.core import clock
+from django_pgqueue.db.base import outermost_execute_wrapper
 from django_pgqueue.execution.connections import thread_wrappers
 
 from .interruption import SyncCall
 
 RETRY_SECONDS = 0.1
+
+# The generators of psycopg that are never cancelled. Django cleans up after them only if they raise a database error,
+# and would otherwise keep the ``on_commit()`` callbacks of a transaction that was rolled back.
+_TRANSACTION_ENDS = ("_commit_gen", "_rollback_gen")
+
+_thread = threading.local()  # Its `soft_timeout` attribute is the one whose function is running.
 
 
 class SoftTimeout:
@@ -29,6 +42,7 @@ class SoftTimeout:
         self._lock = threading.RLock()  # Guards the following, and delays the task's next query during a cancellation.
         self._is_armed = False
         self._is_in_query = False
+        self._waits_for: str | None = None  # The name of the generator that psycopg is running.
         self._has_cancelled = False
 
     def run(self, function: Callable[[], Any]) -> Any:
@@ -38,16 +52,19 @@ class SoftTimeout:
             self._is_armed = True
             return function()
 
+        _wrap_waits()
         with ExitStack() as stack:
+            stack.callback(vars(_thread).clear)
+            _thread.soft_timeout = self
             for wrapper in thread_wrappers():
-                stack.enter_context(wrapper.execute_wrapper(self._execute))
+                stack.enter_context(outermost_execute_wrapper(wrapper, self._execute))
             return self._code.call_and_finalize(start, self._disarm)
 
     def expire(self) -> None:
         """Raise the exception, or move *at* to try again. This may block for several seconds to cancel a statement."""
         with self._lock:
-            if self._is_armed and self._code.is_in_user_code:
-                if self._is_in_query:
+            if self._is_armed and self._code.is_in_user_code and self._waits_for not in _TRANSACTION_ENDS:
+                if self._is_in_query or self._waits_for is not None:
                     self._has_cancelled = True
                     self._code.cancel_statements()
                 else:
@@ -75,6 +92,44 @@ class SoftTimeout:
         finally:
             with self._lock:
                 self._is_in_query = False
-                if self._is_armed and self._has_cancelled and self._code.is_in_user_code and not self._code.reason:
-                    self._is_armed, self.at = False, inf
-                    raise self._exception_class
+                self._raise_if_cancelled()
+
+    def wait(self, wait: Callable[[], Any], name: str) -> Any:
+        """Call psycopg's *wait*. If it succeeds despite a cancellation, `expire` tries again: it may be a cleanup."""
+        try:
+            with self._lock:
+                self._waits_for = name
+            return wait()
+        except psycopg.OperationalError:
+            if name not in _TRANSACTION_ENDS:
+                with self._lock:
+                    self._raise_if_cancelled()
+            raise
+        finally:
+            with self._lock:
+                self._waits_for = None
+
+    def _raise_if_cancelled(self) -> None:
+        if self._is_armed and self._has_cancelled and self._code.is_in_user_code and not self._code.reason:
+            self._is_armed, self.at = False, inf
+            raise self._exception_class
+
+
+@cache
+def _wrap_waits() -> None:
+    """Pass the waits of Django's connections to their thread's soft timeout, if there is one."""
+    original = psycopg.Connection.wait
+
+    @wraps(original)
+    def wait(connection: psycopg.Connection[Any], gen: Any, *args: Any, **kwargs: Any) -> Any:
+        soft_timeout: SoftTimeout | None = getattr(_thread, "soft_timeout", None)
+        if soft_timeout is None or not _belongs_to_django(connection):
+            return original(connection, gen, *args, **kwargs)
+        return soft_timeout.wait(partial(original, connection, gen, *args, **kwargs), getattr(gen, "__name__", ""))
+
+    psycopg.Connection.wait = wait  # type: ignore[method-assign, assignment]
+
+
+def _belongs_to_django(connection: psycopg.Connection[Any]) -> bool:
+    """Only these connections can be cancelled. Their wrappers may hold a proxy."""
+    return any(getattr(wrapper.connection, "pgconn", None) is connection.pgconn for wrapper in thread_wrappers())

@@ -6,14 +6,16 @@ import threading
 import time
 from collections import Counter
 from queue import SimpleQueue
+from types import SimpleNamespace
 
 import psycopg
 import pytest
 from django.db import OperationalError, connection, connections
 
 from django_pgqueue.exceptions import Interruption, TaskCancelled, TaskTimeout
+from django_pgqueue.execution import query_cancel
 from django_pgqueue.worker.slots.interruption import MAX_SENDS, AsyncCall, SyncCall
-from tests.support.helpers import PATIENCE_SECONDS, here, wait_until
+from tests.support.helpers import PATIENCE_SECONDS, database_alias, here, pid_of, second_connection, wait_until
 from tests.support.proxy import Proxy
 
 pytestmark = [
@@ -172,7 +174,7 @@ def test_task_may_be_profiled_after_another(is_interrupted):
 
 @pytest.fixture(params=["", "before libpq 17"])
 def libpq(request, monkeypatch):
-    """Before libpq 17, cancelling would block all threads while the network is down, so it is not used."""
+    """Before libpq 17, psycopg's cancel() would block all threads while the network is down, so it is not used."""
     if request.param:
         monkeypatch.setitem(psycopg.capabilities._cache, "Connection.cancel_safe()", "libpq is too old")
         monkeypatch.setattr(psycopg.Connection, "cancel", lambda connection: pytest.fail("this may block for long"))
@@ -200,7 +202,7 @@ def test_running_statement_is_cancelled(libpq):
 
 
 @pytest.mark.system
-def test_statement_is_abandoned_while_the_network_is_down():
+def test_statement_is_abandoned_while_the_network_is_down(libpq):
     is_connected = threading.Event()
 
     def wait_for_the_server():
@@ -218,6 +220,23 @@ def test_statement_is_abandoned_while_the_network_is_down():
 
         assert isinstance(running.result(), TaskTimeout | OperationalError)
     here("SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE query LIKE 'SELECT pg_sleep%%'")
+
+
+@pytest.mark.parametrize("is_ours", [True, False])
+def test_session_is_terminated_only_if_its_process_id_is_still_ours(is_ours):
+    """After a failover or behind a pooler, the same number may belong to another client."""
+    with database_alias("task", application_name="task") as wrapper, second_connection() as other:
+        wrapper.ensure_connection()
+        raw = wrapper.connection
+        raw.pgconn.send_query(b"SELECT pg_sleep(600)")
+        wait_until(lambda: count_sleepers() == 1)
+        info = SimpleNamespace(backend_pid=pid_of(other), parameter_status=raw.info.parameter_status)
+
+        query_cancel._terminate_session(wrapper, raw if is_ours else SimpleNamespace(fileno=raw.fileno, info=info))
+
+        wait_until(lambda: len(here(CLIENTS_SQL)) == (1 if is_ours else 2), "the request to end")
+        assert (count_sleepers(), pid_of(other)) == (0 if is_ours else 1, info.backend_pid)
+        here(f"SELECT pg_terminate_backend(pid, 10000) FROM ({CLIENTS_SQL}) AS clients WHERE wait_event = 'PgSleep'")
 
 
 def test_function_that_returns_during_the_cancel_is_not_interrupted():
@@ -256,6 +275,12 @@ def test_function_that_returns_during_the_cancel_is_not_interrupted():
     thread.join()
 
     assert arrived == []
+
+
+CLIENTS_SQL = """
+SELECT pid, wait_event FROM pg_stat_activity
+ WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()
+"""
 
 
 def count_sleepers():

@@ -7,16 +7,20 @@ from datetime import timedelta
 
 import pytest
 from asgiref.sync import sync_to_async
-from django.db import transaction
+from django.db import connection, transaction
+from django.db.backends.signals import connection_created
 
 from django_pgqueue.core.outcomes import Retried, Succeeded
 from django_pgqueue.execution.attempt import current
 from django_pgqueue.execution.soft_timeouts import call_with_soft_timeout
+from django_pgqueue.models import Job
 from django_pgqueue.worker.slots.interrupter import Interrupter
 from tests.support.app import tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import here, wait_until
+from tests.support.helpers import here, job_trigger, wait_until
+from tests.support.workers import barrier
 
+from .test_interruption import libpq as libpq
 from .test_slots import ended, spin, submit
 
 pytestmark = [
@@ -62,20 +66,91 @@ def test_an_uncaught_exception_is_an_ordinary_failure(slots):
     assert outcome.error.class_path.endswith("TooSlowError")
 
 
-def test_a_running_query_raises_the_exception_and_leaves_the_connection_usable(slots):
+def expire_while_waiting(slots, job, event="PgSleep"):
+    waiting = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = %s"
+    wait_until(lambda: here(waiting, [event]), "the statement")
+    soft_timeout = job.soft_timeout
+    soft_timeout.at = 0.0
+    slots.on_deadline(0.0)
+    return soft_timeout
+
+
+def iterate():
+    list(Mark.objects.extra(where=["pg_sleep(61) IS NOT NULL"]).iterator())
+
+
+def copy_out():
+    with connection.cursor() as cursor, cursor.copy("COPY (SELECT pg_sleep(61)) TO STDOUT") as copy:
+        list(copy)
+
+
+def copy_in():
+    here("CREATE TEMPORARY TABLE slow (a int, b text DEFAULT pg_sleep(61))")
+    with connection.cursor() as cursor, cursor.copy("COPY slow (a) FROM STDIN") as copy:
+        copy.write_row([1])
+
+
+QUERIES = {
+    "execute": lambda: here("SELECT pg_sleep(61)"),
+    "iterator": iterate,
+    "COPY TO": copy_out,
+    "COPY FROM": copy_in,
+    "callproc": lambda: connection.cursor().callproc("pg_sleep", [61]),
+    "psycopg": lambda: connection.connection.execute("SELECT pg_sleep(61)"),
+}
+
+
+@pytest.mark.parametrize("slow", QUERIES.values(), ids=QUERIES.keys())
+def test_a_running_query_raises_the_exception_and_leaves_the_connection_usable(slots, slow, libpq):
     def query():
         with transaction.atomic():
+            sessions.append(connection.connection)
             Mark.objects.create(note="rolled back")
-            here("SELECT pg_sleep(61)")
+            slow()
 
-    job = submit(slots, catching(query, 600))
-    wait_until(lambda: here("SELECT 1 FROM pg_stat_activity WHERE query = 'SELECT pg_sleep(61)' AND state = 'active'"))
-    job.soft_timeout.at = 0.0
-    slots.on_deadline(0.0)
+    sessions = []
+    job = submit(slots, lambda: [catching(query, 600)(), connection.connection is sessions[0]])
+    expire_while_waiting(slots, job)
 
-    assert ended(job).outcome == Succeeded(job.claim, '"cleaned up"')
+    assert ended(job).outcome == Succeeded(job.claim, '["cleaned up", true]')
     assert [mark.note for mark in Mark.objects.all()] == ["cleaned up"]
     assert not slots.is_suspect
+
+
+def test_the_exception_waits_for_a_commit(slots):
+    def commit_slowly():
+        with transaction.atomic():
+            Job.objects.update(priority=7)
+        spin()
+
+    with job_trigger("IF NEW.priority = 7 THEN PERFORM pg_advisory_xact_lock(7); END IF;", at_commit=True):
+        with barrier(7):
+            job = submit(slots, catching(commit_slowly, 600))
+            soft_timeout = expire_while_waiting(slots, job, "advisory")
+            wait_until(lambda: soft_timeout.at > 0, "the interrupter to try")
+        ended(job)
+
+    assert job.attempted.outcome.result == '"cleaned up"'
+    assert Job.objects.get().priority == 7
+
+
+def test_only_our_execute_wrapper_is_removed(slots):
+    def observe(execute, *statement):
+        return execute(*statement)
+
+    def install(connection, **signal):
+        connection.execute_wrappers.append(observe)
+
+    def connect():
+        call_with_soft_timeout(Mark.objects.count, 600, TooSlowError)
+        return connection.execute_wrappers == [observe]
+
+    connection.ensure_connection()
+    connection_created.connect(install)
+    try:
+        assert ended(submit(slots, connect)).outcome.result == "true"
+    finally:
+        connection_created.disconnect(install)
 
 
 def test_the_hard_timeout_still_interrupts_a_task_that_carries_on(slots):
