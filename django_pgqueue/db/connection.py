@@ -9,6 +9,9 @@ Every statement has a timeout. The server cancels one that runs too long. If the
 
 BEGIN takes no round trip of its own: it is sent with the transaction's first statement (see `pipeline`). COMMIT is sent
 with the last one if the caller says which that is.
+
+Behind a pooler, the server session may belong to another client between transactions. Settings, the role and the
+application name are then LOCAL to each transaction, and nothing is prepared.
 """
 
 import os
@@ -21,7 +24,6 @@ from typing import Any
 
 import psycopg
 from django.db import DEFAULT_DB_ALIAS, connections
-from psycopg import sql
 from psycopg.pq import TransactionStatus
 from psycopg.pq.abc import PGresult
 
@@ -61,6 +63,22 @@ PREPARED = frozenset(
 TIMEOUTS_SQL = """
 SELECT set_config('statement_timeout', %(milliseconds)s, %(is_local)s),
        set_config('idle_in_transaction_session_timeout', %(idle_milliseconds)s, %(is_local)s)
+"""
+
+_IDENTITY = """
+       set_config('application_name', %(name)s, %(is_local)s),
+       CASE WHEN %(role)s::text IS NOT NULL THEN set_config('role', %(role)s::text, %(is_local)s) END
+"""
+IDENTIFY_SQL = f"SELECT {_IDENTITY}"
+SETTINGS_AND_IDENTITY_SQL = f"{SETTINGS_SQL}, {_IDENTITY}"
+
+# PgBouncer gives a session the application_name of each client in turn, and a client without a name would inherit ours.
+# So the first statement through a pooler takes our name back, for this client and for the session.
+POOLED_SQL = """
+SELECT is_pooled,
+       CASE WHEN is_pooled AND starts_with(current_setting('application_name'), 'pgqueue ')
+            THEN set_config('application_name', NULL, false) END
+  FROM (SELECT pg_backend_pid() <> %(process_id)s::bigint) AS session (is_pooled)
 """
 
 # Detect a network failure well before a lease expires.
@@ -283,6 +301,7 @@ class Session:
         self.limit_seconds = min(limit_seconds, STATEMENT_TIMEOUT_SECONDS)
         self._alias = alias
         self._application_name = application_name
+        self._role: str | None = None
         self._connection: WatchedConnection | None = None
         self._is_connecting = False
 
@@ -325,7 +344,7 @@ class Session:
         connection.response_timeout = limit * RESPONSE_TIMEOUT_FACTOR
         begin: list[tuple[str, Mapping[str, Any]]] = [(BEGIN_SQL, {})]
         if not connection.is_direct:
-            begin.append((SETTINGS_SQL, {}))
+            begin.append((SETTINGS_AND_IDENTITY_SQL, self._identity(is_local=True)))
         if limit != (self.limit_seconds if connection.is_direct else STATEMENT_TIMEOUT_SECONDS):
             begin.append((TIMEOUTS_SQL, _limits(limit, is_local=True)))
         with connection.transaction_block(begin):
@@ -338,6 +357,13 @@ class Session:
             connection.response_timeout = self.limit_seconds * RESPONSE_TIMEOUT_FACTOR
             return nullcontext(connection)
         return self.transaction()
+
+    def identify(self) -> None:
+        """Apply the name and ``assume_role`` outside transactions too. Behind a pooler, this needs session mode."""
+        fetch(self.connection, IDENTIFY_SQL, self._identity(is_local=False))
+
+    def _identity(self, *, is_local: bool) -> dict[str, Any]:
+        return {"name": self._application_name, "role": self._role or None, "is_local": is_local}
 
     def close(self) -> None:
         """Close the connection, if any. The next use opens a new one."""
@@ -360,7 +386,7 @@ class Session:
     def _parameters(self) -> dict[str, Any]:
         parameters = connections[self._alias].get_connection_params()
         # Drop Django's adapters and cursor settings. `WatchedConnection` decides which statements to prepare.
-        for name in ("context", "cursor_factory", "prepare_threshold"):
+        for name in ("autocommit", "context", "cursor_factory", "prepare_threshold"):
             parameters.pop(name, None)
         parameters = {**_DEFAULTS, **parameters, "application_name": self._application_name}
         parameters["connect_timeout"] = _connect_seconds(parameters, self.limit_seconds)
@@ -374,10 +400,11 @@ class Session:
         connection.cursor_factory = _WatchedCursor
         connection.alias = self._alias
         self._connection = connection  # so that the watchdog can abort the statements below
+        self._role = connections[self._alias].settings_dict["OPTIONS"].get("assume_role")
         try:
-            if role := connections[self._alias].settings_dict["OPTIONS"].get("assume_role"):
-                connection.execute(sql.SQL("SET ROLE {}").format(sql.Identifier(role)))
             if not is_pooled(connection):
+                if self._role:
+                    self.identify()
                 execute(connection, SESSION_SQL)
                 fetch(connection, TIMEOUTS_SQL, _limits(self.limit_seconds, is_local=False))
                 connection.is_direct = True
@@ -389,7 +416,27 @@ class Session:
 
 def is_pooled(connection: psycopg.Connection) -> bool:
     """Return whether a pooler is in use: the backend's pid differs from the one reported at connection time."""
-    return connection.info.backend_pid != fetch(connection, "SELECT pg_backend_pid()", {})[0][0]
+    return fetch(connection, POOLED_SQL, {"process_id": connection.info.backend_pid})[0][0]
+
+
+def share_server_sessions(one: psycopg.Connection, other: psycopg.Connection) -> bool:
+    """
+    Return whether a pooler moves two connections between server sessions, as in transaction mode. This changes none.
+
+    A pooler that reuses the session released last gives both the same one. One that takes turns gives a connection two
+    different ones in a row. Other clients can hide this by chance, so the test is repeated.
+    """
+    seen = {(each is one, fetch(each, "SELECT pg_backend_pid()", {})[0][0]) for each in (one, one, other) * 5}
+    return len(seen) > 2 or len({pid for _, pid in seen}) == 1
+
+
+def disable_django_pools() -> None:
+    """Close the pools of Django's ``pool`` option, and connect without them from now on in this process."""
+    for alias, settings in connections.settings.items():
+        if settings["OPTIONS"].get("pool") and hasattr(wrapper := connections[alias], "close_pool"):
+            wrapper.close()
+            wrapper.close_pool()
+            settings["OPTIONS"] = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}
 
 
 def _limits(seconds: float, *, is_local: bool) -> dict[str, Any]:

@@ -22,6 +22,7 @@ from psycopg.pq import TransactionStatus
 from django_pgqueue.exceptions import TransactionLeftOpen
 
 from . import session_pool
+from .pooling_backends import end_session
 from .query_cancel import cancel_statement
 
 logger = logging.getLogger("django_pgqueue")
@@ -184,7 +185,7 @@ def _drop(wrapper: Any) -> None:
     raw = wrapper.connection
     with suppress(Exception):
         if raw is not None:
-            raw.close()
+            end_session(raw)
             wrapper.close()
     _replace(wrapper)
 

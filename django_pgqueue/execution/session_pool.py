@@ -9,12 +9,18 @@ is sent when a job finishes, and its result is read when the next job connects.
 A session is only reused with the connection parameters that it was opened with. It is closed after a few idle seconds,
 so a child keeps no more sessions than its jobs use concurrently, or one more if the server is distant: a job then uses
 that one instead of waiting for the previous job's reset. `connection_limit` sets the maximum.
+
+Only sessions that the child owns are reset. Behind a pooler, the reset could reach another client's session and would
+erase what the pooler has set up, so the connection is closed after each job, as it is after a request. A database
+backend with a pool of its own would pass the session on without a reset, so there the session is ended.
 """
 
+import logging
 import os
 import select
 import weakref
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import lru_cache
 from math import inf
 from types import ModuleType
@@ -29,9 +35,13 @@ from psycopg.pq import ConnStatus, ExecStatus, PGconn, PipelineStatus, Transacti
 from django_pgqueue.core import clock
 from django_pgqueue.db import capacity
 from django_pgqueue.db.connection import is_pooled
+from django_pgqueue.db.locks import TASK_SESSION
 
 from .committing import is_recording_effect
 from .connection_limit import Address, ConnectionLimit, Permit, borrower
+from .pooling_backends import end_session, has_own_pool, warnings_without_reuse
+
+logger = logging.getLogger("django_pgqueue")
 
 MAX_IDLE_SECONDS = 3.0
 # A session's server-side caches grow with age, and the host name may resolve to a different address by then.
@@ -42,15 +52,11 @@ SLOW_RESETS, SLOW_RESET_SECONDS = 20, 0.0005
 RESETTING_SECONDS = 0.1  # How long the reset on a distant server is assumed to take.
 
 # The documented equivalent of DISCARD ALL, which itself cannot be combined with other statements. Setting the time zone
-# here saves Django a round trip. DEALLOCATE_SQL handles prepared statements. Cached plans are kept, because they reveal
-# nothing about other jobs.
+# here saves Django a round trip. Cached plans are kept, because they reveal nothing about other jobs.
 RESET_SQL = """
-CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ALL; UNLISTEN *; DISCARD TEMP; DISCARD SEQUENCES;
+CLOSE ALL; SET SESSION AUTHORIZATION DEFAULT; RESET ALL; DEALLOCATE ALL; UNLISTEN *; DISCARD TEMP; DISCARD SEQUENCES;
 SELECT pg_advisory_unlock_all(), set_config('TimeZone', {time_zone}, false)
 """
-
-# Not sent behind a pooler, where other clients have prepared statements in the same session.
-DEALLOCATE_SQL = b"DEALLOCATE ALL; "
 
 # libpq has no SQLSTATE for a failed connection. The last message is PgBouncer's.
 _SERVER_FULL = ("too many clients", "too many connections", "connection slots are reserved", "no more connections")
@@ -61,6 +67,7 @@ _NOT_CONNECTED = PGconn.connect_start(b"=")  # libpq rejects these parameters wi
 _NOT_CONNECTED.finish()
 
 _idle_sessions: list["_Session"] = []  # The most recently released session is last.
+_poolers: set[Address] = set()  # Remembered, to save each job the query that detects them.
 _expired_at = 0.0  # Sessions opened before this monotonic time are not reused.
 _reconnected_at = 0.0
 _limit = ConnectionLimit(None, lambda address: 0)
@@ -74,6 +81,9 @@ def install(max_connections: int | None = None, *, reuse: bool = True) -> None:
         _limit = ConnectionLimit(max_connections, lambda address: len(_idle_sessions_for(address)))
         DatabaseWrapper.Database = _Driver(DatabaseWrapper.Database, reuse)  # type: ignore[assignment]
         DatabaseWrapper._close = _close_and_release  # type: ignore[attr-defined]
+        if not reuse:
+            for warning in warnings_without_reuse():
+                logger.warning("%s %s", warning.msg, warning.hint)
 
 
 def uninstall() -> None:
@@ -84,6 +94,7 @@ def uninstall() -> None:
         DatabaseWrapper.Database = DatabaseWrapper.Database.module
         DatabaseWrapper._close = _django_close  # type: ignore[attr-defined]
     close_unused(0.0)
+    _poolers.clear()
 
 
 def limit() -> ConnectionLimit:
@@ -119,7 +130,11 @@ def release(wrapper: Any) -> None:
     """Close the connected *wrapper*, and return its session to the pool if it can be reused."""
     connection = wrapper.connection
     session: _Session | None = getattr(connection, _SESSION, None)
-    if session is None or not session.can_be_reset(connection, wrapper.settings_dict["CONN_MAX_AGE"]):
+    if (
+        _end_session_of_pooling_backend(wrapper)
+        or session is None
+        or not session.can_be_reset(wrapper.settings_dict["CONN_MAX_AGE"])
+    ):
         wrapper.close()
         return
     # The permit is released last, so that the next task finds this session instead of opening another.
@@ -167,7 +182,7 @@ class _Driver:
 
     def __init__(self, module: ModuleType, reuse: bool) -> None:
         self.module = module
-        self._reuse = reuse
+        self.reuse = reuse
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self.module, name)
@@ -217,7 +232,9 @@ class _Driver:
             return None
         may_stay_open = False
         try:
-            may_stay_open = not _limit.needs_report(permit) or _limit.report(permit, _spare_connections(connection))
+            may_stay_open = not _limit.needs_report(permit) or _limit.report(
+                permit, _spare_connections(connection, permit)
+            )
         finally:
             if not may_stay_open:
                 connection.close()
@@ -225,8 +242,16 @@ class _Driver:
 
     def _open(self, parameters: dict[str, Any]) -> Any:
         opened_at = clock.now()
+        address = Address.of(parameters)
+        if address in _poolers and str(parameters.get("application_name")).startswith(TASK_SESSION):
+            parameters = {**parameters, "application_name": None}  # See `db.connection.POOLED_SQL`.
         connection = self.module.connect(**parameters)
-        if self._reuse and type(connection) is connection.__class__:  # Instrumentation may return a proxy.
+        try:
+            is_direct = _is_direct(connection, address)
+        except BaseException:
+            connection.close()
+            raise
+        if is_direct and self.reuse and type(connection) is connection.__class__:  # Instrumentation may return a proxy.
             setattr(connection, _SESSION, _Session(connection, _without_password(parameters), opened_at))
         return connection
 
@@ -249,16 +274,38 @@ def _reuse_session(sessions: list["_Session"]) -> psycopg.Connection[Any] | None
     return None
 
 
-def _spare_connections(connection: psycopg.Connection[Any]) -> float:
+def _is_direct(connection: psycopg.Connection[Any], address: Address) -> bool:
+    """Return whether a new *connection* certainly has its server session to itself."""
+    if address in _poolers:
+        return False
+    with _probing(connection):
+        if not is_pooled(connection):
+            return True
+        _poolers.add(address)
+        logger.info(
+            "Tasks reach the database %r through a pooler, so each job connects anew and the worker resets no "
+            "sessions. In transaction mode, what a task sets for its session reaches other clients.",
+            address.dbname,
+        )
+    return False
+
+
+def _spare_connections(connection: psycopg.Connection[Any], permit: Permit) -> float:
     """Return how many more connections tasks may open to the server of a new *connection*, or ``inf`` if unknown."""
+    if permit.server.address not in _poolers:
+        with _probing(connection):
+            return min(each.spare for each in capacity.limits(connection))
+    return inf
+
+
+@contextmanager
+def _probing(connection: psycopg.Connection[Any]) -> Iterator[None]:
+    """Query a new *connection* without leaving a trace. The block ends early if the server can't answer the query."""
     before = connection.autocommit, connection.prepare_threshold
     connection.autocommit, connection.prepare_threshold = True, None
-    try:
-        spare = inf if is_pooled(connection) else min(each.spare for each in capacity.limits(connection))
-    except (psycopg.ProgrammingError, psycopg.NotSupportedError):  # A privilege is missing, or it isn't PostgreSQL.
-        spare = inf
+    with suppress(psycopg.ProgrammingError, psycopg.NotSupportedError):  # A privilege is missing, or no PostgreSQL.
+        yield
     connection.autocommit, connection.prepare_threshold = before
-    return spare
 
 
 def _idle_sessions_for(address: Address) -> list["_Session"]:
@@ -277,10 +324,23 @@ def _close_surplus(permit: Permit) -> None:
 def _close_and_release(wrapper: Any) -> None:
     permit = getattr(wrapper.connection, _PERMIT, None)
     try:
+        _end_session_of_pooling_backend(wrapper)  # A task may close its connection itself.
         _django_close(wrapper)
     finally:
         if permit is not None:
             _limit.release(permit)
+
+
+def _end_session_of_pooling_backend(wrapper: Any) -> bool:
+    """End the session of *wrapper* if its backend would keep it, unless reuse is off. Return whether it was ended."""
+    driver: Any = DatabaseWrapper.Database
+    if not (has_own_pool(wrapper) and isinstance(driver, _Driver) and driver.reuse):
+        return False
+    permit = getattr(wrapper.connection, _PERMIT, None)
+    end_session(wrapper.connection)
+    if permit is not None:
+        _limit.release(permit)
+    return True
 
 
 class _Session:
@@ -289,7 +349,6 @@ class _Session:
     __slots__ = (
         "_connection_class",
         "_cursor_factory",
-        "_is_pooled",
         "_opened_at",
         "idle_since",
         "parameters",
@@ -303,7 +362,6 @@ class _Session:
         self.idle_since = 0.0
         self._opened_at = opened_at
         self.slow_resets = 0
-        self._is_pooled: bool | None = None  # Determined when the session is first released.
         self._connection_class = type(connection)
         self._cursor_factory = connection.cursor_factory  # Instrumentation may have replaced it.
 
@@ -316,34 +374,24 @@ class _Session:
         setattr(connection, _SESSION, self)
         return connection
 
-    def can_be_reset(self, connection: psycopg.Connection[Any], max_age: float | None) -> bool:
+    def can_be_reset(self, max_age: float | None) -> bool:
         """
-        Return whether the session of *connection* can be reset and reused.
+        Return whether the session can be reset and reused.
 
         *max_age* is CONN_MAX_AGE. Zero, which is Django's default, is treated like ``None``.
         """
         pgconn = self.pgconn
-        if (
+        return not (
             clock.now() - self._opened_at > min(max_age or MAX_AGE_SECONDS, MAX_AGE_SECONDS)
             or self._opened_at < _expired_at
             or pgconn.status != ConnStatus.OK
             or pgconn.pipeline_status != PipelineStatus.OFF
             or pgconn.transaction_status == TransactionStatus.ACTIVE  # For example, during a COPY.
-        ):
-            return False
-        if self._is_pooled is None:
-            result = query(pgconn, b"SELECT pg_backend_pid()")
-            if result is None:
-                return False
-            self._is_pooled = result.get_value(0, 0) != str(pgconn.backend_pid).encode()
-        # Behind a pooler, prepared statements are not deallocated, and the next connection would reuse their names.
-        return not self._is_pooled or connection.prepare_threshold is None
+        )
 
     def reset(self, time_zone: str | None) -> bool:
         """Send the reset statement and return whether that succeeded. `is_ready` reads the result."""
         statement = _reset_statement(time_zone)
-        if not self._is_pooled:
-            statement = DEALLOCATE_SQL + statement
         if self.pgconn.transaction_status != TransactionStatus.IDLE:
             statement = b"ROLLBACK; " + statement
         self.idle_since = clock.now()

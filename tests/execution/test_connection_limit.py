@@ -99,7 +99,8 @@ def test_tasks_share_the_allowed_connections_and_others_do_not_wait(make_slots, 
 
 @pytest.fixture
 def count_sessions_with_slow_resets(make_slots, monkeypatch):
-    monkeypatch.setattr(session_pool, "DEALLOCATE_SQL", b"SELECT pg_sleep(0.05); ")
+    reset = session_pool._reset_statement
+    monkeypatch.setattr(session_pool, "_reset_statement", lambda *args: b"SELECT pg_sleep(0.05); " + reset(*args))
     monkeypatch.setattr(session_pool, "SLOW_RESETS", 1)
     monkeypatch.setattr(session_pool, "RESETTING_SECONDS", PATIENCE_SECONDS)
 

@@ -4,7 +4,6 @@ import os
 import socket
 import warnings
 from contextlib import suppress
-from urllib.parse import urlsplit
 
 import psycopg
 import pytest
@@ -18,7 +17,6 @@ from django_pgqueue.execution import connections as task_connections
 from django_pgqueue.execution import session_pool
 from django_pgqueue.execution.connections import reset_connections
 from tests.support.helpers import InThread, actor, enqueue, pid_of, sql, wait_until
-from tests.support.pooler import pgbouncer
 from tests.worker.slots.test_interruption import libpq as libpq
 
 pytestmark = [
@@ -290,9 +288,9 @@ def test_session_with_a_pending_cancel_is_not_reused(monkeypatch):
     """Even if the cancel is requested during the release, because the server may act on it later."""
     can_be_reset = session_pool._Session.can_be_reset
 
-    def decide_now(session, connection, max_age):
-        session_pool.never_reuse(connection)
-        return can_be_reset(session, connection, max_age)
+    def decide_now(session, max_age):
+        session_pool.never_reuse(connection.connection)
+        return can_be_reset(session, max_age)
 
     monkeypatch.setattr(session_pool._Session, "can_be_reset", decide_now)
 
@@ -416,27 +414,6 @@ def test_forked_process_shares_no_session_with_later_jobs():
     forked_at = []
     with ours, theirs:
         assert run_jobs_of_a_slot(lambda: forked_at.append(fork()), let_it_close_its_connection)[1]
-
-
-@pytest.mark.pgbouncer
-@pytest.mark.parametrize("mode", ["transaction", "session"])
-def test_task_sees_no_state_from_the_previous_task_behind_a_pooler(monkeypatch, mode):
-    """Only statements that other clients have prepared stay in the session."""
-    with pgbouncer(mode, pool_size=1) as url:
-        address = urlsplit(url)
-        monkeypatch.setitem(connections.settings["default"], "HOST", address.hostname)
-        monkeypatch.setitem(connections.settings["default"], "PORT", address.port)
-        careless = [leave for name, leave in LEFT.items() if name != "a prepared statement"]
-
-        first, before, *_, second, after = run_jobs_of_a_slot(
-            backend, state, statement("PREPARE others AS SELECT 1"), *careless, backend, state
-        )
-
-    assert "others" in after["server"][7]
-    for answer in (before, after):
-        del answer["server"][7], answer["types"][7]
-    assert after == before
-    assert first == second
 
 
 def test_job_receives_no_notification_from_an_earlier_job():

@@ -214,7 +214,7 @@ class TestThroughPgBouncer:
         assert not Worker.objects.exists(), "the worker did not delete its row"
 
     def test_recovery_does_not_wait_for_pooled_session_of_dead_child(self):
-        """With real workers, which session keeps the name is random. Here the pooler doesn't reuse that session."""
+        """Children of earlier releases leave their name on a session. Here the pooler doesn't reuse that one."""
         child = DeadChild("host:1:a", "pgqueue child dead", [], "exit code 0", 0.0, blames_tasks=False)
         with pgbouncer("transaction") as url, database_alias("pooled") as pooled:
             address = urlsplit(url)
@@ -224,7 +224,7 @@ class TestThroughPgBouncer:
                 # PgBouncer reuses the most recently released session, which is the maintenance session.
                 with maintenance.transaction() as held, closing(Session("pooled", child.application_name)) as session:
                     sql(held, "SELECT 1")
-                    sql(session.connection, "SELECT 1")
+                    session.identify()
                 dead_children = DeadChildren(config, maintenance, Quarantine("recovered"), lambda jobs: None)
 
                 wait_until(lambda: dead_children.recover(child), "the child's jobs to be recovered")

@@ -18,7 +18,7 @@ from .helpers import wait_until
 
 _CONFIGURATION = """
 [databases]
-* = {server}
+* = {server} {connect_query}
 [pgbouncer]
 listen_addr = 127.0.0.1
 listen_port = {own_port}
@@ -28,19 +28,28 @@ pool_mode = {mode}
 default_pool_size = {pool_size}
 max_client_conn = 500
 ignore_startup_parameters = extra_float_digits
+{settings}
 logfile = {folder}/log
 pidfile = {folder}/pid
 """
 
 
 @contextmanager
-def pgbouncer(mode: str, *, pool_size: int = 20) -> Iterator[str]:
-    """Run PgBouncer in pool mode *mode*; yields the URL of a database "postgres" through it."""
+def pgbouncer(mode: str, *, pool_size: int = 20, connect_query: str = "", settings: str = "") -> Iterator[str]:
+    """Run PgBouncer in pool mode *mode*, with more *settings*; yields the URL of a database "postgres" through it."""
     user, server = _server()
     folder = Path(tempfile.mkdtemp(prefix="pgqueue-pgbouncer-"))
     own_port = _free_port()
     (folder / "ini").write_text(
-        _CONFIGURATION.format(server=server, own_port=own_port, mode=mode, pool_size=pool_size, folder=folder)
+        _CONFIGURATION.format(
+            server=server,
+            own_port=own_port,
+            mode=mode,
+            pool_size=pool_size,
+            folder=folder,
+            connect_query=connect_query and f"connect_query='{connect_query}'",
+            settings=settings,
+        )
     )
     for path in (folder, folder / "ini"):
         give_to_server_user(path)

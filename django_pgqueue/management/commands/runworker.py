@@ -13,6 +13,7 @@ from django_pgqueue.core.backoff import constant_seconds
 from django_pgqueue.core.conf import has_settings_module
 from django_pgqueue.core.parsing import MEGABYTE, parse_duration, parse_integer, parse_size
 from django_pgqueue.core.queues import Queues
+from django_pgqueue.db.connection import disable_django_pools
 from django_pgqueue.db.scan import waiting_queues
 from django_pgqueue.testing import run_jobs
 from django_pgqueue.worker.config import WorkerConfig
@@ -167,6 +168,7 @@ class Command(BaseCommand):
             raise CommandError("Cannot start a worker inside an atomic block: it would not see uncommitted jobs.")
         configure_logging(config.log_level)
         connections.close_all()  # opened by the system checks; the worker uses its own
+        disable_django_pools()
         with self._signals.watched():
             code = Supervisor(config, self._signals).run()
         if code:

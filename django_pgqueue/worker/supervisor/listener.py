@@ -6,7 +6,7 @@ A notification reports an enqueued job, a cancelled job, another worker's handov
 
 Notifications are only hints: children also poll, so missing one does no harm. None arrive through a pooler in
 transaction mode, where each transaction may get a different session. A pooler does not reveal its mode, so the thread
-sends itself a probe notification. If that does not arrive, it takes no locks either.
+tests it. Unless it has a server session to itself, it neither listens nor takes locks.
 """
 
 import logging
@@ -20,7 +20,7 @@ import psycopg
 
 from django_pgqueue.core import clock
 from django_pgqueue.db.base import CANCEL_CHANNEL, CHANNEL, execute
-from django_pgqueue.db.connection import Session, WatchedConnection
+from django_pgqueue.db.connection import Session, WatchedConnection, share_server_sessions
 from django_pgqueue.db.notifications import HANDOVER_CHANNEL
 from django_pgqueue.db.reconnect import Outage
 from django_pgqueue.db.stacks import STACK_CHANNEL
@@ -62,7 +62,9 @@ class Listener(RestartingThread):
         self._show_stack = show_stack
         self._session = Session(config.database, f"pgqueue listener {os.getpid()}")
         self._probe_session = Session(config.database, f"pgqueue probe {os.getpid()}")
-        self._waiter = Session(config.database, f"pgqueue bell {os.getpid()}")
+        self._waiter: Session = Session(
+            config.database, f"pgqueue bell {os.getpid()}", on_connect=lambda is_first: self._waiter.identify()
+        )
         self._dispatcher = Dispatcher(config, children, wake, scan, self._waiter)
         self._received: list[psycopg.Notify] = []
         self._wakeup = Wakeup()
@@ -110,6 +112,8 @@ class Listener(RestartingThread):
             self._outage.recovered()
             self._fall_back_to_polling()
             return
+        if not connection.is_direct:
+            self._session.identify()
         connection.add_notify_handler(self._received.append)  # for those that arrive with a statement's result
         # Commit this before trying any lock: an enqueue that finds a lock taken relies on its holder listening.
         execute(
@@ -158,10 +162,12 @@ class Listener(RestartingThread):
         """
         Return whether notifications reach *connection* while it is idle.
 
-        A second connection sends the probe, because one sent on the same connection could arrive with the statement's
-        result even through a pooler. The channel is used only once, because a pooler may leave the session listening to
-        it.
+        LISTEN is tried only if the server session is not shared, because another client would inherit it. A second
+        connection sends the probe: one sent on the same connection could arrive with the statement's result even
+        through a pooler that drops notifications otherwise.
         """
+        if share_server_sessions(connection, self._probe_session.connection):
+            return False
         channel = f"{CHANNEL}_probe_{secrets.token_hex(8)}"
         connection.execute(f"LISTEN {channel}")
         self._probe_session.connection.execute(f"NOTIFY {channel}")

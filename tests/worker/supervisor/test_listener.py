@@ -175,7 +175,7 @@ class TestHalfOpen:
     @pytest.mark.parametrize(
         "statement",
         [
-            r"SELECT pg_backend_pid\(\)$",
+            "SELECT is_pooled",
             "SET default_transaction_isolation",
             r"set_config\('statement_timeout'",
             "LISTEN",
