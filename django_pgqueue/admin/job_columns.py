@@ -5,7 +5,6 @@ from datetime import datetime
 from itertools import islice
 
 from django.contrib import admin
-from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.utils import timezone
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
@@ -31,15 +30,6 @@ SHOWN_METADATA_CHARS = 40
 
 
 class JobColumnsAdmin(ReadOnlyAdmin):
-    def action_checkbox(self, obj: Job) -> SafeString:
-        """Build the checkbox directly. Django renders three templates for it, a quarter of the cost of a row."""
-        return format_html(
-            '<input type="checkbox" name="{}" value="{}" class="action-select" aria-label="{}">',
-            ACTION_CHECKBOX_NAME,
-            obj.pk,
-            gettext("Select %(job)s") % {"job": obj},
-        )
-
     @admin.display(description=_("job"))
     def short_task(self, job: Job) -> SafeString:
         """The call, and below it the error and the options that this job was given."""
