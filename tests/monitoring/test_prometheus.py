@@ -8,6 +8,7 @@ import shutil
 import socket
 import subprocess
 from contextlib import suppress
+from urllib.error import HTTPError
 from urllib.request import urlopen
 
 import pytest
@@ -232,7 +233,10 @@ def prometheus(live_server, tmp_path):
 
     def is_ready():
         with suppress(OSError):
-            return ask("status/runtimeinfo")
+            try:
+                return ask("status/runtimeinfo")
+            except HTTPError as starting:
+                starting.close()
 
     flags = ["--config.file=prometheus.yml", "--storage.tsdb.path=data", f"--web.listen-address={address}"]
     with (tmp_path / "log").open("w") as log:
