@@ -8,7 +8,8 @@ options.
 
 import warnings
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence
-from dataclasses import FrozenInstanceError, dataclass, replace
+from contextlib import suppress
+from dataclasses import FrozenInstanceError, dataclass, field, fields, replace
 from datetime import datetime
 from functools import partial
 from typing import (
@@ -20,6 +21,7 @@ from typing import (
     ParamSpec,
     Protocol,
     Self,
+    SupportsIndex,
     TypedDict,
     TypeVar,
     Unpack,
@@ -28,13 +30,14 @@ from typing import (
 
 from asgiref.sync import sync_to_async
 
+from . import registry
 from .compat import BaseTaskBackend, InvalidTask, TaskContext, task_backends
 from .compat import Task as DjangoTask
 from .core import django_backends, hints, serialization, task_options
 from .core.backoff import Backoff
 from .core.context import Context
 from .core.job_result import JobResult, Progress
-from .core.keys import IfExists, OnFailure, compile_key
+from .core.keys import KEY_NAMES, IfExists, OnFailure, compile_key, parameters_in_braces
 from .core.parsing import Duration
 from .core.task_options import MAX_TIMEOUT_SECONDS, Dependency, OnDependencyFailure, TaskOptions
 
@@ -81,8 +84,13 @@ class Task(TaskOptions, DjangoTask, Generic[P, R]):
     A duration is a number of seconds, a ``timedelta`` or a string such as ``"1h30m"``.
     """
 
+    # Whichever decorator builds a task passes templates. Its copies have compiled them, and take literal keys.
+    _has_compiled_keys: bool = field(default=False, repr=False, compare=False)
+
     def __post_init__(self) -> None:
         try:
+            if not self._has_compiled_keys:
+                self._compile_keys()
             for name, value in task_options.parse(self).items():
                 object.__setattr__(self, name, value)
             task_options.validate(self)
@@ -90,6 +98,23 @@ class Task(TaskOptions, DjangoTask, Generic[P, R]):
             function = getattr(self.func, "__qualname__", None)
             raise InvalidTaskOption(f"{function:.200}: {error}" if function else str(error)) from None
         super().__post_init__()
+
+    def _compile_keys(self) -> None:
+        for name in KEY_NAMES:
+            try:
+                object.__setattr__(self, name, compile_key(name, getattr(self, name), self.func, self.takes_context))
+            except ValueError as error:
+                raise ValueError(f"{error}.") from None
+        object.__setattr__(self, "_has_compiled_keys", True)
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> Any:
+        """Pickle the path and what differs from the decorated task, whose keys and backoff may be local functions."""
+        with suppress(registry.UnknownTask):
+            if (decorated := registry.find(self.module_path)).func is self.func:
+                values = {each.name: getattr(self, each.name) for each in fields(self)}
+                changes = {name: value for name, value in values.items() if value != getattr(decorated, name, None)}
+                return _unpickle, (self.module_path, changes)
+        return super().__reduce_ex__(protocol)
 
     if not TYPE_CHECKING:
 
@@ -110,21 +135,21 @@ class Task(TaskOptions, DjangoTask, Generic[P, R]):
         """
         backend: Any = self.get_backend()
         if getattr(backend, "checks_calls", False):
-            return backend.enqueue(self, args, kwargs)
+            return super().enqueue(*args, **kwargs)  # type: ignore[return-value]  # tools such as Sentry wrap it
         call = django_backends.normalize(backend, self, args, kwargs)
         if django_backends.is_in_memory(backend):
             return django_backends.enqueue_in_memory(backend, self, call)
-        return backend.enqueue(django_backends.with_run_after(self), args, kwargs)
+        return DjangoTask.enqueue(django_backends.with_run_after(self), *args, **kwargs)  # type: ignore[return-value]
 
     async def aenqueue(self, *args: P.args, **kwargs: P.kwargs) -> "JobResult[R]":
         """See enqueue()."""
         backend: Any = self.get_backend()
         if getattr(backend, "checks_calls", False):
-            return await backend.aenqueue(self, args, kwargs)
+            return await super().aenqueue(*args, **kwargs)  # type: ignore[return-value]
         call = django_backends.normalize(backend, self, args, kwargs)
         if django_backends.is_in_memory(backend):
             return await sync_to_async(django_backends.enqueue_in_memory)(backend, self, call)
-        return await backend.aenqueue(django_backends.with_run_after(self), args, kwargs)
+        return await DjangoTask.aenqueue(django_backends.with_run_after(self), *args, **kwargs)  # type: ignore[return-value]
 
     def enqueue_many(
         self, calls: Iterable[Sequence[Any] | dict[str, Any]], *, job_keys: Iterable[str | None] | None = None
@@ -233,6 +258,12 @@ class Task(TaskOptions, DjangoTask, Generic[P, R]):
         changes = {name: value for name, value in given.items() if value is not None}
         if run_after is not None:
             changes["run_in"] = None
+        for name in KEY_NAMES:
+            if isinstance(key := given[name], str) and parameters_in_braces(key, self.func):
+                message = (
+                    f"using({name}={key!r:.80}) is a literal key, which is the same for every call. Use an f-string."
+                )
+                warnings.warn(message, RuntimeWarning, stacklevel=2)
         return replace(self, **changes)
 
     def get_backend(self) -> BaseTaskBackend:
@@ -375,12 +406,6 @@ def task(
         warnings.warn(message, RuntimeWarning, stacklevel=2)
 
     def decorate(func: Callable[..., Any]) -> Task:
-        def key_for(setting: str, key: Key | None) -> Any:
-            try:
-                return compile_key(setting, key, func, takes_context)
-            except ValueError as error:
-                raise InvalidTaskOption(f"{func.__qualname__}: {error}.") from None
-
         return Task(
             func=func,
             priority=priority,
@@ -390,13 +415,13 @@ def task(
             takes_context=takes_context,
             max_attempts=max_attempts,
             backoff=backoff,
-            timeout=timeout,  # type: ignore[arg-type]  # __post_init__() converts both to seconds
+            timeout=timeout,  # type: ignore[arg-type]  # __post_init__() converts durations and keys
             expires=expires,  # type: ignore[arg-type]
             atomic=atomic,
             release_connections=release_connections,
-            job_key=key_for("job_key", job_key),
-            order_key=key_for("order_key", order_key),
-            limit_key=key_for("limit_key", limit_key),
+            job_key=job_key,  # type: ignore[arg-type]
+            order_key=order_key,  # type: ignore[arg-type]
+            limit_key=limit_key,  # type: ignore[arg-type]
             max_running=max_running,
             rate_limit=rate_limit,
             on_failure=on_failure,
@@ -407,6 +432,10 @@ def task(
         )
 
     return decorate if function is None else decorate(function)
+
+
+def _unpickle(path: str, changes: dict[str, Any]) -> DjangoTask:
+    return rerouted(registry.find(path), **changes)
 
 
 def rerouted(task: DjangoTask, **changes: Any) -> DjangoTask:

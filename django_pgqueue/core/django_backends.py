@@ -11,7 +11,7 @@ from typing import Any
 
 from django.utils import timezone
 
-from django_pgqueue.compat import DummyBackend, ImmediateBackend
+from django_pgqueue.compat import DummyBackend, ImmediateBackend, Task
 
 from . import serialization, typed_values
 from .serialization import NormalizedCall
@@ -38,8 +38,8 @@ def enqueue_in_memory(backend: Any, task: Any, call: NormalizedCall) -> Any:
     """Enqueue *call* on a backend that `is_in_memory`."""
     task = with_run_after(task)
     if not task.keeps_types:
-        return backend.enqueue(task, call.args, call.kwargs)
-    result = backend.enqueue(_with_typed_call(task), call.args, call.kwargs)
+        return Task.enqueue(task, *call.args, **call.kwargs)
+    result: Any = Task.enqueue(_with_typed_call(task), *call.args, **call.kwargs)
     # DummyBackend returns a copy of the result that it keeps.
     for each in [result, *getattr(backend, "results", [])[-1:]]:
         args, kwargs = call.restored() if each.id == result.id else (each.args, each.kwargs)

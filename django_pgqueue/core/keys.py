@@ -10,6 +10,7 @@ job has no key if a template argument is ``None`` or the function returns ``None
 
 import inspect
 import json
+import re
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -151,6 +152,12 @@ def compile_key(name: str, key: Any, function: Callable[..., Any], takes_context
             arguments = ", ".join(known) or "none"
             raise ValueError(f"{name} names {field!r}, but the arguments of the task are: {arguments}")
     return CallKey(name, key, function, takes_context, tuple(fields)) if fields else key.format()
+
+
+def parameters_in_braces(key: str, function: Callable[..., Any]) -> bool:
+    """Return whether the literal *key* looks like a template over the arguments of *function*."""
+    names = re.findall(r"\{(\w+)[}:!.\[]", key) if "{" in key else ()
+    return bool(names) and not signature_of(function).parameters.keys().isdisjoint(names)
 
 
 def _template_fields(template: str) -> list[str]:

@@ -8,6 +8,7 @@ open.
 
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
+from functools import wraps
 from typing import Any
 
 from django.db import connections
@@ -70,7 +71,7 @@ class AutocommitEmulator:
             "savepoint_ids": [],
             "close": lambda: None,  # closing it would end the test's transaction
             "on_commit": self._on_commit,
-            "run_and_clear_commit_hooks": self._transfer_hooks,
+            "run_and_clear_commit_hooks": self._run_hooks,
             "_commit": self._commit,
             "_rollback": self._rollback,
             "_set_autocommit": self._set_autocommit,
@@ -138,15 +139,18 @@ class AutocommitEmulator:
             self._rollback_to_savepoint()
 
     def _on_commit(self, func: Callable[[], object], robust: bool = False) -> None:
-        if self._connection.in_atomic_block:
-            type(self._connection).on_commit(self._connection, func, robust)
-        else:
-            self._hooks.append((self._savepoint_ids, func, robust))
+        if not self._connection.in_atomic_block:
+            self._report_hook(func)
+        type(self._connection).on_commit(self._connection, func, robust)
 
-    def _transfer_hooks(self) -> None:
-        for savepoint_ids, func, robust in self._connection.run_on_commit:
-            self._hooks.append((savepoint_ids | self._savepoint_ids, func, robust))
-        self._connection.run_on_commit = []
+    def _run_hooks(self) -> None:
+        for _, func, _ in self._connection.run_on_commit:
+            self._report_hook(func)
+        type(self._connection).run_and_clear_commit_hooks(self._connection)
+
+    def _report_hook(self, func: Callable[[], object]) -> None:
+        """Show a callback that runs now to ``captureOnCommitCallbacks()``, which must not run it again."""
+        self._hooks.append((self._savepoint_ids, wraps(func, updated=())(lambda: None), False))
 
     def _advance_savepoint(self) -> None:
         """Treat all work so far as committed."""

@@ -52,6 +52,7 @@ def test_context_is_not_a_template_argument():
         key_of("{context}", 7, takes_context=True)
 
 
+@pytest.mark.filterwarnings("ignore:.* is a literal key")
 def test_using_treats_a_key_as_a_literal():
     assert (
         resolve_keys(tasks.import_orders.using(order_key="{customer_id}"), (7, "a"), {}).lane.name

@@ -159,7 +159,7 @@ class AutocommitTests:
 
 
 class InTestCase(AutocommitTests, TestCase):
-    def test_on_commit_hooks_are_passed_to_the_test(self):
+    def test_on_commit_hooks_run_once_and_are_shown_to_the_test(self):
         called = []
 
         def action():
