@@ -27,6 +27,8 @@ from django_pgqueue.core.text import escape_line
 
 WORKER_VARIABLE = "PGQUEUE_RELOADED_WORKER"  # set for the subprocess, which has the same command line
 CHECK_SECONDS = 1.0  # as in Django's autoreloader
+# These can be too large to search every second.
+DATA_DIRECTORIES = {"media", "node_modules", "static", "staticfiles", "uploads"}
 STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
 
 
@@ -137,12 +139,14 @@ def _project_directories() -> set[Path]:
 
 
 def _python_files(root: Path) -> Iterator[Path]:
-    """Yield the modules below *root*. Directories without any, such as ``node_modules``, are not searched further."""
+    """Yield the modules below *root*, also in namespace packages, but not in virtual environments."""
     for directory, subdirectories, names in os.walk(root):
         modules = [name for name in names if name.endswith(".py") and not name.startswith(".")]
         yield from (Path(directory, name) for name in modules)
-        is_source = bool(modules) or directory == str(root)
-        subdirectories[:] = [name for name in subdirectories if is_source and name.isidentifier()]
+        is_data = "pyvenv.cfg" in names or (not modules and Path(directory).name in DATA_DIRECTORIES)
+        subdirectories[:] = [name for name in subdirectories if name.isidentifier()]
+        if is_data and directory != str(root):
+            subdirectories.clear()
 
 
 def _report(text: str) -> None:

@@ -159,9 +159,16 @@ def test_ending_the_reloader_releases_jobs_and_leaves_no_process(project, number
 
 
 def test_watcher_sees_source_files_and_templates_only(tmp_path, monkeypatch, settings):
-    watched = ["top.py", "shop/jobs/deep.py", "templates/mail/receipt.txt", "shop/new.py"]
+    watched = [
+        "top.py",
+        "shop/jobs/deep.py",
+        "services/payments/gateway.py",
+        "templates/mail/receipt.txt",
+        "shop/new.py",
+    ]
     ignored = ["node_modules/gyp/setup.py", ".venv/bin/activate.py", "shop/.#top.py", "templates/mail/.a.swp", "a.log"]
-    for name in ["shop/__init__.py", *watched[:-1], *ignored]:
+    ignored += ["venv/bin/tool.py", "media/avatars/upload.py"]
+    for name in ["shop/__init__.py", "venv/pyvenv.cfg", *watched[:-1], *ignored]:
         write(tmp_path / name)
     settings.TEMPLATES = [{**settings.TEMPLATES[0], "DIRS": [tmp_path / "templates"]}]
     monkeypatch.setattr(sys, "path", [str(tmp_path)])
