@@ -264,6 +264,16 @@ def is_broker_name(value: object) -> bool:
     return isinstance(value, str) and storable_text(value) == value and len(value.encode()) <= MAX_BROKER_NAME_BYTES
 
 
+def cacheops_profiles() -> tuple[dict[str, Any], dict[str, Any]]:
+    """Return django-cacheops's profiles by lowercase model name, and their defaults."""
+    profiles = {name.lower(): profile for name, profile in getattr(settings, "CACHEOPS", {}).items()}
+    return profiles, getattr(settings, "CACHEOPS_DEFAULTS", {})
+
+
+def script_prefix() -> str | None:
+    return settings.FORCE_SCRIPT_NAME
+
+
 def configured_loggers() -> set[str]:
     """Return the names of the loggers in the project's LOGGING setting."""
     return set(settings.LOGGING.get("loggers", ())) if isinstance(settings.LOGGING, dict) else set()

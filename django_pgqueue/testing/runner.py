@@ -7,14 +7,13 @@ Run jobs in a test, in the test's own transaction.
 """
 
 from collections.abc import Callable, Sequence
-from contextvars import Context
 from dataclasses import dataclass, field
 from typing import Any
 
 from django.db import connections
 
 from django_pgqueue.backend import PgQueueBackend
-from django_pgqueue.compat import TaskResult, loadable_backends, task_backends
+from django_pgqueue.compat import TaskResult
 from django_pgqueue.core.outcomes import Claim, ClaimedJob, Expired, Failed, Outcome, Retried
 from django_pgqueue.db.claim import earlier_attempts
 from django_pgqueue.db.expiry import expire_due
@@ -28,6 +27,7 @@ from django_pgqueue.execution.progress import ProgressWriter
 
 from .autocommit import AutocommitEmulator, emulate_autocommit
 from .base import async_version, get_backend, sync_only
+from .isolation import run_as_in_a_worker
 
 OWNER = "run_jobs"
 EXPIRY_BATCH_SIZE = 1_000
@@ -52,7 +52,8 @@ def run_jobs(
     An exception in a task is recorded in ``status`` and ``errors``. With *raise_errors*, it is then raised too, even if
     the job has attempts left.
 
-    With *isolate*, each task starts without the test's language, time zone and context variables, as in a worker.
+    With *isolate*, each task starts as in a worker: with the project's language, time zone and context variables rather
+    than the test's. Its changes to them, and to the database session's settings, end with it.
 
     Everything runs on the caller's connection, so this works inside ``TestCase`` and is rolled back with the test. The
     task sees the connection in autocommit mode, as in a worker: a database error that it catches rolls back one
@@ -115,7 +116,7 @@ class Runner:
         return self.backend.jobs.claim(OWNER, 1, queue_names=queue_names, lease_seconds=3_600)
 
     def _call(self, function: Callable[..., Any], *args: Any) -> Any:
-        return _isolated_context().run(function, *args) if self.isolate else function(*args)
+        return run_as_in_a_worker(function, *args) if self.isolate else function(*args)
 
     def _attempt(self, job: ClaimedJob) -> attempt.FinishedAttempt:
         database = self.backend.database
@@ -130,19 +131,6 @@ class Runner:
         finally:
             progress.close()
         return attempted
-
-
-def _isolated_context() -> Context:
-    """
-    Return an empty context, like the one in which a worker starts a task.
-
-    Database connections belong to the thread, so they stay. The task backends are copied, because a test may inspect
-    the results of a dummy backend.
-    """
-    context = Context()
-    for backend in loadable_backends():
-        context.run(task_backends.__setitem__, backend.alias, backend)
-    return context
 
 
 def _raise_failure(attempted: attempt.FinishedAttempt, written: Outcome) -> None:

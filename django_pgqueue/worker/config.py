@@ -2,6 +2,7 @@
 
 import json
 from dataclasses import asdict, dataclass, field, fields
+from typing import Any
 
 from django_pgqueue.core.conf import Notify
 from django_pgqueue.core.queues import Queues
@@ -46,6 +47,7 @@ class WorkerConfig:
     database_names: dict[str, str] = field(default_factory=dict)  # the databases that tasks may use, by alias
     max_connections: int | None = None  # for tasks, per child and database; None derives it from the server's limit
     preload: bool = False  # fork children from a process that has imported the project
+    project: dict[str, Any] | None = None  # the fields of `launch.Project`
     heartbeat: float | None = None  # lets tests renew and recover often, without the short timeouts of a short lease
 
     def to_json(self) -> str:

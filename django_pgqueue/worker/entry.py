@@ -6,12 +6,20 @@ Supervisors of older releases run this command after an upgrade (see `ipc.protoc
 """
 
 import sys
+from typing import NoReturn
 
 from .child.main import main
+from .launch import Handover
 
-if __name__ == "__main__":
-    if "--preload" in sys.argv:
+
+def run(handover: Handover | None = None) -> NoReturn:
+    if handover.is_fork_server if handover else "--preload" in sys.argv:
         from .child.preload import serve_forks
 
-        serve_forks()  # returns in each forked child
-    main()
+        serve_forks(handover)  # returns in each forked child
+        handover = None
+    main(handover)
+
+
+if __name__ == "__main__":
+    run()

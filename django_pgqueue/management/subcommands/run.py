@@ -16,6 +16,7 @@ from django_pgqueue.core.outcomes import Succeeded
 from django_pgqueue.core.states import CancelReason, Status
 from django_pgqueue.core.text import escape_lines, manage_command
 from django_pgqueue.exceptions import JobBusy, JobKeyHeld
+from django_pgqueue.execution import startup
 from django_pgqueue.execution.foreground import ForegroundRun, Report
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import Call, call_of, format_value, with_json_text
@@ -51,7 +52,7 @@ def run(command: Invocation) -> None:
     except registry.UnknownTask as error:
         raise CommandError(f"Job {job.pk} cannot run: {error}") from error
     with redirect_stdout(sys.stderr) if command.options["json"] else nullcontext():  # the task may print
-        report = _run_like_a_worker(command, job)
+        report = startup.run_isolated(_run_like_a_worker, command, job)
         _debug(command, report, call_of(job))
     _print_result(command, report)
     if not isinstance(report.outcome, Succeeded):
@@ -61,14 +62,14 @@ def run(command: Invocation) -> None:
 def _run_like_a_worker(command: Invocation, job: Job) -> Report:
     backend = command.backend
     configure_logging(logging.INFO)
+    translation.deactivate()  # the command has no language, whereas a worker has the project's
+    startup.restore()
     registry.import_task_modules()  # they may connect receivers
-    with translation.override(None):
-        translation.deactivate()  # the command has no language, whereas a worker has the default one
-        worker_process_started.send(None, backend=backend.alias, concurrency=1)
-        try:
-            return ForegroundRun(backend.database, backend.settings, job.pk).run(command.operator, _refusal)
-        except (JobBusy, JobKeyHeld, Job.DoesNotExist) as error:
-            raise CommandError(str(error)) from error
+    worker_process_started.send(None, backend=backend.alias, concurrency=1)
+    try:
+        return ForegroundRun(backend.database, backend.settings, job.pk).run(command.operator, _refusal)
+    except (JobBusy, JobKeyHeld, Job.DoesNotExist) as error:
+        raise CommandError(str(error)) from error
 
 
 def _refusal(job: Job) -> CommandError:

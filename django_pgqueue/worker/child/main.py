@@ -25,11 +25,14 @@ from typing import Any, NoReturn, TextIO
 from django_pgqueue import registry
 from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.core.queues import worker_name_from_owner
+from django_pgqueue.execution import startup
 from django_pgqueue.signals import worker_process_started
+from django_pgqueue.worker import launch
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from django_pgqueue.worker.ipc.protocol import STARTED, STOP_SIGNALS, StartMessage
 from django_pgqueue.worker.ipc.stack_file import DUMP_SIGNAL, StackFile
+from django_pgqueue.worker.launch import Handover
 from django_pgqueue.worker.slots.main_thread import SignalState
 
 from .breakpoints import explain_breakpoints
@@ -48,11 +51,11 @@ SWITCH_INTERVAL_SLOTS = 8
 ATEXIT_SECONDS = 2.0  # time allowed for the project's atexit functions
 
 
-def main() -> NoReturn:
-    """Run a child, then exit the process."""
+def main(handover: Handover | None = None) -> NoReturn:
+    """Run a child, then exit the process. With a *handover*, the project's launcher has started it."""
     if isinstance(sys.stdout, TextIOWrapper):  # None if it was closed
         sys.stdout.reconfigure(line_buffering=True)  # show a task's output immediately, as in a terminal
-    _exit_after(lambda: _serve(_take_over_stdin()))
+    _exit_after(lambda: _serve(_take_over_stdin(), handover))
 
 
 def _exit_after(work: Callable[[], int]) -> NoReturn:
@@ -79,9 +82,12 @@ def _take_over_stdin() -> TextIO:
     return commands
 
 
-def _serve(commands: TextIO) -> int:
+def _serve(commands: TextIO, handover: Handover | None) -> int:
     """Run a control loop configured by the first line of *commands*. Return the exit code."""
-    start = StartMessage.from_line(commands.readline())
+    # Unbuffered, so that the commands that follow survive a relaunch.
+    with open(commands.fileno(), "rb", buffering=0, closefd=False) as pipe:
+        line = handover.first_line if handover else pipe.readline().decode()
+    start = StartMessage.from_line(line)
     config = start.config
     pipes = [start.status_pipe, start.wake_pipe]
     if start.stats is not None:
@@ -89,9 +95,9 @@ def _serve(commands: TextIO) -> int:
     for descriptor in pipes:
         os.set_blocking(descriptor, False)
     stack_file = None if start.stack_file is None else StackFile(start.stack_file)
-    for inherited in (*pipes, start.claim_table, start.stack_file):
-        if inherited is not None:
-            os.set_inheritable(inherited, False)
+    inherited = [each for each in (*pipes, start.claim_table, start.stack_file) if each is not None]
+    for descriptor in inherited:
+        os.set_inheritable(descriptor, False)
     loops: list[ControlLoop] = []  # empty until the loop is created
 
     def stop(signum: int, frame: Any) -> None:
@@ -99,11 +105,15 @@ def _serve(commands: TextIO) -> int:
             os._exit(0)  # nothing is claimed yet
         loops[0].stop(config.grace)
 
+    def relaunch(command: list[str], reason: str) -> None:
+        launch.relaunch(command, Handover(line, False, reason), commands.fileno(), inherited)
+
     _handle_signals(stop)
     sys.setswitchinterval(
         min(SWITCH_INTERVAL_SECONDS * max(config.concurrency / SWITCH_INTERVAL_SLOTS, 1), sys.getswitchinterval())
     )
-    set_up_project(config, start.python_path)
+    set_up_project(config, start.python_path, relaunch, handover)
+    startup.remember()
     name_task_sessions(start.owner)
     schedule_sync = ScheduleSync(config, worker_name_from_owner(start.owner))
     explain_breakpoints(config.backend)
@@ -112,7 +122,8 @@ def _serve(commands: TextIO) -> int:
     else:
         schedule_sync.start()
         schedule_sync.wait_for_imports()
-    _send_process_started(config)
+    with startup.continued():
+        _send_process_started(config)
     discard_connections()
     enable_dumps = (lambda: None) if stack_file is None else stack_file.enable_dumps
     enable_dumps()
@@ -174,7 +185,9 @@ def _restore_signals() -> None:
 
 def _import_tasks() -> None:
     """Import the modules that may connect receivers, in a burst worker, which has no `ScheduleSync` to do that."""
-    thread = threading.Thread(target=registry.import_task_modules, name="pgqueue-import", daemon=True)
+    thread = threading.Thread(
+        target=startup.continued()(registry.import_task_modules), name="pgqueue-import", daemon=True
+    )
     thread.start()
     thread.join(IMPORT_SECONDS)
 

@@ -18,8 +18,10 @@ from contextlib import suppress
 from pathlib import Path
 
 from django_pgqueue.registry import import_task_modules
+from django_pgqueue.worker import launch
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.fork_server import PR_SET_PDEATHSIG, prctl
+from django_pgqueue.worker.launch import Handover
 
 from .project import discard_connections, set_up_project
 
@@ -30,14 +32,20 @@ HARMLESS_THREADS = {"jemalloc_bg_thd"}
 PF_EXITING = 0x4  # in a thread's flags; a joined thread stays listed for a moment
 
 
-def serve_forks() -> None:
+def serve_forks(handover: Handover | None = None) -> None:
     """Run the server. Return only in a forked child, whose standard input is then its pipe from the supervisor."""
     prctl(PR_SET_PDEATHSIG, signal.SIGKILL)  # even during an import that hangs; forks don't inherit this
     signal.signal(signal.SIGINT, lambda number, frame: None)  # the supervisor decides how to react to Ctrl-C
     with _take_over_stdin() as channel:
         with channel.makefile() as lines:
-            request = json.loads(lines.readline())
-        _preload(WorkerConfig.from_json(request["config"]), request["python_path"])
+            line = handover.first_line if handover else lines.readline()
+
+        def relaunch(command: list[str], reason: str) -> None:
+            launch.relaunch(command, Handover(line, True, reason), channel.fileno(), ())
+
+        request = json.loads(line)
+        set_up_project(WorkerConfig.from_json(request["config"]), request["python_path"], relaunch, handover)
+        _preload()
         obstacles = [*_running_threads(), *_open_connections(channel)]
         _send(channel, obstacles=obstacles)
         while not obstacles and (descriptors := socket.recv_fds(channel, 1, MAX_DESCRIPTORS)[1]):
@@ -67,8 +75,7 @@ def _take_over_stdin() -> socket.socket:
     return channel
 
 
-def _preload(config: WorkerConfig, python_path: str | None) -> None:
-    set_up_project(config, python_path)
+def _preload() -> None:
     import_task_modules()
     discard_connections()
     for stream in (sys.stdout, sys.stderr):  # or each child would repeat what is buffered

@@ -1,27 +1,69 @@
 """Set up the Django project for running tasks. With ``--preload``, the fork server does this before a child exists."""
 
+import logging
 import os
+import sys
+from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from importlib.util import find_spec
 
+from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.db.base import may_reach_standby
 from django_pgqueue.db.locks import TASK_SESSION
 from django_pgqueue.worker.config import WorkerConfig
+from django_pgqueue.worker.launch import Handover, Project
 from django_pgqueue.worker.logs import configure_logging
+
+logger = logging.getLogger("django_pgqueue")
+
+Relaunch = Callable[[list[str], str], None]  # takes the launcher's command and the reason; see `launch.relaunch`
 
 _is_set_up = False
 
 
-def set_up_project(config: WorkerConfig, python_path: str | None) -> None:
-    """Set up Django, the databases and logging, once: a second ``django.setup()`` would disable existing loggers."""
+def set_up_project(
+    config: WorkerConfig, python_path: str | None, relaunch: Relaunch, handover: Handover | None
+) -> None:
+    """
+    Set up Django, the databases and logging, once: a second ``django.setup()`` would disable existing loggers.
+
+    With a *handover*, the project's launcher has set up Django.
+    """
     global _is_set_up
-    if not _is_set_up:
-        _is_set_up = True
+    if _is_set_up:
+        return
+    _is_set_up = True
+    project = config.project and Project(*(config.project[name] for name in Project._fields))
+    if handover is None:
         _restore_python_path(python_path)
+        if project:
+            sys.path[:] = project.sys_path
+        if not (project and project.command):
+            _set_up_django()
+        elif reason := _try_to_set_up(project):
+            relaunch(project.command, reason)
+    _adapt_databases(config)
+    configure_logging(config.log_level)
+    if handover is not None:
+        logger.info("This child was started through the project's launcher. Without it, %s.", handover.reason)
+    if project and (differences := project.differences()):
+        logger.warning(
+            "Tasks see another project than the command that started this worker: %s. If the settings have changed, "
+            "restart the worker. Otherwise make these changes in the settings module.",
+            "; ".join(differences),
+        )
+
+
+def _try_to_set_up(project: Project) -> str:
+    """Set up Django. Return why the result is not *project*, if it isn't."""
+    if not project.has_settings_module:
+        return "there is no settings module"
+    try:
         _set_up_django()
-        _adapt_databases(config)
-        configure_logging(config.log_level)
+    except (Exception, SystemExit) as error:  # if the launcher doesn't help, its process prints the traceback
+        return f"loading the project raised {ErrorRecord.of(error).summary}"
+    return "; ".join(project.differences())
 
 
 def _restore_python_path(before: str | None) -> None:

@@ -20,6 +20,7 @@ from django_pgqueue.compat import InvalidTask, task_backends
 from django_pgqueue.core.conf import Options
 from django_pgqueue.db.connection import Session
 from django_pgqueue.db.declarations import declare, named_after_tasks
+from django_pgqueue.execution import startup
 from django_pgqueue.registry import dormant_schedule_modules, import_task_modules
 from django_pgqueue.schedules import declared
 from django_pgqueue.worker.config import WorkerConfig
@@ -61,7 +62,8 @@ class ScheduleSync(RestartingThread):
             )
 
     def work(self) -> None:
-        is_complete = import_task_modules()
+        with startup.continued():
+            is_complete = import_task_modules()
         try:  # before any job runs, since a job may import a dormant module
             definitions = definitions_of(self._config.backend)
             for name, hint in dormant_schedule_modules(are_imported=True).items() if is_complete else ():

@@ -21,6 +21,7 @@ from typing import IO, NamedTuple, Protocol
 from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.worker.config import WorkerConfig, max_claims
+from django_pgqueue.worker.launch import import_paths
 
 from . import protocol
 from .claim_table import ClaimState, ClaimTable, Vitals
@@ -79,12 +80,14 @@ class Launcher:
 
 def run_entry(*arguments: str, stdin: int, descriptors: list[int]) -> "subprocess.Popen[bytes]":
     """Run `worker.entry` in a new interpreter that finds the same modules as this one."""
-    paths = os.pathsep.join(str(Path(path).absolute()) for path in sys.path if path)
+    # -P keeps the working directory from shadowing modules. -I and -E would make it ignore PYTHONPATH.
+    own_flags = subprocess._args_from_interpreter_flags()  # type: ignore[attr-defined]
+    flags = ["-s" if flag == "-I" else flag for flag in own_flags if flag != "-E"]
     return subprocess.Popen(
-        [sys.executable, "-m", "django_pgqueue.worker.entry", *arguments],
+        [sys.executable, *flags, "-P", "-m", "django_pgqueue.worker.entry", *arguments],
         stdin=stdin,
         pass_fds=descriptors,
-        env={**os.environ, "PYTHONPATH": paths},
+        env={**os.environ, "PYTHONPATH": os.pathsep.join(import_paths())},
     )
 
 

@@ -17,7 +17,7 @@ import threading
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import nullcontext, suppress
-from contextvars import Context, copy_context
+from contextvars import copy_context
 from dataclasses import dataclass, field
 from functools import cache, partial
 from inspect import iscoroutinefunction
@@ -33,7 +33,7 @@ from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.outcomes import ClaimedJob, ErrorRecord, Failed, Released, Succeeded
 from django_pgqueue.core.task_options import options_of
 from django_pgqueue.exceptions import Interruption
-from django_pgqueue.execution import attempt, session_pool, soft_timeouts
+from django_pgqueue.execution import attempt, session_pool, soft_timeouts, startup
 from django_pgqueue.execution.atomic import atomically
 from django_pgqueue.execution.attempt import FinishedAttempt, current
 from django_pgqueue.execution.connection_limit import borrower
@@ -108,7 +108,7 @@ class Slots:
 
     def run_in_main_thread(self) -> None:
         """Run jobs until `stop` is called or `is_suspect` becomes true."""
-        context = Context()  # As in a new thread, tasks don't see what was activated during startup.
+        context = copy_context()
         context.run(may_get_ctrl_c.set, False)
         context.run(self._work, 1)
         soft_timeouts.enforce_in_this_thread(None)
@@ -160,6 +160,7 @@ class Slots:
     def _work(self, number: int) -> None:
         soft_timeouts.enforce_in_this_thread(partial(self._call_with_soft_timeout, number))
         try:
+            startup.prepare_thread()
             self._run_jobs(number)
         except BaseException:
             # The slot's job has no outcome. It is released when this child is replaced.
@@ -231,10 +232,7 @@ class Slots:
         try:
             if job.is_lost:
                 return FinishedAttempt(job.row, Released(job.claim), None, None, 0.0)
-            # A language, a time zone or anything else that the task activates is discarded with this context.
-            context = copy_context()
-            context.run(borrower.set, job_borrower)
-            attempted = context.run(self._run_attempt, job)
+            attempted = startup.run_isolated(self._run_attempt, job, job_borrower)
             return (
                 attempted
                 if _was_interrupted(job)
@@ -245,8 +243,10 @@ class Slots:
         finally:
             reset_connections(reuse=not _was_interrupted(job))
             job_borrower.end()
+            startup.close_caches()
 
-    def _run_attempt(self, job: InFlightJob) -> FinishedAttempt:
+    def _run_attempt(self, job: InFlightJob, job_borrower: JobBorrower) -> FinishedAttempt:
+        borrower.set(job_borrower)
         try:
             if not self.captured_log_lines:
                 return attempt.run(job.row, self.backoff, job.earlier, _SlotExecutor(self, job))

@@ -1,0 +1,85 @@
+"""
+Give a child the project that its supervisor has.
+
+A child is a plain interpreter that loads ``DJANGO_SETTINGS_MODULE``. Some projects have a launcher that prepares the
+settings first. If a plain child can't load the project or gets another one, it replaces itself with the supervisor's
+own command line, keeping its process id and descriptors. ``runworker`` then hands that process back to `worker.entry`.
+"""
+
+import json
+import os
+import sys
+from collections.abc import Iterable
+from contextlib import suppress
+from pathlib import Path
+from typing import NamedTuple
+
+from django.apps import apps
+from django.db import connections
+from django.utils import autoreload
+
+from django_pgqueue.core.conf import has_settings_module
+
+VARIABLE = "PGQUEUE_RELAUNCHED"
+
+
+class Project(NamedTuple):
+    """
+    What a process has loaded, as a supervisor sends it to its children. Like `WorkerConfig`, it can only gain fields.
+
+    *command* runs the launcher again, and is empty if that is impossible.
+    """
+
+    sys_path: list[str]
+    apps: list[str]
+    databases: list[str]
+    has_settings_module: bool
+    command: list[str]
+
+    @classmethod
+    def current(cls, *, is_command_line: bool = False) -> "Project":
+        """Describe this process. A script that calls ``call_command()`` may do anything else, so it isn't rerun."""
+        command: list[str] = []
+        if is_command_line:
+            with suppress(RuntimeError):  # such as python -c
+                command = [str(argument) for argument in autoreload.get_child_arguments()]
+        names = [config.name for config in apps.get_app_configs()]
+        return cls(import_paths(), names, sorted(connections), has_settings_module(), command)
+
+    def differences(self) -> list[str]:
+        """Describe how this process differs from the project."""
+        own = Project.current()
+        return [
+            f"{setting} {verb} {', '.join(sorted(names))}"
+            for setting, wanted, found in (
+                ("INSTALLED_APPS", self.apps, own.apps),
+                ("DATABASES", self.databases, own.databases),
+            )
+            for verb, names in (("lacks", {*wanted} - {*found}), ("also has", {*found} - {*wanted}))
+            if names
+        ]
+
+
+def import_paths() -> list[str]:
+    return [str(Path(path).absolute()) for path in sys.path]
+
+
+class Handover(NamedTuple):
+    """What a plain child leaves for the launcher's process: the *first_line* of its input, and why it gave up."""
+
+    first_line: str
+    is_fork_server: bool
+    reason: str
+
+
+def relaunch(command: list[str], handover: Handover, stdin: int, descriptors: Iterable[int]) -> None:
+    """Replace this process with *command*, which inherits *descriptors*, and *stdin* as its standard input."""
+    os.dup2(stdin, 0)
+    for descriptor in descriptors:
+        os.set_inheritable(descriptor, True)
+    os.execve(command[0], command, {**os.environ, VARIABLE: json.dumps(handover)})
+
+
+def take_handover() -> Handover | None:
+    """Return the handover if `relaunch` started this process. Its own subprocesses don't see it."""
+    return Handover(*json.loads(text)) if (text := os.environ.pop(VARIABLE, None)) else None
