@@ -1,10 +1,13 @@
+from collections.abc import Callable
 from typing import Any
 
 from django.apps import AppConfig
 from django.db.models.signals import post_migrate
 from django.utils.translation import gettext_lazy as _
 
+from .execution import startup
 from .management.reloader import survive_setup_errors
+from .query_caches import exclude_from_cachalot
 
 
 class PgQueueConfig(AppConfig):
@@ -23,6 +26,26 @@ class PgQueueConfig(AppConfig):
 
         load_framework()
         post_migrate.connect(_repair, sender=self)
+        self._call_when_all_are_ready(_finish_setup)
+
+    def _call_when_all_are_ready(self, function: Callable[[], None]) -> None:
+        """Django sends no signal after the last app's ``ready()``, so wrap that method for its one call."""
+        last = [*self.apps.get_app_configs()][-1]
+        if last is self:
+            function()
+            return
+
+        def ready() -> None:
+            del last.ready
+            last.ready()
+            function()
+
+        last.ready = ready  # type: ignore[method-assign]
+
+
+def _finish_setup() -> None:
+    exclude_from_cachalot()
+    startup.remember()
 
 
 def _repair(**signal: Any) -> None:

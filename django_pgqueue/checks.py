@@ -17,8 +17,9 @@ System checks.
     W004  the jobs' database has several hosts, and connections may reach a standby
     W005  a module has a schedule, but workers don't import it
     W006  a key of TASKS[alias] is misplaced or misspelled, and has no effect
+    W007  django-cacheops caches queries of the app's tables
 
-Django's check of TASKS calls each backend's ``check()``, which calls `check_backend`. E008, W002 and W005 are
+Django's check of TASKS calls each backend's ``check()``, which calls `check_backend`. E008, W002, W005 and W007 are
 registered separately.
 """
 
@@ -37,6 +38,7 @@ from django.utils.connection import ConnectionDoesNotExist
 from .core.conf import MAX_QUEUE_NAME_LENGTH, Options, ignored_keys, is_queue_name, problems, tenant_apps
 from .db.base import may_reach_standby
 from .execution import middleware
+from .query_caches import cached_by_cacheops
 from .registry import dormant_schedule_modules
 
 PREFIX = "django_pgqueue"
@@ -261,4 +263,14 @@ def check_schedules_are_imported(app_configs: Any = None, **kwargs: Any) -> Iter
     for name, advice in dormant_schedule_modules(are_imported=False).items():
         yield Warning(
             f"The schedules in {name} do not run: workers do not import it.", hint=advice, id=f"{PREFIX}.W005"
+        )
+
+
+@register("pgqueue_doctor")
+def check_queries_are_not_cached(app_configs: Any = None, **kwargs: Any) -> Iterable[CheckMessage]:
+    if cached_by_cacheops():
+        yield Warning(
+            "django-cacheops caches the queries of jobs, so results and the admin don't show what workers have done.",
+            hint="Add 'django_pgqueue.*': None and 'django_pgqueue_celery.*': None to CACHEOPS.",
+            id=f"{PREFIX}.W007",
         )

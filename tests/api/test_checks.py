@@ -11,6 +11,7 @@ from django.core.management.base import SystemCheckError
 from django.db import connections
 from django.db.backends.dummy.base import DatabaseWrapper as NoDatabase
 
+from django_pgqueue.checks import check_queries_are_not_cached
 from tests.support.helpers import backend, database_alias
 
 
@@ -398,3 +399,21 @@ def test_middleware_that_cannot_be_loaded(settings, path, cause):
 
     assert message.startswith(f"TASKS['default']['OPTIONS']['MIDDLEWARE']: The middleware {path!r}")
     assert cause in message
+
+
+@pytest.mark.parametrize(
+    ("profiles", "defaults", "is_reported"),
+    [
+        ({"*.*": {"ops": "all"}}, {}, True),
+        ({"django_pgqueue.Job": {}}, {"ops": "get"}, True),
+        ({"*.*": {"ops": "all"}, "django_pgqueue.*": None}, {}, False),
+        ({"*.*": {"timeout": 60}, "auth.*": {"ops": "all"}}, {}, False),
+    ],
+)
+def test_cacheops_must_not_cache_jobs(settings, monkeypatch, profiles, defaults, is_reported):
+    settings.CACHEOPS, settings.CACHEOPS_DEFAULTS = profiles, defaults
+    monkeypatch.setattr("django.apps.apps.is_installed", lambda name: name == "cacheops")
+
+    found = [message.id for message in check_queries_are_not_cached()]
+
+    assert found == ["django_pgqueue.W007"] * is_reported

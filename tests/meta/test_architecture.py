@@ -24,7 +24,7 @@ LAYERS = [
     ("models",),
     ("db",),
     ("registry", "schedules", "tasks"),
-    ("core", "functions"),
+    ("core", "functions", "query_caches"),
     ("compat", "exceptions", "signals", "sql"),
 ]
 # The same for the worker. `worker.entry` only starts a child, and the other modules beside it are shared.

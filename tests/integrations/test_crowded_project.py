@@ -1,0 +1,114 @@
+"""
+One project with many other packages, from its installation with 0.3.0 to an upgrade under load.
+
+It has django-tenants, django-pghistory, django-cachalot, Sentry and a Redis cache. Workers and callers connect through
+PgBouncer in transaction mode. The project is in crowded_site/.
+"""
+
+import json
+import shutil
+from urllib.parse import urlsplit
+
+import pytest
+from django.db import connection
+
+from tests.benchmarks.redis_server import private_redis
+from tests.support.catalog import catalog, definitions
+from tests.support.documents import DOCS, ROOT, blocks
+from tests.support.helpers import InThread, database_alias, sql, wait_until
+from tests.support.packages import programs_with
+from tests.support.pooler import pgbouncer
+from tests.support.projects import Project, new_database
+from tests.support.releases import RELEASES, extract_package
+
+pytestmark = [pytest.mark.package, pytest.mark.pgbouncer, pytest.mark.history, pytest.mark.django_db]
+
+PACKAGES = ("django-tenants==4.*", "django-pghistory==3.*", "django-cachalot==2.*", "sentry-sdk==3.*", "redis")
+DJANGO = ("python", "-m", "django")
+TENANTS = ("blue", "green")
+
+
+@pytest.fixture
+def directory(tmp_path):
+    sites = ROOT / "tests" / "integrations"
+    directory = shutil.copytree(sites / "crowded_site", tmp_path / "site")
+    shutil.copytree(sites / "tenant_site" / "customers", directory / "customers")
+    [middleware] = [each for each in blocks(DOCS / "howto/middleware.md") if each.file_name == "shop/tenants.py"]
+    (directory / middleware.file_name).write_text(middleware.text)
+    return directory
+
+
+@pytest.fixture
+def services(tmp_path):
+    """Yield a connection to the project's database, and its environments without and with the pooler."""
+    with (
+        new_database("crowded") as (name, server),
+        database_alias("crowded") as database,
+        pgbouncer("transaction", pool_size=6) as url,
+        private_redis(tmp_path) as redis_port,
+    ):
+        database.settings_dict["NAME"] = name
+        variables = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": "settings"}
+        direct = {**server, **variables, "REDIS_URL": f"redis://127.0.0.1:{redis_port}"}
+        yield database, direct, {**direct, "PGHOST": "127.0.0.1", "PGPORT": str(urlsplit(url).port)}
+
+
+def test_jobs_run_once_in_their_tenants_through_an_upgrade(directory, services):
+    database, *environments = services
+    direct, pooled = (Project(directory, each, programs_with(*PACKAGES)) for each in environments)
+    pristine = definitions(connection)
+
+    def count(condition):
+        return sql(database, f"SELECT count(*) FROM django_pgqueue_job WHERE {condition}")[0][0]
+
+    def wait_for_more_jobs():
+        wanted = count("status = 'done' AND task_path ~ 'keyed'") + 2
+        wait_until(lambda: count("status = 'done' AND task_path ~ 'keyed'") >= wanted, "more jobs to be done")
+
+    def redis_connections():
+        script = (
+            "from django.core.cache import cache; print(cache._cache.get_client().info()['total_connections_received'])"
+        )
+        return int(direct.run("python", "-c", script).split()[-1])
+
+    extract_package(RELEASES["0.3.0"], directory)  # the working directory comes first on the import path
+    direct.run(*DJANGO, "makemigrations", "customers", "shop", "-v0")
+    direct.run(*DJANGO, "migrate_schemas", "--shared", "-v0")
+    direct.run("python", "scenario.py", "create_tenant", "blue")  # 0.3.0 drops indexes here
+    with pooled.running(*DJANGO, "runworker"):
+        with pooled.running("python", "scenario.py", "produce", "blue"):
+            wait_for_more_jobs()
+            shutil.rmtree(directory / "django_pgqueue")
+            direct.run(*DJANGO, "migrate_schemas", "-v0")
+            assert definitions(database) == pristine
+            before_the_tenant = catalog(database)
+            direct.run("python", "scenario.py", "create_tenant", "green")
+            wait_for_more_jobs()
+        wait_until(lambda: not count("status <> 'done' AND task_path !~ 'tick'"), "the old worker to catch up")
+    (directory / "sentry").write_text("")
+    ticks, connections_before = count("task_path ~ 'tick'"), redis_connections()
+
+    caller = InThread(lambda: pooled.run("python", "scenario.py", "enqueue_and_wait", *TENANTS))
+    wait_until(lambda: (directory / "enqueued").exists() or not caller.is_running, "the calls")
+    with pooled.running(*DJANGO, "runworker"):
+        statuses = json.loads(caller.result().splitlines()[-1])
+        wait_until(lambda: count("task_path ~ 'tick' AND status = 'done'") > ticks, "a scheduled job")
+        problems = json.loads(direct.run("sh", "-c", "python -m django pgqueue doctor --json 2>/dev/null; true"))
+
+    assert statuses == ["SUCCESSFUL"] * 80 + ["FAILED"]
+    assert count("attempts > 1") == 0
+    for tenant in TENANTS:
+        calls = sql(database, f"SELECT args ->> 0 FROM django_pgqueue_job WHERE args ->> 0 ~ '^{tenant}' ORDER BY 1")
+        assert sql(database, f"SELECT note FROM {tenant}.shop_order ORDER BY 1") == calls
+        recorded = f"""
+            SELECT count(*) FROM {tenant}.shop_orderevent JOIN pghistory_context AS c ON c.id = pgh_context_id
+              JOIN django_pgqueue_job AS job ON job.id::text = c.metadata ->> 'job' AND job.args ->> 0 = note
+        """
+        assert sql(database, recorded) == [(40,)]
+    assert catalog(database) == before_the_tenant
+    assert [catalog(database, tenant) for tenant in TENANTS] == [{}, {}]
+    assert {each["kind"] for each in problems if each["severity"] == "error"} <= {"failing_task"}
+    assert redis_connections() - connections_before < 20
+    sentry = (directory / "sentry").read_text()
+    assert sentry.count('"queue.publish"') == 80
+    assert "sold out" in sentry and '"left_by_a_job":' not in sentry
