@@ -43,7 +43,7 @@ class SoftTimeout:
         self._is_armed = False
         self._is_in_query = False
         self._waits_for: str | None = None  # The name of the generator that psycopg is running.
-        self._has_cancelled = False
+        self._is_overdue = False  # Whether a query has to raise the exception.
 
     def run(self, function: Callable[[], Any]) -> Any:
         """Call *function* from inside the task. The exception arrives only while it is running."""
@@ -63,10 +63,11 @@ class SoftTimeout:
     def expire(self) -> None:
         """Raise the exception, or move *at* to try again. This may block for several seconds to cancel a statement."""
         with self._lock:
-            if self._is_armed and self._code.is_in_user_code and self._waits_for not in _TRANSACTION_ENDS:
+            if self._is_armed and self._code.is_in_user_code:
                 if self._is_in_query or self._waits_for is not None:
-                    self._has_cancelled = True
-                    self._code.cancel_statements()
+                    self._is_overdue = True
+                    if self._waits_for not in _TRANSACTION_ENDS:
+                        self._code.cancel_statements()
                 else:
                     self._is_armed = not self._code.raise_softly(self._exception_class)
                     if not self._is_armed:
@@ -92,7 +93,7 @@ class SoftTimeout:
         finally:
             with self._lock:
                 self._is_in_query = False
-                self._raise_if_cancelled()
+                self._raise_if_overdue()
 
     def wait(self, wait: Callable[[], Any], name: str) -> Any:
         """Call psycopg's *wait*. If it succeeds despite a cancellation, `expire` tries again: it may be a cleanup."""
@@ -103,14 +104,14 @@ class SoftTimeout:
         except psycopg.OperationalError:
             if name not in _TRANSACTION_ENDS:
                 with self._lock:
-                    self._raise_if_cancelled()
+                    self._raise_if_overdue()
             raise
         finally:
             with self._lock:
                 self._waits_for = None
 
-    def _raise_if_cancelled(self) -> None:
-        if self._is_armed and self._has_cancelled and self._code.is_in_user_code and not self._code.reason:
+    def _raise_if_overdue(self) -> None:
+        if self._is_armed and self._is_overdue and self._code.is_in_user_code and not self._code.reason:
             self._is_armed, self.at = False, inf
             raise self._exception_class
 
