@@ -36,7 +36,7 @@ def warnings_without_reuse() -> list[checks.Warning]:
             f"REUSE_CONNECTIONS is False, but the backend of the database {wrapper.alias!r} has its own pool, so a "
             "job sees the session settings of earlier jobs, such as their tenant.",
             hint="Remove REUSE_CONNECTIONS, or give workers an ENGINE without a pool.",
-            id="django_pgqueue.W007",
+            id="django_pgqueue.W008",
         )
         for wrapper in connections.all()
         if wrapper.vendor == "postgresql" and has_own_pool(wrapper)
