@@ -152,11 +152,16 @@ def execute(connection: Any, sql: str) -> None:
     with connection.cursor() as cursor:
         if not hasattr(connection, "execute_wrappers"):  # not Django's
             cursor.execute(sql)
-        elif sql.startswith(_TRANSACTION_CONTROL) or connection.connection.prepare_threshold == 0:
+        elif sql.startswith(_TRANSACTION_CONTROL):
             connection.validate_no_broken_transaction()
             run_unwrapped(connection, sql)
         else:
-            cursor.execute(sql.replace("%", "%%"), ())  # an execute wrapper may add parameters
+            session = connection.connection
+            threshold, session.prepare_threshold = session.prepare_threshold, None  # several can't be prepared
+            try:
+                cursor.execute(sql.replace("%", "%%"), ())  # an execute wrapper may add parameters
+            finally:
+                session.prepare_threshold = threshold
 
 
 def run_unwrapped(connection: Any, sql: str, parameters: Mapping[str, Any] | None = None) -> list[list[tuple]]:

@@ -156,11 +156,13 @@ def test_wrappers_see_an_enqueue_as_they_see_a_query_of_the_orm():
     assert seen == [list]
 
 
-def test_a_percent_sign_survives_a_wrapper_that_adds_parameters():
-    with transaction.atomic(), connection.execute_wrapper(prepend_statement):
-        execute(connection, "SET LOCAL app.share = '100%'")
+@pytest.mark.parametrize("options", [{}, {"prepare_threshold": 0}])
+def test_a_statement_with_a_percent_sign_passes_through_a_wrapper_that_adds_parameters(options):
+    with configured(options), transaction.atomic():
+        with connection.execute_wrapper(prepend_statement):
+            execute(connection, "SET LOCAL app.share = '100%'")
 
-        assert here("SHOW app.share") == [("100%",)]
+        assert here("SELECT current_setting('app.share'), current_setting('app.user')") == [("100%", "7")]
 
 
 def test_once_records_in_a_second_connection_without_autocommit():
