@@ -1,7 +1,7 @@
 from collections.abc import Callable
 from typing import Any
 
-from django.apps import AppConfig
+from django.apps import AppConfig, apps
 from django.db.models.signals import post_migrate
 from django.utils.translation import gettext_lazy as _
 
@@ -30,7 +30,7 @@ class PgQueueConfig(AppConfig):
 
     def _call_when_all_are_ready(self, function: Callable[[], None]) -> None:
         """Django sends no signal after the last app's ``ready()``, so wrap that method for its one call."""
-        last = [*self.apps.get_app_configs()][-1]
+        last = [*apps.get_app_configs()][-1]
         if last is self:
             function()
             return

@@ -18,13 +18,15 @@ System checks.
     W005  a module has a schedule, but workers don't import it
     W006  a key of TASKS[alias] is misplaced or misspelled, and has no effect
     W007  django-cacheops caches queries of the app's tables
+    W008  REUSE_CONNECTIONS is off, but a database backend has its own pool
 
-Django's check of TASKS calls each backend's ``check()``, which calls `check_backend`. E008, W002, W005 and W007 are
-registered separately.
+Django's check of TASKS calls each backend's ``check()``, which calls `check_backend`. E008, W002, W005, W007 and
+W008 are registered separately.
 """
 
 from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from contextvars import Context
 from typing import Any, Protocol
 
@@ -35,9 +37,11 @@ from django.core.management import get_commands
 from django.db import connections, router
 from django.utils.connection import ConnectionDoesNotExist
 
+from .compat import loadable_backends
 from .core.conf import MAX_QUEUE_NAME_LENGTH, Options, ignored_keys, is_queue_name, problems, tenant_apps
 from .db.base import may_reach_standby
 from .execution import middleware
+from .execution.pooling_backends import warnings_without_reuse
 from .query_caches import cached_by_cacheops
 from .registry import dormant_schedule_modules
 
@@ -274,3 +278,11 @@ def check_queries_are_not_cached(app_configs: Any = None, **kwargs: Any) -> Iter
             hint="Add 'django_pgqueue.*': None and 'django_pgqueue_celery.*': None to CACHEOPS.",
             id=f"{PREFIX}.W007",
         )
+
+
+@register("pgqueue_doctor", deploy=True)
+def check_sessions_are_not_pooled(app_configs: Any = None, **kwargs: Any) -> Iterable[CheckMessage]:
+    ours: list[Any] = [each for each in loadable_backends() if hasattr(type(each), "jobs")]
+    with suppress(ImproperlyConfigured):  # E001 reports it
+        if not all(backend.settings.reuse_connections for backend in ours):
+            yield from warnings_without_reuse()

@@ -7,6 +7,7 @@ from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.contenttypes.models import ContentType
 from django.db import connections, router
 
+from django_pgqueue.db.base import change
 from django_pgqueue.models import Job
 
 # Writes the same rows as LogEntry.objects.log_actions() without building model instances. That cuts the CPU time of a
@@ -37,5 +38,4 @@ def log_many(user_id: Any, database: str, job_ids: Iterable[int], message: str) 
         "object_ids": [str(pk) for pk, _ in rows],
         "object_reprs": [Job.title(pk, task_path)[:200] for pk, task_path in rows],
     }
-    with connection.cursor() as cursor:
-        cursor.execute(HISTORY_SQL, parameters)
+    change(connection, HISTORY_SQL, parameters)

@@ -284,7 +284,8 @@ def _pooler(alias: str) -> Iterator[Problem]:
             Severity.INFO,
             "This host connects to the database through a connection pooler.",
             "Web processes can use any pooling mode. Workers need session mode; otherwise they receive no "
-            "notifications, and jobs start up to POLL_SECONDS later.",
+            "notifications, and jobs start up to POLL_SECONDS later. Workers reset no sessions behind a pooler. In "
+            "transaction mode, what a task sets for its session reaches other clients.",
         )
 
 

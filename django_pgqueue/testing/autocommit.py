@@ -15,7 +15,7 @@ from django.db import connections
 from django.db.backends.utils import debug_transaction
 from psycopg.pq import TransactionStatus
 
-from django_pgqueue.db.base import IN_TEST
+from django_pgqueue.db.base import IN_TEST, outermost_execute_wrapper
 from django_pgqueue.exceptions import TransactionLeftOpen
 
 SAVEPOINT = "pgqueue_run_jobs"
@@ -80,7 +80,7 @@ class AutocommitEmulator:
         self._run(f"SAVEPOINT {SAVEPOINT}; SET CONSTRAINTS ALL IMMEDIATE")
         attributes.update(overrides)
         try:
-            with self._connection.execute_wrapper(self._run_statement):
+            with outermost_execute_wrapper(self._connection, self._run_statement):
                 yield self
         finally:
             for name in overrides:

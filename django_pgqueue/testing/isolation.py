@@ -13,6 +13,7 @@ from django.urls import set_script_prefix
 
 from django_pgqueue.compat import loadable_backends, task_backends
 from django_pgqueue.core.conf import script_prefix
+from django_pgqueue.db.base import outermost_execute_wrapper
 from django_pgqueue.execution import startup
 
 _SET = re.compile(r"(?:^|;)\s*(?:RE)?SET\s+(?:SESSION\s+|LOCAL\s+)?\"?(TIME\s+ZONE|[\w.]+)", re.IGNORECASE)
@@ -57,7 +58,7 @@ def _undoing_settings(connection: Any) -> Iterator[None]:
                 before[name] = connection.connection.execute("SELECT current_setting(%s, true)", [name]).fetchone()[0]
         return execute(sql, params, *others)
 
-    with connection.execute_wrapper(watch):
+    with outermost_execute_wrapper(connection, watch):
         yield
     for name, value in before.items():
         if connection.connection is not None:  # a word such as CONSTRAINTS is no setting

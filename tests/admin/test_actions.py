@@ -296,6 +296,7 @@ def test_confirmation_counts_are_capped(admin, monkeypatch):
     assert [sql for sql in map(sql_of, statements) if "COUNT(" in sql.upper() and "LIMIT" not in sql] == []
 
 
+@pytest.mark.system
 def test_confirmation_is_required_only_above_threshold(admin, monkeypatch):
     monkeypatch.setattr(actions, "CONFIRMATION_THRESHOLD", 2)
     jobs = [make_job("failed") for _ in range(5)]
@@ -384,6 +385,7 @@ def test_cancel_all_pending_spares_job_that_starts_meanwhile(admin, monkeypatch)
     assert [job.status for job in Job.objects.order_by("pk")] == ["cancelled", "running"]
 
 
+@pytest.mark.system
 def test_select_across_reads_only_applicable_statuses(admin, monkeypatch):
     """There may be millions of done jobs, and the confirmation page has already reported them as skipped."""
     monkeypatch.setattr(querysets, "BATCH_ROWS", 10)
@@ -445,6 +447,7 @@ def test_action_without_permission_is_forbidden_on_every_route(viewer, action):
     assert history() == []
 
 
+@pytest.mark.system
 @each_action
 def test_permission_grants_only_its_own_actions(make_staff, action):
     before, after = ACTIONS[action][:2]

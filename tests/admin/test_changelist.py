@@ -57,6 +57,7 @@ def test_blocked_tab_appears_only_if_nonempty_or_selected(admin):
     assert tabs_of(admin.get(LIST))["blocked"] == "1"
 
 
+@pytest.mark.system
 def test_substatuses_tell_waiting_and_cancelled_jobs_apart(admin):
     later = timezone.now() + timedelta(hours=1)
     jobs = {

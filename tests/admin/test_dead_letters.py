@@ -89,6 +89,7 @@ def test_group_links_to_its_jobs(admin):
     assert shown_ids(response) == [letters[1].pk, letters[0].pk]
 
 
+@pytest.mark.system
 def test_group_is_requeued_in_batches_after_confirmation(admin, monkeypatch):
     monkeypatch.setattr(querysets, "BATCH_ROWS", 50)
     letters = [new_job("failed") for _ in range(120)]

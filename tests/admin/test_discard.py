@@ -43,6 +43,7 @@ def test_bulk_discard_deletes_only_dead_letters(admin):
     assert [entry[:2] for entry in history()] == [(dead.pk, f"add {dead.pk}")]
 
 
+@pytest.mark.system
 def test_group_is_discarded_after_confirmation(admin):
     for job in make_jobs(3, "failed"):
         make_attempt(Job.objects.get(pk=job))

@@ -230,6 +230,7 @@ def test_no_page_shows_a_secret_before_or_after_an_edit(admin):
 # Dependencies
 
 
+@pytest.mark.system
 def test_dependencies_are_linked_in_both_directions(viewer):
     job, parts = make_failed_dependencies()
     make_job()

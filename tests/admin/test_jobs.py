@@ -96,6 +96,7 @@ def test_list_query_count_is_bounded_for_non_superuser(viewer):
     assert len(statements) <= 12
 
 
+@pytest.mark.system
 def test_list_loads_no_large_values(admin):
     job = make_job("done", args=["a" * 5_000_000], kwargs={"b": "k" * 5_000_000}, return_value="r" * 5_000_000)
     make_attempt(job)
@@ -433,6 +434,7 @@ def test_page_shows_only_newest_attempts(admin):
     assert len(statements) <= 10
 
 
+@pytest.mark.system
 def test_job_content_is_escaped(admin):
     evil = "</pre><script>alert(1)</script>"
     job = make_job(
@@ -533,6 +535,7 @@ def test_viewing_does_not_wait_for_row_locks(admin):
 # Other databases and naive datetimes
 
 
+@pytest.mark.system
 @pytest.mark.django_db(databases=["default", "other"], transaction=True)
 def test_admin_uses_backend_database(admin, settings):
     settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": {"DATABASE": "other"}}}

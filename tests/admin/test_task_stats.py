@@ -130,6 +130,7 @@ def test_the_page_requires_the_permission_to_view_jobs(make_staff):
     assert make_staff("view_worker").get(TASKS).status_code == 403
 
 
+@pytest.mark.system
 def test_a_locked_table_is_reported(viewer):
     with second_connection() as other:
         sql(other, "BEGIN; LOCK TABLE django_pgqueue_job")

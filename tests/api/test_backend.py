@@ -566,6 +566,7 @@ def test_package_imports_without_settings_or_apps():
     assert (process.returncode, process.stderr) == (0, "")
 
 
+@pytest.mark.system
 def test_missing_tasks_framework_suggests_backport():
     process = run_python(
         "import sys; sys.modules['django.tasks'] = sys.modules['django_tasks'] = None\nimport django_pgqueue\n"

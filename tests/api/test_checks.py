@@ -12,6 +12,7 @@ from django.db import connections
 from django.db.backends.dummy.base import DatabaseWrapper as NoDatabase
 
 from django_pgqueue.checks import check_queries_are_not_cached
+from django_pgqueue.monitoring import doctor
 from tests.support.helpers import backend, database_alias
 
 
@@ -417,3 +418,13 @@ def test_cacheops_must_not_cache_jobs(settings, monkeypatch, profiles, defaults,
     found = [message.id for message in check_queries_are_not_cached()]
 
     assert found == ["django_pgqueue.W007"] * is_reported
+
+
+@pytest.mark.parametrize("reuse", [True, False])
+def test_doctor_reports_a_pooling_backend_without_reuse(db, settings, monkeypatch, reuse):
+    settings.TASKS = {"default": backend(REUSE_CONNECTIONS=reuse)}
+    monkeypatch.setattr("django_pgqueue.execution.pooling_backends.has_own_pool", lambda wrapper: True)
+
+    kinds = {problem.kind for problem in doctor.examine("default")}
+
+    assert ("django_pgqueue.W008" in kinds) != reuse

@@ -199,6 +199,7 @@ class TestTwoCallers:
         assert ids[1] == holder_id
         assert Job.objects.count() == 3
 
+    @pytest.mark.system
     def test_bulk_enqueues_in_opposite_order_do_not_deadlock(self):
         keys = [f"{number}" for number in range(200)]
         for _ in range(5):

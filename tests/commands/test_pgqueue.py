@@ -298,6 +298,7 @@ def test_progress_metadata_and_log_lines_are_shown(pgqueue):
     assert json.loads(pgqueue("list", "--json"))[0]["progress"] == progress
 
 
+@pytest.mark.system
 def test_secrets_are_masked_except_in_json(pgqueue):
     job_id = charge.using(job_key="pay-hunter2", metadata={"api_token": "t0ken"}).enqueue(7, "4111-1111", "hunter2").id
     run_jobs()

@@ -158,6 +158,7 @@ def test_ending_the_reloader_releases_jobs_and_leaves_no_process(project, number
     assert row(job_id, "status", "attempts") == ("pending", 0)
 
 
+@pytest.mark.system
 def test_watcher_sees_source_files_and_templates_only(tmp_path, monkeypatch, settings):
     watched = [
         "top.py",

@@ -39,6 +39,7 @@ def save_metadata(context, run):
     return run()
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("middleware", [[], [f"{__name__}.save_metadata"]], ids=["plain", "middleware"])
 def test_a_copy_of_a_member_is_not_counted_by_its_chord(settings, middleware):
     settings.TASKS = {"default": backend("default", MIDDLEWARE=middleware)}

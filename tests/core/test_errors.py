@@ -49,6 +49,7 @@ def test_sync_task_exception_is_recorded(name, make_slots):
     assert_recorded(outcome, ERRORS[name](), "raise_error")
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("name", ERRORS)
 def test_async_task_exception_is_recorded(name, make_slots):
     tasks.ACTS["raise"] = lambda: raise_error_async(ERRORS[name]())

@@ -420,6 +420,7 @@ def lock_on(job_id):
         cursor.execute("ROLLBACK")
 
 
+@pytest.mark.system
 @pytest.mark.django_db(transaction=True)
 def test_uncommitted_key_makes_its_job_busy_without_a_long_wait(monkeypatch):
     monkeypatch.setattr(querysets, "BATCH_TIMEOUT_SECONDS", PATIENCE_SECONDS)  # let the bisection finish

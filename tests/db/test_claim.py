@@ -558,6 +558,7 @@ def test_settings_are_transaction_local_behind_a_pooler(monkeypatch):
     assert settings_of(connections["default"]) == own_before
 
 
+@pytest.mark.system
 @two_connections
 def test_wait_for_a_table_lock_is_bounded():
     """lock_timeout covers what SKIP LOCKED does not."""

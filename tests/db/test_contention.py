@@ -269,7 +269,9 @@ def test_every_statement_that_locks_or_changes_jobs_is_covered(monkeypatch):
             with worker.transaction() as connection:
                 operation.change(connection, jobs_in(operation.statuses[0], count))
         finalize_isolating_errors(worker.connection, [Succeeded(Claim(0, 0))], worker.transaction)
-        actions.lock_one(worker.connection, 0)
+        actions.lock_one(worker.connection, 0)  # `pgqueue run` locks its job first, so the next two never wait
+        claiming.claim_by_id(worker.connection, 0, "foreground", 60)
+        claiming.schedule_again(worker.connection, 0)
 
     assert [name for name, text in texts.items() if text not in used] == []
 
@@ -439,6 +441,7 @@ def test_wait_for_a_locked_table_is_bounded_and_operations_succeed_afterwards():
             assert calls[name](session), name
 
 
+@pytest.mark.system
 def test_single_action_raises_job_busy_while_the_table_is_locked():
     """NOWAIT covers only row locks. The caller's lock_timeout, here 45 s, is restored afterwards."""
     job = Job.objects.get(pk=jobs_in("pending", 1)[0].job_id)
@@ -457,6 +460,7 @@ def test_single_action_raises_job_busy_while_the_table_is_locked():
     assert still_locked != [(0,)]
 
 
+@pytest.mark.system
 def test_bulk_action_waits_only_once_for_a_write_locked_table():
     """As during an index build. Waiting half a second for each of a thousand jobs would take many minutes."""
     jobs_in("pending", 16)

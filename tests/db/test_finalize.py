@@ -651,6 +651,7 @@ def test_result_survives_a_lost_commit_response():
     assert Job.objects.claim("worker") == []
 
 
+@pytest.mark.system
 @two_connections
 def test_result_is_busy_during_its_commit_and_then_finalized():
     """A plain read sees a running job. Only the row lock shows that it is being written."""
@@ -685,6 +686,7 @@ def test_result_is_busy_during_its_commit_and_then_finalized():
 # ---- busy
 
 
+@pytest.mark.system
 @two_connections
 @pytest.mark.parametrize("lock", ["FOR UPDATE", "FOR NO KEY UPDATE", "FOR SHARE"])
 def test_locked_row_is_busy_and_the_others_are_finalized(lock):
@@ -720,6 +722,7 @@ def test_a_row_that_is_locked_by_a_foreign_key_alone_is_not_busy():
     assert len(result.finalized) == len(KINDS)
 
 
+@pytest.mark.system
 @two_connections
 def test_a_lost_claim_is_lost_even_while_its_row_is_locked():
     """The committed version shows this without a lock."""
@@ -753,6 +756,7 @@ def test_manager_waits_for_a_locked_row_and_reports_a_lock_timeout_as_busy():
 # ---- the fence while others change the row
 
 
+@pytest.mark.system
 @two_connections
 @pytest.mark.parametrize("count", [3, 20, 1000])
 @of_every_kind
@@ -839,6 +843,7 @@ def test_claim_lost_after_the_snapshot_is_not_written(kind):
     assert snapshot(lost.job_id) == before
 
 
+@pytest.mark.system
 @two_connections
 def test_finalize_as_deadlock_victim_writes_the_other_outcomes():
     """An administrator holds job 2 and requests job 1, which the worker holds. The worker rolls back."""

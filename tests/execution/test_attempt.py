@@ -431,6 +431,7 @@ def test_deep_recursion_keeps_the_last_frame():
     assert record.traceback.rstrip().endswith("maximum recursion depth exceeded")
 
 
+@pytest.mark.system
 def test_long_cause_chain_keeps_the_last_cause():
     _, record = run_one(chained(1_000))
 

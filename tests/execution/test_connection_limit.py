@@ -133,6 +133,7 @@ def test_jobs_wait_for_the_reset_if_the_server_has_no_room_for_another_session(
         assert count_sessions_with_slow_resets(maximum) == 1
 
 
+@pytest.mark.system
 def test_default_limit_leaves_a_tenth_free_and_uses_freed_connections(limited_role, make_slots, holders):
     slots = make_slots(12)
     with ExitStack() as site:

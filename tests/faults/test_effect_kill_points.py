@@ -153,6 +153,7 @@ def test_remote_service_times_out(server, monkeypatch):
     }
 
 
+@pytest.mark.system
 def test_refused_connection_proves_that_nothing_happened(server):
     def refuse(*args):
         raise ConnectionRefusedError

@@ -33,6 +33,7 @@ def extreme_job(request, column):
     return result, CLAMPED_YEARS[request.param]
 
 
+@pytest.mark.system
 def test_orm_admin_and_commands_show_the_clamped_timestamp(extreme_job, column, admin, capsys):
     result, year = extreme_job
 

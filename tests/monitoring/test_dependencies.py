@@ -38,6 +38,7 @@ def test_a_long_wait_for_dependencies_is_counted_but_raises_no_alarm(admin):
     assert run_checks()["jobs"] == ("jobs", True, "No jobs are ready to run. 2 jobs are waiting for dependencies.")
 
 
+@pytest.mark.system
 def test_jobs_behind_a_dead_letter_are_reported_until_it_is_requeued():
     register_fake_worker()
     parts = [add.enqueue(1, 2), add.using(max_attempts=1).enqueue(1, "a")]

@@ -308,6 +308,7 @@ class TestDatabase:
         assert (check["name"], check["ok"]) == ("database", False)
         assert "not available" in check["message"]
 
+    @pytest.mark.system
     def test_unresponsive_database_fails_at_deadline(self, monkeypatch, settings):
         """Simulates dropped packets: the connection succeeds, but there is never a response."""
         monkeypatch.setattr(health, "DEADLINE_SECONDS", 0.5)
@@ -331,6 +332,7 @@ class TestDatabase:
 
         assert "Run 'manage.py migrate --database another'." in checks["database"].message
 
+    @pytest.mark.system
     def test_locked_worker_table_fails_check(self):
         with second_connection() as other_session:
             sql(other_session, "BEGIN")

@@ -290,6 +290,7 @@ def test_stalled_group_names_blocking_job():
     assert other.text.endswith("group 'order-2', where job 5 has been running for 2 h.")
 
 
+@pytest.mark.system
 def test_locked_tables_suppress_other_problems(lock):
     [problem] = problems()
 
@@ -311,6 +312,7 @@ def test_unprivileged_role_sees_lock_holder_but_not_its_state(lock):
     assert f"session {lock} (state not visible to this role, application 'migrate')" in problem.text
 
 
+@pytest.mark.system
 def test_reader_blocking_a_migration_is_named_as_holder():
     with second_connection() as reader, second_connection() as migration:
         migration.inc_thread_sharing()

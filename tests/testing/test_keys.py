@@ -1,5 +1,6 @@
 """run_jobs() handles tasks with keys and limits inside a TestCase, which never commits."""
 
+import pytest
 from django.db.models.functions import Now
 from django.test import TestCase
 
@@ -16,6 +17,7 @@ class TestKeyedJobs(TestCase):
 
         self.assertEqual([ran.return_value for ran in run_jobs()], ["urgent", "a", "b", "c"])
 
+    @pytest.mark.system
     def test_limits_let_all_jobs_run(self):
         """This includes rate limits, because the test would otherwise depend on the clock."""
         ids = report.enqueue_many([[1]] * 5) + call_webhook.enqueue_many([["https://example.com"]] * 10)

@@ -188,6 +188,7 @@ def test_cancelling_the_statement_ends_the_migration(begin, monkeypatch):
         migration.result()
 
 
+@pytest.mark.system
 def test_lasting_holder_is_named_after_ten_seconds_and_then_every_minute(
     tries, begin, overlapping, capsys, monkeypatch
 ):

@@ -143,7 +143,6 @@ class TestRunning:
 
         assert list(Mark.objects.order_by("pk").values_list("note", flat=True)) == ["100", "1", "0", "0", "-1", "-100"]
 
-    @pytest.mark.guarantee("One owner per job")
     def test_two_workers_share_many_jobs_and_run_each_once(self, start_worker):
         for number in range(400):
             leave_mark.enqueue(f"{number}")

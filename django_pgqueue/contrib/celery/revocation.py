@@ -51,14 +51,14 @@ def revoke_stamps(stamps: Mapping[str, Any], options: Options, *, terminate: boo
 
 
 # This runs before every task and rarely finds a row. Through the ORM, it would cost as much as a small task.
-MAY_BE_REVOKED_SQL = "SELECT 1 FROM django_pgqueue_celery_revocation WHERE value = ANY(%(values)s::text[]) LIMIT 1"
+MAY_BE_REVOKED_SQL = "SELECT 1 FROM django_pgqueue_celery_revocation WHERE value = ANY(%s::text[]) LIMIT 1"
 
 
 def take_revocation(request: Request, job_id: int, options: Options) -> bool:
     """Return whether *request* is revoked. A revocation by id is used up, so that the job can be requeued."""
     pairs = {("", str(request.id)), *_pairs(request.stamps)}
     with connections[options.task_backend.database].cursor() as cursor:
-        cursor.execute(MAY_BE_REVOKED_SQL, {"values": [value for _, value in pairs]})
+        cursor.execute(MAY_BE_REVOKED_SQL, [[value for _, value in pairs]])
         if cursor.fetchone() is None:
             return False
     found = _revocations(options).filter(Q(*(Q(stamp=stamp, value=value) for stamp, value in pairs), _connector=Q.OR))

@@ -3,6 +3,7 @@
 import argparse
 import logging
 import sys
+from dataclasses import replace
 from typing import Any
 
 from django.core.management.base import BaseCommand, CommandError, CommandParser
@@ -10,12 +11,12 @@ from django.db import connections
 
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.core.backoff import constant_seconds
-from django_pgqueue.core.conf import has_settings_module
 from django_pgqueue.core.parsing import MEGABYTE, parse_duration, parse_integer, parse_size
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.connection import disable_django_pools
 from django_pgqueue.db.scan import waiting_queues
 from django_pgqueue.testing import run_jobs
+from django_pgqueue.worker import launch
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.logs import configure_logging
 from django_pgqueue.worker.supervisor.os_signals import ShutdownSignals
@@ -50,8 +51,14 @@ class Command(BaseCommand):
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         self._signals = ShutdownSignals()
+        self._is_command_line = False
 
     def run_from_argv(self, argv: list[str]) -> None:
+        if handover := launch.take_handover():
+            from django_pgqueue.worker import entry
+
+            entry.run(handover)  # this process is a child, which needed the project's launcher
+        self._is_command_line = True
         self._signals.watch()  # before Django's system checks, which may be slow
         super().run_from_argv(argv)
 
@@ -159,7 +166,8 @@ class Command(BaseCommand):
         if _is_running_tests():
             _run_in_this_process(config)
             return
-        if not has_settings_module():
+        project = launch.Project.current(is_command_line=self._is_command_line)
+        if not (project.has_settings_module or project.command):
             raise CommandError(
                 "The worker requires DJANGO_SETTINGS_MODULE. Its child processes do not inherit settings from "
                 "settings.configure() or override_settings()."
@@ -170,7 +178,7 @@ class Command(BaseCommand):
         connections.close_all()  # opened by the system checks; the worker uses its own
         disable_django_pools()
         with self._signals.watched():
-            code = Supervisor(config, self._signals).run()
+            code = Supervisor(replace(config, project=project._asdict()), self._signals).run()
         if code:
             raise SystemExit(code)
 

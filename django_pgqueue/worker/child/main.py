@@ -114,7 +114,6 @@ def _serve(commands: TextIO, handover: Handover | None) -> int:
     )
     set_up_project(config, start.python_path, relaunch, handover)
     startup.remember()
-    name_task_sessions(start.owner)
     schedule_sync = ScheduleSync(config, worker_name_from_owner(start.owner))
     explain_breakpoints(config.backend)
     if config.burst:
@@ -125,6 +124,7 @@ def _serve(commands: TextIO, handover: Handover | None) -> int:
     with startup.continued():
         _send_process_started(config)
     discard_connections()
+    name_task_sessions(start.owner)
     enable_dumps = (lambda: None) if stack_file is None else stack_file.enable_dumps
     enable_dumps()
     claim_table = ClaimTable(start.claim_table, start.vital_signs)

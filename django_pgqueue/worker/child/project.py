@@ -10,6 +10,7 @@ from importlib.util import find_spec
 
 from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.db.base import may_reach_standby
+from django_pgqueue.db.connection import disable_django_pools
 from django_pgqueue.db.locks import TASK_SESSION
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.launch import Handover, Project
@@ -96,11 +97,12 @@ def _adapt_databases(config: WorkerConfig) -> None:
     """
     from django.db import connections
 
+    disable_django_pools()
     for alias, settings in connections.settings.items():
+        settings["OPTIONS"] = {**settings["OPTIONS"]}  # aliases may share the dictionary
         name = config.database_names.get(alias)
         if name is not None and name != str(settings["NAME"]):  # leave an equal Path unchanged
             settings["NAME"] = name
-        settings["OPTIONS"] = {option: value for option, value in settings["OPTIONS"].items() if option != "pool"}
         if alias == config.database and may_reach_standby(connections[alias].get_connection_params()):
             settings["OPTIONS"]["target_session_attrs"] = "read-write"
 

@@ -275,6 +275,7 @@ def test_long_groups_do_not_starve_new_jobs(make_driver, monkeypatch):
     assert newcomers <= {*run_in_order(driver, 2 * (5 + len(newcomers)) + 2)}
 
 
+@pytest.mark.system
 def test_a_busy_worker_finds_an_express_job_that_another_worker_admitted(make_driver, monkeypatch):
     monkeypatch.setattr("django_pgqueue.worker.claiming.prefetch.MAX_BUFFERED", 0)
     enqueue(lane=ORDER, queue_name="email")

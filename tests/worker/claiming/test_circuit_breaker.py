@@ -192,6 +192,7 @@ def test_probes_become_rarer_up_to_a_limit(lasted, minutes):
     assert here("SELECT round(date_part('epoch', probe_at - now()) / 60) FROM django_pgqueue_pause") == [(minutes,)]
 
 
+@pytest.mark.system
 def test_failing_to_record_an_outage_does_not_delay_outcomes(make_driver, mails, caplog):
     driver = make_driver(concurrency=1)
     driver.run_until(lambda: driver.claims_in_flight)

@@ -97,6 +97,7 @@ def test_a_cursor_is_never_in_the_future(driver, monkeypatch):
     assert driver.claim_all(1) == [tomorrow]
 
 
+@pytest.mark.system
 def test_ranges_of_equal_priority_are_served_from_the_earliest_cursor(driver):
     """A long backlog in one queue does not keep another waiting."""
     enqueue_jobs(6, queue_name="long")

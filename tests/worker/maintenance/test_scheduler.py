@@ -462,6 +462,7 @@ def test_a_refused_job_does_not_block_other_schedules(worker, caplog):
     assert caplog.text.count("The database rejected the job") == 1
 
 
+@pytest.mark.system
 def test_a_locked_job_key_does_not_block_other_schedules(worker):
     only = worker(declares={"held up": definition(), "free": definition()})
     only.work()

@@ -57,6 +57,7 @@ def outcomes_of(jobs):
     return [job.attempted.outcome for job in jobs]
 
 
+@pytest.mark.system
 def test_async_and_sync_jobs_together_never_exceed_the_slots(make_slots):
     slots = make_slots(3)
     lock, running, peak = threading.Lock(), set(), [0]

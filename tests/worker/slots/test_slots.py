@@ -292,6 +292,7 @@ def test_connections_belong_to_the_thread_that_opened_them(make_slots):
     assert attempted.outcome.result == "true"
 
 
+@pytest.mark.system
 def test_every_slot_can_wait_in_a_thread_at_the_same_time(make_slots):
     slots, all_waiting = make_slots(40), threading.Barrier(40)
 

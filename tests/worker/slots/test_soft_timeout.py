@@ -170,6 +170,7 @@ def test_the_hard_timeout_still_interrupts_a_task_that_carries_on(slots):
     assert ended(job).outcome.attempt_outcome == "timeout"
 
 
+@pytest.mark.system
 @pytest.mark.usefixtures("switching_often")
 def test_the_exception_never_arrives_after_the_function_has_returned(slots):
     def busy(seconds):

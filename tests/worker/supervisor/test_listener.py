@@ -193,6 +193,7 @@ class TestHalfOpen:
 
         listening.assert_receives()
 
+    @pytest.mark.system
     def test_when_the_check_of_an_idle_connection_is_not_answered(self, proxy, listen):
         listening = listen()
         listening.assert_receives()
@@ -201,6 +202,7 @@ class TestHalfOpen:
 
         listening.assert_receives()
 
+    @pytest.mark.system
     @pytest.mark.parametrize("statement", ["LISTEN .*_probe_", "NOTIFY .*_probe_", "UNLISTEN"])
     def test_during_the_probe(self, proxy, listen, monkeypatch, statement):
         monkeypatch.setattr(connection_module, "is_pooled", lambda connection: True)

@@ -1,0 +1,9 @@
+import os
+
+from django.core.management import execute_from_command_line
+
+os.environ.setdefault("DJANGO_SETTINGS_MODULE", "settings")
+if __name__ == "__main__":
+    with open("launches", "a") as launches:  # noqa: PTH123
+        print(os.getpid(), file=launches)
+    execute_from_command_line()
