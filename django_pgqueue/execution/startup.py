@@ -28,9 +28,7 @@ _state = Context()
 def remember() -> None:
     """Make the calling thread's state the one in which jobs start."""
     global _state
-    state = copy_context()
-    state.run(_copy_decimal_context)
-    _state = state
+    _state = new_context()
 
 
 def restore() -> None:
@@ -48,26 +46,28 @@ def continued() -> Iterator[None]:
 
 
 def prepare_thread() -> None:
-    """Set the calling thread up for `run_isolated`. Its jobs share cache clients, as a web thread's requests do."""
+    """Set the calling thread up to run project code. Its jobs share cache clients, as a web thread's requests do."""
+    own = copy_context()  # such as the scope that Sentry gives each thread
     restore()
+    _restore_context(own)
     for handler in HANDLERS:
         for alias in handler:
             with suppress(Exception):  # a job that uses it gets the error
                 handler[alias] = handler.create_connection(alias)
 
 
+def new_context() -> Context:
+    """Return a copy of the calling thread's state. The decimal context changes in place, so it is copied too."""
+    context = copy_context()
+    context.run(_copy_decimal_context)
+    return context
+
+
 def run_isolated(function: Callable[..., T], *args: Any) -> T:
-    """Call *function* in a copy of the calling thread's state."""
-    return copy_context().run(_call, function, args)
-
-
-def _call(function: Callable[..., T], args: tuple[Any, ...]) -> T:
-    # The decimal context and Sentry's scope are changed in place, so a copy of their variables isn't enough.
-    _copy_decimal_context()
-    if (isolation_scope := getattr(sys.modules.get("sentry_sdk"), "isolation_scope", None)) is None:
-        return function(*args)
-    with isolation_scope():
-        return function(*args)
+    """Call *function* in a `new_context`, and in its own Sentry scope, which also changes in place."""
+    if (isolation_scope := getattr(sys.modules.get("sentry_sdk"), "isolation_scope", None)) is not None:
+        function = isolation_scope()(function)
+    return new_context().run(function, *args)
 
 
 def close_caches() -> None:

@@ -15,12 +15,12 @@ import threading
 import time
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
-from contextvars import copy_context
 from queue import Empty, SimpleQueue
 from typing import Any
 
 from django_pgqueue.core import clock
 from django_pgqueue.db.connection import Session
+from django_pgqueue.execution import startup
 from django_pgqueue.execution.connections import close_obsolete_connections, reset_connections
 
 logger = logging.getLogger("django_pgqueue")
@@ -158,6 +158,7 @@ class CallThread:
         self._calls.put(None)
 
     def _work(self) -> None:
+        startup.prepare_thread()
         while (call := self._calls.get()) is not None:
             self._call_started_at = clock.now()
             try:
@@ -171,6 +172,6 @@ class CallThread:
     def _invoke(self, call: Call) -> None:
         try:
             close_obsolete_connections()
-            copy_context().run(*call)  # the copy confines any language or time zone that the call activates
+            startup.new_context().run(*call)  # confines any language or time zone that the call activates
         finally:
             reset_connections()

@@ -79,6 +79,8 @@ def test_every_kind_of_slot_sees_the_same_also_after_a_job_changed_it(site, comm
 
     assert (expected["script prefix"], expected["language"], expected["decimal"][0]) == ("/shop/", "de", "0.3333333")
     assert returned(before + after) == [expected] * 15
+    receivers = [json.loads(line) for line in (site.directory / "receivers").read_text().splitlines()]
+    assert [seen | {"session": expected["session"]} for seen in receivers] == [expected] * 23
     assert len((site.directory / "launches").read_text().split()) == 2, "a child ran manage.py"
 
 

@@ -1,16 +1,20 @@
 import decimal
+import json
 import logging
 import sys
+from pathlib import Path
 
 from asgiref.sync import sync_to_async
 from django.conf import settings
 from django.core.cache import cache
 from django.db import connection
+from django.dispatch import receiver
 from django.urls import get_script_prefix, set_script_prefix
 from django.utils import timezone, translation
 
 import django_pgqueue
 from django_pgqueue import task
+from django_pgqueue.compat import task_finished
 
 from .apps import local, region
 
@@ -80,3 +84,11 @@ async def change_async():
 @task
 def cache_client():
     return cache.get("key")
+
+
+@receiver(task_finished)
+def note_what_receivers_see(task_result, **kwargs):
+    with Path("receivers").open("a") as file:
+        print(json.dumps(python_state()), file=file)
+    translation.activate("fr")
+    decimal.getcontext().prec = 2
