@@ -15,7 +15,7 @@ Like the worker's statements for any other job, they bypass the project's execut
 import logging
 from collections.abc import Callable
 from datetime import datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.db import connections, transaction
 
@@ -33,13 +33,34 @@ ISOLATION_SQL = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
 
 # A later transaction on the same connection has a different timestamp, which reveals that the task ended this one.
 START_SQL = f"""
-SELECT transaction_timestamp() FROM django_pgqueue_job WHERE id = %(id)s::bigint AND {FENCE_OF_ONE}
+SELECT transaction_timestamp(), current_setting('role'), current_setting('search_path')
+  FROM django_pgqueue_job
+ WHERE id = %(id)s::bigint AND {FENCE_OF_ONE}
 """
 
 # Another transaction may hold a lock on the job row. After waiting 30 s for it, the attempt fails and is rolled back.
-BEFORE_FINALIZE_SQL = "SELECT transaction_timestamp(), set_config('lock_timeout', '30s', true)"
+# The task may have switched to a role or a search path without the job table. Its deferred triggers still need them.
+BEFORE_FINALIZE_SQL = """
+SELECT transaction_timestamp(),
+       set_config('lock_timeout', '30s', true),
+       set_config('django_pgqueue.task_role', current_setting('role'), true),
+       set_config('django_pgqueue.task_path', current_setting('search_path'), true);
+SELECT set_config('role', %(start_role)s, true), set_config('search_path', %(start_path)s, true)
+"""
+AFTER_FINALIZE_SQL = """
+SELECT set_config('search_path', current_setting('django_pgqueue.task_path'), true),
+       set_config('role', current_setting('django_pgqueue.task_role'), true)
+"""
 
 ENDED_TEXT = "An atomic task must not commit or roll back its transaction."
+
+
+class _Start(NamedTuple):
+    """When a task's transaction began, and with which settings."""
+
+    at: datetime
+    role: str
+    search_path: str
 
 
 def atomically(
@@ -67,10 +88,10 @@ def atomically(
     try:
         with transaction.atomic(using=database, durable=True):
             transaction.on_commit(mark_committed, using=database)  # Runs before the task's callbacks.
-            started_at = _start(connection, claim)
+            start = _start(connection, claim)
             outcome = perform()
             before_finalize()
-            _finalize(connection, outcome, started_at)
+            _finalize(connection, outcome, start)
     except Exception:
         if not is_committed:
             raise
@@ -78,8 +99,8 @@ def atomically(
     return outcome
 
 
-def _start(connection: Any, claim: Claim) -> datetime:
-    """Check *claim*, and return when the transaction started."""
+def _start(connection: Any, claim: Claim) -> _Start:
+    """Check *claim*, and describe the transaction."""
     require_postgresql(connection)
     [fence] = fences([claim])
     # A test's transaction has begun already and keeps its level. No lease is renewed there.
@@ -87,16 +108,20 @@ def _start(connection: Any, claim: Claim) -> datetime:
     *_, held = run_unwrapped(connection, sql, {"id": claim.job_id, "fence": fence})
     if not held:
         raise ClaimLost
-    return held[0][0]
+    return _Start(*held[0])
 
 
-def _finalize(connection: Any, outcome: Succeeded, started_at: datetime) -> None:
+def _finalize(connection: Any, outcome: Succeeded, start: _Start) -> None:
     if not is_in_transaction(connection):  # the update might commit by itself
         raise TransactionEnded(ENDED_TEXT)
     connection.validate_no_broken_transaction()
     sql, parameters = success_statement([outcome])
-    [(current_started_at, _)], written = run_unwrapped(connection, f"{BEFORE_FINALIZE_SQL}; {sql}", parameters)
-    if current_started_at != started_at:
+    [(started_at, *_)], _, written, _ = run_unwrapped(
+        connection,
+        f"{BEFORE_FINALIZE_SQL}; {sql}; {AFTER_FINALIZE_SQL}",
+        {**parameters, "start_role": start.role, "start_path": start.search_path},
+    )
+    if started_at != start.at:
         raise TransactionEnded(ENDED_TEXT)
     if not written:
         raise ClaimLost

@@ -22,6 +22,7 @@ from tests.support.helpers import (
     claim_of,
     claim_one,
     database_alias,
+    here,
     second_connection,
     wait_until,
 )
@@ -413,3 +414,24 @@ def test_other_databases_have_their_own_transactions():
         assert not connections["other"].in_atomic_block
 
     assert run_one(act).is_finalized
+
+
+@pytest.mark.parametrize(
+    ("statement", "expected"),
+    [("SET LOCAL ROLE pg_monitor", "pg_monitor"), ("SET LOCAL search_path = elsewhere", "elsewhere")],
+)
+def test_a_task_may_switch_to_a_role_or_path_without_the_job_table(statement, expected):
+    seen_at_commit = []
+    here(
+        "CREATE FUNCTION pg_temp.tell() RETURNS trigger LANGUAGE plpgsql AS"
+        " $$BEGIN RAISE NOTICE '% %', current_user, current_setting('search_path'); RETURN NULL; END$$;"
+        "CREATE TEMP TABLE ledger (); CREATE CONSTRAINT TRIGGER tell AFTER INSERT ON ledger INITIALLY DEFERRED"
+        " FOR EACH ROW EXECUTE FUNCTION pg_temp.tell(); GRANT INSERT ON ledger TO PUBLIC"
+    )
+    connection.connection.add_notice_handler(lambda notice: seen_at_commit.extend(notice.message_primary.split()))
+
+    run_one(lambda: here(f"{statement}; INSERT INTO ledger DEFAULT VALUES"))
+
+    connection.close()
+    assert Job.objects.get().status == "done"
+    assert expected in seen_at_commit
