@@ -10,13 +10,11 @@ import json
 import os
 import sys
 from collections.abc import Iterable
-from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from django.apps import apps
 from django.db import connections
-from django.utils import autoreload
 
 from django_pgqueue.core.conf import has_settings_module
 
@@ -39,10 +37,8 @@ class Project(NamedTuple):
     @classmethod
     def current(cls, *, is_command_line: bool = False) -> "Project":
         """Describe this process. A script that calls ``call_command()`` may do anything else, so it isn't rerun."""
-        command: list[str] = []
-        if is_command_line:
-            with suppress(RuntimeError):  # such as python -c
-                command = [str(argument) for argument in autoreload.get_child_arguments()]
+        can_rerun = is_command_line and sys.argv[0] not in ("", "-")  # not a program from standard input
+        command = [sys.executable, *sys.orig_argv[1:]] if can_rerun else []  # the launcher may have changed sys.argv
         names = [config.name for config in apps.get_app_configs()]
         return cls(import_paths(), names, sorted(connections), has_settings_module(), command)
 
@@ -77,7 +73,20 @@ def relaunch(command: list[str], handover: Handover, stdin: int, descriptors: It
     os.dup2(stdin, 0)
     for descriptor in descriptors:
         os.set_inheritable(descriptor, True)
+    os.chdir(_starting_directory(command[1:]))
     os.execve(command[0], command, {**os.environ, VARIABLE: json.dumps(handover)})
+
+
+def _starting_directory(arguments: list[str]) -> Path:
+    """Return where the command line was typed. A launcher may have changed the directory, and nothing records that."""
+    paths = [argument.rpartition("=")[2] for argument in arguments]
+    # The script's directory or, with -m, the starting one is on the import path.
+    candidates = [
+        Path.cwd(),
+        Path(os.environ.get("PWD", ".")),
+        *(each for path in map(Path, sys.path) for each in (path, *path.parents)),
+    ]
+    return max(candidates, key=lambda directory: sum(os.path.isfile(directory / path) for path in paths))  # noqa: PTH113
 
 
 def take_handover() -> Handover | None:

@@ -28,6 +28,13 @@ sys.modules["site_config"] = importlib.util.module_from_spec(spec)
 spec.loader.exec_module(sys.modules["site_config"])
 os.environ["DJANGO_SETTINGS_MODULE"] = "site_config"
 """
+TAKES_A_FILE_AND_CHANGES_THE_DIRECTORY = f"""
+import os, pathlib, sys
+{ADDS_TO_THE_SETTINGS}
+settings.BRAND = pathlib.Path(sys.argv[2]).read_text()
+del sys.argv[1:3]
+os.chdir("run")
+"""
 CONFIGURES_THE_SETTINGS = """
 import settings as values
 from django.conf import settings
@@ -133,6 +140,17 @@ def test_children_run_a_launcher_that_prepares_the_settings(site, launcher, flag
     assert returned(ids) == [report_of_a_command(site)] * 2
     assert "through the project's launcher" in log
     assert "WARNING" not in log and "Traceback" not in log
+
+
+def test_children_get_the_arguments_and_the_directory_that_the_launcher_has_changed(site):
+    (site.directory / "run").mkdir()
+    (site.directory / "brand.txt").write_text("acme")
+    prepend_to_launcher(site, TAKES_A_FILE_AND_CHANGES_THE_DIRECTORY)
+    ids = enqueue_tasks("report")
+
+    site.run(*MANAGE, "-c", "brand.txt", "runworker", "--burst")
+
+    assert returned(ids)[0]["settings"]["BRAND"] == "'acme'"
 
 
 def test_a_script_is_not_run_again_and_the_difference_is_logged(site):

@@ -62,6 +62,7 @@ class ForkedProcess(ForkServerProcess):
         if "FRESH_CHILDREN" not in os.environ and "--preload" not in self._arguments:
             _fork_first_child()
         sys.argv[1:] = self._arguments
+        sys.orig_argv[1:] = ["-m", self._module, *self._arguments]
         runpy.run_module(self._module, run_name="__main__", alter_sys=True)
 
     def poll(self) -> int | None:
