@@ -10,15 +10,30 @@ import psycopg
 from django.core.cache import caches
 from django.db import connections
 from django.urls import set_script_prefix
+from psycopg.sql import Composable
 
 from django_pgqueue.compat import loadable_backends, task_backends
 from django_pgqueue.core.conf import script_prefix
 from django_pgqueue.db.base import outermost_execute_wrapper
 from django_pgqueue.execution import startup
 
-_SET = re.compile(r"(?:^|;)\s*(?:RE)?SET\s+(?:SESSION\s+|LOCAL\s+)?\"?(TIME\s+ZONE|[\w.]+)", re.IGNORECASE)
+_SET = re.compile(r"(?:^|;|\*/)\s*(?:RE)?SET\s+(?:SESSION\s+|LOCAL\s+)?\"?([\w.]+)", re.IGNORECASE | re.MULTILINE)
 _SET_CONFIG = re.compile(r"\bset_config\s*\(\s*'([\w.]+)'", re.IGNORECASE)
 _SET_CONFIG_PARAMETER = re.compile(r"\bset_config\s*\(\s*%", re.IGNORECASE)
+_CREATES_TEMPORARY = re.compile(r"\bTEMP(ORARY)?\s+TABLE\b", re.IGNORECASE)
+
+# The forms of SET that don't name their setting.
+_ALIASES = {
+    "time": ["timezone"],
+    "schema": ["search_path"],
+    "characteristics": ["default_transaction_read_only", "default_transaction_isolation"],
+}
+
+TEMPORARY_TABLES_SQL = """
+SELECT oid::regclass::text FROM pg_class WHERE relnamespace = pg_my_temp_schema() AND relkind IN ('r', 'p')
+"""
+# A word such as CONSTRAINTS is no setting.
+RESTORE_SQL = "SELECT set_config(%(name)s, %(value)s, false) WHERE current_setting(%(name)s, true) <> %(value)s"
 
 
 def run_as_in_a_worker(function: Callable[..., Any], *args: Any) -> Any:
@@ -39,31 +54,42 @@ def run_as_in_a_worker(function: Callable[..., Any], *args: Any) -> Any:
     with ExitStack() as stack:
         for connection in connections.all(initialized_only=True):
             if connection.vendor == "postgresql":
-                stack.enter_context(_undoing_settings(connection))
+                stack.enter_context(_undoing_session_changes(connection))
         return Context().run(call)
 
 
 @contextmanager
-def _undoing_settings(connection: Any) -> Iterator[None]:
+def _undoing_session_changes(connection: Any) -> Iterator[None]:
     """
-    Restore the session settings that the block's statements name.
+    Restore the session settings that the block's statements name, and drop the temporary tables that they create.
 
-    ``RESET ALL`` would also discard the test's own, and PostgreSQL can't list custom ones such as ``app.tenant``.
+    ``RESET ALL`` would also discard the test's own settings, and PostgreSQL can't list custom ones such as
+    ``app.tenant``.
     """
-    before: dict[str, str | None] = {}
+    settings: dict[str, str | None] = {}
+    tables: set[tuple[str]] | None = None  # before the first statement that may create one
+
+    def run(sql: str, parameters: Any = None) -> Any:
+        return connection.connection.execute(sql, parameters)
 
     def watch(execute: Callable[..., Any], sql: Any, params: Any, *others: Any) -> Any:
-        for name in _settings_named(str(sql), params) - before.keys():
-            with suppress(psycopg.Error):  # in an aborted transaction, the statement fails too
-                before[name] = connection.connection.execute("SELECT current_setting(%s, true)", [name]).fetchone()[0]
+        nonlocal tables
+        text = sql.as_string(connection.connection) if isinstance(sql, Composable) else str(sql)
+        with suppress(psycopg.Error):  # in an aborted transaction, the statement fails too
+            for name in _settings_named(text, params) - settings.keys():
+                [settings[name]] = run("SELECT current_setting(%s, true)", [name]).fetchone()
+            if tables is None and _CREATES_TEMPORARY.search(text):
+                tables = set(run(TEMPORARY_TABLES_SQL))
         return execute(sql, params, *others)
 
     with outermost_execute_wrapper(connection, watch):
         yield
-    for name, value in before.items():
-        if connection.connection is not None:  # a word such as CONSTRAINTS is no setting
-            restore = "SELECT set_config(%(name)s, %(value)s, false) WHERE current_setting(%(name)s, true) <> %(value)s"
-            connection.connection.execute(restore, {"name": name, "value": value or ""})
+    if connection.connection is None:
+        return
+    for name, value in settings.items():
+        run(RESTORE_SQL, {"name": name, "value": value or ""})
+    for (table,) in () if tables is None else set(run(TEMPORARY_TABLES_SQL)) - tables:
+        run(f"DROP TABLE IF EXISTS {table} CASCADE")
 
 
 def _settings_named(sql: str, params: Any) -> set[str]:
@@ -71,4 +97,4 @@ def _settings_named(sql: str, params: Any) -> set[str]:
     if _SET_CONFIG_PARAMETER.search(sql):
         values = params.values() if isinstance(params, dict) else params or ()
         names += [value for value in values if isinstance(value, str)]
-    return {re.sub(r"\s+", "", name).lower() for name in names}
+    return {setting for name in map(str.lower, names) for setting in _ALIASES.get(name, [name])}

@@ -8,6 +8,7 @@ import pytest
 from django.db import connection
 from django.test import TestCase
 from django.utils import timezone, translation
+from psycopg.sql import SQL, Identifier
 
 from django_pgqueue import Fail, Retry
 from django_pgqueue.compat import task_backends
@@ -205,3 +206,30 @@ def test_dependencies_are_followed(db):
 
     assert [each.return_value for each in run_jobs(isolate=True)] == [3, 7]
     assert [each.return_value for each in advance_time("1h")] == [5, 15]
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        "/* traced */ SET work_mem = '77MB'",
+        "-- traced\nSET SCHEMA 'elsewhere'",
+        "SET SESSION CHARACTERISTICS AS TRANSACTION READ ONLY",
+        "SELECT set_config('app.tenant', 'of the job', false)",
+        SQL("CREATE TEMP TABLE {} ()").format(Identifier("of the job")),
+    ],
+    ids=["comment", "schema", "characteristics", "custom", "temporary table"],
+)
+def test_isolate_undoes_a_jobs_changes_to_the_session_and_keeps_the_tests(db, statement):
+    state = (
+        "SELECT current_setting('work_mem'), current_setting('search_path'), current_setting('app.tenant'),"
+        " current_setting('default_transaction_read_only'),"
+        " ARRAY(SELECT relname::text FROM pg_class WHERE relnamespace = pg_my_temp_schema())"
+    )
+    here("SET LOCAL app.tenant = 'of the test'; CREATE TEMP TABLE of_the_test ()")
+    before = here(state)
+    tasks.ACTS["change"] = lambda: here(statement) and None
+    tasks.act.enqueue_many([["change"]] * 2)
+
+    run_jobs(isolate=True, raise_errors=True)
+
+    assert here(state) == before
