@@ -2,6 +2,7 @@
 
 import os
 import struct
+import sys
 import tempfile
 from pathlib import Path
 
@@ -182,7 +183,7 @@ def test_reading_a_closed_table_raises_instead_of_reading_another_file(table):
 
 def test_table_needs_no_disk_space(monkeypatch):
     """A container's disk may be read-only, and writing to a mapped file on a full disk raises SIGBUS."""
-    if not hasattr(os, "memfd_create"):
+    if sys.platform != "linux":
         pytest.skip("this system has no files in memory")
     monkeypatch.setattr(tempfile, "TemporaryFile", None)
 
