@@ -198,4 +198,4 @@ def test_closed_tables_leak_no_descriptors():
     for _ in range(1_000):
         ClaimTable.create(504).close()
 
-    assert len(list(Path("/dev/fd").iterdir())) == before
+    assert len(list(Path("/dev/fd").iterdir())) <= before  # a collection may close those of earlier tests
