@@ -107,7 +107,7 @@ class TestPipes:
             assert child.wait(30) == 1
             child.close()
 
-        assert len(list(Path("/dev/fd").iterdir())) == before
+        assert len(list(Path("/dev/fd").iterdir())) <= before  # a collection may close those of earlier tests
 
     def test_a_child_that_cannot_be_started_leaves_no_descriptor_open(self, monkeypatch):
         before = len(list(Path("/dev/fd").iterdir()))
@@ -117,7 +117,7 @@ class TestPipes:
             with pytest.raises(OSError, match="nowhere"):
                 ChildProcess(config(), "worker")
 
-        assert len(list(Path("/dev/fd").iterdir())) == before
+        assert len(list(Path("/dev/fd").iterdir())) <= before  # a collection may close those of earlier tests
 
     def test_a_supervisor_that_cannot_start_a_child_tries_again_before_it_gives_up(self, monkeypatch, caplog):
         tries = []
