@@ -92,7 +92,7 @@ def test_wheel_declares_dependencies(wheel):
     always = {requirement for requirement in needed if "extra ==" not in requirement}
     assert {f"Name: {METADATA['name']}", f"Version: {__version__}", "License-Expression: BSD-3-Clause"} <= {*lines}
     assert {requirement.split(";")[0].split(">")[0] for requirement in always} == {
-        *("cronsim", "django", "django-tasks", "psycopg")
+        *("asgiref", "cronsim", "django", "django-tasks", "psycopg")
     }
 
 
