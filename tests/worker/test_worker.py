@@ -365,9 +365,9 @@ class TestDatabase:
         with connections["default"].cursor() as cursor:
             cursor.execute(
                 "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity"
-                " WHERE application_name LIKE 'pgqueue%%' AND datname = current_database()"
+                " WHERE backend_type = 'client backend' AND pid <> pg_backend_pid() AND datname = current_database()"
             )
-            assert cursor.fetchone()[0] > 0  # behind a pooler they may all have shared one
+            assert cursor.fetchone()[0] > 0  # behind a pooler they have no name, and may all have shared one
         leave_mark.enqueue("after")
 
         wait_for_mark("after")
