@@ -2,7 +2,18 @@
 
 from .backend import PgQueueBackend
 from .effects import aonce, once
-from .exceptions import Fail, JobBusy, JobKeyHeld, NoStack, PgQueueError, Retry, Snooze, Unavailable, UnknownDependency
+from .exceptions import (
+    Cancel,
+    Fail,
+    JobBusy,
+    JobKeyHeld,
+    NoStack,
+    PgQueueError,
+    Retry,
+    Snooze,
+    Unavailable,
+    UnknownDependency,
+)
 from .execution.soft_timeouts import call_with_soft_timeout
 from .messaging.consuming import consume_once
 from .messaging.publishing import apublish, publish
@@ -12,6 +23,7 @@ from .tasks import Context, JobResult, Progress, Task, task
 __version__ = "0.4.0.dev0"
 
 __all__ = [
+    "Cancel",
     "Context",
     "Fail",
     "JobBusy",

@@ -22,8 +22,10 @@ The exceptions that this package raises or records.
     └── Interrupted          the worker is stopping
 
     Retry, Snooze, Fail      raised by a task to choose the outcome of its attempt
+    Cancel                   likewise
     Unavailable              likewise, and pauses the queue
     Hold                     likewise, raised by `once`
+    Expire                   likewise, raised by a task source
     Unroutable               a `Fail`: no broker queue accepts a message
 
 Recorded exceptions are stored with an attempt rather than raised. Rows contain their paths, so they must stay in this
@@ -157,6 +159,17 @@ class Fail(Exception):
         super().__init__(reason or "the task gave up")
 
 
+class Cancel(Exception):
+    """
+    Raise in a task when its work is no longer possible or needed, and nobody has to act.
+
+    The job is cancelled without a retry, a dead letter or an error in the log. *reason* is stored as its last error.
+    """
+
+    def __init__(self, reason: str = "") -> None:
+        super().__init__(reason or "the task cancelled its job")
+
+
 class Unroutable(Fail):
     """No queue of the broker accepts the message."""
 
@@ -173,6 +186,10 @@ class Unavailable(Exception):
         super().__init__(reason or "a service that the task needs is unavailable")
 
 
+class Expire(Exception):
+    """Raised by a task source whose task is too late to start, after it has set the job's ``expires_at``."""
+
+
 class Hold(Exception):
     """
     End the attempt and hold the job until an operator records the outcome of *effect*. This doesn't use an attempt.
@@ -184,4 +201,4 @@ class Hold(Exception):
 
 
 # The exceptions with which a task chooses its outcome. They take precedence over other causes.
-DECISIONS = (Retry, Snooze, Fail, Hold, Unavailable)
+DECISIONS = (Retry, Snooze, Fail, Cancel, Expire, Hold, Unavailable)

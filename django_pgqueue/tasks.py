@@ -39,7 +39,7 @@ from .core.context import Context
 from .core.job_result import JobResult, Progress
 from .core.keys import KEY_NAMES, IfExists, OnFailure, compile_key, parameters_in_braces
 from .core.parsing import Duration
-from .core.task_options import MAX_TIMEOUT_SECONDS, Dependency, OnDependencyFailure, TaskOptions
+from .core.task_options import MAX_TIMEOUT_SECONDS, Dependency, ErrorClasses, OnDependencyFailure, TaskOptions
 
 __all__ = ["MAX_TIMEOUT_SECONDS", "Context", "InvalidTaskOption", "JobResult", "Progress", "Task", "rerouted", "task"]
 
@@ -63,6 +63,8 @@ class Task(TaskOptions, DjangoTask, Generic[P, R]):
     a function ``backoff(exception, task_result)`` that returns one of these, or ``None`` to stop retrying. A job keeps
     the *max_attempts* it was enqueued with, but uses the *backoff* of the deployed code. A task that runs longer than
     *timeout* is interrupted with `TaskTimeout`, and the attempt counts.
+
+    An exception of a class in *cancel_on* ends the job as `Cancel` does, and one in *fail_on* as `Fail` does.
 
     No attempt starts after the job *expires*. That is a datetime, or a duration from when the job is first due.
 
@@ -300,6 +302,8 @@ class _Options(TypedDict, total=False):
     backend: str
     max_attempts: int | None
     backoff: Backoff | None
+    cancel_on: ErrorClasses
+    fail_on: ErrorClasses
     timeout: Duration | None
     expires: datetime | Duration | None
     atomic: bool
@@ -375,6 +379,8 @@ def task(
     takes_context: bool = False,
     max_attempts: int | None = None,
     backoff: Backoff | None = None,
+    cancel_on: ErrorClasses = (),
+    fail_on: ErrorClasses = (),
     timeout: Duration | None = None,
     expires: datetime | Duration | None = None,
     atomic: bool = False,
@@ -415,7 +421,9 @@ def task(
             takes_context=takes_context,
             max_attempts=max_attempts,
             backoff=backoff,
-            timeout=timeout,  # type: ignore[arg-type]  # __post_init__() converts durations and keys
+            cancel_on=cancel_on,  # type: ignore[arg-type]  # __post_init__() converts classes, durations and keys
+            fail_on=fail_on,  # type: ignore[arg-type]
+            timeout=timeout,  # type: ignore[arg-type]
             expires=expires,  # type: ignore[arg-type]
             atomic=atomic,
             release_connections=release_connections,

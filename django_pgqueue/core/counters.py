@@ -1,5 +1,5 @@
 """
-Per-task counters: attempts by outcome, histograms of their wait and run times, and expired jobs.
+Per-task counters: attempts by outcome, histograms of their wait and run times, and cancelled jobs.
 
 Counters are additive. Each child process sends its counters to the supervisor, which sums them and appends a row to the
 statistics table once a minute. Readers sum the rows.
@@ -111,7 +111,8 @@ class Counts:
     Finished attempts by outcome: *done*, *retried*, or *failed* permanently.
 
     *waited* is the time from when a job became available until its claim, and *ran* is the run time of its task.
-    Neither includes attempts whose process died. Jobs that *expired* are counted too, but not as attempts.
+    Neither includes attempts whose process died. Jobs that *expired* and jobs that their task *cancelled* are
+    counted too, but not as attempts.
     """
 
     done: int = 0
@@ -120,6 +121,7 @@ class Counts:
     waited: Histogram = field(default_factory=Histogram)
     ran: Histogram = field(default_factory=Histogram)
     expired: int = 0
+    cancelled: int = 0
 
     @classmethod
     def of(cls, rows: Sequence[Row]) -> "Counts":
@@ -133,6 +135,7 @@ class Counts:
             ),
             ran=Histogram.from_serialized([row["ran"] for row in rows], sum([row["ran_seconds"] for row in rows])),
             expired=sum([row.get("expired", 0) for row in rows]),
+            cancelled=sum([row.get("cancelled", 0) for row in rows]),
         )
 
     @property
@@ -151,6 +154,7 @@ class Counts:
         self.waited.add(other.waited)
         self.ran.add(other.ran)
         self.expired += other.expired
+        self.cancelled += other.cancelled
 
 
 class TaskCounters:
@@ -179,7 +183,7 @@ class TaskCounters:
         """
         entries = [*self]
         if len(entries) > MAX_TASKS:
-            entries.sort(key=lambda item: item[1].attempts + item[1].expired, reverse=True)
+            entries.sort(key=lambda item: item[1].attempts + item[1].expired + item[1].cancelled, reverse=True)
             others = Counts()
             for _, counts in entries[MAX_TASKS:]:
                 others.add(counts)
@@ -253,4 +257,5 @@ def _as_row(key: tuple[str, str], counts: Counts) -> Row:
         "ran": counts.ran.serialize(),
         "ran_seconds": round(counts.ran.seconds, 3),
         **({"expired": counts.expired} if counts.expired else {}),
+        **({"cancelled": counts.cancelled} if counts.cancelled else {}),
     }

@@ -5,6 +5,7 @@ Claims and their outcomes: which outcome an attempt has, and how it is logged.
     Succeeded   the task returned                                   done, with its result
     Retried     the task raised or timed out, with attempts left    runs again after a delay; see `core.backoff`
     Failed      the same in the last attempt, or a permanent error  becomes a dead letter
+    Cancelled   the task raised `Cancel`                            cancelled, by its task
     Snoozed     the task raised `Snooze`                            runs again after the requested delay
     Held        the task raised `Hold`                              waits until an operator unholds it
     Released    the task was not called, was interrupted by the     runs again; the attempt does not count
@@ -20,11 +21,22 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from django_pgqueue.exceptions import Fail, Hold, Interruption, Snooze, TaskTimeout, Unavailable
+from django_pgqueue.exceptions import (
+    DECISIONS,
+    Cancel,
+    Expire,
+    Fail,
+    Hold,
+    Interruption,
+    Snooze,
+    TaskTimeout,
+    Unavailable,
+)
 
 from . import errors
 from .backoff import Backoff, default_delay, delay_after_error, seconds
 from .errors import MAX_MESSAGE_CHARS, MAX_TRACEBACK_CHARS, get_class_path, is_keyboard_interrupt
+from .task_options import TaskOptions
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -201,6 +213,15 @@ class Failed:
 
 
 @dataclass(frozen=True, slots=True)
+class Cancelled:
+    """The task ended its job with an expected error, which needs no retry and no operator."""
+
+    claim: Claim
+    error: ErrorRecord
+    attempt_outcome: str = "cancelled"
+
+
+@dataclass(frozen=True, slots=True)
 class Released:
     """
     The job returns to the queue, and the attempt does not count.
@@ -222,7 +243,7 @@ class Expired(Released):
     """The job expired before this attempt could start. Its claim is released, and it is cancelled."""
 
 
-Outcome = Succeeded | Retried | Snoozed | Held | Failed | Released
+Outcome = Succeeded | Retried | Snoozed | Held | Failed | Cancelled | Released
 
 
 def is_unstarted(outcome: Outcome) -> bool:
@@ -270,16 +291,19 @@ def outcome_for_error(
     interrupted_for: type[Interruption] | None,
     rule: Backoff | None,
     task_result: Callable[[], Any],
+    options: TaskOptions = TaskOptions(),  # noqa: B008 (frozen)
 ) -> Outcome:
     """
     Return the outcome of an attempt in which the task of *job* raised *error*.
 
     *interrupted_for* is the reason for the interruption, if the worker caused *error* by interrupting the task. *rule*
-    is the backoff, and *task_result* returns the ``TaskResult`` to pass to it.
+    is the backoff, and *task_result* returns the ``TaskResult`` to pass to it. *options* are the task's.
     """
     if interrupted_for not in (None, TaskTimeout):
         # The worker is shutting down. After a lost claim or a cancellation, the fence rejects this outcome.
         return Released(job.claim, started=True)
+    if isinstance(error, Expire):
+        return Expired(job.claim)
     if isinstance(error, Snooze) and job.snoozes < MAX_SNOOZES:
         return Snoozed(job.claim, _snooze_seconds(job, error))
     record = ErrorRecord.of(error)
@@ -288,11 +312,24 @@ def outcome_for_error(
     if isinstance(error, Unavailable):
         return Released(job.claim, UNAVAILABLE_SECONDS, reason=record.message, was_called=True)
     attempt_outcome = "error" if interrupted_for is None else "timeout"
-    if not isinstance(error, Fail | Snooze) and job.attempts < job.max_attempts:
+    decision = type(error) if interrupted_for or isinstance(error, DECISIONS) else _mapped_class(error, options)
+    if issubclass(decision, Cancel):
+        return Cancelled(job.claim, record)
+    if not issubclass(decision, Fail | Snooze) and job.attempts < job.max_attempts:
         delay = _retry_seconds(job, error, rule, task_result)
         if delay is not None:
             return Retried(job.claim, delay, record, attempt_outcome)
     return Failed(job.claim, record, attempt_outcome)
+
+
+def _mapped_class(error: BaseException, options: TaskOptions) -> type[BaseException]:
+    """Return `Cancel` or `Fail` if the task lists a class of *error* for it. The most specific class decides."""
+    for error_class in type(error).__mro__:
+        if error_class in options.cancel_on:
+            return Cancel
+        if error_class in options.fail_on:
+            return Fail
+    return type(error)
 
 
 def _retry_seconds(
@@ -349,6 +386,8 @@ def log(job: ClaimedJob, outcome: Outcome, ran_seconds: float, error: BaseExcept
                 exc_info=None if record.is_truncated else error,
                 extra=extra,
             )
+        case Cancelled(error=record):
+            logger.info("Job %s (%s) was cancelled by its task: %s", job.id, job.task_path, record.summary, extra=extra)
         case Snoozed(delay_seconds=delay):
             logger.info("Job %s (%s) is snoozed for %.1f s.", job.id, job.task_path, delay, extra=extra)
         case Held(reason=reason):

@@ -34,6 +34,7 @@ class CancelReason(models.TextChoices):
 
     EXPIRED = "expired", pgettext_lazy("cancel reason", "expired")
     DEPENDENCY = "dependency", pgettext_lazy("cancel reason", "dependency failed")
+    TASK = "task", pgettext_lazy("cancel reason", "cancelled by its task")
 
 
 WAITING = (Status.PENDING, Status.BLOCKED, Status.HELD)

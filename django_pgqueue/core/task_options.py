@@ -1,7 +1,7 @@
 """Define, parse and validate the options of a `Task`. Errors are a ``ValueError`` that names the option."""
 
 import json
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
@@ -30,6 +30,7 @@ from .keys import CallKey, IfExists, OnFailure
 from .parsing import Duration, parse_boolean, parse_duration, parse_integer
 
 Dependency = TaskResult | int | str  # a result or its id
+ErrorClasses = type[Exception] | Collection[type[Exception]]
 OnDependencyFailure = Literal["wait", "cancel", "run"]
 
 MAX_DEPENDENCIES = 100_000  # of one job
@@ -46,6 +47,8 @@ class TaskOptions:
 
     max_attempts: int | None = None
     backoff: Backoff | None = None
+    cancel_on: tuple[type[Exception], ...] = ()
+    fail_on: tuple[type[Exception], ...] = ()
     timeout: float | None = None
     atomic: bool = False
     release_connections: bool = False
@@ -133,6 +136,9 @@ def parse(task: Any) -> dict[str, Any]:
         values["expires"] = _parse_offset(task.expires, "expires", MIN_SECONDS)
     if given("run_after") and not isinstance(task.run_after, datetime):
         values |= {"run_after": None, "run_in": max(_parse_offset(task.run_after, "run_after", -inf), 0.0)}
+    for name in ("cancel_on", "fail_on"):
+        if getattr(task, name) != ():
+            values[name] = _parse_error_classes(getattr(task, name), name)
     if given("metadata"):
         values["metadata"] = _copy_metadata(task.metadata)
     if task.depends_on != ():
@@ -150,6 +156,20 @@ def _parse_offset(value: Any, name: str, minimum: float) -> float:
     if offset > 1e9:
         raise ValueError(f"{name} is a duration of more than 30 years. For a point in time, pass a datetime.")
     return offset
+
+
+def _parse_error_classes(given: Any, name: str) -> tuple[type[Exception], ...]:
+    classes = (
+        ()
+        if given is None
+        else tuple(given)
+        if isinstance(given, Collection) and not isinstance(given, str)
+        else (given,)
+    )
+    for each in classes:
+        if not (isinstance(each, type) and issubclass(each, Exception)):
+            raise ValueError(f"{name} takes subclasses of Exception, not {each!r:.80}.")
+    return classes
 
 
 def _copy_metadata(metadata: Any) -> dict[str, Any]:
@@ -189,6 +209,8 @@ def validate(task: Any) -> None:
         raise ValueError(f"max_attempts must be an integer of at least 1, not {task.max_attempts!r}.")
     if task.backoff is not None and not is_backoff(task.backoff):
         raise ValueError(f"backoff must be seconds, a timedelta or a callable that is not async, not {task.backoff!r}.")
+    if both := [each.__qualname__ for each in task.cancel_on if each in task.fail_on]:
+        raise ValueError(f"{both[0]} cannot be in both cancel_on and fail_on.")
     if problem := keys.problem(task):
         raise ValueError(f"{problem}.")
     for name in _BOOLEANS:

@@ -1,5 +1,5 @@
 """
-Finalize claims by writing their outcomes: succeed, retry, snooze, hold, fail, release or expire.
+Finalize claims by writing their outcomes: succeed, retry, snooze, hold, fail, cancel, release or expire.
 
 Each kind of outcome has one statement, without joins. Per-job values are passed in arrays parallel to the ids and
 looked up with ``array_position``. That is a linear search, so a statement writes at most BATCH_ROWS rows. Results,
@@ -22,6 +22,7 @@ from itertools import groupby
 from typing import Any
 
 from django_pgqueue.core.outcomes import (
+    Cancelled,
     Claim,
     ErrorRecord,
     Expired,
@@ -180,6 +181,7 @@ _STATUSES_AFTER = {
     Snoozed: ("pending", "blocked", "held", "cancelled"),
     Held: ("held", "pending", "blocked", "cancelled"),
     Failed: ("failed",),
+    Cancelled: ("cancelled",),  # an operator's cancellation increments the version
     Released: (),  # increments the version, unless the job fails
     Expired: (),
 }
@@ -227,6 +229,7 @@ def _statements_for(outcomes: Outcomes, result: FinalizeResult) -> list[tuple[Wr
     calls += [(_snooze, part) for part in _batches(by_kind[Snoozed])]
     calls += [(_hold, part) for part in _batches(by_kind[Held])]
     calls += [(_fail, part) for part in _batches(by_kind[Failed])]
+    calls += [(_cancel, part) for part in _batches(by_kind[Cancelled])]
     calls += [(_expire, part) for part in _batches(by_kind[Expired])]
     for (started, *_), group in groupby(sorted(by_kind[Released], key=_release_group), key=_release_group):
         calls.append((_interrupt if started else _release, list(group)))
@@ -389,6 +392,31 @@ def _fail(connection: Connection, outcomes: list[Failed]) -> Outcomes:
     return _change_each(connection, FAIL_SQL, parameters, outcomes)
 
 
+CANCEL_SQL = f"""
+WITH ended AS (
+    UPDATE django_pgqueue_job
+       SET status = 'cancelled',
+           cancel_reason = 'task',
+           finished_at = clock_timestamp(),
+           lease_until = NULL,
+           last_error = (%(summaries)s::text[])[array_position(%(ids)s::bigint[], id)]
+     WHERE id = ANY(%(ids)s::bigint[])
+       AND {FENCE}
+    RETURNING id, claim_version, attempts AS attempt, true AS counted, claimed_by, claimed_at,
+              array_position(%(ids)s::bigint[], id) AS ordinal, lane
+), recorded AS ({RECORD_SQL})
+SELECT id, lane IS NOT NULL FROM ended
+"""
+
+
+def _cancel(connection: Connection, outcomes: list[Cancelled]) -> Outcomes:
+    has_group = dict(fetch(connection, CANCEL_SQL, {**_claims(outcomes), **_errors(connection, outcomes)}))
+    # The trigger reserves the capacity of a cancelled job, whose task may still be running. These tasks have ended.
+    if grouped := [outcome for outcome in outcomes if has_group.get(outcome.claim.job_id)]:
+        free_reserved_capacity(connection, grouped)
+    return [outcome for outcome in outcomes if outcome.claim.job_id not in has_group]
+
+
 # The task was not called, or raised `Unavailable`. The attempt is refunded and not recorded. Incrementing the version
 # invalidates any remaining copy of the claim.
 RELEASE_SQL = f"""
@@ -493,7 +521,7 @@ def _array(values: Iterable[object]) -> str:
     return f"{{{','.join(map(str, values))}}}"
 
 
-def _errors(connection: Connection, outcomes: Sequence[Retried | Failed]) -> dict[str, Any]:
+def _errors(connection: Connection, outcomes: Sequence[Retried | Failed | Cancelled]) -> dict[str, Any]:
     storable = text_for(connection)
     return {
         "summaries": [storable(outcome.error.summary[:MAX_LAST_ERROR_CHARS]) for outcome in outcomes],
@@ -501,7 +529,7 @@ def _errors(connection: Connection, outcomes: Sequence[Retried | Failed]) -> dic
     }
 
 
-def _record(outcome: Retried | Failed) -> Record:
+def _record(outcome: Retried | Failed | Cancelled) -> Record:
     error = outcome.error
     return Record(
         outcome.attempt_outcome, error.class_path, error.fingerprint, error.message, error.traceback, error.log

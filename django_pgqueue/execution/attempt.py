@@ -373,9 +373,9 @@ class RunningAttempt:
         interruption = _interruption_behind(error, reason)
         if interruption is TaskTimeout:
             error = self._as_timeout(error)
-        if (task_backoff := options_of(self.task).backoff) is not None:
-            backoff = task_backoff
-        outcome = outcomes.outcome_for_error(self.job, error, interruption, backoff, lambda: self.result)
+        options = options_of(self.task)
+        backoff = backoff if options.backoff is None else options.backoff
+        outcome = outcomes.outcome_for_error(self.job, error, interruption, backoff, lambda: self.result, options)
         return self.finish(outcome, error)
 
     def finish(

@@ -129,6 +129,11 @@ class Worker(models.Model):
     is_claiming = models.BooleanField(_("claims jobs"), null=True, blank=True)
     # See `db.workers.RELEASE`. NULL for 0.3.0 and earlier.
     release = models.SmallIntegerField(_("release"), null=True, blank=True)
+    # The error of each maintenance routine that keeps failing, by name, or NULL. See `worker.maintenance.routines`.
+    failing_routines = models.JSONField(_("failing routines"), null=True, blank=True)
+    # Set by ``runworker --burst --interval``. Such a worker keeps its row when it exits, until the next run ends.
+    run_interval = models.FloatField(_("seconds between runs"), null=True, blank=True)
+    stopped_at = models.DateTimeField(_("stopped at"), null=True, blank=True)
 
     silence: timedelta  # see `WorkerQuerySet.with_silence`
 

@@ -97,6 +97,9 @@ def _counters(counted: dict[tuple[str, str], Counts]) -> Iterator[Metric]:
     expired = CounterMetricFamily(
         "pgqueue_expired_jobs", "Jobs that expired before an attempt could start.", labels=["queue", "task"]
     )
+    cancelled = CounterMetricFamily(
+        "pgqueue_cancelled_jobs", "Jobs that their task cancelled.", labels=["queue", "task"]
+    )
     ran = HistogramMetricFamily("pgqueue_attempt_duration_seconds", "Run time of attempts.", labels=["queue", "task"])
     waited = HistogramMetricFamily(
         "pgqueue_wait_duration_seconds", "Time between a job becoming due and its attempt starting.", labels=["queue"]
@@ -107,11 +110,12 @@ def _counters(counted: dict[tuple[str, str], Counts]) -> Iterator[Metric]:
         for outcome in ("done", "retried", "failed"):
             attempts.add_metric([queue_name, task_path, outcome], getattr(counts, outcome))
         expired.add_metric([queue_name, task_path], counts.expired)
+        cancelled.add_metric([queue_name, task_path], counts.cancelled)
         ran.add_metric([queue_name, task_path], _buckets(counts.ran), round(counts.ran.seconds, 3))
         by_queue[queue_name].add(counts.waited)
     for queue_name, histogram in by_queue.items():
         waited.add_metric([queue_name], _buckets(histogram), round(histogram.seconds, 3))
-    yield from (attempts, expired, ran, waited)
+    yield from (attempts, expired, cancelled, ran, waited)
 
 
 def _buckets(histogram: Histogram) -> list[tuple[str, float]]:

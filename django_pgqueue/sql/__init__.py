@@ -7,7 +7,7 @@ version number, run the copy in a new migration, and list it in CURRENT. Every f
 
 from importlib.resources import files
 
-CURRENT = ("job_ids_2", "lanes_2", "deferred_calls_1", "dependencies_1", "views_3")
+CURRENT = ("job_ids_2", "lanes_2", "deferred_calls_1", "dependencies_1", "pruning_1", "views_3", "cancelled_view_1")
 
 
 def read(name: str) -> str:

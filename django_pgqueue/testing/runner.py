@@ -134,7 +134,7 @@ class Runner:
 
 
 def _raise_failure(attempted: attempt.FinishedAttempt, written: Outcome) -> None:
-    """Raise the error of an attempt that failed, or whose task was not found. Snoozes and holds are not failures."""
+    """Raise the error of an attempt that failed, or whose task was not found. Other outcomes are not failures."""
     job, error = attempted.job, attempted.error
     if isinstance(written, Retried | Failed):
         error = error or RuntimeError(written.error.summary)  # the database rejected the outcome

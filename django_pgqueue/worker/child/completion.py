@@ -23,6 +23,7 @@ import psycopg
 from django_pgqueue.core import clock
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.outcomes import (
+    Cancelled,
     Claim,
     Expired,
     Failed,
@@ -231,11 +232,20 @@ class CompletionHandler:
             self._reporter.report(completions)
 
     def _count(self, queue_name: str, task_path: str, kind: type[Outcome], attempts: list[FinishedAttempt]) -> None:
-        if kind not in (Succeeded, Retried, Failed, Expired):  # snoozed and released attempts are not counted
+        if kind not in (
+            Succeeded,
+            Retried,
+            Failed,
+            Cancelled,
+            Expired,
+        ):  # snoozed and released attempts are not counted
             return
         counts = self._stats_sender.stats.of(queue_name, task_path)
         if kind is Expired:  # it neither waited to start nor ran
             counts.expired += len(attempts)
+            return
+        if kind is Cancelled:  # no part of the failure rate, nor of the durations of finished attempts
+            counts.cancelled += len(attempts)
             return
         if kind is Succeeded:
             counts.done += len(attempts)

@@ -14,9 +14,9 @@ from django.db import DEFAULT_DB_ALIAS
 from django_pgqueue.core import clock
 from django_pgqueue.core.backoff import Backoff, DoublingDelay, constant_seconds, delay_after_loss
 from django_pgqueue.core.errors import exception_chain
-from django_pgqueue.core.outcomes import Failed, Released, Retried
+from django_pgqueue.core.outcomes import Cancelled, Failed, Released, Retried
 from django_pgqueue.db.base import is_read_only
-from django_pgqueue.exceptions import Fail
+from django_pgqueue.exceptions import Cancel, Fail
 from django_pgqueue.execution import session_pool
 from django_pgqueue.execution.attempt import FinishedAttempt
 from django_pgqueue.execution.connection_limit import NoConnection, Permit
@@ -84,7 +84,11 @@ def refund_if_database_fault(
     Call this before the thread's connections are reset.
     """
     error = attempted.error
-    if error is None or isinstance(error, Fail) or not isinstance(attempted.outcome, Retried | Failed):
+    if (
+        error is None
+        or isinstance(error, Fail | Cancel)
+        or not isinstance(attempted.outcome, Retried | Failed | Cancelled)
+    ):
         return attempted
     if not (reason := _describe_fault(error, database, started_at=clock.now() - attempted.seconds)):
         return attempted
