@@ -29,6 +29,7 @@ logger = logging.getLogger("django_pgqueue")
 
 WAIT_SECONDS = 60.0
 POLL_SECONDS = 0.5  # A thread cannot be interrupted while it is blocked on a lock.
+MAX_POLLING = 16  # Further tasks sleep until they are woken. Hundreds that poll would starve those with a connection.
 FULL_SECONDS = 2.0  # The delay before a full server is tried again.
 CONNECT_SECONDS = 1.0  # A connection that takes longer than this to open stops delaying the others.
 SPARE_SHARE = 8  # A child opens at most 1/8 of the spare connections at once, leaving room for other children.
@@ -105,6 +106,11 @@ class Permit:
     connection: Callable[[], Any] | None = None  # A weak reference.
     wake: threading.Lock = field(default_factory=threading.Lock)
 
+    def signal(self) -> None:
+        """Wake the waiting thread. The caller holds the limit's lock."""
+        if self.wake.locked():
+            self.wake.release()
+
     def raise_if_interrupted(self) -> None:
         """Keep an interrupted task from starting the query that needs this permit. Nothing would cancel it."""
         if not self.is_brief and (self.borrower.has_ended if self.is_for_cleanup else self.borrower.is_interrupted):
@@ -152,13 +158,24 @@ class ConnectionLimit:
             return
         with permit.borrower.waiting(WAIT_SECONDS + POLL_SECONDS):
             while True:
-                is_granted = permit.wake.acquire(timeout=POLL_SECONDS)
+                is_crowded = len(permit.server.waiting) > MAX_POLLING
+                left = permit.asked_at + WAIT_SECONDS - time.monotonic()
+                permit.wake.acquire(timeout=max(left if is_crowded else 0, POLL_SECONDS))
                 permit.raise_if_interrupted()
-                if is_granted:
+                if permit.granted_at is not None:
                     return
                 if time.monotonic() > permit.asked_at + WAIT_SECONDS:
                     raise NoConnection(f"No database connection became free in {WAIT_SECONDS:g} s.")
                 self._poll(permit.server)
+
+    def poll(self) -> None:
+        """Poll on behalf of the tasks that sleep, and wake the interrupted ones. Call this about once a second."""
+        for server in [server for server in [*self._servers.values()] if server.waiting]:
+            with self._lock:
+                for permit in server.waiting:
+                    if permit.borrower.is_interrupted:
+                        permit.signal()
+            self._poll(server)
 
     def connected(self, permit: Permit, connection: Callable[[], Any]) -> None:
         with self._lock:
@@ -245,7 +262,7 @@ class ConnectionLimit:
         self._additional.pop(permit, None)
         permit.server.waiting.pop(permit, None)
         permit.granted_at = time.monotonic()
-        permit.wake.release()
+        permit.signal()
 
     def _has_room(self, server: _Server) -> bool:
         if len(server.permits) >= self._limit(server):

@@ -374,6 +374,27 @@ def test_waiting_task_can_be_cancelled(make_slots, holders, is_async):
     assert_succeed(submit(slots, Mark.objects.count))
 
 
+def test_a_crowd_sleeps_until_it_is_interrupted_or_has_its_turn(make_slots, holders, monkeypatch):
+    slots, polling = make_slots(5, max_connections=1), []
+    limit = session_pool.limit()
+    poll = limit._poll
+    monkeypatch.setattr(limit, "_poll", lambda server: (polling.append(threading.get_ident()), poll(server)))
+    submit(slots, holders.hold)
+    holders.wait_for(connected=1)
+    monkeypatch.setattr(connection_limit, "MAX_POLLING", 0)
+    sleepers = [submit(slots, Mark.objects.count) for _ in range(3)]
+    holders.wait_for(connected=1, waiting=3)
+    time.sleep(5 * connection_limit.POLL_SECONDS)
+    assert polling == []
+
+    sleepers[1].code.interrupt(TaskCancelled)
+    wait_until(lambda: limit.poll() or sleepers[1].attempted)
+    holders.go.set()
+
+    assert isinstance(ended(sleepers.pop(1)).error, TaskCancelled)
+    assert_succeed(*sleepers)
+
+
 def test_write_in_a_session_the_task_made_read_only_is_a_task_error(make_slots):
     def work():
         here("SET default_transaction_read_only = on")

@@ -229,6 +229,7 @@ class ControlLoop:
         now = clock.now()
         self._claim_table.set_vitals(interpreter_alive_at=now)
         session_pool.close_unused()
+        session_pool.limit().poll()
         if self._session.is_waiting:
             self._claim_table.set_vitals(loop_alive_at=now)  # waiting for the database is not a hang; it has a timeout
         if self._deadlock.check(self._jobs.unfinished()):
@@ -457,7 +458,9 @@ class ControlLoop:
             are_overdue = all(job.deadline < overdue_at for job in self._jobs)
             return (not self._outcome_buffer and are_overdue) or self._has_outlasted_grace()
         is_updating = self._limits.is_busy or self._are_limits_updated
-        has_no_work = self._drain_requested_at > 0 or (self._claimer.is_drained and not is_updating)
+        # In a burst, the supervisor's maintenance may still make jobs due.
+        is_drained = self._claimer.is_drained and self._claimer.idle_since >= self._claim_table.vitals().maintained_at
+        has_no_work = self._drain_requested_at > 0 or (is_drained and not is_updating)
         is_done = self._recycling.is_retiring or (self._config.burst and has_no_work)
         return not self._outcome_buffer and (self._deadlock.is_deadlocked or (is_done and not self._jobs))
 
