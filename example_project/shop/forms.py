@@ -52,7 +52,7 @@ class ImportForm(forms.Form):
 
     file = forms.FileField(
         label="CSV file",
-        help_text=f"Up to {MAX_IMPORT_ROWS:,} orders, with the columns {', '.join(IMPORT_COLUMNS)}.",
+        help_text=f"Up to {MAX_IMPORT_ROWS:,} orders in UTF-8, with the columns {', '.join(IMPORT_COLUMNS)}.",
         widget=forms.FileInput(attrs={"accept": ".csv,.tsv,.txt"}),
     )
     rows: list[dict[str, Any]]  # the values of each order, once the form is valid

@@ -79,10 +79,10 @@ def _encoding_of(data: bytes) -> str:
     try:
         data.decode()
     except UnicodeDecodeError as error:
-        if data[: error.start].isascii():
-            return "cp1252"  # what Excel on Windows saves as plain “CSV” in Western Europe and America
+        # Excel's plain “CSV” is in the code page of its user's country, which the bytes don't reveal: “Dvořák” in
+        # cp1250 is “Dvoøák” in cp1252.
         line = data.count(b"\n", 0, error.start) + 1
-        raise Unreadable(f"Line {line} is not UTF-8, but the text before it is. {SAVE_AS_CSV}") from None
+        raise Unreadable(f"Line {line} is not UTF-8. {SAVE_AS_CSV}") from None
     return "utf-8-sig"
 
 

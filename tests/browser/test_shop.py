@@ -99,7 +99,7 @@ def test_import_shows_live_progress_and_resumes_after_a_stopped_part(shop, shop_
 
     with psycopg.connect(shop_url, autocommit=True) as database:
         database.execute(BARRIER_SQL)
-        upload(page, "\r\n".join(["Name;E-Mail;Item;Total", *rows]).encode("cp1252"))
+        upload(page, "\r\n".join(["Name;E-Mail;Item;Total", *rows]).encode("utf-8-sig"))
         status, bar = page.get_by_role("status"), page.get_by_role("progressbar")
         expect(status).to_contain_text("Waiting 0 of 700 orders.")
         page.evaluate("window.isSamePage = true")
@@ -113,7 +113,7 @@ def test_import_shows_live_progress_and_resumes_after_a_stopped_part(shop, shop_
             [(part,)] = database.execute("SELECT max(id) FROM django_pgqueue_job WHERE task_path ~ 'import_part'")
             manage(environment(shop_url), "pgqueue", "cancel", str(part))
             database.execute("SELECT pg_advisory_unlock(1)")
-            expect(status).to_contain_text("Incomplete 500 of 700 orders.")
+            expect(status).to_contain_text("Incomplete 500 of 700 orders. Parts: 1 of 2 done, 1 failed.")
             expect(status.get_by_role("link")).to_have_text(f"Job {part}")
 
             manage(environment(shop_url), "pgqueue", "requeue", str(part))

@@ -14,7 +14,7 @@ def read(data):
 @pytest.mark.parametrize(
     ("data", "line"),
     [
-        *[(PLAIN.encode(encoding), 2) for encoding in ("utf-8", "utf-8-sig", "utf-16", "cp1252")],
+        *[(PLAIN.encode(encoding), 2) for encoding in ("utf-8", "utf-8-sig", "utf-16")],
         (f"\ufeff{PLAIN}".encode("utf-16-be"), 2),
         *[(PLAIN.replace(",", delimiter), 2) for delimiter in (";", "\t", "|", " , ")],
         *[(PLAIN.replace("\n", ending), 2) for ending in ("\r\n", "\r", ",,\n")],
@@ -31,9 +31,16 @@ def test_ordinary_forms_give_the_same_row(data, line):
     ("data", "message"),
     [
         (b"PK\x03\x04", "This is a workbook"),
-        (PLAIN.encode("utf-16-le"), "not text in a known encoding"),
+        ("name,email".encode("utf-16-le"), "not text in a known encoding"),
         (b"\xef\xbb\xbf" + PLAIN.encode("cp1252"), "Line 2 is not UTF-8"),
         (PLAIN.encode() + "José,j@example.com".encode("cp1252"), "Line 3 is not UTF-8"),
+        *[
+            (f"name,email\n{name},a@example.com".encode(encoding), "Line 2 is not UTF-8. In your spreadsheet")
+            for name, encoding in [
+                *[("Zoë", "cp1252"), ("Dvořák", "cp1250"), ("Олексій", "cp1251")],
+                *[("山田 花子", "shift_jis"), ("王小明", "gbk")],
+            ]
+        ],
         ("name;mail\n", "columns are missing: email"),
         ("name,email,Name\n", "more than one column for “name”"),
         (f'{PLAIN}"two\nlines",a\nKing, Ada,ada@example.com', "Line 5 has 3 values, but the header has 2"),
