@@ -6,9 +6,12 @@ An exception class is project code: reading its message, its cause or even its n
 truncated and contain no characters that PostgreSQL rejects.
 """
 
+import os
+import re
 import threading
 import traceback
 from collections.abc import Iterator
+from contextlib import suppress
 from contextvars import ContextVar
 from hashlib import blake2b
 from types import TracebackType
@@ -17,11 +20,17 @@ from typing import Any
 MAX_MESSAGE_CHARS = 2_000
 MAX_TRACEBACK_CHARS = 64_000
 MAX_FRAMES = 60
+MAX_READ_FRAMES = 1_000  # before our own are omitted
 MAX_LINE_CHARS = 4_000
 MAX_CLASS_CHARS = 255
 
 # The frames between the worker and a task function belong to these packages.
 WRAPPER_PACKAGES = ("django_pgqueue.", "asgiref.", "asyncio.", "concurrent.futures.", "django.tasks.", "django_tasks.")
+WRAPPER_FILE = re.compile("|".join(f"/{package.replace('.', '/')}" for package in WRAPPER_PACKAGES))
+OWN_DIRECTORY = os.path.dirname(os.path.dirname(__file__)) + os.sep  # noqa: PTH120 (as it appears in frames)
+
+# Where the errors of HTTP clients, or their responses, keep the status.
+HTTP_STATUS_ATTRIBUTES = ("status_code", "status", "http_status", "code")
 
 # False in a worker's slot on the main thread. The worker handles SIGINT, so a KeyboardInterrupt is the task's own.
 may_get_ctrl_c: ContextVar[bool] = ContextVar("django_pgqueue_may_get_ctrl_c", default=True)
@@ -86,17 +95,18 @@ def _safe_str(error: BaseException) -> str:
 
 
 def format_traceback(error: BaseException) -> str:
-    """Return the traceback of *error* as Python prints it, causes first, truncated to MAX_TRACEBACK_CHARS."""
+    """Return the traceback of *error* as Python prints it, without our frames, truncated to MAX_TRACEBACK_CHARS."""
     try:
         report = traceback.TracebackException(
             type(error),
             error,
             error.__traceback__,
-            limit=-MAX_FRAMES,
+            limit=-MAX_READ_FRAMES,
             compact=True,
             max_group_width=5,
             max_group_depth=3,
         )
+        _omit_own_frames(report)
         text = "".join(
             _clip(line, MAX_LINE_CHARS) + ("\n" if len(line) > MAX_LINE_CHARS else "") for line in report.format()
         )
@@ -105,17 +115,44 @@ def format_traceback(error: BaseException) -> str:
     return truncate(text, MAX_TRACEBACK_CHARS)
 
 
+def _omit_own_frames(report: traceback.TracebackException) -> None:
+    """Remove this package's frames, such as those around each middleware, and the wrappers that they call."""
+    pending = [report]
+    while pending:
+        current = pending.pop()
+        pending += filter(None, [current.__cause__, current.__context__, *(current.exceptions or ())])
+        kept, is_omitted = [], False
+        for frame in current.stack:
+            is_omitted = frame.filename.startswith(OWN_DIRECTORY) or (
+                is_omitted and bool(WRAPPER_FILE.search(frame.filename))
+            )
+            if not is_omitted:
+                kept.append(frame)
+        current.stack[:] = kept[-MAX_FRAMES:]
+
+
 def fingerprint(error: BaseException) -> str:
     """
     Return a digest that groups errors which probably have the same cause.
 
-    It covers the class and the innermost function, but not line numbers, which change with every edit.
+    It covers the class and the innermost function, but not line numbers, which change with every edit. The
+    status of a failed HTTP request follows after a hyphen, because clients raise one class for all of them.
     """
     tb = error.__traceback__
     while tb is not None and tb.tb_next is not None:
         tb = tb.tb_next
     function = f"{tb.tb_frame.f_globals.get('__name__')}:{tb.tb_frame.f_code.co_name}" if tb else ""
-    return digest(f"{get_class_path(type(error))}@{function}")
+    status = next(filter(None, map(_http_status, exception_chain(error))), None)
+    return digest(f"{get_class_path(type(error))}@{function}") + (f"-{status}" if status else "")
+
+
+def _http_status(error: BaseException) -> int | None:
+    with suppress(BaseException):  # an attribute may be a property
+        for source in (error, getattr(error, "response", None)):
+            for name in HTTP_STATUS_ATTRIBUTES:
+                if isinstance(status := getattr(source, name, None), int) and 300 <= status < 600:
+                    return int(status)
+    return None
 
 
 def digest(text: str) -> str:

@@ -1,9 +1,12 @@
 """Any exception from a task is recorded under its own name, with a traceback that starts at the task."""
 
 import re
+from http import HTTPStatus
+from types import SimpleNamespace
 
 import pytest
 
+from django_pgqueue import once
 from django_pgqueue.core.outcomes import ErrorRecord, Retried
 from django_pgqueue.worker.slots.interruption import SyncCall
 from django_pgqueue.worker.slots.job import InFlightJob
@@ -67,3 +70,28 @@ def test_wrapper_frames_are_removed_from_causes():
         error = caused_by(cause)
 
     assert re.findall(r'File "(.*)", line', ErrorRecord.of(error).traceback) == [__file__]
+
+
+def test_our_frames_are_omitted_wherever_they_are():
+    with pytest.raises(ValueError, match="no") as raised:
+        once("charge", raise_error, ValueError("no"))
+    try:
+        raise ExceptionGroup("several", [raised.value]) from raised.value
+    except ExceptionGroup as group:
+        text = ErrorRecord.of(group).traceback
+
+    assert set(re.findall(r'File "(.*)", line', text)) == {__file__}
+    assert "in raise_error" in text
+
+
+def test_http_statuses_are_separate_causes():
+    def fingerprint(**attributes):
+        error = OSError()
+        vars(error).update(attributes)
+        return ErrorRecord.of(caused_by(error)).fingerprint
+
+    plain = fingerprint()
+
+    assert fingerprint(response=SimpleNamespace(status_code=401)) == f"{plain}-401"
+    assert fingerprint(status=HTTPStatus.SERVICE_UNAVAILABLE) == fingerprint(code=503) == f"{plain}-503"
+    assert fingerprint(code=7, status="503", response=None) == plain
