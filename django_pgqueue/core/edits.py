@@ -3,8 +3,10 @@
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import datetime, time
 from decimal import Decimal
 from typing import Any, TypeVar
+from zoneinfo import ZoneInfo
 
 from . import serialization
 from .keys import CallKey, Keys, current_group
@@ -85,7 +87,18 @@ def _keep_types(old: Any, new: Any) -> Any:
         return [_keep_types(model(index, item), item) for index, item in enumerate(new)]
     if isinstance(old, Decimal) and isinstance(new, int | float) and not isinstance(new, bool):
         new = str(new)
-    return serialization.parse_like(old, new) if isinstance(new, str) else new
+    return _in_zone_of(old, serialization.parse_like(old, new)) if isinstance(new, str) else new
+
+
+def _in_zone_of(old: Any, new: Any) -> Any:
+    """Read a time without an offset in the time zone of *old*. With another offset, convert it to a named zone."""
+    if not isinstance(new, datetime | time) or old.tzinfo is None:
+        return new
+    if new.tzinfo is None:
+        return new.replace(tzinfo=old.tzinfo)
+    with suppress(OverflowError):
+        return new.astimezone(old.tzinfo) if isinstance(new, datetime) and isinstance(old.tzinfo, ZoneInfo) else new
+    return new
 
 
 def edited_keys(task: Any, stored: Keys, old: Call | None, new: Call) -> Keys:
