@@ -15,7 +15,7 @@ from django.utils.translation import gettext_lazy as _
 from django_pgqueue.core.masking import unmask
 from django_pgqueue.core.parsing import parse_duration, parse_json
 from django_pgqueue.models import Job
-from django_pgqueue.models.calls import UNREADABLE, Call, stored_json
+from django_pgqueue.models.calls import UNREADABLE, Call, call_of, stored_json
 
 ONE_LINE_CHARS = 70
 
@@ -114,7 +114,7 @@ class EditForm(ActionForm):
     def __init__(self, data: Any, job: Job, *, is_raw: bool) -> None:
         super().__init__(data)
         args, kwargs = stored_json(job, "args"), stored_json(job, "kwargs")
-        call = Call(job.task_path, args, kwargs)  # without types, so that values are edited as they are stored
+        call = call_of(job, typed=False)  # so that values are edited as they are stored
         self._args, self._kwargs, self._positional = args, kwargs, call.parameters.positional
         self.is_raw = is_raw or not _fits_signature(call)
         if self.is_raw:

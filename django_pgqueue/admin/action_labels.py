@@ -215,7 +215,10 @@ MOVE = ActionLabels(
     button=_("Move"),
     choice=_("Change queue or priority of selected %(verbose_name_plural)s"),
     title=_("Change queue or priority"),
-    description=_("Waiting jobs get the queue and the priority below. Jobs with an order key keep their priority."),
+    description=_(
+        "Waiting jobs get the queue and the priority below. Jobs that already have them are skipped, and so are jobs "
+        "with an order key whose priority would change."
+    ),
     done=ngettext_lazy("%(count)d job was moved.", "%(count)d jobs were moved.", "count"),
     done_one=_("Job %(id)d was moved."),
     skipped=ngettext_lazy(

@@ -30,11 +30,14 @@ from django.utils.decorators import method_decorator
 from django.views.decorators.debug import sensitive_post_parameters
 
 from django_pgqueue.backend import our_backends
+from django_pgqueue.core.formatting import AtLeast
 from django_pgqueue.exceptions import JobBusy, JobKeyHeld
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import call_of
 from django_pgqueue.models.dependencies import failed_dependencies_of
+from django_pgqueue.models.effects import holding_effect
 from django_pgqueue.models.managers import Changed, JobQuerySet
+from django_pgqueue.models.slices import has_id
 
 from .action_forms import ActionForm, EditForm, MoveForm, RequeueForm
 from .action_labels import (
@@ -51,6 +54,7 @@ from .action_labels import (
     REQUEUE,
     RUN_AGAIN,
     RUN_NOW,
+    UNHOLD,
     ActionLabels,
 )
 from .changelist import JobChangeList, count_in
@@ -303,11 +307,15 @@ class JobActionsAdmin(ReadOnlyAdmin):
         if action is RUN_NOW:
             queryset = queryset.filter(available_at__gt=Now())
         changelist = self._changelist(request) if selects_across(request) else None
-        matching, changing = (
+        matching, ids = (
             changelist.count(queryset, action.from_statuses)
             if changelist
-            else count_in([queryset], action.from_statuses)
+            else count_in([queryset.order_by()], action.from_statuses)
         )
+        # Which jobs a move changes depends on the form.
+        jobs = Job.objects.using(self.database).filter(has_id(ids)).dry_run()
+        outcome = Changed(len(ids), 0, 0) if action is MOVE else getattr(jobs, action.name)()
+        is_capped = isinstance(matching, AtLeast) and len(ids) >= matching
         context = {
             **self.page_context(request, action.title),
             "action": action,
@@ -315,7 +323,9 @@ class JobActionsAdmin(ReadOnlyAdmin):
             "select_across": selects_across(request),
             "selected": _selected(request)[:1] if selects_across(request) else _selected(request),
             "matching": matching,
-            "changing": changing,
+            "changing": AtLeast(outcome.changed) if is_capped else outcome.changed,
+            "can_change": is_capped or bool(outcome),
+            "key_held": outcome.key_held,
             "conditions": changelist.conditions() if changelist else [],
             "list_url": request.get_full_path(),
         }
@@ -356,6 +366,8 @@ def _applies(action: ActionLabels, job: Job) -> bool:
         return False
     if action is RUN_NOW:
         return seconds_between(timezone.now(), job.available_at) > 0
+    if action is UNHOLD:  # its next attempt would hold it again
+        return holding_effect(job) is None
     return action is not EDIT or call_of(job).is_known
 
 

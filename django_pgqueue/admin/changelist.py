@@ -9,7 +9,7 @@ statuses through their partial indexes. A count that may be too low gets a plus 
 """
 
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from datetime import timedelta
 from enum import Enum, auto
 from functools import cached_property
@@ -18,9 +18,9 @@ from typing import Any, NamedTuple, cast
 from django.contrib.admin import SimpleListFilter
 from django.contrib.admin.views.main import ALL_VAR, PAGE_VAR, SEARCH_VAR, ChangeList
 from django.core.paginator import EmptyPage, Page, Paginator
-from django.db import connections, models, transaction
+from django.db import connections, models
 from django.db.models.expressions import Combinable
-from django.db.models.functions import Coalesce, Now
+from django.db.models.functions import Now
 from django.http import HttpRequest
 from django.utils.formats import number_format
 from django.utils.html import format_html_join
@@ -28,14 +28,14 @@ from django.utils.translation import gettext
 
 from django_pgqueue.core.formatting import AtLeast, capped, format_count
 from django_pgqueue.core.states import Status
-from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, Connection, execute, fetch
+from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.functions import ClockTimestamp
 from django_pgqueue.models import slices
 from django_pgqueue.models.calls import CALL_COLUMNS, PREVIEW_BYTES, with_json_text
 from django_pgqueue.models.search import GROUP_PREFIX, Search
+from django_pgqueue.models.statuses import ORDERINGS, STATES, IndexRange, index_ranges, index_scans, stored_statuses
 
 from .filters import MenuFilter, StatusFilter
-from .statuses import AWAITS_DEPENDENCIES, SUBSTATUSES, stored_status, with_status
 
 COUNTED_ROWS = 10_000
 NEWEST_ROWS = 10_000
@@ -43,14 +43,6 @@ PINNED_ROWS = 15  # per status, leaving room for the newest jobs on the first pa
 INDEXED_FILTERS = {"error", "fingerprint", "dependencies_of", "depends_on"}
 EVERYWHERE_VAR = "everywhere"  # query parameter: search all jobs, not only the newest
 
-# These match the partial indexes. Ordering by primary key would scan every done job in between. Running jobs are few
-# enough to sort.
-ORDERINGS: dict[Any, list[str | Combinable]] = {
-    Status.PENDING: ["queue_name", "-priority", "available_at", "pk"],
-    Status.BLOCKED: ["lane", "status", models.F("priority") * -1, "pk"],
-    Status.RUNNING: ["claimed_at", "pk"],
-    Status.FAILED: ["-finished_at", "-pk"],
-}
 
 # Without ORDER BY, the planner may choose a sequential scan, expecting early matches at the start of the table, where
 # all jobs are done. The subquery for the last three columns has no status condition, so it always uses the primary key.
@@ -101,17 +93,17 @@ class Access(Enum):
     EVERYWHERE = auto()  # a scan of the whole table, slice by slice
 
 
-def count_in(parts: Iterable[models.QuerySet], statuses: Collection[str]) -> tuple[int, int]:
-    """Return the number of jobs in *parts*, and the number of those in *statuses*, each capped at COUNTED_ROWS."""
-    total = wanted = 0
+def count_in(parts: Iterable[models.QuerySet], statuses: Collection[str]) -> tuple[int, list[int]]:
+    """Return the number of jobs in *parts*, and the IDs of those in *statuses*. Both stop at COUNTED_ROWS."""
+    total, ids = 0, []
     for part in parts:
         # Once the total is capped, only check whether this part is empty.
-        if found := slices.count(part.order_by(), max(1, COUNTED_ROWS - total)):
+        if found := slices.count(part, max(1, COUNTED_ROWS - total)):
             total += found
-            wanted += slices.count(part.order_by().filter(status__in=statuses), COUNTED_ROWS - wanted)
-        if wanted == COUNTED_ROWS:
+            ids += slices.first_ids(part.filter(status__in=statuses), COUNTED_ROWS - len(ids))
+        if len(ids) == COUNTED_ROWS:
             break
-    return capped(total, COUNTED_ROWS), capped(wanted, COUNTED_ROWS)
+    return capped(total, COUNTED_ROWS), ids
 
 
 def status_counts(connection: Connection) -> dict[str, int]:
@@ -140,12 +132,12 @@ def pinned_job_ids(jobs: models.QuerySet) -> list[int]:
 
 def access_for(jobs: models.QuerySet, query: Mapping[str, Any]) -> Access:
     """Choose the access path for the request's *query* parameters."""
-    status = stored_status(query.get("status"))
+    status = query.get("status")
     filters = {name for name, value in query.items() if value} - {"status", PAGE_VAR, ALL_VAR, EVERYWHERE_VAR}
-    if query.get("status") in SUBSTATUSES:
-        filters.add("substatus")
-    has_index = status in (*INDEXED, Status.BLOCKED)
-    if (has_index and not filters) or (status == Status.PENDING and filters == {"queue"}):
+    has_index = status in (*INDEXED, Status.BLOCKED, *STATES)
+    if (status in (*INDEXED, Status.BLOCKED) and not filters) or (
+        status in (Status.PENDING, "due") and filters <= {"queue"}
+    ):
         return Access.INDEX_RANGE
     if not (status or filters) or Search(query.get(SEARCH_VAR, "")).is_indexed or filters & INDEXED_FILTERS:
         return Access.FILTERED_INDEX
@@ -153,8 +145,8 @@ def access_for(jobs: models.QuerySet, query: Mapping[str, Any]) -> Access:
         # Scattered rows cost more to fetch than a slice does, unless the index covers all filtered columns.
         is_covered = status == Status.FAILED and filters <= {"queue", "task", "since"}
         threshold = slices.SLICE_ROWS if is_covered else min(slices.SLICE_ROWS, COUNTED_ROWS)
-        rows = jobs.filter(with_status(status)).order_by(*ORDERINGS.get(status, ()))
-        if _count(rows, threshold + 1, status == Status.BLOCKED) <= threshold:
+        ranges = [each for stored in stored_statuses(status) for each in index_ranges(stored, jobs.db)]
+        if _count(_split(jobs, ranges), threshold + 1) <= threshold:
             return Access.FILTERED_INDEX
     return Access.EVERYWHERE if EVERYWHERE_VAR in query else Access.NEWEST
 
@@ -169,13 +161,13 @@ class CappedPaginator(Paginator):
     limit = COUNTED_ROWS
     pinned_ids: Sequence[int] = ()
     access = Access.FILTERED_INDEX
-    lists_blocked_jobs = False
+    ranges: Sequence[IndexRange] = ()  # if the rows are in several indexes
     has_partial_matches = False  # a text search, which finds its matches in advance, left out older jobs
 
     @cached_property
     def count(self) -> int:
         if self.access is Access.INDEX_RANGE:
-            return _count(self._rows, self.limit, self.lists_blocked_jobs)
+            return _count(_split(self._rows, self.ranges), self.limit)
         return len(self._found.ids)
 
     def page(self, number: Any) -> Page:
@@ -203,7 +195,7 @@ class CappedPaginator(Paginator):
 
     def _first_ids(self, limit: int) -> list[int]:
         ids: list[int] = []
-        for rows in _index_ranges(self._rows, self.lists_blocked_jobs):
+        for rows in _split(self._rows, self.ranges):
             if len(ids) < limit:
                 ids += slices.first_ids(rows, limit - len(ids))
         return ids
@@ -265,8 +257,8 @@ class JobChangeList(ChangeList):
 
     @property
     def status(self) -> Any:
-        """The stored status of the listed jobs, or ``None`` if they may have any."""
-        return stored_status(self.params.get("status"))
+        """The status of the current tab, or ``None`` for all jobs."""
+        return stored_statuses(self.params.get("status"))[0]
 
     def get_ordering(self, request: HttpRequest, queryset: models.QuerySet) -> list[str | Combinable]:
         is_group_search = self.query.strip().startswith(GROUP_PREFIX)
@@ -301,13 +293,13 @@ class JobChangeList(ChangeList):
         else:
             yield jobs.filter(pk__in=ids)
 
-    def count(self, jobs: models.QuerySet, statuses: Collection[str]) -> tuple[int, int]:
-        """Return the number of filtered *jobs*, and the number of those in *statuses*."""
+    def count(self, jobs: models.QuerySet, statuses: Collection[str]) -> tuple[int, list[int]]:
+        """Apply `count_in` to the filtered *jobs*."""
         if self._paginator.access is not Access.INDEX_RANGE:
-            return count_in(self.parts(jobs), statuses)
+            return count_in((part.order_by() for part in self.parts(jobs)), statuses)
+        wanted = set(statuses) & set(stored_statuses(self.params["status"]))
         with self._planner_settings():
-            count = capped(_count(jobs, COUNTED_ROWS, self.status == Status.BLOCKED), COUNTED_ROWS)
-        return count, count if self.status in statuses else 0
+            return count_in(_split(jobs, self._paginator.ranges), wanted)
 
     def tabs(self) -> Iterator[Tab]:
         """Yield the "All" tab and one tab per status. Counts are shown only if no other filter is active."""
@@ -316,14 +308,14 @@ class JobChangeList(ChangeList):
         counts = {} if others or self.query else status_counts(connections[self.root_queryset.db])
         yield Tab(gettext("All"), "", self.get_query_string(remove=["status", "p"]), current is None)
         for status in Status:
-            if status == Status.BLOCKED and current != status and not counts.get(status):
+            if status == Status.BLOCKED and current != status and _is_exactly_zero(counts.get(status)):
                 continue  # most projects use neither concurrency groups nor dependencies
             url = self.get_query_string({"status": status.value}, remove=["p"])
             yield Tab(str(status.label), _tab_count(counts.get(status)), url, current == status)
 
     def subtabs(self) -> list[Tab]:
         """Return a tab for each way to narrow the listed status, after one for all its jobs."""
-        labels = {name: each.label for name, each in SUBSTATUSES.items() if each.status == self.status}
+        labels = {name: state.label for name, state in STATES.items() if state.statuses[0] == self.status}
         return [
             Tab(str(label), "", self.get_query_string({"status": name}, remove=["p"]), self.params["status"] == name)
             for name, label in ({str(self.status): gettext("All"), **labels} if labels else {}).items()
@@ -356,32 +348,26 @@ class JobChangeList(ChangeList):
         return cast(CappedPaginator, self.paginator)
 
     def _planner_settings(self) -> AbstractContextManager[None]:
-        """Force an index scan for blocked jobs. The planner underestimates them and would fetch and sort them all."""
-        return _force_index_scans(self.queryset.db) if self.status == Status.BLOCKED else nullcontext()
+        lists_blocked_jobs = Status.BLOCKED in stored_statuses(self.params.get("status"))
+        return index_scans(self.queryset.db) if lists_blocked_jobs else nullcontext()
 
     def _active_filters(self) -> list[SimpleListFilter]:
         return [spec for spec in self.filter_specs if isinstance(spec, SimpleListFilter) and spec.value() is not None]
 
 
-def _index_ranges(jobs: models.QuerySet, are_blocked: bool) -> list[models.QuerySet]:
-    """Split *jobs* by the index that orders them. Jobs that wait for dependencies are not in the index of groups."""
-    if not are_blocked:
-        return [jobs]
-    waiting = jobs.filter(AWAITS_DEPENDENCIES, lane__isnull=True)
-    ordering = ("lane_state", Coalesce("lane", models.Value("")), "available_at")
-    return [waiting.order_by(*ordering), jobs.filter(lane__isnull=False)]
+def _split(jobs: models.QuerySet, ranges: Sequence[IndexRange]) -> list[models.QuerySet]:
+    return [jobs.filter(each.condition).order_by(*each.ordering) for each in ranges] or [jobs]
 
 
-def _count(jobs: models.QuerySet, limit: int, are_blocked: bool) -> int:
-    return min(sum(slices.count(rows, limit) for rows in _index_ranges(jobs, are_blocked)), limit)
+def _count(parts: Iterable[models.QuerySet], limit: int) -> int:
+    total = 0
+    for rows in parts:
+        total += slices.count(rows, limit - total) if total < limit else 0
+    return total
 
 
-@contextmanager
-def _force_index_scans(alias: str) -> Iterator[None]:
-    with transaction.atomic(alias):
-        execute(connections[alias], PLANNER_SETTINGS_SQL)
-        yield
-        transaction.set_rollback(True, alias)  # SET LOCAL would otherwise last for the whole atomic request
+def _is_exactly_zero(count: int | None) -> bool:
+    return count == 0 and not isinstance(count, AtLeast)
 
 
 def _tab_count(count: int | None) -> str:

@@ -11,16 +11,14 @@ from urllib.parse import urlencode
 
 from django.db import connections, models
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.models.functions import Coalesce
-from django.db.models.lookups import Exact
 from django.utils.safestring import SafeString
 from django.utils.text import Truncator
 
 from django_pgqueue import registry
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import Connection, fetch
-from django_pgqueue.models import Job, JobAttempt
-from django_pgqueue.models.calls import CALL_COLUMNS, call_of, with_json_text
+from django_pgqueue.models.calls import calls_by_id
+from django_pgqueue.models.search import UNKNOWN_FINGERPRINT, with_last_error
 
 from .display import relative_time
 
@@ -28,7 +26,6 @@ SCANNED_JOBS = 10_000
 RECENT_JOBS = 1_000  # dead letters sampled for the choices of the error filter
 SHOWN_GROUPS = 100
 SHOWN_MESSAGE_CHARS = 200
-UNKNOWN = "unknown"  # the fingerprint of a dead letter that has no attempts
 
 # The lateral joins find each job's last attempt by index. The message is read for only one job per group.
 GROUPS_SQL = """
@@ -151,14 +148,13 @@ class Group(NamedTuple):
 
 def groups(connection: BaseDatabaseWrapper) -> tuple[list[Group], int]:
     """Return up to SHOWN_GROUPS + 1 groups, largest first, and the number of dead letters scanned."""
-    parameters = {"scanned": SCANNED_JOBS, "groups": SHOWN_GROUPS + 1, "unknown": UNKNOWN}
+    parameters = {"scanned": SCANNED_JOBS, "groups": SHOWN_GROUPS + 1, "unknown": UNKNOWN_FINGERPRINT}
     rows = fetch(connection, GROUPS_SQL, parameters)
     return _without_secrets(connection.alias, [Group(*row[:-1]) for row in rows]), rows[0][-1] if rows else 0
 
 
 def _without_secrets(alias: str, found: list[Group]) -> list[Group]:
-    examples = Job.objects.using(alias).filter(pk__in=[group.example_id for group in found]).only("task_path")
-    calls = {job.pk: call_of(job) for job in with_json_text(examples, columns=CALL_COLUMNS)}
+    calls = calls_by_id(alias, [group.example_id for group in found])
     return [
         group._replace(message=calls[group.example_id].scrub(group.message) if group.example_id in calls else "")
         for group in found
@@ -170,10 +166,7 @@ def filter_by_last_attempt(jobs: models.QuerySet, column: str, value: str) -> mo
     if too_old := fetch(connections[jobs.db], TOO_OLD_SQL, {"scanned": SCANNED_JOBS}):
         [(timestamp, job_id)] = too_old
         jobs = jobs.filter(finished_at__gte=timestamp).exclude(finished_at=timestamp, pk__lte=job_id)
-    last = JobAttempt.objects.filter(job=models.OuterRef("pk")).order_by("-claim_version").values(column)[:1]
-    without_attempts = UNKNOWN if column == "fingerprint" else None
-    found = Coalesce(models.Subquery(last), models.Value(without_attempts), output_field=models.TextField())
-    return jobs.filter(Exact(found, value), status=Status.FAILED)
+    return with_last_error(jobs.filter(status=Status.FAILED), column, value)
 
 
 def error_classes(connection: Connection) -> list[str]:

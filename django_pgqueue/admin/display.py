@@ -1,4 +1,4 @@
-"""Markup that the admin pages share: times, JSON and copyable commands."""
+"""Markup that the admin pages share: statuses, times, JSON and copyable commands."""
 
 import json
 from datetime import datetime
@@ -12,8 +12,19 @@ from django.utils.translation import gettext, ngettext
 
 from django_pgqueue.core.formatting import DAY, HOUR, MINUTE
 from django_pgqueue.core.masking import mask
+from django_pgqueue.core.states import Status
+from django_pgqueue.models.statuses import STATES, shown_status
 
 SHOWN_CHARS = 20_000  # per value
+
+
+def badge(style: str, label: Any) -> SafeString:
+    return format_html('<span class="pgqueue-state {}">{}</span>', style, label)
+
+
+def status_html(job: Any, now: datetime) -> SafeString:
+    name = shown_status(job, now)
+    return badge(name, STATES[name].label if name in STATES else Status(name).label)
 
 
 def datetime_html(timestamp: datetime) -> SafeString:

@@ -5,36 +5,53 @@ The list shows only effects that are not confirmed; searching by key finds any e
 jobs that were held for it.
 """
 
-from datetime import timedelta
 from typing import Any
 
 from django import forms
 from django.contrib import admin, messages
-from django.db import connections, models, transaction
+from django.contrib.admin.views.main import ChangeList
+from django.db import models, transaction
 from django.http import HttpRequest, HttpResponse
+from django.template.response import TemplateResponse
 from django.urls import reverse
-from django.utils.html import format_html
+from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
-from django.utils.translation import gettext, pgettext
+from django.utils.text import Truncator
+from django.utils.translation import gettext, ngettext, pgettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.core import serialization
+from django_pgqueue.core.errors import storable_text
 from django_pgqueue.core.states import Status
-from django_pgqueue.db import effects
-from django_pgqueue.functions import ClockTimestamp
 from django_pgqueue.models import Job
-from django_pgqueue.models.effects import Effect, EffectStatus
+from django_pgqueue.models.calls import PREVIEW_BYTES
+from django_pgqueue.models.effects import (
+    HOLDS_JOBS,
+    IS_OPEN,
+    Effect,
+    EffectStatus,
+    is_answerable,
+    mask_effects,
+    record_outcome,
+    with_state,
+)
 
 from .changelist import CappedPaginator
-from .display import datetime_html, json_html
+from .display import badge, datetime_html, relative_time, text_html
+from .filters import MenuFilter
+from .job_detail import Fact
 from .readonly import ReadOnlyAdmin
 
 HAPPENED, NOT_HAPPENED = "happened", "not happened"
 STYLES = {EffectStatus.HAPPENED: "done", EffectStatus.UNSTORED: "failed", EffectStatus.UNKNOWN: "held"}
+MAX_ANSWERED = 1_000  # by one action
+SHOWN_EFFECTS = 20  # on its confirmation page
+SHOWN_HELD_JOBS = 20
+SHOWN_ERROR_CHARS = 160
 
 
 class OutcomeForm(forms.ModelForm):
-    """*seen* holds the effect's token at render time, so a stale form cannot overwrite a newer execution."""
+    """*seen* holds the token of each effect at render time, so a stale form cannot overwrite a newer execution."""
 
     answer = forms.ChoiceField(
         label=_("Did the effect happen?"),
@@ -43,15 +60,17 @@ class OutcomeForm(forms.ModelForm):
         help_text=_("Check the external system. If the effect did not happen, the next attempt performs it."),
     )
     seen = forms.CharField(widget=forms.HiddenInput)
+    field_order = ("answer", "result")
 
     class Meta:
         model = Effect
         fields = ("result",)
         help_texts = {"result": _("If the effect happened, enter the return value of its function as JSON.")}
+        widgets = {"result": forms.Textarea({"rows": 3, "class": "pgqueue-code"})}
 
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
-        self.initial["seen"] = self.instance.token
+        self.initial.setdefault("seen", self.instance.token)
         if self.instance.status == EffectStatus.UNSTORED:  # only its result is missing
             self.fields["answer"].choices = [(HAPPENED, _("It happened"))]  # type: ignore[attr-defined]
             self.initial["answer"] = HAPPENED
@@ -63,34 +82,64 @@ class OutcomeForm(forms.ModelForm):
             raise forms.ValidationError(str(error)) from error
         return self.cleaned_data["result"]
 
+    def record(self, effect: Effect) -> bool:
+        values = self.cleaned_data
+        return effect.token in values["seen"].split() and record_outcome(
+            effect, effect.token, happened=values["answer"] == HAPPENED, result=values["result"]
+        )
+
+
+class HoldingFilter(MenuFilter):
+    """Rendered as tabs."""
+
+    title = _("held jobs")
+    parameter_name = "holding"
+
+    def lookups(self, request: HttpRequest, model_admin: Any) -> Any:
+        return [("1", _("Holding jobs"))]
+
+    def queryset(self, request: HttpRequest, queryset: models.QuerySet) -> models.QuerySet:
+        return queryset.filter(HOLDS_JOBS) if self.value() else queryset
+
+
+class EffectChangeList(ChangeList):
+    def get_results(self, request: HttpRequest) -> None:
+        super().get_results(request)
+        self.result_list = mask_effects(self.result_list, PREVIEW_BYTES)
+        self.has_filters = any(not isinstance(spec, MenuFilter) for spec in self.filter_specs)
+
 
 @admin.register(Effect)
 class EffectAdmin(ReadOnlyAdmin):
     form = OutcomeForm
-    list_display = ("key", "state", "job", "began", "error")
+    list_display = ("id", "short_key", "state", "job", "holds", "when")
+    list_display_links = ("id", "short_key")
+    list_filter = (HoldingFilter,)
     ordering = ("-id",)
     paginator = CappedPaginator
     search_fields = ("=key",)  # enables the search box; see get_search_results()
     search_help_text = _("Search by the full key of an effect. By default, only unconfirmed effects are listed.")
     sortable_by = ()
-    shown = (("state", "job"), ("began", "ended"), "error")
-    readonly_fields = ("state", "job", "began", "ended", "error", "shown_result")
+    actions = ("answer_selected",)
+    readonly_fields = ("state", "job", "began", "ended", "shown_result")
 
     def get_queryset(self, request: HttpRequest) -> models.QuerySet:
-        running = Job.objects.using(self.database).filter(
-            pk=models.OuterRef("job_id"), claim_version=models.OuterRef("claim_version"), status=Status.RUNNING
-        )
-        standalone = models.Q(
-            job_id=None, began_at__gt=ClockTimestamp() - timedelta(seconds=effects.STANDALONE_TIMEOUT_SECONDS)
-        )
-        is_in_progress = models.Q(status=EffectStatus.BEGUN) & (models.Exists(running) | standalone)
-        return super().get_queryset(request).annotate(is_in_progress=is_in_progress)
+        return with_state(super().get_queryset(request))
+
+    def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
+        return EffectChangeList
+
+    def get_object(self, request: HttpRequest, object_id: str, from_field: str | None = None) -> Effect | None:
+        effect = super().get_object(request, object_id, from_field)
+        return effect and mask_effects([effect])[0]
 
     def get_search_results(
         self, request: HttpRequest, queryset: models.QuerySet, search_term: str
     ) -> tuple[models.QuerySet, bool]:
-        key = search_term.strip()
-        return queryset.filter(key=key) if key else queryset.exclude(status=EffectStatus.HAPPENED), False
+        if not (key := storable_text(search_term.strip())):
+            return queryset.filter(IS_OPEN), False
+        found = mask_effects(queryset.filter(key=key))  # a search must not confirm a secret
+        return queryset.filter(pk__in=[effect.pk for effect in found if effect.masked.key == key]), False
 
     # Permissions
 
@@ -98,8 +147,7 @@ class EffectAdmin(ReadOnlyAdmin):
         return super().has_view_permission(request, obj) or self.has_answer_permission(request)
 
     def has_change_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        is_unresolved = obj is None or not (obj.status == EffectStatus.HAPPENED or obj.is_in_progress)
-        return is_unresolved and self.has_answer_permission(request)
+        return (obj is None or is_answerable(obj)) and self.has_answer_permission(request)
 
     def has_answer_permission(self, request: HttpRequest) -> bool:
         return request.user.has_perm("django_pgqueue.answer_effect")
@@ -107,17 +155,11 @@ class EffectAdmin(ReadOnlyAdmin):
     # Recording the outcome
 
     def get_fieldsets(self, request: HttpRequest, obj: Effect | None = None) -> Any:
-        if self.has_change_permission(request, obj):
-            return [(None, {"fields": self.shown}), (_("Outcome"), {"fields": ("answer", "result", "seen")})]
-        return [(None, {"fields": (*self.shown, "shown_result")})]
+        can_answer = self.has_change_permission(request, obj)
+        return [(_("Outcome"), {"fields": ("answer", "result", "seen")})] if can_answer else []
 
     def save_model(self, request: HttpRequest, obj: Any, form: Any, change: bool) -> None:
-        connection, seen = connections[self.database], form.cleaned_data["seen"]
-        with transaction.atomic(using=self.database):
-            if form.cleaned_data["answer"] == HAPPENED:
-                obj.is_answered = effects.answer_happened(connection, obj.key, seen, form.cleaned_data["result"])
-            else:
-                obj.is_answered = effects.not_happened(connection, obj.key, seen)
+        obj.is_answered = form.record(obj)
 
     def log_change(self, request: HttpRequest, obj: Any, message: Any) -> Any:
         return super().log_change(request, obj, message) if obj.is_answered else None
@@ -140,21 +182,102 @@ class EffectAdmin(ReadOnlyAdmin):
             self.message_user(request, text, messages.WARNING)
         return self.response_post_save_change(request, obj)
 
+    @admin.action(permissions=["answer"], description=_("Record the outcome of selected %(verbose_name_plural)s"))
+    def answer_selected(self, request: HttpRequest, queryset: models.QuerySet) -> HttpResponse | None:
+        """Ask for one outcome, and record it for the effects that the question showed."""
+        queryset = queryset.filter(IS_OPEN, is_in_progress=False).order_by("pk")
+        if "seen" in request.POST:
+            queryset = queryset.filter(token__in=storable_text(request.POST["seen"]).split())
+        effects = mask_effects(queryset[:MAX_ANSWERED], PREVIEW_BYTES)
+        seen = " ".join(effect.token for effect in effects)
+        form = OutcomeForm(request.POST if "seen" in request.POST else None, initial={"seen": seen}, label_suffix="")
+        if form.is_valid():
+            self._answer_many(request, effects, form)
+            return None
+        context = {
+            **self.page_context(request, gettext("Record the outcome of effects")),
+            "form": form,
+            "count": len(effects),
+            "effects": effects[:SHOWN_EFFECTS],
+            "list_url": request.get_full_path(),
+        }
+        return TemplateResponse(request, "admin/django_pgqueue/effect/confirm.html", context)
+
+    def _answer_many(self, request: HttpRequest, effects: list[Any], form: OutcomeForm) -> None:
+        for effect in effects:
+            with transaction.atomic(using=self.database):
+                self.save_model(request, effect, form, change=True)
+                self.log_change(request, effect, self.construct_change_message(request, form, None))
+        if count := sum(effect.is_answered for effect in effects):
+            text = ngettext("%(count)d outcome was recorded.", "%(count)d outcomes were recorded.", count)
+            self.message_user(request, text % {"count": count}, messages.SUCCESS)
+        if skipped := len(form.cleaned_data["seen"].split()) - count:
+            text = ngettext(
+                "%(count)d effect was skipped because it has restarted or is known to have happened.",
+                "%(count)d effects were skipped because they have restarted or are known to have happened.",
+                skipped,
+            )
+            self.message_user(request, text % {"count": skipped}, messages.WARNING)
+
     # Display
+
+    def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
+        return super().changelist_view(request, {"title": gettext("Effects"), **(extra_context or {})})
+
+    def render_change_form(self, request: HttpRequest, context: dict[str, Any], *args: Any, **kwargs: Any) -> Any:
+        effect = context["original"]
+        held = Job.objects.using(self.database).filter(pk__in=effect.held_jobs, status=Status.HELD).order_by("pk")
+        links = [(self._job_link(job_id),) for job_id in held.values_list("pk", flat=True)[:SHOWN_HELD_JOBS]]
+        facts = [
+            Fact(gettext("ID"), str(effect.pk)),
+            Fact(gettext("Job"), self.job(effect)),
+            Fact(gettext("Held jobs"), format_html_join(", ", "{}", links)),
+            Fact(gettext("Started"), self.began(effect)),
+            Fact(gettext("Finished"), self.ended(effect)),
+        ]
+        context |= {
+            "title": str(effect),
+            "subtitle": None,
+            "status": self.state(effect),
+            "details": [fact for fact in facts if fact.value],
+            "result": effect.status == EffectStatus.HAPPENED and self.shown_result(effect),
+            "show_save_and_continue": False,
+        }
+        return super().render_change_form(request, context, *args, **kwargs)
+
+    @admin.display(description=_("key"))
+    def short_key(self, effect: Effect) -> SafeString:
+        return format_html(
+            '<span class="pgqueue-call"><b>{}</b></span> <span class="pgqueue-last-error">{}</span>',
+            effect.masked.key,
+            Truncator(effect.masked.error).chars(SHOWN_ERROR_CHARS),
+        )
 
     @admin.display(description=_("status"))
     def state(self, effect: Any) -> SafeString:
         if effect.is_in_progress:
-            return _label("running", pgettext("effect status", "in progress"))
+            return badge("running", pgettext("effect status", "in progress"))
         status = EffectStatus.UNKNOWN if effect.status == EffectStatus.BEGUN else EffectStatus(effect.status)
-        return _label(STYLES[status], status.label)
+        return badge(STYLES[status], status.label)
 
-    @admin.display(description=_("job"))
-    def job(self, effect: Effect) -> SafeString | None:
+    @admin.display(description=_("job"), empty_value="")
+    def job(self, effect: Effect) -> str | None:
         if effect.job_id is None:
             return None
-        url = reverse("admin:django_pgqueue_job_change", args=[effect.job_id], current_app=self.admin_site.name)
-        return format_html('<a href="{}">{}</a>', url, gettext("job %(id)d") % {"id": effect.job_id})
+        return gettext("(job deleted)") if effect.masked.is_orphaned else self._job_link(effect.job_id)
+
+    def _job_link(self, job_id: int) -> SafeString:
+        url = reverse("admin:django_pgqueue_job_change", args=[job_id], current_app=self.admin_site.name)
+        return format_html('<a href="{}">{}</a>', url, gettext("job %(id)d") % {"id": job_id})
+
+    @admin.display(description=_("held jobs"), empty_value="")
+    def holds(self, effect: Any) -> str:
+        count = effect.held_count
+        return ngettext("holds %(count)d job", "holds %(count)d jobs", count) % {"count": count} if count else ""
+
+    @admin.display(description=_("started at"))
+    def when(self, effect: Effect) -> SafeString:
+        return relative_time(effect.began_at)
 
     @admin.display(description=_("started at"))
     def began(self, effect: Effect) -> SafeString:
@@ -166,8 +289,4 @@ class EffectAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("result"))
     def shown_result(self, effect: Effect) -> SafeString:
-        return json_html(effect.result)
-
-
-def _label(style: str, text: Any) -> SafeString:
-    return format_html('<span class="pgqueue-state {}">{}</span>', style, text)
+        return text_html(effect.masked.result)

@@ -27,10 +27,11 @@ from django_pgqueue.db.base import Connection, fetch
 from django_pgqueue.db.scan import scan_queues
 from django_pgqueue.models import Job, slices
 from django_pgqueue.models.dependencies import dependencies_of, dependents_of
-from django_pgqueue.models.search import is_id, task_paths
+from django_pgqueue.models.search import is_id
+from django_pgqueue.models.statuses import STATES, IndexRange, in_any, index_ranges
+from django_pgqueue.models.task_paths import task_paths
 
 from . import dead_letters
-from .statuses import SUBSTATUSES, with_status
 
 MAX_STORED_TASKS = 1_000
 OUT_OF_ORDER_ROWS = 1_000  # margin for concurrent inserts, whose IDs may be out of order
@@ -125,10 +126,17 @@ class StatusFilter(ExactFilter):
     parameter_name = field_name = "status"
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> Any:
-        return [*Status.choices, *((name, substatus.label) for name, substatus in SUBSTATUSES.items())]
+        return [*Status.choices, *((name, state.label) for name, state in STATES.items())]
 
     def matching(self, queryset: models.QuerySet, value: str) -> models.QuerySet:
-        return queryset.filter(with_status(value))
+        return queryset.filter(in_any(status_ranges(self.request, queryset.db)))
+
+
+def status_ranges(request: HttpRequest, using: str) -> list[IndexRange]:
+    """Return the index ranges of the status that *request* lists, if any. They are read once per request."""
+    if "pgqueue_ranges" not in vars(request):
+        vars(request)["pgqueue_ranges"] = index_ranges(request.GET["status"], using) if "status" in request.GET else []
+    return vars(request)["pgqueue_ranges"]
 
 
 class QueueFilter(ExactFilter):

@@ -18,10 +18,9 @@ from django_pgqueue.models import Job
 from django_pgqueue.models.calls import Call, call_of, format_value
 from django_pgqueue.monitoring.wait_reasons import deferred_call
 
-from .display import datetime_html, json_html, relative_time
+from .display import datetime_html, json_html, relative_time, status_html
 from .job_summary import progress_html, run_time, wait_reason_html
 from .readonly import ReadOnlyAdmin
-from .statuses import status_html
 
 SHOWN_ERROR_CHARS = 80
 SHOWN_ARGUMENT_CHARS = 100
@@ -76,9 +75,7 @@ class JobColumnsAdmin(ReadOnlyAdmin):
     def short_error(self, job: Job) -> str | None:
         if not job.last_error or job.status == Status.DONE:  # a done job's error is from an earlier attempt
             return None
-        call = _call(job)
-        # If the arguments were too large to load, their secrets are unknown, so show only the error's class.
-        error = call.scrub(job.last_error) if call.is_complete else job.last_error.partition(":")[0]
+        error = _call(job).scrub(job.last_error)
         return f"{error[:SHOWN_ERROR_CHARS]}…" if len(error) > SHOWN_ERROR_CHARS else error
 
     # Not shown by default
@@ -101,7 +98,7 @@ class JobColumnsAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("blocked because"))
     def waits_for(self, job: Job) -> SafeString:
-        return wait_reason_html(job, _call(job), self.url("changelist"))
+        return wait_reason_html(job, _call(job), self.url("changelist"), self.admin_site.name)
 
     @admin.display(description=_("deferred call"))
     def deferred_call(self, job: Job) -> str:

@@ -29,9 +29,8 @@ from django_pgqueue.models.dependencies import dependencies_of, dependency_count
 from django_pgqueue.monitoring.wait_reasons import deferred_call
 
 from . import tracebacks
-from .display import datetime_html, json_html, relative_time, text_html
+from .display import datetime_html, json_html, relative_time, status_html, text_html
 from .job_summary import job_link
-from .statuses import status_html
 
 ONE_LINE_CHARS = 100  # longer values are shown as indented JSON
 SHOWN_VALUES = 50  # arguments, or metadata keys
@@ -154,7 +153,7 @@ def _related(jobs: models.QuerySet, list_url: str, now: datetime) -> list[Fact]:
     ]
 
 
-def history(job: Job, list_url: str, now: datetime) -> list[dict[str, Any]]:
+def history(job: Job, call: Call, list_url: str, now: datetime) -> list[dict[str, Any]]:
     """Return the actions on *job*, newest first."""
     return [
         {
@@ -163,7 +162,7 @@ def history(job: Job, list_url: str, now: datetime) -> list[dict[str, Any]]:
             "text": job_link(list_url, entry.other_job_id, entry.description)
             if entry.other_job_id
             else entry.description,
-            "old_call": entry.old_call and Call(job.task_path, *entry.old_call),
+            "old_call": entry.old_call and call.scrub(str(Call(job.task_path, *entry.old_call))),
         }
         for entry in reversed(job.history_entries)
     ]

@@ -1,9 +1,11 @@
 """Say in a sentence or two where a job stands, and how far it has got."""
 
+from contextlib import suppress
 from datetime import datetime
 from typing import Any
 from urllib.parse import urlencode
 
+from django.urls import NoReverseMatch, reverse
 from django.utils.formats import number_format
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
@@ -15,7 +17,8 @@ from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.core.states import CancelReason, Status
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import Call, stored_json
-from django_pgqueue.models.search import GROUP_PREFIX
+from django_pgqueue.models.search import group_search
+from django_pgqueue.models.statuses import shown_status
 from django_pgqueue.monitoring.wait_reasons import queue_position, wait_reason
 
 from .display import duration_in_words, relative_time, seconds_between
@@ -23,9 +26,11 @@ from .display import duration_in_words, relative_time, seconds_between
 SHOWN_MESSAGE_CHARS = 200
 
 
-def summary_html(job: Job, call: Call, error_class: str, now: datetime, list_url: str) -> SafeString:
+def summary_html(job: Job, call: Call, error_class: str, now: datetime, list_url: str, site_name: str) -> SafeString:
     """Describe the state of *job*. *error_class* is that of its last failed attempt, if any."""
-    if job.status == Status.BLOCKED and (reason := wait_reason_html(job, call, list_url)):
+    if shown_status(job, now) in (Status.BLOCKED, Status.HELD) and (
+        reason := wait_reason_html(job, call, list_url, site_name)
+    ):
         return reason
     values = {
         "attempt": job.attempts,
@@ -59,11 +64,13 @@ def _template(job: Job, *, is_due: bool) -> str:
             return gettext("Expired {finished}, before its next attempt could start.")
         case Status.CANCELLED if job.cancel_reason == CancelReason.DEPENDENCY:
             return gettext("Cancelled {finished} because a job that it depends on did not succeed.")
+        case Status.CANCELLED if job.cancel_reason == CancelReason.TASK:
+            return gettext("Cancelled by its task {finished}.")
         case Status.CANCELLED:
             return gettext("Cancelled {finished}.")
         case Status.HELD:
             return gettext("Held. It does not run until you unhold it.")
-        case Status.BLOCKED:
+        case Status.BLOCKED if is_due:
             return gettext("Blocked.")
     if job.attempts and is_due:
         return gettext("Attempt {attempt} of {max_attempts} failed with {error}. The next is waiting for a worker.")
@@ -72,20 +79,23 @@ def _template(job: Job, *, is_due: bool) -> str:
     return gettext("Waiting for a worker for {waited}.") if is_due else gettext("Scheduled to run {due}.")
 
 
-def wait_reason_html(job: Job, call: Call, list_url: str) -> SafeString:
-    """Describe why *job* is blocked, with links to the blocking job and to the jobs ahead of it."""
+def wait_reason_html(
+    job: Job, call: Call, list_url: str, site_name: str | None = None, *, with_position: bool = True
+) -> SafeString:
+    """Describe why *job* waits, with links to the blocking job or effect, and to the jobs ahead of it."""
     sentences: list[Any] = []
     if reason := wait_reason(job):
         values = dict(reason.values)
         if "job" in values:
             values["job"] = job_link(list_url, values["job"])
-        if "key" in values:
-            values["key"] = call.scrub(values["key"])
+        if "effect" in values:
+            with suppress(NoReverseMatch):  # a project may unregister effects
+                url = reverse("admin:django_pgqueue_effect_changelist", current_app=site_name)
+                values["effect"] = job_link(url, values["effect"])
         sentences.append(format_html(reason.template, **values) if values else reason.template)
-    if job.lane and (position := queue_position(job)):
-        query = urlencode({"q": f"{GROUP_PREFIX}{job.lane}", "status": Status.BLOCKED.value})
-        is_secret = call.scrub(job.lane) != job.lane
-        sentences.append(position if is_secret else format_html('<a href="{}?{}">{}</a>', list_url, query, position))
+    if with_position and job.lane and (position := queue_position(job)):
+        query = urlencode({"q": group_search(job, call), "status": Status.BLOCKED.value})
+        sentences.append(format_html('<a href="{}?{}">{}</a>', list_url, query, position))
     return format_html_join(" ", "{}", ((sentence,) for sentence in sentences))
 
 
@@ -112,7 +122,7 @@ def progress_html(job: Job, call: Call, *, is_short: bool = False) -> str:
         bar = format_html('<progress max="100" value="{}" aria-label="{}"></progress> ', percent, gettext("Progress"))
         total = number_format(progress.total, force_grouping=True)
         text = gettext("%(done)s of %(total)s") % {"done": text, "total": total}
-    if progress.message and call.is_complete:
+    if progress.message:
         text = f"{text} · {call.scrub(progress.message)[:SHOWN_MESSAGE_CHARS]}"
     if is_short and bar:
         return format_html('<span class="pgqueue-progress" title="{}">{}{}%</span>', text, bar, percent)

@@ -22,19 +22,20 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.core.formatting import format_count
-from django_pgqueue.core.states import WAITING, Status
+from django_pgqueue.core.states import LIVE, WAITING, Status
 from django_pgqueue.exceptions import NoStack
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import call_of
-from django_pgqueue.models.search import GROUP_PREFIX, Search, with_ids
-from django_pgqueue.models.slices import SearchResult
+from django_pgqueue.models.search import GROUP_PREFIX, Search
+from django_pgqueue.models.slices import SearchResult, has_id
+from django_pgqueue.models.statuses import stored_statuses
 
-from . import dead_letters, filters, job_detail, job_summary, paused_queues, task_stats, tracebacks
+from . import dead_letters, filters, groups, job_detail, job_summary, paused_queues, task_stats, tracebacks
 from .action_labels import ACTIONS, CANCEL, DISCARD, HOLD, MOVE, REQUEUE, RUN_NOW, TOO_MANY_MATCHES, UNHOLD
 from .actions import JobActionsAdmin, selects_across
 from .changelist import EVERYWHERE_VAR, Access, CappedPaginator, JobChangeList, access_for, pinned_job_ids
+from .display import status_html
 from .job_columns import JobColumnsAdmin
-from .statuses import status_html, stored_status
 
 MAX_CHANGED_MATCHES = 100_000  # of a text search, whose IDs are sent with each batch
 MATCHES = "pgqueue_matches"  # the request's attribute for the result of its text search
@@ -79,13 +80,11 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
         "shown_return_value",
     )
 
-    class Media:
-        css = {"all": ("django_pgqueue/admin.css", "django_pgqueue/jobs.css")}
-
     def get_urls(self) -> list[URLPattern]:
         views: list[tuple[str, Any, str]] = [
             ("dead-letters/", self.dead_letters_view, "dead_letters"),
             ("tasks/", partial(task_stats.view, self), "tasks"),
+            ("groups/", partial(groups.view, self), "groups"),
             ("<int:job_id>/stack/", self.stack_view, "stack"),
         ]
         return [
@@ -130,7 +129,8 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
             paginator.has_partial_matches = matches.is_partial
         elif not request.GET.get(SEARCH_VAR, "").strip().startswith(GROUP_PREFIX):
             paginator.access = access_for(self.get_queryset(request), request.GET)
-            paginator.lists_blocked_jobs = stored_status(request.GET.get("status")) == Status.BLOCKED
+            if Status.BLOCKED in stored_statuses(request.GET.get("status")):
+                paginator.ranges = filters.status_ranges(request, self.database)
         return paginator
 
     def get_search_results(
@@ -141,7 +141,7 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
             return exact, False
         if not hasattr(request, MATCHES):  # Django builds the list again for an action
             setattr(request, MATCHES, self._find_matches(request, search, queryset))
-        return with_ids(queryset, getattr(request, MATCHES).ids), False
+        return queryset.filter(has_id(getattr(request, MATCHES).ids)), False
 
     def _find_matches(self, request: HttpRequest, search: Search, jobs: models.QuerySet) -> SearchResult:
         access = access_for(self.get_queryset(request), {**request.GET.dict(), SEARCH_VAR: search.text})
@@ -198,8 +198,9 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
             "title": call.format(job_detail.SHOWN_CALL_CHARS),
             "subtitle": None,
             "list_url": list_url,
+            "is_live": job.status in LIVE,
             "status": status_html(job, now),
-            "summary": job_summary.summary_html(job, call, error_class, now, list_url),
+            "summary": job_summary.summary_html(job, call, error_class, now, list_url, self.admin_site.name),
             "progress": job_summary.progress_html(job, call),
             "pauses": [pause for pause in pauses if pause.queue_name == job.queue_name],
             "last_error": "" if job.status == Status.DONE else last_error,
@@ -211,7 +212,7 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
             "dependents": job_detail.dependents(job, list_url, now),
             "details": list(job_detail.details(job, call, list_url)),
             "timeline": job_detail.timeline(job),
-            "history": job_detail.history(job, list_url, now),
+            "history": job_detail.history(job, call, list_url, now),
             "attempts": attempts,
             "attempts_are_all": are_all,
         }
@@ -237,11 +238,11 @@ class JobAdmin(JobActionsAdmin, JobColumnsAdmin):
             return HttpResponseNotAllowed(["GET"])
         if not self.has_view_permission(request):
             raise PermissionDenied
-        groups, scanned = dead_letters.groups(connections[self.database])
+        causes, scanned = dead_letters.groups(connections[self.database])
         context = {
             **self.page_context(request, gettext("Dead letters by cause")),
-            "groups": groups[: dead_letters.SHOWN_GROUPS],
-            "groups_are_all": len(groups) <= dead_letters.SHOWN_GROUPS,
+            "groups": causes[: dead_letters.SHOWN_GROUPS],
+            "groups_are_all": len(causes) <= dead_letters.SHOWN_GROUPS,
             "scanned": scanned,
             "jobs_are_all": scanned < dead_letters.SCANNED_JOBS,
             "dead_letter_actions": self.offered_actions(request, (REQUEUE, DISCARD)),

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from django.utils.formats import number_format
+from django.utils.html import format_html
 from django.utils.translation import gettext, ngettext
 
 from django_pgqueue.core.formatting import add_counts, capped, format_count, format_duration
@@ -33,26 +34,29 @@ def of(hour: Stats, slots: int, list_url: Callable[..., str]) -> list[Number]:
         return capped(total(name), COUNT_LIMIT)
 
     def number(label: str, count: int, note: str, style: str = "", **filters: str) -> Number:
-        return Number(label, format_count(count), note, list_url(**filters) if count else None, style if count else "")
+        return Number(
+            label, format_count(count), note, list_url(**filters) if count and filters else None, style if count else ""
+        )
 
     def note(text: str, count: int) -> str:
         return text % {"count": format_count(count)} if count else ""
 
     oldest = max((queue.oldest_seconds for queue in hour.queues if queue.oldest_seconds is not None), default=None)
     latest = max((queue.last_dead_letter_at for queue in hour.queues if queue.last_dead_letter_at), default=None)
-    dependent = shared_total("waiting_for_dependencies")
+    waiting = note(gettext("%(count)s waiting for dependencies"), shared_total("waiting_for_dependencies"))
     per_minute = total("done") / len(hour.times)
     rate = format_count(round(per_minute)) if per_minute >= 10 else number_format(f"{per_minute:.2g}")
     unsuccessful = [
         note(gettext("%(count)s retried"), total("retried")),
         note(gettext("%(count)s expired"), total("expired")),
+        note(gettext("%(count)s cancelled"), total("cancelled")),
     ]
     return [
         number(
             gettext("Due"),
             total("due"),
             "" if oldest is None else gettext("oldest: %(time)s") % {"time": format_duration(oldest)},
-            status=Status.PENDING,
+            status="due",
         ),
         number(
             gettext("Running"),
@@ -61,20 +65,14 @@ def of(hour: Stats, slots: int, list_url: Callable[..., str]) -> list[Number]:
             status=Status.RUNNING,
         ),
         number(
-            gettext("Blocked"),
-            add_counts([total("blocked"), dependent]),
-            note(gettext("%(count)s by dependencies"), dependent),
-            status=Status.BLOCKED,
+            gettext("Limited"),
+            total("blocked"),
+            waiting and format_html('<a href="{}">{}</a>', list_url(status="dependencies"), waiting),
+            status="limited",
         ),
-        number(gettext("Done, 1 h"), total("done"), gettext("%(count)s per min") % {"count": rate}, status=Status.DONE),
-        number(
-            gettext("Failed, 1 h"),
-            total("failed"),
-            ", ".join(filter(None, unsuccessful)),
-            "bad",
-            status=Status.FAILED,
-            since="hour",
-        ),
+        # These count past attempts, whose jobs may have been requeued or deleted since. No list matches them.
+        number(gettext("Done, 1 h"), total("done"), gettext("%(count)s per min") % {"count": rate}),
+        number(gettext("Failed, 1 h"), total("failed"), ", ".join(filter(None, unsuccessful)), "bad"),
         number(
             gettext("Dead letters"),
             shared_total("dead_letters"),

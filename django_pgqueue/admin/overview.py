@@ -22,7 +22,8 @@ from django.utils.functional import cached_property
 from django.utils.html import format_html
 from django.utils.translation import gettext
 
-from django_pgqueue.core.formatting import add_counts, format_count, format_duration
+from django_pgqueue.core.formatting import format_count, format_duration
+from django_pgqueue.core.queues import Queues
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.models import Job, Pause, Worker
@@ -53,12 +54,11 @@ class ProblemRow(NamedTuple):
 
 class QueueRow(NamedTuple):
     stats: QueueStats
-    url: str
-    blocked_url: str
-    failed_url: str
     pause_url: str | None
     due: str
-    blocked: str
+    limited: str
+    dependencies: str
+    dead_letters: str
     oldest: str
     running: str
     slots: str
@@ -66,12 +66,14 @@ class QueueRow(NamedTuple):
     failed: str
     pauses: list[Pause]
     paused_by: str
+    is_between_runs: bool
 
 
 class OverviewStats(NamedTuple):
     hour: Stats
     day: list[TimeStats]
     pauses: list[Pause]
+    periodic: list[Queues]  # of the workers that are between runs
 
 
 class WorkerRow(NamedTuple):
@@ -172,8 +174,14 @@ class Overview:
 
     def _read_stats(self) -> OverviewStats:
         hour = last_hour(connections[self._database])
+        between_runs = Worker.objects.using(self._database).expected().filter(stopped_at__isnull=False)
         return OverviewStats(
-            hour, quarters_of_day(self._database, hour.times), list(paused_queues.active_pauses(self._database))
+            hour,
+            quarters_of_day(self._database, hour.times),
+            list(paused_queues.active_pauses(self._database)),
+            []
+            if all(queue.slots for queue in hour.queues)
+            else [Queues.of(each.serves) for each in between_runs if each.serves],
         )
 
     @property
@@ -187,12 +195,11 @@ class Overview:
             pauses = [pause for pause in self.stats.pauses if pause.queue_name == queue.queue_name]
             yield QueueRow(
                 stats=queue,
-                url=self._job_list_url(status=Status.PENDING, queue=queue.queue_name),
-                blocked_url=self._job_list_url(status=Status.BLOCKED, queue=queue.queue_name),
-                failed_url=self._job_list_url(status=Status.FAILED, queue=queue.queue_name, since="hour"),
                 pause_url=self._optional_url("django_pgqueue_pause_add", {"queue_name": queue.queue_name}),
-                due=format_count(queue.due),
-                blocked=format_count(add_counts([queue.blocked, queue.waiting_for_dependencies])),
+                due=self._linked_count(queue.due, queue, "due"),
+                limited=self._linked_count(queue.blocked, queue, "limited"),
+                dependencies=self._linked_count(queue.waiting_for_dependencies, queue, "dependencies"),
+                dead_letters=self._linked_count(queue.dead_letters, queue, Status.FAILED),
                 oldest="" if queue.oldest_seconds is None else format_duration(queue.oldest_seconds),
                 # Workers prefetch jobs, so more may be claimed than there are slots.
                 running=format_count(min(queue.running, queue.slots) if queue.slots else queue.running),
@@ -201,7 +208,12 @@ class Overview:
                 failed=format_count(queue.failed),
                 pauses=pauses,
                 paused_by=" ".join(map(paused_queues.describe, pauses)),
+                is_between_runs=any(queues.serves(queue.queue_name) for queues in self.stats.periodic),
             )
+
+    def _linked_count(self, count: int, queue: QueueStats, status: str) -> str:
+        url = self._job_list_url(status=status, queue=queue.queue_name) if count else None
+        return format_html('<a href="{}">{}</a>', url, format_count(count)) if url else "0"
 
     # Key numbers and charts
 

@@ -59,8 +59,8 @@ def _quarter_of(time: TimeStats) -> int:
 def _sum(times: Sequence[TimeStats]) -> TimeStats:
     total = Counts()
     for time in times:
-        total.add(Counts(time.done, time.retried, time.failed, time.waited, time.ran, time.expired))
-    return TimeStats(times[0].at, total.done, total.retried, total.failed, total.waited, total.ran, total.expired)
+        total.add(Counts(*time[1:]))
+    return TimeStats(times[0].at, *(getattr(total, name) for name in TimeStats._fields[1:]))
 
 
 def period(title: str, times: Sequence[TimeStats]) -> Period:
@@ -69,14 +69,16 @@ def period(title: str, times: Sequence[TimeStats]) -> Period:
         charts.Bar(0, "") if (mean := time.waited.mean) is None else charts.Bar(mean, format_duration(mean))
         for time in times
     ]
-    done, failed, expired = (
+    done, failed, expired, cancelled = (
         [charts.Bar(count, format_count(count)) for count in map(attrgetter(name), times)]
-        for name in ("done", "failed", "expired")
+        for name in ("done", "failed", "expired", "cancelled")
     )
     longest = max(waited)
     series = [("done", gettext("Done"), _total(done), done), ("failed", gettext("Failed"), _total(failed), failed)]
     if any(time.expired for time in times):
         series.append(("expired", gettext("Expired"), _total(expired), expired))
+    if any(time.cancelled for time in times):
+        series.append(("expired", gettext("Cancelled"), _total(cancelled), cancelled))
     summary = gettext("up to %(time)s") % {"time": longest.text} if longest.value else ""
     series.append(("waited", gettext("Average wait"), summary, waited))
     return Period(

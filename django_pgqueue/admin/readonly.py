@@ -39,8 +39,8 @@ class ReadOnlyAdmin(admin.ModelAdmin):
     show_full_result_count = False
 
     class Media:
-        css = {"all": ("django_pgqueue/admin.css",)}
-        js = ("django_pgqueue/admin.js",)
+        css = {"all": ("django_pgqueue/admin.css", "django_pgqueue/jobs.css")}
+        js = ("django_pgqueue/admin.js", "django_pgqueue/refresh.js")
 
     @property
     def database(self) -> str:

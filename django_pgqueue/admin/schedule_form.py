@@ -1,5 +1,6 @@
 """The form for schedules that are created in the admin. It accepts and validates the same input as ``@schedule``."""
 
+from contextlib import suppress
 from functools import cache
 from typing import Any
 
@@ -14,15 +15,22 @@ from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue import registry
 from django_pgqueue.backend import our_backends
-from django_pgqueue.compat import Task
+from django_pgqueue.compat import InvalidTask, Task
 from django_pgqueue.core import cron
 from django_pgqueue.core.annotations import with_annotated_types
+from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH
+from django_pgqueue.core.edits import Call, Edit, edited_keys
+from django_pgqueue.core.keys import Keys
+from django_pgqueue.core.masking import unmask
 from django_pgqueue.core.parsing import parse_json, parse_time_zone
+from django_pgqueue.core.scheduled_calls import SAMPLE_TICKS
+from django_pgqueue.core.serialization import restore_call
 from django_pgqueue.core.task_options import options_of
 from django_pgqueue.models import Schedule
 from django_pgqueue.registry import import_task_modules, known_task_paths
 from django_pgqueue.schedules import Timing, job_columns, parse_interval
 
+CALL_COLUMNS = ("args", "kwargs", "keys")
 KEPT_OPTIONS = ("metadata", "timeout", "expires")
 
 
@@ -71,8 +79,26 @@ class IntervalField(forms.IntegerField):
 
 
 class ScheduleForm(forms.ModelForm):
-    """A valid form has *derived*: the columns that it computes, which are saved whether or not a field changed."""
+    """
+    A valid form has *derived*: the columns that it computes.
 
+    A schedule from `Schedule.for_task` may have options for which there is no field. They are kept with its task.
+    """
+
+    queue_name = forms.CharField(
+        label=_("Queue"),
+        required=False,
+        max_length=MAX_QUEUE_NAME_LENGTH,
+        widget=AdminTextInputWidget,
+        help_text=_("Defaults to the queue of the task."),
+    )
+    priority = forms.IntegerField(
+        label=_("Priority"),
+        required=False,
+        min_value=-100,
+        max_value=100,
+        help_text=_("From -100 to 100; higher runs first. Defaults to the priority of the task."),
+    )
     every_seconds = IntervalField(
         label=_("Interval"),
         required=False,
@@ -82,7 +108,7 @@ class ScheduleForm(forms.ModelForm):
     class Meta:
         model = Schedule
         fields = (
-            *("name", "task_path", "args", "kwargs", "tick_argument"),
+            *("name", "task_path", "args", "kwargs", "tick_argument", "queue_name", "priority"),
             *("expression", "time_zone", "every_seconds", "missed", "overlap"),
         )
         field_classes = {"args": JSONTextField, "kwargs": JSONTextField}
@@ -101,6 +127,24 @@ class ScheduleForm(forms.ModelForm):
         self.fields["name"].required = False
         self.fields["name"].help_text = _("Defaults to the task path.")
         self.fields["time_zone"].initial = timezone.get_default_timezone_name()
+        self._shown = self.instance.masked_call
+        for name in ("args", "kwargs"):  # compare them with the stored values, like the other fields
+            self.fields[name].show_hidden_initial = False
+        self.initial |= {"args": self._shown.args, "kwargs": self._shown.kwargs}
+        if self.instance.pk is None:
+            self.initial.pop("priority", None)
+
+    def clean_args(self) -> Any:
+        return self._unmasked(self.cleaned_data["args"] or [], self._shown.args, self.instance.args)
+
+    def clean_kwargs(self) -> Any:
+        return self._unmasked(self.cleaned_data["kwargs"] or {}, self._shown.kwargs, self.instance.kwargs)
+
+    def _unmasked(self, edited: Any, shown: Any, stored: Any) -> Any:
+        try:
+            return unmask(edited, shown, stored)
+        except ValueError as error:
+            raise forms.ValidationError(str(error)) from None
 
     def clean_time_zone(self) -> str:
         try:
@@ -113,8 +157,6 @@ class ScheduleForm(forms.ModelForm):
         if self.errors:
             return values
         values["name"] = values["name"] or values["task_path"]
-        values["args"] = values["args"] or []
-        values["kwargs"] = values["kwargs"] or {}
         self._check_expression(values)
         self._check_call(values)
         return values
@@ -144,10 +186,15 @@ class ScheduleForm(forms.ModelForm):
         if backend is None:
             self.add_error("task_path", _("This task does not use PgQueueBackend."))
             return
+        values["queue_name"] = values["queue_name"] or task.queue_name
+        values["priority"] = task.priority if values["priority"] is None else values["priority"]
+        self.derived |= {"backend": backend.alias, **{name: values[name] for name in ("queue_name", "priority")}}
         try:
-            self.derived |= {"backend": backend.alias, **self._job_columns(task, values)}
+            self.derived |= self._job_columns(task.using(queue_name=values["queue_name"]), values)
+        except InvalidTask as error:
+            self.add_error("queue_name", str(error))
         except (TypeError, ValueError) as error:
-            self.add_error("args", str(error))
+            self.add_error("args", self._shown.scrub(str(error)))
         duplicates = Schedule.objects.filter(backend=backend.alias, name=values["name"]).exclude(pk=self.instance.pk)
         if duplicates.exists():
             self.add_error("name", _("A schedule with this name already exists."))
@@ -158,8 +205,28 @@ class ScheduleForm(forms.ModelForm):
             raise TypeError(gettext("Positional arguments must be a JSON array, and keyword arguments a JSON object."))
         if options_of(task).keeps_types:
             args, kwargs = with_annotated_types(task.func, task.takes_context, args, kwargs)
-        # A schedule from Schedule.for_task() may have options for which the form has no field.
         if values["task_path"] == self.instance.task_path:
-            stored = self.instance.job_options
-            task = task.using(**{name: stored[name] for name in KEPT_OPTIONS if name in stored})
-        return {**job_columns(task, args, kwargs, values["tick_argument"]), "task_path": values["task_path"]}
+            return self._edited_columns(task, (args, kwargs), values)
+        columns = job_columns(task, args, kwargs, values["tick_argument"])
+        return {name: columns[name] for name in (*CALL_COLUMNS, "max_attempts")}
+
+    def _edited_columns(self, task: Task, call: Call, values: dict[str, Any]) -> dict[str, Any]:
+        """Like an edit of a job, keep the types of the arguments, and the keys that weren't computed from them."""
+        schedule, stored, tick = self.instance, self.instance.job_options, values["tick_argument"]
+        old: Call = [], {}
+        with suppress(ValueError):  # the edit may correct it
+            old = restore_call(schedule.args, schedule.kwargs, stored.get("arg_types"))
+        new = Edit(args=call[0], kwargs=call[1]).apply(task, old)
+        task = task.using(**{name: stored[name] for name in KEPT_OPTIONS if name in stored})
+        columns = job_columns(task, *new, tick)
+        if not {"args", "kwargs", "tick_argument"}.intersection(self.changed_data):
+            return {}
+        keys = edited_keys(
+            task, Keys.from_columns(stored), _with_tick(old, schedule.tick_argument), _with_tick(new, tick)
+        )
+        kept = {name: value for name, value in keys.columns.items() if value is not None}
+        return {name: columns[name] for name in CALL_COLUMNS} | {"keys": (columns["keys"] or {}) | kept or None}
+
+
+def _with_tick(call: Call, tick_argument: str) -> Call:
+    return call[0], call[1] | ({tick_argument: SAMPLE_TICKS[0]} if tick_argument else {})

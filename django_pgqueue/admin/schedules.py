@@ -11,20 +11,24 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from django.contrib import admin, messages
+from django.contrib.admin.utils import label_for_field
 from django.core.exceptions import PermissionDenied
 from django.db import models
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
+from django.template.defaultfilters import yesno
 from django.urls import URLPattern, path, reverse
 from django.utils.html import format_html, format_html_join
 from django.utils.safestring import SafeString
+from django.utils.text import capfirst
 from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.core.states import Status
 from django_pgqueue.models import Job, Schedule
-from django_pgqueue.models.calls import Call
 
-from .display import datetime_html, json_html
+from . import job_detail
+from .display import badge, datetime_html, json_html, relative_time
+from .job_detail import Fact
 from .readonly import ReadOnlyAdmin
 from .schedule_form import ScheduleForm
 
@@ -72,22 +76,12 @@ ACTIONS = {
 @admin.register(Schedule)
 class ScheduleAdmin(ReadOnlyAdmin):
     form = ScheduleForm
-    list_display = ("name", "runs", "next_run", "last_run", "state")
+    list_display = ("name", "state", "runs", "next_run", "last_run")
     ordering = ("name",)
     search_fields = ("name", "task_path")
     sortable_by = ()
     actions = tuple(ACTIONS)
-    readonly_fields = ("state", "runs", "next_runs", "last_run", "skipped", "source")
-    code_fields = (
-        "task_path",
-        "shown_args",
-        "shown_kwargs",
-        "tick_argument",
-        "queue_name",
-        "priority",
-        "missed",
-        "overlap",
-    )
+    readonly_fields = ("state", "runs", "next_runs", "last_run", "skipped", "source", "shown_args", "shown_kwargs")
 
     def get_queryset(self, request: HttpRequest) -> models.QuerySet:
         jobs = Job.objects.using(self.database).filter(pk=models.OuterRef("progress__last_job_id"))
@@ -164,7 +158,8 @@ class ScheduleAdmin(ReadOnlyAdmin):
         changed = form.changed_data if change else form.cleaned_data
         values = {name: form.cleaned_data[name] for name in changed} | form.derived
         obj._state.db = self.database
-        obj.write(**values)
+        if form.changed_data or not change:  # a write makes the workers plan the next run again
+            obj.write(**values)
         if step := obj.timing.misleading_step:
             text = gettext(
                 "The step in “%(step)s” is not an interval: it starts again in each hour, day, week, month or year. "
@@ -180,12 +175,17 @@ class ScheduleAdmin(ReadOnlyAdmin):
     def get_fieldsets(self, request: HttpRequest, obj: Schedule | None = None) -> Any:
         if obj is None:
             return [(None, {"fields": ScheduleForm.Meta.fields})]
-        summary = (None, {"fields": self.readonly_fields})
-        fields = ScheduleForm.Meta.fields if self.has_change_permission(request, obj) else self.code_fields
-        return [summary, (_("Definition"), {"fields": fields})]
+        return (
+            [(_("Definition"), {"fields": ScheduleForm.Meta.fields})]
+            if self.has_change_permission(request, obj)
+            else []
+        )
 
     def get_readonly_fields(self, request: HttpRequest, obj: Schedule | None = None) -> Any:
-        return () if obj is None else (*self.readonly_fields, "shown_args", "shown_kwargs")
+        return () if obj is None else self.readonly_fields
+
+    def changelist_view(self, request: HttpRequest, extra_context: dict[str, Any] | None = None) -> HttpResponse:
+        return super().changelist_view(request, {"title": gettext("Schedules"), **(extra_context or {})})
 
     def render_change_form(
         self,
@@ -203,7 +203,44 @@ class ScheduleAdmin(ReadOnlyAdmin):
                 for action in ACTIONS.values()
                 if action.name not in inapplicable and self.has_action_permission(request, action)
             ]
+            # After an invalid form, *obj* has values that were neither saved nor checked.
+            context |= self._summary(self.get_object(request, str(obj.pk)) if context["errors"] else obj)
         return super().render_change_form(request, context, add, change, form_url, obj)
+
+    def _summary(self, schedule: Any) -> dict[str, Any]:
+        call, progress = schedule.masked_call, schedule.known_progress
+        details = [
+            Fact(gettext("Task"), schedule.task_path),
+            Fact(gettext("Queue"), schedule.queue_name),
+            Fact(gettext("Priority"), str(schedule.priority)),
+            *(
+                Fact(capfirst(label_for_field(name, Schedule, self)), value)
+                for name, value in [
+                    ("max_attempts", schedule.max_attempts),
+                    ("expression", schedule.expression),
+                    ("tick_argument", schedule.tick_argument),
+                    ("missed", schedule.get_missed_display()),
+                    ("overlap", capfirst(yesno(schedule.overlap))),
+                    ("source", self.source(schedule)),
+                ]
+            ),
+        ]
+        runs = [
+            Fact(gettext("Last run"), self.last_run(schedule)),
+            Fact(gettext("Last skipped run"), self.skipped(schedule)),
+            Fact(gettext("Next runs"), self.next_runs(schedule)),
+        ]
+        return {
+            "title": schedule.name,
+            "subtitle": None,
+            "status": self.state(schedule),
+            "summary": capfirst(schedule.timing.words),
+            "problem": progress and call.scrub(progress.problem),
+            "arguments": job_detail.arguments(call),
+            "metadata": job_detail.metadata(call),
+            "runs": [fact for fact in runs if fact.value],
+            "details": [fact for fact in details if fact.value],
+        }
 
     @admin.display(description=_("runs"))
     def runs(self, schedule: Schedule) -> SafeString:
@@ -217,27 +254,27 @@ class ScheduleAdmin(ReadOnlyAdmin):
         elif not schedule.is_enabled:
             style, text = "held", gettext("disabled")
         elif progress is not None and progress.problem:
-            style, text = "failed", progress.problem
+            style, text = "failed", gettext("cannot run")
         else:
             style, text = "done", gettext("enabled")
-        return format_html('<span class="pgqueue-state {}">{}</span>', style, text)
+        return badge(style, text)
 
-    @admin.display(description=_("next run"))
+    @admin.display(description=_("next run"), empty_value="")
     def next_run(self, schedule: Schedule) -> SafeString | None:
         runs = schedule.next_runs(1)
-        return datetime_html(runs[0]) if runs else None
+        return format_html(gettext("next {time}"), time=relative_time(runs[0])) if runs else None
 
     @admin.display(description=_("next runs"))
     def next_runs(self, schedule: Schedule) -> SafeString | None:
         runs = schedule.next_runs(SHOWN_RUNS)
         return format_html_join("", "{}<br>", ((datetime_html(run),) for run in runs)) if runs else None
 
-    @admin.display(description=_("last run"))
+    @admin.display(description=_("last run"), empty_value="")
     def last_run(self, schedule: Any) -> SafeString | None:
         progress = schedule.known_progress
         if progress is None or progress.last_job_id is None:
             return None
-        timestamp = "" if progress.last_at is None else datetime_html(progress.last_at)
+        timestamp = "" if progress.last_at is None else relative_time(progress.last_at)
         if schedule.last_status is None:
             return format_html("{} {}", timestamp, gettext("(job deleted)"))
         status = Status(schedule.last_status)
@@ -260,8 +297,8 @@ class ScheduleAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("positional arguments"))
     def shown_args(self, schedule: Schedule) -> SafeString:
-        return json_html(Call(schedule.task_path, schedule.args, schedule.kwargs).args)
+        return json_html(schedule.masked_call.args)
 
     @admin.display(description=_("keyword arguments"))
     def shown_kwargs(self, schedule: Schedule) -> SafeString:
-        return json_html(Call(schedule.task_path, schedule.args, schedule.kwargs).kwargs)
+        return json_html(schedule.masked_call.kwargs)

@@ -16,7 +16,6 @@ from django.utils.translation import gettext_lazy as _
 from django_pgqueue import registry
 from django_pgqueue.core.counters import OTHERS, Counts
 from django_pgqueue.core.formatting import HOUR, format_count, format_duration, format_quantile
-from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.models.stats import TaskSummary, read_tasks
 from django_pgqueue.problems.detection import locked_tables, read_transaction
@@ -28,6 +27,7 @@ from .readonly import ReadOnlyAdmin
 DEFAULT_PERIOD = "day"
 DEFAULT_ORDER = "-attempts"
 SHOWN_TASKS = 200
+RARE = ("expired", "cancelled")  # columns that are left out if they are empty
 TREND_PARTS = {"hour": 20, "day": 24, "week": 28}  # each divides the period's time steps evenly
 
 
@@ -50,6 +50,7 @@ COLUMNS = {
     "failure_rate": Column(_("Failure rate"), lambda counts: counts.failure_rate, _format_rate),
     "failed": Column(_("Failed jobs"), lambda counts: counts.failed, format_count),
     "expired": Column(_("Expired"), lambda counts: counts.expired, format_count),
+    "cancelled": Column(_("Cancelled"), lambda counts: counts.cancelled, format_count),
     "wait_median": Column(_("Median wait"), lambda counts: counts.waited.quantile(0.5), format_quantile),
     "wait_p95": Column(_("p95 wait"), lambda counts: counts.waited.quantile(0.95), format_quantile),
     "run_median": Column(_("Median run"), lambda counts: counts.ran.quantile(0.5), format_quantile),
@@ -67,12 +68,9 @@ class Heading(NamedTuple):
 
 
 class Cell(NamedTuple):
-    """A number, and the *query* of the job list that shows its jobs."""
-
     name: str
     label: Any
     text: str
-    query: str
     is_zero: bool
 
 
@@ -80,6 +78,7 @@ class TaskRow(NamedTuple):
     name: str
     path: str
     query: str
+    has_failed: bool
     cells: list[Cell]
     trend: SafeString
 
@@ -101,14 +100,14 @@ def view(model_admin: ReadOnlyAdmin, request: HttpRequest) -> HttpResponse:
         if not is_lock_conflict(error):
             raise
         tasks, context["problem"] = [], locked_tables(model_admin.database)
-    columns = [name for name in COLUMNS if name != "expired" or any(task.counts.expired for task in tasks)]
+    columns = [name for name in COLUMNS if name not in RARE or any(getattr(task.counts, name) for task in tasks)]
     context |= {
         "periods": [
             (TimeFilter.periods[name].label, urlencode({"since": name, "o": order}), name == since)
             for name in TREND_PARTS
         ],
         "headings": [_heading(name, since, order) for name in ("task", *columns)],
-        "tasks": [_row(task, columns, since) for task in _sorted(tasks, order)[:SHOWN_TASKS]],
+        "tasks": [_row(task, columns) for task in _sorted(tasks, order)[:SHOWN_TASKS]],
         "is_truncated": len(tasks) > SHOWN_TASKS,
     }
     return TemplateResponse(request, "admin/django_pgqueue/job/task_stats.html", context)
@@ -131,18 +130,16 @@ def _sorted(tasks: list[TaskSummary], order: str) -> list[TaskSummary]:
     return sorted(tasks, key=lambda task: COLUMNS[name].value(task.counts) or 0, reverse=is_descending)
 
 
-def _row(task: TaskSummary, columns: list[str], since: str) -> TaskRow:
-    def query(**filters: str) -> str:
-        return "" if task.task_path == OTHERS else urlencode({"task": task.task_path, **filters})
-
-    queries = {"failed": query(status=Status.FAILED, since=since), "expired": query(status="expired")}
+def _row(task: TaskSummary, columns: list[str]) -> TaskRow:
     cells = []
     for name in columns:
         column = COLUMNS[name]
         value = column.value(task.counts)
         text = "\N{EN DASH}" if value is None else column.format(value)
-        cells.append(Cell(name, column.label, text, queries.get(name, "") if value else "", is_zero=not value))
-    return TaskRow(registry.name_of(task.task_path), task.task_path, query(), cells, _trend(task.trend))
+        cells.append(Cell(name, column.label, text, is_zero=not value))
+    query = "" if task.task_path == OTHERS else urlencode({"task": task.task_path})
+    name = registry.name_of(task.task_path)
+    return TaskRow(name, task.task_path, query, task.counts.failed > 0, cells, _trend(task.trend))
 
 
 def _trend(parts: list[Counts]) -> SafeString:

@@ -4,7 +4,6 @@ from collections import defaultdict
 from typing import Any, NamedTuple
 
 from django.urls import reverse
-from django.utils.html import format_html
 from django.utils.safestring import SafeString
 from django.utils.translation import gettext
 
@@ -14,6 +13,8 @@ from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.core.states import Status
 from django_pgqueue.functions import ClockTimestamp
 from django_pgqueue.models import Job, Worker
+
+from .display import badge
 
 READ_JOBS = 2_000
 
@@ -28,7 +29,7 @@ class State(NamedTuple):
 
     @property
     def badge(self) -> SafeString:
-        return format_html('<span class="pgqueue-state {}">{}</span>', self.style, self.label)
+        return badge(self.style, self.label)
 
 
 class RunningJob(NamedTuple):
@@ -43,6 +44,8 @@ def state_of(worker: Worker, *, has_jobs: bool) -> State:
         case "unresponsive":
             label = gettext("no heartbeat for %(time)s") % {"time": format_duration(worker.silence.total_seconds())}
             return State(label, "failed", gettext("The worker was killed, or cannot reach the database."))
+        case "between_runs":
+            return State(gettext("between runs"), "scheduled", gettext("The worker is started again periodically."))
         case "draining":
             return State(gettext("draining"), "held", gettext("The worker is finishing its jobs and claims no more."))
         case "drained":

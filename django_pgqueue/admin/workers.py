@@ -150,8 +150,8 @@ class WorkerAdmin(ReadOnlyAdmin):
         return self._state_of(worker).badge
 
     @admin.display(description=_("alive"), boolean=True)
-    def is_alive(self, worker: Any) -> bool:
-        return worker.is_alive
+    def is_alive(self, worker: Any) -> bool | None:
+        return None if worker.state(has_jobs=False) == "between_runs" else worker.is_alive
 
     @admin.display(description=_("started at"), ordering="started_at")
     def started(self, worker: Worker) -> str:

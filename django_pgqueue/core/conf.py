@@ -66,6 +66,7 @@ class Options:
     - *max_json_bytes*: the size limit of a job's arguments, and of its result, as JSON.
     - *middleware*: the dotted paths of the middleware classes, outermost first. They are not imported here.
     - *capture_log_lines*: how many of a task's last log lines are stored with a failed attempt.
+    - *unmasked_names*: names of arguments and keys that look sensitive, but are shown. See `unmasked_names`.
     """
 
     database: str | None = None
@@ -83,6 +84,7 @@ class Options:
     max_json_bytes: int = parsing.MEGABYTE
     middleware: tuple[str, ...] = ()
     capture_log_lines: int = 0
+    unmasked_names: tuple[str, ...] = ()
 
     @classmethod
     def parse(cls, alias: str, options: Mapping[str, Any]) -> "Options":
@@ -174,9 +176,10 @@ def _parse_option(name: str, value: Any) -> Any:
             return parsing.parse_boolean(value, label)
         case "MAX_JSON_BYTES":
             return parsing.parse_size(value, label, minimum=1_024, maximum=64 * parsing.MEGABYTE)
-        case "MIDDLEWARE":
-            if not isinstance(value, list | tuple) or not all(isinstance(path, str) for path in value):
-                raise ValueError(f"'MIDDLEWARE' must be a list of dotted paths, not {value!r:.80}.")
+        case "MIDDLEWARE" | "UNMASKED_NAMES":
+            if not isinstance(value, list | tuple) or not all(isinstance(item, str) for item in value):
+                items = "dotted paths" if name == "MIDDLEWARE" else "names"
+                raise ValueError(f"{label} must be a list of {items}, not {value!r:.80}.")
             return tuple(value)
         case "CAPTURE_LOG_LINES":
             return parsing.parse_integer(value, label, maximum=MAX_CAPTURED_LOG_LINES)
@@ -234,7 +237,9 @@ def _parse_backoff(value: Any) -> Backoff | None:
         except Exception as error:  # importing a module can raise anything
             raise ValueError(f"'BACKOFF' names {value!r}, which cannot be imported: {error}.") from error
     if rule is not None and not is_backoff(rule):
-        raise ValueError(f"'BACKOFF' must be a duration, a synchronous callable or its dotted path, not {value!r}.")
+        raise ValueError(
+            f"'BACKOFF' must be a duration, a list of them, a synchronous callable or its dotted path, not {value!r}."
+        )
     return parsing.parse_duration(rule, maximum=math.inf) if isinstance(rule, str) else rule
 
 
@@ -261,7 +266,9 @@ def is_job_key(value: object) -> bool:
 
 def is_broker_name(value: object) -> bool:
     """Return whether *value* is a valid name for an exchange, a topic or a header."""
-    return isinstance(value, str) and storable_text(value) == value and len(value.encode()) <= MAX_BROKER_NAME_BYTES
+    if not isinstance(value, str) or len(value) > MAX_BROKER_NAME_BYTES:  # before a huge value is copied
+        return False
+    return storable_text(value) == value and len(value.encode()) <= MAX_BROKER_NAME_BYTES
 
 
 def cacheops_profiles() -> tuple[dict[str, Any], dict[str, Any]]:
@@ -292,6 +299,11 @@ def shared_notify_mode() -> Notify:
     two-phase commit.
     """
     return "never" if any(str(value).strip().lower() == "never" for value in option_values("NOTIFY")) else "asleep"
+
+
+def unmasked_names() -> list[str]:
+    """Return the UNMASKED_NAMES of all backends, because one page shows the jobs of several."""
+    return [name for names in option_values("UNMASKED_NAMES") if isinstance(names, list | tuple) for name in names]
 
 
 def option_values(name: str) -> list[Any]:

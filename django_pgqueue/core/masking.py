@@ -2,11 +2,11 @@
 Hide secrets in the arguments, metadata and result of a job before they are shown to a person.
 
 A value is a secret if its name matches ``hidden_settings`` of the project's exception reporter filter, as in Django's
-error reports, or if the task names it in ``@sensitive_variables``. Stored data is never changed.
+error reports, or if the task names it in ``@sensitive_variables``. The option UNMASKED_NAMES exempts names from the
+former. Stored data is never changed.
 """
 
 import inspect
-import json
 from collections.abc import Callable, Iterator
 from functools import lru_cache
 from itertools import zip_longest
@@ -16,11 +16,12 @@ from django.utils.translation import gettext
 from django.views.debug import SafeExceptionReporterFilter, get_default_exception_reporter_filter
 from django.views.decorators import debug
 
+from .conf import unmasked_names
+from .secret_copies import MIN_CHARS, CopyFinder
 from .serialization import MAX_DEPTH
 
 MASK = "********"
 ALL = "__ALL__"  # Django's marker for @sensitive_variables() without names
-MIN_SCRUBBED_CHARS = 4  # shorter strings occur in any text by chance
 MAX_SCRUBBED_SECRETS = 1_000
 
 
@@ -32,6 +33,7 @@ class Masker:
         self._pattern = getattr(reporter_filter, "hidden_settings", SafeExceptionReporterFilter.hidden_settings)
         self._variables = sensitive_variables_of(function)
         self._secrets: set[str] = set()
+        self._finder: CopyFinder | None = None  # built on demand, because most jobs have no text to scrub
 
     def mask_argument(self, value: Any, *names: str) -> Any:
         """Mask an argument known by any of *names*: its keyword, and the parameter that receives it."""
@@ -51,21 +53,32 @@ class Masker:
         }
 
     def scrub(self, text: str) -> str:
-        """Return *text*, such as an error message, without the values that were masked so far."""
-        for secret in sorted(self._secrets, key=len, reverse=True):  # one secret may contain another
-            text = text.replace(secret, MASK)
-        return text
+        """Return *text*, such as an error message, without copies of the values that were masked so far."""
+        if not self._secrets or len(text) < MIN_CHARS:
+            return text
+        self._finder = self._finder or CopyFinder(self._secrets)
+        return self._finder.replace(text, MASK)
+
+    def scrub_strings(self, masked: Any) -> Any:
+        """Apply `scrub` to the strings in a value that `mask` has returned."""
+        if not self._secrets or masked is MASK:
+            return masked
+        if isinstance(masked, dict):
+            return {key: self.scrub_strings(item) for key, item in masked.items()}
+        if isinstance(masked, list):
+            return list(map(self.scrub_strings, masked))
+        return self.scrub(masked) if isinstance(masked, str) else masked
 
     def _is_sensitive(self, name: str) -> bool:
-        return name in self._variables or bool(self._pattern.search(name))
+        return name in self._variables or (bool(self._pattern.search(name)) and name not in unmasked_names())
 
     def _hide(self, value: Any) -> str:
+        self._finder = None
         for leaf in leaves(value):
             if len(self._secrets) >= MAX_SCRUBBED_SECRETS:
                 break
-            if leaf is not None and not isinstance(leaf, bool) and len(text := str(leaf)) >= MIN_SCRUBBED_CHARS:
-                # Messages often quote a value with repr() or as JSON.
-                self._secrets |= {text, repr(text)[1:-1], json.dumps(text)[1:-1]}
+            if leaf is not None and not isinstance(leaf, bool) and len(text := str(leaf)) >= MIN_CHARS:
+                self._secrets.add(text)
         return MASK
 
 
@@ -80,17 +93,21 @@ def unmask(edited: Any, shown: Any, stored: Any) -> Any:
 
     Raises ``ValueError`` if a mask has moved, because it is then unclear which value it stands for.
     """
-    if MASK not in leaves(edited):
-        return edited
-    if edited == shown and not isinstance(shown, dict | list):
+    if edited == shown and not isinstance(shown, dict | list) and _has_mask(shown):
         return stored
+    if not _has_mask(edited) or (shown == stored and _has_mask(stored)):  # the asterisks may be the user's own
+        return edited
     if isinstance(edited, dict) and isinstance(shown, dict):
         return {key: unmask(item, shown.get(key), stored.get(key)) for key, item in edited.items()}
     if isinstance(edited, list) and isinstance(shown, list) and len(edited) >= len(shown):
         pairs = list(zip_longest(edited, shown, stored))
-        if not any(item != old and item in shown and MASK in leaves(item) for item, old, _stored in pairs):
+        if not any(item != old and item in shown and _has_mask(item) for item, old, _stored in pairs):
             return [unmask(*each) for each in pairs]
     raise ValueError(gettext("A masked value cannot be moved. Leave it in its place, or type the value."))
+
+
+def _has_mask(value: Any) -> bool:
+    return any(isinstance(leaf, str) and MASK in leaf for leaf in leaves(value))
 
 
 def leaves(value: Any) -> Iterator[Any]:

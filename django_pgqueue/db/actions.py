@@ -362,6 +362,10 @@ STILL_EARLY_SQL = f"""
 SELECT count(*), 0 FROM django_pgqueue_job AS job WHERE id = ANY(%(ids)s::bigint[]) AND {_IS_EARLY_SQL}
 """
 
+STILL_DEAD_SQL = """
+SELECT count(*), 0 FROM django_pgqueue_job WHERE id = ANY(%(ids)s::bigint[]) AND status COLLATE "C" = 'failed'
+"""
+
 STILL_MOVABLE_SQL = f"""
 SELECT count(*), 0 FROM django_pgqueue_job WHERE id = ANY(%(ids)s::bigint[]) AND {_IS_MOVABLE_SQL}
 """
@@ -465,7 +469,7 @@ RUN_NOW = Action(RUN_NOW_SQL, (Status.PENDING, Status.BLOCKED), explain=partial(
 CANCEL = Action(cancel, LIVE)
 REQUEUE = Action(requeue, (Status.FAILED, Status.CANCELLED))
 RUN_AGAIN = Action(run_again, (Status.DONE,))
-DISCARD = Action(LOCK_DEAD_LETTERS_SQL, (Status.FAILED,), deletes=True)
+DISCARD = Action(LOCK_DEAD_LETTERS_SQL, (Status.FAILED,), deletes=True, explain=partial(_count, sql=STILL_DEAD_SQL))
 MOVE_STATUSES = WAITING
 
 

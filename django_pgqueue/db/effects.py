@@ -31,7 +31,14 @@ _IS_LAST_CLAIM = f"""(
 # An existing row is taken over only if it still has the token that the caller has *seen*.
 BEGIN_EFFECT_SQL = f"""
 INSERT INTO django_pgqueue_effect AS effect (key, status, token, job_id, claim_version, error, held_jobs, began_at)
-SELECT %(key)s, 'begun', %(token)s, %(job_id)s::bigint, %(claim_version)s::bigint, '', '[]', clock_timestamp()
+SELECT %(key)s, 'begun', %(token)s, %(job_id)s::bigint, %(claim_version)s::bigint, '',
+       -- A job that may expire is listed from the start, so that `expiry` holds it if the outcome is unknown.
+       COALESCE((
+           SELECT jsonb_build_array(id)
+             FROM django_pgqueue_job
+            WHERE %(needs_answer)s::bool AND id = %(job_id)s::bigint AND expires_at IS NOT NULL
+       ), '[]'),
+       clock_timestamp()
  WHERE {_IS_LAST_CLAIM}
     ON CONFLICT (key) DO UPDATE
           SET status = 'begun',
@@ -75,16 +82,20 @@ VALUES (%(key)s, %(status)s, %(token)s, %(job_id)s, %(claim_version)s, %(result)
 RETURNING held_jobs::text
 """
 
-# A job that an operator has since cancelled or unheld is no longer waiting for the effect.
-UNANSWERED_SQL = """
-SELECT effect.key, count(*)
-  FROM (
-        SELECT id, key, held_jobs FROM django_pgqueue_effect WHERE status <> 'happened' ORDER BY id LIMIT 1000
-       ) AS effect
- CROSS JOIN LATERAL jsonb_array_elements_text(effect.held_jobs) AS held(id)
-  JOIN django_pgqueue_job AS job ON job.id = held.id::bigint AND job.status COLLATE "C" = 'held'
- GROUP BY effect.id, effect.key
- ORDER BY effect.id
+# How many jobs an effect holds. A job that an operator has since cancelled or unheld is no longer waiting for it.
+HELD_COUNT_SQL = """
+SELECT count(*)
+  FROM django_pgqueue_job
+ WHERE id = ANY(ARRAY(SELECT jsonb_array_elements_text(django_pgqueue_effect.held_jobs)::bigint))
+   AND status COLLATE "C" = 'held'
+"""
+
+UNANSWERED_SQL = f"""
+SELECT key, jobs, id
+  FROM django_pgqueue_effect, LATERAL ({HELD_COUNT_SQL}) AS held(jobs)
+ WHERE status <> 'happened' AND held_jobs <> '[]' AND jobs > 0
+ ORDER BY id
+ LIMIT 1000
 """
 
 UNKNOWN_SQL = """
@@ -197,13 +208,15 @@ class Found(NamedTuple):
     is_in_progress: bool
 
 
-def begin(connection: Connection, execution: Execution, seen: str | None) -> bool:
+def begin(connection: Connection, execution: Execution, seen: str | None, *, needs_answer: bool = False) -> bool:
     """
     Record the start of an effect, and return whether it was recorded.
 
-    It is recorded if the key has no row, or if the row still has the token *seen*.
+    It is recorded if the key has no row, or if the row still has the token *seen*. If it *needs_answer*, an
+    operator must resolve an unknown outcome.
     """
-    return bool(fetch(connection, BEGIN_EFFECT_SQL, {**execution._parameters(), "seen": seen}))
+    parameters = {**execution._parameters(), "seen": seen, "needs_answer": needs_answer}
+    return bool(fetch(connection, BEGIN_EFFECT_SQL, parameters))
 
 
 def is_superseded(connection: Connection, execution: Execution) -> bool:
@@ -287,6 +300,7 @@ class Unanswered(NamedTuple):
 
     key: str
     jobs: int
+    id: int
 
 
 def unanswered(connection: Connection) -> list[Unanswered]:

@@ -1,12 +1,13 @@
 """
 A job as the call that it stands for, such as ``send_receipt(order_id=123)``, with its secrets masked.
 
-The admin, its search and history, and human-readable command output all read jobs through `Call`, so they hide the same
-values. Rows are untrusted: any JSON may be in any column, and the task may no longer exist.
+All text that came from a job passes through `Call.scrub` on its way to a page, a search, a problem or the text output
+of a command. Rows are untrusted: any JSON may be in any column, and the task may no longer exist.
 """
 
 import json
-from collections.abc import Callable, Iterator, Sequence
+import re
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import date, time
 from functools import lru_cache, partial
@@ -21,9 +22,12 @@ from django_pgqueue.core.masking import MASK, Masker, wrapped_functions
 from django_pgqueue.core.serialization import read_signature, restore_call, restore_value
 from django_pgqueue.core.text import escape_line
 
-CALL_COLUMNS = ("args", "kwargs", "arg_types", "metadata", "history")
+from .jobs import Job
+
+CALL_COLUMNS = ("args", "kwargs", "arg_types", "metadata", "initial_metadata", "history")
 PREVIEW_BYTES = 32_000  # lists and searches skip values that take more than this in storage
 MAX_CALL_CHARS = 2_000
+ERROR_CLASS = re.compile(r"[A-Z][A-Za-z]*(?=: )")  # at the start of a job's last error
 
 
 class _Unreadable:
@@ -59,8 +63,10 @@ class Call:
     The masked values of a job, from the parsed JSON of its columns.
 
     *args*, *kwargs*, *metadata* and *return_value* have the stored shape, with typed values restored. *arguments* lists
-    both kinds of arguments by name. Unless *is_complete*, some values were unreadable, and `scrub` may miss secrets.
-    *is_known* is whether this process has the task.
+    both kinds of arguments by name. *is_known* is whether this process has the task. Unless *is_complete*, some values
+    were too large to load.
+
+    Text may also quote the secrets of *earlier_calls*, from before an edit, and those of the *initial_metadata*.
     """
 
     def __init__(
@@ -72,8 +78,12 @@ class Call:
         metadata: Any = None,
         return_value: Any = None,
         return_types: Any = None,
+        initial_metadata: Any = None,
+        *,
+        earlier_calls: Iterable[tuple[Any, Any]] = (),
+        is_complete: bool = True,
     ) -> None:
-        self.is_complete = not any(value is UNREADABLE for value in (args, kwargs, metadata))
+        self.is_complete = is_complete
         function, takes_context = _find_function(task_path)
         self.is_known = function is not None
         if arg_types is not None:
@@ -82,11 +92,13 @@ class Call:
         self.name = registry.name_of(task_path)
         self.parameters = parameters_of(function, takes_context)
         self._masker = Masker(function)
-        self.args, self.kwargs = self._mask_args(args), self._mask_kwargs(kwargs)
-        if isinstance(metadata, dict):  # an extension's private keys may repeat secrets in a form of its own
-            metadata = {key: value for key, value in metadata.items() if not key.startswith("_")}
-        self.metadata = self._masker.mask(metadata)
-        self.return_value = self._masker.mask(restore_value(return_value, return_types))
+        for old_args, old_kwargs in earlier_calls:
+            self._mask_args(old_args)
+            self._mask_kwargs(old_kwargs)
+        self._mask_metadata(initial_metadata)
+        result = self._masker.mask(restore_value(return_value, return_types))
+        masked = [self._mask_args(args), self._mask_kwargs(kwargs), self._mask_metadata(metadata), result]
+        self.args, self.kwargs, self.metadata, self.return_value = self._masker.scrub_strings(masked)
 
     def __str__(self) -> str:
         return self.format(MAX_CALL_CHARS)
@@ -118,13 +130,19 @@ class Call:
         return _shorten(", ".join(texts), max_chars)
 
     def scrub(self, text: str) -> str:
-        """Return *text*, such as an error, a log or a key, without the values that this call masks."""
-        return self._masker.scrub(text)
+        """
+        Return *text*, such as an error, a log or a key, without copies of the values that this call masks.
 
-    def hide_too(self, args: Any, kwargs: Any) -> None:
-        """Make `scrub` also remove the secrets of another call of the same task."""
-        self._mask_args(args)
-        self._mask_kwargs(kwargs)
+        If the call isn't complete, its secrets are unknown, so nothing is left but the class of an error.
+        """
+        if self.is_complete or not text:
+            return self._masker.scrub(text)
+        return error_class[0] if (error_class := ERROR_CLASS.match(text)) else MASK
+
+    def _mask_metadata(self, metadata: Any) -> Any:
+        if isinstance(metadata, dict):  # an extension's private keys may repeat secrets in a form of its own
+            metadata = {key: value for key, value in metadata.items() if not key.startswith("_")}
+        return self._masker.mask(metadata)
 
     def _mask_args(self, args: Any) -> Any:
         if not isinstance(args, list):
@@ -142,14 +160,22 @@ class Call:
         }
 
 
-def call_of(job: Any) -> Call:
-    """Return the call of *job*, which may come from `with_json_text`. Runs no query."""
-    columns = ("args", "kwargs", "arg_types", "metadata", "return_value", "return_types")
-    call = Call(job.task_path, *(stored_json(job, column) for column in columns))
-    for entry in read_history(stored_json(job, "history")):
-        if entry.old_call:  # the errors of earlier attempts may quote the arguments before an edit
-            call.hide_too(*entry.old_call)
-    return call
+def call_of(job: Any, *, typed: bool = True) -> Call:
+    """Return the call of *job*, which may come from `with_json_text`. Unless *typed*, its values are plain JSON."""
+    columns = ("args", "kwargs", "metadata", "initial_metadata", "return_value", "return_types")
+    return Call(
+        job.task_path,
+        arg_types=stored_json(job, "arg_types") if typed else None,
+        **{column: stored_json(job, column) for column in columns},
+        earlier_calls=[entry.old_call for entry in read_history(stored_json(job, "history")) if entry.old_call],
+        is_complete=all(vars(job).get(f"{column}_text") != "" for column in CALL_COLUMNS),
+    )
+
+
+def calls_by_id(using: str | None, ids: Iterable[int], max_bytes: int | None = None) -> dict[int, Call]:
+    """Return the calls of those of the jobs *ids* that exist."""
+    jobs = Job.objects.using(using).filter(pk__in=list(ids)).only("task_path")
+    return {job.pk: call_of(job) for job in with_json_text(jobs, max_bytes, CALL_COLUMNS)}
 
 
 def with_json_text(

@@ -1,14 +1,26 @@
 """The record of external effects. `once` writes these rows, and `db.effects` describes their states."""
 
-from django.db import models
+import json
+from collections.abc import Iterable
+from datetime import timedelta
+from itertools import chain
+from typing import Any, NamedTuple
+
+from django.db import connections, models, transaction
 from django.db.models import Q
+from django.db.models.expressions import RawSQL
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import pgettext_lazy
 
 from django_pgqueue.core.conf import MAX_JOB_KEY_LENGTH
+from django_pgqueue.core.masking import MASK, mask
+from django_pgqueue.core.states import Status
+from django_pgqueue.db import effects
 from django_pgqueue.functions import ClockTimestamp
 
-from .databases import QueueQuerySet
+from .calls import calls_by_id
+from .databases import QueueQuerySet, database_of
+from .jobs import Job
 
 
 class EffectStatus(models.TextChoices):
@@ -18,6 +30,20 @@ class EffectStatus(models.TextChoices):
     UNKNOWN = "unknown", pgettext_lazy("effect status", "unknown")
     HAPPENED = "happened", pgettext_lazy("effect status", "happened")
     UNSTORED = "unstored", pgettext_lazy("effect status", "happened, result not stored")
+
+
+IS_OPEN = ~Q(status=EffectStatus.HAPPENED)
+HOLDS_JOBS = IS_OPEN & ~Q(held_jobs=[]) & Q(held_count__gt=0)  # requires `with_state`
+READ_HELD_JOBS = 5  # per effect, for their secrets
+
+
+class MaskedEffect(NamedTuple):
+    """The details of an effect without the secrets of its job. If it *is_orphaned*, that job is gone."""
+
+    key: str
+    error: str
+    result: str  # as indented JSON
+    is_orphaned: bool
 
 
 class Effect(models.Model):
@@ -37,6 +63,7 @@ class Effect(models.Model):
     ended_at = models.DateTimeField(_("ended at"), null=True, blank=True)
 
     objects = QueueQuerySet.as_manager()
+    masked: MaskedEffect  # set by `mask_effects`
 
     class Meta:
         db_table = "django_pgqueue_effect"
@@ -50,4 +77,56 @@ class Effect(models.Model):
         ]
 
     def __str__(self) -> str:
-        return self.key
+        return self.masked.key if hasattr(self, "masked") else self.key
+
+
+def with_state(rows: models.QuerySet) -> models.QuerySet:
+    """Annotate effects with *is_in_progress*, and with *held_count*, the number of jobs that they hold."""
+    running = Job.objects.filter(
+        pk=models.OuterRef("job_id"), claim_version=models.OuterRef("claim_version"), status=Status.RUNNING
+    )
+    standalone = Q(job_id=None, began_at__gt=ClockTimestamp() - timedelta(seconds=effects.STANDALONE_TIMEOUT_SECONDS))
+    return rows.annotate(
+        is_in_progress=Q(status=EffectStatus.BEGUN) & (models.Exists(running) | standalone),
+        held_count=RawSQL(effects.HELD_COUNT_SQL, [], output_field=models.IntegerField()),
+    )
+
+
+def holding_effect(job: Job) -> int | None:
+    """Return the ID of the effect for which *job* is held, if any."""
+    if job.status != Status.HELD:
+        return None
+    in_doubt = Effect.objects.using(job._state.db).filter(IS_OPEN).exclude(status=EffectStatus.UNSTORED)
+    return in_doubt.filter(held_jobs__contains=[job.pk]).order_by("-pk").values_list("pk", flat=True).first()
+
+
+def mask_effects(rows: Iterable[Effect], max_bytes: int | None = None) -> list[Effect]:
+    """Set *masked* on each effect, from the calls of its job and of those that it holds. See `with_json_text`."""
+    job_ids = {effect: [effect.job_id, *effect.held_jobs[:READ_HELD_JOBS]] for effect in rows}
+    using = next((effect._state.db for effect in job_ids), None)
+    calls = calls_by_id(using, filter(None, chain(*job_ids.values())), max_bytes)
+    for effect, ids in job_ids.items():
+        is_orphaned = effect.job_id is not None and effect.job_id not in calls
+        known = [calls[job_id] for job_id in ids if job_id in calls]
+        texts = [effect.key, effect.error, json.dumps(mask(effect.result), indent=2, ensure_ascii=False)]
+        for call in known:
+            texts = list(map(call.scrub, texts))
+        key, error, result = texts
+        if is_orphaned:  # a held job has used the same key, but may not know the secrets in the rest
+            key, error, result = key if known else MASK, error and MASK, MASK
+        effect.masked = MaskedEffect(key, error, result, is_orphaned)
+    return list(job_ids)
+
+
+def is_answerable(effect: Any, *, happened: bool = True) -> bool:
+    """Whether an operator can record this outcome for an *effect* from `with_state`."""
+    is_known = effect.status == EffectStatus.HAPPENED or (effect.status == EffectStatus.UNSTORED and not happened)
+    return not (is_known or effect.is_in_progress)
+
+
+def record_outcome(effect: Effect, seen: str, *, happened: bool, result: Any = None) -> bool:
+    """Record an operator's answer and unhold the effect's jobs, unless it no longer has the token *seen*."""
+    with transaction.atomic(using=(alias := database_of(effect))):
+        if happened:
+            return effects.answer_happened(connections[alias], effect.key, seen, result)
+        return effects.not_happened(connections[alias], effect.key, seen)

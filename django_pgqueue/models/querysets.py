@@ -9,6 +9,7 @@ from django.db import connections, models, transaction
 from django.db.models import OuterRef, Subquery
 from django.db.utils import IntegrityError, OperationalError
 
+from django_pgqueue import registry
 from django_pgqueue.compat import Task
 from django_pgqueue.core.conf import MAX_QUEUE_NAME_LENGTH, is_queue_name
 from django_pgqueue.core.edits import Edit
@@ -19,6 +20,7 @@ from django_pgqueue.db.base import execute, fetch, is_lock_conflict, sqlstate_of
 from django_pgqueue.db.batches import bounded_waits
 
 from .databases import M, QueueQuerySet, jobs_database, our_backends
+from .task_paths import task_paths
 
 BATCH_ROWS = 1_000  # how many jobs an action changes in one transaction
 
@@ -63,11 +65,35 @@ class JobQuerySet(QueueQuerySet[M]):
     history.
     """
 
+    _is_dry_run = False
+
+    def dry_run(self) -> Self:
+        """Return these jobs such that their actions change nothing, but report what they would change if not busy."""
+        jobs = self.all()
+        jobs._is_dry_run = True
+        return jobs
+
+    def _clone(self) -> Self:
+        jobs = super()._clone()  # type: ignore[misc]
+        jobs._is_dry_run = self._is_dry_run
+        return jobs
+
     def for_task(self, task: Task | str) -> Self:
-        """Return the jobs of *task*, which is a task or its dotted path."""
+        """
+        Return the jobs of *task*, which is a task, its dotted path, or the name of its function.
+
+        Raise ``ValueError`` for a name that no task or several tasks have.
+        """
         if not isinstance(task, Task | str):
             raise TypeError(f"for_task() takes a task or its dotted path, not {task!r:.80}.")
-        return self.filter(task_path=task if isinstance(task, str) else task.module_path)
+        path = task if isinstance(task, str) else task.module_path
+        if registry.name_of(path) == path:
+            found = sorted(each for each in task_paths() if registry.name_of(each) == path)
+            if len(found) != 1:
+                advice = f"Specify one of: {', '.join(found)}." if found else "Specify a dotted path."
+                raise ValueError(f"{'Several tasks are' if found else 'No task is'} called {path!r:.80}. {advice}")
+            [path] = found
+        return self.filter(task_path=path)
 
     def hold(self, each_batch: EachBatch | None = None, *, by: str = "") -> Changed:
         """Hold the pending and blocked jobs, so that they don't run until `unhold`."""
@@ -159,7 +185,7 @@ class JobQuerySet(QueueQuerySet[M]):
             for job in editor.preview(connections[using], ids)
             if job.keys.job_key is not None
         ]
-        return self._change(editor.action, each_batch, by, actions.superseded(keyed))
+        return self._change(editor.action, each_batch, by, self._left_out(keyed))
 
     def run_again(self, each_batch: EachBatch | None = None, *, by: str = "") -> Changed:
         """
@@ -186,7 +212,7 @@ class JobQuerySet(QueueQuerySet[M]):
 
         *older_than* is a duration, such as ``"7d"``. *statuses* may add ``failed`` and ``cancelled``; any other
         status raises ``ValueError``. Locked jobs are kept, and so are dead letters that block an order
-        (``on_failure="wait"``).
+        (``on_failure="wait"``) and jobs with a dependent job that isn't done.
         """
         statuses = statuses if isinstance(statuses, str) else [parse_status(each) for each in statuses]
         if isinstance(statuses, str) or not set(statuses) <= set(FINISHED):
@@ -200,8 +226,10 @@ class JobQuerySet(QueueQuerySet[M]):
         )
         deleted = 0
         for ids in self.using(using)._batches_of_ids(status__in=statuses, finished_at__lt=age):
-            with transaction.atomic(using=using, savepoint=False):
+            with transaction.atomic(using=using, savepoint=self._is_dry_run):
                 deleted += pruning.delete_finished(connections[using], ids, statuses, seconds, keep_blocking=True)
+                if self._is_dry_run:
+                    transaction.set_rollback(True, using=using)
         return deleted
 
     def _move_action(self, queue_name: str | None, priority: int | None) -> actions.Action:
@@ -236,7 +264,7 @@ class JobQuerySet(QueueQuerySet[M]):
             job.pk: start + seconds * index / len(jobs) for index, job in enumerate(jobs) if not job.lane_waits
         }
         action = actions.REQUEUE._replace(statement=partial(actions.requeue, due_times=due_times))
-        results = [_change_batch(action, using, ids, each_batch, by) for ids in _chunks([job.pk for job in jobs])]
+        results = [self._apply(action, ids, each_batch, by) for ids in _chunks([job.pk for job in jobs])]
         return _add(Changed(0, 0, 0, key_held), *results)
 
     def _requeue_order(self) -> tuple[list[Any], int]:
@@ -255,7 +283,14 @@ class JobQuerySet(QueueQuerySet[M]):
     def _superseded(self, action: actions.Action) -> set[int]:
         """Return the ids of the jobs for *action* whose call is replaced by a later job of this queryset."""
         keyed = self._filterable().filter(status__in=action.from_statuses, job_key__isnull=False).order_by()
-        return actions.superseded(keyed.values_list("pk", "task_path", "job_key", "if_exists"))
+        return self._left_out(keyed.values_list("pk", "task_path", "job_key", "if_exists"))
+
+    def _left_out(self, keyed: Iterable[tuple[int, str, str, str | None]]) -> set[int]:
+        if not self._is_dry_run:
+            return actions.superseded(keyed)
+        # No job takes its key in a dry run, so the others with that key aren't found to be held.
+        keys = {job_id: (task_path, job_key) for job_id, task_path, job_key, _ in keyed}
+        return keys.keys() - {key: job_id for job_id, key in keys.items()}.values()
 
     def _change(
         self, action: actions.Action, each_batch: EachBatch | None, by: str, superseded: Collection[int] = ()
@@ -265,11 +300,19 @@ class JobQuerySet(QueueQuerySet[M]):
         for batch in self.using(using)._batches_of_ids():
             ids = [job_id for job_id in batch if job_id not in superseded]
             left_out = Changed(0, 0, 0, key_held=len(batch) - len(ids))
-            total = _add(total, left_out, _change_batch(action, using, ids, each_batch, by))
+            total = _add(total, left_out, self._apply(action, ids, each_batch, by))
         return total
 
+    def _apply(self, action: actions.Action, ids: list[int], each_batch: EachBatch | None, by: str) -> Changed:
+        if not self._is_dry_run:
+            return _change_batch(action, self._write_alias, ids, each_batch, by)
+        changeable, key_held = action.count_unchanged(connections[self._write_alias], ids)
+        running = self._all().filter(pk__in=ids, status=Status.RUNNING).count() if action is actions.CANCEL else 0
+        return Changed(changeable, 0, len(ids) - changeable - key_held, key_held, running)
+
     def _all(self) -> Self:
-        return type(self)(self.model, using=self._write_alias)
+        jobs = type(self)(self.model, using=self._write_alias)
+        return jobs.dry_run() if self._is_dry_run else jobs
 
     def _filterable(self) -> Self:
         """Return these jobs on the database for writes. Django can't filter a slice, so its ids are read first."""

@@ -27,6 +27,7 @@ from django_pgqueue.db.enqueue import Inserted, NewJob, insert_job
 from django_pgqueue.functions import ClockTimestamp
 from django_pgqueue.schedules import MAX_EXPRESSION_LENGTH, Missed, Skipped, Timing, check_name, job_columns
 
+from .calls import Call
 from .managers import QueueQuerySet, database_of
 
 
@@ -150,6 +151,11 @@ class Schedule(models.Model):
     def job_options(self) -> dict[str, Any]:
         """The optional columns of the schedule's jobs."""
         return self.keys if isinstance(self.keys, dict) else {}
+
+    @property
+    def masked_call(self) -> Call:
+        """The call as people may see it. Its values are plain JSON."""
+        return Call(self.task_path, self.args, self.kwargs, metadata=self.job_options.get("metadata"))
 
     @property
     def known_progress(self) -> "ScheduleProgress | None":

@@ -6,28 +6,27 @@ search finds only what the job's page shows, and cannot confirm a secret. No ind
 """
 
 import re
-import sys
 from collections.abc import Iterator
 from datetime import date, time
-from functools import cache, lru_cache
 from itertools import islice
 from typing import Any
 
-from django.apps import apps
 from django.db import models
 from django.db.models import Q
-from django.db.models.expressions import RawSQL
-from django.db.models.lookups import IRegex
+from django.db.models.functions import Coalesce
+from django.db.models.lookups import EndsWith, Exact, IRegex
 from django.utils.text import smart_split
 
 from django_pgqueue import registry
-from django_pgqueue.compat import Task
 from django_pgqueue.core.errors import storable_text
 from django_pgqueue.core.masking import MASK, leaves
 from django_pgqueue.core.states import Status
 
 from .calls import CALL_COLUMNS, PREVIEW_BYTES, UNREADABLE, Call, call_of, with_json_text
-from .slices import SearchResult, slices
+from .jobs import JobAttempt
+from .slices import SearchResult, has_id, slices
+from .task_paths import _imported_task_paths as _imported_task_paths
+from .task_paths import task_paths as task_paths
 
 ID_PREFIX = "#"
 KEY_PREFIX = "key:"
@@ -35,6 +34,7 @@ GROUP_PREFIX = "lane:"
 MAX_SEARCH_CHARS = 1_000
 MAX_WORDS = 10
 BATCH_ROWS = 1_000
+UNKNOWN_FINGERPRINT = "unknown"  # of a job that has no attempts
 
 CALL = re.compile(r"([\w.]+)\((.*)\)")  # as the list shows a job
 NAMED = re.compile(r"([\w-]+)[:=](.+)")
@@ -50,6 +50,7 @@ class Search:
     - ``order_id:123`` or ``order_id=123`` is the value of that argument, nested key or metadata key.
 
     ``#123``, ``key:order-7``, ``lane:order:7`` and the name or path of a task, each on its own, select exactly that.
+    ``lane:#123`` selects the concurrency group of that job.
     """
 
     def __init__(self, text: str) -> None:
@@ -102,7 +103,7 @@ class Search:
         for piece in [Q()] if self.is_indexed else (each.ids for each in slices(jobs)):
             rows = jobs.filter(piece)
             exact = self.exact(rows)
-            yield with_ids(jobs, self.ids_in(rows, None)) if exact is None else exact
+            yield jobs.filter(has_id(self.ids_in(rows, None))) if exact is None else exact
 
     def _by_id(self, jobs: models.QuerySet) -> list[int]:
         return list(jobs.filter(pk=int(self.text)).values_list("pk", flat=True)) if is_id(self.text) else []
@@ -124,7 +125,7 @@ class Search:
             batch = candidates[start : start + BATCH_ROWS]
             found = {pk for pk, task_path in batch if task_path in self._paths}  # a path is never a secret
             if others := [pk for pk, _task_path in batch if pk not in found]:
-                loaded = with_json_text(with_ids(table, others), PREVIEW_BYTES, CALL_COLUMNS)
+                loaded = with_json_text(table.filter(has_id(others)), PREVIEW_BYTES, CALL_COLUMNS)
                 found.update(job.pk for job in loaded if self._matches(job))
             yield from sorted(found, reverse=True)
 
@@ -134,8 +135,7 @@ class Search:
             return True
         values = [call.args, call.kwargs, call.metadata]
         texts = [call.name, *(_as_text(leaf) for leaf in leaves(values) if _is_shown(leaf))]
-        if call.is_complete:
-            texts += [call.scrub(text) for text in (job.job_key, job.last_error) if text]
+        texts += [call.scrub(text) for text in (job.job_key, job.last_error) if text]
         return bool(self._words) and all(
             job.task_path in word.paths or word.matches(call, texts) for word in self._words
         )
@@ -170,37 +170,29 @@ class _Word:
         )
 
 
+def group_search(job: Any, call: Call) -> str:
+    """Return the search for the concurrency group of *job*. It doesn't name a group that is a secret."""
+    return f"{GROUP_PREFIX}{job.lane if call.scrub(job.lane) == job.lane else f'{ID_PREFIX}{job.pk}'}"
+
+
+def with_last_error(jobs: models.QuerySet, column: str, value: str) -> models.QuerySet:
+    """Filter *jobs* to those whose last failed attempt has *value* as its ``error_class`` or ``fingerprint``."""
+    last = JobAttempt.objects.filter(job=models.OuterRef("pk")).order_by("-claim_version").values(column)[:1]
+    without_attempts = UNKNOWN_FINGERPRINT if column == "fingerprint" else None
+    found = Coalesce(models.Subquery(last), models.Value(without_attempts), output_field=models.TextField())
+    is_short_name = column == "error_class" and "." not in value
+    return jobs.filter(EndsWith(found, f".{value}") if is_short_name else Exact(found, value))
+
+
 def is_id(text: str) -> bool:
     return text.isascii() and text.isdigit() and len(text) <= 19
 
 
-def with_ids(jobs: models.QuerySet, ids: list[int]) -> models.QuerySet:
-    """Filter *jobs* by *ids*. One array is much faster to send than a parameter for each ID."""
-    return jobs.filter(pk__in=RawSQL("SELECT unnest(%s::bigint[])", [f"{{{','.join(map(str, ids))}}}"]))
-
-
-def task_paths() -> frozenset[str]:
-    """Return the paths of the installed apps' tasks: in ``tasks`` modules, and in others that have been imported."""
-    _import_task_modules()
-    return _imported_task_paths(len(sys.modules))
-
-
-_import_task_modules = cache(registry.import_task_modules)
-
-
-@lru_cache(maxsize=1)
-def _imported_task_paths(_module_count: int) -> frozenset[str]:
-    prefixes = tuple(f"{config.name}." for config in apps.get_app_configs() if not config.name.startswith("django."))
-    modules = [module for name, module in list(sys.modules.items()) if f"{name}.".startswith(prefixes)]
-    values = [value for module in modules for value in list(getattr(module, "__dict__", {}).values())]
-    # isinstance() would evaluate lazy objects.
-    imported = {value.module_path for value in values if issubclass(type(value), Task)}
-    return frozenset({*imported, *registry.known_task_paths()})
-
-
 def _in_group(jobs: models.QuerySet, lane: str) -> models.QuerySet:
-    # The index on lane covers only these statuses.
-    rows = jobs.filter(lane=lane, status__in=(Status.PENDING, Status.BLOCKED, Status.RUNNING))
+    live = jobs.filter(status__in=(Status.PENDING, Status.BLOCKED, Status.RUNNING))  # as in the index on lane
+    if lane.startswith(ID_PREFIX) and is_id(lane[1:]):
+        return live.filter(lane=models.Subquery(jobs.model.objects.filter(pk=int(lane[1:])).values("lane")[:1]))
+    rows = live.filter(lane=lane)
     # A group may be named after a secret, such as the API key that its rate limit is for.
     sample = with_json_text(rows.only("task_path").order_by("lane"), columns=CALL_COLUMNS)[:1]
     return jobs.none() if any(call_of(job).scrub(lane) != lane for job in sample) else rows

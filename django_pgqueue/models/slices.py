@@ -5,11 +5,12 @@ On millions of jobs, a single statement would take seconds and hold back vacuum.
 newest first. A list reads only the first slice unless the user asks for a full search.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
 from django.core.exceptions import EmptyResultSet
 from django.db import connections, models
+from django.db.models.expressions import RawSQL
 
 SLICE_ROWS = 50_000
 
@@ -46,6 +47,11 @@ def search(rows: models.QuerySet, limit: int, *, everywhere: bool) -> SearchResu
         if not everywhere:
             return SearchResult(ids, is_partial=not piece.is_oldest)
     return SearchResult(ids)
+
+
+def has_id(ids: Iterable[int]) -> models.Q:
+    """Return a condition for *ids*. One array is much faster to send than a parameter for each ID."""
+    return models.Q(pk__in=RawSQL("SELECT unnest(%s::bigint[])", [f"{{{','.join(map(str, ids))}}}"]))
 
 
 def first_ids(rows: models.QuerySet, limit: int) -> list[int]:

@@ -34,7 +34,8 @@ class QueueStats(NamedTuple):
     limit. *due* jobs are ready to run; the oldest has waited for *oldest_seconds*. *blocked* jobs are due but held back
     by an order key or a limit; those *waiting_for_dependencies* are counted separately. *slots* is the total of all
     live workers that serve the queue and aren't drained. *done*, *retried*, *failed*,
-    *waited* and *ran* describe the attempts that finished in the period, in which *expired* jobs expired.
+    *waited* and *ran* describe the attempts that finished in the period, in which *expired* jobs expired and
+    *cancelled* jobs were cancelled by their task.
     """
 
     queue_name: str
@@ -54,6 +55,7 @@ class QueueStats(NamedTuple):
     blocked: int = 0
     waiting_for_dependencies: int = 0
     expired: int = 0
+    cancelled: int = 0
 
 
 class TaskStats(NamedTuple):
@@ -67,6 +69,7 @@ class TaskStats(NamedTuple):
     waited: Histogram
     ran: Histogram
     expired: int = 0
+    cancelled: int = 0
 
 
 class TimeStats(NamedTuple):
@@ -79,6 +82,7 @@ class TimeStats(NamedTuple):
     waited: Histogram
     ran: Histogram
     expired: int = 0
+    cancelled: int = 0
 
 
 class TaskSummary(NamedTuple):
@@ -247,10 +251,11 @@ def _queues(connection: Connection, finished: dict[str, Counts], queue_names: It
                 capped(now[name].blocked, COUNT_LIMIT) if name in now else 0,
                 capped(now[name].waiting_for_dependencies, COUNT_LIMIT) if name in now else 0,
                 expired,
+                cancelled,
             )
         )
         for name, service in served.items()
-        for *attempts, expired in [_values(finished.get(name) or Counts())]
+        for *attempts, expired, cancelled in [_values(finished.get(name) or Counts())]
     ]
 
 
@@ -265,4 +270,4 @@ def _current_values(queue: QueueNow | None) -> tuple[Any, ...]:
 
 
 def _values(counts: Counts) -> tuple[Any, ...]:
-    return counts.done, counts.retried, counts.failed, counts.waited, counts.ran, counts.expired
+    return counts.done, counts.retried, counts.failed, counts.waited, counts.ran, counts.expired, counts.cancelled

@@ -12,10 +12,11 @@ from django_pgqueue.db.limits import blocked_jobs
 from django_pgqueue.models import DeferredCall, Job
 from django_pgqueue.models.calls import call_of
 from django_pgqueue.models.dependencies import dependency_counts, waits_for_dependencies
+from django_pgqueue.models.effects import holding_effect
 
 
 class Message(NamedTuple):
-    """A ``str.format()`` *template* and its *values*. The admin turns the ``job`` value, an ID, into a link."""
+    """A ``str.format()`` *template* and its *values*. The admin links the IDs in ``job`` and ``effect``."""
 
     template: str
     values: dict[str, Any]
@@ -25,8 +26,10 @@ class Message(NamedTuple):
 
 
 def wait_reason(job: Job) -> Message | None:
-    """Return why *job* is blocked, or ``None`` if it is not."""
-    if job.status == Status.BLOCKED and waits_for_dependencies(job):
+    """Return why *job* is blocked, or is held for an effect. Otherwise, return ``None``."""
+    if effect_id := holding_effect(job):
+        return Message(gettext("Held until the outcome of effect {effect} is recorded."), {"effect": effect_id})
+    if job.status == Status.BLOCKED and job.lane is None and waits_for_dependencies(job):
         return _dependency_progress(job)
     if job.status != Status.BLOCKED or job.lane is None:
         return None

@@ -349,11 +349,11 @@ def test_select_across_covers_all_slices_beyond_the_list(admin, monkeypatch, que
 
     with CaptureQueriesContext(connection) as statements:
         confirmation = run_action(admin, "requeue", Job(pk=1), query=query, select_across="1")
-    counts = [sql for sql in map(sql_of, statements) if "count(*)" in sql and '"status" IN (' in sql]
+    counts = [sql for sql in map(sql_of, statements) if "SELECT ARRAY(" in sql and '"status" IN (' in sql]
     response = run_action(admin, "requeue", Job(pk=1), query=query, select_across="1", confirmed="yes")
 
     assert (confirmation.context["matching"], confirmation.context["changing"]) == (6, 6)
-    assert len(counts) == (0 if query == "?status=failed" else 4)  # a range of an index is counted at once
+    assert len(counts) == (1 if query == "?status=failed" else 4)  # a range of an index is counted at once
     assert messages_of(response) == [("success", "6 jobs were requeued.")]
     assert [entry[0] for entry in history()] == rare
 

@@ -50,8 +50,9 @@ def test_tabs_count_jobs_by_status(admin):
     }
 
 
-def test_blocked_tab_appears_only_if_nonempty_or_selected(admin):
-    assert "blocked" not in tabs_of(admin.get(LIST + "?queue=default"))
+def test_blocked_tab_is_left_out_only_if_known_to_be_empty(admin):
+    assert "blocked" not in tabs_of(admin.get(LIST))
+    assert "blocked" in tabs_of(admin.get(LIST + "?queue=default"))
     assert "blocked" in tabs_of(admin.get(LIST + "?status=blocked"))
     make_job("blocked")
     assert tabs_of(admin.get(LIST))["blocked"] == "1"

@@ -2,13 +2,15 @@
 
 import pytest
 from django.contrib.admin.models import LogEntry
+from django.core.management import CommandError
 from django.db import connection
 from django.urls import reverse
 
 from django_pgqueue import once
 from django_pgqueue.db.effects import Execution, begin
-from django_pgqueue.models import Effect
+from django_pgqueue.models import Effect, Job
 from tests.api.test_effects import Gateway, run_attempt, run_next_attempt
+from tests.support import admin_pages
 from tests.support.admin_pages import messages_of, text_of
 from tests.support.helpers import row
 
@@ -115,3 +117,55 @@ def test_effect_content_is_escaped(admin):
 
     for page in (LIST, page_of("<script>alert(1)</script>")):
         assert "<script>alert" not in admin.get(page).content.decode()
+
+
+def test_held_job_links_to_its_effect_instead_of_offering_to_unhold(admin, pgqueue):
+    job = Job.objects.get(pk=held_job(Gateway(TimeoutError())))
+    effect = Effect.objects.get()
+
+    page = text_of(admin.get(admin_pages.page_of(job)))
+
+    assert f'outcome of effect <a href="{page_of()}">{effect.pk}</a> is recorded' in page
+    assert "unhold" not in admin_pages.page_actions(admin, job)
+    assert f"outcome of effect {effect.pk} is recorded" in pgqueue("show", job.pk)
+
+
+@pytest.fixture
+def in_doubt():
+    """Three effects that each hold a job, and one whose job was cancelled since."""
+    jobs = [admin_pages.make_job(status) for status in ("held", "held", "held", "cancelled")]
+    return [
+        Effect.objects.create(key=f"k{job.pk}", token=f"t{job.pk}", status="unknown", job_id=job.pk, held_jobs=[job.pk])
+        for job in jobs
+    ]
+
+
+def test_effects_that_hold_jobs_are_answered_together(admin, in_doubt):
+    holding, data = f"{LIST}?holding=1", {"action": "answer_selected", "_selected_action": [0], "select_across": "1"}
+    assert admin_pages.shown_ids(admin.get(holding)) == [effect.pk for effect in in_doubt[2::-1]]
+    seen = admin.post(holding, data | {"index": 0}).context["form"]["seen"].value()
+    Effect.objects.filter(pk=in_doubt[0].pk).update(token="restarted")
+
+    response = admin.post(holding, data | {"seen": seen, "answer": "happened", "result": "7"}, follow=True)
+
+    assert [text[:28] for _, text in messages_of(response)] == [
+        "2 outcomes were recorded.",
+        "1 effect was skipped because",
+    ]
+    assert list(Effect.objects.order_by("pk").values_list("result", flat=True)) == [None, 7, 7, None]
+    assert (Job.objects.filter(status="pending").count(), LogEntry.objects.count()) == (2, 2)
+
+
+def test_effects_are_answered_from_the_shell(pgqueue, in_doubt):
+    first = in_doubt[0]
+    assert len(pgqueue("effects", "--holding").splitlines()) == 4
+    assert pgqueue("effects", "--holding", "--not-happened", "--dry-run").endswith("nothing was changed: 3 recorded\n")
+    with pytest.raises(CommandError, match="Specify effect IDs"):
+        pgqueue("effects", "--happened")
+
+    assert pgqueue("effects", first.pk, "--happened", "--result", '"ch_1"') == "1 recorded\n"
+    assert pgqueue("effects", first.pk, "--not-happened", code=1).startswith("0 recorded, 1 skipped")
+    assert pgqueue("effects", "--holding", "--not-happened") == "2 recorded\n"
+
+    assert (once(first.key, print), Effect.objects.count()) == ("ch_1", 2)
+    assert Job.objects.filter(status="pending").count() == 3

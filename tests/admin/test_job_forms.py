@@ -1,8 +1,9 @@
 """The actions that run, repeat, move, edit and gently requeue jobs, and the forms that they show."""
 
 import json
-from datetime import date, timedelta
+from datetime import UTC, date, datetime, timedelta
 from decimal import Decimal
+from zoneinfo import ZoneInfo
 
 import pytest
 from django.utils import timezone
@@ -245,3 +246,32 @@ def test_dependencies_are_linked_in_both_directions(viewer):
     assert shown_ids(viewer.get(LIST, {"depends_on": "x"})) == []
     assert "Requeue failed dependencies" not in page
     assert viewer.post(f"{LIST}{job.pk}/requeue_dependencies/").status_code == 403
+
+
+@pytest.mark.parametrize(
+    ("zone", "typed", "stored"),
+    [
+        (UTC, "2026-07-02 09:00", "2026-07-02T09:00:00+00:00"),
+        (ZoneInfo("Europe/Berlin"), "2026-07-02 09:00", "2026-07-02T09:00:00+02:00"),
+        (ZoneInfo("Europe/Berlin"), "2026-07-02T09:00+01:00", "2026-07-02T10:00:00+02:00"),
+        (None, "2026-07-02 09:00", "2026-07-02T09:00:00"),
+    ],
+)
+@pytest.mark.django_db
+def test_edited_datetime_keeps_its_zone(zone, typed, stored):
+    result = admin_tasks.book.enqueue(datetime(2026, 1, 1, tzinfo=zone), 1)
+    Job.objects.cancel()
+
+    Job.objects.edit_and_requeue({"day": typed})
+
+    day = admin_tasks.book.get_result(result.id).args[0]
+    assert (day.isoformat(), day.tzinfo) == (stored, zone)
+
+
+def test_copy_of_a_secret_is_kept_unless_it_is_retyped():
+    shown, stored = [f"?key={MASK}", 1], ["?key=hunter2", 1]
+
+    assert unmask([f"?key={MASK}", 2], shown, stored) == ["?key=hunter2", 2]
+    assert unmask([f"{MASK}!"], [f"{MASK}?"], [f"{MASK}?"]) == [f"{MASK}!"]
+    with pytest.raises(ValueError, match="masked value"):
+        unmask([f"?id={MASK}", 1], shown, stored)

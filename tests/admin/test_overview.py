@@ -65,8 +65,18 @@ def test_queue_table_shows_statistics(admin):
 
     rows = {row[0]: row[1:] for row in rows_of(text_of(admin.get(OVERVIEW)), "pgqueue-cards pgqueue-queues")}
 
-    assert rows["email"] == ["1", "12 min", "0", "1 of 4", "0", "0", "active Pause"]
-    assert rows["slow"] == ["0", "\N{EN DASH}", "0", "0 of 0", "0", "0", "no workers Pause"]
+    assert rows["email"] == ["1", "12 min", "0", "0", "1 of 4", "0", "0", "0", "active Pause"]
+    assert rows["slow"] == ["0", "\N{EN DASH}", "0", "0", "0 of 0", "0", "0", "0", "no workers Pause"]
+
+
+def test_worker_between_runs_is_no_error(admin):
+    make_worker(serves={"named": ["email"], "excluded": []}, run_interval=300, stopped_at=timezone.now())
+
+    page = text_of(admin.get(OVERVIEW))
+
+    states = {row[0]: row[-1] for row in rows_of(page, "pgqueue-cards pgqueue-queues")}
+    assert (states["email"], states["slow"]) == ("between runs Pause", "no workers Pause")
+    assert rows_of(page, "pgqueue-cards pgqueue-workers")[1][1] == "between runs"
 
 
 def test_worker_table_shows_running_jobs_and_lost_workers(admin):
@@ -264,7 +274,7 @@ def test_key_numbers_sum_the_queues(admin):
     assert numbers_of(page) == [
         "Due 2 oldest: 3 min",
         "Running 1 4 slots",
-        "Blocked 0",
+        "Limited 0",
         "Done, 1 h 1,200 20 per min",
         "Failed, 1 h 2 7 retried, 3 expired",
         "Dead letters 1 last: 5 h ago",

@@ -1,11 +1,14 @@
 """The admin for schedules: display, actions, permissions and form validation."""
 
-from datetime import timedelta
+from datetime import datetime, timedelta
+from decimal import Decimal
+from zoneinfo import ZoneInfo
 
 import pytest
 
 from django_pgqueue.models import Job, Schedule, ScheduleProgress
 from tests.support.admin_pages import history, messages_of, text_of
+from tests.support.app import admin_tasks
 from tests.support.helpers import here
 from tests.support.schedules import make_schedule
 
@@ -251,7 +254,7 @@ def test_misleading_step_is_saved_with_a_warning(admin):
 def test_viewer_sees_no_inputs(make_staff):
     page = text_of(make_staff("view_schedule").get(page_of(make_schedule())))
 
-    assert "every minute" in page
+    assert "Every minute" in page
     assert 'name="every_seconds"' not in page
 
 
@@ -260,3 +263,42 @@ def test_secrets_in_arguments_are_masked(admin):
 
     assert "ada" in page
     assert "hunter2" not in page
+
+
+def submit(client, schedule, **changes):
+    """Save the form of *schedule* as a browser would."""
+    form = client.get(page_of(schedule)).context["adminform"].form
+    values = {field.name: field.value() for field in form if field.value() is not None and field.value() is not False}
+    response = client.post(page_of(schedule), values | changes)
+    assert response.status_code == 302, errors_of(response)
+    return Schedule.objects.values().get()
+
+
+@pytest.mark.parametrize(
+    ("changes", "columns"),
+    [
+        ({}, {}),
+        ({"expression": "0 7 * * *"}, {"expression": "0 7 * * *"}),
+        ({"queue_name": "slow", "priority": "-3"}, {"queue_name": "slow", "priority": -3}),
+        ({"queue_name": "", "priority": ""}, {"queue_name": "default", "priority": 0}),
+        (
+            {"args": '["2026-07-01 09:00", "********", 2.5]'},
+            {"args": ["2026-07-01T09:00:00+02:00", "hunter2", "2.5"]},
+        ),
+    ],
+)
+def test_edit_changes_nothing_else(admin, changes, columns):
+    options = {"priority": 50, "max_attempts": 1, "job_key": "k", "timeout": 9, "metadata": {"a": 1}}
+    task = admin_tasks.log_in.using(queue_name="email", **options)
+    args = [datetime(2026, 1, 1, tzinfo=ZoneInfo("Europe/Berlin")), "hunter2", Decimal("1.50")]
+    schedule = Schedule.for_task(task, "acme", "0 6 * * *", args=args)
+    schedule.save()
+    before = Schedule.objects.values().get()
+
+    after = submit(admin, schedule, **changes)
+
+    assert after == before | columns | ({"changed_at": after["changed_at"]} if changes else {})
+
+
+def test_unknown_queue_is_rejected(admin):
+    assert "nowhere" in errors_of(admin.post(f"{LIST}add/", FORM | {"queue_name": "nowhere"}))["queue_name"][0]

@@ -13,7 +13,7 @@ from django_pgqueue.admin import task_stats
 from django_pgqueue.core.counters import OTHERS, TaskCounters
 from django_pgqueue.models import Figures
 from tests.models.test_stats import append, fail
-from tests.support.admin_pages import LIST, rows_of, shown_ids, text_of
+from tests.support.admin_pages import LIST, make_job, rows_of, shown_ids, text_of
 from tests.support.helpers import second_connection, sql
 
 TASKS = f"{LIST}tasks/"
@@ -41,7 +41,7 @@ def test_a_row_has_counts_rates_and_percentiles(viewer):
     record("shop.tasks.export", [2.98] * 18 + [55, 58], [0.02] * 20, done=17, retried=2, failed=1, expired=4)
 
     assert table(viewer)["export"] == {
-        "Task": "export shop.tasks.export",
+        "Task": "export shop.tasks.export Dead letters",
         "Attempts": "20",
         "Failure rate": "15%",
         "Failed jobs": "1",
@@ -102,12 +102,13 @@ def test_the_period_selects_the_counters(viewer):
 def test_links_list_the_jobs_and_names_stay_text(viewer):
     path = "shop.tasks.<b>&send"
     recent, old = fail(2, task_path=path), fail(minutes_ago=90, task_path=path)
+    done = make_job("done", task_path=path)
     append(queue_name=OTHERS, task_path=OTHERS, failed=1)
 
     page = text_of(viewer.get(f"{TASKS}?since=hour"))
 
     links = map(unescape, re.findall(rf'href="({LIST}\?task=[^"]*)"', page))
-    assert [sorted(shown_ids(viewer.get(link))) for link in links] == [recent + old, recent]
+    assert [sorted(shown_ids(viewer.get(link))) for link in links] == [[*recent, *old, done.pk], recent + old]
     assert "<b>" not in page
 
 

@@ -11,8 +11,7 @@ pytestmark = [pytest.mark.browser, pytest.mark.django_db(transaction=True)]
 PAGES = "/admin/django_pgqueue/effect/"
 
 
-@pytest.mark.parametrize("color_scheme", ["light", "dark"])
-@pytest.mark.parametrize("width", [1440, 390])
+@pytest.mark.parametrize(("width", "color_scheme"), [(1440, "light"), (390, "dark")])
 def test_recording_outcome_resumes_job(visit, screenshot, width, color_scheme):
     gateway = Gateway(TimeoutError("The read operation timed out"))
     job_id, _ = run_attempt(lambda: once("charge:order-102", gateway.charge, unknown="hold")["id"])
@@ -21,7 +20,15 @@ def test_recording_outcome_resumes_job(visit, screenshot, width, color_scheme):
 
     page.goto(PAGES)
     assert violations(page) == []
+    assert page.evaluate("document.querySelector('#result_list').getBoundingClientRect().right <= innerWidth")
     screenshot(page, f"effects-{width}-{color_scheme}", 900)
+    page.locator(".action-select").check()
+    page.get_by_label("Action:").select_option("answer_selected")
+    page.locator("button[name=index]").click()
+    page.get_by_text("The answer applies to 1 effect.").wait_for()
+    assert violations(page) == []
+    screenshot(page, f"answer-{width}-{color_scheme}", 900)
+    page.get_by_role("button", name="No, take me back").click()
     page.get_by_role("link", name="charge:order-102").click()
     assert violations(page) == []
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")

@@ -33,7 +33,7 @@ def test_schedule_is_created_run_and_disabled(visit):
     expect(page.get_by_text("At 02:30 on Monday through Friday (Europe/Berlin)")).to_be_visible()
 
     page.get_by_role("link", name="tests.support.app.tasks.add").first.click()
-    expect(page.locator(".field-next_runs time")).to_have_count(10)
+    expect(page.locator(".pgqueue-runs time")).to_have_count(10)
     assert django.VERSION < (6, 1) or violations(page) == []
     page.get_by_role("button", name="Run now").click()
     expect(page.locator(".messagelist")).to_have_text(re.compile(r"enqueued job \d+"))

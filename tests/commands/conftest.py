@@ -4,7 +4,7 @@ from django.core.management import call_command
 
 @pytest.fixture
 def pgqueue(capsys):
-    """Call the command, check its exit *code* and return its output. ``pgqueue.errors`` has its standard error."""
+    """Call the command, check its exit *code*, if any, and return its output. ``errors`` has its standard error."""
 
     def call(*arguments, code=0, **options):
         capsys.readouterr()
@@ -14,7 +14,7 @@ def pgqueue(capsys):
         except SystemExit as exited:
             exit_code = exited.code
         output, call.errors = capsys.readouterr()
-        assert exit_code == code, output + call.errors
+        assert code in (None, exit_code), output + call.errors
         return output
 
     return call

@@ -224,7 +224,7 @@ def test_unconfigured_database_raises_command_error(settings, command):
         (["show", "999"], "There is no job 999"),
         (["list", "--backend", "nope"], "no backend 'nope'"),
         (["list", "--backend", "dummy"], "needs PgQueueBackend"),
-        (["list", "--status", "lost"], "'cancelled' or 'expired', not 'lost'"),
+        (["list", "--status", "lost"], "'dependencies' or 'expired', not 'lost'"),
     ],
 )
 def test_invalid_arguments_raise_command_error(pgqueue, arguments, message):

@@ -95,6 +95,7 @@ INVALID = [
     *[("RETENTION_SECONDS", value) for value in NOT_A_NUMBER if value is not None],
     *[("MAX_JSON_BYTES", value) for value in (0, "1000", "65M", "much", None)],
     *[("MIDDLEWARE", value) for value in ("shop.Tenant", [object], None)],
+    *[("UNMASKED_NAMES", value) for value in ("author_id", [1], None)],
     *[("CAPTURE_LOG_LINES", value) for value in (-1, 10_001, True)],
     *[("REUSE_CONNECTIONS", value) for value in ("maybe", 2, None)],
     *[("NOTIFY", value) for value in ("sometimes", None, True, False, 1, ["never"], {"never"})],
@@ -143,7 +144,7 @@ def test_unknown_option_error_lists_all_options(name):
         f"Unknown option {name!r}. "
         "The options are DATABASE, MAX_ATTEMPTS, BACKOFF, LEASE_SECONDS, POLL_SECONDS, RETENTION_SECONDS, NOTIFY, "
         "BROKER_URL, BROKER_PASSWORD, BROKER_EXCHANGE, MESSAGE_QUEUE, REUSE_CONNECTIONS, "
-        "MAX_JSON_BYTES, MIDDLEWARE, CAPTURE_LOG_LINES."
+        "MAX_JSON_BYTES, MIDDLEWARE, CAPTURE_LOG_LINES, UNMASKED_NAMES."
     ]
 
 

@@ -1,18 +1,23 @@
 """A job as a call: its format, and the secrets that it masks."""
 
+import html
+import json
 import re
+from base64 import b64encode, urlsafe_b64encode
 from datetime import date, timedelta
 from decimal import Decimal
+from urllib.parse import quote, quote_plus
 from uuid import UUID
 
 import pytest
 from django.views.debug import SafeExceptionReporterFilter, get_default_exception_reporter_filter
 
+from django_pgqueue.core.errors import truncate
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import Call, call_of, with_json_text
 from tests.support.admin_pages import make_job
 from tests.support.app import admin_tasks
-from tests.support.helpers import here
+from tests.support.helpers import backend, here
 
 
 def call(name, *args, **kwargs):
@@ -107,3 +112,50 @@ def test_large_values_are_not_loaded(django_assert_num_queries):
         made = call_of(with_json_text(Job.objects.all(), max_bytes=100).get())
 
     assert (str(made), made.is_complete) == ("add(…, b=1)", False)
+
+
+SECRET = "tiger lily+/9Q==ü<0123456789abcdefghij>"
+
+
+@pytest.mark.parametrize(
+    "encode",
+    [
+        *(quote, quote_plus, html.escape, json.dumps),
+        lambda text: quote(quote(text, safe="")),
+        lambda text: repr(text.encode()),
+        lambda text: text.encode().hex(),
+        *(lambda text, user=user: b64encode(f"{user}:{text}".encode()).decode() for user in ("", "a", "ab")),
+        lambda text: urlsafe_b64encode(text.encode()).decode(),
+        *(lambda text, size=size: text[:size] for size in (4, 11, 12, 20)),
+        lambda text: f"{text[:9]}...{text[-9:]} and more",
+        lambda text: f"{text[5:25]} and more",
+        lambda text: " ".join(truncate(f"{'.' * 20}{text}{'-' * 500}{text}{'.' * 37}", 100).split()),
+    ],
+)
+def test_encoded_and_truncated_secrets_are_removed(encode):
+    text = call("log_in", "ann", SECRET).scrub(f"no: {encode(SECRET)}")
+
+    left = re.sub(r"\[… .* …\]|and more|[.*]", " ", text.removeprefix("no: "))
+    assert "********" in text and not re.search(r"\S{6}", left), text
+
+
+def test_ends_of_a_huge_secret_are_removed():
+    secret = "".join(map(str, range(20_000)))
+
+    assert not re.search(r"\d{4}", call("log_in", "ann", secret).scrub(truncate(secret, 2_000)).partition("[")[0])
+    assert call("log_in", "ann", secret).scrub(f"({secret})") == "(********)"
+
+
+def test_text_that_only_resembles_a_secret_is_kept():
+    text = "tiger is not a lily, see https://example.org/"
+
+    assert call("log_in", "ann", SECRET, api_url="https://hooks.test/1").scrub(text) == text
+
+
+def test_project_lists_harmless_names(settings):
+    settings.TASKS = {"default": backend(UNMASKED_NAMES=["author_id", "capital", "card"])}
+
+    assert str(call("removed", [{"capital": 1}], author_id=7, author=8)) == (
+        "removed([{'capital': 1}], author_id=7, author=********)"
+    )
+    assert str(call("charge_card", 7, "4111")) == "charge_card(order_id=7, card=********)"

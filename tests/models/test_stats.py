@@ -252,7 +252,7 @@ def test_the_command_prints_the_same_as_tables_and_as_json(db, capsys):
     document = json.loads(capsys.readouterr().out)
 
     [email] = [line.split() for line in text.splitlines() if line.startswith("email")]
-    assert (email[1], email[8]) == ("2", "1,234")
+    assert (email[1], email[9]) == ("2", "1,234")
     [email] = [queue for queue in document["queues"] if queue["queue_name"] == "email"]
     assert (email["due"], email["done"], email["waited"]["p95"]) == (2, 1_234, None)
 

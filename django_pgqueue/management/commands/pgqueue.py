@@ -10,10 +10,23 @@ from django_pgqueue.core.text import escape_line
 from django_pgqueue.db.reconnect import describe, migrate_command
 
 from ..arguments import get_backend
-from ..subcommands import actions, doctor, enqueue, listing, paused_queues, prune, run, schedules, show, stats, workers
+from ..subcommands import (
+    actions,
+    doctor,
+    effects,
+    enqueue,
+    listing,
+    paused_queues,
+    prune,
+    run,
+    schedules,
+    show,
+    stats,
+    workers,
+)
 from ..subcommands.base import Invocation
 
-SUBCOMMANDS = (listing, show, run, enqueue, actions, prune, stats, doctor, schedules, paused_queues, workers)
+SUBCOMMANDS = (listing, show, run, enqueue, actions, prune, stats, doctor, schedules, effects, paused_queues, workers)
 
 
 class Command(BaseCommand):

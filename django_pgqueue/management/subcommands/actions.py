@@ -1,6 +1,7 @@
 """The subcommands that change jobs. Each calls a method of `JobQuerySet` and reports the counts."""
 
 import argparse
+import re
 from collections.abc import Sequence
 from functools import partial
 from typing import Any, NamedTuple
@@ -11,12 +12,13 @@ from django_pgqueue.core.parsing import parse_duration, parse_integer, parse_jso
 from django_pgqueue.core.states import Status
 from django_pgqueue.db import actions
 from django_pgqueue.models import Job
+from django_pgqueue.models.calls import calls_by_id
 from django_pgqueue.models.dependencies import failed_dependencies_of
 from django_pgqueue.models.querysets import Changed, JobQuerySet
 
 from ..arguments import Merge, add_option, check_queues, parsed_by
 from . import filters
-from .base import Invocation, add_operator, add_subcommand, job_id
+from .base import Invocation, add_dry_run, add_operator, add_subcommand, job_id
 
 
 class JobAction(NamedTuple):
@@ -56,6 +58,7 @@ JOB_ACTIONS = {
         "unblocked",
     ),
     "cancel": JobAction(actions.CANCEL.from_statuses, "cancel waiting jobs and interrupt running ones", "cancelled"),
+    "discard": JobAction(actions.DISCARD.from_statuses, "delete dead letters", "discarded"),
 }
 
 
@@ -74,6 +77,7 @@ def add_subcommands(subparsers: Any) -> None:
             "--all", action="store_true", help="all applicable jobs; required if no IDs or filters are given"
         )
         add_operator(parser)
+        add_dry_run(parser)
     _add_requeue_options(subparsers.choices["requeue"])
     _add_move_options(subparsers.choices["move"])
     _add_edit_options(subparsers.choices["edit"])
@@ -106,17 +110,24 @@ def change_jobs(name: str, command: Invocation) -> None:
     jobs = _selection(command, JOB_ACTIONS[name])
     missing = len(ids) - jobs.count() if ids else 0
     try:
-        changed, details = _apply(name, command, jobs)
+        changed, details = _apply(name, command, jobs.dry_run() if command.is_dry_run else jobs)
     except ValueError as error:
-        raise CommandError(str(error)) from error
+        raise CommandError(_without_secrets(command, str(error))) from error
     if command.options["json"]:
-        command.print_json({"verb": name, **changed._asdict(), **details})
+        command.print_json({"verb": name, **changed._asdict(), **details, **command.dry_run_json})
     else:
-        command.print(_summary(JOB_ACTIONS[name], changed, missing))
+        command.print(command.outcome(_summary(JOB_ACTIONS[name], changed, missing)))
         for original, copy in details.get("copies", {}).items():
             command.print(f"Job {original} is repeated as job {copy}.")
     if changed.changed < min(len(ids), command.options.get("limit") or len(ids)):
         raise SystemExit(1)
+
+
+def _without_secrets(command: Invocation, error: str) -> str:
+    """The error of an edit starts with the ID of a job, and may quote its arguments."""
+    for call in calls_by_id(command.backend.database, map(int, re.findall(r"^Job (\d+): ", error))).values():
+        error = call.scrub(error)
+    return error
 
 
 def _selection(command: Invocation, action: JobAction) -> JobQuerySet[Job]:

@@ -41,6 +41,18 @@ class Invocation:
         except (KeyError, OSError):  # a container may run under a user id that has no name
             return "unknown"
 
+    @property
+    def is_dry_run(self) -> bool:
+        return bool(self.options.get("dry_run"))
+
+    @property
+    def dry_run_json(self) -> dict[str, bool]:
+        return {"dry_run": True} if self.is_dry_run else {}
+
+    def outcome(self, text: str) -> str:
+        """Return the *text* that reports a change, marked if this is a dry run."""
+        return f"Dry run, nothing was changed: {text}" if self.is_dry_run else text
+
     def get_job(self, job_id: int, jobs: QuerySet[Job] | None = None) -> Job:
         """Return a job of the backend, or of *jobs*. Raises ``CommandError`` if there is none."""
         job = (self.jobs if jobs is None else jobs).filter(pk=job_id).first()
@@ -87,6 +99,10 @@ def add_subcommand(
 
 def add_operator(parser: CommandParser) -> None:
     parser.add_argument("--by", metavar="NAME", help="name of the operator (default: the current system user)")
+
+
+def add_dry_run(parser: CommandParser) -> None:
+    parser.add_argument("--dry-run", action="store_true", help="report what would be changed, and change nothing")
 
 
 def job_id(text: str) -> int:

@@ -1,5 +1,5 @@
 """
-The options that select jobs: ``--status``, ``--queue``, ``--task`` and ``--search``.
+The options that select jobs: ``--status``, ``--queue``, ``--task``, ``--search``, ``--error`` and ``--fingerprint``.
 
 The first three may be repeated or list several values, of which a job has to match one. An empty value matches no job
 or is refused, so that an unset variable never widens an action.
@@ -13,18 +13,23 @@ from django.db import connections
 from django.db.models import Q
 
 from django_pgqueue import registry
+from django_pgqueue.core.errors import storable_text
 from django_pgqueue.core.parsing import did_you_mean, nearest, parse_queue_names, parse_status
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.scan import scan_queues
 from django_pgqueue.models import Job
 from django_pgqueue.models.querysets import JobQuerySet
-from django_pgqueue.models.search import Search, task_paths, with_ids
+from django_pgqueue.models.search import Search, with_last_error
+from django_pgqueue.models.slices import has_id
+from django_pgqueue.models.statuses import STATES, in_any, index_ranges
+from django_pgqueue.models.task_paths import task_paths
 
 from ..arguments import as_list, parsed_by
 from .base import Invocation
 
-EXPIRED = "expired"  # selects the jobs that were cancelled for this reason
-STATUSES = (*Status.values, EXPIRED)
+EXPIRED = "expired"
+STATUSES = (*Status.values, *STATES)
+ERROR_COLUMNS = {"error": "error_class", "fingerprint": "fingerprint"}
 
 
 def add_filters(parser: CommandParser) -> None:
@@ -46,6 +51,8 @@ def add_filters(parser: CommandParser) -> None:
         metavar="TEXT",
         help="only jobs with this in their arguments, metadata, key or error, such as 123 or order_id:123",
     )
+    for name, text in (("error", "has this class, by dotted path or name"), ("fingerprint", "has this fingerprint")):
+        parser.add_argument(f"--{name}", type=parsed_by(_parse_search), help=f"only jobs whose last failure {text}")
 
 
 def _parse_search(text: str, name: str) -> str:
@@ -59,28 +66,33 @@ def _parse_statuses(text: str, name: str) -> list[str]:
 
 
 def has_filters(options: dict[str, Any]) -> bool:
-    return any(value for name in ("status", "queue", "task", "search") for value in as_list(options[name]))
+    return any(
+        value for name in ("status", "queue", "task", "search", *ERROR_COLUMNS) for value in as_list(options[name])
+    )
 
 
 def statuses(options: dict[str, Any]) -> list[str]:
     return list(dict.fromkeys(as_list(options["status"])))
 
 
-def has_status(status: str) -> Q:
+def has_status(status: str, using: str) -> Q:
     """Return the condition for one of STATUSES."""
-    return Q(status=Status.CANCELLED, cancel_reason=EXPIRED) if status == EXPIRED else Q(status=status)
+    return in_any(index_ranges(status, using)) if status in STATES else Q(status=status)
 
 
 def filtered(command: Invocation, jobs: JobQuerySet[Job]) -> JobQuerySet[Job]:
     """Return the *jobs* that match the options other than ``--search``. Print a note about unknown names."""
     if chosen := statuses(command.options):
-        jobs = jobs.filter(Q(*map(has_status, chosen), _connector=Q.OR))
+        jobs = jobs.filter(Q(*(has_status(status, jobs.db) for status in chosen), _connector=Q.OR))
     if values := as_list(command.options["queue"]):
         names = queue_names(command, values)
         _note_unknown_queues(command, names)
         jobs = jobs.filter(queue_name__in=names)
     if values := as_list(command.options["task"]):
         jobs = jobs.filter(task_path__in=[path for value in values for path in _task_paths(command, value)])
+    for name, column in ERROR_COLUMNS.items():
+        if (value := command.options[name]) is not None:
+            jobs = cast("JobQuerySet[Job]", with_last_error(jobs, column, storable_text(value)))
     return jobs
 
 
@@ -91,7 +103,7 @@ def searched(command: Invocation, jobs: JobQuerySet[Job], limit: int | None = No
 
 
 def among(jobs: JobQuerySet[Job], ids: list[int]) -> JobQuerySet[Job]:
-    return cast("JobQuerySet[Job]", with_ids(jobs, ids))
+    return jobs.filter(has_id(ids))
 
 
 def queue_names(command: Invocation, values: list[str]) -> list[str]:

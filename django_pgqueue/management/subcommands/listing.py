@@ -2,11 +2,14 @@
 
 from typing import Any
 
+from django.utils import timezone
+
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.parsing import parse_integer
-from django_pgqueue.core.states import STATUS_TIME_FIELDS, CancelReason, Status
+from django_pgqueue.core.states import STATUS_TIME_FIELDS, Status
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import CALL_COLUMNS, PREVIEW_BYTES, UNREADABLE, call_of, stored_json, with_json_text
+from django_pgqueue.models.statuses import shown_status
 
 from ..arguments import add_option, parsed_by
 from . import filters
@@ -76,8 +79,7 @@ def _line(job: Job) -> str:
     if job.status == Status.RUNNING and (progress := progress_text(job)):
         return f"{line}, {call.scrub(progress)}"
     if job.last_error and job.status != Status.DONE:
-        # Without the arguments, secrets in the error's message can't be recognized.
-        return f"{line}: {call.scrub(job.last_error) if call.is_complete else job.last_error.partition(':')[0]}"
+        return f"{line}: {call.scrub(job.last_error)}"
     return line
 
 
@@ -85,9 +87,7 @@ TIME_LABELS = {"available_at": "due", "claimed_at": "since", "finished_at": "at"
 
 
 def status_label(job: Job) -> str:
-    """Return the job's status, or "expired" if it was cancelled for that reason."""
-    is_expired = (job.status, job.cancel_reason) == (Status.CANCELLED, CancelReason.EXPIRED)
-    return "expired" if is_expired else str(job.status)
+    return shown_status(job, timezone.now())
 
 
 def status_time(job: Job) -> str:

@@ -9,7 +9,7 @@ from django_pgqueue.core.states import FINISHED, Status
 
 from ..arguments import parsed_by
 from . import filters
-from .base import Invocation, add_subcommand
+from .base import Invocation, add_dry_run, add_subcommand
 
 PRUNABLE = (*FINISHED, filters.EXPIRED)
 
@@ -17,6 +17,7 @@ PRUNABLE = (*FINISHED, filters.EXPIRED)
 def add_subcommands(subparsers: Any) -> None:
     parser = add_subcommand(subparsers, "prune", prune, "delete finished jobs", "The default status is done.")
     filters.add_filters(parser)
+    add_dry_run(parser)
     parser.add_argument(
         "--older-than",
         type=parsed_by(_parse_age),
@@ -39,9 +40,13 @@ def prune(command: Invocation) -> None:
     if live := [status for status in statuses if status not in PRUNABLE]:
         raise CommandError(f"Cannot prune {live[0]} jobs. --status must be one of: {', '.join(PRUNABLE)}.")
     jobs = filters.searched(command, filters.filtered(command, command.jobs))
+    jobs = jobs.dry_run() if command.is_dry_run else jobs
     rows = []
     for status in statuses:
         stored = Status.CANCELLED if status == filters.EXPIRED else status
-        deleted = jobs.filter(filters.has_status(status)).prune(command.options["older_than"], statuses=[stored])
-        rows.append({"text": f"{deleted} {status} job(s) deleted.", "deleted": deleted})
+        deleted = jobs.filter(filters.has_status(status, jobs.db)).prune(
+            command.options["older_than"], statuses=[stored]
+        )
+        text = command.outcome(f"{deleted} {status} job(s) deleted.")
+        rows.append({"text": text, "deleted": deleted, **command.dry_run_json})
     command.print_rows(rows)

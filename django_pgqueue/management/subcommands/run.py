@@ -102,7 +102,8 @@ def _debug(command: Invocation, report: Report, call: Call) -> None:
 def _print_result(command: Invocation, report: Report) -> None:
     job = command.get_job(command.options["id"], with_json_text(command.jobs))
     if job.status == Status.DONE and report.outcome is not None:
-        text = f"Job {job.pk} is done. It returned {format_value(call_of(job).return_value)}."
+        call = call_of(job)
+        text = f"Job {job.pk} is done. It returned {call.scrub(format_value(call.return_value))}."
     else:
         state = f"It is {status_label(job)}"
         if job.status in (Status.PENDING, Status.BLOCKED):

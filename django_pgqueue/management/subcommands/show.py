@@ -59,7 +59,7 @@ def show(command: Invocation) -> None:
     for lines in (
         *([call.scrub(str(message))] for message in messages),
         list(_dependency_lines(job)),
-        list(_history_lines(job)),
+        list(map(call.scrub, _history_lines(job))),
         *(_attempt_lines(attempt, call) for attempt in _attempts(job)),
     ):
         if lines:

@@ -19,7 +19,7 @@ from .base import Invocation, add_subcommand, table
 WATCH_SECONDS = 2.0
 CLEAR = "\x1b[H\x1b[J"  # move the cursor home and clear the screen
 
-COUNTS = ("done", "retried", "failed", "expired")
+COUNTS = ("done", "retried", "failed", "expired", "cancelled")
 NAME_COLUMNS = ("queue", "task")
 
 
@@ -71,9 +71,9 @@ def _queues(command: Invocation, hours: int) -> tuple[Any, str]:
     stats = command.backend.jobs.stats(hours)
     document = {name: [_as_object(row) for row in getattr(stats, name)] for name in ("queues", "tasks", "times")}
     attempt_columns = (*COUNTS, "waited", "ran")
-    queue_columns = ("queue", "due", "oldest", "blocked", "running", "slots", "dead", *attempt_columns)
+    queue_columns = ("queue", "due", "oldest", "limited", "dependencies", "running", "slots", "dead", *attempt_columns)
     parts = [
-        f"{stats.at:%Y-%m-%d %H:%M:%S %Z}; done, retried, failed and expired in {_period(hours)}.\n"
+        f"{stats.at:%Y-%m-%d %H:%M:%S %Z}; done, retried, failed, expired and cancelled in {_period(hours)}.\n"
         "The waited and ran columns are upper bounds for 95% of attempts.",
         table(queue_columns, map(_queue_cells, stats.queues), NAME_COLUMNS),
     ]
@@ -106,6 +106,7 @@ def _queue_cells(queue: QueueStats) -> list[str]:
         format_count(queue.due),
         oldest,
         format_count(queue.blocked),
+        format_count(queue.waiting_for_dependencies),
         format_count(queue.running),
         str(queue.slots),
         format_count(queue.dead_letters),

@@ -42,7 +42,10 @@ def manage_workers(command: Invocation) -> None:
         command.print_json(rows)
     elif rows:
         titles = ("name", "state", "running", "slots", "queues")
-        cells = ([str(row[title]) for title in titles] for row in rows)
+        cells = (
+            [str(row[title]).replace("_", " ") if title == "state" else str(row[title]) for title in titles]
+            for row in rows
+        )
         command.print(table(titles, cells, ("name", "state", "queues")), multiline=True)
     else:
         command.print("No worker is running.")

@@ -10,6 +10,7 @@ import logging
 from collections.abc import Collection, Sequence
 from dataclasses import replace
 from operator import attrgetter
+from types import SimpleNamespace
 
 import psycopg
 
@@ -60,7 +61,7 @@ class CircuitBreaker:
             is_probe = bool(self._probes and self._probes.pop(job.claim, None))
             if isinstance(outcome, Released):  # other releases say nothing about an outage
                 if isinstance(job.attempted.error, Unavailable):
-                    self._record(job.row.queue_name, outcome.reason)
+                    self._record(job.row.queue_name, _without_secrets(outcome.reason, job.row))
                     if not is_probe:
                         job.attempted = job.attempted._replace(outcome=replace(outcome, delay_seconds=_delay(job.row)))
             elif is_probe:
@@ -121,3 +122,11 @@ def _delay(job: ClaimedJob) -> float:
     If only this job is affected, another job ends the outage, and the queue runs until this one is due again.
     """
     return DoublingDelay(UNAVAILABLE_SECONDS, MAX_DELAY_SECONDS).after(job.releases)
+
+
+def _without_secrets(reason: str, row: ClaimedJob) -> str:
+    """Mask the reason for an outage now, because the pause doesn't record which job gave it."""
+    from django_pgqueue.models.calls import call_of  # it imports Django's debug views, which few workers need
+
+    columns = {f"{name}_text": getattr(row, name) for name in ("args", "kwargs", "arg_types", "metadata")}
+    return call_of(SimpleNamespace(task_path=row.task_path, **columns)).scrub(reason)

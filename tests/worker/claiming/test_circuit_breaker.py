@@ -241,3 +241,17 @@ def test_a_job_that_causes_repeated_outages_backs_off(make_driver, mails):
 
     available_at, claimed_at = row(mails[0], "available_at", "claimed_at")
     assert (available_at - claimed_at).total_seconds() >= 16
+
+
+def test_the_reason_for_an_outage_has_no_secrets(make_driver, monkeypatch):
+    def send():
+        raise Unavailable("The provider rejects hunter2.")
+
+    monkeypatch.setitem(tasks.ACTS, "send", send)
+    tasks.act.using(metadata={"token": "hunter2"}).enqueue("send")
+    driver = make_driver()
+
+    driver.run_next()
+    driver.run_until(Pause.objects.exists)
+
+    assert Pause.objects.get().note == "The provider rejects ********."

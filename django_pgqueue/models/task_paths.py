@@ -1,0 +1,28 @@
+"""The tasks that an operator may name: those of the installed apps."""
+
+import sys
+from functools import cache, lru_cache
+
+from django.apps import apps
+
+from django_pgqueue import registry
+from django_pgqueue.compat import Task
+
+
+def task_paths() -> frozenset[str]:
+    """Return the paths of the installed apps' tasks: in ``tasks`` modules, and in others that have been imported."""
+    _import_task_modules()
+    return _imported_task_paths(len(sys.modules))
+
+
+_import_task_modules = cache(registry.import_task_modules)
+
+
+@lru_cache(maxsize=1)
+def _imported_task_paths(_module_count: int) -> frozenset[str]:
+    prefixes = tuple(f"{config.name}." for config in apps.get_app_configs() if not config.name.startswith("django."))
+    modules = [module for name, module in list(sys.modules.items()) if f"{name}.".startswith(prefixes)]
+    values = [value for module in modules for value in list(getattr(module, "__dict__", {}).values())]
+    # isinstance() would evaluate lazy objects.
+    imported = {value.module_path for value in values if issubclass(type(value), Task)}
+    return frozenset({*imported, *registry.known_task_paths()})

@@ -1,0 +1,51 @@
+"""The page of the busiest concurrency groups."""
+
+import re
+from datetime import timedelta
+from html import unescape
+
+import pytest
+from django.utils import timezone
+
+from django_pgqueue.admin import groups
+from django_pgqueue.models import Job
+from tests.support.admin_pages import LIST, make_job, new_job, rows_of, shown_ids, text_of
+
+pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
+
+GROUPS = f"{LIST}groups/"
+
+
+def test_groups_show_their_counts_limits_and_reasons(viewer):
+    now = timezone.now()
+    running = make_job("running", lane="order:7", claimed_at=now - timedelta(minutes=3))
+    waiting = [make_job("blocked", lane="order:7", available_at=now - timedelta(minutes=each)) for each in (5, 9)]
+    secret = make_job(lane="limit:hunter2", kwargs={"token": "hunter2"}, lane_limit=2, lane_rate=9, lane_seconds=60)
+    Job.objects.filter(pk=secret.pk).update(available_at=now - timedelta(hours=3))
+    make_job("done", lane="order:8")
+
+    page = text_of(viewer.get(GROUPS))
+
+    reason = f"Waiting for job {running.pk} of “7”, which has been running for 3 min."
+    assert rows_of(page, "pgqueue-groups")[1:] == [
+        ["order:7", "2", "1", "1, in order", "9 min", reason],
+        ["limit:********", "1", "0", "2; 9 per 60 s", "3 h", "Waiting for a worker."],
+    ]
+    links = map(unescape, re.findall(rf'href="({LIST}\?q=[^"]*)"', page))
+    assert [shown_ids(viewer.get(link)) for link in links] == [[*(job.pk for job in waiting), running.pk], [secret.pk]]
+
+
+def test_a_large_group_is_found_among_many_small_ones(viewer, monkeypatch):
+    for name, value in {"LISTED_GROUPS": 5, "SAMPLE_STRIDE": 10, "SHOWN_GROUPS": 2, "COUNTED_JOBS": 8}.items():
+        monkeypatch.setattr(groups, name, value)
+    lanes = [*(f"order:a{number}" for number in range(30)), *["order:z"] * 10]
+    Job.objects.bulk_create(new_job("blocked", lane=lane) for lane in lanes)
+
+    page = text_of(viewer.get(GROUPS))
+
+    assert [row[:2] for row in rows_of(page, "pgqueue-groups")[1:]] == [["order:z", "8+"], ["order:a0", "1"]]
+    assert "some may be missing" in page
+
+
+def test_page_requires_the_view_permission(make_staff):
+    assert make_staff("view_worker").get(GROUPS).status_code == 403
