@@ -35,6 +35,30 @@ def _assignment(name: str) -> str:
     return f"{name} = %({name})s::{COLUMNS[name]}"
 
 
+# Makes the statement that follows in the same query a transaction like a worker's, which commits at the query's end.
+ALONE_SQL = """
+SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '500ms'; SET LOCAL enable_seqscan = off;
+"""
+
+_START_SQL = f"""
+UPDATE django_pgqueue_job
+   SET metadata = COALESCE(metadata, '{{{{}}}}') || %(metadata)s::jsonb{{last}}
+ WHERE id = %(id)s AND {FENCE_OF_ONE} AND NOT ({{unless}})
+RETURNING id
+"""
+
+
+def start_statement(claim: Claim, metadata: Mapping[str, Any], is_last: bool, unless: str) -> tuple[str, dict]:
+    """Return the statement for `sources.mark_started` and its parameters. It returns a row if it changes the job."""
+    sql = _START_SQL.format(last=", max_attempts = attempts, max_refunds = 0" if is_last else "", unless=unless)
+    return sql, {"metadata": json.dumps(metadata), "id": claim.job_id, "fence": fences([claim])[0]}
+
+
+def is_held(connection: Connection, claim: Claim) -> bool:
+    sql = f"SELECT id FROM django_pgqueue_job WHERE id = %(id)s AND {FENCE_OF_ONE}"
+    return bool(fetch(connection, sql, {"id": claim.job_id, "fence": fences([claim])[0]}))
+
+
 # A process that lost a claim may hold a later claim on the same job, so the values are keyed by id and version.
 _PROGRESS = "%(values)s::jsonb -> (id || ':' || claim_version)"
 

@@ -1,9 +1,11 @@
 """Beat entries become native schedules."""
 
 from datetime import UTC, datetime, timedelta
+from functools import wraps
 from itertools import islice
 
 import pytest
+from celery.beat import Scheduler
 from celery.schedules import crontab, schedule
 
 from django_pgqueue import registry, schedules
@@ -62,6 +64,46 @@ def test_a_tick_runs_with_the_options_of_its_entry_and_can_be_found_by_its_celer
 
     expected = {"id": job.job_key, "retries": 0, "celery_beat_task": True, "tenant": "a"}
     assert (app.AsyncResult(job.job_key).get(timeout=1), marks()) == (expected, ["linked"])
+
+
+def test_a_tick_passes_the_arguments_of_its_entry_unchanged(app):
+    kwargs = {"zz": -0.0, "a": 1e20}
+    tick(declare(app, often={"task": f"{TASKS}.show", "schedule": 5, "kwargs": kwargs})["often"])
+
+    [result] = run_jobs()
+
+    assert result.return_value == repr(((), kwargs))
+
+
+def test_a_tick_that_the_base_class_refuses_is_skipped(app, monkeypatch):
+    def refuse(*args, **kwargs):
+        raise RuntimeError("duplicate")
+
+    monkeypatch.setattr(tasks.Hooks, "apply_async", refuse, raising=False)
+    tick(declare(app, often={"task": f"{TASKS}.with_hooks", "schedule": 5, "args": [0]})["often"])
+
+    run_jobs()
+
+    job = Job.objects.get()
+    assert job.status == "cancelled" and "duplicate" in job.last_error
+
+
+def test_a_custom_scheduler_is_reported_until_the_project_has_chosen(app, caplog):
+    app.conf.beat_scheduler = "shop.beat:PerTenant"
+    entry = {"task": "mail.send", "schedule": 60}
+
+    assert list(declare(app, often=entry)) == ["often"]
+    assert "beat_scheduler is shop.beat:PerTenant" in caplog.text
+    app.conf.broker_transport_options = {"schedules": True}
+    assert beat.scheduler_warning(app) is None
+
+
+def test_a_wrapper_of_the_scheduler_is_reported(app, monkeypatch):
+    app.conf.beat_schedule = {"often": {"task": "mail.send", "schedule": 60}}
+
+    monkeypatch.setattr(Scheduler, "apply_entry", wraps(Scheduler.apply_entry)(lambda *args: None))
+
+    assert f"{__name__} wraps beat's Scheduler.apply_entry()" in beat.scheduler_warning(app)
 
 
 def test_old_results_are_cleaned_up_as_by_beat(app):

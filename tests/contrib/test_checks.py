@@ -7,13 +7,15 @@ import tomllib
 import celery
 import pytest
 from celery import bootsteps, signals
-from django.core.checks import run_checks
+from celery.worker.control import Panel
+from django.core.checks import ERROR, run_checks
 
 from django_pgqueue.contrib.celery.checks import TESTED_VERSIONS, check_settings
 from django_pgqueue.monitoring.doctor import examine
 from tests.support.documents import ROOT
 
 from .helpers import TASKS
+from .project import tasks
 
 BRIDGE = ROOT / "django_pgqueue" / "contrib" / "celery"
 
@@ -27,6 +29,8 @@ def test_a_working_project_has_no_messages():
     [
         ({"broker_transport_options": {"backend": "dummy"}}, "E001", "TASKS['dummy']"),
         ({"broker_transport_options": {"schedules": "no"}}, "E001", "must be a bool"),
+        ({"broker_transport_options": {"worker_signals": ["worker_ready"]}}, "E001", "celeryd_after_setup"),
+        ({"beat_scheduler": "redbeat.RedBeatScheduler"}, "W009", "RedBeatScheduler"),
         ({"result_backend": "rpc://"}, "E002", "needs a message broker"),
         ({"task_protocol": 1}, "E003", "task_protocol"),
         ({"accept_content": ["json", "pickle"]}, "W002", "can run code"),
@@ -80,13 +84,56 @@ def test_doctor_lists_the_settings_and_tasks_that_behave_differently(app, monkey
     assert sorted(found) == [
         "Celery tasks with a higher priority run first, as on RabbitMQ. On Redis, 0 runs first.",
         f"Celery's signal worker_ready is never sent, but it has receivers in {__name__}.",
-        f"For {TASKS}.limited: rate_limit applies to all workers together, not to each.",
+        f"For {TASKS}.limited, {TASKS}.send_code: rate_limit applies to all workers together, not to each.",
         f"For {TASKS}.reject, {TASKS}.wait_at_barrier_acks_late: with acks_late, a task whose process dies runs again, "
         "up to five times.",
         "The beat entry 'old' does not run. No Celery task is registered as 'removed'.",
         "These Celery bootsteps are never started: Probe.",
         "These Celery settings have no effect: worker_max_tasks_per_child.",
+        f"{TASKS}.import_rows may call update_state() inside atomic(). The result backend is in the same database, so "
+        "nobody sees that progress before the commit.",
     ]
+
+
+def test_doctor_ranks_tasks_that_cannot_succeed_or_may_stay_locked(app, monkeypatch):
+    from django_pgqueue.contrib.celery.doctor import list_differences
+
+    def found(code):
+        return [(each.level, each.msg) for each in list_differences() if each.id.endswith(code)]
+
+    for task, name, value in [("add", "Strategy", "batches"), ("show", "serializer", "pickle"), ("now", "queue", "x")]:
+        monkeypatch.setattr(app.tasks[f"{TASKS}.{task}"], name, value, raising=False)
+    monkeypatch.setattr(tasks.Hooks, "apply_async", print, raising=False)
+    monkeypatch.setitem(Panel.data, "refresh", found)
+
+    assert [(level, text.partition(" can never succeed")[0]) for level, text in found("E006")] == [
+        (ERROR, f"{TASKS}.{name}") for name in ("add", "now", "show")
+    ]
+    assert f"{TASKS}.with_hooks may take a lock" in found("W010")[0][1]
+    assert found("W012")[0][1].endswith(": refresh.")
+    monkeypatch.setattr(tasks.Hooks, "pgqueue_transactional", True, raising=False)
+    assert found("W010") == []
+
+
+def test_startup_signals_are_sent_if_the_project_chooses_them(app):
+    from django_pgqueue.contrib.celery import doctor, lifecycle
+
+    received = []
+
+    def receive(sender, instance, conf, **kwargs):
+        received.append(conf.timezone)
+
+    def start():
+        lifecycle._send_startup_signals(app, 1)
+        return [each.hint for each in doctor.list_differences() if each.id.endswith("W006")]
+
+    signals.celeryd_after_setup.connect(receive)
+    [hint] = start()
+    app.conf.broker_transport_options = {"worker_signals": ["celeryd_after_setup"]}
+    later = start()
+    signals.celeryd_after_setup.disconnect(receive)
+
+    assert ("worker_signals" in hint, later, received) == (True, [], ["Europe/Berlin"])
 
 
 def imported_names(path):
@@ -99,7 +146,10 @@ def imported_names(path):
 
 def test_the_bridge_imports_only_documented_names_of_the_core():
     reference = "".join(page.read_text() for page in (ROOT / "docs" / "reference").glob("*.md"))
-    public = {"django_pgqueue", *(f"django_pgqueue.{name}" for name in ("compat", "exceptions", "models", "signals"))}
+    public = {
+        "django_pgqueue",
+        *(f"django_pgqueue.{name}" for name in ("compat", "exceptions", "models", "signals", "sources")),
+    }
     used = {
         (module, name)
         for path in BRIDGE.rglob("*.py")

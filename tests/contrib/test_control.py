@@ -1,5 +1,6 @@
 """Remote control commands are answered from the tables."""
 
+import json
 from datetime import timedelta
 
 import pytest
@@ -7,9 +8,10 @@ from celery import chord, signals
 from celery.exceptions import ChordError
 from django.db.models.functions import Now
 
+from django_pgqueue import registry
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.testing import run_jobs
-from tests.support.helpers import claim_one
+from tests.support.helpers import claim_one, here
 
 from .helpers import TASKS, job_of, marks, run_all
 from .project import tasks
@@ -97,7 +99,7 @@ def test_inspect_tells_reserved_from_scheduled_tasks(app):
     assert [(each["id"], each["args"]) for each in inspect.reserved()["celery@a"]] == [(reserved.id, [1, 2])]
     assert [each["request"]["id"] for each in inspect.scheduled()["celery@a"]] == [scheduled.id]
     assert inspect.query_task(scheduled.id)["celery@a"][scheduled.id][0] == "reserved"
-    assert inspect.active_queues() == {"celery@a": [{"name": "celery"}]}
+    assert [queue["name"] for queue in inspect.active_queues()["celery@a"]] == ["celery"]
     assert inspect.stats()["celery@a"]["pool"]["max-concurrency"] == 2
     assert f"{TASKS}.add" in inspect.registered()["celery@a"]
 
@@ -106,10 +108,52 @@ def test_purge_cancels_the_due_celery_jobs(app):
     due, later = tasks.add.delay(1, 2), tasks.add.apply_async([3, 4], countdown=60)
     with app.connection() as connection:
         assert connection.default_channel.queue_declare("celery", passive=True).message_count == 1
-        assert connection.default_channel.client.llen("celery") == 1
 
     assert app.control.purge() == 1
     assert (job_of(due).status, job_of(later).status) == ("cancelled", "pending")
+
+
+def test_a_queue_can_be_read_as_on_redis(app):
+    add_worker("a")
+    first, second, third = (tasks.add.delay(number, 1).id for number in range(3))
+
+    with app.connection() as connection:
+        channel = connection.default_channel
+        assert tuple(channel.queue_declare("celery")) == ("celery", 3, 1)
+
+        def ids(start, end):
+            return [json.loads(item)["headers"]["id"] for item in channel.client.lrange("celery", start, end)]
+
+        assert (ids(0, -1), ids(1, 9), ids(-2, -2), ids(5, 9)) == (
+            [third, second, first],
+            [second, first],
+            [second],
+            [],
+        )
+        assert json.loads(channel.client.lindex("celery", -1))["headers"]["id"] == first
+        assert (channel.client.llen("celery"), channel.client.lindex("email", -1)) == (3, None)
+
+
+def test_revoking_finds_repeated_ids_without_reading_the_backlog(app):
+    from django_pgqueue.contrib.celery import conf, jobs
+
+    def read_pages():
+        return here("SELECT sum(pg_stat_get_xact_blocks_fetched(oid)) FROM pg_class WHERE relname ~ 'pgqueue_job'")[0][
+            0
+        ]
+
+    for celery_id in ("same", "same", "same-", "sam"):
+        tasks.add.apply_async([1, 2], task_id=celery_id)
+    tasks.note.apply_async(["other task"], task_id="same")
+    registry.find(f"celery:{TASKS}.now").enqueue_many([()] * 5_000, job_keys=map(str, range(5_000)))
+    here("ANALYZE django_pgqueue_job")
+
+    before = read_pages()
+    found = jobs.with_ids(["same"], conf.get_options(), "pending")
+    pages = read_pages() - before
+
+    assert sorted(job.job_key.split()[0] for job in found) == ["same"] * 3
+    assert pages < 60
 
 
 def test_other_commands_are_refused(app):

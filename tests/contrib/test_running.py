@@ -1,5 +1,7 @@
 """What Celery's tracer decides becomes the outcome of the job."""
 
+import logging
+
 import pytest
 from celery import chord
 from celery.exceptions import TaskRevokedError, WorkerLostError
@@ -52,7 +54,86 @@ def test_retries_inside_atomic_survive_the_rollback_and_stay_in_one_job():
 
     job = Job.objects.get()
     assert (result.get(timeout=1), marks()) == (7, ["committed"])
-    assert (job.status, job.args, job.attempts, job.failed_attempts.count()) == ("done", [0], 8, 7)
+    assert (job.status, job.args, job.attempts, job.failed_attempts.count()) == ("done", [0], 1, 0)
+
+
+def test_polling_is_not_limited_by_the_queues_snoozes(monkeypatch):
+    monkeypatch.setattr("django_pgqueue.core.outcomes.MAX_SNOOZES", 3)
+    monkeypatch.setattr("django_pgqueue.contrib.celery.runner.POLLS_PER_RESET", 2)
+    result = tasks.count_down.delay(7)
+
+    run_jobs()
+
+    assert (job_of(result).status, result.get(timeout=1)) == ("done", 7)
+
+
+def test_a_retry_after_an_error_is_a_failed_attempt():
+    result = tasks.with_hooks.delay(1)
+
+    run_jobs()
+
+    assert "ConnectionError: down" in job_of(result).failed_attempts.get().traceback
+
+
+def errors_in(caplog):
+    return [record.name for record in caplog.records if record.levelno >= logging.ERROR]
+
+
+def test_an_expected_exception_cancels_the_job_and_is_no_error(caplog):
+    result = tasks.sell.apply_async([1], link_error=tasks.errback.s())
+
+    run_jobs()
+
+    job = job_of(result)
+    assert (job.status, result.state, marks()) == ("cancelled", "FAILURE", ["errback KeyError"])
+    assert "KeyError: 'sold out'" in job.last_error
+    assert errors_in(caplog) == []
+
+
+@pytest.mark.parametrize(("raised", "logger"), [("ValueError", "celery.app.trace"), ("Reject", "django_pgqueue")])
+def test_a_failure_is_logged_as_an_error_once(caplog, raised, logger):
+    tasks.fail.delay() if raised == "ValueError" else tasks.raise_control.delay(raised)
+
+    run_jobs()
+
+    assert errors_in(caplog) == [logger]
+
+
+@pytest.mark.parametrize("call", [tasks.fail.si(), tasks.raise_control.si("Reject")], ids=["by Celery", "by the queue"])
+def test_a_log_handler_that_sends_a_failing_task_does_not_feed_itself(call):
+    class Handler(logging.Handler):
+        def emit(self, record):
+            call.delay()
+
+    logging.root.addHandler(handler := Handler(logging.ERROR))
+    try:
+        call.delay()
+        run_jobs()
+    finally:
+        logging.root.removeHandler(handler)
+
+    assert list(Job.objects.values_list("status", flat=True)) == ["failed", "failed"]
+
+
+@pytest.mark.filterwarnings("ignore:Exception raised outside body")
+@pytest.mark.parametrize("kind", ["chain", "chord"])
+def test_a_callback_that_is_too_large_leaves_a_dead_letter(settings, kind):
+    settings.TASKS = {"default": backend("default", MAX_JSON_BYTES=5_000)}
+    large, callback = tasks.repeat.s("x", 6_000), tasks.show.s()
+    (large | callback if kind == "chain" else chord([tasks.add.s(1, 2), large], callback)).delay()
+
+    run_jobs()
+
+    error = Job.objects.get(status="failed").last_error
+    assert f"{TASKS}.show" in error and "MAX_JSON_BYTES" in error
+
+
+def test_progress_in_a_transaction_is_reported_as_hidden(caplog):
+    tasks.import_rows.delay()
+
+    run_jobs()
+
+    assert f"{TASKS}.import_rows calls update_state() in a transaction" in caplog.text
 
 
 def test_a_retry_can_change_the_delay_queue_and_priority():

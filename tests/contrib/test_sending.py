@@ -1,23 +1,28 @@
 """A Celery call becomes a job."""
 
 import asyncio
+import json
+import threading
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
 
 import pytest
+from asgiref.sync import async_to_sync, sync_to_async
 from celery import chord, group
 from django.core.exceptions import ImproperlyConfigured
-from django.db import DatabaseError, transaction
+from django.db import DatabaseError, connection, connections, transaction
+from django.utils import translation
 from kombu import Exchange, Queue
 from kombu.common import Broadcast
 from kombu.exceptions import ContentDisallowed
 
-from django_pgqueue import registry
+from django_pgqueue import registry, sources
 from django_pgqueue.compat import InvalidTask
 from django_pgqueue.contrib.celery import outside_transaction
+from django_pgqueue.contrib.celery.messages import JSON, Message
 from django_pgqueue.models import Job
 from django_pgqueue.testing import run_jobs
-from tests.support.helpers import backend, here
+from tests.support.helpers import backend, here, second_connection, sql
 
 from .helpers import TASKS, job_of, marks
 from .project import tasks
@@ -134,7 +139,7 @@ def test_each_call_with_a_repeated_id_runs():
 
 @pytest.mark.parametrize(
     "value",
-    [{"zz": [{"b": 1, "a": 2}], "a": {}}, Decimal("1.50"), b"\xff", "a\0b", "\ud800", 1e20, float("inf"), 1.0],
+    [{"zz": [{"b": 1, "a": 2}], "a": {}}, Decimal("1.50"), b"\xff", "a\0b", "\ud800", 1e20, float("inf"), 1.0, -0.0],
     ids=ascii,
 )
 @pytest.mark.parametrize("compression", [None, "gzip"])
@@ -145,6 +150,17 @@ def test_arguments_arrive_as_through_a_broker(value, compression):
     run_jobs()
 
     assert result.get(timeout=1) == repr(((value,), kwargs))
+
+
+@pytest.mark.parametrize("arguments", ["[1.10]", '[{"a": 1, "a": 2}]', "[-0.0]"])
+def test_the_text_of_a_custom_json_encoder_is_kept(app, arguments):
+    body = f"[{arguments}, {{}}, {{}}]".encode()
+    message = Message("celery", body, JSON, "utf-8", {"id": "1", "task": "a"}, {"delivery_info": {}})
+
+    args, kwargs, envelope = message.to_stored(app)
+    [(args,)] = here("SELECT %s::jsonb::text", [json.dumps(args)])
+
+    assert Message.from_stored(json.loads(args), kwargs, envelope).body == body
 
 
 def test_an_option_that_celery_does_not_know_is_ignored_as_on_rabbitmq():
@@ -213,6 +229,69 @@ def test_a_call_outside_the_transaction_survives_its_abort(app):
     run_jobs()
 
     assert marks() == ["block", "option"]
+
+
+class Tenant:
+    def process_enqueue(self, task, metadata):
+        metadata["tenant"] = getattr(connection, "tenant", None)
+
+
+def send_in_every_way():
+    async def view():
+        tasks.note.delay("async")
+
+    with outside_transaction():
+        tasks.note.delay("outside")
+    async_to_sync(view)()
+
+
+@commits
+def test_middleware_sees_the_caller_when_a_call_commits_at_once(settings, monkeypatch):
+    middleware = [f"{__name__}.Tenant", "django_pgqueue.middleware.LanguageMiddleware"]
+    settings.TASKS = {"default": backend("default", MIDDLEWARE=middleware)}
+    monkeypatch.setattr(connections["default"], "tenant", "blue", raising=False)
+
+    with translation.override("de"), transaction.atomic():
+        send_in_every_way()
+        transaction.set_rollback(True)
+
+    assert list(Job.objects.values_list("metadata__tenant", "metadata__language")) == [("blue", "de")] * 2
+
+
+def test_no_call_leaks_out_of_a_test():
+    send_in_every_way()
+
+    with second_connection() as other:
+        assert (Job.objects.count(), sql(other, "SELECT count(*) FROM django_pgqueue_job")) == (2, [(0,)])
+
+
+@commits
+def test_async_code_is_told_if_its_sync_thread_is_busy(monkeypatch):
+    monkeypatch.setattr(sources, "BUSY_SECONDS", 0)
+    is_busy, may_end = threading.Event(), threading.Event()
+
+    async def view():
+        other = asyncio.ensure_future(sync_to_async(lambda: (is_busy.set(), may_end.wait()))())
+        await asyncio.to_thread(is_busy.wait)
+        try:
+            with pytest.raises(RuntimeError, match="Make the call through sync_to_async"):
+                tasks.note.delay("refused")
+        finally:
+            may_end.set()
+            await other
+
+    async_to_sync(view)()
+
+    assert not Job.objects.exists()
+
+
+@commits
+def test_a_sender_reconnects_after_its_session_was_ended():
+    [(pid,)] = here("SELECT pg_backend_pid()")
+    with second_connection() as other:
+        sql(other, "SELECT pg_terminate_backend(%s, 10000)", [pid])
+
+    assert job_of(tasks.add.delay(1, 2)).status == "pending"
 
 
 @commits

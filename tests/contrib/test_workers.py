@@ -2,8 +2,10 @@
 
 import json
 import os
+import re
 import subprocess
 import sys
+import time
 from contextlib import contextmanager, suppress
 from signal import SIGKILL
 
@@ -15,6 +17,7 @@ from django_pgqueue.models import Job
 from tests.settings import database_url
 from tests.support.app.models import Mark
 from tests.support.helpers import PATIENCE_SECONDS, wait_until
+from tests.support.proxy import Proxy
 from tests.support.releases import RELEASES, extract_package
 from tests.support.workers import (
     RECOVERING,
@@ -57,7 +60,7 @@ def run(*command, **more):
 
 @contextmanager
 def celerys_own_worker(log, **more):
-    command = "celery -A tests.contrib.project.app worker -c 2 -Q celery,email --without-mingle --without-gossip"
+    command = "celery -A tests.contrib.project.app worker -c 2 -Q celery,email,slow --without-mingle --without-gossip"
     with log.open("w") as output:
         worker = subprocess.Popen(
             [sys.executable, "-m", *command.split()],
@@ -75,17 +78,78 @@ def celerys_own_worker(log, **more):
         worker.wait()
 
 
+@pytest.fixture
+def proxy():
+    with Proxy.to_database() as proxy:
+        yield proxy
+
+
+def end_during_outage(proxy, folder, endings, **options):
+    """Let a task for each of *endings* end while the worker has no database, and wait for what follows them."""
+    folder.mkdir()
+    results = []
+    for ending in endings:
+        callback = tasks.touch.si(str(folder / f"callback of {ending}")).set(ignore_result=True)
+        links = {"link_error" if ending == "failure" else "link": callback}
+        results.append(tasks.wait_for_file.apply_async([str(folder), ending], **links, **options))
+    wait_until(lambda: all((folder / ending).exists() for ending in endings))
+    proxy.refuse()
+    (folder / "end").touch()
+    wait_until(lambda: not any((folder / ending).exists() for ending in endings))
+    time.sleep(0.3)  # The length of the outage. Nothing shows that a connection was refused.
+    proxy.forward()
+    wait_until(lambda: all((folder / f"callback of {ending}").exists() for ending in endings))
+    return results
+
+
+@slow
+def test_what_follows_a_task_is_stored_once_despite_an_outage(start_celery_worker, proxy, tmp_path):
+    start_celery_worker("--concurrency", "3", DATABASE_URL=proxy.url, TEST_TENANT="1")
+
+    results = end_during_outage(proxy, tmp_path / "outage", ["success", "retry", "failure"])
+    lost = proxy.drop_commit_reply("INSERT INTO django_pgqueue_job ")
+    (tasks.add.si(1, 2) | tasks.note.si("next"))()
+    tenant = tasks.read_tenant.delay()
+    wait_until(lambda: not Job.objects.filter(finished_at=None).exists())
+
+    assert [(each.state, job_of(each).status) for each in results] == [("SUCCESS", "done")] * 2 + [
+        ("FAILURE", "failed")
+    ]
+    assert Job.objects.filter(task_path__endswith=".touch").count() == 3
+    assert (lost.happened, marks(), Job.objects.filter(task_path__endswith=".note").count()) == (True, ["next"], 1)
+    assert tenant.result == "blue"  # the session of the middleware is not released
+
+
+@slow
+def test_a_task_starts_after_one_round_trip(start_celery_worker, proxy):
+    start_celery_worker(DATABASE_URL=proxy.url).wait_ready()
+
+    with proxy.round_trips() as trips:
+        wait_for_status(job_of(tasks.add.apply_async([1, 2], ignore_result=True)).pk, "done")
+
+    [[start]] = [trip for trip in trips if re.search("_celery_started|celery_revocation", "".join(trip))]
+    assert "_celery_started" in start and "celery_revocation" in start and "BEGIN" not in start
+
+
 @pytest.mark.rabbitmq
-def test_a_scenario_has_the_same_results_on_celery_with_rabbitmq(rabbit, start_celery_worker, tmp_path):
-    with celerys_own_worker(tmp_path / "celery.log", TEST_BROKER_URL=rabbit.url):
-        on_celery = json.loads(run("tests.contrib.project.scenario", TEST_BROKER_URL=rabbit.url))
+def test_a_scenario_has_the_same_results_on_celery_with_rabbitmq(rabbit, start_celery_worker, proxy, tmp_path):
+    def observe(url, folder):
+        seen = json.loads(run("tests.contrib.project.scenario", TEST_BROKER_URL=url))
+        with tasks.app.connection_for_write(url) as broker:  # Celery's worker can't store results in an outage
+            end_during_outage(proxy, folder, ["success", "retry"], connection=broker, ignore_result=True)
+        return seen | {"outage": sorted(path.name for path in folder.iterdir())}
+
+    with celerys_own_worker(tmp_path / "celery.log", TEST_BROKER_URL=rabbit.url, DATABASE_URL=proxy.url):
+        on_celery = observe(rabbit.url, tmp_path / "celery")
     assert not Job.objects.exists()
     Mark.objects.all().delete()
-    start_celery_worker("--processes", "2")
+    start_celery_worker("--processes", "2", DATABASE_URL=proxy.url)
 
-    on_runworker = json.loads(run("tests.contrib.project.scenario"))
+    on_runworker = observe("pgqueue://", tmp_path / "runworker")
 
     assert on_runworker == on_celery
+    assert (on_celery["fork"], on_celery["throws"]) == (["SUCCESS", 2], ["FAILURE", "KeyError"])
+    assert on_celery["expiry with a rate limit"] == [["SUCCESS", "sent"], False]
     assert on_celery["chord"] == ["SUCCESS", 6]
     assert on_celery["soft limit"] == ["SUCCESS", "interrupted"]
     assert on_celery["hard limit"] == ["FAILURE", "TimeLimitExceeded"]

@@ -8,6 +8,7 @@ Celery's own code does the work. This app replaces only the broker and the worke
     adapter, runner         each Celery task has a native counterpart, which passes the message to Celery's tracer
     parameters              the names of a task's arguments, and which of them are secret
     lifecycle               the start and exit of a worker process, and attempts that Celery didn't see end
+    results, reporting      what Celery stores and logs about a task
     control, revocation     remote control commands are answered from the tables
     beat                    beat entries become native schedules
     checks, doctor          what is refused, and what behaves differently

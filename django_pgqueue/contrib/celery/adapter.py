@@ -53,6 +53,12 @@ def adapt(
     )
 
 
+def sending_class(celery_task: celery.Task) -> type | None:
+    """Return the class that overrides ``apply_async()`` for *celery_task*, if there is one."""
+    bases = (base for base in type(celery_task).__mro__ if not base.__module__.startswith("celery."))
+    return next((base for base in bases if "apply_async" in vars(base)), None)
+
+
 def _never_retry(error: BaseException, task_result: Any) -> None:
     """Whether an exception causes a retry is Celery's decision."""
 

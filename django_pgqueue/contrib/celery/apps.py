@@ -14,10 +14,11 @@ class CeleryConfig(AppConfig):
     task_prefix = "celery"
 
     def ready(self) -> None:
-        from . import checks, doctor, lifecycle, results  # noqa: F401 (registers the checks)
+        from . import checks, doctor, lifecycle, reporting, results  # noqa: F401 (registers the checks)
 
         lifecycle.connect()
-        results.refuse_waiting_for_own_transaction()
+        reporting.connect()
+        results.wrap_methods()
 
     def import_tasks(self) -> None:
         from . import beat, conf

@@ -7,26 +7,40 @@ the entry's options before it runs the task; see `runner`.
 
 import json
 import logging
-from collections.abc import Iterator, Mapping
+import sys
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from copy import deepcopy
 from functools import cache
 from numbers import Real
 from typing import Any, NamedTuple
 
 from celery import Celery, schedules
+from celery.beat import Scheduler
 from celery.exceptions import QueueNotFound
+from django.apps import apps
+from django.db import ProgrammingError
 from kombu.utils import json as kombu_json
 
-from django_pgqueue import Task, schedule
+from django_pgqueue import Cancel, Task, schedule
 from django_pgqueue.compat import InvalidTask
 
 from .conf import Options, get_options, is_broker
 from .publishing import task_to_send
-from .runner import OPTIONS
 
 logger = logging.getLogger("django_pgqueue")
 
 CLEANUP = "celery.backend_cleanup"
+# The keys of the metadata of a tick: the options for apply_async() as JSON, and the name in beat_schedule.
+OPTIONS, ENTRY = "_celery_options", "_celery_entry"
+SCHEDULER_HINT = (
+    "Keep running celery beat, and set broker_transport_options['schedules'] to False. If workers should run "
+    "beat_schedule anyway, set it to True."
+)
+DISABLED_HINT = (
+    "It is disabled, and workers skip its ticks only while django_celery_beat is installed. Remove it from "
+    "beat_schedule, or disable its schedule in the admin."
+)
 
 
 class Untranslatable(ValueError):
@@ -58,14 +72,71 @@ def declare_schedules(app: Celery) -> None:
     options = get_options()
     if not is_broker(app) or not options.schedules:
         return
+    if warning := scheduler_warning(app):
+        logger.warning("%s %s", warning, SCHEDULER_HINT)
     for name, fields in entries_of(app).items():
         try:
             task, args, kwargs, timing = translate(app, fields, options)
+            task = task.using(metadata={**(task.metadata or {}), ENTRY: name})
             expression = timing.pop("expression", None)
             # Like beat, send the task even if the previous run hasn't finished.
             schedule(expression, name=name, args=args, kwargs=kwargs, overlap=True, **timing)(task)
         except (Untranslatable, InvalidTask) as error:
             logger.error("The beat entry %r does not run. %s", name, error)
+
+
+def call_of_tick(app: Celery, args: list[Any], kwargs: dict[str, Any], metadata: dict[str, Any]) -> tuple[Any, Any]:
+    """Return the arguments and the options for a job that has no message. Raise `Cancel` if beat would skip it."""
+    name = metadata.get(ENTRY)
+    if name and name in disabled_entries([name]):
+        raise Cancel(f"The entry {name!r} is disabled in django-celery-beat.")
+    entry = app.conf.beat_schedule.get(name) or {}
+    original = [list(entry.get("args") or ()), dict(entry.get("kwargs") or {})]
+    # The row has lost what JSON can't express, such as the order of keys, so prefer the entry unless they differ.
+    is_unchanged = json.loads(kombu_json.dumps(original)) == [args, kwargs]
+    call = deepcopy(original) if is_unchanged else kombu_json.loads(kombu_json.dumps([args, kwargs]))
+    return call, kombu_json.loads(metadata.get(OPTIONS, "{}"))
+
+
+def disabled_entries(names: Iterable[str]) -> list[str]:
+    """Return those of *names* that an operator has disabled in django-celery-beat."""
+    if not apps.is_installed("django_celery_beat"):
+        return []
+    rows: Any = apps.get_app_config("django_celery_beat").get_model("PeriodicTask")._default_manager
+    try:
+        return sorted(rows.filter(name__in=list(names), enabled=False).values_list("name", flat=True))
+    except ProgrammingError:  # its table is missing, or only in the schemas of tenants
+        return []
+
+
+def scheduler_warning(app: Celery) -> str | None:
+    """Return what ``celery beat`` does for this project and workers don't, unless the project has chosen."""
+    reasons = [] if "schedules" in (app.conf.broker_transport_options or ()) else list(_reasons_to_keep_beat(app))
+    return f"Workers can't replace celery beat here: {'; '.join(reasons)}." if reasons else None
+
+
+def _reasons_to_keep_beat(app: Celery) -> Iterator[str]:
+    scheduler = app.conf.beat_scheduler
+    if scheduler not in (None, "celery.beat:PersistentScheduler", "celery.beat.PersistentScheduler"):
+        name = getattr(scheduler, "__name__", scheduler)
+        yield f"beat_scheduler is {name}, but workers run only beat_schedule, as it is written"
+    elif app.conf.get("redbeat_redis_url"):
+        yield "RedBeat is configured, but workers don't read its entries"
+    elif app.conf.beat_schedule and any(
+        base.__module__.startswith("tenant_schemas_celery.") for base in type(app).__mro__
+    ):
+        yield "workers run each entry once, in the public schema"
+    for name in ("apply_entry", "apply_async") if app.conf.beat_schedule else ():
+        module = getattr(getattr(Scheduler, name), "__globals__", {}).get("__name__", "a package")
+        if module != "celery.beat" and (not module.startswith("sentry_sdk") or _has_sentry_monitors()):
+            yield f"{module} wraps beat's Scheduler.{name}(), as cron monitors do, but workers don't call it"
+
+
+def _has_sentry_monitors() -> bool:
+    """Sentry wraps the scheduler whether or not it monitors beat."""
+    sdk = sys.modules["sentry_sdk"]
+    integration = sdk.get_client().get_integration("celery") if hasattr(sdk, "get_client") else None
+    return getattr(integration, "monitor_beat_tasks", not hasattr(sdk, "get_client"))
 
 
 def translate(app: Celery, fields: Mapping[str, Any], options: Options) -> Entry:

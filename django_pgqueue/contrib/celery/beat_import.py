@@ -28,7 +28,9 @@ def import_periodic_tasks(*, dry_run: bool) -> Iterator[Imported]:
     existing = Schedule.objects.using(options.task_backend.database).filter(backend=options.backend)
     model: Any = apps.get_app_config("django_celery_beat").get_model("PeriodicTask")
     for row in model.objects.order_by("name"):
-        if row.name in declared or row.name == beat.CLEANUP:
+        if row.name in declared and not row.enabled:
+            yield Imported(row.name, "skipped", beat.DISABLED_HINT)
+        elif row.name in declared or row.name == beat.CLEANUP:
             yield Imported(row.name, "skipped", "Workers take it from beat_schedule.")
         elif existing.filter(name=row.name).exists():
             yield Imported(row.name, "skipped", "A schedule with this name exists.")

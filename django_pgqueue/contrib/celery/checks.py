@@ -20,7 +20,7 @@ PREFIX = "django_pgqueue_celery"
 TESTED_VERSIONS = ((5, 5), (5, 7))  # the same range as the extra in pyproject.toml
 
 
-@register()
+@register("pgqueue_doctor")
 def check_settings(**kwargs: Any) -> list[CheckMessage]:
     if not apps.is_installed("django_pgqueue.contrib.celery"):
         return []
@@ -99,11 +99,17 @@ def _routed_queues(routes: Any) -> Iterator[str]:
 
 
 def _beat_entries(app: Celery, options: Options) -> Iterator[CheckMessage]:
+    yield from scheduler(app)
     for name, fields in app.conf.beat_schedule.items() if options.schedules else ():
         try:
             beat.translate_timing(app, fields.get("schedule"))
         except beat.Untranslatable as error:
             yield untranslatable(name, error)
+
+
+def scheduler(app: Celery) -> Iterator[CheckMessage]:
+    if warning := beat.scheduler_warning(app):
+        yield Warning(warning, hint=beat.SCHEDULER_HINT, id=f"{PREFIX}.W009")
 
 
 def untranslatable(name: str, error: Exception) -> CheckMessage:

@@ -1,7 +1,9 @@
 """Find the project's Celery app, and read the bridge's options from its ``broker_transport_options``."""
 
+import logging
+import os
 import threading
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from functools import cache
 from typing import Any
@@ -11,12 +13,20 @@ from celery.app.trace import setup_worker_optimizations
 from celery.fixups.django import DjangoFixup
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
+from django.urls import get_resolver
 from kombu.utils.imports import symbol_by_name
 
 from django_pgqueue import PgQueueBackend
 from django_pgqueue.compat import task_backends
 
+logger = logging.getLogger("django_pgqueue")
+
 MAX_PRIORITY = 100
+# The signals with which Celery's main process prepares the state that its pool inherits, in the order of sending.
+STARTUP_SIGNALS = (
+    *("celeryd_init", "worker_init", "setup_logging"),
+    *("after_setup_logger", "after_setup_task_logger", "celeryd_after_setup"),
+)
 
 _loading = threading.RLock()
 
@@ -27,23 +37,31 @@ class Options:
     Jobs are stored by the entry *backend* of TASKS, in the caller's transaction if *transactional*.
 
     With *reverse_priority*, 0 is the highest priority, as on Redis. Without *schedules*, ``celery beat`` is needed.
+    Each process sends the *worker_signals*, which are among STARTUP_SIGNALS.
     """
 
     backend: str = "default"
     transactional: bool = True
     reverse_priority: bool = False
     schedules: bool = True
+    worker_signals: Sequence[str] = ()
 
     @classmethod
     def parse(cls, given: Mapping[str, Any] | None) -> "Options":
         """Read transport options. Those of other brokers are ignored, so that switching back needs no change."""
         values = {field.name: (given or {}).get(field.name, field.default) for field in fields(cls)}
+        names = values.pop("worker_signals")
+        if not isinstance(names, list | tuple) or any(name not in STARTUP_SIGNALS for name in names):
+            raise ImproperlyConfigured(
+                f"broker_transport_options['worker_signals'] must be a list of some of {', '.join(STARTUP_SIGNALS)}, "
+                f"not {names!r:.80}."
+            )
         for name, value in values.items():
             if not isinstance(value, kind := type(getattr(cls, name))):
                 raise ImproperlyConfigured(
                     f"broker_transport_options[{name!r}] must be a {kind.__name__}, not {value!r:.80}."
                 )
-        return cls(**values)
+        return cls(**values, worker_signals=tuple(names))
 
     @property
     def task_backend(self) -> PgQueueBackend:
@@ -106,4 +124,9 @@ def _load(app: Celery) -> None:
                 signals.import_modules.disconnect(fixup.on_import_modules)
                 signals.import_modules.disconnect(fixup.on_import_modules, sender=each)
     app.loader.import_default_modules()
+    if getattr(settings, "ROOT_URLCONF", None) and not os.environ.get("CELERY_SKIP_CHECKS"):
+        try:
+            get_resolver().url_patterns  # noqa: B018 (Celery's worker imports the views through the system checks)
+        except Exception:
+            logger.exception("The URLs cannot be imported, so Celery tasks that only views import don't run.")
     setup_worker_optimizations(app)

@@ -6,8 +6,10 @@ The workers of one host appear as the node ``celery@<host>``. Replies have the f
 
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from types import SimpleNamespace
 from typing import Any, NamedTuple
 
+from celery.worker import control as worker_control
 from django.db.models.functions import Now
 from kombu.utils.functional import maybe_list
 
@@ -17,6 +19,11 @@ from . import jobs, revocation
 from .conf import Options, loaded_app
 
 MAX_SCHEDULED = 1_000
+RESOURCES = (
+    *("utime", "stime", "maxrss", "ixrss", "idrss", "isrss", "minflt", "majflt"),
+    *("nswap", "inblock", "oublock", "msgsnd", "msgrcv", "nsignals", "nvcsw", "nivcsw"),
+)
+TIMER_PRIORITY = 6  # Celery reports that of its timer's entry, not the task's
 
 
 class Node(NamedTuple):
@@ -39,30 +46,71 @@ class Node(NamedTuple):
     def scheduled(self, safe: bool | None = False) -> list[dict[str, Any]]:
         later = self._waiting().filter(available_at__gt=Now()).order_by("available_at")[:MAX_SCHEDULED]
         return [
-            {"eta": job.available_at.isoformat(), "priority": job.priority, "request": request}
+            {"eta": job.available_at.isoformat(), "priority": TIMER_PRIORITY, "request": request}
             for job in later
             for request in self._describe([job], safe=bool(safe))
         ]
 
     def query_task(self, ids: list[str]) -> dict[str, Any]:
-        waiting = self._describe(self._waiting().filter(jobs.with_ids(ids)))
+        waiting = self._describe(jobs.with_ids(ids, self.options, "pending", "blocked") if self.is_first else [])
         found = {"reserved": [*waiting, *self.reserved()], "active": self.active()}
         return {
             each["id"]: [state, each] for state, requests in found.items() for each in requests if each["id"] in ids
         }
 
-    def registered(self, taskinfoitems: Any = None) -> list[str]:
-        return sorted(name for name in loaded_app().tasks if not name.startswith("celery."))
+    def registered(self, taskinfoitems: Any = None, builtins: bool = False) -> list[str]:
+        return worker_control.registered(self._state, taskinfoitems, builtins)
+
+    def conf(self, with_defaults: bool = False) -> dict[str, Any]:
+        return worker_control.conf(self._state, with_defaults)
+
+    def report(self) -> dict[str, str]:
+        return worker_control.report(self._state)
+
+    def clock(self) -> dict[str, int]:
+        return worker_control.clock(self._state)
+
+    def revoked(self) -> list[str]:
+        return revocation.pending_ids(self.options)
 
     def active_queues(self) -> list[dict[str, Any]]:
-        names = {*loaded_app().amqp.queues, *(self.options.task_backend.queues - {"default"})}
-        return [{"name": name} for name in sorted(names) if any(self._serves(each, name) for each in self.workers)]
+        app, configured = loaded_app(), loaded_app().amqp.queues
+        named = {name for worker in self.workers for name in (worker.serves or {}).get("named") or ()}
+        names = {*configured, *((self.options.task_backend.queues | named) - {"default"})}
+        return [
+            (configured.get(name) or app.amqp.queues.new_missing(name)).as_dict(recurse=True)
+            for name in sorted(names)
+            if any(self.serves(worker, name) for worker in self.workers)
+        ]
 
     def stats(self) -> dict[str, Any]:
+        """What only the worker's own process knows is empty or zero."""
+        app, oldest = loaded_app(), self.workers[0]
         slots = sum(worker.concurrency for worker in self.workers)
-        return {"pid": self.workers[0].process_id, "pool": {"implementation": "pgqueue", "max-concurrency": slots}}
+        return {
+            "broker": {name: value for name, value in app.connection_for_read().info().items() if name != "password"},
+            "clock": str(app.clock),
+            "pid": oldest.process_id,
+            "pool": {
+                "implementation": "pgqueue",
+                "max-concurrency": slots,
+                "max-tasks-per-child": "N/A",
+                "processes": sorted({_process_id(job) for job in self._claimed()}),
+                "put-guarded-by-semaphore": False,
+                "timeouts": [app.conf.task_soft_time_limit or 0, app.conf.task_time_limit or 0],
+                "writes": "N/A",
+            },
+            "prefetch_count": slots,
+            "rusage": dict.fromkeys(RESOURCES, 0),
+            "total": {},
+            "uptime": round((oldest.seen_at + oldest.silence - oldest.started_at).total_seconds()),
+        }
 
-    def _serves(self, worker: Worker, celery_queue: str) -> bool:
+    @property
+    def _state(self) -> Any:
+        return SimpleNamespace(app=loaded_app())
+
+    def serves(self, worker: Worker, celery_queue: str) -> bool:
         name, serves = self.options.queue_name(celery_queue), worker.serves or {}
         return name in (serves.get("named") or [name]) and name not in serves.get("excluded", ())
 
@@ -80,14 +128,23 @@ class Node(NamedTuple):
                 started_at = job.claimed_at if jobs.has_started(job) else None
                 yield request.info(safe=safe) | {
                     "hostname": self.name,
+                    "worker_pid": started_at and _process_id(job),
                     "time_start": started_at and started_at.timestamp(),
                     "acknowledged": started_at is not None and not request.task.acks_late,
                 }
 
 
+def _process_id(job: Job) -> int:
+    """Return the id of the child that has claimed *job*."""
+    return int(text) if (text := str(job.claimed_by).rsplit(":", 2)[-2]).isdigit() else 0
+
+
 QUERIES: dict[str, Callable[..., Any]] = {
     name: getattr(Node, name)
-    for name in ("ping", "active", "reserved", "scheduled", "query_task", "registered", "active_queues", "stats")
+    for name in (
+        *("ping", "active", "reserved", "scheduled", "query_task", "revoked"),
+        *("registered", "active_queues", "stats", "conf", "report", "clock"),
+    )
 }
 
 
@@ -118,11 +175,25 @@ def due_jobs(celery_queue: str, options: Options) -> Any:
     return waiting.filter(queue_name=options.queue_name(celery_queue), available_at__lte=Now())
 
 
+def list_messages(celery_queue: str, start: int, end: int, options: Options) -> list[bytes]:
+    """Return the due messages of *celery_queue* as Redis's LRANGE does."""
+    next_first = due_jobs(celery_queue, options).order_by("-priority", "available_at", "pk")
+    if start >= 0 or end >= 0:
+        length = next_first.count()
+        start, end = (index if index < 0 else index - length for index in (start, end))
+    found = list(next_first[max(-end - 1, 0) : max(-start, 0)])
+    return [message.to_redis(job.available_at) for job in reversed(found) if (message := jobs.message_of(job))]
+
+
+def count_consumers(celery_queue: str, options: Options) -> int:
+    return sum(node.serves(worker, celery_queue) for node in _nodes({}, options) for worker in node.workers)
+
+
 def _nodes(command: Mapping[str, Any], options: Options) -> list[Node]:
     """Return the nodes that *command* is addressed to."""
     workers = Worker.objects.using(options.task_backend.database)
     by_name = defaultdict(list)
-    for worker in workers.alive().filter(backend=options.backend).order_by("pk"):
+    for worker in workers.alive().with_silence().filter(backend=options.backend).order_by("pk"):
         by_name[jobs.node_name(worker.hostname)].append(worker)
     nodes = [Node(name, members, options, not index) for index, (name, members) in enumerate(by_name.items())]
     if command.get("destination"):

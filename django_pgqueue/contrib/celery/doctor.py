@@ -1,21 +1,29 @@
 """For ``pgqueue doctor``: list the project's Celery settings and tasks that behave differently on this queue."""
 
+import inspect
 import weakref
+from collections import defaultdict
 from collections.abc import Callable, Iterator
 from typing import Any
 
 from celery import Celery, Task, signals
 from celery.app import defaults
 from celery.bootsteps import Step
+from celery.worker.control import Panel
 from django.apps import apps
 from django.core.checks import CheckMessage, Error, Info, Warning, register
-from django.db import DatabaseError
+from django.db import DEFAULT_DB_ALIAS, DatabaseError
+from kombu import serialization
 from kombu.utils.imports import symbol_by_name
 
 from . import beat
+from .adapter import sending_class
 from .beat_import import import_periodic_tasks
-from .checks import PREFIX, missing_queues, untranslatable
-from .conf import Options, get_options, is_broker, loaded_app
+from .checks import PREFIX, check_settings, missing_queues, scheduler, untranslatable
+from .conf import STARTUP_SIGNALS, Options, get_options, is_broker, loaded_app
+from .lifecycle import is_foreign
+from .results import PROGRESS_HINT, database_of
+from .transactions import choice_of
 
 MAX_NAMES = 10
 
@@ -31,21 +39,10 @@ IGNORED_SETTINGS = {
     ("worker_direct", "worker_state_db", "worker_consumer"): "They need Celery's own worker.",
 }
 UNSENT_SIGNALS = (
-    "celeryd_init",
-    "celeryd_after_setup",
-    "worker_init",
-    "worker_before_create_process",
-    "worker_ready",
-    "worker_shutting_down",
-    "worker_shutdown",
-    "heartbeat_sent",
-    "setup_logging",
-    "after_setup_logger",
-    "after_setup_task_logger",
-    "task_rejected",
-    "task_unknown",
-    "beat_init",
+    *("worker_before_create_process", "worker_ready", "worker_shutting_down", "worker_shutdown", "heartbeat_sent"),
+    *("task_rejected", "task_unknown", "beat_init"),
 )
+PROGRESS_NAMES = ("update_state", "set_progress")  # the second is celery-progress's
 # Which tasks differ, and how.
 TASK_DIFFERENCES: list[tuple[Callable[[Task], Any], str]] = [
     (lambda task: task.rate_limit, "rate_limit applies to all workers together, not to each"),
@@ -56,20 +53,25 @@ TASK_DIFFERENCES: list[tuple[Callable[[Task], Any], str]] = [
     ),
     (lambda task: getattr(task, "retry_on_worker_lost", False), "retry_on_worker_lost has no effect; use acks_late"),
     (lambda task: task.serializer != "json", "arguments that aren't JSON can't be edited in the admin"),
-    (lambda task: task.Strategy != Task.Strategy, "a custom Strategy isn't used, so batches don't work"),
 ]
+UNLOCKING_HOOKS = {"__call__", "after_return", "on_failure", "on_success"}
 
 
 @register("pgqueue_doctor", deploy=True)
 def list_differences(**kwargs: Any) -> list[CheckMessage]:
     if not apps.is_installed("django_pgqueue.contrib.celery"):
         return []
+    reported = check_settings()  # before the tasks are imported, as when that check ran
     try:
         app, options = loaded_app(), get_options()
     except Exception as error:
         return [Error(f"The Celery tasks cannot be loaded, so none of them runs: {error!r}", id=f"{PREFIX}.E004")]
-    found = [*_broker(app, options), *_settings(app), *_tasks(app, options), *_signals(), *_bootsteps(app)]
-    return found + list(_schedules(app, options)) if is_broker(app) and options.schedules else found
+    tasks = {name: task for name, task in sorted(app.tasks.items()) if not name.startswith("celery.")}
+    found = [*_broker(app, options), *_settings(app), *_tasks(tasks), *_unable_tasks(app, tasks, options)]
+    found += [*_locks(app, tasks), *_progress(app, tasks), *_signals(options), *_bootsteps(app), *_commands()]
+    if is_broker(app) and options.schedules:
+        found += _schedules(app, options)
+    return [message for message in found if message not in reported]
 
 
 def _broker(app: Celery, options: Options) -> Iterator[CheckMessage]:
@@ -97,30 +99,83 @@ def _settings(app: Celery) -> Iterator[CheckMessage]:
             yield Info(f"These Celery settings have no effect: {', '.join(changed)}.", hint=hint, id=f"{PREFIX}.I003")
 
 
-def _tasks(app: Celery, options: Options) -> Iterator[CheckMessage]:
-    tasks = {name: task for name, task in sorted(app.tasks.items()) if not name.startswith("celery.")}
+def _tasks(tasks: dict[str, Task]) -> Iterator[CheckMessage]:
     for applies_to, difference in TASK_DIFFERENCES:
         if names := [name for name, task in tasks.items() if applies_to(task)]:
             yield Info(f"For {_listed(names)}: {difference}.", id=f"{PREFIX}.I004")
+
+
+def _unable_tasks(app: Celery, tasks: dict[str, Task], options: Options) -> Iterator[CheckMessage]:
+    accepted = serialization.prepare_accept_content(app.conf.accept_content)
+    by_cause = defaultdict(list)
     for name, task in tasks.items():
+        if task.Strategy != Task.Strategy:
+            cause = "a custom Strategy, such as that of celery-batches, needs Celery's own worker"
+            by_cause[cause, "Rewrite the task to take one call at a time."].append(name)
         if (queue := getattr(task, "queue", None)) and missing_queues({getattr(queue, "name", queue)}, options):
-            yield Warning(
-                f"Sending the Celery task {name} will fail, because its queue {queue!r} isn't allowed.",
-                hint=f"Add it to TASKS[{options.backend!r}]['QUEUES'].",
-                id=f"{PREFIX}.W003",
+            by_cause[f"the queue {queue!r} isn't allowed", f"Add it to TASKS[{options.backend!r}]['QUEUES']."].append(
+                name
             )
+        if accepted is not None and serialization.registry.name_to_type.get(task.serializer) not in accepted:
+            by_cause[f"the serializer {task.serializer!r} isn't accepted", "Add it to accept_content."].append(name)
+    for (cause, hint), names in by_cause.items():
+        yield Error(f"{_listed(names)} can never succeed: {cause}.", hint=hint, id=f"{PREFIX}.E006")
 
 
-def _signals() -> Iterator[CheckMessage]:
-    for name in UNSENT_SIGNALS:
+def _locks(app: Celery, tasks: dict[str, Task]) -> Iterator[CheckMessage]:
+    """Name the tasks whose base class acts both when they are sent and when they end."""
+    if "transactional" in (app.conf.broker_transport_options or ()):
+        return
+    bases = {name: sending_class(task) for name, task in tasks.items() if choice_of(task) is None}
+    if names := [name for name, base in bases.items() if base and UNLOCKING_HOOKS & vars(base).keys()]:
+        yield Warning(
+            f"The base class of {_listed(names)} may take a lock in apply_async(). A rollback removes the job but not "
+            "the lock, and later calls would be dropped.",
+            hint="If it does, set pgqueue_transactional = False on the class or in task_annotations, otherwise True.",
+            id=f"{PREFIX}.W010",
+        )
+
+
+def _progress(app: Celery, tasks: dict[str, Task]) -> Iterator[CheckMessage]:
+    if database_of(app.backend) != DEFAULT_DB_ALIAS:
+        return
+    if names := [name for name, task in tasks.items() if _uses(task, "atomic") and _uses(task, *PROGRESS_NAMES)]:
+        yield Warning(
+            f"{_listed(names)} may call update_state() inside atomic(). The result backend is in the same database, so "
+            "nobody sees that progress before the commit.",
+            hint=PROGRESS_HINT,
+            id=f"{PREFIX}.W011",
+        )
+
+
+def _uses(task: Task, *names: str) -> bool:
+    try:
+        source = inspect.getsource(getattr(task, "_orig_run", task.run))
+    except (OSError, TypeError):
+        return False
+    return any(name in source for name in names)
+
+
+def _signals(options: Options) -> Iterator[CheckMessage]:
+    for name in (*STARTUP_SIGNALS, *UNSENT_SIGNALS):
         receivers = [receiver for _, reference in getattr(signals, name).receivers if (receiver := _live(reference))]
-        modules = {getattr(receiver, "__module__", None) or repr(receiver) for receiver in receivers}
-        if foreign := sorted(module for module in modules if not module.startswith(("celery.", "django_pgqueue."))):
-            yield Warning(
-                f"Celery's signal {name} is never sent, but it has receivers in {_listed(foreign)}.",
-                hint="To initialize a worker process, use worker_process_init. Configure logs with Django's LOGGING.",
-                id=f"{PREFIX}.W006",
-            )
+        modules = {getattr(each, "__module__", None) or repr(each) for each in receivers if is_foreign(each)}
+        if not modules or name in options.worker_signals or (name == "beat_init" and not options.schedules):
+            continue
+        hint = "To initialize a worker process, use worker_process_init. For a probe, use `manage.py pgqueue_health`."
+        if name in STARTUP_SIGNALS:
+            hint = f"If they can run in each process, add {name!r} to broker_transport_options['worker_signals']."
+        text = f"Celery's signal {name} is never sent, but it has receivers in {_listed(sorted(modules))}."
+        yield Warning(text, hint=hint, id=f"{PREFIX}.W006")
+
+
+def _commands() -> Iterator[CheckMessage]:
+    if names := sorted(name for name, command in Panel.data.items() if is_foreign(command)):
+        yield Warning(
+            f"Sending these remote control commands raises NotImplementedError: {_listed(names)}.",
+            hint="Don't use the features that send them, or keep Celery's own worker.",
+            id=f"{PREFIX}.W012",
+        )
 
 
 def _live(reference: Any) -> Any:
@@ -142,6 +197,7 @@ def _does_more_than_init(step: Any) -> bool:
 
 
 def _schedules(app: Celery, options: Options) -> Iterator[CheckMessage]:
+    yield from scheduler(app)  # importing the tasks may have wrapped it
     for name, fields in beat.entries_of(app).items():
         try:
             beat.translate(app, fields, options)
@@ -151,6 +207,9 @@ def _schedules(app: Celery, options: Options) -> Iterator[CheckMessage]:
             yield untranslatable(name, error)
     if apps.is_installed("django_celery_beat"):
         try:
+            for name in beat.disabled_entries(beat.entries_of(app)):
+                text = f"The beat entry {name!r} is disabled in django-celery-beat."
+                yield Info(text, hint=beat.DISABLED_HINT, id=f"{PREFIX}.I005")
             names = [each.name for each in import_periodic_tasks(dry_run=True) if each.outcome != "skipped"]
         except DatabaseError:  # `check --deploy` may run without a database
             return

@@ -9,7 +9,7 @@ from celery.backends.base import DisabledBackend
 from celery.exceptions import WorkerLostError
 from celery.utils.nodenames import gethostname, nodename
 from celery.worker.request import Request
-from django.db.models import Q
+from django.db import connections
 from kombu.exceptions import KombuError
 from kombu.utils.imports import symbol_by_name
 
@@ -32,9 +32,37 @@ def celery_jobs(options: Options, *statuses: str) -> Any:
     return jobs.filter(backend=options.backend, task_path__startswith=PREFIX, status__in=statuses)
 
 
-def with_ids(celery_ids: Iterable[str]) -> Q:
-    keys = list(celery_ids)
-    return Q(job_key__in=keys) | Q(*(("job_key__startswith", key + DUPLICATE) for key in keys), _connector=Q.OR)
+# The index of job keys begins with the task, so step through the tasks that have live jobs. The range holds an id and
+# its duplicates in any collation, which a prefix search would not use the index for.
+WITH_IDS_SQL = """
+WITH RECURSIVE task(path) AS (
+    SELECT ''::text
+    UNION ALL
+    SELECT (
+        SELECT task_path::text
+          FROM django_pgqueue_job
+         WHERE task_path > path AND job_key IS NOT NULL AND status IN ('pending', 'blocked', 'held', 'running')
+         ORDER BY task_path
+         LIMIT 1
+    ) FROM task WHERE path IS NOT NULL
+)
+SELECT job.id
+  FROM task, unnest(%s::text[]) AS wanted(key), LATERAL (
+        SELECT id, job_key
+          FROM django_pgqueue_job
+         WHERE task_path = path AND job_key BETWEEN key AND key || 'z'
+           AND status IN ('pending', 'blocked', 'held', 'running')
+        OFFSET 0
+     ) AS job
+ WHERE starts_with(path, %s) AND (job_key = key OR starts_with(job_key, key || %s))
+"""
+
+
+def with_ids(celery_ids: Iterable[str], options: Options, *statuses: str) -> Any:
+    """Return the live jobs that have one of these ids and *statuses*."""
+    with connections[options.task_backend.database].cursor() as cursor:
+        cursor.execute(WITH_IDS_SQL, [list(celery_ids), PREFIX, DUPLICATE])
+        return celery_jobs(options, *statuses).filter(pk__in=[job_id for (job_id,) in cursor.fetchall()])
 
 
 def has_started(job: Job) -> bool:
@@ -52,15 +80,23 @@ def is_copy(job_id: int, metadata: dict[str, Any]) -> bool:
     return metadata.get(OWNER, job_id) != job_id
 
 
-def request_of(job: Job) -> Request | None:
-    """Return Celery's request for *job*, or ``None`` if its task is unknown or it has no valid message of its own."""
+def message_of(job: Job) -> Message | None:
+    """Return the message of *job*, or ``None`` if it has no valid one of its own."""
     if is_copy(job.pk, _metadata(job)):
         return None
     try:
         # The row has typed values as strings.
         call = job if job.arg_types is None else get_options().task_backend.get_result(str(job.pk))
-        return make_request(Message.from_stored(call.args, call.kwargs, _metadata(job).get(ENVELOPE)))
-    except (KombuError, LookupError, TaskResultDoesNotExist, TypeError, ValueError):
+        return Message.from_stored(call.args, call.kwargs, _metadata(job).get(ENVELOPE))
+    except (LookupError, TaskResultDoesNotExist, TypeError, ValueError):
+        return None
+
+
+def request_of(job: Job) -> Request | None:
+    """Return Celery's request for *job*, or ``None`` if its task is unknown or it has no valid message of its own."""
+    try:
+        return make_request(message) if (message := message_of(job)) else None
+    except (KombuError, LookupError, TypeError, ValueError):
         return None
 
 

@@ -8,6 +8,7 @@ from typing import Any
 
 from celery import Celery, _state, signals, states
 from celery.exceptions import TaskError, WorkerLostError
+from celery.utils.log import task_logger
 from kombu.utils.imports import symbol_by_name
 
 from django_pgqueue.compat import task_finished
@@ -16,7 +17,7 @@ from django_pgqueue.signals import worker_process_started
 
 from . import jobs
 from .adapter import PREFIX
-from .conf import get_options, is_broker, loaded_app
+from .conf import STARTUP_SIGNALS, get_options, is_broker, loaded_app
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -47,10 +48,39 @@ def start_process(*, backend: str, concurrency: int, **kwargs: Any) -> None:
             concurrency,
         )
     _state._set_task_join_will_block(True)  # result.get() in a task could wait for its own slot
+    _send_startup_signals(app, concurrency)
     app.loader.init_worker_process()
     _create_bootsteps(app)
     signals.worker_process_init.send(sender=jobs.node_name())
     atexit.register(signals.worker_process_shutdown.send, sender=jobs.node_name(), pid=os.getpid(), exitcode=0)
+
+
+def _send_startup_signals(app: Celery, concurrency: int) -> None:
+    """Send those that the project has chosen. Celery sends them once per worker, so not every receiver can repeat."""
+    node = jobs.node_name()
+    worker = SimpleNamespace(app=app, hostname=node, concurrency=concurrency)
+    of_worker = {"sender": node, "instance": worker, "conf": app.conf}
+    of_logs = {"sender": None, "loglevel": logger.getEffectiveLevel(), "logfile": None, "colorize": False}
+    arguments: dict[str, dict[str, Any]] = {
+        "celeryd_init": {**of_worker, "options": {}},
+        "worker_init": {"sender": worker},
+        "setup_logging": {**of_logs, "format": app.conf.worker_log_format},
+        "after_setup_logger": {**of_logs, "format": app.conf.worker_log_format, "logger": logging.root},
+        "after_setup_task_logger": {**of_logs, "format": app.conf.worker_task_log_format, "logger": task_logger},
+        "celeryd_after_setup": of_worker,
+    }
+    for name in filter(get_options().worker_signals.__contains__, STARTUP_SIGNALS):
+        signal = getattr(signals, name)
+        # Celery's own receivers would close the connections that a middleware has prepared.
+        for receiver in filter(is_foreign, signal._live_receivers(arguments[name]["sender"])):
+            try:
+                receiver(signal=signal, **arguments[name])
+            except Exception:
+                logger.exception("The receiver %r of Celery's signal %s failed.", receiver, name)
+
+
+def is_foreign(receiver: Any) -> bool:
+    return not str(getattr(receiver, "__module__", "")).startswith(("celery.", "django_pgqueue."))
 
 
 def _create_bootsteps(app: Celery) -> None:

@@ -9,7 +9,6 @@ and the job's arguments then only describe it.
 import base64
 import hashlib
 import json
-import math
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -165,13 +164,26 @@ class Message:
             accept=serialization.prepare_accept_content(app.conf.accept_content),
         )
 
+    def to_redis(self, created_at: datetime) -> bytes:
+        """Return the message as an item of the list in which Redis would hold it."""
+        fields = {
+            "body": base64.b64encode(self.body).decode(),
+            "content-encoding": self.content_encoding,
+            "content-type": self.content_type,
+            "headers": self.headers,
+            "properties": self.properties | {"body_encoding": "base64"},
+            "created": created_at.timestamp(),  # monitors read the age of a queue from this, if it is there
+        }
+        return kombu_json.dumps(fields).encode()
+
     def _storable_payload(self) -> list[Any] | None:
         """Return the arguments and the embedded workflow, if ``jsonb`` stores the arguments without loss."""
         if self.content_type != JSON:
             return None
-        match json.loads(self.body):
-            case [list(), dict(), _] as payload if _is_storable(payload[:2]):
-                return payload
+        with suppress(ValueError):
+            match json.loads(self.body, parse_float=_exact_float, object_pairs_hook=_exact_dict):
+                case [list(), dict(), _] as payload if _is_storable(payload[:2]):
+                    return payload
         return None
 
     def _describe_arguments(self, app: Celery) -> tuple[list[Any], dict[str, Any]]:
@@ -216,6 +228,19 @@ def _with_typed_values(value: Any) -> Any:
     return value
 
 
+def _exact_float(text: str) -> float:
+    """Refuse a number that would be written differently, such as a decimal from the project's own encoder."""
+    if repr(number := float(text)) != text:
+        raise ValueError(text)
+    return number
+
+
+def _exact_dict(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    if len(mapping := dict(pairs)) < len(pairs):
+        raise ValueError("A key is repeated.")
+    return mapping
+
+
 def _is_serializable(value: Any) -> bool:
     try:
         kombu_json.dumps(value)
@@ -229,7 +254,7 @@ def _is_storable(value: Any, depth: int = 0) -> bool:
     if isinstance(value, str):
         return "\0" not in value and (value.isascii() or value.encode(errors="ignore").decode() == value)
     if isinstance(value, float):
-        return math.isfinite(value) and abs(value) < MAX_EXACT_FLOAT
+        return abs(value) < MAX_EXACT_FLOAT and repr(value) != "-0.0"  # also false for NaN
     if isinstance(value, list | dict):
         items = [*value, *value.values()] if isinstance(value, dict) else value
         return depth < MAX_DEPTH and all(_is_storable(item, depth + 1) for item in items)

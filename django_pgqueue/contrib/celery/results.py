@@ -1,21 +1,65 @@
-"""Refuse to wait for a task that can't start because the waiting code hasn't committed it."""
+"""
+Adapt Celery's results to transactions and outages. Celery has no hooks for this, and the transport isn't involved.
 
+Waiting for a task that the waiting code hasn't committed is refused. A result that is stored in the database waits out
+an outage, because Celery would otherwise take the error for the task's.
+"""
+
+import logging
 from collections.abc import Callable, Iterator
-from functools import cache, wraps
+from concurrent.futures import ThreadPoolExecutor
+from functools import cache, partial, wraps
 from typing import Any
 
+from celery import current_task, states
+from celery.backends.base import Backend
 from celery.result import AsyncResult, ResultSet
+from django.db import connections, router
+
+from django_pgqueue.sources import is_in_transaction, outlast_outage
 
 from . import jobs
 from .conf import get_options, is_broker
-from .transactions import call_on_own_connection, is_in_transaction
+
+logger = logging.getLogger("django_pgqueue")
+
+PROGRESS_HINT = (
+    "Keep the results in Redis, or let a router give django_celery_results a second alias of the same database."
+)
 
 
 @cache
-def refuse_waiting_for_own_transaction() -> None:
-    """Wrap the methods that wait for results. Celery has no hook for this, and the transport isn't involved."""
+def wrap_methods() -> None:
     AsyncResult.get = AsyncResult.wait = _checked(AsyncResult.get)
     ResultSet.join_native = _checked(ResultSet.join_native)  # join() calls get()
+    Backend.store_result = _patient(Backend.store_result)
+
+
+def _patient(store: Callable[..., Any]) -> Callable[..., Any]:
+    @wraps(store)
+    def patient(backend: Any, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any) -> Any:
+        call = partial(store, backend, task_id, result, state, *args, **kwargs)
+        alias = database_of(backend)
+        if alias is None:
+            return call()
+        if not is_in_transaction(alias):
+            return outlast_outage(call) if state in states.ALL_STATES else call()
+        if state not in states.READY_STATES and current_task and not current_task.request.is_eager:
+            _warn_about_progress(current_task.name)
+        return call()
+
+    return patient
+
+
+@cache
+def _warn_about_progress(name: str) -> None:
+    logger.warning("%s calls update_state() in a transaction, which hides it until the commit. %s", name, PROGRESS_HINT)
+
+
+def database_of(backend: Any) -> str | None:
+    """Return the alias in which the result *backend* stores states, if it is that of django-celery-results."""
+    model = getattr(backend, "TaskModel", None)
+    return model and router.db_for_write(model)
 
 
 def _checked(wait: Callable[..., Any]) -> Callable[..., Any]:
@@ -37,10 +81,13 @@ def _is_uncommitted(result: Any) -> bool:
     options = get_options()
     if not is_in_transaction(options.task_backend.database):
         return False
-    waiting = jobs.celery_jobs(options, *jobs.WAITING).filter(job_key__in=set(_ids(result)))
-    job_ids = list(waiting.values_list("pk", flat=True))
-    same_rows = waiting.model.objects.using(waiting.db).filter(pk__in=job_ids)
-    return bool(job_ids) and call_on_own_connection(same_rows.count) < len(job_ids)
+    waiting = jobs.with_ids(set(_ids(result)), options, *jobs.WAITING)
+    if not (job_ids := list(waiting.values_list("pk", flat=True))):
+        return False
+    with ThreadPoolExecutor(1, thread_name_prefix="pgqueue-celery") as executor:  # a thread has its own connections
+        committed = executor.submit(waiting.model.objects.using(waiting.db).filter(pk__in=job_ids).count)
+        executor.submit(connections.close_all)
+    return committed.result() < len(job_ids)
 
 
 def _ids(result: Any) -> Iterator[str]:

@@ -13,7 +13,7 @@ from celery import states
 from celery.backends.base import DisabledBackend
 from celery.worker.request import Request
 from celery.worker.state import REVOKE_EXPIRES
-from django.db import connections, transaction
+from django.db import transaction
 from django.db.models import Q
 from django.db.models.functions import Now
 from kombu.utils.functional import maybe_list
@@ -29,12 +29,12 @@ NOT_STARTED = (states.PENDING, states.RECEIVED, states.RETRY)
 def revoke_ids(celery_ids: Iterable[Any], options: Options, *, terminate: bool) -> None:
     """Revoke the tasks with these ids. Interrupt those that are running only if *terminate* is true."""
     ids = set(map(str, celery_ids))
-    targets = jobs.celery_jobs(options, *(jobs.LIVE if terminate else jobs.WAITING)).filter(jobs.with_ids(ids))
+    targets = jobs.with_ids(ids, options, *(jobs.LIVE if terminate else jobs.WAITING))
     rest = ids - _cancel(targets)
     _store([Revocation(value=celery_id) for celery_id in rest], options)
     backend = get_app().backend
     if rest and not isinstance(backend, DisabledBackend):
-        running = jobs.celery_jobs(options, "running").filter(job_key__in=rest).values_list("job_key", flat=True)
+        running = jobs.with_ids(rest, options, "running").values_list("job_key", flat=True)
         for celery_id in rest - set(running):
             if backend.get_state(celery_id) in NOT_STARTED:
                 backend.mark_as_revoked(celery_id, "revoked")
@@ -50,17 +50,18 @@ def revoke_stamps(stamps: Mapping[str, Any], options: Options, *, terminate: boo
         _cancel(running.filter(pk__in=ids))
 
 
-# This runs before every task and rarely finds a row. Through the ORM, it would cost as much as a small task.
-MAY_BE_REVOKED_SQL = "SELECT 1 FROM django_pgqueue_celery_revocation WHERE value = ANY(%s::text[]) LIMIT 1"
+# This condition is part of the statement that starts a task, and is rarely true.
+MAY_BE_REVOKED_SQL = "EXISTS (SELECT FROM django_pgqueue_celery_revocation WHERE value = ANY(%(values)s::text[]))"
+
+
+def values_of(request: Request) -> list[str]:
+    """Return the values of the revocations that may apply to *request*."""
+    return [str(request.id), *(value for _, value in _pairs(request.stamps))]
 
 
 def take_revocation(request: Request, job_id: int, options: Options) -> bool:
     """Return whether *request* is revoked. A revocation by id is used up, so that the job can be requeued."""
     pairs = {("", str(request.id)), *_pairs(request.stamps)}
-    with connections[options.task_backend.database].cursor() as cursor:
-        cursor.execute(MAY_BE_REVOKED_SQL, [[value for _, value in pairs]])
-        if cursor.fetchone() is None:
-            return False
     found = _revocations(options).filter(Q(*(Q(stamp=stamp, value=value) for stamp, value in pairs), _connector=Q.OR))
     if not found.exists():
         return False
@@ -69,6 +70,12 @@ def take_revocation(request: Request, job_id: int, options: Options) -> bool:
     is_revoked = sent_at is None or found.filter(revoked_at__gt=sent_at - timedelta(seconds=REVOKE_EXPIRES)).exists()
     found.filter(stamp="").delete()
     return is_revoked
+
+
+def pending_ids(options: Options) -> list[str]:
+    """Return the ids that are revoked and have not been sent yet. The job of any other is cancelled."""
+    recent = _revocations(options).filter(stamp="", revoked_at__gt=Now() - timedelta(seconds=REVOKE_EXPIRES))
+    return list(recent.order_by("pk").values_list("value", flat=True))
 
 
 def _cancel(targets: Any) -> set[str]:

@@ -3,7 +3,8 @@ Run one attempt of a Celery job: pass its message to Celery's tracer, and transl
 
     In Celery                              The job
     success, Ignore, replace()             is done
-    retry()                                takes over the new message and is retried
+    retry()                                takes over the new message, and is retried or, without an error, snoozed
+    an exception in ``throws``             is cancelled
     failure, Reject, a time limit          becomes a dead letter
     Reject(requeue=True) with acks_late    is retried, up to MAX_DELIVERIES times
     revoked or expired                     is cancelled
@@ -15,9 +16,10 @@ the attempt the job's last, so that a crash, a lost lease or a shutdown leaves a
 import logging
 import os
 import time
-from datetime import UTC, datetime
-from functools import partial
-from typing import Any
+from collections.abc import Callable
+from datetime import UTC, datetime, timedelta
+from functools import cache, partial
+from typing import Any, NoReturn
 
 import celery
 from celery import exceptions, signals, states
@@ -26,21 +28,20 @@ from celery.app.task import Context as RequestContext
 from celery.worker.request import Request
 from celery.worker.state import task_ready
 from django import db
-from kombu.utils import json as kombu_json
 
-from django_pgqueue import Context, Fail, Retry, Snooze, call_with_soft_timeout
+from django_pgqueue import Cancel, Context, Fail, Retry, Snooze, call_with_soft_timeout, sources
+from django_pgqueue.exceptions import Expire
 
-from . import jobs, publishing, revocation
-from .adapter import MAX_DELIVERIES, CeleryTask, adapt
+from . import beat, jobs, publishing, reporting, revocation
+from .adapter import MAX_DELIVERIES, CeleryTask, adapt, sending_class
 from .conf import Options, get_options
 from .messages import ENVELOPE, Message, describe_result
 from .parameters import copy_parameters
-from .transactions import is_in_transaction
 
 logger = logging.getLogger("django_pgqueue")
 
-OPTIONS = "_celery_options"  # a key of the metadata of a job without a message: the options for apply_async(), as JSON
 REDELIVERY_SECONDS = 1.0
+POLLS_PER_RESET = 100  # the queue limits a job's snoozes, whereas only max_retries limits polling
 
 
 def native_task(celery_task: celery.Task) -> CeleryTask:
@@ -48,7 +49,8 @@ def native_task(celery_task: celery.Task) -> CeleryTask:
     options = get_options()
 
     def run(context: Context, /, *args: Any, **kwargs: Any) -> Any:
-        return Attempt(context, celery_task, options).run(list(args), kwargs)
+        with reporting.running(context.metadata):
+            return Attempt(context, celery_task, options).run(list(args), kwargs)
 
     run.__name__ = run.__qualname__ = celery_task.name
     copy_parameters(celery_task, run)
@@ -67,16 +69,16 @@ class Attempt:
 
     def run(self, args: list[Any], kwargs: dict[str, Any]) -> Any:
         try:
-            message = self._message(args, kwargs)
-            if message is None:
-                return None
-            request = self._receive(message)
-            if not self._may_start(message, request):
-                return None
-            self._acknowledge()
+            with sources.borrowing_connections():  # the task may fork, or outlast an idle timeout
+                message = self._message(args, kwargs)
+                if message is None:
+                    return None
+                request = self._receive(message)
+                fields = self._request_fields(request)
+                self._start(message, request)
         except (db.OperationalError, db.InterfaceError) as error:
             raise Retry(REDELIVERY_SECONDS, "the database failed before the Celery task started") from error
-        return self._execute(message, request)
+        return self._execute(message, request, fields)
 
     # ---- before the task
 
@@ -104,7 +106,7 @@ class Attempt:
         """Give a copy its own message. The original's would change its result and continue its workflow again."""
         message = original.as_new_call(self.task.app)
         self._store(message)
-        self._own_row().filter(jobs.with_ids([original.id])).update(job_key=message.id)
+        self._own_row().filter(job_key__startswith=original.id).update(job_key=message.id)
         self.is_redelivered = False
         return message
 
@@ -114,22 +116,28 @@ class Attempt:
 
         Return ``None`` if a custom ``apply_async()`` sent nothing, or sent something else.
         """
-        call = kombu_json.loads(kombu_json.dumps([args, kwargs]))
-        options = kombu_json.loads(self.context.metadata.get(OPTIONS, "{}"))
+        call, options = beat.call_of_tick(self.task.app, args, kwargs, self.context.metadata)
         celery_id = options.setdefault("task_id", new_id := celery.uuid())
         with (
             self.task.app.connection_for_write("pgqueue://") as connection,
             publishing.intercept(lambda message: message.id == celery_id) as sent,
         ):
-            self.task.apply_async(*call, connection=connection, **options)
-        if not sent:
+            try:
+                self.task.apply_async(*call, connection=connection, **options)
+            except Exception as error:
+                if isinstance(error, db.Error | TypeError) or not sending_class(self.task):
+                    raise
+                # A base class refuses a duplicate in this way. Beat logs the error and skips the tick.
+                logger.warning("The apply_async() of %s refused job %s: %r", self.task.name, self.job_id, error)
+                raise Cancel(f"apply_async() refused the call: {error!r}") from error
+        if not sent.held:
             return None
-        self._store(sent[0], timeout=sent[0].time_limit)
+        self._store(message := sent.held[0], timeout=message.time_limit)
         if celery_id == new_id:  # no other job can have this key; a schedule that must not overlap has set its own
             self._own_row().filter(job_key=None).update(job_key=celery_id)
-        if delay := _seconds_until(sent[0].eta):
+        if delay := _seconds_until(message.eta):
             raise Snooze(delay)
-        return sent[0]
+        return message
 
     def _receive(self, message: Message) -> Request:
         try:
@@ -140,46 +148,45 @@ class Attempt:
         signals.task_received.send(sender=None, request=request)
         return request
 
-    def _may_start(self, message: Message, request: Request) -> bool:
+    def _start(self, message: Message, request: Request) -> None:
+        """Acknowledge the message, unless it has expired or is revoked."""
         if request.expires and not _seconds_until(request.expires):
             request._announce_revoked("expired", False, None, True)
-            # The queue cancels the job when it is claimed again. A requeue then runs it without a deadline.
-            self._store(message.with_headers(expires=None), expires_at=request.expires)
-            raise Snooze(0)
+            # A requeue runs the job without a deadline. The database's clock may be behind this host's.
+            self._store(message.with_headers(expires=None), expires_at=self._expiry(request))
+            raise Expire
+        started = {jobs.STARTED: self.context.attempt, jobs.OWNER: self.job_id}
+        acknowledge = partial(sources.mark_started, self.context, started, is_last=not self.task.acks_late)
+        if acknowledge(unless=revocation.MAY_BE_REVOKED_SQL, values=revocation.values_of(request)):
+            return
         if revocation.take_revocation(request, self.job_id, self.options):
             request._announce_revoked("revoked", False, None, False)
-            self._own_row().cancel()
-            return False
-        return True
+            raise Cancel("The Celery task was revoked.")
+        acknowledge()
 
-    def _acknowledge(self) -> None:
-        started = {jobs.STARTED: self.context.attempt, jobs.OWNER: self.job_id}
-        changes: dict[str, Any] = {"metadata": self.context.metadata | started}
-        if not self.task.acks_late:
-            changes |= {"max_attempts": self.context.attempt, "max_refunds": 0}
-        self.context.update_job(**changes)
+    def _expiry(self, request: Request) -> datetime:
+        return min(request.expires, self.context.task_result.last_attempted_at - timedelta(milliseconds=1))
 
     # ---- the task
 
-    def _execute(self, message: Message, request: Request) -> Any:
-        tracer = trace.build_tracer(self.task.name, self.task, hostname=request.hostname, app=self.task.app)
-        call = partial(tracer, request.id, request.args, request.kwargs, self._request_fields(request))
+    def _execute(self, message: Message, request: Request, fields: dict[str, Any]) -> Any:
+        call = partial(_tracer(self.task, request.hostname), request.id, request.args, request.kwargs, fields)
         soft_limit = request.time_limits[1] or self.task.soft_time_limit or self.task.app.conf.task_soft_time_limit
         if soft_limit:
             call = partial(call_with_soft_timeout, call, soft_limit, exceptions.SoftTimeLimitExceeded)
         request.on_accepted(os.getpid(), time.monotonic())
-        with publishing.intercept(partial(self._continues, message)) as successors:
+        with publishing.intercept(partial(self._continues, message)) as sent:
             try:
                 returned, info, seconds, text = call()
             except (Exception, SystemExit) as error:  # the tracer lets these through, so nothing is recorded yet
                 jobs.report_failure(request, error)
                 raise
-        retry = successors.pop() if successors and info and info.state == states.RETRY else None
+        retry = sent.held.pop() if sent.held and info and info.state == states.RETRY else None
         try:
-            for successor in successors:
-                publishing.enqueue(successor, self.options)
+            for successor in sent.held:
+                publishing.enqueue(successor, self.options, reporting.inherited(), at_once=True)
             if retry:
-                self._store_retry(message, retry)
+                sources.outlast_outage(partial(self._store_retry, message, retry))
         except Exception as error:
             jobs.report_failure(request, error)
             raise
@@ -188,9 +195,10 @@ class Attempt:
         else:
             request.on_success((bool(info), returned if info else text, seconds))  # for custom Request classes
         if retry:
-            raise Retry(_seconds_until(retry.eta), str(info.retval)) from info.retval.exc
+            self._retry(retry, info.retval)
         if info:
             return self._finish_unsuccessful(request, info.state, info.retval)
+        self._check_callback(request, fields, sent.errors)
         if request.ignore_result or text is None:
             return None
         return describe_result(returned)
@@ -213,7 +221,7 @@ class Attempt:
         """
         if message.id == current.id:
             return True
-        return is_in_transaction(self.options.task_backend.database) and message.leads_to(current.id)
+        return sources.is_in_transaction(self.options.task_backend.database) and message.leads_to(current.id)
 
     # ---- after the task
 
@@ -225,6 +233,22 @@ class Attempt:
         if retry.priority != current.priority:
             changes["priority"] = self.options.priority(retry.priority)
         self._store(retry, timeout=retry.time_limit, **changes)
+        if retry.headers.get("retries", 0) % POLLS_PER_RESET == 0:
+            self._own_row().update(snoozes=0)
+
+    def _retry(self, retry: Message, request: exceptions.Retry) -> NoReturn:
+        if request.exc is None or self._is_expected(request.exc):
+            raise Snooze(_seconds_until(retry.eta), str(request))
+        raise Retry(_seconds_until(retry.eta), str(request)) from request.exc
+
+    def _is_expected(self, error: BaseException) -> bool:
+        return bool(self.task.throws) and isinstance(error, self.task.throws)
+
+    def _check_callback(self, request: Request, fields: dict[str, Any], errors: dict[str, Exception]) -> None:
+        """Fail if the callback of a chord could not be stored. Celery only records that in the callback's result."""
+        for name, error in errors.items():
+            if repr(name) in repr(request.args if self.task.name == "celery.chord_unlock" else fields.get("chord")):
+                raise Fail(f"The chord's callback {name} could not be sent. {error}") from error
 
     def _finish_unsuccessful(self, request: Request, state: str, error: BaseException) -> None:
         if state == states.IGNORED:
@@ -240,6 +264,10 @@ class Attempt:
             raise Retry(REDELIVERY_SECONDS, f"the Celery task was rejected: {error}") from error
         if state == states.REJECTED:
             jobs.report_failure(request, error)
+        elif self._is_expected(error):
+            raise Cancel(f"{type(error).__name__}: {error}") from error
+        else:
+            reporting.mark_as_logged(error)
         raise error
 
     def _store(self, message: Message, **changes: Any) -> None:
@@ -251,6 +279,12 @@ class Attempt:
 
     def _own_row(self) -> Any:
         return jobs.celery_jobs(self.options, "running").filter(pk=self.job_id)
+
+
+@cache
+def _tracer(task: celery.Task, hostname: str) -> Callable[..., Any]:
+    """Build it once, as Celery's worker does. Sentry replaces ``trace.build_tracer``, so look it up here."""
+    return trace.build_tracer(task.name, task, hostname=hostname, app=task.app)
 
 
 def _seconds_until(moment: datetime | None) -> float:

@@ -1,17 +1,14 @@
-"""Use the database outside the caller's transaction."""
+"""Decide whether a call is part of the caller's transaction."""
 
-import asyncio
-from collections.abc import Callable, Iterator
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar, copy_context
-from typing import TypeVar
+from contextvars import ContextVar
+from typing import Any
 
-from django.db import connections
+# These base classes take a lock when a task is sent, and release it when the task ends. A rollback would leave it held.
+LOCKING_PACKAGES = ("celery_singleton.", "celery_once.")
 
-T = TypeVar("T")
-
-is_outside: ContextVar[bool] = ContextVar("django_pgqueue_celery_is_outside", default=False)
+_is_outside: ContextVar[bool] = ContextVar("django_pgqueue_celery_is_outside", default=False)
 
 
 @contextmanager
@@ -21,37 +18,22 @@ def outside_transaction() -> Iterator[None]:
 
     They run even if the open transaction is rolled back or has been aborted by an error.
     """
-    token = is_outside.set(True)
+    token = _is_outside.set(True)
     try:
         yield
     finally:
-        is_outside.reset(token)
+        _is_outside.reset(token)
 
 
-def is_in_transaction(alias: str) -> bool:
-    connection = connections[alias]
-    return connection.in_atomic_block or (connection.connection is not None and not connection.autocommit)
+def is_transactional(celery_task: Any, default: bool) -> bool:
+    """Whether a call of *celery_task*, which is ``None`` if the sender doesn't have it, joins an open transaction."""
+    if _is_outside.get():
+        return False
+    choice = choice_of(celery_task)
+    return default if choice is None else choice
 
 
-def call_from_any_context(function: Callable[[], T]) -> T:
-    """Call *function*, which uses the ORM. Celery's API is synchronous, but it is also used in async code."""
-    try:
-        asyncio.get_running_loop()
-    except RuntimeError:
-        pass
-    else:
-        return call_on_own_connection(function)
-    return function()
-
-
-def call_on_own_connection(function: Callable[[], T]) -> T:
-    """Call *function* in a new thread, which has its own database connections, and wait for it."""
-
-    def call_and_close() -> T:
-        try:
-            return function()
-        finally:
-            connections.close_all()
-
-    with ThreadPoolExecutor(1, thread_name_prefix="pgqueue-celery") as executor:
-        return executor.submit(copy_context().run, call_and_close).result()
+def choice_of(celery_task: Any) -> bool | None:
+    """Return the task's own setting, or ``None`` if the transport option applies."""
+    is_locking = any(base.__module__.startswith(LOCKING_PACKAGES) for base in type(celery_task).__mro__)
+    return getattr(celery_task, "pgqueue_transactional", False if is_locking else None)

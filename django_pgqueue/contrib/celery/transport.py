@@ -6,8 +6,9 @@ that a broker would deliver is refused rather than dropped.
 """
 
 import threading
-from functools import partial
-from typing import Any
+from collections.abc import Callable
+from functools import cached_property, partial
+from typing import Any, TypeVar
 
 from amqp.protocol import queue_declare_ok_t
 from django.core.exceptions import ImproperlyConfigured
@@ -15,10 +16,13 @@ from django.db import DatabaseError
 from kombu import serialization
 from kombu.transport import virtual
 
+from django_pgqueue.sources import call_synchronously
+
 from . import control, publishing
-from .conf import get_app, get_options
+from .conf import Options, get_app, get_options
 from .messages import Message
-from .transactions import call_from_any_context
+
+T = TypeVar("T")
 
 CONTROL_SUFFIX = ".pidbox"  # of the exchanges and queues for commands and their replies
 
@@ -33,18 +37,51 @@ class _Replies(threading.local):
 _replies = _Replies()
 
 
-class QueueLengths:
-    """Stands in for the Redis client, whose ``llen()`` is how projects commonly monitor Celery's queues."""
+def _query(function: Callable[[Options], T]) -> T:
+    options = get_options()
+    return call_synchronously(partial(function, options), options.task_backend)
+
+
+class QueueLists:
+    """Stands in for the Redis client, whose lists are how projects commonly monitor Celery's queues."""
 
     def llen(self, queue: str) -> int:
+        return self._read(lambda options: control.due_jobs(queue, options).count())
+
+    def lrange(self, queue: str, start: int, end: int) -> list[bytes]:
+        """Return the messages from *start* to *end*, inclusive. As on Redis, the last one is the next to run."""
+        return self._read(partial(control.list_messages, queue, start, end))
+
+    def lindex(self, queue: str, index: int) -> bytes | None:
+        return next(iter(self.lrange(queue, index, index)), None)
+
+    def _read(self, function: Callable[[Options], T]) -> T:
         try:
-            return call_from_any_context(control.due_jobs(queue, get_options()).count)
+            return _query(function)
         except DatabaseError as error:  # such as before the first migration
-            raise ConnectionError(f"The jobs cannot be counted: {error}") from error
+            raise ConnectionError(f"The jobs cannot be read: {error}") from error
+
+
+class Declared:
+    """Behaves like ``queue_declare_ok_t``, but counts only when asked: Celery also declares queues to publish."""
+
+    def __init__(self, queue: str) -> None:
+        self.queue = queue
+
+    @cached_property
+    def message_count(self) -> int:
+        return Channel.client.llen(self.queue)
+
+    @cached_property
+    def consumer_count(self) -> int:
+        return _query(partial(control.count_consumers, self.queue))
+
+    def __getitem__(self, index: int) -> Any:
+        return getattr(self, queue_declare_ok_t._fields[index])
 
 
 class Channel(virtual.Channel):
-    client = QueueLengths()
+    client = QueueLists()
 
     def basic_publish(self, message: dict[str, Any], exchange: str, routing_key: str, **kwargs: Any) -> None:
         if exchange.endswith(CONTROL_SUFFIX):
@@ -59,9 +96,12 @@ class Channel(virtual.Channel):
             self._get(queue)
         super().basic_consume(queue, *args, **kwargs)
 
-    def queue_declare(self, queue: str = "", passive: bool = False, **kwargs: Any) -> queue_declare_ok_t:
-        """Queues need no declaration. A *passive* one is how monitoring tools ask for the length."""
-        return queue_declare_ok_t(queue, self.client.llen(queue) if passive else 0, 0)
+    def queue_declare(self, queue: str = "", passive: bool = False, **kwargs: Any) -> Declared | queue_declare_ok_t:
+        """Queues need no declaration, but monitoring tools make one to ask for the length."""
+        return queue_declare_ok_t(*Declared(queue)) if passive else Declared(queue)  # type: ignore[misc]
+
+    def _size(self, queue: str) -> int:
+        return self.client.llen(queue)
 
     def _get(self, queue: str, timeout: float | None = None) -> None:
         raise ImproperlyConfigured(
@@ -69,7 +109,7 @@ class Channel(virtual.Channel):
         )
 
     def _purge(self, queue: str) -> int:
-        return call_from_any_context(control.due_jobs(queue, get_options()).cancel).changed
+        return _query(lambda options: control.due_jobs(queue, options).cancel()).changed
 
     def _delete(self, queue: str, *args: Any, **kwargs: Any) -> None:
         """Queues exist only as names in jobs."""
@@ -88,7 +128,7 @@ class Channel(virtual.Channel):
     def _execute_command(self, message: dict[str, Any]) -> None:
         content_type = message["content-type"]
         command = serialization.loads(message["body"], content_type, message["content-encoding"], accept={content_type})
-        replies = call_from_any_context(partial(control.execute, command, get_options()))
+        replies = _query(partial(control.execute, command))
         _replies.messages = [self._prepare_reply(reply) for reply in replies] if command.get("ticket") else []
 
     def _prepare_reply(self, reply: dict[str, Any]) -> dict[str, Any]:

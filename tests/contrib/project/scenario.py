@@ -57,6 +57,8 @@ def calls():
         "hard limit": tasks.sleep.apply_async([600], time_limit=0.5),
         "process 1": tasks.use_the_process.delay(1),
         "process 2": tasks.use_the_process.delay(2),
+        "fork": tasks.fork.delay(),
+        "throws": tasks.sell.apply_async([1], link_error=tasks.errback.s()),
         "get in a task": tasks.wait_for_subtask.delay(),
     }
 
@@ -68,9 +70,43 @@ def timing():
         tasks.now.apply_async(eta=datetime.now(UTC) + timedelta(seconds=0.5)),
     ]
     limited = [tasks.limited.delay() for _ in range(5)]
+    stale = [tasks.send_code.apply_async(expires=-1) for _ in range(30)]
+    fresh = tasks.send_code.apply_async(expires=25)  # too late, if each of the others used a start
     return {
+        "expiry with a rate limit": [outcome(fresh), any(each.successful() for each in stale)],
         "countdown and eta": [outcome(each)[1] >= began + 0.5 for each in later],
         "rate_limit": max(outcome(each)[1] for each in limited) >= began + 0.9,
+    }
+
+
+def shape(value):
+    """Return the keys and types in *value*."""
+    if isinstance(value, dict):
+        return {key: shape(item) for key, item in value.items()}
+    return "number" if type(value) in (int, float) else type(value).__name__
+
+
+def replies(inspect, running):
+    later = tasks.add.apply_async([1, 2], countdown=3_600)
+
+    def reply(name, *args):
+        return next(iter(getattr(inspect, name)(*args).values()))
+
+    [scheduled] = wait_until(lambda: reply("scheduled"))
+    [active] = [each for each in reply("active") if each["id"] == running.id]
+    stats, found = reply("stats"), reply("query_task", running.id, later.id)
+    return {
+        "active": shape(active),
+        "scheduled": [shape(scheduled), scheduled["priority"]],
+        "query_task": [found[running.id][0], shape(found[running.id][1])],
+        "registered": reply("registered"),
+        "active_queues": sorted(reply("active_queues"), key=lambda queue: queue["name"]),
+        "stats": [
+            {key: type(value).__name__ for key, value in stats.items()},
+            *(sorted(stats[key]) for key in ("broker", "pool", "rusage")),
+        ],
+        "conf": reply("conf")["timezone"],
+        **{name: shape(reply(name)) for name in ("clock", "report", "reserved", "revoked")},
     }
 
 
@@ -86,6 +122,7 @@ def remote_control():
         "active": [
             [each[key] for key in ("name", "args", "acknowledged")] for each in active if each["id"] == running.id
         ],
+        "inspect": replies(inspect, running),
         "update_state": [running.state, running.info],
     }
     revoked = tasks.note.si("revoked")

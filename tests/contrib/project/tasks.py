@@ -3,6 +3,7 @@
 import os
 import signal
 import time
+from pathlib import Path
 
 from celery import Task, shared_task, signals
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded
@@ -266,3 +267,76 @@ def use_the_process(self, value):
 @shared_task
 def wait_for_subtask():
     add.delay(1, 1).get()
+
+
+@shared_task(bind=True, throws=(LookupError,))
+def sell(self, retries=0):
+    if self.request.retries < retries:
+        self.retry(exc=KeyError("reserved"), countdown=0)
+    raise KeyError("sold out")
+
+
+@shared_task(rate_limit="1/s")
+def send_code():
+    return "sent"
+
+
+@shared_task
+def repeat(text, times):
+    return text * times
+
+
+@shared_task
+def fork():
+    """Return the number of sessions of this process and a forked one. A call must not leave one open either."""
+    show.delay()
+    reader, writer = os.pipe()
+    if not (pid := os.fork()):
+        try:
+            os.write(writer, str(_session()).encode())
+            connection.close()
+        finally:
+            os._exit(0)
+    os.close(writer)
+    os.waitpid(pid, 0)
+    with os.fdopen(reader) as pipe:
+        return len({int(pipe.read()), _session()})
+
+
+def _session():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_backend_pid()")
+        return cursor.fetchone()[0]
+
+
+@shared_task(bind=True)
+def wait_for_file(self, folder, ending):
+    """Run no query, and end when the test says so."""
+    if not self.request.retries:
+        Path(folder, ending).touch()
+        while not Path(folder, "end").exists():
+            time.sleep(0.01)
+        Path(folder, ending).unlink()
+        if ending == "retry":
+            self.retry(countdown=0)
+        if ending == "failure":
+            raise ValueError("wrong")
+    Path(folder, f"after {ending}").touch()
+
+
+@shared_task
+def touch(path):
+    Path(path).touch()
+
+
+@shared_task(bind=True)
+def import_rows(self):
+    with transaction.atomic():
+        self.update_state(state="PROGRESS")
+
+
+@shared_task
+def read_tenant():
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT current_setting('app.tenant', true)")
+        return cursor.fetchone()[0]

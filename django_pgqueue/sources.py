@@ -1,0 +1,257 @@
+"""
+Helpers for task sources, which do their own database work around a task. See docs/reference/task-sources.md.
+
+The task must not notice that work: it leaves no connection open, and doesn't touch the session that the task or a
+middleware has set up.
+"""
+
+import asyncio
+import logging
+import select
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from concurrent.futures import Executor, ThreadPoolExecutor
+from contextlib import contextmanager, suppress
+from contextvars import Context as Variables
+from contextvars import copy_context
+from copy import copy
+from functools import partial
+from typing import Any, TypeVar
+
+import psycopg
+from asgiref.sync import AsyncToSync, SyncToAsync, _restore_context
+from django.db import connections
+
+from .backend import PgQueueBackend
+from .compat import Task
+from .core.context import Context
+from .core.job_result import JobResult
+from .db import running
+from .db.base import ERRORS, fetch, is_read_only, run_unwrapped, sqlstate_of
+from .db.enqueue import Inserted, NewJob
+from .db.reconnect import LONGEST_PAUSE_SECONDS, Outage
+from .exceptions import ClaimLost
+from .execution import attempt
+from .execution.committing import committing, is_in_test
+from .execution.connection_limit import borrower
+from .execution.connections import thread_wrappers
+from .execution.early_release import releasing_connections
+
+T = TypeVar("T")
+
+BUSY_SECONDS = 5.0  # how long async code waits for its sync thread, which may be waiting for the event loop
+# A lost connection, a full server, a server that stops or starts, and a migration's lock.
+_OUTAGE_STATES = ("08", "53300", "57P", "55P03")
+
+
+def is_in_transaction(alias: str) -> bool:
+    """Return whether the calling thread has a transaction open on the database *alias*."""
+    connection = connections[alias]
+    return connection.in_atomic_block or (connection.connection is not None and not connection.autocommit)
+
+
+@contextmanager
+def borrowing_connections() -> Iterator[None]:
+    """Release the connections that the block opens. Those that were open before are not changed."""
+    with releasing_connections() as release:
+        try:
+            yield
+        except Exception:  # after an interruption, the slot drops them
+            release()
+            raise
+        release()
+
+
+def mark_started(
+    context: Context, metadata: dict[str, Any], *, is_last: bool, unless: str = "false", **parameters: Any
+) -> bool:
+    """
+    Add *metadata* to the running job's and commit, in one round trip. With *is_last*, the job won't run again.
+
+    If the SQL condition *unless*, with its named *parameters*, is true, change nothing and return ``False``. Raise
+    `ClaimLost` if the claim is lost.
+    """
+    current: Any = context._attempt
+    if current is not None:
+        alias, job = current._database, current.job
+        sql, values = running.start_statement(job.claim, metadata, is_last, unless)
+        connection = connections[alias]
+        if connection.get_autocommit() and not (connection.in_atomic_block or is_in_test(connection)):
+            rows = run_unwrapped(connection, running.ALONE_SQL + sql, parameters | values)[-1]
+        else:
+            with committing(alias) as connection:
+                rows = fetch(connection, sql, parameters | values)
+        if not rows:
+            with committing(alias) as connection:
+                is_held = running.is_held(connection, job.claim)
+            if not is_held:
+                raise ClaimLost
+            return False
+        if is_last:
+            current.job = job._replace(max_attempts=job.attempts)
+    context.metadata.update(metadata)
+    return True
+
+
+def outlast_outage(function: Callable[[], T]) -> T:
+    """
+    Return ``function()``, which must be safe to repeat. In a worker, repeat it while the database is unavailable.
+
+    Broken connections are replaced, so call this only when the task no longer needs its session.
+    """
+
+    def call(is_repeated: bool) -> T:
+        for wrapper in thread_wrappers() if is_repeated else ():
+            _close_if_broken(wrapper)
+        return function()
+
+    return _repeat(call)
+
+
+def enqueue(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], *, at_once: bool = False) -> JobResult:
+    """
+    Enqueue *task*, which has a job key, as a client of a message broker would expect.
+
+    With *at_once*, commit even if the caller has a transaction open. Outside a transaction, replace a connection that
+    the server has closed, and in a worker wait out an outage. Middleware sees the caller's own connection.
+    """
+    backend: Any = task.get_backend()
+    connection = connections[backend.database]
+    is_open, is_in_job = is_in_transaction(backend.database), borrower.get() is not None
+    if is_in_test(connection) or (is_open and not at_once):
+        return backend.enqueue(task, args, kwargs)
+    if not (is_open or is_in_job):
+        _close_if_broken(connection)
+        return backend.enqueue(task, args, kwargs)
+    committing_backend = copy(backend)
+    committing_backend._insert = partial(_insert_once, backend)
+    with borrowing_connections():
+        return committing_backend.enqueue(task, args, kwargs)
+
+
+def call_synchronously(function: Callable[[], T], backend: PgQueueBackend) -> T:
+    """
+    Return ``function()``, which uses the database. Async code can call this too, and blocks its event loop meanwhile.
+
+    If middleware or a test may have left state in the thread that ``sync_to_async()`` would use, it runs there.
+    """
+    try:
+        asyncio.get_running_loop()
+    except RuntimeError:
+        pass
+    else:
+        return _call_from_event_loop(function, needs_state=bool(backend.settings.middleware) or _is_running_tests())
+    return function()
+
+
+def _insert_once(backend: PgQueueBackend, task: Task, job: NewJob) -> Inserted:
+    """Insert *job* in a transaction of its own. After a COMMIT without a response, find out whether it exists."""
+    alias, tried = backend.database, []
+
+    def insert(is_repeated: bool) -> Inserted:
+        with committing(alias, reconnect=is_repeated) as connection, _as_alias(alias, connection):
+            # This waits for an earlier try that is still committing, because both have the same key.
+            inserted = backend._insert(task, job)
+            for earlier in tried:
+                jobs = backend.jobs.filter(task_path=job.task_path, job_key=job.job_key)
+                if jobs.filter(pk=earlier.id).exists():
+                    if inserted.is_new:  # the earlier job has already finished
+                        run_unwrapped(connection, "ROLLBACK AND CHAIN")
+                    return earlier
+            if inserted.is_new:
+                tried.append(inserted)
+            return inserted
+
+    return _repeat(insert)
+
+
+@contextmanager
+def _as_alias(alias: str, connection: Any) -> Iterator[None]:
+    own, connections[alias] = connections[alias], connection
+    try:
+        yield
+    finally:
+        connections[alias] = own
+
+
+def _repeat(function: Callable[[bool], T]) -> T:
+    """Call *function* until the database is available. A lost claim or a shutdown ends this by an interruption."""
+    outage, is_repeated = Outage(logging.DEBUG), False  # the supervisor logs outages
+    while True:
+        try:
+            if is_repeated:
+                _check_claim()  # the worker may not know yet that the job was recovered
+            return function(is_repeated)
+        except ERRORS as error:
+            slot = borrower.get()
+            if slot is None or slot.is_interrupted or not _is_outage(error):
+                raise
+            with slot.waiting(2 * LONGEST_PAUSE_SECONDS):
+                time.sleep(outage.failed(error.__cause__ or error))
+            is_repeated = True
+
+
+def _is_outage(error: BaseException) -> bool:
+    if state := sqlstate_of(error):
+        return state.startswith(_OUTAGE_STATES) or is_read_only(error)
+    return isinstance(error.__cause__ or error, psycopg.OperationalError)
+
+
+def _check_claim() -> None:
+    current = attempt.current.get()
+    if current.claim is not None and current.database is not None:
+        with committing(current.database, reconnect=True) as connection:
+            is_held = running.is_held(connection, current.claim)
+        if not is_held:
+            raise ClaimLost
+
+
+def _close_if_broken(wrapper: Any) -> None:
+    """Close *wrapper* if its session has ended. This needs no query unless the server has sent something unasked."""
+    if wrapper.vendor != "postgresql" or wrapper.connection is None or wrapper.in_atomic_block:
+        return
+    if not wrapper.connection.closed:
+        poll = select.poll()
+        poll.register(wrapper.connection.pgconn.socket, select.POLLIN)
+        if not poll.poll(0) or wrapper.is_usable():
+            return
+    wrapper.close()
+
+
+def _call_from_event_loop(function: Callable[[], T], *, needs_state: bool) -> T:
+    variables, has_started = copy_context(), threading.Event()
+
+    def call() -> T:
+        has_started.set()
+        _restore_context(variables)  # unlike Context.run(), this also passes on the language and the time zone
+        borrower.set(None)  # the tasks that could release a connection can't run while the loop is blocked
+        with borrowing_connections():
+            return function()
+
+    future = None
+    if needs_state and (executor := _sync_executor()) is not None:
+        with suppress(RuntimeError):  # the request has ended
+            future = executor.submit(Variables().run, call)
+    if future is None:
+        with ThreadPoolExecutor(1, thread_name_prefix="pgqueue-sync") as own:
+            future = own.submit(Variables().run, call)
+            own.submit(connections.close_all)
+    elif not has_started.wait(BUSY_SECONDS) and future.cancel():
+        raise RuntimeError(
+            "This call needs the thread of sync_to_async(), which is busy. Make the call through sync_to_async()."
+        )
+    return future.result()
+
+
+def _sync_executor() -> Executor | None:
+    """Return the executor of the caller's own sync calls. The one that unrelated coroutines share doesn't count."""
+    if executor := getattr(AsyncToSync.executors, "current", None):
+        return executor
+    request = SyncToAsync.thread_sensitive_context.get(None)
+    return None if request is None else SyncToAsync.context_to_thread_executor.get(request)
+
+
+def _is_running_tests() -> bool:
+    return hasattr(getattr(sys.modules.get("django.test.utils"), "_TestState", None), "saved_data")
