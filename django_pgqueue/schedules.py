@@ -24,6 +24,7 @@ from django.utils.translation import gettext_lazy as _
 from . import registry
 from .compat import Task
 from .core import cron
+from .core.annotations import expects_date
 from .core.conf import MAX_TASK_PATH_LENGTH
 from .core.errors import storable_text
 from .core.parsing import Duration, parse_choice, parse_duration, parse_time_zone
@@ -289,7 +290,7 @@ def schedule(
             timing = Timing.parse(expression, every, timezone)
             check_name(own_name)
             policy = parse_choice(missed, Missed.values, "missed")
-            for mistake in _likely_mistakes(task, timing, args, overlap):
+            for mistake in _likely_mistakes(task, timing, args, overlap, tick_argument):
                 warnings.warn(f"The schedule of {task.module_path}: {mistake}", RuntimeWarning, stacklevel=2)
             call = scheduled_call(routed, args, kwargs or {}, tick_argument)
         except (TypeError, ValueError) as error:
@@ -357,7 +358,7 @@ def parse_interval(value: object, name: str) -> int:
     return int(seconds)
 
 
-def _likely_mistakes(task: Task, timing: Timing, args: object, overlap: object) -> Iterator[str]:
+def _likely_mistakes(task: Task, timing: Timing, args: object, overlap: object, tick: object) -> Iterator[str]:
     """Describe the options that work, but probably not as intended."""
     if step := timing.misleading_step:
         yield (
@@ -372,6 +373,8 @@ def _likely_mistakes(task: Task, timing: Timing, args: object, overlap: object) 
         yield "args is a set, so the order of the arguments is undefined. Use a list."
     if overlap not in (True, False, None):
         yield f"overlap={overlap!r:.80} counts as {bool(overlap)}. Write overlap=True or overlap=False."
+    if isinstance(tick, str) and expects_date(task.func, tick):
+        yield f"{tick!r} receives a string. Annotate it as str, and parse it with datetime.fromisoformat()."
     if task.run_after is not None:
         yield "run_after has no effect on scheduled jobs."
 

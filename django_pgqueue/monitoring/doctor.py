@@ -26,7 +26,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.models.tables import queue_models
 from django_pgqueue.problems.detection import find_problems, read_transaction
 from django_pgqueue.problems.locks import describe_session
-from django_pgqueue.problems.problem import Problem, Severity, quoted
+from django_pgqueue.problems.problem import Problem, Severity, incomplete_check, quoted
 from django_pgqueue.problems.scope import serves
 
 CHECK_TAG = "pgqueue_doctor"  # system checks with this tag add their findings
@@ -70,7 +70,10 @@ def examine_tasks(alias: str) -> list[Problem]:
     """Return a problem for jobs that the current code cannot run, because their task was removed or changed."""
     with read_transaction(alias) as connection:
         calls = diagnostics.calls(connection)
-    return [_incompatible_jobs(call, reason) for call in calls if (reason := _incompatibility(call))]
+    found = [_incompatible_jobs(call, reason) for call in calls if (reason := _incompatibility(call))]
+    if sum(call.jobs for call in calls) >= diagnostics.SCANNED_CALLS:
+        found.append(incomplete_check(["calls that the current code cannot run"]))
+    return found
 
 
 def _incompatibility(call: Call) -> str:
