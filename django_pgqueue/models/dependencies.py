@@ -3,9 +3,9 @@
 from django.db import connections, models
 from django.utils.translation import gettext_lazy as _
 
+from django_pgqueue.core.job_result import DependencyCounts
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.dependencies import reports
-from django_pgqueue.db.dependencies.reports import DependencyCounts
 from django_pgqueue.functions import ClockTimestamp, RandomUUID
 
 from .jobs import Job
@@ -93,4 +93,4 @@ def waits_for_dependencies(job: Job) -> bool:
 
 def stuck_behind_dead_letters(using: str, limit: int) -> list[int]:
     """Return the ids of up to *limit* jobs that wait for a job that has failed. The search is bounded."""
-    return reports.stuck(connections[using], limit)
+    return reports.stuck(connections[using], limit).ids

@@ -11,7 +11,8 @@ from django_pgqueue import UnknownDependency
 from django_pgqueue.compat import DummyBackend, InvalidTask, TaskResultDoesNotExist
 from django_pgqueue.core.outcomes import ErrorRecord, Failed, Succeeded
 from django_pgqueue.db import expiry, leases, pruning
-from django_pgqueue.db.dependencies import checks
+from django_pgqueue.db.base import PLANNER_SETTINGS_SQL
+from django_pgqueue.db.dependencies import checks, reports
 from django_pgqueue.db.finalize import finalize
 from django_pgqueue.db.limits import admission, repair
 from django_pgqueue.models import DependencyCheck, Job, JobDependency, LaneCall
@@ -20,7 +21,6 @@ from django_pgqueue.models.dependencies import (
     dependency_counts,
     dependents_of,
     failed_dependencies_of,
-    stuck_behind_dead_letters,
 )
 from django_pgqueue.testing import run_jobs
 from tests.support.app import option_tasks as tasks
@@ -185,18 +185,51 @@ def test_every_kind_of_failure_counts(end, is_watched):
     ]
     assert job(cascades).cancel_reason == "dependency"
     assert dependency_counts(job(waits)) == (1, 0, 1)
-    assert stuck_behind_dead_letters("default", 10) == [int(waits.id)]
+    assert reports.stuck(connection, 10).ids == [int(waits.id)]
 
 
 @pytest.mark.parametrize("policy", ["wait", "cancel", "run"])
 def test_a_job_that_was_restored_without_its_dependencies_is_reported(policy):
     result = after(tasks.step.enqueue(), policy)
     check()
-    assert stuck_behind_dead_letters("default", 10) == []
+    assert reports.stuck(connection, 10).ids == []
 
     JobDependency.objects.all().delete()
 
-    assert stuck_behind_dead_letters("default", 10) == [int(result.id)]
+    assert reports.stuck(connection, 10).ids == [int(result.id)]
+
+
+@pytest.mark.parametrize("end", [fail, cancel, expire])
+def test_older_waiting_jobs_do_not_hide_a_stuck_one(end, monkeypatch):
+    monkeypatch.setattr(reports, "SAMPLE_ROWS", 3)
+    tasks.step.using(depends_on=tasks.step.using(run_after="7d").enqueue()).enqueue_many([[]] * 3)
+    assert reports.stuck(connection, 10) == ([], False)
+    after(tasks.step.using(run_after="7d").enqueue())
+    result = after(dependency := tasks.step.enqueue())
+    check()
+
+    end(dependency)
+
+    assert reports.stuck(connection, 10) == ([int(result.id)], True)
+
+
+def test_a_task_can_tell_which_dependencies_were_deleted(monkeypatch):
+    seen = []
+    monkeypatch.setattr(tasks, "calls", [lambda context: seen.append(context.dependencies)])
+    ids = kept, discarded, deleted = tasks.step.enqueue_many([[False], [True], [False]])
+    run_jobs()
+    tasks.call_back.using(depends_on=ids, on_dependency_failure="run").enqueue()
+    job(discarded).discard()
+    job(deleted).delete()
+
+    run_jobs()
+
+    assert [(int(each.id), each.status, each.is_missing) for each in seen[0]] == [
+        (kept, "SUCCESSFUL", False),
+        (discarded, "FAILED", True),
+        (deleted, "SUCCESSFUL", True),
+    ]
+    assert (seen[0][0].return_value, seen[0][1].errors[0].exception_class) == ("ok", TaskResultDoesNotExist)
 
 
 def test_a_waiting_job_continues_when_the_dead_letter_succeeds():
@@ -362,6 +395,92 @@ class TestManyDependencies:
         assert Job.objects.filter(status="pending").count() == checks.WINDOW_ROWS + 1
 
 
+def counted(statistic, name):
+    """Return a statistic of the table or index *name* for the test's transaction."""
+    return here(f"SELECT pg_stat_get_xact_{statistic}(%s::regclass)", [name])[0][0]
+
+
+class TestCost:
+    @pytest.fixture
+    def one_batch(self, monkeypatch):
+        """Return a function that runs one batch of checks."""
+        monkeypatch.setattr(checks, "MAX_SECONDS", -1)
+        here(PLANNER_SETTINGS_SQL)
+        return lambda: admission.admit(connection)
+
+    def test_a_fan_out_does_not_scan_the_table_that_it_fills(self):
+        dependency = tasks.step.enqueue()
+        after(dependency)
+        here("ANALYZE django_pgqueue_jobdependency")
+        before = counted("numscans", "django_pgqueue_jobdependency")
+
+        tasks.step.using(depends_on=dependency).enqueue_many([[]] * 200)
+
+        assert counted("numscans", "django_pgqueue_jobdependency") - before <= 1
+
+    def test_a_fan_out_delays_no_other_job_and_keeps_its_order(self, one_batch):
+        done, running = tasks.step.enqueue_many([[], []])
+        finish([done])
+        waiting = after(running)
+        check()
+        ids = tasks.step.using(depends_on=done, order_key="k").enqueue_many([[]] * 5 * checks.BATCH_CHECKS)
+        urgent = after(done)
+        finish([running])
+
+        one_batch(), one_batch()
+
+        assert [job(each).status for each in (urgent, waiting)] == ["pending", "pending"]
+        released = Job.objects.filter(lane="order:k").order_by("lane_place").values_list("pk", flat=True)
+        assert list(released) == ids[: 2 * checks.BATCH_CHECKS]
+        check()
+        assert list(released.all()) == ids
+
+    def test_checks_skip_the_index_entries_that_vacuum_cannot_remove(self, one_batch):
+        """The test's own transaction holds them back."""
+        done = tasks.step.enqueue()
+        finish([done.id])
+        tasks.step.using(depends_on=done).enqueue_many([[]] * 3 * checks.BATCH_CHECKS)
+        check()
+        before = counted("tuples_returned", "pgqueue_dependencycheck_age")
+
+        assert status(after(done)) == "pending"
+
+        assert counted("tuples_returned", "pgqueue_dependencycheck_age") - before < 10
+
+    @pytest.mark.parametrize("shape", ["fan-out", "fan-in"])
+    def test_a_large_graph_in_the_statistics_costs_other_jobs_nothing(self, one_batch, shape):
+        first, *others = tasks.step.enqueue_many([[]] * 300)
+        pairs = [(each, first) if shape == "fan-out" else (first, each) for each in others]
+        JobDependency.objects.bulk_create([JobDependency(job_id=job, depends_on_id=on) for job, on in pairs])
+        check()
+        here("ANALYZE django_pgqueue_jobdependency")
+        result = after(dependency := tasks.step.enqueue())
+        indexes = ("pgqueue_dependency", "pgqueue_dependency_reverse")
+        before = sum(counted("tuples_returned", index) for index in indexes)
+
+        check()
+        finish([dependency.id])
+
+        assert status(result) == "pending"
+        assert counted("tuples_returned", indexes[0]) + counted("tuples_returned", indexes[1]) - before < 10
+
+    def test_the_search_for_stuck_jobs_is_bounded(self, one_batch, monkeypatch):
+        monkeypatch.setattr(reports, "SAMPLE_ROWS", 5)
+        ids = tasks.step.enqueue_many([[]] * 900)
+        for index, to in enumerate(["cancelled", "failed", "done"]):
+            finish(ids[300 * index : 300 * (index + 1)], to)
+        tasks.step.using(depends_on=ids[299]).enqueue_many([[]] * 300)
+        here("ANALYZE django_pgqueue_job, django_pgqueue_jobdependency")
+        reports.stuck(connection, 2)  # marks the index entries of earlier tests as dead
+        indexes = ("django_pgqueue_job_pkey", "pgqueue_job_aside", "pgqueue_job_off_line", "pgqueue_dependency_reverse")
+        before = sum(counted("tuples_returned", index) for index in indexes)
+
+        found = reports.stuck(connection, 2)
+
+        assert (len(found.ids), found.is_partial) == (2, True)
+        assert sum(counted("tuples_returned", index) for index in indexes) - before < 100
+
+
 class TestPruning:
     @pytest.mark.parametrize(
         "prune", [lambda: pruning.prune(connection, 0, 0, 100), lambda: Job.objects.prune(0)], ids=["worker", "api"]
@@ -449,6 +568,16 @@ class TestConcurrency:
         LaneCall.objects.update(due_at=timezone.now())
 
         assert status(result) == "cancelled"
+
+    def test_a_check_that_commits_after_newer_ones_is_found(self):
+        done = tasks.step.enqueue()
+        finish([done.id])
+
+        with transaction.atomic():
+            late = after(done)
+            assert InThread(lambda: status(after(done))).result() == "pending"
+
+        assert status(late) == "pending"
 
     def test_a_locked_job_delays_no_other(self):
         dependency = tasks.step.enqueue()

@@ -16,6 +16,10 @@ finished, or the transaction that finishes the job sees the mark and requests a 
 
 Checks are rows of their own table, because workers of earlier releases discard admission checks that they don't know.
 An admission check named GROUP tells a worker to run them. Its lock lets only one worker do so at a time.
+
+That admission check commits with the checks that it announces. Its *job_id* is a *position*: a time, in microseconds
+since 1970, before which none of them was created. Reading from there misses no check, and skips the dead index entries
+that pile up while a long transaction holds vacuum back. Earlier releases and repairs write 0.
 """
 
 import json
@@ -41,10 +45,38 @@ STATUS = """COALESCE(
     CASE WHEN had_succeeded THEN 'done' ELSE 'deleted' END
 )"""
 
+# If checks have piled up, the *newest* are taken too, so that a small job doesn't wait for a whole fan-out. Two kinds
+# wait their turn: those of ordered jobs, which would otherwise swap places, and the next window of a fan-out.
 TAKE_SQL = f"""
+WITH oldest AS MATERIALIZED (
+    SELECT id, created_at
+      FROM django_pgqueue_dependencycheck
+     WHERE created_at >= (SELECT to_timestamp(0) + %(position)s::bigint * interval '1 microsecond')
+     ORDER BY created_at
+     LIMIT {BATCH_CHECKS}
+), newest AS MATERIALIZED (
+    SELECT id, kind, job_id, after
+      FROM django_pgqueue_dependencycheck
+     WHERE created_at > (SELECT max(created_at) FROM oldest HAVING count(*) = {BATCH_CHECKS} AND %(newest)s::bool)
+     ORDER BY created_at DESC
+     LIMIT {BATCH_CHECKS}
+)
 DELETE FROM django_pgqueue_dependencycheck
- WHERE id = ANY(ARRAY(SELECT id FROM django_pgqueue_dependencycheck ORDER BY created_at LIMIT {BATCH_CHECKS}))
-RETURNING kind, job_id, after
+ WHERE id = ANY(ARRAY(
+        SELECT id FROM oldest
+         UNION ALL
+        SELECT id
+          FROM newest
+         WHERE CASE kind WHEN 'dependents' THEN after = 0 ELSE (
+                   SELECT starts_with(dependency_wait ->> 'lane', 'order:') FROM django_pgqueue_job WHERE id = job_id
+               ) IS NOT TRUE END
+       ))
+RETURNING kind, job_id, after, (SELECT (extract(epoch FROM max(created_at)) * 1000000)::bigint FROM oldest)
+"""
+
+RESUME_SQL = f"""
+INSERT INTO django_pgqueue_lanecall (lane, due_at, job_id)
+VALUES ('{GROUP}', clock_timestamp() + make_interval(secs => %(delay)s::float8), %(position)s)
 """
 
 REQUEST_SQL = """
@@ -53,6 +85,9 @@ SELECT * FROM unnest(%(kinds)s::text[], %(ids)s::bigint[], %(afters)s::bigint[])
 """
 
 # Request checks for the dependents that a finished job concerns, and for the next window of its dependents.
+#
+# With a plain =, both indexes of the table could provide the order. Once one large fan-out or fan-in dominates the
+# statistics, the planner would take the wrong one and read all of it for every other job.
 FAN_OUT_SQL = f"""
 WITH dependent AS MATERIALIZED (
     SELECT finished.id AS depends_on_id, job_id,
@@ -61,8 +96,8 @@ WITH dependent AS MATERIALIZED (
      CROSS JOIN LATERAL (
             SELECT job_id
               FROM django_pgqueue_jobdependency
-             WHERE depends_on_id = finished.id AND job_id > finished.after
-             ORDER BY job_id
+             WHERE depends_on_id = ANY(ARRAY[finished.id]) AND job_id > finished.after
+             ORDER BY depends_on_id, job_id
              LIMIT {WINDOW_ROWS}
          ) AS page
 )
@@ -114,8 +149,8 @@ SELECT first_open, last_open, has_failure, last_id,
           FROM (
             SELECT depends_on_id AS id, {STATUS} AS status
               FROM django_pgqueue_jobdependency
-             WHERE job_id = job AND depends_on_id > after
-             ORDER BY depends_on_id
+             WHERE job_id = ANY(ARRAY[job]) AND depends_on_id > after  -- see FAN_OUT_SQL
+             ORDER BY job_id, depends_on_id
              LIMIT {WINDOW_ROWS}
           ) AS dependency,
           LATERAL (SELECT status IN ('failed', 'cancelled', 'deleted') AS has_failed) AS failure,
@@ -205,18 +240,20 @@ class Result:
     """
     The result of `run`. More checks are due at once if it *has_more*, and soon if a row *was_locked*.
 
-    *refused* has the errors for rows that the database refused to write, by job id.
+    *refused* has the errors for rows that the database refused to write, by job id. The remaining checks start at
+    *position*.
     """
 
+    position: int
     released: list[Released] = field(default_factory=list)
     refused: dict[int, BaseException] = field(default_factory=dict)
     has_more: bool = False
     was_locked: bool = False
 
 
-def run(connection: Connection, *, isolate_errors: bool = False) -> Result:
-    """Run pending checks in the open transaction, which must hold the lock of GROUP."""
-    result = Result()
+def run(connection: Connection, position: int = 0, *, isolate_errors: bool = False) -> Result:
+    """Run the checks from *position* on in the open transaction, which must hold the lock of GROUP."""
+    result = Result(position)
     postponed: list[Check] = []
 
     def write(checks: Sequence[Check]) -> None:
@@ -227,7 +264,12 @@ def run(connection: Connection, *, isolate_errors: bool = False) -> Result:
         postponed.extend(batch.locked)
 
     until = time.monotonic() + MAX_SECONDS
-    while not result.has_more and (checks := list({Check(*row) for row in fetch(connection, TAKE_SQL, {})})):
+    is_first = True
+    while not result.has_more and (
+        rows := fetch(connection, TAKE_SQL, {"position": result.position, "newest": is_first})
+    ):
+        checks = list({Check(*row[:3]) for row in rows})
+        result.position, is_first = rows[0][3], False
         if isolate_errors:
             for check, error in write_isolating_errors(checks, write):
                 result.refused[check.job_id] = error
@@ -238,6 +280,11 @@ def run(connection: Connection, *, isolate_errors: bool = False) -> Result:
     _request(connection, postponed)
     result.was_locked = any(check.job_id not in result.refused for check in postponed)
     return result
+
+
+def resume(connection: Connection, position: int, delay_seconds: float) -> None:
+    """Have a worker `run` the checks from *position* on after *delay_seconds*."""
+    change(connection, RESUME_SQL, {"position": position, "delay": delay_seconds})
 
 
 class _Waiting(NamedTuple):

@@ -1,6 +1,7 @@
 """Record the dependencies of new jobs, in the caller's transaction."""
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence, Sized
+from typing import Any
 
 from django_pgqueue.db.base import Connection, change, fetch
 from django_pgqueue.exceptions import UnknownDependency
@@ -16,28 +17,39 @@ SELECT id, status <> 'done' AND task_path = %(task_path)s AND job_key = ANY(%(jo
    FOR KEY SHARE
 """
 
-# A job that already had the key of a call keeps its own dependencies, if it has any.
+# A job that already had the key of a call keeps its own dependencies, if it has any. The table is searched once, before
+# it grows: while it is small, the planner would otherwise scan all of it for each job.
 INSERT_SQL = """
 INSERT INTO django_pgqueue_jobdependency (job_id, depends_on_id)
-SELECT job.id, depends_on
-  FROM django_pgqueue_job AS job, unnest(%(depends_on)s::bigint[]) AS depends_on
- WHERE job.id = ANY(%(ids)s::bigint[])
-   AND dependency_wait IS NOT NULL
-   AND (SELECT true FROM django_pgqueue_jobdependency WHERE job_id = job.id LIMIT 1) IS NULL
+SELECT job, depends_on
+  FROM unnest(ARRAY(
+        SELECT id FROM django_pgqueue_job WHERE id = ANY(%(ids)s::bigint[]) AND dependency_wait IS NOT NULL
+        EXCEPT
+        SELECT job_id FROM django_pgqueue_jobdependency WHERE job_id = ANY(%(ids)s::bigint[])
+         ORDER BY 1
+       )) AS job,
+       unnest(%(depends_on)s::bigint[]) AS depends_on
 """
 
 
-def lock(connection: Connection, depends_on: list[int], count: int, task_path: str, job_keys: list[str]) -> None:
+def within_limit(calls: Iterable[Any], dependency_count: int) -> Iterator[Any]:
+    """Yield *calls*. Raise ``ValueError`` once there are too many for jobs with that many dependencies each."""
+    known = len(calls) if isinstance(calls, Sized) else 0
+    for count, call in enumerate(calls, 1):
+        if max(count, known) * dependency_count > MAX_ROWS:
+            raise ValueError(
+                f"{max(count, known):,} jobs with {dependency_count:,} dependencies each exceed the limit of "
+                f"{MAX_ROWS:,} in one call. Enqueue one job that depends on all, and let the others depend on that one."
+            )
+        yield call
+
+
+def lock(connection: Connection, depends_on: list[int], task_path: str, job_keys: list[str]) -> None:
     """
-    Lock the jobs *depends_on*, on which *count* new jobs of a task with *job_keys* will depend.
+    Lock the jobs *depends_on*, on which new jobs of a task with *job_keys* will depend.
 
     Raise `UnknownDependency` or ``ValueError`` if they can't. The transaction stays usable.
     """
-    if count * len(depends_on) > MAX_ROWS:
-        raise ValueError(
-            f"{count:,} jobs with {len(depends_on):,} dependencies each exceed the limit of {MAX_ROWS:,} in one call. "
-            "Enqueue one job that depends on all, and let the others depend on that one."
-        )
     rows = dict(fetch(connection, LOCK_SQL, {"ids": depends_on, "task_path": task_path, "job_keys": job_keys}))
     if unknown := [job_id for job_id in depends_on if job_id not in rows]:
         more = f" and {len(unknown) - 1:,} more" if len(unknown) > 1 else ""

@@ -1,0 +1,16 @@
+-- Replace the function of dependencies_1.sql with one that also says where to start reading. See db/dependencies/checks.py.
+CREATE OR REPLACE FUNCTION pgqueue_request_dependency_checks(queue text) RETURNS void LANGUAGE plpgsql AS $$
+DECLARE
+    jobs int := 'django_pgqueue_job'::regclass::oid::int;
+BEGIN
+    -- The caller's checks are no older than its statement.
+    PERFORM pgqueue_request_check(
+        'dependencies', clock_timestamp(), job => (extract(epoch FROM statement_timestamp()) * 1000000)::bigint
+    );
+    -- As in db/notifications.py.
+    IF queue IS NOT NULL AND NOT (
+        pg_try_advisory_xact_lock_shared(jobs, hashtext(queue) & 63) AND pg_try_advisory_xact_lock_shared(jobs, 64)
+    ) THEN
+        PERFORM pg_notify('django_pgqueue', queue);
+    END IF;
+END $$;
