@@ -166,13 +166,22 @@ UPDATE django_pgqueue_job {_SET_CLAIMED}
 RETURNING {CLAIMED_COLUMNS}
 """
 
-# The earlier attempts that the TaskResult of a retried job lists.
+# A worker reads only this many of a job's earlier attempts, so that each retry costs the same.
+RECENT_ATTEMPTS = 20
+
+# The earlier attempts that the TaskResult of a retried job lists. The limit also applies to those that weren't counted.
 EARLIER_SQL = """
-SELECT job_id, worker, error_class, traceback
-  FROM django_pgqueue_jobattempt
- WHERE job_id = ANY(%(ids)s::bigint[])
-   AND counted
- ORDER BY job_id, claim_version
+SELECT job.id, worker, error_class, traceback
+  FROM unnest(%(ids)s::bigint[], %(versions)s::bigint[]) AS job(id, version)
+ CROSS JOIN LATERAL (
+        SELECT claim_version, counted, worker, error_class, traceback
+          FROM django_pgqueue_jobattempt
+         WHERE job_id = job.id AND claim_version < job.version
+         ORDER BY claim_version DESC
+         LIMIT (SELECT %(limit)s::bigint)
+     ) AS attempt
+ WHERE counted
+ ORDER BY claim_version
 """
 
 
@@ -303,11 +312,15 @@ def _to_jobs(rows: list[tuple], owner: str) -> list[ClaimedJob]:
     return jobs
 
 
-def earlier_attempts(connection: Connection, jobs: Sequence[ClaimedJob]) -> dict[int, list[EarlierAttempt]]:
-    """Return the earlier counted attempts of *jobs*, by job id and oldest first."""
-    retried = [job.id for job in jobs if job.attempts > 1]
+def earlier_attempts(
+    connection: Connection, jobs: Sequence[ClaimedJob], limit: int | None = None
+) -> dict[int, list[EarlierAttempt]]:
+    """Return the counted attempts among the last *limit* of each of *jobs*, by job id and oldest first."""
+    if not (retried := {job.id: job.claim.version for job in jobs if job.attempts > 1}):
+        return {}
+    parameters = {"ids": list(retried), "versions": list(retried.values()), "limit": limit}
     found: dict[int, list[EarlierAttempt]] = {}
-    for job_id, *attempt in fetch(connection, EARLIER_SQL, {"ids": retried}) if retried else ():
+    for job_id, *attempt in fetch(connection, EARLIER_SQL, parameters):
         found.setdefault(job_id, []).append(EarlierAttempt(*attempt))
     return found
 

@@ -183,7 +183,7 @@ def run(
     Run one attempt of the claimed *job* and return its outcome.
 
     An unknown task, invalid arguments and exceptions in the task all become outcomes, except for Ctrl-C in the main
-    thread, which propagates. *backoff* is the backend's default, and *earlier* are the job's previous counted attempts.
+    thread, which propagates. *backoff* is the backend's default, and *earlier* are the job's latest counted attempts.
     """
     if not tracing.is_enabled():
         return _run(job, backoff, earlier, executor)
@@ -254,7 +254,7 @@ class RunningAttempt:
     def result(self) -> JobResult:
         # Built lazily, because for most successful jobs nothing reads it.
         if self._result is None:
-            self._result = results.from_claim(self.job, self.task, self.earlier)
+            self._result = results.from_claim(self.job, self.task, self.earlier, self._database)
         return self._result
 
     def perform(self) -> FinishedAttempt:
@@ -332,6 +332,10 @@ class RunningAttempt:
 
     # ---- for Context
 
+    @property
+    def max_attempts(self) -> int:
+        return self.job.max_attempts
+
     def report_progress(self, progress: Progress) -> None:
         object.__setattr__(self.result, "progress", progress)
         self.executor.report_progress(progress)
@@ -346,7 +350,7 @@ class RunningAttempt:
             self.job = self.job._replace(max_attempts=columns.get("max_attempts", self.job.max_attempts))
 
     def dependencies(self) -> Sequence[TaskResult]:
-        return results.DependencyResults(self._database, self.job.id)
+        return results.DependencyResults(self._database, self.job.id, self.job.backend)
 
     @property
     def _database(self) -> str:

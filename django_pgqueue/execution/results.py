@@ -9,7 +9,7 @@ import json
 from collections import defaultdict
 from collections.abc import AsyncIterator, Iterator, Sequence
 from dataclasses import fields
-from functools import cached_property
+from functools import cache, cached_property
 from typing import TYPE_CHECKING, Any
 
 from asgiref.sync import sync_to_async
@@ -19,7 +19,8 @@ from django_pgqueue import registry
 from django_pgqueue.compat import Task as DjangoTask
 from django_pgqueue.compat import TaskError, TaskResult, TaskResultDoesNotExist, TaskResultStatus
 from django_pgqueue.core import serialization
-from django_pgqueue.core.job_result import JobResult, Progress
+from django_pgqueue.core.errors import get_class_path
+from django_pgqueue.core.job_result import JobResult, MissingResult, Progress
 from django_pgqueue.core.keys import REPLACING
 from django_pgqueue.core.outcomes import ClaimedJob, Failed, Succeeded
 from django_pgqueue.core.states import RESULT_STATUS, Status
@@ -27,6 +28,8 @@ from django_pgqueue.db.claim import EarlierAttempt
 from django_pgqueue.db.job_columns import NewJob
 from django_pgqueue.functions import to_datetime
 from django_pgqueue.tasks import rerouted
+
+from .earlier_attempts import PartialList, read_all
 
 if TYPE_CHECKING:
     from django_pgqueue.models import Job
@@ -86,8 +89,9 @@ def from_rows(database: str, jobs: Sequence["Job"], *, created: bool = True) -> 
 class DependencyResults(Sequence[JobResult]):
     """The results of the dependencies of the job *job_id*, which are read when they are needed."""
 
-    def __init__(self, database: str, job_id: int) -> None:
+    def __init__(self, database: str, job_id: int, backend: str) -> None:
         self._database = database
+        self._backend = backend
         self._job_id = job_id
 
     def __len__(self) -> int:
@@ -113,12 +117,33 @@ class DependencyResults(Sequence[JobResult]):
         return list(dependencies.order_by("depends_on_id").values_list("depends_on_id", flat=True))
 
     def _read(self, ids: list[int]) -> list[JobResult]:
-        from django_pgqueue.models import Job
+        from django_pgqueue.models import Job, JobDependency
 
         jobs = Job.objects.using(self._database).in_bulk(ids)
-        if missing := set(ids) - jobs.keys():
-            raise TaskResultDoesNotExist(f"Job {min(missing)}, a dependency of job {self._job_id}, has been deleted.")
-        return from_rows(self._database, [jobs[job_id] for job_id in ids])
+        found = dict(zip(jobs, from_rows(self._database, list(jobs.values())), strict=True))
+        if deleted := set(ids) - jobs.keys():
+            rows = JobDependency.objects.using(self._database).filter(job=self._job_id, depends_on__in=deleted)
+            done = set(rows.filter(had_succeeded=True).values_list("depends_on_id", flat=True))
+            found |= {job_id: _deleted_result(job_id, self._backend, job_id in done) for job_id in deleted}
+        return [found[job_id] for job_id in ids]
+
+
+def _deleted_result(job_id: int, backend: str, had_succeeded: bool) -> JobResult:
+    error = TaskError(exception_class_path=get_class_path(TaskResultDoesNotExist), traceback="The job was deleted.")
+    return MissingResult(
+        task=rerouted(_missing_task("deleted.job"), backend=backend),
+        id=str(job_id),
+        status=TaskResultStatus.SUCCESSFUL if had_succeeded else TaskResultStatus.FAILED,
+        enqueued_at=None,
+        started_at=None,
+        last_attempted_at=None,
+        finished_at=None,
+        args=[],
+        kwargs={},
+        backend=backend,
+        errors=[] if had_succeeded else [error],
+        worker_ids=[],
+    )
 
 
 def from_row(job: "Job", earlier: Sequence[EarlierAttempt], *, created: bool = True) -> JobResult:
@@ -162,11 +187,16 @@ def from_row(job: "Job", earlier: Sequence[EarlierAttempt], *, created: bool = T
     return result
 
 
-def from_claim(job: ClaimedJob, task: DjangoTask, earlier: Sequence[EarlierAttempt]) -> JobResult:
-    """Return the result of a claimed *job* whose attempt is running."""
+def from_claim(job: ClaimedJob, task: DjangoTask, earlier: Sequence[EarlierAttempt], database: str) -> JobResult:
+    """Return the result of a claimed *job* whose attempt is running. *earlier* are its latest counted attempts."""
     # Decode them again, because the task may have mutated its arguments.
     args, kwargs = serialization.decode_call(job.args, job.kwargs, job.arg_types)
     recent = _most_recent(earlier, job.attempts - 1)
+    errors, worker_ids = _errors(recent), [*(attempt.worker for attempt in recent), job.claimed_by]
+    if (missing := job.attempts - 1 - len(recent)) > 0:
+        older = cache(lambda: _most_recent(read_all(database, job), job.attempts - 1)[: -len(recent) or None])
+        errors = PartialList(errors, missing, lambda: _errors(older()))
+        worker_ids = PartialList(worker_ids, missing, lambda: [attempt.worker for attempt in older()])
     return JobResult(
         task=rerouted(task, backend=job.backend, priority=job.priority, queue_name=job.queue_name, run_after=None),
         id=str(job.id),
@@ -178,8 +208,8 @@ def from_claim(job: ClaimedJob, task: DjangoTask, earlier: Sequence[EarlierAttem
         args=args,
         kwargs=kwargs,
         backend=job.backend,
-        errors=_errors(recent),
-        worker_ids=[*(attempt.worker for attempt in recent), job.claimed_by],
+        errors=errors,
+        worker_ids=worker_ids,
         metadata=_decode_metadata(job.metadata),
     )
 

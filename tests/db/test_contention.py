@@ -389,7 +389,9 @@ def test_workers_progress_while_operators_lock_rows_in_any_order():
 READERS = {
     "scan": lambda connection: claiming.scan_queues(connection),
     "scan of queues": lambda connection: claiming.scan_queues(connection, ["default"]),
-    "earlier attempts": lambda connection: claiming.earlier_attempts(connection, [SimpleNamespace(id=1, attempts=2)]),
+    "earlier attempts": lambda connection: claiming.earlier_attempts(
+        connection, [SimpleNamespace(id=1, attempts=2, claim=SimpleNamespace(version=2))]
+    ),
     "still held": lambda connection: leases.still_held(connection, [Claim(1, 1)]),
     "cancelled": lambda connection: leases.cancelled(connection, [Claim(1, 1)]),
     "left of an owner": lambda connection: leases.count_owned(connection, "worker"),

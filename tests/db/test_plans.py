@@ -388,8 +388,17 @@ def test_excluding_jobs_does_not_change_the_indexes_that_are_used(table):
 
 def test_earlier_attempts_are_read_by_index(table):
     for count in (1, 50, 500):
-        parameters = {"ids": table.ids("running", count)}
-        check(table, claiming.EARLIER_SQL, parameters, job=[], attempts=[ATTEMPTS], buffers=20 + 8 * count)
+        parameters = {"ids": table.ids("running", count), "versions": [1] * count, "limit": claiming.RECENT_ATTEMPTS}
+        check(
+            table,
+            claiming.EARLIER_SQL,
+            parameters,
+            job=[],
+            attempts=[ATTEMPTS],
+            buffers=20 + 8 * count,
+            sort=True,
+            join=True,
+        )
 
 
 # ---- finalizing
@@ -596,7 +605,7 @@ def test_the_holders_of_keys_are_found_by_their_keys(table):
 
 @pytest.mark.parametrize("limit", [10, 1000])
 def test_pruning_walks_the_primary_key(table, limit):
-    others = {"foreign_backends": ["reports"], "kept": [1]}
+    others = {"foreign_backends": ["reports"], "kept": [1], "related": pruning.MAX_RELATED_ROWS}
     for after in (0, 5_000):
         parameters = {"after": after, "older_than": 3600.0, "limit": limit, **others}
         check(table, pruning.PRUNE_SQL, parameters, job=[PRIMARY_KEY], attempts=[ATTEMPTS], buffers=40 + 16 * limit)
@@ -606,6 +615,7 @@ def test_pruning_walks_the_primary_key(table, limit):
             "statuses": [status],
             "older_than": 3600.0,
             "keep_blocking": True,
+            "ignored": ["done"],
         }
         check(
             table,

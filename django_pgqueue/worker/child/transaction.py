@@ -110,7 +110,7 @@ class LoopTransaction:
                         connection.flush()  # scans are throttled by their duration, which must not include this work
                     connection.commit_with(CLAIM_STATEMENTS)
                     claimed = claimer.claim(connection, names, wanted)
-                    earlier = claiming.earlier_attempts(connection, claimed)
+                    earlier = claiming.earlier_attempts(connection, claimed, claiming.RECENT_ATTEMPTS)
                 if unclaimed := {job.id for job in admitted} - {job.id for job in claimed}:
                     notify_workers(connection, [job for job in admitted if job.id in unclaimed])
                 connection.commit_now()

@@ -26,7 +26,7 @@ def _lose_the_connection(*args):
     raise psycopg.OperationalError("the connection is lost")
 
 
-def _commit_and_lose_the_connection(connection, jobs):
+def _commit_and_lose_the_connection(connection, *args):
     connection.execute("COMMIT")
     connection.close()
     _lose_the_connection()
