@@ -6,11 +6,12 @@ instance for each thread, and new ones when settings change, so instances hold o
 """
 
 import logging
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence, Sized
 from contextlib import contextmanager, nullcontext, suppress
 from copy import deepcopy
 from datetime import datetime
 from functools import cached_property
+from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from django.core.checks import CheckMessage
@@ -31,10 +32,14 @@ from .compat import (
 )
 from .core import serialization
 from .core.conf import MAX_QUEUE_NAME_LENGTH, MAX_TASK_PATH_LENGTH, Options, backend_options, is_queue_name
+from .core.job_result import DependencyCounts
 from .core.keys import NO_KEYS, Keys, resolve_keys, validate_key
 from .core.serialization import EncodedCall, NormalizedCall
 from .core.task_options import options_of
+from .core.text import short_repr
+from .db import actions
 from .db.dependencies import enqueue as dependencies
+from .db.dependencies import reports
 from .db.enqueue import Inserted, NewJob, insert_job
 from .db.result_wait import why_waiting_is_endless
 from .exceptions import JobKeyHeld, UnknownDependency
@@ -108,7 +113,7 @@ class PgQueueBackend(BaseTaskBackend):
     def validate_task(self, task: Task) -> None:
         if not is_queue_name(task.queue_name):
             raise InvalidTaskOption(
-                f"A queue name must have 1 to {MAX_QUEUE_NAME_LENGTH} characters, not {task.queue_name!r:.80}."
+                f"A queue name must have 1 to {MAX_QUEUE_NAME_LENGTH} characters, not {short_repr(task.queue_name)}."
             )
         if self.queues and task.queue_name not in self.queues:
             raise InvalidTaskOption(
@@ -153,20 +158,25 @@ class PgQueueBackend(BaseTaskBackend):
             keys = resolve_keys(task, *call.restored()) if keyed else NO_KEYS
             return call.encode(task.func, self.settings.max_json_bytes), keys
 
+        if isinstance(calls, Sized) and isinstance(job_keys, Sized) and len(calls) != len(job_keys) and len(calls):
+            raise ValueError(f"There are {len(calls)} calls and {len(job_keys)} job_keys.")
+        depends_on = self._dependency_ids(task)
+        calls = dependencies.within_limit(calls, len(depends_on)) if depends_on else calls
         encoded = serialization.map_calls(encode, calls)
         if not encoded:
             return []
         keys = [keys for _, keys in encoded] if keyed or job_keys is not None else []
         if job_keys is not None:
-            given = [validate_key(key, f"Key {index}") for index, key in enumerate(job_keys)]
+            given = [validate_key(key, f"Key {index}") for index, key in enumerate(islice(job_keys, len(keys) + 1))]
             if len(given) != len(keys):
-                raise ValueError(f"There are {len(keys)} calls and {len(given)} job_keys.")
+                count = "more" if len(given) > len(keys) else len(given)
+                raise ValueError(f"There are {len(keys)} calls and {count} job_keys.")
             keys = [each._replace(job_key=key) for each, key in zip(keys, given, strict=True)]
         texts = [texts for texts, _ in encoded]
         template = self._new_job(task, EncodedCall("[]", "{}"))
         with (
             tracing.enqueueing(task.module_path, task.queue_name) if tracing.is_enabled() else nullcontext() as trace,
-            self._depending(task, len(texts), [each.job_key for each in keys]) as inserted,
+            self._depending(task, depends_on, [each.job_key for each in keys]) as inserted,
         ):
             inserted += self.jobs.enqueue_many(template._replace(trace=trace), texts, keys, self.settings.notify)
         return inserted
@@ -177,25 +187,27 @@ class PgQueueBackend(BaseTaskBackend):
             return insert_job(connection, job, notify)
         with (
             tracing.enqueueing(job.task_path, job.queue_name) if tracing.is_enabled() else nullcontext() as trace,
-            self._depending(task, 1, [job.job_key]) as ids,
+            self._depending(task, self._dependency_ids(task), [job.job_key]) as ids,
         ):
             inserted = insert_job(connection, job._replace(trace=trace), notify)
             ids.append(inserted.id)
         return inserted
 
     @contextmanager
-    def _depending(self, task: Task, count: int, job_keys: Sequence[str | None]) -> Iterator[list[int]]:
-        """Yield a list for the ids of the *count* jobs that the block inserts, and add the dependencies of *task*."""
+    def _depending(self, task: Task, depends_on: list[int], job_keys: Sequence[str | None]) -> Iterator[list[int]]:
+        """Yield a list for the ids of the jobs that the block inserts, and make them depend on *depends_on*."""
         ids: list[int] = []
-        if not (given := options_of(task).depends_on):
+        if not depends_on:
             yield ids
             return
         connection = connections[self.database]
-        depends_on = sorted({self._dependency_id(each) for each in given})
         with transaction.atomic(using=self.database):
-            dependencies.lock(connection, depends_on, count, task.module_path, [key for key in job_keys if key])
+            dependencies.lock(connection, depends_on, task.module_path, [key for key in job_keys if key])
             yield ids
             dependencies.insert(connection, ids, depends_on)
+
+    def _dependency_ids(self, task: Task) -> list[int]:
+        return sorted({self._dependency_id(each) for each in options_of(task).depends_on})
 
     def _dependency_id(self, dependency: Any) -> int:
         if isinstance(dependency, TaskResult):
@@ -203,10 +215,18 @@ class PgQueueBackend(BaseTaskBackend):
             if not isinstance(other, PgQueueBackend) or other.database != self.database:
                 raise ValueError(f"depends_on names a job of the backend {other.alias!r}, which is stored elsewhere.")
             return int(dependency.id)
+        if isinstance(dependency, self._job):
+            from .models.databases import database_of
+
+            if (database := database_of(dependency)) != self.database:
+                raise ValueError(f"depends_on names a job in another database, {database!r}.")
+            dependency = dependency.pk
         try:
             return _job_id(dependency)
         except TaskResultDoesNotExist:
-            raise UnknownDependency(f"depends_on names {dependency!r:.80}, which is not the id of a job.") from None
+            raise UnknownDependency(
+                f"depends_on names {short_repr(dependency)}, which is not the id of a job."
+            ) from None
 
     def get_result(self, result_id: str) -> JobResult:
         """Return the current result of the job *result_id*, or raise ``TaskResultDoesNotExist``."""
@@ -223,6 +243,14 @@ class PgQueueBackend(BaseTaskBackend):
         except self._job.DoesNotExist:
             raise TaskResultDoesNotExist(str(job_id)) from None
         return results.from_rows(self.database, [job], created=created)[0]
+
+    def cancel(self, result: JobResult, by: str) -> bool:
+        """See `JobResult.cancel`."""
+        return bool(self.jobs.change_one(actions.CANCEL, int(result.id), by))
+
+    def dependency_counts(self, result: JobResult) -> DependencyCounts:
+        """See `JobResult.dependency_counts`."""
+        return reports.counts(connections[self.database], int(result.id))
 
     def check_can_finish(self, result: JobResult) -> None:
         """Raise ``TransactionManagementError`` if the caller's transaction would make `JobResult.wait` endless."""

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 from inspect import iscoroutinefunction
-from typing import Any, Literal, get_args
+from typing import Any, Literal, TypeVar, get_args
 
 from asgiref.sync import sync_to_async
 from django.db import OperationalError, connections
@@ -29,6 +29,7 @@ from .core.backoff import DoublingDelay
 from .core.conf import MAX_JOB_KEY_LENGTH, is_job_key
 from .core.errors import exception_chain
 from .core.outcomes import ErrorRecord
+from .core.text import short_repr
 from .db import effects
 from .db.base import (
     ERRORS,
@@ -45,6 +46,7 @@ from .execution.committing import committing, is_in_test
 
 logger = logging.getLogger("django_pgqueue")
 
+R = TypeVar("R")
 Unknown = Literal["repeat", "hold", "fail"]
 
 WAIT_SECONDS = 10.0  # how long to wait for an effect that is in progress elsewhere
@@ -59,13 +61,13 @@ READ_WRITE_SQL = "ROLLBACK TO SAVEPOINT pgqueue_once; RELEASE SAVEPOINT pgqueue_
 
 def once(
     key: str,
-    function: Callable[..., Any],
+    function: Callable[..., R],
     /,
     *args: Any,
     unknown: Unknown = "repeat",
     nothing_happened: type[BaseException] | tuple[type[BaseException], ...] = (),
     **kwargs: Any,
-) -> Any:
+) -> R:
     """
     Call *function* unless an effect is already recorded under *key*, and return its result, normalized to JSON::
 
@@ -95,13 +97,13 @@ def once(
 
 async def aonce(
     key: str,
-    function: Callable[..., Awaitable[Any]],
+    function: Callable[..., Awaitable[R]],
     /,
     *args: Any,
     unknown: Unknown = "repeat",
     nothing_happened: type[BaseException] | tuple[type[BaseException], ...] = (),
     **kwargs: Any,
-) -> Any:
+) -> R:
     """Like `once`, with an async *function*. Raise ``RuntimeError`` if a transaction is open."""
     if not iscoroutinefunction(function):
         raise TypeError(f"{_name_of(function)}() is not async: write `await sync_to_async(once)(…)`.")
@@ -142,7 +144,7 @@ class _Effect:
     def __init__(self, key: str, function: Any, unknown: Unknown, nothing_happened: Any) -> None:
         if not is_job_key(key):
             raise ValueError(
-                f"An effect's key must be a string of 1 to {MAX_JOB_KEY_LENGTH} characters, not {key!r:.80}."
+                f"An effect's key must be a string of 1 to {MAX_JOB_KEY_LENGTH} characters, not {short_repr(key)}."
             )
         if not callable(function):
             raise TypeError(f"once() calls a function with the arguments that follow it, not {function!r:.80}.")
@@ -173,7 +175,7 @@ class _Effect:
         while True:
             try:
                 with committing(self._alias) as connection:
-                    if effects.begin(connection, self._execution, self._seen):
+                    if effects.begin(connection, self._execution, self._seen, needs_answer=self._unknown != "repeat"):
                         return 0.0
                     found = effects.find(connection, key)
                     has_result = found is not None and found.status == "happened"

@@ -33,7 +33,7 @@ module for ``TaskResult.errors[n].exception_class`` to work. Invalid settings ra
 invalid tasks its ``InvalidTask``, and invalid arguments ``TypeError`` or ``ValueError``.
 """
 
-from datetime import timedelta
+from datetime import datetime, timedelta
 
 
 class PgQueueError(Exception):
@@ -131,11 +131,11 @@ class Retry(Exception):
     """
     Raise in a task to end the attempt and run the job again later.
 
-    *delay* is a duration, such as 30 or ``"5m"``, and defaults to the task's backoff. The attempt counts: if it was the
-    last one, the job becomes a dead letter.
+    *delay* is a duration, such as 30 or ``"5m"``, or a datetime. It defaults to the task's backoff. The attempt counts:
+    if it was the last one, the job becomes a dead letter.
     """
 
-    def __init__(self, delay: float | timedelta | str | None = None, reason: str = "") -> None:
+    def __init__(self, delay: float | timedelta | str | datetime | None = None, reason: str = "") -> None:
         super().__init__(reason or "the task asked to be retried")
         self.delay = delay
 
@@ -144,10 +144,10 @@ class Snooze(Exception):
     """
     Raise in a task to run the job again later without using an attempt.
 
-    *delay* is a duration, such as 30 or ``"5m"``. A job that is snoozed more than 1,000 times fails.
+    *delay* is a duration, such as 30 or ``"5m"``, or a datetime. A job that is snoozed more than 1,000 times fails.
     """
 
-    def __init__(self, delay: float | timedelta | str, reason: str = "") -> None:
+    def __init__(self, delay: float | timedelta | str | datetime, reason: str = "") -> None:
         super().__init__(reason or "the task asked to be run later")
         self.delay = delay
 

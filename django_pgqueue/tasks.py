@@ -59,7 +59,7 @@ class Task(TaskOptions, DjangoTask, Generic[P, R]):
     """
     A function that can be enqueued. ``Task[P, R]`` has the parameters *P*, without a context, and returns *R*.
 
-    *max_attempts* and *backoff* default to the backend's options. *backoff* is a number of seconds, a ``timedelta``, or
+    *max_attempts* and *backoff* default to the backend's options. *backoff* is a duration, a list of durations, or
     a function ``backoff(exception, task_result)`` that returns one of these, or ``None`` to stop retrying. A job keeps
     the *max_attempts* it was enqueued with, but uses the *backoff* of the deployed code. A task that runs longer than
     *timeout* is interrupted with `TaskTimeout`, and the attempt counts.
@@ -235,9 +235,9 @@ class Task(TaskOptions, DjangoTask, Generic[P, R]):
         Keys are literal strings here, not templates. A duration in *run_after* counts from each enqueue. *metadata* is
         added to that of earlier calls of this method.
 
-        The job waits until the jobs in *depends_on*, given as results or ids, have succeeded. If one of them fails,
-        *on_dependency_failure* selects whether the job goes on to ``"wait"``, is cancelled (``"cancel"``), or starts
-        when all have finished (``"run"``).
+        The job waits until the jobs in *depends_on*, given as results, Job objects or ids, have succeeded. If one
+        of them fails, *on_dependency_failure* selects whether the job goes on to ``"wait"``, is cancelled
+        (``"cancel"``), or starts when all have finished (``"run"``).
         """
         given: dict[str, Any] = {
             "priority": priority,

@@ -39,6 +39,14 @@ def with_annotated_types(
     return [*named, *args[len(named) :]], {name: convert(name, value) for name, value in kwargs.items()}
 
 
+def expects_date(function: Callable[..., Any], name: str) -> bool:
+    """Return whether the parameter *name* is annotated as a ``datetime`` or a ``date``, and not also as a string."""
+    parameter = read_signature(function).parameters.get(name)
+    hint = parameter and _resolve(parameter.annotation, function)
+    members = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
+    return str not in members and (datetime in members or date in members)
+
+
 def _resolve(annotation: Any, function: Callable[..., Any]) -> Any:
     """Evaluate one annotation, whose names may have been imported for type checkers only."""
     names = TYPES | getattr(inspect.unwrap(function), "__globals__", {})

@@ -18,6 +18,7 @@ as the job's ``available_at``.
 import math
 import random
 from collections.abc import Callable
+from datetime import UTC, datetime
 from inspect import iscoroutinefunction
 from typing import Any
 
@@ -34,7 +35,8 @@ UNKNOWN_TASK_DELAY_SECONDS = 30.0
 MAX_UNKNOWN_TASK_DELAY_SECONDS = 600.0  # also how far ahead the health check searches for these jobs
 
 Delay = Duration | None
-Backoff = Duration | Callable[[Any, Any], Delay]  # called with the exception and the TaskResult
+Delays = list[Any] | tuple[Duration, ...]  # a list[int] is not a list[Duration]
+Backoff = Duration | Delays | Callable[[Any, Any], Delay]  # called with the exception and the TaskResult
 
 
 class DoublingDelay:
@@ -75,12 +77,20 @@ def seconds(delay: Duration, name: str = "A delay") -> float:
     return min(max(parse_duration(delay, name, minimum=-math.inf, maximum=math.inf), 0.0), MAX_DELAY_SECONDS)
 
 
+def seconds_until(when: Duration | datetime) -> float:
+    """Like `seconds`, but also accept a point in time. A naive one is local time, like ``datetime.now()``."""
+    if isinstance(when, datetime):
+        return seconds(when - datetime.now(None if when.utcoffset() is None else UTC))
+    return seconds(when)
+
+
 def is_backoff(value: object) -> bool:
-    """Return whether *value* is a valid backoff: a duration that is not negative, or a synchronous callable."""
+    """Return whether *value* is a duration that is not negative, a list of these, or a synchronous callable."""
     if callable(value):
         return not iscoroutinefunction(value)
     try:
-        parse_duration(value, maximum=math.inf)
+        for delay in value if isinstance(value, list | tuple) and value else [value]:
+            parse_duration(delay, maximum=math.inf)
     except ValueError:
         return False
     return True
@@ -90,14 +100,16 @@ def delay_after_error(rule: Backoff | None, attempt: int, error: BaseException, 
     """
     Return the delay in seconds after *error* failed attempt number *attempt*, or ``None`` if the job is not retried.
 
-    *rule* is the backoff of the task or the backend, or ``None`` for the default. A callable is called as ``rule(error,
-    task_result)`` and returns a duration or ``None``. Its exceptions propagate. The signature follows the
-    proposal for retries in Django's Tasks framework.
+    *rule* is the backoff of the task or the backend, or ``None`` for the default. The last delay of a list repeats. A
+    callable is called as ``rule(error, task_result)`` and returns a duration or ``None``. Its exceptions propagate. The
+    signature follows the proposal for retries in Django's Tasks framework.
     """
     if isinstance(error, Retry) and error.delay is not None:
-        return seconds(error.delay)
+        return seconds_until(error.delay)
     if rule is None:
         return default_delay(attempt)
+    if isinstance(rule, list | tuple):
+        return seconds(rule[min(attempt, len(rule)) - 1])
     delay = rule(error, task_result) if callable(rule) else rule
     return None if delay is None else seconds(delay)
 
@@ -118,4 +130,4 @@ def unknown_task_delay(releases: int) -> float:
 
 def constant_seconds(rule: Backoff | None) -> float | None:
     """Return *rule* in seconds if it is a constant delay, otherwise ``None``."""
-    return None if rule is None or callable(rule) else seconds(rule)
+    return None if rule is None or callable(rule) or isinstance(rule, list | tuple) else seconds(rule)

@@ -38,6 +38,9 @@ class JobChanges(TypedDict, total=False):
 class Attempt(Protocol):
     """The attempt behind a `Context`."""
 
+    @property
+    def max_attempts(self) -> int: ...
+
     def report_progress(self, progress: Progress) -> None: ...
 
     def update_job(self, changes: JobChanges, *, is_checkpoint: bool = False) -> None: ...
@@ -64,6 +67,16 @@ class Context(TaskContext):  # type: ignore[misc]  # the stubs omit frozen=True
         return cls(task_result=result, metadata=deepcopy(options_of(result.task).metadata or {}))
 
     @property
+    def max_attempts(self) -> int:
+        """How many attempts the job has. Without a job it is 1, because Django's own backends don't retry."""
+        return 1 if self._attempt is None else self._attempt.max_attempts
+
+    @property
+    def is_last_attempt(self) -> bool:
+        """Whether the job has no attempt left if this one fails."""
+        return self._attempt is None or self.attempt >= self.max_attempts
+
+    @property
     def cancelled(self) -> bool:
         """
         Whether the job was cancelled or its claim was lost, so that the attempt's outcome won't be recorded.
@@ -79,7 +92,7 @@ class Context(TaskContext):  # type: ignore[misc]  # the stubs omit frozen=True
         """
         The results of the jobs in ``depends_on``, in the order of their ids. They are read in batches as needed.
 
-        In an async task, iterate with ``async for``. A job that has been deleted raises ``TaskResultDoesNotExist``.
+        In an async task, iterate with ``async for``. The result of a job that has been deleted has ``is_missing`` set.
         """
         results: Any = options_of(self.task_result.task).depends_on
         if self._attempt is not None:

@@ -5,12 +5,14 @@ import math
 import time
 from collections.abc import Iterator
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Self, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, Generic, NamedTuple, Self, TypeVar
 
 from asgiref.sync import sync_to_async
+from django.utils.translation import gettext
 
-from django_pgqueue.compat import TASK_REFRESH_ATTRS, TaskResult
+from django_pgqueue.compat import TASK_REFRESH_ATTRS, TaskResult, TaskResultDoesNotExist
 
+from .formatting import format_count
 from .parsing import Duration, parse_duration
 
 R = TypeVar("R")  # the task's return value
@@ -43,6 +45,18 @@ class Progress(NamedTuple):
         return cls(value["done"], total, message) if is_valid else None
 
 
+class DependencyCounts(NamedTuple):
+    """How far a job's dependencies have come. One that was cancelled or discarded counts as *failed*."""
+
+    total: int
+    done: int
+    failed: int
+
+    def __str__(self) -> str:
+        text = gettext("{done} of {total} done, {failed} failed") if self.failed else gettext("{done} of {total} done")
+        return text.format_map({name: format_count(count) for name, count in self._asdict().items()})
+
+
 def is_amount(value: object) -> bool:
     """Return whether *value* is valid as *done* or *total*."""
     return isinstance(value, int | float) and not isinstance(value, bool) and 0 <= value < 1e30
@@ -63,6 +77,8 @@ class JobResult(TaskResult, Generic[R]):  # type: ignore[misc]  # the stubs omit
     cancel_reason: str | None = None
     _is_replaceable: bool = field(default=False, repr=False, compare=False)  # see `results.for_call`
 
+    is_missing: ClassVar[bool] = False  # see `MissingResult`
+
     if TYPE_CHECKING:
 
         @property
@@ -80,6 +96,32 @@ class JobResult(TaskResult, Generic[R]):  # type: ignore[misc]  # the stubs omit
     async def arefresh(self) -> None:
         """See refresh()."""
         await sync_to_async(self.refresh)()
+
+    def cancel(self, *, by: str = "") -> bool:
+        """
+        Cancel the job like ``Job.cancel()``, and refresh this result.
+
+        Return False, and change nothing, if the job has finished or was deleted. Raise `JobBusy` if it is locked.
+        """
+        if was_cancelled := self._backend.cancel(self, by):
+            self.refresh()
+        return was_cancelled
+
+    async def acancel(self, *, by: str = "") -> bool:
+        """See cancel()."""
+        return await sync_to_async(self.cancel)(by=by)
+
+    def dependency_counts(self) -> DependencyCounts:
+        """Count the jobs in ``depends_on`` with one query. As text, the result is "312 of 500 done, 2 failed"."""
+        return self._backend.dependency_counts(self)
+
+    async def adependency_counts(self) -> DependencyCounts:
+        """See dependency_counts()."""
+        return await sync_to_async(self.dependency_counts)()
+
+    @property
+    def _backend(self) -> Any:
+        return self.task.get_backend()
 
     def wait(self, timeout: Duration | None = None) -> Self:
         """
@@ -105,8 +147,7 @@ class JobResult(TaskResult, Generic[R]):  # type: ignore[misc]  # the stubs omit
     def _poll(self) -> bool:
         self.refresh()
         if not self.is_finished:
-            backend: Any = self.task.get_backend()
-            backend.check_can_finish(self)
+            self._backend.check_can_finish(self)
         return self.is_finished
 
     def _pauses(self, timeout: Duration | None) -> Iterator[float]:
@@ -121,3 +162,14 @@ class JobResult(TaskResult, Generic[R]):  # type: ignore[misc]  # the stubs omit
             raise TimeoutError(f"Job {self.id} did not finish within {seconds:g} s.")
 
         return pauses()
+
+
+class MissingResult(JobResult[Any]):
+    """Takes the place of a deleted job in ``context.dependencies``. Only its *id* and *status* are known."""
+
+    __slots__ = ()
+    is_missing = True
+
+    @property
+    def return_value(self) -> Any:
+        raise TaskResultDoesNotExist(f"Job {self.id} has been deleted.")

@@ -22,6 +22,7 @@ from typing import Any, Literal, NamedTuple, get_args
 from . import backoff, parsing
 from .conf import MAX_JOB_KEY_LENGTH, is_job_key
 from .serialization import bind_arguments, plain, signature_of
+from .text import short_repr
 from .typed_values import TYPES
 
 IfExists = Literal["keep", "replace", "debounce", "error"]
@@ -140,7 +141,7 @@ def compile_key(name: str, key: Any, function: Callable[..., Any], takes_context
             raise ValueError(f"{name} must not be async, because it is called by enqueue()")
         return CallKey(name, key, function, takes_context)
     if not isinstance(key, str):
-        raise ValueError(f"{name} must be a template of the arguments, or a function, not {key!r:.80}")
+        raise ValueError(f"{name} must be a template of the arguments, or a function, not {short_repr(key)}")
     try:
         fields = _template_fields(key)
     except ValueError as error:
@@ -197,7 +198,7 @@ def validate_key(key: Any, label: str) -> str | None:
     if isinstance(key, TYPES):
         key = str.__str__(_canonical(key))
     if key is not None and not is_job_key(key):
-        raise ValueError(f"{label} must be a string of 1 to {MAX_JOB_KEY_LENGTH} characters, not {key!r:.80}.")
+        raise ValueError(f"{label} must be a string of 1 to {MAX_JOB_KEY_LENGTH} characters, not {short_repr(key)}.")
     return key
 
 

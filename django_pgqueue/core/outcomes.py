@@ -34,7 +34,7 @@ from django_pgqueue.exceptions import (
 )
 
 from . import errors
-from .backoff import Backoff, default_delay, delay_after_error, seconds
+from .backoff import Backoff, default_delay, delay_after_error, seconds_until
 from .errors import MAX_MESSAGE_CHARS, MAX_TRACEBACK_CHARS, get_class_path, is_keyboard_interrupt
 from .task_options import TaskOptions
 
@@ -346,7 +346,7 @@ def _retry_seconds(
 
 def _snooze_seconds(job: ClaimedJob, snooze: Snooze) -> float:
     try:
-        return seconds(snooze.delay)
+        return seconds_until(snooze.delay)
     except ValueError as error:
         logger.error(
             "Job %s (%s) has an invalid snooze delay %r. %s Using the default delay.",

@@ -31,6 +31,7 @@ MAX_INTEGER_BITS = 10_000  # Python refuses to print more than 4,300 digits
 
 T = TypeVar("T")
 
+_MAX_SIMPLE_CHARS = 10_000  # longer text is counted toward the limit before it is encoded
 _CONTEXT = object()  # placeholder for the context argument when a call is bound
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 
@@ -100,6 +101,8 @@ def normalize_call(
     ``ValueError`` for an unsupported value. The message names the argument.
     """
     signature = _get_signature(function, takes_context)
+    if (size := 3 * (len(args) + len(kwargs))) > max_bytes:
+        raise _too_large(f"The arguments of {function.__qualname__}() take at least {size:,}", max_bytes)
     if kwargs or not signature.min_positional <= len(args) <= signature.max_positional:
         signature.check(args, kwargs)
     elif all(map(_is_simple, args)):
@@ -111,7 +114,7 @@ def normalize_call(
     ]
     members = {}
     for key, value in kwargs.items():
-        plain_key = _normalize_string(key, f"The name of an argument of {name}()")
+        plain_key = normalize(key, f"The name of an argument of {name}()")
         members[plain_key] = normalize(value, f"Argument {key!r} of {name}()")
     types = typed_values.types_of({"args": array, "kwargs": members}) if normalize.has_typed_values else None
     return NormalizedCall(array, members, types)
@@ -289,7 +292,7 @@ def _is_simple(value: Any) -> bool:
     if kind is int:
         return -(2**63) < value < 2**63
     if kind is str:
-        return value.isascii() and "\x00" not in value
+        return len(value) <= _MAX_SIMPLE_CHARS and value.isascii() and "\x00" not in value
     return kind is bool or value is None
 
 

@@ -10,6 +10,7 @@ from itertools import islice
 from math import inf
 from typing import Any, ClassVar, Literal, cast, get_args
 
+from django.db.models import Model, QuerySet
 from django.utils import timezone
 
 from django_pgqueue.compat import TaskResult
@@ -24,17 +25,19 @@ from .conf import (
     MIN_DATETIME,
     is_attempt_count,
     is_queue_name,
+    max_json_bytes,
+    option_values,
     uses_time_zones,
 )
 from .keys import CallKey, IfExists, OnFailure
 from .parsing import Duration, parse_boolean, parse_duration, parse_integer
+from .text import short_repr
 
-Dependency = TaskResult | int | str  # a result or its id
+Dependency = TaskResult | Model | int | str  # a result, a Job or an id
 ErrorClasses = type[Exception] | Collection[type[Exception]]
 OnDependencyFailure = Literal["wait", "cancel", "run"]
 
 MAX_DEPENDENCIES = 100_000  # of one job
-MAX_METADATA_BYTES = 64 * 2**20  # the backend applies its own limit when the job is enqueued
 MIN_SECONDS = 0.001
 MAX_TIMEOUT_SECONDS = MAX_ATTEMPTS_LIMIT
 
@@ -129,6 +132,8 @@ def parse(task: Any) -> dict[str, Any]:
     for name in _BOOLEANS:
         if isinstance(text := getattr(task, name), str):
             values[name] = parse_boolean(text, name)
+    if isinstance(task.backoff, list):
+        values["backoff"] = tuple(task.backoff)  # tasks are hashable
     if given("timeout"):
         timeout = parse_duration(task.timeout, "timeout", minimum=MIN_SECONDS, maximum=MAX_TIMEOUT_SECONDS)
         values["timeout"] = int(timeout) if timeout.is_integer() else timeout
@@ -173,20 +178,24 @@ def _parse_error_classes(given: Any, name: str) -> tuple[type[Exception], ...]:
 
 
 def _copy_metadata(metadata: Any) -> dict[str, Any]:
+    # The task's backend can still change, so the exact limit is applied when the job is enqueued.
+    limits = [max_json_bytes({"MAX_JSON_BYTES": value}) for value in option_values("MAX_JSON_BYTES") if value]
     try:
-        return json.loads(serialization.encode_metadata(metadata, MAX_METADATA_BYTES) or "{}")
+        return json.loads(serialization.encode_metadata(metadata, max([serialization.MAX_JSON_BYTES, *limits])) or "{}")
     except TypeError as error:
         raise ValueError(str(error)) from None
 
 
 def _parse_dependencies(given: Any) -> tuple[Dependency, ...]:
     is_one = isinstance(given, str | bytes | Mapping) or not isinstance(given, Iterable)
+    if isinstance(given, QuerySet):  # iterating over it would load all rows
+        given = given[: MAX_DEPENDENCIES + 1]
     dependencies = (given,) if is_one else tuple(islice(given, MAX_DEPENDENCIES + 1))
     if len(dependencies) > MAX_DEPENDENCIES:
         raise ValueError(f"depends_on may name at most {MAX_DEPENDENCIES:,} jobs. Split them among several jobs.")
     for each in dependencies:
-        if isinstance(each, bool) or not isinstance(each, TaskResult | int | str):
-            raise ValueError(f"depends_on takes the results or ids of enqueued jobs, not {each!r:.80}.")
+        if isinstance(each, bool) or not (isinstance(each, TaskResult | int | str) or _is_job(each)):
+            raise ValueError(f"depends_on takes Job objects, or the results or ids of enqueued jobs, not {each!r:.80}.")
         # Refused even if this call was not deferred, or the mistake would only show in a race.
         if getattr(each, "_is_replaceable", False):
             raise ValueError(
@@ -196,6 +205,10 @@ def _parse_dependencies(given: Any) -> tuple[Dependency, ...]:
     return dependencies
 
 
+def _is_job(value: Any) -> bool:
+    return isinstance(value, Model) and value._meta.db_table == "django_pgqueue_job"  # models are a layer above
+
+
 def validate(task: Any) -> None:
     """Validate the parsed options of *task*."""
     _validate_function(task)
@@ -203,12 +216,16 @@ def validate(task: Any) -> None:
         raise ValueError(f"priority must be an integer from -100 to 100, not {task.priority!r}.")
     if not is_queue_name(task.queue_name):
         raise ValueError(
-            f"queue_name must be a string of 1 to {MAX_QUEUE_NAME_LENGTH} characters, not {task.queue_name!r:.80}."
+            f"queue_name must be a string of 1 to {MAX_QUEUE_NAME_LENGTH} characters, "
+            f"not {short_repr(task.queue_name)}."
         )
     if task.max_attempts is not None and not is_attempt_count(task.max_attempts):
         raise ValueError(f"max_attempts must be an integer of at least 1, not {task.max_attempts!r}.")
     if task.backoff is not None and not is_backoff(task.backoff):
-        raise ValueError(f"backoff must be seconds, a timedelta or a callable that is not async, not {task.backoff!r}.")
+        raise ValueError(
+            "backoff must be seconds, a timedelta, a list of these or a callable that is not async, "
+            f"not {short_repr(task.backoff)}."
+        )
     if both := [each.__qualname__ for each in task.cancel_on if each in task.fail_on]:
         raise ValueError(f"{both[0]} cannot be in both cancel_on and fail_on.")
     if problem := keys.problem(task):

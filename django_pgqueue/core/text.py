@@ -26,6 +26,11 @@ def escaped_json(value: Any, **options: Any) -> str:
     return json.dumps(value, ensure_ascii=False, indent=2, **options).translate(_JSON_ESCAPES)
 
 
+def short_repr(value: object) -> str:
+    """Return the start of ``repr(value)`` for an error message, without converting all of a long string or list."""
+    return repr(value[:80] if isinstance(value, str | bytes | list | tuple) and len(value) > 80 else value)[:80]
+
+
 def manage_command(command: str, *arguments: object, backend: str = "default", **options: str) -> str:
     """Return the shell command that runs ``manage.py`` *command* with exactly these *arguments* and *options*."""
     if backend != "default":

@@ -17,6 +17,7 @@ from django.db import DEFAULT_DB_ALIAS, connections, transaction
 from psycopg.pq import TransactionStatus
 
 from django_pgqueue.core.conf import MAX_JOB_KEY_LENGTH, is_job_key
+from django_pgqueue.core.text import short_repr
 from django_pgqueue.db import consumed_messages
 
 PRUNE_CHANCE = 0.01  # per message; on average, a prune can delete ten times the records added since the last one
@@ -97,7 +98,7 @@ def _consume(message_id: object, consumer: str, using: str) -> Iterator[bool]:
     if not isinstance(message_id, MessageId) or isinstance(message_id, bool) or not is_job_key(str(message_id)):
         raise ValueError(
             f"A message id must be a UUID, an integer, or a string of 1 to {MAX_JOB_KEY_LENGTH} characters, "
-            f"not {message_id!r:.80}."
+            f"not {short_repr(message_id)}."
         )
     with transaction.atomic(using):
         is_new = consumed_messages.record(connections[using], consumer, str(message_id))

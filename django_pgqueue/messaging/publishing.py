@@ -13,6 +13,7 @@ from asgiref.sync import sync_to_async
 
 from django_pgqueue.core.conf import MAX_BROKER_NAME_BYTES, MAX_JOB_KEY_LENGTH, is_broker_name, is_job_key
 from django_pgqueue.core.keys import ON_FAILURE, OnFailure
+from django_pgqueue.core.text import short_repr
 from django_pgqueue.execution import tracing
 from django_pgqueue.tasks import rerouted
 
@@ -50,7 +51,7 @@ def publish(
     """
     options = get_broker_options(backend)
     if not topic or not is_broker_name(topic):
-        raise ValueError(f"A topic must be a string of 1 to {MAX_BROKER_NAME_BYTES} bytes, not {topic!r:.80}.")
+        raise ValueError(f"A topic must be a string of 1 to {MAX_BROKER_NAME_BYTES} bytes, not {short_repr(topic)}.")
     _check_order(key, on_failure)
     if headers is not None:
         _check_headers(headers)
@@ -80,7 +81,7 @@ async def apublish(
 
 def _check_order(key: str | None, on_failure: str) -> None:
     if key is not None and not (is_job_key(key) and len(key) <= MAX_KEY_LENGTH):
-        raise ValueError(f"A message key must be a string of 1 to {MAX_KEY_LENGTH} characters, not {key!r:.80}.")
+        raise ValueError(f"A message key must be a string of 1 to {MAX_KEY_LENGTH} characters, not {short_repr(key)}.")
     if on_failure not in ON_FAILURE:
         raise ValueError(f"on_failure must be {' or '.join(map(repr, ON_FAILURE))}, not {on_failure!r:.80}.")
     if on_failure == "wait" and key is None:
@@ -94,10 +95,14 @@ def _check_headers(headers: Mapping[str, str]) -> None:
         raise ValueError(f"A message can have {MAX_HEADERS} headers, not {len(headers):,}. Move the data to the body.")
     for name, value in headers.items():
         if not name or not is_broker_name(name):
-            raise ValueError(f"A header name must be a string of 1 to {MAX_BROKER_NAME_BYTES} bytes, not {name!r:.80}.")
+            raise ValueError(
+                f"A header name must be a string of 1 to {MAX_BROKER_NAME_BYTES} bytes, not {short_repr(name)}."
+            )
         if not isinstance(value, str):
             raise TypeError(f"The header {name!r} must be a string, not {value!r:.80}.")
-    size = sum(len((name + value).encode(errors="replace")) for name, value in headers.items())
+    size = sum(len(name) + len(value) for name, value in headers.items())
+    if size <= MAX_HEADERS_BYTES:  # otherwise they are too large in any encoding
+        size = sum(len((name + value).encode(errors="replace")) for name, value in headers.items())
     if size > MAX_HEADERS_BYTES:
         raise ValueError(
             f"The headers take {size:,} bytes, more than the limit of {MAX_HEADERS_BYTES:,}. Move the data to the body."

@@ -5,6 +5,7 @@ Start with `start_import`. It enqueues a job for each part of the file, so that 
 that waits for all of them.
 """
 
+from contextlib import suppress
 from typing import Any
 
 from django.contrib.admin.views.decorators import staff_member_required
@@ -37,7 +38,8 @@ def start_import(file_name: str, rows: list[dict[str, Any]]) -> Import:
     """Save an import of *rows*, and enqueue its jobs."""
     parts = import_part.enqueue_many([{"rows": rows[at : at + PART_ROWS]} for at in range(0, len(rows), PART_ROWS)])
     started = Import.objects.create(file_name=file_name, row_count=len(rows), part_ids=parts)
-    summarize_import.using(depends_on=parts).enqueue(started.pk)
+    started.summary_id = summarize_import.using(depends_on=parts).enqueue(started.pk).id
+    started.save()
     return started
 
 
@@ -47,7 +49,11 @@ def import_detail(request: HttpRequest, import_id: int) -> HttpResponse:
     """Show the progress of an import. The page fetches itself again until the import has finished."""
     shown = get_object_or_404(Import, pk=import_id)
     done, stopped_ids = (shown.row_count, []) if shown.summary else _progress(shown)
-    return render(request, "shop/import.html", {"import": shown, "done": done, "stopped_ids": stopped_ids})
+    context = {"import": shown, "done": done, "stopped_ids": stopped_ids}
+    if not shown.summary:
+        with suppress(TaskResultDoesNotExist):
+            context["parts"] = summarize_import.get_result(shown.summary_id).dependency_counts()
+    return render(request, "shop/import.html", context)
 
 
 def _progress(running: Import) -> tuple[int, list[int]]:

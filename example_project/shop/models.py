@@ -29,6 +29,7 @@ class Import(models.Model):
     file_name = models.CharField(max_length=255)
     row_count = models.PositiveIntegerField()
     part_ids = models.JSONField(default=list, help_text="The ids of the jobs that import the parts.")
+    summary_id = models.CharField(max_length=64, blank=True, help_text="The id of the job that summarizes the parts.")
     summary = models.CharField(max_length=100, blank=True, help_text="Empty until all parts are imported.")
 
     def __str__(self) -> str:

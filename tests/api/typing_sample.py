@@ -3,7 +3,7 @@
 from datetime import timedelta
 from typing import Any, assert_type
 
-from django_pgqueue import Context, JobResult, Task, schedule, task
+from django_pgqueue import Context, JobResult, Task, once, schedule, task
 from django_pgqueue.models import Job, JobQuerySet
 from django_pgqueue.testing import run_jobs
 
@@ -55,6 +55,8 @@ def arguments() -> None:
 def options() -> None:
     task(max_atempts=3)  # error
     task(timeout=[5])  # error
+    task(backoff=[1, 5.5, "1m"])
+    add.using(depends_on=Job.objects.all())
     task(if_exists="overwrite")  # error
     task(on_failure="stop")  # error
     add.using(if_exists="overwrite")  # error
@@ -68,6 +70,8 @@ def options() -> None:
 def results(context: Context) -> None:
     assert_type(add.enqueue(1), JobResult[int])
     assert_type(add.enqueue(1).created, bool)
+    assert_type(add.enqueue(1).dependency_counts().done, int)
+    assert_type(once("key", len, "text"), int)
     assert_type(add.get_result("1").return_value, int)
     assert_type(send_receipt.using(priority=5).enqueue(1).return_value, str)
     assert_type(export.enqueue("orders").return_value, list[str])

@@ -99,7 +99,7 @@ INVALID = [
     *[("CAPTURE_LOG_LINES", value) for value in (-1, 10_001, True)],
     *[("REUSE_CONNECTIONS", value) for value in ("maybe", 2, None)],
     *[("NOTIFY", value) for value in ("sometimes", None, True, False, 1, ["never"], {"never"})],
-    *[("BACKOFF", value) for value in (-1, timedelta(-1), True, float("nan"), [15], b"15", asynchronous)],
+    *[("BACKOFF", value) for value in (-1, timedelta(-1), True, float("nan"), [-15], b"15", asynchronous)],
     *[("BACKOFF", path) for path in ("soon", "-15")],
     *[("BACKOFF", path) for path in ("nowhere.rule", "json.nothing", "json.__name__", f"{__name__}.INVALID")],
 ]

@@ -3,12 +3,14 @@
 import re
 
 from django_pgqueue import effects
+from django_pgqueue.admin import groups, task_stats
 from django_pgqueue.admin import jobs as admin_jobs
-from django_pgqueue.admin import task_stats
+from django_pgqueue.admin.effects import MAX_ANSWERED
 from django_pgqueue.core import backoff, conf, context, errors, history, keys, outcomes, serialization, task_options
-from django_pgqueue.db import base, connection, consumed_messages, finalize, reconnect
+from django_pgqueue.db import base, claim, connection, consumed_messages, finalize, reconnect
 from django_pgqueue.db import effects as recorded_effects
 from django_pgqueue.db.dependencies import enqueue as dependencies
+from django_pgqueue.db.dependencies import reports
 from django_pgqueue.db.paused_queues import MAX_PROBE_INTERVAL_SECONDS
 from django_pgqueue.execution import connection_limit, logs, progress, query_cancel
 from django_pgqueue.management.commands.runworker import GRACE_SECONDS, RELOAD_GRACE_SECONDS
@@ -46,6 +48,8 @@ JOBS = {
     "`max_running`": [keys.UNLIMITED - 1],
     "`rate_limit`": [keys.MAX_RATE],
     "Period of a `rate_limit`": [keys.MAX_PERIOD_DAYS],
+    "Earlier attempts that a worker reads with a claim": [claim.RECENT_ATTEMPTS],
+    "Waiting jobs that are checked for failed dependencies": [reports.SAMPLE_ROWS],
     "Dependencies of a job": [task_options.MAX_DEPENDENCIES],
     "Jobs times dependencies in one `enqueue_many()`": [dependencies.MAX_ROWS],
     "Task path": [conf.MAX_TASK_PATH_LENGTH],
@@ -134,6 +138,9 @@ ADMIN = {
     "Stored size of arguments or metadata that lists show and searches read": [calls.PREVIEW_BYTES],
     "Matches of a text search that one admin action can change": [admin_jobs.MAX_CHANGED_MATCHES],
     "Tasks on the Tasks page": [task_stats.SHOWN_TASKS],
+    "Groups on the Concurrency groups page": [groups.SHOWN_GROUPS],
+    "Concurrency groups that the page examines before it takes a sample": [groups.LISTED_GROUPS],
+    "Effects that one admin action answers": [MAX_ANSWERED],
     "Dependencies or dependents that `pgqueue show` lists": [show.MAX_RELATED_JOBS],
 }
 

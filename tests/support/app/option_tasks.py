@@ -35,6 +35,11 @@ def keyed(order_id):
     pass
 
 
+@task(order_key="account:{account}")
+def ordered(account):
+    pass
+
+
 @task(max_attempts=1)
 def step(fails=False):
     if fails:
@@ -85,6 +90,16 @@ def update(context, changes, fails=False):
 def call_back(context):
     """Call the function that the test has put into `calls`."""
     return calls[0](context)
+
+
+@task(takes_context=True)
+async def acall_back(context):
+    return calls[0](context)
+
+
+@task(max_attempts=5, backoff=[100, "5m", 900])
+def stepped():
+    raise calls[0] if calls else ValueError("The task failed.")
 
 
 @task
