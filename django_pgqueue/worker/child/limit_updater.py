@@ -40,6 +40,11 @@ UPDATE_WAIT_SECONDS = 2.0  # how long a slot waits for its job to be updated
 NEWER_WORKERS_SECONDS = 5.0  # how long the list of newer workers is cached
 SEARCH_PAUSE_FACTOR = 10  # spend at most a tenth of the time searching the backlog for one kind of job
 
+MISSING_KEY_TEXT = (
+    "Job %s (%s) was enqueued without its %s key: from SQL, or before the task had one. Such jobs get their key late, "
+    "so others may overtake them. From SQL, enqueue a task that forwards the call."
+)
+
 
 class LimitUpdater:
     """Updates limits for a child of the worker *name*. *on_update* is called on the update thread when it is done."""
@@ -54,6 +59,7 @@ class LimitUpdater:
         self._is_scan_due = False
         self._newer: list[Queues] = []
         self._newer_checked_at = self._scanned_at = float("-inf")  # monotonic, as is _may_search_at
+        self._warned_paths: set[str] = set()
         self._may_search_at: dict[tuple, float] = {}
 
     @property
@@ -64,8 +70,11 @@ class LimitUpdater:
         """Whether *claimed* must be released because its limits differ from *task*'s. Called by a slot; may block."""
         lane = None if claimed.lane is None else Group.from_limits(claimed.lane, claimed.limits or ())
         job = LiveJob(claimed.id, claimed.task_path, claimed.queue_name, claimed.args, claimed.kwargs, lane)
-        if group_for(job, task) == lane:
+        if (group := group_for(job, task)) == lane:
             return False
+        if lane is None and group is not None and group.kind != "task" and job.task_path not in self._warned_paths:
+            self._warned_paths.add(job.task_path)
+            logger.warning(MISSING_KEY_TEXT, job.id, job.task_path, group.kind)
         if clock.now() - self._newer_checked_at > NEWER_WORKERS_SECONDS or self._is_authoritative(job):
             self._requests.put((job, is_done := threading.Event()))
             self._start()
