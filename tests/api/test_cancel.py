@@ -3,7 +3,6 @@
 import logging
 
 import pytest
-from django.contrib.auth.models import Group
 
 from django_pgqueue import Cancel, task
 from django_pgqueue.compat import InvalidTask, task_finished
@@ -13,6 +12,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.problems import find_problems
 from django_pgqueue.testing import run_jobs
 from tests.support.app.cancel_tasks import cancels_on_anything, ordered, raises, writes_and_cancels
+from tests.support.app.models import Mark
 
 pytestmark = pytest.mark.django_db
 
@@ -62,7 +62,7 @@ def test_a_cancelled_job_raises_no_alarm_and_can_be_requeued(caplog):
 def test_an_atomic_task_rolls_back():
     writes_and_cancels.enqueue()
     run_jobs()
-    assert (Job.objects.get().status, Group.objects.count()) == ("cancelled", 0)
+    assert (Job.objects.get().status, Mark.objects.count()) == ("cancelled", 0)
 
 
 def test_the_order_continues_at_once():

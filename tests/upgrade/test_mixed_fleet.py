@@ -11,6 +11,7 @@ from django_pgqueue.db import statistics
 from django_pgqueue.models import Figures, Job, Worker
 from django_pgqueue.monitoring import doctor
 from tests.support.admin_pages import make_job, text_of
+from tests.support.app.cancel_tasks import raises
 from tests.support.helpers import here, row, wait_until
 from tests.support.releases import RELEASES
 
@@ -71,6 +72,26 @@ def test_a_worker_of_format_3_runs_beside_a_current_one_without_a_problem(site, 
     assert dict(Worker.objects.values_list("process_id", "release")) == {old.pid: None, current.pid: len(RELEASES) + 1}
     assert Worker.objects.get(process_id=old.pid).drain()
     wait_until(Worker.objects.filter(is_claiming=False).exists, "the released worker to obey")
+
+
+def test_a_worker_of_format_3_continues_after_a_job_that_its_task_cancelled(site, start_worker):
+    site.install("0.3.0")
+    start_worker("--queue", "default", **site.environment | {"DATABASE_NAME": connection.settings_dict["NAME"]})
+    cancelled = raises.using(queue_name="email").enqueue("cancel")
+    waiting = raises.using(depends_on=cancelled, on_dependency_failure="run")
+    dependent = int(waiting.enqueue(1).id)
+    Job.objects.filter(pk=dependent).update(task_path="parcels.tasks.weigh")
+
+    assert start_worker("--burst", "--queue", "email").wait() == 0
+
+    wait_until(lambda: row(dependent, "status") == ("done",), "the released worker to run the dependent job")
+    assert here("SELECT sum(cancelled) FROM django_pgqueue_cancelled") == [(1,)]
+    read = (
+        "import django; django.setup(); from django_pgqueue.compat import task_backends;"
+        f"from django_pgqueue.models import Job; result = task_backends['default'].get_result('{cancelled.id}');"
+        f"print(result.status, result.cancel_reason, bool(Job.objects.get(pk={cancelled.id}).requeue()))"
+    )
+    assert site.python("-c", read, DATABASE_NAME=connection.settings_dict["NAME"]).split() == ["FAILED", "task", "True"]
 
 
 def test_a_released_worker_merges_current_counters_without_losing_attempts_or_precision(site):

@@ -78,7 +78,7 @@ WITH oldest AS MATERIALIZED (
      WHERE id = ANY(ARRAY(SELECT id FROM oldest UNION ALL TABLE newest))
     RETURNING lane, due_at, rank, job_id
 ), tried AS MATERIALIZED (
-    SELECT lane, max(due_at) FILTER (WHERE rank = {LAST_RANK}) AS room_since,
+    SELECT lane, max(due_at) FILTER (WHERE rank = {LAST_RANK}) AS room_since, min(job_id) AS position,
            pg_try_advisory_xact_lock(hashtextextended(lane, 'django_pgqueue_job'::regclass::oid::bigint)) AS is_ours
       FROM taken
      GROUP BY lane
@@ -97,6 +97,7 @@ WITH oldest AS MATERIALIZED (
 SELECT array_agg(lane) FILTER (WHERE is_ours), array_agg(date_part('epoch', room_since)) FILTER (WHERE is_ours),
        bool_or(NOT is_ours), date_part('epoch', (TABLE backlog)),
        date_part('epoch', clock_timestamp() - statement_timestamp()),
+       min(position) FILTER (WHERE lane = '{dependency_checks.GROUP}'),
        set_config('{state.LOCKED_GROUPS}', COALESCE(array_agg(lane) FILTER (WHERE is_ours), '{{}}')::text, true) IS NULL
   FROM tried
 """
@@ -176,7 +177,9 @@ SELECT lane, COALESCE(to_timestamp(at), clock_timestamp() + make_interval(secs =
 
 # An index keeps the entries of finished jobs until vacuum removes them, and a long transaction holds vacuum back. A
 # busy group therefore gets a scan cursor (a row of django_pgqueue_lanefloor), set under the group's lock. A job that
-# arrives before the cursor requests a check with its position, which deletes the cursor.
+# arrives before the cursor requests a check with its position, which deletes the cursor. Until then the
+# job is only overtaken. An admitted job must be counted at all times, so whatever puts one before the cursor deletes
+# the cursor under the group's lock: `_Checker._admit`, and the trigger in sql/lane_cursors_1.sql.
 SET_CURSOR_SQL = f"""
 INSERT INTO django_pgqueue_lanefloor (lane, rank, job_id)
 SELECT name, first.rank, first.id
@@ -200,6 +203,8 @@ SELECT name, first.rank, first.id
      ) AS first
     ON CONFLICT (lane) DO UPDATE SET rank = EXCLUDED.rank, job_id = EXCLUDED.job_id
 """
+
+DELETE_CURSORS_SQL = "DELETE FROM django_pgqueue_lanefloor WHERE lane = ANY(%(groups)s::text[])"
 
 NOTIFY_SQL = f"""
 SELECT {NOTIFY_IF_ASLEEP}
@@ -263,9 +268,9 @@ def admit(
     """
     taken = defer(connection, TAKE_SQL, {"since": since, "limit": CHECK_BATCH_SIZE})
     read_state = state.defer_read(connection) if expects_groups else None
-    [(names, freed_at, has_locked_group, backlog_since, scan_seconds, _)] = taken()
+    [(names, freed_at, has_locked_group, backlog_since, scan_seconds, position, _)] = taken()
     checker = _Checker(connection, dict(zip(names or (), freed_at or (), strict=True)), isolate_errors)
-    admission = checker.run(read_state)
+    admission = checker.run(read_state, position)
     admission.scan_seconds = scan_seconds
     if has_locked_group:
         admission.next_check_in = min(admission.next_check_in, LOCKED_GROUP_SECONDS)
@@ -288,13 +293,17 @@ class _Checker:
         self._delays: dict[str, float] = {}  # seconds until a group's next check
         self._recheck_at: dict[str, float] = {}  # time of a group's next check, by the database clock
 
-    def run(self, read_state: Callable[[], list[state.Snapshot]] | None) -> Admission:
-        """Check the groups. *read_state* returns their state as it was just after they were locked."""
+    def run(self, read_state: Callable[[], list[state.Snapshot]] | None, position: int) -> Admission:
+        """
+        Check the groups. *read_state* returns their state as it was just after they were locked.
+
+        Dependency checks, if they were requested, are read from *position*.
+        """
         self._resolve_deferred([name for name in self._freed_at if name.startswith(deferred_calls.PREFIX)])
         groups = [name for name in self._freed_at if not name.startswith(deferred_calls.PREFIX)]
         if dependency_checks.GROUP in groups:
             groups.remove(dependency_checks.GROUP)
-            self._check_dependencies()
+            self._check_dependencies(position)
         self._admission.has_only_groups = 0 < len(groups) == len(self._freed_at)
         for number in range(MAX_PASSES):
             if read_state and number == 0 and self._admission.has_only_groups:  # other checks may change the state
@@ -312,17 +321,17 @@ class _Checker:
             if error:
                 self._admission.refused[call_id] = error
 
-    def _check_dependencies(self) -> None:
+    def _check_dependencies(self, position: int) -> None:
         name = dependency_checks.GROUP
-        result = dependency_checks.run(self._connection, isolate_errors=self._isolate_errors)
+        result = dependency_checks.run(self._connection, position, isolate_errors=self._isolate_errors)
         self._admission.refused |= result.refused
         self._admission.jobs += [Admitted(*job[:4], name, False) for job in result.released if not job.has_group]
         if any(job.has_group for job in result.released):
             self._admission.next_check_in = 0.0  # the trigger requests a check
         if result.has_more or result.was_locked or result.refused:
-            self._delays[name] = (
-                0.0 if result.has_more else LOCKED_JOB_SECONDS if result.was_locked else REFUSED_SECONDS
-            )
+            delay = 0.0 if result.has_more else LOCKED_JOB_SECONDS if result.was_locked else REFUSED_SECONDS
+            dependency_checks.resume(self._connection, result.position, delay)
+            self._admission.next_check_in = min(self._admission.next_check_in, delay)
 
     def _pass(self, snapshots: Sequence[state.Snapshot]) -> list[str]:
         """Decide for the groups in *snapshots* and write the decisions. Return the groups that need another pass."""
@@ -370,6 +379,9 @@ class _Checker:
         rows = self._write(ADMIT_SQL, [lane for lane, each in decisions.items() if each.admit], parameters, decisions)
         self._admission.jobs += map(Admitted._make, rows)
         admitted = {row[3] for row in rows}
+        # Only these jobs are found wherever the cursor is.
+        if resumed := [lane for lane, each in decisions.items() if any(job.is_first for job in each.admit)]:
+            change(self._connection, DELETE_CURSORS_SQL, {"groups": resumed})
         again = []
         for lane, decision in decisions.items():
             if locked := [job for job in decision.admit if job.id not in admitted]:

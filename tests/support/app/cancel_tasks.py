@@ -1,14 +1,17 @@
-"""Tasks with expected failures."""
+"""Tasks that end in other ways than by succeeding or failing."""
 
-from django.contrib.auth.models import Group
+import time
+
 from django.core.exceptions import ObjectDoesNotExist
 
-from django_pgqueue import Cancel, Retry, task
+from django_pgqueue import Cancel, Retry, once, task
+
+from .models import Mark
 
 ERRORS = {
     "cancel": Cancel("Sold out."),
     "retry": Retry(),
-    **{each.__name__: each("oops") for each in (Group.DoesNotExist, LookupError, KeyError, IndexError, OSError)},
+    **{each.__name__: each("oops") for each in (Mark.DoesNotExist, LookupError, KeyError, IndexError, OSError)},
 }
 
 
@@ -19,7 +22,7 @@ def raises(name):
 
 @task(atomic=True)
 def writes_and_cancels():
-    Group.objects.create(name="written")
+    Mark.objects.create(note="written")
     raise Cancel
 
 
@@ -32,3 +35,19 @@ def ordered(cancels):
 @task(cancel_on=Exception)
 def cancels_on_anything():
     pass
+
+
+def pay(fails):
+    if fails:
+        raise TimeoutError
+
+
+@task(order_key="account", on_failure="wait", backoff="1h", expires="1d")
+def transfer(number):
+    once(f"transfer:{number}", pay, number == 1, unknown="hold")
+
+
+@task
+def endless():
+    time.sleep(0.1)
+    endless.enqueue()
