@@ -95,11 +95,11 @@ def _no_thread_is_left():
 @pytest.fixture(autouse=True)
 def _clear_admin_caches():
     from django_pgqueue.admin import filters, periods
-    from django_pgqueue.models import search
+    from django_pgqueue.models import task_paths
 
     periods.quarters_before.cache_clear()
     filters._stored_tasks.clear()
-    search._imported_task_paths.cache_clear()
+    task_paths._imported_task_paths.cache_clear()
 
 
 def pytest_report_header() -> str:

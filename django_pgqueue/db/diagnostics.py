@@ -72,9 +72,19 @@ SELECT current_setting('autovacuum')::bool AND current_setting('track_counts')::
        pg_has_role('pg_read_all_stats', 'USAGE')
 """
 
+_OTHER_WAITING = """
+    (SELECT * FROM django_pgqueue_job WHERE status = 'blocked' AND lane_state IS NULL
+      ORDER BY COALESCE(lane, '') LIMIT %(limit)s)
+    UNION ALL
+    (SELECT * FROM django_pgqueue_job WHERE status = 'blocked' AND lane_state IS NOT NULL
+      ORDER BY lane_state LIMIT %(limit)s)
+    UNION ALL
+    (SELECT * FROM django_pgqueue_job WHERE status = 'held' ORDER BY status, id LIMIT %(limit)s)
+"""
+
 # The call signatures of live jobs, without the values. To bound the cost on a large table, this reads only the first
-# pending jobs in index order and the newest jobs.
-CALLS_SQL = """
+# jobs of each status in index order, and the newest jobs.
+CALLS_SQL = f"""
 SELECT task_path, jsonb_array_length(args), names, min(id), count(*), backend
   FROM (
     (SELECT id, backend, task_path, args, kwargs
@@ -82,6 +92,8 @@ SELECT task_path, jsonb_array_length(args), names, min(id), count(*), backend
       WHERE status = 'pending'
       ORDER BY queue_name, priority DESC, available_at, id
       LIMIT %(limit)s)
+    UNION
+    SELECT id, backend, task_path, args, kwargs FROM ({_OTHER_WAITING}) AS waiting
     UNION
     (SELECT id, backend, task_path, args, kwargs
        FROM (SELECT * FROM django_pgqueue_job ORDER BY id DESC LIMIT %(limit)s) AS newest

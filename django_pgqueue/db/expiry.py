@@ -3,9 +3,12 @@ Cancel jobs whose time to start has passed.
 
 An attempt checks the time itself before it calls the task, so these statements are not what keeps an expired job from
 starting. They free its keys and record it as expired.
+
+Expiry must not hide an effect whose outcome an operator has to record. A job that such an effect lists is left alone
+here. If it is claimed after its time, `finalize` holds it. It expires when the effect has been answered.
 """
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from .base import Connection, fetch
@@ -19,7 +22,30 @@ IS_OVERDUE = """(
     expires_at <= CASE WHEN lease_until IS NULL THEN clock_timestamp() ELSE claimed_at END AND finished_at IS NULL
 )"""
 
-_SET_EXPIRED = f"""
+_OPEN_EFFECTS = """django_pgqueue_effect CROSS JOIN jsonb_array_elements_text(held_jobs) AS held(job)
+     WHERE status <> 'happened' AND held_jobs <> '[]'"""
+
+# An object serves as a set, because the planner may compare each row with all rows of a subquery.
+_NEEDS_NO_ANSWER = f"NOT (SELECT COALESCE(jsonb_object_agg(held.job, true), '{{}}') FROM {_OPEN_EFFECTS}) ? id::text"
+
+OPEN_EFFECTS_SQL = f"SELECT held.job::bigint, key FROM {_OPEN_EFFECTS} AND held.job::bigint = ANY(%(ids)s::bigint[])"
+
+# The waiting jobs that expired more than *older_than* seconds ago.
+DUE_SQL = f"""
+SELECT id, queue_name, task_path, date_part('epoch', clock_timestamp()) - date_part('epoch', expires_at)
+  FROM django_pgqueue_job
+ WHERE expires_at <= (SELECT clock_timestamp() - make_interval(secs => %(older_than)s::float8))
+   AND finished_at IS NULL AND lease_until IS NULL
+   AND id <> ALL(%(excluded_ids)s::bigint[])
+   AND {_NEEDS_NO_ANSWER}
+ ORDER BY expires_at
+ LIMIT %(limit)s
+"""
+
+LOCK_DUE_SQL = f"{DUE_SQL} FOR NO KEY UPDATE SKIP LOCKED"
+
+EXPIRE_SQL = f"""
+UPDATE django_pgqueue_job
    SET claim_version = claim_version + (lease_until IS NOT NULL)::int,
        attempts = attempts - (lease_until IS NOT NULL)::int,
        status = 'cancelled',
@@ -27,27 +53,10 @@ _SET_EXPIRED = f"""
        last_error = '{EXPIRED_TEXT}',
        finished_at = clock_timestamp(),
        lease_until = NULL
-"""
-
-EXPIRE_DUE_SQL = f"""
-UPDATE django_pgqueue_job {_SET_EXPIRED}
  WHERE id = ANY(ARRAY(
         SELECT id
           FROM django_pgqueue_job
-         WHERE expires_at <= (SELECT clock_timestamp()) AND finished_at IS NULL AND lease_until IS NULL
-         ORDER BY expires_at
-         LIMIT %(limit)s
-           FOR NO KEY UPDATE SKIP LOCKED
-       ))
-RETURNING id, queue_name, task_path
-"""
-
-EXPIRE_SQL = f"""
-UPDATE django_pgqueue_job {_SET_EXPIRED}
- WHERE id = ANY(ARRAY(
-        SELECT id
-          FROM django_pgqueue_job
-         WHERE id = ANY(%(ids)s::bigint[]) AND {IS_OVERDUE} IS TRUE
+         WHERE id = ANY(%(ids)s::bigint[]) AND {IS_OVERDUE} IS TRUE AND {_NEEDS_NO_ANSWER}
          ORDER BY id
            FOR NO KEY UPDATE
        ))
@@ -59,11 +68,29 @@ class ExpiredJob(NamedTuple):
     id: int
     queue_name: str
     task_path: str
+    seconds: float  # since it expired
 
 
-def expire_due(connection: Connection, limit: int) -> list[ExpiredJob]:
-    """Cancel up to *limit* waiting jobs that have expired, skipping locked ones."""
-    return [ExpiredJob(*row) for row in fetch(connection, EXPIRE_DUE_SQL, {"limit": limit})]
+def lock_due(connection: Connection, limit: int, excluded_ids: Iterable[int] = ()) -> list[ExpiredJob]:
+    """Lock up to *limit* waiting jobs that have expired, skipping locked ones and *excluded_ids*."""
+    parameters = {"limit": limit, "older_than": 0, "excluded_ids": list(excluded_ids)}
+    return [ExpiredJob(*row) for row in fetch(connection, LOCK_DUE_SQL, parameters)]
+
+
+def expire_due(connection: Connection, limit: int) -> set[int]:
+    """Cancel the jobs that `lock_due` finds, and return their ids."""
+    return expire(connection, [job.id for job in lock_due(connection, limit)])
+
+
+def overdue(connection: Connection, older_than: float) -> ExpiredJob | None:
+    """Return a job that should have been cancelled more than *older_than* seconds ago, if there is one."""
+    rows = fetch(connection, DUE_SQL, {"limit": 1, "older_than": older_than, "excluded_ids": []})
+    return ExpiredJob(*rows[0]) if rows else None
+
+
+def open_effects(connection: Connection, ids: Sequence[int]) -> dict[int, str]:
+    """Return, for those of the jobs *ids* that can't expire yet, the key of an effect that needs an answer."""
+    return dict(fetch(connection, OPEN_EFFECTS_SQL, {"ids": list(ids)})) if ids else {}
 
 
 def expire(connection: Connection, ids: Sequence[int]) -> set[int]:

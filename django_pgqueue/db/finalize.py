@@ -57,6 +57,7 @@ Outcomes = Sequence[Outcome]
 Write = Callable[[Connection, list], Outcomes]  # returns the outcomes that it did not write
 
 INTERRUPTED = ErrorRecord.plain(Interrupted, Interrupted.text)
+UNANSWERED_TEXT = "The job has expired, but it is unknown whether the effect {!r} happened. Record that in the admin."
 REFUSED_TEXT = "The database refused to store the outcome of this attempt. See the worker's log for the reason."
 
 
@@ -136,6 +137,11 @@ def _one_for_each_job(outcomes: Iterable[Outcome]) -> Iterable[list[Outcome]]:
 
 
 def _finalize_distinct(connection: Connection, outcomes: Outcomes) -> FinalizeResult:
+    if keys := expiry.open_effects(connection, _ids(each for each in outcomes if isinstance(each, Expired))):
+        outcomes = [
+            Held(each.claim, UNANSWERED_TEXT.format(key), key) if (key := keys.get(each.claim.job_id)) else each
+            for each in outcomes
+        ]
     result = FinalizeResult(finalized=list(outcomes))
     if missing := [each for write, part in _statements_for(outcomes, result) for each in write(connection, part)]:
         ids = set(_ids(missing))

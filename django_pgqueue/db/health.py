@@ -7,7 +7,7 @@ Queue latency comes from `scan`. Each statement reads a bounded number of rows, 
 import json
 from collections.abc import Sequence
 from datetime import datetime
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from .base import Connection, fetch
 from .scan import QueueRange
@@ -20,12 +20,12 @@ SEARCHED_DEAD_LETTERS = 100_000
 SEARCHED_ATTEMPTS = 20_000
 SAMPLED_JOBS = 100
 
-# The table is small and needs no index. A worker that shut down cleanly has no row.
+# The table is small and needs no index.
 WORKERS_SQL = f"""
 SELECT name, hostname, backend, serves::text, concurrency,
        EXTRACT(EPOCH FROM clock_timestamp() - turned_at)::float8,
        EXTRACT(EPOCH FROM clock_timestamp() - seen_at)::float8,
-       {RELEASE_OF} < 3, drained_at IS NOT NULL
+       {RELEASE_OF} < 3, drained_at IS NOT NULL, failing_routines::text, run_interval, stopped_at IS NOT NULL
   FROM django_pgqueue_worker
  ORDER BY turned_at NULLS FIRST, name
 """
@@ -159,12 +159,15 @@ HIDDEN_FAILING_SQL = _FAILING_SQL.format(
 # A worker that does not know a job's task postpones the job by at most ten minutes. So this reads a bounded number of
 # the jobs that are due in the next ten minutes.
 UNKNOWN_TASK_SQL = """
-SELECT id, queue_name, task_path, last_error
+SELECT id, queue_name, task_path, last_error, is_unknown
   FROM (
-    SELECT job.*
+    SELECT job.*, row_number() OVER (ROWS UNBOUNDED PRECEDING) = 10000 OR position = 1000 AS is_at_limit,
+           starts_with(last_error, 'UnknownTask: ')
+               AND created_at < clock_timestamp() - make_interval(secs => %(older_than)s::float8) AS is_unknown
       FROM unnest(%(queue_names)s::text[], %(priorities)s::smallint[]) AS span(queue_name, priority)
      CROSS JOIN LATERAL (
-            SELECT id, queue_name, task_path, last_error, created_at
+            SELECT id, queue_name, task_path, last_error, created_at,
+                   row_number() OVER (ORDER BY available_at, id ROWS UNBOUNDED PRECEDING) AS position
               FROM django_pgqueue_job
              WHERE status = 'pending'
                AND queue_name = span.queue_name
@@ -176,8 +179,8 @@ SELECT id, queue_name, task_path, last_error
          ) AS job
      LIMIT 10000
   ) AS postponed
- WHERE starts_with(last_error, 'UnknownTask: ')
-   AND created_at < clock_timestamp() - make_interval(secs => %(older_than)s::float8)
+ WHERE is_unknown OR is_at_limit
+ ORDER BY is_unknown IS NOT TRUE, id
  LIMIT 1
 """
 
@@ -256,7 +259,8 @@ class ReportedWorker(NamedTuple):
     A worker's last heartbeat.
 
     *seconds_since_loop* is the time since the last iteration of its slowest control loop. Workers of earlier releases
-    do not report it. A worker *is_outdated* if it runs 0.2.0 or earlier.
+    do not report it. A worker *is_outdated* if it runs 0.2.0 or earlier. One that is started at a *run_interval*
+    keeps its row when it *has_stopped*.
     """
 
     name: str
@@ -268,18 +272,25 @@ class ReportedWorker(NamedTuple):
     seconds_since_seen: float
     is_outdated: bool = False
     is_drained: bool = False
+    failing_routines: dict[str, str] | None = None
+    run_interval: float | None = None
+    has_stopped: bool = False
 
     @property
     def is_alive(self) -> bool:
-        return self.seconds_since_seen <= SILENT_AFTER_SECONDS
+        return not self.has_stopped and self.seconds_since_seen <= SILENT_AFTER_SECONDS
 
 
 def reported_workers(connection: Connection) -> list[ReportedWorker]:
-    """Return the workers of all backends that have not shut down cleanly, slowest control loop first."""
+    """Return the workers of all backends that have a row, slowest control loop first."""
     return [
-        ReportedWorker(name, hostname, backend, serves and json.loads(serves), *others)
-        for name, hostname, backend, serves, *others in fetch(connection, WORKERS_SQL, {})
+        ReportedWorker(name, host, backend, _decoded(serves), *others, _decoded(failing), interval, has_stopped)
+        for name, host, backend, serves, *others, failing, interval, has_stopped in fetch(connection, WORKERS_SQL, {})
     ]
+
+
+def _decoded(text: str | None) -> Any:
+    return text and json.loads(text)
 
 
 def count_running_of(connection: Connection, worker: ReportedWorker) -> int:
@@ -321,6 +332,20 @@ def failing_tasks(connection: Connection, within: float) -> list[FailingTask]:
     search = {"dead_letters": SEARCHED_DEAD_LETTERS, "attempts": SEARCHED_ATTEMPTS, "sample": SAMPLED_JOBS}
     rows = fetch(connection, HIDDEN_FAILING_SQL, {**parameters, **search, "known": known})
     return tasks + [task for task in map(FailingTask._make, rows) if task.task_path not in known]
+
+
+HAS_UNSEARCHED_FAILURES_SQL = """
+SELECT ended_at > clock_timestamp() - make_interval(secs => %(seconds)s::float8)
+  FROM django_pgqueue_jobattempt
+ WHERE id <= (SELECT max(id) - %(limit)s FROM django_pgqueue_jobattempt)
+ ORDER BY id DESC
+ LIMIT 1
+"""
+
+
+def has_unsearched_failures(connection: Connection, within: float) -> bool:
+    """Return whether more attempts failed in the last *within* seconds than `failing_tasks` reads."""
+    return fetch(connection, HAS_UNSEARCHED_FAILURES_SQL, {"seconds": within, "limit": SEARCHED_ATTEMPTS}) == [(True,)]
 
 
 def dead_letters(connection: Connection) -> tuple[int, datetime | None]:
@@ -376,15 +401,17 @@ class JobOfUnknownTask(NamedTuple):
 
 def job_of_unknown_task(
     connection: Connection, ranges: Sequence[QueueRange], older_than: float
-) -> JobOfUnknownTask | None:
+) -> tuple[JobOfUnknownTask | None, bool]:
     """
-    Return a job in *ranges* that a worker postponed because it does not know the task, if there is one.
+    Return a job in *ranges* that a worker postponed because it does not know the task, and whether the search was cut
+    short without finding one.
 
     Jobs enqueued in the last *older_than* seconds are ignored, because a deployment may still be in progress.
     """
     parameters = {**_range_arrays(ranges), "older_than": older_than}
-    rows = fetch(connection, UNKNOWN_TASK_SQL, parameters)
-    return JobOfUnknownTask(*rows[0]) if rows else None
+    for *columns, is_unknown in fetch(connection, UNKNOWN_TASK_SQL, parameters):
+        return (JobOfUnknownTask(*columns), False) if is_unknown else (None, True)
+    return None, False
 
 
 class JobWithFeature(NamedTuple):

@@ -63,7 +63,7 @@ SELECT id, claim_version, attempts, max_attempts, task_path, queue_name, claimed
  WHERE status = 'running'
    AND NOT (id = ANY(%(excluded_ids)s::bigint[]))
    -- The subselect reads the clock once, which allows an index condition.
-   AND lease_until < (SELECT clock_timestamp())
+   AND lease_until < (SELECT clock_timestamp() - make_interval(secs => %(older_than)s::float8))
    -- New leases never expire far in the past. Older index entries belong to finished jobs and need no rescan.
    AND lease_until >= COALESCE((SELECT clock_timestamp()) - make_interval(secs => %(lookback)s::float8), '-infinity')
    -- Workers could not renew while the server was down, so they get a grace period after it starts. A start time in the
@@ -73,6 +73,14 @@ SELECT id, claim_version, attempts, max_attempts, task_path, queue_name, claimed
  ORDER BY lease_until
  LIMIT %(limit)s
    FOR NO KEY UPDATE SKIP LOCKED
+"""
+
+OVERDUE_SQL = """
+SELECT id, date_part('epoch', clock_timestamp()) - date_part('epoch', lease_until)
+  FROM django_pgqueue_job
+ WHERE status = 'running' AND lease_until < (SELECT clock_timestamp() - make_interval(secs => %(older_than)s::float8))
+ ORDER BY lease_until
+ LIMIT 1
 """
 
 OWNED_SQL = f"""
@@ -185,9 +193,10 @@ def lock_expired(
     grace_seconds: float = 0.0,
     lookback_seconds: float | None = None,
     excluded_ids: Iterable[int] = (),
+    older_than: float = 0.0,
 ) -> list[Running]:
     """
-    Lock up to *limit* running jobs whose lease has expired, earliest first, except for *excluded_ids*.
+    Lock up to *limit* jobs whose lease expired over *older_than* seconds ago, earliest first, except *excluded_ids*.
 
     Lock nothing in the first *grace_seconds* after the server started. With *lookback_seconds*, consider only leases
     that expired within that time.
@@ -196,9 +205,15 @@ def lock_expired(
         "limit": limit,
         "grace": grace_seconds,
         "lookback": lookback_seconds,
+        "older_than": older_than,
         "excluded_ids": list(excluded_ids),
     }
     return [Running(*row) for row in fetch(connection, EXPIRED_SQL, parameters)]
+
+
+def overdue(connection: Connection, older_than: float) -> tuple[int, float] | None:
+    """Return a job whose lease expired more than *older_than* seconds ago, and the seconds since then."""
+    return next(iter(fetch(connection, OVERDUE_SQL, {"older_than": older_than})), None)
 
 
 def lock_owned(connection: Connection, owner: str, held: Iterable[int]) -> list[Running]:

@@ -5,27 +5,52 @@ from typing import NamedTuple
 
 from .base import Connection, fetch
 
-# Done jobs are only in the primary key index, so pruning scans that from the lowest id. Each row is rechecked under its
-# lock. Expired jobs go too, because they need no operator. The last column is true if no later job can be old enough.
-PRUNE_SQL = """
+MAX_RELATED_ROWS = 10_000  # attempts and dependencies that one statement deletes or updates with its jobs
+
+# Jobs that expired or that their task cancelled go too, because they need no operator.
+_IS_OLD = """(status = 'done' OR status = 'cancelled' AND cancel_reason IN ('expired', 'task'))
+       AND finished_at < clock_timestamp() - make_interval(secs => %(older_than)s::float8)
+       AND backend <> ALL(%(foreign_backends)s::text[])"""
+
+# Deleting a job updates the rows of all its dependents at once. With this many, they have to be pruned first.
+_HAS_FEW_DEPENDENTS = f"""NOT EXISTS (
+           SELECT FROM django_pgqueue_jobdependency WHERE depends_on_id = job.id OFFSET {MAX_RELATED_ROWS}
+       )"""
+
+# Any job that isn't done may still run or be requeued, and then needs its dependencies.
+_NOT_NEEDED = "TABLE locked EXCEPT SELECT unnest(pgqueue_jobs_with_dependents(ARRAY(TABLE locked), '{done}'))"
+
+# Done jobs are only in the primary key index, so pruning scans that from the lowest id. The batch ends before the job
+# at which the *related* rows run out. Each row is rechecked under its lock.
+PRUNE_SQL = f"""
 WITH scanned AS MATERIALIZED (
-    SELECT id, status, created_at
+    SELECT id, created_at, {_IS_OLD} AND id <> ALL(%(kept)s::bigint[]) AS is_old
       FROM django_pgqueue_job
      WHERE id > %(after)s
      ORDER BY id
      LIMIT %(limit)s
+), excess AS MATERIALIZED (
+    SELECT job.id
+      FROM unnest(ARRAY(SELECT id FROM scanned WHERE is_old ORDER BY id)) AS job(id)
+     CROSS JOIN LATERAL (
+            SELECT FROM django_pgqueue_jobattempt WHERE job_id = job.id
+            UNION ALL
+            SELECT FROM django_pgqueue_jobdependency WHERE job_id = job.id
+            UNION ALL
+            SELECT FROM django_pgqueue_jobdependency WHERE depends_on_id = job.id
+            OFFSET 0
+         ) AS related
+    OFFSET %(related)s
+     LIMIT 1
 ), locked AS MATERIALIZED (
     SELECT id
       FROM django_pgqueue_job
-     WHERE id = ANY(ARRAY(SELECT id FROM scanned WHERE status IN ('done', 'cancelled')))
-       AND (status = 'done' OR status = 'cancelled' AND cancel_reason = 'expired')
-       AND finished_at < clock_timestamp() - make_interval(secs => %(older_than)s::float8)
-       AND backend <> ALL(%(foreign_backends)s::text[])
-       AND id <> ALL(%(kept)s::bigint[])
+     WHERE id = ANY(ARRAY(SELECT id FROM scanned WHERE is_old AND id < ALL(TABLE excess)))
+       AND {_IS_OLD}
      ORDER BY id
        FOR UPDATE SKIP LOCKED
 ), old AS MATERIALIZED (
-    TABLE locked EXCEPT SELECT unnest(pgqueue_needed_jobs(ARRAY(TABLE locked)))
+    {_NOT_NEEDED}
 ), deleted_attempts AS (
     DELETE FROM django_pgqueue_jobattempt WHERE job_id = ANY(ARRAY(SELECT id FROM old))
 ), deleted AS (
@@ -34,7 +59,49 @@ WITH scanned AS MATERIALIZED (
 SELECT (SELECT count(*) FROM deleted),
        (SELECT max(id) FROM scanned),
        (SELECT count(*) FROM scanned) < %(limit)s
-           OR (SELECT min(created_at) FROM scanned) >= clock_timestamp() - make_interval(secs => %(older_than)s::float8)
+           OR (SELECT min(created_at) FROM scanned)
+              >= clock_timestamp() - make_interval(secs => %(older_than)s::float8),
+       (TABLE excess),
+       (TABLE excess) = (SELECT min(id) FROM scanned WHERE is_old)
+"""
+
+# One job that exceeds the *related* rows by itself. Its attempts go first, in batches. Its own dependencies go with it,
+# because a requeue must find all of them; their number is limited when it is enqueued.
+PRUNE_LARGE_SQL = f"""
+WITH locked AS MATERIALIZED (
+    SELECT id
+      FROM django_pgqueue_job AS job
+     WHERE id = %(id)s AND {_IS_OLD} AND {_HAS_FEW_DEPENDENTS}
+       FOR UPDATE SKIP LOCKED
+), old AS MATERIALIZED (
+    {_NOT_NEEDED}
+), deleted_attempts AS (
+    DELETE FROM django_pgqueue_jobattempt
+     WHERE id = ANY(ARRAY(SELECT id FROM django_pgqueue_jobattempt WHERE job_id = (TABLE old) LIMIT %(related)s))
+    RETURNING id
+), deleted AS (
+    DELETE FROM django_pgqueue_job
+     WHERE id = (TABLE old) AND (SELECT count(*) FROM deleted_attempts) < %(related)s
+    RETURNING id
+)
+SELECT (SELECT count(*) FROM deleted), (SELECT count(*) FROM deleted_attempts) = %(related)s
+"""
+
+# The first job that pruning should have deleted. The scan ends there, at the first job that is too new, or at *limit*.
+# A job with dependents is judged by them: it becomes due when they finish, and they are overdue if it is.
+OVERDUE_SQL = f"""
+SELECT id, is_overdue, date_part('epoch', clock_timestamp()) - date_part('epoch', finished_at), is_new
+  FROM (
+    SELECT id, finished_at, row_number() OVER (ORDER BY id ROWS UNBOUNDED PRECEDING) AS position,
+           created_at >= clock_timestamp() - make_interval(secs => %(older_than)s::float8) AS is_new,
+           {_IS_OLD} AND (SELECT true FROM django_pgqueue_jobdependency WHERE depends_on_id = job.id LIMIT 1) IS NULL
+               AS is_overdue
+      FROM django_pgqueue_job AS job
+     ORDER BY id
+     LIMIT %(limit)s
+  ) AS scanned
+ WHERE is_overdue OR is_new OR position = %(limit)s
+ LIMIT 1
 """
 
 # Foreign keys in other tables that prevent deleting a job: table and column, quoted where necessary.
@@ -70,7 +137,9 @@ WITH locked AS MATERIALIZED (
      ORDER BY id
        FOR UPDATE SKIP LOCKED
 ), old AS MATERIALIZED (
-    TABLE locked EXCEPT SELECT unnest(pgqueue_needed_jobs(ARRAY(TABLE locked))) WHERE %(keep_blocking)s::bool
+    TABLE locked
+    EXCEPT
+    SELECT unnest(pgqueue_jobs_with_dependents(ARRAY(TABLE locked), %(ignored)s::text[])) WHERE %(keep_blocking)s::bool
 ), deleted_attempts AS (
     DELETE FROM django_pgqueue_jobattempt WHERE job_id = ANY(ARRAY(SELECT id FROM old))
 )
@@ -91,11 +160,13 @@ def prune(
     limit: int,
     foreign_backends: Sequence[str] = (),
     kept: Sequence[int] = (),
+    related: int = MAX_RELATED_ROWS,
 ) -> Pruned:
     """
-    Scan *limit* jobs after the id *after*, and delete those that succeeded or expired over *older_than* seconds ago.
+    Scan *limit* jobs after the id *after*. Delete those that need no operator and ended over *older_than* seconds ago.
 
-    Jobs of *foreign_backends*, the ids in *kept* and the dependencies of unfinished or failed jobs are not deleted.
+    The batch ends early if its jobs have more than *related* attempts, dependencies and dependents. Jobs of
+    *foreign_backends*, the ids in *kept* and the dependencies of jobs that aren't done are not deleted.
     """
     parameters = {
         "after": after,
@@ -103,8 +174,35 @@ def prune(
         "limit": limit,
         "foreign_backends": list(foreign_backends),
         "kept": list(kept),
+        "related": related,
     }
-    return Pruned(*fetch(connection, PRUNE_SQL, parameters)[0])
+    [(deleted, last_id, finished, excess, is_alone)] = fetch(connection, PRUNE_SQL, parameters)
+    if excess is None:
+        return Pruned(deleted, last_id, finished)
+    if not is_alone:
+        return Pruned(deleted, excess - 1, False)
+    [(deleted, has_more)] = fetch(connection, PRUNE_LARGE_SQL, {**parameters, "id": excess})
+    return Pruned(deleted, excess - 1 if has_more else excess, False)
+
+
+class Overdue(NamedTuple):
+    """A job that finished *seconds* ago and should be gone. Without an *id*, the search had to stop early."""
+
+    id: int | None
+    seconds: float = 0.0
+
+
+def overdue(connection: Connection, older_than: float, limit: int, foreign_backends: Sequence[str]) -> Overdue | None:
+    """Search the *limit* oldest jobs for one that `prune` would delete. Return ``None`` if the table has none."""
+    parameters = {"older_than": older_than, "limit": limit, "foreign_backends": list(foreign_backends)}
+    for job_id, is_overdue, seconds, is_new in fetch(connection, OVERDUE_SQL, parameters):
+        return Overdue(job_id, seconds) if is_overdue else None if is_new else Overdue(None)
+    return None
+
+
+def referring_tables(connection: Connection) -> list[str]:
+    """Return the project's tables whose foreign keys can prevent deleting a job."""
+    return sorted({table for table, _ in fetch(connection, REFERENCES_SQL, {})})
 
 
 def next_job(connection: Connection, after: int) -> int | None:
@@ -134,12 +232,14 @@ def delete_finished(
     Delete the jobs among *ids* that reached one of *statuses* more than *older_than* seconds ago, and count them.
 
     Their attempts are deleted too. Locked jobs are skipped and, with *keep_blocking*, so are dead letters that block
-    their concurrency group and the dependencies of unfinished or failed jobs.
+    their concurrency group and the dependencies of jobs that aren't done. When cancelled jobs are being deleted,
+    they don't keep their dependencies.
     """
     parameters = {
         "ids": list(ids),
         "statuses": list(statuses),
         "older_than": older_than,
         "keep_blocking": keep_blocking,
+        "ignored": ["done", "cancelled"] if "cancelled" in statuses else ["done"],
     }
     return len(fetch(connection, DELETE_FINISHED_SQL, parameters))

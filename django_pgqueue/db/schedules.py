@@ -41,7 +41,8 @@ SELECT (
            SELECT EXTRACT(EPOCH FROM min(next_at) - clock_timestamp())::float8
              FROM django_pgqueue_scheduleprogress
             WHERE schedule_id = ANY(%(ids)s::bigint[])
-       )
+       ),
+       clock_timestamp()
 """
 
 STATES_SQL = """
@@ -141,7 +142,7 @@ BACKLOG_SQL = """
 SELECT schedule_id
   FROM django_pgqueue_scheduleprogress
  WHERE schedule_id = ANY(%(ids)s::bigint[])
-   AND next_at <= clock_timestamp()
+   AND next_at <= COALESCE(%(until)s::timestamptz, clock_timestamp())
  ORDER BY next_at
 """
 
@@ -159,7 +160,8 @@ SELECT schedule_id
 # `planned_for` differs if the schedule was enabled, disabled, edited or replaced after its next tick was planned. That
 # tick is then planned again instead of being enqueued.
 DUE_SQL = """
-SELECT schedule.id, name, fingerprint, expression, every_seconds, time_zone, missed, next_at, clock_timestamp()
+SELECT schedule.id, name, fingerprint, expression, every_seconds, time_zone, missed, next_at, clock_timestamp(),
+       overlap AND keys ->> 'job_key' IS NULL
   FROM django_pgqueue_schedule AS schedule
   JOIN django_pgqueue_scheduleprogress ON schedule_id = schedule.id
  WHERE schedule.id = ANY(%(ids)s::bigint[])
@@ -221,6 +223,7 @@ class Poll(NamedTuple):
 
     versions: tuple[str, str | None]
     due_in: float | None
+    now: datetime
 
     @property
     def has_schedules(self) -> bool:
@@ -278,6 +281,7 @@ class Due(NamedTuple):
     missed: str
     next_at: datetime
     now: datetime
+    overlaps: bool = True  # whether a tick gets a job while that of an earlier one is live
 
 
 class Tick(NamedTuple):
@@ -306,8 +310,8 @@ class TickResult(NamedTuple):
 def poll(connection: Connection, backend: str, ids: Sequence[int]) -> Poll:
     """Return values that reveal any change, and the time until the first of the schedules *ids* is due."""
     parameters = {"backend": backend, "ids": list(ids)}
-    [(schedules, declarations, due_in)] = fetch(connection, POLL_SQL, parameters)
-    return Poll((schedules, declarations), due_in)
+    [(schedules, declarations, due_in, now)] = fetch(connection, POLL_SQL, parameters)
+    return Poll((schedules, declarations), due_in, _in_utc(now))
 
 
 def states(connection: Connection, backend: str) -> list[ScheduleState]:
@@ -343,9 +347,9 @@ def plan(connection: Connection, plans: Sequence[Plan]) -> None:
     change(connection, PLAN_SQL, {"plans": _documents(plans)})
 
 
-def backlog(connection: Connection, ids: Sequence[int]) -> list[int]:
-    """Return the *ids* of the schedules that are due, most overdue first."""
-    return [schedule_id for (schedule_id,) in fetch(connection, BACKLOG_SQL, {"ids": list(ids)})]
+def backlog(connection: Connection, ids: Sequence[int], until: datetime | None = None) -> list[int]:
+    """Return the *ids* of the schedules that are due now, or by *until*, most overdue first."""
+    return [schedule_id for (schedule_id,) in fetch(connection, BACKLOG_SQL, {"ids": list(ids), "until": until})]
 
 
 def lock_due(connection: Connection, ids: Sequence[int], limit: int) -> list[int]:

@@ -5,16 +5,19 @@ from collections.abc import Mapping
 from datetime import datetime
 from typing import NamedTuple
 
+from django_pgqueue.core.errors import storable_text
+
 from .base import Connection, change, fetch, text_for
 from .expiry import ANY_EXPIRING
 from .paused_queues import PAUSES_SQL, Pause
 
 REPORT_SECONDS = 10.0  # the longest time between a worker's reports
 SILENT_AFTER_SECONDS = 30.0  # a worker that hasn't reported for this long counts as dead
+MAX_WAIT_SECONDS = 300.0  # work that is later than this, beyond any interval between runs, is a problem
 RELEASE = 4  # counts the releases, from 1 for 0.1.0
 
 # Expressions on a row of django_pgqueue_worker. The first three releases don't store their number.
-IS_ALIVE = f"seen_at > clock_timestamp() - interval '{SILENT_AFTER_SECONDS:g} s'"
+IS_ALIVE = f"stopped_at IS NULL AND seen_at > clock_timestamp() - interval '{SILENT_AFTER_SECONDS:g} s'"
 RELEASE_OF = "COALESCE(release, CASE WHEN is_claiming IS NOT NULL THEN 3 WHEN backend IS NOT NULL THEN 2 ELSE 1 END)"
 
 # Some work is left to the newest worker, which has the newest code. Releases before the third don't do any of it.
@@ -25,21 +28,23 @@ IS_NEWER = f"""{IS_ALIVE} AND {RELEASE_OF} >= 3
 REPORT_WORKER_SQL = f"""
 WITH stale AS (
     DELETE FROM django_pgqueue_worker
-     WHERE seen_at < clock_timestamp() - interval '1 day'
+     WHERE seen_at < clock_timestamp() - make_interval(secs => 86400 + COALESCE(run_interval, 0))
        AND name <> %(name)s
 )
 INSERT INTO django_pgqueue_worker (
     name, hostname, process_id, backend, queues, serves, concurrency, max_connections, drained_at, is_claiming,
-    release, started_at, seen_at, turned_at
+    release, failing_routines, run_interval, started_at, seen_at, turned_at
 )
 VALUES (
     %(name)s, %(hostname)s, %(process_id)s, %(backend)s, %(queues)s, %(serves)s::jsonb, %(concurrency)s,
     %(max_connections)s, %(drained_at)s::timestamptz, %(is_claiming)s, {RELEASE},
+    %(failing_routines)s::jsonb, %(run_interval)s::float8,
     clock_timestamp(), clock_timestamp(), clock_timestamp() - make_interval(secs => %(seconds_since_loop)s::float8)
 )
     -- Operators own drained_at. It is only inserted, so that a drain outlasts the loss of the row.
     ON CONFLICT (name) DO UPDATE
-          SET seen_at = EXCLUDED.seen_at, turned_at = EXCLUDED.turned_at, is_claiming = EXCLUDED.is_claiming
+          SET seen_at = EXCLUDED.seen_at, turned_at = EXCLUDED.turned_at, is_claiming = EXCLUDED.is_claiming,
+              failing_routines = EXCLUDED.failing_routines
 RETURNING id
 """
 
@@ -69,6 +74,18 @@ UPDATE django_pgqueue_worker AS worker
 
 DELETE_WORKER_SQL = """
 DELETE FROM django_pgqueue_worker WHERE name = %(name)s
+"""
+
+# A run that is started at an interval leaves its row, which tells monitoring when to expect the next run.
+MARK_STOPPED_SQL = """
+WITH stopped AS (
+    UPDATE django_pgqueue_worker
+       SET stopped_at = clock_timestamp(), drained_at = NULL
+     WHERE name = %(name)s
+    RETURNING backend, serves, run_interval
+)
+DELETE FROM django_pgqueue_worker
+ WHERE stopped_at IS NOT NULL AND name <> %(name)s AND (backend, serves, run_interval) = (TABLE stopped)
 """
 
 # Everything that a worker polls for every two seconds, in one statement. It always returns a row.
@@ -103,11 +120,17 @@ class WorkerReport(NamedTuple):
     max_connections: int | None = None
     drained_at: datetime | None = None
     is_claiming: bool = True
+    failing_routines: Mapping[str, str] | None = None
+    run_interval: float | None = None
 
 
 def report_worker(connection: Connection, report: WorkerReport) -> None:
     """Write a worker's heartbeat, and delete workers that have not sent one for a day."""
-    fetch(connection, REPORT_WORKER_SQL, report._asdict())
+    storable = text_for(connection)
+    failing = {name: storable(storable_text(error)) for name, error in (report.failing_routines or {}).items()}
+    fetch(
+        connection, REPORT_WORKER_SQL, report._asdict() | {"failing_routines": json.dumps(failing) if failing else None}
+    )
 
 
 def report_refused(connection: Connection, name: str, reasons: Mapping[int, str], limit: int) -> None:
@@ -125,6 +148,11 @@ def report_refused(connection: Connection, name: str, reasons: Mapping[int, str]
 def delete_worker(connection: Connection, name: str) -> None:
     """Delete the row of worker *name*, which is shutting down."""
     change(connection, DELETE_WORKER_SQL, {"name": name})
+
+
+def mark_stopped(connection: Connection, name: str) -> None:
+    """Record that the run *name* has ended, and delete the rows of the runs before it."""
+    change(connection, MARK_STOPPED_SQL, {"name": name})
 
 
 class Polled(NamedTuple):

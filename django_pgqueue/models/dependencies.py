@@ -89,8 +89,3 @@ def dependency_counts(job: Job) -> DependencyCounts:
 def waits_for_dependencies(job: Job) -> bool:
     """Return whether *job* is blocked or held, and has not been released by its dependencies yet."""
     return job.dependency_wait is not None and job.status in (Status.BLOCKED, Status.HELD)
-
-
-def stuck_behind_dead_letters(using: str, limit: int) -> list[int]:
-    """Return the ids of up to *limit* jobs that wait for a job that has failed. The search is bounded."""
-    return reports.stuck(connections[using], limit).ids

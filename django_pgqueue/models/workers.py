@@ -10,14 +10,14 @@ from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.db.base import is_lock_conflict, sqlstate_of
 from django_pgqueue.db.batches import bounded_waits
-from django_pgqueue.db.workers import SILENT_AFTER_SECONDS
+from django_pgqueue.db.workers import MAX_WAIT_SECONDS, SILENT_AFTER_SECONDS
 from django_pgqueue.exceptions import DrainNotSupported, WorkerBusy
 from django_pgqueue.functions import ClockTimestamp
 
 from .databases import QueueQuerySet, database_of, jobs_database
 from .querysets import EachBatch
 
-WorkerState = Literal["active", "draining", "drained", "unresponsive"]
+WorkerState = Literal["active", "draining", "drained", "unresponsive", "between_runs"]
 
 _SILENCE = ClockTimestamp() - models.F("seen_at")
 _MAX_SILENCE = timedelta(seconds=SILENT_AFTER_SECONDS)
@@ -52,7 +52,14 @@ class WorkerQuerySet(QueueQuerySet["Worker"]):
 
     def alive(self) -> Self:
         """Return the workers that have sent a heartbeat recently. A killed worker leaves its row for a day."""
-        return self.alias(silence=_SILENCE).filter(silence__lte=_MAX_SILENCE)
+        return self.alias(silence=_SILENCE).filter(silence__lte=_MAX_SILENCE, stopped_at=None)
+
+    def expected(self) -> Self:
+        """Return the workers that are `alive`, and those that are started at an interval and aren't overdue."""
+        allowed = (models.F("run_interval") + MAX_WAIT_SECONDS) * timedelta(seconds=1)
+        return self.alive() | self.alias(silence=_SILENCE).filter(
+            silence__lte=models.ExpressionWrapper(allowed, models.DurationField())
+        )
 
     def with_silence(self) -> Self:
         """Add the time since each worker's last heartbeat, which `Worker.is_alive` and `Worker.state` read."""
@@ -70,7 +77,11 @@ class WorkerQuerySet(QueueQuerySet["Worker"]):
         using = self._db or jobs_database(self.model)  # type: ignore[attr-defined]  # not `db`, which may be a replica
         workers = {worker.pk: worker for worker in self.using(using)}
         unsupported = sum(is_drained and not worker.can_drain for worker in workers.values())
-        ids = [pk for pk, worker in workers.items() if worker.can_drain and worker.is_drained != is_drained]
+        ids = [
+            pk
+            for pk, worker in workers.items()
+            if worker.can_drain and worker.is_drained != is_drained and worker.stopped_at is None
+        ]
         changed: set[int] = set()
         with transaction.atomic(using=using):
             rows = Worker.objects.using(using).filter(pk__in=ids, drained_at__isnull=is_drained)
@@ -152,9 +163,11 @@ class Worker(models.Model):
 
     @property
     def is_alive(self) -> bool:
-        return self.silence <= _MAX_SILENCE
+        return self.stopped_at is None and self.silence <= _MAX_SILENCE
 
     def state(self, *, has_jobs: bool) -> WorkerState:
+        if self.stopped_at is not None:
+            return "between_runs"
         if not self.is_alive:
             return "unresponsive"
         if not (self.is_drained and self.can_drain):

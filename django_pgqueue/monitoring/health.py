@@ -10,19 +10,21 @@ check carries the message and remedy from `problems`.
     loops      The control loops of all live workers are running.
     jobs       No job has waited too long, has an unknown task, is held up by stuck slots or an outage, or has a
                row that the database refuses to update.
+    maintenance  Listed only if it fails: a routine keeps failing, or recovery or expiry is overdue.
 """
 
 import os
 import threading
 from collections.abc import Iterator
 from contextlib import closing
+from dataclasses import replace
 from operator import attrgetter
 from queue import Empty, SimpleQueue
 from typing import NamedTuple
 
 import psycopg
 
-from django_pgqueue.core.formatting import capped, format_count
+from django_pgqueue.core.formatting import capped, format_count, format_duration
 from django_pgqueue.db import health
 from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.db.connection import Session
@@ -33,9 +35,11 @@ from django_pgqueue.db.reconnect import describe
 from django_pgqueue.problems.detection import queue_problems
 from django_pgqueue.problems.facts import NO_JOBS, JobFacts
 from django_pgqueue.problems.locks import describe_session
-from django_pgqueue.problems.problem import Problem, Severity
+from django_pgqueue.problems.maintenance import MaintenanceFacts, failing_routines, overdue_work
+from django_pgqueue.problems.problem import Problem, Severity, incomplete_check
 from django_pgqueue.problems.scope import MAX_WAIT_SECONDS as MAX_WAIT_SECONDS
 from django_pgqueue.problems.scope import Scope as Scope
+from django_pgqueue.problems.scope import interval_of
 from django_pgqueue.problems.workers import loop_ages
 
 # The problem kinds that fail each check.
@@ -43,6 +47,7 @@ FAILING_KINDS = {
     "workers": {"no_worker", "unserved_queue"},
     "loops": {"stuck_loop"},
     "jobs": {"outage", "refused_job", "busy_worker", "blocked_worker", "standing_lane", "late_queue", "unknown_task"},
+    "maintenance": {"failing_routine", "overdue_recovery", "overdue_expiry"},
 }
 STATEMENT_SECONDS = 3.0
 DEADLINE_SECONDS = 15.0  # for all checks; statement timeouts do not help if packets are dropped
@@ -65,6 +70,7 @@ class _Facts(NamedTuple):
     jobs: JobFacts | psycopg.Error = NO_JOBS
     locked_by: str = ""
     dependents: int = 0
+    maintenance: MaintenanceFacts = MaintenanceFacts()
 
 
 def run_checks(scope: Scope) -> list[Check]:
@@ -101,10 +107,12 @@ def _read(scope: Scope) -> _Facts:
         active_pauses = _pauses(scope, session)
         try:
             with session.transaction(STATEMENT_SECONDS) as connection:
-                jobs = JobFacts.read(connection, scope, active_pauses, counted={})
+                jobs = JobFacts.read(connection, scope, workers, active_pauses, counted={})
                 by_queue = health.count_dependents(connection)
                 dependents = sum(count for name, count in by_queue.items() if scope.includes_queue(name))
-                return _Facts(None, workers, active_pauses, jobs, dependents=dependents)
+                # Overdue pruning is only a warning, and the most expensive to check.
+                maintenance = MaintenanceFacts.read(connection, replace(scope, retention=None), workers)
+                return _Facts(None, workers, active_pauses, jobs, dependents=dependents, maintenance=maintenance)
         except psycopg.Error as error:
             return _Facts(None, workers, active_pauses, error, _locked_by(session, error))
 
@@ -145,7 +153,11 @@ def _checks(scope: Scope, facts: _Facts) -> Iterator[Check]:
     if isinstance(facts.jobs, psycopg.Error):
         yield Check("jobs", False, f"Could not check the waiting jobs. {_error_message(facts.jobs, facts.locked_by)}")
     elif scope.hostname is None:
-        yield _check("jobs", found, _jobs_message(jobs, facts.dependents))
+        caveat = f" {incomplete_check(jobs.unchecked).text}" if jobs.unchecked else ""
+        yield _check("jobs", found, _jobs_message(jobs, facts.dependents) + caveat)
+        found = [*failing_routines(facts.workers), *map(overdue_work, facts.maintenance.overdue)]
+        if not (check := _check("maintenance", found, "")).ok:
+            yield check
 
 
 def _check(name: str, problems: list[Problem], ok_message: str) -> Check:
@@ -157,6 +169,9 @@ def _check(name: str, problems: list[Problem], ok_message: str) -> Check:
 
 
 def _workers_message(scope: Scope, workers: list[ReportedWorker]) -> str:
+    if interval := interval_of(workers):
+        return f"A worker is started every {format_duration(interval)}, and every queue is served."
+    workers = [worker for worker in workers if not worker.has_stopped]
     count = "1 live worker" if len(workers) == 1 else f"{len(workers)} live workers"
     if drained := sum(worker.is_drained for worker in workers):
         count += f" ({drained} drained)"

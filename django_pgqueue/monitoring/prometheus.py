@@ -5,17 +5,22 @@ Counters and histograms are running totals; see `db.statistics`. Label cardinali
 create a queue per customer.
 """
 
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
+from typing import Any
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
+from django_pgqueue.backend import our_backends
+from django_pgqueue.core import conf
 from django_pgqueue.core.counters import BUCKET_BOUNDS, MAX_TASKS, Counts, Histogram
-from django_pgqueue.db import statistics
+from django_pgqueue.db import health, statistics
 from django_pgqueue.models import Job, Schedule
 from django_pgqueue.models.managers import jobs_database
 from django_pgqueue.models.stats import QueueStats, empty_queue
 from django_pgqueue.problems.detection import read_transaction
+from django_pgqueue.problems.maintenance import MaintenanceFacts
+from django_pgqueue.problems.scope import Scope
 
 from .recent import last_hour
 
@@ -62,8 +67,30 @@ class StatsCollector:
             for labels in schedules.values_list("queue_name", "task_path").distinct()[:MAX_TASKS]:
                 if len(counted) < MAX_TASKS:
                     counted.setdefault(labels, Counts())
+            maintenance = list(_maintenance(connection))
         yield from _gauges(sorted(queues, key=_urgency)[:MAX_QUEUES])
         yield from _counters(counted)
+        yield from maintenance
+
+
+def _maintenance(connection: Any) -> Iterator[Metric]:
+    overdue = dict.fromkeys(["recovery", "expiry", "pruning"], 0.0)
+    failing = Counter(dict.fromkeys(overdue, 0))
+    reported = health.reported_workers(connection)
+    for backend in our_backends():
+        if backend.uses_database(connection.alias) and not conf.problems(backend.options):
+            scope = Scope.for_backend(backend)
+            live = scope.live_workers(reported)
+            failing.update(name for worker in live for name in worker.failing_routines or ())
+            overdue |= {each.work: each.seconds for each in MaintenanceFacts.read(connection, scope, live).overdue}
+    for name, help_text, values in (
+        ("pgqueue_failing_routines", "Workers on which a maintenance routine keeps failing.", failing),
+        ("pgqueue_overdue_maintenance_seconds", "How late a routine's work is, or 0 within the tolerance.", overdue),
+    ):
+        gauge = GaugeMetricFamily(name, help_text, labels=["routine"])
+        for routine, value in sorted(values.items()):
+            gauge.add_metric([routine], value)
+        yield gauge
 
 
 def _urgency(queue: QueueStats) -> tuple[bool, bool, float]:

@@ -4,21 +4,22 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 
 from django.db import OperationalError, connections, transaction
+from django.utils.translation import gettext
 
 from django_pgqueue.backend import our_backends
 from django_pgqueue.core import conf
 from django_pgqueue.db import effects, health
 from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, Connection, execute, is_lock_conflict
+from django_pgqueue.db.dependencies import reports
 from django_pgqueue.db.locks import table_lockers
 from django_pgqueue.db.paused_queues import pauses
 from django_pgqueue.models import Job
-from django_pgqueue.models.dependencies import stuck_behind_dead_letters
 from django_pgqueue.models.managers import jobs_database
 
-from . import blocked_jobs, jobs, locks, releases, tasks, workers
+from . import blocked_jobs, jobs, locks, maintenance, releases, tasks, workers
 from .facts import HUNG_AFTER_SECONDS, JobFacts
-from .problem import Problem, Severity
-from .scope import MAX_WAIT_SECONDS, Scope
+from .problem import Problem, Severity, incomplete_check
+from .scope import MAX_WAIT_SECONDS, Scope, interval_of
 
 TIMEOUTS_SQL = "SET LOCAL lock_timeout = '500ms'; SET LOCAL statement_timeout = '3s'"
 RECENT_SECONDS = 3_600.0  # older failures and lost workers are not reported
@@ -29,8 +30,9 @@ def find_problems(using: str | None = None) -> list[Problem]:
     Return the current problems with jobs and workers, most severe first, in the active language.
 
     *using* is an alias in DATABASES, or ``None`` for the database that stores the jobs. The list is never empty:
-    without errors or warnings, it contains an ``all_well`` or ``first_steps`` entry. If the tables stay locked for half
-    a second, it contains only a ``locked_tables`` entry. Example::
+    without errors or warnings, it contains an ``all_well`` or ``first_steps`` entry, or ``incomplete_check`` if a check
+    had to stop early. If the tables stay locked for half a second, it contains only a ``locked_tables`` entry.
+    Example::
 
         for problem in find_problems():
             print(problem.severity, problem.text, problem.remedy)
@@ -62,36 +64,48 @@ def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) 
     if not reported and health.is_unused(connection):
         return [workers.first_steps()]
     found: list[Problem] = []
-    alive = 0
+    all_live: list[health.ReportedWorker] = []
+    unchecked: list[object] = []
     for backend in our_backends():
         if backend.uses_database(alias) and not conf.problems(backend.options):  # left to the system checks
             scope = Scope.for_backend(backend)
             live = scope.live_workers(reported)
             paused = pauses(connection, backend.alias)
-            alive += sum(not worker.is_drained for worker in live)
-            found += queue_problems(scope, live, JobFacts.read(connection, scope, paused, counted))
+            all_live += live
+            facts = JobFacts.read(connection, scope, live, paused, counted)
+            found += queue_problems(scope, live, facts)
+            upkeep = maintenance.MaintenanceFacts.read(connection, scope, live)
+            found += maintenance.failing_routines(live)
+            found += [each for each in map(maintenance.overdue_work, upkeep.overdue) if each not in found]
+            unchecked += [*facts.unchecked, *([gettext("overdue pruning")] if upkeep.is_partial else [])]
             found += [jobs.paused_queue(pause, backend.alias) for pause in paused if not pause.is_outage]
             found += workers.drained_workers(live)
             found += releases.outdated_workers(
                 connection, scope, live, has_middleware=bool(backend.settings.middleware)
             )
     for worker in reported:
-        if not worker.is_alive and worker.seconds_since_seen < RECENT_SECONDS:
+        if not (worker.is_alive or worker.has_stopped) and worker.seconds_since_seen < RECENT_SECONDS:
             found.append(workers.lost_worker(worker, health.count_running_of(connection, worker)))
     failing = health.failing_tasks(connection, RECENT_SECONDS)
     found += tasks.failing_tasks(failing)
     found += tasks.long_jobs(health.long_jobs(connection, HUNG_AFTER_SECONDS))
     found += jobs.unanswered_effects(effects.unanswered(connection))
-    stuck = stuck_behind_dead_letters(alias, blocked_jobs.COUNTED_DEPENDENTS)
+    stuck = reports.stuck(connection, blocked_jobs.COUNTED_DEPENDENTS)
     backend_alias = next((backend.alias for backend in our_backends() if backend.uses_database(alias)), "default")
-    found += blocked_jobs.stuck_dependents(stuck, backend_alias)
-    found += map(jobs.failing_schedule, health.failing_schedules(connection, MAX_WAIT_SECONDS))
+    found += blocked_jobs.stuck_dependents(stuck.ids, backend_alias)
+    found += map(jobs.failing_schedule, health.failing_schedules(connection, MAX_WAIT_SECONDS + interval_of(all_live)))
     if not any(task.dead_letters for task in failing):
         count, last_at = health.dead_letters(connection)
         if last_at is not None:
             found.append(tasks.dead_letters(count, last_at))
-    if all(problem.severity == Severity.INFO for problem in found):
-        found.append(workers.no_problems(alive))
+    if stuck.is_partial and not stuck.ids:
+        unchecked.append(gettext("failed dependencies"))
+    if not failing and health.has_unsearched_failures(connection, RECENT_SECONDS):
+        unchecked.append(gettext("failing tasks"))
+    if unchecked:
+        found.append(incomplete_check(list(dict.fromkeys(unchecked))))
+    elif all(problem.severity == Severity.INFO for problem in found):
+        found.append(workers.no_problems(all_live))
     return found
 
 
@@ -111,7 +125,7 @@ def queue_problems(scope: Scope, live: list[health.ReportedWorker], facts: JobFa
         for queue_range in facts.due
         if any(workers.serves(worker, queue_range.queue_name) for worker in live)
     ]
-    yield from jobs.late_queues(scope, served, facts.counts)
+    yield from jobs.late_queues(scope, live, served, facts.counts)
     if facts.unknown is not None:
         yield tasks.unknown_task(facts.unknown, scope.backend)
     yield from blocked_jobs.stalled_groups(facts.stalled, scope.backend)

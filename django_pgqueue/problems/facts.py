@@ -1,9 +1,11 @@
 """Read the job data that the problem checks share."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from operator import attrgetter
 from types import SimpleNamespace
 from typing import NamedTuple
+
+from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.db import health
 from django_pgqueue.db.base import Connection
@@ -24,6 +26,9 @@ BLOCKED_AFTER_SECONDS = 30.0  # shorter lock waits are not reported
 
 COUNTED_QUEUES = 8  # due jobs are counted only in the queues with the oldest backlog
 
+# Lazy, because the health check reads the facts in another thread.
+UNKNOWN_TASKS, STALLED_GROUPS = _("unknown tasks"), _("stalled concurrency groups")
+
 
 class JobFacts(NamedTuple):
     """
@@ -31,6 +36,7 @@ class JobFacts(NamedTuple):
 
     *due* lists the queue/priority ranges with jobs that are ready to run. *counts* has the number of those jobs for up
     to COUNTED_QUEUES queues. *blocked* is the number of due jobs that an order key or a limit holds back.
+    *unchecked* names the searches that had to stop early.
     """
 
     due: list[QueueRange]
@@ -42,9 +48,17 @@ class JobFacts(NamedTuple):
     stalled: list[StalledGroup]
     outages: list[Pause]
     blocked: int = 0
+    unchecked: Sequence[object] = ()
 
     @classmethod
-    def read(cls, connection: Connection, scope: Scope, pauses: list[Pause], counted: Mapping[str, int]) -> "JobFacts":
+    def read(
+        cls,
+        connection: Connection,
+        scope: Scope,
+        live: Sequence[health.ReportedWorker],
+        pauses: list[Pause],
+        counted: Mapping[str, int],
+    ) -> "JobFacts":
         """Query the database. Queues in *counted* are not counted again."""
         paused = {pause.queue_name for pause in pauses}
         outages = {pause.queue_name: pause for pause in pauses if pause.is_outage}
@@ -59,10 +73,14 @@ class JobFacts(NamedTuple):
             if scope.includes_queue(each.queue_range.queue_name) and each.queue_range.queue_name not in paused
         ]
         due_ranges = due([*ranges, *(each.queue_range for each in blocked_ranges if each.ready)])
+        unknown, has_more_jobs = health.job_of_unknown_task(connection, ranges, scope.max_wait)
+        interval = max((worker.run_interval or 0.0 for worker in live), default=0.0)
+        stalled, has_more_groups = stalled_groups(connection, max(HUNG_AFTER_SECONDS, scope.max_wait) + interval)
+        searches = [(UNKNOWN_TASKS, has_more_jobs), (STALLED_GROUPS, has_more_groups)]
         facts = cls(
             due=due_ranges,
             counts=_count_due(connection, due_ranges, blocked_ranges, counted),
-            unknown=health.job_of_unknown_task(connection, ranges, scope.max_wait),
+            unknown=unknown,
             refused=[
                 job
                 for job in health.refused_jobs(connection, scope.silent_after)
@@ -72,11 +90,12 @@ class JobFacts(NamedTuple):
             waits=waits(connection, BLOCKED_AFTER_SECONDS),
             stalled=[
                 group
-                for group in stalled_groups(connection, max(HUNG_AFTER_SECONDS, scope.max_wait))
+                for group in stalled
                 if scope.includes_queue(group.queue_name) and group.holder_queue not in outages
             ],
             outages=list(outages.values()),
             blocked=sum(each.waiting for each in blocked_ranges),
+            unchecked=[subject for subject, is_partial in searches if is_partial],
         )
         return _without_secrets(connection, facts)
 
@@ -109,7 +128,7 @@ def _count_due(
         if queue_range.queue_name in {*names} - {*known}
     }
     counts = health.count_due(connection, list(others.values()))
-    for queue_range, ready, _ in blocked_ranges:
+    for queue_range, ready, _waiting in blocked_ranges:
         if queue_range.queue_name in counts:
             counts[queue_range.queue_name] += ready
     return known | counts

@@ -23,7 +23,7 @@ from .problem import (
     quoted,
     with_command,
 )
-from .scope import Scope, serves
+from .scope import Scope, interval_of, serves
 
 BUSY_FOR_LONG_SECONDS = 300.0
 
@@ -55,7 +55,7 @@ def busy_workers(scope: Scope, workers: Sequence[ReportedWorker], facts: JobFact
     for worker in workers:
         groups = [group for group in facts.running if group.claimed_by.startswith(f"{worker.name}:")]
         waiting = [queue_range for queue_range in facts.due if serves(worker, queue_range.queue_name)]
-        if not waiting or not groups or sum(group.jobs for group in groups) < worker.concurrency:
+        if worker.has_stopped or not waiting or not groups or sum(group.jobs for group in groups) < worker.concurrency:
             continue
         seconds = min(group.seconds for group in groups)
         if seconds < BUSY_FOR_LONG_SECONDS:
@@ -82,13 +82,16 @@ def busy_workers(scope: Scope, workers: Sequence[ReportedWorker], facts: JobFact
         yield Problem("busy_worker", severity, text, remedy, jobs_page(status="running"))
 
 
-def late_queues(scope: Scope, due: Sequence[QueueRange], counts: dict[str, int]) -> Iterator[Problem]:
+def late_queues(
+    scope: Scope, workers: Sequence[ReportedWorker], due: Sequence[QueueRange], counts: dict[str, int]
+) -> Iterator[Problem]:
     """Yield a problem for each queue in *counts* whose oldest job has waited too long, longest wait first."""
     oldest: dict[str, QueueRange] = {}
     for queue_range in sorted(due, key=lambda queue_range: queue_range.due_in):
         oldest.setdefault(queue_range.queue_name, queue_range)
     for name, queue_range in oldest.items():
-        if -queue_range.due_in > scope.max_wait and name in counts:
+        interval = interval_of(worker for worker in workers if serves(worker, name))
+        if -queue_range.due_in > scope.max_wait + interval and name in counts:
             text = gettext("Queue %(queue)s has a backlog: %(jobs)s.") % {
                 "queue": quoted(name),
                 "jobs": describe_backlog(counts[name], -queue_range.due_in),

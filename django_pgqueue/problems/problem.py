@@ -59,6 +59,14 @@ def with_command(template: str, command: str) -> Remedy:
     return remedy
 
 
+def incomplete_check(subjects: Sequence[object]) -> Problem:
+    """Return a notice that the checks of *subjects* stopped at their limit, so that problems may have been missed."""
+    text = gettext("There are too many jobs to check all of them for: %(subjects)s.") % {
+        "subjects": ", ".join(map(str, subjects))
+    }
+    return Problem("incomplete_check", Severity.INFO, text, gettext("Problems of that kind may have been missed."))
+
+
 def jobs_page(**query: str) -> Link:
     """Return a link to the job list, filtered by *query*."""
     return Link("django_pgqueue_job_changelist", query)

@@ -6,9 +6,8 @@ from dataclasses import dataclass
 from django_pgqueue.backend import PgQueueBackend
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.health import ReportedWorker
+from django_pgqueue.db.workers import MAX_WAIT_SECONDS as MAX_WAIT_SECONDS
 from django_pgqueue.db.workers import SILENT_AFTER_SECONDS
-
-MAX_WAIT_SECONDS = 300.0
 
 
 @dataclass(frozen=True)
@@ -29,6 +28,8 @@ class Scope:
     hostname: str | None = None
     max_wait: float = MAX_WAIT_SECONDS
     silent_after: float = SILENT_AFTER_SECONDS
+    retention: float | None = None
+    foreign_backends: tuple[str, ...] = ()
 
     @classmethod
     def for_backend(
@@ -50,21 +51,31 @@ class Scope:
             hostname=hostname,
             max_wait=max_wait,
             silent_after=silent_after,
+            retention=backend.settings.retention_seconds,
+            foreign_backends=tuple(other.alias for other in backend.sibling_backends()),
         )
 
     def includes_queue(self, queue_name: str) -> bool:
         return queue_name in self.requested_queues if self.requested_queues else queue_name not in self.foreign_queues
 
     def live_workers(self, workers: Iterable[ReportedWorker]) -> list[ReportedWorker]:
-        """Return the *workers* that are in scope and have a recent heartbeat."""
-        return [
-            # A host's probe must not fail because of a drain: a restart would end it.
-            worker if self.hostname is None else worker._replace(is_drained=False)
-            for worker in workers
-            if worker.seconds_since_seen <= self.silent_after
-            and worker.backend in (None, self.backend)
-            and self.hostname in (None, worker.hostname)
-        ]
+        """Return the *workers* that are in scope and have a recent heartbeat, or whose next run isn't overdue."""
+        live = []
+        for worker in workers:
+            if worker.backend not in (None, self.backend) or self.hostname not in (None, worker.hostname):
+                continue
+            if worker.seconds_since_seen <= self.silent_after and not worker.has_stopped:
+                # A host's probe must not fail because of a drain: a restart would end it.
+                live.append(worker if self.hostname is None else worker._replace(is_drained=False))
+            elif worker.run_interval and worker.seconds_since_seen <= worker.run_interval + self.max_wait:
+                live.append(worker._replace(has_stopped=True, seconds_since_loop=None))
+        return live
+
+
+def interval_of(workers: Iterable[ReportedWorker]) -> float:
+    """Return for how many seconds none of *workers* may be running. It is zero if one runs continuously."""
+    intervals = [worker.run_interval or 0.0 for worker in workers]
+    return max(intervals, default=0.0) if all(intervals) else 0.0
 
 
 def serves(worker: ReportedWorker, queue_name: str) -> bool:

@@ -10,7 +10,7 @@ from django_pgqueue.db.health import ReportedWorker
 from django_pgqueue.db.scan import QueueRange
 
 from .problem import Link, Problem, Severity, describe_backlog, names, quoted, with_command
-from .scope import Scope, is_assigned, serves
+from .scope import Scope, interval_of, is_assigned, serves
 
 WORKERS_PAGE = Link("django_pgqueue_worker_changelist", {})
 
@@ -21,7 +21,11 @@ def first_steps() -> Problem:
     return Problem("first_steps", Severity.INFO, text, with_command(remedy, manage_command("runworker")))
 
 
-def no_problems(alive: int) -> Problem:
+def no_problems(workers: Sequence[ReportedWorker]) -> Problem:
+    if interval := interval_of(workers):
+        text = gettext("No problems found. A worker is started every %(time)s, and there is no backlog.")
+        return Problem("all_well", Severity.SUCCESS, text % {"time": format_duration(interval)})
+    alive = sum(not (worker.is_drained or worker.has_stopped) for worker in workers)
     text = ngettext(
         "No problems found. %(count)s worker is running, and there is no backlog.",
         "No problems found. %(count)s workers are running, and there is no backlog.",

@@ -48,6 +48,9 @@ class WorkerConfig:
     max_connections: int | None = None  # for tasks, per child and database; None derives it from the server's limit
     preload: bool = False  # fork children from a process that has imported the project
     project: dict[str, Any] | None = None  # the fields of `launch.Project`
+    schedules: bool = False  # a burst enqueues the ticks that are due; other workers always do
+    interval: float | None = None  # between the starts of two bursts
+    max_time: float | None = None  # the worker then stops as it does on SIGTERM
     heartbeat: float | None = None  # lets tests renew and recover often, without the short timeouts of a short lease
 
     def to_json(self) -> str:

@@ -8,6 +8,7 @@ quarantined job can be written again, all are retried, because they probably sha
 
 import logging
 from collections.abc import Callable, Collection, Iterable, Sequence
+from typing import TypeVar
 
 import psycopg
 
@@ -17,6 +18,7 @@ from django_pgqueue.db import workers
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.batches import savepoint, write_isolating_errors
 from django_pgqueue.db.connection import Session
+from django_pgqueue.db.expiry import ExpiredJob
 from django_pgqueue.db.leases import Running
 
 logger = logging.getLogger("django_pgqueue")
@@ -25,6 +27,8 @@ FIRST_PAUSE_SECONDS = 10.0
 LONGEST_PAUSE_SECONDS = 600.0
 FORGET_SECONDS = 3_600.0  # after the retry was due; by then another worker has written the job, or it is deleted
 MAX_LISTED_JOBS = 20  # per log line, and in the worker's row
+
+Job = TypeVar("Job", Running, ExpiredJob)
 
 
 class Quarantine:
@@ -47,12 +51,10 @@ class Quarantine:
         now = clock.now()
         return [job_id for job_id, next_at in self._next_at.items() if next_at > now]
 
-    def write(
-        self, connection: Connection, jobs: Sequence[Running], write: Callable[[Sequence[Running]], object]
-    ) -> list[Running]:
+    def write(self, connection: Connection, jobs: Sequence[Job], write: Callable[[Sequence[Job]], object]) -> list[Job]:
         """Call *write* for *jobs* in the open transaction. Quarantine the refused jobs and return the others."""
 
-        def write_in_savepoint(part: Sequence[Running]) -> None:
+        def write_in_savepoint(part: Sequence[Job]) -> None:
             with savepoint(connection):
                 write(part)
 

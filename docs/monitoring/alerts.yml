@@ -56,6 +56,15 @@ groups:
         annotations:
           summary: "Over 20% of the attempts of {{ $labels.task }} are failing"
 
+      - alert: MaintenanceFails
+        expr: pgqueue_failing_routines > 0 or pgqueue_overdue_maintenance_seconds > 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The maintenance routine {{ $labels.routine }} is failing or overdue"
+          description: "manage.py pgqueue doctor shows the cause."
+
       - alert: NoMetricsOfJobs
         expr: absent(pgqueue_slots)
         for: 5m

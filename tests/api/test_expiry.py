@@ -7,11 +7,13 @@ from django.db import connection
 from django.utils import timezone
 
 from django_pgqueue.core.outcomes import Expired, Retried, Succeeded
-from django_pgqueue.db import expiry, pruning
+from django_pgqueue.db import effects, expiry, pruning
 from django_pgqueue.execution import attempt
-from django_pgqueue.models import Job
+from django_pgqueue.models import Effect, Job
+from django_pgqueue.problems import find_problems
 from django_pgqueue.testing import run_jobs
 from tests.support.app import option_tasks as tasks
+from tests.support.app.cancel_tasks import transfer
 from tests.support.helpers import claim_one, row
 
 pytestmark = pytest.mark.django_db
@@ -70,7 +72,7 @@ def test_a_running_job_finishes_but_is_not_retried_after_it_has_expired():
     job = claim_one()
     Job.objects.update(expires_at=timezone.now())
 
-    assert expiry.expire_due(connection, 10) == []
+    assert expiry.expire_due(connection, 10) == set()
     outcome = attempt.run(job, 0).outcome
     assert type(outcome) is Retried
     Job.objects.settle([outcome])
@@ -132,3 +134,25 @@ def test_expired_jobs_are_pruned_like_done_ones():
     pruning.prune(connection, 0, 0, 100)
 
     assert Job.objects.get().pk == int(cancelled.id)
+
+
+@pytest.mark.parametrize("is_held", [True, False], ids=["held", "before its retry"])
+def test_expiry_does_not_hide_an_unknown_effect(is_held):
+    first, second = (transfer.using(job_key=str(number)).enqueue(number) for number in (1, 2))
+    run_jobs()
+    if is_held:
+        Job.objects.filter(pk=first.id).run_now()
+        run_jobs()
+
+    expire(first)
+    assert transfer.using(job_key="1").enqueue(1).id == first.id
+    Job.objects.filter(pk=first.id).run_now()
+    run_jobs()
+
+    assert (state(first), state(second)) == (("held", None, 1), ("blocked", None, 0))
+    assert "unanswered_effect" in [problem.kind for problem in find_problems()]
+    assert expiry.overdue(connection, 0) is None
+
+    effects.not_happened(connection, *Effect.objects.values_list("key", "token").get())
+    run_jobs()
+    assert (state(first), state(second)) == (("cancelled", "expired", 1), ("done", None, 1))

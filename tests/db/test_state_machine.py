@@ -487,7 +487,7 @@ class QueueMachine(RuleBasedStateMachine):
     def expire(self, actor):
         expired = expiry.expire_due(self.world.actors[actor].connection, 100)
 
-        assert {job.id for job in expired} == self.side(actor).expire()
+        assert expired == self.side(actor).expire()
 
     @has("done")
     @rule(actor=actors, older_than=seconds)

@@ -71,7 +71,9 @@ def test_view_metrics_command_problems_and_overview_agree(admin, capsys):
     call_command("pgqueue", "stats")
 
     assert here("SELECT due, blocked, oldest_seconds > 0 FROM django_pgqueue_queues_now") == [(2, 3, True)]
-    gauges = {s.name: s.value for m in StatsCollector().collect() for s in m.samples if s.labels["queue"] == "email"}
+    gauges = {
+        s.name: s.value for m in StatsCollector().collect() for s in m.samples if s.labels.get("queue") == "email"
+    }
     assert (gauges["pgqueue_due_jobs"], gauges["pgqueue_blocked_jobs"]) == (2, 3)
     [line] = [line.split() for line in capsys.readouterr().out.splitlines() if line.startswith("email")]
     assert (line[1], line[4]) == ("2", "3")

@@ -42,6 +42,7 @@ class Job:
     depends_on: list["Job"] = field(default_factory=list, repr=False)  # a deleted job keeps its last status
     policy: str | None = None  # its on_dependency_failure
     awaits: bool = False  # its dependencies haven't released it yet
+    has_open_effect: bool = False  # it can't expire until an operator answers
 
 
 class Start(NamedTuple):
@@ -175,7 +176,7 @@ class Model:
 
     def enqueue(self, call):
         """Return the job that has the call or holds its key, and whether it is new."""
-        if (holder := self.holder(call)) and self.is_overdue(holder) and not self.replaces(call):
+        if (holder := self.holder(call)) and self.expires_now(holder) and not self.replaces(call):
             holder.attempts -= holder.status == "running"
             self.leave(holder, "cancelled", reason="expired")
         if (holder := self.holder(call)) is None:
@@ -239,9 +240,12 @@ class Model:
     def is_overdue(self, job):
         return job.expires <= (job.claimed if job.status == "running" else self.now)
 
+    def expires_now(self, job):
+        return self.is_overdue(job) and not job.has_open_effect
+
     def expire(self):
         """Cancel the waiting jobs that are overdue, and return them."""
-        jobs = [job for job in self.having("waiting", "dependent", "held") if self.is_overdue(job)]
+        jobs = [job for job in self.having("waiting", "dependent", "held") if self.expires_now(job)]
         for job in jobs:
             self.leave(job, "cancelled", reason="expired")
         return jobs
@@ -258,6 +262,11 @@ class Model:
         for job in released:
             job.status, job.awaits, job.available = "waiting", False, max(job.available, self.now)
         return released
+
+    def prunable_by_workers(self):
+        needed = [each for job in self.having(*LIVE, *UNSUCCESSFUL) for each in job.depends_on]
+        ended = [job for job in self.jobs if job.status == "done" or job.cancel_reason in ("expired", "task")]
+        return [job for job in ended if job not in needed]
 
     def prunable(self):
         """Return the finished jobs that nothing needs."""

@@ -2,12 +2,14 @@
 
 from contextlib import ExitStack
 from datetime import timedelta
+from types import SimpleNamespace
 
 from django_pgqueue import schedule
 from django_pgqueue.db.declarations import declare
 from django_pgqueue.db.workers import WorkerReport, delete_worker, report_worker
 from django_pgqueue.models import Job, Schedule, ScheduleProgress
 from django_pgqueue.schedules import declared
+from django_pgqueue.worker.maintenance.burst_scheduler import BurstScheduler
 from django_pgqueue.worker.maintenance.scheduler import Scheduler
 
 from .app.tasks import nothing
@@ -37,7 +39,15 @@ class SchedulingWorker:
         self.name = name
         self._stack = ExitStack()
         self.session = self._stack.enter_context(worker_session())
-        self.scheduler = Scheduler(worker_config(**config), name, self.session)
+        config = worker_config(**config)
+        self.child = SimpleNamespace(  # always idle
+            wake=lambda: None, held_count=lambda: 0, vitals=lambda: SimpleNamespace(idle_since=float("inf"))
+        )
+        self.scheduler = (
+            BurstScheduler(config, name, self.session, lambda: [self.child])
+            if config.burst
+            else Scheduler(config, name, self.session)
+        )
         self.report()
         if definitions is not None:
             self.declare(definitions, is_complete=is_complete)

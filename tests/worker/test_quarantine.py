@@ -110,9 +110,9 @@ def maintenance(server_is_old):
 
 
 def run_routine(maintenance, routine):
-    routine = Routine(routine)
+    routine = Routine("test", routine)
     maintenance._do(routine)
-    assert routine.errors._since is None, "it has failed"
+    assert not routine.failures, "it has failed"
 
 
 def errors(caplog):

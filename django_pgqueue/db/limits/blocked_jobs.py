@@ -82,6 +82,7 @@ WITH RECURSIVE lane AS (
       FROM lane
      WHERE status = 'blocked' OR since < (SELECT clock_timestamp() - make_interval(secs => %(longer_than)s::float8))
 )
+(
 SELECT name, waiting.id, waiting.queue_name, COALESCE(dead.job_id, holder.id),
        COALESCE((SELECT status FROM django_pgqueue_job WHERE id = dead.job_id), holder.status),
        holder.queue_name, holder.seconds,
@@ -130,6 +131,9 @@ SELECT name, waiting.id, waiting.queue_name, COALESCE(dead.job_id, holder.id),
             WHERE call.lane = name AND is_start AND due_at > clock_timestamp()
        )
  LIMIT %(limit)s
+)
+UNION ALL
+SELECT NULL, NULL, NULL, NULL, NULL, NULL, NULL, NULL FROM lane WHERE place = %(groups)s  -- there may be more groups
 """
 
 BLOCKED_SQL = """
@@ -204,7 +208,13 @@ def count_ahead(connection: Connection, lane: str, priority: int, place: int) ->
     return fetch(connection, AHEAD_SQL, parameters)[0][0]
 
 
-def stalled_groups(connection: Connection, longer_than: float) -> list[StalledGroup]:
-    """Return groups with a waiting job and no start for *longer_than* seconds, up to MAX_REPORTED_GROUPS."""
+def stalled_groups(connection: Connection, longer_than: float) -> tuple[list[StalledGroup], bool]:
+    """
+    Return groups with a waiting job and no start for *longer_than* seconds, up to MAX_REPORTED_GROUPS.
+
+    The second value is true if the search stopped at MAX_SCANNED_GROUPS.
+    """
     parameters = {"longer_than": longer_than, "groups": MAX_SCANNED_GROUPS, "limit": MAX_REPORTED_GROUPS}
-    return sorted(StalledGroup(*row) for row in fetch(connection, STALLED_SQL, parameters))
+    rows = fetch(connection, STALLED_SQL, parameters)
+    groups = sorted(StalledGroup(*row) for row in rows if row[0] is not None)
+    return groups, len(groups) < len(rows)

@@ -15,8 +15,9 @@ from ..arguments import add_option, check_queues, get_backend, parsed_by, served
 
 class Command(BaseCommand):
     help = (
-        "Check that the database is reachable, every queue has a live worker, control loops are running, and no job "
-        "has waited too long. Exits within 15 seconds, with status 0 if all checks pass and 1 otherwise."
+        "Check that the database is reachable, every queue has a live worker, control loops are running, no job "
+        "has waited too long, and maintenance works. Exits within 15 seconds, with status 0 if all checks pass and 1 "
+        "otherwise."
     )
     requires_system_checks = ()  # they are slow and unrelated to worker health
 

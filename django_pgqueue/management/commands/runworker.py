@@ -32,6 +32,8 @@ examples:
   manage.py runworker --processes 4                    4 child processes with 4 slots each
   manage.py runworker --exclude-queue slow             all queues but one
   manage.py runworker --burst                          run the jobs that are due, then exit
+  manage.py runworker --burst --schedules --interval 5m
+                                                       from cron, every five minutes
   manage.py runworker --reload                         in development: restart when the code changes
 
 On SIGTERM or Ctrl-C, the worker stops claiming jobs, waits up to --grace seconds for running jobs, and
@@ -41,6 +43,7 @@ releases the rest. A second signal stops it immediately. The exit status is 0 af
 
 LOG_LEVELS = {0: logging.WARNING, 1: logging.INFO}
 GRACE_SECONDS = 25.0
+MAX_INTERVAL_SECONDS = 31 * 86_400
 RELOAD_GRACE_SECONDS = 1.0  # a reload waits for it
 
 
@@ -138,7 +141,27 @@ class Command(BaseCommand):
             action="store_true",
             help="Import the project once and fork the child processes, so that they share its memory. Linux only.",
         )
-        parser.add_argument("--burst", action="store_true", help="Exit when no jobs are due.")
+        parser.add_argument(
+            "--burst", action="store_true", help="Do one pass of maintenance, and exit when no jobs are due."
+        )
+        parser.add_argument(
+            "--schedules", action="store_true", help="With --burst, also enqueue the scheduled jobs that have come due."
+        )
+        add_option(
+            parser,
+            "--interval",
+            parsed_by(parse_duration, minimum=1, maximum=MAX_INTERVAL_SECONDS),
+            metavar="TIME",
+            help="With --burst, how often this command is started. Schedules and monitoring allow for the time between "
+            "runs.",
+        )
+        add_option(
+            parser,
+            "--max-time",
+            parsed_by(parse_duration, minimum=1),
+            metavar="TIME",
+            help="Stop claiming jobs after this time, and exit as on SIGTERM (default: never).",
+        )
         add_option(
             parser,
             "--grace",
@@ -155,6 +178,8 @@ class Command(BaseCommand):
         # Not in handle(), because the system checks run first and fail on the errors that a reloader has to outlive.
         if options["reload"] and options["burst"]:
             raise CommandError("--reload cannot be combined with --burst.")
+        if options["interval"] is not None and not options["burst"]:
+            raise CommandError("--interval requires --burst. Without it, the worker keeps running.")
         if options["reload"] and not _is_running_tests():
             if not reloader.is_reloaded_worker():
                 raise SystemExit(reloader.Reloader().run())
@@ -200,6 +225,8 @@ def _run_in_this_process(config: WorkerConfig) -> None:
             "In tests, runworker requires --burst and runs jobs in the test process. Alternatively, call "
             "django_pgqueue.testing.run_jobs(), which returns the results."
         )
+    if config.schedules:
+        raise CommandError("In tests, call django_pgqueue.testing.advance_time() to run schedules.")
     ran: list[Any] = [None]
     while ran:
         names = filter(config.queues.serves, waiting_queues(connections[config.database]))
@@ -222,6 +249,9 @@ def _worker_config(flags: dict[str, Any]) -> WorkerConfig:
         max_memory=flags["max_memory"],
         preload=flags["preload"],
         burst=flags["burst"],
+        schedules=flags["schedules"],
+        interval=flags["interval"],
+        max_time=flags["max_time"],
         grace=default_grace if flags["grace"] is None else flags["grace"],
         lease=options.lease_seconds,
         poll=options.poll_seconds,

@@ -116,7 +116,7 @@ def _serve(commands: TextIO, handover: Handover | None) -> int:
     startup.remember()
     schedule_sync = ScheduleSync(config, worker_name_from_owner(start.owner))
     explain_breakpoints(config.backend)
-    if config.burst:
+    if config.burst and not config.schedules:
         _import_tasks()
     else:
         schedule_sync.start()

@@ -61,6 +61,7 @@ class Vitals(NamedTuple):
     - *leader_since*: when this worker became the one that notifications wake; zero while it isn't.
     - *claims_until*: one lease after renewals last worked. The child must not claim jobs after this time.
     - *drain_requested_at*: when the supervisor learned that the worker is drained; zero while it isn't.
+    - *maintained_at*: when a burst's maintenance was complete, or ``inf``. The child scans once more before it exits.
     """
 
     loop_alive_at: float = 0.0
@@ -74,6 +75,7 @@ class Vitals(NamedTuple):
     claims_until: float = 0.0
     drain_requested_at: float = 0.0
     drain_confirmed_for: float = 0.0
+    maintained_at: float = 0.0
 
 
 class ClaimTable:

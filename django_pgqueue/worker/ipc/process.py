@@ -15,6 +15,7 @@ import subprocess
 import sys
 import threading
 from contextlib import suppress
+from math import inf
 from pathlib import Path
 from typing import IO, NamedTuple, Protocol
 
@@ -119,7 +120,7 @@ class ChildProcess:
         self._lock = threading.Lock()  # The maintenance and listener threads also use this object.
         self._is_closed = False
         self._claim_table = ClaimTable.create(max_claims(config.concurrency))
-        self._claim_table.set_vitals(drain_requested_at=drain_requested_at)
+        self._claim_table.set_vitals(drain_requested_at=drain_requested_at, maintained_at=inf if config.burst else 0.0)
         self.stack_file = StackFile.create()
         self.status_pipe, status_pipe = os.pipe()
         wake_pipe, self._wake_pipe = os.pipe()

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from django_pgqueue.core import clock
 from django_pgqueue.db.limits import repair
 
+from .routines import Batch, Unfinished
 from .session import MaintenanceSession
 
 logger = logging.getLogger("django_pgqueue")
@@ -19,6 +20,7 @@ class AdmissionRepair:
     """Scan all concurrency groups in batches, on behalf of the worker *name*."""
 
     def __init__(self, name: str, session: MaintenanceSession) -> None:
+        self.batch = Batch(BATCH)
         self._name = name
         self._session = session
         self._before: str | None = None  # the pass continues before this group
@@ -32,14 +34,14 @@ class AdmissionRepair:
             with self._session.single() as connection:
                 if not repair.is_needed(connection, self._name):
                     return PAUSE_SECONDS
-            if self._repair_rows() == BATCH:
-                return clock.now() - began
+            if self._repair_rows() == self.batch.rows:
+                return Unfinished(clock.now() - began)
         with self._session.transaction() as connection:
-            repaired, last = repair.repair_groups(connection, self._before, BATCH)
+            repaired, last = repair.repair_groups(connection, self._before, self.batch.rows)
         self._before = last
         _log("Released blocked jobs for which no admission check was pending, in %s.", repaired)
         now = clock.now()
-        return max(now - began, 0.0 if last else self._began + PAUSE_SECONDS - now)
+        return Unfinished(now - began) if last else max(now - began, self._began + PAUSE_SECONDS - now)
 
     def _repair_rows(self) -> int:
         """Repair what the scan of groups can't find. Return how many jobs without a group were unblocked."""
@@ -47,7 +49,7 @@ class AdmissionRepair:
             restarted = repair.restart_groups(connection)
             deferred = repair.repair_deferred(connection)
             repair.repair_dependencies(connection)
-            unblocked = repair.unblock_ungrouped(connection, BATCH)
+            unblocked = repair.unblock_ungrouped(connection, self.batch.rows)
         _log("Released blocked jobs that waited for a job which is no longer failed or held, in %s.", restarted)
         _log("Released deferred calls whose job key is free: %s.", deferred)
         _log("Released blocked jobs that have no key: %s.", unblocked)

@@ -5,7 +5,9 @@ from collections.abc import Callable
 
 from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.db import expiry
+from django_pgqueue.worker.quarantine import Quarantine
 
+from .routines import Batch, Unfinished
 from .session import MaintenanceSession
 
 logger = logging.getLogger("django_pgqueue")
@@ -18,6 +20,8 @@ class Expirer:
     """Poll for expired jobs, but only from `wake` until no live job has an expiry time. *count* receives counters."""
 
     def __init__(self, session: MaintenanceSession, count: Callable[[TaskCounters], object]) -> None:
+        self.batch = Batch(BATCH_ROWS)
+        self.quarantine = Quarantine("expired")
         self._session = session
         self._count = count
         self._is_needed = False
@@ -30,12 +34,13 @@ class Expirer:
         if not self._is_needed:
             return POLL_SECONDS
         with self._session.transaction() as connection:
-            jobs = expiry.expire_due(connection, BATCH_ROWS)
-            self._is_needed = bool(jobs) or expiry.any_expiring(connection)
+            due = expiry.lock_due(connection, self.batch.rows, self.quarantine.excluded_ids)
+            jobs = self.quarantine.write(connection, due, lambda part: expiry.expire(connection, [j.id for j in part]))
+            self._is_needed = bool(due) or expiry.any_expiring(connection)
         if jobs:
             counters = TaskCounters()
             for job in jobs:
                 counters.of(job.queue_name, job.task_path).expired += 1
             self._count(counters)
             logger.info("%d job(s) expired before they could start.", len(jobs))
-        return 0.0 if len(jobs) == BATCH_ROWS else POLL_SECONDS
+        return Unfinished(0.0) if len(due) == self.batch.rows else POLL_SECONDS

@@ -1,9 +1,10 @@
 """
 The supervisor's maintenance thread.
 
-The thread runs a list of routines, from renewing leases (the most urgent) through recovering jobs and pruning to
-enqueuing scheduled jobs. Each routine does one short step at a time, and the most urgent one that is due always runs
-next. Leases are therefore renewed on time even if another routine has a long backlog or keeps failing.
+The thread runs a list of routines, one short step at a time; see `routines`. Renewing leases has precedence. The others
+take turns in the order in which they became due, so neither a backlog nor a failure in one of them stops another.
+
+In a burst, the children exit only after every routine has completed one pass.
 
 There is no leader: every worker runs every routine. That is safe because each statement rechecks the rows it changes
 while holding their locks.
@@ -18,6 +19,7 @@ import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import asdict
+from operator import attrgetter
 from queue import SimpleQueue
 
 import psycopg
@@ -26,18 +28,20 @@ from django_pgqueue.core import clock
 from django_pgqueue.db import workers
 from django_pgqueue.db.base import is_lock_conflict, is_privilege_missing, is_schema_missing
 from django_pgqueue.db.leases import Running
-from django_pgqueue.db.reconnect import UNAVAILABLE_ERRORS, Outage, describe
+from django_pgqueue.db.reconnect import UNAVAILABLE_ERRORS, describe
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess
 from django_pgqueue.worker.quarantine import Quarantine
 from django_pgqueue.worker.threads import RestartingThread
 
 from .admission_repair import AdmissionRepair
+from .burst_scheduler import BurstScheduler
 from .expirer import Expirer
 from .heartbeat import Heartbeat
 from .pause_watcher import Drain, PauseWatcher
 from .pruner import EffectPruner, Pruner
 from .recovery import DeadChild, DeadChildren, DeadLetters, DeadWorkers
+from .routines import Routine, Unfinished
 from .scheduler import Scheduler
 from .session import MaintenanceSession
 from .stats_writer import StatsWriter
@@ -47,30 +51,30 @@ logger = logging.getLogger("django_pgqueue")
 LOCK_CONFLICT_PAUSE_SECONDS = 1.0
 NOT_READY_PAUSE_SECONDS = 60.0
 CHECK_PAUSE_SECONDS = 0.1  # the minimum between two checks for lost claims, however many jobs are cancelled
+BURST_TRIES = 4  # a burst doesn't wait for a routine that has failed this often
 NEVER = float("inf")
 
-
-class Routine:
-    """
-    A recurring maintenance step. *run* returns the seconds until it is due again.
-
-    Jobs run without a routine that *is_optional*, so it may wait quietly for a missing table or privilege.
-    """
-
-    def __init__(self, run: Callable[[], float], *, is_optional: bool = False) -> None:
-        self.run = run
-        self.is_optional = is_optional
-        self.next_at = 0.0
-        self.errors = Outage(logging.WARNING)  # failures other than an unavailable database
+_NEXT_AT = attrgetter("next_at")
 
 
 class MaintenanceThread(RestartingThread):
-    """Run the maintenance routines of the worker *name*. *children* returns its live child processes."""
+    """
+    Run the maintenance routines of the worker *name*. *children* returns its live child processes.
+
+    *passed_at* is the monotonic time at which a burst's pass was complete, or ``inf``. *on_passed* is called then.
+    """
 
     def __init__(
-        self, config: WorkerConfig, name: str, children: Callable[[], list[ChildProcess]], drain: Drain | None = None
+        self,
+        config: WorkerConfig,
+        name: str,
+        children: Callable[[], list[ChildProcess]],
+        drain: Drain | None = None,
+        on_passed: Callable[[], object] = lambda: None,
     ) -> None:
         super().__init__("pgqueue-maintenance")
+        self.passed_at = NEVER
+        self._on_passed = on_passed
         self.session = MaintenanceSession(config)
         self._config = config
         self._worker_name = name
@@ -91,34 +95,44 @@ class MaintenanceThread(RestartingThread):
         unrecoverable = Quarantine("recovered")
         self._dead_children = DeadChildren(config, self.session, unrecoverable, self._record_failures)
         self._dead_workers = DeadWorkers(config, self.session, self._heartbeat, unrecoverable, self._record_failures)
-        pruner = Pruner(config, self.session)
-        self._quarantines = (self._heartbeat.quarantine, unrecoverable, pruner.quarantine)
-
-        self._renewing = Routine(self._renew)
-        self._retrying_renewal = Routine(self._heartbeat.retry_skipped)
-        self._checking = Routine(self._check_claims)
-        self._recovering = Routine(self._dead_children.recover_next)
-        self._scheduler = Scheduler(config, name, self.session)
-        self._pause_watcher = PauseWatcher(config, name, self.session, children, self._drain)
+        pruner, effect_pruner = Pruner(config, self.session), EffectPruner(self.session)
+        repair = AdmissionRepair(name, self.session)
         self._expirer = Expirer(self.session, self.stats_writer.add)
-        self._reporting = Routine(self._report_worker)
-        # In order of urgency.
+        if config.burst:  # its pass doesn't depend on the poll
+            self._expirer.wake()
+        self._quarantines = (self._heartbeat.quarantine, unrecoverable, pruner.quarantine, self._expirer.quarantine)
+        self._scheduler = (
+            BurstScheduler(config, name, self.session, children)
+            if config.burst
+            else Scheduler(config, name, self.session)
+        )
+        self._pause_watcher = PauseWatcher(config, name, self.session, children, self._drain)
+
+        self._renewing = Routine("heartbeat", self._renew)
+        self._retrying_renewal = Routine("heartbeat retry", self._heartbeat.retry_skipped)
+        self._checking = Routine("claim check", self._check_claims)
+        self._recovering = Routine("child recovery", self._dead_children.recover_next)
+        self._reporting = Routine("worker report", self._report_worker)
+        self._signalling = Routine("dead letter signals", self._dead_letters.send)
+        # The order applies when several are due at the same time, as they are at the start.
         self._routines = [
             self._renewing,
             self._retrying_renewal,
             self._checking,
             self._recovering,
-            Routine(self._watch_pauses, is_optional=True),
-            Routine(self._dead_workers.recover),
+            Routine("pause poll", self._watch_pauses, is_optional=True),
+            Routine("recovery", self._dead_workers.recover, self._dead_workers.batch),
             self._reporting,
-            Routine(self._dead_letters.send),
-            Routine(self._expirer.expire),
-            Routine(pruner.prune),
-            Routine(EffectPruner(self.session).prune, is_optional=True),
-            Routine(AdmissionRepair(name, self.session).repair),
-            Routine(self.stats_writer.append_due, is_optional=True),
-            Routine(self._scheduler.run_once, is_optional=True),  # last, because it doesn't pause while ticks are due
+            self._signalling,
+            Routine("expiry", self._expirer.expire, self._expirer.batch),
+            Routine("pruning", pruner.prune, pruner.batch),
+            Routine("effect pruning", effect_pruner.prune, effect_pruner.batch, is_optional=True),
+            Routine("admission repair", repair.repair, repair.batch),
+            Routine("statistics", self.stats_writer.append_due, is_optional=True),
+            Routine("schedules", self._scheduler.run_once, self._scheduler.batch, is_optional=True),
         ]
+        # Those that a burst still waits for.
+        self._unfinished = set(self._routines) - {self._retrying_renewal} if config.burst else set()
 
     # ---- Called by other threads
 
@@ -144,17 +158,23 @@ class MaintenanceThread(RestartingThread):
         # An outage may have just ended, in which case other workers are still reconnecting.
         self.session.reconnected_at = clock.now()
         while not self._is_stopping or self._dead_children or not self._reported_deaths.empty():
-            self._handle_requests()
-            routines = [self._recovering] if self._is_stopping else self._routines
-            now = clock.now()
-            due = next((routine for routine in routines if routine.next_at <= now), None)
-            if due is not None:
-                self._do(due)
-            else:
-                self._sleep(min(routine.next_at for routine in routines) - now)
+            self._step()
+        if self._unfinished:
+            names = ", ".join(sorted(routine.name for routine in self._unfinished))
+            logger.warning("The burst was stopped before this maintenance was complete: %s.", names)
         self._scheduler.end()
         self._deregister()
         self.session.close()
+
+    def _step(self) -> None:
+        self._handle_requests()
+        now = clock.now()
+        heartbeats = [each for each in (self._renewing, self._retrying_renewal) if each.next_at <= now]
+        routine = min([self._recovering] if self._is_stopping else heartbeats or self._routines, key=_NEXT_AT)
+        if routine.next_at <= now:
+            self._do(routine)
+        else:
+            self._sleep(routine.next_at - now)
 
     def _handle_requests(self) -> None:
         while not self._reported_deaths.empty():
@@ -165,40 +185,56 @@ class MaintenanceThread(RestartingThread):
             self._checking.next_at = min(self._checking.next_at, self._checked_at + CHECK_PAUSE_SECONDS)
 
     def _do(self, routine: Routine) -> None:
-        was_unavailable = self.session.is_unavailable
-        try:
-            pause = self._run_if_ready(routine)
-            routine.errors.recovered()
-            for quarantine in self._quarantines:
-                quarantine.report(self.session, self._worker_name)
-        except UNAVAILABLE_ERRORS as error:
-            if not is_lock_conflict(error):  # every other routine would fail too
-                self._sleep(min(self.session.failed(error), self._config.renewal_interval))
-                return
-            pause = min(LOCK_CONFLICT_PAUSE_SECONDS, self._config.renewal_interval / 2)
-        except Exception as error:  # one failing routine must not stop the others
-            self.session.close()
-            pause = routine.errors.failed(error)
-        if was_unavailable and not self.session.is_unavailable:
-            self._renewing.next_at = 0.0  # the children can't claim until leases have been renewed
-        routine.next_at = clock.now() + pause
-
-    def _run_if_ready(self, routine: Routine) -> float:
+        was_unavailable, problem, began = self.session.is_unavailable, routine.problem, clock.now()
         try:
             pause = routine.run()
-        except psycopg.Error as error:
-            if not (routine.is_optional and (is_schema_missing(error) or is_privilege_missing(error))):
-                raise
+            for quarantine in self._quarantines:
+                quarantine.report(self.session, self._worker_name)
+        except Exception as error:  # one failing routine must not stop the others
+            pause = self._handle_failure(routine, error)
+        else:
+            routine.succeeded(clock.now() - began)
+            if self._not_ready == {routine}:
+                logger.info("Schedules, pauses and statistics are now running.")
+            self._not_ready.discard(routine)
+        routine.next_at = clock.now() + pause
+        if routine.problem != problem:
+            self._reporting.next_at = min(self._reporting.next_at, clock.now())
+        if was_unavailable and not self.session.is_unavailable:
+            self._renewing.next_at = 0.0  # the children can't claim until leases have been renewed
+        if routine in self._unfinished and not isinstance(pause, Unfinished):
+            self._unfinished.remove(routine)
+            if not self._unfinished:
+                self.passed_at = clock.now()
+                self._on_passed()
+
+    def _handle_failure(self, routine: Routine, error: Exception) -> float:
+        """Return the seconds until *routine* is tried again."""
+        renewal_interval = self._config.renewal_interval
+        if routine.is_optional and (is_schema_missing(error) or is_privilege_missing(error)):
             if not self._not_ready:
                 logger.warning(
                     "Schedules, pauses or statistics cannot run yet. Jobs are not affected. %s", describe(error)
                 )
             self._not_ready.add(routine)
+            routine.failed(error, is_expected=True)
             return NOT_READY_PAUSE_SECONDS
-        if self._not_ready == {routine}:
-            logger.info("Schedules, pauses and statistics are now running.")
-        self._not_ready.discard(routine)
-        return pause
+        if is_lock_conflict(error):  # or a timeout, after which the batch shrinks
+            routine.failed(error, is_expected=True)
+            pause = min(LOCK_CONFLICT_PAUSE_SECONDS, renewal_interval / 2)
+        elif isinstance(error, UNAVAILABLE_ERRORS):
+            # In an outage every routine fails. This one is to blame only if the others have succeeded in between.
+            pause = 0.0 if self.session.is_unavailable else routine.failed(error, is_expected=True)
+            self._sleep(min(self.session.failed(error), renewal_interval))
+        else:
+            self.session.close()
+            pause = routine.failed(error)
+        if routine in (self._renewing, self._retrying_renewal, self._recovering, self._reporting):
+            pause = min(pause, LOCK_CONFLICT_PAUSE_SECONDS, renewal_interval / 2)
+        if routine in self._unfinished and routine.failures >= BURST_TRIES:
+            routine.report(error)
+            return pause
+        return Unfinished(pause)
 
     def _sleep(self, seconds: float) -> None:
         self._wake.wait(seconds)
@@ -208,7 +244,8 @@ class MaintenanceThread(RestartingThread):
 
     def _renew(self) -> float:
         pause = self._heartbeat.renew()
-        self._retrying_renewal.next_at = clock.now() + self._heartbeat.retry_in
+        if not self._retrying_renewal.failures:  # otherwise it is due again already
+            self._retrying_renewal.next_at = clock.now() + self._heartbeat.retry_in
         return pause
 
     def _check_claims(self) -> float:
@@ -220,6 +257,9 @@ class MaintenanceThread(RestartingThread):
         """Count the attempts of *jobs*, which failed with their process, and queue signals for the dead letters."""
         self.stats_writer.add_lost(jobs)
         self._dead_letters.add(jobs)
+        if self._unfinished:  # before the children exit
+            self._unfinished.add(self._signalling)
+            self._signalling.next_at = 0.0
 
     def _watch_pauses(self) -> float:
         pause = self._pause_watcher.poll()
@@ -246,6 +286,8 @@ class MaintenanceThread(RestartingThread):
             max_connections=config.connections,
             drained_at=self._drain.drained_at,
             is_claiming=self._is_claiming(),
+            failing_routines={routine.name: routine.problem for routine in self._routines if routine.problem},
+            run_interval=config.interval,
         )
         with self.session.single() as connection:
             workers.report_worker(connection, report)
@@ -267,7 +309,10 @@ class MaintenanceThread(RestartingThread):
         try:
             with suppress(psycopg.ProgrammingError):  # a missing table or privilege
                 self.stats_writer.append()
+            if self._config.interval is not None:
+                self._report_worker()
             with self.session.transaction() as connection:
-                workers.delete_worker(connection, self._worker_name)
+                end = workers.delete_worker if self._config.interval is None else workers.mark_stopped
+                end(connection, self._worker_name)
         except psycopg.Error as error:
             logger.debug("Could not write the worker's final statistics or delete its row: %s", error)

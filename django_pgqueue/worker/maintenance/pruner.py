@@ -1,5 +1,5 @@
 """
-The maintenance routines that delete old done jobs and old effects.
+The maintenance routines that delete old jobs and old effects.
 
 Each pruner walks the primary key one slice at a time, pauses at the end of the table, and starts over.
 
@@ -20,6 +20,7 @@ from django_pgqueue.db.base import is_row_error
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.quarantine import Quarantine
 
+from .routines import Batch, Unfinished
 from .session import MaintenanceSession
 
 logger = logging.getLogger("django_pgqueue")
@@ -43,81 +44,84 @@ class _Scan:
         self.after = 0
         self._skipping_seconds = 0.0
 
-    def advance(self, pruned: pruning.Pruned | effects.Pruned, took: float) -> float:
-        """Move past a slice that *took* this many seconds. Return the seconds until the next one."""
+    def advance(self, pruned: pruning.Pruned | effects.Pruned, rows: int, took: float) -> float:
+        """Move past a slice of up to *rows* that *took* this many seconds. Return the seconds until the next one."""
         if pruned.finished or pruned.last_id is None:
             pause = min(max(PRUNE_PAUSE_SECONDS, IDLE_FACTOR * self._skipping_seconds), MAX_IDLE_SECONDS)
             self.after, self._skipping_seconds = 0, 0.0
             return pause * random.uniform(0.5, 1.5)
         self.after = pruned.last_id
-        deleted_share = pruned.deleted / PRUNE_ROWS
-        self._skipping_seconds += took * (1 - deleted_share)
-        return min(SKIP_FACTOR * took + deleted_share * SLICE_PAUSE_SECONDS, SLICE_PAUSE_SECONDS)
+        if not pruned.deleted:
+            self._skipping_seconds += took
+        return Unfinished(min(SKIP_FACTOR * took + pruned.deleted / rows * SLICE_PAUSE_SECONDS, SLICE_PAUSE_SECONDS))
 
 
 class Pruner:
     """Delete done jobs after RETENTION_SECONDS. `quarantine` holds the jobs that the database refuses to delete."""
 
     def __init__(self, config: WorkerConfig, session: MaintenanceSession) -> None:
+        self.batch = Batch(PRUNE_ROWS)
         self.quarantine = Quarantine("deleted")
         self._config = config
         self._session = session
         self._scan = _Scan()
-        self._rows = PRUNE_ROWS
+        self._suspect_rows = PRUNE_ROWS  # fewer while it searches for a refused job
         self._has_references = False
 
     def prune(self) -> float:
         """Delete the old jobs in the next slice. Return the seconds until the following slice."""
         if self._config.retention is None:
             return PRUNE_PAUSE_SECONDS
-        began = clock.now()
+        began, rows = clock.now(), min(self.batch.rows, self._suspect_rows)
         try:
-            pruned = self._prune_slice(self._config.retention)
+            pruned = self._prune_slice(self._config.retention, rows)
         except psycopg.Error as error:
             if not is_row_error(error):
                 raise
             if self._has_references or not isinstance(error, psycopg.errors.ForeignKeyViolation):
-                return self._bisect(error)
+                return self._bisect(rows, error)
             self._has_references = True
             logger.warning(
                 "Old jobs that table %r references with a foreign key cannot be deleted. Store the job's id in a "
                 "BigIntegerField instead, or use a database-level on_delete such as DB_CASCADE.",
                 error.diag.table_name,
             )
-            return SLICE_PAUSE_SECONDS
+            return Unfinished(SLICE_PAUSE_SECONDS)
         if pruned.deleted:
             logger.debug("Deleted %d done jobs.", pruned.deleted)
         if pruned.finished or pruned.last_id is None:
-            self._rows = PRUNE_ROWS
-        return self._scan.advance(pruned, clock.now() - began)
+            self._suspect_rows = PRUNE_ROWS
+        return self._scan.advance(pruned, rows, clock.now() - began)
 
-    def _prune_slice(self, older_than: float) -> pruning.Pruned:
+    def _prune_slice(self, older_than: float, rows: int) -> pruning.Pruned:
         kept = [*self.quarantine.excluded_ids]
         if self._has_references:
             with self._session.single() as connection:
-                kept += pruning.referred_to(connection, self._scan.after, self._rows)
+                kept += pruning.referred_to(connection, self._scan.after, rows)
+        related = pruning.MAX_RELATED_ROWS * self.batch.rows // self.batch.largest
         with self._session.single() as connection:
             return pruning.prune(
-                connection, self._scan.after, older_than, self._rows, self._config.foreign_backends, kept
+                connection, self._scan.after, older_than, rows, self._config.foreign_backends, kept, related
             )
 
-    def _bisect(self, error: psycopg.Error) -> float:
+    def _bisect(self, rows: int, error: psycopg.Error) -> float:
         """Halve the slice to find the job that the database refuses to delete. Return the seconds to pause."""
-        if self._rows > 1:
-            self._rows //= 2
-            return SLICE_PAUSE_SECONDS
+        if rows > 1:
+            self._suspect_rows = rows // 2
+            return Unfinished(SLICE_PAUSE_SECONDS)
         with self._session.single() as connection:
             culprit = pruning.next_job(connection, self._scan.after)
         if culprit is not None:
             self.quarantine.add([(culprit, error)])
-        self._rows = PRUNE_ROWS
-        return SLICE_PAUSE_SECONDS
+        self._suspect_rows = PRUNE_ROWS
+        return Unfinished(SLICE_PAUSE_SECONDS)
 
 
 class EffectPruner:
     """Delete expired effects. They have their own retention period, independent of RETENTION_SECONDS."""
 
     def __init__(self, session: MaintenanceSession) -> None:
+        self.batch = Batch(PRUNE_ROWS)
         self._session = session
         self._scan = _Scan()
 
@@ -125,7 +129,7 @@ class EffectPruner:
         """Delete the expired effects in the next slice. Return the seconds until the following slice."""
         began = clock.now()
         with self._session.single() as connection:
-            pruned = effects.prune(connection, self._scan.after, PRUNE_ROWS)
+            pruned = effects.prune(connection, self._scan.after, self.batch.rows)
         if pruned.deleted:
             logger.debug("Deleted %d effects.", pruned.deleted)
-        return self._scan.advance(pruned, clock.now() - began)
+        return self._scan.advance(pruned, self.batch.rows, clock.now() - began)

@@ -38,6 +38,7 @@ from django_pgqueue.worker.ipc.protocol import MAX_CLAIMS_PER_LINE
 from django_pgqueue.worker.quarantine import Quarantine
 
 from .heartbeat import Heartbeat
+from .routines import Batch, Unfinished
 from .session import MaintenanceSession
 
 logger = logging.getLogger("django_pgqueue")
@@ -46,6 +47,7 @@ FIRST_PAUSE_SECONDS = 0.1  # between two recoveries of the same dead child; doub
 MAX_PAUSE_SECONDS = 5.0
 RECOVERY_ROWS = 500  # expired leases per transaction
 RECOVERY_PAUSE_SECONDS = 0.2  # between transactions while there are more
+BURST_PATIENCE_SECONDS = 600.0  # a burst recovers leases that expired this long ago without waiting for reconnects
 FULL_SCAN_SECONDS = 60.0  # between scans of all leases; other scans read only recently expired ones
 DEAD_LETTER_INTERVAL_SECONDS = 2.0
 MAX_WAITING_DEAD_LETTERS = 1_000  # kept while no child is alive
@@ -223,6 +225,7 @@ class DeadWorkers:
     ) -> None:
         self._config = config
         self._session = session
+        self.batch = Batch(RECOVERY_ROWS)
         self._heartbeat = heartbeat
         self._quarantine = quarantine
         self._record_failures = record_failures
@@ -231,26 +234,25 @@ class DeadWorkers:
     def recover(self) -> float:
         """Recover jobs whose leases have expired. Return the seconds until the next scan."""
         if wait := self._seconds_to_wait():
-            return wait
+            return self._recover_before(wait) if self._config.burst else wait
         began = clock.now()
         # Leases that had expired by the last scan were recovered then, unless their rows were locked.
         is_full_scan = self._full_scan_at < max(began - FULL_SCAN_SECONDS, self._session.reconnected_at)
-        lookback = None if is_full_scan else began - self._scanned_at + self._config.lease
-        expired, recovered = self._recover(lookback)
-        is_complete = len(expired) < RECOVERY_ROWS
-        if is_complete:
-            self._scanned_at = began
-            self._full_scan_at = began if is_full_scan else self._full_scan_at
-        if recovered:
-            self._record_failures(recovered)
-            failed = [job for job in recovered if not job.has_attempts_left]
-            logger.warning(
-                "Recovered %d job(s) whose lease had expired; %d of them had no attempts left and failed.",
-                len(recovered),
-                len(failed),
-            )
-            log_failures(failed, ErrorRecord.plain(ClaimExpired, leases.EXPIRED_TEXT))
-        return self._config.renewal_interval * random.uniform(0.8, 1.0) if is_complete else RECOVERY_PAUSE_SECONDS
+        if not self._recover(None if is_full_scan else began - self._scanned_at + self._config.lease):
+            return Unfinished(RECOVERY_PAUSE_SECONDS)
+        self._scanned_at = began
+        self._full_scan_at = began if is_full_scan else self._full_scan_at
+        return self._config.renewal_interval * random.uniform(0.8, 1.0)
+
+    def _recover_before(self, wait: float) -> float:
+        """A burst is usually over before the *wait*. It lasts that long only if a lease has expired recently."""
+        if not self._recover(None, BURST_PATIENCE_SECONDS):
+            return Unfinished(RECOVERY_PAUSE_SECONDS)
+        with self._session.single() as connection:
+            if not leases.lock_expired(connection, 1, excluded_ids=self._quarantine.excluded_ids):
+                return wait
+        logger.info("A lease has expired. Waiting %.0f s for its worker to reconnect before recovering its job.", wait)
+        return Unfinished(wait)
 
     def _seconds_to_wait(self) -> float:
         """
@@ -266,16 +268,26 @@ class DeadWorkers:
                 pass
         return max(self._session.reconnected_at + self._session.reconnect_seconds - clock.now(), 0.0)
 
-    def _recover(self, lookback: float | None) -> tuple[list[Running], list[Running]]:
-        """Return up to RECOVERY_ROWS jobs with expired leases, and those of them that were recovered."""
-        grace, excluded_ids = self._session.reconnect_seconds, self._quarantine.excluded_ids
+    def _recover(self, lookback: float | None, older_than: float = 0.0) -> bool:
+        """Recover a batch of jobs; see `leases.lock_expired`. Return whether it was the last."""
+        criteria = self._session.reconnect_seconds, lookback, self._quarantine.excluded_ids, older_than
         with self._session.single() as connection:  # usually there are none, which needs no transaction
-            if not leases.lock_expired(connection, 1, grace, lookback, excluded_ids):
-                return [], []
+            if not leases.lock_expired(connection, 1, *criteria):
+                return True
         with self._session.transaction() as connection:
-            expired = leases.lock_expired(connection, RECOVERY_ROWS, grace, lookback, excluded_ids)
+            expired = leases.lock_expired(connection, self.batch.rows, *criteria)
             recover = partial(leases.recover_lost, connection, constant_delay=self._config.constant_delay)
-            return expired, self._quarantine.write(connection, expired, recover)
+            recovered = self._quarantine.write(connection, expired, recover)
+        if recovered:
+            self._record_failures(recovered)
+            failed = [job for job in recovered if not job.has_attempts_left]
+            logger.warning(
+                "Recovered %d job(s) whose lease had expired; %d of them had no attempts left and failed.",
+                len(recovered),
+                len(failed),
+            )
+            log_failures(failed, ErrorRecord.plain(ClaimExpired, leases.EXPIRED_TEXT))
+        return len(expired) < self.batch.rows
 
 
 def log_failures(jobs: Sequence[Running], error: ErrorRecord) -> None:

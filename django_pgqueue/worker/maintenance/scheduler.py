@@ -36,6 +36,8 @@ from django_pgqueue.db.schedules import Adopted, Due, Plan, Poll, ScheduleState,
 from django_pgqueue.schedules import Missed, Timing, first_tick_of_successor
 from django_pgqueue.worker.config import WorkerConfig
 
+from .routines import Batch
+
 logger = logging.getLogger("django_pgqueue")
 
 POLL_INTERVAL_SECONDS = 1.0  # between polls for changed schedules
@@ -68,6 +70,7 @@ class Scheduler:
     """Reconcile schedules and enqueue their jobs on behalf of the worker *name*."""
 
     def __init__(self, config: WorkerConfig, name: str, session: Session) -> None:
+        self.batch = Batch(TICK_BATCH_SIZE)
         self._config = config
         self._name = name
         self._session = session
@@ -76,14 +79,12 @@ class Scheduler:
         self._declared: dict[str, str] = {}  # name -> fingerprint of the schedules in this worker's code
         self._served: list[int] = []  # ids of the schedules that it serves
         self._backlog: list[int] = []  # those that were due at the last poll and haven't been tried since
-        self._batch_size = TICK_BATCH_SIZE
+        self._is_isolating = False  # one schedule per transaction, after a lock conflict
         self._busy_until: dict[int, float] = {}  # schedule id -> monotonic time of the next try after a lock conflict
         self._logged_conflicts: set[str] = set()  # name conflicts that `_state` has already logged
 
     def run_once(self) -> float:
         """Run one step. Return the seconds until the next."""
-        if self._config.burst:
-            return float("inf")
         if self._backlog:  # a poll reads every schedule, so skip it between batches
             return self._enqueue_backlog()
         with self._session.single() as connection:
@@ -91,10 +92,7 @@ class Scheduler:
         if poll.versions != self._versions:
             return self._reconcile(poll)
         if poll.due_in is not None and poll.due_in <= 0:
-            now = clock.now()
-            ids = [schedule_id for schedule_id in self._served if self._busy_until.get(schedule_id, 0.0) <= now]
-            with self._session.single() as connection:
-                self._backlog = schedules.backlog(connection, ids)
+            self._backlog = self._due_ids()
             return self._enqueue_backlog()
         pause = IDLE_POLL_INTERVAL_SECONDS if self._has_declared and not poll.has_schedules else POLL_INTERVAL_SECONDS
         return pause if poll.due_in is None else min(poll.due_in, pause)
@@ -171,9 +169,19 @@ class Scheduler:
 
     # ---- Enqueuing ticks
 
+    def _due_ids(self, until: datetime | None = None) -> list[int]:
+        """Return the served schedules that are due, except for those that recently ran into a lock."""
+        now = clock.now()
+        ids = [schedule_id for schedule_id in self._served if self._busy_until.get(schedule_id, 0.0) <= now]
+        with self._session.single() as connection:
+            return schedules.backlog(connection, ids, until)
+
+    def _ticks(self, due: list[Due]) -> list[Tick]:
+        return [tick_of(each) for each in due]
+
     def _enqueue_backlog(self) -> float:
         """Enqueue the next batch of due ticks. Return the seconds until the next step."""
-        batch = self._backlog[: self._batch_size]
+        batch = self._backlog[: 1 if self._is_isolating else self.batch.rows]
         del self._backlog[: len(batch)]
         return 0.0 if self._enqueue(batch) or self._backlog else BUSY_PAUSE_SECONDS
 
@@ -181,7 +189,7 @@ class Scheduler:
         """Enqueue the due ticks of the schedules *ids*. Return whether any weren't already taken by another worker."""
         served: list[TickResult] = []
         with self._session.transaction() as connection:
-            locked = schedules.lock_due(connection, ids, self._batch_size)
+            locked = schedules.lock_due(connection, ids, len(ids))
             due = [each for each in schedules.due(connection, locked) if self._serves(each.name, each.fingerprint)]
 
             def enqueue_ticks(ticks: Sequence[Tick]) -> None:
@@ -189,7 +197,7 @@ class Scheduler:
                     served.extend(schedules.enqueue_ticks(connection, ticks, self._config.notify))
 
             try:
-                refused = write_isolating_errors([tick_of(each) for each in due], enqueue_ticks)
+                refused = write_isolating_errors(self._ticks(due), enqueue_ticks)
             except psycopg.OperationalError as error:
                 if not is_lock_conflict(error):
                     raise
@@ -197,7 +205,7 @@ class Scheduler:
                 return False
             if refused:
                 enqueue_ticks([tick._replace(makes_job=False, problem=_one_line(error)) for tick, error in refused])
-        self._batch_size = TICK_BATCH_SIZE if not due else self._batch_size
+        self._is_isolating &= bool(due)
         _log(served, refused)
         return bool(due)
 
@@ -207,9 +215,9 @@ class Scheduler:
 
         An open transaction may be holding the job's key, for example by requeuing an earlier job of that schedule.
         """
-        if self._batch_size == 1:
+        if self._is_isolating:
             self._busy_until = {**self._busy_until, locked[0]: clock.now() + LOCKED_PAUSE_SECONDS}
-        self._batch_size = 1
+        self._is_isolating = True
 
 
 def changes_to(states: Iterable[ScheduleState], declarations: Declarations) -> Changes:
@@ -296,14 +304,20 @@ def _first_tick(adopted: Adopted, before: ScheduleState | None) -> datetime:
     )
 
 
-def tick_of(due: Due) -> Tick:
-    """Return the tick to enqueue now for a *due* schedule, according to its policy for missed ticks."""
+def tick_of(due: Due, interval: float | None = None) -> Tick:
+    """
+    Return the tick to enqueue now for a *due* schedule, according to its policy for missed ticks.
+
+    If schedules only run at an *interval* of seconds, no tick within it is missed.
+    """
     timing = _timing(due)
+    late = LATE + timedelta(seconds=interval or 0)
     try:
         at = timing.latest(due.next_at, due.now)
-        if due.missed == Missed.ALL:
-            at = min(at, max(due.next_at, timing.next(due.now - MAX_BACKFILL)))
-        makes_job = due.missed != Missed.SKIP or due.now - at < LATE
+        if due.missed == Missed.ALL or interval:
+            backfill = max(late, MAX_BACKFILL) if due.missed == Missed.ALL else late
+            at = min(at, max(due.next_at, timing.next(due.now - backfill)))
+        makes_job = due.missed != Missed.SKIP or due.now - at < late
         return Tick(due.id, at, timing.label(at), makes_job, following=timing.next(at))
     except ValueError as error:
         return Tick(due.id, due.next_at, "", makes_job=False, following=None, problem=str(error))

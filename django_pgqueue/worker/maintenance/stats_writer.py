@@ -21,6 +21,7 @@ class StatsWriter:
         self._counted: SimpleQueue[TaskCounters] = SimpleQueue()
         self._unwritten = TaskCounters()
         self._is_first = True
+        self._must_roll_up = False
 
     def add(self, counters: TaskCounters) -> None:
         """Add the counters of a child."""
@@ -51,10 +52,11 @@ class StatsWriter:
                 self._unwritten.add(self._counted.get_nowait())
             except Empty:
                 break
-        if not self._unwritten:
-            return
-        with self._session.single() as connection:
-            statistics.append(connection, self._unwritten)
-        self._unwritten = TaskCounters()
-        with self._session.transaction() as connection:
-            statistics.roll_up(connection)
+        if self._unwritten:
+            with self._session.single() as connection:
+                statistics.append(connection, self._unwritten)
+            self._unwritten, self._must_roll_up = TaskCounters(), True
+        if self._must_roll_up:
+            with self._session.transaction() as connection:
+                statistics.roll_up(connection)
+            self._must_roll_up = False

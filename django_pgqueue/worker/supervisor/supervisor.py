@@ -10,6 +10,7 @@ import os
 import random
 import secrets
 import socket
+from math import inf
 
 import psycopg
 
@@ -39,7 +40,7 @@ MAINTENANCE_STOP_SECONDS = 5.0  # at shutdown, for recovering the jobs of dead c
 MIN_DRAINING_SUSPECTS = 3  # at least this many suspect children may drain at once
 
 EXIT_OK = 0
-EXIT_CHILD_CANNOT_START = 1
+EXIT_CANNOT_START = 1
 
 
 class Supervisor:
@@ -51,7 +52,8 @@ class Supervisor:
         self._signals = signals or ShutdownSignals()
         self._stop_by: float | None = None
         self._drain = Drain(on_change=self._signals.wake)
-        self._maintenance = MaintenanceThread(config, self._name, self._children, self._drain)
+        self._maintenance = MaintenanceThread(config, self._name, self._children, self._drain, self._signals.wake)
+        self._claim_until = inf if config.max_time is None else clock.now() + config.max_time
         self._listener = Listener(
             config,
             self._children,
@@ -84,7 +86,7 @@ class Supervisor:
         self._watchdog.start()
         try:
             if not self._wait_for_database():
-                return EXIT_OK
+                return EXIT_OK if self._signals.count else EXIT_CANNOT_START
             self._maintenance.start()
             self._listener.start()
             try:
@@ -103,16 +105,18 @@ class Supervisor:
     def _supervise(self) -> int:
         self._signals.is_supervised = True
         while True:
-            if self._signals.count and self._stop_by is None:
-                self._begin_stop(
-                    "Stopping: no more jobs will be claimed, and running jobs have %g s to finish.", self._config.grace
-                )
+            if self._should_stop() and self._stop_by is None:
+                text = "Stopping: no more jobs will be claimed, and running jobs have %g s to finish."
+                logger.info(text, self._config.grace)
+                self._begin_stop()
             if self._signals.count > 1:
                 return self._force_stop()
             for manager in self._managers:
                 self._poll_child(manager)
             self._replace_retired()
             self._publish_drain()
+            if self._config.burst:
+                self._publish_maintenance()
             if clock.now() >= self._poll_at:
                 self._poll_at = clock.now() + self._config.poll * random.uniform(0.8, 1.2)
                 self._request_poll()
@@ -120,9 +124,10 @@ class Supervisor:
                 reap_orphans([*self._launcher.poll(), *(child.pid for child in self._children())])
             has_given_up = any(manager.gave_up for manager in self._managers)
             if self._stop_by is None and has_given_up:
-                self._begin_stop("A child died %d times before it could start; giving up.", MAX_EARLY_DEATHS)
+                logger.error("A child died %d times before it could start; giving up.", MAX_EARLY_DEATHS)
+                self._begin_stop()
             if all(manager.is_finished for manager in self._managers):
-                return EXIT_CHILD_CANNOT_START if has_given_up else EXIT_OK
+                return EXIT_CANNOT_START if has_given_up else EXIT_OK
             if self._stop_by is not None and clock.now() > self._stop_by + KILL_AFTER_SECONDS:
                 logger.warning("A child did not exit within the grace period; killing it.")
                 self._kill_all()
@@ -143,6 +148,14 @@ class Supervisor:
                 child.set_vitals(drain_requested_at=requested_at)
                 child.request_scan()
                 self._listener.child_status_changed()
+
+    def _publish_maintenance(self) -> None:
+        """Tell the children of a burst when its maintenance is complete, so that they exit once they find no job."""
+        passed_at = self._maintenance.passed_at
+        for child in self._children():
+            if child.vitals().maintained_at != passed_at:
+                child.set_vitals(maintained_at=passed_at)
+                child.request_scan()
 
     def _poll_child(self, manager: ChildManager) -> None:
         child = manager.child
@@ -183,10 +196,13 @@ class Supervisor:
         restarts = [
             manager.restart_at for manager in self._managers if manager.child is None and not manager.is_finished
         ]
-        return min(CHECK_SECONDS, max(min([*restarts, self._poll_at]) - clock.now(), 0.0))
+        stop_at = self._claim_until if self._stop_by is None else inf
+        return min(CHECK_SECONDS, max(min([*restarts, self._poll_at, stop_at]) - clock.now(), 0.0))
 
-    def _begin_stop(self, reason: str, *values: float) -> None:
-        logger.log(logging.INFO if self._signals.count else logging.ERROR, reason, *values)
+    def _should_stop(self) -> bool:
+        return self._signals.count > 0 or clock.now() >= self._claim_until
+
+    def _begin_stop(self) -> None:
         self._stop_by = clock.now() + self._config.grace
         self._listener.retire()
         for manager in self._managers:
@@ -251,9 +267,9 @@ class Supervisor:
     # ---- startup
 
     def _wait_for_database(self) -> bool:
-        """Wait until the tables can be read. Return False if a stop signal arrives first."""
+        """Wait until the tables can be read. Return False if the worker has to stop first."""
         outage = Outage(logging.WARNING)
-        while not self._signals.count:
+        while not self._should_stop():
             try:
                 with self._session.transaction() as connection:
                     scan_queues(connection, [])

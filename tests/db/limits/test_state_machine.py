@@ -2,6 +2,8 @@
 Check keys, expiry, dependencies and all actions together against `keys_model`: safety, liveness and the statistics.
 
 The tables are in a separate schema whose clock only moves when the test advances it. The repair routine doesn't run.
+Cursors and batches are lowered to a few rows, so that small cases reach the code that large ones use.
+
 Set ``MODEL_MINUTES=20`` to generate new examples for 20 minutes. A failure among these isn't shrunk, which would take
 another five.
 """
@@ -30,6 +32,7 @@ from hypothesis.stateful import (
 
 from django_pgqueue import JobKeyHeld, Task, registry
 from django_pgqueue.core.outcomes import (
+    Cancelled,
     Claim,
     ErrorRecord,
     Expired,
@@ -41,14 +44,19 @@ from django_pgqueue.core.outcomes import (
     Succeeded,
     outcome_for_error,
 )
-from django_pgqueue.db import expiry, paused_queues
+from django_pgqueue.db import effects, expiry, paused_queues, pruning, running
 from django_pgqueue.db.dependencies import checks
+from django_pgqueue.db.limits import admission
 from django_pgqueue.exceptions import Unavailable
+from django_pgqueue.execution.results import DependencyResults
 from django_pgqueue.models import Job
+from django_pgqueue.worker.maintenance import expirer, pruner, recovery
+from django_pgqueue.worker.maintenance.admission_repair import AdmissionRepair
 from tests.support.app import model_tasks
 from tests.support.drivers import update_limits
 from tests.support.helpers import backend, database_alias, here, sql
 from tests.support.keys_model import LIVE, UNSUCCESSFUL, Kept, Model
+from tests.support.maintenance import stepped_maintenance
 
 pytestmark = [pytest.mark.system, pytest.mark.django_db(transaction=True)]
 
@@ -94,12 +102,16 @@ TABLES_SQL = f"SELECT tablename FROM pg_tables WHERE schemaname = '{ALIAS}' AND 
 
 
 @pytest.fixture
-def connection(settings, tmp_path, monkeypatch):
+def connection(settings, tmp_path, monkeypatch, clock):
     here(CLOCK_SQL)
     monkeypatch.chdir(tmp_path)
     for name in ("FAN_OUT_SQL", "WINDOW_SQL"):  # so that a few dependencies take several checks
         assert str(checks.WINDOW_ROWS) in getattr(checks, name)
         monkeypatch.setattr(checks, name, getattr(checks, name).replace(str(checks.WINDOW_ROWS), "2"))
+    for module, name in [(pruner, "PRUNE_ROWS"), (expirer, "BATCH_ROWS"), (recovery, "RECOVERY_ROWS")]:
+        monkeypatch.setattr(module, name, 2)
+    monkeypatch.setattr(pruning, "MAX_RELATED_ROWS", 2)
+    monkeypatch.setattr(AdmissionRepair, "repair", lambda self: float("inf"))
     options = f"-c search_path={ALIAS},pg_catalog"
     try:
         with database_alias(ALIAS, options=options) as connection, database_alias(OTHER, options=options):
@@ -125,7 +137,9 @@ calls = st.tuples(
     picks, queues, st.sampled_from([0, 0, 5]), st.sampled_from([0, 0, 0, 30]), st.sampled_from([None] * 4 + [0.5, 40])
 )
 dependencies = st.tuples(st.lists(picks, min_size=1, max_size=4), st.sampled_from(["wait", "cancel", "run"]))
-outcomes = st.sampled_from(["succeed", "succeed", "retry", "snooze", "fail", "hold", "release", "unreadable", "outage"])
+outcomes = st.sampled_from(
+    ["succeed", "succeed", "retry", "snooze", "fail", "hold", "release", "unreadable", "outage", "cancel"]
+)
 
 
 def has(*statuses):
@@ -144,7 +158,7 @@ class KeysMachine(RuleBasedStateMachine):
         self.claimed = {}  # the last claim of each job, by id
         self.pauses = set()  # (queue, by)
         self.versions = 0
-        self.dumped_at = self.paused_at = BEGINNING
+        self.dumped_at = self.paused_at = self.burst_at = BEGINNING
         self.uncommitted = None  # a dependent job
         self.open_transaction = ExitStack()
         deploy(TASKS)
@@ -172,8 +186,10 @@ class KeysMachine(RuleBasedStateMachine):
         names=st.sampled_from(MIXES),
         some=st.lists(calls, min_size=2, max_size=5),
         dependents=st.just([]) | st.lists(st.tuples(calls, dependencies), min_size=1, max_size=3),
+        has_cursors=st.sampled_from([True, True, False]),
     )
-    def begin(self, names, some, dependents):
+    def begin(self, names, some, dependents, has_cursors):
+        self.has_cursors = has_cursors
         self.names = names
         self.has_dependencies = bool(dependents)
         self.enqueue(some)
@@ -279,6 +295,8 @@ class KeysMachine(RuleBasedStateMachine):
             places = dict(self.jobs.values_list("pk", "lane_place"))  # those released together have no promised order
             for job in sorted(released, key=lambda job: places[job.id] or 0):
                 job.place = next(self.model.places)
+        if self.has_cursors:
+            admission.set_cursors(self.connection, sorted({*filter(None, map(self.model.lane, self.model.jobs))}))
         return claimed
 
     @has("waiting", "dependent")
@@ -320,6 +338,7 @@ class KeysMachine(RuleBasedStateMachine):
             assert model.could_start(by_id[row.id], is_strict=False), "safety: a job starts out of turn"
             model.start(by_id[row.id], LEASE)
             self.claimed[row.id] = row
+            self.dependencies_are_readable(by_id[row.id])
             assert not model.is_overdue(by_id[row.id]) or row.start_by <= time.monotonic(), "safety: it has expired"
         lowest = min(row.priority for row in claimed) if len(claimed) == limit else float("-inf")
         for job in self.startable(served):
@@ -328,6 +347,49 @@ class KeysMachine(RuleBasedStateMachine):
             }
             assert has_rivals or job.priority <= lowest, f"liveness: {job} could start"
         return claimed
+
+    def dependencies_are_readable(self, job):
+        """Those that were discarded or pruned keep their outcome, and are marked."""
+        if job.depends_on:
+            results = DependencyResults(ALIAS, job.id, "default")
+            assert {int(each.id): (each.status == "SUCCESSFUL", each.is_missing) for each in results} == {
+                each.id: (each.status == "done", each not in self.model.jobs) for each in job.depends_on
+            }
+
+    @has("running")
+    @rule(
+        number=picks, change=st.sampled_from([{"priority": 9}, {"priority": 5}, {"priority": -1}, {"queue_name": "b"}])
+    )
+    def update_job(self, number, change):
+        job = self.pick(number, "running")
+        job.priority, job.queue = change.get("priority", job.priority), change.get("queue_name", job.queue)
+
+        assert running.update(self.connection, Claim(*self.claimed[job.id].claim), change)
+
+        self.claim_from({"a", "b"} - {queue for queue, _ in self.pauses}, 1)
+
+    @precondition(lambda self: self.may_begin_effects())
+    @rule(number=picks)
+    def begin_effect(self, number):
+        """The task begins an effect with ``unknown="hold"``, and its outcome stays unknown."""
+        job = (jobs := self.may_begin_effects())[number % len(jobs)]
+        job.has_open_effect = True
+        execution = effects.Execution(str(job.id), "token", Claim(*self.claimed[job.id].claim))
+
+        assert effects.begin(self.connection, execution, None, needs_answer=True)
+
+    def may_begin_effects(self):
+        return [job for job in self.model.having("running") if job.expires < float("inf") and not job.has_open_effect]
+
+    @precondition(lambda self: any(job.has_open_effect for job in self.model.jobs))
+    @rule()
+    def answer_effect(self):
+        job = next(job for job in self.model.jobs if job.has_open_effect)
+        job.has_open_effect = False
+        if job.status == "held":
+            self.model.reactivate(job)
+
+        assert effects.not_happened(self.connection, str(job.id), "token")
 
     @has("running")
     @rule(number=picks, kind=outcomes, delay=st.sampled_from([0, 30]))
@@ -338,8 +400,8 @@ class KeysMachine(RuleBasedStateMachine):
         if kind == "retry" and job.attempts == 3:
             kind = "fail"
         if model.is_overdue(job):
-            kind = "expire"
-        job.attempts -= kind in ("snooze", "hold", "release", "outage", "expire")
+            kind = "expire with effect" if job.has_open_effect else "expire"
+        job.attempts -= kind in ("snooze", "hold", "release", "outage", "expire", "expire with effect")
         job.claims -= kind in ("release", "outage") and job.claims == 1
         if kind in ("release", "unreadable", "expire"):
             model.refund(job.start)
@@ -362,6 +424,13 @@ class KeysMachine(RuleBasedStateMachine):
             case "expire":
                 outcome = Expired(claim)
                 model.leave(job, "cancelled", reason="expired")
+            case "expire with effect":
+                model.leave(job, "held", stops_order=True)
+                assert [type(each) for each in self.jobs.settle([Expired(claim)]).finalized] == [Held]
+                return
+            case "cancel":
+                outcome = Cancelled(claim, ERROR)
+                model.leave(job, "cancelled", reason="task")
             case "outage":
                 outcome = replace(
                     outcome_for_error(row, Unavailable(), None, None, list), claim=claim, delay_seconds=delay
@@ -388,6 +457,9 @@ class KeysMachine(RuleBasedStateMachine):
         self.wait(LEASE + TICK)
         self.statistics_are_right()
         self.jobs.recover()
+        self.recover_in_model()
+
+    def recover_in_model(self):
         available = dict(self.jobs.values_list("pk", "available_at"))  # the backoff is random
         for job in self.model.having("running"):
             if job.attempts == 3:
@@ -402,7 +474,28 @@ class KeysMachine(RuleBasedStateMachine):
     def expire(self):
         expired = expiry.expire_due(self.connection, 100)
 
-        assert {job.id for job in expired} == {job.id for job in self.model.expire()}
+        assert expired == {job.id for job in self.model.expire()}
+
+    @precondition(lambda self: self.model.now > self.burst_at + 15 * TICK and not self.uncommitted)  # it is slow
+    @rule(seconds=st.sampled_from([LEASE + TICK, 1_000]))
+    def burst(self, seconds):
+        """All workers are gone. One pass of maintenance prunes, recovers and expires."""
+        self.wait(seconds)
+        self.burst_at = self.model.now
+        prunable = self.model.prunable_by_workers()
+        self.model.jobs = [job for job in self.model.jobs if job not in prunable]
+
+        with stepped_maintenance(database=ALIAS, burst=True, retention=0.0) as maintenance:
+            maintenance.run_burst()
+
+        assert [each.name for each in maintenance._routines if each.failures] == []
+        self.recover_in_model()
+        recovered = {job.id for job in self.model.jobs if job.lease > self.burst_at - seconds}
+        missed = expiry.expire_due(self.connection, 100)  # a recovered job may be left for the next pass
+        known = {job.id for job in self.model.jobs}
+        assert missed & known <= recovered
+        while self.model.expire():  # a deferred call becomes a job, which may have expired too
+            expiry.expire_due(self.connection, 100)
 
     @has("done", *UNSUCCESSFUL)
     @precondition(lambda self: len(self.model.jobs) > 4)

@@ -9,7 +9,7 @@ import pytest
 from django.utils import timezone
 
 from django_pgqueue.models import Job
-from django_pgqueue.worker.maintenance.loop import MaintenanceThread, Routine
+from django_pgqueue.worker.maintenance.loop import MaintenanceThread
 from django_pgqueue.worker.maintenance.scheduler import Scheduler
 from tests.support.helpers import enqueue, here, row, wait_until, worker_config
 
@@ -46,7 +46,7 @@ def test_the_reconnect_pause_is_no_longer_than_the_renewal_interval(monkeypatch)
     monkeypatch.setattr(thread.session, "_connect", refuse_connection)
 
     for _ in range(20):
-        thread._do(Routine(thread._report_worker))
+        thread._do(thread._reporting)
 
     assert max(pauses) == 1.0
 
@@ -58,10 +58,10 @@ def test_leases_are_renewed_as_soon_as_the_database_is_back(monkeypatch):
     thread._do(thread._renewing)
     with monkeypatch.context() as patch:
         patch.setattr(thread.session, "_connect", refuse_connection)
-        thread._do(Routine(thread._report_worker))
+        thread._do(thread._reporting)
     assert thread._renewing.next_at > time.monotonic()
 
-    thread._do(Routine(thread._report_worker))
+    thread._do(thread._reporting)
 
     assert thread._renewing.next_at <= time.monotonic()
     thread.session.close()

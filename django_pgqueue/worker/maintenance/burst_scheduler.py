@@ -1,0 +1,80 @@
+"""
+The scheduler of a burst. With ``--schedules``, it enqueues the ticks that were due when the run began, and then stops.
+
+Several ticks of one schedule may be due. If its jobs must not overlap, each tick waits until the children have run out
+of work, and so have finished the job of the tick before.
+"""
+
+from collections.abc import Callable
+from datetime import datetime
+from math import inf
+
+from django_pgqueue.core import clock
+from django_pgqueue.db import schedules
+from django_pgqueue.db.schedules import Due, Tick
+from django_pgqueue.worker.config import WorkerConfig
+from django_pgqueue.worker.ipc.process import ChildProcess
+
+from .routines import Unfinished
+from .scheduler import Scheduler, tick_of
+from .session import MaintenanceSession
+
+POLL_SECONDS = 0.05
+DECLARATION_SECONDS = 120.0  # for a child to start and import the tasks
+
+
+class BurstScheduler(Scheduler):
+    """*children* returns the worker's live child processes."""
+
+    def __init__(
+        self, config: WorkerConfig, name: str, session: MaintenanceSession, children: Callable[[], list[ChildProcess]]
+    ) -> None:
+        super().__init__(config, name, session)
+        self._children = children
+        self._declare_by = clock.now() + DECLARATION_SECONDS
+        self._until: datetime | None = None  # by the database clock
+        self._enqueued_at = 0.0  # monotonic
+        self._unfinished: set[int] = set()  # schedules without overlap whose last job may not have run yet
+
+    def run_once(self) -> float:
+        if not self._config.schedules:
+            return inf
+        if self._backlog:
+            return self._enqueue_and_wake()
+        if self._unfinished and not self._are_children_idle():
+            return Unfinished(POLL_SECONDS)
+        self._unfinished.clear()
+        with self._session.single() as connection:
+            poll = schedules.poll(connection, self._config.backend, self._served)
+        if poll.versions != self._versions:
+            return Unfinished(self._reconcile(poll))
+        if not self._has_declared:
+            if clock.now() > self._declare_by:
+                raise TimeoutError("No child process has imported the tasks and declared their schedules.")
+            return Unfinished(POLL_SECONDS)
+        self._until = self._until or poll.now
+        self._backlog = self._due_ids(self._until)
+        return self._enqueue_and_wake() if self._backlog else inf
+
+    def _enqueue_and_wake(self) -> float:
+        pause = self._enqueue_backlog()
+        self._enqueued_at = clock.now()
+        for child in self._children():  # a burst doesn't listen for notifications
+            child.wake()
+        return Unfinished(pause)
+
+    def _ticks(self, due: list[Due]) -> list[Tick]:
+        ticks = []
+        until = self._until
+        for each in due:
+            if until is not None and each.next_at <= until:  # or another run has just taken the tick
+                ticks.append(tick := tick_of(each._replace(now=until), self._config.interval))
+                if tick.makes_job and not each.overlaps and tick.following is not None and tick.following <= until:
+                    self._unfinished.add(each.id)
+        return ticks
+
+    def _are_children_idle(self) -> bool:
+        children = self._children()
+        return bool(children) and all(
+            child.vitals().idle_since > self._enqueued_at and not child.held_count() for child in children
+        )

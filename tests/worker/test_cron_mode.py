@@ -1,0 +1,179 @@
+"""A site that runs only ``runworker --burst --schedules``, from cron."""
+
+from datetime import datetime, timedelta
+from itertools import pairwise
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.db.models import F
+from django.utils import timezone
+
+from django_pgqueue.models import Job, ScheduleProgress, Worker
+from django_pgqueue.problems import find_problems
+from django_pgqueue.worker.maintenance.routines import Unfinished
+from tests.monitoring.test_health import make_due_since, run_checks
+from tests.support.app.cancel_tasks import endless
+from tests.support.helpers import enqueue, row
+from tests.support.maintenance import stepped_maintenance
+from tests.support.schedules import MINUTE, SchedulingWorker, jobs, make_schedule, make_tick, progress
+
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("in_english")]
+
+TASKS = """
+import os
+from django_pgqueue import schedule, task
+
+@schedule(every="1d", tick_argument="day")
+@task(queue_name="email")
+def report(day): ...
+
+@task(takes_context=True, job_key="import", backoff="1h")
+def fragile(context):
+    if context.attempt == 1:
+        os.kill(os.getppid(), 9)
+        os.kill(os.getpid(), 9)
+    if context.attempt == 2:
+        raise ConnectionError
+"""
+
+
+def kinds():
+    return [problem.kind for problem in find_problems()]
+
+
+def test_a_site_survives_a_killed_run_and_runs_every_tick_and_retry_once(start_worker, tmp_path):
+    (tmp_path / "nightly").mkdir()
+    (tmp_path / "nightly/__init__.py").touch()
+    (tmp_path / "nightly/tasks.py").write_text(TASKS)
+    environment = {"MORE_APPS": "nightly", "PYTHONPATH": str(tmp_path), "RECOVER_AT_ONCE": "1"}
+
+    def cron():
+        """Let three days pass, and start a run."""
+        days = timedelta(days=3)
+        ScheduleProgress.objects.update(next_at=F("next_at") - days)
+        Job.objects.filter(finished_at=None).update(
+            lease_until=F("lease_until") - days, available_at=F("available_at") - days
+        )
+        Worker.objects.update(seen_at=F("seen_at") - days)
+        worker = start_worker("--burst", "--schedules", "--interval", "3d", **environment)
+        return worker.wait(), worker.log
+
+    assert cron()[0] == 0
+    assert kinds() == ["all_well"]
+    job_id = enqueue(task_path="nightly.tasks.fragile", args="[]", job_key="import", priority=1)
+
+    assert cron()[0] == -9
+    assert row(job_id, "status") == ("running",)
+    Job.objects.exclude(pk=job_id).delete()  # the kill may or may not have come before its ticks
+    make_tick("nightly.tasks.report", ago=timedelta(days=-1))
+
+    for attempts, status in [(1, "pending"), (2, "pending"), (3, "done")]:  # recovered, failed, done
+        code, log = cron()
+        assert (code, row(job_id, "attempts", "status")) == (0, (attempts, status)), log
+        reports = list(jobs().exclude(pk=job_id))
+        days = [datetime.fromisoformat(job.kwargs["day"]) for job in reports]
+        assert [later - earlier for earlier, later in pairwise(days)] == [timedelta(days=1)] * 2
+        assert {job.status for job in reports} == {"done"}
+        assert all(earlier.finished_at < later.created_at for earlier, later in pairwise(reports))
+        jobs().exclude(pk=job_id).delete()
+    assert kinds() == ["all_well"]
+    assert Worker.objects.filter(stopped_at__isnull=False).count() == 1
+
+
+def test_the_time_limit_stops_a_burst_that_never_runs_out_of_jobs(start_worker):
+    endless.enqueue()
+    worker = start_worker("--burst", "--max-time", "3")
+
+    assert worker.wait() == 0
+    assert "no more jobs will be claimed, and running jobs have 25 s to finish" in worker.log
+    assert list(Job.objects.exclude(status="done").values_list("status", "attempts")) == [("pending", 0)]
+
+
+def run_schedules(**config):
+    with SchedulingWorker("run", {}, burst=True, schedules=True, **config) as worker:
+        while isinstance(worker.scheduler.run_once(), Unfinished):
+            pass
+        worker.shut_down()
+
+
+@pytest.mark.parametrize(
+    ("missed", "interval", "hours"),
+    [
+        *((missed, 3 * 3_600, [2, 1, 0]) for missed in ("skip", "once")),
+        ("all", 3 * 3_600, [5, 4, 3, 2, 1, 0]),
+        ("skip", 60, []),
+        ("skip", None, []),
+        ("once", None, [0]),
+    ],
+)
+def test_only_ticks_before_the_interval_are_missed(missed, interval, hours):
+    half_past = (timezone.now().minute + 30) % 60
+    make_schedule(expression=f"{half_past} * * * *", time_zone="UTC", missed=missed, overlap=True, tick_argument="at")
+    run_schedules()
+    last = make_tick("by hand")
+    make_tick("by hand", ago=300 * MINUTE)
+
+    run_schedules(interval=interval)
+    run_schedules(interval=interval)
+
+    assert [(last - datetime.fromisoformat(job.kwargs["at"])) / (60 * MINUTE) for job in jobs()] == hours
+    assert progress("by hand").next_at == last + 60 * MINUTE
+
+
+def test_ticks_without_overlap_are_skipped_if_the_first_job_does_not_finish():
+    make_schedule(every_seconds=3_600)
+    run_schedules()
+    make_tick("by hand", ago=180 * MINUTE)
+
+    run_schedules(interval=86_400)
+
+    assert (jobs().count(), progress("by hand").skipped_for) == (1, "overlap")
+
+
+class TestMonitoring:
+    @pytest.fixture(autouse=True)
+    def _last_run(self, clock):
+        with stepped_maintenance(burst=True, interval=3_600.0) as maintenance:
+            maintenance.run_burst()
+
+    def wait(self, seconds):
+        Worker.objects.update(seen_at=timezone.now() - timedelta(seconds=seconds))
+
+    def test_it_allows_for_the_interval(self, admin):
+        self.wait(3_700)
+        make_due_since(enqueue(), 3_700)
+        make_schedule()
+        run_schedules()
+        make_tick("by hand", ago=60 * MINUTE)
+
+        assert [each.text for each in find_problems()] == [
+            "No problems found. A worker is started every 60 min, and there is no backlog."
+        ]
+        assert all(check.ok for check in run_checks().values())
+        assert [worker.state(has_jobs=False) for worker in Worker.objects.expected().with_silence()] == ["between_runs"]
+        assert not Worker.objects.alive()
+        assert "No problems found" in admin.get("/admin/django_pgqueue/").text
+
+    def test_a_missed_run_is_a_missing_worker(self):
+        self.wait(3_901)
+
+        assert (kinds(), run_checks()["workers"].ok, Worker.objects.expected().count()) == (["no_worker"], False, 0)
+
+    def test_a_job_that_a_run_has_left_behind_is_late(self):
+        make_due_since(enqueue(), 3_901)
+
+        assert kinds() == ["late_queue"]
+
+
+@pytest.mark.parametrize(
+    ("flags", "message"),
+    [
+        (["--interval", "5m"], "--interval requires --burst"),
+        (["--burst", "--interval", "0"], "--interval"),
+        (["--burst", "--max-time", "soon"], "--max-time"),
+        (["--burst", "--schedules"], "advance_time"),
+    ],
+)
+def test_invalid_flags(flags, message):
+    with pytest.raises(CommandError, match=message):
+        call_command("runworker", *flags)
