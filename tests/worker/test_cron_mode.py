@@ -99,11 +99,11 @@ def run_schedules(**config):
 @pytest.mark.parametrize(
     ("missed", "interval", "hours"),
     [
-        *((missed, 3 * 3_600, [2, 1, 0]) for missed in ("skip", "once")),
+        *((missed, 3 * 3_600, [2, 1, 0]) for missed in ("skip", "latest")),
         ("all", 3 * 3_600, [5, 4, 3, 2, 1, 0]),
         ("skip", 60, []),
         ("skip", None, []),
-        ("once", None, [0]),
+        ("latest", None, [0]),
     ],
 )
 def test_only_ticks_before_the_interval_are_missed(missed, interval, hours):

@@ -152,9 +152,12 @@ WITH overdue AS (
 SELECT job_key FROM overdue
 """
 
+# The condition on ctid reads the table although sequential scans are off. While vacuum is held back, most rows are
+# dead, and skipping them in the index takes several times as long.
 DEPENDENCIES_SQL = """
-INSERT INTO django_pgqueue_lanecall (lane, due_at)
-SELECT 'dependencies', clock_timestamp() WHERE EXISTS (TABLE django_pgqueue_dependencycheck)
+WITH pending AS MATERIALIZED (SELECT created_at FROM django_pgqueue_dependencycheck WHERE ctid >= '(0,0)')
+INSERT INTO django_pgqueue_lanecall (lane, due_at, job_id)
+SELECT 'dependencies', clock_timestamp(), extract(epoch FROM min(created_at)) * 1000000 FROM pending HAVING count(*) > 0
 """
 
 REQUEST_CHECKS_SQL = f"""
