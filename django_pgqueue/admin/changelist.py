@@ -95,7 +95,8 @@ class Access(Enum):
 
 def count_in(parts: Iterable[models.QuerySet], statuses: Collection[str]) -> tuple[int, list[int]]:
     """Return the number of jobs in *parts*, and the IDs of those in *statuses*. Both stop at COUNTED_ROWS."""
-    total, ids = 0, []
+    total = 0
+    ids: list[int] = []
     for part in parts:
         # Once the total is capped, only check whether this part is empty.
         if found := slices.count(part, max(1, COUNTED_ROWS - total)):

@@ -71,6 +71,7 @@ class OutcomeForm(forms.ModelForm):
     def __init__(self, *args: Any, **options: Any) -> None:
         super().__init__(*args, **options)
         self.initial.setdefault("seen", self.instance.token)
+        self.initial["result"] = None  # never show a stored value unmasked
         if self.instance.status == EffectStatus.UNSTORED:  # only its result is missing
             self.fields["answer"].choices = [(HAPPENED, _("It happened"))]  # type: ignore[attr-defined]
             self.initial["answer"] = HAPPENED

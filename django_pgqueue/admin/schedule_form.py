@@ -130,7 +130,7 @@ class ScheduleForm(forms.ModelForm):
         self._shown = self.instance.masked_call
         for name in ("args", "kwargs"):  # compare them with the stored values, like the other fields
             self.fields[name].show_hidden_initial = False
-        self.initial |= {"args": self._shown.args, "kwargs": self._shown.kwargs}
+        self.initial.update(args=self._shown.args, kwargs=self._shown.kwargs)
         if self.instance.pk is None:
             self.initial.pop("priority", None)
 

@@ -11,7 +11,6 @@ from collections.abc import Callable
 from typing import Any, NamedTuple
 
 from django.contrib import admin, messages
-from django.contrib.admin.utils import label_for_field
 from django.core.exceptions import PermissionDenied
 from django.db import models
 from django.http import HttpRequest, HttpResponse, HttpResponseNotAllowed, HttpResponseRedirect
@@ -208,22 +207,20 @@ class ScheduleAdmin(ReadOnlyAdmin):
         return super().render_change_form(request, context, add, change, form_url, obj)
 
     def _summary(self, schedule: Any) -> dict[str, Any]:
+        def label(field: str) -> str:
+            return capfirst(schedule._meta.get_field(field).verbose_name)
+
         call, progress = schedule.masked_call, schedule.known_progress
         details = [
             Fact(gettext("Task"), schedule.task_path),
             Fact(gettext("Queue"), schedule.queue_name),
             Fact(gettext("Priority"), str(schedule.priority)),
-            *(
-                Fact(capfirst(label_for_field(name, Schedule, self)), value)
-                for name, value in [
-                    ("max_attempts", schedule.max_attempts),
-                    ("expression", schedule.expression),
-                    ("tick_argument", schedule.tick_argument),
-                    ("missed", schedule.get_missed_display()),
-                    ("overlap", capfirst(yesno(schedule.overlap))),
-                    ("source", self.source(schedule)),
-                ]
-            ),
+            Fact(label("max_attempts"), schedule.max_attempts),
+            Fact(label("expression"), schedule.expression),
+            Fact(label("tick_argument"), schedule.tick_argument),
+            Fact(label("missed"), schedule.get_missed_display()),
+            Fact(label("overlap"), yesno(schedule.overlap)),
+            Fact(capfirst(gettext("defined in")), self.source(schedule)),
         ]
         runs = [
             Fact(gettext("Last run"), self.last_run(schedule)),

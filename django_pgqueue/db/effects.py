@@ -91,7 +91,7 @@ SELECT count(*)
 """
 
 UNANSWERED_SQL = f"""
-SELECT key, jobs, id
+SELECT id, jobs
   FROM django_pgqueue_effect, LATERAL ({HELD_COUNT_SQL}) AS held(jobs)
  WHERE status <> 'happened' AND held_jobs <> '[]' AND jobs > 0
  ORDER BY id
@@ -298,9 +298,8 @@ def prune(connection: Connection, after: int, limit: int, older_than: float = KE
 class Unanswered(NamedTuple):
     """An effect that an operator must resolve, and the number of *jobs* that are held until then."""
 
-    key: str
-    jobs: int
     id: int
+    jobs: int
 
 
 def unanswered(connection: Connection) -> list[Unanswered]:

@@ -5,6 +5,7 @@ Queue latency comes from `scan`. Each statement reads a bounded number of rows, 
 """
 
 import json
+import re
 from collections.abc import Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
@@ -93,10 +94,10 @@ SELECT task_path, error_class, count(*), {is_truncated},
        (SELECT backend FROM django_pgqueue_job WHERE id = max(failure.job_id))
   FROM failure
  WHERE task_path IS NOT NULL
- GROUP BY task_path, error_class
+ GROUP BY task_path, error_class, substring(fingerprint FROM '-[0-9]{{3}}$')  -- an HTTP status
 HAVING max(ended_at) > clock_timestamp() - make_interval(secs => %(seconds)s::float8)
    AND bool_or(is_last AND (status = 'failed' OR attempt >= 3))
- ORDER BY count(*) DESC, task_path, error_class
+ ORDER BY count(*) DESC, task_path, error_class, min(fingerprint)
 """
 
 FAILING_SQL = _FAILING_SQL.format(
@@ -321,6 +322,11 @@ class FailingTask(NamedTuple):
     has_one_fingerprint: bool
     backend: str
 
+    @property
+    def http_status(self) -> str:
+        """The status that is part of the error's fingerprint, or ""."""
+        return "".join(re.findall(r"-(\d{3})$", self.fingerprint))
+
 
 def failing_tasks(connection: Connection, within: float) -> list[FailingTask]:
     """Return the tasks that fail repeatedly and have failed in the last *within* seconds."""
@@ -495,7 +501,9 @@ def refused_jobs(connection: Connection, seen_within: float) -> list[RefusedJob]
 
 
 CALLS_SQL = """
-SELECT task_path, args::text, kwargs::text, metadata::text FROM django_pgqueue_job WHERE id = ANY(%(ids)s::bigint[])
+SELECT task_path, args::text, kwargs::text, arg_types::text, metadata::text, initial_metadata::text, history::text
+  FROM django_pgqueue_job
+ WHERE id = ANY(%(ids)s::bigint[])
 """
 
 
@@ -505,7 +513,10 @@ class StoredCall(NamedTuple):
     task_path: str
     args_text: str
     kwargs_text: str
+    arg_types_text: str | None
     metadata_text: str | None
+    initial_metadata_text: str | None
+    history_text: str | None
 
 
 def stored_calls(connection: Connection, ids: Sequence[int]) -> list[StoredCall]:

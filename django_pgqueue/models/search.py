@@ -25,8 +25,7 @@ from django_pgqueue.core.states import Status
 from .calls import CALL_COLUMNS, PREVIEW_BYTES, UNREADABLE, Call, call_of, with_json_text
 from .jobs import JobAttempt
 from .slices import SearchResult, has_id, slices
-from .task_paths import _imported_task_paths as _imported_task_paths
-from .task_paths import task_paths as task_paths
+from .task_paths import task_paths
 
 ID_PREFIX = "#"
 KEY_PREFIX = "key:"

@@ -89,11 +89,12 @@ def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) 
     failing = health.failing_tasks(connection, RECENT_SECONDS)
     found += tasks.failing_tasks(failing)
     found += tasks.long_jobs(health.long_jobs(connection, HUNG_AFTER_SECONDS))
-    found += jobs.unanswered_effects(effects.unanswered(connection))
+    found += jobs.unanswered_effects(effects.unanswered(connection), alias)
     stuck = reports.stuck(connection, blocked_jobs.COUNTED_DEPENDENTS)
     backend_alias = next((backend.alias for backend in our_backends() if backend.uses_database(alias)), "default")
     found += blocked_jobs.stuck_dependents(stuck.ids, backend_alias)
-    found += map(jobs.failing_schedule, health.failing_schedules(connection, MAX_WAIT_SECONDS + interval_of(all_live)))
+    for schedule in health.failing_schedules(connection, MAX_WAIT_SECONDS + interval_of(all_live)):
+        found.append(jobs.failing_schedule(schedule, alias))
     if not any(task.dead_letters for task in failing):
         count, last_at = health.dead_letters(connection)
         if last_at is not None:

@@ -103,6 +103,7 @@ class JobFacts(NamedTuple):
 def _without_secrets(connection: Connection, facts: JobFacts) -> JobFacts:
     """Mask the jobs' secrets in group keys, and in database errors, which may quote the row."""
     ids = [*(job.id for job in facts.refused[:1]), *(group.waiting_id for group in facts.stalled[: SHOWN_NAMES + 1])]
+    ids += [facts.unknown.id] if facts.unknown else []
     calls = [call_of(SimpleNamespace(**row._asdict())) for row in health.stored_calls(connection, ids)]
 
     def scrub(text: str) -> str:
@@ -111,6 +112,7 @@ def _without_secrets(connection: Connection, facts: JobFacts) -> JobFacts:
         return text
 
     return facts._replace(
+        unknown=facts.unknown and facts.unknown._replace(reason=scrub(facts.unknown.reason)),
         refused=[job._replace(reason=scrub(job.reason)) for job in facts.refused],
         stalled=[group._replace(name=scrub(group.name)) for group in facts.stalled],
     )

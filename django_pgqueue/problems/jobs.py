@@ -5,14 +5,18 @@ from collections.abc import Iterator, Sequence
 from django.utils.translation import gettext, ngettext
 
 from django_pgqueue.core.formatting import format_count, format_duration
+from django_pgqueue.core.masking import MASK
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.effects import Unanswered
 from django_pgqueue.db.health import RefusedJob, ReportedWorker, Schedule
 from django_pgqueue.db.paused_queues import Pause
 from django_pgqueue.db.scan import QueueRange
+from django_pgqueue.models import schedules
+from django_pgqueue.models.effects import Effect, mask_effects
 
 from .facts import HUNG_AFTER_SECONDS, JobFacts
 from .problem import (
+    SHOWN_NAMES,
     Link,
     Problem,
     Severity,
@@ -100,7 +104,7 @@ def late_queues(
                 gettext("Add workers, or check what the current ones are running: %(command)s"),
                 manage_command("pgqueue list", status="running", backend=scope.backend),
             )
-            yield Problem("late_queue", Severity.ERROR, text, remedy, jobs_page(status="running"))
+            yield Problem("late_queue", Severity.ERROR, text, remedy, jobs_page(status="due", queue=name))
 
 
 def outage(pause: Pause) -> Problem:
@@ -129,27 +133,30 @@ def paused_queue(pause: Pause, backend: str) -> Problem:
     return Problem("paused_queue", Severity.INFO, text, remedy, Link("django_pgqueue_pause_changelist", {}))
 
 
-def unanswered_effects(effects: Sequence[Unanswered]) -> Iterator[Problem]:
+def unanswered_effects(effects: Sequence[Unanswered], using: str) -> Iterator[Problem]:
     """Yield a problem if jobs are held until an operator records the outcome of *effects*."""
     if not effects:
         return
     count = sum(effect.jobs for effect in effects)
+    shown = Effect.objects.using(using).filter(pk__in=[effect.id for effect in effects[:SHOWN_NAMES]])
+    keys = {effect.pk: effect.masked.key for effect in mask_effects(shown)}
     text = ngettext(
         "%(count)s job is held until the outcome of this effect is recorded: %(effects)s.",
         "%(count)s jobs are held until the outcomes of these effects are recorded: %(effects)s.",
         count,
-    ) % {"count": format_count(count), "effects": names([effect.key for effect in effects])}
+    ) % {"count": format_count(count), "effects": names([keys.get(effect.id, MASK) for effect in effects])}
     remedy = gettext("Check the external system, then record the outcome in the admin.")
-    query = {"q": effects[0].key} if len(effects) == 1 else {}
-    yield Problem("unanswered_effect", Severity.WARNING, text, remedy, Link("django_pgqueue_effect_changelist", query))
+    page = Link("django_pgqueue_effect_changelist", {"holding": "1"})
+    yield Problem("unanswered_effect", Severity.WARNING, text, remedy, page)
 
 
-def failing_schedule(schedule: Schedule) -> Problem:
+def failing_schedule(schedule: Schedule, using: str) -> Problem:
     page = Link("django_pgqueue_schedule_changelist", {})
     if schedule.problem:
+        row = schedules.Schedule.objects.using(using).filter(pk=schedule.id).first()
         text = gettext("Schedule %(schedule)s cannot run: %(problem)s") % {
             "schedule": quoted(schedule.name),
-            "problem": schedule.problem,
+            "problem": row.masked_call.scrub(schedule.problem) if row else MASK,
         }
         return Problem("failing_schedule", Severity.ERROR, text, gettext("Fix or disable the schedule."), page)
     text = gettext("Schedule %(schedule)s is overdue by %(time)s.") % {

@@ -12,11 +12,11 @@ from django_pgqueue.core.task_options import options_of
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db.health import COUNT_LIMIT, FailingTask, JobOfUnknownTask, LongJob
 
-from .problem import Link, Problem, Severity, format_timestamp, jobs_page, quoted, to_local_time, with_command
+from .problem import Problem, Severity, format_timestamp, jobs_page, quoted, to_local_time, with_command
 
 
 def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
-    """Yield a problem for each failing task and exception class."""
+    """Yield a problem for each failing task, exception class and HTTP status."""
     for task in tasks:
         text = ngettext(
             "%(task)s has failed %(count)s time, at %(since)s: %(error)s.",
@@ -26,23 +26,19 @@ def failing_tasks(tasks: Sequence[FailingTask]) -> Iterator[Problem]:
             "task": registry.name_of(task.task_path),
             "count": format_count(AtLeast(task.failures) if task.is_truncated else task.failures),
             "since": _format_time(task.since),
-            "error": registry.name_of(task.error_class),
+            "error": registry.name_of(task.error_class) + (task.http_status and f" ({task.http_status})"),
         }
         if task.dead_letters:
+            cause = {"fingerprint": task.fingerprint} if task.has_one_fingerprint else {"error": task.error_class}
+            filters = {"status": "failed", "task": task.task_path, **cause}  # the command changes what the link lists
             remedy: str = with_command(
                 gettext("Read the traceback, fix the cause, and requeue the jobs: %(command)s"),
-                manage_command("pgqueue requeue", status="failed", task=task.task_path, backend=task.backend),
+                manage_command("pgqueue requeue", backend=task.backend, **filters),
             )
         else:
+            filters = {"status": "retrying", "task": task.task_path}
             remedy = gettext("The jobs will be retried automatically. Read the traceback and fix the cause.")
-        yield Problem("failing_task", Severity.ERROR, text, remedy, _page(task))
-
-
-def _page(task: FailingTask) -> Link:
-    if not task.dead_letters:
-        return jobs_page(status="pending", task=task.task_path)
-    cause = {"fingerprint": task.fingerprint} if task.has_one_fingerprint else {"error": task.error_class}
-    return jobs_page(status="failed", task=task.task_path, **cause)
+        yield Problem("failing_task", Severity.ERROR, text, remedy, jobs_page(**filters))
 
 
 def _format_time(timestamp: datetime) -> str:

@@ -78,6 +78,15 @@ def test_substatuses_tell_waiting_and_cancelled_jobs_apart(admin):
         assert f'<a href="?status={job.status}" aria-current="page">' in text_of(response)
 
 
+def test_blocked_jobs_can_be_scheduled_or_retrying(admin, pgqueue):
+    later = timezone.now() + timedelta(hours=1)
+    for attempts, name in enumerate(("scheduled", "retrying")):
+        job = make_job("blocked", lane="limit:a", lane_limit=1, available_at=later, attempts=attempts)
+
+        assert shown_ids(admin.get(LIST, {"status": name})) == [job.pk]
+        assert pgqueue("list", "--status", name).split()[:2] == [str(job.pk), name]
+
+
 def test_task_filter_survives_a_bulk_enqueue_and_a_restart(admin, monkeypatch):
     monkeypatch.setattr(slices, "SLICE_ROWS", 3)
     monkeypatch.setattr(filters, "_stored_tasks", defaultdict(filters.StoredTasks))

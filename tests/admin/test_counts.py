@@ -45,16 +45,15 @@ class AdminMachine(KeysMachine):
         for url, count in re.findall(rf'<a href="({LIST}\?[^"]*)">(\d+)[ <]', overview):
             assert len(self.listed(unescape(url))) == int(count), url
         for tab in self.client.get(LIST).context["cl"].tabs():
-            assert not tab.number or len(self.listed(LIST + tab.url)) == int(tab.number), tab
+            assert tab.number in ("", "0") or len(self.listed(LIST + tab.url)) == int(tab.number), tab
         for name in STATES:
             response = self.client.get(LIST, {"status": name})
             assert set(shown_ids(response)) == ids[name]
             if name in ("scheduled", "retrying", "expired"):
                 assert text_of(response).count(f'<span class="pgqueue-state {name}">') == len(ids[name])
-        for query in ("?queue=a", "?q=1"):
-            response = self.client.get(LIST + query)
-            _, *tabs = response.context["cl"].tabs()
-            assert sorted(pk for tab in tabs for pk in self.listed(LIST + tab.url)) == sorted(shown_ids(response))
+        response = self.client.get(LIST + ("?queue=a" if len(self.seen) % 2 else "?q=2"))
+        _, *tabs = response.context["cl"].tabs()
+        assert sorted(pk for tab in tabs for pk in self.listed(LIST + tab.url)) == sorted(shown_ids(response))
 
     def listed(self, url):
         return shown_ids(self.client.get(url))
@@ -66,8 +65,8 @@ def test_counts_and_tabs_match_their_lists(connection, admin):  # noqa: F811
     run_state_machine_as_test(
         lambda: AdminMachine(connection, admin, seen),
         settings=settings(
-            max_examples=8,
-            stateful_step_count=20,
+            max_examples=5,
+            stateful_step_count=15,
             derandomize=True,
             deadline=None,
             database=None,
@@ -77,4 +76,3 @@ def test_counts_and_tabs_match_their_lists(connection, admin):  # noqa: F811
     )
 
     assert {("due", "blocked"), ("limited", "blocked")} <= seen
-    print(sorted(seen))

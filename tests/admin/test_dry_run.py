@@ -1,12 +1,15 @@
 """A dry run and a confirmation page promise what the action then does."""
 
 import json
+import shlex
 from datetime import timedelta
 
 import pytest
+from django.core.management import call_command
 from django.utils import timezone
 
 from django_pgqueue.models import Job
+from django_pgqueue.problems import find_problems
 from tests.support.admin_pages import make_attempt, make_job, messages_of, run_action
 
 pytestmark = [pytest.mark.django_db, pytest.mark.usefixtures("in_english")]
@@ -66,3 +69,15 @@ def test_dead_letters_are_selected_by_their_last_error(pgqueue, words):
 
     assert pgqueue("discard", *words.split()) == "1 discarded\n"
     assert not Job.objects.filter(pk=chosen.pk).exists()
+
+
+def test_suggested_command_requeues_only_its_cause():
+    Job.objects.all().delete()
+    jobs = {status: make_job("failed", attempts=1) for status in (401, 503)}
+    for status, job in jobs.items():
+        make_attempt(job, error_class="requests.HTTPError", fingerprint=f"a-{status}", ended_at=timezone.now())
+    [problem] = [each for each in find_problems() if "HTTPError (503)" in each.text]
+
+    call_command(*shlex.split(problem.remedy.command)[1:])
+
+    assert list(Job.objects.filter(status="pending")) == [jobs[503]]

@@ -204,7 +204,9 @@ def test_viewer_sees_no_action_buttons(visit):
         page.goto(address)
         expect(page.locator("#content h1")).to_be_visible()
         assert (
-            page.locator("#content button, #content .pgqueue-button, #content select[name$=action]").all_inner_texts()
+            page.locator(
+                "#content :is(button, .pgqueue-button, select[name$=action]):not(.pgqueue-refresh *)"
+            ).all_inner_texts()
             == []
         )
         assert page.locator('#content input[type="submit"]:not([value="Search"])').count() == 0

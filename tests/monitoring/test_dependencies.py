@@ -33,7 +33,7 @@ def test_a_long_wait_for_dependencies_is_counted_but_raises_no_alarm(admin):
     [email] = [queue for queue in Job.objects.stats().queues if queue.queue_name == "email"]
 
     assert (email.due, email.oldest_seconds, email.blocked, email.waiting_for_dependencies) == (0, None, 0, 2)
-    assert "Blocked 2 2 by dependencies" in numbers_of(text_of(admin.get(OVERVIEW)))
+    assert "Limited 0 2 waiting for dependencies" in numbers_of(text_of(admin.get(OVERVIEW)))
     assert doctor.examine("default") == []
     assert run_checks()["jobs"] == ("jobs", True, "No jobs are ready to run. 2 jobs are waiting for dependencies.")
 

@@ -271,7 +271,7 @@ def test_unresolved_effect_is_reported():
     job.cancel()
 
     assert problem.text == "1 job is held until the outcome of this effect is recorded: 'charge:order-102'."
-    assert problem.link == ("django_pgqueue_effect_changelist", {"q": "charge:order-102"})
+    assert problem.link == ("django_pgqueue_effect_changelist", {"holding": "1"})
     assert not problems("unanswered_effect")
 
 

@@ -94,9 +94,10 @@ def _list(command: Invocation, effects: list[Any]) -> None:
             ]
         )
     elif effects:
+        mask_effects(effects, PREVIEW_BYTES)
         rows = (
             map(str, (each.pk, _state(each), each.job_id or "", each.held_count, each, each.masked.error))
-            for each in mask_effects(effects, PREVIEW_BYTES)
+            for each in effects
         )
         titles = ("id", "state", "job", "held", "key", "error")
         command.print(table(titles, map(list, rows), ("state", "key", "error")), multiline=True)
