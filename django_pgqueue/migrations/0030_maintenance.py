@@ -30,7 +30,7 @@ class Migration(QueueMigration):
             ],
         ),
         WithShortLock(
-            ["job", "worker", "figures"],
+            ["job", "worker", "figures", "cancelled"],
             migrations.AddField(
                 model_name="worker",
                 name="failing_routines",

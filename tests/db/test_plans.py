@@ -12,7 +12,7 @@ import re
 import psycopg
 import pytest
 
-from django_pgqueue.db import actions, effects, health, leases, pruning
+from django_pgqueue.db import actions, effects, expiry, health, leases, pruning
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db import finalize as finalizing
@@ -43,12 +43,14 @@ CREATE UNLOGGED TABLE plans.django_pgqueue_jobattempt (
     LIKE django_pgqueue_jobattempt INCLUDING ALL EXCLUDING INDEXES
 ) WITH (autovacuum_enabled = off);
 CREATE UNLOGGED TABLE plans.django_pgqueue_effect (LIKE django_pgqueue_effect INCLUDING ALL);
+CREATE UNLOGGED TABLE plans.django_pgqueue_jobdependency (LIKE django_pgqueue_jobdependency INCLUDING ALL);
 CREATE UNLOGGED TABLE plans.django_pgqueue_lanecall (LIKE django_pgqueue_lanecall INCLUDING ALL);
 CREATE UNLOGGED TABLE plans.django_pgqueue_lanefloor (LIKE django_pgqueue_lanefloor INCLUDING ALL);
 CREATE UNLOGGED TABLE plans.django_pgqueue_laneoffer (LIKE django_pgqueue_laneoffer INCLUDING ALL);
 CREATE UNLOGGED TABLE plans.django_pgqueue_deferredcall (LIKE django_pgqueue_deferredcall INCLUDING ALL);
 CREATE FUNCTION plans.pgqueue_job_ids(int) RETURNS SETOF bigint LANGUAGE sql AS 'SELECT 1';
-CREATE FUNCTION plans.pgqueue_needed_jobs(bigint[]) RETURNS bigint[] LANGUAGE sql AS 'SELECT ARRAY[0::bigint]';
+CREATE FUNCTION plans.pgqueue_jobs_with_dependents(bigint[], text[]) RETURNS bigint[] LANGUAGE sql
+    AS 'SELECT ARRAY[0::bigint]';
 """
 
 INDEXES_SQL = """
@@ -548,7 +550,7 @@ def test_a_renewal_finds_its_rows_by_the_primary_key(table, count):
 @pytest.mark.parametrize("lookback", [None, 60.0, 1e9])
 def test_expired_leases_are_read_off_the_index_of_running_jobs(table, lookback):
     """Oldest first, stopping at the current time or the limit."""
-    parameters = {"limit": 500, "grace": 0.0, "lookback": lookback, "excluded_ids": [1, 2]}
+    parameters = {"limit": 500, "grace": 0.0, "lookback": lookback, "excluded_ids": [1, 2], "older_than": 0.0}
     check(table, leases.EXPIRED_SQL, parameters, job=[RUNNING], buffers=40 + 3 * 500)
     for plan in table.plans(leases.EXPIRED_SQL, parameters):
         [scan] = [node for node in plan.nodes if node.get("Index Name") == RUNNING]
@@ -608,7 +610,16 @@ def test_pruning_walks_the_primary_key(table, limit):
     others = {"foreign_backends": ["reports"], "kept": [1], "related": pruning.MAX_RELATED_ROWS}
     for after in (0, 5_000):
         parameters = {"after": after, "older_than": 3600.0, "limit": limit, **others}
-        check(table, pruning.PRUNE_SQL, parameters, job=[PRIMARY_KEY], attempts=[ATTEMPTS], buffers=40 + 16 * limit)
+        # The related rows of each job are counted in a nested loop.
+        check(
+            table,
+            pruning.PRUNE_SQL,
+            parameters,
+            job=[PRIMARY_KEY],
+            attempts=[ATTEMPTS],
+            buffers=40 + 22 * limit,
+            join=True,
+        )
     for status in ("done", "failed"):
         parameters = {
             "ids": table.ids(status, limit),
@@ -639,3 +650,10 @@ def test_held_and_cancelled_jobs_are_listed_by_index(table, status):
     newest = f"SELECT id FROM django_pgqueue_job WHERE status = '{status}' ORDER BY id DESC LIMIT 10000"
     # Actions that other tests rolled back have left dead entries in this index.
     check(table, newest, {}, job=["pgqueue_job_aside"], buffers=20_000)
+
+
+def test_overdue_maintenance_is_found_by_index(table):
+    parameters = {"older_than": 3600.0, "limit": 1_000, "foreign_backends": [], "excluded_ids": []}
+    check(table, pruning.OVERDUE_SQL, parameters, job=[PRIMARY_KEY], buffers=1_000, join=True)
+    check(table, leases.OVERDUE_SQL, parameters, job=[RUNNING], buffers=20)
+    check(table, expiry.LOCK_DUE_SQL, parameters, job=["pgqueue_job_expiring"], buffers=20, join=True)
