@@ -28,7 +28,7 @@ from .backend import PgQueueBackend
 from .compat import Task
 from .core.context import Context
 from .core.job_result import JobResult
-from .db import running
+from .db import base, running
 from .db.base import ERRORS, fetch, is_read_only, run_unwrapped, sqlstate_of
 from .db.enqueue import Inserted, NewJob
 from .db.reconnect import LONGEST_PAUSE_SECONDS, Outage
@@ -78,7 +78,7 @@ def mark_started(
         alias, job = current._database, current.job
         sql, values = running.start_statement(job.claim, metadata, is_last, unless)
         connection = connections[alias]
-        if connection.get_autocommit() and not (connection.in_atomic_block or is_in_test(connection)):
+        if connection.get_autocommit() and not base.is_in_transaction(connection):
             rows = run_unwrapped(connection, running.ALONE_SQL + sql, parameters | values)[-1]
         else:
             with committing(alias) as connection:
@@ -114,28 +114,23 @@ def enqueue(task: Task, args: Sequence[Any], kwargs: Mapping[str, Any], *, at_on
     """
     Enqueue *task*, which has a job key, as a client of a message broker would expect.
 
-    With *at_once*, commit even if the caller has a transaction open. Outside a transaction, replace a connection that
-    the server has closed, and in a worker wait out an outage. Middleware sees the caller's own connection.
+    With *at_once*, commit even if the caller has a transaction open. In a worker, a job that isn't part of the caller's
+    transaction waits out an outage. Middleware sees the caller's own connection.
     """
     backend: Any = task.get_backend()
-    connection = connections[backend.database]
-    is_open, is_in_job = is_in_transaction(backend.database), borrower.get() is not None
-    if is_in_test(connection) or (is_open and not at_once):
-        return backend.enqueue(task, args, kwargs)
-    if not (is_open or is_in_job):
-        _close_if_broken(connection)
-        return backend.enqueue(task, args, kwargs)
-    committing_backend = copy(backend)
-    committing_backend._insert = partial(_insert_once, backend)
-    with borrowing_connections():
-        return committing_backend.enqueue(task, args, kwargs)
+    commits = at_once if is_in_transaction(backend.database) else borrower.get() is not None
+    if commits and not is_in_test(connections[backend.database]):
+        original, backend = backend, copy(backend)
+        backend._insert = partial(_insert_once, original)
+    return backend.enqueue(task, args, kwargs)
 
 
 def call_synchronously(function: Callable[[], T], backend: PgQueueBackend) -> T:
     """
     Return ``function()``, which uses the database. Async code can call this too, and blocks its event loop meanwhile.
 
-    If middleware or a test may have left state in the thread that ``sync_to_async()`` would use, it runs there.
+    If middleware or a test may have left state in the thread that ``sync_to_async()`` would use, it runs there. In a
+    worker it leaves no connection open. Elsewhere it first replaces a connection that the server has closed.
     """
     try:
         asyncio.get_running_loop()
@@ -143,12 +138,17 @@ def call_synchronously(function: Callable[[], T], backend: PgQueueBackend) -> T:
         pass
     else:
         return _call_from_event_loop(function, needs_state=bool(backend.settings.middleware) or _is_running_tests())
-    return function()
+    if borrower.get() is None:
+        _close_if_broken(connections[backend.database])
+        return function()
+    with borrowing_connections():
+        return function()
 
 
 def _insert_once(backend: PgQueueBackend, task: Task, job: NewJob) -> Inserted:
     """Insert *job* in a transaction of its own. After a COMMIT without a response, find out whether it exists."""
-    alias, tried = backend.database, []
+    alias = backend.database
+    tried: list[Inserted] = []
 
     def insert(is_repeated: bool) -> Inserted:
         with committing(alias, reconnect=is_repeated) as connection, _as_alias(alias, connection):
@@ -210,7 +210,12 @@ def _check_claim() -> None:
 
 def _close_if_broken(wrapper: Any) -> None:
     """Close *wrapper* if its session has ended. This needs no query unless the server has sent something unasked."""
-    if wrapper.vendor != "postgresql" or wrapper.connection is None or wrapper.in_atomic_block:
+    if (
+        wrapper.vendor != "postgresql"
+        or wrapper.connection is None
+        or wrapper.in_atomic_block
+        or not wrapper.autocommit
+    ):
         return
     if not wrapper.connection.closed:
         poll = select.poll()

@@ -1,5 +1,7 @@
 """Install the Celery apps for one test module at a time, and leave nothing behind that other tests could notice."""
 
+import logging
+
 import pytest
 from django.apps import apps
 from django.contrib import admin
@@ -19,7 +21,7 @@ def _celery_apps(django_db_setup, django_db_blocker):
         modify_settings(INSTALLED_APPS={"append": CELERY_APPS}),
         override_settings(PGQUEUE_CELERY_APP="tests.contrib.project.app.app"),
     ):
-        from django_pgqueue.contrib.celery import conf, lifecycle
+        from django_pgqueue.contrib.celery import conf, lifecycle, reporting
 
         conf.loaded_app()
         models = [model for model in apps.get_models() if model._meta.app_config.name in CELERY_APPS]
@@ -31,6 +33,9 @@ def _celery_apps(django_db_setup, django_db_blocker):
         with django_db_blocker.unblock(), connection.schema_editor() as editor:
             for model in models:
                 editor.delete_model(model)
+        for name in ("django_pgqueue", *reporting.FRAMEWORK_LOGGERS):
+            logger = logging.getLogger(name)
+            logger.filters = [each for each in logger.filters if each.__module__ != reporting.__name__]
         task_finished.disconnect(lifecycle.report_unrecorded_failure)
         worker_process_started.disconnect(lifecycle.start_process)
 

@@ -104,7 +104,7 @@ def end_during_outage(proxy, folder, endings, **options):
 
 @slow
 def test_what_follows_a_task_is_stored_once_despite_an_outage(start_celery_worker, proxy, tmp_path):
-    start_celery_worker("--concurrency", "3", DATABASE_URL=proxy.url, TEST_TENANT="1")
+    worker = start_celery_worker("--concurrency", "3", DATABASE_URL=proxy.url, TEST_TENANT="1")
 
     results = end_during_outage(proxy, tmp_path / "outage", ["success", "retry", "failure"])
     lost = proxy.drop_commit_reply("INSERT INTO django_pgqueue_job ")
@@ -117,6 +117,9 @@ def test_what_follows_a_task_is_stored_once_despite_an_outage(start_celery_worke
     ]
     assert Job.objects.filter(task_path__endswith=".touch").count() == 3
     assert (lost.happened, marks(), Job.objects.filter(task_path__endswith=".note").count()) == (True, ["next"], 1)
+    assert [line for line in worker.log.splitlines() if "ERROR" in line and "ValueError" in line] == [
+        worker.wait_for_log(r".*raised unexpected: ValueError.*")[0]
+    ]
     assert tenant.result == "blue"  # the session of the middleware is not released
 
 

@@ -15,7 +15,7 @@ from django_pgqueue.compat import task_finished
 from django_pgqueue.exceptions import ClaimExpired, Interrupted, TaskTimeout, WorkerCrashed
 from django_pgqueue.signals import worker_process_started
 
-from . import jobs
+from . import jobs, reporting
 from .adapter import PREFIX
 from .conf import STARTUP_SIGNALS, get_options, is_broker, loaded_app
 
@@ -49,6 +49,7 @@ def start_process(*, backend: str, concurrency: int, **kwargs: Any) -> None:
         )
     _state._set_task_join_will_block(True)  # result.get() in a task could wait for its own slot
     _send_startup_signals(app, concurrency)
+    reporting.show_celerys_log()
     app.loader.init_worker_process()
     _create_bootsteps(app)
     signals.worker_process_init.send(sender=jobs.node_name())

@@ -44,16 +44,32 @@ def connect() -> None:
 
 def mark_as_logged(error: BaseException) -> None:
     """Record that Celery's tracer has logged *error*."""
-    vars(error)[_IS_LOGGED] = trace.logger.isEnabledFor(logging.ERROR)
+    vars(error)[_IS_LOGGED] = True
+
+
+def show_celerys_log() -> None:
+    """Write it to standard error, like any log without a handler. Celery's null handlers would discard it."""
+    base = logging.getLogger("celery")
+    if logging.lastResort is not None and not _is_written(base):
+        base.addHandler(logging.lastResort)
+
+
+def _is_written(start: logging.Logger) -> bool:
+    """Whether an error of the logger *start* reaches a handler."""
+    each = start if start.isEnabledFor(logging.ERROR) else None
+    while each is not None:
+        if any(not isinstance(handler, logging.NullHandler) for handler in each.handlers):
+            return True
+        each = each.parent if each.propagate else None
+    return False
 
 
 def _lower_our_record(record: logging.LogRecord) -> bool:
-    error = record.exc_info and record.exc_info[1]
-    is_logged = isinstance(error, BaseException) and (
-        vars(error).get(_IS_LOGGED) or isinstance(error, TaskTimeout)
-    )  # `lifecycle` logs those
-    if is_logged and str(getattr(record, "task_path", "")).startswith(PREFIX):
-        _lower(record)
+    if record.exc_info and str(getattr(record, "task_path", "")).startswith(PREFIX):
+        error = record.exc_info[1]
+        is_timeout = isinstance(error, TaskTimeout)  # Celery logs it when `lifecycle` reports it
+        if (is_timeout or getattr(error, _IS_LOGGED, False)) and _is_written(trace.logger):
+            _lower(record)
     return True
 
 

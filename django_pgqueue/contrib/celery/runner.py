@@ -17,7 +17,7 @@ import logging
 import os
 import time
 from collections.abc import Callable
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, datetime
 from functools import cache, partial
 from typing import Any, NoReturn
 
@@ -152,8 +152,9 @@ class Attempt:
         """Acknowledge the message, unless it has expired or is revoked."""
         if request.expires and not _seconds_until(request.expires):
             request._announce_revoked("expired", False, None, True)
-            # A requeue runs the job without a deadline. The database's clock may be behind this host's.
-            self._store(message.with_headers(expires=None), expires_at=self._expiry(request))
+            # The database's clock may be behind this host's. A requeue runs the job without a deadline.
+            claimed_at = (self.context.task_result.last_attempted_at or request.expires).astimezone(UTC)
+            self._store(message.with_headers(expires=None), expires_at=min(request.expires, claimed_at))
             raise Expire
         started = {jobs.STARTED: self.context.attempt, jobs.OWNER: self.job_id}
         acknowledge = partial(sources.mark_started, self.context, started, is_last=not self.task.acks_late)
@@ -163,9 +164,6 @@ class Attempt:
             request._announce_revoked("revoked", False, None, False)
             raise Cancel("The Celery task was revoked.")
         acknowledge()
-
-    def _expiry(self, request: Request) -> datetime:
-        return min(request.expires, self.context.task_result.last_attempted_at - timedelta(milliseconds=1))
 
     # ---- the task
 
