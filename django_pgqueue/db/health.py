@@ -181,8 +181,7 @@ SELECT id, queue_name, task_path, last_error, is_unknown
      LIMIT 10000
   ) AS postponed
  WHERE is_unknown OR is_at_limit
- ORDER BY is_unknown IS NOT TRUE, id
- LIMIT 1
+ LIMIT 12  -- at most 11 rows are only at a limit
 """
 
 # Rows that workers could not write. A changed xmin means that the row has been written since, so it is ignored.
@@ -415,9 +414,9 @@ def job_of_unknown_task(
     Jobs enqueued in the last *older_than* seconds are ignored, because a deployment may still be in progress.
     """
     parameters = {**_range_arrays(ranges), "older_than": older_than}
-    for *columns, is_unknown in fetch(connection, UNKNOWN_TASK_SQL, parameters):
-        return (JobOfUnknownTask(*columns), False) if is_unknown else (None, True)
-    return None, False
+    rows = fetch(connection, UNKNOWN_TASK_SQL, parameters)
+    job = next((JobOfUnknownTask(*columns) for *columns, is_unknown in rows if is_unknown), None)
+    return job, job is None and bool(rows)
 
 
 class JobWithFeature(NamedTuple):

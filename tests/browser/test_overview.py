@@ -189,7 +189,7 @@ def test_slowest_and_most_failing_task_are_found_from_the_job_list(visit, screen
     screenshot(page, "tasks", 720)
     page.get_by_role("link", name="Failure rate").click()
     expect(first_row).to_contain_text("sync_stock")
-    first_row.get_by_role("link", name="Dead letters").click()
+    page.get_by_role("row", name="send_receipt").get_by_role("link", name="Dead letters").click()
 
     expect(page.locator("#result_list tbody tr")).to_have_count(12)
 

@@ -121,7 +121,7 @@ def test_failure_is_retried_as_usual_and_opens_a_post_mortem(pgqueue, monkeypatc
     printed = pgqueue("run", job_id, "--pdb", code=1)
 
     assert "(Pdb) 42\n" in printed
-    assert f"Job {job_id} did not succeed. It is pending, due " in printed
+    assert f"Job {job_id} did not succeed. It is retrying, due " in printed
     assert "ValueError: 21" in pgqueue.errors
     assert row(job_id, "status", "attempts", "last_error") == ("pending", 1, "ValueError: 21")
     assert pgqueue("show", job_id).endswith(" WARNING shop: Counting\n")
@@ -145,6 +145,17 @@ def test_dead_letter_that_fails_again_is_not_retried(pgqueue):
 
     assert "ValueError: ******** and ******** were refused" in pgqueue.errors
     assert job.failed_attempts.count() == 1
+
+
+def test_log_on_the_terminal_has_no_secrets(pgqueue, monkeypatch):
+    task = act.using(metadata={"token": "hunter2"})
+    job_id = job_that(lambda: logging.getLogger("shop").warning("Sending %s", "hunter2"), task)
+    handler = logging.StreamHandler(sys.stderr)
+    monkeypatch.setattr(logging.getLogger(), "handlers", [handler])
+
+    pgqueue("run", job_id)
+
+    assert "Sending ********" in pgqueue.errors and handler.formatter is None
 
 
 def test_expired_job_does_not_start(pgqueue):

@@ -57,7 +57,9 @@ def fill():
     _jobs(23, "pending", paths[0])
     failed_at = now - timedelta(minutes=OUTAGE_MINUTES.start)
     for job in _jobs(12, "failed", paths[1], attempts=1, finished_at=failed_at):
-        make_attempt(job, error_class="builtins.ConnectionRefusedError", ended_at=failed_at)
+        make_attempt(
+            job, error_class="builtins.ConnectionRefusedError", fingerprint="9c41e07b5d2a86f3", ended_at=failed_at
+        )
 
 
 def _jobs(count, status, task_path, **columns):

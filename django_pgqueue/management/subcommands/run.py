@@ -3,7 +3,8 @@
 import logging
 import pdb
 import sys
-from contextlib import nullcontext, redirect_stdout
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, redirect_stdout
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -67,9 +68,35 @@ def _run_like_a_worker(command: Invocation, job: Job) -> Report:
     registry.import_task_modules()  # they may connect receivers
     worker_process_started.send(None, backend=backend.alias, concurrency=1)
     try:
-        return ForegroundRun(backend.database, backend.settings, job.pk).run(command.operator, _refusal)
+        with _masked_log(call_of(job)):
+            return ForegroundRun(backend.database, backend.settings, job.pk).run(command.operator, _refusal)
     except (JobBusy, JobKeyHeld, Job.DoesNotExist) as error:
         raise CommandError(str(error)) from error
+
+
+@contextmanager
+def _masked_log(call: Call) -> Iterator[None]:
+    """Remove the secrets of *call* from the log records that reach the terminal."""
+    loggers = map(logging.getLogger, ("", "django", "django_pgqueue"))
+    handlers = [logging.lastResort, *(handler for logger in loggers for handler in logger.handlers)]
+    streams = (sys.stdout, sys.stderr)
+    formatters = {each: each.formatter for each in handlers if each and getattr(each, "stream", None) in streams}
+    for handler, formatter in formatters.items():
+        handler.setFormatter(_MaskingFormatter(formatter or logging.Formatter(), call))
+    try:
+        yield
+    finally:
+        for handler, formatter in formatters.items():
+            handler.setFormatter(formatter)
+
+
+class _MaskingFormatter(logging.Formatter):
+    def __init__(self, formatter: logging.Formatter, call: Call) -> None:
+        super().__init__()
+        self._formatter, self._call = formatter, call
+
+    def format(self, record: logging.LogRecord) -> str:
+        return self._call.scrub(self._formatter.format(record))
 
 
 def _refusal(job: Job) -> CommandError:
