@@ -40,6 +40,7 @@ KINDS = {
         Kind("overdue_in_the_loop", 1.5),
         Kind("atomic", 12, is_once=True),
         Kind("atomic_flaky", 4, is_once=True),  # Fails after its effect on the first attempt.
+        Kind("atomic_cancelled", 2, final_status="cancelled", is_once=True),  # Its effect is rolled back.
         Kind("atomic_slow", 3, is_once=True),
         Kind("atomic_parent", 4, is_once=True, has_child=True),
         Kind("in_order", 4),

@@ -112,6 +112,12 @@ def atomic_flaky(context, token):
         raise ExpectedError(token)
 
 
+@task(takes_context=True, atomic=True, max_running=2, cancel_on=ExpectedError)
+def atomic_cancelled(context, token):
+    effects.record_in_transaction(context, token)
+    raise ExpectedError(token)
+
+
 @task(takes_context=True, atomic=True)
 def atomic_slow(context, token):
     effects.record_in_transaction(context, token)

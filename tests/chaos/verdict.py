@@ -67,6 +67,7 @@ class Verdict:
             "rolled_back": len(rolled_back),
             "done": statuses["done"],
             "failed": statuses["failed"],
+            "cancelled": statuses["cancelled"],
             "dependents": server.fetch(DEPENDENTS_SQL)[0][0],
             "effects": self._effects.total(),
             "doubled": len(doubled),
