@@ -284,7 +284,7 @@ class ReportedWorker(NamedTuple):
 def reported_workers(connection: Connection) -> list[ReportedWorker]:
     """Return the workers of all backends that have a row, slowest control loop first."""
     return [
-        ReportedWorker(name, host, backend, _decoded(serves), *others, _decoded(failing), interval, has_stopped)
+        ReportedWorker._make([name, host, backend, _decoded(serves), *others, _decoded(failing), interval, has_stopped])
         for name, host, backend, serves, *others, failing, interval, has_stopped in fetch(connection, WORKERS_SQL, {})
     ]
 
