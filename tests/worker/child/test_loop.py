@@ -221,6 +221,16 @@ def test_child_wakes_up_for_a_retry(make_driver):
     assert driver.run_once() <= 5.0
 
 
+def test_a_claim_reads_a_limited_number_of_earlier_attempts(make_driver, monkeypatch):
+    driver, limits = make_driver(), set()
+    monkeypatch.setattr(claiming, "earlier_attempts", lambda connection, jobs, limit: limits.add(limit) or {})
+    job_id = enqueue()
+
+    driver.run_until(lambda: driver.ids_in_flight == {job_id})
+
+    assert limits == {claiming.RECENT_ATTEMPTS}
+
+
 # ---- database errors
 
 
