@@ -1,9 +1,12 @@
 """The job page and the job list follow the database without a reload."""
 
+from datetime import timedelta
+
 import pytest
 
 from django_pgqueue.models import Job
 from tests.support.admin_pages import LIST, NOON, make_attempt, make_job, make_jobs, page_of
+from tests.support.helpers import wait_until
 
 try:
     from playwright.sync_api import expect
@@ -12,24 +15,22 @@ except ImportError:  # the `browser` fixture skips these tests with installation
 
 pytestmark = [pytest.mark.browser, pytest.mark.django_db(transaction=True)]
 
-COUNT_FETCHES = "window.fetches = 0; const real = fetch; window.fetch = (...given) => (fetches++, real(...given)); 0"
+# It drops the options, whose timeout would follow the test's clock.
+COUNT_FETCHES = "window.fetches = 0; const real = fetch; window.fetch = (url) => (fetches++, real(url)); 0"
 
 
 def open_with_clock(visit, address):
     """Open a page whose timers the test advances, and which counts its fetches until it is reloaded."""
     page = visit()
-    page.clock.install()
+    page.clock.install(time=NOON)
+    page.clock.pause_at(NOON + timedelta(days=1))
     page.goto(address)
-    page.clock.pause_at(page.evaluate("Date.now()") / 1_000 + 1)
     page.evaluate(COUNT_FETCHES)
     return page
 
 
 def advance_until(page, selector):
-    while not page.locator(selector).count():
-        page.clock.run_for(1_000)
-        assert page.evaluate("fetches") < 30
-        page.wait_for_timeout(20)
+    wait_until(lambda: page.clock.run_for(5_000) or page.locator(selector).count(), selector)
 
 
 def fetches_in_a_minute(page):
