@@ -250,6 +250,7 @@ def test_the_reason_for_an_outage_has_no_secrets(make_driver, monkeypatch):
     monkeypatch.setitem(tasks.ACTS, "send", send)
     tasks.act.using(metadata={"token": "hunter2"}).enqueue("send")
     driver = make_driver()
+    driver.run_until(lambda: driver.claims_in_flight)
 
     driver.run_next()
     driver.run_until(Pause.objects.exists)
