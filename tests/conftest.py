@@ -31,9 +31,10 @@ def pytest_itemcollected(item) -> None:
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(config, items) -> None:
-    # Run modules that start workers first. They spend much time waiting and would leave cores idle at the end.
+    # Run modules that take long or start workers first. At the end, they would leave cores idle.
+    long = {item.path for item in items if any(map(item.get_closest_marker, ("slow", "package", "rabbitmq")))}
     workers = Counter(item.path for item in items if "start_worker" in item.fixturenames)
-    items.sort(key=lambda item: (-workers[item.path], item.path))
+    items.sort(key=lambda item: (item.path not in long, -workers[item.path], item.path))
     if config.getoption("--through-pgbouncer"):
         direct = [item for item in items if item.get_closest_marker("direct")]
         items[:] = [item for item in items if item not in direct]
