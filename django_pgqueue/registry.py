@@ -195,7 +195,17 @@ def _clear_cache(*, setting: str, **kwargs: object) -> None:
 
 def import_task_modules() -> bool:
     """Import the tasks of each app. Log failures, and return whether all imports succeeded."""
-    is_complete = True
+    errors = import_errors()
+    for name, error in errors.items():
+        summary = ErrorRecord.of(error).summary
+        text = "The tasks of %s cannot be imported, so their schedules do not run: %s"
+        logger.error(text, name, summary, exc_info=error)
+    return not errors
+
+
+def import_errors() -> dict[str, BaseException]:
+    """Import the tasks of each app, and return the errors by the name of the app."""
+    errors = {}
     for config in apps.get_app_configs():
         try:
             if hasattr(config, "task_prefix"):
@@ -205,14 +215,9 @@ def import_task_modules() -> bool:
         except BaseException as error:  # Rust extensions raise their own, and some modules call sys.exit()
             if isinstance(error, ModuleNotFoundError) and error.name in OTHER_QUEUES:
                 logger.debug("The tasks of %s are for %s, which is not installed.", config.name, error.name)
-                continue
-            is_complete = False
-            logger.error(
-                "The tasks of %s cannot be imported, so their schedules do not run: %s",
-                *(config.name, ErrorRecord.of(error).summary),
-                exc_info=error,
-            )
-    return is_complete
+            else:
+                errors[config.name] = error
+    return errors
 
 
 def known_task_paths() -> list[str]:

@@ -9,6 +9,8 @@ import re
 from importlib import metadata
 from pathlib import Path
 
+from pygments.lexers.sql import PostgresLexer
+
 ROOT = Path(__file__).parent.parent
 
 project = "django_pgqueue"
@@ -46,5 +48,6 @@ def redirect_to_index(app, exception):
 
 
 def setup(app):
+    app.add_lexer("sql", PostgresLexer)
     app.connect("source-read", add_navigation)
     app.connect("build-finished", redirect_to_index)

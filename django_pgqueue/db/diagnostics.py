@@ -84,7 +84,7 @@ _OTHER_WAITING = """
 
 # The call signatures of live jobs, without the values. To bound the cost on a large table, this reads only the first
 # jobs of each status in index order, and the newest jobs.
-CALLS_SQL = f"""
+_CALLS_SQL = """
 SELECT task_path, jsonb_array_length(args), names, min(id), count(*), backend
   FROM (
     (SELECT id, backend, task_path, args, kwargs
@@ -93,7 +93,7 @@ SELECT task_path, jsonb_array_length(args), names, min(id), count(*), backend
       ORDER BY queue_name, priority DESC, available_at, id
       LIMIT %(limit)s)
     UNION
-    SELECT id, backend, task_path, args, kwargs FROM ({_OTHER_WAITING}) AS waiting
+    SELECT id, backend, task_path, args, kwargs FROM ({others}) AS waiting
     UNION
     (SELECT id, backend, task_path, args, kwargs
        FROM (SELECT * FROM django_pgqueue_job ORDER BY id DESC LIMIT %(limit)s) AS newest
@@ -106,6 +106,10 @@ SELECT task_path, jsonb_array_length(args), names, min(id), count(*), backend
  GROUP BY backend, task_path, jsonb_array_length(args), names
  ORDER BY task_path, min(id)
 """
+CALLS_SQL = _CALLS_SQL.format(others=_OTHER_WAITING)
+# ``doctor --tasks`` runs before ``migrate``, and the tables of earlier releases lack that column.
+OLD_CALLS_SQL = _CALLS_SQL.format(others="TABLE django_pgqueue_job LIMIT 0")
+HAS_STATE_SQL = "SELECT 1 FROM pg_attribute WHERE attrelid = 'django_pgqueue_job'::regclass AND attname = 'lane_state'"
 SCANNED_CALLS = 20_000
 
 
@@ -190,4 +194,5 @@ def settings(connection: Connection) -> Settings:
 
 def calls(connection: Connection) -> list[Call]:
     """Return the distinct call signatures of live jobs."""
-    return [Call(*row) for row in fetch(connection, CALLS_SQL, {"limit": SCANNED_CALLS})]
+    sql = CALLS_SQL if fetch(connection, HAS_STATE_SQL, {}) else OLD_CALLS_SQL
+    return [Call(*row) for row in fetch(connection, sql, {"limit": SCANNED_CALLS})]

@@ -14,6 +14,7 @@ from django.db import connections
 
 from django_pgqueue import registry
 from django_pgqueue.core.formatting import format_duration
+from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.core.serialization import check_call
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.db import capacity, diagnostics, health, indexes, schema
@@ -67,10 +68,11 @@ def examine(alias: str) -> list[Problem]:
 
 
 def examine_tasks(alias: str) -> list[Problem]:
-    """Return a problem for jobs that the current code cannot run, because their task was removed or changed."""
+    """Return a problem for tasks that can't be imported, and for jobs whose task was removed or changed."""
     with read_transaction(alias) as connection:
         calls = diagnostics.calls(connection)
-    found = [_incompatible_jobs(call, reason) for call in calls if (reason := _incompatibility(call))]
+    found = [_unimportable_tasks(name, error) for name, error in registry.import_errors().items()]
+    found += [_incompatible_jobs(call, reason) for call in calls if (reason := _incompatibility(call))]
     if sum(call.jobs for call in calls) >= diagnostics.SCANNED_CALLS:
         found.append(incomplete_check(["calls that the current code cannot run"]))
     return found
@@ -86,14 +88,23 @@ def _incompatibility(call: Call) -> str:
     return ""
 
 
+def _unimportable_tasks(app_name: str, error: BaseException) -> Problem:
+    text = f"The tasks of {app_name} cannot be imported: {ErrorRecord.of(error).summary}"
+    return Problem(
+        "unimportable_tasks", Severity.ERROR, text, "Fix the error. Its jobs and schedules don't run until then."
+    )
+
+
 def _incompatible_jobs(call: Call, reason: str) -> Problem:
+    # Other jobs of the task may be fine, so the command must not select them.
+    command = manage_command("pgqueue cancel", call.job_id, backend=call.backend)
     count = "1 job" if call.jobs == 1 else f"{call.jobs} jobs"
     return Problem(
         "unfit_job",
         Severity.ERROR,
         f"This release cannot run {count} of {call.task_path}, such as job {call.job_id}: {reason}",
-        "Keep the task and its old signature until these jobs have finished. If they are not needed, cancel them: "
-        + manage_command("pgqueue cancel", task=call.task_path, backend=call.backend),
+        "Keep the task and its old signature until these jobs have finished. If they are not needed, cancel each: "
+        + command,
     )
 
 

@@ -2,12 +2,14 @@
 
 import logging
 import sys
+from contextlib import nullcontext
 
 import pytest
 from django.test import override_settings
 
 from django_pgqueue.checks import check_schedules_are_imported
 from django_pgqueue.models import Declaration
+from django_pgqueue.monitoring import doctor
 from django_pgqueue.registry import import_task_modules
 from tests.support.helpers import wait_until
 
@@ -38,6 +40,17 @@ def test_import_error_is_logged_and_discovery_is_incomplete(install, caplog):
         assert not import_task_modules()
 
     assert "The tasks of parcels_without_a_package cannot be imported" in caplog.text
+
+
+def test_doctor_reports_an_import_error(install, monkeypatch):
+    monkeypatch.setattr(doctor, "read_transaction", lambda alias: nullcontext())
+    monkeypatch.setattr(doctor.diagnostics, "calls", lambda connection: [])
+    with install("parcels_with_a_typo", "shedule"):
+        [problem] = doctor.examine_tasks("default")
+
+    assert (
+        problem.text == "The tasks of parcels_with_a_typo cannot be imported: NameError: name 'shedule' is not defined"
+    )
 
 
 def test_base_exception_on_import_is_logged(install, caplog):

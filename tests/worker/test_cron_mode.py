@@ -130,6 +130,13 @@ def test_ticks_without_overlap_are_skipped_if_the_first_job_does_not_finish():
     assert (jobs().count(), progress("by hand").skipped_for) == (1, "overlap")
 
 
+def test_a_run_fails_its_schedules_if_a_tasks_module_cannot_be_imported():
+    with SchedulingWorker("run", {}, is_complete=False, burst=True, schedules=True) as worker:
+        worker.scheduler.run_once()
+        with pytest.raises(ImportError, match="its schedules do not run"):
+            worker.scheduler.run_once()
+
+
 class TestMonitoring:
     @pytest.fixture(autouse=True)
     def _last_run(self, clock):

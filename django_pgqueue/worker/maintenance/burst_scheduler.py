@@ -54,7 +54,11 @@ class BurstScheduler(Scheduler):
             return Unfinished(POLL_SECONDS)
         self._until = self._until or poll.now
         self._backlog = self._due_ids(self._until)
-        return self._enqueue_and_wake() if self._backlog else inf
+        if self._backlog:
+            return self._enqueue_and_wake()
+        if not self._is_complete:  # nobody reads the log of a cron job
+            raise ImportError("A tasks module cannot be imported, so its schedules do not run.")
+        return inf
 
     def _enqueue_and_wake(self) -> float:
         pause = self._enqueue_backlog()

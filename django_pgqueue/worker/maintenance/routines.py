@@ -83,7 +83,8 @@ class Routine:
                 logger.warning("The maintenance routine %r failed. %s", self.name, describe(error), exc_info=exc_info)
         elif clock.now() - self._failing_since >= FAILING_AFTER_SECONDS:
             self.report(error)
-        return self._retry_delay.next()
+        # Until it is reported, retry often enough to notice that on time.
+        return min(self._retry_delay.next(), LONGEST_RETRY_SECONDS if self.problem else FAILING_AFTER_SECONDS / 6)
 
     def report(self, error: BaseException) -> None:
         """Make *error* the routine's problem."""

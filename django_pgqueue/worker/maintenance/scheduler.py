@@ -76,6 +76,7 @@ class Scheduler:
         self._session = session
         self._versions: object = None  # Poll.versions as of the last time that nothing needed reconciling
         self._has_declared = False  # whether a child has imported all tasks
+        self._is_complete = True  # whether all of those imports succeeded
         self._declared: dict[str, str] = {}  # name -> fingerprint of the schedules in this worker's code
         self._served: list[int] = []  # ids of the schedules that it serves
         self._backlog: list[int] = []  # those that were due at the last poll and haven't been tried since
@@ -117,7 +118,7 @@ class Scheduler:
             states, declarations = self._state(connection)
             if not changes_to(states, declarations):
                 self._has_declared = declarations.own is not None
-                self._declared = declarations.own or {}
+                self._declared, self._is_complete = declarations.own or {}, declarations.is_complete
                 self._served = [each.id for each in states if self._serves(each.name, each.fingerprint)]
                 self._versions = poll.versions
                 return 0.0
