@@ -9,7 +9,7 @@ All timestamps come from the database clock.
 """
 
 import json
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from datetime import UTC, datetime
 from typing import Any, NamedTuple
 
@@ -144,6 +144,13 @@ SELECT schedule_id
  WHERE schedule_id = ANY(%(ids)s::bigint[])
    AND next_at <= COALESCE(%(until)s::timestamptz, clock_timestamp())
  ORDER BY next_at
+"""
+
+WITH_LIVE_JOBS_SQL = """
+SELECT schedule_id
+  FROM django_pgqueue_scheduleprogress
+ WHERE schedule_id = ANY(%(ids)s::bigint[])
+   AND (SELECT finished_at IS NULL FROM django_pgqueue_job WHERE id = last_job_id)
 """
 
 # Skip the schedules that another worker is processing.
@@ -350,6 +357,11 @@ def plan(connection: Connection, plans: Sequence[Plan]) -> None:
 def backlog(connection: Connection, ids: Sequence[int], until: datetime | None = None) -> list[int]:
     """Return the *ids* of the schedules that are due now, or by *until*, most overdue first."""
     return [schedule_id for (schedule_id,) in fetch(connection, BACKLOG_SQL, {"ids": list(ids), "until": until})]
+
+
+def with_live_jobs(connection: Connection, ids: Iterable[int]) -> set[int]:
+    """Return those of the schedules *ids* whose last job hasn't finished."""
+    return {schedule_id for (schedule_id,) in fetch(connection, WITH_LIVE_JOBS_SQL, {"ids": list(ids)})}
 
 
 def lock_due(connection: Connection, ids: Sequence[int], limit: int) -> list[int]:

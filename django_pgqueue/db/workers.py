@@ -28,7 +28,8 @@ IS_NEWER = f"""{IS_ALIVE} AND {RELEASE_OF} >= 3
 REPORT_WORKER_SQL = f"""
 WITH stale AS (
     DELETE FROM django_pgqueue_worker
-     WHERE seen_at < clock_timestamp() - make_interval(secs => 86400 + COALESCE(run_interval, 0))
+     WHERE (seen_at < clock_timestamp() - make_interval(secs => 86400 + COALESCE(run_interval, 0))
+            OR %(replaces_runs)s AND stopped_at IS NOT NULL AND (backend, serves) = (%(backend)s, %(serves)s::jsonb))
        AND name <> %(name)s
 )
 INSERT INTO django_pgqueue_worker (
@@ -78,14 +79,7 @@ DELETE FROM django_pgqueue_worker WHERE name = %(name)s
 
 # A run that is started at an interval leaves its row, which tells monitoring when to expect the next run.
 MARK_STOPPED_SQL = """
-WITH stopped AS (
-    UPDATE django_pgqueue_worker
-       SET stopped_at = clock_timestamp(), drained_at = NULL
-     WHERE name = %(name)s
-    RETURNING backend, serves, run_interval
-)
-DELETE FROM django_pgqueue_worker
- WHERE stopped_at IS NOT NULL AND name <> %(name)s AND (backend, serves, run_interval) = (TABLE stopped)
+UPDATE django_pgqueue_worker SET stopped_at = clock_timestamp(), drained_at = NULL WHERE name = %(name)s
 """
 
 # Everything that a worker polls for every two seconds, in one statement. It always returns a row.
@@ -122,6 +116,7 @@ class WorkerReport(NamedTuple):
     is_claiming: bool = True
     failing_routines: Mapping[str, str] | None = None
     run_interval: float | None = None
+    replaces_runs: bool = False  # whether to delete the rows that earlier runs for the same queues have left
 
 
 def report_worker(connection: Connection, report: WorkerReport) -> None:
@@ -151,7 +146,7 @@ def delete_worker(connection: Connection, name: str) -> None:
 
 
 def mark_stopped(connection: Connection, name: str) -> None:
-    """Record that the run *name* has ended, and delete the rows of the runs before it."""
+    """Record that the run *name* has ended."""
     change(connection, MARK_STOPPED_SQL, {"name": name})
 
 

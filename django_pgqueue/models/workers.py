@@ -142,7 +142,7 @@ class Worker(models.Model):
     release = models.SmallIntegerField(_("release"), null=True, blank=True)
     # The error of each maintenance routine that keeps failing, by name, or NULL. See `worker.maintenance.routines`.
     failing_routines = models.JSONField(_("failing routines"), null=True, blank=True)
-    # Set by ``runworker --burst --interval``. Such a worker keeps its row when it exits, until the next run ends.
+    # Set by ``runworker --burst --interval``. Such a worker keeps its row when it exits, until the next run starts.
     run_interval = models.FloatField(_("seconds between runs"), null=True, blank=True)
     stopped_at = models.DateTimeField(_("stopped at"), null=True, blank=True)
 

@@ -86,6 +86,7 @@ def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) 
     for worker in reported:
         if not (worker.is_alive or worker.has_stopped) and worker.seconds_since_seen < RECENT_SECONDS:
             found.append(workers.lost_worker(worker, health.count_running_of(connection, worker)))
+    found += workers.missed_runs(reported)
     failing = health.failing_tasks(connection, RECENT_SECONDS)
     found += tasks.failing_tasks(failing)
     found += tasks.long_jobs(health.long_jobs(connection, HUNG_AFTER_SECONDS))

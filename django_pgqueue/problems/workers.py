@@ -10,7 +10,7 @@ from django_pgqueue.db.health import ReportedWorker
 from django_pgqueue.db.scan import QueueRange
 
 from .problem import Link, Problem, Severity, describe_backlog, names, quoted, with_command
-from .scope import Scope, interval_of, is_assigned, serves
+from .scope import MAX_WAIT_SECONDS, Scope, interval_of, is_assigned, serves
 
 WORKERS_PAGE = Link("django_pgqueue_worker_changelist", {})
 
@@ -116,6 +116,23 @@ def lost_worker(worker: ReportedWorker, running: int) -> Problem:
         "out of memory."
     )
     return Problem("gone_worker", Severity.WARNING, text, remedy, WORKERS_PAGE)
+
+
+def missed_runs(workers: Sequence[ReportedWorker]) -> Iterator[Problem]:
+    """Yield a problem for each of *workers* that is started at an interval and is overdue."""
+    for worker in workers:
+        if (
+            worker.has_stopped
+            and worker.run_interval
+            and worker.seconds_since_seen > worker.run_interval + MAX_WAIT_SECONDS
+        ):
+            text = gettext("A worker that is started every %(interval)s has not run for %(time)s.") % {
+                "interval": format_duration(worker.run_interval),
+                "time": format_duration(worker.seconds_since_seen),
+            }
+            yield Problem(
+                "missed_run", Severity.WARNING, text, gettext("Check the cron job that starts it."), WORKERS_PAGE
+            )
 
 
 def loop_ages(scope: Scope, workers: Sequence[ReportedWorker]) -> list[tuple[float, str]]:

@@ -130,6 +130,23 @@ def test_ticks_without_overlap_are_skipped_if_the_first_job_does_not_finish():
     assert (jobs().count(), progress("by hand").skipped_for) == (1, "overlap")
 
 
+def test_a_long_job_delays_no_ticks_but_those_of_its_own_schedule():
+    make_schedule(every_seconds=3_600, name="serial", queue_name="slow")
+    make_schedule(every_seconds=3_600, name="parallel", overlap=True)
+    run_schedules()
+    for name in ("serial", "parallel"):
+        make_tick(name, ago=180 * MINUTE)
+    serial = jobs().filter(queue_name="slow")
+
+    with SchedulingWorker("run", {}, burst=True, schedules=True, interval=86_400) as worker:
+        worker.child.held_count = lambda: 1
+        for count in (1, 2, 3):
+            for _ in range(6):
+                worker.scheduler.run_once()
+            assert (serial.count(), jobs().filter(queue_name="default").count()) == (count, 4)
+            serial.update(status="done", finished_at=timezone.now())
+
+
 def test_a_run_fails_its_schedules_if_a_tasks_module_cannot_be_imported():
     with SchedulingWorker("run", {}, is_complete=False, burst=True, schedules=True) as worker:
         worker.scheduler.run_once()
@@ -164,7 +181,21 @@ class TestMonitoring:
     def test_a_missed_run_is_a_missing_worker(self):
         self.wait(3_901)
 
-        assert (kinds(), run_checks()["workers"].ok, Worker.objects.expected().count()) == (["no_worker"], False, 0)
+        assert (kinds(), run_checks()["workers"].ok, Worker.objects.expected().count()) == (
+            ["no_worker", "missed_run"],
+            False,
+            0,
+        )
+
+    @pytest.mark.parametrize(
+        ("config", "stays"), [({}, False), ({"burst": True, "interval": 60}, False), ({"burst": True}, True)]
+    )
+    def test_only_a_worker_that_takes_its_place_removes_its_row(self, config, stays):
+        Worker.objects.update(name="earlier")
+        with stepped_maintenance(**config) as maintenance:
+            maintenance._report_worker()
+
+        assert Worker.objects.filter(name="earlier").exists() == stays
 
     def test_a_job_that_a_run_has_left_behind_is_late(self):
         make_due_since(enqueue(), 3_901)

@@ -1,8 +1,8 @@
 """
 The scheduler of a burst. With ``--schedules``, it enqueues the ticks that were due when the run began, and then stops.
 
-Several ticks of one schedule may be due. If its jobs must not overlap, each tick waits until the children have run out
-of work, and so have finished the job of the tick before.
+Several ticks of one schedule may be due. If its jobs must not overlap, each tick waits for the job of the tick before.
+Once the children have run out of work, that job won't finish in this run, and the remaining ticks are skipped.
 """
 
 from collections.abc import Callable
@@ -19,7 +19,7 @@ from .routines import Unfinished
 from .scheduler import Scheduler, tick_of
 from .session import MaintenanceSession
 
-POLL_SECONDS = 0.05
+POLL_SECONDS = 0.1
 DECLARATION_SECONDS = 120.0  # for a child to start and import the tasks
 
 
@@ -34,16 +34,18 @@ class BurstScheduler(Scheduler):
         self._declare_by = clock.now() + DECLARATION_SECONDS
         self._until: datetime | None = None  # by the database clock
         self._enqueued_at = 0.0  # monotonic
-        self._unfinished: set[int] = set()  # schedules without overlap whose last job may not have run yet
+        self._unfinished: set[int] = set()  # schedules without overlap whose next tick waits for their last job
 
     def run_once(self) -> float:
         if not self._config.schedules:
             return inf
         if self._backlog:
             return self._enqueue_and_wake()
-        if self._unfinished and not self._are_children_idle():
-            return Unfinished(POLL_SECONDS)
-        self._unfinished.clear()
+        if self._unfinished and self._are_children_idle():
+            self._unfinished.clear()
+        if self._unfinished:
+            with self._session.single() as connection:
+                self._unfinished = schedules.with_live_jobs(connection, self._unfinished)
         with self._session.single() as connection:
             poll = schedules.poll(connection, self._config.backend, self._served)
         if poll.versions != self._versions:
@@ -53,9 +55,11 @@ class BurstScheduler(Scheduler):
                 raise TimeoutError("No child process has imported the tasks and declared their schedules.")
             return Unfinished(POLL_SECONDS)
         self._until = self._until or poll.now
-        self._backlog = self._due_ids(self._until)
+        self._backlog = [each for each in self._due_ids(self._until) if each not in self._unfinished]
         if self._backlog:
             return self._enqueue_and_wake()
+        if self._unfinished:
+            return Unfinished(POLL_SECONDS)
         if not self._is_complete:  # nobody reads the log of a cron job
             raise ImportError("A tasks module cannot be imported, so its schedules do not run.")
         return inf

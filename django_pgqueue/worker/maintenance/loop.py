@@ -288,6 +288,7 @@ class MaintenanceThread(RestartingThread):
             is_claiming=self._is_claiming(),
             failing_routines={routine.name: routine.problem for routine in self._routines if routine.problem},
             run_interval=config.interval,
+            replaces_runs=config.interval is not None or not config.burst,
         )
         with self.session.single() as connection:
             workers.report_worker(connection, report)
