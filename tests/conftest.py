@@ -7,6 +7,14 @@ from unittest import mock
 
 import pytest
 
+# Their system tests depend on the version of PostgreSQL or Django, or start children in different ways.
+VERSION_TESTS = (
+    "tests/db/",
+    "tests/worker/test_worker.py",
+    "tests/integrations/test_database_tools.py",
+    "tests/upgrade/test_migrations.py",
+)
+
 
 def pytest_addoption(parser) -> None:
     parser.addoption(
@@ -17,12 +25,15 @@ def pytest_addoption(parser) -> None:
 
 
 def pytest_configure() -> None:
+    gc.set_threshold(20_000)  # Collecting less often saves time.
     # A shell starts background commands with SIGINT ignored, and tests of Ctrl-C would wait forever.
     if signal.getsignal(signal.SIGINT) == signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
 
 def pytest_itemcollected(item) -> None:
+    if item.nodeid.startswith(VERSION_TESTS):
+        item.add_marker("versions")
     if "start_worker" in item.fixturenames:
         item.add_marker("worker")
         if not item.get_closest_marker("guarantee"):

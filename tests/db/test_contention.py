@@ -23,12 +23,22 @@ from django.db.models.functions import Now
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import JobBusy
-from django_pgqueue.core.outcomes import Claim, ErrorRecord, Failed, Held, Released, Retried, Snoozed, Succeeded
+from django_pgqueue.core.outcomes import (
+    Cancelled,
+    Claim,
+    ErrorRecord,
+    Failed,
+    Held,
+    Released,
+    Retried,
+    Snoozed,
+    Succeeded,
+)
 from django_pgqueue.db import actions, leases, pruning, workers
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db import finalize as finalizing
-from django_pgqueue.db.base import is_lock_conflict, is_refusal
+from django_pgqueue.db.base import fetch, is_lock_conflict, is_refusal
 from django_pgqueue.db.finalize import finalize, finalize_isolating_errors
 from django_pgqueue.db.pipeline import Pipeline
 from django_pgqueue.models import Job
@@ -114,6 +124,12 @@ def recover_owned(connection, claims):
     return {job.id for job in leases.recover_lost(connection, leases.lock_owned(connection, "worker", []))}
 
 
+def prune_large(connection, claims):
+    parameters = {"older_than": 0.0, "foreign_backends": [], "related": 10}
+    ids = ids_of(claims)
+    return {each for each in ids if fetch(connection, pruning.PRUNE_LARGE_SQL, {**parameters, "id": each})[0][0]}
+
+
 OPERATIONS = {
     "claim": Operation(("pending",), claim_due),
     "claim from many ranges": Operation(("pending",), claim_due_of_many_ranges),
@@ -126,6 +142,7 @@ OPERATIONS = {
     "snooze": finalizing_with(lambda claim: Snoozed(claim, 0)),
     "hold by its task": finalizing_with(lambda claim: Held(claim, "why")),
     "fail": finalizing_with(lambda claim: Failed(claim, ERROR)),
+    "cancel by its task": finalizing_with(lambda claim: Cancelled(claim, ERROR)),
     "release": finalizing_with(Released),
     "interrupt": finalizing_with(lambda claim: Released(claim, started=True)),
     "renew": Operation(("running",), lambda connection, claims: leases.renew(connection, claims, 60)),
@@ -144,6 +161,7 @@ OPERATIONS = {
     "prune": Operation(
         ("done",), lambda connection, claims: set(range(pruning.prune(connection, 0, 0.0, 100).deleted))
     ),
+    "prune large jobs": Operation(("done",), prune_large),
     "delete finished": Operation(
         ("done",),
         lambda connection, claims: set(range(pruning.delete_finished(connection, ids_of(claims), ["done"], 0.0))),

@@ -8,10 +8,10 @@ TIMEOUT_SECONDS = 60
 
 
 @task(max_attempts=3)
-def pay(url, key, unknown):
-    ask(url, "before", key)
-    result = once(key, ask, url, "pay", key, unknown=unknown)
-    ask(url, "after", key)
+def pay(url, name, unknown):  # the admin would mask an argument called "key"
+    ask(url, "before", name)
+    result = once(name, ask, url, "pay", name, unknown=unknown)
+    ask(url, "after", name)
     return result
 
 
