@@ -58,7 +58,8 @@ class Options:
 
     - *database*: the alias that stores the jobs, or ``None`` to ask the database router.
     - *backoff*: the retry delay, or ``None`` for the default. See `core.backoff`.
-    - *retention_seconds*: how long done jobs are kept; ``None`` keeps them. Failed and cancelled jobs are always kept.
+    - *retention_seconds*: how long jobs that need no operator are kept: done, expired or cancelled by their task.
+      ``None`` keeps them. Other jobs are always kept.
     - *notify*: whether an enqueue notifies workers only if one is asleep, always, or never.
     - *reuse_connections*: if false, every job opens a new database session.
     - *message_queue*: the queue of the jobs that send messages to *broker_exchange* at *broker_url*.

@@ -67,8 +67,8 @@ class JobResult(TaskResult, Generic[R]):  # type: ignore[misc]  # the stubs omit
     """
     The result of a job. *created* is False if ``enqueue()`` found a live job with the same job key.
 
-    A cancelled job has the status FAILED. Its *cancel_reason* is ``"expired"`` or ``"dependency"``, unless an operator
-    cancelled it. Django's other backends return a plain ``TaskResult``, which has none of these additions.
+    A cancelled job has the status FAILED. Its *cancel_reason* is ``"expired"``, ``"dependency"`` or ``"task"``, unless
+    an operator cancelled it. Django's other backends return a plain ``TaskResult``, which has none of these additions.
     """
 
     created: bool = True

@@ -74,10 +74,10 @@ def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) 
             all_live += live
             facts = JobFacts.read(connection, scope, live, paused, counted)
             found += queue_problems(scope, live, facts)
-            upkeep = maintenance.MaintenanceFacts.read(connection, scope, live)
+            work = maintenance.MaintenanceFacts.read(connection, scope, live)
             found += maintenance.failing_routines(live)
-            found += [each for each in map(maintenance.overdue_work, upkeep.overdue) if each not in found]
-            unchecked += [*facts.unchecked, *([gettext("overdue pruning")] if upkeep.is_partial else [])]
+            found += [each for each in map(maintenance.overdue_work, work.overdue) if each not in found]
+            unchecked += [*facts.unchecked, *([gettext("overdue pruning")] if work.is_partial else [])]
             found += [jobs.paused_queue(pause, backend.alias) for pause in paused if not pause.is_outage]
             found += workers.drained_workers(live)
             found += releases.outdated_workers(
