@@ -11,7 +11,7 @@ Permissions are checked both when an action is offered and when it is submitted.
 
 from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 from django import forms
 from django.contrib import admin, messages
@@ -31,6 +31,7 @@ from django.views.decorators.debug import sensitive_post_parameters
 
 from django_pgqueue.backend import our_backends
 from django_pgqueue.core.formatting import AtLeast
+from django_pgqueue.core.lazy import LazyModule
 from django_pgqueue.exceptions import JobBusy, JobKeyHeld
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import call_of
@@ -60,8 +61,12 @@ from .action_labels import (
 from .changelist import JobChangeList, count_in
 from .display import seconds_between
 from .history import log_many
-from .job_detail import load_job
 from .readonly import ReadOnlyAdmin
+
+if TYPE_CHECKING:
+    from . import job_detail
+else:
+    job_detail = LazyModule("django_pgqueue.admin.job_detail", for_tasks=False)
 
 CONFIRMATION_THRESHOLD = 20  # more selected jobs than this require confirmation
 ACTION_FIELDS = ("action", "CHANGE_FORM-action")  # in the change list, and on the job page (Django 6.1+)
@@ -187,7 +192,7 @@ class JobActionsAdmin(ReadOnlyAdmin):
 
     def _run_action(self, request: HttpRequest, queryset: JobQuerySet, action: ActionLabels) -> HttpResponse | None:
         if request.resolver_match is not None and "object_id" in request.resolver_match.kwargs:
-            job = load_job(queryset)  # it contains only the job of this page
+            job = job_detail.load_job(queryset)  # it contains only the job of this page
             return self._run_on_job(request, job, action) if job else None
         is_confirmed = request.POST.get("confirmed") == "yes"
         form = self._bulk_form(action, request.POST if is_confirmed else None)

@@ -2,7 +2,7 @@
 
 import json
 from datetime import datetime
-from typing import Any
+from typing import Any, NamedTuple
 
 from django.utils import timezone
 from django.utils.formats import date_format, number_format
@@ -16,6 +16,11 @@ from django_pgqueue.core.states import Status
 from django_pgqueue.models.statuses import STATES, shown_status
 
 SHOWN_CHARS = 20_000  # per value
+
+
+class Fact(NamedTuple):
+    label: str
+    value: Any
 
 
 def badge(style: str, label: Any) -> SafeString:

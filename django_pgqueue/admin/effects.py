@@ -37,9 +37,8 @@ from django_pgqueue.models.effects import (
 )
 
 from .changelist import CappedPaginator
-from .display import badge, datetime_html, relative_time, text_html
+from .display import Fact, badge, datetime_html, relative_time, text_html
 from .filters import MenuFilter
-from .job_detail import Fact
 from .readonly import ReadOnlyAdmin
 
 HAPPENED, NOT_HAPPENED = "happened", "not happened"

@@ -11,7 +11,7 @@ page does.
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable
 from datetime import timedelta
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.contrib import admin
 from django.db import connections, models
@@ -22,16 +22,23 @@ from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue import registry
 from django_pgqueue.backend import our_backends
+from django_pgqueue.core.lazy import LazyModule
 from django_pgqueue.core.states import Status
 from django_pgqueue.db.base import Connection, fetch
-from django_pgqueue.db.scan import scan_queues
 from django_pgqueue.models import Job, slices
 from django_pgqueue.models.dependencies import dependencies_of, dependents_of
 from django_pgqueue.models.search import is_id
 from django_pgqueue.models.statuses import STATES, IndexRange, in_any, index_ranges
 from django_pgqueue.models.task_paths import task_paths
 
-from . import dead_letters
+if TYPE_CHECKING:
+    from django_pgqueue.db import scan
+
+    from . import dead_letters
+else:
+    scan = LazyModule("django_pgqueue.db.scan", for_tasks=False)
+    dead_letters = LazyModule("django_pgqueue.admin.dead_letters", for_tasks=False)
+
 
 MAX_STORED_TASKS = 1_000
 OUT_OF_ORDER_ROWS = 1_000  # margin for concurrent inserts, whose IDs may be out of order
@@ -151,7 +158,7 @@ class QueueFilter(ExactFilter):
         for backend in our_backends():
             if backend.uses_database(database):
                 yield from backend.queues
-        for queue_range in scan_queues(connections[database]):
+        for queue_range in scan.scan_queues(connections[database]):
             yield queue_range.queue_name
 
 

@@ -3,6 +3,7 @@
 from collections.abc import Iterator
 from datetime import datetime
 from itertools import islice
+from typing import TYPE_CHECKING
 
 from django.contrib import admin
 from django.utils import timezone
@@ -12,15 +13,22 @@ from django.utils.translation import gettext
 from django.utils.translation import gettext_lazy as _
 
 from django_pgqueue.core.formatting import format_duration
+from django_pgqueue.core.lazy import LazyModule
 from django_pgqueue.core.queues import worker_name_from_owner
 from django_pgqueue.core.states import STATUS_TIME_FIELDS, WAITING, Status
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import Call, call_of, format_value
-from django_pgqueue.monitoring.wait_reasons import deferred_call
 
 from .display import datetime_html, json_html, relative_time, status_html
-from .job_summary import progress_html, run_time, wait_reason_html
 from .readonly import ReadOnlyAdmin
+
+if TYPE_CHECKING:
+    from django_pgqueue.monitoring import wait_reasons
+
+    from . import job_summary
+else:
+    wait_reasons = LazyModule("django_pgqueue.monitoring.wait_reasons", for_tasks=False)
+    job_summary = LazyModule("django_pgqueue.admin.job_summary", for_tasks=False)
 
 SHOWN_ERROR_CHARS = 80
 SHOWN_ARGUMENT_CHARS = 100
@@ -47,7 +55,7 @@ class JobColumnsAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("status"))
     def status_label(self, job: Job) -> SafeString:
-        label, progress = status_html(job, _now(job)), progress_html(job, _call(job), is_short=True)
+        label, progress = status_html(job, _now(job)), job_summary.progress_html(job, _call(job), is_short=True)
         return format_html("{} {}", label, progress) if progress else label
 
     @admin.display(description=_("when"), empty_value="")
@@ -58,7 +66,7 @@ class JobColumnsAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("duration"), empty_value="")
     def running_time(self, job: Job) -> str:
-        return run_time(job, _now(job))
+        return job_summary.run_time(job, _now(job))
 
     @admin.display(description=_("attempts"))
     def attempts_used(self, job: Job) -> str:
@@ -98,11 +106,11 @@ class JobColumnsAdmin(ReadOnlyAdmin):
 
     @admin.display(description=_("blocked because"))
     def waits_for(self, job: Job) -> SafeString:
-        return wait_reason_html(job, _call(job), self.url("changelist"), self.admin_site.name)
+        return job_summary.wait_reason_html(job, _call(job), self.url("changelist"), self.admin_site.name)
 
     @admin.display(description=_("deferred call"))
     def deferred_call(self, job: Job) -> str:
-        return str(deferred_call(job) or "")
+        return str(wait_reasons.deferred_call(job) or "")
 
     @admin.display(description=_("positional arguments"))
     def shown_args(self, job: Job) -> SafeString:

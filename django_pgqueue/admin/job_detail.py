@@ -29,7 +29,7 @@ from django_pgqueue.models.dependencies import dependencies_of, dependency_count
 from django_pgqueue.monitoring.wait_reasons import deferred_call
 
 from . import tracebacks
-from .display import datetime_html, json_html, relative_time, status_html, text_html
+from .display import Fact, datetime_html, json_html, relative_time, status_html, text_html
 from .job_summary import job_link
 
 ONE_LINE_CHARS = 100  # longer values are shown as indented JSON
@@ -37,11 +37,6 @@ SHOWN_VALUES = 50  # arguments, or metadata keys
 SHOWN_ATTEMPTS = 25  # each can have a traceback of 64,000 characters
 SHOWN_RELATED_JOBS = 5
 SHOWN_CALL_CHARS = 120
-
-
-class Fact(NamedTuple):
-    label: str
-    value: Any
 
 
 class AttemptRow(NamedTuple):

@@ -10,25 +10,26 @@ the span.
 
 import json
 import logging
+import os
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
 from django_pgqueue.core.errors import get_class_path
+from django_pgqueue.core.lazy import LazyModule
 from django_pgqueue.core.outcomes import Failed, Outcome, Retried
 
 if TYPE_CHECKING:
-    from django_pgqueue.core.outcomes import ClaimedJob
-
-try:
     from opentelemetry import propagate, trace
-    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
-except ImportError:
-    _is_installed = False
-else:
-    _is_installed = True
-    _tracer = trace.get_tracer("django_pgqueue")
+    from opentelemetry.trace.propagation import tracecontext
+
+    from django_pgqueue.core.outcomes import ClaimedJob
+else:  # an optional dependency, used only if `is_enabled`
+    propagate = LazyModule("opentelemetry.propagate", for_tasks=False)
+    trace = LazyModule("opentelemetry.trace", for_tasks=False)
+    tracecontext = LazyModule("opentelemetry.trace.propagation.tracecontext", for_tasks=False)
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -39,7 +40,17 @@ MAX_CONTEXT_CHARS = 2_000  # Baggage can be arbitrarily large.
 def is_enabled() -> bool:
     """Return whether an SDK was configured at the time of the first call. Create spans only if it was."""
     # Without an SDK, a no-op span still takes as long as the rest of a short job.
-    return _is_installed and not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
+    if "opentelemetry.trace" not in sys.modules and "OTEL_PYTHON_TRACER_PROVIDER" not in os.environ:
+        return False  # these are the only ways to configure one
+    try:
+        return not isinstance(trace.get_tracer_provider(), trace.ProxyTracerProvider)
+    except ImportError:
+        return False
+
+
+@cache
+def _tracer() -> "trace.Tracer":
+    return trace.get_tracer("django_pgqueue")
 
 
 @contextmanager
@@ -60,7 +71,7 @@ def headers() -> dict[str, str]:
     carrier: dict[str, str] = {}
     if is_enabled():
         with _log_errors():
-            TraceContextTextMapPropagator().inject(carrier)
+            tracecontext.TraceContextTextMapPropagator().inject(carrier)
     return carrier
 
 
@@ -110,7 +121,7 @@ def _current_span(name: str, context: Any, **options: Any) -> Iterator["trace.Sp
     """Start a span and make it current for the block. Fall back to a no-op span if starting it fails."""
     span = trace.NoOpTracer().start_span(name, context)
     with _log_errors():
-        span = _tracer.start_span(name, context, **options)
+        span = _tracer().start_span(name, context, **options)
     try:
         with trace.use_span(span):
             yield span

@@ -4,7 +4,7 @@ import json
 from collections.abc import Iterable
 from datetime import timedelta
 from itertools import chain
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from django.db import connections, models, transaction
 from django.db.models import Q
@@ -13,14 +13,22 @@ from django.utils.translation import gettext_lazy as _
 from django.utils.translation import pgettext_lazy
 
 from django_pgqueue.core.conf import MAX_JOB_KEY_LENGTH
-from django_pgqueue.core.masking import MASK, mask
+from django_pgqueue.core.lazy import LazyModule
 from django_pgqueue.core.states import Status
-from django_pgqueue.db import effects
 from django_pgqueue.functions import ClockTimestamp
 
-from .calls import calls_by_id
 from .databases import QueueQuerySet, database_of
 from .jobs import Job
+
+if TYPE_CHECKING:
+    from django_pgqueue.core import masking
+    from django_pgqueue.db import effects
+
+    from . import calls
+else:
+    masking = LazyModule("django_pgqueue.core.masking")
+    effects = LazyModule("django_pgqueue.db.effects")
+    calls = LazyModule("django_pgqueue.models.calls")
 
 
 class EffectStatus(models.TextChoices):
@@ -104,16 +112,16 @@ def mask_effects(rows: Iterable[Effect], max_bytes: int | None = None) -> list[E
     """Set *masked* on each effect, from the calls of its job and of those that it holds. See `with_json_text`."""
     job_ids = {effect: [effect.job_id, *effect.held_jobs[:READ_HELD_JOBS]] for effect in rows}
     using = next((effect._state.db for effect in job_ids), None)
-    calls = calls_by_id(using, filter(None, chain(*job_ids.values())), max_bytes)
+    job_calls = calls.calls_by_id(using, filter(None, chain(*job_ids.values())), max_bytes)
     for effect, ids in job_ids.items():
-        is_orphaned = effect.job_id is not None and effect.job_id not in calls
-        known = [calls[job_id] for job_id in ids if job_id in calls]
-        texts = [effect.key, effect.error, json.dumps(mask(effect.result), indent=2, ensure_ascii=False)]
+        is_orphaned = effect.job_id is not None and effect.job_id not in job_calls
+        known = [job_calls[job_id] for job_id in ids if job_id in job_calls]
+        texts = [effect.key, effect.error, json.dumps(masking.mask(effect.result), indent=2, ensure_ascii=False)]
         for call in known:
             texts = list(map(call.scrub, texts))
         key, error, result = texts
         if is_orphaned:  # a held job has used the same key, but may not know the secrets in the rest
-            key, error, result = key if known else MASK, error and MASK, MASK
+            key, error, result = key if known else masking.MASK, error and masking.MASK, masking.MASK
         effect.masked = MaskedEffect(key, error, result, is_orphaned)
     return list(job_ids)
 

@@ -4,6 +4,8 @@ The manager of jobs. Each method works on any database alias, in the caller's tr
 Workers run the same statements from `db` on their own connections. These methods are for projects, tests and the admin.
 """
 
+from __future__ import annotations
+
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
@@ -14,22 +16,36 @@ from django.db.utils import IntegrityError, OperationalError
 
 from django_pgqueue.core.conf import Notify
 from django_pgqueue.core.keys import Keys
-from django_pgqueue.core.outcomes import Claim, FinalizeResult, Outcome, Released
+from django_pgqueue.core.lazy import LazyModule
 from django_pgqueue.core.parsing import MAX_SECONDS, Duration, parse_duration
 from django_pgqueue.core.serialization import EncodedCall
-from django_pgqueue.db import actions, leases, pruning
-from django_pgqueue.db import claim as claiming
+from django_pgqueue.db import actions
 from django_pgqueue.db import enqueue as enqueueing
 from django_pgqueue.db.base import ERRORS, PLANNER_SETTINGS_SQL, execute, is_lock_conflict, is_refusal
 from django_pgqueue.db.batches import bounded_waits
-from django_pgqueue.db.finalize import finalize, finalize_isolating_errors
-from django_pgqueue.db.limits import admission, offers
 from django_pgqueue.exceptions import JobBusy, JobKeyHeld
 
-from . import stats
 from .databases import M, QueueQuerySet, database_of, jobs_database, our_backends
 from .querysets import Changed, JobQuerySet, is_conflict
-from .stats import MAX_HOURS, Stats
+
+if TYPE_CHECKING:
+    from django_pgqueue.core import outcomes as claim_outcomes
+    from django_pgqueue.core.outcomes import Claim, FinalizeResult, Outcome
+    from django_pgqueue.db import claim as claiming
+    from django_pgqueue.db import finalize, leases, pruning
+    from django_pgqueue.db.limits import admission, offers
+
+    from . import stats
+    from .stats import Stats
+else:
+    claim_outcomes = LazyModule("django_pgqueue.core.outcomes")
+    claiming = LazyModule("django_pgqueue.db.claim")
+    finalize = LazyModule("django_pgqueue.db.finalize")
+    leases = LazyModule("django_pgqueue.db.leases")
+    pruning = LazyModule("django_pgqueue.db.pruning")
+    admission = LazyModule("django_pgqueue.db.limits.admission")
+    offers = LazyModule("django_pgqueue.db.limits.offers")
+    stats = LazyModule("django_pgqueue.models.stats")
 
 __all__ = ["Changed", "JobManager", "JobQuerySet", "QueueQuerySet", "database_of", "jobs_database"]
 
@@ -138,11 +154,11 @@ class JobManager(_JobManagerBase[M]):
         """
         try:
             with self._atomic():
-                return finalize(self._connection, outcomes)
+                return finalize.finalize(self._connection, outcomes)
         except (*ERRORS, UnicodeEncodeError) as error:
             if not is_lock_conflict(error) and not is_refusal(error):
                 raise
-            return finalize_isolating_errors(self._connection, outcomes, self._atomic)
+            return finalize.finalize_isolating_errors(self._connection, outcomes, self._atomic)
 
     def renew(self, claims: Sequence[Claim], lease_seconds: Duration = 60) -> set[int]:
         """
@@ -154,7 +170,7 @@ class JobManager(_JobManagerBase[M]):
 
     def release(self, claims: Sequence[Claim]) -> FinalizeResult:
         """Release *claims* whose tasks haven't started. The jobs become pending, and their attempts are refunded."""
-        return self.settle([Released(claim) for claim in claims])
+        return self.settle([claim_outcomes.Released(claim) for claim in claims])
 
     def recover(self, limit: int = 500) -> list[leases.Recovered]:
         """
@@ -173,8 +189,10 @@ class JobManager(_JobManagerBase[M]):
 
         This takes no locks, and its cost doesn't depend on the size of the table.
         """
-        if not 1 <= hours <= MAX_HOURS:
-            raise ValueError(f"Statistics are kept for {MAX_HOURS} hours: ask for 1 to {MAX_HOURS}, not {hours!r}.")
+        if not 1 <= hours <= stats.MAX_HOURS:
+            raise ValueError(
+                f"Statistics are kept for {stats.MAX_HOURS} hours: ask for 1 to {stats.MAX_HOURS}, not {hours!r}."
+            )
         with self._transaction() as connection:
             return stats.read(connection, hours, self._queue_names())
 

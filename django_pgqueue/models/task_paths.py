@@ -2,6 +2,7 @@
 
 import sys
 from functools import cache, lru_cache
+from importlib import import_module
 
 from django.apps import apps
 
@@ -15,7 +16,10 @@ def task_paths() -> frozenset[str]:
     return _imported_task_paths(len(sys.modules))
 
 
-_import_task_modules = cache(registry.import_task_modules)
+@cache
+def _import_task_modules() -> None:
+    registry.import_task_modules()
+    import_module("django_pgqueue.messaging.sending")  # this app's own task
 
 
 @lru_cache(maxsize=1)

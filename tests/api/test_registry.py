@@ -51,7 +51,8 @@ def packages(tmp_path, monkeypatch):
             (tmp_path / folder / "__init__.py").touch()
     yield
     for name in set(sys.modules) - before:
-        del sys.modules[name]
+        if not name.startswith("django_pgqueue."):
+            del sys.modules[name]
 
 
 @pytest.fixture

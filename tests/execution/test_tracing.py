@@ -36,7 +36,7 @@ class Tracer:
 @pytest.fixture
 def project(monkeypatch):
     project = Tracer()
-    monkeypatch.setattr(tracing, "_tracer", project.tracer)
+    monkeypatch.setattr(tracing, "_tracer", lambda: project.tracer)
     monkeypatch.setattr(tracing, "is_enabled", lambda: True)
     return project
 

@@ -15,7 +15,6 @@ from django_pgqueue.core.parsing import MEGABYTE, parse_duration, parse_integer,
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.connection import disable_django_pools
 from django_pgqueue.db.scan import waiting_queues
-from django_pgqueue.testing import run_jobs
 from django_pgqueue.worker import launch
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.logs import configure_logging
@@ -220,6 +219,8 @@ def _run_in_this_process(config: WorkerConfig) -> None:
 
     A child process would not inherit the test's settings, mocks or email backend, and could send real email.
     """
+    from django_pgqueue.testing import run_jobs  # a supervisor runs no tasks
+
     if not config.burst:
         raise CommandError(
             "In tests, runworker requires --burst and runs jobs in the test process. Alternatively, call "

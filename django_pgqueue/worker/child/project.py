@@ -7,7 +7,10 @@ from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from importlib.util import find_spec
+from typing import Any, cast
 
+from django_pgqueue.compat import task_backends
+from django_pgqueue.core import lazy
 from django_pgqueue.core.outcomes import ErrorRecord
 from django_pgqueue.db.base import may_reach_standby
 from django_pgqueue.db.connection import disable_django_pools
@@ -44,6 +47,7 @@ def set_up_project(
             _set_up_django()
         elif reason := _try_to_set_up(project):
             relaunch(project.command, reason)
+    _import_lazy_modules(config)
     _adapt_databases(config)
     configure_logging(config.log_level)
     if handover is not None:
@@ -84,6 +88,18 @@ def _set_up_django() -> None:
     if "DJANGO_CONFIGURATION" in os.environ and find_spec("configurations"):
         import_module("configurations.importer").install()  # django-configurations uses class-based settings
     django.setup()
+
+
+def _import_lazy_modules(config: WorkerConfig) -> None:
+    """Import now what other processes import on first use; see `core.lazy`."""
+    lazy.load_for_tasks()
+    if "opentelemetry.trace" in sys.modules:
+        with suppress(Exception):  # the first span logs the error
+            import_module("opentelemetry.propagate")
+    with suppress(Exception):  # the jobs that need the backend or kombu report the error
+        options = cast(Any, task_backends[config.backend]).settings
+        if options.broker_url is not None and config.queues.serves(options.message_queue):
+            import_module("django_pgqueue.messaging.broker")
 
 
 def _adapt_databases(config: WorkerConfig) -> None:

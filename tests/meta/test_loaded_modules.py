@@ -1,0 +1,117 @@
+"""Each process loads only what it needs, and a worker loads all of that when it starts. See `core.lazy`."""
+
+import json
+import subprocess
+import sys
+from fnmatch import fnmatch
+
+import pytest
+
+import django_pgqueue
+from django_pgqueue.core.lazy import LazyModule
+from tests.meta.test_architecture import PACKAGE, inside
+
+pytestmark = pytest.mark.system
+
+SETUP = """
+import json, sys, django
+from django.conf import settings
+
+def note():
+    print(json.dumps(sorted(sys.modules)))
+
+settings.configure(
+    INSTALLED_APPS=[
+        "django.contrib.admin.apps.SimpleAdminConfig", "django.contrib.auth", "django.contrib.contenttypes",
+        "django_pgqueue",
+    ],
+    DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "unused"}},
+    TASKS={"default": {"BACKEND": "django_pgqueue.PgQueueBackend"}},
+    TEMPLATES=[{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True}],
+    SECRET_KEY="unused",
+)
+django.setup()
+"""
+COMMAND = """
+from django.contrib import admin
+from django.core.checks import run_checks
+run_checks()
+note()
+admin.autodiscover()
+admin.site.urls
+run_checks()
+note()
+import django_pgqueue.management.commands.runworker
+note()
+"""
+CHILD = """
+import django_pgqueue.worker.entry
+from django_pgqueue.core.lazy import load_for_tasks
+load_for_tasks()
+note()
+"""
+ON_DEMAND = """
+    worker* problems* monitoring* testing* messaging* effects core.outcomes execution.attempt execution.tracing
+    db.claim db.finalize db.leases db.health db.statistics db.limits* db.dependencies*
+"""
+
+
+def loaded_by(code):
+    run = subprocess.run([sys.executable, "-c", SETUP + code], capture_output=True, text=True, timeout=120)
+    assert run.returncode == 0, run.stderr
+    return [set(json.loads(line)) for line in run.stdout.splitlines()]
+
+
+def ours(modules, patterns=("*",)):
+    return sorted(name for name in modules if any(fnmatch(name, f"{PACKAGE}.{each}") for each in patterns))
+
+
+def reachable_from(*names, without=()):
+    found, todo = set(), [f"{PACKAGE}.{name}".rstrip(".") for name in names]
+    while todo:
+        if (name := todo.pop()) not in found:
+            found.add(name)
+            todo += [each for each in inside(name) if not ours([each], without)]
+    return found
+
+
+@pytest.fixture(scope="module")
+def command():
+    return dict(zip(["plain", "with admin", "supervisor"], loaded_by(COMMAND), strict=True))
+
+
+@pytest.mark.parametrize(("project", "most"), [("plain", 72), ("with admin", 97)])
+def test_setup_and_system_checks_load_nothing_for_workers_pages_or_diagnosis(command, project, most):
+    assert ours(command[project], ON_DEMAND.split()) == []
+    assert {"opentelemetry", "kombu", "prometheus_client"} & command[project] == set()
+    assert len(ours(command[project])) <= most
+
+
+def test_the_supervisor_loads_all_that_it_can_reach_and_nothing_that_runs_tasks(command):
+    needed = reachable_from("worker.supervisor.supervisor", without=["execution*"]) - command["supervisor"]
+
+    assert needed <= {f"{PACKAGE}.worker.ipc.fork_server"}  # with --preload, before the first child starts
+    assert ours(command["supervisor"], ["worker.child*", "worker.slots*", "testing*", "problems*", "messaging*"]) == []
+
+
+def test_a_child_loads_all_that_it_or_a_task_can_reach():
+    [loaded] = loaded_by(CHILD)
+
+    needed = reachable_from("", "models", "worker.child.main") - loaded
+
+    assert needed == {f"{PACKAGE}.messaging.broker"}  # `set_up_project` adds it if the worker sends messages
+    assert "opentelemetry" not in loaded
+
+
+def test_lazy_names_of_the_package_behave_like_the_others():
+    assert set(django_pgqueue.__all__) <= set(dir(django_pgqueue))
+    assert all(getattr(django_pgqueue, name).__name__ == name for name in django_pgqueue.__all__)
+    assert not hasattr(django_pgqueue, "missing")
+
+
+def test_inspecting_a_lazy_module_does_not_import_it():
+    module = LazyModule("missing", for_tasks=False)
+
+    assert not hasattr(module, "__wrapped__")
+    with pytest.raises(ModuleNotFoundError):
+        module.function()
