@@ -286,7 +286,7 @@ class TestActions:
     def test_repair_and_handwritten_sql_do_not(self):
         result = after(tasks.step.using(run_after="1d").enqueue())
 
-        assert repair.unblock_ungrouped(connection, 10) == []
+        assert repair.unblock_ungrouped(connection, None, 10).job_ids == []
         Job.objects.filter(pk=result.id).update(status="pending")
 
         assert status(result) == "blocked"
@@ -299,7 +299,7 @@ class TestActions:
         assert status(result) == "blocked"
 
         assert repair.is_needed(connection, "worker")
-        repair.repair_dependencies(connection)
+        repair.repair_dependencies(connection, None, 10)
 
         assert status(result) == "pending"
 

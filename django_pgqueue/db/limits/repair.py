@@ -3,10 +3,14 @@ Find and release blocked jobs that could run but have no admission check.
 
 This only happens if the trigger was bypassed (by logical replication, a partial restore or handwritten SQL), or if a
 worker of an earlier release consumed a check that it didn't understand.
+
+Each function in SCANS reads one window of one table. It takes the position at which its previous call ended, or
+``None`` at first, and the size of the window.
 """
 
-from collections.abc import Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
+from uuid import UUID
 
 from django_pgqueue.core.limits import FAR_FUTURE, FIRST_RANK, decide
 from django_pgqueue.db.base import Connection, change, fetch
@@ -60,54 +64,71 @@ SELECT name,
  ORDER BY position
 """
 
-# Delete a cursor if a live job lies before it, or if its group is empty: a project may use new keys every day.
-DELETE_CURSORS_SQL = """
-DELETE FROM django_pgqueue_lanefloor
- WHERE lane = ANY(ARRAY(
-        SELECT lane
-          FROM django_pgqueue_lanefloor AS cursor
-         WHERE (
-                   SELECT bool_and((first.rank, first.id) >= (cursor.rank, cursor.job_id))
-                     FROM unnest(ARRAY['pending', 'blocked', 'running']) AS state
-                    CROSS JOIN LATERAL (
-                           SELECT priority * -1 AS rank, id
-                             FROM django_pgqueue_job AS job
-                            WHERE job.lane = cursor.lane AND status = state
-                              AND status IN ('pending', 'blocked', 'running')
-                            ORDER BY priority * -1, id
-                            LIMIT 1
-                        ) AS first
-               ) IS NOT TRUE
-           FOR UPDATE SKIP LOCKED
-     ))
-"""
-
-DELETE_OFFERS_SQL = """
-DELETE FROM django_pgqueue_laneoffer
- WHERE id = ANY(ARRAY(
-        SELECT id
-          FROM django_pgqueue_laneoffer AS offer
-         WHERE NOT EXISTS (
-                   SELECT FROM django_pgqueue_job AS job
-                    WHERE job.lane = offer.lane AND status IN ('pending', 'blocked', 'running')
-                   OFFSET 0
-               )
-           FOR UPDATE SKIP LOCKED
-     ))
-"""
-
 # Restart groups that are stopped by a job that was deleted, or is no longer failed or held.
 RESTART_SQL = f"""
 UPDATE django_pgqueue_lanecall
    SET due_at = clock_timestamp()
  WHERE id = ANY(ARRAY(
-        SELECT id
-          FROM django_pgqueue_lanecall AS call
-         WHERE claim_version IS NOT NULL AND due_at > '{FAR_FUTURE}'
-           AND (SELECT status IN ('failed', 'held') FROM django_pgqueue_job WHERE id = call.job_id) IS NOT TRUE
-           FOR NO KEY UPDATE SKIP LOCKED
+        SELECT stop.id
+          FROM unnest(%(groups)s::text[]) AS name
+         CROSS JOIN LATERAL (
+                SELECT id
+                  FROM django_pgqueue_lanecall AS call
+                 WHERE call.lane BETWEEN name AND name AND claim_version IS NOT NULL AND due_at > '{FAR_FUTURE}'
+                   AND (SELECT status IN ('failed', 'held') FROM django_pgqueue_job WHERE id = call.job_id) IS NOT TRUE
+                 ORDER BY call.lane, due_at  -- as in `state.has_check`
+                   FOR NO KEY UPDATE SKIP LOCKED
+             ) AS stop
      ))
 RETURNING lane
+"""
+
+# Delete a cursor if a live job lies before it, or if its group is empty: a project may use new keys every day.
+DELETE_CURSORS_SQL = """
+WITH scanned AS MATERIALIZED (
+    SELECT lane FROM django_pgqueue_lanefloor WHERE lane > %(after)s ORDER BY lane LIMIT %(limit)s
+), deleted AS (
+    DELETE FROM django_pgqueue_lanefloor
+     WHERE lane = ANY(ARRAY(
+            SELECT lane
+              FROM django_pgqueue_lanefloor AS cursor
+             WHERE lane = ANY(ARRAY(TABLE scanned))
+               AND (
+                       SELECT bool_and((first.rank, first.id) >= (cursor.rank, cursor.job_id))
+                         FROM unnest(ARRAY['pending', 'blocked', 'running']) AS state
+                        CROSS JOIN LATERAL (
+                               SELECT priority * -1 AS rank, id
+                                 FROM django_pgqueue_job AS job
+                                WHERE job.lane = cursor.lane AND status = state
+                                  AND status IN ('pending', 'blocked', 'running')
+                                ORDER BY priority * -1, id
+                                LIMIT 1
+                            ) AS first
+                   ) IS NOT TRUE
+               FOR UPDATE SKIP LOCKED
+         ))
+)
+SELECT (SELECT lane FROM scanned ORDER BY lane OFFSET %(limit)s - 1)
+"""
+
+DELETE_OFFERS_SQL = """
+WITH scanned AS MATERIALIZED (
+    SELECT id FROM django_pgqueue_laneoffer WHERE id > %(after)s ORDER BY id LIMIT %(limit)s
+), deleted AS (
+    DELETE FROM django_pgqueue_laneoffer
+     WHERE id = ANY(ARRAY(
+            SELECT id
+              FROM django_pgqueue_laneoffer AS offer
+             WHERE id = ANY(ARRAY(TABLE scanned))
+               AND NOT EXISTS (
+                       SELECT FROM django_pgqueue_job AS job
+                        WHERE job.lane = offer.lane AND status IN ('pending', 'blocked', 'running')
+                       OFFSET 0
+                   )
+               FOR UPDATE SKIP LOCKED
+         ))
+)
+SELECT (SELECT id FROM scanned ORDER BY id OFFSET %(limit)s - 1)
 """
 
 UNBLOCK_SQL = f"""
@@ -133,10 +154,13 @@ WITH unblocked AS (
 SELECT id, (SELECT count(*) FROM notified) FROM unblocked
 """
 
+# A check for any call of a key enqueues the key's last call, so it doesn't matter if a window splits them.
 DEFERRED_SQL = f"""
-WITH overdue AS (
+WITH scanned AS MATERIALIZED (
+    SELECT id, task_path, job_key FROM django_pgqueue_deferredcall WHERE id > %(after)s ORDER BY id LIMIT %(limit)s
+), overdue AS (
     SELECT max(id) AS id, job_key
-      FROM django_pgqueue_deferredcall AS call
+      FROM scanned AS call
      WHERE NOT EXISTS (
                SELECT FROM django_pgqueue_job AS job
                 WHERE job.task_path = call.task_path AND job.job_key = call.job_key
@@ -144,20 +168,28 @@ WITH overdue AS (
                OFFSET 0
            )
      GROUP BY task_path, job_key
-    HAVING NOT bool_or(EXISTS (SELECT FROM django_pgqueue_lanecall WHERE lane = '{deferred_calls.PREFIX}' || call.id))
+    HAVING NOT bool_or(EXISTS (
+               SELECT FROM django_pgqueue_lanecall WHERE lane = '{deferred_calls.PREFIX}' || call.id OFFSET 0
+           ))
 ), requested AS (
     INSERT INTO django_pgqueue_lanecall (lane, due_at)
     SELECT '{deferred_calls.PREFIX}' || id, clock_timestamp() FROM overdue
 )
-SELECT job_key FROM overdue
+SELECT ARRAY(SELECT job_key FROM overdue), (SELECT id FROM scanned ORDER BY id OFFSET %(limit)s - 1)
 """
 
-# The condition on ctid reads the table although sequential scans are off. While vacuum is held back, most rows are
-# dead, and skipping them in the index takes several times as long.
+# The window is a range of pages. While vacuum is held back, most rows are dead, and an index would skip any number of
+# them in one step.
 DEPENDENCIES_SQL = """
-WITH pending AS MATERIALIZED (SELECT created_at FROM django_pgqueue_dependencycheck WHERE ctid >= '(0,0)')
-INSERT INTO django_pgqueue_lanecall (lane, due_at, job_id)
-SELECT 'dependencies', clock_timestamp(), extract(epoch FROM min(created_at)) * 1000000 FROM pending HAVING count(*) > 0
+WITH pending AS MATERIALIZED (
+    SELECT created_at FROM django_pgqueue_dependencycheck WHERE ctid >= %(start)s::tid AND ctid < %(end)s::tid
+), requested AS (
+    INSERT INTO django_pgqueue_lanecall (lane, due_at, job_id)
+    SELECT 'dependencies', clock_timestamp(), extract(epoch FROM min(created_at)) * 1000000
+      FROM pending
+    HAVING count(*) > 0
+)
+SELECT pg_relation_size('django_pgqueue_dependencycheck') / current_setting('block_size')::int
 """
 
 REQUEST_CHECKS_SQL = f"""
@@ -167,12 +199,16 @@ SELECT unnest(%(groups)s::text[]), clock_timestamp(), {FIRST_RANK}
 
 
 class Scanned(NamedTuple):
-    """
-    The groups that were *repaired*. The scan continues before the group *last*; ``None`` means that it's complete.
-    """
+    """The *position* at which a scan continues, or ``None`` if it is complete, and what it has repaired."""
 
-    repaired: list[str]
-    last: str | None
+    position: Any
+    unchecked_groups: Sequence[str] = ()
+    stopped_groups: Sequence[str] = ()
+    job_keys: Sequence[str] = ()
+    job_ids: Sequence[int] = ()
+
+
+Scan = Callable[[Connection, Any, int], Scanned]
 
 
 def is_needed(connection: Connection, worker: str) -> bool:
@@ -180,15 +216,45 @@ def is_needed(connection: Connection, worker: str) -> bool:
     return fetch(connection, IS_NEEDED_SQL, {"worker": worker})[0][0]
 
 
+def unblock_ungrouped(connection: Connection, position: object, limit: int) -> Scanned:
+    """Make blocked jobs that have no group pending. That removes them from the index, so no position is needed."""
+    ids = sorted(job_id for job_id, _ in fetch(connection, UNBLOCK_SQL, {"limit": limit}))
+    return Scanned(ids[-1] if len(ids) == limit else None, job_ids=ids)
+
+
+def delete_cursors(connection: Connection, after: str | None, limit: int) -> Scanned:
+    """Delete stale cursors."""
+    return Scanned(fetch(connection, DELETE_CURSORS_SQL, {"after": after or "", "limit": limit})[0][0])
+
+
+def delete_offers(connection: Connection, after: UUID | None, limit: int) -> Scanned:
+    """Delete the offers of empty groups."""
+    return Scanned(fetch(connection, DELETE_OFFERS_SQL, {"after": after or UUID(int=0), "limit": limit})[0][0])
+
+
+def repair_deferred(connection: Connection, after: int | None, limit: int) -> Scanned:
+    """Request a check for the deferred calls whose job key is free."""
+    [(job_keys, last)] = fetch(connection, DEFERRED_SQL, {"after": after or 0, "limit": limit})
+    return Scanned(last, job_keys=job_keys)
+
+
+def repair_dependencies(connection: Connection, page: int | None, limit: int) -> Scanned:
+    """Request the admission check that runs the dependency checks in *limit* pages. A page costs less than a group."""
+    start = page or 0
+    [(pages,)] = fetch(connection, DEPENDENCIES_SQL, {"start": f"({start},0)", "end": f"({start + limit},0)"})
+    return Scanned(start + limit if start + limit < pages else None)
+
+
 def repair_groups(connection: Connection, before: str | None, limit: int) -> Scanned:
-    """Scan the *limit* groups that sort before *before*, and request a check for those that are missing one."""
+    """Request a check for the groups that are stopped for no reason, or are missing one."""
     sql = GROUPS_SQL.format(before="true" if before is None else "lane < %(before)s")
     rows = fetch(connection, sql, {"before": before, "limit": limit})
+    stopped = fetch(connection, RESTART_SQL, {"groups": [name for name, _ in rows]}) if rows else []
     suspect = [name for name, is_suspect in rows if is_suspect]
     snapshots = state.read(connection, suspect, finds_checks=True) if suspect else []
-    repaired = [snapshot.state.name for snapshot in snapshots if _needs_check(snapshot)]
-    request_checks(connection, repaired)
-    return Scanned(repaired, rows[-1][0] if len(rows) == limit else None)
+    unchecked = [snapshot.state.name for snapshot in snapshots if _needs_check(snapshot)]
+    request_checks(connection, unchecked)
+    return Scanned(rows[-1][0] if len(rows) == limit else None, unchecked, [name for (name,) in stopped])
 
 
 def _needs_check(snapshot: state.Snapshot) -> bool:
@@ -205,23 +271,12 @@ def request_checks(connection: Connection, groups: Sequence[str]) -> None:
         change(connection, REQUEST_CHECKS_SQL, {"groups": list(groups)})
 
 
-def restart_groups(connection: Connection) -> list[str]:
-    """Delete stale cursors and offers. Restart the groups that are stopped for no reason, and return their names."""
-    change(connection, DELETE_CURSORS_SQL, {})
-    change(connection, DELETE_OFFERS_SQL, {})
-    return [lane for (lane,) in fetch(connection, RESTART_SQL, {})]
-
-
-def unblock_ungrouped(connection: Connection, limit: int) -> list[int]:
-    """Make up to *limit* blocked jobs that have no group pending, and return their ids."""
-    return sorted(job_id for job_id, _ in fetch(connection, UNBLOCK_SQL, {"limit": limit}))
-
-
-def repair_deferred(connection: Connection) -> list[str]:
-    """Request a check for the deferred calls whose job key is free, and return these keys."""
-    return [job_key for (job_key,) in fetch(connection, DEFERRED_SQL, {})]
-
-
-def repair_dependencies(connection: Connection) -> None:
-    """Request the admission check that runs dependency checks, if any of these are pending."""
-    change(connection, DEPENDENCIES_SQL, {})
+# Cursors come before groups, because a wrong cursor hides jobs.
+SCANS: Sequence[Scan] = (
+    unblock_ungrouped,
+    delete_cursors,
+    delete_offers,
+    repair_deferred,
+    repair_dependencies,
+    repair_groups,
+)

@@ -228,10 +228,10 @@ def test_the_cursor_of_an_empty_group_is_deleted():
     with transaction.atomic():
         admission.set_cursors(connection, [ORDER.name])
 
-    repair.restart_groups(connection)
+    repair.delete_cursors(connection, None, 10)
     assert LaneFloor.objects.count() == 1
     run_next()
-    repair.restart_groups(connection)
+    repair.delete_cursors(connection, None, 10)
     assert not LaneFloor.objects.exists()
 
 

@@ -1,21 +1,27 @@
 """The repair routine finds, releases and logs blocked jobs that could run, whatever the cause."""
 
+from collections import defaultdict
 from contextlib import closing, contextmanager
+from datetime import UTC, datetime
+from functools import partial
 
 import pytest
 from django.db import connection
+from django.utils import timezone
 
 from django_pgqueue.core.keys import Group
 from django_pgqueue.core.outcomes import Failed
+from django_pgqueue.db.base import fetch
 from django_pgqueue.db.limits import offers
-from django_pgqueue.models import Job, LaneCall, LaneFloor, LaneOffer
+from django_pgqueue.db.limits import repair as scans
+from django_pgqueue.models import DeferredCall, DependencyCheck, Job, LaneCall, LaneFloor, LaneOffer
 from django_pgqueue.worker.maintenance import admission_repair
 from django_pgqueue.worker.maintenance.session import MaintenanceSession
 from tests.monitoring.test_health import register_fake_worker
 from tests.support.app.model_tasks import price
 from tests.support.app.worker_tasks import leave_mark
-from tests.support.helpers import claim_jobs, claim_one, enqueue, here, worker_config
-from tests.support.limits import ERROR, ORDER, RATE, TWO, admit, end
+from tests.support.helpers import claim_jobs, claim_one, enqueue, enqueue_jobs, here, worker_config
+from tests.support.limits import ERROR, ORDER, RATE, TWO, admit, distinct, end, enqueue_in
 from tests.support.workers import wait_for_mark
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -116,6 +122,79 @@ def test_a_deferred_call_whose_key_is_free(repair):
 
     assert "deferred calls whose job key is free: 'a'" in repair()
     assert claim_one().args == "[2]"
+
+
+class TestBacklog:
+    """In each table, many rows need no repair, and those that a scan reaches last do."""
+
+    COUNT, BATCH = 1_000, 40
+    TOUCHED_SQL = """
+    SELECT sum(seq_tup_read + COALESCE(idx_tup_fetch, 0) + n_tup_ins + n_tup_upd + n_tup_del)
+      FROM pg_stat_xact_user_tables WHERE relname ~ '^django_pgqueue'
+    """
+    ROWS_SQL = """
+    UPDATE django_pgqueue_job SET status = 'pending', job_key = id WHERE lane IS NOT NULL;
+    CREATE TEMPORARY TABLE live AS SELECT * FROM django_pgqueue_job WHERE lane IS NOT NULL;
+    INSERT INTO django_pgqueue_lanefloor (lane, rank, job_id) SELECT lane, 0, id FROM live;
+    INSERT INTO django_pgqueue_laneoffer (lane, queue_name, priority) SELECT lane, 'a', 0 FROM live;
+    INSERT INTO django_pgqueue_deferredcall (job_id, task_path, job_key, columns)
+    SELECT 0, task_path, job_key, '{}' FROM live;
+    INSERT INTO django_pgqueue_lanecall (lane, due_at, job_id, claim_version)
+    SELECT lane, 'infinity', (SELECT id FROM django_pgqueue_job WHERE status = 'failed'), 1 FROM live;
+    DROP TABLE live;
+
+    INSERT INTO django_pgqueue_lanefloor SELECT 'zzz:' || n, 0, 1 FROM generate_series(1, 100) AS n;
+    INSERT INTO django_pgqueue_laneoffer (id, lane, queue_name, priority)
+    VALUES ('ffffffff-ffff-ffff-ffff-ffffffffffff', 'empty', 'a', 0);
+    INSERT INTO django_pgqueue_deferredcall (job_id, task_path, job_key, columns) VALUES (0, 'a', 'free', '{}');
+    INSERT INTO django_pgqueue_lanecall (lane, due_at, job_id, claim_version) VALUES ('order:0', 'infinity', 0, 1)
+    """
+
+    @pytest.fixture
+    def touched(self, repair, monkeypatch):
+        """For each scan, the rows that each of its steps has read and written."""
+        touched = defaultdict(list)
+
+        def measured(scan, session, *arguments):
+            [(before,)] = fetch(session, self.TOUCHED_SQL, {})
+            scanned = scan(session, *arguments)
+            touched[scan.__name__].append(fetch(session, self.TOUCHED_SQL, {})[0][0] - before)
+            return scanned
+
+        monkeypatch.setattr(admission_repair, "BATCH", self.BATCH)
+        monkeypatch.setattr(scans, "SCANS", [partial(measured, scan) for scan in scans.SCANS])
+        return touched
+
+    @pytest.mark.parametrize("is_analyzed", [False, True])
+    def test_each_step_touches_few_rows_and_the_pass_finds_the_last(self, repair, touched, is_analyzed):
+        with without_triggers():
+            enqueue_in(distinct(self.COUNT))
+            Job.objects.filter(pk=enqueue()).update(status="failed", finished_at=timezone.now())
+            here(self.ROWS_SQL)
+            Job.objects.filter(pk__in=enqueue_jobs(5 * self.BATCH)).update(status="blocked")
+        if is_analyzed:
+            here(
+                "ANALYZE "
+                + ", ".join(each._meta.db_table for each in (Job, LaneCall, LaneFloor, LaneOffer, DeferredCall))
+            )
+
+        log = repair()
+
+        assert {name: max(steps) for name, steps in touched.items() if max(steps) > 10 * self.BATCH} == {}
+        assert LaneFloor.objects.count() == LaneOffer.objects.count() == self.COUNT
+        assert "whose job key is free: 'free'." in log
+        assert "no longer failed or held, in 'order:0'." in log
+        assert not Job.objects.filter(status="blocked").exists()
+
+    def test_dependency_checks_are_read_a_few_pages_at_a_time(self, repair, touched, monkeypatch):
+        monkeypatch.setattr(admission_repair, "BATCH", 2)
+        here("INSERT INTO django_pgqueue_dependencycheck (kind, job_id) SELECT 'job', generate_series(1, 2000)")
+        oldest = DependencyCheck.objects.create(kind="job", job_id=0, created_at=datetime(2020, 1, 1, tzinfo=UTC))
+
+        repair()
+
+        assert sum(touched["repair_dependencies"]) > 2_000 > 5 * max(touched["repair_dependencies"])
+        assert LaneCall.objects.earliest("job_id").job_id == oldest.created_at.timestamp() * 1e6
 
 
 def test_nothing_is_logged_about_jobs_that_have_to_wait(repair):

@@ -11,7 +11,7 @@ from django.utils import timezone
 from prometheus_client import CollectorRegistry
 
 from django_pgqueue.db import pruning
-from django_pgqueue.models import Effect, Job, JobAttempt, JobDependency, Worker
+from django_pgqueue.models import Effect, Job, JobAttempt, JobDependency, LaneFloor, Worker
 from django_pgqueue.monitoring import doctor
 from django_pgqueue.monitoring.prometheus import StatsCollector
 from django_pgqueue.problems import find_problems
@@ -106,6 +106,20 @@ def test_with_a_backlog_for_every_routine_each_makes_progress_and_a_schedule_kee
     assert [name for name, rows in backlogs.items() if not 0 < rows.count() < before[name]] == []
     assert ticks.count() == ticks_before + 5
     assert max(later - earlier for earlier, later in pairwise(times)) < 1
+
+
+def test_a_long_scan_of_the_repair_takes_turns_with_the_other_routines(start):
+    here("INSERT INTO django_pgqueue_lanefloor (lane, rank, job_id) SELECT generate_series(1, 2000), 0, 1")
+    expired_jobs(3)
+    maintenance = start(burst=True)
+    maintenance.routine("expiry").batch.rows = maintenance.routine("expiry").batch.largest = 1
+
+    maintenance.run_until(lambda: LaneFloor.objects.count() < 2_000)
+    assert LaneFloor.objects.count() == 1_500
+    maintenance.run_until(lambda: not Job.objects.filter(status="pending").exists())
+    assert LaneFloor.objects.exists()
+    maintenance.run_burst()
+    assert not LaneFloor.objects.exists()
 
 
 def test_heartbeats_come_before_routines_that_have_waited_longer(start, clock):
