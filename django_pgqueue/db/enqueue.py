@@ -31,6 +31,8 @@ from .notifications import IS_WORKER_ASLEEP, NOTIFY, notify_queues_sql
 BULK_ROWS = 5_000
 BULK_CHARS = 8_000_000
 
+_YEAR_2000 = 946_684_800_000_000  # PostgreSQL's binary timestamps count microseconds from then
+
 
 class Inserted(NamedTuple):
     """
@@ -105,10 +107,11 @@ def insert_sql(variant: Variant, is_usual: bool = False) -> str:
     else:
         row = new_row(variant.sources, due=variant.due, is_scheduled=variant.is_scheduled)
         notify = NOTIFY
+    # Most enqueues are the first of their session, in which resolving an overloaded function like date_part() is slow.
     sql = f"""
 INSERT INTO django_pgqueue_job ({", ".join(row)})
 VALUES ({", ".join(row.values())}){ON_KEY_CONFLICT_SQL if "job_key" in variant.optional else ""}
-RETURNING id, date_part('epoch', created_at), {notify}
+RETURNING id, timestamptz_send(created_at), {notify}
 """
     return f"WITH written AS ({sql}), {_SUPERSEDE} TABLE written" if variant.replaces else sql
 
@@ -266,7 +269,7 @@ def insert_job(connection: Connection, job: NewJob, notify: Notify = "asleep") -
     sql = insert_sql(variant, job.run_after is job.run_in is job.delay is None and notify == "asleep")
     while True:
         for job_id, created_at, _ in fetch(connection, sql, parameters):
-            return Inserted(job_id, created_at)
+            return Inserted(job_id, (int.from_bytes(created_at, signed=True) + _YEAR_2000) / 1e6)
         assert job.job_key is not None  # otherwise there is no conflict
         # Only a new statement sees a holder that was committed while the insert waited for it.
         if variant.replaces:

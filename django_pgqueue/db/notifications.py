@@ -30,7 +30,7 @@ ANY_KEY = 64  # the key for workers that serve all queues, all but some, or many
 SOON_SECONDS = 4_500  # the maximum POLL_SECONDS plus jitter
 
 TABLE = "'django_pgqueue_job'::regclass::oid::int"
-KEY = "hashtext(queue_name) & 63"
+KEY = "int4and(hashtext(queue_name), 63)"  # looking up the operator & costs a new session 4% of an enqueue
 IS_WORKER_ASLEEP = f"""NOT (pg_try_advisory_xact_lock_shared({TABLE}, {KEY})
                AND pg_try_advisory_xact_lock_shared({TABLE}, {ANY_KEY}))"""
 

@@ -3,6 +3,8 @@ enqueue: jobs per second from one client, one per transaction (`single`) or in b
 
 `client_us_per_job` is the client's CPU time. As baselines, pgbench inserts one plain row, or a thousand at a time.
 `single-prepared` enables prepared statements in Django's DATABASES, as asyncpg does for pgqueuer by default.
+`request` opens a connection for each job, as a view does with Django's default, ``CONN_MAX_AGE = 0``. It covers the
+systems that enqueue on Django's connection.
 """
 
 from functools import partial
@@ -12,6 +14,8 @@ from .systems import System, Variant
 
 ROWS = 1_000  # Rows per statement in insert_many.sql.
 PREPARED = Variant(options={"database": {"server_side_binding": True, "prepare_threshold": 5}})
+RECONNECTING = Variant(options={"conn_max_age": 0})
+REQUESTS = 500
 QUICK = 5  # --quick divides the number of jobs by this.
 
 
@@ -30,6 +34,13 @@ def cases(options: Options) -> list[Case]:
         if options.pgbench:
             jobs = _count(options, 5_000 if name == "single" else 100_000)
             found.append(Case("pgbench", name, partial(_insert, options, name, jobs)))
+    if options.wants("request"):
+        jobs = _count(options, REQUESTS)
+        for system in options.systems:
+            if system.serves_requests:
+                found.append(Case(system.name, "request", partial(_enqueue, system, "request", jobs, RECONNECTING)))
+        if options.pgbench:
+            found.append(Case("pgbench", "request", partial(_insert, options, "request", jobs)))
     return found
 
 
@@ -48,9 +59,10 @@ def _enqueue(system: System, mode: str, jobs: int, variant: Variant | None = Non
 
 def _insert(options: Options, mode: str, jobs: int) -> Measurements:
     database = options.reference_database()
-    script, rows = ("insert.sql", 1) if mode == "single" else ("insert_many.sql", ROWS)
+    script, rows = ("insert_many.sql", ROWS) if mode == "bulk" else ("insert.sql", 1)
     times = max(jobs // rows, 1)
-    rate, _ = options.pgbench_on(database).run(SCRIPTS / script, 1, "-t", str(times))
+    flags = ["--connect"] if mode == "request" else []
+    rate, _ = options.pgbench_on(database).run(SCRIPTS / script, 1, "-t", str(times), *flags)
     if (found := options.databases.value(database, "SELECT count(*) FROM job")) != times * rows:
         raise BenchmarkError(f"Inserted {times * rows} rows but found {found}.")
     return {"per_s": rate * rows}

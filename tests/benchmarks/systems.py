@@ -51,6 +51,7 @@ class System:
     idle = Variant()
     single_jobs = 3_000
     bulk_jobs = 100_000
+    serves_requests = False  # Whether its driver has the command "request".
     waiting_sql: str  # Counts unfinished jobs.
     done_sql: str | None = None  # Counts successful jobs; None if the system deletes them.
     claim_mark = "skip locked"  # Lowercase text that appears only in the claim statement.
@@ -118,6 +119,7 @@ class _InPython(System):
 
 class _OnDjango(_InPython):
     module = "django_tasks"
+    serves_requests = True
 
 
 class Ours(_OnDjango):
@@ -241,6 +243,7 @@ class Bridge(Ours):
 
     name = "bridge"
     module = "celery"
+    serves_requests = False
     orm_jobs = {"default": 1_000}
 
     @cached_property
@@ -304,6 +307,7 @@ class DjangoQ2(_OnDjango):
     bulk_jobs = 5_000
     packages = ("django-q2==1.11.*", *WITH_DJANGO, "psutil")
     module = "django_q2"
+    serves_requests = False
     variants = {"sync-1": Variant(1, {"bulk": 50}), "sync-2": Variant(1, {"bulk": 50, "workers": 2})}
     waiting_sql = "SELECT count(*) FROM django_q_ormq"
     done_sql = "SELECT count(*) FROM django_q_task WHERE success"
@@ -318,6 +322,7 @@ class Procrastinate(_InPython):
     bulk_jobs = 20_000
     packages = ("procrastinate==3.10.*", *WITH_DJANGO, "uvloop")
     module = "procrastinate"
+    serves_requests = True
     variants = {
         "async-1": Variant(1, {"concurrency": 30, "pool": 30}),
         "async-2": Variant(2, {"concurrency": 30, "pool": 30}),

@@ -3,6 +3,7 @@ Code shared by the Python drivers, which accept these commands:
 
     install                         create the tables
     single COUNT                    enqueue one job per transaction
+    request COUNT                   like single, each in a Django request
     bulk COUNT                      enqueue as fast as the system can
     paced COUNT PER_SECOND FIRST    like single, at a steady rate, numbered from FIRST; record each commit
     worker                          run jobs until SIGTERM
@@ -50,6 +51,14 @@ def enqueue(arguments: list[str], single: Callable[[int], Any], bulk: Callable[[
             timer = Timer()
             for number in range(int(count)):
                 single(number)
+            timer.print_result()
+        case ["request", count]:
+            from django.db import close_old_connections
+
+            timer = Timer()
+            for number in range(int(count)):
+                single(number)
+                close_old_connections()  # as at the end of a request
             timer.print_result()
         case ["bulk", count]:
             timer = Timer()

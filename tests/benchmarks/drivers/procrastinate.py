@@ -48,6 +48,13 @@ def main(arguments: list[str]) -> None:
             print_result()
         case ["worker"]:
             uvloop.run(_work())
+        case ["request", _]:
+            import django
+            from procrastinate.contrib.django.django_connector import DjangoConnector
+
+            django.setup()
+            task = make_app(DjangoConnector()).tasks["job"]
+            enqueue(arguments, lambda number: task.defer(number=number), lambda numbers: _bulk(task, numbers))
         case _:
             app = make_app(procrastinate.SyncPsycopgConnector(conninfo=URL))
             with app.open():
