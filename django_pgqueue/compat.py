@@ -68,6 +68,7 @@ __all__ = [
     "TaskResultMismatch",
     "TaskResultStatus",
     "call_in_handler",
+    "has_sync_receivers",
     "load_framework",
     "should_send",
     "task_backends",
@@ -81,6 +82,11 @@ def _has_other_receivers(signal: Signal) -> bool:
     """Whether *signal* has receivers besides the framework's own, which only logs."""
     receivers = signal.receivers
     return bool(receivers) and not (len(receivers) == 1 and receivers[0][0][0] in _OWN_RECEIVERS)
+
+
+def has_sync_receivers(signal: Signal) -> bool:
+    """Whether *signal* has synchronous receivers besides the framework's own."""
+    return any(key[0] not in _OWN_RECEIVERS and not is_async for key, *_, is_async in signal.receivers)
 
 
 def should_send(signal: Signal, level: int) -> bool:

@@ -41,8 +41,8 @@ from .db.base import (
     run_unwrapped,
 )
 from .exceptions import ClaimLost, Fail, Hold, Snooze
-from .execution.attempt import current
 from .execution.committing import committing, is_in_test
+from .execution.current import current
 
 logger = logging.getLogger("django_pgqueue")
 

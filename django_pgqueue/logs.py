@@ -2,7 +2,7 @@
 
 import logging
 
-from .execution.attempt import current
+from .execution.current import current
 
 
 class JobFilter(logging.Filter):

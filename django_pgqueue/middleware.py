@@ -7,7 +7,8 @@ A job without the metadata, such as one of a schedule, runs with the project's d
 """
 
 import re
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager, nullcontext
 from datetime import UTC, datetime, tzinfo
 from typing import Any
 from zoneinfo import ZoneInfo
@@ -22,34 +23,46 @@ LANGUAGE_CODE = re.compile(r"[\w@-]{1,50}", re.ASCII)
 UTC_OFFSET = re.compile(r"[+-]\d\d:?\d\d", re.ASCII)
 
 
-class LanguageMiddleware:
+class _Activating:
+    """Runs each attempt inside the context manager that `_activated` returns."""
+
+    def __call__(self, context: Context, run: Callable[[], Any]) -> Any:
+        with self._activated(context):
+            return run()
+
+    async def __acall__(self, context: Context, run: Callable[[], Awaitable[Any]]) -> Any:
+        with self._activated(context):
+            return await run()
+
+    def _activated(self, context: Context) -> AbstractContextManager[Any]:
+        raise NotImplementedError
+
+
+class LanguageMiddleware(_Activating):
     """Store the active language as ``metadata["language"]``, and activate it for each attempt."""
 
     def process_enqueue(self, task: Task, metadata: dict[str, Any]) -> None:
         if language := translation.get_language():
             metadata.setdefault("language", language)
 
-    def __call__(self, context: Context, run: Callable[[], Any]) -> Any:
+    def _activated(self, context: Context) -> AbstractContextManager[Any]:
         if (language := context.metadata.get("language")) is None:
-            return run()
+            return nullcontext()
         # Django uses the code in a file path without checking it.
         if not isinstance(language, str) or not LANGUAGE_CODE.fullmatch(language):
             raise ValueError(f"metadata['language'] must be a language code, such as 'de', not {language!r:.80}.")
-        with translation.override(language):
-            return run()
+        return translation.override(language)
 
 
-class TimeZoneMiddleware:
+class TimeZoneMiddleware(_Activating):
     """Store the active time zone as ``metadata["time_zone"]``, and activate it for each attempt."""
 
     def process_enqueue(self, task: Task, metadata: dict[str, Any]) -> None:
         metadata.setdefault("time_zone", _name_of(timezone.get_current_timezone()))
 
-    def __call__(self, context: Context, run: Callable[[], Any]) -> Any:
-        if (name := context.metadata.get("time_zone")) is None:
-            return run()
-        with timezone.override(_time_zone(name)):
-            return run()
+    def _activated(self, context: Context) -> AbstractContextManager[Any]:
+        name = context.metadata.get("time_zone")
+        return nullcontext() if name is None else timezone.override(_time_zone(name))
 
 
 def _name_of(zone: tzinfo) -> str:

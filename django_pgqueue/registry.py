@@ -81,6 +81,11 @@ def find(task_path: str) -> Task:
     return task
 
 
+def already_found(task_path: str) -> Task | None:
+    """Return the task at *task_path* if `find` has returned it before. This imports nothing."""
+    return _found.get(task_path)
+
+
 def _find_in_module(task_path: str) -> Task:
     module_name, _, name = task_path.rpartition(".")
     if not _is_in_installed_app(module_name):

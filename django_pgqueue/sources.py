@@ -33,10 +33,10 @@ from .db.base import ERRORS, fetch, is_read_only, run_unwrapped, sqlstate_of
 from .db.enqueue import Inserted, NewJob
 from .db.reconnect import LONGEST_PAUSE_SECONDS, Outage
 from .exceptions import ClaimLost
-from .execution import attempt
 from .execution.committing import committing, is_in_test
 from .execution.connection_limit import borrower
 from .execution.connections import thread_wrappers
+from .execution.current import current as current_attempt
 from .execution.early_release import releasing_connections
 
 T = TypeVar("T")
@@ -200,7 +200,7 @@ def _is_outage(error: BaseException) -> bool:
 
 
 def _check_claim() -> None:
-    current = attempt.current.get()
+    current = current_attempt.get()
     if current.claim is not None and current.database is not None:
         with committing(current.database, reconnect=True) as connection:
             is_held = running.is_held(connection, current.claim)
@@ -255,7 +255,8 @@ def _sync_executor() -> Executor | None:
     if executor := getattr(AsyncToSync.executors, "current", None):
         return executor
     request = SyncToAsync.thread_sensitive_context.get(None)
-    return None if request is None else SyncToAsync.context_to_thread_executor.get(request)
+    executor = None if request is None else SyncToAsync.context_to_thread_executor.get(request)
+    return executor if getattr(executor, "has_thread", True) else None  # a job may have no thread, and so no state
 
 
 def _is_running_tests() -> bool:

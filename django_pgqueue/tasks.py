@@ -72,6 +72,7 @@ class Task(TaskOptions, DjangoTask, Generic[P, R]):
 
     With *release_connections*, an async task holds a database connection only during an ORM or ``sync_to_async()``
     call, a transaction or an iteration. Session state, such as a ``SET`` or an advisory lock, is lost in between.
+    *share_threads* implies that, and also gives up the thread after each call, along with any thread-local state.
 
     While a live job of the task has the *job_key*, `enqueue` doesn't insert another. *if_exists* selects what it does
     instead: ``"keep"`` the existing job, ``"replace"`` its call, or raise `JobKeyHeld` (``"error"``). ``"debounce"``
@@ -308,6 +309,7 @@ class _Options(TypedDict, total=False):
     expires: datetime | Duration | None
     atomic: bool
     release_connections: bool
+    share_threads: bool
     job_key: Key | None
     order_key: Key | None
     limit_key: Key | None
@@ -385,6 +387,7 @@ def task(
     expires: datetime | Duration | None = None,
     atomic: bool = False,
     release_connections: bool = False,
+    share_threads: bool = False,
     job_key: Key | None = None,
     order_key: Key | None = None,
     limit_key: Key | None = None,
@@ -427,6 +430,7 @@ def task(
             expires=expires,  # type: ignore[arg-type]
             atomic=atomic,
             release_connections=release_connections,
+            share_threads=share_threads,
             job_key=job_key,  # type: ignore[arg-type]
             order_key=order_key,  # type: ignore[arg-type]
             limit_key=limit_key,  # type: ignore[arg-type]

@@ -41,7 +41,7 @@ MAX_DEPENDENCIES = 100_000  # of one job
 MIN_SECONDS = 0.001
 MAX_TIMEOUT_SECONDS = MAX_ATTEMPTS_LIMIT
 
-_BOOLEANS = ("atomic", "release_connections")
+_BOOLEANS = ("atomic", "release_connections", "share_threads")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,6 +55,7 @@ class TaskOptions:
     timeout: float | None = None
     atomic: bool = False
     release_connections: bool = False
+    share_threads: bool = False
     job_key: str | CallKey | None = None
     order_key: str | CallKey | None = None
     limit_key: str | CallKey | None = None
@@ -237,6 +238,8 @@ def validate(task: Any) -> None:
         raise ValueError("an async task cannot be atomic; Django's transactions belong to a thread.")
     if task.release_connections and not iscoroutinefunction(task.func):
         raise ValueError("only an async task can use release_connections. Call connection.close() before a long wait.")
+    if task.share_threads and not iscoroutinefunction(task.func):
+        raise ValueError("only an async task can use share_threads. A synchronous task needs its thread until it ends.")
     _validate_times(task)
     _validate_dependencies(task)
 

@@ -1,8 +1,9 @@
 """
 Run one attempt of a job: find the task, decode its arguments, call it, and return the outcome.
 
-`run` is the only execution path. Workers and `run_jobs` use it for sync, async and atomic tasks alike, and differ only
-in the `Executor` that they pass.
+`steps` is the only definition of an attempt. It is a generator that pauses before anything that may block, so that its
+caller can choose where that runs. `run` does it all in the calling thread, and a worker's event loop borrows a thread
+where it needs one. Otherwise workers and `run_jobs` differ only in the `Executor` that they pass.
 
 The caller finalizes the outcome, except that an atomic task's success is written in the task's own transaction. The
 outcomes are defined in `core.outcomes`.
@@ -12,13 +13,15 @@ import asyncio
 import concurrent.futures
 import logging
 import time
-from collections.abc import Callable, Sequence
-from contextvars import ContextVar
+from collections.abc import Awaitable, Callable, Generator, Sequence
 from dataclasses import dataclass, replace
+from enum import Enum, auto
 from functools import cache, partial
+from inspect import iscoroutinefunction
 from typing import Any, NamedTuple
 
 import psycopg
+from asgiref.sync import async_to_sync
 from django.core.signals import setting_changed
 from django.dispatch import Signal, receiver
 from django.utils.module_loading import import_string
@@ -30,6 +33,7 @@ from django_pgqueue.compat import (
     TaskResultDoesNotExist,
     TaskResultStatus,
     call_in_handler,
+    has_sync_receivers,
     loadable_backends,
     should_send,
     task_backends,
@@ -38,13 +42,11 @@ from django_pgqueue.compat import (
 )
 from django_pgqueue.core import outcomes, serialization
 from django_pgqueue.core.backoff import Backoff, unknown_task_delay
-from django_pgqueue.core.conf import Options
 from django_pgqueue.core.context import Context, JobChanges
 from django_pgqueue.core.errors import exception_chain, is_keyboard_interrupt, sanitize_exception
 from django_pgqueue.core.job_result import JobResult, Progress
 from django_pgqueue.core.keys import has_concurrency_group
 from django_pgqueue.core.outcomes import (
-    Claim,
     ClaimedJob,
     ErrorRecord,
     Expired,
@@ -60,6 +62,7 @@ from django_pgqueue.exceptions import DECISIONS, Interruption, TaskTimeout, Unst
 from django_pgqueue.tasks import MAX_TIMEOUT_SECONDS, rerouted
 
 from . import job_updates, middleware, results, tracing
+from .current import NO_ATTEMPT, CurrentAttempt, current
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -71,6 +74,11 @@ _INTERRUPTION_ERRORS = (
     concurrent.futures.CancelledError,
     psycopg.OperationalError,
 )
+# Encoding any other return value may run the project's code: a lazy string can make a query.
+_PLAIN_TYPES = frozenset({type(None), bool, int, float, str})
+_NOT_CALLED = object()
+
+is_async = cache(iscoroutinefunction)  # Uncached, this check takes a tenth of the time of a no-op job.
 
 
 class Executor:
@@ -88,6 +96,14 @@ class Executor:
     def call(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """Call *task* in this thread, or in an event loop if it is async, and return its return value."""
         return task.call(*args, **kwargs)
+
+    async def acall(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        """Await the async *task* and return its return value."""
+        return await task.acall(*args, **kwargs)
+
+    def wait_for(self, function: Callable[[], Awaitable[Any]]) -> Any:
+        """Await *function* in an event loop, run its sync calls in this thread, and return its return value."""
+        return async_to_sync(function)()
 
     def check_transactions(self) -> None:
         """Raise `TransactionLeftOpen` if the task or its middleware has returned with uncommitted writes."""
@@ -119,44 +135,6 @@ class Executor:
 _DIRECT_EXECUTOR = Executor()
 
 
-def call_and_finalize(function: Callable[[], Any], finalize: Callable[[Any, BaseException | None], Any]) -> Any:
-    """Call *function*, pass its return value and its exception to *finalize*, and return the result of that."""
-    returned = error = None
-    try:
-        returned = function()
-    except BaseException as raised:
-        error = raised
-    try:
-        return finalize(returned, error)
-    finally:
-        del error  # Break the reference cycle between this frame and the traceback.
-
-
-@dataclass(slots=True)
-class CurrentAttempt:
-    """
-    The attempt that the calling code runs in. Outside a job, its fields are ``None``.
-
-    *call_and_finalize* behaves like the function above. In a slot it also defers interruptions from the moment the
-    first call returns until the second has returned.
-    """
-
-    claim: Claim | None = None
-    database: str | None = None
-    task_path: str | None = None
-    attempt: int | None = None
-    call_and_finalize: Callable[[Callable[[], Any], Callable[[Any, BaseException | None], Any]], Any] = (
-        call_and_finalize
-    )
-
-
-_NO_ATTEMPT = CurrentAttempt()
-
-# The event loop and an async task's sync calls get a copy of the context. The loop may keep its copy until the next
-# task, so the value must not refer to the job.
-current: ContextVar[CurrentAttempt] = ContextVar("django_pgqueue_current", default=_NO_ATTEMPT)
-
-
 class FinishedAttempt(NamedTuple):
     """
     The result of `run`.
@@ -173,6 +151,17 @@ class FinishedAttempt(NamedTuple):
     is_finalized: bool = False
 
 
+class Needs(Enum):
+    """Where the next part of an attempt must run."""
+
+    THREAD = auto()  # It may block.
+    TASK_THREAD = auto()  # It may also leave state in its thread for the task's sync calls.
+
+
+# An attempt pauses with what it needs next, or with a `RunningAttempt` that must be called or awaited.
+Steps = Generator["Needs | RunningAttempt", None, FinishedAttempt]
+
+
 def run(
     job: ClaimedJob,
     backoff: Backoff | None,
@@ -180,47 +169,71 @@ def run(
     executor: Executor = _DIRECT_EXECUTOR,
 ) -> FinishedAttempt:
     """
-    Run one attempt of the claimed *job* and return its outcome.
+    Run one attempt of the claimed *job* in the calling thread, and return its outcome.
 
     An unknown task, invalid arguments and exceptions in the task all become outcomes, except for Ctrl-C in the main
     thread, which propagates. *backoff* is the backend's default, and *earlier* are the job's latest counted attempts.
     """
-    if not tracing.is_enabled():
-        return _run(job, backoff, earlier, executor)
+    return run_steps(steps(job, backoff, earlier, executor))
+
+
+def run_steps(remaining: Steps) -> FinishedAttempt:
+    """Run an attempt to its end in the calling thread."""
+    try:
+        while True:
+            if type(step := next(remaining)) is RunningAttempt:
+                step.call()
+    except StopIteration as end:
+        return end.value
+
+
+def steps(job: ClaimedJob, backoff: Backoff | None, earlier: Sequence[EarlierAttempt], executor: Executor) -> Steps:
+    """Return the steps of `run`. Resume them in any thread, but always in the same ``contextvars.Context``."""
+    plain = _steps(job, backoff, earlier, executor)
+    return _traced(job, plain) if tracing.is_enabled() else plain
+
+
+def _traced(job: ClaimedJob, plain: Steps) -> Steps:
     with tracing.running(job) as span:
-        attempted = _run(job, backoff, earlier, executor)
+        attempted = yield from plain
         span.end_with(attempted.outcome, attempted.error)
         return attempted
 
 
-def _run(
-    job: ClaimedJob, backoff: Backoff | None, earlier: Sequence[EarlierAttempt], executor: Executor
-) -> FinishedAttempt:
+def _steps(job: ClaimedJob, backoff: Backoff | None, earlier: Sequence[EarlierAttempt], executor: Executor) -> Steps:
     if job.start_by is not None and time.monotonic() >= job.start_by:
         return FinishedAttempt(job, Expired(job.claim), None, None, 0.0)
-    try:
-        task = registry.find(job.task_path)
-    except registry.UnknownTask as error:
-        # During a deploy, another worker may already have the task, and this one will soon.
-        outcome = Released(job.claim, unknown_task_delay(job.releases), reason=ErrorRecord.of(error).summary)
-        return FinishedAttempt(job, outcome, None, error, 0.0)
+    if (task := registry.already_found(job.task_path)) is None:
+        yield Needs.THREAD
+        try:
+            task = registry.find(job.task_path)
+        except registry.UnknownTask as error:
+            # During a deploy, another worker may already have the task, and this one will soon.
+            outcome = Released(job.claim, unknown_task_delay(job.releases), reason=ErrorRecord.of(error).summary)
+            return FinishedAttempt(job, outcome, None, error, 0.0)
     try:
         args, kwargs = serialization.decode_call(job.args, job.kwargs, job.arg_types)
     except ValueError as error:
         return FinishedAttempt(job, Failed(job.claim, ErrorRecord.of(error), was_called=False), None, error, 0.0)
-    if (job.lane is not None or has_concurrency_group(task)) and executor.is_outdated(task):
-        return FinishedAttempt(job, Released(job.claim), None, None, 0.0)
+    if job.lane is not None or has_concurrency_group(task):
+        yield Needs.THREAD
+        if executor.is_outdated(task):
+            return FinishedAttempt(job, Released(job.claim), None, None, 0.0)
     if job.timeout is not None and 0 < job.timeout < MAX_TIMEOUT_SECONDS and hasattr(task, "timeout"):
         task = rerouted(task, timeout=job.timeout)
     running = RunningAttempt(job, task, args, kwargs, earlier, time.monotonic(), executor)
     if should_send(task_started, logging.INFO):
+        yield Needs.TASK_THREAD if has_sync_receivers(task_started) and not running.shares_threads else Needs.THREAD
         _send(task_started, "task_started", running.result)
-    try:
-        return running.perform()
-    except BaseException as error:  # Even SystemExit ends only this attempt.
-        return running.finish_with_error(error, executor.reason(), backoff)
-    finally:
-        running.detach()
+    yield running
+    if not running.is_simple_success:
+        yield Needs.THREAD
+    return running.conclude(backoff)
+
+
+def is_awaitable(task: Task, backend: str) -> bool:
+    """Return whether *task* is async, and so is all middleware of the *backend* with this alias."""
+    return is_async(task.func) and not middleware.only_synchronous(_backend(backend).settings.middleware)
 
 
 @cache
@@ -249,6 +262,9 @@ class RunningAttempt:
     executor: Executor = _DIRECT_EXECUTOR
     _result: JobResult | None = None
     _updated: dict[str, Any] | None = None  # the columns that the task has changed
+    _returned: Any = _NOT_CALLED
+    _error: BaseException | None = None
+    _committed: Succeeded | None = None  # by an atomic task
 
     @property
     def result(self) -> JobResult:
@@ -257,78 +273,103 @@ class RunningAttempt:
             self._result = results.from_claim(self.job, self.task, self.earlier, self._database)
         return self._result
 
-    def perform(self) -> FinishedAttempt:
-        """Call the task inside its middleware. Pass any exception to `finish_with_error`."""
-        options = _backend(self.job.backend).settings
-        context = None
-        if self.task.takes_context or options.middleware:
-            result = self.result
-            context = Context(
-                task_result=result, is_cancelled=self.executor.is_lost, metadata=result.metadata, _attempt=self
-            )
-        if options_of(self.task).atomic:
-            return self._perform_atomically(context, options)
-        if context is None or not options.middleware:
-            return self.finish(self._succeed(self._call_task(context), options))
-        returned = self._as_current(middleware.wrap, options.middleware, context, partial(self._call_task, context))
-        return self.finish(self._succeed(returned, options))
+    @property
+    def is_awaitable(self) -> bool:
+        return is_awaitable(self.task, self.job.backend)
 
-    def _perform_atomically(self, context: Context | None, options: Options) -> FinishedAttempt:
+    @property
+    def shares_threads(self) -> bool:
+        return options_of(self.task).share_threads
+
+    def call(self) -> None:
+        """Call the task inside its middleware, and wait for it if it is async."""
+        try:
+            paths = _backend(self.job.backend).settings.middleware
+            context: Any = self._context() if paths or self.task.takes_context else None
+            if options_of(self.task).atomic:
+                self._returned = self._call_atomically(paths, context)
+            elif not paths:
+                self._returned = self._call_task(context)
+            elif self.is_awaitable:
+                self._returned = self.executor.wait_for(partial(self._await_in_middleware, paths, context))
+            else:
+                call = partial(self._call_task, context)
+                self._returned = self._as_current(middleware.wrap, paths, context, call)
+        except BaseException as error:  # Even SystemExit ends only this attempt.
+            self._error = error
+
+    async def acall(self) -> None:
+        """Instead of `call`, await a task that `is_awaitable`."""
+        try:
+            paths = _backend(self.job.backend).settings.middleware
+            context = self._context() if paths or self.task.takes_context else None
+            self._returned = await self._await_in_middleware(paths, context)
+        except BaseException as error:
+            self._error = error
+
+    def _context(self) -> Context:
+        result = self.result
+        return Context(task_result=result, is_cancelled=self.executor.is_lost, metadata=result.metadata, _attempt=self)
+
+    async def _await_in_middleware(self, paths: tuple[str, ...], context: Any) -> Any:
+        args = [context, *self.args] if self.task.takes_context else self.args
+        call = partial(self.executor.acall, self.task, args, self.kwargs)
+        token = current.set(self._current())
+        try:
+            return await (middleware.awrap(paths, context, call) if paths else call())
+        finally:
+            current.reset(token)
+
+    def _call_atomically(self, paths: tuple[str, ...], context: Any) -> Any:
         """Middleware runs outside the transaction, so it can change neither the result nor a committed outcome."""
-        committed: list[Succeeded] = []
         returned = None
 
         def call() -> Succeeded:
             nonlocal returned
-            return self._succeed(returned := self._call_task(context), options)
+            return self._succeed(returned := self._call_task(context))
 
         def transact() -> Any:
-            token = current.set(_NO_ATTEMPT)  # on_commit() callbacks run when the claim has ended
+            token = current.set(NO_ATTEMPT)  # on_commit() callbacks run when the claim has ended
             try:
-                committed.append(self.executor.atomically(call))
+                committed = self.executor.atomically(call)
+                self._committed = self._committed or committed
             finally:
                 current.reset(token)
             return returned
 
         try:
-            if context is None or not options.middleware:
-                transact()
-            else:
-                returned = self._as_current(middleware.wrap, options.middleware, context, transact)
+            return self._as_current(middleware.wrap, paths, context, transact) if paths else transact()
         except Exception:
-            if not (committed and self.executor.finalizes):
+            if not (self._committed and self.executor.finalizes):
                 raise
             logger.exception("A middleware failed after job %s was committed; the job is done.", self.job.id)
-        if not committed:
-            return self.finish(self._succeed(returned, options))
-        return self.finish(committed[0], is_finalized=self.executor.finalizes)
+            return returned
 
     def _call_task(self, context: Context | None) -> Any:
         args = [context, *self.args] if self.task.takes_context else self.args
         return self._as_current(self.executor.call, self.task, args, self.kwargs)
 
     def _as_current(self, function: Callable[..., Any], *args: Any) -> Any:
-        job = self.job
-        token = current.set(CurrentAttempt(job.claim, self.executor.database, job.task_path, job.attempts))
+        token = current.set(self._current())
         try:
             return function(*args)
         finally:
             current.reset(token)
 
-    def _succeed(self, returned: Any, options: Options) -> Succeeded:
+    def _current(self) -> CurrentAttempt:
+        job = self.job
+        return CurrentAttempt(job.claim, self.executor.database, job.task_path, job.attempts)
+
+    def _succeed(self, returned: Any) -> Succeeded:
         self.executor.check_transactions()
         if returned is None:
             return Succeeded(self.job.claim)
-        typed, max_bytes = options_of(self.task).keeps_types, options.max_json_bytes
+        typed, max_bytes = options_of(self.task).keeps_types, _backend(self.job.backend).settings.max_json_bytes
         try:
             encoded = serialization.encode_value(returned, "The return value", typed=typed, max_bytes=max_bytes)
         except Exception as error:
             raise _Unstorable from error
         return Succeeded(self.job.claim, *encoded)
-
-    def detach(self) -> None:
-        """Drop the executor. It refers to the slot's job, which will refer to this attempt: a reference cycle."""
-        self.executor = _DIRECT_EXECUTOR
 
     # ---- for Context
 
@@ -358,7 +399,28 @@ class RunningAttempt:
 
     # ---- outcomes
 
-    def finish_with_error(
+    @property
+    def is_simple_success(self) -> bool:
+        """Whether `conclude` neither blocks nor runs the project's code."""
+        return type(self._returned) in _PLAIN_TYPES and not self._updated
+
+    def conclude(self, backoff: Backoff | None) -> FinishedAttempt:
+        """Return the finished attempt, after `call` or `acall`."""
+        try:
+            if self._error is not None:
+                raise self._error
+            if self._returned is _NOT_CALLED:  # Another task has cancelled everything in the event loop.
+                raise asyncio.CancelledError
+            if self._committed is not None:
+                return self._finish(self._committed, is_finalized=self.executor.finalizes)
+            return self._finish(self._succeed(self._returned))
+        except BaseException as error:
+            return self._finish_with_error(error, self.executor.reason(), backoff)
+        finally:
+            # The executor refers to the slot's job, which will refer to this attempt: a reference cycle.
+            self.executor, self._returned, self._error = _DIRECT_EXECUTOR, None, None
+
+    def _finish_with_error(
         self, error: BaseException, reason: type[Interruption] | None, backoff: Backoff | None
     ) -> FinishedAttempt:
         """
@@ -370,7 +432,7 @@ class RunningAttempt:
             assert error.__cause__ is not None
             error = sanitize_exception(error.__cause__)
             record = ErrorRecord.plain(UnstorableResult, ErrorRecord.of(error).message)
-            return self.finish(Failed(self.job.claim, record), error)
+            return self._finish(Failed(self.job.claim, record), error)
         error = sanitize_exception(error)
         if is_keyboard_interrupt(error):
             raise error
@@ -380,9 +442,9 @@ class RunningAttempt:
         options = options_of(self.task)
         backoff = backoff if options.backoff is None else options.backoff
         outcome = outcomes.outcome_for_error(self.job, error, interruption, backoff, lambda: self.result, options)
-        return self.finish(outcome, error)
+        return self._finish(outcome, error)
 
-    def finish(
+    def _finish(
         self, outcome: Outcome, error: BaseException | None = None, is_finalized: bool = False
     ) -> FinishedAttempt:
         if self._updated:

@@ -46,6 +46,16 @@ def thread_wrappers() -> list[Any]:
         return _thread.wrappers
 
 
+def existing_wrappers() -> list[Any]:
+    """Like `thread_wrappers`, but create none."""
+    return getattr(_thread, "wrappers", None) or connections.all(initialized_only=True)
+
+
+def is_third_party(wrapper: Any) -> bool:
+    """Return whether *wrapper* is not Django's own. It may then hold more state, such as the tenant."""
+    return not type(wrapper).__module__.startswith("django.")
+
+
 @receiver(connection_created)
 def _add_wrapper(connection: Any, **kwargs: Any) -> None:
     wrappers = getattr(_thread, "wrappers", None)
@@ -59,7 +69,7 @@ def close_obsolete_connections() -> None:
 
     This only affects other database vendors: `reset_connections` has already released the PostgreSQL sessions.
     """
-    for wrapper in thread_wrappers():
+    for wrapper in existing_wrappers():
         if wrapper.connection is not None:
             try:
                 wrapper.close_if_unusable_or_obsolete()
@@ -85,8 +95,8 @@ def reset_connections(*, reuse: bool = True) -> None:
                     if wrapper.vendor == "postgresql":
                         cancel_statement(wrapper, wrapper.connection)
                     _drop(wrapper)
-            if not type(wrapper).__module__.startswith("django."):
-                _replace(wrapper)  # A third-party wrapper may hold more state, such as the tenant.
+            if is_third_party(wrapper):
+                _replace(wrapper)
         except Exception:
             logger.debug("Dropping a connection to %r that could not be reset.", wrapper.alias, exc_info=True)
             _drop(wrapper)

@@ -49,6 +49,11 @@ def releasing_connections() -> Iterator[Callable[[], None]]:
         yield release
 
 
+def count_execute_wrappers(wrappers: list[Any]) -> int:
+    """Return how many execute wrappers the project has installed on the database *wrappers*."""
+    return sum(type(each) is not _CursorWatcher for wrapper in wrappers for each in wrapper.execute_wrappers)
+
+
 def _is_between_transactions(wrapper: Any) -> bool:
     return (
         wrapper.connection is not None

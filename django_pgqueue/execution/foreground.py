@@ -276,10 +276,10 @@ class _ForegroundExecutor(InlineExecutor):
 
     def call(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         if iscoroutinefunction(task.func):
-            return async_to_sync(self._acall)(task, args, kwargs)
+            return async_to_sync(self.acall)(task, args, kwargs)
         return super().call(task, args, kwargs)
 
-    async def _acall(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+    async def acall(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         """As in a worker, the event loop has its own thread, which an exception on the main thread would not stop."""
         current = asyncio.current_task()
         assert current is not None

@@ -1,24 +1,27 @@
 """
 Load and call the middleware in a backend's MIDDLEWARE option.
 
-A middleware is a class with either or both of these methods::
+A middleware is a class with either or both of the first two methods::
 
     def process_enqueue(self, task, metadata): ...  # may change the metadata of the new job
     def __call__(self, context, run): ...  # wraps an attempt, and returns the result of run()
+    async def __acall__(self, context, run): ...  # does the same for an async task, without a thread
 
 As in Django's MIDDLEWARE, the first entry is the outermost. One instance serves all threads.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable
 from functools import cache, partial
-from inspect import iscoroutinefunction
-from typing import Any
+from inspect import iscoroutinefunction, isfunction
+from typing import TYPE_CHECKING, Any
 
 from django.core.exceptions import ImproperlyConfigured, MiddlewareNotUsed
 from django.utils.module_loading import import_string
 
 from django_pgqueue.compat import Task
-from django_pgqueue.core.context import Context
+
+if TYPE_CHECKING:
+    from django_pgqueue.core.context import Context
 
 
 @cache
@@ -36,11 +39,17 @@ def _load_one(path: str) -> Any:
         return None
     except Exception as error:  # importing a module can raise anything
         raise ImproperlyConfigured(f"The middleware {path!r} cannot be loaded: {error}") from error
+    if hasattr(middleware, "__acall__") and not (callable(middleware) and iscoroutinefunction(middleware.__acall__)):
+        raise ImproperlyConfigured(
+            f"The middleware {path!r} must define __acall__() with async def, and also __call__() for sync tasks."
+        )
     hooks = [getattr(middleware, name) for name in ("process_enqueue", "__call__") if hasattr(middleware, name)]
     if not hooks:
         raise ImproperlyConfigured(f"The middleware {path!r} needs a process_enqueue() or __call__() method.")
     if any(map(iscoroutinefunction, [middleware, *hooks])):
-        raise ImproperlyConfigured(f"The middleware {path!r} must be synchronous. It also wraps async tasks.")
+        raise ImproperlyConfigured(
+            f"The middleware {path!r} must be synchronous. A class can add async def __acall__() for async tasks."
+        )
     return middleware
 
 
@@ -51,9 +60,36 @@ def process_enqueue(paths: tuple[str, ...], task: Task, metadata: dict[str, Any]
             hook(task, metadata)
 
 
-def wrap(paths: tuple[str, ...], context: Context, run: Callable[[], Any]) -> Any:
+def wrap(paths: tuple[str, ...], context: "Context", run: Callable[[], Any]) -> Any:
     """Call *run* inside the middleware, and return what the outermost one returns."""
-    wrappers: Sequence[Callable[..., Any]] = [middleware for middleware in load(paths) if callable(middleware)]
-    for middleware in reversed(wrappers):
-        run = partial(middleware, context, run)
+    for middleware in reversed(load(paths)):
+        if callable(middleware):
+            run = partial(middleware, context, run)
     return run()
+
+
+def awrap(paths: tuple[str, ...], context: "Context", run: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
+    """Like `wrap`, with the async form of each middleware. None may be `only_synchronous`."""
+    for middleware in reversed(load(paths)):
+        if callable(middleware):
+            run = partial(middleware.__acall__, context, run)
+    return run()
+
+
+@cache
+def only_synchronous(paths: tuple[str, ...]) -> tuple[str, ...]:
+    """Return the names of the middleware at *paths* that wrap attempts and have no async form."""
+    try:
+        wrappers = [each for each in load(paths) if callable(each)]
+    except ImproperlyConfigured:  # `wrap` fails the attempt
+        return paths
+    kinds = [each if isfunction(each) else type(each) for each in wrappers if not _has_async_form(each)]
+    return tuple(f"{kind.__module__}.{kind.__qualname__}" for kind in kinds)
+
+
+def _has_async_form(middleware: Any) -> bool:
+    """An inherited ``__acall__()`` doesn't count if a subclass overrides ``__call__()``, which it would bypass."""
+    for kind in type(middleware).__mro__:
+        if "__acall__" in vars(kind) or "__call__" in vars(kind):
+            return "__acall__" in vars(kind)
+    return False

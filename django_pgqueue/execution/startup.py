@@ -7,15 +7,17 @@ zone, the decimal context, and the project's own. Each job runs in a copy, so it
 
 import decimal
 import sys
+import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import Context, copy_context
 from typing import Any, TypeVar
 
 from asgiref.sync import _restore_context
-from django.core.cache import caches
+from django.core.cache import BaseCache, caches
 
 from django_pgqueue.compat import task_backends
+from django_pgqueue.core.errors import may_get_ctrl_c
 
 T = TypeVar("T")
 
@@ -64,17 +66,58 @@ def new_context() -> Context:
 
 
 def run_isolated(function: Callable[..., T], *args: Any) -> T:
-    """Call *function* in a `new_context`, and in its own Sentry scope, which also changes in place."""
-    if (isolation_scope := getattr(sys.modules.get("sentry_sdk"), "isolation_scope", None)) is not None:
-        function = isolation_scope()(function)
-    return new_context().run(function, *args)
+    """Call *function* in a `new_context` and an `error_tracker_scope`."""
+
+    def call() -> T:
+        with error_tracker_scope() or nullcontext():
+            return function(*args)
+
+    return new_context().run(call)
 
 
-def close_caches() -> None:
-    """Let the calling thread's cache clients end a unit of work, as Django does after a request."""
-    for cache in caches.all(initialized_only=True):
-        with suppress(Exception):
-            cache.close()
+def error_tracker_scope() -> AbstractContextManager[Any] | None:
+    """Return a context manager that gives a job its own Sentry scope, which changes in place, if Sentry is in use."""
+    isolation_scope = getattr(sys.modules.get("sentry_sdk"), "isolation_scope", None)
+    return None if isolation_scope is None else isolation_scope()
+
+
+def move_here(context: Context) -> None:
+    """Prepare *context*, which another thread has used, for this one. asgiref hides a Local from other threads."""
+    context.run(_restore_context, context)
+
+
+class Environment:
+    """The state in which the jobs of one slot start, in any thread. They share cache clients."""
+
+    __slots__ = ("_caches", "_context", "_thread")
+
+    def __init__(self) -> None:
+        self._context = Context()
+        self._caches: list[BaseCache] = []
+        self._thread: int | None = None
+
+    def new_context(self) -> Context:
+        """Return the context for a job that starts in the calling thread."""
+        if self._thread != (thread := threading.get_ident()):
+            if self._thread is None:
+                self._context.run(self._prepare)
+            else:
+                move_here(self._context)
+            self._thread = thread
+        context = self._context.copy()
+        context.run(_copy_decimal_context)
+        return context
+
+    def close_caches(self) -> None:
+        """Let the cache clients end a unit of work, as Django does after a request."""
+        for cache in self._caches:
+            with suppress(Exception):
+                cache.close()
+
+    def _prepare(self) -> None:
+        prepare_thread()
+        may_get_ctrl_c.set(False)
+        self._caches = [each for each in caches.all(initialized_only=True) if type(each).close is not BaseCache.close]
 
 
 def _copy_decimal_context() -> None:

@@ -7,6 +7,7 @@ from typing import Any
 from django_pgqueue.core.conf import Notify
 from django_pgqueue.core.queues import Queues
 
+MAX_CONCURRENCY = 10_000
 MAX_BUFFERED = 4_000  # prefetched jobs that wait in a child for a free slot
 SUPERVISOR_CONNECTIONS = 3
 

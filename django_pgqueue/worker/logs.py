@@ -18,7 +18,7 @@ from contextlib import contextmanager, suppress
 from django_pgqueue.compat import FRAMEWORK_LOGGER
 from django_pgqueue.core.conf import configured_loggers
 from django_pgqueue.core.text import escape_line, escape_lines
-from django_pgqueue.execution.attempt import current
+from django_pgqueue.execution.current import current
 from django_pgqueue.logs import JobFilter
 
 from .threads import Call, CallThread

@@ -38,6 +38,7 @@ OPTIONS = [
     {"order_key": by_account, "on_failure": "wait", "atomic": "true"},
     {"limit_key": "tenant:{account_id}", "max_running": "2", "rate_limit": "10/s"},
     {"max_attempts": "3", "backoff": "1m", "timeout": "90s", "expires": "1h", "release_connections": False},
+    {"share_threads": False},
     {"cancel_on": KeyError, "fail_on": [ValueError]},
 ]
 

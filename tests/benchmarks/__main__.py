@@ -36,6 +36,7 @@ from . import (  # noqa: E402
     notify,
     orm,
     queues,
+    waiting,
 )
 from .bench import Case, Options, measure  # noqa: E402
 from .machine import describe  # noqa: E402
@@ -55,6 +56,7 @@ class Benchmark(NamedTuple):
 BENCHMARKS = {
     "orm": Benchmark(orm.cases, add_ratios=orm.add_ratios),
     "io": Benchmark(io.cases, io.settings, io.add_ratios),
+    "waiting": Benchmark(waiting.cases, add_ratios=io.add_ratios),
     "drain": Benchmark(drain.cases),
     "enqueue": Benchmark(enqueue.cases),
     "latency": Benchmark(latency.cases),

@@ -3,24 +3,26 @@ io: 1,000 tasks at once that each read a row, wait for a second and save the row
 
 - `default`: an async task, which keeps its connection while it waits. It runs a fifth of the jobs.
 - `release`: the same task with ``release_connections=True``, on 16 connections.
+- `shared`: the same with ``share_threads=True``.
+- `shared-fifth` and `release-fifth`: the worker is suspended for four fifths of the time. They run half the jobs.
 - `plain-loop`: 1,000 coroutines without a queue. They make the ORM calls in 16 threads, and return the connection to
   Django's pool of 16 after each.
 - Celery runs 1,000 threads, which use Django's pool in the same way.
 
 Timing runs from the start of the first job to the last outcome, so 1,000 jobs per second is the upper bound.
-`connections` and `pss_mb` are the peaks of all the worker's processes together. `over_loop` is a worker's throughput
-divided by the loop's.
+`connections`, `threads` and `pss_mb` are the peaks of all the worker's processes together. `over_loop` is a worker's
+throughput divided by the loop's.
 """
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 from .bench import Case, Measurements, Options, Stage
 from .orm import LOOP
-from .processes import cpu_seconds, pss_mb
+from .processes import cpu_seconds, pss_mb, thread_count, throttled
 from .systems import Celery, System, Variant
 
 JOBS, SLOTS, POOL = 5_000, 1_000, 16
@@ -31,6 +33,7 @@ FLAGS = ["--concurrency", str(SLOTS)]
 
 ROWS_SQL = "INSERT INTO project_counter (count) SELECT 0 FROM generate_series(1, %s)"
 SAVED_SQL = "SELECT count(*) FROM project_counter WHERE count > 0"
+STARTED_SQL = "SELECT count(*) FROM django_pgqueue_job WHERE status = 'running'"
 CONNECTIONS_SQL = "SELECT count(*) FROM pg_stat_activity WHERE datname = %s AND backend_type = 'client backend'"
 
 
@@ -45,8 +48,10 @@ def cases(options: Options) -> list[Case]:
     found = [Case(LOOP, "pool", loop)]
     for system in options.ours:
         default = Variant(1, {**DEFAULTS, "flags": FLAGS}, "io")
-        release = Variant(1, {**DEFAULTS, "flags": [*FLAGS, "--max-connections", str(POOL)]}, "io-release")
-        found.append(Case(system.name, "release", partial(_run, system, release, jobs)))
+        for name in ("shared", "release"):
+            variant = Variant(1, {**DEFAULTS, "flags": [*FLAGS, "--max-connections", str(POOL)]}, f"io-{name}")
+            found.append(Case(system.name, name, partial(_run, system, variant, jobs)))
+            found.append(Case(system.name, f"{name}-fifth", partial(_run, system, variant, jobs // 2, share=0.2)))
         found.append(Case(system.name, "default", partial(_run, system, default, jobs // 5)))
     for system in options.systems:
         if isinstance(system, Celery):
@@ -62,32 +67,43 @@ def add_ratios(results: list[dict[str, Any]]) -> None:
             result["over_loop"] = round(result["jobs_per_s"] / found[0]["jobs_per_s"], 3)
 
 
-def _run(system: System, variant: Variant, jobs: int, loop: Sequence[object] = ()) -> Measurements:
+def _run(system: System, variant: Variant, jobs: int, loop: Sequence[object] = (), share: float = 1) -> Measurements:
+    stage = Stage(system, variant)
+    system.databases.value(stage.database, ROWS_SQL, [jobs])
+    return measure(stage, jobs, loop, lambda: system.databases.value(stage.database, SAVED_SQL), share)
+
+
+def measure(
+    stage: Stage, jobs: int, loop: Sequence[object], count_done: Callable[[], int], share: float = 1
+) -> Measurements:
     """Run *jobs* jobs on the system's worker, or with the driver command *loop*."""
-    stage, databases = Stage(system, variant), system.databases
-    databases.value(stage.database, ROWS_SQL, [jobs])
     if not loop:
         stage.drive("bulk", jobs)
     stage.analyze_and_checkpoint()
-    connections, sizes = [], {}
-    with databases.connect() as monitor, stage.workers(*loop) as workers:
+    connections, sizes, threads = [], {}, []
+    with stage.system.databases.connect() as monitor, stage.workers(*loop) as workers:
 
         def sample() -> None:
             connections.append(monitor.execute(CONNECTIONS_SQL, [stage.database]).fetchone()[0])
             if (period := time.monotonic() // PSS_SECONDS) not in sizes:
-                sizes[period] = sum(map(pss_mb, workers.pids))
+                sizes[period] = sum(map(pss_mb, pids := workers.pids))
+                threads.append(sum(map(thread_count, pids)))
 
-        stage.wait_for(jobs, workers, pause=0.025, on_poll=sample)
-        stage.wait_until_finished(timeout=120)
-        ended, cpu = time.monotonic_ns(), cpu_seconds(workers.pids)
-    attempts, saved = stage.records.read(), databases.value(stage.database, SAVED_SQL)
-    if len(attempts) == saved and not loop:
+        while share < 1 and not stage.system.databases.value(stage.database, STARTED_SQL) and not workers.any_exited:
+            time.sleep(0.01)
+        with throttled(workers.pids, share):
+            stage.wait_for(jobs, workers, pause=0.025, on_poll=sample)
+            stage.wait_until_finished(timeout=120)
+            ended, cpu = time.monotonic_ns(), cpu_seconds(workers.pids)
+    attempts, done = stage.records.read(), count_done()
+    if len(attempts) == done and not loop:
         stage.check(jobs)
     return {
-        "jobs_per_s": saved / (ended - attempts[0][1]) * 1e9,
+        "jobs_per_s": done / (ended - attempts[0][1]) * 1e9,
         "jobs": jobs,
         "cpu_us_per_job": cpu / jobs * 1e6,  # Includes startup.
         "connections": max(connections),
-        "failed_attempts": len(attempts) - saved,
+        "threads": max(threads),
+        "failed_attempts": len(attempts) - done,
         "pss_mb": max(sizes.values()),
     }

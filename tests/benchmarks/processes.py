@@ -4,6 +4,7 @@ import json
 import os
 import signal
 import subprocess
+import threading
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -130,6 +131,34 @@ def cpu_seconds(pids: Sequence[int]) -> float:
             fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
             total += sum(map(int, fields[11:15]))
     return total / TICKS_PER_SECOND
+
+
+def thread_count(pid: int) -> int:
+    """Return how many threads a process has, or 0 if it has exited."""
+    with suppress(OSError):
+        return int(Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[17])
+    return 0
+
+
+@contextmanager
+def throttled(pids: Sequence[int], share: float) -> Iterator[None]:
+    """Let the processes run for only *share* of every tenth of a second, much as a container's CPU quota does."""
+    has_ended = threading.Event()
+
+    def throttle() -> None:
+        while share < 1 and not has_ended.wait(0.1 * share):
+            for number, seconds in ((signal.SIGSTOP, 0.1 * (1 - share)), (signal.SIGCONT, 0)):
+                for pid in pids:
+                    with suppress(ProcessLookupError):
+                        os.kill(pid, number)
+                time.sleep(seconds)
+
+    (thread := threading.Thread(target=throttle)).start()
+    try:
+        yield
+    finally:
+        has_ended.set()
+        thread.join()
 
 
 def pss_mb(pid: int) -> float:

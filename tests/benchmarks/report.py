@@ -42,6 +42,7 @@ COLUMNS = {
     "over_celery": "of Celery",
     "over_celery_kept": "of Celery with kept connections",
     "connections": "peak connections",
+    "threads": "peak threads",
     "failed_attempts": "failed attempts",
     "round_trips_per_job": "round trips/job",
     "buffers_per_job": "buffers/job",

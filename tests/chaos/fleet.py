@@ -12,6 +12,7 @@ import sys
 import time
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import cycle
 from pathlib import Path
 
 GRACE_SECONDS = 4.0
@@ -80,9 +81,10 @@ class Worker:
 
 
 class Fleet:
-    def __init__(self, size: int, directory: Path, flags: Sequence[str] = FLAGS) -> None:
+    def __init__(self, size: int, directory: Path, *flags: Sequence[str]) -> None:
+        """Successive workers use each of *flags* in turn. By default, every second one preloads."""
         self._size = size
-        self._flags = flags
+        self._flags = cycle(flags or [FLAGS, (*FLAGS, "--preload")])
         self._directory = directory
         self._count = 0
         self.working: list[Worker] = []
@@ -106,7 +108,7 @@ class Fleet:
                 self.exited_unexpectedly.append(str(worker))
         while len(self.working) < self._size:
             self._count += 1
-            self.working.append(Worker(self._count, self._directory, self._flags))
+            self.working.append(Worker(self._count, self._directory, next(self._flags)))
         return messages
 
     def stop(self, timeout: float) -> None:

@@ -30,7 +30,10 @@ KINDS = {
     for kind in (
         Kind("quick", 32),
         Kind("query", 14),  # Also queries through Django's connection.
-        Kind("in_the_loop", 12),  # Async.
+        Kind("in_the_loop", 6),  # Async, without a thread.
+        Kind("query_in_the_loop", 3),  # Keeps the thread of its first query.
+        Kind("query_in_shared_threads", 3),  # Also has an order key, and fails on the first attempt.
+        Kind("overdue_in_a_shared_thread", 0.5),
         Kind("flaky", 8),  # Fails a few times first.
         Kind("hopeless", 4, final_status="failed"),
         Kind("slow", 2),  # Runs longer than a lease.

@@ -4,6 +4,7 @@ import asyncio
 import ctypes
 import time
 
+from asgiref.sync import sync_to_async
 from django.db import connection
 
 from django_pgqueue import task
@@ -159,6 +160,37 @@ def limited_elsewhere(context, token):
 @task(takes_context=True, rate_limit="10/s")
 def at_a_rate(context, token):
     effects.record(context, "at_a_rate", token)
+
+
+@sync_to_async
+def _query(sql, *values):
+    with connection.cursor() as cursor:
+        cursor.execute(sql, values)
+        return cursor.fetchone()[0]
+
+
+@task(takes_context=True)
+async def query_in_the_loop(context, token):
+    await _query("SELECT set_config('chaos.token', %s, false)", token)
+    await asyncio.sleep(0.01)
+    if await _query("SHOW chaos.token") == token:  # Otherwise the missing effect fails the run.
+        await effects.arecord(context, "query_in_the_loop", token)
+
+
+@task(takes_context=True, share_threads=True, order_key=_one_of_ten)
+async def query_in_shared_threads(context, token):
+    await _query("SELECT set_config('chaos.token', %s, false)", token)
+    if context.attempt == 1:
+        raise ExpectedError(token)
+    if not await _query("SELECT current_setting('chaos.token', true)"):
+        await effects.arecord(context, "query_in_shared_threads", token)
+
+
+@task(takes_context=True, share_threads=True, timeout=2)
+async def overdue_in_a_shared_thread(context, token):
+    if context.attempt == 1:
+        await _query("SELECT pg_sleep(3600)")
+    await effects.arecord(context, "overdue_in_a_shared_thread", token)
 
 
 @task(takes_context=True)

@@ -16,7 +16,7 @@ from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.connection import disable_django_pools
 from django_pgqueue.db.scan import waiting_queues
 from django_pgqueue.worker import launch
-from django_pgqueue.worker.config import WorkerConfig
+from django_pgqueue.worker.config import MAX_CONCURRENCY, WorkerConfig
 from django_pgqueue.worker.logs import configure_logging
 from django_pgqueue.worker.supervisor.os_signals import ShutdownSignals
 from django_pgqueue.worker.supervisor.supervisor import Supervisor
@@ -99,7 +99,7 @@ class Command(BaseCommand):
         add_option(
             parser,
             "--concurrency",
-            count,
+            parsed_by(parse_integer, minimum=1, maximum=MAX_CONCURRENCY),
             default=4,
             metavar="N",
             help="Number of jobs that each child process runs concurrently (default: 4).",

@@ -8,7 +8,7 @@ from typing import Any
 
 from django_pgqueue.core.text import manage_command
 from django_pgqueue.exceptions import Fail
-from django_pgqueue.execution.attempt import current
+from django_pgqueue.execution.current import current
 
 logger = logging.getLogger("django_pgqueue")
 

@@ -35,6 +35,7 @@ from django_pgqueue.worker.ipc.stack_file import DUMP_SIGNAL, StackFile
 from django_pgqueue.worker.launch import Handover
 from django_pgqueue.worker.slots.main_thread import SignalState
 
+from .advice import log_advice
 from .breakpoints import explain_breakpoints
 from .loop import ControlLoop
 from .project import discard_connections, name_task_sessions, set_up_project
@@ -123,6 +124,7 @@ def _serve(commands: TextIO, handover: Handover | None) -> int:
         schedule_sync.wait_for_imports()
     with startup.continued():
         _send_process_started(config)
+    log_advice(config)
     discard_connections()
     name_task_sessions(start.owner)
     enable_dumps = (lambda: None) if stack_file is None else stack_file.enable_dumps

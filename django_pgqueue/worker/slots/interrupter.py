@@ -17,7 +17,7 @@ from .interruption import AsyncCall, SyncCall
 from .job import InFlightJob
 
 REPEAT_SECONDS = 5.0  # The interval between interruptions of the same task.
-STARTUP_POLL_SECONDS = 0.1  # The polling interval for a job whose task has not been called yet.
+STARTUP_POLL_SECONDS = 0.1  # The polling interval for a job to interrupt whose task has not been called yet.
 
 
 class Interrupter(RestartingThread):
@@ -32,19 +32,22 @@ class Interrupter(RestartingThread):
         self._running = running
         self._has_changed = threading.Event()
         self._is_stopping = False
-        self._next_at = inf  # The time of the next check. Infinite during a check, which may miss a change.
+        self._lock = threading.Lock()
+        self._next_at = inf  # The time of the next check.
         self._reason_for_all: type[Interruption] | None = None
         self._interrupt_at: dict[InFlightJob, float] = {}  # Only for tasks that must be interrupted.
 
     def wake(self, at: float = 0.0) -> None:
         """Check the deadlines again, no later than the monotonic time *at*. Safe to call from any thread."""
         if at < self._next_at:  # A check visits every running job, and there may be thousands.
+            with self._lock:
+                self._next_at = min(self._next_at, at)
             self._has_changed.set()
 
     def interrupt_all(self, reason: type[Interruption]) -> None:
         """Interrupt all running tasks with *reason*, including those that start later."""
         self._reason_for_all = reason
-        self._has_changed.set()
+        self.wake()
 
     def stop(self) -> None:
         """Stop interrupting tasks and join the thread."""
@@ -53,9 +56,12 @@ class Interrupter(RestartingThread):
         self.join()
 
     def work(self) -> None:
+        self.wake()  # After a restart, the last check may be incomplete.
         while not self._is_stopping:
+            if self._next_at <= clock.now():
+                self._interrupt_due()
+            self._has_changed.wait(self._seconds_to_next_check())
             self._has_changed.clear()
-            self._has_changed.wait(self._interrupt_due())
 
     def _interrupt_due(self) -> float | None:
         """Interrupt the tasks that are due. Return the seconds until the next check, or ``None`` if none is needed."""
@@ -77,11 +83,16 @@ class Interrupter(RestartingThread):
         for code, reason in sorted(due, key=lambda each: each[0].is_connected):
             code.interrupt(reason)
         # A committing transaction has its own timeouts, and may outlast the task's deadline.
-        self._next_at = min((self._next_check_at(job) for job in running if not job.is_finalizing), default=inf)
+        at = min((self._next_check_at(job) for job in running if not job.is_finalizing), default=inf)
+        with self._lock:
+            self._next_at = min(self._next_at, at)
+        return self._seconds_to_next_check()
+
+    def _seconds_to_next_check(self) -> float | None:
         return None if self._next_at == inf else max(self._next_at - clock.now(), 0.0)
 
     def _next_check_at(self, job: InFlightJob) -> float:
-        if job.code is None:
+        if job.code is None and self._reason_and_time(job)[0] is not None:
             return clock.now() + STARTUP_POLL_SECONDS
         at = self._interrupt_at.get(job, job.deadline)
         return at if (soft_timeout := job.soft_timeout) is None else min(at, soft_timeout.at)

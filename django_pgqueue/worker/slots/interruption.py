@@ -40,8 +40,8 @@ from django.dispatch import receiver
 from django_pgqueue.core.errors import exception_chain, get_traceback
 from django_pgqueue.exceptions import Interruption
 from django_pgqueue.execution import session_pool
-from django_pgqueue.execution.attempt import call_and_finalize
 from django_pgqueue.execution.connections import thread_wrappers
+from django_pgqueue.execution.current import call_and_finalize
 from django_pgqueue.execution.query_cancel import cancel_statement
 
 from . import main_thread
@@ -224,19 +224,18 @@ class AsyncCall:
     """
     An interruptible call of an async task in *loop*. Await `run` once, in that loop.
 
-    *wrappers* are the database wrappers of the thread that will run the task's sync calls.
+    *opened* are the connections that receivers of ``task_started`` or middleware have opened for the task's sync calls.
     """
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, wrappers: Iterable[Any] = ()) -> None:
+    __slots__ = ("_in_user_code", "_loop", "_opened", "_sent", "_task", "reason")
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, opened: Iterable["_OpenConnection"] = ()) -> None:
         self.reason: type[Interruption] | None = None  # Set by the first interruption.
         self._loop = loop
         self._task: asyncio.Task[Any] | None = None  # Only used in the loop's thread.
         self._in_user_code = False
         self._sent = 0
-        # The connections of the task's sync calls. Receivers of task_started may have opened some already.
-        self._opened: list[_OpenConnection] = [
-            (wrapper, wrapper.connection) for wrapper in wrappers if wrapper.connection is not None
-        ]
+        self._opened = list(opened)
 
     @property
     def is_connected(self) -> bool:

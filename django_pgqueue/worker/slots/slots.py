@@ -1,9 +1,10 @@
 """
-A child's slots: threads that each run one job at a time.
+A child's slots, each of which runs one job at a time.
 
-A slot takes the next waiting job, marks it as started, calls `attempt.run`, resets the thread's database connections,
-and queues the job for the control loop. Async tasks run in an event loop that all slots share, while the slot's thread
-waits. After an interruption the thread's state is unknown, so a new thread replaces it.
+A free slot takes the next waiting job, marks it as started, runs the steps of an attempt, and queues the job for the
+control loop. A slot is not a thread. A sync task runs in a thread of a pool, and an async task in the event loop, which
+borrows a thread only when the attempt needs one (see `driver`). After an interruption, the state of the thread and of
+the slot's cache clients is unknown, so both are replaced.
 
 A single slot can run on the main thread, where tasks may use signals. That thread can't be replaced, so after an
 interruption the slot stops and the child exits.
@@ -15,59 +16,61 @@ jobs.
 import logging
 import threading
 from collections import deque
-from collections.abc import Callable, Coroutine, Iterable, Sequence
-from contextlib import nullcontext, suppress
-from contextvars import copy_context
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
-from functools import cache, partial
-from inspect import iscoroutinefunction
+from functools import partial
 from math import inf
 from queue import Empty, SimpleQueue
 from typing import Any
 
+from django_pgqueue import registry
 from django_pgqueue.compat import Task
 from django_pgqueue.core import clock
 from django_pgqueue.core.backoff import Backoff
-from django_pgqueue.core.errors import may_get_ctrl_c
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.outcomes import ClaimedJob, ErrorRecord, Failed, Released, Succeeded
 from django_pgqueue.core.task_options import options_of
 from django_pgqueue.exceptions import Interruption
 from django_pgqueue.execution import attempt, session_pool, soft_timeouts, startup
 from django_pgqueue.execution.atomic import atomically
-from django_pgqueue.execution.attempt import FinishedAttempt, current
+from django_pgqueue.execution.attempt import FinishedAttempt, Steps
 from django_pgqueue.execution.connection_limit import borrower
 from django_pgqueue.execution.connections import (
     check_no_open_transactions,
     close_obsolete_connections,
     reset_connections,
-    thread_wrappers,
 )
-from django_pgqueue.execution.early_release import releasing_connections
+from django_pgqueue.execution.current import current
 from django_pgqueue.execution.logs import CapturedLog
 from django_pgqueue.execution.progress import store_last
+from django_pgqueue.execution.startup import Environment
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 
 from .database_faults import JobBorrower, refund_if_database_fault
+from .driver import Driver, wait_for
 from .event_loop import EventLoop
 from .interruption import AsyncCall, SyncCall
 from .job import InFlightJob
 from .main_thread import SignalState
 from .soft_timeout import SoftTimeout
+from .sync_calls import MIN_SHARED_THREADS, SyncCalls, Threads
+from .threads import FollowUp, ThreadPool
 
 logger = logging.getLogger("django_pgqueue")
 
-_is_async = cache(iscoroutinefunction)  # Uncached, this check takes a tenth of the time of a no-op job.
+_thread = threading.local()  # Its `job` attribute is the job whose sync task is running.
 
 
 @dataclass(slots=True)
 class Slots:
     """
-    Runs a child's jobs in *count* threads.
+    Runs up to *count* jobs of a child at once.
 
-    Finished jobs are appended to `finished` in no particular order, and *on_finish* is called in the slot's thread
-    after each. *on_deadline* is called with each deadline that is set or moved. *is_outdated* is called before a job
-    in a concurrency group starts; see `attempt.Executor`. *on_progress* is called when a task sets `has_progress`.
+    Finished jobs are appended to `finished` in no particular order, and *on_finish* is called in the slot's thread or
+    in the event loop after each. *on_deadline* is called with each deadline that is set or moved. *is_outdated* is
+    called before a job in a concurrency group starts; see `attempt.Executor`. *on_progress* is called when a task sets
+    `has_progress`.
 
     With *signal_state*, the only slot is the main thread, which must call `run_in_main_thread`.
     """
@@ -87,20 +90,23 @@ class Slots:
     has_progress: bool = False  # A task has reported progress since the control loop last cleared this.
     finished: deque[InFlightJob] = field(default_factory=deque)
     is_suspect: bool = False  # A task was interrupted and may have left a lock held, or a slot has failed.
-    _running: dict[int, InFlightJob] = field(default_factory=dict)  # By slot number.
-    _waiting: SimpleQueue[InFlightJob | None] = field(default_factory=SimpleQueue)  # None stops a slot.
-    _threads: dict[int, threading.Thread] = field(default_factory=dict)
-    _main_slot_stopped: threading.Event = field(default_factory=threading.Event)
     event_loop: EventLoop = field(init=False)
+    _threads: Threads = field(init=False)
+    _running: dict[int, InFlightJob] = field(default_factory=dict)  # By position in the claim table.
+    _waiting: SimpleQueue[InFlightJob | None] = field(default_factory=SimpleQueue)  # None stops the main thread.
+    _free: list[Environment] = field(default_factory=list)  # A slot is represented by the environment of its jobs.
+    _lock: threading.Lock = field(default_factory=threading.Lock)  # No slot is free while a job is waiting.
+    _main_slot_stopped: threading.Event = field(default_factory=threading.Event)
 
     def __post_init__(self) -> None:
-        self.event_loop = EventLoop(self.count)
+        self.event_loop = EventLoop(self.count, self._report_failure)
+        self._threads = Threads.of(ThreadPool(self._prepare_thread, self._report_failure), self.max_connections)
 
     def start(self) -> None:
         session_pool.install(self.max_connections, reuse=self.reuses_connections)
         if not self.uses_main_thread:
-            for number in range(1, self.count + 1):
-                self._start_thread(number)
+            self._threads.pool.start(min(self.count, MIN_SHARED_THREADS))
+            self._start_waiting([Environment() for _ in range(self.count)])
 
     @property
     def uses_main_thread(self) -> bool:
@@ -108,9 +114,14 @@ class Slots:
 
     def run_in_main_thread(self) -> None:
         """Run jobs until `stop` is called or `is_suspect` becomes true."""
-        context = copy_context()
-        context.run(may_get_ctrl_c.set, False)
-        context.run(self._work, 1)
+        self._prepare_thread()
+        slot = Environment()
+        try:
+            while not self.is_suspect and (job := self._waiting.get()) is not None:
+                self._finish(job, self._attempt_in_thread(slot, job))
+                del job  # Free it before blocking on the queue.
+        except BaseException:
+            self._report_failure()
         soft_timeouts.enforce_in_this_thread(None)
         self._main_slot_stopped.set()
 
@@ -118,6 +129,8 @@ class Slots:
         """Queue *jobs* to start in this order, each in the next free slot."""
         for job in jobs:
             self._waiting.put(job)
+        if not self.uses_main_thread:
+            self._start_waiting()
 
     @property
     def has_waiting(self) -> bool:
@@ -139,52 +152,133 @@ class Slots:
 
     def stop(self) -> None:
         """Stop the threads. All jobs must have finished."""
-        for _ in range(self.count):
-            self._waiting.put(None)
         if self.uses_main_thread:
+            self._waiting.put(None)
             self._main_slot_stopped.wait()
-        for number in [*self._threads]:
-            thread = self._threads[number]
-            while thread.is_alive():
-                thread.join()
-                thread = self._threads[number]  # An interruption may have replaced the thread.
+        self._threads.stop()
         self.event_loop.stop()
         session_pool.uninstall()
 
-    def _start_thread(self, number: int) -> None:
-        # A daemon thread, so that a task that outlasts the grace period doesn't keep the process alive.
-        thread = threading.Thread(target=self._work, args=(number,), name=f"pgqueue-slot-{number}", daemon=True)
-        self._threads[number] = thread
-        thread.start()
+    # ---- where a job runs
 
-    def _work(self, number: int) -> None:
-        soft_timeouts.enforce_in_this_thread(partial(self._call_with_soft_timeout, number))
+    def _start_waiting(self, freed: Iterable[Environment] = ()) -> None:
+        """Start waiting jobs in the free slots, which now include *freed*."""
+        starting = []
+        with self._lock:
+            self._free += freed
+            while self._free and (job := self._take_waiting()) is not None:
+                starting.append((self._free.pop(), job))
+        if in_loop := [driver for slot, job in starting if (driver := self._start(slot, job))]:
+            self.event_loop.call_soon(_start_in_loop, in_loop)  # Once, because each call hands over the GIL.
+
+    def _take_waiting(self) -> InFlightJob | None:
         try:
-            startup.prepare_thread()
-            self._run_jobs(number)
-        except BaseException:
-            # The slot's job has no outcome. It is released when this child is replaced.
-            self.is_suspect = True
-            logger.exception("A slot has failed; its process is replaced.")
-            self.on_finish()
+            return self._waiting.get_nowait()
+        except Empty:
+            return None
 
-    def _run_jobs(self, number: int) -> None:
-        must_stop = False
-        while not must_stop and (job := self._waiting.get()) is not None:
-            self.claim_table.start(job.table_index)
-            self._running[number] = job
-            close_obsolete_connections()
-            attempted = self._attempt(job)
-            del self._running[number]
-            job.deadline = inf  # The timeout doesn't apply while the outcome waits to be written.
-            self.claim_table.finish(job.table_index)
-            if _was_interrupted(job):
-                self.is_suspect = True
-                must_stop = self.uses_main_thread or self._replace_thread(number)
-            job.attempted = attempted  # Set last: if the slot fails earlier, the job must count as unfinished.
-            self.finished.append(job)
-            self.on_finish()
-            del job, attempted  # Free them before blocking on the queue.
+    def _continue(self, slot: Environment, job: InFlightJob | None) -> None:
+        """Start *job*, which was next in line, in *slot*. Without one, free the slot."""
+        if job is None:
+            self._start_waiting([slot])
+        elif driver := self._start(slot, job):
+            if self._is_in_loop:
+                driver.start_in_loop()
+            else:
+                self.event_loop.call_soon(driver.start_in_loop)
+
+    def _start(self, slot: Environment, job: InFlightJob) -> Driver | None:
+        """Start *job* in a thread, or return a driver that must be started in the event loop."""
+        is_awaitable = _is_awaitable(job)
+        if is_awaitable is False:
+            self._threads.pool.run(partial(self._run_in_thread, slot, job))
+            return None
+        self._running[job.table_index] = job
+        calls = SyncCalls(self._threads)
+        steps = self._steps(slot, job, calls)
+        on_last_step, on_end = partial(self._replace_if_interrupted, job), partial(self._finish_and_continue, slot, job)
+        driver = Driver(steps, slot, calls, self.event_loop, on_last_step, on_end)
+        if is_awaitable and self.event_loop.thread_id is not None:
+            return driver
+        driver.start_in_thread()
+        return None
+
+    def _run_in_thread(self, slot: Environment, first: InFlightJob) -> FollowUp:
+        """Run the job *first*, and those that follow it, for as long as they need a thread."""
+        job: InFlightJob | None = first
+        while job is not None and _is_awaitable(job) is False:
+            attempted = self._attempt_in_thread(slot, job)
+            if _was_interrupted(job) or self._waiting.empty():
+                self._replace_if_interrupted(job)
+                return partial(self._finish_and_continue, slot, job, attempted)
+            self._finish(job, attempted)
+            job = self._take_waiting()
+        return partial(self._continue, slot, job)
+
+    def _attempt_in_thread(self, slot: Environment, job: InFlightJob) -> FinishedAttempt:
+        self._running[job.table_index] = job
+        close_obsolete_connections()
+        return slot.new_context().run(attempt.run_steps, self._steps(slot, job))
+
+    def _replace_if_interrupted(self, job: InFlightJob) -> None:
+        if _was_interrupted(job):
+            self._threads.pool.replace_current()
+
+    def _finish_and_continue(self, slot: Environment, job: InFlightJob, attempted: FinishedAttempt) -> None:
+        self._finish(job, attempted)
+        self._continue(Environment() if _was_interrupted(job) else slot, self._take_waiting())
+
+    def _finish(self, job: InFlightJob, attempted: FinishedAttempt) -> None:
+        del self._running[job.table_index]
+        job.deadline = inf  # The timeout doesn't apply while the outcome waits to be written.
+        self.claim_table.finish(job.table_index)
+        if _was_interrupted(job):
+            self.is_suspect = True
+        job.attempted = attempted  # Set last: if the slot fails earlier, the job must count as unfinished.
+        self.finished.append(job)
+        self.on_finish()
+
+    def _report_failure(self) -> None:
+        # The slot's job has no outcome. It is released when this child is replaced.
+        self.is_suspect = True
+        logger.exception("A slot has failed; its process is replaced.")
+        self.on_finish()
+
+    @property
+    def _is_in_loop(self) -> bool:
+        return threading.get_ident() == self.event_loop.thread_id
+
+    # ---- what a slot adds to an attempt
+
+    def _steps(self, slot: Environment, job: InFlightJob, calls: SyncCalls | None = None) -> Steps:
+        """Run one attempt of *job*, then reset the database connections of its thread."""
+        self.claim_table.start(job.table_index)
+        if job.is_lost:
+            return FinishedAttempt(job.row, Released(job.claim), None, None, 0.0)
+        borrower.set(job_borrower := JobBorrower(job, self._postpone))
+        try:
+            log = CapturedLog(self.captured_log_lines) if self.captured_log_lines else None
+            steps = attempt.steps(job.row, self.backoff, job.earlier, _SlotExecutor(self, job, calls, log))
+            if log is not None:
+                steps = _inside(log.capturing(), steps)
+            if (scope := startup.error_tracker_scope()) is not None:
+                steps = _inside(scope, steps)
+            attempted = yield from steps
+            if attempted.error is not None and not _was_interrupted(job):
+                attempted = refund_if_database_fault(job, attempted, self.database, self.backoff)
+        except GeneratorExit:  # The slot has failed, and the garbage collector may be in any thread.
+            raise
+        except BaseException as error:  # The slot must survive any error.
+            attempted = _fail_after_slot_error(job, error)
+        if self.signal_state is not None:
+            self.signal_state.restore()
+        if calls is None or calls.has_thread:
+            reset_connections(reuse=not _was_interrupted(job))
+        job_borrower.end()
+        slot.close_caches()
+        return attempted
+
+    # ---- timeouts
 
     def _postpone(self, job: InFlightJob, seconds: float) -> None:
         if (soft_timeout := job.soft_timeout) is not None:
@@ -199,10 +293,13 @@ class Slots:
         self.claim_table.set_deadline(job.table_index, deadline)
         self.on_deadline(deadline)
 
+    def _prepare_thread(self) -> None:
+        soft_timeouts.enforce_in_this_thread(self._call_with_soft_timeout)
+
     def _call_with_soft_timeout(
-        self, number: int, function: Callable[[], Any], seconds: float, exception_class: type[BaseException]
+        self, function: Callable[[], Any], seconds: float, exception_class: type[BaseException]
     ) -> Any:
-        job = self._running.get(number)
+        job = getattr(_thread, "job", None)
         if job is None or not isinstance(job.code, SyncCall) or not job.code.is_in_user_code:
             raise RuntimeError(
                 "Only a synchronous task can use a soft timeout. In an async task, use asyncio.timeout()."
@@ -216,89 +313,54 @@ class Slots:
         finally:
             job.soft_timeout = None
 
-    def _replace_thread(self, number: int) -> bool:
-        """Start a new thread for slot *number*. Return ``False`` if that fails and the current thread must continue."""
-        try:
-            self._start_thread(number)
-        except RuntimeError as error:  # Too many threads, or out of memory.
-            logger.warning("Could not replace the thread of an interrupted task; reusing it: %s.", error)
-            self._threads[number] = threading.current_thread()
-            return False
-        return True
-
-    def _attempt(self, job: InFlightJob) -> FinishedAttempt:
-        """Run one attempt of *job*, then reset the thread's database connections."""
-        job_borrower = JobBorrower(job, self._postpone)
-        try:
-            if job.is_lost:
-                return FinishedAttempt(job.row, Released(job.claim), None, None, 0.0)
-            attempted = startup.run_isolated(self._run_attempt, job, job_borrower)
-            return (
-                attempted
-                if _was_interrupted(job)
-                else refund_if_database_fault(job, attempted, self.database, self.backoff)
-            )
-        except BaseException as error:  # The slot must survive any error.
-            return _fail_after_slot_error(job, error)
-        finally:
-            reset_connections(reuse=not _was_interrupted(job))
-            job_borrower.end()
-            startup.close_caches()
-
-    def _run_attempt(self, job: InFlightJob, job_borrower: JobBorrower) -> FinishedAttempt:
-        borrower.set(job_borrower)
-        try:
-            if not self.captured_log_lines:
-                return attempt.run(job.row, self.backoff, job.earlier, _SlotExecutor(self, job))
-            log = CapturedLog(self.captured_log_lines)
-            with log.capturing():
-                return attempt.run(job.row, self.backoff, job.earlier, _SlotExecutor(self, job, log))
-        finally:
-            if self.signal_state is not None:
-                self.signal_state.restore()
-
 
 class _SlotExecutor(attempt.Executor):
     """Calls the task of *job* so that it can be interrupted and has its database connections to itself."""
 
-    __slots__ = ("_atomic_database", "_job", "_log", "_slots")
+    __slots__ = ("_atomic_database", "_calls", "_job", "_log", "_slots")
     finalizes = True
 
-    def __init__(self, slots: Slots, job: InFlightJob, log: CapturedLog | None = None) -> None:
+    def __init__(self, slots: Slots, job: InFlightJob, calls: SyncCalls | None, log: CapturedLog | None) -> None:
         self._slots = slots
-        self._log = log
         self._job = job
+        self._calls = calls
+        self._log = log
         self._atomic_database: str | None = None
 
     def call(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        call = self._call_async if _is_async(task.func) else self._call_sync
-        return call(task, args, kwargs)
-
-    def check_transactions(self) -> None:
-        check_no_open_transactions(self._atomic_database)
-
-    def _call_sync(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        if attempt.is_async(task.func):
+            return self.wait_for(partial(self.acall, task, args, kwargs))
         code = SyncCall()
         current.get().call_and_finalize = code.call_and_finalize
         self._make_interruptible(code, task)
-        # Not task.call(), because an interruption could arrive there after the function has returned.
-        return code.run(partial(task.func, **kwargs) if kwargs else task.func, args)
-
-    def _call_async(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
-        code = AsyncCall(self._slots.event_loop.loop(), thread_wrappers())
-
-        def start() -> Coroutine[Any, Any, Any]:  # Runs in the event loop, so the timeout starts when the task does.
-            self._make_interruptible(code, task)
-            return code.run(task.func(*args, **kwargs))
-
-        with releasing_connections() if options_of(task).release_connections else nullcontext() as release:
-            returned, error = self._slots.event_loop.run(start, release)
-        if error is None:
-            return returned
+        _thread.job = self._job
         try:
-            raise error
+            # Not task.call(), because an interruption could arrive there after the function has returned.
+            return code.run(partial(task.func, **kwargs) if kwargs else task.func, args)
         finally:
-            del error  # Break the reference cycle between this frame and the traceback.
+            _thread.job = None
+
+    async def acall(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        calls, options = self._calls, options_of(task)
+        assert calls is not None
+        code = AsyncCall(self._slots.event_loop.loop(), calls.open_connections() if calls.has_thread else ())
+        self._make_interruptible(code, task)
+        calls.releases_connections = options.release_connections or options.share_threads
+        try:
+            return await code.run(task.func(*args, **kwargs))
+        finally:
+            calls.releases_connections = False
+
+    def wait_for(self, function: Callable[[], Awaitable[Any]]) -> Any:
+        outer, self._calls = self._calls, SyncCalls(self._slots._threads)
+        try:
+            return wait_for(function, self._calls, self._slots.event_loop)
+        finally:
+            self._calls = outer
+
+    def check_transactions(self) -> None:
+        if self._calls is None or self._calls.has_thread:
+            check_no_open_transactions(self._atomic_database)
 
     @property
     def database(self) -> str:  # type: ignore[override]
@@ -342,6 +404,22 @@ class _SlotExecutor(attempt.Executor):
         job.code = code
         if (timeout := options_of(task).timeout) is not None:
             self._slots.set_deadline(job, clock.now() + timeout)
+
+
+def _is_awaitable(job: InFlightJob) -> bool | None:
+    """Return whether *job* can run in the event loop, or ``None`` if its task has yet to be imported."""
+    task = registry.already_found(job.row.task_path)
+    return None if task is None else attempt.is_awaitable(task, job.row.backend)
+
+
+def _start_in_loop(drivers: Iterable[Driver]) -> None:
+    for driver in drivers:
+        driver.start_in_loop()
+
+
+def _inside(manager: AbstractContextManager[Any], steps: Steps) -> Steps:
+    with manager:
+        return (yield from steps)
 
 
 def _fail_after_slot_error(job: InFlightJob, error: BaseException) -> FinishedAttempt:

@@ -34,6 +34,9 @@ def main(arguments: list[str]) -> None:
         case ["io-loop", count, slots]:
             asyncio.run(_io_loop(int(count), int(slots)))
             signal.pause()  # Like a worker, run until stopped.
+        case ["http-loop", count, slots]:
+            asyncio.run(_in_slots(int(count), int(slots), work.request))
+            signal.pause()
         case ["future", queues]:
             for number in range(int(queues)):
                 TASK.using(queue_name=f"queue-{number}", run_after=datetime.now(UTC) + timedelta(days=1)).enqueue(-1)
@@ -132,14 +135,22 @@ def _loop(count: int, slots: int) -> None:
 async def _io_loop(count: int, slots: int) -> None:
     """Do the work of *count* ``io`` jobs in *slots* coroutines, with a thread for each connection of the pool."""
     asyncio.get_running_loop().set_default_executor(ThreadPoolExecutor(OPTIONS["connections"]))
+
+    async def read_wait_save(number: int) -> None:
+        with work.recorded_at_end(number):
+            counter = await asyncio.to_thread(work.read_and_release, number)
+            await asyncio.sleep(work.WAIT_SECONDS)
+            await asyncio.to_thread(work.save_and_release, counter)
+
+    await _in_slots(count, slots, read_wait_save)
+
+
+async def _in_slots(count: int, slots: int, function) -> None:
     numbers = iter(range(count))
 
     async def run_each() -> None:
         for number in numbers:
-            with work.recorded_at_end(number):
-                counter = await asyncio.to_thread(work.read_and_release, number)
-                await asyncio.sleep(work.WAIT_SECONDS)
-                await asyncio.to_thread(work.save_and_release, counter)
+            await function(number)
 
     await asyncio.gather(*(run_each() for _ in range(slots)))
 

@@ -93,3 +93,20 @@ if OPTIONS.get("logging") != "default":
             name: {"level": "WARNING"} for name in ("django.tasks", "django_tasks", "django_tasks_db", "django_ox")
         },
     }
+
+
+if OPTIONS.get("production"):
+    from opentelemetry import trace
+    from opentelemetry.sdk.trace import TracerProvider
+
+    trace.set_tracer_provider(TracerProvider())
+    TASKS["default"]["OPTIONS"] |= {
+        "CAPTURE_LOG_LINES": 50,
+        "MIDDLEWARE": [f"django_pgqueue.middleware.{name}Middleware" for name in ("Language", "TimeZone")],
+    }
+    LOGGING = {
+        "version": 1,
+        "disable_existing_loggers": False,
+        "handlers": {"console": {"class": "logging.StreamHandler"}},
+        "root": {"level": "INFO", "handlers": ["console"]},
+    }

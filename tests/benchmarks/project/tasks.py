@@ -93,6 +93,18 @@ if hasattr(noop, "release_connections"):
 
     BY_SHAPE["io-release"] = read_wait_save_releasing
 
+if hasattr(noop, "share_threads"):
+
+    @task(share_threads=True, timeout=60)
+    async def read_wait_save_sharing(number):
+        await work.read_wait_save(number)
+
+    @task(timeout=60)
+    async def request(number):
+        await work.request(number)
+
+    BY_SHAPE |= {"io-shared": read_wait_save_sharing, "http": request}
+
 if hasattr(noop, "order_key"):
 
     @task(order_key="customer:{number}")

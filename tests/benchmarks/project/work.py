@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+import logging
 import os
 import time
 from collections.abc import Iterator
@@ -48,6 +49,17 @@ async def read_wait_save(number: int) -> None:
         await asyncio.sleep(WAIT_SECONDS)
         counter.count += 1
         await counter.asave(update_fields=["count"])
+
+
+async def request(number: int) -> None:
+    with recorded_at_end(number):
+        ports = settings.OPTIONS["ports"]
+        reader, writer = await asyncio.open_connection("127.0.0.1", ports[number % len(ports)])
+        with closing(writer):
+            writer.write(b"GET / HTTP/1.0\r\n\r\n")
+            response = await reader.read()
+        logging.getLogger("project").info("Job %d got %d bytes.", number, len(response))
+        assert response.startswith(b"HTTP/1.0 200")
 
 
 @contextmanager

@@ -118,6 +118,11 @@ async def act_releasing(name):
     return await ACTS[name]()
 
 
+@task(share_threads=True)
+async def act_sharing(name):
+    return await ACTS[name]()
+
+
 @task(takes_context=True)
 def act_with_context(context, name):
     return ACTS[name](context)

@@ -14,8 +14,8 @@ from django_pgqueue.compat import task_started
 from django_pgqueue.core.outcomes import Failed, Released, Retried, Succeeded
 from django_pgqueue.exceptions import ClaimLost, TaskTimeout
 from django_pgqueue.execution import query_cancel, session_pool
-from django_pgqueue.execution.attempt import current
 from django_pgqueue.execution.connections import reset_connections
+from django_pgqueue.execution.current import current
 from django_pgqueue.worker.slots import slots as slots_module
 from django_pgqueue.worker.slots.job import InFlightJob
 from tests.support.app import tasks
@@ -436,9 +436,11 @@ def test_consecutive_jobs_each_get_their_own_outcome_and_cleanup(make_slots, mon
     others.append(make_job(slots, lambda: "sync", tasks.act))
     plain = [make_job(slots, return_job_id) for _ in range(12)]
 
+    outcomes_of(submit(slots, return_job_id))  # This one borrows a thread to import the task.
+    cleaned.clear()
     slots.submit([job for three in zip(plain[::2], plain[1::2], others, strict=True) for job in three])
 
     assert outcomes_of(plain) == [Succeeded(job.claim, str(job.claim.job_id)) for job in plain]
     results = [getattr(outcome, "result", type(outcome)) for outcome in outcomes_of(others)]
     assert results == [Retried, "0", '"0 marks"', Failed, Released, '"sync"']
-    assert len(cleaned) == len(others + plain)
+    assert len(cleaned) == 4, "only those that had a thread"

@@ -44,7 +44,7 @@ def ended(job):
 
 
 def slot_threads():
-    return {thread.name for thread in threading.enumerate() if thread.name.startswith("pgqueue-slot")}
+    return {str(thread.ident) for thread in threading.enumerate() if thread.name.startswith("pgqueue-slot")}
 
 
 def count_backends():
@@ -97,7 +97,7 @@ def test_interruptions_during_queries_leak_no_slot_or_connection(make_slots, mon
             assert [ended(probe).outcome for probe in probes] == [Succeeded(probe.claim, "0") for probe in probes]
 
     assert interrupted == times
-    wait_until(lambda: slot_threads() == {"pgqueue-slot-1", "pgqueue-slot-2"}, "both slots to be there")
+    wait_until(lambda: len(slot_threads()) == 2, "both slots to be there")
     del job, attempted, probes
     slots.finished.clear()
     gc.collect()  # A connection interrupted while opening has no owner to close it.
@@ -109,7 +109,7 @@ def test_interruptions_during_queries_leak_no_slot_or_connection(make_slots, mon
 def test_interrupted_thread_runs_no_other_job(make_slots, reason):
     """The task may also have left a lock held, so the child becomes suspect."""
     slots = make_slots(1)
-    before = threads_by_ident(slots)
+    before = slot_threads()
     job = submit(slots, query_forever)
     wait_until(lambda: job.code is not None, "the task to run")
     while job.attempted is None:
@@ -139,10 +139,6 @@ def test_interrupted_thread_continues_if_no_thread_can_be_started(make_slots, mo
         wait_until(lambda: slots.finished, "the job to be finished")
 
     assert ended(submit(slots, lambda: 5)).outcome.result == "5"
-
-
-def threads_by_ident(slots):
-    return {str(thread.ident) for thread in slots._threads.values()}
 
 
 def test_job_lost_before_it_starts_is_not_run(make_slots):

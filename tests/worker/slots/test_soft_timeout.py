@@ -11,7 +11,7 @@ from django.db import connection, transaction
 from django.db.backends.signals import connection_created
 
 from django_pgqueue.core.outcomes import Retried, Succeeded
-from django_pgqueue.execution.attempt import current
+from django_pgqueue.execution.current import current
 from django_pgqueue.execution.soft_timeouts import call_with_soft_timeout
 from django_pgqueue.models import Job
 from django_pgqueue.worker.slots.interrupter import Interrupter

@@ -1,0 +1,48 @@
+"""The attempt that the calling code runs in. Web processes import this too, for the logging filter."""
+
+from collections.abc import Callable
+from contextvars import ContextVar
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any
+
+if TYPE_CHECKING:
+    from django_pgqueue.core.outcomes import Claim
+
+
+def call_and_finalize(function: Callable[[], Any], finalize: Callable[[Any, BaseException | None], Any]) -> Any:
+    """Call *function*, pass its return value and its exception to *finalize*, and return the result of that."""
+    returned = error = None
+    try:
+        returned = function()
+    except BaseException as raised:
+        error = raised
+    try:
+        return finalize(returned, error)
+    finally:
+        del error  # Break the reference cycle between this frame and the traceback.
+
+
+@dataclass(slots=True)
+class CurrentAttempt:
+    """
+    The attempt that the calling code runs in. Outside a job, its fields are ``None``.
+
+    *call_and_finalize* behaves like the function above. In a slot it also defers interruptions from the moment the
+    first call returns until the second has returned.
+    """
+
+    claim: "Claim | None" = None
+    database: str | None = None
+    task_path: str | None = None
+    attempt: int | None = None
+    call_and_finalize: Callable[[Callable[[], Any], Callable[[Any, BaseException | None], Any]], Any] = (
+        call_and_finalize
+    )
+
+
+NO_ATTEMPT = CurrentAttempt()
+
+
+# The event loop and an async task's sync calls get a copy of the context. The loop may keep its copy until the next
+# task, so the value must not refer to the job.
+current: ContextVar[CurrentAttempt] = ContextVar("django_pgqueue_current", default=NO_ATTEMPT)

@@ -1,0 +1,35 @@
+"""Say at startup what will keep a child from running as many waiting tasks as it has slots."""
+
+import logging
+import resource
+
+from django_pgqueue.compat import has_sync_receivers, task_backends, task_started
+from django_pgqueue.execution import middleware
+from django_pgqueue.worker.config import WorkerConfig
+
+logger = logging.getLogger("django_pgqueue")
+
+OWN_DESCRIPTORS = 24  # pipes, the worker's connections and the event loop
+
+
+def log_advice(config: WorkerConfig) -> None:
+    """Call this once the project's receivers are connected."""
+    if config.concurrency == 1:
+        return
+    if names := middleware.only_synchronous(task_backends[config.backend].settings.middleware):
+        logger.info(
+            "Each async task will use a thread, because this middleware has no __acall__(): %s.", ", ".join(names)
+        )
+    elif has_sync_receivers(task_started):
+        logger.info(
+            "Each async task will use a thread unless it has share_threads=True, because task_started has a "
+            "synchronous receiver."
+        )
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if limit != resource.RLIM_INFINITY and limit < config.concurrency + OWN_DESCRIPTORS:
+        logger.warning(
+            "This process may open only %d files, which is too few for a socket in each of its %d slots. Raise the "
+            "limit with ulimit -n or LimitNOFILE=.",
+            limit,
+            config.concurrency,
+        )

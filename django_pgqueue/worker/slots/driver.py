@@ -1,0 +1,129 @@
+"""
+Drive the steps of an attempt from the event loop, so that a waiting coroutine needs no thread.
+
+Only the task and its middleware are awaited. The steps before and after them run in callbacks of the loop, which a task
+cannot cancel, or in a borrowed thread if they may block. All of them run in the same context, one after the other.
+"""
+
+import asyncio
+import threading
+from collections.abc import Awaitable, Callable
+from contextvars import Context, copy_context
+from functools import partial
+from typing import Any
+
+from django_pgqueue.execution import startup
+from django_pgqueue.execution.attempt import FinishedAttempt, Needs, RunningAttempt, Steps
+
+from .event_loop import EventLoop
+from .sync_calls import SyncCalls
+from .threads import FollowUp
+
+
+class Driver:
+    """
+    Runs *steps* in a context of *environment*, then calls *on_end* in the loop or in a thread.
+
+    *on_last_step* is called first if the attempt ends in a thread, before that thread gets other work.
+    """
+
+    __slots__ = ("_calls", "_context", "_environment", "_event_loop", "_on_end", "_on_last_step", "_steps", "_thread")
+
+    def __init__(
+        self,
+        steps: Steps,
+        environment: startup.Environment,
+        calls: SyncCalls,
+        event_loop: EventLoop,
+        on_last_step: Callable[[], None],
+        on_end: Callable[[FinishedAttempt], None],
+    ) -> None:
+        self._steps = steps
+        self._environment = environment
+        self._calls = calls
+        self._event_loop = event_loop
+        self._on_last_step = on_last_step
+        self._on_end = on_end
+        self._context: Context | None = None
+        self._thread = 0  # The one that last used the context.
+
+    def start_in_thread(self) -> None:
+        """Start an attempt whose task may turn out to be synchronous. Safe to call from any thread."""
+        self._calls.add_step(self._continue_in_thread)
+
+    def start_in_loop(self) -> None:
+        """Start an attempt whose task is awaitable. Call this in the loop."""
+        if isinstance(step := self._next_step(), FinishedAttempt):
+            self._event_loop.call_soon(self._on_end, step)  # Not directly, because that starts the next attempt.
+        else:
+            self._take_in_loop(step)
+
+    def _continue_in_loop(self) -> None:
+        if self._calls.has_thread:  # Its connections must be checked and reset there.
+            self._calls.add_step(self._continue_in_thread)
+        elif isinstance(step := self._next_step(), FinishedAttempt):
+            self._on_end(step)
+        else:
+            self._take_in_loop(step)
+
+    def _take_in_loop(self, step: Needs | RunningAttempt) -> None:
+        if isinstance(step, RunningAttempt):
+            self._calls.shares_threads = step.shares_threads
+            self._event_loop.start_task(
+                self._calls.receive_from(step.acall), self._local_context(), self._continue_in_loop
+            )
+        else:
+            self._calls.add_step(partial(self._continue_in_thread, step))
+
+    def _continue_in_thread(self, step: Needs | RunningAttempt | FinishedAttempt = Needs.THREAD) -> FollowUp:
+        while not isinstance(step, FinishedAttempt):
+            if isinstance(step, RunningAttempt):
+                if step.is_awaitable and self._event_loop.try_to_start():
+                    return partial(self._event_loop.call_soon, self._take_in_loop, step)
+                self._calls.keep_thread()
+                self._local_context().run(step.call)
+            elif step is Needs.TASK_THREAD:
+                self._calls.keep_thread()
+            step = self._next_step()
+        self._calls.end()
+        self._on_last_step()
+        return partial(self._on_end, step)
+
+    def _next_step(self) -> Needs | RunningAttempt | FinishedAttempt:
+        try:
+            return self._local_context().run(next, self._steps)
+        except StopIteration as end:
+            return end.value
+
+    def _local_context(self) -> Context:
+        thread = threading.get_ident()
+        if self._context is None:
+            self._context = self._environment.new_context()
+        elif thread != self._thread:
+            startup.move_here(self._context)
+        self._thread = thread
+        return self._context
+
+
+def wait_for(function: Callable[[], Awaitable[Any]], calls: SyncCalls, event_loop: EventLoop) -> Any:
+    """Await *function* in *event_loop*, run its sync *calls* in the calling thread, and return its return value."""
+    context = copy_context()
+    # Unchanged if another task cancels everything in the loop before this one has started.
+    result: list[Any] = [None, asyncio.CancelledError()]
+
+    async def call() -> None:
+        try:
+            result[:] = await function(), None
+        except BaseException as error:
+            result[:] = None, error
+
+    def start() -> None:
+        startup.move_here(context)
+        event_loop.start_task(calls.receive_from(call), context, partial(calls.add_step, calls.end))
+
+    calls.use_current_thread()
+    event_loop.call_soon(start)
+    calls.serve()
+    if result[1] is not None:
+        raise result.pop()
+    return result[0]

@@ -1,0 +1,232 @@
+"""
+The thread of an attempt that runs in the event loop, while it has one.
+
+An async task's *sync calls* are the functions that it calls through ``sync_to_async()``, as the async ORM does. They
+run one at a time. The first one borrows a thread, and the task keeps it, with its connections and thread-local state,
+until the attempt ends. With ``share_threads``, the task returns the thread after each call.
+
+The worker's own steps borrow a thread in the same way and return it. Neither returns a thread in which a database
+wrapper holds state, because another job would see that state, and this one would lose it.
+"""
+
+import logging
+import threading
+from collections.abc import Awaitable, Callable
+from concurrent.futures import Future
+from contextlib import ExitStack
+from functools import cache, partial
+from queue import SimpleQueue
+from typing import Any, NamedTuple
+
+from asgiref.sync import SyncToAsync, ThreadSensitiveContext
+
+from django_pgqueue.execution.connection_limit import WAIT_SECONDS, borrower
+from django_pgqueue.execution.connections import close_obsolete_connections, existing_wrappers, is_third_party
+from django_pgqueue.execution.early_release import count_execute_wrappers, releasing_connections
+
+from .threads import FollowUp, ThreadPool, Turns, Work
+
+logger = logging.getLogger("django_pgqueue")
+
+MIN_SHARED_THREADS = 16
+
+
+class Threads(NamedTuple):
+    """Where attempts borrow threads. A backlog of *shared_calls* doesn't delay the *steps* of other jobs."""
+
+    pool: ThreadPool
+    steps: Turns
+    shared_calls: Turns
+
+    @classmethod
+    def of(cls, pool: ThreadPool, max_connections: int | None) -> "Threads":
+        return cls(pool, Turns(pool, MIN_SHARED_THREADS), Turns(pool, max(MIN_SHARED_THREADS, max_connections or 0)))
+
+    def stop(self) -> None:
+        self.steps.stop()
+        self.shared_calls.stop()
+        self.pool.stop()
+
+
+class SyncCalls:
+    """Runs the sync calls and the blocking steps of one attempt, in order. It is the executor that asgiref uses."""
+
+    __slots__ = (
+        "_end_turn",
+        "_has_ended",
+        "_keeps_thread",
+        "_lock",
+        "_queue",
+        "_release",
+        "_releasing",
+        "_threads",
+        "_wrappers",
+        "has_thread",
+        "releases_connections",
+        "shares_threads",
+    )
+
+    def __init__(self, threads: Threads) -> None:
+        self.has_thread = False  # Also true while it waits for one.
+        self.releases_connections = self.shares_threads = False
+        self._threads = threads
+        self._lock = threading.Lock()
+        self._queue: SimpleQueue[Work] = SimpleQueue()
+        self._keeps_thread = self._has_ended = False
+        self._wrappers: list[Any] = []  # The thread's, after the last call.
+        self._end_turn: Callable[[], None] | None = None
+        self._releasing: ExitStack | None = None
+        self._release: Callable[[], None] | None = None
+
+    # ---- in the event loop
+
+    async def receive_from(self, function: Callable[[], Awaitable[Any]]) -> None:
+        """Await *function*, and make asgiref submit its sync calls here. Call this in an asyncio task of its own."""
+        SyncToAsync.thread_sensitive_context.set(context := ThreadSensitiveContext())
+        SyncToAsync.context_to_thread_executor[context] = self  # type: ignore[assignment]
+        try:
+            await function()
+        finally:
+            del SyncToAsync.context_to_thread_executor[context]
+
+    def submit(self, function: Callable[..., Any], *args: Any) -> Future[Any]:
+        """Queue a sync call."""
+        future: Future[Any] = Future()
+        if not self.shares_threads:
+            self._keeps_thread = True
+        if self._add(partial(self._call, future, partial(function, *args), self.releases_connections)):
+            if self.shares_threads:
+                self._wait_for_turn(self._threads.shared_calls, _suspend_timeout())
+            else:
+                self._threads.pool.run(self.serve)
+        return future
+
+    def add_step(self, step: Work) -> None:
+        """Queue a step of the worker, after any sync calls that are still running. Safe to call from any thread."""
+        if self._add(partial(self._run_step, step)):
+            self._wait_for_turn(self._threads.steps)
+
+    def open_connections(self) -> list[tuple[Any, Any]]:
+        """Return the wrappers that earlier calls and steps have left connected, each with its connection."""
+        with self._lock:
+            return [(wrapper, wrapper.connection) for wrapper in self._wrappers if wrapper.connection is not None]
+
+    def _add(self, work: Work) -> bool:
+        """Queue *work*, and return whether the caller must borrow a thread for it."""
+        with self._lock:
+            self._queue.put(work)
+            had_thread, self.has_thread = self.has_thread, True
+        return not had_thread
+
+    def _wait_for_turn(self, turns: Turns, on_start: Callable[[], object] = bool) -> None:
+        work = partial(self.serve, on_start)
+        self._end_turn = partial(turns.end, work)
+        turns.run(work)
+
+    # ---- in the thread
+
+    def use_current_thread(self) -> None:
+        """Run all calls in the calling thread, which must then call `serve`."""
+        self.has_thread = self._keeps_thread = True
+        self._wrappers = existing_wrappers()
+
+    def keep_thread(self) -> None:
+        self._keeps_thread = True
+        self._let_others_start()
+
+    def end(self) -> None:
+        """Make the current step the last one."""
+        self._has_ended = True
+
+    def serve(self, on_start: Callable[[], object] = bool) -> FollowUp | None:
+        """Run what is queued, until the attempt has ended or no longer needs the thread."""
+        on_start()
+        if not self._wrappers:
+            close_obsolete_connections()
+        execute_wrappers = count_execute_wrappers(existing_wrappers())
+        while True:
+            follow_up = self._queue.get()()
+            self._wrappers = existing_wrappers()
+            end_turn = self._end_turn  # Once the thread is returned, the next call may replace it.
+            if self._has_ended:
+                self._end_turn = None
+                break
+            if self._keeps_thread or self._holds_state(execute_wrappers):
+                self._let_others_start()
+            elif self._return_thread():
+                break
+            if follow_up is not None:
+                follow_up()
+            del follow_up  # Free the result before blocking on the queue.
+        return partial(_call_both, end_turn, follow_up)
+
+    def _call(self, future: Future[Any], function: Callable[[], Any], releases: bool) -> FollowUp | None:
+        if not future.set_running_or_notify_cancel():
+            return None
+        if releases and self._releasing is None:
+            self._releasing = ExitStack()
+            self._release = self._releasing.enter_context(releasing_connections())
+        try:
+            return partial(future.set_result, function())
+        except BaseException as error:
+            return partial(future.set_exception, error)
+        finally:
+            del future  # Break the reference cycle between this frame and the traceback.
+            if releases and self._release is not None:
+                self._release()
+
+    def _run_step(self, step: Work) -> FollowUp | None:
+        self._clean_thread()
+        return step()
+
+    def _holds_state(self, execute_wrappers: int) -> bool:
+        if any(wrapper.connection is not None or wrapper.in_atomic_block for wrapper in self._wrappers):
+            return True
+        if any(map(is_third_party, self._wrappers)):
+            reason = "a database backend that is not Django's own may hold state, such as the tenant"
+        elif count_execute_wrappers(self._wrappers) != execute_wrappers:
+            reason = "a call has left an execute wrapper installed"
+        else:
+            return False
+        if self.shares_threads:
+            _warn_once(reason)
+        return True
+
+    def _return_thread(self) -> bool:
+        with self._lock:
+            if not self._queue.empty():
+                return False
+            self._clean_thread()
+            self.has_thread, self._wrappers, self._end_turn = False, [], None
+            return True
+
+    def _clean_thread(self) -> None:
+        if self._releasing is not None:
+            self._releasing.close()
+            self._releasing = self._release = None
+        # asgiref stores the calling loop here. A later async_to_sync() would use the shared loop instead of its own.
+        SyncToAsync.threadlocal.__dict__.clear()
+
+    def _let_others_start(self) -> None:
+        end_turn, self._end_turn = self._end_turn, None
+        if end_turn is not None:
+            end_turn()
+
+
+def _suspend_timeout() -> Callable[[], object]:
+    """Treat the wait for a shared thread like the wait for a connection. Return a function that ends it."""
+    waiting = ExitStack()
+    if (attempt := borrower.get()) is not None:
+        waiting.enter_context(attempt.waiting(WAIT_SECONDS))
+    return waiting.close
+
+
+def _call_both(*functions: FollowUp | None) -> None:
+    for function in functions:
+        if function is not None:
+            function()
+
+
+@cache
+def _warn_once(reason: str) -> None:
+    logger.warning("A task keeps its thread in spite of share_threads, because %s.", reason)

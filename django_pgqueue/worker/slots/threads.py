@@ -1,0 +1,182 @@
+"""
+The threads of a child's slots, which run sync tasks and the synchronous parts of async ones.
+
+A thread is started when none is idle, so a child has as many as it has ever needed at once.
+"""
+
+import logging
+import threading
+from collections import deque
+from collections.abc import Callable
+from contextvars import Context
+from itertools import count
+from queue import SimpleQueue
+from typing import Any
+
+from django_pgqueue.core import clock
+
+logger = logging.getLogger("django_pgqueue")
+
+LONG_TURN_SECONDS = 1.0  # A longer turn no longer delays others: it may be waiting for one of them.
+
+# Work may return a function to call once its thread is idle again. Further work that this causes then finds the thread,
+# instead of starting another.
+FollowUp = Callable[[], object]
+Work = Callable[[], FollowUp | None]
+
+
+class ThreadPool:
+    """Runs work in idle or new threads. Each calls *prepare* when it starts, and *on_error* if its work raises."""
+
+    def __init__(self, prepare: Callable[[], None], on_error: Callable[[], None]) -> None:
+        self._prepare = prepare
+        self._on_error = on_error
+        self._lock = threading.Lock()
+        self._idle: list[SimpleQueue[Work | None]] = []  # The most recently used is last. None stops a thread.
+        self._backlog: deque[Work] = deque()
+        self._threads: set[threading.Thread] = set()
+        self._retiring: set[threading.Thread] = set()
+        self._numbers = count(1)
+        self._is_growing = self._is_stopping = self._has_warned = False
+
+    def start(self, threads: int) -> None:
+        for _ in range(threads):
+            self._start_thread(is_growing=False)
+
+    def run(self, work: Work) -> None:
+        with self._lock:
+            if self._idle:
+                self._idle.pop().put(work)
+                return
+            self._backlog.append(work)
+        self._grow()
+
+    def replace_current(self) -> None:
+        """Give the calling thread no further work, unless no other thread can be started in its place."""
+        try:
+            self._start_thread(is_growing=False)
+        except RuntimeError as error:
+            logger.warning("Could not replace the thread of an interrupted task; reusing it: %s.", error)
+        else:
+            self._retiring.add(threading.current_thread())
+
+    def stop(self) -> None:
+        """Stop the threads once their work has ended."""
+        with self._lock:
+            self._is_stopping = True
+            while self._idle:
+                self._idle.pop().put(None)
+        while threads := self._threads.copy():
+            for thread in threads:
+                thread.join()
+            self._threads -= threads
+
+    def _grow(self) -> None:
+        """Start a thread for the backlog. It starts the next, because the caller must not wait for thousands."""
+        with self._lock:
+            if self._is_growing or not self._backlog:
+                return
+            self._is_growing = True
+        try:
+            self._start_thread(is_growing=True)
+        except RuntimeError as error:  # Too many threads, or out of memory.
+            self._is_growing = False
+            if not self._has_warned:
+                self._has_warned = True
+                logger.warning(
+                    "Could not start a thread; jobs wait for one of the other %d: %s.", len(self._threads), error
+                )
+
+    def _start_thread(self, *, is_growing: bool) -> None:
+        inbox: SimpleQueue[Work | None] = SimpleQueue()
+        name = f"pgqueue-slot-{next(self._numbers)}"
+        # A daemon thread, so that a task that outlasts the grace period doesn't keep the process alive.
+        thread = threading.Thread(target=self._serve, args=(inbox, is_growing), name=name, daemon=True)
+        Context().run(thread.start)  # It must not inherit from the job that happens to start it.
+        self._threads.add(thread)
+        if not is_growing:
+            self._offer(inbox)
+
+    def _serve(self, inbox: SimpleQueue[Work | None], is_growing: bool) -> None:
+        if is_growing:
+            self._offer(inbox)
+            self._is_growing = False
+            self._grow()
+        self._prepare()
+        thread = threading.current_thread()
+        while thread not in self._retiring and (work := inbox.get()) is not None:
+            follow_up = self._call(work)
+            if thread not in self._retiring:
+                self._offer(inbox)
+            if follow_up is not None:
+                self._call(follow_up)
+            del work, follow_up  # Free the job before blocking on the queue.
+        self._retiring.discard(thread)
+        self._threads.discard(thread)
+
+    def _offer(self, inbox: SimpleQueue[Work | None]) -> None:
+        with self._lock:
+            if self._backlog or self._is_stopping:
+                inbox.put(self._backlog.popleft() if self._backlog else None)
+            else:
+                self._idle.append(inbox)
+
+    def _call(self, function: Callable[[], Any]) -> Any:
+        try:
+            return function()
+        except BaseException:
+            self._on_error()
+            return None
+
+
+class Turns:
+    """
+    Lets work take turns in *limit* threads of *pool*, in order of arrival.
+
+    With a thread each, thousands of short calls would spend most of their time competing for the GIL.
+    """
+
+    def __init__(self, pool: ThreadPool, limit: int) -> None:
+        self._pool = pool
+        self._limit = limit
+        self._lock = threading.Lock()
+        self._waiting: deque[Work] = deque()
+        self._started_at: dict[Work, float] = {}
+        self._timer: threading.Timer | None = None
+
+    def run(self, work: Work) -> None:
+        """Run *work* when it has its turn, which lasts until it is passed to `end`."""
+        self._waiting.append(work)
+        self._start_next()
+
+    def end(self, work: Work) -> None:
+        if self._started_at.pop(work, None) is not None:
+            self._start_next()
+
+    def stop(self) -> None:
+        if (timer := self._timer) is not None:
+            timer.cancel()
+
+    def _start_next(self) -> None:
+        starting, timer = [], None
+        with self._lock:
+            while self._waiting and len(self._started_at) < self._limit:
+                starting.append(work := self._waiting.popleft())
+                self._started_at[work] = clock.now()
+            if self._waiting and self._timer is None:
+                timer = self._timer = threading.Timer(LONG_TURN_SECONDS / 2, self._end_long_turns)
+                timer.name, timer.daemon = "pgqueue-turns", True
+        for work in starting:
+            self._pool.run(work)
+        if timer is not None:
+            try:
+                Context().run(timer.start)
+            except RuntimeError:  # No more threads can be started anyway.
+                self._timer = None
+
+    def _end_long_turns(self) -> None:
+        for work, started_at in self._started_at.copy().items():
+            if clock.now() - started_at > LONG_TURN_SECONDS:
+                self._started_at.pop(work, None)
+        self._timer = None
+        self._start_next()
