@@ -6,6 +6,7 @@ A tenant's search path includes the shared schema, so a statement that ignores t
 
 from collections.abc import Sequence
 from contextlib import AbstractContextManager, nullcontext
+from copy import copy
 from typing import Any
 
 from django.apps import apps
@@ -25,8 +26,11 @@ class QueueMigration(migrations.Migration):
     def apply(self, project_state: Any, schema_editor: Any, collect_sql: bool = False) -> Any:
         if not self._is_allowed(schema_editor):
             return self.mutate_state(project_state, preserve=False)
+        migration = copy(self)
+        if not collect_sql:  # Django renders the models twice for a nested operation, which is most of its cost
+            migration.operations = [part for each in self.operations for part in _flattened(each)]
         with self._in_job_schema(project_state, schema_editor):
-            return super().apply(project_state, schema_editor, collect_sql)
+            return super(QueueMigration, migration).apply(project_state, schema_editor, collect_sql)
 
     def unapply(self, project_state: Any, schema_editor: Any, collect_sql: bool = False) -> Any:
         if not self._is_allowed(schema_editor):
@@ -96,6 +100,12 @@ class WithShortLock(migrations.SeparateDatabaseAndState):
     def database_forwards(self, app_label: str, schema_editor: Any, from_state: Any, to_state: Any) -> None:
         _lock(app_label, schema_editor, self.names)
         super().database_forwards(app_label, schema_editor, from_state, to_state)
+
+
+def _flattened(operation: Operation) -> list[Operation]:
+    if isinstance(operation, WithShortLock):
+        return [WithShortLock(operation.names), *operation.database_operations]
+    return [operation]
 
 
 def _lock(app_label: str, schema_editor: Any, names: Sequence[str]) -> None:
