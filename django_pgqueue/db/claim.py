@@ -307,8 +307,9 @@ def _to_jobs(rows: list[tuple], owner: str) -> list[ClaimedJob]:
     # A prefetched job may expire before it starts, so convert the database's time to this process's clock.
     now = time.monotonic()
     jobs = [job if job.start_by is None else job._replace(start_by=now + job.start_by - job.claimed_at) for job in jobs]
-    jobs.sort(key=attrgetter("available_at", "claim.job_id"))
-    jobs.sort(key=attrgetter("priority"), reverse=True)
+    if len(jobs) > 1:
+        jobs.sort(key=attrgetter("available_at", "claim.job_id"))
+        jobs.sort(key=attrgetter("priority"), reverse=True)
     return jobs
 
 

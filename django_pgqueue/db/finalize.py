@@ -80,17 +80,18 @@ def defer_finalize(connection: Connection, outcomes: Outcomes) -> Callable[[], F
 
     Return a function that returns the result. It may run more statements, and may be called after the commit.
     """
-    successes = [outcome for outcome in outcomes if isinstance(outcome, Succeeded)]
-    if len(set(_ids(successes))) < len(outcomes) or len(list(_success_batches(successes))) != 1:
+    successes = {outcome.claim.job_id: outcome for outcome in outcomes if type(outcome) is Succeeded}
+    batches = _success_batches(list(successes.values()))
+    if len(successes) < len(outcomes) or len(batches) != 1:
         written = finalize(connection, outcomes)
         return lambda: written
-    rows = defer(connection, *success_statement(successes))
+    rows = defer(connection, *success_statement(batches[0]))
 
     def read_result() -> FinalizeResult:
         is_watched = dict(rows())
-        result = FinalizeResult(finalized=[outcome for outcome in outcomes if outcome.claim.job_id in is_watched])
-        result.has_watched = any(is_watched.values())
+        result = FinalizeResult(finalized=list(outcomes), has_watched=any(is_watched.values()))
         if len(is_watched) < len(outcomes):
+            result.finalized = [outcome for outcome in outcomes if outcome.claim.job_id in is_watched]
             _classify(connection, [outcome for outcome in outcomes if outcome.claim.job_id not in is_watched], result)
         return result
 
@@ -246,16 +247,13 @@ def _batches(outcomes: list) -> Iterable[list]:
     return (outcomes[start : start + BATCH_ROWS] for start in range(0, len(outcomes), BATCH_ROWS))
 
 
-def _success_batches(outcomes: list[Succeeded]) -> Iterable[list[Succeeded]]:
+def _success_batches(outcomes: list[Succeeded]) -> list[list[Succeeded]]:
     """Split *outcomes* into batches within SUCCESS_BATCH_ROWS and BATCH_CHARS, but of at least one outcome."""
-    start = chars = 0
-    for index, (_, result, _) in enumerate(outcomes):
-        if index - start == SUCCESS_BATCH_ROWS or (result and index > start and chars + len(result) > BATCH_CHARS):
-            yield outcomes[start:index]
-            start, chars = index, 0
-        chars += len(result or "")
-    if outcomes:
-        yield outcomes[start:]
+    chars = sum([len(outcome.result) for outcome in outcomes if outcome.result])
+    if len(outcomes) < 2 or (len(outcomes) <= SUCCESS_BATCH_ROWS and chars <= BATCH_CHARS):
+        return [outcomes] if outcomes else []
+    middle = len(outcomes) // 2
+    return _success_batches(outcomes[:middle]) + _success_batches(outcomes[middle:])
 
 
 def _release_group(outcome: Released) -> tuple[bool, float, str, bool]:
@@ -300,8 +298,9 @@ def success_statement(outcomes: list[Succeeded]) -> tuple[str, dict[str, Any]]:
         [(claim, result, types)] = outcomes
         [fence] = fences([claim])
         return SUCCEED_ONE_SQL, {"id": claim.job_id, "fence": fence, "result": result, "types": types}
-    results = [f'"{claim.job_id}":{result}' for claim, result, _ in outcomes if result is not None]
-    all_types = [f'"{claim.job_id}":{types}' for claim, _, types in outcomes if types is not None]
+    returned = [outcome for outcome in outcomes if outcome.result is not None]
+    results = [f'"{claim.job_id}":{result}' for claim, result, _ in returned]
+    all_types = [f'"{claim.job_id}":{types}' for claim, _, types in returned if types is not None]
     return SUCCEED_SQL, {**_claims(outcomes), "results": _array(results), "types": _array(all_types)}
 
 
@@ -519,7 +518,7 @@ def _change_each(connection: Connection, sql: str, parameters: dict[str, Any], o
 
 
 def _claims(outcomes: Outcomes) -> dict[str, Any]:
-    return {"ids": _array(_ids(outcomes)), "fences": _array(fences(outcome.claim for outcome in outcomes))}
+    return {"ids": _array(_ids(outcomes)), "fences": _array(fences([outcome.claim for outcome in outcomes]))}
 
 
 def _array(values: Iterable[object]) -> str:

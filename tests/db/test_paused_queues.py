@@ -77,7 +77,7 @@ def test_prefetched_jobs_are_released_immediately(make_driver, monkeypatch):
     running = {driver.begin_task(interrupt=lambda reason: None) for _ in range(4)}
 
     pause("default")
-    driver.loop.obey(RefreshPauses())
+    driver.child.obey(RefreshPauses())
     driver.run_until(lambda: driver.claims_in_flight == running)
 
     assert Job.objects.filter(status="pending", attempts=0).count() == 16

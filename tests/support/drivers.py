@@ -16,8 +16,8 @@ from django_pgqueue.core.outcomes import Claim, Outcome, Succeeded
 from django_pgqueue.db.connection import Session
 from django_pgqueue.exceptions import Interruption
 from django_pgqueue.execution.attempt import FinishedAttempt, run
+from django_pgqueue.worker.child.lifecycle import Child
 from django_pgqueue.worker.child.limit_updater import LimitUpdater
-from django_pgqueue.worker.child.loop import ControlLoop
 from django_pgqueue.worker.claiming.claimer import Claimer
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
 from django_pgqueue.worker.config import max_claims
@@ -50,7 +50,7 @@ class LoopDriver:
         self.claim_table = ClaimTable.create(max_claims(4))
         reader, self._wake_pipe = os.pipe()
         os.set_blocking(reader, False)
-        self.loop = ControlLoop(
+        self.child = Child(
             worker_config(**changes),
             "test",
             "test child",
@@ -60,12 +60,13 @@ class LoopDriver:
             slots_class=SteppedSlots,
         )
         self._reader = reader
-        self.slots = self.loop._slots
-        self.claimer = self.loop._claimer
-        self.prefetch = self.loop._prefetch
-        self.session = self.loop._session
-        self.names = self.loop._names
-        self.limits = self.loop._limits
+        self.loop = self.child.loop
+        self.slots = self.loop.slots
+        self.claimer = self.loop.claimer
+        self.prefetch = self.loop.prefetch
+        self.session = self.child._session
+        self.names = self.loop.transaction._names
+        self.limits = self.child._limits
 
     def close(self) -> None:
         wait_until(lambda: not self.limits.is_busy, "the update of limits")
@@ -86,7 +87,7 @@ class LoopDriver:
     def run_once(self) -> float:
         """Run one iteration. Return the seconds that the loop would then sleep."""
         self.loop.sleep(0.0)
-        return self.loop.run_once()
+        return self.child.run_once()
 
     def run_until(self, condition: Callable[[], Any], what: str = "the condition") -> Any:
         """Run iterations until *condition* holds. Scans are throttled, so one iteration may not be enough."""
@@ -100,14 +101,14 @@ class LoopDriver:
     @property
     def is_finished(self) -> bool:
         """Whether the loop would exit now."""
-        return self.loop.is_finished()
+        return self.child.is_finished()
 
     # ---- jobs
 
     @property
     def claims_in_flight(self) -> set[Claim]:
         """The claims that are not yet finalized."""
-        return set(self.loop._jobs.claims)
+        return set(self.loop.jobs.claims)
 
     @property
     def ids_in_flight(self) -> set[int]:
@@ -146,7 +147,7 @@ class LoopDriver:
 
     def interrupt_overdue(self) -> None:
         """Interrupt overdue tasks, as the interrupter thread would."""
-        self.loop._interrupter._interrupt_due()
+        self.child._interrupter._interrupt_due()
 
     def expect_short_jobs(self) -> None:
         """Make the loop assume that jobs take no time, so that it prefetches the maximum."""
@@ -154,7 +155,7 @@ class LoopDriver:
 
     def lose(self, claim: Claim) -> None:
         """Report *claim* as lost, as the supervisor would."""
-        self.loop.obey(ClaimsLost([claim]))
+        self.child.obey(ClaimsLost([claim]))
 
     # ---- the database
 

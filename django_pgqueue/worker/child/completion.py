@@ -16,6 +16,7 @@ after the outcome. That delays only a job whose row is locked, and its outcome w
 import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
 from math import inf
 
 import psycopg
@@ -26,8 +27,8 @@ from django_pgqueue.core.outcomes import (
     Cancelled,
     Claim,
     Expired,
-    Failed,
     FinalizeResult,
+    Held,
     Outcome,
     Released,
     Retried,
@@ -61,63 +62,34 @@ class OutcomeBuffer:
 
     def __init__(self, session: Session) -> None:
         self._session = session
-        self._ready: list[Outcome] = []
+        self.ready: list[Outcome] = []  # for the next transaction
         self._writing: list[Outcome] = []  # written, but not yet committed
-        self._busy: list[Outcome] = []  # their rows are locked
-        self._busy_at = 0.0  # monotonic; when to retry the busy outcomes
-        self.ready_since = 0.0  # monotonic; when the oldest ready outcome was added
+        self.busy: list[Outcome] = []  # their rows are locked
         self.withheld: list[InFlightJob] = []  # finished jobs whose last progress must be stored first
-        self.withheld_at = inf  # monotonic; when to try that
+        self.ready_since = 0.0  # monotonic; when the oldest ready outcome was added
+        self.busy_at = inf  # monotonic; when to retry the busy outcomes
 
     def __len__(self) -> int:
-        return len(self._ready) + len(self._writing) + len(self._busy) + len(self.withheld)
-
-    @property
-    def ready(self) -> int:
-        """How many outcomes the next transaction will write."""
-        return len(self._ready)
+        return len(self.ready) + len(self._writing) + len(self.busy) + len(self.withheld)
 
     @property
     def is_one_statement(self) -> bool:
         """Whether `write` is certain to need at most one statement: one outcome, or a few successes without results."""
-        ready = self._ready
+        ready = self.ready
         return len(ready) < 2 or (
             len(ready) <= MAX_SINGLE_STATEMENT_OUTCOMES
             and all(isinstance(outcome, Succeeded) and outcome.result is None for outcome in ready)
         )
 
-    @property
-    def next_at(self) -> float:
-        """The monotonic time at which there is something to write, or ``inf`` if there is nothing."""
-        if self._ready:
-            return 0.0
-        return self._busy_at if self._busy else float("inf")
-
     def add(self, outcomes: Iterable[Outcome]) -> None:
-        was_empty = not self._ready
-        self._ready += outcomes
-        if was_empty and self._ready:
+        was_empty = not self.ready
+        self.ready += outcomes
+        if was_empty and self.ready:
             self.ready_since = clock.now()
-
-    def withhold(self, job: InFlightJob) -> None:
-        """Keep the outcome of the finished *job* back until its progress is stored; see `ProgressBatcher`."""
-        self.withheld.append(job)
-        self.withheld_at = 0.0
-
-    def stop_withholding(self, retry_at: float) -> None:
-        """Make the outcomes ready whose progress has been stored. The others are due again at *retry_at*."""
-        jobs, self.withheld = self.withheld, []
-        for job in jobs:
-            assert job.attempted is not None
-            if job.has_unstored_progress:
-                self.withheld.append(job)
-            else:
-                self.add([job.attempted.outcome])
-        self.withheld_at = retry_at if self.withheld else inf
 
     def write(self, connection: psycopg.Connection) -> Callable[[], FinalizeResult]:
         """Write the ready outcomes with `defer_finalize`. The caller must then call `committed` or `failed`."""
-        self._writing, self._ready = self._ready, []
+        self._writing, self.ready = self.ready, []
         return defer_finalize(connection, self._writing) if self._writing else FinalizeResult
 
     def committed(self, result: FinalizeResult) -> None:
@@ -127,34 +99,30 @@ class OutcomeBuffer:
 
     def failed(self) -> None:
         """Make the written outcomes ready again, because the transaction was rolled back or its result is unknown."""
-        self._ready = self._writing + self._ready
+        self.ready = self._writing + self.ready
         self._writing = []
 
     def write_isolating_errors(self) -> FinalizeResult:
         """Write the ready outcomes in separate transactions, so that one failing row does not block the others."""
-        result = finalize_isolating_errors(self._session.connection, self._ready, self._session.transaction)
-        self._ready = []
+        result = finalize_isolating_errors(self._session.connection, self.ready, self._session.transaction)
+        self.ready = []
         self._defer(result.busy)
         return result
 
-    @property
-    def is_busy_due(self) -> bool:
-        """Whether it is time to call `retry_busy`."""
-        return bool(self._busy) and clock.now() >= self._busy_at
-
     def retry_busy(self) -> FinalizeResult:
         """Write the busy outcomes whose rows are no longer locked."""
-        result = finalize_isolating_errors(self._session.connection, self._busy, self._session.transaction)
-        self._busy = []
+        result = finalize_isolating_errors(self._session.connection, self.busy, self._session.transaction)
+        self.busy, self.busy_at = [], inf
         self._defer(result.busy)
         return result
 
     def _defer(self, busy: list[Outcome]) -> None:
         if busy:
-            self._busy += busy
-            self._busy_at = clock.now() + BUSY_RETRY_SECONDS
+            self.busy += busy
+            self.busy_at = clock.now() + BUSY_RETRY_SECONDS
 
 
+@dataclass(slots=True)
 class CompletionHandler:
     """
     Handles finished jobs for the control loop.
@@ -162,39 +130,39 @@ class CompletionHandler:
     In burst mode every finished job triggers another claim, because the job may have enqueued others.
     """
 
-    def __init__(
-        self,
-        jobs: InFlightJobs,
-        outcome_buffer: OutcomeBuffer,
-        claimer: Claimer,
-        reporter: OutcomeReporter,
-        stats: StatsSender,
-        *,
-        is_burst: bool,
-    ) -> None:
-        self._jobs = jobs
-        self._outcome_buffer = outcome_buffer
-        self._claimer = claimer
-        self._reporter = reporter
-        self._stats_sender = stats
-        self._is_burst = is_burst
+    jobs: InFlightJobs
+    outcomes: OutcomeBuffer
+    claimer: Claimer
+    progress: "ProgressBatcher"
+    reporter: OutcomeReporter
+    stats_sender: StatsSender
+    is_burst: bool
 
     def collect(self, finished: Sequence[InFlightJob]) -> None:
         """Buffer the outcomes of *finished* jobs, unless the task finalized its own job or the claim is lost."""
+        circuit_breaker = self.claimer.circuit_breaker
         to_write: list[Outcome] = []
         for job in finished:
             assert job.attempted is not None
+            if circuit_breaker.probes or job.attempted.error is not None:
+                circuit_breaker.collect(job)
             if job.row.lane is not None:
-                self._claimer.request_admission_check()
+                self.claimer.request_admission_check()
             if job.attempted.is_finalized:
                 self._complete([job.attempted.outcome])
-            elif job.is_lost and job.row.lane is None:  # a grouped job must be written to free its capacity
+            elif job.lost_reason is not None and job.row.lane is None:  # a grouped job's write frees its capacity
                 self._drop_lost(job.claim)
             elif job.progress is not None and job.has_unstored_progress:
-                self._outcome_buffer.withhold(job)
+                self.progress.withhold(job)
             else:
                 to_write.append(job.attempted.outcome)
-        self._outcome_buffer.add(to_write)
+        self.outcomes.add(to_write)
+
+    def retry_busy(self) -> None:
+        """Write the busy outcomes, if it is time to. Raises database errors."""
+        if clock.now() >= self.outcomes.busy_at:
+            self.claimer.admission_checker.wake()
+            self.handle_result(self.outcomes.retry_busy())
 
     def handle_result(self, result: FinalizeResult) -> None:
         """Process the committed *result* of writing outcomes."""
@@ -202,7 +170,7 @@ class CompletionHandler:
             reason = " ".join(str(error).split())
             logger.error("The database refused the outcome of job %s: %s", refused.claim.job_id, reason)
         if result.has_watched:
-            self._claimer.request_admission_check()
+            self.claimer.request_admission_check()
         if result.finalized:
             self._complete(result.finalized)
         for lost in result.lost:
@@ -217,30 +185,23 @@ class CompletionHandler:
         completions: list[Completion] = []
         grouped: dict[tuple[str, str, type[Outcome]], list[FinishedAttempt]] = defaultdict(list)
         for outcome in outcomes:
-            job = self._jobs.remove(outcome.claim)
-            if job is None or job.attempted is None:
+            job = self.jobs.remove(outcome.claim)
+            if job is None or (attempted := job.attempted) is None:
                 continue
-            grouped[job.row.queue_name, job.row.task_path, type(outcome)].append(job.attempted)
-            if isinstance(outcome, Succeeded) and not should_report_success:
-                continue
-            completions.append((job.attempted, outcome))
-            if isinstance(outcome, (Retried, Snoozed)):
-                self._claimer.expect_job(clock.now() + outcome.delay_seconds)
+            grouped[job.row.queue_name, job.row.task_path, type(outcome)].append(attempted)
+            if should_report_success or type(outcome) is not Succeeded:
+                completions.append((attempted, outcome))
+                if isinstance(outcome, (Retried, Snoozed)):
+                    self.claimer.expect_job(clock.now() + outcome.delay_seconds)
         for key, attempts in grouped.items():
             self._count(*key, attempts)
         if completions:
-            self._reporter.report(completions)
+            self.reporter.report(completions)
 
     def _count(self, queue_name: str, task_path: str, kind: type[Outcome], attempts: list[FinishedAttempt]) -> None:
-        if kind not in (
-            Succeeded,
-            Retried,
-            Failed,
-            Cancelled,
-            Expired,
-        ):  # snoozed and released attempts are not counted
+        if kind in (Snoozed, Held, Released):
             return
-        counts = self._stats_sender.stats.of(queue_name, task_path)
+        counts = self.stats_sender.stats.of(queue_name, task_path)
         if kind is Expired:  # it neither waited to start nor ran
             counts.expired += len(attempts)
             return
@@ -258,36 +219,49 @@ class CompletionHandler:
 
     def _drop_lost(self, claim: Claim) -> InFlightJob | None:
         self._wake_if_burst()
-        return self._jobs.remove(claim)
+        return self.jobs.remove(claim)
 
     def _wake_if_burst(self) -> None:
-        if self._is_burst:
-            self._claimer.wake()
+        if self.is_burst:
+            self.claimer.wake()
 
 
 class ProgressBatcher:
-    """Stores, on the loop's *session*, the progress of the jobs in *slots* and of those in *outcome_buffer*."""
+    """
+    Stores the progress of the jobs in *slots* and of the withheld *outcomes*.
 
-    def __init__(self, session: Session, slots: Slots, outcome_buffer: OutcomeBuffer) -> None:
+    *session* and *call_at* are the control loop's.
+    """
+
+    def __init__(
+        self, session: Session, slots: Slots, outcomes: OutcomeBuffer, call_at: Callable[[float, Callable], None]
+    ) -> None:
         self._session = session
         self._slots = slots
-        self._outcome_buffer = outcome_buffer
+        self._outcomes = outcomes
+        self._call_at = call_at
         self._running_at = 0.0  # monotonic; the earliest time for the next write for running jobs
+        self._withheld_at = inf  # monotonic; the same for finished jobs
 
-    @property
-    def next_at(self) -> float:
-        """The monotonic time at which to call `store`, or ``inf`` if there is nothing to store."""
-        return min(self._running_at if self._slots.has_progress else inf, self._outcome_buffer.withheld_at)
+    def withhold(self, job: InFlightJob) -> None:
+        """Keep the outcome of the finished *job* back until its progress is stored."""
+        self._outcomes.withheld.append(job)
+        self._withheld_at = 0.0
+        self.schedule()
 
-    def store(self) -> None:
+    def schedule(self) -> None:
+        """Schedule the next write. Call this while the slots have progress."""
+        self._call_at(min(self._running_at if self._slots.has_progress else inf, self._withheld_at), self._store_due)
+
+    def _store_due(self) -> None:
         """Store what is due, and pass on the outcomes that were waiting for it. Raises database errors."""
         now = clock.now()
         running: list[InFlightJob] = []
         if self._slots.has_progress and now >= self._running_at:
             self._running_at = now + INTERVAL_SECONDS
             self._slots.has_progress = False  # cleared first, because a task may report again meanwhile
-            running = self._slots.running()
-        finished = self._outcome_buffer.withheld
+            running = [job for job in self._slots.running() if job.progress is not None]
+        finished = self._outcomes.withheld
         unstored = [(job, job.progress) for job in (*running, *finished) if job.has_unstored_progress and job.progress]
         try:
             for (job, progress), error in write_isolating_errors(unstored, self._store):
@@ -296,7 +270,15 @@ class ProgressBatcher:
         finally:
             if any(job.has_unstored_progress for job in running):
                 self._slots.has_progress = True
-        self._outcome_buffer.stop_withholding(retry_at=clock.now() + BUSY_RETRY_SECONDS)
+        self._outcomes.withheld = []
+        for job in finished:
+            assert job.attempted is not None
+            if job.has_unstored_progress:
+                self._outcomes.withheld.append(job)
+            else:
+                self._outcomes.add([job.attempted.outcome])
+        self._withheld_at = clock.now() + BUSY_RETRY_SECONDS if self._outcomes.withheld else inf
+        self.schedule()
 
     def _store(self, unstored: Sequence[tuple[InFlightJob, Progress]]) -> None:
         with self._session.single() as connection:

@@ -32,10 +32,11 @@ class DirectListener:
         self._session = session
         self._claim_table = claim_table
         self._listening: WatchedConnection | None = None
+        self._encoding = "utf-8"  # of that connection
 
     def listen_if_leader(self) -> None:
         """Start or stop listening, as the claim table requires. Call this before a scan. Raises database errors."""
-        should_listen = self._is_only_child and self._claim_table.vitals().leader_since > 0
+        should_listen = self._is_only_child and self._claim_table.vital("leader_since") > 0
         if not should_listen and self._listening is None:
             return
         connection = self._session.connection
@@ -49,6 +50,7 @@ class DirectListener:
             connection.add_notify_handler(self._on_notification)
             execute(connection, f"LISTEN {CHANNEL}")
             self._set_listening(connection)
+            self._encoding = connection.info.encoding
             self.is_notified = True  # a job may have just arrived, and the loop does not always scan next
 
     def _set_listening(self, connection: WatchedConnection | None) -> None:
@@ -74,7 +76,7 @@ class DirectListener:
     def _read(self, connection: WatchedConnection) -> None:
         connection.pgconn.consume_input()
         while (notification := connection.pgconn.notifies()) is not None:
-            self._record(notification.extra.decode(connection.info.encoding))
+            self._record(notification.extra.decode(self._encoding))
 
     def _on_notification(self, notification: psycopg.Notify) -> None:
         """Handle a notification that psycopg received along with a statement's result."""

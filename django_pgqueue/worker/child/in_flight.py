@@ -5,8 +5,9 @@ Each job is published in the claim table before a slot can start it. The supervi
 reads the table after the child's death to learn which tasks had started.
 """
 
-from collections.abc import Iterator, KeysView, Mapping, Sequence
-from queue import SimpleQueue
+from collections.abc import Iterator, Mapping, Sequence
+from math import inf
+from operator import attrgetter
 
 from django_pgqueue.core import clock
 from django_pgqueue.core.outcomes import Claim, ClaimedJob
@@ -26,18 +27,11 @@ class InFlightJobs:
         self._slots = slots
         self._claim_table = claim_table
         self._jobs: dict[Claim, InFlightJob] = {}
-        self._progressed_at: float | None = None  # when a job was last submitted or finished; None after a withdrawal
-        self._lost_claims: SimpleQueue[tuple[Claim, type[Interruption]]] = SimpleQueue()
-
-    def __len__(self) -> int:
-        return len(self._jobs)
+        self.claims = self._jobs.keys()
+        self._progressed_at = inf  # when a job was last submitted or finished; infinite after a withdrawal
 
     def __iter__(self) -> Iterator[InFlightJob]:
         return iter(self._jobs.values())
-
-    @property
-    def claims(self) -> KeysView[Claim]:
-        return self._jobs.keys()
 
     def unfinished(self) -> list[InFlightJob]:
         """Return the jobs that are running or waiting for a slot. Thread-safe."""
@@ -53,22 +47,20 @@ class InFlightJobs:
 
         *earlier* maps job ids to their previous attempts. *lease_expires_at* is monotonic.
         """
-        jobs = [
-            InFlightJob(job, job.claim, earlier.get(job.id, ()), self._claim_table.add(job.claim), lease_expires_at)
-            for job in claimed
-        ]
-        self._jobs.update((job.claim, job) for job in jobs)
+        jobs = []
+        for row in claimed:
+            claim = row.claim
+            attempts = earlier.get(claim.job_id, ()) if earlier else ()
+            self._jobs[claim] = job = InFlightJob(row, claim, attempts, self._claim_table.add(claim), lease_expires_at)
+            jobs.append(job)
         self._slots.submit(jobs)
         self._progressed_at = clock.now()
 
     def collect_finished(self) -> list[InFlightJob]:
         """Return the jobs that have finished since the last call. They stay in flight until they are removed."""
-        finished: list[InFlightJob] = []
-        while self._slots.finished:
-            finished.append(self._slots.finished.popleft())
-        if finished:
-            self._progressed_at = clock.now()
-        return finished
+        self._progressed_at = clock.now()
+        finished = self._slots.finished
+        return [finished.popleft() for _ in range(len(finished))]
 
     def remove(self, claim: Claim) -> InFlightJob | None:
         """Remove a job that is finalized or whose claim is lost. Return it, or ``None`` if it was not in flight."""
@@ -86,13 +78,11 @@ class InFlightJobs:
 
         Another child may have a free slot for them.
         """
-        if self._progressed_at is None or len(self._jobs) <= self._slots.count:
-            return float("inf")
-        return self._progressed_at + STALE_SECONDS
+        return self._progressed_at + STALE_SECONDS if len(self._jobs) > self._slots.count else inf
 
     def withdraw_unstarted(self) -> list[InFlightJob]:
         """Withdraw the jobs that no slot has started, and return those that must be released."""
-        self._progressed_at = None
+        self._progressed_at = inf
         unstarted = self._slots.withdraw_waiting()
         for job in unstarted:
             if job.is_lost and job.row.lane is None:  # a grouped job must be released to free its capacity
@@ -101,21 +91,11 @@ class InFlightJobs:
 
     # ---- lost claims
 
-    def add_lost(self, claims: Sequence[Claim], reason: type[Interruption]) -> None:
-        """Record that *claims* were lost for *reason*, for `mark_lost` to process. Thread-safe."""
-        for claim in claims:
-            self._lost_claims.put((claim, reason))
-
-    def mark_lost(self) -> bool:
-        """Give the tasks of lost claims a deadline. Return whether the interrupter has any to interrupt."""
-        if self._lost_claims.empty():
-            return False
-        # The supervisor sends claims without their tokens. If two share an id and version, the older one is lost.
-        oldest = {tuple(claim): job for claim, job in reversed(self._jobs.items())}
+    def mark_lost(self, claims: Sequence[Claim], reason: type[Interruption]) -> bool:
+        """Give the tasks of *claims*, lost for *reason*, a deadline. Return whether there are any to interrupt."""
         has_marked = False
-        while not self._lost_claims.empty():
-            claim, reason = self._lost_claims.get()
-            job = oldest.get(tuple(claim))
+        for claim in claims:
+            job = self._oldest(claim)
             if job is None or job.attempted is not None or job.is_finalizing:
                 continue
             has_marked = True
@@ -126,3 +106,11 @@ class InFlightJobs:
                 self._claim_table.set_deadline(job.table_index, job.deadline)
                 log_lost(claim, reason)
         return has_marked
+
+    def _oldest(self, claim: Claim) -> InFlightJob | None:
+        """Return the job of *claim*, which has no token. If two share its id and version, the older one is lost."""
+        matches = []
+        while (job := self._jobs.pop(claim, None)) is not None:  # a lookup would find either
+            matches.append(job)
+        self._jobs.update((job.claim, job) for job in matches)
+        return min(matches, key=attrgetter("lease_expires_at"), default=None)

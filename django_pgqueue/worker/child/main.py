@@ -37,7 +37,7 @@ from django_pgqueue.worker.slots.main_thread import SignalState
 
 from .advice import log_advice
 from .breakpoints import explain_breakpoints
-from .loop import ControlLoop
+from .lifecycle import Child
 from .project import discard_connections, name_task_sessions, set_up_project
 from .schedule_sync import IMPORT_SECONDS, ScheduleSync
 
@@ -99,12 +99,12 @@ def _serve(commands: TextIO, handover: Handover | None) -> int:
     inherited = [each for each in (*pipes, start.claim_table, start.stack_file) if each is not None]
     for descriptor in inherited:
         os.set_inheritable(descriptor, False)
-    loops: list[ControlLoop] = []  # empty until the loop is created
+    children: list[Child] = []  # empty until it is created
 
     def stop(signum: int, frame: Any) -> None:
-        if not loops:
+        if not children:
             os._exit(0)  # nothing is claimed yet
-        loops[0].stop(config.grace)
+        children[0].stop(config.grace)
 
     def relaunch(command: list[str], reason: str) -> None:
         launch.relaunch(command, Handover(line, False, reason), commands.fileno(), inherited)
@@ -130,7 +130,7 @@ def _serve(commands: TextIO, handover: Handover | None) -> int:
     enable_dumps = (lambda: None) if stack_file is None else stack_file.enable_dumps
     enable_dumps()
     claim_table = ClaimTable(start.claim_table, start.vital_signs)
-    loop = ControlLoop(
+    child = Child(
         config,
         start.owner,
         start.application_name,
@@ -143,14 +143,14 @@ def _serve(commands: TextIO, handover: Handover | None) -> int:
         on_connect=schedule_sync.repeat,
         signal_state=SignalState(on_restore=enable_dumps) if config.concurrency == 1 else None,
     )
-    loops.append(loop)
+    children.append(child)
     # The modules imported so far are permanent, so exclude them from future garbage collections.
     gc.collect()
     gc.freeze()
     os.write(start.status_pipe, STARTED)
 
     def control() -> int:
-        code = loop.run()
+        code = child.run()
         schedule_sync.stop()
         return code
 
@@ -158,7 +158,7 @@ def _serve(commands: TextIO, handover: Handover | None) -> int:
         return control()
     # The loop's thread ends the process, because a task may never return the main thread.
     threading.Thread(target=_exit_after, args=(control,), name="pgqueue-control", daemon=True).start()
-    loop.run_slot()
+    child.run_slot()
     while True:
         signal.pause()
 

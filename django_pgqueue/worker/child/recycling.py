@@ -33,39 +33,21 @@ class RecyclingPolicy:
     """
     Decides when a child *retires*: it stops claiming, and exits once its jobs in flight are finalized.
 
-    A child retires when it has run ``--max-jobs``, uses more than ``--max-memory``, or is told to by the supervisor.
+    Only a child with ``--max-jobs`` or ``--max-memory`` has a policy.
     """
 
     def __init__(self, config: WorkerConfig) -> None:
-        self.is_retiring = False
-        self._jobs_left = float("inf") if config.max_jobs is None else config.max_jobs
+        self._max_jobs = config.max_jobs or float("inf")
         self._max_megabytes = config.max_memory
         self._slots = config.concurrency
-        self._has_run_any = False
         self._memory_check_at = 0.0  # monotonic
 
-    def retire(self) -> None:
-        """Retire at the supervisor's request. Thread-safe."""
-        self.is_retiring = True
-
-    def record_finished(self, jobs: int) -> None:
-        """Add *jobs* to the number of jobs run."""
-        self._jobs_left -= jobs
-        self._has_run_any = True
-
-    def remaining(self, unfinished: int) -> float:
-        """Return how many more jobs may be claimed, given the number of *unfinished* ones."""
-        return 0 if self.is_retiring else self._jobs_left - unfinished
-
-    def check_limits(self, unfinished: int) -> bool:
-        """Retire if a limit is reached, counting *unfinished* jobs. Return whether this call began the retirement."""
-        if self.is_retiring:
-            return False
+    def is_due(self, finished: int, unfinished: int) -> bool:
+        """Return whether a limit is reached, given the numbers of *finished* and *unfinished* jobs."""
         # Count only running jobs. Prefetched ones may be released, in which case the child can run more.
-        has_started_all = self._jobs_left <= min(unfinished, self._slots)
+        has_started_all = finished + min(unfinished, self._slots) >= self._max_jobs
         # If a child is too large before its first job, its replacement would be too.
-        self.is_retiring = has_started_all or (self._has_run_any and self._exceeds_memory_limit())
-        return self.is_retiring
+        return has_started_all or (finished > 0 and self._exceeds_memory_limit())
 
     def _exceeds_memory_limit(self) -> bool:
         """Return whether the process uses too much memory, and log it. Between measurements, return False."""

@@ -61,23 +61,20 @@ class StatusReporter:
         self._claim_table = claim_table
         self._reported_idle_since = 0.0
         self._more_jobs_allowed_at = 0.0  # monotonic
-        self.next_at = float("inf")  # monotonic; when `send_due` has a message to send
+        self.next_at = float("inf")  # monotonic; when `report` has a message to send
 
     def claimed(self, *, is_full: bool) -> None:
-        """Record a claim. If it got all the jobs it asked for (*is_full*), send MORE_JOBS, subject to throttling."""
-        self.next_at = max(clock.now(), self._more_jobs_allowed_at) if is_full else float("inf")
-        self.send_due()
+        """Record a claim. If it got all the jobs it asked for (*is_full*), `report` sends MORE_JOBS soon."""
+        self.next_at = self._more_jobs_allowed_at if is_full else float("inf")
 
-    def send_due(self) -> None:
-        """Send a throttled MORE_JOBS if it is due."""
+    def report(self, idle_since: float) -> None:
+        """Report an iteration. The child has had a free slot and no job for it since *idle_since*, unless that is 0."""
         now = clock.now()
+        self._claim_table.set_vitals(loop_alive_at=now)
         if now >= self.next_at:
             self.next_at = float("inf")
             self._more_jobs_allowed_at = now + MORE_JOBS_INTERVAL_SECONDS
             self.send(MORE_JOBS)
-
-    def set_idle_since(self, idle_since: float) -> None:
-        """Publish since when the child has had a free slot and no job for it, or zero if it is not idle."""
         before, self._reported_idle_since = self._reported_idle_since, idle_since
         if idle_since != before:
             self._claim_table.set_vitals(idle_since=idle_since)

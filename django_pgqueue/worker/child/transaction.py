@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 import psycopg
 
+from django_pgqueue.core import clock
 from django_pgqueue.core.outcomes import Claim, FinalizeResult, Released
 from django_pgqueue.db import claim as claiming
 from django_pgqueue.db import leases
@@ -63,6 +64,11 @@ class LoopTransaction:
         self._names = names
         self._outage = Outage(logging.DEBUG)
 
+    @property
+    def next_at(self) -> float:
+        """The monotonic time at which there is something to write, or ``inf`` if there is nothing."""
+        return 0.0 if self._outcome_buffer.ready else min(self._outcome_buffer.busy_at, self._names.release_at)
+
     def run(self, wanted: int, in_flight: Collection[Claim]) -> TransactionResult:
         """
         Write the buffered outcomes and claim up to *wanted* jobs. A single statement runs in autocommit mode.
@@ -81,13 +87,15 @@ class LoopTransaction:
 
     def _run(self, wanted: int, in_flight: Collection[Claim]) -> TransactionResult:
         outcome_buffer, claimer, names = self._outcome_buffer, self._claimer, self._names
-        has_outcomes = outcome_buffer.ready > 0
+        has_outcomes = bool(outcome_buffer.ready)
+        # Not in every transaction, because this sends all claims in flight.
+        releases_unconfirmed = names.has_old and (clock.now() >= names.release_at or not in_flight)
         admission_checker = claimer.admission_checker
         checks_admission = admission_checker.is_due(wanted)
         is_one_statement = (
             outcome_buffer.is_one_statement
             and not (has_outcomes and wanted)
-            and not (names.has_old or claimer.is_isolating or checks_admission)
+            and not (releases_unconfirmed or claimer.is_isolating or checks_admission)
         )
         admitted: Sequence[Admitted] = ()
         claimed: list[claiming.ClaimedJob] = []
@@ -95,7 +103,7 @@ class LoopTransaction:
         connection: WatchedConnection | None = None
         try:
             with self._session.single() if is_one_statement else self._session.transaction() as connection:
-                if names.has_old:
+                if releases_unconfirmed:
                     self._release_unconfirmed(connection, in_flight)
                 if checks_admission:
                     admission_checker.begin(connection)
@@ -111,7 +119,7 @@ class LoopTransaction:
                     connection.commit_with(CLAIM_STATEMENTS)
                     claimed = claimer.claim(connection, names, wanted)
                     earlier = claiming.earlier_attempts(connection, claimed, claiming.RECENT_ATTEMPTS)
-                if unclaimed := {job.id for job in admitted} - {job.id for job in claimed}:
+                if admitted and (unclaimed := {job.id for job in admitted} - {job.id for job in claimed}):
                     notify_workers(connection, [job for job in admitted if job.id in unclaimed])
                 connection.commit_now()
                 finalize_result = read_finalize_result()
@@ -132,6 +140,8 @@ class LoopTransaction:
                 claimer.refused()
             return TransactionResult(outcome_buffer.write_isolating_errors() if has_outcomes else FinalizeResult())
         outcome_buffer.committed(finalize_result)
+        if releases_unconfirmed:
+            names.released()
         if checks_admission:
             admission_checker.done()
             if finalize_result.lost:

@@ -7,7 +7,7 @@ ends between two of the supervisor's polls.
 """
 
 import logging
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace
 from operator import attrgetter
 from types import SimpleNamespace
@@ -42,30 +42,29 @@ class CircuitBreaker:
     """
     Track queue outages for one control loop.
 
-    At *poll_at*, the loop calls `report`, reads the pauses and passes them to `learn`. *to_probe* holds the queues for
-    which the next claim checks whether a probe is due.
+    The loop must call `report`, read the pauses and pass them to `learn` at the monotonic time last passed to
+    *poll_at*. *to_probe* holds the queues for which the next claim checks whether a probe is due.
     """
 
-    def __init__(self, config: WorkerConfig) -> None:
-        self.poll_at = INFINITY  # monotonic
+    def __init__(self, config: WorkerConfig, poll_at: Callable[[float], None]) -> None:
         self.to_probe: set[str] = set()
+        self.probes: dict[Claim, str] = {}  # claim -> queue; a slow probe may overlap the next
         self._config = config
-        self._probes: dict[Claim, str] = {}  # claim -> queue; a slow probe may overlap the next
+        self._poll_at = poll_at
         self._unreported: dict[str, str | None] = {}  # queue -> reason for its outage, or None if it's over
 
-    def collect(self, finished: Sequence[InFlightJob]) -> None:
-        """Record which outages have begun, continued or ended, judging by the *finished* jobs."""
-        for job in finished:
-            assert job.attempted is not None
-            outcome = job.attempted.outcome
-            is_probe = bool(self._probes and self._probes.pop(job.claim, None))
-            if isinstance(outcome, Released):  # other releases say nothing about an outage
-                if isinstance(job.attempted.error, Unavailable):
-                    self._record(job.row.queue_name, _without_secrets(outcome.reason, job.row))
-                    if not is_probe:
-                        job.attempted = job.attempted._replace(outcome=replace(outcome, delay_seconds=_delay(job.row)))
-            elif is_probe:
-                self._record(job.row.queue_name, None)
+    def collect(self, job: InFlightJob) -> None:
+        """Record whether the finished *job* begins, continues or ends an outage. Only errors and probes do."""
+        assert job.attempted is not None
+        outcome = job.attempted.outcome
+        is_probe = self.probes.pop(job.claim, None) is not None
+        if isinstance(outcome, Released):  # other releases say nothing about an outage
+            if isinstance(job.attempted.error, Unavailable):
+                self._record(job.row.queue_name, _without_secrets(outcome.reason, job.row))
+                if not is_probe:
+                    job.attempted = job.attempted._replace(outcome=replace(outcome, delay_seconds=_delay(job.row)))
+        elif is_probe:
+            self._record(job.row.queue_name, None)
 
     def report(self, session: Session) -> None:
         """Write what `collect` recorded. Failures aren't retried, so that they never delay jobs of other queues."""
@@ -85,9 +84,9 @@ class CircuitBreaker:
         unavailable = {
             pause.queue_name for pause in pauses if pause.is_outage and self._config.queues.serves(pause.queue_name)
         }
-        self._probes = {probe: queue_name for probe, queue_name in self._probes.items() if queue_name in unavailable}
+        self.probes = {probe: queue_name for probe, queue_name in self.probes.items() if queue_name in unavailable}
         self.to_probe = unavailable - {pause.queue_name for pause in pauses if not pause.is_outage}
-        self.poll_at = clock.now() + min(self._config.poll, POLL_INTERVAL_SECONDS) if unavailable else INFINITY
+        self._poll_at(clock.now() + min(self._config.poll, POLL_INTERVAL_SECONDS) if unavailable else INFINITY)
 
     def claim(self, connection: Connection, names: OwnerNames, excluded_ids: Collection[int]) -> list[ClaimedJob]:
         """Claim a probe if one is due and no other child has taken it. Skip the jobs in *excluded_ids*."""
@@ -102,17 +101,17 @@ class CircuitBreaker:
                 continue
             names.claiming()
             if jobs := claim(connection, due_ranges, names.current, 1, self._config.lease, excluded_ids):
-                self._probes[jobs[0].claim] = queue_name
+                self.probes[jobs[0].claim] = queue_name
                 return jobs
             # With no job to probe with, the outage could never end. End it here, because a burst worker would exit
             # before its next `report`.
             paused_queues.end_outage(connection, self._config.backend, queue_name)
-            self.poll_at = 0.0
+            self._poll_at(0.0)
         return []
 
     def _record(self, queue_name: str, reason: str | None) -> None:
         self._unreported[queue_name] = reason
-        self.poll_at = 0.0
+        self._poll_at(0.0)
 
 
 def _delay(job: ClaimedJob) -> float:

@@ -7,7 +7,7 @@ therefore scans when it has probably emptied the ranges it knows, and goes idle 
 """
 
 import random
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import Enum, auto
 
 import psycopg
@@ -59,15 +59,15 @@ class Claimer:
     `wake` turns IDLE into WOKEN and SCANNING into BUSY. `request_scan` turns IDLE into SCANNING. ISOLATING gives way to
     WOKEN after a claim in which no job was refused.
 
-    `quarantine` holds the jobs that the database refuses to write.
+    `quarantine` holds the jobs that the database refuses to write. *poll_pauses_at* is for the `CircuitBreaker`.
     """
 
-    def __init__(self, config: WorkerConfig) -> None:
+    def __init__(self, config: WorkerConfig, poll_pauses_at: Callable[[float], None] = lambda at: None) -> None:
         self.next_at = 0.0  # monotonic, like all times here
         self.idle_since = 0.0  # the start of the last scan that found no job; zero after a full claim
         self.lease_expires_at = 0.0  # for the last claim, unless it is renewed
         self.quarantine = Quarantine("claimed")
-        self.circuit_breaker = CircuitBreaker(config)
+        self.circuit_breaker = CircuitBreaker(config, poll_pauses_at)
         self._mode = Mode.WOKEN
         self._config = config
         self._scanner = Scanner(config.queues, config.processes, lambda: self.quarantine.excluded_ids)
@@ -163,7 +163,8 @@ class Claimer:
         self.lease_expires_at = began + self._config.lease
         if self._mode is Mode.ISOLATING:
             return self._claim_isolating_errors(connection, names, min(wanted, MAX_ISOLATING_JOBS))
-        if probe := self.circuit_breaker.claim(connection, names, self.quarantine.excluded_ids):
+        breaker = self.circuit_breaker
+        if breaker.to_probe and (probe := breaker.claim(connection, names, self.quarantine.excluded_ids)):
             return probe
         has_scanned = self.scans_first
         jobs = (

@@ -8,11 +8,14 @@ a new name and, once it has reconnected, releases the unconfirmed jobs that are 
 from django_pgqueue.core import clock
 from django_pgqueue.core.queues import worker_name_from_owner
 
+RELEASE_INTERVAL_SECONDS = 1.0  # an unconfirmed claim may still commit after its name was checked
+
 
 class OwnerNames:
     """The current and old names of one control loop. *base* is their common prefix; *lease* is in seconds."""
 
     def __init__(self, base: str, lease: float) -> None:
+        self.release_at = float("inf")  # monotonic; when to release the jobs of old names
         self._base = base
         self._lease = lease
         self._number = 1
@@ -44,12 +47,15 @@ class OwnerNames:
             self._is_claiming = False
         # The server may still be running the last statement of the old connection. That ends within a lease.
         self._old = dict.fromkeys(self._old, clock.now() + self._lease)
+        self.release_at = 0.0 if self._old else float("inf")
 
     def old(self) -> list[str]:
-        """Return the old names whose jobs must be released."""
-        now = clock.now()
-        self._old = {name: until for name, until in self._old.items() if until > now}
-        return list(self._old)
+        """Return the old names whose jobs must be released. Call `released` once that is committed."""
+        return [name for name, until in self._old.items() if until > clock.now()]
+
+    def released(self) -> None:
+        self._old = {name: self._old[name] for name in self.old()}
+        self.release_at = clock.now() + RELEASE_INTERVAL_SECONDS if self._old else float("inf")
 
     @property
     def has_old(self) -> bool:

@@ -10,6 +10,7 @@ from django_pgqueue.worker.config import MAX_BUFFERED
 
 BUFFERED_SECONDS = 0.1
 LARGE_CLAIM = 1_000  # a claim this large is worthwhile even while the buffer is more than half full
+MAX_FILLED_SLOTS = 1_000  # per claim, so that its transaction stays short however many slots are free
 MAX_BUFFERED_CHARS = 16_000_000  # of arguments
 WEIGHT = 0.05  # of the newest job in the moving averages
 
@@ -50,6 +51,6 @@ class Prefetch:
             MAX_BUFFERED,
         )
         if buffer <= 0:
-            return max(self._slots - unfinished, 0)
+            return max(min(self._slots - unfinished, MAX_FILLED_SLOTS), 0)
         room = self._slots + buffer - unfinished
-        return room if room > min(buffer - buffer // 2, LARGE_CLAIM) else 0
+        return min(room, buffer + MAX_FILLED_SLOTS) if room > min(buffer - buffer // 2, LARGE_CLAIM) else 0

@@ -78,6 +78,9 @@ class Vitals(NamedTuple):
     maintained_at: float = 0.0
 
 
+_VITAL_INDEXES = {name: index for index, name in enumerate(Vitals._fields)}
+
+
 class ClaimTable:
     """
     The child adds, updates and removes claims, and the supervisor reads them.
@@ -112,15 +115,16 @@ class ClaimTable:
     def add(self, claim: Claim) -> int:
         """Add *claim* as buffered and return its table index."""
         table_index = self._free.pop()
-        self._words[table_index + _ID], self._words[table_index + _VERSION] = claim
-        self._timestamps[table_index + _DEADLINE] = 0.0
-        self._write_count()  # Before the state, because readers skip a table whose count is zero.
+        words = self._words
+        words[table_index + _ID], words[table_index + _VERSION] = claim
+        words[table_index + _DEADLINE] = 0
+        words[self._count_index] += 1  # Before the state, because readers skip a table whose count is zero.
         self._write_state(table_index, _BUFFERED)
         return table_index
 
     def start(self, table_index: int) -> None:
         """Mark a claim as started, just before its task is called."""
-        self._write_state(table_index, _STARTED)
+        self._words[table_index] = _STARTED
 
     def set_deadline(self, table_index: int, deadline: float) -> None:
         """Record the timestamp by which a claim's task must finish."""
@@ -128,12 +132,12 @@ class ClaimTable:
 
     def finish(self, table_index: int) -> None:
         """Mark a claim's task as finished, so that it isn't blamed if the process dies."""
-        self._write_state(table_index, _FINISHED)
+        self._words[table_index] = _FINISHED
 
     def remove(self, table_index: int) -> None:
         self._write_state(table_index, _FREE)
         self._free.append(table_index)
-        self._write_count()
+        self._words[self._count_index] -= 1
 
     def read(self) -> list[ClaimState]:
         """Return the claims that are currently held."""
@@ -154,9 +158,13 @@ class ClaimTable:
         Write `Vitals` fields by name, skipping those that this table lacks. Each field has a single writer thread.
         """
         for name, timestamp in timestamps.items():
-            index = Vitals._fields.index(name)
-            if index < self.vital_signs:
+            if (index := _VITAL_INDEXES[name]) < self.vital_signs:
                 self._timestamps[index] = timestamp
+
+    def vital(self, name: str) -> float:
+        """Return one of the `Vitals`, which is faster than reading them all."""
+        index = _VITAL_INDEXES[name]
+        return self._timestamps[index] if index < self.vital_signs else 0.0
 
     def vitals(self) -> Vitals:
         """Return a snapshot of the vitals."""
@@ -167,9 +175,6 @@ class ClaimTable:
         self._timestamps.release()
         self._map.close()
         os.close(self.descriptor)
-
-    def _write_count(self) -> None:
-        self._words[self._count_index] = self.capacity - len(self._free)
 
     def _write_state(self, table_index: int, state: int) -> None:
         self._words[table_index] = state

@@ -22,7 +22,6 @@ from .job import InFlightJob
 
 logger = logging.getLogger("django_pgqueue")
 
-SUPERVISOR_REPLY_SECONDS = 1.0
 MAX_CHECK_INTERVAL_SECONDS = 2.0
 
 _THREADS = Path("/proc/self/task")
@@ -34,36 +33,17 @@ class DeadlockDetector:
     def __init__(self, grace: float) -> None:
         self.is_deadlocked = False
         self._grace = grace
-        self._is_active = False
-        self._may_claim_at = 0.0
         self._waited_seconds = 0.0
         self._checked_at = 0.0
         self._waits: dict[str, str] | None = None
-
-    def begin(self, is_suspect: bool) -> bool:
-        """Start watching if the child *is_suspect*. Return whether this call started it."""
-        if not is_suspect or self._is_active:
-            return False
-        self._is_active = True
-        self._may_claim_at = clock.now() + SUPERVISOR_REPLY_SECONDS
-        return True
-
-    def may_claim(self, now: float) -> bool:
-        """
-        Return whether the child may claim jobs at the monotonic time *now*.
-
-        Claiming pauses for SUPERVISOR_REPLY_SECONDS after the child becomes suspect. By then the supervisor has told it
-        to retire, unless there is no room for another child.
-        """
-        return now >= self._may_claim_at
 
     def check(self, unfinished: Sequence[InFlightJob]) -> bool:
         """
         Sample what the *unfinished* jobs are blocked on. Return whether this call detected a deadlock.
 
-        Call this about once per second.
+        Call this about once per second while the child is suspect.
         """
-        if not self._is_active or not unfinished or self.is_deadlocked:
+        if not unfinished or self.is_deadlocked:
             return False
         now = clock.now()
         waits = _lock_waits(with_event_loop=any(isinstance(job.code, AsyncCall) for job in unfinished))

@@ -112,7 +112,7 @@ def test_a_released_prefetched_job_is_refunded_its_start(make_driver):
     ids = enqueue_in([DAILY._replace(name=f"limit:{number}") for number in range(12)])
     driver.run_until(lambda: len(driver.claims_in_flight) == 12)
 
-    driver.loop.stop(60)
+    driver.child.stop(60)
     driver.run_until(lambda: not driver.claims_in_flight)
 
     assert starts() == 0
@@ -130,7 +130,7 @@ def test_a_cancelled_prefetched_job_is_refunded_its_start_and_capacity(make_driv
         driver.lose(claim)
         driver.run_once()
 
-    driver.loop.stop(60)
+    driver.child.stop(60)
     driver.run_until(lambda: not driver.claims_in_flight)
 
     assert claim_one().id == second

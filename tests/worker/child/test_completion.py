@@ -39,8 +39,8 @@ def test_a_job_that_expires_before_its_slot_starts_it_is_counted_only_as_expired
     driver = make_driver()
     job_id = enqueue(expires_at=timezone.now() - timedelta(seconds=1))
     driver.run_until(lambda: driver.ids_in_flight)
-    stats = driver.loop._stats_sender.stats
-    driver.loop._stats_sender.send_due = lambda: None
+    stats = driver.child._stats_sender.stats
+    driver.child._stats_sender.send_due = lambda: None
 
     driver.run_next()
     driver.run_until(lambda: not driver.ids_in_flight)

@@ -8,7 +8,7 @@ import pytest
 from django_pgqueue.core.queues import Queues
 from django_pgqueue.db.base import CHANNEL
 from django_pgqueue.worker.child.direct_listener import DirectListener
-from django_pgqueue.worker.child.loop import ControlLoop
+from django_pgqueue.worker.child.lifecycle import Child
 from django_pgqueue.worker.config import max_claims
 from django_pgqueue.worker.ipc.claim_table import ClaimTable
 from tests.support.app.worker_tasks import leave_mark
@@ -124,7 +124,7 @@ def test_notified_child_runs_the_job_without_a_supervisor(claim_table):
     """The poll interval is ten minutes."""
     reader, writer = os.pipe()
     with os.fdopen(reader) as commands, os.fdopen(writer, "w"):  # the supervisor is alive but silent
-        child = ControlLoop(worker_config(), "test", "test child", claim_table, commands)
+        child = Child(worker_config(), "test", "test child", claim_table, commands)
         loop = InThread(child.run)
         try:
             wait_until(

@@ -5,6 +5,8 @@ import threading
 import pytest
 
 from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.worker.child.lifecycle import SUPERVISOR_REPLY_SECONDS
+from django_pgqueue.worker.ipc.protocol import SUSPECT
 from tests.support.helpers import InThread, enqueue, enqueue_jobs, here, row, wait_until
 
 pytestmark = pytest.mark.django_db(transaction=True)
@@ -60,11 +62,35 @@ def test_job_lost_before_it_started_is_dropped(make_driver):
     driver.lose(Claim(job_id, 1))
     driver.run_once()
 
-    driver.loop.stop(grace=10.0)
+    driver.child.stop(grace=10.0)
     driver.run_once()
 
     assert not driver.claims_in_flight
     assert not driver.published
+
+
+# ---- interrupted tasks
+
+
+def test_only_a_suspect_child_is_watched_for_a_deadlock_and_waits_for_a_replacement(make_driver, monkeypatch):
+    driver, sent, checked = make_driver(), [], []
+    job_id = enqueue()
+    driver.run_once()
+    monkeypatch.setattr(driver.loop.status, "send", sent.append)
+    monkeypatch.setattr(driver.child._deadlock, "check", checked.append)
+    driver.child._on_watchdog_tick()
+    assert not checked
+
+    driver.slots.is_suspect = True
+    for _ in range(3):
+        driver.wake()
+        driver.run_once()
+    driver.child._on_watchdog_tick()
+
+    assert (sent.count(SUSPECT), len(checked)) == (1, 1)
+    assert row(job_id, "status") == ("pending",)
+    driver.clock.now += SUPERVISOR_REPLY_SECONDS
+    driver.run_until(lambda: driver.ids_in_flight == {job_id})
 
 
 # ---- shutdown
@@ -77,9 +103,9 @@ def test_loop_wakes_at_the_end_of_the_grace_period_during_an_outage(make_driver,
     driver.finish_all()
     driver.session.close()
     driver.refuse_connections(monkeypatch)
-    monkeypatch.setattr(driver.loop._transaction, "recover_from", lambda error: 100.0)
+    monkeypatch.setattr(driver.loop.transaction, "recover_from", lambda error: 100.0)
 
-    driver.loop.stop(grace=0.5)
+    driver.child.stop(grace=0.5)
 
     driver.run_once()
     assert driver.run_once() <= 0.5
@@ -119,7 +145,7 @@ def test_prefetched_jobs_do_not_count_toward_max_jobs(make_driver):
 
     driver.run_until(lambda: len(driver.claims_in_flight) == 50)
 
-    assert not driver.loop._recycling.is_retiring
+    assert not driver.loop.is_retiring
 
 
 @pytest.mark.system
@@ -127,10 +153,10 @@ def test_child_waiting_for_receivers_at_exit_does_not_appear_hung(make_driver):
     """Otherwise it would be killed after 30 seconds, and the queued signals would never be sent."""
     driver = make_driver(burst=True)
     may_end = threading.Event()
-    driver.loop._reporter._receivers._thread = threading.Thread(target=may_end.wait, daemon=True)
+    driver.child._reporter._receivers._thread = threading.Thread(target=may_end.wait, daemon=True)
 
-    running = InThread(driver.loop.run)
-    interrupter = driver.loop._interrupter
+    running = InThread(driver.child.run)
+    interrupter = driver.child._interrupter
     wait_until(lambda: interrupter.ident and not interrupter.is_alive(), "the end of the loop")
     loop_alive_at = driver.claim_table.vitals().loop_alive_at
     driver.clock.now += 1

@@ -13,7 +13,7 @@ from django_pgqueue.worker.child import in_flight
 from django_pgqueue.worker.claiming.prefetch import MAX_BUFFERED
 from django_pgqueue.worker.config import max_claims
 from django_pgqueue.worker.ipc.protocol import MORE, MORE_JOBS, SCAN, WAKE
-from tests.support.helpers import actor, enqueue, enqueue_jobs, here, job_trigger, row, sql
+from tests.support.helpers import actor, claim_one, enqueue, enqueue_jobs, here, job_trigger, row, sql
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -87,7 +87,7 @@ def test_more_jobs_is_sent_after_claims_are_published(make_driver, monkeypatch):
     """Until then the child appears idle, and would be the one woken."""
     driver = make_driver()
     sent = []
-    monkeypatch.setattr(driver.loop._status, "send", lambda message: sent.append((message, len(driver.published))))
+    monkeypatch.setattr(driver.loop.status, "send", lambda message: sent.append((message, len(driver.published))))
     enqueue_jobs(9)
 
     driver.run_once()
@@ -116,17 +116,17 @@ def test_claimed_jobs_are_released_if_they_can_no_longer_start(make_driver, monk
     """Unpublished claims are not renewed, so another worker may have recovered them."""
     driver = make_driver()
     job_id = enqueue()
-    run = driver.loop._transaction.run
+    run = driver.loop.transaction.run
 
     def run_late(wanted, claims_in_flight):
         result = run(wanted, claims_in_flight)
         if event == "a stop is requested":
-            driver.loop.stop(10.0)
+            driver.child.stop(10.0)
             return result
         return result._replace(lease_expires_at=driver.clock.now - 1)
 
     with monkeypatch.context() as patch:
-        patch.setattr(driver.loop._transaction, "run", run_late)
+        patch.setattr(driver.loop.transaction, "run", run_late)
         driver.run_until(lambda: row(job_id, "claim_version") == (1,))
     assert not driver.claims_in_flight
     driver.claimer.postpone(float("inf"))
@@ -198,7 +198,7 @@ def test_locked_outcome_does_not_block_claims(make_driver):
     with actor() as other:
         sql(other, "BEGIN")
         sql(other, "SELECT 1 FROM django_pgqueue_job FOR UPDATE")
-        driver.run_until(lambda: not driver.loop._outcome_buffer.ready)
+        driver.run_until(lambda: not driver.loop.outcomes.ready)
         next_job = enqueue()
         driver.wake()
 
@@ -340,7 +340,7 @@ def test_old_name_does_not_release_claims_of_a_longer_name(make_driver):
     job_id = enqueue()
     driver.run_until(lambda: driver.claims_in_flight)
 
-    driver.loop._transaction.run(0, ())
+    driver.loop.transaction.run(0, ())
 
     assert driver.names.has_old
     assert row(job_id, "status", "claim_version", "claimed_by") == ("running", 1, "test/10")
@@ -381,7 +381,7 @@ def test_schedules_are_declared_again_after_every_connection_including_the_first
     """A failover between the child's declaration and its first query would otherwise lose the declaration."""
     driver = make_driver()
     calls = []
-    driver.loop._on_connect = lambda: calls.append("declare")
+    driver.child._on_connect = lambda: calls.append("declare")
 
     driver.run_once()
     driver.session.close()
@@ -389,3 +389,19 @@ def test_schedules_are_declared_again_after_every_connection_including_the_first
     driver.run_once()
 
     assert calls == ["declare", "declare"]
+
+
+def test_unconfirmed_claim_that_commits_late_is_released_without_a_wakeup(make_driver):
+    driver = make_driver()
+    enqueue()
+    driver.run_until(lambda: driver.claims_in_flight and driver.claimer.idle_since)
+    driver.names.claiming()
+    driver.names.connection_lost()
+    driver.run_once()
+    late = enqueue()
+    claim_one(owner="test/1")
+
+    driver.clock.now += driver.run_once()
+    driver.run_once()
+
+    assert row(late, "status", "attempts") == ("pending", 0)

@@ -25,9 +25,9 @@ END IF;
 @pytest.fixture
 def driver(make_driver):
     driver = make_driver()
-    driver.loop._slots.start()
+    driver.slots.start()
     yield driver
-    driver.loop._slots.stop()
+    driver.slots.stop()
 
 
 @pytest.fixture
@@ -117,7 +117,7 @@ def test_the_loop_wakes_for_a_value_that_came_too_soon_and_then_sleeps_again(dri
     job = start()
     job.context.progress(1, 3)
     driver.run_once()
-    assert driver.loop._progress.next_at == float("inf")
+    assert not driver.loop._calls
 
     job.context.progress(2, 3)
 
@@ -157,7 +157,7 @@ def test_a_locked_row_delays_nothing_else_and_loses_no_value(driver, start):
         for job in (finished, running, other):
             job.context.progress(1, 2)
         finished.end()
-        driver.run_until(lambda: other.done == 1 and driver.loop._outcome_buffer.withheld)
+        driver.run_until(lambda: other.done == 1 and driver.loop.outcomes.withheld)
         later = [start(), start()]  # one of them needs the finished job's slot
         for job in (other, *later):
             job.end()
@@ -197,7 +197,7 @@ def test_a_report_after_the_task_has_returned_is_ignored(driver, start):
     job = start()
     job.context.progress(1, 2)
     job.end()
-    wait_until(lambda: driver.loop._slots.finished)
+    wait_until(lambda: driver.slots.finished)
 
     job.context.progress(2, 2)
     driver.run_until(lambda: job.status == "done")

@@ -9,6 +9,7 @@ from django_pgqueue.db import paused_queues
 from django_pgqueue.models import Job, JobAttempt, Pause
 from django_pgqueue.monitoring import health
 from django_pgqueue.problems import find_problems
+from django_pgqueue.worker.ipc.protocol import RefreshPauses
 from tests.support.app import tasks
 from tests.support.helpers import actor, enqueue, enqueue_jobs, here, row
 
@@ -43,7 +44,7 @@ def make_probe_due():
 
 def poll_and_claim(driver):
     """Make a control loop read the pauses and then claim."""
-    driver.claimer.circuit_breaker.poll_at = 0.0
+    driver.child.obey(RefreshPauses())
     driver.run_once()
     driver.run_once()
 

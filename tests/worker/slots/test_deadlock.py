@@ -93,7 +93,6 @@ def detector(monkeypatch):
     timestamps = iter(range(1_000_000))
     monkeypatch.setattr(deadlock.clock, "now", lambda: float(next(timestamps)))
     detector = DeadlockDetector(GRACE)
-    assert detector.begin(is_suspect=True)
     return detector
 
 
@@ -133,13 +132,3 @@ def test_job_blocked_on_anything_else_is_never_reported(detector, begin):
         each.unblock()
         each.thread.join(PATIENCE_SECONDS)
     assert not any(results)
-
-
-def test_child_that_is_not_suspect_is_not_watched():
-    job = wait_for_lock()
-    detector = DeadlockDetector(0.0)
-
-    assert not detector.begin(is_suspect=False)
-    assert not any(detector.check([JOB]) for _ in range(10))
-
-    job.unblock()

@@ -1,0 +1,310 @@
+"""
+Assemble a child around its `ControlLoop`, run it, and decide when it exits.
+
+The features that can change what the loop does are here: commands, drains, pauses, progress, changed limits, recycling,
+interrupted tasks and shutdown. Until one is used, it costs an iteration at most the test of a flag.
+
+Only the loop's thread makes decisions. Other threads queue a request or set a flag, and wake it.
+"""
+
+import logging
+from collections import deque
+from collections.abc import Callable, Sequence
+from functools import partial
+from math import inf
+from typing import TextIO
+
+from django_pgqueue.compat import task_backends
+from django_pgqueue.core import clock
+from django_pgqueue.core.conf import Options
+from django_pgqueue.core.outcomes import Claim
+from django_pgqueue.core.queues import worker_name_from_owner
+from django_pgqueue.db.connection import Session
+from django_pgqueue.exceptions import ClaimLost, Interrupted, Interruption, TaskCancelled
+from django_pgqueue.execution import session_pool
+from django_pgqueue.worker.claiming.claimer import Claimer
+from django_pgqueue.worker.claiming.owner_names import OwnerNames
+from django_pgqueue.worker.claiming.prefetch import Prefetch
+from django_pgqueue.worker.config import WorkerConfig
+from django_pgqueue.worker.ipc import protocol
+from django_pgqueue.worker.ipc.claim_table import ClaimTable
+from django_pgqueue.worker.ipc.stack_file import StackFile
+from django_pgqueue.worker.ipc.stats_pipe import StatsSender
+from django_pgqueue.worker.ipc.wakeup import Wakeup
+from django_pgqueue.worker.slots.deadlock import DeadlockDetector
+from django_pgqueue.worker.slots.interrupter import Interrupter
+from django_pgqueue.worker.slots.job import format_job_stack
+from django_pgqueue.worker.slots.main_thread import SignalState
+from django_pgqueue.worker.slots.slots import Slots
+from django_pgqueue.worker.threads import Watchdog
+
+from .completion import CompletionHandler, OutcomeBuffer, ProgressBatcher
+from .direct_listener import DirectListener
+from .in_flight import InFlightJobs
+from .limit_updater import LimitUpdater
+from .loop import INTERRUPT_GRACE_SECONDS, ControlLoop
+from .recycling import RecyclingPolicy
+from .supervisor_link import CommandReader, StatusReporter, WakePipe
+from .task_signals import OutcomeReporter
+from .transaction import LoopTransaction
+
+logger = logging.getLogger("django_pgqueue")
+
+# A suspect child claims nothing for this long. By then it is told to retire, unless there is no room for another.
+SUPERVISOR_REPLY_SECONDS = 1.0
+
+
+class Child:
+    """
+    Runs a child's jobs. *owner* is the prefix of the names under which it claims them.
+
+    The supervisor sends *commands*, and wakes the loop through the descriptor *wake_pipe*. The loop sends its status
+    through *status_pipe* and its counters through *stats_pipe*. *on_connect* is called for each new database
+    connection. With *signal_state*, `run` needs another thread, and the main thread must call `run_slot`.
+    """
+
+    def __init__(
+        self,
+        config: WorkerConfig,
+        owner: str,
+        application_name: str,
+        claim_table: ClaimTable,
+        commands: TextIO,
+        status_pipe: int | None = None,
+        wake_pipe: int | None = None,
+        stats_pipe: int | None = None,
+        stack_file: StackFile | None = None,
+        on_connect: Callable[[], object] = lambda: None,
+        signal_state: SignalState | None = None,
+        slots_class: type[Slots] = Slots,
+    ) -> None:
+        options = Options.parse(config.backend, task_backends[config.backend].options)
+        wakeup = Wakeup()
+        self._config = config
+        self._claim_table = claim_table
+        self._stack_file = stack_file
+        self._on_connect = on_connect
+        self._requests: deque[Callable[[], object]] = deque()
+        self._stop_by = inf  # monotonic; the end of the grace period
+        self._has_interrupted = False  # the tasks that outlasted the grace period
+        self._is_suspect = False
+        self._drain_requested_at = 0.0  # as the supervisor published it; zero unless the worker is drained
+        self._recycling = RecyclingPolicy(config) if config.max_jobs or config.max_memory else None
+        self._deadlock = DeadlockDetector(config.grace)
+        self._session = session = Session(config.database, application_name, on_connect=self._connected)
+        self._watchdog = Watchdog([session], on_tick=self._on_watchdog_tick)
+        self._commands = CommandReader(config, commands, self.obey)
+        self._reporter = OutcomeReporter(config.backend)
+        self._stats_sender = StatsSender(stats_pipe)
+        claimer = Claimer(config, self._refresh_pauses_at)
+        self._limits = LimitUpdater(config, worker_name_from_owner(owner), partial(self._request, claimer.request_scan))
+        self._slots = slots = slots_class(
+            config.concurrency,
+            claim_table,
+            options.backoff,
+            config.database,
+            on_finish=lambda: self.loop.on_job_finished(),
+            on_deadline=lambda at: self._interrupter.wake(at),
+            is_outdated=self._limits.is_outdated,
+            max_connections=config.max_connections,
+            reuses_connections=options.reuse_connections,
+            on_progress=wakeup.wake,
+            captured_log_lines=options.capture_log_lines,
+            signal_state=signal_state,
+        )
+        self._interrupter = Interrupter(slots.running)
+        jobs, outcomes = InFlightJobs(slots, claim_table), OutcomeBuffer(session)
+        self._progress = ProgressBatcher(session, slots, outcomes, lambda at, store: self.loop.call_at(at, store))
+        self.loop: ControlLoop = ControlLoop(
+            slots=slots,
+            jobs=jobs,
+            claimer=claimer,
+            prefetch=Prefetch(config.concurrency),
+            outcomes=outcomes,
+            completion=CompletionHandler(
+                jobs, outcomes, claimer, self._progress, self._reporter, self._stats_sender, config.burst
+            ),
+            transaction=LoopTransaction(session, outcomes, claimer, OwnerNames(owner, config.lease)),
+            claim_table=claim_table,
+            status=StatusReporter(status_pipe, claim_table),
+            listener=DirectListener(config, session, claim_table),
+            wake_pipe=WakePipe(wake_pipe),
+            wakeup=wakeup,
+            on_suspect=self._on_suspect,
+            max_jobs=config.max_jobs or inf,
+        )
+        self._refresh_pauses_at(0.0)
+
+    def run(self) -> int:
+        """Run until stopped or, in burst mode, until no job is due. Return the exit code."""
+        with self._reporter.log.writing(self._may_wait):
+            self._on_watchdog_tick()
+            for component in (self._watchdog, self._slots, self._interrupter, self._reporter, self._commands):
+                component.start()
+            while True:
+                pause = self.run_once()
+                if self.is_finished():
+                    return self._shut_down()
+                self.loop.sleep(pause)
+
+    def run_slot(self) -> None:
+        """Run the child's only slot on the calling thread, which is the main thread, until it takes no more jobs."""
+        self._slots.run_in_main_thread()
+
+    def run_once(self) -> float:
+        """Run one iteration of the loop, with the features that are in use. Return the seconds to sleep afterward."""
+        loop = self.loop
+        while self._requests:
+            self._requests.popleft()()
+        if (requested_at := self._claim_table.vital("drain_requested_at")) != self._drain_requested_at:
+            self._follow_drain(requested_at)
+        if loop.is_stopping or loop.is_drained:
+            loop.release_unstarted()
+        if self._slots.has_progress:
+            self._progress.schedule()
+        pause = loop.run_once()
+        self._stats_sender.send_due()
+        if loop.is_stopping:
+            return max(min(pause, self._stop_by - clock.now()), 0.0)
+        if loop.claimer.admission_checker.are_in_use:
+            self._limits.scan_soon()
+        if self._recycling is not None and not loop.is_retiring:
+            self._retire_if_due(self._recycling)
+        return pause
+
+    # ---- called by other threads
+
+    def stop(self, grace: float) -> None:
+        """Stop claiming, release unstarted jobs, and exit within *grace* seconds."""
+        self._stop_by = min(self._stop_by, clock.now() + grace)
+        self.loop.is_stopping = True
+        self.loop.wakeup.wake()
+
+    def obey(self, command: protocol.Command) -> None:
+        """Carry out a command of the supervisor."""
+        match command:
+            case protocol.Stop(grace):
+                self.stop(grace)
+                logger.debug("Received a request to stop within %g s.", grace)
+            case protocol.Retire():
+                self.loop.is_retiring = True
+                self.loop.wakeup.wake()
+            case protocol.RefreshPauses():
+                self._request(partial(self._refresh_pauses_at, 0.0))
+            case protocol.SendTaskFinished(job_ids):
+                self._reporter.report_dead_letters(job_ids)
+            case protocol.ShowStack(job_id) if self._stack_file is not None:
+                self._stack_file.show(job_id, format_job_stack(job_id, self._slots.running()))
+            case protocol.ClaimsLost(claims, are_cancelled):
+                self._request(partial(self._mark_lost, claims, TaskCancelled if are_cancelled else ClaimLost))
+
+    def _request(self, function: Callable[[], object]) -> None:
+        """Have the loop's thread call *function* before its next iteration."""
+        self._requests.append(function)
+        self.loop.wakeup.wake()
+
+    def _on_watchdog_tick(self) -> None:
+        """Do the work that must continue, about once a second, even while the loop is blocked."""
+        now = clock.now()
+        self._claim_table.set_vitals(interpreter_alive_at=now)
+        session_pool.close_unused()
+        session_pool.limit().poll()
+        if self._session.is_waiting:
+            self._claim_table.set_vitals(loop_alive_at=now)  # waiting for the database is not a hang; it has a timeout
+        if self._is_suspect and self._deadlock.check(self.loop.jobs.unfinished()):
+            self.loop.wakeup.wake()
+
+    # ---- features
+
+    def _connected(self, is_first: bool) -> None:
+        """After a failover, even the first connection can reach a different server than the child's startup did."""
+        if not is_first:
+            session_pool.record_reconnect()
+        self._on_connect()
+
+    def _mark_lost(self, claims: Sequence[Claim], reason: type[Interruption]) -> None:
+        if self.loop.jobs.mark_lost(claims, reason):
+            self._interrupter.wake()
+
+    def _follow_drain(self, requested_at: float) -> None:
+        self._drain_requested_at = requested_at
+        self.loop.is_drained = requested_at > 0
+        if requested_at:
+            self._claim_table.set_vitals(drain_confirmed_for=requested_at)
+        else:
+            self.loop.claimer.failed()  # what it knew about the queues is out of date
+
+    def _refresh_pauses_at(self, at: float) -> None:
+        self.loop.call_at(at, self._refresh_pauses)
+
+    def _refresh_pauses(self) -> None:
+        """Read which queues are paused, and start no more of their jobs."""
+        self.loop.claimer.circuit_breaker.report(self._session)
+        if self.loop.claimer.set_pauses(self.loop.transaction.read_pauses(self._config.backend)):
+            self.loop.release_unstarted()  # jobs from other queues will be claimed again
+
+    def _on_suspect(self) -> None:
+        """Ask for a replacement, because an interrupted task may have left a lock held."""
+        if not self._is_suspect:
+            self._is_suspect = True
+            self.loop.may_claim_at = clock.now() + SUPERVISOR_REPLY_SECONDS
+            self.loop.release_unstarted()
+            self.loop.status.send(protocol.SUSPECT)
+            if self._slots.uses_main_thread:  # its slot has stopped
+                self.loop.is_retiring = True
+
+    def _retire_if_due(self, policy: RecyclingPolicy) -> None:
+        if policy.is_due(self.loop.finished_count, self.loop.unfinished_count):
+            self.loop.is_retiring = True
+            # In burst mode the replacement must not start before this child exits. It could find no jobs and end the
+            # burst while this child's last jobs are about to enqueue more.
+            if not self._config.burst:
+                self.loop.status.send(protocol.RETIRING)
+
+    # ---- shutdown
+
+    def is_finished(self) -> bool:
+        """Whether the child should exit: nothing is left to do, or the grace period is over."""
+        loop = self.loop
+        if loop.is_stopping:
+            # A task that ignores its deadline only stops when the process exits, so don't wait for it.
+            overdue_at = clock.now() - self._config.grace
+            are_overdue = all(job.deadline < overdue_at for job in loop.jobs)
+            return (not loop.outcomes and are_overdue) or self._has_outlasted_grace()
+        is_done = not loop.jobs.claims and (loop.is_retiring or (self._config.burst and self._is_burst_over()))
+        return (is_done or self._deadlock.is_deadlocked) and not loop.outcomes
+
+    def _is_burst_over(self) -> bool:
+        claimer = self.loop.claimer
+        is_updating = self._limits.is_busy or bool(self._requests)  # in this order: an update ends with a request
+        # The supervisor's maintenance may still make jobs due.
+        is_drained = claimer.is_drained and claimer.idle_since >= self._claim_table.vital("maintained_at")
+        return self.loop.is_drained or (is_drained and not is_updating)
+
+    def _has_outlasted_grace(self) -> bool:
+        """Whether time is up. When the grace period ends, interrupt running tasks and allow them a little longer."""
+        if clock.now() < self._stop_by:
+            return False
+        if self._has_interrupted:
+            return True
+        logger.info("The grace period expired with %d job(s) unfinished.", len(self.loop.jobs.claims))
+        self._has_interrupted = True
+        self._interrupter.interrupt_all(Interrupted)
+        self._stop_by = clock.now() + INTERRUPT_GRACE_SECONDS
+        return False
+
+    def _shut_down(self) -> int:
+        self._stats_sender.send()
+        self._interrupter.stop()
+        if not self.loop.jobs.claims:  # otherwise a task has outlasted the grace period
+            self._slots.stop()
+        self._reporter.stop(self._may_wait)
+        self._session.close()
+        self._watchdog.stop()
+        needs_replacement = self.loop.is_retiring or self._deadlock.is_deadlocked
+        return protocol.EXIT_RETIRED if needs_replacement and not self.loop.is_stopping else 0
+
+    def _may_wait(self) -> bool:
+        """Whether shutdown may keep waiting for signal receivers and log handlers. Also shows the loop is not hung."""
+        self._claim_table.set_vitals(loop_alive_at=clock.now())
+        return clock.now() < self._stop_by
