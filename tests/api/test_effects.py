@@ -14,7 +14,7 @@ from django.test import TestCase
 from django.utils import timezone
 
 from django_pgqueue import Fail, aonce, effects, once
-from django_pgqueue.core.outcomes import Failed, Held, Retried, Snoozed, Succeeded
+from django_pgqueue.core.outcomes import Claim, Failed, Held, Retried, Snoozed, Succeeded
 from django_pgqueue.db import effects as statements
 from django_pgqueue.exceptions import Hold, TaskTimeout
 from django_pgqueue.execution import attempt
@@ -195,7 +195,7 @@ def test_nothing_happened_exception_allows_retry():
 def test_outcome_is_unknown_after_process_dies():
     """No outcome is recorded. The effect is in progress while the claim lasts, and unknown afterward."""
     job_id, _ = run_attempt(lambda: None)
-    execution = statements.Execution("charge", "a", attempt.Claim(job_id, 1))
+    execution = statements.Execution("charge", "a", Claim(job_id, 1))
     assert statements.begin(connection, execution, None)
     here(
         "UPDATE django_pgqueue_job SET status = 'running', finished_at = NULL, lease_until = now() WHERE id = %s",

@@ -1,6 +1,7 @@
 """Each process loads only what it needs, and a worker loads all of that when it starts. See `core.lazy`."""
 
 import json
+import logging
 import subprocess
 import sys
 from fnmatch import fnmatch
@@ -10,6 +11,7 @@ import pytest
 import django_pgqueue
 from django_pgqueue.core.lazy import LazyModule
 from tests.meta.test_architecture import PACKAGE, inside
+from tests.support.helpers import worker_config
 
 pytestmark = pytest.mark.system
 
@@ -26,7 +28,7 @@ settings.configure(
         "django_pgqueue",
     ],
     DATABASES={"default": {"ENGINE": "django.db.backends.postgresql", "NAME": "unused"}},
-    TASKS={"default": {"BACKEND": "django_pgqueue.PgQueueBackend"}},
+    TASKS={"default": {"BACKEND": "django_pgqueue.PgQueueBackend", "OPTIONS": {"BROKER_URL": "memory://"}}},
     TEMPLATES=[{"BACKEND": "django.template.backends.django.DjangoTemplates", "APP_DIRS": True}],
     SECRET_KEY="unused",
 )
@@ -46,8 +48,8 @@ note()
 """
 CHILD = """
 import django_pgqueue.worker.entry
-from django_pgqueue.core.lazy import load_for_tasks
-load_for_tasks()
+from django_pgqueue.worker.child.project import Handover, WorkerConfig, set_up_project
+set_up_project(WorkerConfig.from_json(sys.argv[1]), None, None, Handover("", False, "it is a test"))
 note()
 """
 ON_DEMAND = """
@@ -56,8 +58,8 @@ ON_DEMAND = """
 """
 
 
-def loaded_by(code):
-    run = subprocess.run([sys.executable, "-c", SETUP + code], capture_output=True, text=True, timeout=120)
+def loaded_by(code, *arguments):
+    run = subprocess.run([sys.executable, "-c", SETUP + code, *arguments], capture_output=True, text=True, timeout=120)
     assert run.returncode == 0, run.stderr
     return [set(json.loads(line)) for line in run.stdout.splitlines()]
 
@@ -66,12 +68,12 @@ def ours(modules, patterns=("*",)):
     return sorted(name for name in modules if any(fnmatch(name, f"{PACKAGE}.{each}") for each in patterns))
 
 
-def reachable_from(*names, without=()):
+def reachable_from(*names):
     found, todo = set(), [f"{PACKAGE}.{name}".rstrip(".") for name in names]
     while todo:
         if (name := todo.pop()) not in found:
             found.add(name)
-            todo += [each for each in inside(name) if not ours([each], without)]
+            todo += inside(name)
     return found
 
 
@@ -88,18 +90,17 @@ def test_setup_and_system_checks_load_nothing_for_workers_pages_or_diagnosis(com
 
 
 def test_the_supervisor_loads_all_that_it_can_reach_and_nothing_that_runs_tasks(command):
-    needed = reachable_from("worker.supervisor.supervisor", without=["execution*"]) - command["supervisor"]
+    needed = reachable_from("worker.supervisor.supervisor") - command["supervisor"]
 
     assert needed <= {f"{PACKAGE}.worker.ipc.fork_server"}  # with --preload, before the first child starts
-    assert ours(command["supervisor"], ["worker.child*", "worker.slots*", "testing*", "problems*", "messaging*"]) == []
+    unused = ["worker.child*", "worker.slots*", "execution.attempt", "testing*", "problems*", "messaging*"]
+    assert ours(command["supervisor"], unused) == []
 
 
 def test_a_child_loads_all_that_it_or_a_task_can_reach():
-    [loaded] = loaded_by(CHILD)
+    [loaded] = loaded_by(CHILD, worker_config(log_level=logging.ERROR).to_json())
 
-    needed = reachable_from("", "models", "worker.child.main") - loaded
-
-    assert needed == {f"{PACKAGE}.messaging.broker"}  # `set_up_project` adds it if the worker sends messages
+    assert reachable_from("", "models", "worker.child.main") - loaded == set()
     assert "opentelemetry" not in loaded
 
 
