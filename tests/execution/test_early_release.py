@@ -27,7 +27,12 @@ query = sync_to_async(here)
 is_connected = sync_to_async(lambda alias="default": connections[alias].connection is not None)
 
 
-def run(slots, action, chosen=tasks.act_releasing):
+@pytest.fixture(params=[tasks.act_releasing, tasks.act_sharing], ids=["releasing", "sharing"])
+def releasing(request):
+    return request.param
+
+
+def run(slots, action, chosen):
     attempted = ended(submit(slots, action, chosen))
     assert (type(attempted.outcome), attempted.error) == (Succeeded, None)
     return attempted.outcome.result
@@ -44,7 +49,7 @@ def receiving(signal, receiver):
 
 @pytest.mark.system
 @pytest.mark.parametrize("reuses", [True, False])
-def test_more_tasks_wait_than_there_are_connections(make_slots, reuses):
+def test_more_tasks_wait_than_there_are_connections(make_slots, releasing, reuses):
     slots, everyone = make_slots(12, max_connections=2, reuses_connections=reuses), asyncio.Barrier(12)
 
     async def work():
@@ -52,7 +57,7 @@ def test_more_tasks_wait_than_there_are_connections(make_slots, reuses):
         await everyone.wait()
         await Mark.objects.acreate(note="written")
 
-    jobs = [submit(slots, work, tasks.act_releasing) for _ in range(12)]
+    jobs = [submit(slots, work, releasing) for _ in range(12)]
 
     assert [type(ended(job).outcome) for job in jobs] == [Succeeded] * 12
     assert Mark.objects.count() == 12
@@ -68,16 +73,16 @@ def test_session_state_ends_with_the_call_only_with_the_option(make_slots, chose
     assert run(make_slots(1), work, chosen).replace(" ", "") == seen.replace(" ", "")
 
 
-def test_every_alias_is_released(make_slots):
+def test_every_alias_is_released(make_slots, releasing):
     async def work():
         await sync_to_async(lambda: [pid_of(connections[alias]) for alias in ("default", "other")])()
         assert (await is_connected("default"), await is_connected("other")) == (False, False)
 
-    run(make_slots(1), work)
+    run(make_slots(1), work, releasing)
 
 
 @pytest.mark.parametrize("kind", ["atomic", "autocommit", "sql"])
-def test_connection_is_kept_until_its_transaction_ends(make_slots, kind):
+def test_connection_is_kept_until_its_transaction_ends(make_slots, releasing, kind):
     block = transaction.atomic()
 
     def commit_and_resume_autocommit():
@@ -97,12 +102,12 @@ def test_connection_is_kept_until_its_transaction_ends(make_slots, kind):
         await sync_to_async(commit)()
         assert not await is_connected()
 
-    run(make_slots(1), work)
+    run(make_slots(1), work, releasing)
     assert Mark.objects.count() == 1
 
 
 @pytest.mark.parametrize("is_client_side", [False, True])
-def test_connection_is_kept_until_an_iteration_ends(make_slots, monkeypatch, is_client_side):
+def test_connection_is_kept_until_an_iteration_ends(make_slots, releasing, monkeypatch, is_client_side):
     monkeypatch.setitem(connections.settings["default"], "DISABLE_SERVER_SIDE_CURSORS", is_client_side)
     Mark.objects.bulk_create(Mark(note="old") for _ in range(5))
 
@@ -111,11 +116,11 @@ def test_connection_is_kept_until_an_iteration_ends(make_slots, monkeypatch, is_
             await Mark.objects.filter(pk=mark.pk).aupdate(note="new")
         assert not await is_connected()
 
-    run(make_slots(1), work)
+    run(make_slots(1), work, releasing)
     assert Mark.objects.filter(note="new").count() == 5
 
 
-def test_connection_that_was_opened_before_the_task_keeps_its_state(make_slots):
+def test_connection_that_was_opened_before_the_task_keeps_its_state(make_slots, releasing):
     def choose_tenant(**kwargs):
         here("SET app.tenant = 'acme'")
 
@@ -123,10 +128,10 @@ def test_connection_that_was_opened_before_the_task_keeps_its_state(make_slots):
         return [await query("SHOW app.tenant") for _ in range(2)] == [[("acme",)]] * 2
 
     with receiving(task_started, choose_tenant):
-        assert run(make_slots(1), work) == "true"
+        assert run(make_slots(1), work, releasing) == "true"
 
 
-def test_session_setup_is_repeated_and_the_projects_execute_wrapper_stays(make_slots):
+def test_session_setup_is_repeated_and_the_projects_execute_wrapper_stays(make_slots, releasing):
     def wrap(execute, *args):
         return execute(*args)
 
@@ -140,36 +145,36 @@ def test_session_setup_is_repeated_and_the_projects_execute_wrapper_stays(make_s
 
     slots = make_slots(1)
     with receiving(connection_created, set_up):
-        run(slots, work)
+        run(slots, work, releasing)
 
     assert run(slots, lambda: connection.execute_wrappers == [wrap], tasks.act) == "true"
 
 
-def test_task_can_record_effects_and_enqueue_with_one_connection(make_slots):
+def test_task_can_record_effects_and_enqueue_with_one_connection(make_slots, releasing):
     async def work():
         for _ in range(2):
             await sync_to_async(once)("charge", lambda: Mark.objects.create(note="charged").pk)
         await tasks.act.aenqueue("next")
 
-    run(make_slots(1, max_connections=1), work)
+    run(make_slots(1, max_connections=1), work, releasing)
     assert (Mark.objects.count(), Job.objects.filter(status="pending").count()) == (1, 1)
 
 
-def test_interruption_cancels_a_later_statement_of_the_task(make_slots):
+def test_interruption_cancels_a_later_statement_of_the_task(make_slots, releasing):
     async def work():
         await Mark.objects.aexists()
         await query("SELECT pg_advisory_lock(8)")
 
     with second_connection() as holder:
         sql(holder, "SET lock_timeout = 0; SELECT pg_advisory_lock(8)")
-        job = submit(make_slots(1), work, tasks.act_releasing)
+        job = submit(make_slots(1), work, releasing)
         wait_for_waiter(pid_of(holder))
         job.code.interrupt(TaskTimeout)
 
         assert isinstance(ended(job).error, TaskTimeout)
 
 
-def test_interruption_does_not_reach_the_task_that_took_over_the_session(make_slots):
+def test_interruption_does_not_reach_the_task_that_took_over_the_session(make_slots, releasing):
     slots, has_read = make_slots(2, max_connections=1), threading.Event()
 
     async def wait():
@@ -177,7 +182,7 @@ def test_interruption_does_not_reach_the_task_that_took_over_the_session(make_sl
         has_read.set()
         await asyncio.Event().wait()
 
-    waiting = submit(slots, wait, tasks.act_releasing)
+    waiting = submit(slots, wait, releasing)
     wait_until(has_read.is_set)
     with second_connection() as holder:
         sql(holder, "SELECT pg_advisory_lock(9)")
@@ -189,14 +194,14 @@ def test_interruption_does_not_reach_the_task_that_took_over_the_session(make_sl
     assert type(ended(other).outcome) is Succeeded
 
 
-def test_task_goes_on_if_its_connection_cannot_be_released(make_slots, monkeypatch):
+def test_task_goes_on_if_its_connection_cannot_be_released(make_slots, releasing, monkeypatch):
     async def work():
         with monkeypatch.context() as patch:
             patch.setattr(session_pool, "release", lambda wrapper: 1 / 0)
             await Mark.objects.acreate(note="first")
             await Mark.objects.acreate(note="second")
 
-    run(make_slots(1), work)
+    run(make_slots(1), work, releasing)
     assert Mark.objects.count() == 2
 
 

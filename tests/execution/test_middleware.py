@@ -51,6 +51,23 @@ def test_metadata_travels_from_the_enqueue_to_the_attempt(use, task):
     assert task.metadata is None
 
 
+@pytest.mark.parametrize(
+    ("names", "task", "forms", "returned"),
+    [
+        (["BothForms"] * 2, tasks.aread_request_id, ["async form"] * 2, [["set by the middleware"]]),
+        (["BothForms"], tasks.read_request_id, ["sync form"], None),
+        (["BothForms", "pass_through"], tasks.aread_request_id, ["sync form"], None),
+        (["OverridesSyncForm"], tasks.aread_request_id, ["sync form"], None),
+    ],
+)
+def test_async_form_wraps_an_async_task_if_all_middleware_has_one(use, names, task, forms, returned):
+    use(*names)
+    task.enqueue()
+
+    assert [result.return_value for result in run_jobs()] == [returned]
+    assert tasks.calls == forms
+
+
 def test_middleware_costs_no_statement(use):
     def count():
         with CaptureQueriesContext(connection) as queries:
@@ -104,7 +121,12 @@ def test_a_middleware_may_skip_the_task(use):
 
 @pytest.mark.parametrize(
     ("name", "message"),
-    [("missing", "cannot be loaded"), ("Empty", "needs a process_enqueue"), ("asynchronous", "must be synchronous")],
+    [
+        ("missing", "cannot be loaded"),
+        ("Empty", "needs a process_enqueue"),
+        ("asynchronous", "must be synchronous"),
+        ("OnlyAsyncForm", "must define .* also __call__"),
+    ],
 )
 def test_invalid_middleware_is_named(name, message):
     with pytest.raises(ImproperlyConfigured, match=f"{name}' {message}"):

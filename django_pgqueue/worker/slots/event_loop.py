@@ -7,6 +7,7 @@ Background asyncio tasks that a job leaves behind keep running alongside later j
 
 import asyncio
 import logging
+import socket
 import threading
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -16,12 +17,15 @@ from typing import Any
 
 from django_pgqueue.execution.connections import check_no_open_transactions, close_connections
 
+from .threads import ThreadPool, Turns
+
 logger = logging.getLogger("django_pgqueue")
 
 STOP_SECONDS = 1.0
 # Threads for asyncio.to_thread() in addition to one per slot: a task may make several calls at once, and the call of a
 # cancelled task keeps its thread. They are started on demand.
 EXTRA_THREADS = 32
+LOOKUP_THREADS = 16
 
 
 class EventLoop:
@@ -64,7 +68,7 @@ class EventLoop:
         with self._lock:
             if self._loop is None:
                 loop = asyncio.new_event_loop()
-                loop.set_default_executor(_DefaultExecutor(self._max_threads, thread_name_prefix="pgqueue-async-any"))
+                loop.set_default_executor(_DefaultExecutor(self._max_threads, self._on_error))
                 self._thread = threading.Thread(target=self._run_loop, args=(loop,), name="pgqueue-async", daemon=True)
                 Context().run(self._thread.start)
                 self._loop, self.thread_id = loop, self._thread.ident
@@ -100,10 +104,23 @@ class _DefaultExecutor(ThreadPoolExecutor):
     """
     The thread pool behind ``asyncio.to_thread()``.
 
-    Each call may run in a different thread, so no connection may stay open in a thread after the call.
+    Each call may run in a different thread, so no connection may stay open in a thread after the call. The loop
+    also looks up host names here, for every request of a task. Those calls take turns.
     """
 
+    def __init__(self, max_threads: int, on_error: Callable[[], None]) -> None:
+        super().__init__(max_threads, thread_name_prefix="pgqueue-async-any")
+        self._lookup_threads = ThreadPool("pgqueue-async-lookup", on_error)
+        self._lookups = Turns(self._lookup_threads, LOOKUP_THREADS)
+
+    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
+        self._lookups.stop()
+        self._lookup_threads.stop(wait=wait)
+        super().shutdown(wait, cancel_futures=cancel_futures)
+
     def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
+        if function is socket.getaddrinfo:
+            return self._lookups.submit(partial(function, *args, **kwargs))
         return super().submit(_call_and_close_connections, partial(function, *args, **kwargs))
 
 

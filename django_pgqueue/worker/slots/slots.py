@@ -100,7 +100,8 @@ class Slots:
 
     def __post_init__(self) -> None:
         self.event_loop = EventLoop(self.count, self._report_failure)
-        self._threads = Threads.of(ThreadPool(self._prepare_thread, self._report_failure), self.max_connections)
+        pool = ThreadPool("pgqueue-slot", self._report_failure, self._prepare_thread)
+        self._threads = Threads.of(pool, self.max_connections)
 
     def start(self) -> None:
         session_pool.install(self.max_connections, reuse=self.reuses_connections)

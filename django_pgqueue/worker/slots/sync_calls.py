@@ -14,7 +14,7 @@ import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import ExitStack
-from functools import cache, partial
+from functools import partial
 from queue import SimpleQueue
 from typing import Any, NamedTuple
 
@@ -24,11 +24,13 @@ from django_pgqueue.execution.connection_limit import WAIT_SECONDS, borrower
 from django_pgqueue.execution.connections import close_obsolete_connections, existing_wrappers, is_third_party
 from django_pgqueue.execution.early_release import count_execute_wrappers, releasing_connections
 
-from .threads import FollowUp, ThreadPool, Turns, Work
+from .threads import FollowUp, ThreadPool, Turns, Work, call_each, call_for
 
 logger = logging.getLogger("django_pgqueue")
 
 MIN_SHARED_THREADS = 16
+
+_warned: dict[str, object] = {}
 
 
 class Threads(NamedTuple):
@@ -158,22 +160,17 @@ class SyncCalls:
             if follow_up is not None:
                 follow_up()
             del follow_up  # Free the result before blocking on the queue.
-        return partial(_call_both, end_turn, follow_up)
+        return partial(call_each, end_turn, follow_up)
 
     def _call(self, future: Future[Any], function: Callable[[], Any], releases: bool) -> FollowUp | None:
-        if not future.set_running_or_notify_cancel():
-            return None
-        if releases and self._releasing is None:
+        if not releases:
+            return call_for(future, function)
+        if self._release is None:
             self._releasing = ExitStack()
             self._release = self._releasing.enter_context(releasing_connections())
-        try:
-            return partial(future.set_result, function())
-        except BaseException as error:
-            return partial(future.set_exception, error)
-        finally:
-            del future  # Break the reference cycle between this frame and the traceback.
-            if releases and self._release is not None:
-                self._release()
+        report = call_for(future, function)
+        self._release()
+        return report
 
     def _run_step(self, step: Work) -> FollowUp | None:
         self._clean_thread()
@@ -221,12 +218,6 @@ def _suspend_timeout() -> Callable[[], object]:
     return waiting.close
 
 
-def _call_both(*functions: FollowUp | None) -> None:
-    for function in functions:
-        if function is not None:
-            function()
-
-
-@cache
 def _warn_once(reason: str) -> None:
-    logger.warning("A task keeps its thread in spite of share_threads, because %s.", reason)
+    if _warned.setdefault(reason, first := object()) is first:
+        logger.warning("A task keeps its thread in spite of share_threads, because %s.", reason)

@@ -8,7 +8,9 @@ import logging
 import threading
 from collections import deque
 from collections.abc import Callable
+from concurrent.futures import Future
 from contextvars import Context
+from functools import partial
 from itertools import count
 from queue import SimpleQueue
 from typing import Any
@@ -25,10 +27,29 @@ FollowUp = Callable[[], object]
 Work = Callable[[], FollowUp | None]
 
 
+def call_for(future: Future[Any], function: Callable[[], Any]) -> FollowUp | None:
+    """Call *function* unless *future* is cancelled, and return a function that passes the result to *future*."""
+    if not future.set_running_or_notify_cancel():
+        return None
+    try:
+        return partial(future.set_result, function())
+    except BaseException as error:
+        return partial(future.set_exception, error)
+    finally:
+        del future  # Break the reference cycle between this frame and the traceback.
+
+
+def call_each(*functions: FollowUp | None) -> None:
+    for function in functions:
+        if function is not None:
+            function()
+
+
 class ThreadPool:
     """Runs work in idle or new threads. Each calls *prepare* when it starts, and *on_error* if its work raises."""
 
-    def __init__(self, prepare: Callable[[], None], on_error: Callable[[], None]) -> None:
+    def __init__(self, name: str, on_error: Callable[[], None], prepare: Callable[[], object] = bool) -> None:
+        self._name = name
         self._prepare = prepare
         self._on_error = on_error
         self._lock = threading.Lock()
@@ -60,13 +81,13 @@ class ThreadPool:
         else:
             self._retiring.add(threading.current_thread())
 
-    def stop(self) -> None:
+    def stop(self, *, wait: bool = True) -> None:
         """Stop the threads once their work has ended."""
         with self._lock:
             self._is_stopping = True
             while self._idle:
                 self._idle.pop().put(None)
-        while threads := self._threads.copy():
+        while wait and (threads := self._threads.copy()):
             for thread in threads:
                 thread.join()
             self._threads -= threads
@@ -89,7 +110,7 @@ class ThreadPool:
 
     def _start_thread(self, *, is_growing: bool) -> None:
         inbox: SimpleQueue[Work | None] = SimpleQueue()
-        name = f"pgqueue-slot-{next(self._numbers)}"
+        name = f"{self._name}-{next(self._numbers)}"
         # A daemon thread, so that a task that outlasts the grace period doesn't keep the process alive.
         thread = threading.Thread(target=self._serve, args=(inbox, is_growing), name=name, daemon=True)
         Context().run(thread.start)  # It must not inherit from the job that happens to start it.
@@ -148,6 +169,16 @@ class Turns:
         """Run *work* when it has its turn, which lasts until it is passed to `end`."""
         self._waiting.append(work)
         self._start_next()
+
+    def submit(self, function: Callable[[], Any]) -> Future[Any]:
+        """Call *function* in a turn of its own."""
+        future: Future[Any] = Future()
+
+        def work() -> FollowUp:
+            return partial(call_each, partial(self.end, work), call_for(future, function))
+
+        self.run(work)
+        return future
 
     def end(self, work: Work) -> None:
         if self._started_at.pop(work, None) is not None:

@@ -3,8 +3,9 @@
 import time
 from contextvars import ContextVar
 
+from asgiref.sync import sync_to_async
 from django.core.exceptions import MiddlewareNotUsed
-from django.db import transaction
+from django.db import connection, transaction
 
 from django_pgqueue import Retry, task
 
@@ -135,6 +136,39 @@ class RequestId:
 def inner(context, run):
     calls.append(("inner", request_id.get()))
     return run()
+
+
+def pass_through(context, run):
+    return run()
+
+
+class BothForms:
+    def __call__(self, context, run):
+        calls.append("sync form")
+        return run()
+
+    async def __acall__(self, context, run):
+        calls.append("async form")
+        token = request_id.set("set by the middleware")
+        try:
+            return [await run()]
+        finally:
+            request_id.reset(token)
+
+
+class OverridesSyncForm(BothForms):
+    def __call__(self, context, run):
+        return super().__call__(context, run)
+
+
+class OnlyAsyncForm:
+    __acall__ = BothForms.__acall__
+
+
+class Querying(BothForms):
+    async def __acall__(self, context, run):
+        await sync_to_async(lambda: connection.cursor().execute("SET app.tenant = 'acme'"))()
+        return await run()
 
 
 def fail_before(context, run):

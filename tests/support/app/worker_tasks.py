@@ -8,6 +8,7 @@ import os
 import queue
 import subprocess
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -59,6 +60,13 @@ async def read_gather_and_write(count):
     await Mark.objects.filter(note="none").aexists()
     await _gathering.setdefault(count, asyncio.Barrier(count)).wait()
     await Mark.objects.acreate(note="gathered", made_by=str(await sync_to_async(_count_task_sessions)()))
+
+
+@task(timeout=600, max_attempts=1)
+async def gather(count):
+    """Return the number of threads once *count* jobs wait here at the same time."""
+    await _gathering.setdefault(count, asyncio.Barrier(count)).wait()
+    return threading.active_count()
 
 
 def _count_task_sessions():

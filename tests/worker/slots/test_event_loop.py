@@ -1,4 +1,4 @@
-"""Async tasks share one event loop, and occupy slots like sync tasks."""
+"""Async tasks share one event loop, and occupy slots like sync tasks, whichever side drives their attempts."""
 
 import asyncio
 import contextvars
@@ -32,7 +32,7 @@ from tests.support.helpers import (
     wait_until,
 )
 
-pytestmark = pytest.mark.django_db(transaction=True)
+pytestmark = [pytest.mark.django_db(transaction=True), pytest.mark.usefixtures("either_driver")]
 
 local = contextvars.ContextVar("local", default="unset")
 
@@ -413,7 +413,7 @@ def test_async_job_cancelled_before_it_starts_finishes(make_slots):
     assert [type(outcome) for outcome in outcomes] == [Succeeded, Retried]
 
 
-def test_consecutive_jobs_each_get_their_own_outcome_and_cleanup(make_slots, monkeypatch):
+def test_consecutive_jobs_each_get_their_own_outcome_and_cleanup(make_slots, monkeypatch, either_driver):
     slots = make_slots(1)
     cleaned = []
     monkeypatch.setattr(slots_module, "reset_connections", lambda **how: cleaned.append(reset_connections(**how)))
@@ -443,4 +443,4 @@ def test_consecutive_jobs_each_get_their_own_outcome_and_cleanup(make_slots, mon
     assert outcomes_of(plain) == [Succeeded(job.claim, str(job.claim.job_id)) for job in plain]
     results = [getattr(outcome, "result", type(outcome)) for outcome in outcomes_of(others)]
     assert results == [Retried, "0", '"0 marks"', Failed, Released, '"sync"']
-    assert len(cleaned) == 4, "only those that had a thread"
+    assert len(cleaned) == {"loop": 4, "thread": 17}[either_driver], "those that had a thread"
