@@ -10,6 +10,7 @@ import pytest
 from asgiref.sync import sync_to_async
 from django.utils import timezone, translation
 
+from django_pgqueue.execution import middleware
 from django_pgqueue.models import Job
 from django_pgqueue.signals import worker_process_started
 from django_pgqueue.testing import run_jobs
@@ -121,9 +122,15 @@ def example(monkeypatch):
     return load
 
 
-def test_request_id_reaches_a_job_and_the_jobs_that_it_enqueues(db, settings, example):
+@pytest.mark.parametrize("has_async_form", [False, True])
+def test_request_id_reaches_a_job_and_the_jobs_that_it_enqueues(db, settings, example, monkeypatch, has_async_form):
     module = example("middleware")
-    settings.TASKS = {"default": backend("default", MIDDLEWARE=[f"{module.__name__}.RequestIdMiddleware"])}
+    path = f"{module.__name__}.RequestIdMiddleware"
+    if has_async_form:
+        monkeypatch.setitem(sys.modules, "shop.middleware", module)
+        path = f"{example('async_middleware').__name__}.AsyncRequestIdMiddleware"
+    middleware.load.cache_clear()  # the module is new
+    settings.TASKS = {"default": backend("default", MIDDLEWARE=[path])}
 
     async def first():
         await tasks.act.aenqueue("read")

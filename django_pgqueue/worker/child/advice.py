@@ -4,6 +4,7 @@ import logging
 import resource
 
 from django_pgqueue.compat import has_sync_receivers, task_backends, task_started
+from django_pgqueue.core.conf import Options
 from django_pgqueue.execution import middleware
 from django_pgqueue.worker.config import WorkerConfig
 
@@ -16,7 +17,8 @@ def log_advice(config: WorkerConfig) -> None:
     """Call this once the project's receivers are connected."""
     if config.concurrency == 1:
         return
-    if names := middleware.only_synchronous(task_backends[config.backend].settings.middleware):
+    options = Options.parse(config.backend, task_backends[config.backend].options)
+    if names := middleware.only_synchronous(options.middleware):
         logger.info(
             "Each async task will use a thread, because this middleware has no __acall__(): %s.", ", ".join(names)
         )
