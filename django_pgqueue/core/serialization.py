@@ -172,8 +172,10 @@ def decode_call(args: str, kwargs: str, arg_types: str | None = None) -> tuple[l
     Raises ``ValueError`` if the row was edited to contain something that could not have been enqueued.
     """
     try:
-        keywords = {} if kwargs == "{}" else _decode(kwargs)[0]
-        return restore_call(_decode(args)[0], keywords, arg_types and json.loads(arg_types))
+        positional = _decode(args)[0]
+        if kwargs == "{}" and arg_types is None and type(positional) is list and all(map(_is_simple, positional)):
+            return positional, {}
+        return restore_call(positional, _decode(kwargs)[0], arg_types and json.loads(arg_types))
     except RecursionError:
         raise ValueError("The stored arguments are invalid: they are nested too deeply.") from None
 
@@ -186,7 +188,7 @@ def restore_call(args: Any, kwargs: Any, arg_types: Any = None) -> tuple[list[An
             f"not {type(args).__name__} and {type(kwargs).__name__}."
         )
     args = [value if _is_simple(value) else _validate_stored(value) for value in args]
-    kwargs = {key: _validate_stored(value) for key, value in kwargs.items()}
+    kwargs = {key: value if _is_simple(value) else _validate_stored(value) for key, value in kwargs.items()}
     if arg_types is None:
         return args, kwargs
     try:

@@ -294,7 +294,7 @@ class RunningAttempt:
                 self._returned = self.executor.wait_for(partial(self._await_in_middleware, paths, context))
             else:
                 call = partial(self._call_task, context)
-                self._returned = self._as_current(middleware.wrap, paths, context, call)
+                self._returned = self._call_in_middleware(paths, context, call)
         except BaseException as error:  # Even SystemExit ends only this attempt.
             self._error = error
 
@@ -338,7 +338,7 @@ class RunningAttempt:
             return returned
 
         try:
-            return self._as_current(middleware.wrap, paths, context, transact) if paths else transact()
+            return self._call_in_middleware(paths, context, transact) if paths else transact()
         except Exception:
             if not (self._committed and self.executor.finalizes):
                 raise
@@ -347,12 +347,16 @@ class RunningAttempt:
 
     def _call_task(self, context: Context | None) -> Any:
         args = [context, *self.args] if self.task.takes_context else self.args
-        return self._as_current(self.executor.call, self.task, args, self.kwargs)
-
-    def _as_current(self, function: Callable[..., Any], *args: Any) -> Any:
         token = current.set(self._current())
         try:
-            return function(*args)
+            return self.executor.call(self.task, args, self.kwargs)
+        finally:
+            current.reset(token)
+
+    def _call_in_middleware(self, paths: tuple[str, ...], context: Context, call: Callable[[], Any]) -> Any:
+        token = current.set(self._current())
+        try:
+            return middleware.wrap(paths, context, call)
         finally:
             current.reset(token)
 

@@ -48,7 +48,7 @@ def thread_wrappers() -> list[Any]:
 
 def existing_wrappers() -> list[Any]:
     """Like `thread_wrappers`, but create none."""
-    return getattr(_thread, "wrappers", None) or connections.all(initialized_only=True)
+    return getattr(_thread, "wrappers", None) or list(connections.all(initialized_only=True))
 
 
 def is_third_party(wrapper: Any) -> bool:

@@ -232,7 +232,7 @@ class AsyncCall:
     def __init__(self, loop: asyncio.AbstractEventLoop, opened: Iterable["_OpenConnection"] = ()) -> None:
         self.reason: type[Interruption] | None = None  # Set by the first interruption.
         self._loop = loop
-        self._task: asyncio.Task[Any] | None = None  # Only used in the loop's thread.
+        self._task: asyncio.Task[Any] | None = None  # While it is in user code.
         self._in_user_code = False
         self._sent = 0
         self._opened = list(opened)
@@ -254,11 +254,12 @@ class AsyncCall:
             raise self.reason from cancelled
         finally:
             self._in_user_code = False
+            self._task = None  # The job keeps this object until it is finalized.
 
     def frames(self) -> Iterable[tuple[FrameType, int]]:
         """Return the coroutine's current frames and line numbers, innermost first. Safe to call from any thread."""
         frames: list[tuple[FrameType, int]] = []
-        awaitable: Any = None if self._task is None else self._task.get_coro()
+        awaitable: Any = None if (task := self._task) is None else task.get_coro()
         while (frame := getattr(awaitable, "cr_frame", None)) is not None:
             frames.append((frame, frame.f_lineno))
             awaitable = awaitable.cr_await

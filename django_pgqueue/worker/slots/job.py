@@ -40,6 +40,7 @@ class InFlightJob:
     deadline: float = float("inf")  # The monotonic time by which the task must finish.
     soft_timeout: SoftTimeout | None = None
     progress: Progress | None = None  # The last value that the task reported.
+    was_interrupted: bool = False  # Its thread was, that is. Cancelling an async task doesn't affect any thread.
     is_finalizing: bool = False  # An atomic task has returned, and its transaction is about to commit.
     attempted: FinishedAttempt | None = None  # Set when the slot is done with the job.
 

@@ -209,7 +209,7 @@ class Slots:
         job: InFlightJob | None = first
         while job is not None and _is_awaitable(job) is False:
             attempted = self._attempt_in_thread(slot, job)
-            if _was_interrupted(job) or self._waiting.empty():
+            if job.was_interrupted or self._waiting.empty():
                 self._replace_if_interrupted(job)
                 return partial(self._finish_and_continue, slot, job, attempted)
             self._finish(job, attempted)
@@ -222,18 +222,18 @@ class Slots:
         return slot.new_context().run(attempt.run_steps, self._steps(slot, job))
 
     def _replace_if_interrupted(self, job: InFlightJob) -> None:
-        if _was_interrupted(job):
+        if job.was_interrupted:
             self._threads.pool.replace_current()
 
     def _finish_and_continue(self, slot: Environment, job: InFlightJob, attempted: FinishedAttempt) -> None:
         self._finish(job, attempted)
-        self._continue(Environment() if _was_interrupted(job) else slot, self._take_waiting())
+        self._continue(Environment() if job.was_interrupted else slot, self._take_waiting())
 
     def _finish(self, job: InFlightJob, attempted: FinishedAttempt) -> None:
         del self._running[job.table_index]
         job.deadline = inf  # The timeout doesn't apply while the outcome waits to be written.
         self.claim_table.finish(job.table_index)
-        if _was_interrupted(job):
+        if job.was_interrupted:
             self.is_suspect = True
         job.attempted = attempted  # Set last: if the slot fails earlier, the job must count as unfinished.
         self.finished.append(job)
@@ -254,7 +254,7 @@ class Slots:
     def _steps(self, slot: Environment, job: InFlightJob, calls: SyncCalls | None = None) -> Steps:
         """Run one attempt of *job*, then reset the database connections of its thread."""
         self.claim_table.start(job.table_index)
-        if job.is_lost:
+        if job.lost_reason is not None:
             return FinishedAttempt(job.row, Released(job.claim), None, None, 0.0)
         borrower.set(job_borrower := JobBorrower(job, self._postpone))
         try:
@@ -265,7 +265,7 @@ class Slots:
             if (scope := startup.error_tracker_scope()) is not None:
                 steps = _inside(scope, steps)
             attempted = yield from steps
-            if attempted.error is not None and not _was_interrupted(job):
+            if attempted.error is not None and not job.was_interrupted:
                 attempted = refund_if_database_fault(job, attempted, self.database, self.backoff)
         except GeneratorExit:  # The slot has failed, and the garbage collector may be in any thread.
             raise
@@ -274,7 +274,7 @@ class Slots:
         if self.signal_state is not None:
             self.signal_state.restore()
         if calls is None or calls.has_thread:
-            reset_connections(reuse=not _was_interrupted(job))
+            reset_connections(reuse=not job.was_interrupted)
         job_borrower.end()
         slot.close_caches()
         return attempted
@@ -318,10 +318,11 @@ class Slots:
 class _SlotExecutor(attempt.Executor):
     """Calls the task of *job* so that it can be interrupted and has its database connections to itself."""
 
-    __slots__ = ("_atomic_database", "_calls", "_job", "_log", "_slots")
+    __slots__ = ("_atomic_database", "_calls", "_job", "_log", "_slots", "database")
     finalizes = True
 
     def __init__(self, slots: Slots, job: InFlightJob, calls: SyncCalls | None, log: CapturedLog | None) -> None:
+        self.database: str = slots.database
         self._slots = slots
         self._job = job
         self._calls = calls
@@ -340,6 +341,8 @@ class _SlotExecutor(attempt.Executor):
             return code.run(partial(task.func, **kwargs) if kwargs else task.func, args)
         finally:
             _thread.job = None
+            if code.was_interrupted:
+                self._job.was_interrupted = True
 
     async def acall(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         calls, options = self._calls, options_of(task)
@@ -363,18 +366,14 @@ class _SlotExecutor(attempt.Executor):
         if self._calls is None or self._calls.has_thread:
             check_no_open_transactions(self._atomic_database)
 
-    @property
-    def database(self) -> str:  # type: ignore[override]
-        return self._slots.database
-
     def atomically(self, perform: Callable[[], Succeeded]) -> Succeeded:
         def before_finalize() -> None:
             self._job.is_finalizing = True
             if (progress := self._job.progress) is not None:
-                store_last(self._slots.database, self._job.claim, progress)
+                store_last(self.database, self._job.claim, progress)
 
-        self._atomic_database = self._slots.database
-        return atomically(self._slots.database, self._job.claim, perform, before_finalize)
+        self._atomic_database = self.database
+        return atomically(self.database, self._job.claim, perform, before_finalize)
 
     def report_progress(self, progress: Progress) -> None:
         if self._job.attempted is not None:  # A thread that outlives the task must not keep delaying its outcome.
@@ -400,11 +399,11 @@ class _SlotExecutor(attempt.Executor):
 
     def _make_interruptible(self, code: SyncCall | AsyncCall, task: Task) -> None:
         """Expose *code* to the interrupter and start the timeout, just before *task* is called."""
-        job = self._job
-        job.polls_cancelled = task.takes_context and options_of(task).polls_cancelled
+        job, options = self._job, options_of(task)
+        job.polls_cancelled = task.takes_context and options.polls_cancelled
         job.code = code
-        if (timeout := options_of(task).timeout) is not None:
-            self._slots.set_deadline(job, clock.now() + timeout)
+        if options.timeout is not None:
+            self._slots.set_deadline(job, clock.now() + options.timeout)
 
 
 def _is_awaitable(job: InFlightJob) -> bool | None:
@@ -426,8 +425,3 @@ def _inside(manager: AbstractContextManager[Any], steps: Steps) -> Steps:
 def _fail_after_slot_error(job: InFlightJob, error: BaseException) -> FinishedAttempt:
     logger.exception("Unexpected error in the slot running job %s.", job.row.id)
     return FinishedAttempt(job.row, Failed(job.claim, ErrorRecord.of(error)), None, error, 0.0)
-
-
-def _was_interrupted(job: InFlightJob) -> bool:
-    """Return whether the slot's thread was interrupted. Cancelling an async task doesn't affect the thread."""
-    return isinstance(job.code, SyncCall) and job.code.was_interrupted
