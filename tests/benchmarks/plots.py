@@ -26,15 +26,15 @@ def bars(title: str, rows: Sequence[tuple[str, float, bool]]) -> str:
     return _drawing(title, 44 + len(rows) * ROW, parts)
 
 
-def ratios(title: str, rows: Sequence[tuple[str, float, bool]]) -> str:
-    """Draw a bar from 1 for each (label, ratio, is_more_better): to the right if it is better, else to the left."""
-    gains = [log(ratio) if is_more_better else -log(ratio) for _, ratio, is_more_better in rows]
+def ratios(title: str, rows: Sequence[tuple[str, float]]) -> str:
+    """Draw a bar from 1 for each (label, ratio). Higher is better."""
+    gains = [log(ratio) for _, ratio in rows]
     left, right, bottom = 420, WIDTH - 45, 50 + len(rows) * ROW
     least, greatest = min(-0.5, *gains), max(0.5, *gains)
     scale = (right - left) / (greatest - least)
     axis = left - least * scale
     parts = [_text(axis - 6, 42, "← worse", "end"), _text(axis + 6, 42, "better →")]
-    for index, ((label, ratio, _), gain) in enumerate(zip(rows, gains, strict=True)):
+    for index, ((label, ratio), gain) in enumerate(zip(rows, gains, strict=True)):
         top, end = 50 + index * ROW, axis + gain * scale
         color = OURS if gain >= 0 else COLORS[1]
         parts += [

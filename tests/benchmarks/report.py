@@ -90,14 +90,15 @@ class Goal(NamedTuple):
     system: str = OURS
 
 
-# Ratios, by workload and what it is compared with.
+# Ratios, by workload and what it is compared with. Those with "≤" are inverted, so that higher is always better.
 SUMMARY = {
-    ("1,000 waiting tasks, jobs/s", "plain loop"): Goal("io", ("release", "over_loop"), None, "≥", 0.8),
-    ("1,000 waiting tasks, jobs/s", "Celery"): Goal(
-        "io", ("release", "jobs_per_s"), (CELERY, "threads", "jobs_per_s"), "≥", None
+    ("10,000 HTTP requests at once", "plain loop"): Goal("waiting", ("default", "over_loop"), None, "≥", None),
+    ("1,000 waiting ORM tasks", "plain loop"): Goal("io", ("shared", "over_loop"), None, "≥", None),
+    ("1,000 waiting ORM tasks", "Celery"): Goal(
+        "io", ("shared", "jobs_per_s"), (CELERY, "threads", "jobs_per_s"), "≥", None
     ),
     **{
-        (f"{tasks}, {slots}, jobs/s", other): Goal("orm", (f"sync-{slots[0]}-default", name), None, "≥", bound, system)
+        (f"{tasks}, {slots}", other): Goal("orm", (f"sync-{slots[0]}-default", name), None, "≥", bound, system)
         for tasks, system, other, name, bound in (
             ("ORM tasks", OURS, "plain loop", "over_loop", 0.9),
             ("ORM tasks", OURS, "Celery", "over_celery", 2),
@@ -107,42 +108,52 @@ SUMMARY = {
         )
         for slots in ("1 slot", "4 slots")
     },
-    ("Single enqueue, jobs/s", PGQUEUER): Goal("enqueue", ("single", "per_s"), (PGQUEUER, "single", "per_s"), "≥", 1),
-    ("Single enqueue, prepared, jobs/s", PGQUEUER): Goal(
+    ("Single enqueue", PGQUEUER): Goal("enqueue", ("single", "per_s"), (PGQUEUER, "single", "per_s"), "≥", 1),
+    ("Single enqueue, prepared", PGQUEUER): Goal(
         "enqueue", ("single-prepared", "per_s"), (PGQUEUER, "single", "per_s"), "≥", None
     ),
-    ("Single enqueue, jobs/s", "Celery"): Goal("enqueue", ("single", "per_s"), (CELERY, "single", "per_s"), "≥", None),
-    ("No-op drain, 1 process, jobs/s", GRAPHILE): Goal(
+    ("Single enqueue", "Celery"): Goal("enqueue", ("single", "per_s"), (CELERY, "single", "per_s"), "≥", None),
+    **{
+        ("Enqueue on a new connection", other): Goal(
+            "enqueue", ("request", "per_s"), (other, "request", "per_s"), "≥", None
+        )
+        for other in (TASKS_DB, "procrastinate")
+    },
+    ("Bulk enqueue", PGQUEUER): Goal("enqueue", ("bulk", "per_s"), (PGQUEUER, "bulk", "per_s"), "≥", None),
+    ("No-op drain, 1 process", GRAPHILE): Goal(
         "drain", ("sync-1", "jobs_per_s"), (GRAPHILE, "async-1", "jobs_per_s"), "≥", 1.1
     ),
-    ("No-op drain, 2 processes, jobs/s", GRAPHILE): Goal(
+    ("No-op drain, 2 processes", GRAPHILE): Goal(
         "drain", ("sync-2", "jobs_per_s"), (GRAPHILE, "async-2", "jobs_per_s"), "≥", 1.1
     ),
-    ("Median pickup latency", GRAPHILE): Goal(
-        "latency", ("idle-worker", "p50_ms"), (GRAPHILE, "idle-worker", "p50_ms"), "≤", 1
-    ),
-    ("Median pickup latency", "Celery"): Goal(
+    ("Pickup speed", GRAPHILE): Goal("latency", ("idle-worker", "p50_ms"), (GRAPHILE, "idle-worker", "p50_ms"), "≤", 1),
+    ("Pickup speed", "Celery"): Goal(
         "latency", ("idle-worker", "p50_ms"), (CELERY, "idle-worker", "p50_ms"), "≤", None
     ),
-    ("ORM tasks, 2 ms delay, 1 slot, jobs/s", "plain loop"): Goal("network", ("orm-1", "over_loop"), None, "≥", None),
-    ("ORM tasks, 2 ms delay, 4 slots, jobs/s", "plain loop"): Goal("network", ("orm-4", "over_loop"), None, "≥", None),
-    ("500 queues, paced, buffers/job", "5 queues"): Goal("queues", ("paced-500", "over_least"), None, "≤", 3),
-    ("500 queues, backlog, buffers/job", "5 queues"): Goal("queues", ("backlog-500", "over_least"), None, "≤", 3),
-    ("8 processes, memory", "Celery"): Goal("memory", ("default", "pss_mb"), (CELERY, "prefork", "pss_mb"), "≤", None),
-    ("8 processes, preloaded, memory", "Celery"): Goal(
+    ("ORM tasks, 2 ms delay, 1 slot", "plain loop"): Goal("network", ("orm-1", "over_loop"), None, "≥", None),
+    ("ORM tasks, 2 ms delay, 4 slots", "plain loop"): Goal("network", ("orm-4", "over_loop"), None, "≥", None),
+    ("Processes per GB", "Celery"): Goal("memory", ("default", "pss_mb"), (CELERY, "prefork", "pss_mb"), "≤", None),
+    ("Processes per GB, preloaded", "Celery"): Goal(
         "memory", ("preload", "pss_mb"), (CELERY, "prefork", "pss_mb"), "≤", None
     ),
-    ("8 processes, preloaded, memory", "Celery, gc.freeze()"): Goal(
+    ("Processes per GB, preloaded", "Celery, gc.freeze()"): Goal(
         "memory", ("preload", "pss_mb"), (CELERY, "frozen", "pss_mb"), "≤", None
     ),
-    ("Pinned horizon, last tenth, jobs/s", "first tenth"): Goal(
-        "horizon", ("pinned", "last_over_first"), None, "≥", 0.95
-    ),
+    ("Pinned horizon, last tenth", "first tenth"): Goal("horizon", ("pinned", "last_over_first"), None, "≥", 0.95),
 }
 GOALS = (
-    Goal("io", ("release", "connections"), None, "≤", 20),
-    Goal("io", ("release", "failed_attempts"), None, "≤", 0),
-    Goal("io", ("release", "pss_mb"), None, "≤", 150),
+    Goal("waiting", ("default", "over_loop"), None, "≥", 0.8),
+    Goal("waiting", ("default", "threads"), None, "≤", 63),
+    Goal("waiting", ("default", "pss_mb"), None, "≤", 300),
+    Goal("io", ("shared", "jobs_per_s"), (CELERY, "threads", "jobs_per_s"), "≥", 1),
+    Goal("io", ("shared", "connections"), None, "≤", 20),
+    Goal("io", ("shared", "threads"), None, "≤", 63),
+    Goal("io", ("shared", "pss_mb"), None, "≤", 130),
+    Goal("io", ("shared-fifth", "failed_attempts"), None, "≤", 0),
+    Goal("io", ("shared-fifth", "jobs_per_s"), (OURS, "shared", "jobs_per_s"), "≥", 0.2),
+    Goal("drain", ("async-1", "cpu_us_per_job"), (OURS, "sync-1", "cpu_us_per_job"), "≤", 1.5),
+    Goal("queues", ("paced-500", "over_least"), None, "≤", 3),
+    Goal("queues", ("backlog-500", "over_least"), None, "≤", 3),
     Goal("memory", ("preload", "pss_mb"), (OURS, "default", "pss_mb"), "≤", 0.5),
     Goal("orm", ("async-1-default", "over_loop"), None, "≥", 0.8),
     Goal("orm", ("async-4-default", "over_loop"), None, "≥", 0.8),
@@ -184,7 +195,8 @@ def report(files: Sequence[Path], svg: Path | None = None) -> str:
     """Return Markdown with the summary, results, goals and machines of *files*. Write plots to the folder *svg*."""
     runs = [json.loads(path.read_text()) for path in files]
     parts = []
-    if ratios := {key: ratio for key, goal in SUMMARY.items() if (ratio := _measured(goal, runs)) is not None}:
+    measured = {key: ratio for key, goal in SUMMARY.items() if (ratio := _measured(goal, runs))}
+    if ratios := {key: ratio if SUMMARY[key].sign == "≥" else 1 / ratio for key, ratio in measured.items()}:
         parts.append(f"### Summary\n\n{_summary(ratios)}")
         if svg:
             parts += _draw(svg, [("summary", _summary_plot(ratios))])
@@ -224,7 +236,7 @@ def _verdict(goal: Goal, measured: float) -> str:
 
 
 def _summary_plot(ratios: dict[tuple[str, str], float]) -> str:
-    rows = [(" vs. ".join(key), ratio, SUMMARY[key].sign == "≥") for key, ratio in ratios.items() if ratio]
+    rows = [(" vs. ".join(key), ratio) for key, ratio in ratios.items()]
     return plots.ratios(f"{OURS} relative to each comparison, on a logarithmic scale", rows)
 
 

@@ -52,7 +52,7 @@ def _run(system: System, settings: dict, jobs: int, loop: tuple = ()) -> Measure
 def _server(system: System) -> Iterator[list[int]]:
     with ExitStack() as stack:
         ports = [stack.enter_context(socket.create_server(("127.0.0.1", 0))).getsockname()[1] for _ in range(PORTS)]
-    command = [sys.executable, "-m", __name__, *map(str, ports)]
+    command = [sys.executable, "-m", __name__, *map(str, [WAIT_SECONDS, *ports])]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     with running([command], environment, system.databases.directory / "http.log"):
         yield ports
@@ -63,7 +63,7 @@ class _SlowResponse(asyncio.Protocol):
         self._transport = transport
 
     def data_received(self, data: bytes) -> None:
-        asyncio.get_running_loop().call_later(WAIT_SECONDS, self._respond)
+        asyncio.get_running_loop().call_later(float(sys.argv[1]), self._respond)
 
     def _respond(self) -> None:
         self._transport.write(b"HTTP/1.0 200 OK\r\n\r\nok")
@@ -77,4 +77,4 @@ async def _serve(ports: Iterable[int]) -> None:
 
 
 if __name__ == "__main__":
-    asyncio.run(_serve(map(int, sys.argv[1:])))
+    asyncio.run(_serve(map(int, sys.argv[2:])))

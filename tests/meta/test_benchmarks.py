@@ -10,7 +10,7 @@ from django.db import connection
 from psycopg.conninfo import make_conninfo
 
 from tests.benchmarks import __main__ as benchmarks
-from tests.benchmarks import io
+from tests.benchmarks import io, waiting
 from tests.benchmarks.systems import PEERS, System, Variant
 from tests.support.workers import ROOT
 
@@ -66,6 +66,15 @@ def test_io_counts_the_connections_of_the_plain_loop(server, tmp_path):
     result = run_once(server, tmp_path, "io", "pool")
 
     assert (result["connections"], result["failed_attempts"]) == (io.POOL, 0)
+
+
+@pytest.mark.slow
+def test_waiting_tasks_reach_the_http_server_without_threads(server, tmp_path, monkeypatch):
+    monkeypatch.setattr(waiting, "WAIT_SECONDS", 0.1)
+
+    result = run_once(server, tmp_path, "waiting", "production")
+
+    assert result["failed_attempts"] == 0 and result["threads"] < 64
 
 
 def run_once(server, tmp_path, benchmark, variant):
@@ -139,7 +148,7 @@ def test_report_shows_results_errors_and_goals(tmp_path):
 
     assert "| django_pgqueue | sync-1 | 41,234 (40,000 to 43,000) | 12 | 3 |" in text
     assert "| pgqueuer | async-1 | an error |  | 0 |" in text
-    assert "| No-op drain, 1 process, jobs/s | graphile-worker | 0.825 |" in text
+    assert "| No-op drain, 1 process | graphile-worker | 0.825 |" in text
     assert "| drain | sync-1 | child's CPU excluding the task, µs/job | 12 | ≤ 15 |" in text
     assert ">0.82<" in (tmp_path / "plots" / "summary.svg").read_text()
     assert "<svg" in (tmp_path / "plots" / "drain.svg").read_text()
