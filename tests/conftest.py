@@ -62,7 +62,10 @@ def django_db_setup(django_db_setup):
     """Close all connections at the end. Django closes only the original wrapper, which a test may have replaced."""
     from django.db import connections
 
-    yield
+    from .support.sessions import reusing_sessions
+
+    with reusing_sessions():
+        yield
     connections.close_all()
 
 
