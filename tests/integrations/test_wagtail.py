@@ -18,20 +18,26 @@ print(*sorted({f"{path} {status}" for path, status in Job.objects.values_list("t
 pytestmark = [pytest.mark.package, pytest.mark.django_db]
 
 
-def edit(settings, media, *workers):
-    """Run scenario.py. Return the site's state after each step, and the final statuses of its jobs."""
-    with new_database(settings) as (name, server):
-        variables = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": settings, "MEDIA_ROOT": str(media)}
-        site = Project(SITE, {**server, **variables}, programs_with("wagtail==8.1.*"))
-        site.run("python", "-m", "django", "migrate", "-v0")
-        seen = json.loads(site.run("python", "scenario.py", *workers).splitlines()[-1])
-        return seen, site.run("python", "-c", STATUSES).splitlines() if workers else []
+def site_with(settings, database, folder):
+    name, server = database
+    variables = {"DATABASE_NAME": name, "DJANGO_SETTINGS_MODULE": settings, "MEDIA_ROOT": str(folder / settings)}
+    return Project(SITE, {**server, **variables}, programs_with("wagtail==8.1.*"))
+
+
+def edit(site, *workers):
+    """Run scenario.py, and return the site's state after each step."""
+    return json.loads(site.run("python", "scenario.py", *workers).splitlines()[-1])
 
 
 def test_results_match_immediate_backend(tmp_path):
-    expected, _ = edit("settings_immediate", tmp_path / "immediate")
+    with new_database("wagtail") as database:
+        site = site_with("settings_pgqueue", database, tmp_path)
+        site.run("python", "-m", "django", "migrate", "-v0")
+        with new_database("immediate", template=database[0]) as copy:
+            expected = edit(site_with("settings_immediate", copy, tmp_path))
 
-    seen, jobs = edit("settings_pgqueue", tmp_path / "pgqueue", "runworker --burst")
+        seen = edit(site, "runworker --burst")
+        jobs = site.run("python", "-c", STATUSES).splitlines()
 
     assert seen == expected
     assert jobs == [

@@ -2,6 +2,7 @@
 
 import sys
 import tarfile
+import tomllib
 import zipfile
 from pathlib import Path
 
@@ -20,9 +21,10 @@ pytestmark = pytest.mark.slow
 def built(tmp_path_factory):
     """Return the directory that holds the sdist and the wheel built from it."""
     directory = tmp_path_factory.mktemp("built")
-    # Without pip beside it, build would install pip into each of its isolated environments.
-    programs = install(tmp_path_factory.mktemp("build-env"), "build", "pip")
-    Project(ROOT, {}, programs).run("python", "-m", "build", "--outdir", str(directory))
+    # One environment with only the declared requirements serves both builds.
+    requirements = tomllib.loads((ROOT / "pyproject.toml").read_text())["build-system"]["requires"]
+    programs = install(tmp_path_factory.mktemp("build-env"), "build", *requirements)
+    Project(ROOT, {}, programs).run("python", "-m", "build", "--no-isolation", "--outdir", str(directory))
     return directory
 
 

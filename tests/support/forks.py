@@ -22,11 +22,14 @@ from types import SimpleNamespace
 # Modules that can be imported without settings, which differ between workers.
 set_forkserver_preload(
     [
-        "django.core.management",
+        "django.core.cache.backends.locmem",
+        "django.core.management.commands.makemigrations",
+        "django.core.management.commands.migrate",
         "django.db.backends.postgresql.base",
-        "django.db.migrations",
         "django.test.utils",
+        "django.views.csrf",
         "django.views.debug",
+        "django_pgqueue.management.commands.runworker",
         "django_pgqueue.worker.child.main",
         "django_pgqueue.worker.supervisor.supervisor",
         "environ",

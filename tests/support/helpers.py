@@ -94,13 +94,17 @@ def row(job_id: int, *columns: str) -> tuple:
     return Job.objects.values_list(*columns).get(pk=job_id)
 
 
-def wait_until(condition: Callable[[], Any], what: str = "") -> Any:
-    """Return the first truthy result of *condition*. Fail after PATIENCE_SECONDS."""
-    deadline = time.monotonic() + PATIENCE_SECONDS
+def wait_until(condition: Callable[[], Any], what: str = "", max_poll_seconds: float = 0.3) -> Any:
+    """
+    Return the first truthy result of *condition*. Fail after PATIENCE_SECONDS.
+
+    The interval between calls grows to a twentieth of the time waited, up to *max_poll_seconds*.
+    """
+    began = time.monotonic()
     while not (result := condition()):
-        if time.monotonic() > deadline:
+        if (waited := time.monotonic() - began) > PATIENCE_SECONDS:
             raise AssertionError(f"timed out after {PATIENCE_SECONDS} s waiting for {what or condition}")
-        time.sleep(POLL_SECONDS)
+        time.sleep(min(max(waited / 20, POLL_SECONDS), max_poll_seconds))
     return result
 
 

@@ -34,6 +34,8 @@ class Project:
         excluded = ("DATABASE_URL", "DJANGO_SETTINGS_MODULE", "PYTHONDONTWRITEBYTECODE", "PYTHONPATH", "TEST_DATABASE")
         self._environment = {name: value for name, value in os.environ.items() if name not in excluded}
         self._environment |= environment
+        paths = [environment.get("PYTHONPATH"), str(Path(__file__).with_name("interpreter"))]
+        self._environment["PYTHONPATH"] = os.pathsep.join(filter(None, paths))
         self._environment["PATH"] = f"{programs}{os.pathsep}{os.environ['PATH']}"
 
     def run(self, *command: str, input: str | None = None) -> str:
@@ -74,12 +76,12 @@ def server_environment() -> dict[str, str]:
 
 
 @contextmanager
-def new_database(suffix: str) -> Iterator[tuple[str, dict[str, str]]]:
-    """Create a database on the test server. Yield its name and `server_environment`."""
+def new_database(suffix: str, template: str = "template1") -> Iterator[tuple[str, dict[str, str]]]:
+    """Create a database on the test server, as a copy of *template*. Yield its name and `server_environment`."""
     name = f"{connections['default'].settings_dict['NAME']}_{suffix}"
     with second_connection() as connection:
         sql(connection, f'DROP DATABASE IF EXISTS "{name}" WITH (FORCE)')
-        sql(connection, f'CREATE DATABASE "{name}"')
+        sql(connection, f'CREATE DATABASE "{name}" TEMPLATE "{template}"')
         try:
             yield name, server_environment()
         finally:

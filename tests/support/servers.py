@@ -1,5 +1,6 @@
 """Private PostgreSQL servers that a test may stop."""
 
+import atexit
 import os
 import shutil
 import subprocess
@@ -7,6 +8,7 @@ import sys
 import tempfile
 from collections.abc import Iterator
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 
 from private_postgres import Server
@@ -19,14 +21,10 @@ SETTINGS = {"fsync": "off"}
 @contextmanager
 def servers(count: int, running: int | None = None) -> Iterator[list[Server]]:
     """Make *count* copies of a server with the test project's tables, and start all or the first *running*."""
-    started = [Server(Path(tempfile.mkdtemp(prefix="pgqueue-server-")), SETTINGS) for _ in range(count)]
-    first, *others = started
+    started = [_new_server() for _ in range(count)]
     try:
-        first.start()
-        _migrate(first)
-        first.stop()
-        for server in others:
-            subprocess.run(["cp", "-a", first.data, server.folder], check=True)
+        for server in started:
+            subprocess.run(["cp", "-a", _migrated_data(), server.folder], check=True)
         for server in started[:running]:
             server.start()
         yield started
@@ -36,10 +34,23 @@ def servers(count: int, running: int | None = None) -> Iterator[list[Server]]:
             shutil.rmtree(server.folder)
 
 
-def _migrate(server: Server) -> None:
-    subprocess.run(
-        [sys.executable, "-m", "django", "migrate", "-v", "0"],
-        cwd=ROOT,
-        env={**os.environ, "DJANGO_SETTINGS_MODULE": "tests.settings", "DATABASE_URL": server.url},
-        check=True,
-    )
+def _new_server() -> Server:
+    return Server(Path(tempfile.mkdtemp(prefix="pgqueue-server-")), SETTINGS)
+
+
+@cache
+def _migrated_data() -> Path:
+    """Return the data directory of a stopped server. It is made once for each test process."""
+    server = _new_server()
+    atexit.register(shutil.rmtree, server.folder)
+    server.start()
+    try:
+        subprocess.run(
+            [sys.executable, "-m", "django", "migrate", "-v", "0"],
+            cwd=ROOT,
+            env={**os.environ, "DJANGO_SETTINGS_MODULE": "tests.settings", "DATABASE_URL": server.url},
+            check=True,
+        )
+    finally:
+        server.stop()
+    return server.data

@@ -24,7 +24,8 @@ class Site:
         installed = self.folder / "django_pgqueue"
         shutil.rmtree(installed, ignore_errors=True)
         if release is None:
-            shutil.copytree(django_pgqueue.__path__[0], installed, ignore=shutil.ignore_patterns("__pycache__"))
+            # With its bytecode, except for files that another process is writing.
+            shutil.copytree(django_pgqueue.__path__[0], installed, ignore=shutil.ignore_patterns("*.pyc.*"))
         else:
             extract_package(RELEASES[release], self.folder)
 
