@@ -78,12 +78,6 @@ __all__ = [
 ]
 
 
-def _has_other_receivers(signal: Signal) -> bool:
-    """Whether *signal* has receivers besides the framework's own, which only logs."""
-    receivers = signal.receivers
-    return bool(receivers) and not (len(receivers) == 1 and receivers[0][0][0] in _OWN_RECEIVERS)
-
-
 def has_sync_receivers(signal: Signal) -> bool:
     """Whether *signal* has synchronous receivers besides the framework's own."""
     return any(key[0] not in _OWN_RECEIVERS and not is_async for key, *_, is_async in signal.receivers)
@@ -91,7 +85,10 @@ def has_sync_receivers(signal: Signal) -> bool:
 
 def should_send(signal: Signal, level: int) -> bool:
     """Whether sending *signal* has any effect: it has a receiver, or the framework's record at *level* is logged."""
-    return _has_other_receivers(signal) or (bool(signal.receivers) and _is_logged(_SIGNALS.logger, level))
+    receivers = signal.receivers
+    if len(receivers) == 1 and receivers[0][0][0] in _OWN_RECEIVERS:  # the framework's own, which only logs
+        return _is_logged(_SIGNALS.logger, level)
+    return bool(receivers)
 
 
 def _is_logged(logger: logging.Logger, level: int) -> bool:
