@@ -103,7 +103,7 @@ class SteppedSlots(Slots):
 
     def begin(self, on_interrupt: Callable[[type[Interruption]], None]) -> InFlightJob:
         job = self.take()
-        job.code = _RecordingCall(on_interrupt)
+        job.code = RecordingCall(on_interrupt)
         self._running[job.claim.job_id] = job
         return job
 
@@ -113,7 +113,7 @@ class SteppedSlots(Slots):
         self.finished.append(job)
 
 
-class _RecordingCall(SyncCall):
+class RecordingCall(SyncCall):
     def __init__(self, on_interrupt: Callable[[type[Interruption]], None]) -> None:
         super().__init__()
         self._on_interrupt = on_interrupt

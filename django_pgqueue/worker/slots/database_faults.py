@@ -7,6 +7,7 @@ available, or if the server is no longer the primary.
 
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from math import inf
 
 import psycopg
 from django.db import DEFAULT_DB_ALIAS
@@ -58,7 +59,9 @@ class JobBorrower:
 
     @contextmanager
     def waiting(self, seconds: float) -> Iterator[None]:
-        if self._is_waiting:  # Another thread of the same async task has already suspended the timeout.
+        job = self._job
+        has_timeout = job is not None and (job.deadline < inf or job.soft_timeout is not None)
+        if self._is_waiting or not has_timeout:  # Another thread of the same async task may have suspended it.
             yield
             return
         self._is_waiting = True

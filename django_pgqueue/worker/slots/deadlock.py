@@ -15,7 +15,9 @@ import threading
 from collections.abc import Sequence
 from pathlib import Path
 
+from django_pgqueue import registry
 from django_pgqueue.core import clock
+from django_pgqueue.execution.attempt import is_awaitable
 
 from .interruption import AsyncCall
 from .job import InFlightJob
@@ -46,7 +48,7 @@ class DeadlockDetector:
         if not unfinished or self.is_deadlocked:
             return False
         now = clock.now()
-        waits = _lock_waits(with_event_loop=any(isinstance(job.code, AsyncCall) for job in unfinished))
+        waits = _lock_waits(with_event_loop=any(map(_may_be_in_event_loop, unfinished)))
         if waits is not None and waits == self._waits:
             # Cap the interval, because the process may have been suspended since the last check.
             self._waited_seconds += min(now - self._checked_at, MAX_CHECK_INTERVAL_SECONDS)
@@ -62,6 +64,13 @@ class DeadlockDetector:
                 ", ".join(f"{job.row.id} ({job.row.task_path})" for job in unfinished),
             )
         return self.is_deadlocked
+
+
+def _may_be_in_event_loop(job: InFlightJob) -> bool:
+    """Async middleware may be waiting before it calls the task."""
+    if job.code is None and (task := registry.already_found(job.row.task_path)) is not None:
+        return is_awaitable(task, job.row.backend)
+    return isinstance(job.code, AsyncCall)
 
 
 def _lock_waits(*, with_event_loop: bool) -> dict[str, str] | None:

@@ -1,8 +1,8 @@
 """
 Drive the steps of an attempt from the event loop, so that a waiting coroutine needs no thread.
 
-Only the task and its middleware are awaited. The steps before and after them run in callbacks of the loop, which a task
-cannot cancel, or in a borrowed thread if they may block. All of them run in the same context, one after the other.
+Only the task and its middleware are awaited. The steps before and after them run in the loop without yielding, so that
+no task can cancel them, or in a borrowed thread if they may block. They share one context, and the task gets a copy.
 """
 
 import asyncio
@@ -69,9 +69,8 @@ class Driver:
     def _take_in_loop(self, step: Needs | RunningAttempt) -> None:
         if isinstance(step, RunningAttempt):
             self._calls.shares_threads = step.shares_threads
-            self._event_loop.start_task(
-                self._calls.receive_from(step.acall), self._local_context(), self._continue_in_loop
-            )
+            call = partial(self._calls.receive_from, step.acall)
+            self._event_loop.start_task(call, self._local_context().copy(), self._continue_in_loop)
         else:
             self._calls.add_step(partial(self._continue_in_thread, step))
 
@@ -119,7 +118,7 @@ def wait_for(function: Callable[[], Awaitable[Any]], calls: SyncCalls, event_loo
 
     def start() -> None:
         startup.move_here(context)
-        event_loop.start_task(calls.receive_from(call), context, partial(calls.add_step, calls.end))
+        event_loop.start_task(partial(calls.receive_from, call), context, partial(calls.add_step, calls.end))
 
     calls.use_current_thread()
     event_loop.call_soon(start)

@@ -9,7 +9,7 @@ import asyncio
 import logging
 import socket
 import threading
-from collections.abc import Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context
 from functools import partial
@@ -46,9 +46,12 @@ class EventLoop:
         """Call *function* in the loop. Safe to call from any thread."""
         self.loop().call_soon_threadsafe(self._call, function, *args, context=self._context)
 
-    def start_task(self, coroutine: Coroutine[Any, Any, None], context: Context, on_done: Callable[[], None]) -> None:
-        """Run *coroutine* in *context*, then call *on_done*, even if it is cancelled first. Call this in the loop."""
-        task = asyncio.Task(coroutine, context=context)  # A task factory may be eager, or ignore the context.
+    def start_task(
+        self, function: Callable[[], Awaitable[None]], context: Context, on_done: Callable[[], None]
+    ) -> None:
+        """Await *function* in *context*, then call *on_done*, even if it is cancelled first. Call this in the loop."""
+        # Not create_task(), because a task factory may be eager, or ignore the context.
+        task = asyncio.Task(self._await(function), context=context)
         self._on_done[task] = on_done
         task.add_done_callback(self._task_done, context=self._context)
 
@@ -89,6 +92,15 @@ class EventLoop:
             except BaseException:
                 # SystemExit propagates out of the loop, while other tasks are still running in it.
                 logger.debug("An exception escaped from the event loop; restarting the loop.", exc_info=True)
+
+    async def _await(self, function: Callable[[], Awaitable[None]]) -> None:
+        # The callback would run an iteration later, and by then another task may be blocking the loop.
+        task: Any = asyncio.current_task()
+        task.remove_done_callback(self._task_done)
+        try:
+            await function()
+        finally:
+            self._context.run(self._task_done, task)
 
     def _task_done(self, task: asyncio.Task[None]) -> None:
         self._call(self._on_done.pop(task))

@@ -58,9 +58,8 @@ class Interrupter(RestartingThread):
     def work(self) -> None:
         self.wake()  # After a restart, the last check may be incomplete.
         while not self._is_stopping:
-            if self._next_at <= clock.now():
-                self._interrupt_due()
-            self._has_changed.wait(self._seconds_to_next_check())
+            is_due = self._next_at <= clock.now()
+            self._has_changed.wait(self._interrupt_due() if is_due else self._seconds_to_next_check())
             self._has_changed.clear()
 
     def _interrupt_due(self) -> float | None:
@@ -92,7 +91,7 @@ class Interrupter(RestartingThread):
         return None if self._next_at == inf else max(self._next_at - clock.now(), 0.0)
 
     def _next_check_at(self, job: InFlightJob) -> float:
-        if job.code is None and self._reason_and_time(job)[0] is not None:
+        if job not in self._interrupt_at and self._reason_and_time(job)[0] is not None:
             return clock.now() + STARTUP_POLL_SECONDS
         at = self._interrupt_at.get(job, job.deadline)
         return at if (soft_timeout := job.soft_timeout) is None else min(at, soft_timeout.at)

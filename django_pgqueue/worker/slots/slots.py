@@ -190,11 +190,10 @@ class Slots:
 
     def _start(self, slot: Environment, job: InFlightJob) -> Driver | None:
         """Start *job* in a thread, or return a driver that must be started in the event loop."""
-        is_awaitable = _is_awaitable(job)
-        if is_awaitable is False:
+        self._running[job.table_index] = job
+        if (is_awaitable := _is_awaitable(job)) is False:
             self._threads.pool.run(partial(self._run_in_thread, slot, job))
             return None
-        self._running[job.table_index] = job
         calls = SyncCalls(self._threads)
         steps = self._steps(slot, job, calls)
         on_last_step, on_end = partial(self._replace_if_interrupted, job), partial(self._finish_and_continue, slot, job)

@@ -14,13 +14,14 @@ import threading
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future
 from contextlib import ExitStack
+from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
 from typing import Any, NamedTuple
 
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 
-from django_pgqueue.execution.connection_limit import WAIT_SECONDS, borrower
+from django_pgqueue.execution.connection_limit import borrower
 from django_pgqueue.execution.connections import close_obsolete_connections, existing_wrappers, is_third_party
 from django_pgqueue.execution.early_release import count_execute_wrappers, releasing_connections
 
@@ -29,6 +30,7 @@ from .threads import FollowUp, ThreadPool, Turns, Work, call_each, call_for
 logger = logging.getLogger("django_pgqueue")
 
 MIN_SHARED_THREADS = 16
+MAX_WAIT_SECONDS = 86_400.0  # Longer than any backlog of shared calls takes.
 
 _warned: dict[str, object] = {}
 
@@ -50,11 +52,18 @@ class Threads(NamedTuple):
         self.pool.stop()
 
 
+@dataclass(slots=True, eq=False)
+class _Turn:
+    turns: Turns
+
+    def end(self) -> None:
+        self.turns.end(self)
+
+
 class SyncCalls:
     """Runs the sync calls and the blocking steps of one attempt, in order. It is the executor that asgiref uses."""
 
     __slots__ = (
-        "_end_turn",
         "_has_ended",
         "_keeps_thread",
         "_lock",
@@ -62,6 +71,7 @@ class SyncCalls:
         "_release",
         "_releasing",
         "_threads",
+        "_turn",
         "_wrappers",
         "has_thread",
         "releases_connections",
@@ -76,7 +86,7 @@ class SyncCalls:
         self._queue: SimpleQueue[Work] = SimpleQueue()
         self._keeps_thread = self._has_ended = False
         self._wrappers: list[Any] = []  # The thread's, after the last call.
-        self._end_turn: Callable[[], None] | None = None
+        self._turn: _Turn | None = None
         self._releasing: ExitStack | None = None
         self._release: Callable[[], None] | None = None
 
@@ -98,7 +108,7 @@ class SyncCalls:
             self._keeps_thread = True
         if self._add(partial(self._call, future, partial(function, *args), self.releases_connections)):
             if self.shares_threads:
-                self._wait_for_turn(self._threads.shared_calls, _suspend_timeout())
+                self._wait_for_turn(self._threads.shared_calls, partial(self._serve_after, _suspend_timeout()))
             else:
                 self._threads.pool.run(self.serve)
         return future
@@ -106,7 +116,9 @@ class SyncCalls:
     def add_step(self, step: Work) -> None:
         """Queue a step of the worker, after any sync calls that are still running. Safe to call from any thread."""
         if self._add(partial(self._run_step, step)):
-            self._wait_for_turn(self._threads.steps)
+            self._wait_for_turn(self._threads.steps, self.serve)
+        elif (turn := self._turn) is not None and (work := turn.turns.withdraw(turn)) is not None:
+            self._wait_for_turn(self._threads.steps, work)  # A cancelled call must not delay the end of the attempt.
 
     def open_connections(self) -> list[tuple[Any, Any]]:
         """Return the wrappers that earlier calls and steps have left connected, each with its connection."""
@@ -120,10 +132,9 @@ class SyncCalls:
             had_thread, self.has_thread = self.has_thread, True
         return not had_thread
 
-    def _wait_for_turn(self, turns: Turns, on_start: Callable[[], object] = bool) -> None:
-        work = partial(self.serve, on_start)
-        self._end_turn = partial(turns.end, work)
-        turns.run(work)
+    def _wait_for_turn(self, turns: Turns, work: Work) -> None:
+        self._turn = turn = _Turn(turns)
+        turns.run(work, turn)
 
     # ---- in the thread
 
@@ -140,18 +151,20 @@ class SyncCalls:
         """Make the current step the last one."""
         self._has_ended = True
 
-    def serve(self, on_start: Callable[[], object] = bool) -> FollowUp | None:
+    def _serve_after(self, waiting: ExitStack) -> FollowUp | None:
+        waiting.close()
+        return self.serve()
+
+    def serve(self) -> FollowUp | None:
         """Run what is queued, until the attempt has ended or no longer needs the thread."""
-        on_start()
         if not self._wrappers:
             close_obsolete_connections()
         execute_wrappers = count_execute_wrappers(existing_wrappers())
         while True:
             follow_up = self._queue.get()()
             self._wrappers = existing_wrappers()
-            end_turn = self._end_turn  # Once the thread is returned, the next call may replace it.
+            turn = self._turn  # Once the thread is returned, the next call may replace it.
             if self._has_ended:
-                self._end_turn = None
                 break
             if self._keeps_thread or self._holds_state(execute_wrappers):
                 self._let_others_start()
@@ -160,7 +173,7 @@ class SyncCalls:
             if follow_up is not None:
                 follow_up()
             del follow_up  # Free the result before blocking on the queue.
-        return partial(call_each, end_turn, follow_up)
+        return partial(call_each, turn and turn.end, follow_up)
 
     def _call(self, future: Future[Any], function: Callable[[], Any], releases: bool) -> FollowUp | None:
         if not releases:
@@ -194,7 +207,7 @@ class SyncCalls:
             if not self._queue.empty():
                 return False
             self._clean_thread()
-            self.has_thread, self._wrappers, self._end_turn = False, [], None
+            self.has_thread, self._wrappers, self._turn = False, [], None
             return True
 
     def _clean_thread(self) -> None:
@@ -205,17 +218,17 @@ class SyncCalls:
         SyncToAsync.threadlocal.__dict__.clear()
 
     def _let_others_start(self) -> None:
-        end_turn, self._end_turn = self._end_turn, None
-        if end_turn is not None:
-            end_turn()
+        turn, self._turn = self._turn, None
+        if turn is not None:
+            turn.end()
 
 
-def _suspend_timeout() -> Callable[[], object]:
-    """Treat the wait for a shared thread like the wait for a connection. Return a function that ends it."""
+def _suspend_timeout() -> ExitStack:
+    """Treat the wait for a shared thread like the wait for a connection, until the result is closed."""
     waiting = ExitStack()
     if (attempt := borrower.get()) is not None:
-        waiting.enter_context(attempt.waiting(WAIT_SECONDS))
-    return waiting.close
+        waiting.enter_context(attempt.waiting(MAX_WAIT_SECONDS))
+    return waiting
 
 
 def _warn_once(reason: str) -> None:

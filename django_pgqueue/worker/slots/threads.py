@@ -6,7 +6,7 @@ A thread is started when none is idle, so a child has as many as it has ever nee
 
 import logging
 import threading
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable
 from concurrent.futures import Future
 from contextvars import Context
@@ -48,7 +48,7 @@ def call_each(*functions: FollowUp | None) -> None:
 class ThreadPool:
     """Runs work in idle or new threads. Each calls *prepare* when it starts, and *on_error* if its work raises."""
 
-    def __init__(self, name: str, on_error: Callable[[], None], prepare: Callable[[], object] = bool) -> None:
+    def __init__(self, name: str, on_error: Callable[[], None], prepare: Callable[[], None] = lambda: None) -> None:
         self._name = name
         self._prepare = prepare
         self._on_error = on_error
@@ -161,27 +161,29 @@ class Turns:
         self._pool = pool
         self._limit = limit
         self._lock = threading.Lock()
-        self._waiting: deque[Work] = deque()
-        self._started_at: dict[Work, float] = {}
+        self._waiting: OrderedDict[object, Work] = OrderedDict()
+        self._started_at: dict[object, float] = {}
         self._timer: threading.Timer | None = None
 
-    def run(self, work: Work) -> None:
-        """Run *work* when it has its turn, which lasts until it is passed to `end`."""
-        self._waiting.append(work)
+    def run(self, work: Work, key: object) -> None:
+        """Run *work* when it has its turn, which lasts until `end` is called with the same *key*."""
+        with self._lock:
+            self._waiting[key] = work
         self._start_next()
 
     def submit(self, function: Callable[[], Any]) -> Future[Any]:
         """Call *function* in a turn of its own."""
         future: Future[Any] = Future()
-
-        def work() -> FollowUp:
-            return partial(call_each, partial(self.end, work), call_for(future, function))
-
-        self.run(work)
+        self.run(lambda: partial(call_each, partial(self.end, future), call_for(future, function)), future)
         return future
 
-    def end(self, work: Work) -> None:
-        if self._started_at.pop(work, None) is not None:
+    def withdraw(self, key: object) -> Work | None:
+        """Remove and return the work for *key*, if it is still waiting."""
+        with self._lock:
+            return self._waiting.pop(key, None)
+
+    def end(self, key: object) -> None:
+        if self._started_at.pop(key, None) is not None:
             self._start_next()
 
     def stop(self) -> None:
@@ -192,8 +194,9 @@ class Turns:
         starting, timer = [], None
         with self._lock:
             while self._waiting and len(self._started_at) < self._limit:
-                starting.append(work := self._waiting.popleft())
-                self._started_at[work] = clock.now()
+                key, work = self._waiting.popitem(last=False)
+                starting.append(work)
+                self._started_at[key] = clock.now()
             if self._waiting and self._timer is None:
                 timer = self._timer = threading.Timer(LONG_TURN_SECONDS / 2, self._end_long_turns)
                 timer.name, timer.daemon = "pgqueue-turns", True
@@ -206,8 +209,8 @@ class Turns:
                 self._timer = None
 
     def _end_long_turns(self) -> None:
-        for work, started_at in self._started_at.copy().items():
+        for key, started_at in self._started_at.copy().items():
             if clock.now() - started_at > LONG_TURN_SECONDS:
-                self._started_at.pop(work, None)
+                self._started_at.pop(key, None)
         self._timer = None
         self._start_next()

@@ -15,9 +15,12 @@ from django.db.backends.postgresql.base import DatabaseWrapper
 from django_pgqueue import task
 from django_pgqueue.compat import FRAMEWORK_LOGGER, InvalidTask, task_started
 from django_pgqueue.core.outcomes import Expired, Succeeded
+from django_pgqueue.exceptions import TaskCancelled
 from django_pgqueue.models import Job
 from django_pgqueue.worker.child.advice import log_advice
-from django_pgqueue.worker.slots import sync_calls, threads
+from django_pgqueue.worker.slots import deadlock, sync_calls, threads
+from django_pgqueue.worker.slots.database_faults import JobBorrower
+from django_pgqueue.worker.slots.deadlock import DeadlockDetector
 from django_pgqueue.worker.slots.job import InFlightJob
 from django_pgqueue.worker.slots.sync_calls import MIN_SHARED_THREADS
 from tests.api.test_shipped_middleware import SHIPPED
@@ -189,9 +192,46 @@ def test_busy_shared_threads_delay_no_other_job_and_use_up_no_timeout(make_slots
 
     assert [ended(job).outcome.result for job in others] == ["0", "0"]
     wait_until(lambda: len(deadlines) == 2)
-    assert waiting.attempted is None and deadlines[1] > deadlines[0]
+    assert waiting.attempted is None and deadlines[1] > deadlines[0] + 3_600
+
+    [cancelled] = copies(slots, sync_to_async(block), 1, tasks.act_sharing)
+    wait_until(lambda: cancelled.code is not None)
+    cancelled.code.interrupt(TaskCancelled)
+    assert isinstance(ended(cancelled).error, TaskCancelled)
+    assert len(busy) == MIN_SHARED_THREADS and blocking[0].attempted is None
     may_end.set()
     assert {type(ended(job).outcome) for job in [waiting, *blocking]} == {Succeeded}
+
+
+def test_wait_that_began_before_the_timeout_does_not_shorten_it():
+    job = InFlightJob(None, None, (), 0, float("inf"))
+    moves = []
+
+    with JobBorrower(job, lambda job, seconds: moves.append(seconds)).waiting(60):
+        job.deadline = 30.0
+
+    assert moves == []
+
+
+def test_job_waiting_in_async_middleware_is_no_deadlock(make_slots, settings, monkeypatch, clock):
+    slots, may_go, has_arrived = make_slots(2), asyncio.Event(), threading.Event()
+
+    async def wait(self, context, run):
+        has_arrived.set()
+        await may_go.wait()
+
+    monkeypatch.setattr(option_tasks.BothForms, "__acall__", wait)
+    settings.TASKS = {"default": backend("default", MIDDLEWARE=[f"{option_tasks.__name__}.BothForms"])}
+    job, detector = submit(slots, None, tasks.act_async), DeadlockDetector(0.5)
+    has_arrived.wait(PATIENCE_SECONDS)
+    monkeypatch.setattr(deadlock, "_lock_waits", lambda with_event_loop: None if with_event_loop else {})
+
+    for _ in range(3):
+        clock.now += 1
+        detector.check([job])
+
+    slots.event_loop.call_soon(may_go.set)
+    assert ended(job).error is None and not detector.is_deadlocked
 
 
 def test_host_name_lookups_share_a_few_threads(make_slots, monkeypatch):

@@ -444,3 +444,28 @@ def test_consecutive_jobs_each_get_their_own_outcome_and_cleanup(make_slots, mon
     results = [getattr(outcome, "result", type(outcome)) for outcome in outcomes_of(others)]
     assert results == [Retried, "0", '"0 marks"', Failed, Released, '"sync"']
     assert len(cleaned) == {"loop": 4, "thread": 17}[either_driver], "those that had a thread"
+
+
+@pytest.mark.parametrize("queries", [False, True])
+def test_task_that_has_returned_finishes_although_the_next_blocks_the_loop(make_slots, queries):
+    slots, may_go, may_end, waiting = make_slots(2), asyncio.Event(), threading.Event(), []
+
+    async def wait():
+        if queries:
+            await Mark.objects.acount()
+        waiting.append(1)
+        await may_go.wait()
+
+    async def block():
+        await wait()
+        may_end.wait(PATIENCE_SECONDS)
+
+    jobs = submit(slots, wait)
+    wait_until(lambda: waiting)
+    jobs += submit(slots, block)
+    wait_until(lambda: len(waiting) == 2)
+    slots.event_loop.call_soon(may_go.set)
+
+    assert outcomes_of(jobs[:1]) == [Succeeded(jobs[0].claim)] and jobs[1].attempted is None
+    may_end.set()
+    outcomes_of(jobs)

@@ -14,11 +14,12 @@ from django.db import connection, connections, transaction
 from django_pgqueue.core.outcomes import Retried, Succeeded
 from django_pgqueue.exceptions import ClaimLost, Interrupted, Interruption, TaskCancelled, TaskTimeout
 from django_pgqueue.execution.attempt import FinishedAttempt, RunningAttempt
-from django_pgqueue.worker.slots.interrupter import Interrupter
+from django_pgqueue.worker.slots.interrupter import STARTUP_POLL_SECONDS, Interrupter
 from django_pgqueue.worker.slots.job import InFlightJob
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import claim_one, wait_until
+from tests.support.stand_ins import RecordingCall
 
 pytestmark = [
     pytest.mark.django_db(transaction=True),
@@ -295,3 +296,10 @@ def test_every_slot_can_wait_in_a_thread_at_the_same_time(make_slots):
     jobs = [submit(slots, lambda: asyncio.to_thread(all_waiting.wait, 60), tasks.act_async) for _ in range(40)]
 
     assert [ended(job).error for job in jobs] == [None] * 40
+
+
+def test_interrupter_returns_to_a_lost_job_whose_task_starts_during_a_check(clock):
+    late, early = (InFlightJob(None, None, (), 0, 0.0, lost_reason=ClaimLost) for _ in range(2))
+    early.code = RecordingCall(lambda reason: setattr(late, "code", RecordingCall(print)))
+
+    assert Interrupter(lambda: [late, early])._interrupt_due() == pytest.approx(STARTUP_POLL_SECONDS)
