@@ -20,15 +20,17 @@ from django.test import TransactionTestCase
 def reusing_sessions() -> Iterator[None]:
     """Reuse only a connection that was opened before a test began, and whose client side the test left unchanged."""
     set_up = TransactionTestCase._fixture_setup.__func__
+    kept = connections["default"]
     pristine = None
 
     def open_before_test(test_class: type) -> None:
-        nonlocal pristine
+        nonlocal kept, pristine
         connection = connections["default"]
         if pristine is None or _client_state(connection) != pristine:
+            kept.close()  # It is another object after Playwright's event loop has started or stopped.
             connection.close()
             connection.ensure_connection()
-            pristine = _client_state(connection)
+            kept, pristine = connection, _client_state(connection)
         set_up(test_class)
 
     def reset_after_test(test: TransactionTestCase) -> bool:
@@ -42,6 +44,7 @@ def reusing_sessions() -> Iterator[None]:
     changes = {"_fixture_setup": classmethod(open_before_test), "_should_reload_connections": reset_after_test}
     with mock.patch.multiple(TransactionTestCase, **changes):
         yield
+    kept.close()
 
 
 def _client_state(connection: Any) -> tuple | None:
