@@ -26,9 +26,10 @@ def output_of(*command):
 @pytest.mark.typing
 @pytest.mark.parametrize("config", ["pyproject.toml", ""], ids=["with Django's plugin", "without"])
 def test_mypy(config, tmp_path):
-    options = [f"--config-file={config}", f"--cache-dir={tmp_path}", "--follow-imports=silent"]
+    # With the project's configuration, mypy can use the cache of `make lint`.
+    options = [] if config else [f"--cache-dir={tmp_path}", "--follow-imports=silent"]
 
-    output = output_of(sys.executable, "-m", "mypy", *options, SAMPLE)
+    output = output_of(sys.executable, "-m", "mypy", f"--config-file={config}", *options, SAMPLE)
 
     assert {int(number) for number in re.findall(r"typing_sample\.py:(\d+): error", output)} == EXPECTED, output
 

@@ -20,7 +20,11 @@ FLAGS = [
     "--no-first-run",
 ]
 TIMEOUT_MILLISECONDS = 60_000  # a busy machine may need several seconds for a page
-WCAG_AA = {"runOnly": ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa"]}
+# Describing the elements that pass, and sending them to Python, would take longer than the checks.
+FIND_VIOLATIONS = """
+axe.run({runOnly: ["wcag2a", "wcag2aa", "wcag21a", "wcag21aa"], resultTypes: ["violations"]})
+    .then(results => results.violations.map(each => [each.id, each.nodes.map(node => node.html)]))
+"""
 
 
 # Package scope, not session scope: Playwright keeps an event loop running in this thread, which would break other
@@ -57,7 +61,9 @@ def open_page(browser):
         page.on("pageerror", lambda error: problems.append(str(error)))
         page.on("console", lambda message: problems.append(message.text) if message.type == "error" else None)
         page.on("request", lambda request: problems.extend(_foreign(request.url, base_url)))
-        page.route("**/favicon.ico", lambda route: route.fulfill(status=204))
+        # A route turns off the browser's cache. The headless shell needs none, because it requests no icons.
+        if "headless" not in os.environ.get("CHROMIUM", ""):
+            page.route("**/favicon.ico", lambda route: route.fulfill(status=204))
         page.set_default_timeout(TIMEOUT_MILLISECONDS)
         return page
 
@@ -126,8 +132,8 @@ def violations(page):
     """The WCAG 2.1 AA violations that axe finds on *page*, as (rule, elements) pairs."""
     from axe_playwright_python.sync_playwright import Axe
 
-    found = Axe().run(page, options=WCAG_AA).response["violations"]
-    return [(each["id"], [node["html"] for node in each["nodes"]]) for each in found]
+    page.evaluate(Axe().axe_script)
+    return page.evaluate(FIND_VIOLATIONS)
 
 
 def _foreign(url, base_url):
