@@ -35,7 +35,7 @@ def _step_until(clock: ManualClock, step: Callable[[], Any], what: str) -> Any:
             clock.now += POLL_SECONDS
         return result
 
-    return wait_until(step_or_advance, what)
+    return wait_until(step_or_advance, what, POLL_SECONDS)
 
 
 class LoopDriver:
