@@ -174,7 +174,7 @@ def test_reload_shortens_only_the_default_grace_period(worker_config):
         (["--queue", "default,emial"], "Unknown queue 'emial'. Did you mean 'email'"),
         (["--grace", "2d"], "--grace: the value must be from 0 to 86400 seconds, not '2d'"),
         (["--max-memory", "512K"], "--max-memory: the value must be at least"),
-        (["--concurrency", "four"], "must be an integer from 1 to 1000, not 'four'"),
+        (["--concurrency", "four"], "must be an integer from 1 to 10000, not 'four'"),
         (["--reload", "--burst"], "cannot be combined"),
     ],
 )

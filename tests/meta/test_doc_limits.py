@@ -19,7 +19,7 @@ from django_pgqueue.messaging import broker, publishing
 from django_pgqueue.migrations import _locking
 from django_pgqueue.models import calls, search, slices
 from django_pgqueue.worker import quarantine
-from django_pgqueue.worker.child import in_flight, loop
+from django_pgqueue.worker.child import in_flight, lifecycle
 from django_pgqueue.worker.ipc import fork_server
 from django_pgqueue.worker.maintenance import pause_watcher
 from django_pgqueue.worker.slots import interrupter, job
@@ -113,7 +113,7 @@ INTERRUPTIONS = {
     "Overrunning `timeout` before the child is replaced (`--grace`)": [GRACE_SECONDS],
     "Running after SIGTERM (`--grace`)": [GRACE_SECONDS],
     "Running after a code change (`--reload`)": [RELOAD_GRACE_SECONDS],
-    "Cleanup after a shutdown interruption": [loop.INTERRUPT_GRACE_SECONDS],
+    "Cleanup after a shutdown interruption": [lifecycle.INTERRUPT_GRACE_SECONDS],
     "From the end of the grace period until the child is killed": [hangs.KILL_AFTER_SECONDS],
     "Recording the outcomes of a killed child's jobs": [supervisor.MAINTENANCE_STOP_SECONDS],
 }

@@ -451,7 +451,7 @@ class TestInvalidFlags:
             (["--backend", "nope"], "no backend 'nope'"),
             (["--backend", "immediate"], "needs PgQueueBackend"),
             (["--queue", "emial"], "Unknown queue 'emial'"),
-            (["--concurrency", "0"], "from 1 to 1000"),
+            (["--concurrency", "0"], "from 1 to 10000"),
             (["--grace", "-1"], "from 0 to 86400"),
         ],
     )

@@ -42,7 +42,7 @@ from .completion import CompletionHandler, OutcomeBuffer, ProgressBatcher
 from .direct_listener import DirectListener
 from .in_flight import InFlightJobs
 from .limit_updater import LimitUpdater
-from .loop import INTERRUPT_GRACE_SECONDS, ControlLoop
+from .loop import ControlLoop
 from .recycling import RecyclingPolicy
 from .supervisor_link import CommandReader, StatusReporter, WakePipe
 from .task_signals import OutcomeReporter
@@ -52,6 +52,7 @@ logger = logging.getLogger("django_pgqueue")
 
 # A suspect child claims nothing for this long. By then it is told to retire, unless there is no room for another.
 SUPERVISOR_REPLY_SECONDS = 1.0
+INTERRUPT_GRACE_SECONDS = 2.0  # after the grace period, for interrupted tasks to exit and be finalized
 
 
 class Child:

@@ -34,7 +34,6 @@ from .transaction import LoopTransaction, TransactionResult
 BATCH_WAIT_SECONDS = 0.02
 RECHECK_SECONDS = 0.1  # while something prevents claiming
 MAX_SLEEP_SECONDS = 10.0  # the supervisor must see that the loop is running
-INTERRUPT_GRACE_SECONDS = 2.0  # after the grace period, for interrupted tasks to exit and be finalized
 
 
 @dataclass(slots=True, kw_only=True)

@@ -173,7 +173,7 @@ class SyncCalls:
             if follow_up is not None:
                 follow_up()
             del follow_up  # Free the result before blocking on the queue.
-        return partial(call_each, turn and turn.end, follow_up)
+        return partial(call_each, turn.end if turn else None, follow_up)
 
     def _call(self, future: Future[Any], function: Callable[[], Any], releases: bool) -> FollowUp | None:
         if not releases:
