@@ -22,7 +22,7 @@ from psycopg.pq import TransactionStatus
 from django_pgqueue.exceptions import TransactionLeftOpen
 
 from . import session_pool
-from .pooling_backends import end_session
+from .pooling_backends import end_session, is_third_party
 from .query_cancel import cancel_statement
 
 logger = logging.getLogger("django_pgqueue")
@@ -49,11 +49,6 @@ def thread_wrappers() -> list[Any]:
 def existing_wrappers() -> list[Any]:
     """Like `thread_wrappers`, but create none."""
     return getattr(_thread, "wrappers", None) or list(connections.all(initialized_only=True))
-
-
-def is_third_party(wrapper: Any) -> bool:
-    """Return whether *wrapper* is not Django's own. It may then hold more state, such as the tenant."""
-    return not type(wrapper).__module__.startswith("django.")
 
 
 @receiver(connection_created)

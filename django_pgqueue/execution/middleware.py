@@ -12,13 +12,16 @@ As in Django's MIDDLEWARE, the first entry is the outermost. One instance serves
 
 from collections.abc import Awaitable, Callable
 from functools import cache, partial
-from inspect import iscoroutinefunction, isfunction
+from inspect import iscoroutine, iscoroutinefunction, isfunction
 from typing import TYPE_CHECKING, Any
 
 from django.core.exceptions import ImproperlyConfigured, MiddlewareNotUsed
+from django.db import connections
 from django.utils.module_loading import import_string
 
 from django_pgqueue.compat import Task
+
+from .pooling_backends import is_third_party
 
 if TYPE_CHECKING:
     from django_pgqueue.core.context import Context
@@ -68,12 +71,35 @@ def wrap(paths: tuple[str, ...], context: "Context", run: Callable[[], Any]) -> 
     return run()
 
 
-def awrap(paths: tuple[str, ...], context: "Context", run: Callable[[], Awaitable[Any]]) -> Awaitable[Any]:
+async def awrap(paths: tuple[str, ...], context: "Context", call: Callable[[], Awaitable[Any]]) -> Any:
     """Like `wrap`, with the async form of each middleware. None may be `only_synchronous`."""
+    before = _connection_state()
+
+    def call_unless_misled() -> Awaitable[Any]:
+        if changed := _connection_state() - before:
+            raise ImproperlyConfigured(
+                f"A middleware's __acall__() has used the connection {min(changed)[0]!r} in the event loop. The task's "
+                "queries use another one, so they would miss its tenant or execute wrapper. Make the change through "
+                "sync_to_async(), or remove __acall__()."
+            )
+        return call()
+
+    run: Callable[[], Awaitable[Any]] = call_unless_misled
     for middleware in reversed(load(paths)):
         if callable(middleware):
             run = partial(middleware.__acall__, context, run)
-    return run()
+    if iscoroutine(returned := await run()):
+        returned.close()
+        raise ImproperlyConfigured("A middleware's __acall__() must return `await run()`, not `run()`.")
+    return returned
+
+
+def _connection_state() -> set[tuple[str, int]]:
+    """Return the aliases whose connection may hold state here, each with its number of execute wrappers."""
+    wrappers = connections.all(initialized_only=True)
+    return {
+        (each.alias, len(each.execute_wrappers)) for each in wrappers if each.execute_wrappers or is_third_party(each)
+    }
 
 
 @cache

@@ -1,5 +1,5 @@
 """
-Database backends with a pool of their own, such as django-db-connection-pool.
+Third-party database backends, above all those with a pool of their own, such as django-db-connection-pool.
 
 Closing a connection returns its session to that pool, with whatever the job has set. Django's ``pool`` option is a
 different matter: workers turn it off.
@@ -41,3 +41,8 @@ def warnings_without_reuse() -> list[checks.Warning]:
         for wrapper in connections.all()
         if wrapper.vendor == "postgresql" and has_own_pool(wrapper)
     ]
+
+
+def is_third_party(wrapper: Any) -> bool:
+    """Return whether *wrapper* is not Django's own. It may then hold more state, such as the tenant."""
+    return not type(wrapper).__module__.startswith("django.")

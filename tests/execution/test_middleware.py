@@ -5,6 +5,7 @@ from dataclasses import fields
 import pytest
 from django.core.exceptions import ImproperlyConfigured
 from django.db import connection
+from django.db.backends.postgresql.base import DatabaseWrapper
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue import Progress
@@ -66,6 +67,25 @@ def test_async_form_wraps_an_async_task_if_all_middleware_has_one(use, names, ta
 
     assert [result.return_value for result in run_jobs()] == [returned]
     assert tasks.calls == forms
+
+
+@pytest.mark.parametrize(
+    ("name", "message"),
+    [
+        ("WrappingInTheLoop", "has used the connection 'default' in the event loop"),
+        ("ChoosingTenantInTheLoop", "has used the connection 'default' in the event loop"),
+        ("NotAwaiting", "must return `await run()`"),
+    ],
+)
+def test_async_form_that_would_have_no_effect_fails_the_attempt(use, monkeypatch, name, message):
+    use(name)
+    if "Tenant" in name:
+        monkeypatch.setattr(DatabaseWrapper, "__module__", "tenants.backend")
+    tasks.asave.using(max_attempts=1).enqueue()
+
+    [result] = run_jobs()
+
+    assert message in result.errors[0].traceback and result.metadata == {}
 
 
 def test_middleware_costs_no_statement(use):

@@ -61,6 +61,8 @@ class Driver:
     def _continue_in_loop(self) -> None:
         if self._calls.has_thread:  # Its connections must be checked and reset there.
             self._calls.add_step(self._continue_in_thread)
+            if self._calls.shares_threads:  # asyncio passes a cancellation on to the call in the next iteration.
+                self._event_loop.loop().call_soon(self._calls.stop_waiting)
         elif isinstance(step := self._next_step(), FinishedAttempt):
             self._on_end(step)
         else:

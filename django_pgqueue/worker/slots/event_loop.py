@@ -9,6 +9,7 @@ import asyncio
 import logging
 import socket
 import threading
+from collections import deque
 from collections.abc import Awaitable, Callable
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context
@@ -26,6 +27,9 @@ STOP_SECONDS = 1.0
 # cancelled task keeps its thread. They are started on demand.
 EXTRA_THREADS = 32
 LOOKUP_THREADS = 16
+# If thousands of tasks started at once, each of their steps would wait for a step of all the others, and they would all
+# time out. At this rate, a busy loop serves the tasks that have started, and the others' timeouts haven't begun.
+STARTS_PER_ITERATION = 8
 
 
 class EventLoop:
@@ -40,20 +44,26 @@ class EventLoop:
         self._thread: threading.Thread | None = None
         self._stopping = False
         self._context = Context()  # For the worker's callbacks, which must not keep a job's context alive.
+        self._calls: deque[Callable[[], None]] = deque()
+        self._is_woken = False
+        self._starting: deque[tuple[Callable[[], Awaitable[None]], Context, Callable[[], None]]] = deque()
         self._on_done: dict[asyncio.Task[None], Callable[[], None]] = {}  # asyncio refers to tasks only weakly.
 
     def call_soon(self, function: Callable[..., None], *args: Any) -> None:
         """Call *function* in the loop. Safe to call from any thread."""
-        self.loop().call_soon_threadsafe(self._call, function, *args, context=self._context)
+        loop = self.loop()
+        self._calls.append(partial(function, *args))
+        if not self._is_woken:  # Waking the loop hands over the GIL, and a busy loop keeps it for milliseconds.
+            self._is_woken = True
+            loop.call_soon_threadsafe(self._run_calls, context=self._context)
 
     def start_task(
         self, function: Callable[[], Awaitable[None]], context: Context, on_done: Callable[[], None]
     ) -> None:
         """Await *function* in *context*, then call *on_done*, even if it is cancelled first. Call this in the loop."""
-        # Not create_task(), because a task factory may be eager, or ignore the context.
-        task = asyncio.Task(self._await(function), context=context)
-        self._on_done[task] = on_done
-        task.add_done_callback(self._task_done, context=self._context)
+        if not self._starting:
+            self.loop().call_soon(self._call, self._start_tasks, context=self._context)
+        self._starting.append((function, context, on_done))
 
     def stop(self) -> None:
         """Stop the loop. If it is blocked for STOP_SECONDS, leave it running until the process exits."""
@@ -92,6 +102,21 @@ class EventLoop:
             except BaseException:
                 # SystemExit propagates out of the loop, while other tasks are still running in it.
                 logger.debug("An exception escaped from the event loop; restarting the loop.", exc_info=True)
+
+    def _run_calls(self) -> None:
+        self._is_woken = False
+        for _ in range(len(self._calls)):
+            self._call(self._calls.popleft())
+
+    def _start_tasks(self) -> None:
+        for _ in range(min(len(self._starting), STARTS_PER_ITERATION)):
+            function, context, on_done = self._starting.popleft()
+            # Not create_task(), because a task factory may be eager, or ignore the context.
+            task = asyncio.Task(self._await(function), context=context)
+            self._on_done[task] = on_done
+            task.add_done_callback(self._task_done, context=self._context)
+        if self._starting:
+            self.loop().call_soon(self._call, self._start_tasks, context=self._context)
 
     async def _await(self, function: Callable[[], Awaitable[None]]) -> None:
         # The callback would run an iteration later, and by then another task may be blocking the loop.

@@ -222,16 +222,16 @@ _REPLACEMENT = ctypes.py_object(_Replacement)
 
 class AsyncCall:
     """
-    An interruptible call of an async task in *loop*. Await `run` once, in that loop.
+    An interruptible call of an async task. Await `run` once, in the loop that *call_soon* reaches from any thread.
 
     *opened* are the connections that receivers of ``task_started`` or middleware have opened for the task's sync calls.
     """
 
-    __slots__ = ("_in_user_code", "_loop", "_opened", "_sent", "_task", "reason")
+    __slots__ = ("_call_soon", "_in_user_code", "_opened", "_sent", "_task", "reason")
 
-    def __init__(self, loop: asyncio.AbstractEventLoop, opened: Iterable["_OpenConnection"] = ()) -> None:
+    def __init__(self, call_soon: Callable[..., object], opened: Iterable["_OpenConnection"] = ()) -> None:
         self.reason: type[Interruption] | None = None  # Set by the first interruption.
-        self._loop = loop
+        self._call_soon = call_soon
         self._task: asyncio.Task[Any] | None = None  # While it is in user code.
         self._in_user_code = False
         self._sent = 0
@@ -273,7 +273,7 @@ class AsyncCall:
         """
         opened = self._opened if self._in_user_code and self._sent < MAX_SENDS else []
         with suppress(RuntimeError):  # The loop is closed.
-            self._loop.call_soon_threadsafe(self._cancel, reason)
+            self._call_soon(self._cancel, reason)
         _cancel_statements(opened)
 
     def _cancel(self, reason: type[Interruption]) -> None:

@@ -170,7 +170,7 @@ class Slots:
             while self._free and (job := self._take_waiting()) is not None:
                 starting.append((self._free.pop(), job))
         if in_loop := [driver for slot, job in starting if (driver := self._start(slot, job))]:
-            self.event_loop.call_soon(_start_in_loop, in_loop)  # Once, because each call hands over the GIL.
+            self.event_loop.call_soon(_start_in_loop, in_loop)
 
     def _take_waiting(self) -> InFlightJob | None:
         try:
@@ -346,7 +346,7 @@ class _SlotExecutor(attempt.Executor):
     async def acall(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         calls, options = self._calls, options_of(task)
         assert calls is not None
-        code = AsyncCall(self._slots.event_loop.loop(), calls.open_connections() if calls.has_thread else ())
+        code = AsyncCall(self._slots.event_loop.call_soon, calls.open_connections() if calls.has_thread else ())
         self._make_interruptible(code, task)
         calls.releases_connections = options.release_connections or options.share_threads
         try:

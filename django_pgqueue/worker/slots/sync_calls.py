@@ -22,8 +22,9 @@ from typing import Any, NamedTuple
 from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 
 from django_pgqueue.execution.connection_limit import borrower
-from django_pgqueue.execution.connections import close_obsolete_connections, existing_wrappers, is_third_party
+from django_pgqueue.execution.connections import close_obsolete_connections, existing_wrappers
 from django_pgqueue.execution.early_release import count_execute_wrappers, releasing_connections
+from django_pgqueue.execution.pooling_backends import is_third_party
 
 from .threads import FollowUp, ThreadPool, Turns, Work, call_each, call_for
 
@@ -117,8 +118,12 @@ class SyncCalls:
         """Queue a step of the worker, after any sync calls that are still running. Safe to call from any thread."""
         if self._add(partial(self._run_step, step)):
             self._wait_for_turn(self._threads.steps, self.serve)
-        elif (turn := self._turn) is not None and (work := turn.turns.withdraw(turn)) is not None:
-            self._wait_for_turn(self._threads.steps, work)  # A cancelled call must not delay the end of the attempt.
+
+    def stop_waiting(self) -> None:
+        """Serve the queue without waiting for a shared thread, so that a cancelled call doesn't delay the last step."""
+        turn = self._turn
+        if turn is not None and (work := self._threads.shared_calls.withdraw(turn)) is not None:
+            self._wait_for_turn(self._threads.steps, work)
 
     def open_connections(self) -> list[tuple[Any, Any]]:
         """Return the wrappers that earlier calls and steps have left connected, each with its connection."""

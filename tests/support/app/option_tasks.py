@@ -171,6 +171,23 @@ class Querying(BothForms):
         return await run()
 
 
+class WrappingInTheLoop(BothForms):
+    async def __acall__(self, context, run):
+        with connection.execute_wrapper(print):
+            return await run()
+
+
+class ChoosingTenantInTheLoop(BothForms):
+    async def __acall__(self, context, run):
+        connection.tenant = "acme"
+        return await run()
+
+
+class NotAwaiting(BothForms):
+    async def __acall__(self, context, run):
+        return run()
+
+
 def fail_before(context, run):
     if context.metadata.get("fails"):
         raise RuntimeError("The middleware failed.")

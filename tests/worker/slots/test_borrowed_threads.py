@@ -21,6 +21,7 @@ from django_pgqueue.worker.child.advice import log_advice
 from django_pgqueue.worker.slots import deadlock, sync_calls, threads
 from django_pgqueue.worker.slots.database_faults import JobBorrower
 from django_pgqueue.worker.slots.deadlock import DeadlockDetector
+from django_pgqueue.worker.slots.event_loop import STARTS_PER_ITERATION
 from django_pgqueue.worker.slots.job import InFlightJob
 from django_pgqueue.worker.slots.sync_calls import MIN_SHARED_THREADS
 from tests.api.test_shipped_middleware import SHIPPED
@@ -232,6 +233,22 @@ def test_job_waiting_in_async_middleware_is_no_deadlock(make_slots, settings, mo
 
     slots.event_loop.call_soon(may_go.set)
     assert ended(job).error is None and not detector.is_deadlocked
+
+
+def test_tasks_that_have_started_go_before_a_backlog(make_slots):
+    slots, running, most = make_slots(400), set(), []
+
+    async def work():
+        running.add(task := asyncio.current_task())
+        for _ in range(3):
+            await asyncio.sleep(0)
+        most.append(len(running))
+        running.remove(task)
+
+    ended(submit(slots, work, tasks.act_async))
+
+    assert {ended(job).error for job in copies(slots, work, 400)} == {None}
+    assert max(most) <= 4 * STARTS_PER_ITERATION
 
 
 def test_host_name_lookups_share_a_few_threads(make_slots, monkeypatch):

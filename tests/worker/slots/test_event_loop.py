@@ -386,13 +386,13 @@ def test_statement_is_cancelled_on_a_connection_opened_by_a_receiver(make_slots)
 def test_async_job_cancelled_before_it_starts_finishes(make_slots):
     """A task may cancel everything that it finds in the loop."""
     slots = make_slots(2)
-    has_started, is_other_sent = threading.Event(), threading.Event()
+    has_started = threading.Event()
 
     async def cancel_all_others():
         has_started.set()
-        is_other_sent.wait(PATIENCE_SECONDS)  # blocks the loop
-        await asyncio.sleep(0)
-        for task in asyncio.all_tasks() - {asyncio.current_task()}:
+        while not (others := asyncio.all_tasks() - {asyncio.current_task()}):
+            await asyncio.sleep(0)
+        for task in others:
             task.cancel()
 
     async def work():
@@ -400,14 +400,6 @@ def test_async_job_cancelled_before_it_starts_finishes(make_slots):
 
     [first] = submit(slots, cancel_all_others)
     has_started.wait(PATIENCE_SECONDS)
-    loop = slots.event_loop.loop()
-    send = loop.call_soon_threadsafe
-
-    def send_and_signal(*arguments, **options):
-        send(*arguments, **options)
-        is_other_sent.set()
-
-    loop.call_soon_threadsafe = send_and_signal
     outcomes = outcomes_of([first, *submit(slots, work)])
 
     assert [type(outcome) for outcome in outcomes] == [Succeeded, Retried]

@@ -348,7 +348,7 @@ def end_at(code, ends_at, codes):
 
 def test_running_coroutine_is_cancelled_but_a_finished_one_is_not():
     async def scenario():
-        code = AsyncCall(asyncio.get_running_loop())
+        code = AsyncCall(asyncio.get_running_loop().call_soon_threadsafe)
         is_inside = asyncio.Event()
 
         async def sleep():
@@ -366,7 +366,7 @@ def test_running_coroutine_is_cancelled_but_a_finished_one_is_not():
         await asyncio.to_thread(code.interrupt, TaskTimeout)
         assert await running is asyncio.CancelledError
 
-        over = AsyncCall(asyncio.get_running_loop())
+        over = AsyncCall(asyncio.get_running_loop().call_soon_threadsafe)
         assert await over.run(asyncio.sleep(0, "value")) == "value"
         await asyncio.to_thread(over.interrupt, TaskTimeout)
         await asyncio.sleep(0)

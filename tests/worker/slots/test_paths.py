@@ -173,12 +173,14 @@ def test_sync_receiver_runs_outside_the_loop_and_prepares_the_job(path):
 
 
 def test_async_receiver_is_awaited(path):
+    prepared = []
+
     async def prepare(**kwargs):
         await asyncio.sleep(0)
-        variable.set("prepared")
+        prepared.append(1)
 
     with receiving(task_started, prepare):
-        assert path.run(variable.get).outcome.result == '"prepared"'
+        assert path.run(prepared.__len__).outcome.result == "1"
 
 
 def test_attempt_has_a_span_and_knows_its_job(path, project):  # noqa: F811
