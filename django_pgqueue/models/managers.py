@@ -127,6 +127,8 @@ class JobManager(_JobManagerBase[M]):
         Committed, concurrent claims may raise ``OperationalError`` (40001).
         """
         seconds = _lease(lease_seconds)
+        if limit < 1:
+            return []
         queue_names = [queue_names] if isinstance(queue_names, str) else queue_names
         # Jobs with an order or a limit have to be admitted before they can be claimed.
         with self._transaction() as connection:

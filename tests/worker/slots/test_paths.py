@@ -152,7 +152,7 @@ def test_interruption_cancels_the_statement_and_frees_the_slot(path, reason, out
     job.code.interrupt(reason)
 
     assert type(ended(job).outcome) is outcome
-    assert f"in {path.task.name}" in stack and "django_pgqueue/worker" not in stack
+    assert stack.partition("\n")[0].endswith(f"in {path.task.name}")
     assert path.run(sync_call=Mark.objects.count).outcome.result == "0"
 
 
