@@ -67,7 +67,7 @@ class Slots:
     """
     Runs up to *count* jobs of a child at once.
 
-    Finished jobs are appended to `finished` in no particular order, and *on_finish* is called in the slot's thread or
+    Finished jobs are appended to `finished` in no particular order, and *on_finish* is called in the job's thread or
     in the event loop after each. *on_deadline* is called with each deadline that is set or moved. *is_outdated* is
     called before a job in a concurrency group starts; see `attempt.Executor`. *on_progress* is called when a task sets
     `has_progress`.
