@@ -10,7 +10,7 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
-from contextvars import Context, copy_context
+from contextvars import Context, ContextVar, copy_context
 from typing import Any, TypeVar
 
 from asgiref.sync import _restore_context
@@ -25,6 +25,8 @@ T = TypeVar("T")
 HANDLERS: tuple[Any, ...] = (caches, task_backends)
 
 _state = Context()
+_thread = threading.local()  # Its `environment` attribute is the result of `Environment.of_thread`.
+_closable_caches: ContextVar[list[BaseCache]] = ContextVar("pgqueue_closable_caches")
 
 
 def remember() -> None:
@@ -86,15 +88,39 @@ def move_here(context: Context) -> None:
     context.run(_restore_context, context)
 
 
-class Environment:
-    """The state in which the jobs of one slot start, in any thread. They share cache clients."""
+def close_caches() -> None:
+    """Let the cache clients of the job's `Environment` end a unit of work, as Django does after a request."""
+    for cache in _closable_caches.get():
+        with suppress(Exception):
+            cache.close()
 
-    __slots__ = ("_caches", "_context", "_thread")
+
+class Environment:
+    """
+    The state in which successive jobs start. They share cache clients.
+
+    A client may work only in the thread that created it, as under WSGI, so sync tasks use the environment of their
+    thread. The environment of async tasks moves between threads, as under ASGI.
+    """
+
+    __slots__ = ("_context", "_thread")
 
     def __init__(self) -> None:
         self._context = Context()
-        self._caches: list[BaseCache] = []
         self._thread: int | None = None
+
+    @classmethod
+    def of_thread(cls) -> "Environment":
+        try:
+            return _thread.environment
+        except AttributeError:
+            _thread.environment = cls()
+            return _thread.environment
+
+    @staticmethod
+    def renew_in_thread() -> None:
+        """Give the calling thread's later jobs another environment."""
+        _thread.__dict__.clear()
 
     def new_context(self) -> Context:
         """Return the context for a job that starts in the calling thread."""
@@ -108,16 +134,11 @@ class Environment:
         context.run(_copy_decimal_context)
         return context
 
-    def close_caches(self) -> None:
-        """Let the cache clients end a unit of work, as Django does after a request."""
-        for cache in self._caches:
-            with suppress(Exception):
-                cache.close()
-
     def _prepare(self) -> None:
         prepare_thread()
         may_get_ctrl_c.set(False)
-        self._caches = [each for each in caches.all(initialized_only=True) if type(each).close is not BaseCache.close]
+        clients = caches.all(initialized_only=True)
+        _closable_caches.set([each for each in clients if type(each).close is not BaseCache.close])
 
 
 def _copy_decimal_context() -> None:

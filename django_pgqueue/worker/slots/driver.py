@@ -14,6 +14,7 @@ from typing import Any
 
 from django_pgqueue.execution import startup
 from django_pgqueue.execution.attempt import FinishedAttempt, Needs, RunningAttempt, Steps
+from django_pgqueue.execution.startup import Environment
 
 from .event_loop import EventLoop
 from .sync_calls import SyncCalls
@@ -24,6 +25,7 @@ class Driver:
     """
     Runs *steps* in a context of *environment*, then calls *on_end* in the loop or in a thread.
 
+    If the task may be synchronous, *environment* is ``None`` and that of the first thread is used.
     *on_last_step* is called first if the attempt ends in a thread, before that thread gets other work.
     """
 
@@ -32,7 +34,7 @@ class Driver:
     def __init__(
         self,
         steps: Steps,
-        environment: startup.Environment,
+        environment: Environment | None,
         calls: SyncCalls,
         event_loop: EventLoop,
         on_last_step: Callable[[], None],
@@ -80,6 +82,8 @@ class Driver:
         while not isinstance(step, FinishedAttempt):
             if isinstance(step, RunningAttempt):
                 if step.is_awaitable and self._event_loop.try_to_start():
+                    if self._environment is None:  # The task takes this thread's cache clients along.
+                        Environment.renew_in_thread()
                     return partial(self._event_loop.call_soon, self._take_in_loop, step)
                 self._calls.keep_thread()
                 self._local_context().run(step.call)
@@ -99,7 +103,7 @@ class Driver:
     def _local_context(self) -> Context:
         thread = threading.get_ident()
         if self._context is None:
-            self._context = self._environment.new_context()
+            self._context = (self._environment or Environment.of_thread()).new_context()
         elif thread != self._thread:
             startup.move_here(self._context)
         self._thread = thread

@@ -4,7 +4,7 @@ A child's slots, each of which runs one job at a time.
 A free slot takes the next waiting job, marks it as started, runs the steps of an attempt, and queues the job for the
 control loop. A slot is not a thread. A sync task runs in a thread of a pool, and an async task in the event loop, which
 borrows a thread only when the attempt needs one (see `driver`). After an interruption, the state of the thread and of
-the slot's cache clients is unknown, so both are replaced.
+the job's cache clients is unknown, so both are replaced.
 
 A single slot can run on the main thread, where tasks may use signals. That thread can't be replaced, so after an
 interruption the slot stops and the child exits.
@@ -94,7 +94,7 @@ class Slots:
     _threads: Threads = field(init=False)
     _running: dict[int, InFlightJob] = field(default_factory=dict)  # By position in the claim table.
     _waiting: SimpleQueue[InFlightJob | None] = field(default_factory=SimpleQueue)  # None stops the main thread.
-    _free: list[Environment] = field(default_factory=list)  # A slot is represented by the environment of its jobs.
+    _free: list[Environment] = field(default_factory=list)  # A slot is the environment of its async tasks.
     _lock: threading.Lock = field(default_factory=threading.Lock)  # No slot is free while a job is waiting.
     _main_slot_stopped: threading.Event = field(default_factory=threading.Event)
 
@@ -116,10 +116,9 @@ class Slots:
     def run_in_main_thread(self) -> None:
         """Run jobs until `stop` is called or `is_suspect` becomes true."""
         self._prepare_thread()
-        slot = Environment()
         try:
             while not self.is_suspect and (job := self._waiting.get()) is not None:
-                self._finish(job, self._attempt_in_thread(slot, job))
+                self._finish(job, self._attempt_in_thread(job))
                 del job  # Free it before blocking on the queue.
         except BaseException:
             self._report_failure()
@@ -195,9 +194,10 @@ class Slots:
             self._threads.pool.run(partial(self._run_in_thread, slot, job))
             return None
         calls = SyncCalls(self._threads)
-        steps = self._steps(slot, job, calls)
         on_last_step, on_end = partial(self._replace_if_interrupted, job), partial(self._finish_and_continue, slot, job)
-        driver = Driver(steps, slot, calls, self.event_loop, on_last_step, on_end)
+        driver = Driver(
+            self._steps(job, calls), slot if is_awaitable else None, calls, self.event_loop, on_last_step, on_end
+        )
         if is_awaitable and self.event_loop.thread_id is not None:
             return driver
         driver.start_in_thread()
@@ -207,7 +207,7 @@ class Slots:
         """Run the job *first*, and those that follow it, for as long as they need a thread."""
         job: InFlightJob | None = first
         while job is not None and _is_awaitable(job) is False:
-            attempted = self._attempt_in_thread(slot, job)
+            attempted = self._attempt_in_thread(job)
             if job.was_interrupted or self._waiting.empty():
                 self._replace_if_interrupted(job)
                 return partial(self._finish_and_continue, slot, job, attempted)
@@ -215,14 +215,15 @@ class Slots:
             job = self._take_waiting()
         return partial(self._continue, slot, job)
 
-    def _attempt_in_thread(self, slot: Environment, job: InFlightJob) -> FinishedAttempt:
+    def _attempt_in_thread(self, job: InFlightJob) -> FinishedAttempt:
         self._running[job.table_index] = job
         close_obsolete_connections()
-        return slot.new_context().run(attempt.run_steps, self._steps(slot, job))
+        return Environment.of_thread().new_context().run(attempt.run_steps, self._steps(job))
 
     def _replace_if_interrupted(self, job: InFlightJob) -> None:
         if job.was_interrupted:
             self._threads.pool.replace_current()
+            Environment.renew_in_thread()  # The thread stays if no other can be started.
 
     def _finish_and_continue(self, slot: Environment, job: InFlightJob, attempted: FinishedAttempt) -> None:
         self._finish(job, attempted)
@@ -250,7 +251,7 @@ class Slots:
 
     # ---- what a slot adds to an attempt
 
-    def _steps(self, slot: Environment, job: InFlightJob, calls: SyncCalls | None = None) -> Steps:
+    def _steps(self, job: InFlightJob, calls: SyncCalls | None = None) -> Steps:
         """Run one attempt of *job*, then reset the database connections of its thread."""
         self.claim_table.start(job.table_index)
         if job.lost_reason is not None:
@@ -275,7 +276,7 @@ class Slots:
         if calls is None or calls.has_thread:
             reset_connections(reuse=not job.was_interrupted)
         job_borrower.end()
-        slot.close_caches()
+        startup.close_caches()
         return attempted
 
     # ---- timeouts

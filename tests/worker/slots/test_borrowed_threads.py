@@ -2,13 +2,16 @@
 
 import asyncio
 import logging
+import random
 import resource
 import socket
 import threading
 from dataclasses import replace
+from functools import partial
 
 import pytest
 from asgiref.sync import sync_to_async
+from django.core.cache import caches
 from django.db import connection, transaction
 from django.db.backends.postgresql.base import DatabaseWrapper
 
@@ -110,6 +113,30 @@ def test_thread_local_state_of_a_receiver_reaches_only_its_task(make_slots):
     with receiving(task_started, remember):
         jobs = [submit(slots, work, tasks.act_async) for _ in range(20)]
         assert [ended(job).outcome.result for job in jobs] == [str(job.row.id) for job in jobs]
+
+
+def test_cache_clients_of_sync_tasks_stay_in_their_thread_and_serve_one_job_at_a_time(make_slots):
+    slots, thread_of, rng = make_slots(4), {}, random.Random(1)
+
+    def work(clients, may_end):
+        clients.append(client := caches["default"])
+        assert thread_of.setdefault(client, threading.get_ident()) == threading.get_ident()
+        assert may_end.wait(PATIENCE_SECONDS)
+
+    async def work_async(clients, may_end):
+        clients.append(caches["default"])
+        assert await asyncio.to_thread(may_end.wait, PATIENCE_SECONDS)
+
+    # The first job of each task starts in a thread, to import it. Async jobs change the order of the free slots.
+    for _ in range(8):
+        clients, running = [], []
+        for function, chosen in rng.sample([(work_async, tasks.act_async), *[(work, tasks.act)] * 3], 4):
+            running.append((may_end := threading.Event(), submit(slots, partial(function, clients, may_end), chosen)))
+            wait_until(lambda clients=clients, running=running: len(clients) == len(running), "the job to start")
+        assert len(set(clients)) == 4
+        for may_end, job in rng.sample(running, 4):
+            may_end.set()
+            assert ended(job).error is None
 
 
 def passing(execute, *args):
