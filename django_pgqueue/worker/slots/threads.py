@@ -15,11 +15,12 @@ from itertools import count
 from queue import SimpleQueue
 from typing import Any
 
-from django_pgqueue.core import clock
-
 logger = logging.getLogger("django_pgqueue")
 
 LONG_TURN_SECONDS = 1.0  # A longer turn no longer delays others: it may be waiting for one of them.
+# That time is counted in short sleeps, which take longer in a process that is short of CPU time. All its turns are
+# slow, and more threads would make them slower still.
+LONG_TURN_TICKS = 50
 
 # Work may return a function to call once its thread is idle again. Further work that this causes then finds the thread,
 # instead of starting another.
@@ -162,8 +163,10 @@ class Turns:
         self._limit = limit
         self._lock = threading.Lock()
         self._waiting: OrderedDict[object, Work] = OrderedDict()
-        self._started_at: dict[object, float] = {}
-        self._timer: threading.Timer | None = None
+        self._started_at: dict[object, int] = {}
+        self._ticks = 0
+        self._timer: threading.Thread | None = None
+        self._stopped = threading.Event()
 
     def run(self, work: Work, key: object) -> None:
         """Run *work* when it has its turn, which lasts until `end` is called with the same *key*."""
@@ -187,8 +190,7 @@ class Turns:
             self._start_next()
 
     def stop(self) -> None:
-        if (timer := self._timer) is not None:
-            timer.cancel()
+        self._stopped.set()
 
     def _start_next(self) -> None:
         starting, timer = [], None
@@ -196,10 +198,9 @@ class Turns:
             while self._waiting and len(self._started_at) < self._limit:
                 key, work = self._waiting.popitem(last=False)
                 starting.append(work)
-                self._started_at[key] = clock.now()
+                self._started_at[key] = self._ticks
             if self._waiting and self._timer is None:
-                timer = self._timer = threading.Timer(LONG_TURN_SECONDS / 2, self._end_long_turns)
-                timer.name, timer.daemon = "pgqueue-turns", True
+                timer = self._timer = threading.Thread(target=self._end_long_turns, name="pgqueue-turns", daemon=True)
         for work in starting:
             self._pool.run(work)
         if timer is not None:
@@ -209,8 +210,12 @@ class Turns:
                 self._timer = None
 
     def _end_long_turns(self) -> None:
+        for _ in range(LONG_TURN_TICKS // 2):
+            if self._stopped.wait(LONG_TURN_SECONDS / LONG_TURN_TICKS):
+                return
+            self._ticks += 1
         for key, started_at in self._started_at.copy().items():
-            if clock.now() - started_at > LONG_TURN_SECONDS:
+            if self._ticks - started_at >= LONG_TURN_TICKS:
                 self._started_at.pop(key, None)
         self._timer = None
         self._start_next()

@@ -8,6 +8,7 @@ import socket
 import threading
 from dataclasses import replace
 from functools import partial
+from types import SimpleNamespace
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -196,6 +197,22 @@ def test_shared_calls_that_wait_for_each_other_all_get_a_thread(make_slots, monk
     jobs = copies(make_slots(count), lambda: sync_to_async(everyone.wait)(PATIENCE_SECONDS), count, tasks.act_sharing)
 
     assert [ended(job).error for job in jobs] == [None] * count
+
+
+def test_time_in_which_the_process_could_not_run_does_not_make_a_turn_long(clock):
+    started, sleeps = [], []
+
+    def oversleep(seconds):
+        clock.now += 60
+        sleeps.append(seconds)
+
+    turns = threads.Turns(SimpleNamespace(run=lambda work: started.append(len(sleeps))), limit=1)
+    turns._stopped = SimpleNamespace(wait=oversleep)
+    turns.run(bool, "endless")
+    turns.run(bool, "next")
+
+    wait_until(lambda: len(started) == 2, "the next turn")
+    assert started == [0, threads.LONG_TURN_TICKS]
 
 
 def test_busy_shared_threads_delay_no_other_job_and_use_up_no_timeout(make_slots):
