@@ -70,6 +70,9 @@ class FakeChild(ChildProcess):
     def held(self) -> list[ClaimState]:
         return self.holds
 
+    def overdue(self) -> dict[Claim, float]:
+        return {}
+
     def held_count(self) -> int:
         return len(self.holds)
 

@@ -149,6 +149,16 @@ class ClaimTable:
             if state != _FREE
         ]
 
+    def overdue(self, now: float) -> dict[Claim, float]:
+        """Return the deadlines that running tasks have passed. With thousands of claims, `read` is much slower."""
+        if not self.count():
+            return {}
+        return {
+            Claim(job_id, version): deadline
+            for job_id, version, deadline, state in _ENTRY.iter_unpack(self._map[self._entries])
+            if 0.0 < deadline < now and state == _STARTED
+        }
+
     def count(self) -> int:
         """Return the number of claims without reading them."""
         return self._words[self._count_index]

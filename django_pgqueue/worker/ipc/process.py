@@ -19,6 +19,7 @@ from math import inf
 from pathlib import Path
 from typing import IO, NamedTuple, Protocol
 
+from django_pgqueue.core import clock
 from django_pgqueue.core.counters import TaskCounters
 from django_pgqueue.core.outcomes import Claim
 from django_pgqueue.worker.config import WorkerConfig, max_claims
@@ -201,6 +202,11 @@ class ChildProcess:
         """Return the claims that the child holds, or held when it died. Empty after `close`."""
         with self._lock:
             return [] if self._is_closed else self._claim_table.read()
+
+    def overdue(self) -> dict[Claim, float]:
+        """Return the deadlines that the child's running tasks have passed."""
+        with self._lock:
+            return {} if self._is_closed else self._claim_table.overdue(clock.now())
 
     def held_count(self) -> int:
         """Return the number of claims that the child holds."""

@@ -14,12 +14,12 @@ machine, or stopping the supervisor together with its children, therefore does n
 """
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from django_pgqueue.core import clock
 from django_pgqueue.core.outcomes import Claim
-from django_pgqueue.worker.ipc.claim_table import ClaimState, Vitals
+from django_pgqueue.worker.ipc.claim_table import Vitals
 from django_pgqueue.worker.ipc.process import ChildProcess
 
 logger = logging.getLogger("django_pgqueue")
@@ -55,8 +55,8 @@ class HangDetector:
         self._interpreter_silent_for = 0.0
         self._overdue_for: dict[Claim, float] = {}
 
-    def check(self, vitals: Vitals, held: Sequence[ClaimState], *, is_stopped: bool) -> Hang | None:
-        """Return why the child must exit, or ``None`` if it may continue."""
+    def check(self, vitals: Vitals, overdue: Mapping[Claim, float], *, is_stopped: bool) -> Hang | None:
+        """Return why the child must exit, or ``None``. *overdue* holds the deadlines that its tasks have passed."""
         now = clock.now()
         has_started = vitals.interpreter_alive_at > 0.0  # importing the project has no time limit
         elapsed = min(now - self._checked_at, MAX_COUNTED_GAP_SECONDS) if has_started and not is_stopped else 0.0
@@ -69,9 +69,8 @@ class HangDetector:
         if self._interpreter_silent_for >= INTERPRETER_SILENT_SECONDS:  # the loop could not have run either
             self._loop_silent_for = 0.0
         self._overdue_for = {
-            task.claim: self._overdue_for.get(task.claim, 0.0) + min(elapsed, now - task.deadline)
-            for task in held
-            if task.started and 0.0 < task.deadline < now
+            claim: self._overdue_for.get(claim, 0.0) + min(elapsed, now - deadline)
+            for claim, deadline in overdue.items()
         }
         return self._diagnose() if has_started and not is_stopped else None
 
@@ -109,7 +108,7 @@ class ChildMonitor:
         elif self.hang is None and now >= self._check_at:
             self._check_at = now + CHECK_INTERVAL_SECONDS
             child = self._child
-            self.hang = self._detector.check(child.vitals(), child.held(), is_stopped=child.is_stopped())
+            self.hang = self._detector.check(child.vitals(), child.overdue(), is_stopped=child.is_stopped())
             if self.hang is not None:
                 self._terminate(self.hang)
 

@@ -137,6 +137,19 @@ def test_deadline_does_not_carry_over_to_the_next_claim(table):
     assert table.read() == [ClaimState(Claim(2, 1), started=False)]
 
 
+def test_only_a_running_task_past_its_deadline_is_overdue(table):
+    table.start(table.add(Claim(1, 1)))  # It has no deadline.
+    table_index = table.add(Claim(2, 1))
+    table.set_deadline(table_index, 10.0)
+    assert table.overdue(11.0) == {}
+
+    table.start(table_index)
+    assert (table.overdue(9.0), table.overdue(11.0)) == ({}, {Claim(2, 1): 10.0})
+
+    table.finish(table_index)
+    assert table.overdue(11.0) == {}
+
+
 def test_finished_task_is_neither_running_nor_buffered(table):
     table_index = table.add(Claim(1, 1))
     table.start(table_index)

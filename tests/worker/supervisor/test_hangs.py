@@ -3,7 +3,7 @@
 import pytest
 
 from django_pgqueue.core.outcomes import Claim
-from django_pgqueue.worker.ipc.claim_table import ClaimState, Vitals
+from django_pgqueue.worker.ipc.claim_table import Vitals
 from django_pgqueue.worker.supervisor.hangs import LOOP_STALLED_SECONDS, UNRESPONSIVE_SECONDS, HangDetector
 
 GRACE = 25.0
@@ -28,7 +28,8 @@ class Simulation:
             self._loop_alive_at = self.clock.now if self.is_loop_alive else self._loop_alive_at
             self._interpreter_alive_at = self.clock.now if self.is_interpreter_alive else self._interpreter_alive_at
             vitals = Vitals(loop_alive_at=self._loop_alive_at, interpreter_alive_at=self._interpreter_alive_at)
-            if hang := self._detector.check(vitals, self.held, is_stopped=self.is_stopped):
+            overdue = {claim: deadline for claim, deadline in self.held if deadline < self.clock.now}
+            if hang := self._detector.check(vitals, overdue, is_stopped=self.is_stopped):
                 return hang, passed * step
         return None
 
@@ -38,13 +39,11 @@ def child(clock):
     return Simulation(clock)
 
 
-def holding(deadline, job_id=1, started=True):
-    return ClaimState(Claim(job_id, 1), started, deadline)
+def holding(deadline, job_id=1):
+    return Claim(job_id, 1), deadline
 
 
 def test_healthy_child_may_run_tasks_indefinitely(child):
-    child.held = [holding(0.0)]
-
     assert child.advance(100_000) is None
 
 
@@ -110,12 +109,6 @@ def test_overdue_time_does_not_accumulate_across_tasks(child):
         assert child.advance(GRACE - 5) is None
 
 
-def test_deadline_of_an_unstarted_job_is_ignored(child):
-    child.held = [holding(child.clock.now - 1, started=False)]
-
-    assert child.advance(1000) is None
-
-
 def test_a_stopped_child_is_left_alone(child):
     child.held = [holding(child.clock.now + 1)]
     child.is_loop_alive = child.is_interpreter_alive = False
@@ -142,7 +135,7 @@ def test_starting_child_is_not_checked(child):
     nothing = Vitals()
     for _ in range(1000):
         child.clock.now += 1
-        assert child._detector.check(nothing, [], is_stopped=False) is None
+        assert child._detector.check(nothing, {}, is_stopped=False) is None
 
 
 @pytest.mark.parametrize("is_starting", [True, False], ids=["slow imports", "C code that holds the interpreter"])
