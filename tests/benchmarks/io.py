@@ -4,10 +4,10 @@ io: 1,000 tasks at once that each read a row, wait for a second and save the row
 - `default`: an async task, which keeps its connection while it waits. It runs a fifth of the jobs.
 - `release`: the same task with ``release_connections=True``, on 16 connections.
 - `shared`: the same with ``share_threads=True``.
-- `shared-fifth` and `release-fifth`: the worker is suspended for four fifths of the time. They run half the jobs.
 - `plain-loop`: 1,000 coroutines without a queue. They make the ORM calls in 16 threads, and return the connection to
   Django's pool of 16 after each.
 - Celery runs 1,000 threads, which use Django's pool in the same way.
+- In the variants that end in `-fifth`, the processes are suspended for four fifths of the time.
 
 Timing runs from the start of the first job to the last outcome, so 1,000 jobs per second is the upper bound.
 `connections`, `threads` and `pss_mb` are the peaks of all the worker's processes together. `over_loop` is a worker's
@@ -33,7 +33,6 @@ FLAGS = ["--concurrency", str(SLOTS)]
 
 ROWS_SQL = "INSERT INTO project_counter (count) SELECT 0 FROM generate_series(1, %s)"
 SAVED_SQL = "SELECT count(*) FROM project_counter WHERE count > 0"
-STARTED_SQL = "SELECT count(*) FROM django_pgqueue_job WHERE status = 'running'"
 CONNECTIONS_SQL = "SELECT count(*) FROM pg_stat_activity WHERE datname = %s AND backend_type = 'client backend'"
 
 
@@ -45,19 +44,22 @@ def cases(options: Options) -> list[Case]:
     jobs = options.jobs or JOBS // (QUICK if options.quick else 1)
     pooled = {**DEFAULTS, "connections": POOL}
     loop = partial(_run, options.ours[0], Variant(1, pooled, "io"), jobs, ("io-loop", jobs, SLOTS))
-    found = [Case(LOOP, "pool", loop)]
+    found = _whole_and_fifth(LOOP, "pool", loop)
     for system in options.ours:
         default = Variant(1, {**DEFAULTS, "flags": FLAGS}, "io")
         for name in ("shared", "release"):
             variant = Variant(1, {**DEFAULTS, "flags": [*FLAGS, "--max-connections", str(POOL)]}, f"io-{name}")
-            found.append(Case(system.name, name, partial(_run, system, variant, jobs)))
-            found.append(Case(system.name, f"{name}-fifth", partial(_run, system, variant, jobs // 2, share=0.2)))
+            found += _whole_and_fifth(system.name, name, partial(_run, system, variant, jobs))
         found.append(Case(system.name, "default", partial(_run, system, default, jobs // 5)))
     for system in options.systems:
         if isinstance(system, Celery):
             threads = Variant(1, {**system.with_slots(SLOTS, "threads").options, **pooled}, "io")
-            found.append(Case(system.name, "threads", partial(_run, system, threads, jobs)))
+            found += _whole_and_fifth(system.name, "threads", partial(_run, system, threads, jobs))
     return [case for case in found if options.wants(case.variant)]
+
+
+def _whole_and_fifth(system: str, variant: str, run: Callable[..., Measurements]) -> list[Case]:
+    return [Case(system, variant, run), Case(system, f"{variant}-fifth", partial(run, share=0.2))]
 
 
 def add_ratios(results: list[dict[str, Any]]) -> None:
@@ -89,9 +91,7 @@ def measure(
                 sizes[period] = sum(map(pss_mb, pids := workers.pids))
                 threads.append(sum(map(thread_count, pids)))
 
-        while share < 1 and not stage.system.databases.value(stage.database, STARTED_SQL) and not workers.any_exited:
-            time.sleep(0.01)
-        with throttled(workers.pids, share):
+        with throttled(lambda: workers.pids, share):
             stage.wait_for(jobs, workers, pause=0.025, on_poll=sample)
             stage.wait_until_finished(timeout=120)
             ended, cpu = time.monotonic_ns(), cpu_seconds(workers.pids)

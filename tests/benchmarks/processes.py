@@ -6,7 +6,7 @@ import signal
 import subprocess
 import threading
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
@@ -141,17 +141,23 @@ def thread_count(pid: int) -> int:
 
 
 @contextmanager
-def throttled(pids: Sequence[int], share: float) -> Iterator[None]:
+def throttled(find_pids: Callable[[], Sequence[int]], share: float) -> Iterator[None]:
     """Let the processes run for only *share* of every tenth of a second, much as a container's CPU quota does."""
     has_ended = threading.Event()
 
+    def send(number: int, pids: Sequence[int]) -> None:
+        for pid in pids:
+            with suppress(ProcessLookupError):
+                os.kill(pid, number)
+
     def throttle() -> None:
+        pids = find_pids()
         while share < 1 and not has_ended.wait(0.1 * share):
-            for number, seconds in ((signal.SIGSTOP, 0.1 * (1 - share)), (signal.SIGCONT, 0)):
-                for pid in pids:
-                    with suppress(ProcessLookupError):
-                        os.kill(pid, number)
-                time.sleep(seconds)
+            continue_at = time.monotonic() + 0.1 * (1 - share)
+            send(signal.SIGSTOP, pids)
+            pids = find_pids()
+            time.sleep(max(continue_at - time.monotonic(), 0))
+            send(signal.SIGCONT, pids)
 
     (thread := threading.Thread(target=throttle)).start()
     try:
