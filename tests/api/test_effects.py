@@ -3,6 +3,7 @@
 import asyncio
 import json
 import threading
+import time
 import unittest
 from datetime import timedelta
 from uuid import uuid4
@@ -23,6 +24,7 @@ from django_pgqueue.testing import run_jobs
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import (
+    PATIENCE_SECONDS,
     InThread,
     claim_one,
     database_alias,
@@ -642,7 +644,9 @@ def test_completed_effect_is_recorded_wherever_interrupted(make_slots, switching
         job = submit(slots, act)
         is_near.wait(30)
         threading.Event().wait((number % 20) / 4000)
+        gives_up_at = time.monotonic() + PATIENCE_SECONDS
         while job.attempted is None:
+            assert time.monotonic() < gives_up_at, "the task is stuck"
             job.code.interrupt(TaskTimeout)
             threading.Event().wait(0.05)
             if job.code._sent == 2 and job.attempted is None:

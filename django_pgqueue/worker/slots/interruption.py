@@ -36,6 +36,7 @@ from typing import Any
 
 from django.db.backends.signals import connection_created
 from django.dispatch import receiver
+from psycopg.pq import TransactionStatus
 
 from django_pgqueue.core.errors import exception_chain, get_traceback
 from django_pgqueue.exceptions import Interruption
@@ -49,6 +50,7 @@ from . import main_thread
 logger = logging.getLogger("django_pgqueue")
 
 MAX_SENDS = 2  # The first may be lost: the task can catch it, and Python ignores exceptions in destructors.
+UNLOCK_SECONDS = 0.5  # A thread that is using an idle connection releases it sooner.
 
 _raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
 
@@ -163,6 +165,8 @@ class SyncCall:
 
         This may block for several seconds while it cancels the function's running statements.
         """
+        if self._sent and self._in_user_code and any(map(_unlock, list(self._wrappers))):
+            return  # The earlier exception can now propagate.
         with self._lock:
             if not self._in_user_code or self._sent >= MAX_SENDS:
                 return
@@ -299,6 +303,21 @@ def _track_connection(connection: Any, **kwargs: Any) -> None:
         for closed in [pair for pair in opened if pair[1].closed]:
             with suppress(ValueError):  # Another thread of the task removed it first.
                 opened.remove(closed)
+
+
+def _unlock(wrapper: Any) -> bool:
+    """
+    Release the lock of an idle connection, for which a rollback would wait forever. Return whether it was left locked.
+
+    Python 3.14 can deliver an exception between acquiring a lock and entering its ``with`` block.
+    """
+    raw = wrapper.connection
+    if raw is None or wrapper.vendor != "postgresql" or raw.pgconn.transaction_status == TransactionStatus.ACTIVE:
+        return False
+    was_left_locked = not raw.lock.acquire(timeout=UNLOCK_SECONDS)
+    with suppress(RuntimeError):
+        raw.lock.release()
+    return was_left_locked
 
 
 def _cancel_statements(opened: Iterable[_OpenConnection]) -> None:

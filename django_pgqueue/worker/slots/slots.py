@@ -343,6 +343,7 @@ class _SlotExecutor(attempt.Executor):
             _thread.job = None
             if code.was_interrupted:
                 self._job.was_interrupted = True
+                session_pool.limit().unlock()
 
     async def acall(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         calls, options = self._calls, options_of(task)

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 
 import psycopg
 import pytest
-from django.db import OperationalError, connection, connections
+from django.db import OperationalError, connection, connections, transaction
 
 from django_pgqueue.exceptions import Interruption, TaskCancelled, TaskTimeout
 from django_pgqueue.execution import query_cancel
@@ -136,6 +136,26 @@ def test_swallowed_interruption_is_repeated_once():
 
     assert running.result() == "done all the same"
     assert seen == [TaskTimeout] * MAX_SENDS, "the reason is the first"
+
+
+def test_repeated_interruption_ends_a_rollback_that_waits_for_its_own_connection():
+    is_inside, is_interrupted = threading.Event(), threading.Event()
+
+    def keep_the_lock():
+        with transaction.atomic():
+            connection.connection.lock.acquire()  # as if the interruption had arrived while `with` was entering
+            try:
+                is_inside.set()
+                spin_until(threading.Event())
+            finally:
+                is_interrupted.set()
+
+    running = Running(keep_the_lock)
+    for event in (is_inside, is_interrupted):
+        assert event.wait(PATIENCE_SECONDS)
+        running.code.interrupt(TaskTimeout)
+
+    assert isinstance(running.result(), TaskTimeout)
 
 
 def test_function_that_has_returned_is_not_interrupted():
