@@ -109,7 +109,7 @@ def test_check_ignores_siblings_of_single_module_app(tmp_path, monkeypatch):
 def test_worker_warns_about_unimported_schedule(tmp_path, transactional_db, start_worker):
     write_app(tmp_path, "reports", {})
 
-    worker = start_worker("--skip-checks", MORE_APPS="reports", PYTHONPATH=str(tmp_path))
+    worker = start_worker("--skip-checks", MORE_APPS="reports", MORE_APPS_PATH=str(tmp_path))
 
     worker.wait_for_log("WARNING .* Add 'import reports.tasks.nightly'")
     assert wait_until(Declaration.objects.first).definitions == {}

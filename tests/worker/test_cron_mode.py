@@ -45,7 +45,7 @@ def test_a_site_survives_a_killed_run_and_runs_every_tick_and_retry_once(start_w
     (tmp_path / "nightly").mkdir()
     (tmp_path / "nightly/__init__.py").touch()
     (tmp_path / "nightly/tasks.py").write_text(TASKS)
-    environment = {"MORE_APPS": "nightly", "PYTHONPATH": str(tmp_path), "RECOVER_AT_ONCE": "1"}
+    environment = {"MORE_APPS": "nightly", "MORE_APPS_PATH": str(tmp_path), "RECOVER_AT_ONCE": "1"}
 
     def cron():
         """Let three days pass, and start a run."""

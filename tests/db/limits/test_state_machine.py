@@ -112,7 +112,8 @@ def connection(settings, tmp_path, monkeypatch, clock):
         monkeypatch.setattr(module, name, 2)
     monkeypatch.setattr(pruning, "MAX_RELATED_ROWS", 2)
     monkeypatch.setattr(AdmissionRepair, "repair", lambda self: float("inf"))
-    options = f"-c search_path={ALIAS},pg_catalog"
+    # Under enable_seqscan=off, reading the clock's table looks so expensive that PostgreSQL would compile the query.
+    options = f"-c search_path={ALIAS},pg_catalog -c jit=off"
     try:
         with database_alias(ALIAS, options=options) as connection, database_alias(OTHER, options=options):
             executor = MigrationExecutor(connection)

@@ -14,16 +14,23 @@ from django_pgqueue.exceptions import Interruption
 
 from .models import Mark
 
+_LIBC = ctypes.PyDLL(None)  # Its functions don't release the GIL.
+
 
 def _mark(note):
     Mark.objects.create(note=note, made_by=str(os.getpid()))
+
+
+def _compute():
+    """Hold the GIL for a millisecond, as a computation would, but leave the CPU to other tests."""
+    _LIBC.usleep(1_000)
 
 
 @task(timeout=1, max_attempts=2, backoff=0)
 def loop_for_ever(note):
     _mark(note)
     while True:
-        pass
+        _compute()
 
 
 @task(timeout=1, max_attempts=2, backoff=0)
@@ -71,13 +78,13 @@ def wait_in_c(note, seconds):
 def hold_the_gil(note, seconds):
     """Block without releasing the GIL, which stops all other threads in the process."""
     _mark(note)
-    ctypes.PyDLL(None).sleep(seconds)
+    _LIBC.sleep(seconds)
 
 
 @task
 def hold_the_gil_without_a_limit(note, seconds):
     _mark(note)
-    ctypes.PyDLL(None).sleep(seconds)
+    _LIBC.sleep(seconds)
 
 
 @task
@@ -85,7 +92,7 @@ def loop_for(note, seconds):
     _mark(note)
     end = time.monotonic() + seconds
     while time.monotonic() < end:
-        pass
+        _compute()
 
 
 @task

@@ -36,7 +36,7 @@ def start_release(start_worker, tmp_path):
         package.mkdir(parents=True, exist_ok=True)
         (package / "__init__.py").write_text(at_start)
         (package / "tasks.py").write_text(text)
-        return start_worker(*flags, MORE_APPS="nightly", PYTHONPATH=str(package.parent), **environment)
+        return start_worker(*flags, MORE_APPS="nightly", MORE_APPS_PATH=str(package.parent), **environment)
 
     return start
 
