@@ -312,12 +312,18 @@ def _unlock(wrapper: Any) -> bool:
     Python 3.14 can deliver an exception between acquiring a lock and entering its ``with`` block.
     """
     raw = wrapper.connection
-    if raw is None or wrapper.vendor != "postgresql" or raw.pgconn.transaction_status == TransactionStatus.ACTIVE:
+    if raw is None or wrapper.vendor != "postgresql" or _is_busy(raw):
         return False
     was_left_locked = not raw.lock.acquire(timeout=UNLOCK_SECONDS)
+    if was_left_locked and _is_busy(raw):  # The task has started a statement in the meantime.
+        return False
     with suppress(RuntimeError):
         raw.lock.release()
     return was_left_locked
+
+
+def _is_busy(raw: Any) -> bool:
+    return bool(raw.pgconn.transaction_status == TransactionStatus.ACTIVE)
 
 
 def _cancel_statements(opened: Iterable[_OpenConnection]) -> None:

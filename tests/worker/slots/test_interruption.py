@@ -7,14 +7,16 @@ import time
 from collections import Counter
 from queue import SimpleQueue
 from types import SimpleNamespace
+from unittest import mock
 
 import psycopg
 import pytest
 from django.db import OperationalError, connection, connections, transaction
+from psycopg.pq import TransactionStatus
 
 from django_pgqueue.exceptions import Interruption, TaskCancelled, TaskTimeout
 from django_pgqueue.execution import query_cancel
-from django_pgqueue.worker.slots.interruption import MAX_SENDS, AsyncCall, SyncCall
+from django_pgqueue.worker.slots.interruption import MAX_SENDS, AsyncCall, SyncCall, _unlock
 from tests.support.helpers import PATIENCE_SECONDS, database_alias, here, pid_of, second_connection, wait_until
 from tests.support.proxy import Proxy
 
@@ -156,6 +158,15 @@ def test_repeated_interruption_ends_a_rollback_that_waits_for_its_own_connection
         running.code.interrupt(TaskTimeout)
 
     assert isinstance(running.result(), TaskTimeout)
+
+
+def test_connection_that_starts_a_statement_while_it_is_examined_keeps_its_lock():
+    lock, status = mock.Mock(), SimpleNamespace(transaction_status=TransactionStatus.INTRANS)
+    lock.acquire.side_effect = lambda timeout: setattr(status, "transaction_status", TransactionStatus.ACTIVE)
+
+    assert not _unlock(SimpleNamespace(vendor="postgresql", connection=SimpleNamespace(lock=lock, pgconn=status)))
+
+    lock.release.assert_not_called()
 
 
 def test_function_that_has_returned_is_not_interrupted():
