@@ -52,7 +52,7 @@ def test_stack_shows_where_the_task_is(start_worker, capsys):
         in_c = stack_with(busy, "C code has held the GIL")
 
         assert "in hold_the_gil_without_a_limit" in in_c
-        assert "ctypes.PyDLL(None).sleep(seconds)" in in_c
+        assert "_LIBC.sleep(seconds)" in in_c
         assert "in mark_and_wait_for" in in_c
     assert not Worker.objects.filter(stack__isnull=False).exists()
 
