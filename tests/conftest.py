@@ -58,15 +58,26 @@ def pytest_collection_finish() -> None:
 
 
 @pytest.fixture(scope="session")
-def django_db_setup(django_db_setup):
+def django_db_setup(django_db_setup, django_db_blocker):
     """Close all connections at the end. Django closes only the original wrapper, which a test may have replaced."""
     from django.db import connections
 
     from .support.sessions import reusing_sessions
 
+    if not os.environ.get("DATABASE_URL"):
+        with django_db_blocker.unblock():
+            _drop_roles()
     with reusing_sessions():
         yield
     connections.close_all()
+
+
+def _drop_roles() -> None:
+    """Drop the roles that a killed run has left on the suite's own server. They outlive its databases."""
+    from .support.helpers import here
+
+    for (role,) in here("SELECT oid::regrole::text FROM pg_roles WHERE rolname <> current_user AND rolname !~ '^pg_'"):
+        here(f"DROP OWNED BY {role}; DROP ROLE {role}")
 
 
 @pytest.hookimpl(wrapper=True)
