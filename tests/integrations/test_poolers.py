@@ -164,6 +164,7 @@ def test_a_statement_is_cancelled_through_the_pooler(libpq):
         raw = pooled.connection
         sleeping = InThread(lambda: raw.execute("SELECT pg_sleep(600)"))
         wait_until(lambda: here("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"), "the statement")
+        wait_until(lambda: raw.info.transaction_status == psycopg.pq.TransactionStatus.ACTIVE, "libpq to notice")
 
         query_cancel.cancel_statement(pooled, raw)
 

@@ -1,5 +1,6 @@
 """Small helpers for setting up test situations."""
 
+import gc
 import logging
 import re
 import threading
@@ -126,6 +127,21 @@ def _release_and_close(connection: psycopg.Connection) -> None:
         connection.rollback()
         connection.execute("SELECT pg_advisory_unlock_all()")
     connection.close()
+
+
+def wait_for_sleeper(event: str = "PgSleep") -> int:
+    """
+    Wait until another thread of this process waits for *event* on the server, and return its backend's process id.
+
+    libpq marks a connection as active only after it has sent the statement, so the server may know it first. Until
+    then, an interruption would find nothing to cancel.
+    """
+    query = "SELECT pid FROM pg_stat_activity WHERE wait_event = %s AND datname = current_database()"
+    [(pid,)] = wait_until(lambda: here(query, [event]), "a statement that waits")
+    clients = [each for each in gc.get_objects() if issubclass(type(each), psycopg.Connection) and not each.closed]
+    [client] = [each for each in clients if each.info.backend_pid == pid]
+    wait_until(lambda: client.info.transaction_status == psycopg.pq.TransactionStatus.ACTIVE, "libpq to notice")
+    return pid
 
 
 class InThread:

@@ -28,6 +28,7 @@ from tests.support.helpers import (
     pid_of,
     second_connection,
     sql,
+    wait_for_sleeper,
     wait_for_waiter,
     wait_until,
 )
@@ -289,7 +290,7 @@ def test_cancelling_does_not_reach_the_next_jobs_statement(make_slots, monkeypat
     with second_connection("other") as holder:
         sql(holder, "SELECT pg_advisory_lock(77)")
         jobs = submit(slots, first, following)
-        wait_until(lambda: here("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep'"), "the first job")
+        wait_for_sleeper()
         interrupting = InThread(lambda: jobs[0].code.interrupt(TaskTimeout))
         wait_for_waiter(pid_of(holder))
         next_waits.set()
@@ -371,7 +372,7 @@ def test_statement_is_cancelled_on_a_connection_opened_by_a_receiver(make_slots)
     task_started.connect(connect)
     try:
         [job] = submit(slots, work)
-        [(pid,)] = wait_until(lambda: here("SELECT pid FROM pg_stat_activity WHERE wait_event = 'PgSleep'"))
+        pid = wait_for_sleeper()
         job.code.interrupt(TaskTimeout)
         try:
             [outcome] = outcomes_of([job])

@@ -17,7 +17,15 @@ from psycopg.pq import TransactionStatus
 from django_pgqueue.exceptions import Interruption, TaskCancelled, TaskTimeout
 from django_pgqueue.execution import query_cancel
 from django_pgqueue.worker.slots.interruption import MAX_SENDS, AsyncCall, SyncCall, _unlock
-from tests.support.helpers import PATIENCE_SECONDS, database_alias, here, pid_of, second_connection, wait_until
+from tests.support.helpers import (
+    PATIENCE_SECONDS,
+    database_alias,
+    here,
+    pid_of,
+    second_connection,
+    wait_for_sleeper,
+    wait_until,
+)
 from tests.support.proxy import Proxy
 
 pytestmark = [
@@ -224,7 +232,7 @@ def test_running_statement_is_cancelled(libpq):
 
     running = Running(wait_for_the_server)
     is_connected.wait()
-    wait_until(lambda: count_sleepers() == 1)
+    wait_for_sleeper()
     running.code.interrupt(TaskTimeout)
 
     ended = running.result()
@@ -245,7 +253,7 @@ def test_statement_is_abandoned_while_the_network_is_down(libpq):
     with Proxy.to_database() as proxy:
         running = Running(wait_for_the_server)
         is_connected.wait()
-        wait_until(lambda: count_sleepers() == 1)
+        wait_for_sleeper()
         proxy.blackhole()
         running.code.interrupt(TaskTimeout)
 

@@ -23,7 +23,7 @@ from tests.execution.test_early_release import receiving
 from tests.execution.test_tracing import project  # noqa: F401
 from tests.support.app import tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import backend, here, wait_until
+from tests.support.helpers import backend, here, wait_for_sleeper
 
 from .test_slots import ended, submit
 
@@ -144,9 +144,7 @@ def test_transaction_left_open_fails_the_attempt(path):
 )
 def test_interruption_cancels_the_statement_and_frees_the_slot(path, reason, outcome):
     job = path.submit(sync_call=lambda: here("SELECT pg_sleep(600)"))
-    wait_until(
-        lambda: here("SELECT 1 FROM pg_stat_activity WHERE wait_event = 'PgSleep' AND datname = current_database()")
-    )
+    wait_for_sleeper()
     stack = format_job_stack(job.row.id, path.slots.running())
 
     job.code.interrupt(reason)

@@ -17,7 +17,7 @@ from django_pgqueue.models import Job
 from django_pgqueue.worker.slots.interrupter import Interrupter
 from tests.support.app import tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import here, job_trigger, wait_until
+from tests.support.helpers import here, job_trigger, wait_for_sleeper, wait_until
 from tests.support.workers import barrier
 
 from .test_interruption import libpq as libpq
@@ -67,8 +67,7 @@ def test_an_uncaught_exception_is_an_ordinary_failure(slots):
 
 
 def expire_while_waiting(slots, job, event="PgSleep"):
-    waiting = "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND wait_event = %s"
-    wait_until(lambda: here(waiting, [event]), "the statement")
+    wait_for_sleeper(event)
     soft_timeout = job.soft_timeout
     soft_timeout.at = 0.0
     slots.on_deadline(0.0)
