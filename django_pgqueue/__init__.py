@@ -43,7 +43,7 @@ else:
         return [*globals(), *_OPTIONAL]
 
 
-__version__ = "0.4.0.dev0"
+__version__ = "0.5.0.dev0"
 
 __all__ = [
     "Cancel",

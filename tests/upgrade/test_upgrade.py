@@ -89,7 +89,7 @@ def test_a_released_supervisor_runs_children_of_the_current_package(site, start_
         os.kill(child, SIGKILL)
 
         if step != "after":
-            if release == "0.3.0":  # its job table already has what the new child needs
+            if release >= "0.3.0":  # its job table already has what the new child needs
                 parcel.wait_for("running", 2)
             else:
                 worker.wait_for_log("tables are not ready .* Run 'manage.py migrate'")
