@@ -11,6 +11,7 @@ import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from contextvars import Context, ContextVar, copy_context
+from functools import partial
 from typing import Any, TypeVar
 
 from asgiref.sync import _restore_context
@@ -49,8 +50,13 @@ def continued() -> Iterator[None]:
     remember()
 
 
-def prepare_thread() -> None:
-    """Set the calling thread up to run project code. Its jobs share cache clients, as a web thread's requests do."""
+def prepare_thread() -> list[tuple[Any, str, Any]]:
+    """
+    Set the calling thread up to run project code. Its jobs share cache clients, as a web thread's requests do.
+
+    Return each new client after its handler and alias.
+    """
+    clients = []
     own = copy_context()  # such as the scope that Sentry gives each thread
     restore()
     _restore_context(own)
@@ -58,6 +64,8 @@ def prepare_thread() -> None:
         for alias in handler:
             with suppress(Exception):  # a job that uses it gets the error
                 handler[alias] = handler.create_connection(alias)
+                clients.append((handler, alias, handler[alias]))
+    return clients
 
 
 def new_context() -> Context:
@@ -88,6 +96,12 @@ def move_here(context: Context) -> None:
     context.run(_restore_context, context)
 
 
+def context_of(call: partial[Any]) -> Context | None:
+    """Return the context in which *call* will run if it comes from ``asyncio.to_thread()``."""
+    context = getattr(call.func, "__self__", None)
+    return context if isinstance(context, Context) else None
+
+
 def close_caches() -> None:
     """Let the cache clients of the job's `Environment` end a unit of work, as Django does after a request."""
     for cache in _closable_caches.get():
@@ -103,9 +117,10 @@ class Environment:
     thread. The environment of async tasks moves between threads, as under ASGI.
     """
 
-    __slots__ = ("_context", "_thread")
+    __slots__ = ("_clients", "_context", "_thread")
 
     def __init__(self) -> None:
+        self._clients: list[tuple[Any, str, Any]] = []
         self._context = Context()
         self._thread: int | None = None
 
@@ -134,8 +149,14 @@ class Environment:
         context.run(_copy_decimal_context)
         return context
 
+    def adopt(self, context: Context) -> None:
+        """Prepare a copy of a job's *context* for this thread, with other clients than those that the job is using."""
+        move_here(context)
+        for handler, alias, client in self._clients:
+            context.run(handler.__setitem__, alias, client)
+
     def _prepare(self) -> None:
-        prepare_thread()
+        self._clients = prepare_thread()
         may_get_ctrl_c.set(False)
         clients = caches.all(initialized_only=True)
         _closable_caches.set([each for each in clients if type(each).close is not BaseCache.close])

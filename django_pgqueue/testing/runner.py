@@ -6,14 +6,15 @@ Run jobs in a test, in the test's own transaction.
         [receipt] = run_jobs(isolate=True, raise_errors=True)
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 from django.db import connections
 
 from django_pgqueue.backend import PgQueueBackend
-from django_pgqueue.compat import TaskResult
+from django_pgqueue.compat import Task, TaskResult
 from django_pgqueue.core.outcomes import Claim, ClaimedJob, Expired, Failed, Outcome, Retried
 from django_pgqueue.db.claim import earlier_attempts
 from django_pgqueue.db.expiry import expire_due
@@ -27,6 +28,7 @@ from django_pgqueue.execution.progress import ProgressWriter
 
 from .autocommit import AutocommitEmulator, emulate_autocommit
 from .base import async_version, get_backend, sync_only
+from .event_loop import await_in_shared_loop
 from .isolation import run_as_in_a_worker
 
 OWNER = "run_jobs"
@@ -124,7 +126,7 @@ class Runner:
         progress = ProgressWriter(database, job.claim)
         try:
             with emulate_autocommit() as emulators:
-                executor = _TestExecutor(database, job.claim, emulators, progress)
+                executor = _TestExecutor(database, job.claim, emulators, progress, self.isolate)
                 attempted = attempt.run(job, self.backend.settings.backoff, earlier, executor)
             if not emulators and is_in_transaction():  # the test has no transaction, so the task left one open
                 reset_connections()
@@ -155,10 +157,19 @@ class _TestExecutor(InlineExecutor):
     """Calls tasks as a worker's slot does, on the connections of the test."""
 
     def __init__(
-        self, database: str, claim: Claim, emulators: list[AutocommitEmulator], progress: ProgressWriter
+        self, database: str, claim: Claim, emulators: list[AutocommitEmulator], progress: ProgressWriter, isolate: bool
     ) -> None:
         super().__init__(database, claim, progress)
         self._emulators = emulators
+        self._isolate = isolate
+
+    def call(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        if attempt.is_async(task.func):
+            return self.wait_for(partial(self.acall, task, args, kwargs))
+        return super().call(task, args, kwargs)
+
+    def wait_for(self, function: Callable[[], Awaitable[Any]]) -> Any:
+        return await_in_shared_loop(function, replaces_own=self._isolate)
 
     def check_transactions(self) -> None:
         for emulator in self._emulators:
