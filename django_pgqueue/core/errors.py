@@ -6,6 +6,7 @@ An exception class is project code: reading its message, its cause or even its n
 truncated and contain no characters that PostgreSQL rejects.
 """
 
+import gc
 import os
 import re
 import threading
@@ -39,6 +40,7 @@ may_get_ctrl_c: ContextVar[bool] = ContextVar("django_pgqueue_may_get_ctrl_c", d
 _get_cause = vars(BaseException)["__cause__"].__get__
 _get_context = vars(BaseException)["__context__"].__get__
 get_traceback = vars(BaseException)["__traceback__"].__get__
+_get_members = vars(BaseExceptionGroup)["exceptions"].__get__
 _get_module = vars(type)["__module__"].__get__
 _get_qualname = vars(type)["__qualname__"].__get__
 
@@ -69,6 +71,32 @@ def exception_chain(error: BaseException) -> Iterator[BaseException]:
         seen.add(id(current))
         yield current
         current = _get_context(current) if _get_cause(current) is None else _get_cause(current)
+
+
+def group_members(error: BaseException) -> Iterator[BaseException]:
+    """Yield the exceptions in *error* and its nested groups, or *error* itself if it is not a built-in group."""
+    pending = [error]
+    while pending:
+        current = pending.pop()
+        if type(current) in (ExceptionGroup, BaseExceptionGroup):
+            pending += reversed(_get_members(current))
+        else:
+            yield current
+
+
+def clear_frames(error: BaseException) -> None:
+    """Free the local variables in the tracebacks of *error*, its causes and its members."""
+    pending, seen = [error], {id(None)}
+    while pending:
+        if id(current := pending.pop()) in seen:
+            continue
+        seen.add(id(current))
+        pending += [_get_cause(current), _get_context(current), *group_members(current)]
+        for frame, _line in traceback.walk_tb(get_traceback(current)):
+            # Only finished frames are tracked. Before Python 3.13, clearing a suspended one would close its coroutine.
+            if gc.is_tracked(frame):
+                frame.clear()
+                frame.f_locals  # noqa: B018 (before Python 3.13, this updates the copy that an error tracker has made)
 
 
 def is_keyboard_interrupt(error: BaseException) -> bool:

@@ -18,7 +18,7 @@ to `db.finalize`.
 
 import logging
 from collections.abc import Callable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Any, NamedTuple
 
 from django_pgqueue.exceptions import (
@@ -28,6 +28,7 @@ from django_pgqueue.exceptions import (
     Fail,
     Hold,
     Interruption,
+    Retry,
     Snooze,
     TaskTimeout,
     Unavailable,
@@ -302,11 +303,12 @@ def outcome_for_error(
     if interrupted_for not in (None, TaskTimeout):
         # The worker is shutting down. After a lost claim or a cancellation, the fence rejects this outcome.
         return Released(job.claim, started=True)
+    group, error = error, deciding_error(error, options)
     if isinstance(error, Expire):
         return Expired(job.claim)
     if isinstance(error, Snooze) and job.snoozes < MAX_SNOOZES:
         return Snoozed(job.claim, _snooze_seconds(job, error))
-    record = ErrorRecord.of(error)
+    record = ErrorRecord.of(error) if error is group else _record_of_member(error, group)
     if isinstance(error, Hold):
         return Held(job.claim, record.message, error.effect)
     if isinstance(error, Unavailable):
@@ -320,6 +322,30 @@ def outcome_for_error(
         if delay is not None:
             return Retried(job.claim, delay, record, attempt_outcome)
     return Failed(job.claim, record, attempt_outcome)
+
+
+# When several members of a group have raised these, the first one listed decides. Unexpected errors precede them all.
+_PRECEDENCE = (Fail, Hold, Retry, Unavailable, Snooze, Expire, Cancel)
+
+
+def deciding_error(error: BaseException, options: TaskOptions) -> BaseException:
+    """Return the member that decides the outcome if *error* is an exception group, and otherwise *error*."""
+
+    def rank(member: BaseException) -> int:
+        decision = type(member) if isinstance(member, DECISIONS) else _mapped_class(member, options)
+        return next((index for index, each in enumerate(_PRECEDENCE) if issubclass(decision, each)), -1)
+
+    listed = {*options.cancel_on, *options.fail_on}
+    if not isinstance(error, BaseExceptionGroup) or listed & {type(error), BaseExceptionGroup}:
+        return error
+    return min(errors.group_members(error), key=rank)
+
+
+def _record_of_member(member: BaseException, group: BaseException) -> ErrorRecord:
+    record, text = ErrorRecord.of(member), errors.format_traceback(group)
+    if f"{type(member).__name__}: {record.message}".removesuffix(": ") not in text:  # it shows only the first members
+        text = errors.truncate(f"{text}\n{record.traceback}", errors.MAX_TRACEBACK_CHARS)
+    return replace(record, traceback=text)
 
 
 def _mapped_class(error: BaseException, options: TaskOptions) -> type[BaseException]:

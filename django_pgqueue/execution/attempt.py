@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable, Generator, Sequence
 from dataclasses import dataclass, replace
 from enum import Enum, auto
 from functools import cache, partial
-from inspect import iscoroutinefunction
+from inspect import iscoroutine, iscoroutinefunction
 from typing import Any, NamedTuple
 
 import psycopg
@@ -43,7 +43,7 @@ from django_pgqueue.compat import (
 from django_pgqueue.core import outcomes, serialization
 from django_pgqueue.core.backoff import Backoff, unknown_task_delay
 from django_pgqueue.core.context import Context, JobChanges
-from django_pgqueue.core.errors import exception_chain, is_keyboard_interrupt, sanitize_exception
+from django_pgqueue.core.errors import exception_chain, group_members, is_keyboard_interrupt, sanitize_exception
 from django_pgqueue.core.job_result import JobResult, Progress
 from django_pgqueue.core.keys import has_concurrency_group
 from django_pgqueue.core.outcomes import (
@@ -368,6 +368,12 @@ class RunningAttempt:
         self.executor.check_transactions()
         if returned is None:
             return Succeeded(self.job.claim)
+        if iscoroutine(returned):
+            returned.close()
+            raise _Unstorable from TypeError(
+                f"The task returned the coroutine {returned.__qualname__}() without awaiting it, so it never ran. "
+                "A decorator between @task and an async function must use async def and await."
+            )
         typed, max_bytes = options_of(self.task).keeps_types, _backend(self.job.backend).settings.max_json_bytes
         try:
             encoded = serialization.encode_value(returned, "The return value", typed=typed, max_bytes=max_bytes)
@@ -446,7 +452,8 @@ class RunningAttempt:
         options = options_of(self.task)
         backoff = backoff if options.backoff is None else options.backoff
         outcome = outcomes.outcome_for_error(self.job, error, interruption, backoff, lambda: self.result, options)
-        return self._finish(outcome, error)
+        is_failure = isinstance(outcome, Retried | Failed)  # Error trackers get all members of a group.
+        return self._finish(outcome, error if is_failure else outcomes.deciding_error(error, options))
 
     def _finish(
         self, outcome: Outcome, error: BaseException | None = None, is_finalized: bool = False
@@ -474,12 +481,14 @@ class _Unstorable(Exception):
 
 def _interruption_behind(error: BaseException, reason: type[Interruption] | None) -> type[Interruption] | None:
     """Return the interruption that caused *error*, or ``None`` if the error is the task's own."""
-    if isinstance(error, DECISIONS):  # A task may catch the interruption and choose its own outcome.
+    members = [each for each in group_members(error) if not isinstance(each, DECISIONS)]
+    if not members:  # A task may catch the interruption and choose its own outcome.
         return None
     if reason is None and isinstance(error, Interruption):
         reason = type(error)  # An atomic task raises ClaimLost without having been interrupted.
     # The interruption may be deeper in the chain, such as when a rollback fails after a cancelled statement.
-    return reason if any(isinstance(link, _INTERRUPTION_ERRORS) for link in exception_chain(error)) else None
+    links = (link for each in (error, *members) for link in exception_chain(each))
+    return reason if any(isinstance(link, _INTERRUPTION_ERRORS) for link in links) else None
 
 
 def should_report_success() -> bool:

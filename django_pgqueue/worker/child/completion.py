@@ -219,7 +219,10 @@ class CompletionHandler:
 
     def _drop_lost(self, claim: Claim) -> InFlightJob | None:
         self._wake_if_burst()
-        return self.jobs.remove(claim)
+        job = self.jobs.remove(claim)
+        if job is not None and job.attempted is not None and job.attempted.error is not None:
+            self.reporter.discard(job.attempted.error)
+        return job
 
     def _wake_if_burst(self) -> None:
         if self.is_burst:

@@ -48,7 +48,6 @@ logger = logging.getLogger("django_pgqueue")
 SWITCH_INTERVAL_SECONDS = 0.0005
 # Above this many slots the interval grows, up to Python's default, because more threads compete for the GIL.
 SWITCH_INTERVAL_SLOTS = 8
-GC_ALLOCATIONS_PER_SLOT = 10
 
 ATEXIT_SECONDS = 2.0  # time allowed for the project's atexit functions
 
@@ -148,7 +147,6 @@ def _serve(commands: TextIO, handover: Handover | None) -> int:
     # The modules imported so far are permanent, so exclude them from future garbage collections.
     gc.collect()
     gc.freeze()
-    _collect_less_often(config.concurrency)
     os.write(start.status_pipe, STARTED)
 
     def control() -> int:
@@ -163,12 +161,6 @@ def _serve(commands: TextIO, handover: Handover | None) -> int:
     child.run_slot()
     while True:
         signal.pause()
-
-
-def _collect_less_often(slots: int) -> None:
-    """With thousands of waiting jobs, searching their objects for garbage would take half of the CPU time."""
-    if 0 < gc.get_threshold()[0] < (allocations := GC_ALLOCATIONS_PER_SLOT * slots):
-        gc.set_threshold(allocations, 2, 2)  # Fewer young collections precede a full one, to bound the garbage.
 
 
 def _handle_signals(stop: Any) -> None:

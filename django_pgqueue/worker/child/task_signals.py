@@ -9,8 +9,9 @@ Once a receiver counts as hung, the child resumes claiming, and outcomes beyond 
 """
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 
+from django_pgqueue.core.errors import clear_frames
 from django_pgqueue.core.outcomes import Outcome
 from django_pgqueue.execution import attempt
 from django_pgqueue.execution.attempt import FinishedAttempt
@@ -49,8 +50,13 @@ class OutcomeReporter:
                 "failed tasks and can send email. Until it returns, further signals may be dropped.",
                 threads.HUNG_AFTER_SECONDS,
             )
-        self.log.call((attempt.log, *completion) for completion in completions)
-        self._receivers.add((attempt.send_task_finished, *completion) for completion in completions)
+        counted = [(*completion, iter(range(2))) for completion in completions]
+        self.log.call((_report, *each, attempt.log) for each in counted)
+        self._receivers.add((_report, *each, attempt.send_task_finished) for each in counted)
+
+    def discard(self, error: BaseException) -> None:
+        """Free the local variables of an attempt that is not reported. That may run the project's finalizers."""
+        self._receivers.add([(clear_frames, error)])
 
     def report_dead_letters(self, job_ids: Sequence[int]) -> None:
         """
@@ -62,6 +68,20 @@ class OutcomeReporter:
         """Wait for the pending calls, or until *may_wait*, called once a second, returns false."""
         if not self._receivers.finish(may_wait):
             logger.warning("A task_finished receiver is still running; exiting without waiting for it.")
+
+
+def _report(
+    attempted: FinishedAttempt,
+    written: Outcome,
+    done: Iterator[int],
+    report: Callable[[FinishedAttempt, Outcome], None],
+) -> None:
+    """Error trackers read a failed task's local variables in either report, so the second one frees them."""
+    try:
+        report(attempted, written)
+    finally:
+        if next(done) and attempted.error is not None:
+            clear_frames(attempted.error)
 
 
 def _log_error(error: BaseException, call: Call) -> None:
