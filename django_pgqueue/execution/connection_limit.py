@@ -9,7 +9,7 @@ Attempts that hold one connection and need a second could deadlock, so one such 
 `once` has a separate reserve, because it must not wait for another job to finish.
 
 A task can be interrupted anywhere in this module. That is why it uses plain locks rather than ``Condition``, whose
-Python code is not safe against asynchronous exceptions, and why `ConnectionLimit.release_all` follows every attempt.
+Python code is not safe against asynchronous exceptions, and why an attempt's permits are revoked when it ends.
 """
 
 import logging
@@ -101,6 +101,7 @@ class Permit:
     is_brief: bool
     is_for_cleanup: bool
     asked_at: float = field(default_factory=time.monotonic)
+    thread: threading.Thread = field(default_factory=threading.current_thread)
     is_retry: bool = False
     granted_at: float | None = None
     connection: Callable[[], Any] | None = None  # A weak reference.
@@ -188,11 +189,10 @@ class ConnectionLimit:
             self._remove(permit)
             self._grant()
 
-    def release_all(self, borrower: Borrower) -> None:
-        """Release the permits of an attempt that has ended. A thread that outlives it may go on waiting for `once`."""
-        for permit in borrower.permits.copy():
-            if not (permit.is_brief and permit in permit.server.waiting):
-                self.release(permit)
+    def revoke(self, permit: Permit) -> None:
+        """Release a permit of an attempt that has ended. A thread that outlives it may go on waiting for `once`."""
+        if not (permit.is_brief and permit in permit.server.waiting):
+            self.release(permit)
 
     def unlock(self) -> None:
         """Call this in the thread of an interrupted task. Python 3.14 can interrupt ``with`` just after it locks."""

@@ -21,7 +21,7 @@ from psycopg.pq import TransactionStatus
 
 from django_pgqueue.exceptions import TransactionLeftOpen
 
-from . import session_pool
+from . import finalizers, session_pool
 from .pooling_backends import end_session, is_third_party
 from .query_cancel import cancel_statement
 
@@ -123,7 +123,7 @@ def is_in_transaction() -> bool:
 def is_on_read_only_server(aliases: Collection[str]) -> bool:
     """Return whether the calling thread is connected to a read-only server through any of *aliases*."""
     results = (
-        session_pool.query(wrapper.connection.pgconn, READ_ONLY_SERVER_SQL)
+        session_pool.query(wrapper.connection, READ_ONLY_SERVER_SQL)
         for wrapper in thread_wrappers()
         if wrapper.alias in aliases and wrapper.vendor == "postgresql" and wrapper.connection is not None
     )
@@ -154,9 +154,12 @@ def check_no_open_transactions(atomic_database: str | None = None) -> None:
 
 def _has_written(connection: Any) -> bool:
     """Return whether *connection* is in a transaction that has written something or has failed."""
-    match connection.pgconn.transaction_status:
+    if (status := connection.pgconn.transaction_status) == TransactionStatus.ACTIVE:
+        with finalizers.exclusively(connection):  # Another thread may be closing a cursor.
+            status = connection.pgconn.transaction_status
+    match status:
         case TransactionStatus.INTRANS:
-            result = session_pool.query(connection.pgconn, HAS_WRITTEN_SQL)
+            result = session_pool.query(connection, HAS_WRITTEN_SQL)
             return result is None or result.get_value(0, 0) == b"t"
         case TransactionStatus.INERROR:
             return True
@@ -190,6 +193,7 @@ def _drop(wrapper: Any) -> None:
     raw = wrapper.connection
     with suppress(Exception):
         if raw is not None:
+            finalizers.close(wrapper)
             end_session(raw)
             wrapper.close()
     _replace(wrapper)

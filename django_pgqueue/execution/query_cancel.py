@@ -28,15 +28,17 @@ SELECT pg_terminate_backend(pid)
 """
 
 
-def cancel_statement(wrapper: Any, raw: Any) -> None:
+def cancel_statement(wrapper: Any, raw: Any) -> bool:
     """
-    Cancel the statement that is running on *raw*, if any. Safe to call from any thread.
+    Cancel the statement that is running on *raw*, and return whether there was one. Safe to call from any thread.
 
     *raw* is the current or a recent psycopg connection of *wrapper*.
     """
     with suppress(OSError, psycopg.Error):  # The connection was just closed, or the database is unavailable.
         if raw.pgconn.transaction_status == psycopg.pq.TransactionStatus.ACTIVE:
             _cancel(wrapper, raw)
+            return True
+    return False
 
 
 def _cancel(wrapper: Any, raw: Any) -> None:

@@ -30,13 +30,14 @@ import psycopg
 from django.db.backends.postgresql.base import DatabaseWrapper
 from psycopg import sql
 from psycopg.adapt import AdaptersMap
-from psycopg.pq import ConnStatus, ExecStatus, PGconn, PipelineStatus, TransactionStatus, abc
+from psycopg.pq import ConnStatus, ExecStatus, PipelineStatus, TransactionStatus, abc
 
 from django_pgqueue.core import clock
 from django_pgqueue.db import capacity
 from django_pgqueue.db.connection import is_pooled
 from django_pgqueue.db.locks import TASK_SESSION
 
+from . import finalizers
 from .committing import is_recording_effect
 from .connection_limit import Address, ConnectionLimit, Permit, borrower
 from .pooling_backends import end_session, has_own_pool, warnings_without_reuse
@@ -63,8 +64,6 @@ _SERVER_FULL = ("too many clients", "too many connections", "connection slots ar
 
 _PERMIT = "django_pgqueue_permit"  # The attribute of a psycopg connection that holds its `Permit`, if any.
 _SESSION = "django_pgqueue_session"  # The attribute that holds its `_Session`, if that may be reused.
-_NOT_CONNECTED = PGconn.connect_start(b"=")  # libpq rejects these parameters without contacting a server.
-_NOT_CONNECTED.finish()
 
 _idle_sessions: list["_Session"] = []  # The most recently released session is last.
 _poolers: set[Address] = set()  # Remembered, to save each job the query that detects them.
@@ -81,6 +80,7 @@ def install(max_connections: int | None = None, *, reuse: bool = True) -> None:
         _limit = ConnectionLimit(max_connections, lambda address: len(_idle_sessions_for(address)))
         DatabaseWrapper.Database = _Driver(DatabaseWrapper.Database, reuse)  # type: ignore[assignment]
         DatabaseWrapper._close = _close_and_release  # type: ignore[attr-defined]
+        finalizers.guard_atomic_blocks()
         if not reuse:
             for warning in warnings_without_reuse():
                 logger.warning("%s %s", warning.msg, warning.hint)
@@ -130,24 +130,20 @@ def release(wrapper: Any) -> None:
     """Close the connected *wrapper*, and return its session to the pool if it can be reused."""
     connection = wrapper.connection
     session: _Session | None = getattr(connection, _SESSION, None)
-    if (
-        _end_session_of_pooling_backend(wrapper)
-        or session is None
-        or not session.can_be_reset(wrapper.settings_dict["CONN_MAX_AGE"])
-    ):
+    if _end_session_of_pooling_backend(wrapper) or session is None:
         wrapper.close()
         return
     # The permit is released last, so that the next task finds this session instead of opening another.
     if permit := vars(connection).pop(_PERMIT, None):
         permit.connection = None  # Otherwise the permit would look abandoned from here on.
-    # The task may have kept a cursor, which must not be able to reach the session through its connection.
-    connection.pgconn = _NOT_CONNECTED
+    is_usable = finalizers.detach(wrapper)
+    is_reusable = is_usable and session.can_be_reset(wrapper.settings_dict["CONN_MAX_AGE"])
     wrapper.close()
     wrapper.connection = None  # Django's close() skips this inside an atomic block.
     fits = permit is None or _limit.room_for_idle(permit) >= 0
-    if fits and hasattr(connection, _SESSION) and session.reset(wrapper.timezone_name):
+    if is_reusable and fits and hasattr(connection, _SESSION) and session.reset(wrapper.timezone_name):
         _idle_sessions.append(session)
-    else:
+    elif is_usable:
         session.pgconn.finish()
     if permit is not None:
         _limit.release(permit)
@@ -163,14 +159,14 @@ def never_reuse(connection: Any) -> None:
         delattr(connection, _SESSION)
 
 
-def query(pgconn: abc.PGconn, statement: bytes) -> abc.PGresult | None:
+def query(connection: psycopg.Connection[Any], statement: bytes) -> abc.PGresult | None:
     """Run *statement* and return its result, or ``None`` on an error or a timeout."""
-    try:
-        pgconn.send_query(statement)
-        pgconn.flush()
-        return _last_result(pgconn)
-    except psycopg.Error:
-        return None
+    with finalizers.exclusively(connection) as is_free, suppress(psycopg.Error):
+        if is_free:
+            connection.pgconn.send_query(statement)
+            connection.pgconn.flush()
+            return _last_result(connection.pgconn)
+    return None
 
 
 class _Driver:
@@ -325,6 +321,8 @@ def _close_and_release(wrapper: Any) -> None:
     permit = getattr(wrapper.connection, _PERMIT, None)
     try:
         _end_session_of_pooling_backend(wrapper)  # A task may close its connection itself.
+        if not (has_own_pool(wrapper) or wrapper.pool):
+            finalizers.close(wrapper)
         _django_close(wrapper)
     finally:
         if permit is not None:

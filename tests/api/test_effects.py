@@ -545,10 +545,10 @@ def test_interruption_is_deferred_until_outcome_is_recorded(make_slots, monkeypa
     job = submit(make_slots(1), lambda: (once("charge", Gateway().charge), spin()))
     is_recording.wait(30)
 
-    job.code.interrupt(TaskTimeout)
+    job.interrupt(TaskTimeout)
     may_record.set()
     while job.attempted is None:
-        job.code.interrupt(TaskTimeout)
+        job.interrupt(TaskTimeout)
         threading.Event().wait(0.05)
 
     assert (job.attempted.outcome.attempt_outcome, effect_status()) == ("timeout", "happened")
@@ -565,7 +565,7 @@ def test_interrupted_function_leaves_outcome_unknown(make_slots):
     job = submit(make_slots(1), lambda: once("charge", lambda: (is_inside.set(), spin())))
     is_inside.wait(30)
 
-    job.code.interrupt(TaskTimeout)
+    job.interrupt(TaskTimeout)
 
     assert (ended(job).outcome.attempt_outcome, effect_status()) == ("timeout", "unknown")
 
@@ -581,7 +581,7 @@ def test_canceled_async_function_leaves_outcome_unknown(make_slots):
     [job] = submit_async(make_slots(1), lambda: aonce("charge", charge))
     is_inside.wait(30)
 
-    job.code.interrupt(TaskTimeout)
+    job.interrupt(TaskTimeout)
 
     assert (ended(job).outcome.attempt_outcome, effect_status()) == ("timeout", "unknown")
 
@@ -617,8 +617,8 @@ def test_canceled_async_task_records_outcome_first(make_slots, monkeypatch):
     [job] = submit_async(make_slots(1), lambda: aonce("charge", charge))
     is_recording.wait(30)
 
-    job.code.interrupt(TaskTimeout)
-    job.code.interrupt(TaskTimeout)
+    job.interrupt(TaskTimeout)
+    job.interrupt(TaskTimeout)
     may_record.set()
 
     assert (ended(job).outcome.attempt_outcome, effect_status()) == ("timeout", "happened")
@@ -647,7 +647,7 @@ def test_completed_effect_is_recorded_wherever_interrupted(make_slots, switching
         gives_up_at = time.monotonic() + PATIENCE_SECONDS
         while job.attempted is None:
             assert time.monotonic() < gives_up_at, "the task is stuck"
-            job.code.interrupt(TaskTimeout)
+            job.interrupt(TaskTimeout)
             threading.Event().wait(0.05)
             if job.code._sent == 2 and job.attempted is None:
                 job.code._sent = 1  # A destructor swallowed it; a real worker would replace the process.

@@ -255,7 +255,7 @@ def test_cancelled_async_task_does_not_use_the_connection_it_waited_for(make_slo
     job = submit(slots, lambda: Mark.objects.acreate(note="late"), tasks.act_async)
     holders.wait_for(connected=1, waiting=1)
 
-    job.code.interrupt(TaskCancelled)
+    job.interrupt(TaskCancelled)
     wait_until(lambda: job.code.reason)
     holders.go.set()
 
@@ -275,7 +275,7 @@ def test_async_task_that_is_cancelled_while_it_connects_runs_no_query(make_slots
     monkeypatch.setattr(session_pool._Driver, "_open", open_slowly)
     job = submit(make_slots(1), lambda: Mark.objects.acreate(note="late"), tasks.act_async)
     assert is_connecting.wait(PATIENCE_SECONDS)
-    job.code.interrupt(TaskCancelled)
+    job.interrupt(TaskCancelled)
     wait_until(lambda: job.code.reason)
     may_connect.set()
 
@@ -312,7 +312,7 @@ def test_cleanup_of_an_interrupted_task_waits_for_a_connection(make_slots, holde
     holders.wait_for(connected=1)
     job = submit(slots, work, tasks.act_releasing)
     assert has_started.wait(PATIENCE_SECONDS)
-    job.code.interrupt(TaskCancelled)
+    job.interrupt(TaskCancelled)
     holders.wait_for(connected=1, waiting=1)
     holders.go.set()
 
@@ -368,7 +368,7 @@ def test_waiting_task_can_be_cancelled(make_slots, holders, is_async):
     job = submit(slots, Mark.objects.acount, tasks.act_async) if is_async else submit(slots, Mark.objects.count)
     holders.wait_for(connected=1, waiting=1)
 
-    job.code.interrupt(TaskCancelled)
+    job.interrupt(TaskCancelled)
 
     assert (ended(job).outcome.started, job.attempted.outcome.reason) == (True, "")
     holders.go.set()
@@ -388,7 +388,7 @@ def test_a_crowd_sleeps_until_it_is_interrupted_or_has_its_turn(make_slots, hold
     time.sleep(5 * connection_limit.POLL_SECONDS)
     assert polling == []
 
-    sleepers[1].code.interrupt(TaskCancelled)
+    sleepers[1].interrupt(TaskCancelled)
     wait_until(lambda: limit.poll() or sleepers[1].attempted)
     holders.go.set()
 
@@ -453,7 +453,7 @@ def test_task_that_is_interrupted_as_it_locks_the_limit_blocks_no_other(make_slo
     job = submit(slots, keep_the_lock)
     assert is_inside.wait(PATIENCE_SECONDS)
     other = submit(slots, Mark.objects.count)
-    job.code.interrupt(TaskCancelled)
+    job.interrupt(TaskCancelled)
 
     assert isinstance(ended(job).error, TaskCancelled)
     assert ended(other).error is None

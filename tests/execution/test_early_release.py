@@ -169,7 +169,7 @@ def test_interruption_cancels_a_later_statement_of_the_task(make_slots, releasin
         sql(holder, "SET lock_timeout = 0; SELECT pg_advisory_lock(8)")
         job = submit(make_slots(1), work, releasing)
         wait_for_waiter(pid_of(holder))
-        job.code.interrupt(TaskTimeout)
+        job.interrupt(TaskTimeout)
 
         assert isinstance(ended(job).error, TaskTimeout)
 
@@ -188,7 +188,7 @@ def test_interruption_does_not_reach_the_task_that_took_over_the_session(make_sl
         sql(holder, "SELECT pg_advisory_lock(9)")
         other = submit(slots, lambda: here("SET lock_timeout = 0; SELECT pg_advisory_lock(9)") and None)
         wait_for_waiter(pid_of(holder))
-        waiting.code.interrupt(TaskTimeout)
+        waiting.interrupt(TaskTimeout)
         assert isinstance(ended(waiting).error, TaskTimeout)
 
     assert type(ended(other).outcome) is Succeeded

@@ -35,6 +35,7 @@ from django_pgqueue.worker.slots.deadlock import DeadlockDetector
 from django_pgqueue.worker.slots.interrupter import Interrupter
 from django_pgqueue.worker.slots.job import format_job_stack
 from django_pgqueue.worker.slots.main_thread import SignalState
+from django_pgqueue.worker.slots.monitor import SlotMonitor
 from django_pgqueue.worker.slots.slots import Slots
 from django_pgqueue.worker.threads import Watchdog
 
@@ -114,6 +115,7 @@ class Child:
             signal_state=signal_state,
         )
         self._interrupter = Interrupter(slots.running)
+        self._monitor = SlotMonitor(slots, partial(self._request, self._ask_for_replacement))
         jobs, outcomes = InFlightJobs(slots, claim_table), OutcomeBuffer(session)
         self._progress = ProgressBatcher(session, slots, outcomes, lambda at, store: self.loop.call_at(at, store))
         self.loop: ControlLoop = ControlLoop(
@@ -208,8 +210,7 @@ class Child:
         """Do the work that must continue, about once a second, even while the loop is blocked."""
         now = clock.now()
         self._claim_table.set_vitals(interpreter_alive_at=now)
-        session_pool.close_unused()
-        session_pool.limit().poll()
+        self._monitor.check()
         if self._session.is_waiting:
             self._claim_table.set_vitals(loop_alive_at=now)  # waiting for the database is not a hang; it has a timeout
         if self._is_suspect and self._deadlock.check(self.loop.jobs.unfinished()):
@@ -254,6 +255,11 @@ class Child:
             if self._slots.uses_main_thread:  # its slot has stopped
                 self.loop.is_retiring = True
 
+    def _ask_for_replacement(self) -> None:
+        self.loop.is_retiring = True
+        self.loop.release_unstarted()
+        self.loop.status.send(protocol.SUSPECT + protocol.RETIRING)
+
     def _retire_if_due(self, policy: RecyclingPolicy) -> None:
         if policy.is_due(self.loop.finished_count, self.loop.unfinished_count):
             self.loop.is_retiring = True
@@ -297,6 +303,9 @@ class Child:
     def _shut_down(self) -> int:
         self._stats_sender.send()
         self._interrupter.stop()
+        for job in self._slots.running():
+            if job.resources is not None:
+                job.resources.kill_programs()
         if not self.loop.jobs.claims:  # otherwise a task has outlasted the grace period
             self._slots.stop()
         self._reporter.stop(self._may_wait)

@@ -54,6 +54,7 @@ class Vitals(NamedTuple):
     - *found_at*: no longer written; it keeps the later fields in position.
     - *listening_since*: when the child started listening for notifications itself; zero while it doesn't.
     - *drain_confirmed_for*: the *drain_requested_at* for which the child has stopped claiming.
+    - *blocked_since*: when a lasting block of the event loop began; zero while there is none.
 
     Written by the supervisor:
 
@@ -76,6 +77,7 @@ class Vitals(NamedTuple):
     drain_requested_at: float = 0.0
     drain_confirmed_for: float = 0.0
     maintained_at: float = 0.0
+    blocked_since: float = 0.0
 
 
 _VITAL_INDEXES = {name: index for index, name in enumerate(Vitals._fields)}

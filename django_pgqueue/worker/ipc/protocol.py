@@ -29,7 +29,7 @@ STARTED = b"s"  # The child is ready.
 MORE_JOBS = b"m"  # It found more jobs than it could claim.
 IDLE = b"r"  # It has a free slot and found no job for it.
 RETIRING = b"e"  # It claims no more jobs and exits after those in flight.
-SUSPECT = b"d"  # A task was interrupted and may have left a lock held: replace the child as soon as possible.
+SUSPECT = b"d"  # A task may be blocking others, as with a lock that it has left held: replace the child soon.
 
 EXIT_RETIRED = 10  # The exit code of a retired child.
 

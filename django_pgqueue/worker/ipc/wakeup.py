@@ -30,8 +30,9 @@ class Wakeup:
         self.close = weakref.finalize(self, _close, self._reader, self.writer)
 
     def wake(self) -> None:
-        with suppress(BlockingIOError):  # A full pipe already ends the wait.
-            os.write(self.writer, b"!")
+        if self.close.alive:
+            with suppress(BlockingIOError):  # A full pipe already ends the wait.
+                os.write(self.writer, b"!")
 
     def wait(self, seconds: float, descriptors: Iterable[int] = ()) -> list[int]:
         """Wait up to *seconds* for `wake` or for one of *descriptors* to be readable. Return the readable ones."""

@@ -20,10 +20,12 @@ from django_pgqueue.db.base import is_read_only
 from django_pgqueue.exceptions import Cancel, Fail
 from django_pgqueue.execution import session_pool
 from django_pgqueue.execution.attempt import FinishedAttempt
-from django_pgqueue.execution.connection_limit import NoConnection, Permit
+from django_pgqueue.execution.connection_limit import NoConnection
 from django_pgqueue.execution.connections import is_on_read_only_server
 
 from .job import InFlightJob
+from .resources import Resources
+from .sync_calls import Threads
 
 FIRST_DELAY_SECONDS, MAX_DELAY_SECONDS = 15.0, 600.0  # The retry delay of a job that got no connection.
 
@@ -32,25 +34,17 @@ READ_ONLY_MESSAGE = "The database server became read-only while the task ran."
 NO_PRIMARY_MESSAGES = ("session is read-only", "server is in hot standby mode")
 
 
-class JobBorrower:
+class JobBorrower(Resources):
     """The `Borrower` for an attempt of *job*. *postpone* moves the job's deadline by a number of seconds."""
 
-    __slots__ = ("_is_waiting", "_job", "_postpone", "permits")
-
-    def __init__(self, job: InFlightJob, postpone: Callable[[InFlightJob, float], None]) -> None:
-        self.permits: list[Permit] = []
+    def __init__(self, job: InFlightJob, postpone: Callable[[InFlightJob, float], None], threads: Threads) -> None:
+        super().__init__(threads)
         self._job: InFlightJob | None = job
         self._postpone = postpone
         self._is_waiting = False
 
-    def end(self) -> None:
+    def forget_job(self) -> None:
         self._job = None  # The event loop may keep this object alive in a context.
-        if self.permits:
-            session_pool.limit().release_all(self)
-
-    @property
-    def has_ended(self) -> bool:
-        return self._job is None
 
     @property
     def is_interrupted(self) -> bool:

@@ -17,22 +17,34 @@ from django_pgqueue.execution.attempt import FinishedAttempt, Needs, RunningAtte
 from django_pgqueue.execution.startup import Environment
 
 from .event_loop import EventLoop
+from .job import InFlightJob
 from .sync_calls import SyncCalls
 from .threads import FollowUp
 
 
 class Driver:
     """
-    Runs *steps* in a context of *environment*, then calls *on_end* in the loop or in a thread.
+    Runs the *steps* of *job* in a context of *environment*, then calls *on_end* in the loop or in a thread.
 
     If the task may be synchronous, *environment* is ``None`` and that of the first thread is used.
     *on_last_step* is called first if the attempt ends in a thread, before that thread gets other work.
     """
 
-    __slots__ = ("_calls", "_context", "_environment", "_event_loop", "_on_end", "_on_last_step", "_steps", "_thread")
+    __slots__ = (
+        "_calls",
+        "_context",
+        "_environment",
+        "_event_loop",
+        "_job",
+        "_on_end",
+        "_on_last_step",
+        "_steps",
+        "_thread",
+    )
 
     def __init__(
         self,
+        job: InFlightJob,
         steps: Steps,
         environment: Environment | None,
         calls: SyncCalls,
@@ -40,6 +52,7 @@ class Driver:
         on_last_step: Callable[[], None],
         on_end: Callable[[FinishedAttempt], None],
     ) -> None:
+        self._job = job
         self._steps = steps
         self._environment = environment
         self._calls = calls
@@ -53,8 +66,17 @@ class Driver:
         """Start an attempt whose task may turn out to be synchronous. Safe to call from any thread."""
         self._calls.add_step(self._continue_in_thread)
 
+    def wait_for_loop(self) -> None:
+        self._event_loop.begin_wait(self, self._withdraw)
+
+    def _withdraw(self) -> None:
+        self._job.is_withdrawn = True
+        self._calls.add_step(self._continue_in_thread)
+
     def start_in_loop(self) -> None:
-        """Start an attempt whose task is awaitable. Call this in the loop."""
+        """Start an attempt whose task is awaitable. Call this in the loop, after `wait_for_loop`."""
+        if not self._event_loop.end_wait(self):
+            return
         if isinstance(step := self._next_step(), FinishedAttempt):
             self._event_loop.call_soon(self._on_end, step)  # Not directly, because that starts the next attempt.
         else:
@@ -70,11 +92,16 @@ class Driver:
         else:
             self._take_in_loop(step)
 
+    def _return_to_loop(self, step: RunningAttempt) -> None:
+        if self._event_loop.end_wait(self):
+            self._take_in_loop(step)
+
     def _take_in_loop(self, step: Needs | RunningAttempt) -> None:
         if isinstance(step, RunningAttempt):
             self._calls.shares_threads = step.shares_threads
-            call = partial(self._calls.receive_from, step.acall)
-            self._event_loop.start_task(call, self._local_context().copy(), self._continue_in_loop)
+            call, context = partial(_await_with, self._calls, self._job, step.acall), self._local_context().copy()
+            self.wait_for_loop()
+            self._event_loop.start_task(self, call, context, self._continue_in_loop)
         else:
             self._calls.add_step(partial(self._continue_in_thread, step))
 
@@ -84,7 +111,8 @@ class Driver:
                 if step.is_awaitable and self._event_loop.try_to_start():
                     if self._environment is None:  # The task takes this thread's cache clients along.
                         Environment.renew_in_thread()
-                    return partial(self._event_loop.call_soon, self._take_in_loop, step)
+                    self.wait_for_loop()
+                    return partial(self._event_loop.call_soon, self._return_to_loop, step)
                 self._calls.keep_thread()
                 self._local_context().run(step.call)
             elif step is Needs.TASK_THREAD:
@@ -110,7 +138,7 @@ class Driver:
         return self._context
 
 
-def wait_for(function: Callable[[], Awaitable[Any]], calls: SyncCalls, event_loop: EventLoop) -> Any:
+def wait_for(function: Callable[[], Awaitable[Any]], job: InFlightJob, calls: SyncCalls, event_loop: EventLoop) -> Any:
     """Await *function* in *event_loop*, run its sync *calls* in the calling thread, and return its return value."""
     context = copy_context()
     # Unchanged if another task cancels everything in the loop before this one has started.
@@ -124,11 +152,28 @@ def wait_for(function: Callable[[], Awaitable[Any]], calls: SyncCalls, event_loo
 
     def start() -> None:
         startup.move_here(context)
-        event_loop.start_task(partial(calls.receive_from, call), context, partial(calls.add_step, calls.end))
+        event_loop.start_task(
+            calls, partial(_await_with, calls, job, call), context, partial(calls.add_step, calls.end)
+        )
+
+    def withdraw() -> None:
+        job.is_withdrawn = True
+        calls.add_step(calls.end)
 
     calls.use_current_thread()
+    event_loop.loop()  # If it can't be started, the attempt must not count as waiting.
+    event_loop.begin_wait(calls, withdraw)
     event_loop.call_soon(start)
     calls.serve()
     if result[1] is not None:
         raise result.pop()
     return result[0]
+
+
+async def _await_with(calls: SyncCalls, job: InFlightJob, function: Callable[[], Awaitable[None]]) -> None:
+    assert job.resources is not None
+    job.resources.use_sync_calls(calls)
+    try:
+        await function()
+    finally:
+        job.resources.use_sync_calls(None)

@@ -1,43 +1,36 @@
 """
 The event loop that runs all async tasks of a child, in its own thread.
 
-Functions passed to ``asyncio.to_thread()`` run in a thread pool of the loop. For ``sync_to_async()``, see `sync_calls`.
-Background asyncio tasks that a job leaves behind keep running alongside later jobs.
+An attempt that is waiting for the loop to start its task can be withdrawn, in case the loop is blocked.
 """
 
 import asyncio
 import logging
-import socket
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable
-from concurrent.futures import Future, ThreadPoolExecutor
 from contextvars import Context
 from functools import partial
 from typing import Any
 
-from django_pgqueue.execution.connections import check_no_open_transactions, close_connections
-
-from .threads import ThreadPool, Turns
-
 logger = logging.getLogger("django_pgqueue")
 
 STOP_SECONDS = 1.0
-# Threads for asyncio.to_thread() in addition to one per slot: a task may make several calls at once, and the call of a
-# cancelled task keeps its thread. They are started on demand.
-EXTRA_THREADS = 32
-LOOKUP_THREADS = 16
 # If thousands of tasks started at once, each of their steps would wait for a step of all the others, and they would all
 # time out. At this rate, a busy loop serves the tasks that have started, and the others' timeouts haven't begun.
 STARTS_PER_ITERATION = 8
 
 
 class EventLoop:
-    """An event loop and its thread, both started by the first async task. *on_error* is called if a callback raises."""
+    """
+    An event loop and its thread, both started by the first async task.
 
-    def __init__(self, slots: int, on_error: Callable[[], None]) -> None:
+    *prepare* is called with the new loop, and *on_error* if a callback raises.
+    """
+
+    def __init__(self, prepare: Callable[[asyncio.AbstractEventLoop], None], on_error: Callable[[], None]) -> None:
         self.thread_id: int | None = None  # Set once the loop has been started.
-        self._max_threads = slots + EXTRA_THREADS
+        self._prepare = prepare
         self._on_error = on_error
         self._lock = threading.Lock()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -46,8 +39,9 @@ class EventLoop:
         self._context = Context()  # For the worker's callbacks, which must not keep a job's context alive.
         self._calls: deque[Callable[[], None]] = deque()
         self._is_woken = False
-        self._starting: deque[tuple[Callable[[], Awaitable[None]], Context, Callable[[], None]]] = deque()
-        self._on_done: dict[asyncio.Task[None], Callable[[], None]] = {}  # asyncio refers to tasks only weakly.
+        self._starting: deque[tuple[object, Callable[[], Awaitable[None]], Context, Callable[[], None]]] = deque()
+        self._tasks: dict[asyncio.Task[None], tuple[object, Callable[[], None]]] = {}  # asyncio holds them weakly.
+        self._waiting: dict[object, Callable[[], None]] = {}
 
     def call_soon(self, function: Callable[..., None], *args: Any) -> None:
         """Call *function* in the loop. Safe to call from any thread."""
@@ -58,12 +52,30 @@ class EventLoop:
             loop.call_soon_threadsafe(self._run_calls, context=self._context)
 
     def start_task(
-        self, function: Callable[[], Awaitable[None]], context: Context, on_done: Callable[[], None]
+        self, key: object, function: Callable[[], Awaitable[None]], context: Context, on_done: Callable[[], None]
     ) -> None:
-        """Await *function* in *context*, then call *on_done*, even if it is cancelled first. Call this in the loop."""
+        """
+        Await *function* in *context*, then call *on_done*, even if it is cancelled first. Call this in the loop.
+
+        Neither is called if the attempt *key*, which must be waiting, is withdrawn.
+        """
         if not self._starting:
             self.loop().call_soon(self._call, self._start_tasks, context=self._context)
-        self._starting.append((function, context, on_done))
+        self._starting.append((key, function, context, on_done))
+
+    def begin_wait(self, key: object, on_withdrawn: Callable[[], None]) -> None:
+        """Record that the attempt *key* is waiting for the loop. Safe to call from any thread."""
+        self._waiting[key] = on_withdrawn
+
+    def end_wait(self, key: object) -> bool:
+        """Return whether the attempt *key* was still waiting, so that it is now the caller's to continue."""
+        return self._waiting.pop(key, None) is not None
+
+    def withdraw_waiting(self) -> None:
+        """End the attempts that are waiting for the loop. Safe to call from any thread."""
+        for key, on_withdrawn in self._waiting.copy().items():
+            if self.end_wait(key):
+                on_withdrawn()
 
     def stop(self) -> None:
         """Stop the loop. If it is blocked for STOP_SECONDS, leave it running until the process exits."""
@@ -81,7 +93,7 @@ class EventLoop:
         with self._lock:
             if self._loop is None:
                 loop = asyncio.new_event_loop()
-                loop.set_default_executor(_DefaultExecutor(self._max_threads, self._on_error))
+                self._prepare(loop)
                 self._thread = threading.Thread(target=self._run_loop, args=(loop,), name="pgqueue-async", daemon=True)
                 Context().run(self._thread.start)
                 self._loop, self.thread_id = loop, self._thread.ident
@@ -110,62 +122,35 @@ class EventLoop:
 
     def _start_tasks(self) -> None:
         for _ in range(min(len(self._starting), STARTS_PER_ITERATION)):
-            function, context, on_done = self._starting.popleft()
+            key, function, context, on_done = self._starting.popleft()
             # Not create_task(), because a task factory may be eager, or ignore the context.
             task = asyncio.Task(self._await(function), context=context)
-            self._on_done[task] = on_done
-            task.add_done_callback(self._task_done, context=self._context)
+            self._tasks[task] = key, on_done
+            task.add_done_callback(self._cancelled_early, context=self._context)
         if self._starting:
             self.loop().call_soon(self._call, self._start_tasks, context=self._context)
 
     async def _await(self, function: Callable[[], Awaitable[None]]) -> None:
         # The callback would run an iteration later, and by then another task may be blocking the loop.
         task: Any = asyncio.current_task()
-        task.remove_done_callback(self._task_done)
+        task.remove_done_callback(self._cancelled_early)
+        key, on_done = self._tasks[task]
+        may_start = self.end_wait(key)
         try:
-            await function()
+            if may_start:
+                await function()
         finally:
-            self._context.run(self._task_done, task)
+            del self._tasks[task]
+            if may_start:
+                self._context.run(self._call, on_done)
 
-    def _task_done(self, task: asyncio.Task[None]) -> None:
-        self._call(self._on_done.pop(task))
+    def _cancelled_early(self, task: asyncio.Task[None]) -> None:
+        key, on_done = self._tasks.pop(task)
+        if self.end_wait(key):
+            self._call(on_done)
 
     def _call(self, function: Callable[..., None], *args: Any) -> None:
         try:
             function(*args)
         except BaseException:
             self._on_error()
-
-
-class _DefaultExecutor(ThreadPoolExecutor):
-    """
-    The thread pool behind ``asyncio.to_thread()``.
-
-    Each call may run in a different thread, so no connection may stay open in a thread after the call. The loop
-    also looks up host names here, for every request of a task. Those calls take turns.
-    """
-
-    def __init__(self, max_threads: int, on_error: Callable[[], None]) -> None:
-        super().__init__(max_threads, thread_name_prefix="pgqueue-async-any")
-        self._lookup_threads = ThreadPool("pgqueue-async-lookup", on_error)
-        self._lookups = Turns(self._lookup_threads, LOOKUP_THREADS)
-
-    def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        self._lookups.stop()
-        self._lookup_threads.stop(wait=wait)
-        super().shutdown(wait, cancel_futures=cancel_futures)
-
-    def submit(self, function: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Future[Any]:
-        if function is socket.getaddrinfo:
-            return self._lookups.submit(partial(function, *args, **kwargs))
-        return super().submit(_call_and_close_connections, partial(function, *args, **kwargs))
-
-
-def _call_and_close_connections(function: Callable[[], Any]) -> Any:
-    """Call *function*. Raise `TransactionLeftOpen` if closing the connections would roll back its writes."""
-    try:
-        returned = function()
-        check_no_open_transactions()
-        return returned
-    finally:
-        close_connections()

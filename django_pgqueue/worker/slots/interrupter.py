@@ -13,10 +13,10 @@ from django_pgqueue.core import clock
 from django_pgqueue.exceptions import Interruption, TaskTimeout
 from django_pgqueue.worker.threads import RestartingThread
 
-from .interruption import AsyncCall, SyncCall
+from .interruption import REPEAT_SECONDS
 from .job import InFlightJob
+from .resources import POLL_SECONDS
 
-REPEAT_SECONDS = 5.0  # The interval between interruptions of the same task.
 STARTUP_POLL_SECONDS = 0.1  # The polling interval for a job to interrupt whose task has not been called yet.
 
 
@@ -67,7 +67,7 @@ class Interrupter(RestartingThread):
         self._next_at = inf
         running = self._running()
         self._interrupt_at = {job: self._interrupt_at[job] for job in running if job in self._interrupt_at}
-        due: list[tuple[SyncCall | AsyncCall, type[Interruption]]] = []
+        due: list[tuple[InFlightJob, type[Interruption]]] = []
         for job in running:
             if (soft_timeout := job.soft_timeout) is not None and soft_timeout.at <= clock.now():
                 soft_timeout.expire()
@@ -77,10 +77,12 @@ class Interrupter(RestartingThread):
             at = self._interrupt_at.setdefault(job, at)
             if at <= clock.now():
                 self._interrupt_at[job] = clock.now() + REPEAT_SECONDS
-                due.append((job.code, reason))
+                due.append((job, reason))
+            elif job.resources is not None:
+                job.resources.keep_stopping()
         # Otherwise a waiting task could get a connection that an interruption frees, and start its query.
-        for code, reason in sorted(due, key=lambda each: each[0].is_connected):
-            code.interrupt(reason)
+        for job, reason in sorted(due, key=lambda each: _has_connection(each[0])):
+            job.interrupt(reason)
         # A committing transaction has its own timeouts, and may outlast the task's deadline.
         at = min((self._next_check_at(job) for job in running if not job.is_finalizing), default=inf)
         with self._lock:
@@ -94,6 +96,8 @@ class Interrupter(RestartingThread):
         if job not in self._interrupt_at and self._reason_and_time(job)[0] is not None:
             return clock.now() + STARTUP_POLL_SECONDS
         at = self._interrupt_at.get(job, job.deadline)
+        if job in self._interrupt_at and job.resources is not None:
+            at = clock.now() + POLL_SECONDS
         return at if (soft_timeout := job.soft_timeout) is None else min(at, soft_timeout.at)
 
     def _reason_and_time(self, job: InFlightJob) -> tuple[type[Interruption] | None, float]:
@@ -106,3 +110,7 @@ class Interrupter(RestartingThread):
         if job.deadline <= now:
             return TaskTimeout, job.deadline
         return None, job.deadline
+
+
+def _has_connection(job: InFlightJob) -> bool:
+    return job.resources is not None and any(each.granted_at for each in job.resources.permits)

@@ -29,16 +29,13 @@ import traceback
 from collections import defaultdict
 from collections.abc import Callable, Coroutine, Iterable, Sequence
 from contextlib import suppress
-from contextvars import ContextVar
 from functools import partial
 from types import FrameType
 from typing import Any
 
-from django.db.backends.signals import connection_created
-from django.dispatch import receiver
 from psycopg.pq import TransactionStatus
 
-from django_pgqueue.core.errors import exception_chain, get_traceback
+from django_pgqueue.core.errors import clear_frames, exception_chain, get_traceback
 from django_pgqueue.exceptions import Interruption
 from django_pgqueue.execution import session_pool
 from django_pgqueue.execution.connections import thread_wrappers
@@ -50,6 +47,7 @@ from . import main_thread
 logger = logging.getLogger("django_pgqueue")
 
 MAX_SENDS = 2  # The first may be lost: the task can catch it, and Python ignores exceptions in destructors.
+REPEAT_SECONDS = 5.0  # The interval between interruptions of the same task, in which it can clean up.
 UNLOCK_SECONDS = 0.5  # A thread that is using an idle connection releases it sooner.
 
 _raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
@@ -58,10 +56,11 @@ _raise_in_thread = ctypes.pythonapi.PyThreadState_SetAsyncExc
 class SyncCall:
     """An interruptible call of a sync task. Create one per attempt, in the thread that will call `run`."""
 
-    __slots__ = ("_in_user_code", "_lock", "_sent", "_thread", "_wrappers", "reason")
+    __slots__ = ("_in_user_code", "_lock", "_sent", "_thread", "_wrappers", "reason", "thread")
 
     def __init__(self) -> None:
         self.reason: type[Interruption] | None = None  # Set by the first interruption.
+        self.thread = threading.current_thread()
         self._thread = threading.get_ident()
         # Guards `_in_user_code` and `_sent`. Reentrant, because `_leave_user_code` may be interrupted just after
         # acquiring it, and is then called again.
@@ -73,10 +72,6 @@ class SyncCall:
     @property
     def is_in_user_code(self) -> bool:
         return self._in_user_code
-
-    @property
-    def is_connected(self) -> bool:
-        return any(wrapper.connection is not None for wrapper in list(self._wrappers))
 
     @property
     def was_interrupted(self) -> bool:
@@ -119,8 +114,7 @@ class SyncCall:
         if self.was_interrupted:
             for link in exception_chain(error):
                 main_thread.remove_handler_frame(get_traceback(link))
-                # A frame that was interrupted while opening a connection would keep that connection open.
-                traceback.clear_frames(get_traceback(link))
+            clear_frames(error)  # One that was interrupted while opening a connection would keep that connection open.
         try:
             raise error
         finally:
@@ -189,12 +183,16 @@ class SyncCall:
 
     def cancel_statements(self) -> None:
         """Cancel the statements that the function is waiting for. This may block for several seconds."""
-        _cancel_statements([(wrapper, wrapper.connection) for wrapper in list(self._wrappers)])
+        cancel_statements([(wrapper, wrapper.connection) for wrapper in list(self._wrappers)])
 
     def _send(self, exception_class: type[BaseException]) -> None:
         self._sent += 1
         _raise_in_thread(ctypes.c_ulong(self._thread), ctypes.py_object(exception_class))
         main_thread.wake(self._thread)
+        for frame, _line in self.frames():  # An idle event loop, as in ``asyncio.run()``, runs no Python code either.
+            if frame.f_code is asyncio.BaseEventLoop.run_forever.__code__:
+                with suppress(KeyError, RuntimeError):  # It has just ended.
+                    frame.f_locals["self"].call_soon_threadsafe(bool)
 
     def _leave_user_code(self) -> None:
         """Leave user code, and ensure that no exception arrives in this thread afterwards."""
@@ -225,31 +223,23 @@ _REPLACEMENT = ctypes.py_object(_Replacement)
 
 
 class AsyncCall:
-    """
-    An interruptible call of an async task. Await `run` once, in the loop that *call_soon* reaches from any thread.
+    """An interruptible call of an async task. Await `run` once, in the loop that *call_soon* reaches."""
 
-    *opened* are the connections that receivers of ``task_started`` or middleware have opened for the task's sync calls.
-    """
+    __slots__ = ("_call_soon", "_sent", "reason", "task")
 
-    __slots__ = ("_call_soon", "_in_user_code", "_opened", "_sent", "_task", "reason")
-
-    def __init__(self, call_soon: Callable[..., object], opened: Iterable["_OpenConnection"] = ()) -> None:
+    def __init__(self, call_soon: Callable[..., object]) -> None:
         self.reason: type[Interruption] | None = None  # Set by the first interruption.
+        self.task: asyncio.Task[Any] | None = None  # While it is in user code.
         self._call_soon = call_soon
-        self._task: asyncio.Task[Any] | None = None  # While it is in user code.
-        self._in_user_code = False
         self._sent = 0
-        self._opened = list(opened)
 
     @property
-    def is_connected(self) -> bool:
-        return any(not getattr(raw, "closed", False) for _, raw in list(self._opened))
+    def is_in_user_code(self) -> bool:
+        return self.task is not None
 
     async def run(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
         """Await *coroutine*. If `interrupt` cancels it, raise the interruption instead of ``CancelledError``."""
-        _opened.set(self._opened)
-        self._task = asyncio.current_task()
-        self._in_user_code = True
+        self.task = asyncio.current_task()
         try:
             return await coroutine
         except asyncio.CancelledError as cancelled:
@@ -257,52 +247,27 @@ class AsyncCall:
                 raise
             raise self.reason from cancelled
         finally:
-            self._in_user_code = False
-            self._task = None  # The job keeps this object until it is finalized.
+            self.task = None
 
     def frames(self) -> Iterable[tuple[FrameType, int]]:
         """Return the coroutine's current frames and line numbers, innermost first. Safe to call from any thread."""
         frames: list[tuple[FrameType, int]] = []
-        awaitable: Any = None if (task := self._task) is None else task.get_coro()
+        awaitable: Any = None if (task := self.task) is None else task.get_coro()
         while (frame := getattr(awaitable, "cr_frame", None)) is not None:
             frames.append((frame, frame.f_lineno))
             awaitable = awaitable.cr_await
         return reversed(frames)
 
     def interrupt(self, reason: type[Interruption]) -> None:
-        """
-        Cancel the coroutine if it is still running. Call this from another thread.
-
-        This may block for several seconds while it cancels the running statements of the task's sync calls.
-        """
-        opened = self._opened if self._in_user_code and self._sent < MAX_SENDS else []
+        """Cancel the coroutine if it is still running. Call this from another thread."""
         with suppress(RuntimeError):  # The loop is closed.
             self._call_soon(self._cancel, reason)
-        _cancel_statements(opened)
 
     def _cancel(self, reason: type[Interruption]) -> None:
-        if self._in_user_code and self._sent < MAX_SENDS and self._task is not None:
+        if self.task is not None and self._sent < MAX_SENDS:
             self.reason = self.reason or reason
             self._sent += 1
-            self._task.cancel()
-
-
-# A Django wrapper and the psycopg connection that it had when it was recorded. By now, the wrapper may hold a different
-# connection that belongs to another task.
-_OpenConnection = tuple[Any, Any]
-
-# The connections of the current async task. Its sync calls run in copies of the context, which share this list.
-_opened: ContextVar[list[_OpenConnection] | None] = ContextVar("django_pgqueue_opened", default=None)
-
-
-@receiver(connection_created)
-def _track_connection(connection: Any, **kwargs: Any) -> None:
-    opened = _opened.get()
-    if opened is not None and connection.vendor == "postgresql":
-        opened.append((connection, connection.connection))
-        for closed in [pair for pair in opened if pair[1].closed]:
-            with suppress(ValueError):  # Another thread of the task removed it first.
-                opened.remove(closed)
+            self.task.cancel()
 
 
 def _unlock(wrapper: Any) -> bool:
@@ -326,10 +291,13 @@ def _is_busy(raw: Any) -> bool:
     return bool(raw.pgconn.transaction_status == TransactionStatus.ACTIVE)
 
 
-def _cancel_statements(opened: Iterable[_OpenConnection]) -> None:
+def cancel_statements(opened: Iterable[tuple[Any, Any]]) -> bool:
+    """Cancel the statements of these Django wrappers and psycopg connections. Return whether any was running."""
+    was_running = False
     for wrapper, raw in list(opened):
         if raw is None or wrapper.vendor != "postgresql":
             continue
         # Do this first, or another task could take the session and have its own statement cancelled.
         session_pool.never_reuse(raw)
-        cancel_statement(wrapper, raw)
+        was_running |= cancel_statement(wrapper, raw)
+    return was_running

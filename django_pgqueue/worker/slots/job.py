@@ -13,6 +13,7 @@ from django_pgqueue.execution.attempt import FinishedAttempt
 from django_pgqueue.worker.ipc.stack_file import format_task_stack
 
 from .interruption import AsyncCall, SyncCall
+from .resources import Resources
 from .soft_timeout import SoftTimeout
 
 logger = logging.getLogger("django_pgqueue")
@@ -36,6 +37,8 @@ class InFlightJob:
     lost_reason: type[Interruption] | None = None  # Set if the claim ends before the attempt does.
     stored_progress: Progress | None = None
     code: SyncCall | AsyncCall | None = None  # The handle for interrupting user code, once the task is called.
+    resources: Resources | None = None
+    is_withdrawn: bool = False  # The event loop was blocked when its task should have started.
     polls_cancelled: bool = False  # The task may be checking ``context.cancelled``.
     deadline: float = float("inf")  # The monotonic time by which the task must finish.
     soft_timeout: SoftTimeout | None = None
@@ -49,6 +52,10 @@ class InFlightJob:
         return self.lost_reason is not None
 
     @property
+    def has_leftovers(self) -> bool:
+        return self.resources is not None and self.resources.has_leftovers
+
+    @property
     def has_unstored_progress(self) -> bool:
         return self.progress is not self.stored_progress and not self.is_lost
 
@@ -56,6 +63,11 @@ class InFlightJob:
     def seconds_to_notice(self) -> float:
         """How long the task may keep running after its claim is lost, so that it can stop on its own."""
         return NOTICE_SECONDS if self.polls_cancelled else 0.0
+
+    def interrupt(self, reason: type[Interruption]) -> None:
+        """Interrupt the task and all that it is waiting for. This may block for seconds to cancel statements."""
+        if (target := self.resources or self.code) is not None:
+            target.interrupt(reason)
 
 
 def log_lost(claim: Claim, reason: type[Interruption]) -> None:

@@ -4,7 +4,7 @@ A child's slots, each of which runs one job at a time.
 A free slot takes the next waiting job, marks it as started, runs the steps of an attempt, and queues the job for the
 control loop. A slot is not a thread. A sync task runs in a thread of a pool, and an async task in the event loop, which
 borrows a thread only when the attempt needs one (see `driver`). After an interruption, the state of the thread and of
-the job's cache clients is unknown, so both are replaced.
+the job's cache clients is unknown, so both are replaced. Whatever else an attempt uses belongs to its `resources`.
 
 A single slot can run on the main thread, where tasks may use signals. That thread can't be replaced, so after an
 interruption the slot stops and the child exits.
@@ -17,12 +17,14 @@ import logging
 import threading
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from math import inf
 from queue import Empty, SimpleQueue
 from typing import Any
+
+from asgiref.sync import SyncToAsync
 
 from django_pgqueue import registry
 from django_pgqueue.compat import Task
@@ -31,15 +33,14 @@ from django_pgqueue.core.backoff import Backoff
 from django_pgqueue.core.job_result import Progress
 from django_pgqueue.core.outcomes import ClaimedJob, ErrorRecord, Failed, Released, Succeeded
 from django_pgqueue.core.task_options import options_of
-from django_pgqueue.exceptions import Interruption
+from django_pgqueue.exceptions import Interrupted, Interruption
 from django_pgqueue.execution import attempt, session_pool, soft_timeouts, startup
 from django_pgqueue.execution.atomic import atomically
-from django_pgqueue.execution.attempt import FinishedAttempt, Steps
+from django_pgqueue.execution.attempt import FinishedAttempt, Needs, Steps
 from django_pgqueue.execution.connection_limit import borrower
 from django_pgqueue.execution.connections import (
     check_no_open_transactions,
     close_obsolete_connections,
-    reset_connections,
 )
 from django_pgqueue.execution.current import current
 from django_pgqueue.execution.logs import CapturedLog
@@ -53,9 +54,10 @@ from .event_loop import EventLoop
 from .interruption import AsyncCall, SyncCall
 from .job import InFlightJob
 from .main_thread import SignalState
+from .routing import Router
 from .soft_timeout import SoftTimeout
 from .sync_calls import MIN_SHARED_THREADS, SyncCalls, Threads
-from .threads import FollowUp, ThreadPool
+from .threads import FollowUp, Idle, ThreadPool
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -92,22 +94,29 @@ class Slots:
     is_suspect: bool = False  # A task was interrupted and may have left a lock held, or a slot has failed.
     event_loop: EventLoop = field(init=False)
     _threads: Threads = field(init=False)
+    _router: Router = field(init=False)
+    _installed: ExitStack = field(default_factory=ExitStack)
     _running: dict[int, InFlightJob] = field(default_factory=dict)  # By position in the claim table.
     _waiting: SimpleQueue[InFlightJob | None] = field(default_factory=SimpleQueue)  # None stops the main thread.
-    _free: list[Environment] = field(default_factory=list)  # A slot is the environment of its async tasks.
+    _free_count: int = 0
+    _free: Idle[Environment] = field(default_factory=Idle)  # A slot is the environment of its async tasks.
     _lock: threading.Lock = field(default_factory=threading.Lock)  # No slot is free while a job is waiting.
     _main_slot_stopped: threading.Event = field(default_factory=threading.Event)
 
     def __post_init__(self) -> None:
-        self.event_loop = EventLoop(self.count, self._report_failure)
         pool = ThreadPool("pgqueue-slot", self._report_failure, self._prepare_thread)
-        self._threads = Threads.of(pool, self.max_connections)
+        other_pool = ThreadPool("pgqueue-async-any", self._report_failure)
+        self._threads = Threads(pool, other_pool, self.count, self.max_connections)
+        self._router = Router(self._threads)
+        self.event_loop = EventLoop(self._router.prepare_loop, self._report_failure)
 
     def start(self) -> None:
         session_pool.install(self.max_connections, reuse=self.reuses_connections)
+        self._installed.enter_context(self._router.installed())
         if not self.uses_main_thread:
             self._threads.pool.start(min(self.count, MIN_SHARED_THREADS))
-            self._start_waiting([Environment() for _ in range(self.count)])
+            self._free_count = self.count
+            self._start_waiting()
 
     @property
     def uses_main_thread(self) -> bool:
@@ -150,6 +159,16 @@ class Slots:
         """Return the jobs that are in a slot. Safe to call from any thread."""
         return list(self._running.copy().values())
 
+    def count_abandoned_calls(self) -> int:
+        """Return how many threads are still running calls of attempts that have ended."""
+        return self._threads.parallel_calls.count_abandoned()
+
+    def shrink(self) -> int:
+        """Give up the threads and cache clients that no job has needed since the last call. Return how many."""
+        with self._lock:
+            surplus = self._free.take_surplus()
+        return len(surplus) + self._threads.shrink()
+
     def stop(self) -> None:
         """Stop the threads. All jobs must have finished."""
         if self.uses_main_thread:
@@ -157,17 +176,20 @@ class Slots:
             self._main_slot_stopped.wait()
         self._threads.stop()
         self.event_loop.stop()
+        self._installed.close()
         session_pool.uninstall()
 
     # ---- where a job runs
 
-    def _start_waiting(self, freed: Iterable[Environment] = ()) -> None:
+    def _start_waiting(self, freed: Sequence[Environment] = ()) -> None:
         """Start waiting jobs in the free slots, which now include *freed*."""
         starting = []
         with self._lock:
-            self._free += freed
-            while self._free and (job := self._take_waiting()) is not None:
-                starting.append((self._free.pop(), job))
+            self._free.items += freed
+            self._free_count += len(freed)
+            while self._free_count and (job := self._take_waiting()) is not None:
+                self._free_count -= 1
+                starting.append((self._free.take() if self._free.items else Environment(), job))
         if in_loop := [driver for slot, job in starting if (driver := self._start(slot, job))]:
             self.event_loop.call_soon(_start_in_loop, in_loop)
 
@@ -196,9 +218,10 @@ class Slots:
         calls = SyncCalls(self._threads)
         on_last_step, on_end = partial(self._replace_if_interrupted, job), partial(self._finish_and_continue, slot, job)
         driver = Driver(
-            self._steps(job, calls), slot if is_awaitable else None, calls, self.event_loop, on_last_step, on_end
+            job, self._steps(job, calls), slot if is_awaitable else None, calls, self.event_loop, on_last_step, on_end
         )
         if is_awaitable and self.event_loop.thread_id is not None:
+            driver.wait_for_loop()
             return driver
         driver.start_in_thread()
         return None
@@ -227,7 +250,7 @@ class Slots:
 
     def _finish_and_continue(self, slot: Environment, job: InFlightJob, attempted: FinishedAttempt) -> None:
         self._finish(job, attempted)
-        self._continue(Environment() if job.was_interrupted else slot, self._take_waiting())
+        self._continue(Environment() if job.was_interrupted or job.has_leftovers else slot, self._take_waiting())
 
     def _finish(self, job: InFlightJob, attempted: FinishedAttempt) -> None:
         del self._running[job.table_index]
@@ -252,11 +275,13 @@ class Slots:
     # ---- what a slot adds to an attempt
 
     def _steps(self, job: InFlightJob, calls: SyncCalls | None = None) -> Steps:
-        """Run one attempt of *job*, then reset the database connections of its thread."""
+        """Run one attempt of *job*, then give up its resources."""
         self.claim_table.start(job.table_index)
-        if job.lost_reason is not None:
+        if job.lost_reason is not None or job.is_withdrawn:
             return FinishedAttempt(job.row, Released(job.claim), None, None, 0.0)
-        borrower.set(job_borrower := JobBorrower(job, self._postpone))
+        job.resources = resources = JobBorrower(job, self._postpone, self._threads)
+        borrower.set(resources)
+        SyncToAsync.thread_sensitive_context.set(self._router.context)
         try:
             log = CapturedLog(self.captured_log_lines) if self.captured_log_lines else None
             steps = attempt.steps(job.row, self.backoff, job.earlier, _SlotExecutor(self, job, calls, log))
@@ -265,7 +290,9 @@ class Slots:
             if (scope := startup.error_tracker_scope()) is not None:
                 steps = _inside(scope, steps)
             attempted = yield from steps
-            if attempted.error is not None and not job.was_interrupted:
+            if job.is_withdrawn and job.code is None:
+                attempted = FinishedAttempt(job.row, Released(job.claim), None, None, 0.0)
+            elif attempted.error is not None and not job.was_interrupted:
                 attempted = refund_if_database_fault(job, attempted, self.database, self.backoff)
         except GeneratorExit:  # The slot has failed, and the garbage collector may be in any thread.
             raise
@@ -273,10 +300,10 @@ class Slots:
             attempted = _fail_after_slot_error(job, error)
         if self.signal_state is not None:
             self.signal_state.restore()
-        if calls is None or calls.has_thread:
-            reset_connections(reuse=not job.was_interrupted)
-        job_borrower.end()
-        startup.close_caches()
+        if calls is not None and resources.must_wait:
+            yield Needs.TASK_THREAD
+        resources.end(has_thread=calls is None or calls.has_thread, is_thread_clean=not job.was_interrupted)
+        resources.forget_job()
         return attempted
 
     # ---- timeouts
@@ -348,7 +375,7 @@ class _SlotExecutor(attempt.Executor):
     async def acall(self, task: Task, args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
         calls, options = self._calls, options_of(task)
         assert calls is not None
-        code = AsyncCall(self._slots.event_loop.call_soon, calls.open_connections() if calls.has_thread else ())
+        code = AsyncCall(self._slots.event_loop.call_soon)
         self._make_interruptible(code, task)
         calls.releases_connections = options.release_connections or options.share_threads
         try:
@@ -359,13 +386,15 @@ class _SlotExecutor(attempt.Executor):
     def wait_for(self, function: Callable[[], Awaitable[Any]]) -> Any:
         outer, self._calls = self._calls, SyncCalls(self._slots._threads)
         try:
-            return wait_for(function, self._calls, self._slots.event_loop)
+            return wait_for(function, self._job, self._calls, self._slots.event_loop)
         finally:
             self._calls = outer
 
     def check_transactions(self) -> None:
         if self._calls is None or self._calls.has_thread:
             check_no_open_transactions(self._atomic_database)
+        if (resources := self._job.resources) is not None and resources.sync_calls is not None:
+            resources.check_transactions()
 
     def atomically(self, perform: Callable[[], Succeeded]) -> Succeeded:
         def before_finalize() -> None:
@@ -396,13 +425,16 @@ class _SlotExecutor(attempt.Executor):
         return job.is_lost or clock.now() > max(job.lease_expires_at, vitals.leased_until)
 
     def reason(self) -> type[Interruption] | None:
+        if self._job.is_withdrawn:
+            return Interrupted
         return None if self._job.code is None else self._job.code.reason
 
     def _make_interruptible(self, code: SyncCall | AsyncCall, task: Task) -> None:
         """Expose *code* to the interrupter and start the timeout, just before *task* is called."""
         job, options = self._job, options_of(task)
         job.polls_cancelled = task.takes_context and options.polls_cancelled
-        job.code = code
+        assert job.resources is not None
+        job.resources.code = job.code = code
         if options.timeout is not None:
             self._slots.set_deadline(job, clock.now() + options.timeout)
 

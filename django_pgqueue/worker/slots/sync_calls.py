@@ -1,5 +1,5 @@
 """
-The thread of an attempt that runs in the event loop, while it has one.
+The thread of an attempt's code that runs in an event loop, while it has one.
 
 An async task's *sync calls* are the functions that it calls through ``sync_to_async()``, as the async ORM does. They
 run one at a time. The first one borrows a thread, and the task keeps it, with its connections and thread-local state,
@@ -9,48 +9,61 @@ The worker's own steps borrow a thread in the same way and return it. Neither re
 wrapper holds state, because another job would see that state, and this one would lose it.
 """
 
+import asyncio
 import logging
 import threading
-from collections.abc import Awaitable, Callable
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import ExitStack
 from dataclasses import dataclass
 from functools import partial
 from queue import SimpleQueue
-from typing import Any, NamedTuple
+from typing import Any
 
-from asgiref.sync import SyncToAsync, ThreadSensitiveContext
+from asgiref.sync import SyncToAsync
 
+from django_pgqueue.exceptions import TransactionLeftOpen
 from django_pgqueue.execution.connection_limit import borrower
-from django_pgqueue.execution.connections import close_obsolete_connections, existing_wrappers
+from django_pgqueue.execution.connections import (
+    check_no_open_transactions,
+    close_obsolete_connections,
+    existing_wrappers,
+    reset_connections,
+)
 from django_pgqueue.execution.early_release import count_execute_wrappers, releasing_connections
 from django_pgqueue.execution.pooling_backends import is_third_party
 
+from .parallel_calls import ParallelCalls
 from .threads import FollowUp, ThreadPool, Turns, Work, call_each, call_for
 
 logger = logging.getLogger("django_pgqueue")
 
 MIN_SHARED_THREADS = 16
+STOP_SECONDS = 1.0  # A call that has outlived its attempt must not keep the child from exiting.
 MAX_WAIT_SECONDS = 86_400.0  # Longer than any backlog of shared calls takes.
 
 _warned: dict[str, object] = {}
 
 
-class Threads(NamedTuple):
-    """Where attempts borrow threads. A backlog of *shared_calls* doesn't delay the *steps* of other jobs."""
+class Threads:
+    """Where attempts borrow threads. A backlog of one kind of work doesn't delay the others."""
 
-    pool: ThreadPool
-    steps: Turns
-    shared_calls: Turns
+    def __init__(self, pool: ThreadPool, other_pool: ThreadPool, slots: int, max_connections: int | None) -> None:
+        self.pool = pool
+        self.steps = Turns(pool, MIN_SHARED_THREADS)
+        self.shared_calls = Turns(pool, max(MIN_SHARED_THREADS, max_connections or 0))
+        self.parallel_calls = ParallelCalls(other_pool, slots)
+        self.lookups = Turns(other_pool, MIN_SHARED_THREADS, can_wait=False)  # The client's timeout is running.
+        self._other_pool = other_pool
 
-    @classmethod
-    def of(cls, pool: ThreadPool, max_connections: int | None) -> "Threads":
-        return cls(pool, Turns(pool, MIN_SHARED_THREADS), Turns(pool, max(MIN_SHARED_THREADS, max_connections or 0)))
+    def shrink(self) -> int:
+        return self.pool.shrink() + self._other_pool.shrink()
 
     def stop(self) -> None:
-        self.steps.stop()
-        self.shared_calls.stop()
-        self.pool.stop()
+        for turns in (self.steps, self.shared_calls, self.lookups):
+            turns.stop()
+        self._other_pool.stop()
+        self.pool.stop(STOP_SECONDS)
 
 
 @dataclass(slots=True, eq=False)
@@ -62,12 +75,15 @@ class _Turn:
 
 
 class SyncCalls:
-    """Runs the sync calls and the blocking steps of one attempt, in order. It is the executor that asgiref uses."""
+    """Runs the sync calls and the blocking steps of one attempt, in order."""
 
     __slots__ = (
+        "_calling_thread",
         "_has_ended",
+        "_is_leftover",
         "_keeps_thread",
         "_lock",
+        "_nested",
         "_queue",
         "_release",
         "_releasing",
@@ -79,9 +95,11 @@ class SyncCalls:
         "shares_threads",
     )
 
-    def __init__(self, threads: Threads) -> None:
+    def __init__(self, threads: Threads, *, is_leftover: bool = False) -> None:
         self.has_thread = False  # Also true while it waits for one.
-        self.releases_connections = self.shares_threads = False
+        self.releases_connections = self.shares_threads = self._is_leftover = is_leftover
+        self._calling_thread: int | None = None  # During a call.
+        self._nested: SyncCalls | None = None
         self._threads = threads
         self._lock = threading.Lock()
         self._queue: SimpleQueue[Work] = SimpleQueue()
@@ -93,26 +111,26 @@ class SyncCalls:
 
     # ---- in the event loop
 
-    async def receive_from(self, function: Callable[[], Awaitable[Any]]) -> None:
-        """Await *function*, and make asgiref submit its sync calls here. Call this in an asyncio task of its own."""
-        SyncToAsync.thread_sensitive_context.set(context := ThreadSensitiveContext())
-        SyncToAsync.context_to_thread_executor[context] = self  # type: ignore[assignment]
-        try:
-            await function()
-        finally:
-            del SyncToAsync.context_to_thread_executor[context]
-
-    def submit(self, function: Callable[..., Any], *args: Any) -> Future[Any]:
+    def submit(self, function: Callable[[], Any]) -> Future[Any]:
         """Queue a sync call."""
+        if (inner := self._inner()) is not None:
+            return inner.submit(function)
         future: Future[Any] = Future()
         if not self.shares_threads:
             self._keeps_thread = True
-        if self._add(partial(self._call, future, partial(function, *args), self.releases_connections)):
+        if self._add(partial(self._call, future, function, self.releases_connections)):
             if self.shares_threads:
                 self._wait_for_turn(self._threads.shared_calls, partial(self._serve_after, _suspend_timeout()))
             else:
                 self._threads.pool.run(self.serve)
         return future
+
+    def _inner(self) -> "SyncCalls | None":
+        """A call that runs an event loop of its own needs another thread for that loop's calls."""
+        if self._calling_thread != threading.get_ident():
+            return None if (nested := self._nested) is None else nested._inner()
+        self._nested = self._nested or SyncCalls(self._threads)
+        return self._nested
 
     def add_step(self, step: Work) -> None:
         """Queue a step of the worker, after any sync calls that are still running. Safe to call from any thread."""
@@ -125,10 +143,24 @@ class SyncCalls:
         if turn is not None and (work := self._threads.shared_calls.withdraw(turn)) is not None:
             self._wait_for_turn(self._threads.steps, work)
 
-    def open_connections(self) -> list[tuple[Any, Any]]:
-        """Return the wrappers that earlier calls and steps have left connected, each with its connection."""
-        with self._lock:
-            return [(wrapper, wrapper.connection) for wrapper in self._wrappers if wrapper.connection is not None]
+    def close(self, *, wait: bool = False) -> None:
+        """Reset and return the thread after the queued calls, if no step of an attempt is going to."""
+        is_closed = threading.Event()
+
+        def reset() -> FollowUp:
+            try:
+                check_no_open_transactions()
+            except TransactionLeftOpen as error:
+                logger.warning("A sync_to_async() call has left a transaction open. %s", error)
+            finally:
+                reset_connections()
+                self.end()
+            return is_closed.set
+
+        if self.has_thread:
+            self.add_step(reset)
+            if wait:
+                is_closed.wait()
 
     def _add(self, work: Work) -> bool:
         """Queue *work*, and return whether the caller must borrow a thread for it."""
@@ -181,14 +213,19 @@ class SyncCalls:
         return partial(call_each, turn.end if turn else None, follow_up)
 
     def _call(self, future: Future[Any], function: Callable[[], Any], releases: bool) -> FollowUp | None:
-        if not releases:
-            return call_for(future, function)
-        if self._release is None:
+        if releases and self._release is None:
             self._releasing = ExitStack()
             self._release = self._releasing.enter_context(releasing_connections())
-        report = call_for(future, function)
-        self._release()
-        return report
+        self._calling_thread = threading.get_ident()
+        try:
+            return call_for(future, function)
+        finally:
+            del future  # The traceback of an error keeps this frame.
+            nested, self._nested, self._calling_thread = self._nested, None, None
+            if nested is not None:
+                nested.close()
+            if releases and self._release is not None:
+                self._release()
 
     def _run_step(self, step: Work) -> FollowUp | None:
         self._clean_thread()
@@ -203,7 +240,7 @@ class SyncCalls:
             reason = "a call has left an execute wrapper installed"
         else:
             return False
-        if self.shares_threads:
+        if self.shares_threads and not self._is_leftover:
             _warn_once(reason)
         return True
 
@@ -226,6 +263,34 @@ class SyncCalls:
         turn, self._turn = self._turn, None
         if turn is not None:
             turn.end()
+
+
+class LeftoverCalls:
+    """
+    Runs the sync calls of asyncio tasks for which no attempt is waiting, and cleans up when those tasks are done.
+
+    They may never be, so if it *releases*, they return their thread and connections as with ``share_threads``.
+    """
+
+    def __init__(self, threads: Threads, *, releases: bool) -> None:
+        self._new_calls = partial(SyncCalls, threads, is_leftover=releases)
+        self._calls = self._new_calls()
+        self._lock = threading.Lock()
+        self._tasks: set[asyncio.Task[Any]] = set()
+
+    def submit(self, function: Callable[[], Any]) -> Future[Any]:
+        with self._lock:
+            if (task := asyncio.current_task()) is not None and task not in self._tasks:
+                self._tasks.add(task)
+                task.add_done_callback(self._remove)
+            return self._calls.submit(function)
+
+    def _remove(self, task: asyncio.Task[Any]) -> None:
+        with self._lock:
+            self._tasks.remove(task)
+            if not self._tasks:
+                self._calls.close()
+                self._calls = self._new_calls()
 
 
 def _suspend_timeout() -> ExitStack:

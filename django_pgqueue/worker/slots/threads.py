@@ -1,11 +1,12 @@
 """
 The threads of a child's slots, which run sync tasks and the synchronous parts of async ones.
 
-A thread is started when none is idle, so a child has as many as it has ever needed at once.
+A thread is started when none is idle, and all but a few exit when they are no longer needed.
 """
 
 import logging
 import threading
+import time
 from collections import OrderedDict, deque
 from collections.abc import Callable
 from concurrent.futures import Future
@@ -13,14 +14,19 @@ from contextvars import Context
 from functools import partial
 from itertools import count
 from queue import SimpleQueue
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 logger = logging.getLogger("django_pgqueue")
 
+T = TypeVar("T")
+
+KEPT_IDLE = 16
 LONG_TURN_SECONDS = 1.0  # A longer turn no longer delays others: it may be waiting for one of them.
 # That time is counted in short sleeps, which take longer in a process that is short of CPU time. All its turns are
 # slow, and more threads would make them slower still.
 LONG_TURN_TICKS = 50
+SLOW_TURN_TICKS = 5
+MAX_EXTRA_TURNS = 1_000  # At a time, for work that can't wait.
 
 # Work may return a function to call once its thread is idle again. Further work that this causes then finds the thread,
 # instead of starting another.
@@ -46,6 +52,29 @@ def call_each(*functions: FollowUp | None) -> None:
             function()
 
 
+class Idle(Generic[T]):
+    """Reusable *items*, with the most recently used last. The caller provides the locking."""
+
+    def __init__(self) -> None:
+        self.items: list[T] = []
+        self._fewest = 0
+
+    def take(self) -> T:
+        self._fewest = min(self._fewest, len(self.items) - 1)
+        return self.items.pop()
+
+    def take_surplus(self) -> list[T]:
+        """Remove and return those that have not been used since the last call, but leave KEPT_IDLE."""
+        surplus = self.items[: max(min(self._fewest, len(self.items) - KEPT_IDLE), 0)]
+        del self.items[: len(surplus)]
+        self._fewest = len(self.items)
+        return surplus
+
+
+class PoolThread(threading.Thread):
+    """A thread that works for one attempt at a time, and is reset in between."""
+
+
 class ThreadPool:
     """Runs work in idle or new threads. Each calls *prepare* when it starts, and *on_error* if its work raises."""
 
@@ -54,7 +83,7 @@ class ThreadPool:
         self._prepare = prepare
         self._on_error = on_error
         self._lock = threading.Lock()
-        self._idle: list[SimpleQueue[Work | None]] = []  # The most recently used is last. None stops a thread.
+        self._idle: Idle[SimpleQueue[Work | None]] = Idle()  # None stops a thread.
         self._backlog: deque[Work] = deque()
         self._threads: set[threading.Thread] = set()
         self._retiring: set[threading.Thread] = set()
@@ -67,8 +96,8 @@ class ThreadPool:
 
     def run(self, work: Work) -> None:
         with self._lock:
-            if self._idle:
-                self._idle.pop().put(work)
+            if self._idle.items:
+                self._idle.take().put(work)
                 return
             self._backlog.append(work)
         self._grow()
@@ -82,16 +111,23 @@ class ThreadPool:
         else:
             self._retiring.add(threading.current_thread())
 
-    def stop(self, *, wait: bool = True) -> None:
-        """Stop the threads once their work has ended."""
+    def shrink(self) -> int:
+        """Stop the threads that have been idle since the last call, and return how many."""
+        with self._lock:
+            surplus = self._idle.take_surplus()
+        for inbox in surplus:
+            inbox.put(None)
+        return len(surplus)
+
+    def stop(self, seconds: float = 0.0) -> None:
+        """Stop the threads once their work has ended, and wait at most *seconds* for that."""
         with self._lock:
             self._is_stopping = True
-            while self._idle:
-                self._idle.pop().put(None)
-        while wait and (threads := self._threads.copy()):
-            for thread in threads:
-                thread.join()
-            self._threads -= threads
+            while self._idle.items:
+                self._idle.take().put(None)
+        until = time.monotonic() + seconds
+        for thread in self._threads.copy():
+            thread.join(until - time.monotonic())
 
     def _grow(self) -> None:
         """Start a thread for the backlog. It starts the next, because the caller must not wait for thousands."""
@@ -113,7 +149,7 @@ class ThreadPool:
         inbox: SimpleQueue[Work | None] = SimpleQueue()
         name = f"{self._name}-{next(self._numbers)}"
         # A daemon thread, so that a task that outlasts the grace period doesn't keep the process alive.
-        thread = threading.Thread(target=self._serve, args=(inbox, is_growing), name=name, daemon=True)
+        thread = PoolThread(target=self._serve, args=(inbox, is_growing), name=name, daemon=True)
         Context().run(thread.start)  # It must not inherit from the job that happens to start it.
         self._threads.add(thread)
         if not is_growing:
@@ -141,7 +177,7 @@ class ThreadPool:
             if self._backlog or self._is_stopping:
                 inbox.put(self._backlog.popleft() if self._backlog else None)
             else:
-                self._idle.append(inbox)
+                self._idle.items.append(inbox)
 
     def _call(self, function: Callable[[], Any]) -> Any:
         try:
@@ -155,11 +191,13 @@ class Turns:
     """
     Lets work take turns in *limit* threads of *pool*, in order of arrival.
 
-    With a thread each, thousands of short calls would spend most of their time competing for the GIL.
+    With a thread each, thousands of short calls would spend most of their time competing for the GIL. Unless the work
+    *can_wait*, turns that are slow for another reason let all of it start.
     """
 
-    def __init__(self, pool: ThreadPool, limit: int) -> None:
+    def __init__(self, pool: ThreadPool, limit: int, *, can_wait: bool = True) -> None:
         self._pool = pool
+        self._can_wait = can_wait
         self._limit = limit
         self._lock = threading.Lock()
         self._waiting: OrderedDict[object, Work] = OrderedDict()
@@ -192,10 +230,10 @@ class Turns:
     def stop(self) -> None:
         self._stopped.set()
 
-    def _start_next(self) -> None:
+    def _start_next(self, extra: int = 0) -> None:
         starting, timer = [], None
         with self._lock:
-            while self._waiting and len(self._started_at) < self._limit:
+            while self._waiting and len(self._started_at) < self._limit + extra:
                 key, work = self._waiting.popitem(last=False)
                 starting.append(work)
                 self._started_at[key] = self._ticks
@@ -214,8 +252,10 @@ class Turns:
             if self._stopped.wait(LONG_TURN_SECONDS / LONG_TURN_TICKS):
                 return
             self._ticks += 1
-        for key, started_at in self._started_at.copy().items():
+        running = self._started_at.copy()
+        are_slow = sum(self._ticks - each >= SLOW_TURN_TICKS for each in running.values()) > self._limit / 2
+        for key, started_at in running.items():
             if self._ticks - started_at >= LONG_TURN_TICKS:
                 self._started_at.pop(key, None)
         self._timer = None
-        self._start_next()
+        self._start_next(MAX_EXTRA_TURNS if are_slow and not self._can_wait else 0)

@@ -36,6 +36,7 @@ logger = logging.getLogger("django_pgqueue")
 CHECK_SECONDS = 10.0  # between checks that a quiet connection is still alive
 PROBE_SECONDS = 5.0  # how long to wait for the probe notification
 PROBE_AGAIN_SECONDS = 600.0
+STOP_SECONDS = 0.5
 
 
 class Listener(RestartingThread):
@@ -78,9 +79,13 @@ class Listener(RestartingThread):
         return [self._session, self._probe_session, self._waiter]
 
     def stop(self) -> None:
-        """Ask the thread to exit. Don't join it, because it may be blocked on the database."""
+        """Stop the thread, but wait only briefly, because it may be blocked on the database."""
         self._stopping.set()
         self._wakeup.wake()
+        if self.is_alive():
+            self.join(STOP_SECONDS)
+        if not self.is_alive():
+            self._wakeup.close()
 
     def retire(self) -> None:
         """Hand over to another worker, because this one claims no more jobs."""

@@ -102,17 +102,17 @@ class ChildManager:
 
         The caller then starts a replacement under a new manager at once, because this child's remaining jobs may take
         hours. In burst mode this manager starts the replacement itself, since a burst ends when one child finds nothing
-        to do.
+        to do. So it does with a single slot, whose jobs must never overlap.
         """
         if self.child is None or self.has_successor:
             return False
         if self.child.is_suspect and not self.child.is_retiring:
             self.child.retire()
-        if self.child.takes_jobs or self._config.burst or self._is_stopping:
+        if self.child.takes_jobs or self._config.burst or self._config.concurrency == 1 or self._is_stopping:
             return False
         self.has_successor = True
         if self.child.is_suspect:
-            reason = "one of its tasks was interrupted"
+            reason = "one of its tasks was interrupted or is blocked"
         else:
             reason = "the supervisor told it to exit" if self.child.stop_requested else "it reached its limit"
         logger.info("Child %s stopped claiming because %s; starting a replacement.", self.child.pid, reason)

@@ -241,7 +241,7 @@ def test_busy_shared_threads_delay_no_other_job_and_use_up_no_timeout(make_slots
 
     [cancelled] = copies(slots, sync_to_async(block), 1, tasks.act_sharing)
     wait_until(lambda: cancelled.code is not None)
-    cancelled.code.interrupt(TaskCancelled)
+    cancelled.interrupt(TaskCancelled)
     assert isinstance(ended(cancelled).error, TaskCancelled)
     assert len(busy) == MIN_SHARED_THREADS and blocking[0].attempted is None
     may_end.set()
@@ -252,7 +252,7 @@ def test_wait_that_began_before_the_timeout_does_not_shorten_it():
     job = InFlightJob(None, None, (), 0, float("inf"))
     moves = []
 
-    with JobBorrower(job, lambda job, seconds: moves.append(seconds)).waiting(60):
+    with JobBorrower(job, lambda job, seconds: moves.append(seconds), None).waiting(60):
         job.deadline = 30.0
 
     assert moves == []

@@ -16,7 +16,7 @@ from django_pgqueue.exceptions import ClaimLost, TaskTimeout
 from django_pgqueue.execution import query_cancel, session_pool
 from django_pgqueue.execution.connections import reset_connections
 from django_pgqueue.execution.current import current
-from django_pgqueue.worker.slots import slots as slots_module
+from django_pgqueue.worker.slots import resources
 from django_pgqueue.worker.slots.job import InFlightJob
 from tests.support.app import tasks
 from tests.support.app.models import Mark
@@ -209,7 +209,7 @@ def test_cancelled_attempt_waits_for_its_sync_call(make_slots):
 
     [job] = submit(slots, work)
     has_started.wait(PATIENCE_SECONDS)
-    job.code.interrupt(TaskTimeout)
+    job.interrupt(TaskTimeout)
     [other] = submit(slots, work)
     assert job.attempted is None
     may_end.set()
@@ -291,7 +291,7 @@ def test_cancelling_does_not_reach_the_next_jobs_statement(make_slots, monkeypat
         sql(holder, "SELECT pg_advisory_lock(77)")
         jobs = submit(slots, first, following)
         wait_for_sleeper()
-        interrupting = InThread(lambda: jobs[0].code.interrupt(TaskTimeout))
+        interrupting = InThread(lambda: jobs[0].interrupt(TaskTimeout))
         wait_for_waiter(pid_of(holder))
         next_waits.set()
         interrupting.result()
@@ -373,7 +373,7 @@ def test_statement_is_cancelled_on_a_connection_opened_by_a_receiver(make_slots)
     try:
         [job] = submit(slots, work)
         pid = wait_for_sleeper()
-        job.code.interrupt(TaskTimeout)
+        job.interrupt(TaskTimeout)
         try:
             [outcome] = outcomes_of([job])
         finally:
@@ -409,7 +409,7 @@ def test_async_job_cancelled_before_it_starts_finishes(make_slots):
 def test_consecutive_jobs_each_get_their_own_outcome_and_cleanup(make_slots, monkeypatch, either_driver):
     slots = make_slots(1)
     cleaned = []
-    monkeypatch.setattr(slots_module, "reset_connections", lambda **how: cleaned.append(reset_connections(**how)))
+    monkeypatch.setattr(resources, "reset_connections", lambda **how: cleaned.append(reset_connections(**how)))
 
     async def return_job_id():
         return current.get().claim.job_id

@@ -147,7 +147,7 @@ def test_interruption_cancels_the_statement_and_frees_the_slot(path, reason, out
     wait_for_sleeper()
     stack = format_job_stack(job.row.id, path.slots.running())
 
-    job.code.interrupt(reason)
+    job.interrupt(reason)
 
     assert type(ended(job).outcome) is outcome
     assert stack.partition("\n")[0].endswith(f"in {path.task.name}")

@@ -86,7 +86,7 @@ def test_interruptions_during_queries_leak_no_slot_or_connection(make_slots, mon
         wait_until(lambda job=job: job.code is not None, "the task to run")
         threading.Event().wait(random.random() * 0.02)  # Interrupt at a random point.
         while job.attempted is None:
-            job.code.interrupt(TaskTimeout)
+            job.interrupt(TaskTimeout)
             threading.Event().wait(0.05)
             if job.code._sent == 2 and job.attempted is None:
                 job.code._sent = 1  # a destructor swallowed it; the product would replace the process
@@ -114,7 +114,7 @@ def test_interrupted_thread_runs_no_other_job(make_slots, reason):
     job = submit(slots, query_forever)
     wait_until(lambda: job.code is not None, "the task to run")
     while job.attempted is None:
-        job.code.interrupt(reason)
+        job.interrupt(reason)
         threading.Event().wait(0.05)
 
     after = ended(submit(slots, threading.get_ident)).outcome
@@ -135,7 +135,7 @@ def test_interrupted_thread_continues_if_no_thread_can_be_started(make_slots, mo
     with monkeypatch.context() as patch:
         patch.setattr(threading.Thread, "start", refuse)
         while job.attempted is None:
-            job.code.interrupt(TaskTimeout)
+            job.interrupt(TaskTimeout)
             threading.Event().wait(0.05)
         wait_until(lambda: slots.finished, "the job to be finished")
 

@@ -1,0 +1,78 @@
+"""
+Keep the objects that a job leaves behind from reaching the session of a later job.
+
+Python finalizes an unfinished generator in whichever thread happens to free it. One from ``aiterator()`` then closes
+its cursor, and one that is inside ``transaction.atomic()`` rolls back.
+"""
+
+import os
+import socket
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import cache, wraps
+from typing import Any
+
+import psycopg
+from django.db import transaction
+from psycopg.pq import PGconn
+
+from .query_cancel import cancel_statement
+
+BUSY_SECONDS = 0.5  # Closing a cursor takes one round trip.
+
+_NOT_CONNECTED = PGconn.connect_start(b"=")  # libpq rejects these parameters without contacting a server.
+_NOT_CONNECTED.finish()
+
+
+@contextmanager
+def exclusively(connection: psycopg.Connection[Any]) -> Iterator[bool]:
+    """Keep other threads from using *connection* in the block. Yield ``False`` if one doesn't stop using it."""
+    is_locked = connection.lock.acquire(timeout=BUSY_SECONDS)
+    try:
+        yield is_locked
+    finally:
+        if is_locked:
+            connection.lock.release()
+
+
+def detach(wrapper: Any) -> bool:
+    """
+    Cut the connection of *wrapper*, and every cursor of it, off from the session. Return whether the session is usable.
+
+    A session that is in use is ended, but not freed: another thread may be inside libpq. Its last user frees it.
+    """
+    connection = wrapper.connection
+    pgconn = connection.pgconn
+    if connection.lock.locked():
+        with exclusively(connection) as is_free:
+            if not is_free:
+                cancel_statement(wrapper, connection)
+    # Not under the lock, for which a finalizer that the garbage collector starts in this thread would wait forever.
+    connection.pgconn = _NOT_CONNECTED
+    if not connection.lock.locked():  # Whoever locks it from now on finds it closed.
+        return True
+    with suppress(OSError, psycopg.Error), socket.socket(fileno=os.dup(pgconn.socket)) as copy:
+        copy.shutdown(socket.SHUT_RDWR)
+    return False
+
+
+def close(wrapper: Any) -> None:
+    """End the session of *wrapper* without pulling it from under another thread. A proxy is left to its backend."""
+    connection = wrapper.connection
+    if isinstance(connection, psycopg.Connection) and not connection.closed:
+        pgconn = connection.pgconn
+        if detach(wrapper):
+            pgconn.finish()
+
+
+@cache
+def guard_atomic_blocks() -> None:
+    """Django ends a block on the calling thread's connection, even if the block was entered on another."""
+    original: Callable[..., None] = transaction.Atomic.__exit__
+
+    @wraps(original)
+    def exit_block(block: transaction.Atomic, error_class: type[BaseException] | None, *details: Any) -> None:
+        if error_class is not GeneratorExit or block in transaction.get_connection(block.using).atomic_blocks:
+            original(block, error_class, *details)
+
+    transaction.Atomic.__exit__ = exit_block  # type: ignore[method-assign, assignment]

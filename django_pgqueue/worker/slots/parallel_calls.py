@@ -1,0 +1,91 @@
+"""
+The threads for ``asyncio.to_thread()`` and ``sync_to_async(thread_sensitive=False)``.
+
+Attempts share a number of threads. When those are all busy, each attempt can still use a few, so the slow or hung calls
+of one job never make another wait.
+"""
+
+import threading
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import Future
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
+
+from django_pgqueue.execution import startup
+from django_pgqueue.execution.connection_limit import Borrower, borrower
+from django_pgqueue.execution.connections import check_no_open_transactions, close_connections
+from django_pgqueue.execution.startup import Environment
+
+from .threads import FollowUp, ThreadPool, call_each, call_for
+
+EXTRA_THREADS = 32  # In addition to one per slot. It is also the most that asyncio would give a program of its own.
+GUARANTEED_THREADS = 512  # Divided among the slots, with at least one for each.
+
+
+@dataclass(slots=True)
+class _Share:
+    running: int = 0
+    waiting: deque[tuple[Future[Any], Callable[[], Any]]] = field(default_factory=deque)
+
+
+class ParallelCalls:
+    """Runs the calls of the attempts in *slots* slots in threads of *pool*."""
+
+    def __init__(self, pool: ThreadPool, slots: int) -> None:
+        self._pool = pool
+        self._room = slots + EXTRA_THREADS
+        self._guaranteed = max(min(GUARANTEED_THREADS // slots, EXTRA_THREADS), 1)
+        self._lock = threading.Lock()
+        self._shares: dict[Borrower | None, _Share] = {}
+
+    def submit(self, function: Callable[[], Any]) -> Future[Any]:
+        """Queue a call of the current attempt."""
+        future: Future[Any] = Future()
+        with self._lock:
+            self._shares.setdefault(owner := borrower.get(), _Share()).waiting.append((future, function))
+            self._start_next(owner)
+        return future
+
+    def count_abandoned(self) -> int:
+        """Return how many threads are working for attempts that have ended."""
+        return sum(share.running for owner, share in self._shares.copy().items() if owner and owner.has_ended)
+
+    def _start_next(self, owner: Borrower | None) -> None:
+        share = self._shares[owner]
+        while share.waiting and (self._room > 0 or share.running < self._guaranteed):
+            share.running += 1
+            self._room -= 1
+            self._pool.run(partial(self._run, owner, *share.waiting.popleft()))
+        if not share.running:
+            del self._shares[owner]
+
+    def _run(self, owner: Borrower | None, future: Future[Any], function: Callable[[], Any]) -> FollowUp:
+        return partial(call_each, partial(self._end, owner), call_for(future, function))
+
+    def _end(self, owner: Borrower | None) -> None:
+        with self._lock:
+            self._shares[owner].running -= 1
+            self._room += 1
+            self._start_next(owner)
+
+
+def call_isolated(call: partial[Any], owner: Borrower | None) -> Any:
+    """
+    Make *call* for *owner*, and leave nothing in this thread, whose next call may be another job's.
+
+    Raise `TransactionLeftOpen` if closing the connections would roll back its writes.
+    """
+    environment = Environment.of_thread()
+    context = environment.new_context()  # ``run_in_executor()`` brings none.
+    context.run(borrower.set, owner)
+    if (own := startup.context_of(call)) is not None:
+        environment.adopt(own)
+    try:
+        returned = context.run(call)
+        check_no_open_transactions()
+        return returned
+    finally:
+        close_connections()
+        context.run(startup.close_caches)
