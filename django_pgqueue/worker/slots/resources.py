@@ -81,9 +81,11 @@ class Resources:
 
     def submit_sync_call(self, function: Callable[[], Any]) -> Future[Any]:
         """Run *function* for ``sync_to_async()``."""
-        submit = partial(self._submit, self._queue_sync_call, function)
-        if isinstance(code := self.code, SyncCall) and code.is_in_user_code:  # It has an event loop of its own.
-            return code.call_and_finalize(bool, lambda _, error: _unless(error, submit))  # All jobs need these locks.
+        if (code := self.code) is None or not code.is_in_user_code:
+            return self._queue_sync_call(function)
+        submit = partial(self._track, self._queue_sync_call, function)
+        if isinstance(code, SyncCall):  # An interruption must not leave the locks of the thread pool held.
+            return code.call_and_finalize(bool, lambda _, error: _unless(error, submit))
         return submit()
 
     def _queue_sync_call(self, function: Callable[[], Any]) -> Future[Any]:
@@ -97,11 +99,10 @@ class Resources:
 
     def submit_parallel_call(self, function: Callable[[], Any]) -> Future[Any]:
         """Run *function* for ``asyncio.to_thread()``."""
-        return self._submit(self._threads.parallel_calls.submit, function)
+        code, submit = self.code, self._threads.parallel_calls.submit
+        return self._track(submit, function) if code is not None and code.is_in_user_code else submit(function)
 
-    def _submit(self, submit: Callable[[Callable[[], Any]], Future[Any]], function: Callable[[], Any]) -> Future[Any]:
-        if (code := self.code) is None or not code.is_in_user_code:
-            return submit(function)
+    def _track(self, submit: Callable[[Callable[[], Any]], Future[Any]], function: Callable[[], Any]) -> Future[Any]:
         call = _Call()
         self._calls[future := submit(partial(call.run, function))] = call
         future.add_done_callback(self._calls.pop)

@@ -21,6 +21,7 @@ from asgiref.sync import SyncToAsync, ThreadSensitiveContext
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
+from django_pgqueue.exceptions import TransactionLeftOpen
 from django_pgqueue.execution.connection_limit import borrower
 
 from .parallel_calls import call_isolated
@@ -117,9 +118,8 @@ class _ForeignConnections:
 
     def add(self, wrapper: Any, owner: Resources | None) -> None:
         def ensure_connection() -> None:
-            if _owner() not in (owner, None) and wrapper.autocommit and not wrapper.allow_thread_sharing:
-                del wrapper.ensure_connection
-                wrapper.close()
+            if owner is not None and _owner() not in (owner, None) and not wrapper.allow_thread_sharing:
+                _close_for_next_attempt(wrapper, owner)
             type(wrapper).ensure_connection(wrapper)
 
         self._wrappers.add(wrapper)
@@ -131,6 +131,16 @@ class _ForeignConnections:
             if not wrapper.allow_thread_sharing:
                 with suppress(Exception):
                     wrapper.close()
+
+
+def _close_for_next_attempt(wrapper: Any, owner: Resources) -> None:
+    if not (wrapper.autocommit or owner.has_ended):  # The owner may yet commit.
+        return
+    del wrapper.ensure_connection
+    wrapper.close()
+    if wrapper.in_atomic_block:
+        wrapper.connect()  # This discards the block, but the caller may have been about to nest its own in it.
+        raise TransactionLeftOpen("An earlier job has left a block of transaction.atomic() open in this thread.")
 
 
 def _reset_after_fork() -> None:

@@ -1,0 +1,166 @@
+"""
+Generated untidy tasks run beside tidy ones, which must succeed at once and see nothing of them.
+
+UNTIDY_MINUTES=20 makes the tests last that long together, and UNTIDY_SEED chooses other tasks.
+"""
+
+import os
+import random
+import time
+from contextlib import suppress
+from itertools import count
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+
+from django_pgqueue.models import Job, JobAttempt
+from tests.support.app import untidy_tasks as parts
+from tests.support.app.models import Mark
+from tests.support.helpers import here, wait_until
+
+pytestmark = pytest.mark.django_db(transaction=True)
+
+SECONDS = float(os.environ.get("UNTIDY_MINUTES", 0)) * 60 / 6
+SYNC, ASYNC = [parts.untidy, parts.untidy_atomic], [parts.untidy_async, parts.untidy_sharing]
+
+
+class Usage(NamedTuple):
+    sessions: int
+    descriptors: int
+    subprocesses: int
+    threads: int
+    megabytes: int
+
+    @classmethod
+    def of(cls, pid):
+        process = Path(f"/proc/{pid}")
+        [(sessions,)] = here(
+            "SELECT count(*) FROM pg_stat_activity"
+            " WHERE datname = current_database() AND starts_with(application_name, 'pgqueue task')"
+        )
+        threads, children = list(process.glob("task/*")), []
+        for thread in threads:
+            with suppress(OSError):
+                children += (thread / "children").read_text().split()
+        resident = int((process / "statm").read_text().split()[1]) * os.sysconf("SC_PAGE_SIZE")
+        return cls(sessions, len(list((process / "fd").iterdir())), len(children), len(threads), resident >> 20)
+
+
+# What an idle child may keep: the event loop, the tasks' shared pool with its sessions, 16 threads in each of its own
+# two pools, and memory that the allocator hasn't returned.
+ALLOWED_GROWTH = Usage(parts.SHARED_THREADS, 3 + parts.SHARED_THREADS, 0, 33 + parts.SHARED_THREADS, 120)
+
+
+class Trial:
+    def __init__(self, folder, seed):
+        self.random = random.Random(seed)
+        self.total = 0
+        self._folder = folder
+        self._numbers = count()
+        self._paths, self._notes, self._to_cancel = {}, [], []
+        Mark.objects.bulk_create(Mark(note="row") for _ in range(5))
+
+    def rounds(self):
+        """Yield until the time is up, and check the jobs of each round."""
+        until = time.monotonic() + SECONDS
+        while not self.total or time.monotonic() < until:
+            yield
+            self._check()
+
+    def add(self, tasks, ending):
+        """Enqueue an untidy job and a tidy one."""
+        choose, number = self.random.choice, next(self._numbers)
+        task, path = choose(tasks), self._folder / str(number)
+        routes = [*(parts.SYNC_ROUTES if task in SYNC else parts.ASYNC_ROUTES)]
+        messes = [
+            [choose([*parts.MANNERS]), choose(routes), choose([*parts.MESSES, "aiterator", "aiterator"])]
+            for _ in range(choose([1, 1, 2, 3]))
+        ]
+        # The worker can only report a block that is left open in a thread of the project's own.
+        messes = [each for each in messes if not (each[1] == "shared pool" and each[2].endswith("block"))]
+        wait = [choose([each for each in routes if each not in parts.FOREIGN_ROUTES]), choose([*parts.WAITS])]
+        result = (task.using(timeout=0.5) if ending == "timeout" else task).enqueue(messes, ending, wait, str(path))
+        self._paths[int(result.id)] = path
+        if ending == "cancel":
+            self._to_cancel.append(int(result.id))
+        tidy = choose([parts.tidy, parts.tidy_async, parts.tidy_sharing])
+        self._notes.append(f"tidy {number}")
+        tidy.enqueue(choose([*(parts.SYNC_ROUTES if tidy is parts.tidy else parts.ASYNC_ROUTES)]), self._notes[-1])
+
+    def have_all_begun(self):
+        return all(path.exists() for path in self._paths.values())
+
+    def _have_all_ended(self):
+        for job_id in [each for each in self._to_cancel if self._paths[each].exists()]:
+            Job.objects.filter(pk=job_id).cancel()
+        return not Job.objects.filter(finished_at=None).exists()
+
+    def _check(self):
+        with suppress(AssertionError):
+            wait_until(self._have_all_ended)
+        described = Job.objects.values_list("task_path", "args", "status", "last_error")
+        assert not list(described.exclude(status__in=["done", "cancelled"]))
+        assert not list(described.filter(return_value="overlap"))
+        assert sorted(Mark.objects.exclude(note="row").values_list("note", flat=True)) == sorted(self._notes)
+        assert not list(JobAttempt.objects.filter(outcome="crashed").values_list("job__args"))
+        for job_id in self._to_cancel:
+            wait_until(lambda job_id=job_id: not parts.is_waiting(self._paths[job_id]), str(described.get(pk=job_id)))
+        self.total += 2 * len(self._notes)
+        self._paths, self._notes, self._to_cancel = {}, [], []
+        Job.objects.all().delete()
+        Mark.objects.exclude(note="row").delete()
+
+
+@pytest.fixture(params=[1, 12], ids=["main thread", "threads"])
+def slots(request):
+    return request.param
+
+
+@pytest.fixture
+def trial(request, tmp_path):
+    yield (trial := Trial(tmp_path, f"{os.environ.get('UNTIDY_SEED')} {request.node.name}"))
+    print(f"{trial.total} jobs")
+
+
+def test_one_child_runs_them_all_and_gets_everything_back(start_worker, trial, slots):
+    worker = start_worker("--concurrency", str(slots), "--max-connections", "8", BACKOFF="0").wait_ready()
+    before = Usage.of(child := worker.child_pid)
+
+    for _ in trial.rounds():
+        for number in range(120):
+            trial.add(SYNC + ASYNC, trial.random.choice(["return", "error"]))
+            if number % (60 // slots) == 0:
+                trial.add(ASYNC, trial.random.choice(["timeout", "cancel"]))
+
+    def excess():
+        measured = zip(Usage._fields, before, Usage.of(child), ALLOWED_GROWTH, strict=True)
+        return {name: now - then for name, then, now, allowed in measured if now - then > allowed}
+
+    assert worker.child_pid == child
+    with suppress(AssertionError):
+        wait_until(lambda: not excess())
+    assert excess() == {}
+    print(before, Usage.of(child))
+
+
+def test_interrupted_sync_tasks_stop_before_their_retries(start_worker, trial, slots):
+    worker = start_worker("--concurrency", str(slots), "--max-connections", "8", BACKOFF="0")
+
+    for _ in trial.rounds():
+        for _ in range(slots + 2):
+            trial.add(SYNC, trial.random.choice(["timeout", "timeout", "cancel"]))
+            trial.add(SYNC + ASYNC, "error")
+
+    assert "past its deadline" not in worker.log
+
+
+def test_a_shutdown_leaves_nothing_running(start_worker, trial, slots):
+    for _ in trial.rounds():
+        worker = start_worker("--concurrency", str(slots), "--grace", "0.5", BACKOFF="0")
+        for _ in range(slots):
+            trial.add(SYNC + ASYNC, "shutdown")
+        wait_until(trial.have_all_begun, "the tasks to wait")
+
+        assert worker.stop() == 0
+        assert start_worker("--burst", BACKOFF="0").wait() == 0
