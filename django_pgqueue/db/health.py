@@ -26,7 +26,8 @@ WORKERS_SQL = f"""
 SELECT name, hostname, backend, serves::text, concurrency,
        EXTRACT(EPOCH FROM clock_timestamp() - turned_at)::float8,
        EXTRACT(EPOCH FROM clock_timestamp() - seen_at)::float8,
-       {RELEASE_OF} < 3, drained_at IS NOT NULL, failing_routines::text, run_interval, stopped_at IS NOT NULL
+       {RELEASE_OF} < 3, drained_at IS NOT NULL, failing_routines::text, run_interval, stopped_at IS NOT NULL,
+       EXTRACT(EPOCH FROM seen_at - blocked_since)::float8
   FROM django_pgqueue_worker
  ORDER BY turned_at NULLS FIRST, name
 """
@@ -275,6 +276,7 @@ class ReportedWorker(NamedTuple):
     failing_routines: dict[str, str] | None = None
     run_interval: float | None = None
     has_stopped: bool = False
+    seconds_blocked: float | None = None
 
     @property
     def is_alive(self) -> bool:
@@ -284,12 +286,12 @@ class ReportedWorker(NamedTuple):
 def reported_workers(connection: Connection) -> list[ReportedWorker]:
     """Return the workers of all backends that have a row, slowest control loop first."""
     return [
-        ReportedWorker._make([name, host, backend, _decoded(serves), *others, _decoded(failing), interval, has_stopped])
-        for name, host, backend, serves, *others, failing, interval, has_stopped in fetch(connection, WORKERS_SQL, {})
+        each._replace(serves=_decoded(each.serves), failing_routines=_decoded(each.failing_routines))
+        for each in map(ReportedWorker._make, fetch(connection, WORKERS_SQL, {}))
     ]
 
 
-def _decoded(text: str | None) -> Any:
+def _decoded(text: Any) -> Any:
     return text and json.loads(text)
 
 

@@ -34,18 +34,19 @@ WITH stale AS (
 )
 INSERT INTO django_pgqueue_worker (
     name, hostname, process_id, backend, queues, serves, concurrency, max_connections, drained_at, is_claiming,
-    release, failing_routines, run_interval, started_at, seen_at, turned_at
+    release, failing_routines, run_interval, blocked_since, started_at, seen_at, turned_at
 )
 VALUES (
     %(name)s, %(hostname)s, %(process_id)s, %(backend)s, %(queues)s, %(serves)s::jsonb, %(concurrency)s,
     %(max_connections)s, %(drained_at)s::timestamptz, %(is_claiming)s, {RELEASE},
     %(failing_routines)s::jsonb, %(run_interval)s::float8,
+    clock_timestamp() - make_interval(secs => %(seconds_blocked)s::float8),
     clock_timestamp(), clock_timestamp(), clock_timestamp() - make_interval(secs => %(seconds_since_loop)s::float8)
 )
     -- Operators own drained_at. It is only inserted, so that a drain outlasts the loss of the row.
     ON CONFLICT (name) DO UPDATE
           SET seen_at = EXCLUDED.seen_at, turned_at = EXCLUDED.turned_at, is_claiming = EXCLUDED.is_claiming,
-              failing_routines = EXCLUDED.failing_routines
+              failing_routines = EXCLUDED.failing_routines, blocked_since = EXCLUDED.blocked_since
 RETURNING id
 """
 
@@ -116,6 +117,7 @@ class WorkerReport(NamedTuple):
     is_claiming: bool = True
     failing_routines: Mapping[str, str] | None = None
     run_interval: float | None = None
+    seconds_blocked: float | None = None  # the longest lasting block of a child's event loop
     replaces_runs: bool = False  # whether to delete the rows that earlier runs for the same queues have left
 
 

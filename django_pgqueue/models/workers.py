@@ -145,6 +145,7 @@ class Worker(models.Model):
     # Set by ``runworker --burst --interval``. Such a worker keeps its row when it exits, until the next run starts.
     run_interval = models.FloatField(_("seconds between runs"), null=True, blank=True)
     stopped_at = models.DateTimeField(_("stopped at"), null=True, blank=True)
+    blocked_since = models.DateTimeField(_("event loop blocked since"), null=True, blank=True)
 
     silence: timedelta  # see `WorkerQuerySet.with_silence`
 

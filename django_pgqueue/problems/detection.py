@@ -79,6 +79,7 @@ def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) 
             found += [each for each in map(maintenance.overdue_work, work.overdue) if each not in found]
             unchecked += [*facts.unchecked, *([gettext("overdue pruning")] if work.is_partial else [])]
             found += [jobs.paused_queue(pause, backend.alias) for pause in paused if not pause.is_outage]
+            found += workers.blocked_event_loops(live)
             found += workers.drained_workers(live)
             found += releases.outdated_workers(
                 connection, scope, live, has_middleware=bool(backend.settings.middleware)

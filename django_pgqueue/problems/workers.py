@@ -145,6 +145,18 @@ def loop_ages(scope: Scope, workers: Sequence[ReportedWorker]) -> list[tuple[flo
     ]
 
 
+def blocked_event_loops(workers: Sequence[ReportedWorker]) -> Iterator[Problem]:
+    """This fails no health check, because a restart would end a slow task that may still finish."""
+    for worker in workers:
+        if worker.seconds_blocked is not None:
+            text = gettext("An async task has been blocking an event loop of worker %(worker)s for %(time)s.") % {
+                "worker": worker.name,
+                "time": format_duration(worker.seconds_blocked),
+            }
+            remedy = gettext("The worker log names the task and the line. Make that call with asyncio.to_thread().")
+            yield Problem("blocked_event_loop", Severity.WARNING, text, remedy, WORKERS_PAGE)
+
+
 def stuck_loops(scope: Scope, workers: Sequence[ReportedWorker]) -> Iterator[Problem]:
     """Yield a problem for the worker whose control loop has been stalled the longest, if any is stalled."""
     ages = loop_ages(scope, workers)

@@ -22,7 +22,7 @@ from django_pgqueue.worker import quarantine
 from django_pgqueue.worker.child import in_flight, lifecycle
 from django_pgqueue.worker.ipc import fork_server
 from django_pgqueue.worker.maintenance import pause_watcher
-from django_pgqueue.worker.slots import interrupter, job
+from django_pgqueue.worker.slots import blocked_loop, interrupter, job, programs
 from django_pgqueue.worker.supervisor import hangs, listener, restarts, supervisor
 from tests.support.documents import DOCS, rows
 
@@ -110,6 +110,7 @@ INTERRUPTIONS = {
     "Cancelling the task's query": [query_cancel.CANCEL_SECONDS],
     "Time to notice a lost claim through `context.cancelled`": [job.NOTICE_SECONDS],
     "Repeating an ignored interruption": [interrupter.REPEAT_SECONDS],
+    "From SIGTERM to SIGKILL for the task's subprocess": [programs.TERMINATE_SECONDS],
     "Overrunning `timeout` before the child is replaced (`--grace`)": [GRACE_SECONDS],
     "Running after SIGTERM (`--grace`)": [GRACE_SECONDS],
     "Running after a code change (`--reload`)": [RELOAD_GRACE_SECONDS],
@@ -120,6 +121,7 @@ INTERRUPTIONS = {
 CHILD_PROCESSES = {
     "Stalled control loop before the child is killed": [hangs.LOOP_STALLED_SECONDS],
     "Blocked interpreter before the child is killed": [hangs.UNRESPONSIVE_SECONDS],
+    "Blocked event loop before the child is replaced": [blocked_loop.LASTING_SECONDS],
     "Running without a supervisor": [LEASE_SECONDS / 3],
     "Restart delay": [restarts.FIRST_RESTART_PAUSE_SECONDS, restarts.LONGEST_RESTART_PAUSE_SECONDS],
     "Importing the project for `--preload`": [fork_server.LOAD_SECONDS],

@@ -274,6 +274,7 @@ class MaintenanceThread(RestartingThread):
 
     def _report_worker(self) -> float:
         config = self._config
+        blocked_since = [since for child in self._children() if (since := child.vitals().blocked_since)]
         report = workers.WorkerReport(
             name=self._worker_name,
             hostname=socket.gethostname(),
@@ -288,6 +289,7 @@ class MaintenanceThread(RestartingThread):
             is_claiming=self._is_claiming(),
             failing_routines={routine.name: routine.problem for routine in self._routines if routine.problem},
             run_interval=config.interval,
+            seconds_blocked=clock.now() - min(blocked_since) if blocked_since else None,
             replaces_runs=config.interval is not None or not config.burst,
         )
         with self.session.single() as connection:
