@@ -37,8 +37,8 @@ from tests.support.helpers import (
     sql,
     wait_until,
 )
+from tests.support.slots import ended, submit
 from tests.worker.slots.test_event_loop import submit as submit_async
-from tests.worker.slots.test_slots import ended, submit
 
 committing = pytest.mark.django_db(transaction=True)
 

@@ -223,7 +223,7 @@ class Stage:
                     raise BenchmarkError(f"{waiting} jobs did not finish.")
                 time.sleep(0.002)
 
-    def check(self, jobs: int) -> None:
+    def check(self, jobs: int, failing: int = 0) -> None:
         """Raise `BenchmarkError` unless each of the *jobs* jobs ran exactly once and was recorded as finished."""
         numbers = [number for number, _ in self.records.read()]
         if lost := set(range(jobs)).difference(numbers):
@@ -233,7 +233,7 @@ class Stage:
         if waiting := self.system.waiting(self.database):
             raise BenchmarkError(f"{waiting} of {jobs} jobs did not finish.")
         done = self.system.done(self.database)
-        if done not in (None, jobs):
+        if done not in (None, jobs - failing):
             raise BenchmarkError(f"{done} of {jobs} jobs are done.")
 
     def _environment(self, records: Records) -> dict[str, str]:

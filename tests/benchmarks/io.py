@@ -63,10 +63,12 @@ def _whole_and_fifth(system: str, variant: str, run: Callable[..., Measurements]
 
 
 def add_ratios(results: list[dict[str, Any]]) -> None:
-    found = [result for result in results if "error" not in result]
-    if found and found[0]["system"] == LOOP:
-        for result in found[1:]:
-            result["over_loop"] = round(result["jobs_per_s"] / found[0]["jobs_per_s"], 3)
+    loop = None
+    for result in (result for result in results if "error" not in result):
+        if result["system"] == LOOP and not result["variant"].endswith("-fifth"):
+            loop = result
+        elif loop is not None:
+            result["over_loop"] = round(result["jobs_per_s"] / loop["jobs_per_s"], 3)
 
 
 def _run(system: System, variant: Variant, jobs: int, loop: Sequence[object] = (), share: float = 1) -> Measurements:
@@ -76,7 +78,7 @@ def _run(system: System, variant: Variant, jobs: int, loop: Sequence[object] = (
 
 
 def measure(
-    stage: Stage, jobs: int, loop: Sequence[object], count_done: Callable[[], int], share: float = 1
+    stage: Stage, jobs: int, loop: Sequence[object], count_done: Callable[[], int], share: float = 1, failing: int = 0
 ) -> Measurements:
     """Run *jobs* jobs on the system's worker, or with the driver command *loop*."""
     if not loop:
@@ -97,7 +99,7 @@ def measure(
             ended, cpu = time.monotonic_ns(), cpu_seconds(workers.pids)
     attempts, done = stage.records.read(), count_done()
     if len(attempts) == done and not loop:
-        stage.check(jobs)
+        stage.check(jobs, failing)
     return {
         "jobs_per_s": done / (ended - attempts[0][1]) * 1e9,
         "jobs": jobs,

@@ -4,8 +4,10 @@ waiting: 10,000 coroutines at once in one process, each of which waits five seco
 - `default`: Django's default settings.
 - `production`: with both shipped middleware, OpenTelemetry's SDK, captured logs and INFO logging.
 - `plain-loop`: the same coroutines without a queue.
+- `realistic`: as in `production`, but 1,000 at once with aiohttp. Responses take a second and have 100 kB, and a tenth
+  are errors, which fail their jobs. Its plain loop has a span for each request and logs each error.
 
-Each slot runs three jobs, so 2,000 jobs per second is the upper bound. The measurements are those of `io`.
+The upper bound is 2,000 jobs per second, or 1,000 for `realistic`. The measurements are those of `io`.
 """
 
 import asyncio
@@ -26,6 +28,7 @@ from .systems import System, Variant
 SLOTS, ROUNDS, WAIT_SECONDS = 10_000, 3, 5
 PORTS = 16  # With one, the kernel's search for a free local port would take most of the time.
 QUICK = 10
+REALISTIC_SLOTS, REALISTIC_ROUNDS, REALISTIC_SECONDS, REALISTIC_BYTES = 1_000, 10, 1, 100_000
 
 
 def cases(options: Options) -> list[Case]:
@@ -37,15 +40,24 @@ def cases(options: Options) -> list[Case]:
         Case(ours.name, "default", partial(_run, ours, worker, jobs)),
         Case(ours.name, "production", partial(_run, ours, {**worker, "production": True}, jobs)),
     ]
+    jobs = options.jobs or REALISTIC_SLOTS * (ROUNDS if options.quick else REALISTIC_ROUNDS)
+    realistic = {**io.DEFAULTS, "production": True, "flags": ["--concurrency", str(REALISTIC_SLOTS)]}
+    loop = ("download-loop", jobs, REALISTIC_SLOTS)
+    found.append(Case(LOOP, "realistic", partial(_run, ours, realistic, jobs, loop, "download")))
+    found += [
+        Case(each.name, "realistic", partial(_run, each, realistic, jobs, (), "download")) for each in options.ours
+    ]
     return [case for case in found if options.wants(case.variant)]
 
 
-def _run(system: System, settings: dict, jobs: int, loop: tuple = ()) -> Measurements:
+def _run(system: System, settings: dict, jobs: int, loop: tuple = (), shape: str = "http") -> Measurements:
     _, highest = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (min(highest, 2 * SLOTS), highest))
     with _server(system) as ports:
-        stage = Stage(system, Variant(1, {**settings, "ports": ports}, "http"))
-        return io.measure(stage, jobs, loop, lambda: jobs)
+        stage = Stage(system, Variant(1, {**settings, "ports": ports}, shape))
+        return io.measure(
+            stage, jobs, loop, lambda: jobs, failing=len(range(0, jobs, 10)) if shape == "download" else 0
+        )
 
 
 @contextmanager
@@ -63,7 +75,14 @@ class _SlowResponse(asyncio.Protocol):
         self._transport = transport
 
     def data_received(self, data: bytes) -> None:
-        asyncio.get_running_loop().call_later(float(sys.argv[1]), self._respond)
+        if data.startswith(b"GET /status/"):
+            asyncio.get_running_loop().call_later(REALISTIC_SECONDS, self._send_document, data.split()[1][-3:])
+        else:
+            asyncio.get_running_loop().call_later(float(sys.argv[1]), self._respond)
+
+    def _send_document(self, status: bytes) -> None:
+        head = b"HTTP/1.1 %b Status\r\nContent-Length: %d\r\n\r\n" % (status, REALISTIC_BYTES)
+        self._transport.write(head + bytes(REALISTIC_BYTES))
 
     def _respond(self) -> None:
         self._transport.write(b"HTTP/1.0 200 OK\r\n\r\nok")

@@ -33,9 +33,9 @@ from tests.support.helpers import (
     sql,
     wait_until,
 )
+from tests.support.slots import ended, submit
 from tests.support.workers import barrier, wait_for_mark
 from tests.worker.slots.test_interruption import spin_until
-from tests.worker.slots.test_slots import ended, submit
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

@@ -19,7 +19,7 @@ from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.app.worker_tasks import read_gather_and_write
 from tests.support.helpers import here, pid_of, second_connection, sql, wait_for_waiter, wait_until
-from tests.worker.slots.test_slots import ended, submit
+from tests.support.slots import ended, submit
 
 pytestmark = pytest.mark.django_db(transaction=True, databases=["default", "other"])
 

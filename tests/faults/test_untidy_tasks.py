@@ -15,9 +15,11 @@ from typing import NamedTuple
 import pytest
 
 from django_pgqueue.models import Job, JobAttempt
+from django_pgqueue.problems import find_problems
 from tests.support.app import untidy_tasks as parts
 from tests.support.app.models import Mark
 from tests.support.helpers import here, wait_until
+from tests.support.workers import OFTEN, wait_for_status
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -164,3 +166,30 @@ def test_a_shutdown_leaves_nothing_running(start_worker, trial, slots):
 
         assert worker.stop() == 0
         assert start_worker("--burst", BACKOFF="0").wait() == 0
+
+
+# ---- what only a new child can cure
+
+
+def test_a_lasting_block_is_a_problem_and_other_jobs_move_to_a_new_child(start_worker, tmp_path):
+    start_worker(**OFTEN)
+    blocking = parts.block_the_loop.enqueue(str(path := tmp_path / "blocked"))
+    wait_until(path.exists)
+
+    wait_for_status(parts.tidy_async.enqueue("to_thread", "moved").id, "done")
+
+    wait_until(lambda: "blocked_event_loop" in [each.kind for each in find_problems()])
+    path.unlink()
+    wait_for_status(blocking.id, "done")
+    wait_until(lambda: "blocked_event_loop" not in [each.kind for each in find_problems()])
+    assert not JobAttempt.objects.exists()
+
+
+def test_a_call_that_outlasts_the_grace_period_ends_before_a_single_slot_claims_again(start_worker):
+    hung, following = parts.hang_in_a_thread.enqueue(), parts.tidy.enqueue("direct", "next")
+    worker = start_worker("--concurrency", "1", "--grace", "0.5")
+
+    wait_for_status(following.id, "done")
+
+    wait_for_status(hung.id, "failed")
+    worker.wait_for_log(r"(?s)past its deadline.*exited; starting a replacement.*is ready")

@@ -37,6 +37,9 @@ def main(arguments: list[str]) -> None:
         case ["http-loop", count, slots]:
             asyncio.run(_in_slots(int(count), int(slots), work.request))
             signal.pause()
+        case ["download-loop", count, slots]:
+            asyncio.run(_in_slots(int(count), int(slots), work.download_in_a_span))
+            signal.pause()
         case ["future", queues]:
             for number in range(int(queues)):
                 TASK.using(queue_name=f"queue-{number}", run_after=datetime.now(UTC) + timedelta(days=1)).enqueue(-1)

@@ -103,7 +103,11 @@ if hasattr(noop, "share_threads"):
     async def request(number):
         await work.request(number)
 
-    BY_SHAPE |= {"io-shared": read_wait_save_sharing, "http": request}
+    @task(timeout=60, max_attempts=1)
+    async def download(number):
+        await work.download(number)
+
+    BY_SHAPE |= {"io-shared": read_wait_save_sharing, "http": request, "download": download}
 
 if hasattr(noop, "order_key"):
 

@@ -62,6 +62,34 @@ async def request(number: int) -> None:
         assert response.startswith(b"HTTP/1.0 200")
 
 
+async def download(number: int) -> None:
+    client, ports = _client(), settings.OPTIONS["ports"]
+    url = f"http://127.0.0.1:{ports[number % len(ports)]}/status/{200 if number % 10 else 503}"
+    with recorded_at_end(number):
+        async with client.get(url) as response:
+            document = await response.read()
+        logging.getLogger("project").info("Job %d got %d bytes.", number, len(document))
+        response.raise_for_status()
+
+
+async def download_in_a_span(number: int) -> None:
+    """What a worker adds to `download`, for the plain loop."""
+    from opentelemetry import trace
+
+    try:
+        with trace.get_tracer("project").start_as_current_span("download"):
+            await download(number)
+    except Exception:
+        logging.getLogger("project").exception("Job %d failed.", number)
+
+
+@cache
+def _client():
+    import aiohttp
+
+    return aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0))
+
+
 @contextmanager
 def recorded_at_end(number: int) -> Iterator[None]:
     """Record the start of the block once it has ended, even if it fails."""

@@ -309,3 +309,15 @@ async def tidy_async(route, note):
 @task(max_attempts=1, share_threads=True)
 async def tidy_sharing(route, note):
     await ASYNC_ROUTES[route](partial(check_and_write, note))
+
+
+@task
+async def block_the_loop(path):
+    Path(path).touch()
+    while Path(path).exists():
+        time.sleep(0.05)
+
+
+@task(timeout=0.2, max_attempts=1)
+async def hang_in_a_thread():
+    await asyncio.to_thread(time.sleep, 600)

@@ -34,8 +34,7 @@ from tests.execution.test_tracing import project  # noqa: F401
 from tests.support.app import option_tasks, tasks, worker_tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import PATIENCE_SECONDS, backend, claim_one, here, wait_until, worker_config
-
-from .test_slots import ended, slot_threads, submit
+from tests.support.slots import ended, slot_threads, submit
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

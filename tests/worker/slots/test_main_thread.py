@@ -15,9 +15,8 @@ from django_pgqueue.worker.slots.main_thread import WAKE_SIGNAL, SignalState
 from tests.support.app import process_tasks
 from tests.support.app.process_tasks import ignore_signals_and_sleep
 from tests.support.helpers import row, wait_until
+from tests.support.slots import submit
 from tests.support.workers import OFTEN, is_alive, wait_for_mark, wait_for_status
-
-from .test_slots import submit
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

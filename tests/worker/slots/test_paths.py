@@ -24,8 +24,7 @@ from tests.execution.test_tracing import project  # noqa: F401
 from tests.support.app import tasks
 from tests.support.app.models import Mark
 from tests.support.helpers import backend, here, wait_for_sleeper
-
-from .test_slots import ended, submit
+from tests.support.slots import ended, submit
 
 pytestmark = pytest.mark.django_db(transaction=True)
 

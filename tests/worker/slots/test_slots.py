@@ -18,7 +18,8 @@ from django_pgqueue.worker.slots.interrupter import STARTUP_POLL_SECONDS, Interr
 from django_pgqueue.worker.slots.job import InFlightJob
 from tests.support.app import tasks
 from tests.support.app.models import Mark
-from tests.support.helpers import claim_one, wait_until
+from tests.support.helpers import wait_until
+from tests.support.slots import ended, slot_threads, submit
 from tests.support.stand_ins import RecordingCall
 
 pytestmark = [
@@ -26,26 +27,6 @@ pytestmark = [
     # Python only reports an interruption that arrives in a destructor, or in a callback of the garbage collector.
     pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning"),
 ]
-
-
-def submit(slots, action, task=tasks.act):
-    """Submit a job that calls *action*."""
-    name = f"act {random.random()}"
-    tasks.ACTS[name] = action
-    task.enqueue(name)
-    row = claim_one()
-    job = InFlightJob(row, row.claim, (), slots.claim_table.add(row.claim), lease_expires_at=float("inf"))
-    slots.submit([job])
-    return job
-
-
-def ended(job):
-    wait_until(lambda: job.attempted is not None, "the attempt to end")
-    return job.attempted
-
-
-def slot_threads():
-    return {str(thread.ident) for thread in threading.enumerate() if thread.name.startswith("pgqueue-slot")}
 
 
 def count_backends():

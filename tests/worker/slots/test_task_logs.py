@@ -15,8 +15,7 @@ from django_pgqueue.worker.logs import LogWriter
 from tests.support.app import tasks
 from tests.support.documents import DOCS, blocks
 from tests.support.helpers import PATIENCE_SECONDS
-
-from .test_slots import ended, submit
+from tests.support.slots import ended, submit
 
 logger = logging.getLogger("tests.task_logs")
 

@@ -1,0 +1,29 @@
+"""Run jobs in the slots of the fixture ``make_slots``."""
+
+import random
+import threading
+
+from django_pgqueue.worker.slots.job import InFlightJob
+
+from .app import tasks
+from .helpers import claim_one, wait_until
+
+
+def submit(slots, action, task=tasks.act):
+    """Submit a job that calls *action*."""
+    name = f"act {random.random()}"
+    tasks.ACTS[name] = action
+    task.enqueue(name)
+    row = claim_one()
+    job = InFlightJob(row, row.claim, (), slots.claim_table.add(row.claim), lease_expires_at=float("inf"))
+    slots.submit([job])
+    return job
+
+
+def ended(job):
+    wait_until(lambda: job.attempted is not None, "the attempt to end")
+    return job.attempted
+
+
+def slot_threads():
+    return {str(thread.ident) for thread in threading.enumerate() if thread.name.startswith("pgqueue-slot")}
