@@ -75,4 +75,4 @@ def guard_atomic_blocks() -> None:
         if error_class is not GeneratorExit or block in transaction.get_connection(block.using).atomic_blocks:
             original(block, error_class, *details)
 
-    transaction.Atomic.__exit__ = exit_block  # type: ignore[method-assign, assignment]
+    transaction.Atomic.__exit__ = exit_block  # type: ignore[method-assign]
