@@ -193,13 +193,14 @@ def test_idle_threads_and_cache_clients_are_given_up(make_slots):
 
 @pytest.mark.filterwarnings("ignore::ResourceWarning", "ignore::pytest.PytestUnraisableExceptionWarning")
 @pytest.mark.parametrize("how", ["wait", "poll"])
-def test_only_the_programs_of_the_interrupted_attempt_are_ended(make_slots, tmp_path, how):
+def test_only_the_programs_of_the_interrupted_attempt_are_ended(make_slots, tmp_path, request, how):
     slots, shared, started = make_slots(1), [], threading.Event()
     script = "trap 'touch terminated; exit' TERM; echo; sleep 600 & wait"
 
     def work():
         shared.append(browser := subprocess.Popen(["sleep", "600"]))
         own = subprocess.Popen(["sh", "-c", script], cwd=tmp_path, stdout=subprocess.PIPE)
+        request.addfinalizer(own.stdout.close)  # Otherwise a later test gets the ResourceWarning.
         own.stdout.readline()
         started.set()
         while browser.poll() is None and getattr(own, how)() is None:
