@@ -13,6 +13,7 @@ from .limits import DeferredCall, LaneCall, LaneFloor, LaneOffer
 from .messages import ConsumedMessage
 from .pauses import Pause
 from .querysets import JobQuerySet
+from .quotas import QuotaState
 from .schedules import Declaration, Schedule, ScheduleProgress
 from .workers import Worker
 
@@ -32,6 +33,7 @@ __all__ = [
     "LaneFloor",
     "LaneOffer",
     "Pause",
+    "QuotaState",
     "Schedule",
     "ScheduleProgress",
     "Status",
