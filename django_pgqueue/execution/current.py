@@ -29,12 +29,16 @@ class CurrentAttempt:
 
     *call_and_finalize* behaves like the function above. In a slot it also defers interruptions from the moment the
     first call returns until the second has returned.
+
+    *quotas* are the names of those that the task and its middleware have tried to acquire.
     """
 
     claim: "Claim | None" = None
     database: str | None = None
     task_path: str | None = None
     attempt: int | None = None
+    snoozes: int | None = None
+    quotas: set[str] | None = None
     call_and_finalize: Callable[[Callable[[], Any], Callable[[Any, BaseException | None], Any]], Any] = (
         call_and_finalize
     )
