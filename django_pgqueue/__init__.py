@@ -11,6 +11,7 @@ from .exceptions import (
     JobKeyHeld,
     NoStack,
     PgQueueError,
+    QuotaExceeded,
     Retry,
     Snooze,
     Unavailable,
@@ -24,8 +25,10 @@ if TYPE_CHECKING:
     from .execution.soft_timeouts import call_with_soft_timeout
     from .messaging.consuming import consume_once
     from .messaging.publishing import apublish, publish
+    from .quotas import Quota
 else:
     _OPTIONAL = {
+        "Quota": LazyModule("django_pgqueue.quotas"),
         "aonce": LazyModule("django_pgqueue.effects"),
         "apublish": LazyModule("django_pgqueue.messaging.publishing"),
         "call_with_soft_timeout": LazyModule("django_pgqueue.execution.soft_timeouts"),
@@ -56,6 +59,8 @@ __all__ = [
     "PgQueueBackend",
     "PgQueueError",
     "Progress",
+    "Quota",
+    "QuotaExceeded",
     "Retry",
     "Snooze",
     "Task",

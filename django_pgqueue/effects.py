@@ -17,6 +17,7 @@ import time
 import uuid
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from contextvars import ContextVar
 from functools import partial
 from inspect import iscoroutinefunction
 from typing import Any, Literal, TypeVar, get_args
@@ -58,6 +59,8 @@ READ_ONLY_SQL = "SAVEPOINT pgqueue_once; SET LOCAL transaction_read_only = on"
 # PostgreSQL restores the transaction's own mode when the savepoint ends.
 READ_WRITE_SQL = "ROLLBACK TO SAVEPOINT pgqueue_once; RELEASE SAVEPOINT pgqueue_once"
 
+is_in_effect: ContextVar[bool] = ContextVar("django_pgqueue_is_in_effect", default=False)  # during the function
+
 
 def once(
     key: str,
@@ -92,7 +95,11 @@ def once(
     if effect.has_happened:
         return effect.result
     effect.forbid_writing()
-    return current.get().call_and_finalize(partial(function, *args, **kwargs), effect.end)
+    token = is_in_effect.set(True)
+    try:
+        return current.get().call_and_finalize(partial(function, *args, **kwargs), effect.end)
+    finally:
+        is_in_effect.reset(token)
 
 
 async def aonce(
@@ -114,10 +121,12 @@ async def aonce(
     if effect.has_happened:
         return effect.result
     returned = error = None
+    token = is_in_effect.set(True)
     try:
         returned = await function(*args, **kwargs)
     except BaseException as raised:
         error = raised
+    is_in_effect.reset(token)
     try:
         return await _await_uncancellable(sync_to_async(effect.end)(returned, error))
     finally:
@@ -158,7 +167,7 @@ class _Effect:
         self._unknown = unknown
         self._nothing_happened = classes
         attempt = current.get()
-        self._alias = attempt.database or _default_database()
+        self._alias = attempt.database or default_database()
         self._execution = effects.Execution(key, uuid.uuid4().hex, attempt.claim)
         self._seen: str | None = None  # the token of an earlier execution that this one may replace
         self._pause = DoublingDelay(0.1, MAX_PAUSE_SECONDS)
@@ -306,7 +315,7 @@ def _check_no_open_transactions() -> None:
         raise RuntimeError("aonce() cannot be called in an open transaction. Write `await sync_to_async(once)(…)`.")
 
 
-def _default_database() -> str:
+def default_database() -> str:
     from .models import Job
     from .models.managers import jobs_database
 

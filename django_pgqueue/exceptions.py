@@ -8,6 +8,7 @@ The exceptions that this package raises or records.
     ├── WorkerBusy           another transaction has locked the worker
     ├── DrainNotSupported    the worker's release can't be drained
     ├── UnknownDependency    depends_on names a job that doesn't exist
+    ├── QuotaExceeded        a quota has no turn within max_wait, and there is no job to snooze
     ├── WorkerCrashed        recorded: the process that ran the attempt died
     ├── ClaimExpired         recorded: the lease expired
     ├── UnstorableResult     recorded: the return value can't be stored
@@ -26,6 +27,7 @@ The exceptions that this package raises or records.
     Unavailable              likewise, and pauses the queue
     Hold                     likewise, raised by `once`
     Expire                   likewise, raised by a task source
+    SnoozedByQuota           a `Snooze`, raised by `Quota`
     Unroutable               a `Fail`: no broker queue accepts a message
 
 Recorded exceptions are stored with an attempt rather than raised. Rows contain their paths, so they must stay in this
@@ -62,6 +64,18 @@ class DrainNotSupported(PgQueueError):
 
 class UnknownDependency(PgQueueError, ValueError):
     """``depends_on`` names a job that doesn't exist, or that another transaction hasn't committed yet."""
+
+
+class QuotaExceeded(PgQueueError):
+    """The quota *name* has no turn within its ``max_wait``. Nothing was reserved; try again in *delay* seconds."""
+
+    def __init__(self, name: str, delay: float) -> None:
+        super().__init__(name, delay)  # so that it can be pickled, as Celery does
+        self.name = name
+        self.delay = delay
+
+    def __str__(self) -> str:
+        return f"The quota {self.name!r} is exhausted or paused. Try again in {self.delay:.1f} s."
 
 
 class WorkerCrashed(PgQueueError):
@@ -150,6 +164,14 @@ class Snooze(Exception):
     def __init__(self, delay: float | timedelta | str | datetime, reason: str = "") -> None:
         super().__init__(reason or "the task asked to be run later")
         self.delay = delay
+
+
+class SnoozedByQuota(Snooze):
+    """The job would have to wait too long for the quota *name*."""
+
+    def __init__(self, name: str, delay: float) -> None:
+        super().__init__(delay, f"the job is waiting for the quota {name!r}")
+        self.name = name
 
 
 class Fail(Exception):

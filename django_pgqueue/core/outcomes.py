@@ -30,6 +30,7 @@ from django_pgqueue.exceptions import (
     Interruption,
     Retry,
     Snooze,
+    SnoozedByQuota,
     TaskTimeout,
     Unavailable,
 )
@@ -415,7 +416,8 @@ def log(job: ClaimedJob, outcome: Outcome, ran_seconds: float, error: BaseExcept
         case Cancelled(error=record):
             logger.info("Job %s (%s) was cancelled by its task: %s", job.id, job.task_path, record.summary, extra=extra)
         case Snoozed(delay_seconds=delay):
-            logger.info("Job %s (%s) is snoozed for %.1f s.", job.id, job.task_path, delay, extra=extra)
+            cause = f" by the quota {error.name!r}" if isinstance(error, SnoozedByQuota) else ""
+            logger.info("Job %s (%s) is snoozed for %.1f s%s.", job.id, job.task_path, delay, cause, extra=extra)
         case Held(reason=reason):
             logger.warning("Job %s (%s) is held: %s", job.id, job.task_path, reason, extra=extra)
         case Expired():

@@ -11,10 +11,14 @@ from django_pgqueue.db.base import (
     BEGIN_WITH_SETTINGS_SQL,
     ERRORS,
     IN_TEST,
+    fetch,
     is_in_transaction,
     require_postgresql,
     run_unwrapped,
 )
+
+# Several statements in one query are one transaction.
+ALONE_SQL = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; SET LOCAL lock_timeout = '10s';"
 
 # True while a second connection is opened for one short transaction, which may use the connection limit's reserve.
 is_recording_effect: ContextVar[bool] = ContextVar("django_pgqueue_is_recording", default=False)
@@ -33,12 +37,7 @@ def committing(alias: str, *, reconnect: bool = False) -> Iterator[Any]:
     if is_in_test(connection):
         yield connection
         return
-    is_free = (
-        not (reconnect or connection.in_atomic_block)
-        and connection.get_autocommit()
-        and not is_in_transaction(connection)
-    )
-    session = connection if is_free else _second_connection(connection)
+    session = connection if not reconnect and _is_free(connection) else _second_connection(connection)
     try:
         run_unwrapped(session, BEGIN_WITH_SETTINGS_SQL)
         yield session
@@ -51,6 +50,28 @@ def committing(alias: str, *, reconnect: bool = False) -> Iterator[Any]:
     finally:
         if session is not connection:
             session.close()
+
+
+def commit_alone(alias: str, sql: str, parameters: dict[str, Any]) -> list[tuple]:
+    """
+    Like `committing` for the one statement *sql*, whose rows are returned.
+
+    It commits in the same round trip, so a slow or killed client can't keep a row locked that others are waiting for.
+    """
+    connection = connections[alias]
+    require_postgresql(connection)
+    if is_in_test(connection):
+        return fetch(connection, sql, parameters)
+    session = connection if _is_free(connection) else _second_connection(connection)
+    try:
+        return run_unwrapped(session, ALONE_SQL + sql, parameters)[-1]
+    finally:
+        if session is not connection:
+            session.close()
+
+
+def _is_free(connection: Any) -> bool:
+    return not connection.in_atomic_block and connection.get_autocommit() and not is_in_transaction(connection)
 
 
 def _second_connection(connection: Any) -> Any:

@@ -25,6 +25,8 @@ from typing import Any, NamedTuple, Protocol
 
 import psycopg
 
+from django_pgqueue.exceptions import Interruption
+
 logger = logging.getLogger("django_pgqueue")
 
 WAIT_SECONDS = 60.0
@@ -61,12 +63,17 @@ class Borrower(Protocol):
     """A running attempt."""
 
     permits: list["Permit"]  # Granted or not.
+    stop_by: float  # The monotonic end of the grace period, or ``inf`` unless the child is stopping.
 
     @property
     def has_ended(self) -> bool: ...
 
     @property
     def is_interrupted(self) -> bool: ...
+
+    @property
+    def interruption(self) -> type[Interruption] | None:
+        """The reason for which the task has been interrupted, or is about to be."""
 
     def waiting(self, seconds: float) -> AbstractContextManager[None]:
         """Suspend the task's timeout during the block, which takes at most *seconds*."""

@@ -50,3 +50,7 @@ NO_ATTEMPT = CurrentAttempt()
 # The event loop and an async task's sync calls get a copy of the context. The loop may keep its copy until the next
 # task, so the value must not refer to the job.
 current: ContextVar[CurrentAttempt] = ContextVar("django_pgqueue_current", default=NO_ATTEMPT)
+
+# Set while `run_jobs` runs an attempt. It collects the writes that would have committed by themselves in a worker, and
+# repeats them afterward, because on the test's connection the task may roll them back.
+test_writes: ContextVar[list[Callable[[], object]] | None] = ContextVar("django_pgqueue_test_writes", default=None)

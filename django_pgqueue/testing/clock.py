@@ -16,6 +16,7 @@ from django.db import connections, transaction
 from django_pgqueue.compat import Task, TaskResult
 from django_pgqueue.core.limits import FAR_FUTURE
 from django_pgqueue.core.parsing import Duration, parse_duration
+from django_pgqueue.db import quotas
 from django_pgqueue.db.base import Connection, change, fetch
 
 from .base import async_version, get_backend, sync_only
@@ -121,8 +122,9 @@ def _until_next_event(connection: Connection, since: datetime) -> timedelta:
 
 
 def _shift(database: str, step: timedelta) -> None:
+    connection, parameters = connections[database], {"step": f"{step.total_seconds():f} seconds"}  # days vary in length
     with transaction.atomic(using=database, savepoint=False):
         for statement in SHIFT_SQL:
-            change(
-                connections[database], statement, {"step": f"{step.total_seconds():f} seconds"}
-            )  # days vary in length
+            change(connection, statement, parameters)
+        if quotas.has_privilege(connection, "UPDATE"):
+            change(connection, quotas.SHIFT_SQL, {**parameters, "name": None})

@@ -23,6 +23,7 @@ from django_pgqueue.db.limits.admission import expire_waits
 from django_pgqueue.db.scan import waiting_queues
 from django_pgqueue.execution import attempt
 from django_pgqueue.execution.connections import is_in_transaction, reset_connections
+from django_pgqueue.execution.current import test_writes
 from django_pgqueue.execution.foreground import InlineExecutor
 from django_pgqueue.execution.progress import ProgressWriter
 
@@ -48,8 +49,8 @@ def run_jobs(
     Run due jobs one at a time until none is left, and return a ``TaskResult`` for each attempt.
 
     Like a worker, this runs the highest priority first and includes jobs that other jobs enqueue. *queue_names*
-    restricts it to those queues. Dependencies, expiry, order keys and concurrency limits apply, but rate limits cause
-    no waiting. For retries and other jobs that are not due yet, see `advance_time`.
+    restricts it to those queues. Dependencies, expiry, order keys and concurrency limits apply, but rate limits and
+    quotas cause no waiting. A paused quota snoozes the job. For jobs that are not due yet, see `advance_time`.
 
     An exception in a task is recorded in ``status`` and ``errors``. With *raise_errors*, it is then raised too, even if
     the job has attempts left.
@@ -124,6 +125,8 @@ class Runner:
         database = self.backend.database
         earlier = earlier_attempts(connections[database], [job]).get(job.id, ())
         progress = ProgressWriter(database, job.claim)
+        writes: list[Callable[[], object]] = []
+        token = test_writes.set(writes)
         try:
             with emulate_autocommit() as emulators:
                 executor = _TestExecutor(database, job.claim, emulators, progress, self.isolate)
@@ -131,7 +134,10 @@ class Runner:
             if not emulators and is_in_transaction():  # the test has no transaction, so the task left one open
                 reset_connections()
         finally:
+            test_writes.reset(token)
             progress.close()
+        for write in writes:
+            write()
         return attempted
 
 

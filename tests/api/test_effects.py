@@ -438,7 +438,7 @@ def test_aborted_transaction_prevents_effect():
 def test_works_with_prepared_statements(monkeypatch):
     with database_alias("prepared", prepare_threshold=0) as prepared, transaction.atomic(using="prepared"):
         here("SELECT 1")
-        monkeypatch.setattr(effects, "_default_database", lambda: "prepared")
+        monkeypatch.setattr(effects, "default_database", lambda: "prepared")
         assert once("charge", Gateway().charge) == once("charge", Gateway().charge)
         assert pid_of(prepared) != pid_of(connection)
 

@@ -19,7 +19,7 @@ LAYERS = [
     ("admin", "apps", "management", "migrations", "templatetags", "views"),
     ("monitoring",),
     ("problems", "testing"),
-    ("backend", "checks", "effects", "logs", "messaging", "middleware", "sources", "worker"),
+    ("backend", "checks", "effects", "logs", "messaging", "middleware", "quotas", "sources", "worker"),
     ("execution",),
     ("models",),
     ("db",),

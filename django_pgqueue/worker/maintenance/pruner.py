@@ -1,5 +1,5 @@
 """
-The maintenance routines that delete old jobs and old effects.
+The maintenance routines that delete old jobs, old effects and idle quotas.
 
 Each pruner walks the primary key one slice at a time, pauses at the end of the table, and starts over.
 
@@ -15,7 +15,7 @@ import random
 import psycopg
 
 from django_pgqueue.core import clock
-from django_pgqueue.db import effects, pruning
+from django_pgqueue.db import effects, pruning, quotas
 from django_pgqueue.db.base import is_row_error
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.quarantine import Quarantine
@@ -132,4 +132,20 @@ class EffectPruner:
             pruned = effects.prune(connection, self._scan.after, self.batch.rows)
         if pruned.deleted:
             logger.debug("Deleted %d effects.", pruned.deleted)
+        return self._scan.advance(pruned, self.batch.rows, clock.now() - began)
+
+
+class QuotaPruner:
+    """Delete the rows of idle quotas. The next call creates such a row again."""
+
+    def __init__(self, session: MaintenanceSession) -> None:
+        self.batch = Batch(PRUNE_ROWS)
+        self._session = session
+        self._scan = _Scan()
+
+    def prune(self) -> float:
+        """Delete the idle quotas in the next slice. Return the seconds until the following slice."""
+        began = clock.now()
+        with self._session.single() as connection:
+            pruned = quotas.prune(connection, self._scan.after, self.batch.rows)
         return self._scan.advance(pruned, self.batch.rows, clock.now() - began)

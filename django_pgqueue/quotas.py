@@ -1,0 +1,248 @@
+"""
+Stay within another service's rate limit: `Quota`.
+
+A caller reserves its turn with one statement, sleeps until then, and checks whether a pause has moved the turn in the
+meantime. `db.quotas` keeps the schedule. This module decides whether a caller waits, is snoozed or gets an exception.
+"""
+
+import asyncio
+import logging
+import random
+import time
+from collections.abc import Callable, Iterator
+from contextlib import nullcontext, suppress
+from datetime import UTC, datetime
+from decimal import Decimal
+from email.utils import parsedate_to_datetime
+from functools import partial
+from math import inf, isfinite
+from numbers import Real
+from typing import Any, TypeVar
+
+from asgiref.sync import SyncToAsync, sync_to_async
+from django.db import connections
+
+from .core import clock
+from .core.backoff import seconds_until
+from .core.conf import MAX_JOB_KEY_LENGTH, is_job_key
+from .core.parsing import Duration, parse_duration, parse_integer, parse_rate
+from .core.text import short_repr
+from .db import quotas
+from .effects import default_database, is_in_effect
+from .exceptions import Interrupted, QuotaExceeded, SnoozedByQuota
+from .execution.committing import commit_alone, is_in_test
+from .execution.connection_limit import borrower
+from .execution.current import current, test_writes
+from .sources import borrowing_connections
+
+logger = logging.getLogger("django_pgqueue")
+
+T = TypeVar("T")
+
+MAX_UNITS = 10**15
+MAX_SECONDS = 366 * 86_400  # of a period, a pause or max_wait
+MIN_PAUSE_SECONDS = 1.0
+HORIZON_WAITS = 32  # see `_Acquisition._horizon`
+# How often a sleeping caller looks at its attempt, in memory. A thread can only be interrupted in between.
+THREAD_NAP_SECONDS, COROUTINE_NAP_SECONDS = 0.1, 0.5
+
+
+class Quota:
+    """
+    A rate limit that all processes share under *name*. Creating one doesn't use the database::
+
+        tokens = Quota("llm-tokens", "90000/m")
+
+    Calls are evenly spaced, except that *burst* units may be used at once after an idle time. *max_wait* is the longest
+    that `acquire` waits if it has a choice, or ``None`` to always wait. Raise ``ValueError`` for invalid arguments.
+    """
+
+    def __init__(self, name: str, rate: str, *, burst: int = 1, max_wait: Duration | None = 60) -> None:
+        if not is_job_key(name):
+            raise ValueError(
+                f"A quota's name must be a string of 1 to {MAX_JOB_KEY_LENGTH} characters, not {short_repr(name)}."
+            )
+        units, period = parse_rate(rate, "A quota's rate")
+        if units > MAX_UNITS or not 0.001 <= period <= MAX_SECONDS:
+            raise ValueError(f"A quota's rate must be at most 10^15 in a period of 1 ms to 366 days, not {rate!r}.")
+        self.name = name
+        self.rate = rate
+        self.burst = parse_integer(burst, "burst", minimum=1, maximum=units)
+        self.max_wait = None if max_wait is None else parse_duration(max_wait, "max_wait", maximum=MAX_SECONDS)
+        self._limit = quotas.Limit(name, units, period, self.burst)
+
+    def __repr__(self) -> str:
+        return f"Quota({self.name!r}, {self.rate!r})"
+
+    def acquire(self, cost: float | Decimal = 1) -> None:
+        """
+        Reserve *cost* units, and wait for their turn. The reservation commits at once and is never refunded.
+
+        If the wait would exceed *max_wait*, nothing is reserved. An attempt's first call then snoozes the job, and its
+        later calls wait. Outside a job and in a Celery task, `QuotaExceeded` is raised. Inside the function of `once`,
+        every call waits.
+        """
+        acquisition = _Acquisition(self._limit, cost, self.max_wait)
+        while seconds := acquisition.next_wait():
+            with acquisition.without_timeout(seconds):
+                for nap in acquisition.naps(seconds, THREAD_NAP_SECONDS):
+                    time.sleep(nap)
+
+    async def aacquire(self, cost: float | Decimal = 1) -> None:
+        """See acquire()."""
+        acquisition = _Acquisition(self._limit, cost, self.max_wait)
+        while seconds := await _in_thread(acquisition.next_wait):
+            with acquisition.without_timeout(seconds):
+                for nap in acquisition.naps(seconds, COROUTINE_NAP_SECONDS):
+                    await asyncio.sleep(nap)
+
+    def pause(self, duration: Duration | datetime | bytes | None, *, default: Duration = 10) -> None:
+        """
+        Let no call start for *duration*, including those that are waiting. This commits at once.
+
+        *duration* may also be a datetime, or the value of a ``Retry-After`` header. If that is missing or malformed,
+        *default* applies. A pause lasts at least a second, and never shortens another.
+        """
+        seconds = max(_pause_seconds(duration, default), MIN_PAUSE_SECONDS)
+        _write(partial(quotas.pause, _run, self._limit, seconds))
+        logger.info("The quota %r is paused for %.1f s.", self.name, seconds)
+
+    async def apause(self, duration: Duration | datetime | bytes | None, *, default: Duration = 10) -> None:
+        """See pause()."""
+        await _in_thread(partial(self.pause, duration, default=default))
+
+    def resume(self) -> None:
+        """End the pause for new calls. Those that are waiting for its end, and snoozed jobs, keep their times."""
+        _write(partial(quotas.resume, _run, self.name))
+
+    async def aresume(self) -> None:
+        """See resume()."""
+        await _in_thread(self.resume)
+
+    # Django's templates call no method that has this attribute.
+    for _method in (acquire, aacquire, pause, apause, resume, aresume):
+        _method.alters_data = True  # type: ignore[attr-defined]
+    del _method
+
+
+class _Acquisition:
+    """One call of `Quota.acquire`."""
+
+    def __init__(self, limit: quotas.Limit, cost: Any, max_wait: float | None) -> None:
+        if isinstance(cost, bool) or not isinstance(cost, Real | Decimal):
+            raise TypeError(f"The cost must be a number, not {short_repr(cost)}.")
+        if (isinstance(cost, float | Decimal) and not isfinite(cost)) or cost < 0:
+            raise ValueError(f"The cost must be a finite number of at least 0, not {short_repr(cost)}.")
+        if not cost <= limit.units:
+            raise ValueError(
+                f"The quota {limit.name!r} allows {limit.units:,} per period, so it can never cover a cost of "
+                f"{short_repr(cost)}."
+            )
+        self._limit = limit
+        self._cost = float(cost)
+        self._attempt = attempt = current.get()
+        self._slot = borrower.get()
+        self._turn: quotas.Turn | None = None
+        self._began = clock.now()
+        # The framework of a task source, such as Celery, would record a snooze as a failure.
+        self._raises = attempt.task_path is None or ":" in attempt.task_path
+        # A snooze would repeat what the task did after its first call, and leave an effect's outcome unknown.
+        must_wait = is_in_effect.get() or (bool(attempt.quotas) and not self._raises)
+        self._max_wait = inf if must_wait or max_wait is None else max_wait
+        if attempt.quotas is not None:
+            attempt.quotas.add(limit.name)
+
+    def next_wait(self) -> float:
+        """Return the seconds to sleep before calling this again, or 0 if the caller may go ahead."""
+        if test_writes.get() is not None:
+            if self._max_wait < inf and (paused := quotas.postponed(_run, self._limit.name)):
+                raise self._refusal(paused)
+            return 0.0
+        if self._turn is None:
+            return self._reserve(self._max_wait)
+        seconds = quotas.postponed(_run, self._limit.name, self._turn)
+        # A job starts counting again, or one short pause would snooze all the jobs of a fully booked quota.
+        allowed = max(self._max_wait - (clock.now() - self._began), 0.0) if self._raises else self._max_wait
+        return seconds if seconds <= allowed else self._reserve(allowed)
+
+    def _reserve(self, max_wait: float) -> float:
+        horizon = self._horizon()
+        self._turn = turn = quotas.reserve(_run, self._limit, self._cost, max_wait, horizon)
+        if not turn.is_reserved and not horizon:
+            raise self._refusal(turn.wait)
+        if not turn.is_reserved:
+            due_in = turn.backlog if turn.backlog < turn.wait + horizon else turn.wait + random.uniform(0, horizon)
+            raise self._refusal(due_in - max_wait / 2)  # leaves room for being early or late
+        if turn.wait and is_in_test(connections[_database()]):
+            _run(quotas.SHIFT_SQL, {"name": self._limit.name, "step": f"{turn.wait:f} seconds"})
+            return 0.0
+        return turn.wait
+
+    def _horizon(self) -> float:
+        """
+        Return the longest backlog at whose end this job may be snoozed, or 0 outside a job.
+
+        The backlog still counts jobs that have been cancelled since, so a job doesn't trust a long one: it returns at a
+        random time within the horizon. That doubles with each snooze, so a real backlog costs few starts.
+        """
+        if self._attempt.snoozes is None:
+            return 0.0
+        turn_seconds = self._cost * self._limit.period / self._limit.units
+        return HORIZON_WAITS * max(self._max_wait, turn_seconds, 1.0) * 2 ** min(self._attempt.snoozes, 30)
+
+    def _refusal(self, delay: float) -> Exception:
+        return (QuotaExceeded if self._raises else SnoozedByQuota)(self._limit.name, delay)
+
+    def without_timeout(self, seconds: float) -> Any:
+        return nullcontext() if self._slot is None else self._slot.waiting(seconds + 1)
+
+    def naps(self, seconds: float, longest: float) -> Iterator[float]:
+        """Yield sleeps that add up to *seconds*. In a worker, raise as soon as there is no point in waiting."""
+        until, slot = time.monotonic() + seconds, self._slot
+        while (left := until - time.monotonic()) > 0:
+            yield left if slot is None else min(left, longest)
+            if slot is None or slot.has_ended:
+                continue
+            if slot.interruption is not None:
+                raise slot.interruption
+            if slot.stop_by < inf and self._max_wait < inf and not self._raises:
+                raise self._refusal(0.0)
+            if slot.stop_by < until:
+                raise Interrupted
+
+
+def _pause_seconds(duration: Any, default: Duration) -> float:
+    fallback = parse_duration(default, "default", maximum=MAX_SECONDS)
+    if isinstance(duration, bytes):
+        duration = duration.decode("latin-1")
+    if isinstance(duration, str):
+        with suppress(ValueError):
+            return parse_duration(duration, maximum=MAX_SECONDS)
+        with suppress(ValueError, OverflowError):
+            date = parsedate_to_datetime(duration)
+            return _pause_seconds(date.replace(tzinfo=date.tzinfo or UTC), default)
+    if duration is None or isinstance(duration, str):
+        return fallback
+    seconds = seconds_until(duration) if isinstance(duration, datetime) else duration
+    return parse_duration(seconds, "A pause", minimum=-MAX_SECONDS, maximum=MAX_SECONDS)
+
+
+def _database() -> str:
+    return current.get().database or default_database()
+
+
+def _run(sql: str, parameters: dict[str, Any]) -> list[tuple]:
+    with borrowing_connections():
+        return commit_alone(_database(), sql, parameters)
+
+
+def _write(write: Callable[[], object]) -> None:
+    write()
+    if (writes := test_writes.get()) is not None:
+        writes.append(write)
+
+
+async def _in_thread(function: Callable[[], T]) -> T:
+    """In a worker, a task keeps the thread of its first ``sync_to_async()``. Use that only if it already has one."""
+    has_thread = getattr(SyncToAsync.single_thread_executor, "has_thread", True)
+    return await sync_to_async(function, thread_sensitive=has_thread)()
