@@ -34,6 +34,7 @@ class Masker:
         self._variables = sensitive_variables_of(function)
         self._secrets: set[str] = set()
         self._finder: CopyFinder | None = None  # built on demand, because most jobs have no text to scrub
+        self._scrubbed: dict[str, str] = {}  # records repeat their values
 
     def mask_argument(self, value: Any, *names: str) -> Any:
         """Mask an argument known by any of *names*: its keyword, and the parameter that receives it."""
@@ -56,8 +57,11 @@ class Masker:
         """Return *text*, such as an error message, without copies of the values that were masked so far."""
         if not self._secrets or len(text) < MIN_CHARS:
             return text
-        self._finder = self._finder or CopyFinder(self._secrets)
-        return self._finder.replace(text, MASK)
+        if self._finder is None:
+            self._finder, self._scrubbed = CopyFinder(self._secrets), {}
+        if text not in self._scrubbed:
+            self._scrubbed[text] = self._finder.replace(text, MASK)
+        return self._scrubbed[text]
 
     def scrub_strings(self, masked: Any) -> Any:
         """Apply `scrub` to the strings in a value that `mask` has returned."""

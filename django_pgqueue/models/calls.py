@@ -10,7 +10,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import date, time
-from functools import lru_cache, partial
+from functools import cached_property, lru_cache, partial
 from itertools import chain, repeat
 from typing import Any, NamedTuple
 
@@ -96,36 +96,46 @@ class Call:
             self._mask_args(old_args)
             self._mask_kwargs(old_kwargs)
         self._mask_metadata(initial_metadata)
-        result = self._masker.mask(restore_value(return_value, return_types))
-        masked = [self._mask_args(args), self._mask_kwargs(kwargs), self._mask_metadata(metadata), result]
-        self.args, self.kwargs, self.metadata, self.return_value = self._masker.scrub_strings(masked)
+        # Their strings are scrubbed on use, because a list of jobs shows only the first few.
+        self._return_value = self._masker.mask(restore_value(return_value, return_types))
+        self._args, self._kwargs = self._mask_args(args), self._mask_kwargs(kwargs)
+        self._metadata = self._mask_metadata(metadata)
 
     def __str__(self) -> str:
         return self.format(MAX_CALL_CHARS)
 
+    args = cached_property(lambda self: self._masker.scrub_strings(self._args))
+    kwargs = cached_property(lambda self: self._masker.scrub_strings(self._kwargs))
+    metadata = cached_property(lambda self: self._masker.scrub_strings(self._metadata))
+    return_value = cached_property(lambda self: self._masker.scrub_strings(self._return_value))
+
     @property
     def arguments(self) -> list[Argument]:
         """The arguments in the order of the task's parameters. ``jsonb`` does not keep the order of keywords."""
+        return self._named(self.args, self.kwargs)
+
+    def _named(self, args: Any, kwargs: Any) -> list[Argument]:
         names = self.parameters.positional
-        if isinstance(self.args, list):
-            found = list(map(Argument, chain(names, repeat(None)), self.args))
+        if isinstance(args, list):
+            found = list(map(Argument, chain(names, repeat(None)), args))
         else:
-            found = [Argument(None, self.args)]
-        if not isinstance(self.kwargs, dict):
-            return [*found, Argument(None, self.kwargs)]
-        declared = [name for name in self.parameters.names if name in self.kwargs]
-        return [*found, *(Argument(name, self.kwargs[name]) for name in dict.fromkeys([*declared, *self.kwargs]))]
+            found = [Argument(None, args)]
+        if not isinstance(kwargs, dict):
+            return [*found, Argument(None, kwargs)]
+        declared = [name for name in self.parameters.names if name in kwargs]
+        return [*found, *(Argument(name, kwargs[name]) for name in dict.fromkeys([*declared, *kwargs]))]
 
     def format(self, max_chars: int) -> str:
         """Return the call as one line without control characters. The arguments take at most *max_chars*."""
         return f"{escape_line(self.name)}({self.format_arguments(max_chars)})"
 
     def format_arguments(self, max_chars: int) -> str:
-        arguments = self.arguments[:max_chars]
+        arguments = self._named(self._args, self._kwargs)[:max_chars]
         # Share the space, so that one long value doesn't displace the others.
         share = max(max_chars // max(len(arguments), 1), 40)
         texts = [
-            ("" if name is None else f"{escape_line(name)}=") + format_value(value, share) for name, value in arguments
+            ("" if name is None else f"{escape_line(name)}=") + format_value(value, share, self._masker.scrub)
+            for name, value in arguments
         ]
         return _shorten(", ".join(texts), max_chars)
 
@@ -210,31 +220,31 @@ def stored_json(job: Any, column: str) -> Any:
         return UNREADABLE
 
 
-def format_value(value: Any, max_chars: int = MAX_CALL_CHARS) -> str:
+def format_value(value: Any, max_chars: int = MAX_CALL_CHARS, scrub: Callable[[str], str] = str) -> str:
     """Return a masked *value* in Python's notation, on one line. Dates, UUIDs and decimals have no quotes."""
     text = ""
-    for piece in _pieces(value, max_chars):
+    for piece in _pieces(value, max_chars, scrub):
         text += piece
         if len(text) > max_chars:
             break
     return _shorten(text, max_chars)
 
 
-def _pieces(value: Any, max_chars: int) -> Iterator[str]:
+def _pieces(value: Any, max_chars: int, scrub: Callable[[str], str]) -> Iterator[str]:
     if isinstance(value, dict):
         yield "{"
         for index, (key, item) in enumerate(value.items()):
             yield f"{', ' if index else ''}{key[:max_chars]!r}: "
-            yield from _pieces(item, max_chars)
+            yield from _pieces(item, max_chars, scrub)
         yield "}"
     elif isinstance(value, list):
         yield "["
         for index, item in enumerate(value):
             yield ", " if index else ""
-            yield from _pieces(item, max_chars)
+            yield from _pieces(item, max_chars, scrub)
         yield "]"
     elif isinstance(value, str) and value is not MASK:
-        yield repr(value[:max_chars])
+        yield repr(scrub(value)[:max_chars])
     else:
         yield value.isoformat() if isinstance(value, date | time) else str(value)
 
