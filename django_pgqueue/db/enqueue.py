@@ -401,8 +401,8 @@ def _holders(
     rows = fetch(connection, HOLDERS_SQL, {"task_path": job.task_path, "job_keys": job_keys})
     # A job that will never start must not absorb a new call, so don't wait for a worker to cancel it.
     overdue = [job_id for job_id, _, _, is_overdue in rows if is_overdue]
-    expired = expiry.expire(connection, overdue)
-    gone = set(overdue) - expiry.open_effects(connection, [each for each in overdue if each not in expired]).keys()
+    expired, unanswered = expiry.expire_holders(connection, overdue)
+    gone = set(overdue) - unanswered
     holders = {key: Inserted(job_id, at, is_new=False) for job_id, key, at, _ in rows if job_id not in gone}
     if holders and is_in_transaction(connection):
         fetch(connection, POSTPONE_SQL, {"ids": [holder.id for holder in holders.values()], "notify": notify})

@@ -44,7 +44,7 @@ SELECT id, queue_name, task_path, date_part('epoch', clock_timestamp()) - date_p
 
 LOCK_DUE_SQL = f"{DUE_SQL} FOR NO KEY UPDATE SKIP LOCKED"
 
-EXPIRE_SQL = f"""
+_EXPIRE_SQL = f"""
 UPDATE django_pgqueue_job
    SET claim_version = claim_version + (lease_until IS NOT NULL)::int,
        attempts = attempts - (lease_until IS NOT NULL)::int,
@@ -56,12 +56,17 @@ UPDATE django_pgqueue_job
  WHERE id = ANY(ARRAY(
         SELECT id
           FROM django_pgqueue_job
-         WHERE id = ANY(%(ids)s::bigint[]) AND {IS_OVERDUE} IS TRUE AND {_NEEDS_NO_ANSWER}
+         WHERE id = ANY(%(ids)s::bigint[]) AND {IS_OVERDUE} IS TRUE AND {{needs_no_answer}}
          ORDER BY id
            FOR NO KEY UPDATE
        ))
 RETURNING id
 """
+EXPIRE_SQL = _EXPIRE_SQL.format(needs_no_answer=_NEEDS_NO_ANSWER)
+
+# A role that only enqueues may not read the effects, so a function does that.
+UNANSWERED_SQL = "SELECT unnest(pgqueue_unanswered_jobs(%(ids)s::bigint[]))"
+EXPIRE_HOLDERS_SQL = _EXPIRE_SQL.format(needs_no_answer=f"id <> ALL(ARRAY({UNANSWERED_SQL}))")
 
 
 class ExpiredJob(NamedTuple):
@@ -96,6 +101,16 @@ def open_effects(connection: Connection, ids: Sequence[int]) -> dict[int, str]:
 def expire(connection: Connection, ids: Sequence[int]) -> set[int]:
     """Cancel the jobs among *ids* that have expired, waiting for their locks, and return their ids."""
     return {job_id for (job_id,) in fetch(connection, EXPIRE_SQL, {"ids": list(ids)})} if ids else set()
+
+
+def expire_holders(connection: Connection, ids: Sequence[int]) -> tuple[set[int], set[int]]:
+    """Like `expire`, with the privileges of an enqueue. Also return those of the others that can't expire yet."""
+
+    def run(sql: str, ids: Sequence[int]) -> set[int]:
+        return {job_id for (job_id,) in fetch(connection, sql, {"ids": list(ids)})} if ids else set()
+
+    expired = run(EXPIRE_HOLDERS_SQL, ids)
+    return expired, run(UNANSWERED_SQL, [job_id for job_id in ids if job_id not in expired])
 
 
 def any_expiring(connection: Connection) -> bool:
