@@ -36,7 +36,7 @@ from django_pgqueue.core.outcomes import Claim, ClaimedJob, Failed, Held, Outcom
 from django_pgqueue.core.parsing import MAX_SECONDS
 from django_pgqueue.core.states import Status
 from django_pgqueue.db import actions, leases
-from django_pgqueue.db.base import execute, is_lock_conflict
+from django_pgqueue.db.base import PLANNER_SETTINGS_SQL, execute, is_lock_conflict
 from django_pgqueue.db.batches import bounded_waits
 from django_pgqueue.db.claim import claim_by_id, earlier_attempts, schedule_again
 from django_pgqueue.db.connection import Session
@@ -88,7 +88,7 @@ class ForegroundRun:
         A job that is not pending and due is first requeued, unheld or made due, in the name of *by*. That may raise
         `JobBusy` or `JobKeyHeld`. If it still can't start, nothing is changed and ``refuse(job)`` is raised.
         """
-        self._jobs.claim(self._owner, limit=0)  # admits waiting jobs, in case no worker is running
+        self._admit_backlog()
         with self._stopper.watching():
             before, job = self._claim(by, refuse)
             with _Heartbeat(self._database, job.claim, self._options.lease_seconds) as heartbeat:
@@ -102,14 +102,27 @@ class ForegroundRun:
             attempt.send_task_finished(attempted, outcome)
         return Report(outcome, attempted.error)
 
-    def _claim(self, by: str, refuse: Callable[[Job], Exception]) -> tuple[Job, ClaimedJob]:
-        """Return the job as it was, and its claim. One transaction does all, so that no worker can take it first."""
+    def _admit_backlog(self) -> None:
+        """Run the admission checks that are due, in case no worker is running. Each batch locks its groups."""
+        while True:
+            with self._transaction() as connection:
+                if admission.admit(connection).next_check_in > 0:
+                    return
+
+    @contextmanager
+    def _transaction(self) -> Iterator[Any]:
         connection = connections[self._database]
-        rows = self._jobs.filter(pk=self._job_id)
         is_in_test = connection.in_atomic_block  # whose transaction has begun, and keeps its level
         with transaction.atomic(using=self._database, durable=True):
             if not is_in_test:
                 execute(connection, "SET TRANSACTION ISOLATION LEVEL READ COMMITTED")  # as admission requires
+                execute(connection, PLANNER_SETTINGS_SQL)
+            yield connection
+
+    def _claim(self, by: str, refuse: Callable[[Job], Exception]) -> tuple[Job, ClaimedJob]:
+        """Return the job as it was, and its claim. One transaction does all, so that no worker can take it first."""
+        rows = self._jobs.filter(pk=self._job_id)
+        with self._transaction() as connection:
             self._lock()
             before = rows.only("status", "available_at", "queue_name", "lane_state").get()
             if before.status in actions.REQUEUE.from_statuses:
