@@ -1,14 +1,15 @@
 """Take the locks that schema changes need, and find the transactions that are in their way."""
 
+import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Any, NamedTuple
 
 from django.db import transaction
 
 from django_pgqueue.core import clock
 
-from .base import Connection, execute, fetch
+from .base import Connection, execute, fetch, run_unwrapped
 from .connection import is_pooled
 from .schema import Relation
 
@@ -48,6 +49,29 @@ def lock(connection: Any, relations: Sequence[Relation], wait_seconds: float) ->
             # LOCK TABLE on a view would lock its tables too. The views have no check option, so this changes nothing.
             execute(connection, f"ALTER VIEW {name} RESET (check_option)" if is_view else f"LOCK TABLE {name}")
         _set_timeouts(connection, *before, is_local=True)
+
+
+# The transaction that holds this lock stays idle for as long as a build takes.
+TRY_REPAIR_LOCK_SQL = """
+SELECT pg_try_advisory_xact_lock(hashtextextended('django_pgqueue repair', 0)),
+       set_config('idle_in_transaction_session_timeout', '0', true)
+"""
+
+
+@contextmanager
+def repairing_alone(connection: Any) -> Iterator[None]:
+    """
+    Wait until no other process repairs indexes, and keep the others waiting during the block.
+
+    A second connection holds the lock in a transaction, which a pooler respects. It has no snapshot and doesn't wait
+    inside a statement, because a concurrent index build waits for every older snapshot.
+    """
+    with closing(connection.copy()) as holder:
+        holder.set_autocommit(False)
+        execute(holder, "SET TRANSACTION ISOLATION LEVEL READ COMMITTED")
+        while not run_unwrapped(holder, TRY_REPAIR_LOCK_SQL)[0][0][0]:
+            time.sleep(0.2)
+        yield
 
 
 @contextmanager

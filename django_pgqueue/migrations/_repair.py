@@ -5,7 +5,7 @@ from typing import Any, TextIO
 
 from django.db import connections, router, transaction
 
-from django_pgqueue.db import indexes, schema
+from django_pgqueue.db import indexes, schema, schema_locks
 from django_pgqueue.models.tables import queue_models, stores_jobs
 
 from ._locking import changing_indexes, lock_tables, say
@@ -17,22 +17,25 @@ def repair(using: str, verbosity: int = 1, stdout: TextIO | None = None, **signa
     if not stores_jobs(connection) or not schema.relations(connection, [schema.JOB_TABLE]):
         return
     missing = schema.missing(connection)
-    damaged = indexes.damaged(connection, [each for each in queue_models() if router.allow_migrate_model(using, each)])
+    models = [each for each in queue_models() if router.allow_migrate_model(using, each)]
+    damaged = indexes.damaged(connection, models)
     if not (missing or damaged) or schema.unapplied_migrations(connection):
         return
     if missing:
         with transaction.atomic(using=using):
             lock_tables(connection, schema.locked_by_install())
             schema.install(connection)
-    for damage in damaged:
-        if not connection.get_autocommit():
+    if not connection.get_autocommit():
+        for damage in damaged:
             say(
                 f"The index {damage.index.name} is missing or invalid. Run migrate outside a transaction to rebuild it."
             )
-            continue
-        if verbosity:
-            (stdout or sys.stdout).write(f"  Rebuilding the index {damage.index.name}.\n")
-        _rebuild(connection, damage)
+    elif damaged:
+        with schema_locks.repairing_alone(connection):
+            for damage in indexes.damaged(connection, models):  # another process may have repaired some
+                if verbosity:
+                    (stdout or sys.stdout).write(f"  Rebuilding the index {damage.index.name}.\n")
+                _rebuild(connection, damage)
 
 
 def _rebuild(connection: Any, damage: indexes.Damaged) -> None:
