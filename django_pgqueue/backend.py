@@ -15,7 +15,7 @@ from itertools import islice
 from typing import TYPE_CHECKING, Any
 
 from django.core.checks import CheckMessage
-from django.db import connections, router, transaction
+from django.db import ProgrammingError, connections, router, transaction
 from django.db.transaction import TransactionManagementError
 
 from . import registry
@@ -39,7 +39,9 @@ from .core.serialization import EncodedCall, NormalizedCall
 from .core.task_options import options_of
 from .core.text import short_repr
 from .db import actions
+from .db.base import is_schema_missing
 from .db.enqueue import Inserted, NewJob, insert_job
+from .db.reconnect import migrate_command
 from .db.result_wait import why_waiting_is_endless
 from .exceptions import JobKeyHeld, UnknownDependency
 from .execution import middleware
@@ -182,6 +184,7 @@ class PgQueueBackend(BaseTaskBackend):
         texts = [texts for texts, _ in encoded]
         template = self._new_job(task, EncodedCall("[]", "{}"))
         with (
+            self._naming_remedy(),
             tracing.enqueueing(task.module_path, task.queue_name) if tracing.is_enabled() else nullcontext() as trace,
             self._depending(task, depends_on, [each.job_key for each in keys]) as inserted,
         ):
@@ -191,14 +194,28 @@ class PgQueueBackend(BaseTaskBackend):
     def _insert(self, task: Task, job: NewJob) -> Inserted:
         connection, notify = connections[self.database], self.settings.notify
         if job.on_dependency_failure is None and not tracing.is_enabled():
-            return insert_job(connection, job, notify)
+            with self._naming_remedy():
+                return insert_job(connection, job, notify)
         with (
+            self._naming_remedy(),
             tracing.enqueueing(job.task_path, job.queue_name) if tracing.is_enabled() else nullcontext() as trace,
             self._depending(task, self._dependency_ids(task), [job.job_key]) as ids,
         ):
             inserted = insert_job(connection, job._replace(trace=trace), notify)
             ids.append(inserted.id)
         return inserted
+
+    @contextmanager
+    def _naming_remedy(self) -> Iterator[None]:
+        """Add the remedy to the error for a missing table. Callers may catch its class, so it stays the same error."""
+        try:
+            yield
+        except ProgrammingError as error:
+            text = str(error).partition("\n")[0]
+            if is_schema_missing(error) and "django_pgqueue_" in text:
+                command = f"{migrate_command(self.database)} django_pgqueue"
+                error.args = (f"The job tables are not ready ({text}). Run '{command}' before enqueuing.",)
+            raise
 
     @contextmanager
     def _depending(self, task: Task, depends_on: list[int], job_keys: Sequence[str | None]) -> Iterator[list[int]]:
