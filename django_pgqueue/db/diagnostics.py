@@ -8,6 +8,7 @@ of other roles' sessions.
 from typing import NamedTuple
 
 from .base import Connection, fetch
+from .schema import relations
 
 # Vacuum cannot remove a dead row while a snapshot may still see it. Each of these holds an old snapshot; age() counts
 # the transactions started since.
@@ -112,6 +113,23 @@ OLD_CALLS_SQL = _CALLS_SQL.format(others="TABLE django_pgqueue_job LIMIT 0")
 HAS_STATE_SQL = "SELECT 1 FROM pg_attribute WHERE attrelid = 'django_pgqueue_job'::regclass AND attname = 'lane_state'"
 SCANNED_CALLS = 20_000
 
+# Schedules in code have a fingerprint, and change with the code.
+STORED_SCHEDULES_SQL = """
+SELECT name, task_path, jsonb_array_length(args),
+       ARRAY(SELECT jsonb_object_keys(kwargs) UNION SELECT tick_argument WHERE tick_argument <> '')
+  FROM django_pgqueue_schedule
+ WHERE fingerprint IS NULL AND is_enabled AND jsonb_typeof(args) = 'array' AND jsonb_typeof(kwargs) = 'object'
+ ORDER BY name
+"""
+
+# Workers need no privilege on sequences. Without one, the position of the jobs' sequence is found by taking an id.
+SEQUENCE_SQL = """
+SELECT name, CASE WHEN has_sequence_privilege(name, 'SELECT, USAGE') THEN COALESCE(pg_sequence_last_value(name), 0)
+                  WHEN %(table)s = 'django_pgqueue_job' AND has_table_privilege('django_pgqueue_job', 'INSERT')
+                       AND NOT current_setting('transaction_read_only')::bool THEN (SELECT pgqueue_job_ids(1)) - 1 END
+  FROM pg_get_serial_sequence(%(table)s, 'id') AS name
+"""
+
 
 class Holder(NamedTuple):
     """
@@ -175,6 +193,15 @@ class Call(NamedTuple):
     backend: str
 
 
+class StoredSchedule(NamedTuple):
+    """An enabled schedule that is not defined in code, with its call signature as in `Call`."""
+
+    name: str
+    task_path: str
+    positional: int
+    names: list[str]
+
+
 def holders(connection: Connection) -> list[Holder]:
     """Return the three oldest snapshots that hold back vacuum, oldest first."""
     return [Holder(*row) for row in fetch(connection, HOLDERS_SQL, {})]
@@ -196,3 +223,18 @@ def calls(connection: Connection) -> list[Call]:
     """Return the distinct call signatures of live jobs."""
     sql = CALLS_SQL if fetch(connection, HAS_STATE_SQL, {}) else OLD_CALLS_SQL
     return [Call(*row) for row in fetch(connection, sql, {"limit": SCANNED_CALLS})]
+
+
+def stored_schedules(connection: Connection) -> list[StoredSchedule]:
+    if not relations(connection, ["django_pgqueue_schedule"]):  # as in the first release
+        return []
+    return [StoredSchedule(*row) for row in fetch(connection, STORED_SCHEDULES_SQL, {})]
+
+
+def lagging_sequence(connection: Connection, table: str) -> str | None:
+    """Return the sequence of the ids of *table*, if it is known to be behind the largest one."""
+    if not fetch(connection, "SELECT has_table_privilege(%(table)s, 'SELECT')", {"table": table})[0][0]:
+        return None
+    [(largest,)] = fetch(connection, f"SELECT max(id) FROM {table}", {})  # first, because both keep growing
+    [(name, position)] = fetch(connection, SEQUENCE_SQL, {"table": table})
+    return name if None not in (largest, position) and position < largest else None

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 
 from django.core import checks
 from django.core.checks.registry import registry as check_registry
-from django.db import connections
+from django.db import connections, models
 
 from django_pgqueue import registry
 from django_pgqueue.core.formatting import format_duration
@@ -20,7 +20,7 @@ from django_pgqueue.core.text import manage_command
 from django_pgqueue.db import capacity, diagnostics, health, indexes, schema
 from django_pgqueue.db.base import Connection
 from django_pgqueue.db.connection import is_pooled
-from django_pgqueue.db.diagnostics import Call, Holder, Settings, Table
+from django_pgqueue.db.diagnostics import Call, Holder, Settings, StoredSchedule, Table
 from django_pgqueue.db.locks import Session
 from django_pgqueue.db.reconnect import migrate_command
 from django_pgqueue.models import Job
@@ -59,6 +59,7 @@ def examine(alias: str) -> list[Problem]:
         found += _damaged_indexes(alias)
         found += _indexes(connection)
         found += _disabled_triggers(connection)
+        found += _sequences(connection)
         found += list(_pooler(alias)) or _connections(connection)  # a pooler has limits of its own
         found += _unused_slots(connection, alias)
     found += examine_tasks(alias)
@@ -68,17 +69,18 @@ def examine(alias: str) -> list[Problem]:
 
 
 def examine_tasks(alias: str) -> list[Problem]:
-    """Return a problem for tasks that can't be imported, and for jobs whose task was removed or changed."""
+    """Return a problem for tasks that can't be imported, and for jobs and schedules of removed or changed ones."""
     with read_transaction(alias) as connection:
-        calls = diagnostics.calls(connection)
+        calls, schedules = diagnostics.calls(connection), diagnostics.stored_schedules(connection)
     found = [_unimportable_tasks(name, error) for name, error in registry.import_errors().items()]
     found += [_incompatible_jobs(call, reason) for call in calls if (reason := _incompatibility(call))]
+    found += [_incompatible_schedule(each, reason) for each in schedules if (reason := _incompatibility(each))]
     if sum(call.jobs for call in calls) >= diagnostics.SCANNED_CALLS:
         found.append(incomplete_check(["calls that the current code cannot run"]))
     return found
 
 
-def _incompatibility(call: Call) -> str:
+def _incompatibility(call: Call | StoredSchedule) -> str:
     """Return why the current code cannot run *call*, or "" if it can."""
     try:
         task = registry.find(call.task_path)
@@ -106,6 +108,11 @@ def _incompatible_jobs(call: Call, reason: str) -> Problem:
         "Keep the task and its old signature until these jobs have finished. If they are not needed, cancel each: "
         + command,
     )
+
+
+def _incompatible_schedule(schedule: StoredSchedule, reason: str) -> Problem:
+    text = f"This release cannot run {schedule.task_path} for the schedule {quoted(schedule.name)}: {reason}"
+    return Problem("unfit_schedule", Severity.ERROR, text, "Change, disable or delete the schedule.")
 
 
 def _migrations(alias: str) -> Iterator[Problem]:
@@ -136,6 +143,14 @@ def _disabled_triggers(connection: Connection) -> Iterator[Problem]:
     for table, name in schema.disabled_triggers(connection):
         text = f"The trigger {name} is disabled, so jobs with keys start late or exceed their limits."
         yield Problem("disabled_trigger", Severity.ERROR, text, f"ALTER TABLE {table} ENABLE TRIGGER {name}")
+
+
+def _sequences(connection: Connection) -> Iterator[Problem]:
+    for table in [model._meta.db_table for model in queue_models() if isinstance(model._meta.pk, models.AutoField)]:
+        if name := diagnostics.lagging_sequence(connection, table):
+            text = f"The sequence {name} is behind the ids in {table}, so inserts fail or jobs run out of order."
+            remedy = f"As the table's owner, run SELECT setval('{name}', max(id)) FROM {table}"
+            yield Problem("sequence", Severity.ERROR, text, remedy)
 
 
 def _settings(settings: Settings) -> Iterator[Problem]:
@@ -201,7 +216,8 @@ def _tables(tables: list[Table]) -> Iterator[Problem]:
                 Severity.WARNING,
                 f"{table.name} uses {table.size / 1024**2:,.0f} MB for {table.live:,} rows. PostgreSQL will reuse "
                 "the free space.",
-                "To return the space to the operating system, use pg_repack, or VACUUM FULL, which blocks enqueuing.",
+                "To return the space to the operating system, use pg_repack, or VACUUM FULL, which blocks enqueuing "
+                "and all workers.",
             )
 
 
