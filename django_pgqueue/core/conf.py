@@ -68,6 +68,7 @@ class Options:
     - *middleware*: the dotted paths of the middleware classes, outermost first. They are not imported here.
     - *capture_log_lines*: how many of a task's last log lines are stored with a failed attempt.
     - *unmasked_names*: names of arguments and keys that look sensitive, but are shown. See `unmasked_names`.
+    - *run_schedules*: if false, workers enqueue no scheduled jobs, and no schedule counts as overdue.
     """
 
     database: str | None = None
@@ -86,6 +87,7 @@ class Options:
     middleware: tuple[str, ...] = ()
     capture_log_lines: int = 0
     unmasked_names: tuple[str, ...] = ()
+    run_schedules: bool = True
 
     @classmethod
     def parse(cls, alias: str, options: Mapping[str, Any]) -> "Options":
@@ -173,7 +175,7 @@ def _parse_option(name: str, value: Any) -> Any:
             return None if value in (None, "None", "none") else parsing.parse_duration(value, label)
         case "NOTIFY":
             return parsing.parse_choice(value, get_args(Notify), label)
-        case "REUSE_CONNECTIONS":
+        case "REUSE_CONNECTIONS" | "RUN_SCHEDULES":
             return parsing.parse_boolean(value, label)
         case "MAX_JSON_BYTES":
             return parsing.parse_size(value, label, minimum=1_024, maximum=64 * parsing.MEGABYTE)

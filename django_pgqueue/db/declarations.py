@@ -28,14 +28,18 @@ DELETE_SQL = """
 DELETE FROM django_pgqueue_declaration WHERE worker = %(worker)s
 """
 
+# Most workers run the same code, so each distinct declaration is expanded once.
 DECLARED_SQL = f"""
-SELECT worker = %(worker)s, is_complete, COALESCE(definition.key, ''), definition.value ->> 'fingerprint',
+SELECT is_own, is_complete, COALESCE(definition.key, ''), definition.value ->> 'fingerprint',
        ARRAY(SELECT jsonb_array_elements_text(definition.value -> 'former_names'))
-  FROM django_pgqueue_declaration
-  JOIN django_pgqueue_worker ON name = worker
+  FROM (
+        SELECT DISTINCT worker = %(worker)s AS is_own, is_complete, definitions
+          FROM django_pgqueue_declaration
+          JOIN django_pgqueue_worker ON name = worker
+         WHERE backend = %(backend)s
+           AND (worker = %(worker)s OR {IS_ALIVE})
+     ) AS declaration
   LEFT JOIN LATERAL jsonb_each(definitions) AS definition ON true
- WHERE backend = %(backend)s
-   AND (worker = %(worker)s OR {IS_ALIVE})
 """
 
 NAMED_AFTER_TASKS_SQL = """

@@ -240,6 +240,7 @@ SELECT schedule.id, schedule.name, progress.problem,
   JOIN django_pgqueue_scheduleprogress AS progress ON progress.schedule_id = schedule.id
  WHERE schedule.is_enabled
    AND schedule.retired_at IS NULL
+   AND schedule.backend <> ALL(%(ignored)s::text[])
    AND (progress.problem <> ''
         OR progress.next_at < clock_timestamp() - make_interval(secs => %(later_than)s::float8))
  ORDER BY schedule.name
@@ -394,9 +395,10 @@ class Schedule(NamedTuple):
     backend: str
 
 
-def failing_schedules(connection: Connection, later_than: float) -> list[Schedule]:
-    """Return the schedules with a problem, and those whose next run is more than *later_than* seconds overdue."""
-    return [Schedule(*row) for row in fetch(connection, FAILING_SCHEDULES_SQL, {"later_than": later_than})]
+def failing_schedules(connection: Connection, later_than: float, ignored: Sequence[str] = ()) -> list[Schedule]:
+    """Return the schedules that have a problem or are *later_than* seconds overdue, except in *ignored* backends."""
+    parameters = {"later_than": later_than, "ignored": list(ignored)}
+    return [Schedule(*row) for row in fetch(connection, FAILING_SCHEDULES_SQL, parameters)]
 
 
 class JobOfUnknownTask(NamedTuple):

@@ -17,7 +17,7 @@ from django_pgqueue.core.states import AttemptOutcome
 from django_pgqueue.exceptions import ClaimExpired
 
 from .attempts import RECORD_SQL, Record, record_parameters
-from .base import Connection, fetch
+from .base import Connection, change, fetch
 from .fence import FENCE, TOKEN, fences
 from .finalize import MAX_LAST_ERROR_CHARS
 from .notifications import notify_queues_sql
@@ -209,6 +209,11 @@ def lock_expired(
         "excluded_ids": list(excluded_ids),
     }
     return [Running(*row) for row in fetch(connection, EXPIRED_SQL, parameters)]
+
+
+def check_renewable(connection: Connection) -> None:
+    """Raise if a lock on the table keeps leases from being renewed. Some, as that of CREATE INDEX, allow row locks."""
+    change(connection, "LOCK TABLE django_pgqueue_job IN ROW EXCLUSIVE MODE", {})
 
 
 def overdue(connection: Connection, older_than: float) -> tuple[int, float] | None:

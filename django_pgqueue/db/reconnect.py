@@ -8,6 +8,7 @@ import psycopg
 from django.db import DEFAULT_DB_ALIAS
 from django.db.backends.signals import connection_created
 
+from django_pgqueue.core import clock
 from django_pgqueue.core.backoff import DoublingDelay
 from django_pgqueue.core.text import manage_command
 
@@ -18,6 +19,7 @@ logger = logging.getLogger("django_pgqueue")
 FIRST_PAUSE_SECONDS = 0.1
 LONGEST_PAUSE_SECONDS = 5.0
 MIN_JITTER, MAX_JITTER = 0.8, 1.2
+FIRST_WARNING_SECONDS, WARNING_INTERVAL_SECONDS = 5.0, 60.0
 
 # Errors that mean the database is unavailable. A read-only server is a standby, or is about to be promoted.
 UNAVAILABLE_ERRORS = (psycopg.OperationalError, psycopg.errors.ReadOnlySqlTransaction)
@@ -62,6 +64,28 @@ class Outage:
             logger.log(self._level, "The database is available again after %.1f s.", time.monotonic() - self._since)
             self._since = None
             self._delay.reset()
+
+
+class Stall:
+    """Warn when *action* has been failing for a few seconds, and then once a minute."""
+
+    def __init__(self, action: str) -> None:
+        self._action = action
+        self._since: float | None = None
+        self._warn_at = 0.0
+
+    def failed(self, cause: psycopg.Error | str) -> None:
+        now = clock.now()
+        if self._since is None:
+            self._since = now
+        elif now >= max(self._since + FIRST_WARNING_SECONDS, self._warn_at):
+            self._warn_at = now + WARNING_INTERVAL_SECONDS
+            # The detail of a database error may quote a row, with its secrets.
+            text = cause if isinstance(cause, str) else cause.diag.message_primary or " ".join(str(cause).split())
+            logger.warning("This process has been unable to %s for %.0f s: %s", self._action, now - self._since, text)
+
+    def recovered(self) -> None:
+        self._since = None
 
 
 def describe(error: BaseException) -> str:

@@ -31,7 +31,7 @@ SELECT (
             WHERE backend = %(backend)s
        ),
        (
-           SELECT string_agg(worker || ' ' || declared_at, ', ' ORDER BY worker)
+           SELECT sum(hashtextextended(worker || ' ' || declared_at, 0))::text
              FROM django_pgqueue_declaration
              JOIN django_pgqueue_worker ON name = worker
             WHERE backend = %(backend)s
@@ -151,6 +151,17 @@ SELECT schedule_id
   FROM django_pgqueue_scheduleprogress
  WHERE schedule_id = ANY(%(ids)s::bigint[])
    AND (SELECT finished_at IS NULL FROM django_pgqueue_job WHERE id = last_job_id)
+"""
+
+# A job that was enqueued moments ago is about to be claimed.
+WITH_ACTIVE_JOBS_SQL = """
+SELECT schedule_id
+  FROM django_pgqueue_scheduleprogress
+ WHERE schedule_id = ANY(%(ids)s::bigint[])
+   AND (SELECT status = 'running'
+               OR finished_at IS NULL AND started_at IS NULL AND created_at > clock_timestamp() - interval '1 min'
+          FROM django_pgqueue_job
+         WHERE id = last_job_id)
 """
 
 # Skip the schedules that another worker is processing.
@@ -362,6 +373,11 @@ def backlog(connection: Connection, ids: Sequence[int], until: datetime | None =
 def with_live_jobs(connection: Connection, ids: Iterable[int]) -> set[int]:
     """Return those of the schedules *ids* whose last job hasn't finished."""
     return {schedule_id for (schedule_id,) in fetch(connection, WITH_LIVE_JOBS_SQL, {"ids": list(ids)})}
+
+
+def with_active_jobs(connection: Connection, ids: Iterable[int]) -> set[int]:
+    """Return those of the schedules *ids* whose last job is running or about to."""
+    return {schedule_id for (schedule_id,) in fetch(connection, WITH_ACTIVE_JOBS_SQL, {"ids": list(ids)})}
 
 
 def lock_due(connection: Connection, ids: Sequence[int], limit: int) -> list[int]:

@@ -27,6 +27,7 @@ from types import ModuleType
 from typing import Any
 
 import psycopg
+from django.db import connections
 from django.db.backends.postgresql.base import DatabaseWrapper
 from psycopg import sql
 from psycopg.adapt import AdaptersMap
@@ -64,6 +65,7 @@ _SERVER_FULL = ("too many clients", "too many connections", "connection slots ar
 
 _PERMIT = "django_pgqueue_permit"  # The attribute of a psycopg connection that holds its `Permit`, if any.
 _SESSION = "django_pgqueue_session"  # The attribute that holds its `_Session`, if that may be reused.
+_ADDRESS = "django_pgqueue_address"  # The attribute of a connection error that holds the `Address` that was tried.
 
 _idle_sessions: list["_Session"] = []  # The most recently released session is last.
 _poolers: set[Address] = set()  # Remembered, to save each job the query that detects them.
@@ -116,6 +118,18 @@ def record_reconnect() -> None:
 
 def has_reconnected_since(timestamp: float) -> bool:
     return _reconnected_at > timestamp
+
+
+def is_server_full(error: BaseException) -> bool:
+    return any(message in str(error) for message in _SERVER_FULL)
+
+
+def is_refused_login(error: BaseException, alias: str) -> bool:
+    """Return whether *error* is a task's failure to open a session in the database *alias*, unless that is full."""
+    address = getattr(error, _ADDRESS, None)
+    if address is None or is_server_full(error):
+        return False
+    return address == Address.of(connections[alias].get_connection_params())
 
 
 def close_unused(seconds: float = MAX_IDLE_SECONDS) -> None:
@@ -222,7 +236,7 @@ class _Driver:
         try:
             connection = self._open(parameters)
         except psycopg.OperationalError as error:
-            if not any(message in str(error) for message in _SERVER_FULL):
+            if not is_server_full(error):
                 raise
             _limit.report_refusal(permit)
             return None
@@ -241,7 +255,11 @@ class _Driver:
         address = Address.of(parameters)
         if address in _poolers and str(parameters.get("application_name")).startswith(TASK_SESSION):
             parameters = {**parameters, "application_name": None}  # See `db.connection.POOLED_SQL`.
-        connection = self.module.connect(**parameters)
+        try:
+            connection = self.module.connect(**parameters)
+        except psycopg.OperationalError as error:
+            setattr(error, _ADDRESS, address)
+            raise
         try:
             is_direct = _is_direct(connection, address)
         except BaseException:

@@ -66,6 +66,7 @@ def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) 
     found: list[Problem] = []
     all_live: list[health.ReportedWorker] = []
     unchecked: list[object] = []
+    unscheduled: list[str] = []
     for backend in our_backends():
         if backend.uses_database(alias) and not conf.problems(backend.options):  # left to the system checks
             scope = Scope.for_backend(backend)
@@ -79,6 +80,9 @@ def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) 
             found += [each for each in map(maintenance.overdue_work, work.overdue) if each not in found]
             unchecked += [*facts.unchecked, *([gettext("overdue pruning")] if work.is_partial else [])]
             found += [jobs.paused_queue(pause, backend.alias) for pause in paused if not pause.is_outage]
+            if not backend.settings.run_schedules:
+                unscheduled.append(backend.alias)
+                found.append(jobs.schedules_off(backend.alias))
             found += workers.blocked_event_loops(live)
             found += workers.drained_workers(live)
             found += releases.outdated_workers(
@@ -95,7 +99,7 @@ def _run_checks(connection: Connection, alias: str, counted: Mapping[str, int]) 
     stuck = reports.stuck(connection, blocked_jobs.COUNTED_DEPENDENTS)
     backend_alias = next((backend.alias for backend in our_backends() if backend.uses_database(alias)), "default")
     found += blocked_jobs.stuck_dependents(stuck.ids, backend_alias)
-    for schedule in health.failing_schedules(connection, MAX_WAIT_SECONDS + interval_of(all_live)):
+    for schedule in health.failing_schedules(connection, MAX_WAIT_SECONDS + interval_of(all_live), unscheduled):
         found.append(jobs.failing_schedule(schedule, alias))
     if not any(task.dead_letters for task in failing):
         count, last_at = health.dead_letters(connection)

@@ -150,6 +150,11 @@ def unanswered_effects(effects: Sequence[Unanswered], using: str) -> Iterator[Pr
     yield Problem("unanswered_effect", Severity.WARNING, text, remedy, page)
 
 
+def schedules_off(backend: str) -> Problem:
+    text = gettext("The option RUN_SCHEDULES turns off the schedules of backend %(backend)s.")
+    return Problem("schedules_off", Severity.INFO, text % {"backend": quoted(backend)})
+
+
 def failing_schedule(schedule: Schedule, using: str) -> Problem:
     page = Link("django_pgqueue_schedule_changelist", {})
     if schedule.problem:

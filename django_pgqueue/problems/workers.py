@@ -167,7 +167,7 @@ def stuck_loops(scope: Scope, workers: Sequence[ReportedWorker]) -> Iterator[Pro
             "time": format_duration(seconds),
         }
         remedy = gettext(
-            "Check the worker log. The database may be rejecting its queries, the job table may be locked, or the "
-            "process may be suspended."
+            "Check the worker log. The database may be rejecting its queries or logins, the job table may be locked, "
+            "or the process may be suspended."
         )
         yield Problem("stuck_loop", Severity.ERROR, text, remedy, WORKERS_PAGE)

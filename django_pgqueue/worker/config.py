@@ -53,6 +53,7 @@ class WorkerConfig:
     interval: float | None = None  # between the starts of two bursts
     max_time: float | None = None  # the worker then stops as it does on SIGTERM
     heartbeat: float | None = None  # lets tests renew and recover often, without the short timeouts of a short lease
+    run_schedules: bool = True  # the option; if false, no worker enqueues ticks
 
     def to_json(self) -> str:
         return json.dumps(asdict(self))
@@ -81,3 +82,8 @@ class WorkerConfig:
     def renewal_interval(self) -> float:
         """A third of the lease, so that one renewal can fail and the next can be late."""
         return self.heartbeat or self.lease / 3
+
+    @property
+    def renewal_retry(self) -> float:
+        """The longest pause before a renewal that met a lock is tried again."""
+        return min(1.0, self.renewal_interval / 2)

@@ -38,6 +38,7 @@ from django_pgqueue.core.outcomes import (
 from django_pgqueue.db.batches import write_isolating_errors
 from django_pgqueue.db.connection import Session
 from django_pgqueue.db.finalize import defer_finalize, finalize_isolating_errors
+from django_pgqueue.db.reconnect import Stall
 from django_pgqueue.db.running import store_unlocked_progress
 from django_pgqueue.exceptions import ClaimLost
 from django_pgqueue.execution import attempt
@@ -49,6 +50,7 @@ from django_pgqueue.worker.slots.job import InFlightJob, log_lost
 from django_pgqueue.worker.slots.slots import Slots
 
 from .in_flight import InFlightJobs
+from .login import LoginCheck
 from .task_signals import Completion, OutcomeReporter
 
 logger = logging.getLogger("django_pgqueue")
@@ -68,6 +70,7 @@ class OutcomeBuffer:
         self.withheld: list[InFlightJob] = []  # finished jobs whose last progress must be stored first
         self.ready_since = 0.0  # monotonic; when the oldest ready outcome was added
         self.busy_at = inf  # monotonic; when to retry the busy outcomes
+        self._stall = Stall("finalize a job")  # the oldest busy one
 
     def __len__(self) -> int:
         return len(self.ready) + len(self._writing) + len(self.busy) + len(self.withheld)
@@ -112,6 +115,10 @@ class OutcomeBuffer:
     def retry_busy(self) -> FinalizeResult:
         """Write the busy outcomes whose rows are no longer locked."""
         result = finalize_isolating_errors(self._session.connection, self.busy, self._session.transaction)
+        if (oldest := self.busy[0].claim) in [outcome.claim for outcome in result.busy]:
+            self._stall.failed(f"another transaction has locked job {oldest.job_id} or a table that it needs")
+        else:
+            self._stall.recovered()
         self.busy, self.busy_at = [], inf
         self._defer(result.busy)
         return result
@@ -136,6 +143,7 @@ class CompletionHandler:
     progress: "ProgressBatcher"
     reporter: OutcomeReporter
     stats_sender: StatsSender
+    login: LoginCheck
     is_burst: bool
 
     def collect(self, finished: Sequence[InFlightJob]) -> None:
@@ -146,6 +154,7 @@ class CompletionHandler:
             assert job.attempted is not None
             if circuit_breaker.probes or job.attempted.error is not None:
                 circuit_breaker.collect(job)
+                self.login.collect(job.attempted.outcome)
             if job.row.lane is not None:
                 self.claimer.request_admission_check()
             if job.attempted.is_finalized:

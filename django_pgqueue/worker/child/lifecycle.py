@@ -43,6 +43,7 @@ from .completion import CompletionHandler, OutcomeBuffer, ProgressBatcher
 from .direct_listener import DirectListener
 from .in_flight import InFlightJobs
 from .limit_updater import LimitUpdater
+from .login import LoginCheck
 from .loop import ControlLoop
 from .recycling import RecyclingPolicy
 from .supervisor_link import CommandReader, StatusReporter, WakePipe
@@ -94,11 +95,12 @@ class Child:
         self._recycling = RecyclingPolicy(config) if config.max_jobs or config.max_memory else None
         self._deadlock = DeadlockDetector(config.grace)
         self._session = session = Session(config.database, application_name, on_connect=self._connected)
-        self._watchdog = Watchdog([session], on_tick=self._on_watchdog_tick)
+        self._login = login = LoginCheck(config.database, lambda at, check: self.loop.call_at(at, check))
+        self._watchdog = Watchdog([session, login.session], on_tick=self._on_watchdog_tick)
         self._commands = CommandReader(config, commands, self.obey)
         self._reporter = OutcomeReporter(config.backend)
         self._stats_sender = StatsSender(stats_pipe)
-        claimer = Claimer(config, self._refresh_pauses_at)
+        claimer = Claimer(config, self._refresh_pauses_at, lambda: claim_table.vital("follower_since") > 0)
         self._limits = LimitUpdater(config, worker_name_from_owner(owner), partial(self._request, claimer.request_scan))
         self._slots = slots = slots_class(
             config.concurrency,
@@ -125,12 +127,13 @@ class Child:
             prefetch=Prefetch(config.concurrency),
             outcomes=outcomes,
             completion=CompletionHandler(
-                jobs, outcomes, claimer, self._progress, self._reporter, self._stats_sender, config.burst
+                jobs, outcomes, claimer, self._progress, self._reporter, self._stats_sender, login, config.burst
             ),
             transaction=LoopTransaction(session, outcomes, claimer, OwnerNames(owner, config.lease)),
             claim_table=claim_table,
             status=StatusReporter(status_pipe, claim_table),
             listener=DirectListener(config, session, claim_table),
+            login=login,
             wake_pipe=WakePipe(wake_pipe),
             wakeup=wakeup,
             on_suspect=self._on_suspect,
@@ -161,7 +164,7 @@ class Child:
             self._requests.popleft()()
         if (requested_at := self._claim_table.vital("drain_requested_at")) != self._drain_requested_at:
             self._follow_drain(requested_at)
-        if loop.is_stopping or loop.is_drained:
+        if loop.is_stopping or loop.is_drained or self._login.is_refused:
             loop.release_unstarted()
         if self._slots.has_progress:
             self._progress.schedule()
@@ -211,7 +214,7 @@ class Child:
         now = clock.now()
         self._claim_table.set_vitals(interpreter_alive_at=now)
         self._monitor.check()
-        if self._session.is_waiting:
+        if self._session.is_waiting or self._login.session.is_waiting:
             self._claim_table.set_vitals(loop_alive_at=now)  # waiting for the database is not a hang; it has a timeout
         if self._is_suspect and self._deadlock.check(self.loop.jobs.unfinished()):
             self.loop.wakeup.wake()
@@ -295,10 +298,22 @@ class Child:
         if self._has_interrupted:
             return True
         logger.info("The grace period expired with %d job(s) unfinished.", len(self.loop.jobs.claims))
+        if self._config.max_time is not None:
+            self._warn_of_repeated_interruptions()
         self._has_interrupted = True
         self._interrupter.interrupt_all(Interrupted)
         self._stop_by = clock.now() + INTERRUPT_GRACE_SECONDS
         return False
+
+    def _warn_of_repeated_interruptions(self) -> None:
+        for job in self._slots.running():
+            if job.row.releases > 1:  # one may have been a deploy, or a prefetch
+                logger.warning(
+                    "Job %s (%s) is interrupted again, and may never finish within --max-time and --grace. Raise "
+                    "them, or have the task save its progress.",
+                    job.row.id,
+                    job.row.task_path,
+                )
 
     def _shut_down(self) -> int:
         self._stats_sender.send()

@@ -27,6 +27,7 @@ from django_pgqueue.worker.slots.slots import Slots
 from .completion import CompletionHandler, OutcomeBuffer
 from .direct_listener import DirectListener
 from .in_flight import InFlightJobs
+from .login import LoginCheck
 from .supervisor_link import StatusReporter, WakePipe
 from .transaction import LoopTransaction, TransactionResult
 
@@ -41,8 +42,9 @@ class ControlLoop:
     """
     Call `run_once` and `sleep` in turn, from one thread. Other threads may set *is_stopping* and use *wakeup*.
 
-    The loop claims nothing while it *is_stopping*, *is_drained* or *is_retiring*, and no more than *max_jobs* can
-    finish. *on_suspect* is called before each claim once a task has been interrupted. All times are monotonic.
+    The loop claims nothing while it *is_stopping*, *is_drained* or *is_retiring*, or the *login* is refused, and no
+    more than *max_jobs* can finish. *on_suspect* is called before each claim once a task has been interrupted. All
+    times are monotonic.
     """
 
     slots: Slots
@@ -55,6 +57,7 @@ class ControlLoop:
     claim_table: ClaimTable
     status: StatusReporter
     listener: DirectListener
+    login: LoginCheck
     wake_pipe: WakePipe
     wakeup: Wakeup
     on_suspect: Callable[[], None]
@@ -103,7 +106,7 @@ class ControlLoop:
         if not wanted and not has_checks:
             self._is_batching = self._may_batch(now)
             if self._is_batching or now < self.transaction.next_at:
-                self.claim_table.set_vitals(database_ok_at=now)  # no statement was needed, so none has failed
+                self._report_database_ok(now)  # no statement was needed, so none has failed
                 return
         self.listener.listen_if_leader()
         if self.outcomes.busy:
@@ -115,7 +118,11 @@ class ControlLoop:
         if wanted:
             # Only after publishing the claims. Until then this child appears idle and would be the one woken.
             self.status.claimed(is_full=len(result.claimed) == wanted)
-        self.claim_table.set_vitals(database_ok_at=clock.now())
+        self._report_database_ok(clock.now())
+
+    def _report_database_ok(self, now: float) -> None:
+        if not self.login.is_refused:  # otherwise the health check must fail
+            self.claim_table.set_vitals(database_ok_at=now)
 
     def _start(self, result: TransactionResult) -> None:
         claimed = result.claimed
@@ -141,7 +148,7 @@ class ControlLoop:
 
     @property
     def _takes_jobs(self) -> bool:
-        return not (self.is_stopping or self.is_drained or self.is_retiring)
+        return not (self.is_stopping or self.is_drained or self.is_retiring or self.login.is_refused)
 
     @property
     def unfinished_count(self) -> int:

@@ -30,7 +30,7 @@ from django_pgqueue.db.connection import Session, WatchedConnection
 from django_pgqueue.db.finalize import finalize
 from django_pgqueue.db.limits.admission import Admitted, notify_workers
 from django_pgqueue.db.paused_queues import Pause, pauses
-from django_pgqueue.db.reconnect import Outage
+from django_pgqueue.db.reconnect import Outage, Stall
 from django_pgqueue.worker.claiming.claimer import Claimer
 from django_pgqueue.worker.claiming.owner_names import OwnerNames
 
@@ -63,6 +63,7 @@ class LoopTransaction:
         self._claimer = claimer
         self._names = names
         self._outage = Outage(logging.DEBUG)
+        self._stall = Stall("claim or finalize jobs")
 
     @property
     def next_at(self) -> float:
@@ -81,6 +82,7 @@ class LoopTransaction:
         """
         result = self._run(wanted, in_flight)
         self._outage.recovered()
+        self._stall.recovered()
         self._names.confirmed()
         self._claimer.quarantine.report(self._session, self._names.worker)
         return result
@@ -172,6 +174,7 @@ class LoopTransaction:
 
     def recover_from(self, error: psycopg.Error) -> float:
         """Prepare to retry after *error*. Return the seconds to wait first."""
+        self._stall.failed(error)
         self._claimer.failed()
         if is_lock_conflict(error):
             self._names.confirmed()  # the transaction was certainly rolled back

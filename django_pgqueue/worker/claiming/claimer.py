@@ -60,9 +60,15 @@ class Claimer:
     WOKEN after a claim in which no job was refused.
 
     `quarantine` holds the jobs that the database refuses to write. *poll_pauses_at* is for the `CircuitBreaker`.
+    *is_follower* returns whether another worker, the leader, wakes for delayed jobs (see `supervisor.dispatcher`).
     """
 
-    def __init__(self, config: WorkerConfig, poll_pauses_at: Callable[[float], None] = lambda at: None) -> None:
+    def __init__(
+        self,
+        config: WorkerConfig,
+        poll_pauses_at: Callable[[float], None] = lambda at: None,
+        is_follower: Callable[[], bool] = bool,
+    ) -> None:
         self.next_at = 0.0  # monotonic, like all times here
         self.idle_since = 0.0  # the start of the last scan that found no job; zero after a full claim
         self.lease_expires_at = 0.0  # for the last claim, unless it is renewed
@@ -70,6 +76,7 @@ class Claimer:
         self.circuit_breaker = CircuitBreaker(config, poll_pauses_at)
         self._mode = Mode.WOKEN
         self._config = config
+        self._is_follower = is_follower
         self._scanner = Scanner(config.queues, config.processes, lambda: self.quarantine.excluded_ids)
         self._cursors = self._scanner.cursors
         self._throttle = self._scanner.throttle
@@ -206,7 +213,8 @@ class Claimer:
         if not self._config.burst and not self._cursors.any_due():
             interval = max(interval, IDLE_POLL_SECONDS)
         check_in = max(min(self.admission_checker.next_at, self.admission_checker.accept_at) - clock.now(), 0.0)
-        return min(interval * random.uniform(0.8, 1.2), self._cursors.next_due_in(), check_in)
+        due_in = float("inf") if self._is_follower() else self._cursors.next_due_in()
+        return min(interval * random.uniform(0.8, 1.2), due_in, check_in)
 
     def _scan_and_claim(self, connection: psycopg.Connection, names: OwnerNames, wanted: int) -> list[ClaimedJob]:
         has_seen_any = self._scanner.scan(connection, full=self._config.burst)

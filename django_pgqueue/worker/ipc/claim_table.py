@@ -63,6 +63,7 @@ class Vitals(NamedTuple):
     - *claims_until*: one lease after renewals last worked. The child must not claim jobs after this time.
     - *drain_requested_at*: when the supervisor learned that the worker is drained; zero while it isn't.
     - *maintained_at*: when a burst's maintenance was complete, or ``inf``. The child scans once more before it exits.
+    - *follower_since*: when this worker found that another one is the leader; zero while it knows of none.
     """
 
     loop_alive_at: float = 0.0
@@ -78,6 +79,7 @@ class Vitals(NamedTuple):
     drain_confirmed_for: float = 0.0
     maintained_at: float = 0.0
     blocked_since: float = 0.0
+    follower_since: float = 0.0
 
 
 _VITAL_INDEXES = {name: index for index, name in enumerate(Vitals._fields)}

@@ -2,7 +2,8 @@
 The scheduler of a burst. With ``--schedules``, it enqueues the ticks that were due when the run began, and then stops.
 
 Several ticks of one schedule may be due. If its jobs must not overlap, each tick waits for the job of the tick before.
-Once the children have run out of work, that job won't finish in this run, and the remaining ticks are skipped.
+Once the children have run out of work, that job won't finish in this run. If another worker is running it, the
+remaining ticks are left to that worker or to a later run. Otherwise they are skipped.
 """
 
 from collections.abc import Callable
@@ -11,6 +12,7 @@ from math import inf
 
 from django_pgqueue.core import clock
 from django_pgqueue.db import schedules
+from django_pgqueue.db.base import Connection
 from django_pgqueue.db.schedules import Due, Tick
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess
@@ -35,6 +37,7 @@ class BurstScheduler(Scheduler):
         self._until: datetime | None = None  # by the database clock
         self._enqueued_at = 0.0  # monotonic
         self._unfinished: set[int] = set()  # schedules without overlap whose next tick waits for their last job
+        self._left: set[int] = set()  # those whose last job is another worker's
 
     def run_once(self) -> float:
         if not self._config.schedules:
@@ -55,7 +58,7 @@ class BurstScheduler(Scheduler):
                 raise TimeoutError("No child process has imported the tasks and declared their schedules.")
             return Unfinished(POLL_SECONDS)
         self._until = self._until or poll.now
-        self._backlog = [each for each in self._due_ids(self._until) if each not in self._unfinished]
+        self._backlog = [each for each in self._due_ids(self._until) if each not in self._unfinished | self._left]
         if self._backlog:
             return self._enqueue_and_wake()
         if self._unfinished:
@@ -71,11 +74,14 @@ class BurstScheduler(Scheduler):
             child.wake()
         return Unfinished(pause)
 
-    def _ticks(self, due: list[Due]) -> list[Tick]:
+    def _ticks(self, connection: Connection, due: list[Due]) -> list[Tick]:
+        active = schedules.with_active_jobs(connection, [each.id for each in due if not each.overlaps])
+        (self._left if self._are_children_idle() else self._unfinished).update(active)
         ticks = []
         until = self._until
         for each in due:
-            if until is not None and each.next_at <= until:  # or another run has just taken the tick
+            # Another run may have just taken the tick.
+            if until is not None and each.next_at <= until and each.id not in active:
                 ticks.append(tick := tick_of(each._replace(now=until), self._config.interval))
                 if tick.makes_job and not each.overlaps and tick.following is not None and tick.following <= until:
                     self._unfinished.add(each.id)

@@ -40,7 +40,7 @@ class Heartbeat:
         self._children = children
         self._children_claim_until = self.renewed_at + config.lease
         self._skipped: list[tuple[ChildProcess, set[Claim], float]] = []  # with the expiry of the child's other leases
-        self._retry_pause = DoublingDelay(FIRST_RETRY_SECONDS)
+        self._retry_pause = DoublingDelay(FIRST_RETRY_SECONDS, config.renewal_retry)
 
     def renew(self) -> float:
         """Renew all leases. Return the seconds until the next renewal."""

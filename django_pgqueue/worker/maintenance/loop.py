@@ -39,7 +39,7 @@ from .burst_scheduler import BurstScheduler
 from .expirer import Expirer
 from .heartbeat import Heartbeat
 from .pause_watcher import Drain, PauseWatcher
-from .pruner import EffectPruner, Pruner
+from .pruner import EffectPruner, Pruner, QuotaPruner
 from .recovery import DeadChild, DeadChildren, DeadLetters, DeadWorkers
 from .routines import Routine, Unfinished
 from .scheduler import Scheduler
@@ -48,7 +48,6 @@ from .stats_writer import StatsWriter
 
 logger = logging.getLogger("django_pgqueue")
 
-LOCK_CONFLICT_PAUSE_SECONDS = 1.0
 NOT_READY_PAUSE_SECONDS = 60.0
 CHECK_PAUSE_SECONDS = 0.1  # the minimum between two checks for lost claims, however many jobs are cancelled
 BURST_TRIES = 4  # a burst doesn't wait for a routine that has failed this often
@@ -96,6 +95,7 @@ class MaintenanceThread(RestartingThread):
         self._dead_children = DeadChildren(config, self.session, unrecoverable, self._record_failures)
         self._dead_workers = DeadWorkers(config, self.session, self._heartbeat, unrecoverable, self._record_failures)
         pruner, effect_pruner = Pruner(config, self.session), EffectPruner(self.session)
+        quota_pruner = QuotaPruner(self.session)
         repair = AdmissionRepair(name, self.session)
         self._expirer = Expirer(self.session, self.stats_writer.add)
         if config.burst:  # its pass doesn't depend on the poll
@@ -127,6 +127,7 @@ class MaintenanceThread(RestartingThread):
             Routine("expiry", self._expirer.expire, self._expirer.batch),
             Routine("pruning", pruner.prune, pruner.batch),
             Routine("effect pruning", effect_pruner.prune, effect_pruner.batch, is_optional=True),
+            Routine("quota pruning", quota_pruner.prune, quota_pruner.batch, is_optional=True),
             Routine("admission repair", repair.repair, repair.batch),
             Routine("statistics", self.stats_writer.append_due, is_optional=True),
             Routine("schedules", self._scheduler.run_once, self._scheduler.batch, is_optional=True),
@@ -210,7 +211,6 @@ class MaintenanceThread(RestartingThread):
 
     def _handle_failure(self, routine: Routine, error: Exception) -> float:
         """Return the seconds until *routine* is tried again."""
-        renewal_interval = self._config.renewal_interval
         if routine.is_optional and (is_schema_missing(error) or is_privilege_missing(error)):
             if not self._not_ready:
                 logger.warning(
@@ -221,16 +221,16 @@ class MaintenanceThread(RestartingThread):
             return NOT_READY_PAUSE_SECONDS
         if is_lock_conflict(error):  # or a timeout, after which the batch shrinks
             routine.failed(error, is_expected=True)
-            pause = min(LOCK_CONFLICT_PAUSE_SECONDS, renewal_interval / 2)
+            pause = self._config.renewal_retry
         elif isinstance(error, UNAVAILABLE_ERRORS):
             # In an outage every routine fails. This one is to blame only if the others have succeeded in between.
             pause = 0.0 if self.session.is_unavailable else routine.failed(error, is_expected=True)
-            self._sleep(min(self.session.failed(error), renewal_interval))
+            self._sleep(min(self.session.failed(error), self._config.renewal_interval))
         else:
             self.session.close()
             pause = routine.failed(error)
         if routine in (self._renewing, self._retrying_renewal, self._recovering, self._reporting):
-            pause = min(pause, LOCK_CONFLICT_PAUSE_SECONDS, renewal_interval / 2)
+            pause = min(pause, self._config.renewal_retry)
         if routine in self._unfinished and routine.failures >= BURST_TRIES:
             routine.report(error)
             return pause

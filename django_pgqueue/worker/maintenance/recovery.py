@@ -7,7 +7,9 @@ timed out or may have caused the death lose an attempt. The child's last stateme
 recovery repeats until the server has no sessions and no claims left for that child.
 
 When a whole worker dies, its heartbeat stops and its leases expire. `DeadWorkers`, which runs on every other worker,
-finds the expired leases. It can't tell which tasks had started, so every job loses an attempt.
+finds the expired leases. It can't tell which tasks had started, so every job loses an attempt. A lease also
+expires if a lock keeps its live owner from renewing it, and an idle worker doesn't notice that lock. So a job is
+recovered only after its lease has stayed expired for a few seconds in which it could have been renewed.
 
 A job that loses an attempt is retried after a delay. If it has none left, it becomes a dead letter, and `DeadLetters`
 has a live child send ``task_finished`` for it.
@@ -21,6 +23,8 @@ from collections.abc import Callable, Iterable, Sequence
 from enum import Enum, auto
 from functools import partial
 from typing import NamedTuple
+
+import psycopg
 
 from django_pgqueue.core import backoff, clock
 from django_pgqueue.core.backoff import DoublingDelay
@@ -47,6 +51,8 @@ FIRST_PAUSE_SECONDS = 0.1  # between two recoveries of the same dead child; doub
 MAX_PAUSE_SECONDS = 5.0
 RECOVERY_ROWS = 500  # expired leases per transaction
 RECOVERY_PAUSE_SECONDS = 0.2  # between transactions while there are more
+CONFIRM_SECONDS = 5.0  # for a live owner to renew; several times `WorkerConfig.renewal_retry`
+CONFIRMED_BATCHES = 20  # this many share one such wait
 BURST_PATIENCE_SECONDS = 600.0  # a burst recovers leases that expired this long ago without waiting for reconnects
 FULL_SCAN_SECONDS = 60.0  # between scans of all leases; other scans read only recently expired ones
 DEAD_LETTER_INTERVAL_SECONDS = 2.0
@@ -230,6 +236,8 @@ class DeadWorkers:
         self._quarantine = quarantine
         self._record_failures = record_failures
         self._scanned_at = self._full_scan_at = float("-inf")  # monotonic
+        self._suspects: set[Claim] = set()  # expired, and not locked when they were found
+        self._confirmed_at = 0.0  # monotonic; when the suspects may be recovered
 
     def recover(self) -> float:
         """Recover jobs whose leases have expired. Return the seconds until the next scan."""
@@ -271,13 +279,28 @@ class DeadWorkers:
     def _recover(self, lookback: float | None, older_than: float = 0.0) -> bool:
         """Recover a batch of jobs; see `leases.lock_expired`. Return whether it was the last."""
         criteria = self._session.reconnect_seconds, lookback, self._quarantine.excluded_ids, older_than
-        with self._session.single() as connection:  # usually there are none, which needs no transaction
-            if not leases.lock_expired(connection, 1, *criteria):
-                return True
-        with self._session.transaction() as connection:
-            expired = leases.lock_expired(connection, self.batch.rows, *criteria)
-            recover = partial(leases.recover_lost, connection, constant_delay=self._config.constant_delay)
-            recovered = self._quarantine.write(connection, expired, recover)
+        if not self._suspects:
+            with self._session.single() as connection:  # usually there are none, which needs no transaction
+                if not leases.lock_expired(connection, 1, *criteria):
+                    return True
+        try:
+            with self._session.transaction() as connection:
+                leases.check_renewable(connection)
+                if not self._suspects:
+                    found = leases.lock_expired(connection, self.batch.rows * CONFIRMED_BATCHES, *criteria)
+                    self._suspects = {job.claim for job in found}
+                    self._confirmed_at = clock.now() + min(CONFIRM_SECONDS, self._config.renewal_interval)
+                if clock.now() < self._confirmed_at:
+                    return False
+                expired = leases.lock_expired(connection, self.batch.rows, *criteria)
+                confirmed = [job for job in expired if job.claim in self._suspects]
+                recover = partial(leases.recover_lost, connection, constant_delay=self._config.constant_delay)
+                recovered = self._quarantine.write(connection, confirmed, recover)
+        except psycopg.errors.LockNotAvailable:
+            self._suspects.clear()
+            raise
+        if len(confirmed) < self.batch.rows:
+            self._suspects.clear()
         if recovered:
             self._record_failures(recovered)
             failed = [job for job in recovered if not job.has_attempts_left]
@@ -287,7 +310,7 @@ class DeadWorkers:
                 len(failed),
             )
             log_failures(failed, ErrorRecord.plain(ClaimExpired, leases.EXPIRED_TEXT))
-        return len(expired) < self.batch.rows
+        return len(confirmed) == len(expired) < self.batch.rows
 
 
 def log_failures(jobs: Sequence[Running], error: ErrorRecord) -> None:

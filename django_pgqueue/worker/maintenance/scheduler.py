@@ -148,7 +148,7 @@ class Scheduler:
         return states, declarations
 
     def _serves(self, name: str, fingerprint: str | None) -> bool:
-        return fingerprint is None or self._declared.get(name) == fingerprint
+        return self._config.run_schedules and (fingerprint is None or self._declared.get(name) == fingerprint)
 
     def _write(self, connection: Connection, states: list[ScheduleState], changes: Changes) -> None:
         before = {each.name: each for each in states} | changes.predecessors
@@ -177,7 +177,7 @@ class Scheduler:
         with self._session.single() as connection:
             return schedules.backlog(connection, ids, until)
 
-    def _ticks(self, due: list[Due]) -> list[Tick]:
+    def _ticks(self, connection: Connection, due: list[Due]) -> list[Tick]:
         return [tick_of(each) for each in due]
 
     def _enqueue_backlog(self) -> float:
@@ -198,7 +198,7 @@ class Scheduler:
                     served.extend(schedules.enqueue_ticks(connection, ticks, self._config.notify))
 
             try:
-                refused = write_isolating_errors(self._ticks(due), enqueue_ticks)
+                refused = write_isolating_errors(self._ticks(connection, due), enqueue_ticks)
             except psycopg.OperationalError as error:
                 if not is_lock_conflict(error):
                     raise

@@ -1,8 +1,8 @@
 """
 Keep database faults from using up a job's timeout and attempts.
 
-A task's timeout is suspended while it waits for a connection. The attempt is refunded if no connection became
-available, or if the server is no longer the primary.
+A task's timeout is suspended while it waits for a connection or a quota. The attempt is refunded if no connection
+became available, if the jobs database refused the login, or if the server is no longer the primary.
 """
 
 from collections.abc import Callable, Iterator
@@ -17,7 +17,7 @@ from django_pgqueue.core.backoff import Backoff, DoublingDelay, constant_seconds
 from django_pgqueue.core.errors import exception_chain
 from django_pgqueue.core.outcomes import Cancelled, Failed, Released, Retried
 from django_pgqueue.db.base import is_read_only
-from django_pgqueue.exceptions import Cancel, Fail
+from django_pgqueue.exceptions import Cancel, Fail, Interruption
 from django_pgqueue.execution import session_pool
 from django_pgqueue.execution.attempt import FinishedAttempt
 from django_pgqueue.execution.connection_limit import NoConnection
@@ -30,6 +30,7 @@ from .sync_calls import Threads
 FIRST_DELAY_SECONDS, MAX_DELAY_SECONDS = 15.0, 600.0  # The retry delay of a job that got no connection.
 
 READ_ONLY_MESSAGE = "The database server became read-only while the task ran."
+LOGIN_MESSAGE = "The task could not log in to the database"
 # libpq's messages for a host rejected by target_session_attrs. A failed connection has no SQLSTATE.
 NO_PRIMARY_MESSAGES = ("session is read-only", "server is in hot standby mode")
 
@@ -41,7 +42,8 @@ class JobBorrower(Resources):
         super().__init__(threads)
         self._job: InFlightJob | None = job
         self._postpone = postpone
-        self._is_waiting = False
+        self._waits = 0  # The threads and coroutines of an async task may wait at the same time.
+        self._suspended_until = 0.0
 
     def forget_job(self) -> None:
         self._job = None  # The event loop may keep this object alive in a context.
@@ -51,21 +53,30 @@ class JobBorrower(Resources):
         job = self._job
         return job is None or (job.is_lost if job.code is None else job.code.reason is not None)
 
+    @property
+    def interruption(self) -> type[Interruption] | None:
+        job = self._job
+        return None if job is None else job.lost_reason or (job.code and job.code.reason)
+
     @contextmanager
     def waiting(self, seconds: float) -> Iterator[None]:
         job = self._job
-        has_timeout = job is not None and (job.deadline < inf or job.soft_timeout is not None)
-        if self._is_waiting or not has_timeout:  # Another thread of the same async task may have suspended it.
+        if job is None or (job.deadline == inf and job.soft_timeout is None):
             yield
             return
-        self._is_waiting = True
-        until = clock.now() + seconds
-        self._move_deadline(seconds)
+        with self._lock:
+            now = clock.now()
+            before = self._suspended_until if self._waits else now
+            self._suspended_until = max(before, now + seconds)
+            self._waits += 1
+            self._move_deadline(self._suspended_until - before)
         try:
             yield
         finally:
-            self._move_deadline(clock.now() - until)
-            self._is_waiting = False
+            with self._lock:
+                self._waits -= 1
+                if not self._waits:
+                    self._move_deadline(clock.now() - self._suspended_until)
 
     def _move_deadline(self, seconds: float) -> None:
         if (job := self._job) is not None and not job.is_lost:
@@ -90,7 +101,8 @@ def refund_if_database_fault(
     if not (reason := _describe_fault(error, database, started_at=clock.now() - attempted.seconds)):
         return attempted
     delay = delay_after_loss(constant_seconds(backoff), job.row.attempts)
-    if reason != READ_ONLY_MESSAGE:  # Long jobs may hold the connections, so the refunds must last for hours.
+    if not reason.startswith((READ_ONLY_MESSAGE, LOGIN_MESSAGE)):
+        # Long jobs may hold the connections, so the refunds must last for hours.
         delay = DoublingDelay(FIRST_DELAY_SECONDS, MAX_DELAY_SECONDS).after(job.row.releases)
     return attempted._replace(outcome=Released(job.claim, delay, started=True, reason=reason))
 
@@ -101,6 +113,8 @@ def _describe_fault(error: BaseException, database: str, started_at: float) -> s
             return str(link)
         if type(link) is psycopg.OperationalError and any(message in str(link) for message in NO_PRIMARY_MESSAGES):
             return READ_ONLY_MESSAGE
+        if session_pool.is_refused_login(link, database):
+            return f"{LOGIN_MESSAGE}: {' '.join(str(link).split())}"
         if is_read_only(link):
             # A write to a replica, or in a read-only transaction, is the task's own error.
             was_demoted = session_pool.has_reconnected_since(started_at) or is_on_read_only_server(

@@ -5,10 +5,10 @@ An enqueue sends a notification only while a worker is asleep, which it detects 
 child is *idle* while it has a free slot and no job for it. As soon as one is, the worker takes the locks and has a
 child scan once more. That scan finds the jobs enqueued earlier, and later enqueues notify.
 
-Among workers that serve the same queues, only the *leader* is woken, so that one job does not wake them all. The leader
-hands over to another worker when a notification goes unacknowledged, because no child has a free slot or none responds.
-It also hands over when a child finds more jobs than it can take, and when the worker stops or is drained. A single job
-does not cause a handover.
+Among workers that serve the same queues, only the *leader* is woken, so that one job does not wake them all. Likewise,
+only its children wake when a delayed job is due. The leader hands over to another worker when a notification goes
+unacknowledged, because no child has a free slot or none responds. It also hands over when a child finds more jobs than
+it can take, and when the worker stops or is drained. A single job does not cause a handover.
 
 Any failure here costs at most one poll interval, after which a child scans anyway.
 """
@@ -89,6 +89,7 @@ class Dispatcher:
     def close(self) -> None:
         """Reset after a connection is lost, or when the worker stops."""
         self.locks.close()
+        self._publish_leadership()
         self._pending.clear()
 
     def job_enqueued(self) -> None:
@@ -146,9 +147,11 @@ class Dispatcher:
     def _acquire_locks(self, now: float) -> None:
         """Take the missing locks. While waiting for one, have a child scan periodically."""
         locks = self.locks
-        if not locks.are_complete and not locks.waiting_since and now >= locks.retry_at and locks.acquire_missing():
+        if not locks.are_complete and not locks.waiting_since and now >= locks.retry_at:
+            has_acquired = locks.acquire_missing()
             self._publish_leadership()
-            self._scan_after_locking()
+            if has_acquired:
+                self._scan_after_locking()
         if locks.waiting_since and now >= self._next_scan_at:
             self._scanned_at = clock.now()
             self._scan()
@@ -168,8 +171,7 @@ class Dispatcher:
         """Tell the children whether this worker is the leader. An only child then listens directly."""
         for child in self._children():
             since = self.locks.leader_since if child.takes_jobs else 0.0
-            if child.vitals().leader_since != since:
-                child.set_vitals(leader_since=since)
+            child.set_vitals(leader_since=since, follower_since=self.locks.follower_since)
 
     def _seconds_to_sleep(self, now: float, *, wants_locks: bool) -> float:
         """Return the seconds until the next deadline after *now*, the start of this iteration."""

@@ -39,12 +39,13 @@ class IdleLocks:
     """
     The locks of a worker that serves *queues*. Used on the listener thread. *waiter* is the second connection.
 
-    *leader_since* is when the worker became the leader, and *waiting_since* when it began waiting for a lock; each is
-    zero otherwise. *retry_at* is when to try the missing locks again. All times are monotonic.
+    *leader_since* is when the worker became the leader, *follower_since* when it found that another one is, and
+    *waiting_since* when it began waiting for a lock; each is zero otherwise. *retry_at* is when to try the missing
+    locks again. All times are monotonic.
     """
 
     def __init__(self, queues: Queues, waiter: Session) -> None:
-        self.leader_since = self.waiting_since = self.retry_at = 0.0
+        self.leader_since = self.follower_since = self.waiting_since = self.retry_at = 0.0
         self._queues = queues
         self._leader_key = _leader_key(queues)
         self._listening: WatchedConnection | None = None
@@ -81,7 +82,7 @@ class IdleLocks:
 
     def close(self) -> None:
         """Close the second connection. A session's locks are released when it ends."""
-        self.leader_since = self.waiting_since = self.retry_at = 0.0
+        self.leader_since = self.follower_since = self.waiting_since = self.retry_at = 0.0
         self._held.clear()
         self._listening = self._waiting = None
         self._waiter.close()
@@ -102,6 +103,7 @@ class IdleLocks:
         tried = notifications.try_locks(self._listening, self.leader_since > 0, self._leader_key, missing)
         now = clock.now()
         self.leader_since = (self.leader_since or now) if tried.leads else 0.0
+        self.follower_since = 0.0 if tried.leads else self.follower_since or now
         self._held |= tried.ours
         self.retry_at = now + RETRY_SECONDS * random.uniform(0.9, 1.1)
         if tried.in_flight:

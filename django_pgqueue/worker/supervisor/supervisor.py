@@ -18,7 +18,7 @@ from django_pgqueue.core import clock
 from django_pgqueue.db import capacity
 from django_pgqueue.db.base import is_lock_conflict
 from django_pgqueue.db.connection import Session
-from django_pgqueue.db.reconnect import Outage
+from django_pgqueue.db.reconnect import Outage, Stall
 from django_pgqueue.db.scan import scan_queues
 from django_pgqueue.worker.config import WorkerConfig
 from django_pgqueue.worker.ipc.process import ChildProcess, Launcher
@@ -268,7 +268,7 @@ class Supervisor:
 
     def _wait_for_database(self) -> bool:
         """Wait until the tables can be read. Return False if the worker has to stop first."""
-        outage = Outage(logging.WARNING)
+        outage, stall = Outage(logging.WARNING), Stall("start")
         while not self._should_stop():
             try:
                 with self._session.transaction() as connection:
@@ -279,6 +279,7 @@ class Supervisor:
                 return True
             except psycopg.Error as error:
                 self._session.close()
+                stall.failed(error)
                 self._sleep(CHECK_SECONDS if is_lock_conflict(error) else outage.failed(error))
         return False
 

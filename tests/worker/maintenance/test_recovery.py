@@ -29,9 +29,12 @@ from tests.support.helpers import (
     here,
     make_due,
     row,
+    second_connection,
+    sql,
     wait_until,
     worker_config,
 )
+from tests.support.maintenance import stepped_maintenance
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -44,7 +47,8 @@ def heartbeat(session):
 
 
 @pytest.fixture
-def dead_workers(session, heartbeat):
+def dead_workers(session, heartbeat, monkeypatch):
+    monkeypatch.setattr(recovery, "CONFIRM_SECONDS", 0.0)
     return DeadWorkers(worker_config(), session, heartbeat, Quarantine("recovered"), lambda jobs: None)
 
 
@@ -150,6 +154,47 @@ def test_a_new_worker_gives_others_time_to_reconnect(monkeypatch):
 
     assert 0 < pauses[0] <= thread.session.reconnect_seconds
     assert row(job.id, "status") == ("running",)
+
+
+@pytest.mark.system
+@pytest.mark.parametrize("mode", ["ACCESS EXCLUSIVE", "SHARE"])
+@pytest.mark.parametrize("was_seen", [False, True], ids=["expired under the lock", "between two locks"])
+def test_an_idle_worker_gives_owners_time_to_renew_after_a_table_lock(clock, mode, was_seen):
+    live, dead = enqueue_jobs(2)
+    claim, _ = claim_one().claim, claim_one()
+    expire_lease(live), expire_lease(dead)
+    with stepped_maintenance() as idle:
+        routine = idle.routine("recovery")
+        clock.now += 1
+        if was_seen:
+            idle._do(routine)
+        with second_connection() as holder:
+            sql(holder, f"BEGIN; LOCK TABLE django_pgqueue_job IN {mode} MODE")
+            idle._do(routine)
+            clock.now += 10
+
+        idle.run_for(recovery.CONFIRM_SECONDS - 1)
+        renewed = Job.objects.renew([claim])
+        idle.run_for(25)
+
+    assert renewed == {live}
+    assert [row(job_id, "status") for job_id in (live, dead)] == [("running",), ("pending",)]
+
+
+def test_a_locked_row_postpones_only_its_own_recovery_and_its_owner_gets_time_to_renew(clock):
+    locked, dead = enqueue_jobs(2)
+    claim, _ = claim_one().claim, claim_one()
+    expire_lease(locked), expire_lease(dead)
+    with stepped_maintenance() as idle:
+        clock.now += 1
+        with second_connection() as holder:
+            sql(holder, "BEGIN; SELECT FROM django_pgqueue_job WHERE id = %s FOR UPDATE", [locked])
+            idle.run_for(recovery.CONFIRM_SECONDS - 1)
+
+        idle.run_for(2)
+
+    assert row(dead, "status") == ("pending",)
+    assert Job.objects.renew([claim]) == {locked}
 
 
 # ---- Dead children

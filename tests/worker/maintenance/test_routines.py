@@ -16,6 +16,7 @@ from django_pgqueue.monitoring import doctor
 from django_pgqueue.monitoring.prometheus import StatsCollector
 from django_pgqueue.problems import find_problems
 from django_pgqueue.worker.maintenance import routines
+from django_pgqueue.worker.maintenance.recovery import CONFIRM_SECONDS
 from django_pgqueue.worker.maintenance.routines import Batch
 from tests.monitoring.test_health import run_checks
 from tests.support.helpers import claim_jobs, enqueue, enqueue_jobs, here, job_trigger, row, second_connection, sql
@@ -314,7 +315,7 @@ class TestOverdueWork:
         assert [(each.kind, each.text) for each in problems("overdue")] == [(f"overdue_{work}", text.format(job_id))]
         assert metric("pgqueue_overdue_maintenance_seconds", work) >= 3_600
 
-        maintenance.run_for(3)
+        maintenance.run_for(3 + CONFIRM_SECONDS)
         assert (problems("overdue"), metric("pgqueue_overdue_maintenance_seconds", work)) == ([], 0)
 
     def test_a_dependency_that_is_still_needed_is_not_overdue(self, start):
@@ -354,7 +355,7 @@ class TestOverdueWork:
 
 
 class TestBurst:
-    def test_it_does_all_maintenance_that_is_due_without_waiting(self, start, clock):
+    def test_it_does_all_maintenance_that_is_due_without_waiting_for_reconnects(self, start, clock):
         old_jobs(1_500), expired_jobs(1_500), lost_jobs(600)
         maintenance, began = start(burst=True), clock.now
         maintenance.session.reconnected_at += 36
@@ -362,7 +363,7 @@ class TestBurst:
         maintenance.run_burst()
 
         assert sorted(Job.objects.values_list("status", "attempts").distinct()) == [("cancelled", 0), ("pending", 1)]
-        assert clock.now - began < 1
+        assert clock.now - began < 1 + CONFIRM_SECONDS
         assert not Worker.objects.exists()
 
     def test_it_waits_for_the_worker_of_a_lease_that_has_just_expired(self, start, clock):
