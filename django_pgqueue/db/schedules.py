@@ -153,13 +153,14 @@ SELECT schedule_id
    AND (SELECT finished_at IS NULL FROM django_pgqueue_job WHERE id = last_job_id)
 """
 
-# A job that was enqueued moments ago is about to be claimed.
+# A job that another worker enqueued moments ago is about to be claimed.
 WITH_ACTIVE_JOBS_SQL = """
 SELECT schedule_id
   FROM django_pgqueue_scheduleprogress
  WHERE schedule_id = ANY(%(ids)s::bigint[])
    AND (SELECT status = 'running'
                OR finished_at IS NULL AND started_at IS NULL AND created_at > clock_timestamp() - interval '1 min'
+                  AND schedule_id <> ALL(%(own_ids)s::bigint[])
           FROM django_pgqueue_job
          WHERE id = last_job_id)
 """
@@ -375,9 +376,9 @@ def with_live_jobs(connection: Connection, ids: Iterable[int]) -> set[int]:
     return {schedule_id for (schedule_id,) in fetch(connection, WITH_LIVE_JOBS_SQL, {"ids": list(ids)})}
 
 
-def with_active_jobs(connection: Connection, ids: Iterable[int]) -> set[int]:
-    """Return those of the schedules *ids* whose last job is running or about to."""
-    return {schedule_id for (schedule_id,) in fetch(connection, WITH_ACTIVE_JOBS_SQL, {"ids": list(ids)})}
+def with_active_jobs(connection: Connection, ids: list[int], own_ids: list[int]) -> set[int]:
+    """Return the schedules *ids* whose last job is running or about to. The caller enqueued those of *own_ids*."""
+    return {schedule_id for (schedule_id,) in fetch(connection, WITH_ACTIVE_JOBS_SQL, {"ids": ids, "own_ids": own_ids})}
 
 
 def lock_due(connection: Connection, ids: Sequence[int], limit: int) -> list[int]:

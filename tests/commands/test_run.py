@@ -13,7 +13,7 @@ import threading
 from datetime import timedelta
 
 import pytest
-from django.core.management import CommandError
+from django.core.management import CommandError, call_command
 from django.db import connection, transaction
 from django.utils import timezone, translation
 
@@ -319,3 +319,12 @@ def test_breakpoint_keeps_the_claim_for_longer_than_a_lease(reply, code, state):
 
     assert "(Pdb) 43" in output
     assert (process.returncode, row(job_id, "status", "attempts")) == (code, state)
+
+
+def test_a_job_in_the_middle_of_an_unchecked_backlog_is_admitted(monkeypatch):
+    monkeypatch.setattr("django_pgqueue.db.limits.admission.CHECK_BATCH_SIZE", 2)
+    ids = [nothing.using(order_key=f"customer:{number}").enqueue().id for number in range(20)]
+
+    call_command("pgqueue", "run", ids[10], stdout=io.StringIO())
+
+    assert row(int(ids[10]), "status") == ("done",)

@@ -177,3 +177,19 @@ class TestTransactions:
 
         assert worker.log.count("was enqueued without its order key") == 1
         assert Job.objects.get(pk=ids[0]).lane == "order:account:0"
+
+
+def test_keyed_calls_read_rows_in_proportion_to_their_number():
+    """The function's plans are made while the table is small."""
+    calls = "SELECT count(pgqueue_enqueue('app.tasks.total', job_key => %s || n / 2)) FROM generate_series(1, %s) AS n"
+    read = """
+    SELECT sum(pg_stat_get_xact_tuples_returned(oid)) FROM pg_class
+     WHERE relname ~ '^(django_pgqueue_job(_pkey)?$|pgqueue_job_)'
+    """
+    here(calls, ["old", 30])
+    here("ANALYZE django_pgqueue_job")
+    [(before,)] = here(read)
+
+    here(calls, ["new", 600])
+
+    assert here(read)[0][0] - before < 5 * 600

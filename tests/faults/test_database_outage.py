@@ -19,7 +19,7 @@ from tests.support.app.worker_tasks import leave_mark
 from tests.support.helpers import database_alias, here, new_job, row, second_connection, sql, wait_until
 from tests.support.proxy import Proxy
 from tests.support.servers import servers
-from tests.support.workers import OFTEN, PipeControlledJob
+from tests.support.workers import OFTEN, PipeControlledJob, wait_for_status
 
 pytestmark = pytest.mark.django_db(transaction=True)
 
@@ -249,6 +249,31 @@ def worker_role():
     here("SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE usename = 'pgqueue_test_worker'")
     here("DROP OWNED BY pgqueue_test_worker")
     here("DROP ROLE pgqueue_test_worker")
+
+
+def test_a_worker_whose_tasks_cannot_log_in_refunds_the_attempt_and_stops_claiming(start_worker, worker_role, tmp_path):
+    """Its own sessions survive, as they do when the password is changed."""
+    worker = start_worker(DATABASE_URL=worker_role.url, BACKOFF="0", **OFTEN).wait_ready()
+    running = PipeControlledJob(tmp_path)
+    wait_until(lambda: here("SELECT 1 FROM django_pgqueue_worker"), "the worker's report")
+    worker_role.alter("NOLOGIN")
+
+    refused = int(leave_mark.using(max_attempts=1).enqueue("refused").id)
+    worker.wait_for_log("Claiming no jobs until a login works")
+    later = int(leave_mark.enqueue("later").id)
+    running.finish()
+
+    wait_for_status(running.id, "done")
+    wait_for_status(refused, "pending")
+    stalled = "SELECT 1 FROM django_pgqueue_worker WHERE seen_at - turned_at > interval '2 s'"
+    wait_until(lambda: here(stalled), "the control loop to count as stalled")
+    assert [row(job_id, "attempts", "claim_version") for job_id in (refused, later)] == [(0, 2), (0, 0)]
+    assert "not permitted to log in" in row(refused, "last_error")[0]
+
+    worker_role.alter("LOGIN")
+    wait_for_status(refused, "done")
+    wait_for_status(later, "done")
+    wait_until(lambda: not here(stalled), "the control loop to be healthy")
 
 
 @pytest.fixture(scope="module")

@@ -13,6 +13,7 @@ import pytest
 from django.views.debug import SafeExceptionReporterFilter, get_default_exception_reporter_filter
 
 from django_pgqueue.core.errors import truncate
+from django_pgqueue.core.secret_copies import CopyFinder
 from django_pgqueue.models import Job
 from django_pgqueue.models.calls import Call, call_of, with_json_text
 from tests.support.admin_pages import make_job
@@ -159,3 +160,24 @@ def test_project_lists_harmless_names(settings):
         "removed([{'capital': 1}], author_id=7, author=********)"
     )
     assert str(call("charge_card", 7, "4111")) == "charge_card(order_id=7, card=********)"
+
+
+def test_a_short_line_scrubs_only_the_strings_that_it_shows(monkeypatch):
+    texts, replace = [], CopyFinder.replace
+    monkeypatch.setattr(CopyFinder, "replace", lambda self, text, mask: texts.append(text) or replace(self, text, mask))
+    records = [{"key": f"secret-{number}", "title": f"copy of secret-{number}"} for number in range(300)]
+
+    line = Call("app.tasks.copy", [records], {}).format(100)
+
+    assert "secret" not in line and "copy of ********" in line
+    assert len(texts) <= 3
+
+
+@pytest.mark.parametrize("secret", ["abcd", "eleven-char", "a longer secret", pytest.param("xyz" * 3_000, id="huge")])
+def test_the_index_finds_the_same_copies_as_the_search_without_it(secret):
+    texts = [f"a {part} b" for size in range(3, 14) for part in (f"{secret[:size]}…", f"…{secret[-size:]}")]
+    indexed = CopyFinder([secret])
+    indexed.replace("-" * 1_000, "*")
+
+    assert [indexed.replace(text, "*") for text in texts] == [CopyFinder([secret]).replace(text, "*") for text in texts]
+    assert all(secret[:4] not in indexed.replace(text, "*") for text in texts)

@@ -6,7 +6,7 @@ import pytest
 from django.core import checks
 from django.core.checks.registry import registry
 from django.core.management import call_command
-from django.db import connection, connections
+from django.db import connection, connections, transaction
 from django.db.migrations.loader import MigrationLoader
 from django.utils import timezone
 
@@ -14,6 +14,7 @@ from django_pgqueue.db.diagnostics import Settings, Table
 from django_pgqueue.monitoring import doctor
 from tests.support.admin_pages import make_attempt, make_job
 from tests.support.helpers import claim_one, enqueue, here, pid_of, second_connection, sql
+from tests.support.schedules import make_schedule
 
 from .test_health import make_due_since, register_fake_worker
 
@@ -249,3 +250,39 @@ def test_a_job_that_failed_in_two_ways_is_reported_once_with_its_last_error():
     [problem] = doctor.examine("default")
 
     assert problem.text.endswith(": Fail.")
+
+
+@pytest.mark.parametrize("may_read_sequences", [True, False])
+def test_a_sequence_that_is_behind_its_table_is_reported_with_the_fix(may_read_sequences):
+    job_id = enqueue()
+    assert "sequence" not in findings()
+    here("UPDATE django_pgqueue_job SET id = id + 1000 WHERE id = %s", [job_id])
+
+    with transaction.atomic():
+        if not may_read_sequences:
+            here("CREATE ROLE pgqueue_test_doctor; GRANT ALL ON ALL TABLES IN SCHEMA public TO pgqueue_test_doctor")
+            here("SET LOCAL ROLE pgqueue_test_doctor")
+        [problem] = doctor._sequences(connection)
+        transaction.set_rollback(True)
+    here(problem.remedy.partition("run ")[2])
+
+    assert "sequence" not in findings()
+    assert enqueue() == job_id + 1001
+
+
+@pytest.mark.parametrize(
+    ("columns", "code"),
+    [
+        ({}, 0),
+        ({"task_path": "tests.support.app.tasks.removed"}, 1),
+        ({"task_path": "tests.support.app.tasks.removed", "is_enabled": False}, 0),
+        ({"args": [1]}, 1),
+        ({"tick_argument": "day"}, 1),
+    ],
+)
+def test_the_check_before_a_deploy_includes_stored_schedules(run_command, columns, code):
+    make_schedule(**columns)
+
+    exit_code, output = run_command("--tasks")
+
+    assert (exit_code, "for the schedule 'by hand'" in output) == (code, bool(code))

@@ -1,6 +1,7 @@
 """Migrations and the repair after them change only the job table's schema, and only where the routers allow it."""
 
 import io
+import threading
 from types import SimpleNamespace
 
 import pytest
@@ -12,13 +13,13 @@ from django.db.migrations.state import ProjectState
 from django.test.utils import CaptureQueriesContext
 
 from django_pgqueue.core.keys import Group
-from django_pgqueue.db import indexes, schema
+from django_pgqueue.db import indexes, schema, schema_locks
 from django_pgqueue.migrations._repair import repair
 from django_pgqueue.models import Job, Worker
 from django_pgqueue.models.tables import queue_models
 from django_pgqueue.monitoring import doctor
 from tests.support.catalog import catalog, definitions, exclusive_lock_timeouts
-from tests.support.helpers import here, new_job, sql
+from tests.support.helpers import InThread, here, new_job, sql
 from tests.support.releases import RELEASES
 from tests.upgrade.test_migrations import APP, empty_schema  # noqa: F401 (a fixture)
 
@@ -168,6 +169,19 @@ def test_invalid_indexes_are_rebuilt_and_the_others_are_kept():
 
     assert invalid == {name for name, value in catalog(connection).items() if value != before[name]} == names
     assert definitions(connection) == defined
+
+
+def test_simultaneous_repairs_build_an_index_once(monkeypatch):
+    before, output, both_found_it = definitions(connection), io.StringIO(), threading.Barrier(2)
+    here("DROP INDEX pgqueue_job_dead")
+    alone = schema_locks.repairing_alone
+    monkeypatch.setattr(schema_locks, "repairing_alone", lambda each: (both_found_it.wait(30), alone(each))[1])
+
+    for run in [InThread(lambda: repair("default", stdout=output)) for _ in range(2)]:
+        run.result()
+
+    assert output.getvalue() == "  Rebuilding the index pgqueue_job_dead.\n"
+    assert definitions(connection) == before
 
 
 def test_unique_index_that_cannot_be_rebuilt_fails_until_the_duplicates_are_gone():

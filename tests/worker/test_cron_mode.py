@@ -13,7 +13,7 @@ from django_pgqueue.problems import find_problems
 from django_pgqueue.worker.maintenance.routines import Unfinished
 from tests.monitoring.test_health import make_due_since, run_checks
 from tests.support.app.cancel_tasks import endless
-from tests.support.helpers import enqueue, row
+from tests.support.helpers import backend, claim_one, enqueue, row
 from tests.support.maintenance import stepped_maintenance
 from tests.support.schedules import MINUTE, SchedulingWorker, jobs, make_schedule, make_tick, progress
 
@@ -215,3 +215,50 @@ class TestMonitoring:
 def test_invalid_flags(flags, message):
     with pytest.raises(CommandError, match=message):
         call_command("runworker", *flags)
+
+
+@pytest.mark.parametrize("is_claimed", [False, True])
+def test_a_run_leaves_the_ticks_that_an_overlapping_run_is_working_through(is_claimed):
+    make_schedule(every_seconds=3_600)
+    run_schedules()
+    make_tick("by hand", ago=180 * MINUTE)
+
+    with SchedulingWorker("first", {}, burst=True, schedules=True, interval=5 * 3_600) as first:
+        first.child.held_count = lambda: 1
+        while not jobs():
+            first.scheduler.run_once()
+        if is_claimed:
+            claim_one()
+        run_schedules(interval=5 * 3_600)
+        while isinstance(first.scheduler.run_once(), Unfinished):
+            Job.objects.update(status="done", finished_at=timezone.now(), lease_until=None)
+
+    assert (len(jobs()), progress("by hand").skipped_for) == (4, "")
+
+
+def test_a_job_that_the_time_limit_keeps_interrupting_is_a_warning(make_driver, caplog):
+    first, repeated = enqueue(), enqueue()
+    Job.objects.filter(pk=repeated).update(claim_version=4)
+    driver = make_driver(max_time=60.0)
+    driver.run_until(lambda: driver.ids_in_flight == {first, repeated})
+    for _ in range(2):
+        driver.begin_task(lambda reason: None)
+
+    driver.child.stop(0.0)
+
+    assert not driver.is_finished
+    assert [message.split()[1] for message in caplog.messages if "--max-time" in message] == [str(repeated)]
+
+
+@pytest.mark.parametrize("burst", [False, True])
+def test_schedules_that_are_turned_off_neither_run_nor_count_as_overdue(settings, burst):
+    make_schedule()
+    run_schedules()
+    make_tick("by hand", ago=60 * MINUTE)
+    settings.TASKS = {"default": backend("default", RUN_SCHEDULES="false")}
+
+    with SchedulingWorker("staging", {}, run_schedules=False, burst=burst, schedules=burst) as worker:
+        worker.work()
+
+        assert not jobs()
+        assert kinds() == ["all_well", "schedules_off"]

@@ -38,6 +38,7 @@ class BurstScheduler(Scheduler):
         self._enqueued_at = 0.0  # monotonic
         self._unfinished: set[int] = set()  # schedules without overlap whose next tick waits for their last job
         self._left: set[int] = set()  # those whose last job is another worker's
+        self._planned: dict[int, datetime | None] = {}  # each schedule's next tick, as this run has stored it
 
     def run_once(self) -> float:
         if not self._config.schedules:
@@ -75,7 +76,8 @@ class BurstScheduler(Scheduler):
         return Unfinished(pause)
 
     def _ticks(self, connection: Connection, due: list[Due]) -> list[Tick]:
-        active = schedules.with_active_jobs(connection, [each.id for each in due if not each.overlaps])
+        own_ids = [each.id for each in due if self._planned.get(each.id) == each.next_at]
+        active = schedules.with_active_jobs(connection, [each.id for each in due if not each.overlaps], own_ids)
         (self._left if self._are_children_idle() else self._unfinished).update(active)
         ticks = []
         until = self._until
@@ -83,6 +85,7 @@ class BurstScheduler(Scheduler):
             # Another run may have just taken the tick.
             if until is not None and each.next_at <= until and each.id not in active:
                 ticks.append(tick := tick_of(each._replace(now=until), self._config.interval))
+                self._planned[each.id] = tick.following
                 if tick.makes_job and not each.overlaps and tick.following is not None and tick.following <= until:
                     self._unfinished.add(each.id)
         return ticks

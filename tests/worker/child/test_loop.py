@@ -405,3 +405,51 @@ def test_unconfirmed_claim_that_commits_late_is_released_without_a_wakeup(make_d
     driver.run_once()
 
     assert row(late, "status", "attempts") == ("pending", 0)
+
+
+# ---- lasting errors and delayed jobs
+
+
+@pytest.mark.parametrize("error", [psycopg.errors.LockNotAvailable, psycopg.errors.DiskFull])
+def test_a_lasting_error_is_a_warning_once_a_minute(make_driver, monkeypatch, caplog, error):
+    def fail(*args):
+        raise error("the server's message")
+
+    driver = make_driver()
+    monkeypatch.setattr(driver.claimer, "claim", fail)
+    counts = []
+
+    for seconds in (0, 4, 2, 30, 31):
+        driver.clock.now += seconds
+        driver.skip_pause()
+        driver.run_once()
+        counts.append(sum(record.levelno == logging.WARNING for record in caplog.records))
+
+    assert counts == [0, 0, 1, 1, 2]
+    assert caplog.messages[-1].endswith("unable to claim or finalize jobs for 67 s: the server's message")
+
+
+@pytest.mark.system
+def test_an_outcome_that_waits_long_for_a_row_lock_is_a_warning(make_driver, caplog):
+    job_id, driver = enqueue(), make_driver()
+    driver.run_until(lambda: driver.ids_in_flight)
+
+    with actor() as holder:
+        sql(holder, "BEGIN; SELECT FROM django_pgqueue_job FOR UPDATE")
+        driver.finish_all()
+        for _ in range(3):
+            driver.run_once()
+            driver.clock.now += 6
+
+    assert f"another transaction has locked job {job_id}" in caplog.text
+
+
+@pytest.mark.parametrize("is_follower", [False, True])
+def test_only_a_follower_leaves_a_delayed_job_to_its_next_poll(make_driver, is_follower):
+    enqueue(run_in=5.0)
+    driver = make_driver()
+    driver.claim_table.set_vitals(follower_since=float(is_follower))
+
+    driver.run_until(lambda: driver.claimer.is_drained)
+
+    assert (driver.claimer.next_at - driver.clock.now > 5) is is_follower

@@ -7,6 +7,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from django_pgqueue import registry
+from django_pgqueue.db import declarations
 from django_pgqueue.db.connection import WatchedConnection
 from django_pgqueue.models import Declaration, Job, Schedule, ScheduleProgress
 from django_pgqueue.worker.child import schedule_sync
@@ -664,3 +665,16 @@ def test_schedule_that_another_worker_could_not_read_resumes_after_its_last_tick
     worker().work()
 
     assert (progress("by hand").next_at, progress("by hand").problem) == (datetime(2099, 3, 13, tzinfo=UTC), "")
+
+
+def test_equal_declarations_are_read_once(monkeypatch):
+    definitions, rows, fetch = {"first": definition(), "second": definition()}, [], declarations.fetch
+    monkeypatch.setattr(declarations, "fetch", lambda *args: rows.extend(fetch(*args)) or rows)
+    with SchedulingWorker("own", definitions) as own:
+        for number in range(5):
+            with SchedulingWorker(f"other {number}", definitions):
+                pass
+
+        found = declarations.read_declarations(own.session.connection, "default", "own")
+
+    assert (len(rows), len(found.all), len(found.own)) == (4, 2, 2)

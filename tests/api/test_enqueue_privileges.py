@@ -1,0 +1,77 @@
+"""Enqueuing with only the documented privileges, and before the tables exist."""
+
+from contextlib import contextmanager
+
+import pytest
+from django.db import ProgrammingError, transaction
+
+from django_pgqueue.models import Effect, Job
+from tests.support.app.tasks import nothing
+from tests.support.helpers import here
+
+pytestmark = pytest.mark.django_db
+
+ANY = ["SELECT, INSERT ON django_pgqueue_job"]
+KEYED = [*ANY, "UPDATE ON django_pgqueue_job", "SELECT ON django_pgqueue_jobattempt"]
+REPLACING = [*KEYED, "SELECT, INSERT, DELETE ON django_pgqueue_deferredcall"]
+DEPENDENT = [*ANY, "UPDATE ON django_pgqueue_job", "SELECT, INSERT ON django_pgqueue_jobdependency"]
+
+keyed = nothing.using(job_key="key")
+KINDS = {
+    "plain": (ANY, lambda first: nothing.enqueue().id),
+    "bulk": (ANY, lambda first: nothing.enqueue_many([[]])[0]),
+    "ordered": (ANY, lambda first: nothing.using(order_key="order").enqueue().id),
+    "delayed": (ANY, lambda first: nothing.using(run_after=first.enqueued_at, expires=60).enqueue().id),
+    "dependent": (DEPENDENT, lambda first: nothing.using(depends_on=[first]).enqueue().id),
+    "keep": (KEYED, lambda first: keyed.enqueue().id),
+    "keep bulk": (KEYED, lambda first: nothing.enqueue_many([[]], job_keys=["key"])[0]),
+    "keep SQL": (KEYED, lambda first: here("SELECT pgqueue_enqueue(%s, job_key => 'key')", [keyed.module_path])[0][0]),
+    "replace": (REPLACING, lambda first: keyed.using(if_exists="replace").enqueue().id),
+    "debounce": (REPLACING, lambda first: keyed.using(if_exists="debounce", delay=1, max_delay=5).enqueue().id),
+}
+
+
+@contextmanager
+def role_with(grants):
+    here("CREATE ROLE pgqueue_test_web")  # The test's transaction is rolled back.
+    for grant in grants:
+        here(f"GRANT {grant} TO pgqueue_test_web")
+    here("SET LOCAL ROLE pgqueue_test_web")
+    yield
+    here("RESET ROLE")
+
+
+@pytest.mark.parametrize("holder", ["waiting", "running", "expired", "unanswered"])
+@pytest.mark.parametrize("kind", KINDS)
+def test_the_documented_grants_are_enough(kind, holder):
+    grants, enqueue = KINDS[kind]
+    first = keyed.enqueue()
+    if holder == "running":
+        Job.objects.claim("worker")
+    elif holder != "waiting":
+        here("UPDATE django_pgqueue_job SET expires_at = now() - interval '1 s'")
+    if holder == "unanswered":
+        Effect.objects.create(key="charge", status="unknown", held_jobs=[int(first.id)])
+
+    with role_with(grants):
+        job_id = enqueue(first)
+
+    is_expired = holder == "expired" and grants is KEYED
+    assert (str(job_id) != first.id) is (is_expired or grants in (ANY, DEPENDENT))
+    assert (Job.objects.get(pk=first.id).status == "cancelled") is is_expired
+
+
+def test_a_role_that_cannot_read_jobs_learns_nothing_about_their_effects():
+    with role_with([]), pytest.raises(ProgrammingError, match="permission denied"), transaction.atomic():
+        here("SELECT pgqueue_unanswered_jobs('{1}')")
+
+
+@pytest.mark.parametrize("kind", ["plain", "bulk", "dependent", "keep"])
+def test_an_enqueue_before_migrate_names_the_remedy(kind):
+    first = nothing.enqueue()
+    here("SET LOCAL search_path = pg_catalog")
+
+    with pytest.raises(ProgrammingError, match=r"not ready .*Run 'manage.py migrate django_pgqueue'") as raised:
+        KINDS[kind][1](first)
+
+    assert raised.value.__cause__.sqlstate == "42P01"
