@@ -82,6 +82,7 @@ def test_doctor_lists_the_settings_and_tasks_that_behave_differently(app, monkey
     signals.worker_ready.disconnect(on_ready)
 
     assert sorted(found) == [
+        "A Celery call of more than 1 MB is refused, or of about 750 kB if it has bytes or isn't JSON.",
         "Celery tasks with a higher priority run first, as on RabbitMQ. On Redis, 0 runs first.",
         f"Celery's signal worker_ready is never sent, but it has receivers in {__name__}.",
         f"For {TASKS}.limited, {TASKS}.send_code: rate_limit applies to all workers together, not to each.",
@@ -93,6 +94,45 @@ def test_doctor_lists_the_settings_and_tasks_that_behave_differently(app, monkey
         f"{TASKS}.import_rows may call update_state() inside atomic(). The result backend is in the same database, so "
         "nobody sees that progress before the commit.",
     ]
+
+
+@pytest.mark.parametrize(
+    ("variable", "remedy"), [("CELERY_BROKER_URL", "environment variable CELERY_BROKER_URL"), ("", "namespace")]
+)
+def test_a_broker_setting_that_celery_ignores_is_reported(app, settings, monkeypatch, caplog, variable, remedy):
+    from django_pgqueue.contrib.celery import doctor, lifecycle
+
+    settings.CELERY_BROKER_URL = "pgqueue://"
+    assert not [each for each in doctor.list_differences() if each.is_serious()]
+    if variable:
+        monkeypatch.setenv(variable, "memory://:hunter2@")
+    else:
+        app.conf.broker_url = "memory://:hunter2@"
+
+    [message] = [each for each in doctor.list_differences() if each.is_serious()]
+    lifecycle._warn_about_missed_calls(app, ())
+
+    assert message.id.endswith("E007") and remedy in message.hint
+    assert caplog.messages == [f"{message.msg} {message.hint}"] and "hunter2" not in caplog.text
+    assert check_settings() == []  # commands still run, as they must while switching back
+
+
+@pytest.mark.parametrize(("queues", "count"), [(["celery", "email"], 1), (["celery", "default"], 0), (["email"], 0)])
+def test_celerys_name_of_the_default_queue_gets_a_warning(app, caplog, queues, count):
+    from django_pgqueue.contrib.celery import lifecycle
+
+    lifecycle._warn_about_missed_calls(app, queues)
+
+    assert caplog.text.count("Use --queue default.") == count
+
+
+def test_a_projects_own_pickle_serializer_is_left_to_doctor(app):
+    from django_pgqueue.contrib.celery.doctor import list_differences
+
+    app.conf.accept_content = ["json", "application/x-signed-pickle"]
+
+    assert check_settings() == []
+    assert [each.id[-4:] for each in list_differences() if "x-signed-pickle" in each.msg] == ["I007"]
 
 
 def test_doctor_ranks_tasks_that_cannot_succeed_or_may_stay_locked(app, monkeypatch):

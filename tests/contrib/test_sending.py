@@ -171,6 +171,11 @@ def test_an_option_that_celery_does_not_know_is_ignored_as_on_rabbitmq():
     assert marks() == ["ran"]
 
 
+def test_the_error_for_a_large_pickle_names_the_call():
+    with pytest.raises(ValueError, match=r"The call of \S+note is too large: its message has 850,\d+ bytes"):
+        tasks.note.apply_async([bytes(850_000)], serializer="pickle")
+
+
 def test_the_size_limit_is_the_backends(settings):
     attachment = "x" * 1_200_000
     with pytest.raises(ValueError, match="MAX_JSON_BYTES"):

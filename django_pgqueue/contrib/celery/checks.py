@@ -17,6 +17,7 @@ from .conf import Options, get_app, get_options, is_broker
 from .models import Revocation
 
 PREFIX = "django_pgqueue_celery"
+PICKLE = {"pickle", "application/x-python-serialize"}
 TESTED_VERSIONS = ((5, 5), (5, 7))  # the same range as the extra in pyproject.toml
 
 
@@ -46,7 +47,7 @@ def _version() -> Iterator[CheckMessage]:
 
 
 def _pickle(app: Celery) -> Iterator[CheckMessage]:
-    if any("pickle" in kind or kind == "application/x-python-serialize" for kind in app.conf.accept_content or ()):
+    if PICKLE.intersection(app.conf.accept_content or ()):
         yield Warning(
             "Celery's accept_content allows pickle, so anyone who can write to the jobs table can run code in workers "
             "and in processes that inspect or revoke tasks.",

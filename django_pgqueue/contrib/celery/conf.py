@@ -21,6 +21,7 @@ from django_pgqueue.compat import task_backends
 
 logger = logging.getLogger("django_pgqueue")
 
+SCHEME = "pgqueue:"
 MAX_PRIORITY = 100
 # The signals with which Celery's main process prepares the state that its pool inherits, in the order of sending.
 STARTUP_SIGNALS = (
@@ -104,7 +105,25 @@ def get_options() -> Options:
 
 def is_broker(app: Celery) -> bool:
     """Whether *app* publishes to this queue. Workers run its remaining jobs either way."""
-    return app.conf.broker_transport == "pgqueue" or str(app.conf.broker_write_url).startswith("pgqueue:")
+    return app.conf.broker_transport == "pgqueue" or str(app.conf.broker_write_url).startswith(SCHEME)
+
+
+def ignored_broker_setting(app: Celery) -> tuple[str, str] | None:
+    """Return a problem and its remedy if Django's settings choose this queue, but *app* sends its calls elsewhere."""
+    names = [
+        name for name in ("CELERY_BROKER_URL", "BROKER_URL") if str(getattr(settings, name, "")).startswith(SCHEME)
+    ]
+    if not names or is_broker(app):
+        return None
+    # Celery prefers these variables to any setting. Their values aren't shown, because they may contain a password.
+    variable = next(filter(os.environ.get, ("CELERY_BROKER_WRITE_URL", "CELERY_BROKER_URL")), None)
+    return (
+        f"The setting {names[0]} is 'pgqueue://', but the Celery app {app.main!r} sends its calls to another broker.",
+        f"Remove the environment variable {variable}, which overrides the setting."
+        if variable
+        else "Set broker_url where that app reads its configuration, and remove broker_write_url. Without "
+        "namespace='CELERY', the setting is BROKER_URL. If this is the wrong app, set PGQUEUE_CELERY_APP.",
+    )
 
 
 def loaded_app() -> Celery:

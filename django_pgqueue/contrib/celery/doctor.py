@@ -19,8 +19,8 @@ from kombu.utils.imports import symbol_by_name
 from . import beat
 from .adapter import sending_class
 from .beat_import import import_periodic_tasks
-from .checks import PREFIX, check_settings, missing_queues, scheduler, untranslatable
-from .conf import STARTUP_SIGNALS, Options, get_options, is_broker, loaded_app
+from .checks import PICKLE, PREFIX, check_settings, missing_queues, scheduler, untranslatable
+from .conf import STARTUP_SIGNALS, Options, get_options, ignored_broker_setting, is_broker, loaded_app
 from .lifecycle import is_foreign
 from .results import PROGRESS_HINT, database_of
 from .transactions import choice_of
@@ -69,13 +69,16 @@ def list_differences(**kwargs: Any) -> list[CheckMessage]:
     tasks = {name: task for name, task in sorted(app.tasks.items()) if not name.startswith("celery.")}
     found = [*_broker(app, options), *_settings(app), *_tasks(tasks), *_unable_tasks(app, tasks, options)]
     found += [*_locks(app, tasks), *_progress(app, tasks), *_signals(options), *_bootsteps(app), *_commands()]
+    found += _payloads(app, options)
     if is_broker(app) and options.schedules:
         found += _schedules(app, options)
     return [message for message in found if message not in reported]
 
 
 def _broker(app: Celery, options: Options) -> Iterator[CheckMessage]:
-    if not is_broker(app):
+    if ignored := ignored_broker_setting(app):
+        yield Error(*ignored, id=f"{PREFIX}.E007")
+    elif not is_broker(app):
         yield Info(
             f"The Celery app {app.main!r} doesn't send tasks to this queue, and workers don't run its beat entries.",
             hint="Set its broker_url to 'pgqueue://'. If this is the wrong app, set PGQUEUE_CELERY_APP.",
@@ -90,6 +93,21 @@ def _broker(app: Celery, options: Options) -> Iterator[CheckMessage]:
             "Celery tasks with a higher priority run first, as on RabbitMQ. On Redis, 0 runs first.",
             hint="Set broker_transport_options['reverse_priority'] to True if you come from Redis, otherwise to False.",
             id=f"{PREFIX}.W005",
+        )
+
+
+def _payloads(app: Celery, options: Options) -> Iterator[CheckMessage]:
+    if "MAX_JSON_BYTES" not in options.task_backend.options:
+        yield Info(
+            "A Celery call of more than 1 MB is refused, or of about 750 kB if it has bytes or isn't JSON.",
+            hint=f"If you pass files or attachments, raise MAX_JSON_BYTES in TASKS[{options.backend!r}]['OPTIONS'].",
+            id=f"{PREFIX}.I006",
+        )
+    if names := sorted(kind for kind in app.conf.accept_content or () if "pickle" in kind and kind not in PICKLE):
+        yield Info(
+            f"Celery's accept_content allows {_listed(names)}, which may use pickle.",
+            hint="Unless it verifies a signature first, anyone who can write to the jobs table can run code in workers.",
+            id=f"{PREFIX}.I007",
         )
 
 

@@ -3,10 +3,11 @@
 from collections.abc import Iterable
 from typing import Any
 
+import celery
 from billiard.einfo import ExceptionInfo
 from celery import signals, states
 from celery.backends.base import DisabledBackend
-from celery.exceptions import WorkerLostError
+from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from celery.utils.nodenames import gethostname, nodename
 from celery.worker.request import Request
 from django.db import connections
@@ -118,6 +119,17 @@ def report_failure(request: Request, error: BaseException) -> None:
     if not isinstance(error, Exception):  # AsyncResult.get() would raise it in the caller
         error = WorkerLostError(f"The task ended with {error!r}.")
     request.task.backend.mark_as_failure(request.id, error, request=request._context, store_result=request.store_errors)
+    _send_failure(request, error)
+
+
+def report_time_limit(request: Request, seconds: float | None) -> None:
+    """Tell Celery that the hard time limit ended a task."""
+    request.on_timeout(False, seconds)
+    if celery.version_info[:2] < (5, 7):  # its worker also calls on_failure(), which sends the signal
+        _send_failure(request, TimeLimitExceeded(seconds))
+
+
+def _send_failure(request: Request, error: Exception) -> None:
     try:
         raise error
     except Exception:

@@ -3,6 +3,7 @@
 import atexit
 import logging
 import os
+from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any
 
@@ -17,7 +18,7 @@ from django_pgqueue.signals import worker_process_started
 
 from . import jobs, reporting
 from .adapter import PREFIX
-from .conf import STARTUP_SIGNALS, get_options, is_broker, loaded_app
+from .conf import STARTUP_SIGNALS, get_options, ignored_broker_setting, is_broker, loaded_app
 
 logger = logging.getLogger("django_pgqueue")
 
@@ -35,11 +36,12 @@ def connect() -> None:
     signals.beat_init.connect(warn_about_beat)
 
 
-def start_process(*, backend: str, concurrency: int, **kwargs: Any) -> None:
+def start_process(*, backend: str, concurrency: int, queues: Sequence[str] = (), **kwargs: Any) -> None:
     """Initialize this process as Celery's prefork pool would."""
     if backend != get_options().backend:
         return
     app = loaded_app()
+    _warn_about_missed_calls(app, queues)
     if concurrency > 1:
         logger.warning(
             "Celery tasks run in %d threads of this process, but most are written for a process of their own. They "
@@ -54,6 +56,18 @@ def start_process(*, backend: str, concurrency: int, **kwargs: Any) -> None:
     _create_bootsteps(app)
     signals.worker_process_init.send(sender=jobs.node_name())
     atexit.register(signals.worker_process_shutdown.send, sender=jobs.node_name(), pid=os.getpid(), exitcode=0)
+
+
+def _warn_about_missed_calls(app: Celery, queues: Sequence[str]) -> None:
+    if ignored := ignored_broker_setting(app):
+        logger.warning("%s %s", *ignored)
+    name = app.conf.task_default_queue
+    if name in queues and get_options().queue_name(name) not in queues:
+        logger.warning(
+            "This worker doesn't run the calls of Celery's default queue, because %r is called 'default' here. Use "
+            "--queue default.",
+            name,
+        )
 
 
 def _send_startup_signals(app: Celery, concurrency: int) -> None:
@@ -106,7 +120,7 @@ def report_unrecorded_failure(*, task_result: Any, **kwargs: Any) -> None:
     if request is None or jobs.state_of(request) in states.READY_STATES:
         return
     if cause is TaskTimeout:
-        request.on_timeout(False, job.timeout or task_result.task.timeout)
+        jobs.report_time_limit(request, job.timeout or task_result.task.timeout)
     else:
         jobs.report_failure(request, (WorkerLostError if cause else TaskError)(job.last_error))
 

@@ -9,6 +9,7 @@ from secrets import randbelow
 from typing import Any, NamedTuple
 
 from django_pgqueue import JobKeyHeld, sources
+from django_pgqueue.compat import InvalidTask
 
 from . import reporting, transactions
 from .adapter import CeleryTask, adapt
@@ -58,6 +59,20 @@ def publish(message: Message, options: Options) -> None:
 
 
 def enqueue(message: Message, options: Options, metadata: dict[str, Any], *, at_once: bool) -> None:
+    try:
+        _enqueue(message, options, metadata, at_once=at_once)
+    except (InvalidTask, ValueError) as error:
+        if "MAX_JSON_BYTES" not in str(error):
+            raise
+        # The queue's own message may blame the metadata, which holds the envelope.
+        raise ValueError(
+            f"The call of {message.task_name} is too large: its message has {len(message.body):,} bytes, and a third "
+            "more is stored if it isn't JSON. Store the data elsewhere and pass its key, or raise the option "
+            "MAX_JSON_BYTES."
+        ) from error
+
+
+def _enqueue(message: Message, options: Options, metadata: dict[str, Any], *, at_once: bool) -> None:
     args, kwargs, envelope = message.to_stored(get_app())
     task = task_to_send(message.task_name, options).using(
         queue_name=options.queue_name(message.queue),

@@ -2,6 +2,7 @@
 
 import argparse
 import logging
+import os
 import sys
 from dataclasses import replace
 from typing import Any
@@ -23,6 +24,8 @@ from django_pgqueue.worker.supervisor.supervisor import Supervisor
 
 from .. import reloader
 from ..arguments import add_option, check_queues, get_backend, parsed_by, served_queue_names
+
+logger = logging.getLogger("django_pgqueue")
 
 EXAMPLES = """
 examples:
@@ -199,12 +202,24 @@ class Command(BaseCommand):
         if connections[config.database].in_atomic_block:
             raise CommandError("Cannot start a worker inside an atomic block: it would not see uncommitted jobs.")
         configure_logging(config.log_level)
+        _warn_about_memory_limit(config.max_memory)
         connections.close_all()  # opened by the system checks; the worker uses its own
         disable_django_pools()
         with self._signals.watched():
             code = Supervisor(replace(config, project=project._asdict()), self._signals).run()
         if code:
             raise SystemExit(code)
+
+
+def _warn_about_memory_limit(megabytes: int | None) -> None:
+    """Celery's --max-memory-per-child is in kilobytes, so a copied value is never reached."""
+    if megabytes and megabytes > (total := os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") // MEGABYTE):
+        logger.warning(
+            "--max-memory is %d MB, but this machine has %d MB, so it has no effect. A number without a unit means "
+            "megabytes; for kilobytes, add K.",
+            megabytes,
+            total,
+        )
 
 
 def _is_running_tests() -> bool:

@@ -197,7 +197,9 @@ def _import_tasks() -> None:
 def _send_process_started(config: WorkerConfig) -> None:
     errors: list[BaseException]
     try:
-        responses = worker_process_started.send_robust(None, backend=config.backend, concurrency=config.concurrency)
+        responses = worker_process_started.send_robust(
+            None, backend=config.backend, concurrency=config.concurrency, queues=config.queues.named
+        )
         errors = [response for _receiver, response in responses if isinstance(response, Exception)]
     except BaseException as raised:  # send_robust() lets SystemExit through, skipping the remaining receivers.
         errors = [raised]

@@ -140,6 +140,7 @@ def main():
     seen |= {"hooks": hooks(failures=1), "hooks after the last retry": hooks(failures=2)}
     seen |= timing() | remote_control()
     seen["marks"] = sorted(marks(made_by=""))
+    seen["signals of the hard limit"] = wait_until(lambda: marks(made_by="time limit"))
     print(json.dumps(seen))
 
 

@@ -224,6 +224,12 @@ def sleep(seconds):
     time.sleep(seconds)
 
 
+@signals.task_failure.connect
+def mark_time_limit(sender, exception, **kwargs):
+    if sender.name == sleep.name:
+        mark(type(exception).__name__, "time limit")
+
+
 def _wait_for_lock(key):
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_advisory_xact_lock_shared(%s)", [key])
