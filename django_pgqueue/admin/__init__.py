@@ -5,8 +5,35 @@ Pages stay cheap at any table size and never block workers: lists count at most 
 arguments and no results or tracebacks, and never read the whole job table. Viewing a page locks no rows.
 """
 
-from . import effects, paused_queues, schedules  # noqa: F401 (registers their admin classes)
+from django.contrib import admin
+
+from django_pgqueue.models import Effect, Job, Pause, Schedule, Worker
+
+from .effects import EffectAdmin
 from .jobs import JobAdmin
+from .paused_queues import PauseAdmin
+from .schedules import ScheduleAdmin
 from .workers import WorkerAdmin
 
-__all__ = ["JobAdmin", "WorkerAdmin"]
+__all__ = ["EffectAdmin", "JobAdmin", "PauseAdmin", "ScheduleAdmin", "WorkerAdmin", "register_all"]
+
+_ADMINS = {Effect: EffectAdmin, Job: JobAdmin, Pause: PauseAdmin, Schedule: ScheduleAdmin, Worker: WorkerAdmin}
+
+
+def register_all(site: admin.AdminSite, *, base: type[admin.ModelAdmin] = admin.ModelAdmin) -> None:
+    """
+    Register all of the app's pages on *site*, with admin classes that also derive from *base*, such as a theme's.
+
+    If a model is already registered on *site*, its admin class is used instead of ours, so a project's changes stay.
+    """
+    if not (isinstance(base, type) and issubclass(base, admin.ModelAdmin)):
+        # A plain mixin would follow ModelAdmin in the method resolution order, and have no effect.
+        raise TypeError(f"base must be a subclass of ModelAdmin, not {base!r}.")
+    for model, default in _ADMINS.items():
+        admin_class: type[admin.ModelAdmin] = default
+        if site.is_registered(model):
+            admin_class = type(site.get_model_admin(model))
+            site.unregister(model)
+        if not issubclass(admin_class, base):
+            admin_class = type(admin_class.__name__, (admin_class, base), {"__module__": admin_class.__module__})
+        site.register(model, admin_class)

@@ -9,9 +9,9 @@ Permissions are checked both when an action is offered and when it is submitted.
 `JobQuerySet`; the messages are in `action_labels`, and the forms in `action_forms`.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 from django import forms
 from django.contrib import admin, messages
@@ -45,8 +45,10 @@ from .action_labels import (
     ACTIONS,
     BUSY,
     BUSY_ONE,
+    CANCEL,
     DISCARD,
     EDIT,
+    HOLD,
     KEY_HELD,
     KEY_HELD_ONE,
     MOVE,
@@ -55,6 +57,7 @@ from .action_labels import (
     REQUEUE,
     RUN_AGAIN,
     RUN_NOW,
+    START_ANYWAY,
     UNHOLD,
     ActionLabels,
 )
@@ -73,6 +76,8 @@ ACTION_FIELDS = ("action", "CHANGE_FORM-action")  # in the change list, and on t
 ACTIONS_ARE_ON_PAGES = hasattr(admin, "ActionLocation")
 HAVE_FORMS = (EDIT, MOVE)
 
+Method = TypeVar("Method", bound=Callable[..., HttpResponse | None])
+
 
 class Button(NamedTuple):
     """A button on the job page. It is a link to *url* if the action *has_form*, and otherwise posts to it."""
@@ -80,6 +85,15 @@ class Button(NamedTuple):
     action: ActionLabels
     url: str
     has_form: bool
+
+
+def _action(action: ActionLabels) -> Callable[[Method], Method]:
+    """Return Django's ``action`` decorator, with the labels and the permission of *action*."""
+    options = {"description": action.choice}
+    if action.choice_one and ACTIONS_ARE_ON_PAGES:
+        location = [admin.ActionLocation.CHANGE_LIST, admin.ActionLocation.CHANGE_FORM]
+        options = {"description": action.choice_one, "description_plural": action.choice, "location": location}
+    return admin.action(permissions=[action.permission], **options)
 
 
 class JobActionsAdmin(ReadOnlyAdmin):
@@ -92,8 +106,82 @@ class JobActionsAdmin(ReadOnlyAdmin):
 
     actions = tuple(name for name in ACTIONS if name != EDIT.name)
 
+    # Actions
+
+    @_action(REQUEUE)
+    def requeue(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
+        return self._run_action(request, queryset, REQUEUE)
+
+    @_action(HOLD)
+    def hold(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
+        return self._run_action(request, queryset, HOLD)
+
+    @_action(UNHOLD)
+    def unhold(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
+        return self._run_action(request, queryset, UNHOLD)
+
+    @_action(CANCEL)
+    def cancel(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
+        return self._run_action(request, queryset, CANCEL)
+
+    @_action(START_ANYWAY)
+    def start_anyway(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
+        return self._run_action(request, queryset, START_ANYWAY)
+
+    @_action(DISCARD)
+    def discard(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
+        return self._run_action(request, queryset, DISCARD)
+
+    @_action(RUN_NOW)
+    def run_now(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
+        return self._run_action(request, queryset, RUN_NOW)
+
+    @_action(RUN_AGAIN)
+    def run_again(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
+        return self._run_action(request, queryset, RUN_AGAIN)
+
+    @_action(MOVE)
+    def move(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
+        return self._run_action(request, queryset, MOVE)
+
+    @_action(EDIT)
+    def edit_and_requeue(self, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
+        return self._run_action(request, queryset, EDIT)
+
+    # Permissions
+
+    def has_requeue_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
+        return self._has_permission(request, "requeue")
+
+    def has_hold_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
+        return self._has_permission(request, "hold")
+
+    def has_cancel_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
+        return self._has_permission(request, "cancel")
+
+    def has_start_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
+        return self._has_permission(request, "start")
+
+    def has_discard_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
+        return self._has_permission(request, "discard")
+
+    def has_expedite_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
+        return self._has_permission(request, "expedite")
+
+    def has_repeat_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
+        return self._has_permission(request, "repeat")
+
+    def has_move_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
+        return self._has_permission(request, "move")
+
+    def has_edit_permission(self, request: HttpRequest, obj: Job | None = None) -> bool:
+        return self._has_permission(request, "edit")
+
     def has_action_permission(self, request: HttpRequest, action: ActionLabels) -> bool:
         return getattr(self, f"has_{action.permission}_permission")(request)
+
+    def _has_permission(self, request: HttpRequest, name: str) -> bool:
+        return request.user.has_perm(f"{self.opts.app_label}.{get_permission_codename(name, self.opts)}")
 
     # Views
 
@@ -184,9 +272,6 @@ class JobActionsAdmin(ReadOnlyAdmin):
             action.name in requested and not self.has_action_permission(request, action) for action in ACTIONS.values()
         ):
             raise PermissionDenied
-
-    def _has_permission(self, request: HttpRequest, name: str) -> bool:
-        return request.user.has_perm(f"{self.opts.app_label}.{get_permission_codename(name, self.opts)}")
 
     # Running an action
 
@@ -344,26 +429,6 @@ class JobActionsAdmin(ReadOnlyAdmin):
 
     def _with_filters(self, request: HttpRequest, url: str) -> str:
         return add_preserved_filters({"preserved_filters": self.get_preserved_filters(request), "opts": self.opts}, url)
-
-
-def _add_methods(action: ActionLabels) -> None:
-    def run(self: JobActionsAdmin, request: HttpRequest, queryset: JobQuerySet) -> HttpResponse | None:
-        return self._run_action(request, queryset, action)
-
-    def has_permission(self: JobActionsAdmin, request: HttpRequest, obj: Job | None = None) -> bool:
-        return self._has_permission(request, action.permission)
-
-    options = {"description": action.choice}
-    if action.choice_one and ACTIONS_ARE_ON_PAGES:
-        location = [admin.ActionLocation.CHANGE_LIST, admin.ActionLocation.CHANGE_FORM]
-        options = {"description": action.choice_one, "description_plural": action.choice, "location": location}
-    run.__name__ = action.name
-    setattr(JobActionsAdmin, action.name, admin.action(run, permissions=[action.permission], **options))
-    setattr(JobActionsAdmin, f"has_{action.permission}_permission", has_permission)
-
-
-for _action in ACTIONS.values():
-    _add_methods(_action)
 
 
 def _applies(action: ActionLabels, job: Job) -> bool:

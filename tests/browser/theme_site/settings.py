@@ -1,11 +1,11 @@
-"""A project that uses the admin theme named by THEME."""
+"""A project that uses the admin theme named by THEME, set up as docs/howto/integrations.md says."""
 
 import os
 
 THEME = os.environ["THEME"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.postgresql", "NAME": os.environ["DATABASE_NAME"]}}
 INSTALLED_APPS = [
-    THEME,  # Both themes must precede the admin.
+    *([] if THEME == "stock" else [THEME]),  # A theme must precede the admin.
     "django.contrib.admin",
     "django.contrib.auth",
     "django.contrib.contenttypes",
@@ -13,6 +13,7 @@ INSTALLED_APPS = [
     "django.contrib.sessions",
     "django.contrib.staticfiles",
     "django_pgqueue",
+    "shop",
 ]
 MIDDLEWARE = [
     "django.contrib.sessions.middleware.SessionMiddleware",
@@ -33,9 +34,13 @@ TEMPLATES = [
         },
     }
 ]
-ALLOWED_HOSTS = ["testserver"]
+ALLOWED_HOSTS = ["127.0.0.1"]
 ROOT_URLCONF = "urls"
-SECRET_KEY = "themes"
+SECRET_KEY = "tests"  # It shares the database and the sessions of the test suite.
 STATIC_URL = "/static/"
-TASKS = {"default": {"BACKEND": "django_pgqueue.PgQueueBackend"}}
+TASKS = {"default": {"BACKEND": "django_pgqueue.PgQueueBackend", "QUEUES": ["default", "email"]}}
 USE_TZ = True
+JAZZMIN_SETTINGS = {
+    "custom_links": {"django_pgqueue": [{"name": "Overview", "url": "/admin/django_pgqueue/"}]},
+    "use_google_fonts_cdn": False,
+}

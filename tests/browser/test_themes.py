@@ -1,0 +1,157 @@
+"""
+The admin under themes from PyPI. The project is in theme_site/, and serves this suite's database.
+
+With SCREENSHOTS set to a directory, this saves a picture of every page under each theme.
+"""
+
+import socket
+from contextlib import suppress
+
+import pytest
+from django.db import connection
+from django.utils import timezone
+
+from django_pgqueue.models import Effect, Job, Pause, Schedule, Worker
+from tests.chaos.server import free_port
+from tests.support.admin_pages import LIST, make_job, page_of
+from tests.support.documents import ROOT
+from tests.support.helpers import wait_until
+from tests.support.packages import programs_with
+from tests.support.projects import Project, server_environment
+from tests.support.schedules import SchedulingWorker
+
+PACKAGES = ("django-unfold", "django-jazzmin==4.*", "django-grappelli==5.*")
+APP = "/admin/django_pgqueue/"
+WIDTH = 1440
+CLIPPED_BUTTONS = """
+[...document.querySelectorAll(".pgqueue-button")]
+    .filter(button => button.scrollWidth > button.clientWidth).map(button => button.textContent)
+"""
+HAS_BORDER = "field => parseFloat(getComputedStyle(field).borderTopWidth) > 0"
+
+pytestmark = [pytest.mark.browser, pytest.mark.package, pytest.mark.django_db(transaction=True)]
+
+
+@pytest.fixture(params=["stock", "unfold", "jazzmin", "grappelli"])
+def theme(request):
+    return request.param
+
+
+@pytest.fixture
+def page(theme, open_page, admin_client):
+    variables = {
+        "DATABASE_NAME": connection.settings_dict["NAME"],
+        "DJANGO_SETTINGS_MODULE": "settings",
+        "THEME": theme,
+    }
+    site = Project(ROOT / "tests/browser/theme_site", server_environment() | variables, programs_with(*PACKAGES))
+    port = free_port()
+    with site.running("python", "-m", "django", "runserver", "--noreload", "--insecure", f"127.0.0.1:{port}"):
+        wait_until(lambda: is_listening(port), "the server")
+        session = admin_client.cookies["sessionid"].value
+        page = open_page(f"http://127.0.0.1:{port}", session=session, viewport={"width": WIDTH, "height": 900})
+        yield page
+        page.close()
+
+
+def is_listening(port):
+    with suppress(ConnectionRefusedError), socket.create_connection(("127.0.0.1", port)):
+        return True
+    return False
+
+
+def test_every_page_is_usable(page, theme, shop, screenshot):
+    def show(name, address=None):
+        if address:
+            assert page.goto(address).status == 200
+        page.wait_for_load_state()
+        screenshot(page, f"{theme}-{name}", 900)
+        assert page.evaluate("document.documentElement.scrollWidth") <= WIDTH, name
+        for part in page.locator(".pgqueue-module, .pgqueue-form, .pgqueue-toolbar").all():
+            assert part.bounding_box()["width"] > 400, name
+        assert page.evaluate(CLIPPED_BUTTONS) == [], name
+
+    def click(selector):
+        with page.expect_navigation():
+            page.locator(selector).locator("visible=true").first.click()
+
+    def save():
+        click("[name=_save]")
+
+    def run_action(name, row):
+        page.locator(f".action-select[value='{row.pk}']").check()
+        with page.expect_navigation():
+            page.locator("select[name=action]").first.select_option(name, force=True)
+            page.locator("[name=index]").first.click()
+
+    # The overview
+    with SchedulingWorker("web-1:4711"):
+        worker = Worker.objects.get()
+    show("home", "/admin/")
+    click(f"a[href='{APP}']")
+    show("overview")
+
+    # Jobs
+    show("retrying-job", page_of(shop.retrying))
+    show("job", page_of(shop.dead))
+    click("#pgqueue-edit_and_requeue")
+    show("edit")
+    click("text=Back to the job")
+    click("#pgqueue-requeue")
+    show("move", f"{LIST}{shop.dead.pk}/move/")
+    page.get_by_label("Priority").fill("5")
+    click(".pgqueue-form button")
+    assert Job.objects.filter(pk=shop.dead.pk, status="pending", priority=5).exists()
+    show("history", f"{LIST}{shop.dead.pk}/history/")
+    show("jobs", LIST)
+    run_action("requeue", shop.expired)
+    assert Job.objects.get(pk=shop.expired.pk).status == "pending"
+    show("failed-jobs", f"{LIST}?status=failed")
+    click(".pgqueue-matching [value=requeue]")
+    show("confirm")
+    show("dead-letters", f"{LIST}dead-letters/")
+    show("tasks", f"{LIST}tasks/")
+    make_job("blocked", lane="order:customer:7")
+    show("groups", f"{LIST}groups/")
+    show("stack", f"{LIST}{shop.done.pk}/stack/")
+
+    # Schedules
+    page.goto(f"{APP}schedule/")
+    click(f"a[href^='{APP}schedule/add/']")
+    for name, value in {"task_path": "shop.tasks.send_receipt", "args": "[7]", "every_seconds": "soon"}.items():
+        page.locator(f"[name={name}]").fill(value)
+    save()
+    show("add-schedule")
+    for field in page.locator("#schedule_form :is([type=text], [type=number], textarea):not([type=search])").all():
+        assert field.evaluate(HAS_BORDER), field.get_attribute("name")
+    page.locator("[name=every_seconds]").fill("1h")
+    save()
+    show("schedules")
+    schedule = Schedule.objects.get(task_path="shop.tasks.send_receipt", args=[7], every_seconds=3_600)
+    show("schedule", f"{APP}schedule/{schedule.pk}/change/")
+    click("[formaction$='/switch_off/']")
+    assert not Schedule.objects.get().is_enabled
+    show("delete-schedule", f"{APP}schedule/{schedule.pk}/delete/")
+
+    # Paused queues
+    show("add-pause", f"{APP}pause/add/?queue_name=email")
+    save()
+    show("pause", f"{APP}pause/{Pause.objects.get().pk}/change/")
+    show("pauses", f"{APP}pause/")
+    run_action("resume", Pause.objects.get())
+    assert not Pause.objects.exists()
+
+    # Workers
+    Worker.objects.update(seen_at=timezone.now())
+    show("workers", f"{APP}worker/")
+    show("worker", f"{APP}worker/{worker.pk}/change/")
+
+    # Effects
+    effect = Effect.objects.create(key="charge:order-102", status="unknown", job_id=shop.held.pk, token="t")
+    show("effects", f"{APP}effect/")
+    run_action("answer_selected", effect)
+    show("answer")
+    show("effect", f"{APP}effect/{effect.pk}/change/")
+    page.get_by_label("It happened").check()
+    save()
+    assert Effect.objects.get().status == "happened"
